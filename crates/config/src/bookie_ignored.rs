@@ -1,6 +1,6 @@
 //! Keys of `bookkeeper.conf` that `hulse bookie` ignores: whether ignoring them matters, and why they have no effect.
 
-use super::pulsar_keys;
+use super::{KnownKeys, pulsar_keys};
 
 /// The consequence of setting a key that the bookie ignores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,7 +186,7 @@ const PREFIXES: &[(&str, &str)] = &[
 
 /// Classifies an ignored `key` that is set to `value`. Unsupported security keys never get here, because they prevent
 /// startup.
-pub(crate) fn classify(key: &str, value: &str) -> IgnoredKey {
+pub(crate) fn classify(known: &KnownKeys, key: &str, value: &str) -> IgnoredKey {
     if let Some((_, neutral, classification)) = TABLE.iter().find(|(name, ..)| *name == key) {
         let is_neutral = value.is_empty() || (!neutral.is_empty() && value == *neutral);
         return match classification {
@@ -194,7 +194,7 @@ pub(crate) fn classify(key: &str, value: &str) -> IgnoredKey {
             classification => *classification,
         };
     }
-    if !pulsar_keys::contains(key) {
+    if !known.contains(key) {
         return IgnoredKey::Unknown(pulsar_keys::nearest(key));
     }
     let family = PREFIXES.iter().find(|(beginning, _)| key.starts_with(beginning));
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn ignored_keys_are_classified() {
         let check = |key: &str, value: &str, expected: &str| {
-            let found = match classify(key, value) {
+            let found = match classify(&KnownKeys::default(), key, value) {
                 IgnoredKey::NotNeeded(_) => "needless",
                 IgnoredKey::Unsupported(_) => "not there",
                 IgnoredKey::Unknown(meant) => meant.unwrap_or("unknown"),

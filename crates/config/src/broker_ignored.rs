@@ -78,18 +78,6 @@ const REASONS: &[(&[&str], &str)] = &[
 
 /// Returns the reason why `key` has no effect, or `None` if no specific reason is known.
 pub(crate) fn reason(key: &str) -> Option<&'static str> {
-    if let Some(why) = super::mqtt_keys::ignored(key) {
-        return Some(why);
-    }
     let name = key.to_lowercase();
-    let general = REASONS.iter().find(|(parts, _)| parts.iter().any(|part| name.contains(part)));
-    super::kafka_keys::ignored(key)
-        .or(super::amqp_keys::ignored(key))
-        .or(super::rocketmq_keys::ignored(key))
-        .or(general.map(|(_, why)| *why))
-}
-
-/// Returns the reason of the first group that has a prefix of `key`.
-pub(crate) fn reason_by_prefix(groups: &[(&[&str], &'static str)], key: &str) -> Option<&'static str> {
-    groups.iter().find(|(prefixes, _)| prefixes.iter().any(|prefix| key.starts_with(prefix))).map(|(_, why)| *why)
+    REASONS.iter().find(|(parts, _)| parts.iter().any(|part| name.contains(part))).map(|(_, why)| *why)
 }

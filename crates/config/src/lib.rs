@@ -18,6 +18,7 @@
 //!
 //! - A key of `broker.conf`: `keys` (shared with standalone) or `cluster_keys`, then `crate_settings`, which passes the
 //!   value on.
+//! - A key of Kafka, MQTT, AMQP or RocketMQ: the binary, which passes their tables in as [`KnownKeys`].
 //! - A key of `bookkeeper.conf`: `bookie_keys`. A key of `proxy.conf`: `proxy_keys`.
 //! - The reason why a key has no effect: `bookie_ignored` and `broker_ignored`.
 //! - The list of Pulsar's keys and their default values: `original.tsv`, read by `pulsar_keys`.
@@ -26,7 +27,6 @@
 //! - The output of `hulse config` and `docs/keys.md`: `report`.
 //! - How `--memory-limit` is divided: [`memory`].
 
-mod amqp_keys;
 mod authentication_keys;
 mod authorization;
 mod bookie_ignored;
@@ -36,20 +36,18 @@ mod cluster_keys;
 mod crate_settings;
 mod dynamic_keys;
 mod function_keys;
-mod kafka_keys;
 mod keys;
+mod known_keys;
 mod limit_keys;
 mod load_balancer_keys;
 pub mod memory;
-mod mqtt_keys;
 mod offload_keys;
 mod proxy_keys;
 mod pulsar_keys;
 mod report;
-mod rocketmq_keys;
 mod secrets;
 mod security_keys;
-mod table;
+pub mod table;
 mod tls_keys;
 mod tracing_keys;
 
@@ -60,26 +58,23 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 use tracing::warn;
 
-pub use amqp_keys::{AmqpKeys, AmqpPort};
 pub use authentication_keys::{AuthenticationKeys, ListenerAuthentication, OwnCredentialsError};
 pub use bookie_ignored::IgnoredKey;
 pub use bookie_keys::{Bookie, PolicyClass};
-pub use cluster_keys::Cluster;
+pub use cluster_keys::{Cluster, Names};
 pub use crate_settings::{broker_config, compaction_config, first_listener, limit, managed_ledger_config};
 pub use dynamic_keys::DYNAMIC_KEYS;
 pub use function_keys::{FunctionKeys, WorkerKeys};
-pub use kafka_keys::{KafkaAddress, KafkaConfig, KafkaKeys, KafkaPort, KafkaSurroundings, SecurityProtocol};
 pub use keys::{ServingKeys, Standalone};
+pub use known_keys::{KnownKeys, ListenerKeys};
 pub use limit_keys::ClientLimits;
 pub use load_balancer_keys::{CLUSTER_DYNAMIC_KEYS, LoadBalancerKeys};
-pub use mqtt_keys::{MqttKeys, MqttPort};
 pub use offload_keys::OffloadKeys;
 pub use proxy_keys::Proxy;
-pub use report::explain;
-pub use rocketmq_keys::{RocketMqKeys, RocketMqPort};
+pub use report::UnknownKey;
 pub use secrets::is_secret;
 pub use table::{AtLeastOne, Host, format_table};
-pub use tls_keys::{BookieTls, BrokerClientTls, ListenerConfig, Tls};
+pub use tls_keys::{BookieTls, BrokerClientTls, ListenerConfig, OptionalBool, Tls};
 pub use tracing_keys::TracingKeys;
 
 /// The kind of process that a configuration is for.
@@ -104,21 +99,17 @@ impl ProcessKind {
         }
     }
 
-    /// Returns the keys that this process uses, each as key, default, unit and description.
-    pub fn rows(self) -> Vec<[&'static str; 4]> {
+    /// Returns the keys that this process uses, without those of the listeners.
+    fn rows(self) -> Vec<[&'static str; 4]> {
         let serving = [
             ServingKeys::rows(),
             OffloadKeys::rows(),
-            MqttKeys::rows(),
             TracingKeys::rows(),
             FunctionKeys::rows(),
             Tls::rows(),
             BrokerClientTls::rows(),
             ClientLimits::rows(),
             AuthenticationKeys::rows(),
-            KafkaKeys::rows(),
-            AmqpKeys::rows(),
-            RocketMqKeys::rows(),
         ]
         .concat();
         match self {
@@ -155,21 +146,18 @@ impl ProcessKind {
 fn is_common_broker_key(key: &str) -> bool {
     ServingKeys::is_known(key)
         || OffloadKeys::is_known(key)
-        || MqttKeys::is_known(key)
         || TracingKeys::is_known(key)
         || FunctionKeys::is_known(key)
         || Tls::is_known(key)
         || BrokerClientTls::is_known(key)
         || ClientLimits::is_known(key)
         || AuthenticationKeys::is_known(key)
-        || AmqpKeys::is_known(key)
-        || KafkaKeys::is_known(key)
-        || RocketMqKeys::is_known(key)
 }
 
 /// Raw values by key, with the source of each for error messages.
 #[derive(Debug, Default)]
 pub struct Values {
+    known: KnownKeys,
     process: ProcessKind,
     by_key: BTreeMap<String, Value>,
 }
@@ -259,22 +247,38 @@ struct UnusedKeys<'a> {
 
 impl Values {
     /// Reads the configuration from `file`, the process environment and the `--set` arguments.
-    pub fn read(process: ProcessKind, file: Option<&Path>, sets: &[String]) -> Result<Self, ConfigError> {
+    pub fn read(
+        known: KnownKeys,
+        process: ProcessKind,
+        file: Option<&Path>,
+        sets: &[String],
+    ) -> Result<Self, ConfigError> {
         // Variables that are not valid UTF-8 belong to other programs.
         let environment =
             std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        Self::collect(process, file, environment, sets)
+        Self::collect_known(known, process, file, environment, sets)
     }
 
-    /// Like [`Values::read`], but with an explicit environment, so that tests need not change that of the process.
+    /// Like [`Values::read`] without listeners, and with an explicit environment, so that tests need not change that of
+    /// the process.
     pub fn collect(
         process: ProcessKind,
         file: Option<&Path>,
         environment: impl Iterator<Item = (String, String)>,
         sets: &[String],
     ) -> Result<Self, ConfigError> {
+        Self::collect_known(KnownKeys::default(), process, file, environment, sets)
+    }
+
+    fn collect_known(
+        known: KnownKeys,
+        process: ProcessKind,
+        file: Option<&Path>,
+        environment: impl Iterator<Item = (String, String)>,
+        sets: &[String],
+    ) -> Result<Self, ConfigError> {
         let environment: BTreeMap<String, String> = environment.collect();
-        let mut values = Self { process, by_key: BTreeMap::new() };
+        let mut values = Self { known: known.clone(), process, by_key: BTreeMap::new() };
         if let Some(path) = file {
             let bytes =
                 std::fs::read(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
@@ -289,7 +293,7 @@ impl Values {
         }
         // Pulsar's container images accept variables that are named like a key. Only names with an upper-case letter
         // count: the variables of other programs are never spelled in camel case.
-        let is_key = |name: &str| name.contains(|char: char| char.is_ascii_uppercase()) && pulsar_keys::contains(name);
+        let is_key = |name: &str| name.contains(|char: char| char.is_ascii_uppercase()) && known.contains(name);
         for (name, value) in environment.iter().filter(|(name, _)| is_key(name)) {
             values.insert(name.clone(), value, Source::Variable(name.clone()));
         }
@@ -319,16 +323,20 @@ impl Values {
         self.by_key.insert(key, Value { text: text.trim().to_owned(), source, unset: None });
     }
 
+    fn is_used(&self, key: &str) -> bool {
+        self.known.is_used(self.process, key)
+    }
+
     /// Returns whether the key was explicitly set to `false`; a default does not count.
     fn is_off(&self, key: &str) -> bool {
         self.text(key).is_some_and(|text| text.eq_ignore_ascii_case("false"))
     }
 
     fn check_security_keys(&self) -> Result<(), UnsupportedSecurityKey> {
-        let refused = self.by_key.iter().filter(|(key, _)| !self.process.uses_key(key)).filter_map(|(key, value)| {
+        let refused = self.by_key.iter().filter(|(key, _)| !self.is_used(key)).filter_map(|(key, value)| {
             // An operator who mistypes a security key relies on it just as much, so the most similar known key is
             // checked.
-            let meant = if pulsar_keys::contains(key) { None } else { pulsar_keys::nearest(key) };
+            let meant = if self.known.contains(key) { None } else { pulsar_keys::nearest(key) };
             Some((
                 key,
                 value,
@@ -350,7 +358,7 @@ impl Values {
         Err(UnsupportedSecurityKey { key: key.clone(), from: value.source.clone(), why, without })
     }
 
-    /// Checks that every value is valid for its key.
+    /// Checks that every value is valid for its key, except those of the listeners.
     pub fn check_types(&self) -> Result<(), ConfigError> {
         if self.process != ProcessKind::Proxy {
             TracingKeys::parse(self)?;
@@ -385,6 +393,26 @@ impl Values {
         self.by_key.get(key).map(|value| value.text.as_str())
     }
 
+    pub fn process(&self) -> ProcessKind {
+        self.process
+    }
+
+    /// Returns the error for a value that does not fit those of other keys.
+    pub fn bad_value(&self, key: &'static str, expected: &'static str) -> ConfigError {
+        let value = secrets::redacted(key, self.text(key).unwrap_or_default()).to_owned();
+        ConfigError::BadValue { key, value, from: self.source(key), expected }
+    }
+
+    /// Returns the error for a security key that cannot be enforced. `off` is the value with which it asks for nothing.
+    pub fn unenforced(&self, key: &str, off: &str, why: &str) -> ConfigError {
+        let (from, without) = (self.source(key), format!("{key}={off}"));
+        UnsupportedSecurityKey { key: key.to_owned(), from, why: why.to_owned(), without }.into()
+    }
+
+    fn source(&self, key: &str) -> Source {
+        self.by_key.get(key).map_or(Source::Default, |value| value.source.clone())
+    }
+
     /// Logs warnings about suspicious values and about keys that a broker or proxy does not use. Call it after logging
     /// has started.
     pub fn warn_about_unused_keys(&self) {
@@ -406,10 +434,10 @@ impl Values {
 
     fn unused_keys(&self) -> UnusedKeys<'_> {
         let mut found = UnusedKeys { known: Vec::new(), unknown: Vec::new() };
-        for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| !self.process.uses_key(key)) {
+        for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| !self.is_used(key)) {
             // Pulsar's configuration files ship with hundreds of keys at their default values; those get no warning.
             let is_untouched = matches!(source, Source::File(_)) && pulsar_keys::is_default_value(key, text);
-            if !pulsar_keys::contains(key) {
+            if !self.known.contains(key) {
                 found.unknown.push((key, pulsar_keys::nearest(key)));
             } else if !text.is_empty() && !is_untouched {
                 found.known.push(key);
@@ -424,7 +452,11 @@ impl Values {
         let unknown = self.by_key.iter().filter(|(key, _)| !ProcessKind::Bookie.uses_key(key));
         unknown
             .map(|(key, value)| {
-                (key.as_str(), secrets::redacted(key, &value.text), bookie_ignored::classify(key, &value.text))
+                (
+                    key.as_str(),
+                    secrets::redacted(key, &value.text),
+                    bookie_ignored::classify(&self.known, key, &value.text),
+                )
             })
             .collect()
     }

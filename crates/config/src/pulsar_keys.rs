@@ -5,8 +5,6 @@ use std::sync::LazyLock;
 
 use runtime::HashMap;
 
-use super::kafka_keys::{self, KafkaKeys};
-
 /// One line per key, separated by tabs: the name, then the neutral values, at which the key requests nothing. These are
 /// its default and the values in Pulsar's stock configuration files.
 const TABLE: &str = include_str!("original.tsv");
@@ -20,15 +18,9 @@ static VALUES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
     rows.collect()
 });
 
-/// Returns whether Pulsar, BookKeeper or Kafka-on-Pulsar has this key. Any key with a pass-through prefix counts.
+/// Returns whether Pulsar or BookKeeper has this key. Any key with a pass-through prefix counts.
 pub(crate) fn contains(key: &str) -> bool {
-    VALUES.contains_key(key)
-        || PREFIXES.iter().any(|beginning| key.starts_with(beginning))
-        || super::amqp_keys::contains(key)
-        || KafkaKeys::is_known(key)
-        || kafka_keys::ignored(key).is_some()
-        || super::mqtt_keys::contains(key)
-        || super::rocketmq_keys::contains(key)
+    VALUES.contains_key(key) || PREFIXES.iter().any(|beginning| key.starts_with(beginning))
 }
 
 /// Returns whether `value` is empty, the key's default, or its value in Pulsar's stock configuration files.

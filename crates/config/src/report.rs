@@ -1,19 +1,29 @@
 //! The output of `hulse config`: the effective values, warnings about them, and the description of a key.
 
 use clap::ValueEnum as _;
+use thiserror::Error;
 
 use super::table::text_of;
 use super::{
-    CLUSTER_DYNAMIC_KEYS, IgnoredKey, ProcessKind, UnusedKeys, Value, Values, bookie_ignored, broker_ignored,
-    pulsar_keys, secrets, security_keys,
+    CLUSTER_DYNAMIC_KEYS, IgnoredKey, KnownKeys, ProcessKind, UnusedKeys, Value, Values, bookie_ignored, pulsar_keys,
+    secrets, security_keys,
 };
+
+/// A key that no process knows.
+#[derive(Debug, Error)]
+#[error("{}", no_such_key(.key, *.meant))]
+pub struct UnknownKey {
+    key: String,
+    /// The most similar key that is known.
+    meant: Option<&'static str>,
+}
 
 impl Values {
     /// Returns the effective configuration as the lines of a properties file, grouped under comments that name each
     /// source. Secrets are hidden.
     pub fn effective_lines(&self, with_defaults: bool) -> Vec<String> {
         let mut found = Vec::new();
-        for [key, default, ..] in self.process.rows() {
+        for [key, default, ..] in self.known.rows(self.process) {
             let source = match self.by_key.get(key) {
                 Some(value) => Some(value.source.to_string()),
                 None if with_defaults => None,
@@ -41,7 +51,7 @@ impl Values {
     /// Pulsar does the same.
     pub fn suspicious_values(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| self.process.uses_key(key)) {
+        for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| self.is_used(key)) {
             if text.split_whitespace().any(|word| word.starts_with('#')) {
                 lines.push(format!(
                     "{key} ({source}) has `#` and the text after it in its value: put comments on their own line"
@@ -65,7 +75,7 @@ impl Values {
             return self.ignored_bookie_keys().into_iter().filter_map(line).chain(self.suspicious_values()).collect();
         }
         let UnusedKeys { known, unknown } = self.unused_keys();
-        let known = known.into_iter().map(|key| format!("{key} has no effect: {}", no_effect_reason(key)));
+        let known = known.into_iter().map(|key| format!("{key} has no effect: {}", self.known.no_effect_reason(key)));
         unknown
             .into_iter()
             .map(|(key, meant)| no_such_key(key, meant))
@@ -75,47 +85,51 @@ impl Values {
     }
 }
 
-/// Describes what a key means to each kind of process. Returns an error message if the key is unknown.
-pub fn explain(key: &str) -> Result<String, String> {
-    let mut meanings: Vec<(Vec<&str>, String)> = Vec::new();
-    for process in ProcessKind::value_variants() {
-        let Some([_, default, unit, meaning]) = process.rows().into_iter().find(|row| row[0] == key) else { continue };
-        let mut text = format!("{meaning}\n    default: {}", if default.is_empty() { "empty" } else { default });
-        if !unit.is_empty() {
-            text += &format!("\n    unit: {unit}");
+impl KnownKeys {
+    /// Describes what a key means to each kind of process.
+    pub fn explain(&self, key: &str) -> Result<String, UnknownKey> {
+        let mut meanings: Vec<(Vec<&str>, String)> = Vec::new();
+        for process in ProcessKind::value_variants() {
+            let Some([_, default, unit, meaning]) = self.rows(*process).into_iter().find(|row| row[0] == key) else {
+                continue;
+            };
+            let mut text = format!("{meaning}\n    default: {}", if default.is_empty() { "empty" } else { default });
+            if !unit.is_empty() {
+                text += &format!("\n    unit: {unit}");
+            }
+            if matches!(process, ProcessKind::Standalone | ProcessKind::Broker) && CLUSTER_DYNAMIC_KEYS.contains(&key) {
+                text += "\n    can be changed at runtime: hulse admin brokers update-dynamic-config";
+            }
+            match meanings.iter_mut().find(|(_, known)| *known == text) {
+                Some((processes, _)) => processes.push(process.name()),
+                None => meanings.push((vec![process.name()], text)),
+            }
         }
-        if matches!(process, ProcessKind::Standalone | ProcessKind::Broker) && CLUSTER_DYNAMIC_KEYS.contains(&key) {
-            text += "\n    can be changed at runtime: hulse admin brokers update-dynamic-config";
+        if !meanings.is_empty() {
+            let part = |(processes, text): &(Vec<&str>, String)| format!("\n  {}: {text}", processes.join(", "));
+            return Ok(format!("{key}{}", meanings.iter().map(part).collect::<String>()));
         }
-        match meanings.iter_mut().find(|(_, known)| *known == text) {
-            Some((processes, _)) => processes.push(process.name()),
-            None => meanings.push((vec![process.name()], text)),
+        if !self.contains(key) {
+            return Err(UnknownKey { key: key.to_owned(), meant: pulsar_keys::nearest(key) });
         }
+        Ok(match security_keys::refusal(key, "anything", |_| false) {
+            Some(refusal) => format!("{key}\n  prevents startup if set: {}", refusal.why),
+            None => format!("{key}\n  has no effect: {}", self.no_effect_reason(key)),
+        })
     }
-    if !meanings.is_empty() {
-        let part = |(processes, text): &(Vec<&str>, String)| format!("\n  {}: {text}", processes.join(", "));
-        return Ok(format!("{key}{}", meanings.iter().map(part).collect::<String>()));
-    }
-    if !pulsar_keys::contains(key) {
-        return Err(no_such_key(key, pulsar_keys::nearest(key)));
-    }
-    Ok(match security_keys::refusal(key, "anything", |_| false) {
-        Some(refusal) => format!("{key}\n  prevents startup if set: {}", refusal.why),
-        None => format!("{key}\n  has no effect: {}", no_effect_reason(key)),
-    })
-}
 
-fn no_effect_reason(key: &str) -> String {
-    let others: Vec<&str> =
-        ProcessKind::value_variants().iter().filter(|of| of.uses_key(key)).map(|of| of.name()).collect();
-    if !others.is_empty() {
-        return format!("it is used only by `hulse {}`", others.join("`, `hulse "));
+    fn no_effect_reason(&self, key: &str) -> String {
+        let others: Vec<&str> =
+            ProcessKind::value_variants().iter().filter(|of| self.is_used(**of, key)).map(|of| of.name()).collect();
+        if !others.is_empty() {
+            return format!("it is used only by `hulse {}`", others.join("`, `hulse "));
+        }
+        let bookie_reason = match bookie_ignored::classify(self, key, "") {
+            IgnoredKey::NotNeeded(bookie_ignored::NOT_FOR_BOOKIES) | IgnoredKey::Unknown(_) => None,
+            IgnoredKey::NotNeeded(why) | IgnoredKey::Unsupported(why) => Some(why),
+        };
+        bookie_reason.or(self.ignored(key)).unwrap_or("this version of Hulse does not support the key").to_owned()
     }
-    let bookie_reason = match bookie_ignored::classify(key, "") {
-        IgnoredKey::NotNeeded(bookie_ignored::NOT_FOR_BOOKIES) | IgnoredKey::Unknown(_) => None,
-        IgnoredKey::NotNeeded(why) | IgnoredKey::Unsupported(why) => Some(why),
-    };
-    bookie_reason.or(broker_ignored::reason(key)).unwrap_or("this version of Hulse does not support the key").to_owned()
 }
 
 fn no_such_key(key: &str, meant: Option<&str>) -> String {
@@ -185,7 +199,7 @@ mod tests {
             ("tlsEnabledWithKeyStore", Ok("prevents startup if set: key stores")),
             ("bookiePrt", Err("unknown key bookiePrt; did you mean bookiePort?")),
         ] {
-            match (explain(key), expected) {
+            match (KnownKeys::default().explain(key).map_err(|error| error.to_string()), expected) {
                 (Ok(text), Ok(part)) | (Err(text), Err(part)) => assert!(text.contains(part), "{text}"),
                 (found, _) => panic!("{key}: {found:?}"),
             }
@@ -205,36 +219,5 @@ mod tests {
                 assert_eq!(listed, usize::from(of.uses_key(key)), "{key} of {}", of.name());
             }
         }
-    }
-
-    #[test]
-    fn the_page_of_keys_is_current() {
-        let [standalone, broker] = [ProcessKind::Standalone, ProcessKind::Broker].map(ProcessKind::rows);
-        let (both, alone): (Vec<_>, Vec<_>) = standalone.into_iter().partition(|row| broker.contains(row));
-        let clustered = broker.into_iter().filter(|row| !both.contains(row)).collect();
-        let mut page = "# Configuration keys\n\nThis page lists every configuration key that Hulse supports. It is generated from the source code. \
-            [Configuration](configuration.md) explains how to set keys.\nKeys marked with ↻ can be changed while a broker runs \
-            (`hulse admin brokers update-dynamic-config`).\n"
-            .to_owned();
-        for (title, rows, changing) in [
-            ("`hulse standalone` and `hulse broker`", both, crate::DYNAMIC_KEYS),
-            ("`hulse standalone` only", alone, &[]),
-            ("`hulse broker` only", clustered, CLUSTER_DYNAMIC_KEYS.as_slice()),
-            ("`hulse bookie` and `hulse autorecovery`", ProcessKind::Bookie.rows(), &[]),
-            ("`hulse proxy`", ProcessKind::Proxy.rows(), &[]),
-        ] {
-            page += &format!("\n## {title}\n\n| Key | Default | Unit | Description |\n|--|--|--|--|\n");
-            for [key, default, unit, meaning] in rows {
-                let mark = if changing.contains(&key) { " ↻" } else { "" };
-                let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
-                page += &format!("| `{key}`{mark} | {default} | {unit} | {} |\n", meaning.replace('|', "\\|"));
-            }
-        }
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/keys.md");
-        if std::env::var_os("WRITE_DOCS").is_some() {
-            std::fs::write(path, &page).unwrap();
-        }
-        let is_current = std::fs::read_to_string(path).unwrap() == page;
-        assert!(is_current, "docs/keys.md is not current: run this test with WRITE_DOCS=1");
     }
 }

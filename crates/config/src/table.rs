@@ -4,10 +4,10 @@ use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs};
 use std::ops::Deref;
 
 use super::secrets::redacted;
-use super::{ConfigError, Source, Values};
+use super::{ConfigError, Values};
 
 /// The type of a configuration value: how it is parsed, and a description of the valid values for error messages.
-pub(crate) trait Parse: Sized {
+pub trait Parse: Sized {
     const EXPECTED: &'static str;
     fn parse(text: &str) -> Option<Self>;
 }
@@ -142,6 +142,7 @@ impl Parse for Optional {
 ///
 /// The description is printed by `hulse config explain` and `hulse keys` and goes into `docs/keys.md`, so it must make
 /// sense on its own.
+#[macro_export]
 macro_rules! keys {
     ($(#[$of:meta])* $table:ident; $($name:literal $field:ident: $type:ty = $default:literal, $unit:literal, $meaning:literal;)*) => {
         $(#[$of])*
@@ -155,11 +156,10 @@ macro_rules! keys {
         impl $table {
             /// Parses the keys from `values`. A key that is not set gets its default.
             pub fn parse(values: &$crate::Values) -> Result<Self, $crate::ConfigError> {
-                use $crate::secrets::redacted;
-                use $crate::table::{parse_one, text_of};
+                use $crate::table::{parse_one, shown};
                 Ok(Self {
                     $($field: parse_one(values, $name, $default)?,)*
-                    runtime: vec![$(($name, redacted($name, text_of(values, $name, $default)).to_owned())),*],
+                    runtime: vec![$(($name, shown(values, $name, $default))),*],
                 })
             }
 
@@ -185,7 +185,7 @@ macro_rules! keys {
         }
     };
 }
-pub(crate) use keys;
+pub use keys;
 
 /// Formats rows of key, default, unit and description as aligned columns under a header line.
 pub fn format_table(rows: &[[&str; 4]]) -> String {
@@ -202,10 +202,16 @@ pub(crate) fn text_of<'a>(values: &'a Values, key: &str, default: &'a str) -> &'
     values.text(key).filter(|text| !text.is_empty()).unwrap_or(default)
 }
 
-pub(crate) fn parse_one<T: Parse>(values: &Values, key: &'static str, default: &str) -> Result<T, ConfigError> {
+/// Returns the value of a key as it may be shown: a secret is hidden.
+pub fn shown(values: &Values, key: &str, default: &str) -> String {
+    redacted(key, text_of(values, key, default)).to_owned()
+}
+
+/// Parses the value of a key, or `default` if it is unset or empty.
+pub fn parse_one<T: Parse>(values: &Values, key: &'static str, default: &str) -> Result<T, ConfigError> {
     let text = text_of(values, key, default);
     let given = values.by_key.get(key);
-    let from = || given.map_or(Source::Default, |value| value.source.clone());
+    let from = || values.source(key);
     if let Some(variable) = given.and_then(|value| value.unset.clone()) {
         return Err(ConfigError::Unset { key, from: from(), variable });
     }

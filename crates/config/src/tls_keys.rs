@@ -4,7 +4,7 @@
 use super::authentication_keys::AuthenticationConfig;
 use super::limit_keys::ClientLimits;
 use super::table::{Parse, keys};
-use super::{ConfigError, KafkaConfig, Values};
+use super::{ConfigError, Values};
 
 /// A port, or `None` if the value is empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,10 +93,6 @@ pub struct ListenerConfig {
     pub limits: ClientLimits,
     pub authentication: AuthenticationConfig,
     pub broker_client_tls: BrokerClientTls,
-    pub amqp: super::AmqpKeys,
-    pub kafka: KafkaConfig,
-    pub mqtt: super::MqttKeys,
-    pub rocketmq: super::RocketMqKeys,
     /// Whether the plaintext binary-protocol port is open. As in Pulsar, `brokerServicePort=` leaves only the TLS port
     /// open.
     pub has_plaintext_port: bool,
@@ -116,10 +112,6 @@ impl ListenerConfig {
             limits,
             authentication: AuthenticationConfig::parse(values)?,
             broker_client_tls: BrokerClientTls::parse(values)?,
-            amqp: super::AmqpKeys::parse(values)?,
-            kafka: KafkaConfig::parse(values)?,
-            mqtt: super::MqttKeys::checked(values)?,
-            rocketmq: super::RocketMqKeys::parse(values)?,
         })
     }
 }

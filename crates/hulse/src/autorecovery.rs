@@ -13,6 +13,7 @@ use hulse_config::{Bookie as Keys, ProcessKind, Values};
 use tracing::info;
 
 use crate::bookie::{ClusterSettings, HttpPorts, log_ignored_keys, process_metrics, remote_config};
+use crate::listeners;
 use crate::process::{self, AnyError, Log, ShutdownSignal};
 use crate::recovery_daemon::{self, BookieDecommissioner};
 
@@ -30,7 +31,7 @@ pub(crate) struct Args {
 
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
-    let values = Values::read(ProcessKind::Bookie, args.conf.as_deref(), &args.sets)?;
+    let values = Values::read(listeners::known_keys(), ProcessKind::Bookie, args.conf.as_deref(), &args.sets)?;
     let keys = Keys::parse(&values)?;
     args.log.start();
     log_ignored_keys(&values);

@@ -46,7 +46,7 @@ pub(crate) use self::web::{HttpPorts, process_metrics};
 use crate::machine::{Machine, RealMachine};
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
 use crate::recovery_daemon::BookieDecommissioner;
-use crate::{recovery_daemon, recovery_report, tracer};
+use crate::{listeners, recovery_daemon, recovery_report, tracer};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -108,7 +108,7 @@ pub(crate) fn configure(
     args: &Args,
     machine: &dyn Machine,
 ) -> Result<impl AsyncFnOnce(ShutdownSignal) -> Result<(), AnyError>, AnyError> {
-    let values = Values::read(ProcessKind::Bookie, args.conf.as_deref(), &args.sets)?;
+    let values = Values::read(listeners::known_keys(), ProcessKind::Bookie, args.conf.as_deref(), &args.sets)?;
     let keys = Keys::parse(&values)?;
     let tracing = TracingKeys::parse(&values)?;
     Ok(async move |shutdown| {

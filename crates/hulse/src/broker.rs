@@ -17,8 +17,7 @@ use bookie_server::identity::{IdentityError, IdentitySettings, ThisMachine};
 use clap::Parser;
 use hulse_config::memory::Budget;
 use hulse_config::{
-    BookieTls, Cluster, Host, ListenerConfig, LoadBalancerKeys, OffloadKeys, ProcessKind, ServingKeys, TracingKeys,
-    Values,
+    BookieTls, Cluster, Host, LoadBalancerKeys, OffloadKeys, ProcessKind, ServingKeys, TracingKeys, Values,
 };
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
 use runtime::TaskKind;
@@ -26,8 +25,9 @@ use tracing::info;
 
 use self::settings::ClusterSettings;
 use self::stores::Stores;
-use crate::frontend::{self, Deployment, Frontend, Ports};
+use crate::frontend::{self, Deployment, Frontend, PortConfig, Ports};
 use crate::functions::FunctionsConfig;
+use crate::listeners;
 use crate::logging::Console;
 use crate::machine::{Machine, RealMachine};
 use crate::offloading::{self, Offloading};
@@ -74,17 +74,17 @@ pub(crate) fn configure(
     args: &Args,
     machine: &dyn Machine,
 ) -> Result<impl AsyncFnOnce(ShutdownSignal) -> Result<(), AnyError>, AnyError> {
-    let mut values = Values::read(ProcessKind::Broker, args.conf.as_deref(), &args.sets)?;
+    let mut values = Values::read(listeners::known_keys(), ProcessKind::Broker, args.conf.as_deref(), &args.sets)?;
     let functions =
         FunctionsConfig::read(&mut values, args.functions_worker_conf.as_deref(), args.conf.as_deref(), None)?;
-    let (serving, keys, listener_config) =
-        (ServingKeys::parse(&values)?, Cluster::parse(&values)?, ListenerConfig::parse(&values)?);
+    let (serving, keys, port_config) =
+        (ServingKeys::parse(&values)?, Cluster::parse(&values)?, PortConfig::parse(&values)?);
     let bookie_tls = BookieTls::parse(&values)?;
     let feature_keys =
         (OffloadKeys::parse(&values)?, LoadBalancerKeys::parse(&values)?, functions, TracingKeys::parse(&values)?);
     Ok(async move |shutdown| {
         values.warn_about_unused_keys();
-        serve(args, &serving, &keys, (&listener_config, &bookie_tls), &feature_keys, machine, shutdown).await
+        serve(args, &serving, &keys, (&port_config, &bookie_tls), &feature_keys, machine, shutdown).await
     })
 }
 
@@ -93,14 +93,14 @@ pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     ClusterSettings::from_keys(&Cluster::parse(values)?)?;
     outbound_tls::to_bookies(&BookieTls::parse(values)?)?;
     offloading::config(&OffloadKeys::parse(values)?)?;
-    frontend::check(&ServingKeys::parse(values)?, &ListenerConfig::parse(values)?)
+    frontend::check(&ServingKeys::parse(values)?, &PortConfig::parse(values)?)
 }
 
 async fn serve(
     args: &Args,
     serving: &ServingKeys,
     keys: &Cluster,
-    (listener_config, bookie_tls): (&ListenerConfig, &BookieTls),
+    (port_config, bookie_tls): (&PortConfig, &BookieTls),
     (offload_keys, load_balancer, functions, tracing): &(OffloadKeys, LoadBalancerKeys, FunctionsConfig, TracingKeys),
     machine: &dyn Machine,
     shutdown: ShutdownSignal,
@@ -108,7 +108,7 @@ async fn serve(
     let cluster_settings = ClusterSettings::from_keys(keys)?;
     let tls_to_bookies = outbound_tls::to_bookies(bookie_tls)?;
     let (offloading, budget) = Offloading::new(offload_keys, Budget::divide(args.limit.memory_limit))?;
-    let ports = Ports::bind(keys.bind_address.0, serving, listener_config)?;
+    let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
     let host = advertised_host(&keys.advertised_address, ports.address)?;
     let stores = Stores::connect(&cluster_settings, keys, machine).await?;
     stores.check_cluster(&cluster_settings).await?;
@@ -147,14 +147,7 @@ async fn serve(
         bookies: Vec::new(),
         runtime: [
             &serving.runtime[..],
-            &listener_config.tls.runtime,
-            &listener_config.broker_client_tls.runtime,
-            &listener_config.limits.runtime,
-            &listener_config.amqp.runtime,
-            &listener_config.kafka.keys.runtime,
-            &listener_config.rocketmq.runtime,
-            &listener_config.authentication.keys.runtime,
-            &listener_config.mqtt.runtime,
+            &port_config.runtime(),
             &bookie_tls.runtime,
             &offload_keys.runtime,
             &load_balancer.runtime,

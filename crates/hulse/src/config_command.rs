@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use hulse_config::{ProcessKind, Values};
 
 use crate::process::AnyError;
-use crate::{bookie, broker, proxy, standalone};
+use crate::{bookie, broker, listeners, proxy, standalone};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -48,12 +48,10 @@ pub(crate) fn run(command: Command) -> Result<(), AnyError> {
     let text = match command {
         Command::Show { given, all } => {
             let values = given.read()?;
-            values.check_types()?;
             values.effective_lines(all).join("\n")
         }
         Command::Check { given, strict } => {
             let values = given.read()?;
-            values.check_types()?;
             match given.process {
                 ProcessKind::Standalone => standalone::check(&values)?,
                 ProcessKind::Broker => broker::check(&values)?,
@@ -65,20 +63,63 @@ pub(crate) fn run(command: Command) -> Result<(), AnyError> {
             }
             format!("`hulse {}` accepts this configuration", given.process.name())
         }
-        Command::Explain { key } => hulse_config::explain(&key)?,
+        Command::Explain { key } => listeners::known_keys().explain(&key)?,
     };
     cli_tools::print_line(&text);
     Ok(())
 }
 
 impl ConfigSources {
-    /// Reads the configuration and prints its warnings right away, because a mistyped key may be the cause of a later
-    /// error.
+    /// Reads the configuration and checks each value. The warnings are printed first, because a mistyped key may be the
+    /// cause of an error.
     fn read(&self) -> Result<Values, AnyError> {
-        let values = Values::read(self.process, self.conf.as_deref(), &self.sets)?;
+        let values = Values::read(listeners::known_keys(), self.process, self.conf.as_deref(), &self.sets)?;
         for warning in values.warnings() {
             cli_tools::print_error(&format!("warning: {warning}"));
         }
+        values.check_types()?;
+        if self.process.has_listeners() {
+            listeners::Listeners::parse(&values)?;
+        }
         Ok(values)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hulse_config::{CLUSTER_DYNAMIC_KEYS, DYNAMIC_KEYS};
+
+    use super::*;
+
+    #[test]
+    fn the_page_of_keys_is_current() {
+        let known = listeners::known_keys();
+        let [standalone, broker] = [ProcessKind::Standalone, ProcessKind::Broker].map(|process| known.rows(process));
+        let (both, alone): (Vec<_>, Vec<_>) = standalone.into_iter().partition(|row| broker.contains(row));
+        let clustered = broker.into_iter().filter(|row| !both.contains(row)).collect();
+        let mut page = "# Configuration keys\n\nThis page lists every configuration key that Hulse supports. It is generated from the source code. \
+            [Configuration](configuration.md) explains how to set keys.\nKeys marked with ↻ can be changed while a broker runs \
+            (`hulse admin brokers update-dynamic-config`).\n"
+            .to_owned();
+        for (title, rows, changing) in [
+            ("`hulse standalone` and `hulse broker`", both, DYNAMIC_KEYS),
+            ("`hulse standalone` only", alone, &[]),
+            ("`hulse broker` only", clustered, CLUSTER_DYNAMIC_KEYS.as_slice()),
+            ("`hulse bookie` and `hulse autorecovery`", known.rows(ProcessKind::Bookie), &[]),
+            ("`hulse proxy`", known.rows(ProcessKind::Proxy), &[]),
+        ] {
+            page += &format!("\n## {title}\n\n| Key | Default | Unit | Description |\n|--|--|--|--|\n");
+            for [key, default, unit, meaning] in rows {
+                let mark = if changing.contains(&key) { " ↻" } else { "" };
+                let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
+                page += &format!("| `{key}`{mark} | {default} | {unit} | {} |\n", meaning.replace('|', "\\|"));
+            }
+        }
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/keys.md");
+        if std::env::var_os("WRITE_DOCS").is_some() {
+            std::fs::write(path, &page).unwrap();
+        }
+        let is_current = std::fs::read_to_string(path).unwrap() == page;
+        assert!(is_current, "docs/keys.md is not current: run this test with WRITE_DOCS=1");
     }
 }

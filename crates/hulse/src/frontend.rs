@@ -13,8 +13,8 @@ use broker::{Broker, BrokerConfig, DynamicSettings, Listener, SettingOverrides, 
 use client::{ClientOptions, UrlError};
 use hulse_config::memory::Budget;
 use hulse_config::{
-    CLUSTER_DYNAMIC_KEYS, DYNAMIC_KEYS, ListenerAuthentication, ListenerConfig, LoadBalancerKeys, OwnCredentialsError,
-    ServingKeys, TracingKeys,
+    CLUSTER_DYNAMIC_KEYS, ConfigError, DYNAMIC_KEYS, ListenerAuthentication, ListenerConfig, LoadBalancerKeys,
+    OwnCredentialsError, ServingKeys, TracingKeys, Values,
 };
 use managed_ledger::Context;
 use network::{ConnectionLimits, Network};
@@ -28,21 +28,26 @@ use tokio::task::JoinHandle;
 use tracing::warn;
 use websocket::WebSockets;
 
-use crate::amqp::{self, AmqpPorts};
 use crate::functions::{self, FunctionsConfig};
-use crate::kafka::{self, KafkaPortError, KafkaPorts};
-use crate::mqtt::{self, MqttPortError, MqttPorts};
+use crate::listeners::{
+    Binding, BoundListeners, CheckedListeners, ListenerError, Listeners, RunningListeners, Services,
+};
 use crate::offloading::Offloading;
 use crate::outbound_tls::{self, OutboundTlsError};
 use crate::process::{self, AnyError};
-use crate::protocol_ports::{ListenError, Served};
-use crate::rocketmq::{self, RocketMqPortError, RocketMqPorts};
 use crate::samples;
 use crate::tls_ports::{self, TlsPortError};
 use crate::tracer::{self, SpanExport};
 
 /// The Pulsar version that is reported to clients.
 const PULSAR_VERSION: &str = "4.0.1";
+
+/// The configuration of all ports of a broker.
+pub(crate) struct PortConfig {
+    /// The ports for Pulsar's protocol and HTTP, and what the other protocols share with them.
+    common: ListenerConfig,
+    protocols: Listeners,
+}
 
 /// Ports that are bound but not served yet.
 pub(crate) struct Ports {
@@ -58,10 +63,7 @@ pub(crate) struct Ports {
     named: BTreeMap<String, Vec<Port>>,
     /// The additional HTTP and HTTPS ports of `bindAddresses`.
     extra_web: Vec<(BoundPort, Option<ServerTls>)>,
-    amqp: AmqpPorts,
-    kafka: KafkaPorts,
-    mqtt: MqttPorts,
-    rocketmq: RocketMqPorts,
+    protocols: BoundListeners,
     web_limits: admin::Limits,
     origins: admin::OriginCheck,
     /// The limit on binary-protocol connections that have not completed their handshake. `None` means no limit.
@@ -90,13 +92,7 @@ pub(crate) enum PortError {
     #[error(transparent)]
     Tls(#[from] TlsPortError),
     #[error(transparent)]
-    Protocol(#[from] ListenError),
-    #[error(transparent)]
-    Kafka(#[from] KafkaPortError),
-    #[error(transparent)]
-    Mqtt(#[from] MqttPortError),
-    #[error(transparent)]
-    RocketMq(#[from] RocketMqPortError),
+    Protocol(#[from] ListenerError),
     #[error("cannot set up client authentication")]
     Authentication(#[from] BadSettings),
     #[error("cannot load the credentials with which this broker authenticates to other brokers")]
@@ -138,7 +134,7 @@ pub(crate) struct Frontend {
     pub(crate) broker: Broker,
     listeners: Vec<PulsarListener>,
     /// The listeners of the other protocols.
-    protocols: Vec<Served>,
+    protocols: RunningListeners,
     /// The task that serves the HTTP ports.
     web: JoinHandle<()>,
     stop_web: oneshot::Sender<()>,
@@ -152,30 +148,46 @@ pub(crate) struct Frontend {
 struct PortSecurity {
     pulsar_tls: Option<ServerTls>,
     web_tls: Option<ServerTls>,
+    protocols: CheckedListeners,
     authentication: ListenerAuthentication,
     between_brokers: ClientOptions,
 }
 
+impl PortConfig {
+    pub(crate) fn parse(values: &Values) -> Result<PortConfig, ConfigError> {
+        Ok(PortConfig { common: ListenerConfig::parse(values)?, protocols: Listeners::parse(values)? })
+    }
+
+    /// Returns each key with its value. Secrets are hidden.
+    pub(crate) fn runtime(&self) -> Vec<(&'static str, String)> {
+        let ListenerConfig { tls, broker_client_tls, limits, authentication, .. } = &self.common;
+        let protocols = self.protocols.runtime();
+        [&tls.runtime[..], &broker_client_tls.runtime, &limits.runtime, &authentication.keys.runtime, &protocols]
+            .concat()
+    }
+}
+
 impl PortSecurity {
-    fn new(keys: &ServingKeys, listener_config: &ListenerConfig) -> Result<PortSecurity, PortError> {
+    fn new(keys: &ServingKeys, config: &PortConfig) -> Result<PortSecurity, PortError> {
+        let listener_config = &config.common;
         let additional = &keys.bind_addresses.0;
         let is_advertised = |name| keys.advertised_listeners.by_name.contains_key(name);
         if let Some(port) = additional.iter().find(|port| !port.is_web && !is_advertised(&port.listener)) {
             return Err(PortError::NotAdvertised { listener: port.listener.clone() });
         }
         let additional_tls = || additional.iter().filter(|port| port.is_tls);
-        kafka::check(listener_config)?;
-        rocketmq::check(keys, listener_config)?;
-        let for_pulsar = kafka::needs_tls(listener_config)
-            || rocketmq::needs_tls(listener_config)
+        let protocols = config.protocols.check(keys, listener_config)?;
+        let for_pulsar = protocols.need_shared_certificates()
             || listener_config.tls.broker_service_port_tls.0.is_some()
-            || amqp::needs_tls(listener_config)
             || additional_tls().any(|port| !port.is_web);
         let for_web =
             listener_config.limits.web_service_port_tls.0.is_some() || additional_tls().any(|port| port.is_web);
-        let for_mqtt = mqtt::server_tls(listener_config)?.is_some();
-        tls_ports::check_tls_port_exists(&listener_config.tls, for_pulsar || for_web || for_mqtt)?;
+        tls_ports::check_tls_port_exists(
+            &listener_config.tls,
+            for_pulsar || for_web || protocols.have_own_certificates(),
+        )?;
         Ok(PortSecurity {
+            protocols,
             authentication: listener_config.authentication.listener_authentication()?,
             between_brokers: outbound_tls::to_brokers(
                 &listener_config.broker_client_tls,
@@ -190,14 +202,10 @@ impl PortSecurity {
 impl Ports {
     /// Binds all ports. Call this before opening the storage, so that a port conflict fails before a lengthy log
     /// recovery.
-    pub(crate) fn bind(
-        address: IpAddr,
-        keys: &ServingKeys,
-        listener_config: &ListenerConfig,
-    ) -> Result<Ports, PortError> {
-        let max_files = process::max_open_files();
-        let PortSecurity { pulsar_tls, web_tls, authentication, between_brokers } =
-            PortSecurity::new(keys, listener_config)?;
+    pub(crate) fn bind(address: IpAddr, keys: &ServingKeys, config: &PortConfig) -> Result<Ports, PortError> {
+        let (listener_config, max_files) = (&config.common, process::max_open_files());
+        let PortSecurity { pulsar_tls, web_tls, protocols, authentication, between_brokers } =
+            PortSecurity::new(keys, config)?;
         let bind_plaintext = || listen(address, keys.broker_service_port, "brokerServicePort");
         let bind_plaintext_web = || listen(address, keys.web_service_port, "webServicePort");
         let bind_tls = |port: Option<u16>, key, tls: &Option<ServerTls>| -> Result<_, PortError> {
@@ -213,10 +221,8 @@ impl Ports {
             web_tls: bind_tls(listener_config.limits.web_service_port_tls.0, "webServicePortTls", &web_tls)?,
             named: BTreeMap::new(),
             extra_web: Vec::new(),
-            amqp: AmqpPorts::bind(listener_config, pulsar_tls.as_ref())?,
-            kafka: KafkaPorts::bind(keys, listener_config, pulsar_tls.as_ref())?,
-            mqtt: MqttPorts::bind(address, listener_config)?,
-            rocketmq: RocketMqPorts::bind(keys, listener_config, pulsar_tls.as_ref())?,
+            protocols: protocols
+                .bind(&Binding { address, serving: keys, config: listener_config }, pulsar_tls.as_ref())?,
             web_limits: listener_config.limits.http_limits(max_files),
             origins: crate::origins::for_clients(listener_config),
             max_half_open: listener_config.limits.half_open(max_files),
@@ -237,8 +243,8 @@ impl Ports {
 }
 
 /// Runs the configuration checks of [`Ports::bind`] and [`Frontend::open`] without binding any port.
-pub(crate) fn check(keys: &ServingKeys, listener_config: &ListenerConfig) -> Result<(), AnyError> {
-    PortSecurity::new(keys, listener_config)?;
+pub(crate) fn check(keys: &ServingKeys, config: &PortConfig) -> Result<(), AnyError> {
+    PortSecurity::new(keys, config)?;
     hulse_config::first_listener(keys)?;
     Ok(())
 }
@@ -285,15 +291,9 @@ impl Frontend {
         let Deployment { host, is_standalone, transactions, web_sockets, offloading, load_balancer, .. } = deployment;
         let (offload, has_topic_metrics) = (offloading.defaults.clone(), keys.expose_topic_level_metrics);
         let addresses = keys.bind_addresses.0.iter().map(|port| port.address.ip()).chain([ports.address]);
-        let addresses = addresses.chain(ports.mqtt.addresses());
-        let addresses = addresses.chain(ports.rocketmq.addresses());
-        let addresses = addresses.chain(ports.amqp.addresses());
-        let is_loopback = ports.kafka.addresses().chain(addresses.clone()).all(|address| address.is_loopback());
-        let unauthenticated_address = ports
-            .kafka
-            .addresses()
-            .chain(addresses)
-            .rfind(|address| ports.authentication.is_none() && !address.is_loopback());
+        let exposed = ports.protocols.addresses().chain(addresses).filter(|address| !address.is_loopback()).last();
+        let (is_loopback, unauthenticated_address) =
+            (exposed.is_none(), exposed.filter(|_| ports.authentication.is_none()));
         let url = |scheme: &str, listener: Option<&BoundPort>| {
             let port = listener.map(BoundPort::local_addr).transpose()?.map(|address| address.port());
             Ok::<_, std::io::Error>(port.map(|port| format!("{scheme}://{host}:{port}")))
@@ -332,8 +332,7 @@ impl Frontend {
             ..hulse_config::broker_config(keys, &budget)
         };
         let broker = Broker::start(configure(keys, load_balancer.as_ref()), storage.clone()).await?;
-        broker.on_deletion(amqp_listener::delete_nodes);
-        broker.on_deletion(kafka_listener::delete_nodes);
+        ports.protocols.follow_deletions(&broker);
         on_initialized();
         let worker = deployment.functions.embedded(functions::Host {
             broker: &broker,
@@ -368,14 +367,19 @@ impl Frontend {
             admin_authentication.as_ref(),
             broker.is_authorization_enabled(),
         )?;
-        let authenticator = pulsar_authentication.as_ref().map(|pulsar| pulsar.authenticator.clone());
-        let to_brokers = &ports.between_brokers;
-        let rocketmq = ports.rocketmq.serve(&network, &storage, &host, keys, authenticator.clone(), to_brokers).await?;
-        let mqtt = ports.mqtt.serve(&network, &storage, &host, to_brokers.tls.clone(), authenticator.clone()).await?;
-        let amqp = ports.amqp.serve(&network, &storage, authenticator.clone())?;
-        let kafka = ports.kafka.serve(&network, &storage, &host, keys, &budget, authenticator).await?;
-        let protocols: Vec<Served> = [amqp, kafka, mqtt, rocketmq].into_iter().flatten().collect();
-        let protocol_samples: Vec<_> = protocols.iter().map(|served| served.samples.clone()).collect();
+        let origins = ports.origins.with_hosts([&*host]);
+        let services = Services {
+            network: &network,
+            budget: &budget,
+            storage: &storage,
+            serving: keys,
+            host: &host,
+            authenticator: pulsar_authentication.as_ref().map(|pulsar| &pulsar.authenticator),
+            to_brokers: &ports.between_brokers,
+            origins: &origins,
+        };
+        let protocols = ports.protocols.serve(&services).await?;
+        let protocol_samples = protocols.samples_source();
         let pulsar_config = PulsarListenerConfig {
             text_limits: ports.text_limits,
             authentication: pulsar_authentication,
@@ -398,7 +402,6 @@ impl Frontend {
         let sockets = web_sockets
             .then(|| sockets(keys, &budget, broker.config(), listeners[0].local_port(), options))
             .transpose()?;
-        let origins = ports.origins.with_hosts([&*host]);
         let listener_stats: Vec<_> = listeners.iter().map(PulsarListener::stats_source).collect();
         let settings = Settings {
             is_console_local_only: admin_authentication.is_none() && !deployment.is_console_open,
@@ -427,7 +430,7 @@ impl Frontend {
             let connections = samples::sums(listener_stats.iter().map(|stats| samples::connections(&stats(), &host)));
             connections
                 .into_iter()
-                .chain(protocol_samples.iter().flat_map(|samples| samples()))
+                .chain(protocol_samples())
                 .chain(more_samples())
                 .chain(tracer::samples())
                 .chain(offloading.samples(has_topic_metrics))
@@ -468,7 +471,7 @@ impl Frontend {
         let secured = secured.map_or_else(String::new, |secured| format!("\n            {secured}"));
         cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
         cli_tools::print_line(&format!("  clients   {url}{secured}\n  REST      {web}\n  {more}"));
-        self.protocols.iter().for_each(Served::announce);
+        self.protocols.announce();
         if let Some(address) = self.unauthenticated_address {
             cli_tools::print_line(&format!("  WARNING   {address} is OPEN: {UNAUTHENTICATED_WARNING}"));
             if self.worker.is_some() {
@@ -500,9 +503,7 @@ impl Frontend {
             for listener in listeners {
                 listener.stop().await;
             }
-            for served in protocols {
-                served.stop.await;
-            }
+            protocols.stop().await;
             let _ = stop_web.send(());
             broker.shutdown().await;
         })

@@ -24,7 +24,7 @@ use tracing::{info, warn};
 use x509_cert::der::Decode as _;
 
 use crate::process::{self, AnyError, Log, ShutdownSignal};
-use crate::{frontend, origins, outbound_tls, tls_ports};
+use crate::{frontend, listeners, origins, outbound_tls, tls_ports};
 
 pub(crate) const OPEN_TO_ALL: &str = "  WARNING   anyone who can reach this address can run code on this machine: \
     set authenticationEnabled=true, or bindAddress=127.0.0.1";
@@ -333,10 +333,10 @@ fn reachable(bound: SocketAddr) -> SocketAddr {
 
 /// Runs `hulse functions-worker` until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
-    let mut values = Values::read(ProcessKind::Broker, None, &args.sets)?;
+    let mut values = Values::read(listeners::known_keys(), ProcessKind::Broker, None, &args.sets)?;
     let mut unused =
         args.conf.as_deref().map(|file| values.add_worker_file(file, true)).transpose()?.unwrap_or_default();
-    let is_used = |key: &str| WorkerKeys::is_known(key) || ProcessKind::Broker.rows().iter().any(|row| row[0] == key);
+    let is_used = |key: &str| WorkerKeys::is_known(key) || listeners::known_keys().is_used(ProcessKind::Broker, key);
     unused.extend(
         args.sets.iter().filter_map(|set| set.split('=').next()).filter(|key| !is_used(key)).map(str::to_owned),
     );

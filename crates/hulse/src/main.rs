@@ -16,6 +16,7 @@
 //! - Startup and shutdown order of a process: [`standalone`], [`broker`], [`bookie`], [`proxy`], [`autorecovery`].
 //! - Ports and listeners that standalone and broker share: [`frontend`]; their certificates: [`tls_ports`]; TLS to
 //!   bookies and other brokers: [`outbound_tls`].
+//! - The keys, ports and start of Kafka, MQTT, AMQP and RocketMQ: [`listeners`].
 //! - Signals, and what else all servers have in common: [`process`]; secrets on the command line: [`process_list`]; log
 //!   output: [`logging`].
 //! - Initialization of a new cluster: [`cluster_init`].
@@ -38,7 +39,6 @@
     )
 )]
 
-mod amqp;
 mod autorecovery;
 mod backup;
 mod bookie;
@@ -55,20 +55,17 @@ mod functions;
 mod garbage;
 mod host_usage;
 mod java_runtime;
-mod kafka;
+mod listeners;
 mod logging;
 mod machine;
-mod mqtt;
 mod offloading;
 mod origins;
 mod outbound_tls;
 mod process;
 mod process_list;
-mod protocol_ports;
 mod proxy;
 mod recovery_daemon;
 mod recovery_report;
-mod rocketmq;
 mod samples;
 mod shell;
 #[cfg(test)]
@@ -208,7 +205,7 @@ fn main() -> ExitCode {
         }
         Command::Keys => {
             for (at, kind) in hulse_config::ProcessKind::value_variants().iter().enumerate() {
-                let (process, rows) = (kind.name(), kind.rows());
+                let (process, rows) = (kind.name(), listeners::known_keys().rows(*kind));
                 let gap = if at == 0 { "" } else { "\n" };
                 if !cli_tools::print_line(&format!(
                     "{gap}# hulse {process}\n{}",

@@ -15,7 +15,7 @@ use tls::ServerTls;
 use tracing::{debug, info};
 
 use crate::process::{self, AnyError, Log, ShutdownSignal};
-use crate::{frontend, outbound_tls, samples, tls_ports};
+use crate::{frontend, listeners, outbound_tls, samples, tls_ports};
 
 #[derive(Debug, Parser)]
 #[command(after_help = "\
@@ -66,7 +66,7 @@ struct ProxyConfig {
 
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
-    let values = Values::read(ProcessKind::Proxy, args.conf.as_deref(), &args.sets)?;
+    let values = Values::read(listeners::known_keys(), ProcessKind::Proxy, args.conf.as_deref(), &args.sets)?;
     args.log.start();
     values.warn_about_unused_keys();
     process::start_and_serve(async |shutdown| serve(ProxyConfig::from_values(&values)?, shutdown).await)

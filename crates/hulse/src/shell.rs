@@ -29,7 +29,8 @@ pub(crate) fn run(args: Args) -> ExitCode {
 fn serve(args: Args) -> Result<(), (String, u8)> {
     let failed = |failure: Failure| (cli_tools::chain(&failure), failure.exit_code());
     let invocation = Invocation::parse(args.arguments).map_err(failed)?;
-    let values = Values::read(ProcessKind::Bookie, invocation.conf.as_deref(), &invocation.sets);
+    let values =
+        Values::read(crate::listeners::known_keys(), ProcessKind::Bookie, invocation.conf.as_deref(), &invocation.sets);
     let values = values.map_err(|error| (cli_tools::chain(&error), 1))?;
     let value_of = |key: &str| values.text(key).map(str::to_owned);
     let mut settings = Settings::parse(value_of).map_err(|error| failed(error.into()))?;

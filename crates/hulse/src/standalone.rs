@@ -11,7 +11,7 @@ use bookkeeper_proto::DigestType;
 use clap::Parser;
 use disk::RealDisk;
 use hulse_config::memory::Budget;
-use hulse_config::{Host, ListenerConfig, OffloadKeys, ProcessKind, ServingKeys, Standalone, TracingKeys, Values};
+use hulse_config::{Host, OffloadKeys, ProcessKind, ServingKeys, Standalone, TracingKeys, Values};
 use ledger::{BookieAccess, Ledgers};
 use managed_ledger::{CacheBudget, Context};
 use metadata::EmbeddedStore;
@@ -24,12 +24,12 @@ use crate::backup::RunningServer;
 use crate::bookie_access::InProcess;
 use crate::consistency::{self, AcceptedLoss};
 use crate::control::Control;
-use crate::frontend::{self, Deployment, Frontend, Ports};
+use crate::frontend::{self, Deployment, Frontend, PortConfig, Ports};
 use crate::functions::FunctionsConfig;
 use crate::logging::Console;
 use crate::offloading::{self, Offloading};
 use crate::process::{self, AnyError, Log, MemoryLimit, stop_signal};
-use crate::{data_folder, garbage, samples, tracer};
+use crate::{data_folder, garbage, listeners, samples, tracer};
 
 /// The id of this node's bookie in ledger metadata.
 pub(crate) const BOOKIE: &str = "127.0.0.1:3181";
@@ -77,35 +77,35 @@ struct MetadataStopped {
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     args.original.check()?;
     let sets: Vec<String> = args.original.settings().into_iter().chain(args.sets.iter().cloned()).collect();
-    let mut values = Values::read(ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
+    let mut values = Values::read(listeners::known_keys(), ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
     let functions =
         FunctionsConfig::read(&mut values, args.original.worker_file(), args.conf.as_deref(), Some(&args.data_dir))?;
-    let (serving, keys, listener_config) =
-        (ServingKeys::parse(&values)?, Standalone::parse(&values)?, ListenerConfig::parse(&values)?);
+    let (serving, keys, port_config) =
+        (ServingKeys::parse(&values)?, Standalone::parse(&values)?, PortConfig::parse(&values)?);
     let offload_keys = OffloadKeys::parse(&values)?;
     let tracing = TracingKeys::parse(&values)?;
     args.log.start_with(Console::Served);
     values.warn_about_unused_keys();
     args.original.warn_about_unused_ports();
-    process::block_on(serve(&args, &serving, &keys, &listener_config, &offload_keys, functions, tracing))
+    process::block_on(serve(&args, &serving, &keys, &port_config, &offload_keys, functions, tracing))
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
 pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     offloading::config(&OffloadKeys::parse(values)?)?;
-    frontend::check(&ServingKeys::parse(values)?, &ListenerConfig::parse(values)?)
+    frontend::check(&ServingKeys::parse(values)?, &PortConfig::parse(values)?)
 }
 
 async fn serve(
     args: &Args,
     serving: &ServingKeys,
     keys: &Standalone,
-    listener_config: &ListenerConfig,
+    port_config: &PortConfig,
     offload_keys: &OffloadKeys,
     functions: FunctionsConfig,
     tracing: TracingKeys,
 ) -> Result<(), AnyError> {
-    let ports = Ports::bind(keys.bind_address.0, serving, listener_config)?;
+    let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
     let (offloading, budget) = Offloading::new(offload_keys, Budget::divide(args.limit.memory_limit))?;
     let storage = Storage::open(args, serving, keys, &budget).await?;
     let metadata_url =
@@ -125,20 +125,7 @@ async fn serve(
         configuration_url: metadata_url.clone(),
         metadata_url,
         bookies: vec![BOOKIE.to_owned()],
-        runtime: [
-            &serving.runtime[..],
-            &listener_config.tls.runtime,
-            &listener_config.broker_client_tls.runtime,
-            &listener_config.limits.runtime,
-            &listener_config.amqp.runtime,
-            &listener_config.kafka.keys.runtime,
-            &listener_config.rocketmq.runtime,
-            &listener_config.authentication.keys.runtime,
-            &listener_config.mqtt.runtime,
-            &offload_keys.runtime,
-            &keys.runtime,
-        ]
-        .concat(),
+        runtime: [&serving.runtime[..], &port_config.runtime(), &offload_keys.runtime, &keys.runtime].concat(),
     };
     let log_samples = samples::embedded_bookie(Arc::clone(&storage.bookie), Arc::clone(&storage.disk));
     let context = storage.context(serving, &budget, &offloading);

@@ -99,7 +99,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "tenant-budget",
         ],
     ),
-    ("network", &["tls", "connection-limit", "rate-limit", "broker"]),
+    ("network", &["tls", "connection-limit", "rate-limit", "authorization", "broker"]),
     (
         "pulsar-listener",
         &[
@@ -242,8 +242,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "hulse-config",
         &[
-            "kafka-listener",
-            "rocketmq-listener",
             "functions-worker",
             "network",
             "admin",
@@ -255,7 +253,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "client",
             "java-properties",
             "managed-ledger",
-            "mqtt-listener",
             "proxy",
             "pulsar-listener",
             "rate-limit",

@@ -17,21 +17,10 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// The crates and modules whose lines are caused by single requests or connections.
-const COUNTED_TARGETS: [&str; 12] = [
-    "admin",
-    "amqp_listener",
-    "authentication",
-    "bookie_server::wire",
-    "gateway",
-    "kafka_listener",
-    "mqtt_listener",
-    "proxy",
-    "pulsar_listener",
-    "rocketmq_listener",
-    "topics::topic::throttling",
-    "websocket",
-];
+/// The crates and modules whose lines are caused by single requests or connections, beside those of the crates whose
+/// names end with `_listener`.
+const COUNTED_TARGETS: [&str; 7] =
+    ["admin", "authentication", "bookie_server::wire", "gateway", "proxy", "topics::topic::throttling", "websocket"];
 
 /// The period to which the limits apply, and after which the counts are logged.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -125,7 +114,8 @@ fn is_counted(line: &Metadata<'_>) -> bool {
     let is_in = |module: &&str| {
         line.target().strip_prefix(*module).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
     };
-    [Level::INFO, Level::WARN].contains(line.level()) && COUNTED_TARGETS.iter().any(is_in)
+    let is_listener = || line.target().split("::").next().is_some_and(|name| name.ends_with("_listener"));
+    [Level::INFO, Level::WARN].contains(line.level()) && (is_listener() || COUNTED_TARGETS.iter().any(is_in))
 }
 
 fn report_after_period(state: &Mutex<State>) {

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use broker::api::{BrokerError, BrokerErrorKind};
+use network::AuditedError;
 
 /// A reply code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +62,18 @@ impl fmt::Display for Exception {
     /// The form of RabbitMQ's reply texts, which applications match.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} - {}", self.code.name(), self.text)
+    }
+}
+
+impl AuditedError for Exception {
+    fn outcome(&self) -> (u16, String) {
+        let status = match self.code {
+            Code::AccessRefused => 403,
+            Code::NotFound => 404,
+            Code::InternalError => 503,
+            _ => 400,
+        };
+        (status, self.code.name().to_owned())
     }
 }
 

@@ -10,7 +10,7 @@ use authentication::Authenticator;
 use broker::api::{Broker, NamespaceName};
 use gateway::Gateway;
 use metadata::MetadataStore;
-use network::{Listener, Network, Port, Protocol, Transport};
+use network::{AuditLog, Listener, Network, Port, Protocol, Transport};
 use parking_lot::Mutex;
 use pulsar_proto::topic_name::decode_form;
 use runtime::{HashMap, TaskKind};
@@ -33,6 +33,7 @@ pub struct Settings {
     pub tenant: String,
     /// `None` if authentication is disabled.
     pub authenticator: Option<Authenticator>,
+    pub audit: AuditLog,
     pub max_channels: u16,
     pub max_frame_bytes: u32,
     /// The heartbeat interval that clients are offered, in seconds. 0 offers none.

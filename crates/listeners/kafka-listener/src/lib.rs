@@ -23,11 +23,13 @@
 //! | transactions | `transactions`; the decisions are in `kafka-transactions` |
 //! | authentication | `sasl` |
 //! | requests of admin clients | `admin` |
+//! | the audit records of their changes | `audit` |
 //! | consumer groups, their offsets and who may use them | `groups`; the decisions are in `kafka-groups` |
 //! | which error code a broker error becomes | `refusal` |
 
 mod admin;
 mod area;
+mod audit;
 mod catalog;
 mod connection;
 mod context;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use authentication::Authenticator;
 use broker::api::{NamespaceName, RetentionPolicies};
+use network::AuditLog;
 
 use crate::Mechanism;
 
@@ -22,6 +23,7 @@ pub struct Settings {
     pub listed_namespaces: Vec<String>,
     /// `None` disables authentication.
     pub authenticator: Option<Authenticator>,
+    pub audit: AuditLog,
     pub mechanisms: Vec<Mechanism>,
     /// The time for which the answer to a failed authentication is held back.
     pub failed_authentication_delay: Duration,

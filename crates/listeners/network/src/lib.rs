@@ -23,6 +23,7 @@
 
 mod accept_throttle;
 mod admission;
+mod audit;
 mod budget;
 mod counters;
 mod frame_progress;
@@ -37,6 +38,7 @@ mod stream;
 mod transport;
 
 pub use self::admission::{ConnectionLimitExceeded, ConnectionLimits};
+pub use self::audit::{AuditLog, AuditedChange, AuditedError};
 pub use self::counters::ListenerStats;
 pub use self::framing::{FrameTooLarge, Framing, SizePrefixed};
 pub use self::input::SMALL_FRAME;

@@ -1,18 +1,13 @@
-//! The audit log line that each administrative change produces.
+//! The audit log line that each administrative change over HTTP produces.
 
 use std::net::SocketAddr;
 
 use axum::http::{Method, StatusCode};
-use tracing::info;
+use telemetry::AuditRecord;
 
 use crate::browsers::without_token;
 
-/// The most that is logged of the path of a refused request. Such a request needs no permission.
-const MAX_REFUSED_PATH_BYTES: usize = 256;
-
 /// A modifying request and its outcome. Read-only requests are not audited.
-///
-/// The lines have their own log target, `audit`, so that a log filter can keep or drop them separately.
 #[derive(Clone, Copy, Debug)]
 pub struct AuditEvent<'a> {
     /// The authenticated role. `None` if authentication is disabled.
@@ -32,26 +27,11 @@ impl AuditEvent<'_> {
         method.is_safe()
     }
 
-    /// Writes the audit line. The log formatter quotes and escapes client-supplied text, so it cannot forge another
-    /// field or line.
+    /// Writes the audit line, without the tokens in the query.
     pub fn log(&self) {
         let Self { role, original, from, method, path, status } = *self;
-        let from = from.map(|address| address.to_string());
-        let mut path = without_token(path);
-        if status.is_client_error() && path.len() > MAX_REFUSED_PATH_BYTES {
-            path.truncate(path.floor_char_boundary(MAX_REFUSED_PATH_BYTES));
-            path.push('…');
-        }
-        info!(
-            target: "audit",
-            role,
-            original,
-            from,
-            method = method.as_str(),
-            path,
-            status = status.as_u16(),
-            "administrative change"
-        );
+        let (method, path, status) = (method.as_str(), &without_token(path), status.as_u16());
+        AuditRecord { role, original, from, protocol: None, method, path, status, error: None }.log();
     }
 }
 

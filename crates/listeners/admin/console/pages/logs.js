@@ -45,7 +45,7 @@ const LOG_COLUMNS = [
 
 /** By the value of the parameter `tab`. @type {Record<string, {path: string, columns: Column[], whenEmpty: string}>} */
 const LISTS = {
-  "": { path: "audit", columns: CHANGE_COLUMNS, whenEmpty: "Every change through the console or the REST API appears here, also one that is refused." },
+  "": { path: "audit", columns: CHANGE_COLUMNS, whenEmpty: "Every administrative change appears here, also one that is refused." },
   views: { path: "audit/messages", columns: VIEW_COLUMNS, whenEmpty: "Every look at messages through the console or the REST API appears here, also one that is refused." },
   log: { path: "logs", columns: LOG_COLUMNS, whenEmpty: "Nothing was logged at the levels in force." },
 };

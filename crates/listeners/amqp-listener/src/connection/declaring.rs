@@ -8,9 +8,10 @@ use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::{FieldTable, ShortString};
 use authorization::{Permission, TopicOperation};
 use broker::api::{Access, Resource, TopicName};
+use network::AuditedChange;
 use runtime::random;
 
-use super::channels::{precondition, unexpected_method};
+use super::channels::unexpected_method;
 use super::consuming::{REPLY_TO, random_name, reply_topic};
 use super::{Connection, Stop};
 use crate::codec::short;
@@ -46,14 +47,13 @@ impl Connection {
                 (Method::UnbindOk(queue::UnbindOk {}), false)
             }
             Method::Purge(purge) => {
-                let queue = self.readable_queue(number, &purge.queue).await?;
-                let broker = self.vhost().broker();
-                let message_count = count(queue.depth(broker).await?.ready());
-                patiently(|| broker.skip_all(&queue.topic, SUBSCRIPTION)).await?;
+                let audit = self.audit_queue("queue.purge", number, &purge.queue);
+                let message_count = audit.end(self.purge_queue(number, &purge.queue).await)?;
                 (Method::PurgeOk(queue::PurgeOk { message_count }), purge.nowait)
             }
             Method::Delete(delete) => {
-                let message_count = self.delete_queue(number, &delete).await?;
+                let audit = self.audit_queue("queue.delete", number, &delete.queue);
+                let message_count = audit.end(self.delete_queue(number, &delete).await)?;
                 (Method::DeleteOk(queue::DeleteOk { message_count }), delete.nowait)
             }
             _ => return Err(unexpected_method()),
@@ -72,15 +72,8 @@ impl Connection {
                 (Method::DeclareOk(exchange::DeclareOk {}), declare.nowait)
             }
             Method::Delete(delete) => {
-                let (name, vhost) = (delete.exchange.as_str(), self.vhost());
-                check_not_default(name)?;
-                check_not_reserved("exchange", name)?;
-                self.may_write(vhost.topic_of_exchange(name)?).await?;
-                vhost.catch_up().await?;
-                if delete.if_unused && !vhost.destinations(name).is_empty() {
-                    return Err(precondition(format!("{} in use", vhost.describe(&Name::Exchange(name.to_owned())))));
-                }
-                vhost.delete_exchange(name).await?;
+                let path = format!("exchanges/{}/{}", self.vhost().namespace, delete.exchange);
+                self.audit("exchange.delete", path).end(self.delete_exchange(&delete).await)?;
                 (Method::DeleteOk(exchange::DeleteOk {}), delete.nowait)
             }
             Method::Bind(exchange::Bind { destination, source, routing_key, nowait, arguments }) => {
@@ -98,6 +91,23 @@ impl Connection {
             _ => return Err(unexpected_method()),
         };
         Ok((!nowait).then_some(answer))
+    }
+
+    fn audit(&self, method: &'static str, path: String) -> AuditedChange {
+        self.shared.settings.audit.begin(&self.terms.principal.caller, method, path)
+    }
+
+    fn audit_queue(&mut self, method: &'static str, number: u16, name: &ShortString) -> AuditedChange {
+        let name = self.queue_name(number, name).unwrap_or_default();
+        self.audit(method, format!("queues/{}/{name}", self.vhost().namespace))
+    }
+
+    async fn purge_queue(&mut self, number: u16, name: &ShortString) -> Result<u32, Exception> {
+        let queue = self.readable_queue(number, name).await?;
+        let broker = self.vhost().broker();
+        let message_count = count(queue.depth(broker).await?.ready());
+        patiently(|| broker.skip_all(&queue.topic, SUBSCRIPTION)).await?;
+        Ok(message_count)
     }
 
     async fn declare_queue(&mut self, number: u16, declare: &queue::Declare) -> Result<queue::DeclareOk, Stop> {
@@ -185,7 +195,7 @@ impl Connection {
         self.may_write(vhost.topic_of_exchange(exchange)?).await
     }
 
-    async fn delete_queue(&mut self, number: u16, delete: &queue::Delete) -> Result<u32, Stop> {
+    async fn delete_queue(&mut self, number: u16, delete: &queue::Delete) -> Result<u32, Exception> {
         let Some(queue) = unless_missing(self.readable_queue(number, &delete.queue).await)? else { return Ok(0) };
         let vhost = self.vhost();
         sweeping::bring_up_to_date(vhost, &queue).await;
@@ -193,14 +203,27 @@ impl Connection {
         let (ready, consumers) = depth.map_or((0, 0), |depth| (depth.ready(), depth.consumers));
         let what = vhost.describe(&Name::Queue(queue.name.clone()));
         if delete.if_unused && consumers > 0 {
-            return Err(precondition(format!("{what} in use")));
+            return Err(Code::PreconditionFailed.because(format!("{what} in use")));
         }
         // Delivered batches hide how many entries are ready.
         if delete.if_empty && (ready > 0 || depth.is_some_and(|depth| depth.unacked > depth.backlog)) {
-            return Err(precondition(format!("{what} not empty")));
+            return Err(Code::PreconditionFailed.because(format!("{what} not empty")));
         }
         vhost.delete_queue(&queue).await?;
         Ok(count(ready))
+    }
+
+    async fn delete_exchange(&self, delete: &exchange::Delete) -> Result<(), Exception> {
+        let (name, vhost) = (delete.exchange.as_str(), self.vhost());
+        check_not_default(name)?;
+        check_not_reserved("exchange", name)?;
+        self.may_write(vhost.topic_of_exchange(name)?).await?;
+        vhost.catch_up().await?;
+        if delete.if_unused && !vhost.destinations(name).is_empty() {
+            return Err(Code::PreconditionFailed
+                .because(format!("{} in use", vhost.describe(&Name::Exchange(name.to_owned())))));
+        }
+        vhost.delete_exchange(name).await
     }
 
     async fn declare_exchange(&self, declare: &exchange::Declare) -> Result<(), Exception> {

@@ -123,7 +123,8 @@ pub(super) async fn create(cx: Cx, request: CreateAclsRequest) -> CreateAclsResp
     for is_stored in [true, false] {
         for (creation, result) in request.creations.iter().zip(&mut results) {
             if [READ, WRITE, ALL].contains(&creation.operation) == is_stored {
-                (result.error_code, result.error_message) = outcome(create_one(&cx, creation).await);
+                let audit = cx.audit("CreateAcls", format!("acls/{}/{}", creation.principal, creation.resource_name));
+                (result.error_code, result.error_message) = outcome(audit.end(create_one(&cx, creation).await));
             }
         }
     }
@@ -169,7 +170,10 @@ pub(super) async fn delete(cx: Cx, request: DeleteAclsRequest) -> DeleteAclsResp
     let mut response = DeleteAclsResponse::default();
     for filter in request.filters {
         let mut result = DeleteAclsFilterResult::default();
-        let deleted = delete_matching(&cx, &filter, &mut result.matching_acls).await;
+        let [principal, name] =
+            [&filter.principal_filter, &filter.resource_name_filter].map(|text| text.as_deref().unwrap_or("*"));
+        let audit = cx.audit("DeleteAcls", format!("acls/{principal}/{name}"));
+        let deleted = audit.end(delete_matching(&cx, &filter, &mut result.matching_acls).await);
         (result.error_code, result.error_message) = outcome(deleted);
         response.filter_results.push(result);
     }

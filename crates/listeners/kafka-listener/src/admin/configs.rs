@@ -15,6 +15,7 @@ use kafka_protocol::messages::{
     incremental_alter_configs_response,
 };
 use kafka_protocol::protocol::StrBytes;
+use network::AuditedChange;
 use pulsar_proto::topic_name::encode_form;
 use serde::{Deserialize, Serialize};
 
@@ -269,10 +270,12 @@ pub(super) async fn replace(cx: Cx, request: AlterConfigsRequest) -> AlterConfig
     for resource in request.resources {
         let operations = resource.configs.into_iter().map(|config| (SET, config.name, config.value)).collect();
         let changes = Changes { replaces_all: true, operations };
+        let audit =
+            audit(&cx, "AlterConfigs", resource.resource_type, &resource.resource_name).unless(request.validate_only);
         let changed =
             change(&cx, resource.resource_type, &resource.resource_name, changes, request.validate_only).await;
         let mut result = alter_configs_response::AlterConfigsResourceResponse::default();
-        (result.error_code, result.error_message) = outcome(changed);
+        (result.error_code, result.error_message) = outcome(audit.end(changed));
         response
             .responses
             .push(result.with_resource_type(resource.resource_type).with_resource_name(resource.resource_name));
@@ -286,15 +289,25 @@ pub(super) async fn alter(cx: Cx, request: IncrementalAlterConfigsRequest) -> In
         let operations =
             resource.configs.into_iter().map(|config| (config.config_operation, config.name, config.value)).collect();
         let changes = Changes { replaces_all: false, operations };
+        let audit = audit(&cx, "IncrementalAlterConfigs", resource.resource_type, &resource.resource_name)
+            .unless(request.validate_only);
         let changed =
             change(&cx, resource.resource_type, &resource.resource_name, changes, request.validate_only).await;
         let mut result = incremental_alter_configs_response::AlterConfigsResourceResponse::default();
-        (result.error_code, result.error_message) = outcome(changed);
+        (result.error_code, result.error_message) = outcome(audit.end(changed));
         response
             .responses
             .push(result.with_resource_type(resource.resource_type).with_resource_name(resource.resource_name));
     }
     response
+}
+
+fn audit(cx: &Cx, method: &'static str, resource_type: i8, name: &str) -> AuditedChange {
+    match resource_type {
+        TOPIC => cx.audit_topic(method, name),
+        GROUP => cx.audit_group(method, name),
+        _ => cx.audit(method, name.to_owned()),
+    }
 }
 
 async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, validates_only: bool) -> Result<(), Refusal> {

@@ -28,11 +28,12 @@ pub(super) async fn create(cx: Cx, mut request: CreateTopicsRequest) -> CreateTo
     let mut response = CreateTopicsResponse::default();
     for wanted in request.topics {
         let mut result = CreatableTopicResult::default().with_name(wanted.name.clone());
+        let audit = cx.audit_topic("CreateTopics", &wanted.name).unless(request.validate_only);
         let created = match repeated.contains(&wanted.name) {
             true => Err(invalid_request(REPEATED)),
             false => create_one(&cx, &wanted, request.validate_only, &mut result).await,
         };
-        (result.error_code, result.error_message) = outcome(created);
+        (result.error_code, result.error_message) = outcome(audit.end(created));
         response.topics.push(result);
     }
     response
@@ -98,20 +99,25 @@ pub(super) async fn delete(cx: Cx, request: DeleteTopicsRequest) -> DeleteTopics
     let mut response = DeleteTopicsResponse::default();
     for DeleteTopicState { name, topic_id, .. } in wanted {
         let mut result = DeletableTopicResult::default().with_name(name.clone()).with_topic_id(topic_id);
+        let mut audit = match &name {
+            Some(name) => cx.audit_topic("DeleteTopics", name),
+            None => cx.audit("DeleteTopics", topic_id.to_string()),
+        };
         let deleted = async {
             let topic = match &name {
                 Some(name) => current_topic(&cx, name).await?,
                 None => cx.topic_by_id(topic_id).await?,
             };
             result.name.get_or_insert_with(|| messages::TopicName(text(cx.kafka_name(&topic.name))));
-            result.topic_id = topic.id;
+            (result.topic_id, audit.path) = (topic.id, topic.name.to_string());
             let permission = Permission::Namespace(NamespaceOperation::DeleteTopic);
             cx.authorize(permission, Resource::Namespace(&topic.name.namespace()), DENIED).await?;
             check_not_internal(&topic)?;
             let shared = Arc::clone(&cx.shared);
             to_completion(async move { shared.delete_topic(&topic).await }).await
         };
-        (result.error_code, result.error_message) = outcome(deleted.await);
+        let deleted = deleted.await;
+        (result.error_code, result.error_message) = outcome(audit.end(deleted));
         response.responses.push(result);
     }
     response
@@ -121,12 +127,13 @@ pub(super) async fn add_partitions(cx: Cx, mut request: CreatePartitionsRequest)
     let repeated = remove_repeated(&mut request.topics, |topic| topic.name.clone());
     let mut response = CreatePartitionsResponse::default();
     for wanted in request.topics {
+        let audit = cx.audit_topic("CreatePartitions", &wanted.name).unless(request.validate_only);
         let grown = match repeated.contains(&wanted.name) {
             true => Err(invalid_request(REPEATED)),
             false => grow(&cx, &wanted, request.validate_only).await,
         };
         let mut result = CreatePartitionsTopicResult::default().with_name(wanted.name);
-        (result.error_code, result.error_message) = outcome(grown);
+        (result.error_code, result.error_message) = outcome(audit.end(grown));
         response.results.push(result);
     }
     response

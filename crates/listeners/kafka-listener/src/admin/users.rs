@@ -81,7 +81,8 @@ pub(super) async fn alter_credentials(
     }
     let mut response = AlterUserScramCredentialsResponse::default();
     for (name, changes) in by_user {
-        let altered = alter_user(&cx, &name, &changes).await;
+        let audit = cx.audit("AlterUserScramCredentials", format!("users/{name}"));
+        let altered = audit.end(alter_user(&cx, &name, &changes).await);
         let mut result = AlterUserScramCredentialsResult::default().with_user(name);
         (result.error_code, result.error_message) = outcome(altered);
         response.results.push(result);

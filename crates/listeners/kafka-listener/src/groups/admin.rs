@@ -132,11 +132,13 @@ fn describe_member(member: ClassicMemberDescription) -> DescribedGroupMember {
 pub(super) async fn delete(cx: Cx, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
     let mut results = Vec::new();
     for id in distinct(request.groups_names) {
+        let audit = cx.audit_group("DeleteGroups", &id);
         let deleted = match delete_group(&cx, &id).await {
             Err(refusal) if refusal.code == Code::GroupIdNotFound => crate::share_groups::delete(&cx, &id).await,
             deleted => deleted,
         };
-        results.push(DeletableGroupResult::default().with_error_code(error_code(&deleted)).with_group_id(id));
+        results
+            .push(DeletableGroupResult::default().with_error_code(error_code(&audit.end(deleted))).with_group_id(id));
     }
     DeleteGroupsResponse::default().with_results(results)
 }

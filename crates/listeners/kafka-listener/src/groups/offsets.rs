@@ -133,7 +133,7 @@ pub(super) async fn delete(cx: Cx, request: OffsetDeleteRequest) -> OffsetDelete
         topics.push((topic.name.clone(), changes.collect()));
     }
     let result = async { Group::find(&cx, &request.group_id).await?.delete_offsets(&mut topics).await };
-    if let Err(refusal) = result.await {
+    if let Err(refusal) = cx.audit_group("OffsetDelete", &request.group_id).end(result.await) {
         return OffsetDeleteResponse::default().with_error_code(refusal.code());
     }
     let topics = topics.into_iter().map(|(name, changes)| {

@@ -129,7 +129,9 @@ pub(super) async fn delete_records(cx: Cx, request: DeleteRecordsRequest) -> Del
         let partitions = for_each(topic.partitions, |partition| {
             Box::pin(async move {
                 let answer = DeleteRecordsPartitionResult::default().with_partition_index(partition.partition_index);
-                match within(deadline, delete(cx, name, partition.partition_index, partition.offset)).await {
+                let mut audit = cx.audit_topic("DeleteRecords", name);
+                audit.path += &format!("?partition={}&before={}", partition.partition_index, partition.offset);
+                match audit.end(within(deadline, delete(cx, name, partition.partition_index, partition.offset)).await) {
                     Ok(start) => answer.with_low_watermark(start as i64),
                     Err(refusal) => answer.with_low_watermark(-1).with_error_code(refusal.code()),
                 }

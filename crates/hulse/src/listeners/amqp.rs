@@ -1,8 +1,18 @@
-//! The keys of the AMQP listener, which have the names of AMQP-on-Pulsar.
+//! The keys of the AMQP listener, which have the names of AMQP-on-Pulsar, and its start.
 
-use super::cluster_keys::Names;
-use super::kafka_keys::{KafkaAddresses, NamePart};
-use super::table::{Parse, keys};
+use std::sync::Arc;
+
+use amqp_listener::{AmqpListener, Settings};
+use async_trait::async_trait;
+use hulse_config::table::{Parse, keys};
+use hulse_config::{ConfigError, ListenerKeys, Tls, Values};
+use network::AuditLog;
+use tls::ServerTls;
+
+use super::ports::{Bound, ListenError, Wanted, listen};
+use super::values::{Address, NamePart};
+use super::{Binding, Certificates, Listener, Protocol, Served, Services};
+use crate::process::AnyError;
 
 /// Keys of AMQP-on-Pulsar that have no effect, or prefixes of such keys, each group with the reason.
 const IGNORED: &[(&[&str], &str)] = &[
@@ -15,40 +25,30 @@ const IGNORED: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// A configured AMQP port.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AmqpPort {
-    /// Without brackets. Empty for all addresses of the machine.
-    pub host: String,
-    pub port: u16,
-    pub has_tls: bool,
-}
-
 /// A list of `amqp://host:port` and `amqp+ssl://host:port`.
 #[derive(Clone, Debug)]
-pub struct AmqpPorts(Vec<AmqpPort>);
+pub(super) struct AmqpPorts(Vec<Wanted>);
 
 /// A number of channels.
 #[derive(Clone, Copy, Debug)]
-pub struct Channels(pub u16);
+pub(super) struct Channels(u16);
 
 /// A frame size that the standard allows, and for which the listeners' memory budget always has room.
 #[derive(Clone, Copy, Debug)]
-pub struct FrameSize(pub u32);
+pub(super) struct FrameSize(u32);
 
 /// A heartbeat interval, given in milliseconds and rounded up to the seconds of the protocol.
 #[derive(Clone, Copy, Debug)]
-pub struct HeartbeatSeconds(pub u16);
+pub(super) struct HeartbeatSeconds(u16);
 
 impl Parse for AmqpPorts {
     const EXPECTED: &'static str = "addresses separated by commas, such as amqp://0.0.0.0:5672,amqp+ssl://0.0.0.0:5671";
     fn parse(text: &str) -> Option<Self> {
-        let port = |item: &String| {
-            let address = KafkaAddresses::parse(item)?.0.pop()?;
+        let port = |address: &Address| {
             let has_tls = ["AMQP+SSL", "AMQPS"].contains(&address.name.as_str());
-            (has_tls || address.name == "AMQP").then_some(AmqpPort { host: address.host, port: address.port, has_tls })
+            (has_tls || address.name == "AMQP").then(|| address.wanted(has_tls))
         };
-        Names::parse(text)?.0.iter().map(port).collect::<Option<_>>().map(Self)
+        Address::list(text)?.iter().map(port).collect::<Option<_>>().map(Self)
     }
 }
 
@@ -85,26 +85,57 @@ keys! {
     "amqpProxyPort" proxy_port: u16 = "5682", "port", "The port that amqpProxyEnable opens.";
 }
 
+/// The configuration of the AMQP listener.
+pub(super) struct Amqp {
+    keys: AmqpKeys,
+}
+
+#[async_trait(?Send)]
+impl Listener for Amqp {
+    fn protocol() -> Protocol {
+        let keys = ListenerKeys { rows: AmqpKeys::rows(), ignored: IGNORED };
+        Protocol { name: "AMQP", keys, delete_nodes: Some(amqp_listener::delete_nodes) }
+    }
+
+    fn parse(values: &Values) -> Result<Amqp, ConfigError> {
+        Ok(Amqp { keys: AmqpKeys::parse(values)? })
+    }
+
+    fn runtime(&self) -> &[(&'static str, String)] {
+        &self.keys.runtime
+    }
+
+    fn certificates(&self, _: &Tls) -> Option<Certificates> {
+        self.keys.ports().iter().any(|port| port.has_tls).then_some(Certificates::Shared)
+    }
+
+    fn bind(&self, _: &Binding<'_>, tls: Option<&ServerTls>) -> Result<Vec<Bound>, ListenError> {
+        listen("amqpListeners", self.keys.ports(), tls)
+    }
+
+    async fn serve(&self, ports: Vec<Bound>, services: &Services<'_>, audit: AuditLog) -> Result<Served, AnyError> {
+        let url =
+            |bound: &Bound| format!("{}://{}", if bound.wanted.has_tls { "amqps" } else { "amqp" }, bound.address);
+        let (addresses, ports): (Vec<_>, Vec<_>) = ports.into_iter().map(|bound| (url(&bound), bound.port)).unzip();
+        let settings = Settings {
+            tenant: self.keys.tenant.0.clone(),
+            authenticator: services.authenticator.cloned(),
+            audit,
+            max_channels: self.keys.max_channels.0,
+            max_frame_bytes: self.keys.max_frame.0,
+            heartbeat_seconds: self.keys.heartbeat.0,
+        };
+        let listener = AmqpListener::serve(services.network, services.storage.metadata.clone(), settings, ports)?;
+        Ok(Served { addresses, samples: Arc::new(listener.samples_source()), stop: Box::pin(listener.stop()) })
+    }
+}
+
 impl AmqpKeys {
-    pub fn ports(&self) -> Vec<AmqpPort> {
+    fn ports(&self) -> Vec<Wanted> {
         let first = self.listeners.0.first().filter(|_| self.has_proxy_port);
-        let proxy = first.map(|first| AmqpPort { port: self.proxy_port, ..first.clone() });
+        let proxy = first.map(|first| Wanted { port: self.proxy_port, ..first.clone() });
         self.listeners.0.iter().cloned().chain(proxy).collect()
     }
-
-    pub fn tenant(&self) -> &str {
-        &self.tenant.0
-    }
-}
-
-/// Returns whether AMQP-on-Pulsar has this key.
-pub(crate) fn contains(key: &str) -> bool {
-    AmqpKeys::is_known(key) || ignored(key).is_some()
-}
-
-/// Returns the reason why a key of AMQP-on-Pulsar has no effect, or `None` for any other key.
-pub(crate) fn ignored(key: &str) -> Option<&'static str> {
-    super::broker_ignored::reason_by_prefix(IGNORED, key)
 }
 
 #[cfg(test)]
@@ -113,7 +144,7 @@ mod tests {
 
     #[test]
     fn ports_and_heartbeats_are_parsed() {
-        let port = |host: &str, port, has_tls| AmqpPort { host: host.to_owned(), port, has_tls };
+        let port = |host: &str, port, has_tls| Wanted { host: host.to_owned(), port, has_tls };
         let ports = AmqpPorts::parse("amqp://a:1, amqp://:2,amqp+ssl://[::1]:3").unwrap();
         assert_eq!(ports.0, [port("a", 1, false), port("", 2, false), port("::1", 3, true)]);
         assert!(["5672", "mqtt://a:1", "amqp://a"].iter().all(|text| AmqpPorts::parse(text).is_none()));

@@ -1,16 +1,22 @@
-//! The keys of the MQTT listener, which have the names of MQTT-on-Pulsar.
+//! The keys of the MQTT listener, which have the names of MQTT-on-Pulsar, and its start.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
+use std::sync::Arc;
 
+use async_trait::async_trait;
 use authentication::Authenticator;
-use broker::api::{Domain, NamespaceName};
-use mqtt_listener::{Mapping, Scope, Settings};
+use broker::api::Domain;
+use hulse_config::table::{AtLeastOne, Optional, Parse, keys};
+use hulse_config::{ConfigError, ListenerKeys, Names, OptionalBool, Tls, Values};
+use mqtt_listener::{Cluster, Endpoints, Mapping, MqttListener, Scope, Settings};
+use network::AuditLog;
+use thiserror::Error;
+use tls::ServerTls;
 
-use super::cluster_keys::Names;
-use super::kafka_keys::NamePart;
-use super::table::{AtLeastOne, Host, Optional, Parse, keys};
-use super::tls_keys::{OptionalBool, Tls};
-use super::{ConfigError, Source, UnsupportedSecurityKey, Values};
+use super::ports::{Bound, ListenError, Wanted, listen};
+use super::values::{Address, NamePart};
+use super::{Binding, Certificates, Listener, Protocol, Served, Services};
+use crate::process::AnyError;
 
 /// Prefixes of MQTT-on-Pulsar's keys that have no effect, each group with the reason.
 const IGNORED: &[(&[&str], &str)] = &[
@@ -26,42 +32,41 @@ const METADATA_NAMESPACE: &str = "__mqtt";
 
 /// A configured MQTT port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MqttPort {
-    /// Without brackets. Empty for all addresses of the machine.
-    pub host: String,
-    pub port: u16,
-    pub has_tls: bool,
-    pub is_websocket: bool,
+struct MqttPort {
+    wanted: Wanted,
+    is_websocket: bool,
 }
 
 /// A list of `scheme://host:port`.
 #[derive(Clone, Debug)]
-pub struct MqttPorts(Vec<MqttPort>);
+pub(super) struct MqttPorts(Vec<MqttPort>);
 
 /// Authentication methods by Pulsar's names. Empty means all.
 #[derive(Clone, Debug)]
-pub struct Methods(Vec<&'static str>);
+pub(super) struct Methods(Vec<&'static str>);
 
 /// A number from 1 to 65535.
 #[derive(Clone, Copy, Debug)]
-pub struct Window(u16);
+pub(super) struct Window(u16);
+
+/// The domain of topic names.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TopicDomain(Domain);
 
 impl Parse for MqttPorts {
     const EXPECTED: &'static str = "addresses such as mqtt://0.0.0.0:1883, separated by commas; the schemes are mqtt, mqtt+ssl, ws and ws+ssl, and pre-shared keys are not supported";
     fn parse(text: &str) -> Option<Self> {
-        let port = |item: &String| {
-            let (scheme, address) = item.split_once("://")?;
-            let (host, port) = address.rsplit_once(':').filter(|(host, _)| host.parse::<Ipv6Addr>().is_err())?;
-            let (has_tls, is_websocket) = match scheme {
-                "mqtt" => (false, false),
-                "mqtt+ssl" | "mqtts" => (true, false),
-                "ws" => (false, true),
-                "ws+ssl" | "wss" => (true, true),
+        let port = |address: &Address| {
+            let (has_tls, is_websocket) = match address.name.as_str() {
+                "MQTT" => (false, false),
+                "MQTT+SSL" | "MQTTS" => (true, false),
+                "WS" => (false, true),
+                "WS+SSL" | "WSS" => (true, true),
                 _ => return None,
             };
-            Some(MqttPort { host: Host::parse(host)?.to_string(), port: port.parse().ok()?, has_tls, is_websocket })
+            Some(MqttPort { wanted: address.wanted(has_tls), is_websocket })
         };
-        Names::parse(text)?.0.iter().map(port).collect::<Option<_>>().map(Self)
+        Address::list(text)?.iter().map(port).collect::<Option<_>>().map(Self)
     }
 }
 
@@ -85,10 +90,10 @@ impl Parse for Window {
     }
 }
 
-impl Parse for Domain {
+impl Parse for TopicDomain {
     const EXPECTED: &'static str = "persistent or non-persistent";
     fn parse(text: &str) -> Option<Self> {
-        text.parse().ok()
+        text.parse().ok().map(Self)
     }
 }
 
@@ -98,7 +103,7 @@ keys! {
     "mqttListeners" listeners: MqttPorts = "", "addresses", "Comma-separated ports for MQTT, such as mqtt://0.0.0.0:1883. The schemes mqtt+ssl, ws and ws+ssl are for TLS and WebSocket. If empty, MQTT is off. In a cluster, set it on every broker.";
     "defaultTenant" tenant: NamePart = "public", "name", "The tenant of MQTT topic names that do not begin with persistent:// or non-persistent://.";
     "defaultNamespace" namespace: NamePart = "default", "name", "The namespace of MQTT topic names that do not begin with persistent:// or non-persistent://.";
-    "defaultTopicDomain" domain: Domain = "persistent", "name", "Whether MQTT topic names that do not say so are persistent or non-persistent. Wildcards need persistent topics.";
+    "defaultTopicDomain" domain: TopicDomain = "persistent", "name", "Whether MQTT topic names that do not say so are persistent or non-persistent. Wildcards need persistent topics.";
     "mqttMessageMaxLength" max_packet_bytes: Optional = "", "bytes", "Maximum size of a packet from an MQTT client. If empty, it is maxMessageSize. MQTT-on-Pulsar's default is 8092.";
     "receiveMaximum" receive_maximum: Window = "65535", "messages", "Maximum number of unacknowledged QoS 1 and 2 messages that an MQTT 5 client may send.";
     "mqttMessageKeyFromProp" key_property: String = "", "name", "The MQTT 5 user property that stands for the key of a message, in both directions.";
@@ -126,38 +131,112 @@ keys! {
     "mqttMaxRetainedSizeMB" max_retained_mb: u32 = "64", "MB", "Maximum size of the retained MQTT messages of one namespace, which are kept in memory. Not in MQTT-on-Pulsar.";
 }
 
-impl MqttKeys {
-    /// Parses the keys, and refuses those that ask for security which the listener would not have.
-    pub fn checked(values: &Values) -> Result<MqttKeys, ConfigError> {
+/// The configuration of the MQTT listener.
+pub(super) struct Mqtt {
+    keys: MqttKeys,
+}
+
+/// The other brokers of a cluster cannot reach this one.
+#[derive(Debug, Error)]
+enum NoPortForBrokers {
+    #[error("with brokerClientTlsEnabled, mqttListeners needs a mqtt+ssl:// port for the other brokers")]
+    WithTls,
+    #[error("mqttListeners needs a mqtt:// port for the other brokers, unless brokerClientTlsEnabled is true")]
+    Plaintext,
+}
+
+#[async_trait(?Send)]
+impl Listener for Mqtt {
+    fn protocol() -> Protocol {
+        let keys = ListenerKeys { rows: MqttKeys::rows(), ignored: IGNORED };
+        Protocol { name: "MQTT", keys, delete_nodes: None }
+    }
+
+    /// Also refuses the keys that ask for security which the listener would not have.
+    fn parse(values: &Values) -> Result<Mqtt, ConfigError> {
         let keys = MqttKeys::parse(values)?;
         let is_on = |key| values.text(key).is_some_and(|text| text.eq_ignore_ascii_case("true"));
-        let has_tls = keys.ports(IpAddr::from([0; 4])).iter().any(|port| port.has_tls);
         let unenforced = [
             ("mqttAuthenticationEnabled", !is_on("authenticationEnabled"), "it needs authenticationEnabled=true"),
             ("mqttAuthorizationEnabled", !is_on("authorizationEnabled"), "it needs authorizationEnabled=true"),
-            ("mqttTlsRequireTrustedClientCertOnConnect", !has_tls, "it needs a mqtt+ssl port in mqttListeners"),
+            ("mqttTlsRequireTrustedClientCertOnConnect", !keys.has_tls(), "it needs a mqtt+ssl port in mqttListeners"),
             ("mqttTlsEnabledWithKeyStore", true, "MQTT ports use PEM files, such as mqttTlsCertificateFilePath"),
             ("mqttTlsPskEnabled", true, "TLS with pre-shared keys is not supported: use certificates"),
             ("mqttProxyTlsPskEnabled", true, "TLS with pre-shared keys is not supported: use certificates"),
         ];
-        let Some((key, _, why)) = unenforced.into_iter().find(|(key, is_missing, _)| *is_missing && is_on(key)) else {
-            return Ok(keys);
-        };
-        let from = values.by_key.get(key).map_or(Source::Default, |given| given.source.clone());
-        Err(UnsupportedSecurityKey { key: key.to_owned(), from, why: why.to_owned(), without: format!("{key}=false") }
-            .into())
+        match unenforced.into_iter().find(|(key, is_missing, _)| *is_missing && is_on(key)) {
+            Some((key, _, why)) => Err(values.unenforced(key, "false", why)),
+            None => Ok(Mqtt { keys }),
+        }
+    }
+
+    fn runtime(&self) -> &[(&'static str, String)] {
+        &self.keys.runtime
+    }
+
+    fn certificates(&self, of_broker: &Tls) -> Option<Certificates> {
+        self.keys.has_tls().then(|| Certificates::Own(Box::new(self.keys.tls(of_broker))))
+    }
+
+    fn bind(&self, binding: &Binding<'_>, tls: Option<&ServerTls>) -> Result<Vec<Bound>, ListenError> {
+        listen("mqttListeners", self.keys.ports(binding.address).into_iter().map(|port| port.wanted), tls)
+    }
+
+    async fn serve(&self, ports: Vec<Bound>, services: &Services<'_>, _: AuditLog) -> Result<Served, AnyError> {
+        // The ports of the proxy keys come last, and are not for WebSockets.
+        let is_websocket = |at: usize| self.keys.listeners.0.get(at).is_some_and(|port| port.is_websocket);
+        let config = services.network.broker().config();
+        let direct = ports.iter().enumerate().filter(|(at, _)| !is_websocket(*at)).map(|(_, bound)| bound);
+        let cluster = (!config.initializes_cluster).then(|| cluster(direct, services)).transpose()?;
+        let (mut endpoints, mut addresses) =
+            (Endpoints { mqtt: Vec::new(), websocket: Vec::new(), cluster }, Vec::new());
+        for (at, Bound { wanted, address, port }) in ports.into_iter().enumerate() {
+            let secure = if wanted.has_tls { "s" } else { "" };
+            if is_websocket(at) {
+                addresses.push(format!("ws{secure}://{address}"));
+                endpoints.websocket.push((port, services.origins.on(address.ip())));
+            } else {
+                addresses.push(format!("mqtt{secure}://{address}"));
+                endpoints.mqtt.push(port);
+            }
+        }
+        let settings = self.keys.settings(config, services.authenticator.cloned());
+        let listener = MqttListener::serve(services.network, settings, endpoints).await?;
+        Ok(Served { addresses, samples: Arc::new(listener.samples_source()), stop: Box::pin(listener.stop()) })
+    }
+}
+
+/// Chooses the port at which the other brokers reach this one.
+fn cluster<'a>(ports: impl Iterator<Item = &'a Bound>, services: &Services<'_>) -> Result<Cluster, NoPortForBrokers> {
+    let tls = services.to_brokers.tls.clone();
+    let suitable = ports.filter(|bound| bound.wanted.has_tls == tls.is_some());
+    let Some(Bound { address, .. }) = suitable.min_by_key(|bound| bound.address.ip().is_loopback()) else {
+        return Err(if tls.is_some() { NoPortForBrokers::WithTls } else { NoPortForBrokers::Plaintext });
+    };
+    // A certificate has the advertised name.
+    let is_advertised = address.ip().is_unspecified() || tls.is_some();
+    let host = if is_advertised { services.host.trim_matches(['[', ']']).to_owned() } else { address.ip().to_string() };
+    Ok(Cluster { store: services.storage.metadata.clone(), host, port: address.port(), tls })
+}
+
+impl MqttKeys {
+    fn has_tls(&self) -> bool {
+        self.ports(IpAddr::from([0; 4])).iter().any(|port| port.wanted.has_tls)
     }
 
     /// Returns the ports to open. `bind_address` is that of the broker's own ports.
-    pub fn ports(&self, bind_address: IpAddr) -> Vec<MqttPort> {
+    fn ports(&self, bind_address: IpAddr) -> Vec<MqttPort> {
         let of_proxy = [(true, self.proxy_port, false), (self.has_proxy_tls_port, self.proxy_tls_port, true)];
         let of_proxy = of_proxy.into_iter().filter(|(is_open, ..)| self.has_proxy_port && *is_open);
-        let port = |(_, port, has_tls)| MqttPort { host: bind_address.to_string(), port, has_tls, is_websocket: false };
+        let port = |(_, port, has_tls)| MqttPort {
+            wanted: Wanted { host: bind_address.to_string(), port, has_tls },
+            is_websocket: false,
+        };
         self.listeners.0.iter().cloned().chain(of_proxy.map(port)).collect()
     }
 
     /// Returns the broker's TLS keys with the replacements for MQTT ports.
-    pub fn tls(&self, broker: &Tls) -> Tls {
+    fn tls(&self, broker: &Tls) -> Tls {
         let or = |own: &String, common: &String| if own.is_empty() { common.clone() } else { own.clone() };
         Tls {
             tls_certificate_file_path: or(&self.tls_certificate, &broker.tls_certificate_file_path),
@@ -174,15 +253,12 @@ impl MqttKeys {
         }
     }
 
-    pub fn settings(&self, broker: &broker::BrokerConfig, authenticator: Option<Authenticator>) -> Settings {
-        let namespace = |tenant: &NamePart, namespace: &str| {
-            NamespaceName::parse(&format!("{}/{namespace}", tenant.0)).expect("both parts have been checked")
-        };
+    fn settings(&self, broker: &broker::BrokerConfig, authenticator: Option<Authenticator>) -> Settings {
         let name = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());
         let positive = |number: Optional| number.0.filter(|number| *number > 0);
         Settings {
-            scope: Scope { domain: self.domain, namespace: namespace(&self.tenant, &self.namespace.0) },
-            metadata_namespace: namespace(&self.metadata_tenant, METADATA_NAMESPACE),
+            scope: Scope { domain: self.domain.0, namespace: self.tenant.with(&self.namespace) },
+            metadata_namespace: self.metadata_tenant.with(&NamePart(METADATA_NAMESPACE.to_owned())),
             log_partitions: self.log_partitions.0.unwrap_or(if broker.initializes_cluster { 1 } else { 16 }),
             authenticator,
             methods: if self.methods.0.is_empty() { vec!["token", "basic", "tls"] } else { self.methods.0.clone() },
@@ -202,26 +278,15 @@ impl MqttKeys {
     }
 }
 
-/// Returns whether MQTT-on-Pulsar or the MQTT listener has this key.
-pub(crate) fn contains(key: &str) -> bool {
-    MqttKeys::is_known(key) || ignored(key).is_some()
-}
-
-/// Returns the reason why a key of MQTT-on-Pulsar has no effect, or `None` for any other key.
-pub(crate) fn ignored(key: &str) -> Option<&'static str> {
-    super::broker_ignored::reason_by_prefix(IGNORED, key).filter(|_| !MqttKeys::is_known(key))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ProcessKind;
 
     fn ports(sets: &str) -> Result<String, String> {
-        let sets: Vec<String> = sets.split_whitespace().map(str::to_owned).collect();
-        let values = Values::collect(ProcessKind::Standalone, None, std::iter::empty(), &sets).unwrap();
-        let ports = MqttKeys::checked(&values).map_err(|error| error.to_string())?.ports([127, 0, 0, 1].into());
-        let shown = |port: &MqttPort| format!("{} {} {} {};", port.host, port.port, port.has_tls, port.is_websocket);
+        let ports = crate::listeners::tests::parse::<Mqtt>(sets)?.keys.ports([127, 0, 0, 1].into());
+        let shown = |MqttPort { wanted: Wanted { host, port, has_tls }, is_websocket }: &MqttPort| {
+            format!("{host} {port} {has_tls} {is_websocket};")
+        };
         Ok(ports.iter().map(shown).collect())
     }
 

@@ -1,14 +1,21 @@
-//! The keys of the RocketMQ listener, which have the names of RocketMQ-on-Pulsar.
+//! The keys of the RocketMQ listener, which have the names of RocketMQ-on-Pulsar, and its start.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{NamespaceName, RetentionPolicies};
-use rocketmq_listener::{Settings, TransactionSettings};
+use async_trait::async_trait;
+use broker::api::RetentionPolicies;
+use hulse_config::table::{AtLeastOne, Parse, keys};
+use hulse_config::{ConfigError, ListenerConfig, ListenerKeys, Names, ServingKeys, Tls, Values};
+use network::AuditLog;
+use rocketmq_listener::{AccessKeys, AccessKeysError, Endpoint, RocketMqListener, Settings, TransactionSettings};
+use thiserror::Error;
+use tls::ServerTls;
 
-use super::ServingKeys;
-use super::cluster_keys::Names;
-use super::kafka_keys::{KafkaAddresses, NamePart, SystemNamespace};
-use super::table::{AtLeastOne, Parse, keys};
+use super::ports::{Bound, ListenError, Wanted, listen};
+use super::values::{Address, NamePart, SystemNamespace};
+use super::{Binding, Certificates, Listener, Protocol, Served, Services};
+use crate::process::AnyError;
 
 /// Keys of RocketMQ-on-Pulsar that have no effect, or prefixes of such keys, each group with the reason.
 const IGNORED: &[(&[&str], &str)] = &[
@@ -26,41 +33,27 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["autoCreateSubscriptionGroup"], "a RocketMQ group is a subscription: use allowAutoSubscriptionCreation"),
 ];
 
-/// A configured RocketMQ port.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RocketMqPort {
-    /// Without brackets. Empty for all addresses of the machine.
-    pub host: String,
-    pub port: u16,
-    pub has_tls: bool,
-}
-
 /// A list of `rocketmq://host:port` and `rocketmq+ssl://host:port`.
 #[derive(Clone, Debug)]
-pub struct RocketMqPorts(pub Vec<RocketMqPort>);
+pub(super) struct RocketMqPorts(Vec<Wanted>);
 
 /// The names of advertised listeners, by port.
 #[derive(Clone, Debug)]
-pub struct PortMap(pub Vec<(u16, String)>);
+pub(super) struct PortMap(Vec<(u16, String)>);
 
 /// One or more delays.
 #[derive(Clone, Debug)]
-pub struct DelayLevels(Vec<Duration>);
+pub(super) struct DelayLevels(Vec<Duration>);
 
 impl Parse for RocketMqPorts {
     const EXPECTED: &'static str =
         "addresses separated by commas, such as rocketmq://0.0.0.0:9876,rocketmq+ssl://0.0.0.0:9877";
     fn parse(text: &str) -> Option<Self> {
-        let port = |item: &String| {
-            let address = KafkaAddresses::parse(item)?.0.pop()?;
+        let port = |address: &Address| {
             let has_tls = address.name == "ROCKETMQ+SSL";
-            (has_tls || address.name == "ROCKETMQ").then_some(RocketMqPort {
-                host: address.host,
-                port: address.port,
-                has_tls,
-            })
+            (has_tls || address.name == "ROCKETMQ").then(|| address.wanted(has_tls))
         };
-        Names::parse(text)?.0.iter().map(port).collect::<Option<_>>().map(Self)
+        Address::list(text)?.iter().map(port).collect::<Option<_>>().map(Self)
     }
 }
 
@@ -111,16 +104,103 @@ keys! {
     "serverChannelMaxIdleTimeSeconds" max_idle_seconds: AtLeastOne = "120", "s", "Time after which a RocketMQ connection without requests is closed, and a client without heartbeats leaves its groups.";
 }
 
-impl RocketMqKeys {
-    /// Returns the settings without those for authentication and TLS.
-    pub fn settings(&self, serving: &ServingKeys) -> Settings {
-        let ms = |count: u32| Duration::from_millis(count.into());
-        let namespace = |tenant: &NamePart, namespace: &NamePart| {
-            NamespaceName::parse(&format!("{}/{}", tenant.0, namespace.0)).expect("both parts have been checked")
+/// The configuration of the RocketMQ listener.
+pub(super) struct RocketMq {
+    keys: RocketMqKeys,
+}
+
+/// Ports that would look protected without being so, or that cannot be advertised.
+#[derive(Debug, Error)]
+enum Unsuitable {
+    #[error("{0} has an effect only with authenticationEnabled=true; without it, anyone can use the RocketMQ ports")]
+    WithoutAuthentication(&'static str),
+    #[error("rocketmqListenerPortMap names `{0}`: add the address for its clients to advertisedListeners")]
+    NotAdvertised(String),
+}
+
+#[async_trait(?Send)]
+impl Listener for RocketMq {
+    fn protocol() -> Protocol {
+        let keys = ListenerKeys { rows: RocketMqKeys::rows(), ignored: IGNORED };
+        Protocol { name: "RocketMQ", keys, delete_nodes: None }
+    }
+
+    fn parse(values: &Values) -> Result<RocketMq, ConfigError> {
+        Ok(RocketMq { keys: RocketMqKeys::parse(values)? })
+    }
+
+    fn runtime(&self) -> &[(&'static str, String)] {
+        &self.keys.runtime
+    }
+
+    fn check(&self, serving: &ServingKeys, config: &ListenerConfig) -> Result<(), AnyError> {
+        let keys = &self.keys;
+        let security = [
+            ("ropAclEnable", keys.requires_authentication),
+            ("rocketmqAccessKeysFile", !keys.access_keys_file.is_empty()),
+        ];
+        if let Some((key, _)) =
+            security.into_iter().find(|(_, is_set)| *is_set && !config.authentication.keys.is_enabled)
+        {
+            return Err(Unsuitable::WithoutAuthentication(key).into());
+        }
+        keys.access_keys()?;
+        Ok(keys.listeners.0.iter().try_for_each(|port| keys.mapped_address(port, serving).map(drop))?)
+    }
+
+    fn certificates(&self, _: &Tls) -> Option<Certificates> {
+        self.keys.listeners.0.iter().any(|port| port.has_tls).then_some(Certificates::Shared)
+    }
+
+    fn bind(&self, _: &Binding<'_>, tls: Option<&ServerTls>) -> Result<Vec<Bound>, ListenError> {
+        listen("rocketmqListeners", self.keys.listeners.0.clone(), tls)
+    }
+
+    async fn serve(&self, ports: Vec<Bound>, services: &Services<'_>, _: AuditLog) -> Result<Served, AnyError> {
+        let endpoint = |Bound { wanted, address, port }| {
+            let internal = match &*wanted.host {
+                _ if address.ip().is_unspecified() => format!("{}:{}", services.host, address.port()),
+                ipv6 if ipv6.contains(':') => address.to_string(),
+                given => format!("{given}:{}", address.port()),
+            };
+            let mapped = self.keys.mapped_address(&wanted, services.serving)?;
+            Ok(Endpoint { port, advertised: mapped.unwrap_or_else(|| internal.clone()), internal })
         };
+        let endpoints = ports.into_iter().map(endpoint).collect::<Result<Vec<_>, Unsuitable>>()?;
+        let addresses = endpoints.iter().map(|endpoint| endpoint.advertised.clone()).collect();
+        let settings = Settings {
+            authenticator: services.authenticator.cloned(),
+            access_keys: self.keys.access_keys()?,
+            tls_to_brokers: services.to_brokers.tls.clone(),
+            ..self.keys.settings(services.serving)
+        };
+        let listener =
+            RocketMqListener::serve(services.network, services.storage.metadata.clone(), settings, endpoints).await?;
+        Ok(Served { addresses, samples: Arc::new(listener.samples_source()), stop: Box::pin(listener.stop()) })
+    }
+}
+
+impl RocketMqKeys {
+    fn access_keys(&self) -> Result<Option<AccessKeys>, AccessKeysError> {
+        (!self.access_keys_file.is_empty()).then(|| AccessKeys::read(self.access_keys_file.clone().into())).transpose()
+    }
+
+    /// Returns the `host:port` that `rocketmqListenerPortMap` gives a port.
+    fn mapped_address(&self, port: &Wanted, serving: &ServingKeys) -> Result<Option<String>, Unsuitable> {
+        let Some((_, name)) = self.port_map.0.iter().find(|(mapped, _)| *mapped == port.port) else { return Ok(None) };
+        let listener = serving.advertised_listeners.by_name.get(name);
+        let url = listener.and_then(|urls| urls.broker_service_url.as_ref().or(urls.broker_service_url_tls.as_ref()));
+        let (_, address) =
+            url.and_then(|url| url.split_once("://")).ok_or_else(|| Unsuitable::NotAdvertised(name.clone()))?;
+        Ok(Some(address.to_owned()))
+    }
+
+    /// Returns the settings without those for authentication and TLS.
+    fn settings(&self, serving: &ServingKeys) -> Settings {
+        let ms = |count: u32| Duration::from_millis(count.into());
         Settings {
-            namespace: namespace(&self.tenant, &self.namespace),
-            metadata_namespace: namespace(&self.metadata_tenant, &self.metadata_namespace.0),
+            namespace: self.tenant.with(&self.namespace),
+            metadata_namespace: self.metadata_tenant.with(&self.metadata_namespace.0),
             broker_name: self.broker_name.clone(),
             creates_topics: self.creates_topics,
             default_queues: self.default_queues.0,
@@ -144,23 +224,13 @@ impl RocketMqKeys {
     }
 }
 
-/// Returns whether RocketMQ-on-Pulsar has this key.
-pub(crate) fn contains(key: &str) -> bool {
-    RocketMqKeys::is_known(key) || ignored(key).is_some()
-}
-
-/// Returns the reason why a key of RocketMQ-on-Pulsar has no effect, or `None` for any other key.
-pub(crate) fn ignored(key: &str) -> Option<&'static str> {
-    super::broker_ignored::reason_by_prefix(IGNORED, key)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn ports_and_delay_levels_are_parsed() {
-        let port = |host: &str, port, has_tls| RocketMqPort { host: host.to_owned(), port, has_tls };
+        let port = |host: &str, port, has_tls| Wanted { host: host.to_owned(), port, has_tls };
         let ports = RocketMqPorts::parse("rocketmq://a:1, rocketmq://:2,rocketmq+ssl://[::1]:3").unwrap();
         assert_eq!(ports.0, [port("a", 1, false), port("", 2, false), port("::1", 3, true)]);
         assert!(["9876", "mqtt://a:1", "rocketmq://a"].iter().all(|text| RocketMqPorts::parse(text).is_none()));

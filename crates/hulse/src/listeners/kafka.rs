@@ -1,16 +1,31 @@
-//! The keys of the Kafka listener, which have the names of Kafka-on-Pulsar.
+//! The keys of the Kafka listener, which have the names of Kafka-on-Pulsar, and its start.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
-use authentication::Authenticator;
-use broker::api::{NamespaceName, RetentionPolicies};
-use kafka_listener::{GroupSettings, Mechanism, RecordSettings, Settings, TransactionSettings};
+use async_trait::async_trait;
+use broker::api::RetentionPolicies;
+use hulse_config::table::{AtLeastOne, Optional, Parse, keys};
+use hulse_config::{ConfigError, ListenerConfig, ListenerKeys, Names, ProcessKind, ServingKeys, Tls, Values};
+use kafka_listener::{
+    Endpoint, GroupSettings, KafkaListener, Mechanism, RecordSettings, Settings, TransactionSettings,
+};
+use network::AuditLog;
+use thiserror::Error;
+use tls::ServerTls;
+use tracing::info;
 
-use super::cluster_keys::Names;
-use super::memory::Budget;
-use super::table::{AtLeastOne, Host, Optional, Parse, keys};
-use super::{ConfigError, ProcessKind, ServingKeys, Source, UnsupportedSecurityKey, Values};
+use super::ports::{Bound, ListenError, listen};
+use super::values::{Address, NamePart, SystemNamespace};
+use super::{Binding, Certificates, Listener, Protocol, Served, Services};
+use crate::process::AnyError;
+
+/// The port that a standalone opens without being asked to, if it runs on [`DEFAULT_PULSAR_PORTS`].
+const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9092);
+
+/// The defaults of `brokerServicePort` and `webServicePort`.
+const DEFAULT_PULSAR_PORTS: (u16, u16) = (6650, 8080);
 
 /// Keys of Kafka-on-Pulsar that have no effect, or prefixes of such keys, each group with the reason.
 const IGNORED: &[(&[&str], &str)] = &[
@@ -46,47 +61,30 @@ const IGNORED: &[(&[&str], &str)] = &[
 
 /// How the connections of a Kafka port are secured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SecurityProtocol {
-    pub has_tls: bool,
-    pub has_sasl: bool,
-}
-
-/// A listener name with an address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KafkaAddress {
-    pub name: String,
-    /// Without brackets. Empty for all addresses of the machine.
-    pub host: String,
-    pub port: u16,
+pub(super) struct SecurityProtocol {
+    has_tls: bool,
+    has_sasl: bool,
 }
 
 /// A list of `NAME://host:port` with different names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KafkaAddresses(pub Vec<KafkaAddress>);
+pub(super) struct KafkaAddresses(Vec<Address>);
 
 /// The security protocols by listener name.
 #[derive(Clone, Debug)]
-pub struct ProtocolMap(Vec<(String, SecurityProtocol)>);
+pub(super) struct ProtocolMap(Vec<(String, SecurityProtocol)>);
 
 /// The enabled SASL mechanisms.
 #[derive(Clone, Debug)]
-pub struct Mechanisms(Vec<Mechanism>);
+pub(super) struct Mechanisms(Vec<Mechanism>);
 
 /// The name of a format for stored entries.
 #[derive(Clone, Debug)]
-pub struct EntryFormat(String);
+pub(super) struct EntryFormat(String);
 
 /// The name of a compression codec.
 #[derive(Clone, Debug)]
-pub struct Codec(String);
-
-/// The name of a tenant, or that of a namespace without its tenant.
-#[derive(Clone, Debug)]
-pub struct NamePart(pub(crate) String);
-
-/// The local name of a namespace that can hold the brokers' own topics.
-#[derive(Clone, Debug)]
-pub struct SystemNamespace(pub(crate) NamePart);
+pub(super) struct Codec(String);
 
 impl Parse for SecurityProtocol {
     const EXPECTED: &'static str = "PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL";
@@ -102,17 +100,9 @@ impl Parse for KafkaAddresses {
     const EXPECTED: &'static str =
         "addresses with different names, separated by commas, such as PLAINTEXT://0.0.0.0:9092,SSL://0.0.0.0:9093";
     fn parse(text: &str) -> Option<Self> {
-        let mut addresses: Vec<KafkaAddress> = Vec::new();
-        for item in Names::parse(text)?.0 {
-            let (name, address) = item.split_once("://")?;
-            let (name, (host, port)) = (name.to_ascii_uppercase(), address.rsplit_once(':')?);
-            let is_ambiguous = host.parse::<Ipv6Addr>().is_ok();
-            if name.is_empty() || is_ambiguous || addresses.iter().any(|other| other.name == name) {
-                return None;
-            }
-            addresses.push(KafkaAddress { name, host: Host::parse(host)?.to_string(), port: port.parse().ok()? });
-        }
-        Some(Self(addresses))
+        let addresses = Address::list(text)?;
+        let is_new = |(at, one): (usize, &Address)| addresses[..at].iter().all(|other| other.name != one.name);
+        addresses.iter().enumerate().all(is_new).then_some(Self(addresses))
     }
 }
 
@@ -146,20 +136,6 @@ impl Parse for Codec {
     const EXPECTED: &'static str = "none, gzip, snappy, lz4 or zstd";
     fn parse(text: &str) -> Option<Self> {
         one_of(text, &["none", "gzip", "snappy", "lz4", "zstd"]).map(Self)
-    }
-}
-
-impl Parse for NamePart {
-    const EXPECTED: &'static str = "a name without a slash";
-    fn parse(text: &str) -> Option<Self> {
-        (!text.contains('/') && NamespaceName::parse(&format!("{text}/{text}")).is_ok()).then(|| Self(text.to_owned()))
-    }
-}
-
-impl Parse for SystemNamespace {
-    const EXPECTED: &'static str = "a name that begins with `__`, because only in such namespaces are the topics of coordinators protected from clients";
-    fn parse(text: &str) -> Option<Self> {
-        NamePart::parse(text).filter(|name| name.0.starts_with("__")).map(Self)
     }
 }
 
@@ -205,54 +181,55 @@ keys! {
 }
 
 /// The configuration of the Kafka listener.
-#[derive(Clone, Debug)]
-pub struct KafkaConfig {
-    pub keys: KafkaKeys,
+pub(super) struct Kafka {
+    keys: KafkaKeys,
     /// The configured ports.
-    pub ports: Vec<KafkaPort>,
+    ports: Vec<KafkaPort>,
     /// Whether this is a standalone whose operator has said nothing about Kafka ports.
-    pub may_open_default_port: bool,
+    may_open_default_port: bool,
 }
 
 /// A configured Kafka port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KafkaPort {
-    pub bound: KafkaAddress,
-    pub advertised: Option<KafkaAddress>,
-    pub protocol: SecurityProtocol,
+struct KafkaPort {
+    bound: Address,
+    advertised: Option<Address>,
+    protocol: SecurityProtocol,
 }
 
-/// What the Kafka listener's settings take from the rest of the process.
-pub struct KafkaSurroundings {
-    pub authenticator: Option<Authenticator>,
-    pub is_standalone: bool,
-    pub has_transactions: bool,
-    pub ack_quorum: u32,
+/// A port that would look protected without being so.
+#[derive(Debug, Error)]
+#[error(
+    "the Kafka listener {name} uses SASL, which needs authenticationEnabled=true; without it, use PLAINTEXT or SSL"
+)]
+struct SaslWithoutAuthentication {
+    name: String,
 }
 
-impl KafkaConfig {
-    pub fn parse(values: &Values) -> Result<KafkaConfig, ConfigError> {
+#[async_trait(?Send)]
+impl Listener for Kafka {
+    fn protocol() -> Protocol {
+        let keys = ListenerKeys { rows: KafkaKeys::rows(), ignored: IGNORED };
+        Protocol { name: "Kafka", keys, delete_nodes: Some(kafka_listener::delete_nodes) }
+    }
+
+    fn parse(values: &Values) -> Result<Kafka, ConfigError> {
         let keys = KafkaKeys::parse(values)?;
-        let bad = |key: &'static str, expected| {
-            let (value, given) = (values.text(key).unwrap_or_default().to_owned(), values.by_key.get(key));
-            ConfigError::BadValue {
-                key,
-                value,
-                from: given.map_or(Source::Default, |given| given.source.clone()),
-                expected,
-            }
-        };
         let (key, listeners) = match &keys.listeners.0[..] {
             [] => ("listeners", &keys.old_listeners.0[..]),
             listeners => ("kafkaListeners", listeners),
         };
         if keys.advertised.0.iter().any(|one| listeners.iter().all(|bound| bound.name != one.name)) {
-            return Err(bad("kafkaAdvertisedListeners", "only names that kafkaListeners has"));
+            return Err(values.bad_value("kafkaAdvertisedListeners", "only names that kafkaListeners has"));
         }
-        let port = |bound: &KafkaAddress| {
+        let port = |bound: &Address| {
             let mapped = keys.protocols.0.iter().find(|(name, _)| *name == bound.name).map(|(_, protocol)| *protocol);
-            let unknown =
-                || bad(key, "the names PLAINTEXT, SSL, SASL_PLAINTEXT and SASL_SSL, or those in kafkaProtocolMap");
+            let unknown = || {
+                values.bad_value(
+                    key,
+                    "the names PLAINTEXT, SSL, SASL_PLAINTEXT and SASL_SSL, or those in kafkaProtocolMap",
+                )
+            };
             let protocol = mapped.or_else(|| SecurityProtocol::parse(&bound.name)).ok_or_else(unknown)?;
             let advertised = keys.advertised.0.iter().find(|one| one.name == bound.name).cloned();
             Ok(KafkaPort { bound: bound.clone(), advertised, protocol })
@@ -262,31 +239,92 @@ impl KafkaConfig {
             check_no_key_stores(values)?;
         }
         let is_unset = values.text("kafkaListeners").or(values.text("listeners")).is_none();
-        Ok(KafkaConfig { keys, ports, may_open_default_port: is_unset && values.process == ProcessKind::Standalone })
+        Ok(Kafka { keys, ports, may_open_default_port: is_unset && values.process() == ProcessKind::Standalone })
+    }
+
+    fn runtime(&self) -> &[(&'static str, String)] {
+        &self.keys.runtime
+    }
+
+    fn check(&self, _: &ServingKeys, config: &ListenerConfig) -> Result<(), AnyError> {
+        match self.ports.iter().find(|port| port.protocol.has_sasl && !config.authentication.keys.is_enabled) {
+            Some(port) => Err(SaslWithoutAuthentication { name: port.bound.name.clone() }.into()),
+            None => Ok(()),
+        }
+    }
+
+    fn certificates(&self, _: &Tls) -> Option<Certificates> {
+        self.ports.iter().any(|port| port.protocol.has_tls).then_some(Certificates::Shared)
+    }
+
+    fn bind(&self, binding: &Binding<'_>, tls: Option<&ServerTls>) -> Result<Vec<Bound>, ListenError> {
+        let open = |ports: &[KafkaPort]| {
+            listen("kafkaListeners", ports.iter().map(|port| port.bound.wanted(port.protocol.has_tls)), tls)
+        };
+        let Binding { serving, config, .. } = binding;
+        let has_default_ports = (config.has_plaintext_port && config.has_plaintext_web_port)
+            && (serving.broker_service_port, serving.web_service_port) == DEFAULT_PULSAR_PORTS;
+        if !(self.may_open_default_port && has_default_ports) {
+            return open(&self.ports);
+        }
+        Ok(open(&[KafkaPort::default_port()]).unwrap_or_else(|_| {
+            info!(address = %DEFAULT_ADDRESS, "the default port for Kafka clients is in use: set kafkaListeners for another");
+            Vec::new()
+        }))
+    }
+
+    async fn serve(&self, ports: Vec<Bound>, services: &Services<'_>, audit: AuditLog) -> Result<Served, AnyError> {
+        let configured = if self.may_open_default_port { vec![KafkaPort::default_port()] } else { self.ports.clone() };
+        let endpoint = |(KafkaPort { bound, advertised, protocol }, Bound { address, port, .. })| {
+            let Address { name, host: given, port: number } = advertised.unwrap_or(bound);
+            let is_wildcard = given.is_empty() || given.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+            Endpoint {
+                name,
+                port,
+                advertised_host: if is_wildcard { services.host.trim_matches(['[', ']']).to_owned() } else { given },
+                advertised_port: if number == 0 { address.port() } else { number },
+                accepts_certificates: !protocol.has_sasl,
+            }
+        };
+        let endpoints: Vec<Endpoint> = configured.into_iter().zip(ports).map(endpoint).collect();
+        let shown = |Endpoint { advertised_host: host, advertised_port: port, .. }: &Endpoint| {
+            if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+        };
+        let (addresses, settings) = (endpoints.iter().map(shown).collect(), self.keys.settings(services, audit));
+        let listener =
+            KafkaListener::serve(services.network, services.storage.metadata.clone(), settings, endpoints).await?;
+        Ok(Served { addresses, samples: Arc::new(listener.samples_source()), stop: Box::pin(listener.stop()) })
+    }
+}
+
+impl KafkaPort {
+    fn default_port() -> KafkaPort {
+        let (host, port) = (DEFAULT_ADDRESS.ip().to_string(), DEFAULT_ADDRESS.port());
+        let protocol = SecurityProtocol { has_tls: false, has_sasl: false };
+        KafkaPort { bound: Address { name: "PLAINTEXT".to_owned(), host, port }, advertised: None, protocol }
     }
 }
 
 impl KafkaKeys {
-    pub fn settings(&self, serving: &ServingKeys, budget: &Budget, surroundings: KafkaSurroundings) -> Settings {
+    fn settings(&self, services: &Services<'_>, audit: AuditLog) -> Settings {
+        let (broker, serving, budget) = (services.network.broker(), services.serving, services.budget);
         let ms = |count: u32| Duration::from_millis(count.into());
         let positive_ms = |count: i64| u64::try_from(count).ok().filter(|count| *count > 0).map(Duration::from_millis);
-        let namespace = |tenant: &NamePart, namespace: &NamePart| {
-            NamespaceName::parse(&format!("{}/{}", tenant.0, namespace.0)).expect("both parts have been checked")
-        };
-        let default_delay_ms = if surroundings.is_standalone { 0 } else { 3000 };
+        let default_delay_ms = if broker.config().initializes_cluster { 0 } else { 3000 };
         Settings {
-            namespace: namespace(&self.tenant, &self.namespace),
-            metadata_namespace: namespace(&self.metadata_tenant, &self.metadata_namespace.0),
+            namespace: self.tenant.with(&self.namespace),
+            metadata_namespace: self.metadata_tenant.with(&self.metadata_namespace.0),
             creates_internal_topics: self.creates_internal_topics,
             has_metadata_per_tenant: self.has_metadata_per_tenant,
             listed_namespaces: self.listed_namespaces.0.clone(),
-            authenticator: surroundings.authenticator,
+            authenticator: services.authenticator.cloned(),
+            audit,
             mechanisms: self.mechanisms.0.clone(),
             failed_authentication_delay: ms(self.failed_authentication_delay_ms),
             max_idle: positive_ms(self.max_idle_ms),
             max_queued_requests: self.max_queued_requests.0 as usize,
             request_timeout: ms(self.request_timeout_ms.0),
-            ack_quorum: surroundings.ack_quorum,
+            ack_quorum: services.storage.ledgers.quorums().ack() as u32,
             default_retention: RetentionPolicies {
                 retention_time_in_minutes: serving.default_retention_time_in_minutes,
                 retention_size_in_mb: serving.default_retention_size_in_mb,
@@ -309,7 +347,7 @@ impl KafkaKeys {
                 memory_bytes: budget.publish_buffer / 3,
             },
             transactions: TransactionSettings {
-                is_enabled: self.transactions && surroundings.has_transactions,
+                is_enabled: self.transactions && broker.has_transactions(),
                 log_partitions: self.transaction_log_partitions.0,
                 id_expiration: positive_ms(self.transactional_id_expiration_ms)
                     .filter(|_| self.expires_transactional_ids),
@@ -319,21 +357,15 @@ impl KafkaKeys {
 }
 
 /// Refuses the TLS keys of Kafka-on-Pulsar that restrict who may connect, or that name the server's identity.
-fn check_no_key_stores(values: &Values) -> Result<(), UnsupportedSecurityKey> {
+fn check_no_key_stores(values: &Values) -> Result<(), ConfigError> {
     for key in ["kopSslKeystoreLocation", "kopSslTruststoreLocation", "kopSslClientAuth", "kopSslCipherSuites"] {
-        if let Some(given) = values.by_key.get(key).filter(|given| !["", "none"].contains(&given.text.as_str())) {
+        if values.text(key).is_some_and(|text| !["", "none"].contains(&text)) {
             let why = "Kafka ports use the broker's PEM files and TLS keys: tlsCertificateFilePath, tlsKeyFilePath, \
                        tlsTrustCertsFilePath, tlsRequireTrustedClientCertOnConnect and tlsCiphers";
-            let (key, without) = (key.to_owned(), format!("{key}="));
-            return Err(UnsupportedSecurityKey { key, from: given.source.clone(), why: why.to_owned(), without });
+            return Err(values.unenforced(key, "", why));
         }
     }
     Ok(())
-}
-
-/// Returns the reason why a key of Kafka-on-Pulsar has no effect, or `None` for any other key.
-pub(crate) fn ignored(key: &str) -> Option<&'static str> {
-    super::broker_ignored::reason_by_prefix(IGNORED, key)
 }
 
 #[cfg(test)]
@@ -341,9 +373,7 @@ mod tests {
     use super::*;
 
     fn ports(sets: &str) -> Result<String, String> {
-        let sets: Vec<String> = sets.split_whitespace().map(str::to_owned).collect();
-        let values = Values::collect(ProcessKind::Standalone, None, std::iter::empty(), &sets).unwrap();
-        let config = KafkaConfig::parse(&values).map_err(|error| error.to_string())?;
+        let config: Kafka = crate::listeners::tests::parse(sets)?;
         let shown = config.ports.iter().map(|KafkaPort { bound, advertised, protocol }| {
             let advertised = advertised.as_ref().map_or("-", |address| &address.host);
             format!("{} {} {advertised} tls={} sasl={};", bound.host, bound.port, protocol.has_tls, protocol.has_sasl)

@@ -1,0 +1,54 @@
+//! Binds the ports that the keys of a listener name.
+
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+
+use network::Port;
+use runtime::net::BoundPort;
+use thiserror::Error;
+use tls::ServerTls;
+
+/// A configured port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Wanted {
+    /// Without brackets. Empty for all addresses of the machine.
+    pub(super) host: String,
+    pub(super) port: u16,
+    pub(super) has_tls: bool,
+}
+
+/// A port that is bound but not served yet.
+pub(super) struct Bound {
+    pub(super) wanted: Wanted,
+    pub(super) address: SocketAddr,
+    pub(super) port: Port,
+}
+
+/// The reason why a port cannot be bound.
+#[derive(Debug, Error)]
+#[error("cannot listen on {host}:{port} ({key}): it must be an address of this machine with a port that is not in use")]
+pub(crate) struct ListenError {
+    key: &'static str,
+    host: String,
+    port: u16,
+    source: io::Error,
+}
+
+/// Binds the ports that `key` names, in their order. Of the addresses of a name, an IPv4 address is preferred.
+pub(super) fn listen(
+    key: &'static str,
+    ports: impl IntoIterator<Item = Wanted>,
+    tls: Option<&ServerTls>,
+) -> Result<Vec<Bound>, ListenError> {
+    let bind = |wanted: &Wanted| {
+        assert!(tls.is_some() || !wanted.has_tls, "a TLS port of {key} has no certificates");
+        let found = (if wanted.host.is_empty() { "0.0.0.0" } else { &wanted.host }, wanted.port).to_socket_addrs()?;
+        let listener = BoundPort::bind(found.min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::AddrNotAvailable)?)?;
+        let (address, tls) = (listener.local_addr()?, tls.filter(|_| wanted.has_tls).cloned());
+        Ok(Bound { wanted: wanted.clone(), address, port: Port { listener, tls } })
+    };
+    let open = |wanted: Wanted| {
+        bind(&wanted).map_err(|source| ListenError { key, host: wanted.host, port: wanted.port, source })
+    };
+    ports.into_iter().map(open).collect()
+}

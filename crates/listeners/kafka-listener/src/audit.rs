@@ -1,0 +1,34 @@
+//! Names the objects and the outcomes of administrative requests for the audit log.
+
+use network::{AuditedChange, AuditedError};
+
+use crate::{Code, Cx, Refusal};
+
+impl Cx {
+    pub(crate) fn audit(&self, method: &'static str, path: String) -> AuditedChange {
+        self.shared.settings.audit.begin(&self.client.caller, method, path)
+    }
+
+    /// The record has the full name, because what a short one means depends on the client.
+    pub(crate) fn audit_topic(&self, method: &'static str, name: &str) -> AuditedChange {
+        self.audit(method, self.topic_name(name).map_or_else(|_| name.to_owned(), |topic| topic.to_string()))
+    }
+
+    pub(crate) fn audit_group(&self, method: &'static str, id: &str) -> AuditedChange {
+        self.audit(method, format!("groups/{}/{id}", self.client.metadata_namespace.tenant()))
+    }
+}
+
+impl AuditedError for Refusal {
+    fn outcome(&self) -> (u16, String) {
+        let status = match self.code {
+            Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed | Code::ClusterAuthorizationFailed => 403,
+            Code::UnknownTopicOrPartition | Code::UnknownTopicId | Code::GroupIdNotFound | Code::ResourceNotFound => {
+                404
+            }
+            code if code.is_retriable() => 503,
+            _ => 400,
+        };
+        (status, format!("{:?}", self.code))
+    }
+}
