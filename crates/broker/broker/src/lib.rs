@@ -93,7 +93,6 @@ mod tiered_storage;
 mod topic_list;
 mod topic_policies;
 mod transactions;
-mod watcher_memory;
 
 pub use self::dynamic_settings::{DynamicSettings, SettingOverrides};
 pub use self::serving::Broker;

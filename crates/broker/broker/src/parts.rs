@@ -8,6 +8,7 @@ use std::sync::Arc;
 use broker_types::BrokerConfig;
 use managed_ledger::Context;
 use tenancy::{OwnershipDriver, Tenancy};
+use tenant_budget::TenantBudget;
 
 use crate::backlog_quotas::BacklogQuotaChecker;
 use crate::bookie_cluster::BookieCluster;
@@ -39,6 +40,7 @@ pub(crate) struct Resources {
     pub(crate) registration: Arc<Registration>,
     pub(crate) shards: Arc<Shards>,
     pub(crate) peers: Arc<PeerClient>,
+    pub(crate) memory: TenantBudget,
 }
 
 impl Broker {

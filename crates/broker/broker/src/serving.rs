@@ -53,7 +53,6 @@ use crate::system_events::EventPublisher;
 use crate::tiered_storage::TieredStorage;
 use crate::topic_policies::{FollowedNamespaces, PolicyRequests, TopicPolicyStore};
 use crate::transactions::Transactions;
-use crate::watcher_memory::WatcherMemory;
 
 /// Maximum number of inactive topics whose deletion is in progress at once.
 const MAX_PENDING_DELETIONS: usize = 1024;
@@ -130,7 +129,6 @@ pub(crate) struct Inner {
     pub(crate) permission_changes: watch::Sender<()>,
     /// Rate limit for the log lines about denied requests.
     pub(crate) denial_log_limit: Mutex<AttemptLimiter>,
-    pub(crate) watcher_memory: Arc<WatcherMemory>,
     memory: TenantBudget,
     /// Held by the one topic list watcher that may use the blocking pool to match its pattern.
     pub(crate) long_search: Arc<tokio::sync::Mutex<()>>,
@@ -232,6 +230,8 @@ impl Broker {
             registration: registration.clone(),
             shards: Arc::new(Shards::new(shards, threads, outbound)),
             peers: Arc::default(),
+            // The publish buffer is three sixteenths of the limit, and this is the quarter that no cache gets.
+            memory: TenantBudget::new("--memory-limit", config.max_publish_buffer_bytes / 3 * 4),
         };
         let (policy_requests, policy_queues) = PolicyRequests::new();
         // Each part uses only parts that are created before it, and none of them knows the broker.
@@ -258,10 +258,8 @@ impl Broker {
         let inner = Inner {
             lookups: Semaphore::new(config.max_concurrent_lookups.min(Semaphore::MAX_PERMITS)),
             long_search: Arc::default(),
-            watcher_memory: WatcherMemory::new(config.max_publish_buffer_bytes),
             settings: resources.settings,
-            // The publish buffer is three sixteenths of the limit, and this is the quarter that no cache gets.
-            memory: TenantBudget::new("--memory-limit", config.max_publish_buffer_bytes / 3 * 4),
+            memory: resources.memory,
             dynamic_settings: OnceLock::new(),
             settings_reload_lock: tokio::sync::Mutex::default(),
             config: resources.config,

@@ -11,11 +11,11 @@ use pulsar_proto::{Domain, NamespaceName, TopicName};
 use regex_automata::Input;
 use regex_automata::meta::Regex;
 use regex_automata::nfa::thompson::WhichCaptures;
+use tenant_budget::{Charge, Purpose};
 use tokio::time::{Instant, timeout_at};
 
 use crate::admin::TopicsMode;
 use crate::serving::Broker;
-use crate::watcher_memory::WatcherCharge;
 
 /// Memory limit for a compiled pattern, in bytes. Patterns come from untrusted clients.
 const MAX_PATTERN_MEMORY: usize = 1 << 20;
@@ -138,7 +138,7 @@ pub struct TopicWatcher {
     watch: Watch,
     /// The full names of the topics that currently match.
     topics: BTreeSet<String>,
-    charge: WatcherCharge,
+    charge: Charge,
 }
 
 impl TopicWatcher {
@@ -171,7 +171,7 @@ impl TopicWatcher {
                 self.apply_event(event, &mut flipped).await;
             }
         }
-        if !self.charge.resize(watcher_bytes(&self.pattern, &self.topics)) {
+        if self.charge.try_resize(watcher_bytes(&self.pattern, &self.topics)).is_err() {
             return Err(WatcherEnd::OutOfMemory);
         }
         let (new, deleted) = flipped.into_iter().partition(|topic| self.topics.contains(topic));
@@ -274,8 +274,10 @@ impl Broker {
         // Watch before listing, so that a change in between is seen twice rather than missed.
         let watch = self.inner().tenancy.watch_below(&stored_path(namespace));
         let topics = pattern.matching(&self.inner().tenancy.persistent_topics(namespace).await?);
-        let Some(charge) = self.inner().watcher_memory.admit(namespace.tenant(), watcher_bytes(&pattern, &topics))
-        else {
+        let account = self.memory().account(namespace.tenant(), Purpose::Watchers);
+        let charge = account.try_charge(watcher_bytes(&pattern, &topics)).ok();
+        // The open watchers keep room to grow to three times their size as topics are created.
+        let Some(charge) = charge.filter(|_| account.room() >= 2 * account.used()) else {
             let message = "Unable to create topic list watcher: the watchers of this tenant or broker have used up their \
                            share of --memory-limit";
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));

@@ -22,6 +22,7 @@ use pulsar_proto::TopicName;
 use pulsar_proto::transaction::TxnId;
 use runtime::{HashMap, HashSet, TaskKind};
 use tenancy::{Owner, Tenancy};
+use tenant_budget::{Account, NO_TENANT, Purpose};
 use tokio::sync::{Notify, mpsc, oneshot};
 use topics::Command;
 use transactions::coordinator::{CoordinatorRefusal, Request};
@@ -64,6 +65,8 @@ pub struct Transactions {
     /// Clients for the other brokers that serve participants, keyed by their plaintext and TLS addresses.
     peer_clients: Mutex<HashMap<(String, Option<String>), client::Client>>,
     external: OnceLock<Box<dyn ExternalCoordinator>>,
+    /// A transaction belongs to no tenant, because it may use the topics of many.
+    memory: Account,
     config: Arc<BrokerConfig>,
     settings: Arc<Settings>,
     tenancy: Arc<Tenancy>,
@@ -112,6 +115,7 @@ impl Transactions {
             announced: Mutex::default(),
             peer_clients: Mutex::default(),
             external: OnceLock::new(),
+            memory: resources.memory.account(NO_TENANT, Purpose::Stored),
             config: resources.config.clone(),
             settings: resources.settings.clone(),
             tenancy: resources.tenancy.clone(),

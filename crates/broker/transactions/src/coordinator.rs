@@ -193,7 +193,7 @@ pub enum Effect {
 pub enum CoordinatorRefusal {
     #[error("coordinator {coordinator} has {limit} active transactions already")]
     TooMany { coordinator: u64, limit: usize },
-    #[error("the open transactions of coordinator {coordinator} have reached the limit of {} MiB: commit or abort some", MAX_BYTES >> 20)]
+    #[error("the open transactions of coordinator {coordinator} have reached their share of --memory-limit, which is at most {} MiB: commit or abort some", MAX_BYTES >> 20)]
     Full { coordinator: u64 },
     /// The transaction does not exist, or belongs to another owner.
     #[error("The transaction with this txdID `{id}`not found ")]
@@ -520,6 +520,11 @@ impl Coordinator {
             }
         }
         Ok(None)
+    }
+
+    /// Returns the estimated memory of all transactions.
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     fn reserve_memory(&mut self, bytes: usize) -> Result<(), CoordinatorRefusal> {

@@ -9,6 +9,7 @@ use broker_types::BrokerError;
 use pulsar_proto::TopicName;
 use pulsar_proto::transaction::TxnId;
 use runtime::{HashMap, TaskKind, clock};
+use tenant_budget::CoarseCharge;
 use tokio::sync::{mpsc, oneshot};
 use topics::{TopicRequest, from_txn_position, to_txn_position};
 use transactions::Coordinator;
@@ -28,6 +29,9 @@ const ID_RESERVATION_SIZE: u64 = 1 << 20;
 /// How long the final record of a transaction is held back to share a commit with the next record. No request waits for
 /// it, but the next transaction would otherwise have to wait for its fsync.
 const FINAL_RECORD_DELAY_MS: u64 = 5;
+
+/// The memory that a coordinator may always use, and the unit in which more is charged.
+const MEMORY_STEP_BYTES: usize = 64 << 10;
 
 /// A result that the driver's own tasks send back to it.
 enum TaskResult {
@@ -49,6 +53,8 @@ pub(super) struct CoordinatorDriver {
     transactions: Arc<Transactions>,
     id: u64,
     state_machine: Coordinator,
+    /// The memory of the state machine.
+    memory: CoarseCharge,
     log: RecordLog,
     /// Effects that remain to be performed, initially those of the recovery.
     effects: Vec<Effect>,
@@ -87,6 +93,7 @@ impl CoordinatorDriver {
         tracing::info!(coordinator = id, open = state_machine.active().count(), "transaction coordinator started");
         let (transactions, waiting) = (transactions.clone(), HashMap::default());
         Ok(Self {
+            memory: CoarseCharge::new(&transactions.memory, MEMORY_STEP_BYTES),
             transactions,
             id,
             state_machine,
@@ -160,6 +167,11 @@ impl CoordinatorDriver {
         let active =
             self.state_machine.active().filter(|one| !matches!(one.status, Status::Committed | Status::Aborted));
         match command {
+            CoordinatorCommand::Request { what: Request::Begin { .. } | Request::Join { .. }, reply }
+                if !self.memory.update(self.state_machine.bytes()) =>
+            {
+                let _ = reply.send(Err(CoordinatorRefusal::Full { coordinator: self.id }));
+            }
             CoordinatorCommand::Request { what, reply } => {
                 self.requests += 1;
                 let request = RequestId(self.requests);
@@ -209,6 +221,7 @@ impl CoordinatorDriver {
     }
 
     fn perform(&mut self, results_tx: &mpsc::UnboundedSender<TaskResult>) {
+        self.memory.update(self.state_machine.bytes());
         for effect in self.effects.drain(..) {
             match effect {
                 Effect::Write(record) if is_final_record(&record.what) => {
