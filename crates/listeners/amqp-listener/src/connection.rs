@@ -1,13 +1,14 @@
 //! One client connection: it handles frames in order, and between them passes on what its topics have answered.
 //!
-//! Publishes, deliveries and acknowledgements never wait. Any other method is awaited before the next frame is read,
-//! and first waits for the connection's own publishes if its outcome depends on them.
+//! Publishes wait only for memory, and deliveries and acknowledgements never. Any other method is awaited before the next
+//! frame is read, and first waits for the connection's own publishes if its outcome depends on them.
 
 mod channels;
 mod consuming;
 mod declaring;
 mod delivering;
 mod handshake;
+mod memory;
 mod publishing;
 
 use std::collections::VecDeque;
@@ -28,6 +29,7 @@ use tracing::{Instrument, debug, info, info_span, warn};
 use self::channels::{Channel, Commit};
 use self::delivering::Consumer;
 use self::handshake::Terms;
+use self::memory::Memory;
 use self::publishing::{Dying, Fanout, OpenProducer, Token, Unchecked};
 use crate::codec::{self, FRAME_END, FRAME_OVERHEAD, Frame, Frames, short};
 use crate::exception::{Code, Exception};
@@ -108,10 +110,7 @@ struct Connection {
     next_number: u64,
 
     unconfirmed_bytes: usize,
-    /// The bytes of incomplete messages and of uncommitted transactions.
-    buffered_bytes: usize,
-    /// The bytes of delivered messages that are kept until they are settled.
-    kept_bytes: usize,
+    memory: Memory,
     /// The bytes other than deliveries that were queued since the output last had room.
     unread_bytes: usize,
     has_published: bool,
@@ -182,6 +181,7 @@ impl Connection {
             ),
             holder: Holder { broker: broker.config().broker_id.clone(), connection: random::value() },
             tick: Box::pin(sleep(tick_interval(&terms))),
+            memory: Memory::new(broker, terms.vhost.namespace.tenant()),
             shared,
             terms,
             channels: FxHashMap::default(),
@@ -204,8 +204,6 @@ impl Connection {
             seen_deletions: 0,
             next_number: 0,
             unconfirmed_bytes: 0,
-            buffered_bytes: 0,
-            kept_bytes: 0,
             unread_bytes: 0,
             has_published: false,
             throttled_until: None,
@@ -285,6 +283,7 @@ impl Connection {
             () = &mut self.tick => self.on_tick()?,
             outcome = self.transport.io(intake) => outcome?,
             () = self.links.outbox().ready() => {}
+            () = self.memory.room_for_deliveries() => {}
             Some(()) = async { sleep_until(until?).await; Some(()) } => {}
         }
         Ok(())
@@ -338,6 +337,7 @@ impl Connection {
         self.store_copies();
         self.send_confirms();
         self.serve_consumers();
+        self.charge_deliveries();
     }
 
     async fn on_frame(&mut self, frame: Bytes) -> Result<(), Stop> {
@@ -422,6 +422,7 @@ impl Connection {
         self.close_idle_producers();
         self.close_idle_getters();
         self.links.shrink();
+        self.memory.tick();
         self.transport.tick();
         Ok(())
     }

@@ -26,6 +26,12 @@ pub(crate) struct Feed {
     /// Entries that are not unpacked yet, and the number of their messages.
     waiting: VecDeque<Waiting>,
     waiting_messages: u64,
+    /// The bytes of the waiting entries that no longer count against the outbox.
+    parked_bytes: usize,
+    /// The average size of the messages of the last entry.
+    message_bytes: usize,
+    /// Whether entries are returned as they arrive, until the permits are used up. See [`Feed::shed`].
+    is_shedding: bool,
     current: Option<Box<Current>>,
     /// Messages of batches, which cannot go back to the subscription alone.
     requeued: BTreeMap<MessageId, Message>,
@@ -100,6 +106,9 @@ impl Feed {
             held: BTreeMap::new(),
             waiting: VecDeque::new(),
             waiting_messages: 0,
+            parked_bytes: 0,
+            message_bytes: 0,
+            is_shedding: false,
             current: None,
             requeued: BTreeMap::new(),
             chunks: Reassembly::new(),
@@ -111,7 +120,7 @@ impl Feed {
 
     /// The consumer has joined its subscription, again or for the first time.
     pub(crate) fn on_subscribed(&mut self) {
-        self.permits = 0;
+        (self.permits, self.is_shedding) = (0, false);
         // The chunks come again, and must not be taken for repetitions, which are acknowledged.
         self.chunks = Reassembly::new();
     }
@@ -120,8 +129,16 @@ impl Feed {
         let unsettled = entry.ack_set.as_ref().map(|words| words.iter().map(|word| word.count_ones()).sum());
         let messages = unsettled.unwrap_or_else(|| EntryFacts::of(&entry.entry).messages).max(1);
         self.permits -= i64::from(messages);
+        self.message_bytes = entry.entry.len() / messages as usize;
+        let is_shed = self.is_shedding;
+        self.is_shedding &= self.permits > 0;
         // After a move, the new owner sends again what this consumer still has.
         if self.held.contains_key(&entry.position) {
+            self.effects.released += weight;
+            return;
+        }
+        if is_shed {
+            self.effects.returns.push(entry.position);
             self.effects.released += weight;
             return;
         }
@@ -135,7 +152,7 @@ impl Feed {
         let here = self.waiting_messages + self.requeued.len() as u64 + u64::from(self.current.is_some());
         let wanted = i64::from(room.min(WINDOW)) - here as i64;
         // A large window is refilled in halves, which saves requests.
-        if wanted <= self.permits.max(0) || self.permits > i64::from(WINDOW / 2) {
+        if wanted <= self.permits.max(0) || self.permits > i64::from(WINDOW / 2) || self.is_shedding {
             return None;
         }
         if self.permits <= 0 {
@@ -151,6 +168,14 @@ impl Feed {
     /// Returns the number of messages in the entries that are not unpacked yet.
     pub(crate) fn waiting_messages(&self) -> u64 {
         self.waiting_messages
+    }
+
+    pub(crate) fn parked_bytes(&self) -> usize {
+        self.parked_bytes
+    }
+
+    pub(crate) fn message_bytes(&self) -> usize {
+        self.message_bytes
     }
 
     pub(crate) fn has_messages(&self) -> bool {
@@ -222,7 +247,16 @@ impl Feed {
             self.effects.returns.push(entry.position);
             self.effects.released += weight;
         }
-        self.waiting_messages = 0;
+        (self.waiting_messages, self.parked_bytes) = (0, 0);
+    }
+
+    /// Frees memory by returning the waiting entries, unless there is only one. Those that are on their way are returned
+    /// too, because they would overtake the others.
+    pub(crate) fn shed(&mut self) {
+        if self.waiting.len() > 1 {
+            self.give_back();
+            self.is_shedding = self.permits > 0;
+        }
     }
 
     /// Notes that the waiting messages will not be taken soon. They stop counting against the connection's outbox,
@@ -231,6 +265,7 @@ impl Feed {
         self.current.iter_mut().for_each(|current| current.asked_at_ms = None);
         for waiting in self.waiting.iter_mut().rev().take_while(|waiting| waiting.asked_at_ms.is_some()) {
             waiting.asked_at_ms = None;
+            self.parked_bytes += waiting.entry.entry.len();
             waiting.entry.entry = unpinned(std::mem::take(&mut waiting.entry.entry));
             self.effects.released += std::mem::take(&mut waiting.weight);
         }
@@ -246,6 +281,7 @@ impl Feed {
 
     fn unpack(&mut self, Waiting { entry, messages, weight, asked_at_ms }: Waiting) {
         self.waiting_messages -= u64::from(messages);
+        self.parked_bytes -= if asked_at_ms.is_none() { entry.entry.len() } else { 0 };
         self.effects.released += weight;
         let (position, mut held) = (entry.position, Held::default());
         let messages = match gateway::unpack(&entry.entry, self.max_unpacked_bytes) {

@@ -24,6 +24,7 @@
 //! | how declarations are stored and reach other brokers | `vhost` |
 //! | when a publish is confirmed | `confirms`, `connection::publishing` |
 //! | when a message is acknowledged or delivered again | `feed`, `connection::delivering` |
+//! | what a connection does when memory is short | `connection::memory` |
 //! | TTL and length limits; `x-death` | `sweeping`; `dead_letters` |
 //! | which queues the keys of a dead letter may name | `steering` |
 

@@ -169,7 +169,10 @@ impl Connection {
             }
             (tx::AMQPMethod::Commit(_), Mode::Transactional(transaction)) => {
                 let publishes = std::mem::take(&mut transaction.publishes);
-                self.commit(number, publishes).await?;
+                let bytes = publishes.iter().map(Prepared::bytes).sum();
+                let outcome = self.commit(number, publishes).await;
+                self.memory.unbuffer(bytes);
+                outcome?;
                 Ok(tx::AMQPMethod::CommitOk(tx::CommitOk {}))
             }
             (tx::AMQPMethod::Rollback(_), Mode::Transactional(_)) => {
@@ -185,7 +188,6 @@ impl Connection {
 
     /// The publishes are durable before anything is acknowledged, so a crash in between repeats work and loses none.
     async fn commit(&mut self, number: u16, publishes: Vec<Prepared>) -> Result<(), Stop> {
-        self.buffered_bytes -= publishes.iter().map(Prepared::bytes).sum::<usize>();
         for publish in publishes {
             self.send_to_queues(number, publish.at_commit()?).await?;
             if !self.fanouts.is_empty() {
@@ -213,7 +215,7 @@ impl Connection {
         let Mode::Transactional(transaction) = &mut channel.mode else { return };
         let Transaction { publishes, settlements, .. } = std::mem::take(transaction);
         channel.unacked.extend(settlements.into_iter().map(|(tag, unacked, _)| (tag, unacked)));
-        self.buffered_bytes -= publishes.iter().map(Prepared::bytes).sum::<usize>();
+        self.memory.unbuffer(publishes.iter().map(Prepared::bytes).sum());
     }
 
     /// Has a channel closed as soon as no method is being handled.
@@ -274,7 +276,7 @@ impl Connection {
         self.requeue_all(number);
         self.take_failure(number);
         let Some(channel) = self.channels.remove(&number) else { return };
-        self.buffered_bytes -= channel.incoming.as_ref().map_or(0, Incoming::bytes);
+        self.memory.unbuffer(channel.incoming.as_ref().map_or(0, Incoming::bytes));
         for id in channel.consumers {
             if let Some(consumer) = self.consumers.remove(&id) {
                 self.retire(id, consumer);

@@ -131,6 +131,9 @@ impl Connection {
 
     pub(super) async fn on_get(&mut self, number: u16, get: &basic::Get) -> Result<(), Stop> {
         let queue = self.readable_queue(number, &get.queue).await?;
+        if !get.no_ack && queue.spec.arguments.dead_letter_exchange.is_some() && !self.memory.may_get() {
+            return Err(precondition("unacknowledged messages have used up the tenant's share of --memory-limit"));
+        }
         self.flush().await?;
         self.vhost().touch(&queue).await?;
         sweeping::bring_up_to_date(self.vhost(), &queue).await;
@@ -253,7 +256,7 @@ impl Connection {
         let id = self.subscribe(request).await?;
         let (role, feed) =
             (Role::Getting { is_asking: false, is_used: true }, Feed::new(max_unpacked_bytes(self.vhost().broker())));
-        Ok((id, Box::new(Consumer { channel, queue: queue.clone(), name, role, feed, is_due: false })))
+        Ok((id, Box::new(Consumer { channel, queue: queue.clone(), name, role, feed, is_due: false, parked_bytes: 0 })))
     }
 
     async fn subscribe(&mut self, request: NewConsumer) -> Result<ConsumerId, Stop> {
@@ -339,6 +342,7 @@ impl Connection {
     pub(super) fn retire(&mut self, id: ConsumerId, mut consumer: Box<Consumer>) {
         self.perform_effects(id, &mut consumer);
         consumer.feed.give_back();
+        self.count_parked(&mut consumer);
         self.transport.release_when_written(consumer.feed.take_effects().released);
         self.links.close_consumer(id);
         consumer.queue.note_closed(consumer.name);

@@ -18,10 +18,6 @@ use crate::exception::{Code, Exception};
 use crate::feed::{Effects, Feed, Item, MessageId, WINDOW};
 use crate::queue::Queue;
 
-/// A consumer that has unacknowledged messages gets no more while the connection keeps this many bytes for
-/// dead-lettering and requeueing.
-const MAX_KEPT_BYTES: usize = 32 << 20;
-
 /// One consumer of a queue's subscription.
 pub(super) struct Consumer {
     pub(super) channel: u16,
@@ -32,6 +28,8 @@ pub(super) struct Consumer {
     pub(super) feed: Feed,
     /// Whether it is in [`Connection::due`].
     pub(super) is_due: bool,
+    /// What its feed had parked when that was last counted.
+    pub(super) parked_bytes: usize,
 }
 
 pub(super) enum Role {
@@ -159,11 +157,11 @@ impl Connection {
             let room =
                 left(prefetch, consumer.feed.out() as u32).min(left(channel.shared_prefetch, channel.prefetched));
             if room == 0 || channel.has_failed {
-                consumer.feed.park();
+                self.park(consumer);
                 break (Turn::Done, 0);
             }
-            if self.kept_bytes > MAX_KEPT_BYTES && consumer.feed.out() > 0 {
-                consumer.feed.park();
+            if consumer.feed.out() > 0 && !self.charge_deliveries() {
+                self.park(consumer);
                 break (Turn::Interrupted { was_served }, 0);
             }
             if self.transport.output_len() >= OUTPUT_HIGH_WATERMARK {
@@ -183,6 +181,9 @@ impl Connection {
         self.perform_effects(id, consumer);
         // A backlog of expired messages is read only as fast as its dead letters are stored.
         let awaits_dead_letters = self.dying.len() > WINDOW as usize && consumer.feed.out() > 0;
+        // Messages that are kept may use up the memory before those that were asked for have arrived.
+        let may_pause = !no_ack && self.memory.kept_bytes > 0;
+        let room = if may_pause { room.min(self.memory.window(consumer.feed.message_bytes())) } else { room };
         if let Some(permits) = consumer.feed.permits_for(if awaits_dead_letters { 0 } else { room }, now_ms()) {
             self.links.flow(id, permits);
         }
@@ -234,7 +235,7 @@ impl Connection {
         }
         let is_needed = item.is_batched || queue.spec.arguments.dead_letter_exchange.is_some();
         let kept = is_needed.then(|| Box::new(copied(item.message)));
-        self.kept_bytes += kept.as_deref().map_or(0, size_of_message);
+        self.memory.kept_bytes += kept.as_deref().map_or(0, size_of_message);
         let is_prefetched = matches!(consumer.role, Role::Consuming { .. });
         let channel = self.channel(number);
         channel.prefetched += u32::from(is_prefetched);
@@ -242,6 +243,7 @@ impl Connection {
     }
 
     pub(super) fn perform_effects(&mut self, id: ConsumerId, consumer: &mut Consumer) {
+        self.count_parked(consumer);
         let Effects { acks, returns, released } = consumer.feed.take_effects();
         if !acks.is_empty() {
             // A consumer without acknowledgements has none in the transaction, and would never let the commit end.
@@ -293,7 +295,7 @@ impl Connection {
 
     pub(super) fn settle(&mut self, number: u16, unacked: Unacked, fate: Fate) {
         let Unacked { consumer: id, id: message_id, kept, is_prefetched } = unacked;
-        self.kept_bytes -= kept.as_deref().map_or(0, size_of_message);
+        self.memory.kept_bytes -= kept.as_deref().map_or(0, size_of_message);
         let channel = self.channel(number);
         let was_full = channel.shared_prefetch > 0 && channel.prefetched >= u32::from(channel.shared_prefetch);
         channel.prefetched -= u32::from(is_prefetched);

@@ -26,9 +26,6 @@ use crate::routing::Name;
 use crate::steering::Steering;
 use crate::sweeping;
 
-/// The most bytes that a connection holds in incomplete messages and uncommitted transactions, beyond one message.
-const MAX_BUFFERED_BYTES: usize = 32 << 20;
-
 /// What a buffered or unconfirmed publish takes in addition to its bytes.
 const PUBLISH_OVERHEAD_BYTES: usize = 512;
 
@@ -101,7 +98,7 @@ pub(super) struct Unchecked {
 
 impl Incoming {
     pub(super) fn bytes(&self) -> usize {
-        self.body.len() + self.header.as_ref().map_or(0, |(_, properties)| properties.len())
+        self.header.as_ref().map_or(0, |(size, properties)| size + properties.len())
     }
 }
 
@@ -157,7 +154,8 @@ impl Connection {
         };
         // A slice would keep the read buffer alive for as long as the client withholds the body.
         incoming.header = Some((body_bytes as usize, Bytes::copy_from_slice(&properties)));
-        self.buffer(properties.len())?;
+        // The whole body is charged now, because half-read messages that wait for each other would never complete.
+        self.buffer(body_bytes as usize + properties.len()).await?;
         if body_bytes == 0 { self.on_body(number, Bytes::new()).await } else { Ok(()) }
     }
 
@@ -171,11 +169,13 @@ impl Connection {
             return Err(Code::FrameError.because("a body is longer than its content header says").into());
         }
         if body.len() + part.len() < *size {
+            body.reserve(*size - body.len());
             body.extend_from_slice(&part);
-            return self.buffer(part.len());
+            return Ok(());
         }
         let Some(incoming) = slot.take() else { return Ok(()) };
-        self.buffered_bytes -= incoming.bytes();
+        // The charge stays until it is known whether a transaction takes it over.
+        self.memory.buffered_bytes -= incoming.bytes();
         let Incoming { publish, header, mut body } = incoming;
         let is_transactional = matches!(self.channel(number).mode, Mode::Transactional(_));
         let body = if body.is_empty() && !is_transactional {
@@ -191,20 +191,12 @@ impl Connection {
         }
         let prepared = self.prepare(number, content, publish.mandatory)?;
         let Mode::Transactional(transaction) = &mut self.channel(number).mode else {
+            self.memory.unbuffer(0);
             return self.send_to_queues(number, prepared).await;
         };
         let bytes = prepared.bytes();
         transaction.publishes.push(prepared);
-        self.buffer(bytes)
-    }
-
-    fn buffer(&mut self, bytes: usize) -> Result<(), Stop> {
-        self.buffered_bytes += bytes;
-        let max = MAX_BUFFERED_BYTES + self.vhost().broker().config().max_message_bytes;
-        if self.buffered_bytes > max {
-            return Err(precondition(format!("uncommitted and incomplete messages take more than {max} bytes")));
-        }
-        Ok(())
+        self.buffer(bytes).await
     }
 
     /// Answers without waiting. `false` means that [`Self::check_exchange`] must decide.

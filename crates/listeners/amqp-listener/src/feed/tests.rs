@@ -66,7 +66,7 @@ impl Subscription {
 
 #[test]
 fn only_settled_messages_are_acknowledged_and_all_are_delivered_in_order() {
-    let (mut moves, mut batched_requeues) = (0, 0);
+    let (mut moves, mut batched_requeues, mut sheds) = (0, 0, 0);
     for seed in 0..300 {
         let mut random = StdRng::seed_from_u64(seed);
         let prefetch = random.random_range(1..8);
@@ -105,6 +105,11 @@ fn only_settled_messages_are_acknowledged_and_all_are_delivered_in_order() {
                         feed.requeue(item.id, item.is_batched.then_some(item.message));
                     }
                 }
+                95 => {
+                    feed.park();
+                    feed.shed();
+                    sheds += usize::from(feed.is_shedding);
+                }
                 97 => {
                     moves += 1;
                     topic.disconnect();
@@ -123,6 +128,12 @@ fn only_settled_messages_are_acknowledged_and_all_are_delivered_in_order() {
             topic.apply(effects);
             topic.permits += feed.permits_for((prefetch - out.len()) as u32, 0).map_or(0, i64::from);
             assert_eq!(feed.out(), out.len(), "seed {seed}");
+            let parked = feed.waiting.iter().filter(|waiting| waiting.weight == 0);
+            assert_eq!(
+                feed.parked_bytes(),
+                parked.map(|waiting| waiting.entry.entry.len()).sum::<usize>(),
+                "seed {seed}"
+            );
             for (number, index) in (0..ENTRIES).flat_map(|number| (0..size_of_entry(number)).map(move |i| (number, i)))
             {
                 let is_stored = topic.backlog.get(&number).is_some_and(|bits| has_bit(&[*bits], index));
@@ -133,7 +144,7 @@ fn only_settled_messages_are_acknowledged_and_all_are_delivered_in_order() {
             }
         }
     }
-    assert!(moves > 0 && batched_requeues > 0);
+    assert!(moves > 0 && batched_requeues > 0 && sheds > 0);
 }
 
 #[test]

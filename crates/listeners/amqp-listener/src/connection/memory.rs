@@ -1,0 +1,157 @@
+//! Charges what a connection holds to the tenant of its virtual host.
+//!
+//! No holder waits for ever. A consumer without unacknowledged messages always gets one more, and a publish that finds no
+//! memory is refused after a while, which frees the transaction of its channel.
+
+use std::time::Duration;
+
+use broker::api::{Broker, Charge, CoarseCharge, Purpose};
+use network::Intake;
+use tokio::time::Instant;
+
+use super::channels::precondition;
+use super::delivering::Consumer;
+use super::{Connection, Stop};
+use crate::feed::WINDOW;
+
+/// What a connection may hold in publishes, and in deliveries, whatever its tenant has left.
+const OWN_BYTES: usize = 64 << 10;
+
+/// The most bytes that a connection holds in incomplete messages and uncommitted transactions, beyond one message.
+const MAX_BUFFERED_BYTES: usize = 32 << 20;
+
+/// The most bytes that a connection keeps for dead-lettering and requeueing.
+const MAX_KEPT_BYTES: usize = 32 << 20;
+
+/// `basic.get` cannot pause, so it is refused if the connection keeps this much and the tenant has nothing left.
+const KEPT_BYTES_OF_GETS: usize = 1 << 20;
+
+/// How long a publish waits for memory. The wait is short if the connection holds some, because others may wait for that.
+const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE_OF_HOLDERS: Duration = Duration::from_secs(5);
+
+/// How often a message that exceeds the tenant's share checks whether it is the only one.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The memory of one connection.
+pub(super) struct Memory {
+    /// The bytes of incomplete messages, at their announced size, and of uncommitted transactions.
+    pub(super) buffered_bytes: usize,
+    publishes: Charge,
+    /// The bytes of delivered messages that are kept until they are settled.
+    pub(super) kept_bytes: usize,
+    /// The sum of [`Consumer::parked_bytes`].
+    pub(super) parked_bytes: usize,
+    deliveries: CoarseCharge,
+}
+
+impl Memory {
+    pub(super) fn new(broker: &Broker, tenant: &str) -> Memory {
+        Memory {
+            buffered_bytes: 0,
+            publishes: broker.memory().account(tenant, Purpose::Publishes).empty_charge(),
+            kept_bytes: 0,
+            parked_bytes: 0,
+            deliveries: CoarseCharge::new(&broker.memory().account(tenant, Purpose::Deliveries), OWN_BYTES),
+        }
+    }
+
+    /// Releases `bytes` of publishes, and whatever else has been subtracted from `buffered_bytes`.
+    pub(super) fn unbuffer(&mut self, bytes: usize) {
+        self.buffered_bytes -= bytes;
+        let needed = self.buffered_bytes.saturating_sub(OWN_BYTES);
+        if needed < self.publishes.amount() {
+            self.publishes.force_resize(needed);
+        }
+    }
+
+    /// Returns how many messages of this size a consumer may ask for ahead of their delivery.
+    pub(super) fn window(&self, message_bytes: usize) -> u32 {
+        ((self.deliveries.room() / 8).max(OWN_BYTES) / message_bytes.max(1)).clamp(1, WINDOW as usize) as u32
+    }
+
+    /// Returns whether a `basic.get` may add to the messages that are kept.
+    pub(super) fn may_get(&mut self) -> bool {
+        self.deliveries.refresh();
+        self.kept_bytes < KEPT_BYTES_OF_GETS || self.deliveries.room() > 0
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.deliveries.refresh();
+    }
+
+    /// Returns when deliveries that have paused for the tenant's share may go on. This is cancel-safe.
+    pub(super) async fn room_for_deliveries(&self) {
+        if self.deliveries.may_grow() {
+            std::future::pending::<()>().await;
+        }
+        Box::pin(self.deliveries.wait_for_room()).await;
+    }
+}
+
+impl Connection {
+    /// Adds a message to what the connection buffers. No frame is read while the tenant has no memory for it.
+    pub(super) async fn buffer(&mut self, bytes: usize) -> Result<(), Stop> {
+        let is_only_message = self.memory.buffered_bytes == 0;
+        self.memory.buffered_bytes += bytes;
+        if self.memory.buffered_bytes <= OWN_BYTES {
+            return Ok(());
+        }
+        let max = MAX_BUFFERED_BYTES + self.vhost().broker().config().max_message_bytes;
+        if self.memory.buffered_bytes > max {
+            return Err(precondition(format!("uncommitted and incomplete messages take more than {max} bytes")));
+        }
+        Box::pin(self.charge_publishes(is_only_message)).await
+    }
+
+    async fn charge_publishes(&mut self, is_only_message: bool) -> Result<(), Stop> {
+        let (needed, held) = (self.memory.buffered_bytes - OWN_BYTES, self.memory.publishes.amount());
+        let deadline = Instant::now() + if is_only_message && held == 0 { PATIENCE } else { PATIENCE_OF_HOLDERS };
+        while let Err(exceeded) = self.memory.publishes.try_resize(needed) {
+            let account = self.memory.publishes.account().clone();
+            // One message at a time may exceed the share, or else a large one would never pass.
+            if is_only_message && account.used() == held {
+                self.memory.publishes.force_resize(needed);
+                break;
+            }
+            if Instant::now() >= deadline {
+                return Err(precondition(format!("no memory for uncommitted and incomplete messages: {exceeded}")));
+            }
+            self.advance_and_check().await;
+            // Both branches are cancel-safe, and only wake this loop.
+            runtime::select! {
+                outcome = self.wait(Intake::Paused, Some(deadline.min(Instant::now() + RECHECK_INTERVAL))) => outcome?,
+                () = account.wait_for_room(needed - held) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Charges the messages that are kept and parked. Returns whether consumers that have some may get more.
+    pub(super) fn charge_deliveries(&mut self) -> bool {
+        let Memory { kept_bytes, parked_bytes, deliveries, .. } = &mut self.memory;
+        let (was_paused, may_grow) = (!deliveries.may_grow(), deliveries.update(*kept_bytes + *parked_bytes));
+        if was_paused && may_grow {
+            // A consumer that has paused earlier in this round needs another turn.
+            self.links.outbox().wake();
+        }
+        may_grow && *kept_bytes <= MAX_KEPT_BYTES
+    }
+
+    /// Parks the messages that a consumer cannot take now, or returns them to their queue if there is no memory.
+    pub(super) fn park(&mut self, consumer: &mut Consumer) {
+        consumer.feed.park();
+        self.count_parked(consumer);
+        if consumer.parked_bytes > OWN_BYTES {
+            self.charge_deliveries();
+            if self.memory.deliveries.room() == 0 {
+                consumer.feed.shed();
+            }
+        }
+    }
+
+    pub(super) fn count_parked(&mut self, consumer: &mut Consumer) {
+        let before = std::mem::replace(&mut consumer.parked_bytes, consumer.feed.parked_bytes());
+        self.memory.parked_bytes = self.memory.parked_bytes - before + consumer.parked_bytes;
+    }
+}
