@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use broker::api::{CoarseCharge, NO_TENANT, Purpose};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
@@ -31,6 +32,9 @@ const TICK: Duration = Duration::from_secs(4);
 const MAX_RUNNING_BYTES: usize = 32 << 20;
 const REQUEST_OVERHEAD_BYTES: usize = 4 << 10;
 
+/// What the requests of a connection may always take, and the unit in which more is charged.
+const MEMORY_STEP_BYTES: usize = 256 << 10;
+
 /// How long a close waits for the peer to read the last responses and disconnect.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -46,6 +50,9 @@ pub(crate) struct Connection {
     /// Each yields the bytes that it has counted for, and its response unless the request was one-way.
     running: FuturesUnordered<LocalBoxFuture<'static, (usize, Option<Command>)>>,
     running_bytes: usize,
+    /// The overhead of the running requests, most of which are pulls that wait. Their bodies are in the publish buffer.
+    /// A connection has no tenant, because each request names its namespace.
+    memory: CoarseCharge,
     /// The tasks that read from other brokers. They pause together with the handlers while the client does not read.
     relays: FuturesUnordered<LocalBoxFuture<'static, ()>>,
     pusher: Pusher,
@@ -94,6 +101,10 @@ impl Connection {
     pub(crate) fn new(port: Arc<RocketMqPort>, transport: Transport) -> Connection {
         let (pusher, pushed) = Pusher::new();
         Connection {
+            memory: CoarseCharge::new(
+                &port.shared.broker.memory().account(NO_TENANT, Purpose::Connections),
+                MEMORY_STEP_BYTES,
+            ),
             port,
             client: None,
             running: FuturesUnordered::new(),
@@ -192,14 +203,16 @@ impl Connection {
 
     fn poll_serve(&mut self, cx: &mut Context<'_>) -> Poll<Result<Step, CloseReason>> {
         loop {
-            while self.has_room() {
+            let was_full = loop {
+                if !self.has_room() {
+                    break true;
+                }
                 match self.next_request()? {
                     Some(Step::Authenticate(request)) if self.is_covered(&request) => self.start(request),
                     Some(step) => return Poll::Ready(Ok(step)),
-                    None => break,
+                    None => break false,
                 }
-            }
-            let was_full = !self.has_room();
+            };
             while !self.is_output_full() && self.poll_response(cx).is_ready() {}
             while !self.is_output_full()
                 && let Poll::Ready(frame) = self.pushed.poll_next(cx)
@@ -209,11 +222,12 @@ impl Connection {
             while self.tick.as_mut().poll(cx).is_ready() {
                 self.on_tick()?;
             }
-            if was_full && self.has_room() {
+            let has_room = self.has_room();
+            if was_full && has_room {
                 continue;
             }
             let intake = match self.is_sending {
-                _ if !self.has_room() => Intake::Paused,
+                _ if !has_room => Intake::Paused,
                 true => Intake::Publishes,
                 false => Intake::Requests,
             };
@@ -230,8 +244,10 @@ impl Connection {
         self.transport.output_len() > OUTPUT_HIGH_WATERMARK
     }
 
-    fn has_room(&self) -> bool {
-        self.running_bytes < MAX_RUNNING_BYTES && !self.is_output_full()
+    /// A connection that has no room has running requests or output, and the end of either wakes it.
+    fn has_room(&mut self) -> bool {
+        let has_memory = self.memory.update(self.running.len() * REQUEST_OVERHEAD_BYTES);
+        has_memory && self.running_bytes < MAX_RUNNING_BYTES && !self.is_output_full()
     }
 
     fn is_covered(&self, request: &Command) -> bool {

@@ -9,7 +9,7 @@ use metadata::{MetadataError, MetadataStore};
 use network::{Listener, Network, Port, Protocol, SizePrefixed, Transport};
 use runtime::TaskKind;
 use telemetry::Sample;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use crate::connection::Connection;
 use crate::groups::Groups;
@@ -58,8 +58,6 @@ pub(crate) struct Shared {
     pub(crate) locks: Locks,
     pub(crate) held: Held,
     pub(crate) transactions: Transactions,
-    /// One permit for each byte that readers may keep between two pulls.
-    pub(crate) read_ahead: Arc<Semaphore>,
 }
 
 /// What the connections of one port share.
@@ -89,7 +87,6 @@ impl RocketMqListener {
             peers: Peers::register(&broker, store, &endpoints).await?,
             groups: Groups::default(),
             held: Held::new(&gateway, &settings.metadata_namespace),
-            read_ahead: Arc::new(Semaphore::new(broker.config().max_outbound_bytes / 4)),
             broker,
             gateway,
             settings,

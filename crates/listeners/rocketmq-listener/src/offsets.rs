@@ -8,15 +8,15 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Access, Ack, AckId, AckRequest, BrokerError, BrokerErrorKind, Consumer, Fetch, FetchedEntry, InitialPosition,
-    IsolationLevel, LogHandle, NewConsumer, Outbox, Outgoing, Position, SeekTo, SubscriptionType, TopicName,
+    Access, Ack, AckId, AckRequest, BrokerError, BrokerErrorKind, Charge, Consumer, Fetch, FetchedEntry,
+    InitialPosition, IsolationLevel, LogHandle, NewConsumer, Outbox, Outgoing, Position, Purpose, SeekTo,
+    SubscriptionType, TenantBudget, TopicName,
 };
 use runtime::HashMap;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::client::Client;
@@ -61,7 +61,7 @@ pub(crate) struct GroupQueue {
 struct KeptReader {
     reader: Box<Reader>,
     /// The memory that is reserved for the entries that the reader has read ahead.
-    permits: Option<OwnedSemaphorePermit>,
+    charge: Option<Charge>,
     since: Instant,
 }
 
@@ -152,11 +152,11 @@ impl GroupQueues {
 
     pub(crate) fn close_idle(&self, now: Instant) {
         self.0.borrow_mut().retain(|_, queue| {
-            if let Some(KeptReader { reader, permits, since }) = &mut *queue.reader.borrow_mut()
+            if let Some(KeptReader { reader, charge, since }) = &mut *queue.reader.borrow_mut()
                 && now >= *since + READ_AHEAD_TIME
             {
                 reader.forget_read_ahead();
-                *permits = None;
+                *charge = None;
             }
             now < queue.used_at.get() + MAX_IDLE
         });
@@ -184,18 +184,20 @@ impl GroupQueue {
     }
 
     /// Keeps a reader for the next pull, and what it has read ahead if `memory` has room for that.
-    pub(crate) fn keep_reader(&self, mut reader: Box<Reader>, memory: &Arc<Semaphore>) {
+    pub(crate) fn keep_reader(&self, mut reader: Box<Reader>, memory: &TenantBudget) {
         let mut passed = self.passed.borrow_mut();
         for entry in reader.passed.drain(..) {
             if passed.len() < MAX_PASSED && passed.back().is_none_or(|(end, _)| *end < entry.0) {
                 passed.push_back(entry);
             }
         }
-        let permits = Arc::clone(memory).try_acquire_many_owned(reader.read_ahead_bytes() as u32).ok();
-        if permits.is_none() {
+        let bytes = reader.read_ahead_bytes();
+        let account = (bytes > 0).then(|| memory.account(self.partition.tenant(), Purpose::Deliveries));
+        let charge = account.and_then(|account| account.try_charge(bytes).ok());
+        if bytes > 0 && charge.is_none() {
             reader.forget_read_ahead();
         }
-        self.reader.replace(Some(KeptReader { reader, permits, since: Instant::now() }));
+        self.reader.replace(Some(KeptReader { reader, charge, since: Instant::now() }));
     }
 
     /// Lets the subscription follow a pull. The first pull of a new group creates it, so that its messages are kept from

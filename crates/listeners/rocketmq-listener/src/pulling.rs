@@ -98,7 +98,7 @@ pub(crate) async fn pull(client: &Client, request: &Command) -> Result<Command, 
             () = reader.log.wait_beyond(pull.offset, ISOLATION) => {}
         }
     };
-    queue.keep_reader(reader, &client.shared.read_ahead);
+    queue.keep_reader(reader, client.shared.broker.memory());
     Ok(response)
 }
 
