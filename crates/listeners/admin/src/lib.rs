@@ -198,7 +198,6 @@ struct Inner {
     next_partition: AtomicU32,
     /// Bounds the memory of concurrent scrapes, which hold one permit for each topic whose metrics they keep in memory.
     scrape_permits: Arc<Semaphore>,
-    body_budget: body_budget::BodyBudget,
     topic_snapshots: topic_list::SharedSnapshots,
     alerts: alerts::SharedReport,
 }
@@ -214,7 +213,6 @@ impl Admin {
                 settings,
                 samples: Box::new(samples),
                 next_partition: AtomicU32::new(0),
-                body_budget: body_budget::BodyBudget::new(),
                 topic_snapshots: topic_list::SharedSnapshots::default(),
                 alerts: alerts::SharedReport::default(),
                 scrape_permits: Arc::new(Semaphore::new(metrics::MAX_SCRAPED_TOPICS)),

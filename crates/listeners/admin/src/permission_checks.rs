@@ -169,7 +169,7 @@ fn guarded(
                 }
                 request = Request::from_parts(parts, body);
             }
-            match admin.inner.body_budget.charge(request).await {
+            match crate::body_budget::charge(admin.broker.memory(), request).await {
                 Ok((request, _held_until_answered)) => handler(request, admin).await,
                 Err(refusal) => refusal.into_response(),
             }
