@@ -258,7 +258,7 @@ pub(crate) fn listen(address: IpAddr, port: u16, key: &'static str) -> Result<Bo
 fn sockets(
     keys: &ServingKeys,
     budget: &Budget,
-    config: &BrokerConfig,
+    broker: &Broker,
     local: LocalPort,
     options: ClientOptions,
 ) -> Result<WebSockets, UrlError> {
@@ -271,9 +271,14 @@ fn sockets(
             .map(Duration::from_secs),
         shared_memory_bytes: budget.web_sockets(),
     };
+    let config = broker.config();
     let own_url = config.service_url_tls.as_ref().filter(|_| options.tls.is_some()).unwrap_or(&config.service_url);
     let connect = Box::new(move |caller| local.connect(caller));
-    Ok(WebSockets::new(websocket::Brokers { own_url: own_url.parse()?, connect, options }, settings))
+    Ok(WebSockets::new(
+        websocket::Brokers { own_url: own_url.parse()?, connect, options },
+        broker.memory().clone(),
+        settings,
+    ))
 }
 
 impl Frontend {
@@ -399,9 +404,8 @@ impl Frontend {
             )?);
         }
         let options = ports.between_brokers.clone();
-        let sockets = web_sockets
-            .then(|| sockets(keys, &budget, broker.config(), listeners[0].local_port(), options))
-            .transpose()?;
+        let sockets =
+            web_sockets.then(|| sockets(keys, &budget, &broker, listeners[0].local_port(), options)).transpose()?;
         let listener_stats: Vec<_> = listeners.iter().map(PulsarListener::stats_source).collect();
         let settings = Settings {
             is_console_local_only: admin_authentication.is_none() && !deployment.is_console_open,
@@ -426,6 +430,7 @@ impl Frontend {
             stop: Some(process::ask_to_stop),
             is_secret: Some(hulse_config::is_secret),
         };
+        let memory = broker.memory().clone();
         let admin = Admin::new(broker.clone(), settings, move || {
             let connections = samples::sums(listener_stats.iter().map(|stats| samples::connections(&stats(), &host)));
             connections
@@ -434,6 +439,7 @@ impl Frontend {
                 .chain(more_samples())
                 .chain(tracer::samples())
                 .chain(offloading.samples(has_topic_metrics))
+                .chain(samples::client_memory(&memory))
                 .chain(samples::process())
                 .collect()
         })

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use admin::Sample;
 use bookie::{Bookie, DiskSpace};
+use broker::api::{NO_TENANT, TenantBudget};
 use disk::{Disk as _, RealDisk};
 use runtime::clock::since_start;
 use telemetry::Window;
@@ -25,6 +26,19 @@ pub(crate) fn connections(stats: &pulsar_listener::PulsarListenerStats, host: &s
         connection("pulsar_connection_create_fail_count", stats.refused),
         Sample::gauge("pulsar_broker_throttled_connections", stats.paused),
     ]
+}
+
+/// Returns the memory that each tenant's clients hold. The series without a tenant is always there.
+pub(crate) fn client_memory(budget: &TenantBudget) -> Vec<Sample> {
+    let mut tenants = budget.used_by_tenant();
+    if tenants.first().is_none_or(|(tenant, _)| &**tenant != NO_TENANT) {
+        tenants.insert(0, (NO_TENANT.into(), 0));
+    }
+    let sample = |(tenant, bytes): (Arc<str>, usize)| Sample {
+        labels: vec![("tenant", tenant.to_string())],
+        ..Sample::gauge("hulse_client_memory_bytes", bytes as u64)
+    };
+    tenants.into_iter().map(sample).collect()
 }
 
 /// Adds up lists of samples that have the same series in the same order.

@@ -113,7 +113,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "broker",
         ],
     ),
-    ("websocket", &["authorization", "lenient-json", "pulsar-proto", "client", "rate-limit", "broker-types"]),
+    (
+        "websocket",
+        &["authorization", "lenient-json", "pulsar-proto", "client", "rate-limit", "broker-types", "tenant-budget"],
+    ),
     (
         "admin",
         &[

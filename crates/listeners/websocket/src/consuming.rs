@@ -12,6 +12,7 @@ use client::{
 };
 use pulsar_proto::MessageId as Id;
 use pulsar_proto::proto::ServerError;
+use tenant_budget::CoarseCharge;
 use tracing::warn;
 
 use crate::Refused;
@@ -149,8 +150,8 @@ pub(crate) async fn read(
     Ok(Consuming { source, window, redelivery_delay: Duration::ZERO, dead_letters: None })
 }
 
-pub(crate) async fn run(mut consuming: Consuming, mut session: Session) {
-    let SessionEnded = consuming.serve(&mut session).await;
+pub(crate) async fn run(mut consuming: Consuming, mut window_memory: CoarseCharge, mut session: Session) {
+    let SessionEnded = consuming.serve(&mut session, &mut window_memory).await;
     let Consuming { source, dead_letters, .. } = consuming;
     drop(dead_letters);
     let close = async move {
@@ -180,15 +181,17 @@ impl Source {
 }
 
 impl Consuming {
-    async fn serve(&mut self, session: &mut Session) -> SessionEnded {
+    async fn serve(&mut self, session: &mut Session, window_memory: &mut CoarseCharge) -> SessionEnded {
         loop {
-            // All three branches are cancel-safe, and a random order keeps a busy one from starving the others.
+            let has_memory = window_memory.update(self.window.bytes());
+            // All branches are cancel-safe, and a random order keeps a busy one from starving the others.
             let done = runtime::select! {
                 text = session.next() => match text {
                     Ok((text, _lease)) => self.handle_command(&text, session).await,
                     Err(ended) => Err(ended),
                 },
-                message = self.source.next(), if self.window.is_open() => self.deliver(message, session).await,
+                message = self.source.next(), if has_memory && self.window.is_open() => self.deliver(message, session).await,
+                () = window_memory.wait_for_room(), if !has_memory => Ok(()),
                 () = wait_until(self.window.next_redelivery()) => {
                     self.redeliver_due();
                     Ok(())

@@ -44,12 +44,14 @@ use authorization::Caller;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use client::{
-    Client, ClientOptions, ConnectError, Embedding, MemoryAccount, MemoryPool, OpenError, RequestError, ServiceUrl,
+    Client, ClientOptions, ConnectError, Embedding, MemoryAccount, MemoryPool, OWN_BYTES, OpenError, RequestError,
+    ServiceUrl,
 };
 use pulsar_proto::TopicName;
 use pulsar_proto::proto::ServerError;
 use runtime::TaskKind;
 use runtime::clock::since_start;
+use tenant_budget::{Charge, CoarseCharge, Purpose, ShareExceeded, TenantBudget};
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
 
@@ -61,6 +63,17 @@ pub use crate::socket::Upgrade;
 use crate::socket::{Incoming, Socket};
 pub use crate::stats::TopicSessions;
 use crate::stats::{SessionInfo, Sessions, SubscriptionInfo};
+
+/// What a session's client takes while it holds no message: its tasks, its buffers and its connection to the broker.
+const CLIENT_BYTES: usize = 32 << 10;
+
+/// The first sessions of a tenant, up to this fraction of the budget, get [`OWN_BYTES`] for their messages. Later ones
+/// get [`FEW_OWN_BYTES`] and take the rest from the shared memory, so that many more sessions fit.
+const GENEROUS_DIVISOR: usize = 32;
+const FEW_OWN_BYTES: usize = 8 << 10;
+
+/// What a session may always take to track its unacknowledged messages, and the unit in which more is charged.
+const WINDOW_STEP_BYTES: usize = 16 << 10;
 
 /// Settings of the WebSocket service. Each field names its configuration key.
 #[derive(Clone, Copy, Debug)]
@@ -90,6 +103,7 @@ pub struct Brokers {
 pub struct WebSockets {
     brokers: Arc<Brokers>,
     memory: MemoryPool,
+    budget: TenantBudget,
     settings: Settings,
     /// Signals shutdown. Each session holds a receiver.
     stop: Arc<watch::Sender<bool>>,
@@ -100,6 +114,7 @@ pub struct WebSockets {
 struct SessionClient {
     client: Client,
     memory: MemoryAccount,
+    _charge: Charge,
 }
 
 impl Drop for SessionClient {
@@ -115,10 +130,12 @@ impl Drop for SessionClient {
 }
 
 impl WebSockets {
-    pub fn new(brokers: Brokers, settings: Settings) -> Self {
+    /// Creates the service. Each session is charged to its tenant in `budget`.
+    pub fn new(brokers: Brokers, budget: TenantBudget, settings: Settings) -> Self {
         Self {
             brokers: Arc::new(brokers),
             memory: MemoryPool::new(settings.shared_memory_bytes),
+            budget,
             settings,
             stop: Arc::new(watch::Sender::new(false)),
             sessions: Arc::default(),
@@ -158,7 +175,7 @@ impl AuthorizedSession {
     /// Opens a producer on `topic` and returns the upgrade response. The session runs after the upgrade.
     pub async fn produce(self, topic: &str) -> Result<Response, Refused> {
         let info = self.session_info(topic, None)?;
-        let client = self.new_client(&info);
+        let client = self.new_client(&info)?;
         let producing = producing::open(&client.client, topic, &self.parameters).await?;
         Ok(self.accept(info, client, Incoming::Publishes, |session| producing::run(producing, session)))
     }
@@ -172,20 +189,23 @@ impl AuthorizedSession {
         let subscribed = SubscriptionInfo { name: Some(subscription.to_owned()), kind, mode };
         let info = self.session_info(topics.first().ok_or(OpenError::NoTopic)?, Some(subscribed))?;
         let policy = DeadLetterPolicy::read(&topics, subscription, &self.parameters)?;
-        let letters = policy.map(|policy| DeadLetters::new(policy, self.new_client(&info)));
-        let client = self.new_client(&info);
+        let letters =
+            policy.map(|policy| self.new_client(&info).map(|client| DeadLetters::new(policy, client))).transpose()?;
+        let client = self.new_client(&info)?;
         let consuming = consuming::subscribe(&client.client, &topics, subscription, &self.parameters, letters).await?;
-        Ok(self.accept(info, client, Incoming::Commands, |session| consuming::run(consuming, session)))
+        let window = self.window_charge(&info);
+        Ok(self.accept(info, client, Incoming::Commands, |session| consuming::run(consuming, window, session)))
     }
 
     /// Opens a reader on `topic` and returns the upgrade response. The session runs after the upgrade.
     pub async fn read(self, topic: &str) -> Result<Response, Refused> {
         let subscribed = SubscriptionInfo { name: None, kind: "Exclusive".to_owned(), mode: "NonDurable".to_owned() };
         let info = self.session_info(topic, Some(subscribed))?;
-        let client = self.new_client(&info);
+        let client = self.new_client(&info)?;
         let role = self.caller.original_principal().or(self.caller.role());
         let consuming = consuming::read(&client.client, topic, role, &self.parameters).await?;
-        Ok(self.accept(info, client, Incoming::Commands, |session| consuming::run(consuming, session)))
+        let window = self.window_charge(&info);
+        Ok(self.accept(info, client, Incoming::Commands, |session| consuming::run(consuming, window, session)))
     }
 
     fn session_info(&self, topic: &str, subscription: Option<SubscriptionInfo>) -> Result<SessionInfo, Refused> {
@@ -193,12 +213,21 @@ impl AuthorizedSession {
         Ok(SessionInfo { topic, from: self.caller.address(), subscription })
     }
 
-    fn new_client(&self, session: &SessionInfo) -> SessionClient {
+    fn window_charge(&self, session: &SessionInfo) -> CoarseCharge {
+        CoarseCharge::new(&self.sockets.budget.account(session.topic.tenant(), Purpose::Deliveries), WINDOW_STEP_BYTES)
+    }
+
+    fn new_client(&self, session: &SessionInfo) -> Result<SessionClient, ShareExceeded> {
+        let (budget, tenant) = (&self.sockets.budget, session.topic.tenant());
+        let account = budget.account(tenant, Purpose::Connections);
+        let own_bytes = if account.used() < budget.limit() / GENEROUS_DIVISOR { OWN_BYTES } else { FEW_OWN_BYTES };
+        let charge = account.try_charge(CLIENT_BYTES + own_bytes)?;
         let (brokers, caller) = (self.sockets.brokers.clone(), self.caller.clone());
-        let memory = self.sockets.memory.account(session.topic.tenant());
+        let memory = self.sockets.memory.account_owning(tenant, own_bytes);
         let (url, options) = (brokers.own_url.clone(), brokers.options.clone());
         let connect = Arc::new(move || (brokers.connect)(caller.clone()));
-        SessionClient { client: Client::embedded(url, options, Embedding { connect, memory: memory.clone() }), memory }
+        let client = Client::embedded(url, options, Embedding { connect, memory: memory.clone() });
+        Ok(SessionClient { client, memory, _charge: charge })
     }
 
     /// Accepts the upgrade. `serve` runs the session until either side closes it.
@@ -276,6 +305,12 @@ impl IntoResponse for Refused {
 impl From<BadParameter> for Refused {
     fn from(error: BadParameter) -> Self {
         Self::parameter(&error)
+    }
+}
+
+impl From<ShareExceeded> for Refused {
+    fn from(error: ShareExceeded) -> Self {
+        Self(StatusCode::SERVICE_UNAVAILABLE, format!("Too many sessions: {error}"))
     }
 }
 

@@ -9,6 +9,9 @@ use tokio::time::Instant;
 /// Maximum number of messages tracked until their acknowledgement or redelivery. At this limit delivery pauses.
 pub(crate) const MAX_TRACKED: usize = 10_000;
 
+/// The memory of one tracked message, including the spare capacity of the map.
+const TRACKED_BYTES: usize = 256;
+
 /// What limits delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
@@ -69,6 +72,10 @@ impl<T: Copy> Window<T> {
                 Flow::Responses(limit) => self.unanswered < u64::from(limit),
                 Flow::Permits(left) => left > 0,
             }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.tracked.len() * TRACKED_BYTES
     }
 
     pub(crate) fn grant(&mut self, more: u32) {

@@ -21,7 +21,8 @@ use parking_lot::Mutex;
 use runtime::HashMap;
 use tokio::sync::Notify;
 
-/// The memory that an account may use without the pool. It is also the limit on reading ahead.
+/// The memory that an account may use without the pool, unless it is opened with less. It is also the limit on reading
+/// ahead.
 pub const OWN_BYTES: usize = 128 << 10;
 
 /// An account is stalled if it passes on fewer than [`MIN_PROGRESS_BYTES`] within this time.
@@ -123,6 +124,7 @@ pub struct MemoryAccount(Arc<Account>);
 struct Account {
     id: u64,
     tenant: Arc<str>,
+    own_bytes: usize,
     pool: Arc<Pool>,
     /// Locked before the pool's usage.
     usage: Mutex<Usage>,
@@ -182,9 +184,15 @@ impl MemoryPool {
 
     /// Opens an account whose use of the pool counts towards the share of `tenant`.
     pub fn account(&self, tenant: &str) -> MemoryAccount {
+        self.account_owning(tenant, OWN_BYTES)
+    }
+
+    /// Like [`Self::account`], but the account needs the pool for everything beyond `own_bytes`.
+    pub fn account_owning(&self, tenant: &str, own_bytes: usize) -> MemoryAccount {
         MemoryAccount(Arc::new(Account {
             id: self.0.next_account.fetch_add(1, Ordering::Relaxed),
             tenant: tenant.into(),
+            own_bytes,
             pool: self.0.clone(),
             usage: Mutex::default(),
             released: Notify::new(),
@@ -235,14 +243,15 @@ impl MemoryAccount {
     pub async fn stalled(self) {
         loop {
             let entered = self.0.entered_pool.notified();
-            if self.0.usage.lock().bytes <= OWN_BYTES {
+            if self.0.usage.lock().bytes <= self.0.own_bytes {
                 entered.await;
                 continue;
             }
             self.0.usage.lock().progress_bytes = 0;
             tokio::time::sleep(STALL_INTERVAL).await;
             let usage = self.0.usage.lock();
-            let is_idle = usage.bytes > OWN_BYTES && usage.waiting == 0 && usage.progress_bytes < MIN_PROGRESS_BYTES;
+            let is_idle =
+                usage.bytes > self.0.own_bytes && usage.waiting == 0 && usage.progress_bytes < MIN_PROGRESS_BYTES;
             if is_idle && self.0.pool.usage.lock().is_wanted(&self.0.tenant) {
                 return;
             }
@@ -275,7 +284,7 @@ impl MemoryAccount {
         if purpose == Purpose::Queue && usage.queued_bytes > 0 && usage.queued_bytes + bytes > OWN_BYTES {
             return Err(Blocked::QueueFull);
         }
-        let from_pool = pooled(usage.bytes + bytes) - pooled(usage.bytes);
+        let from_pool = self.0.pooled(usage.bytes + bytes) - self.0.pooled(usage.bytes);
         if from_pool > 0 {
             self.0.pool.usage.lock().take(&self.0, from_pool, purpose)?;
             self.0.entered_pool.notify_waiters();
@@ -293,9 +302,11 @@ impl fmt::Debug for MemoryAccount {
     }
 }
 
-/// The part of an account's usage that comes from the pool.
-fn pooled(bytes: usize) -> usize {
-    bytes.saturating_sub(OWN_BYTES)
+impl Account {
+    /// The part of a usage of `bytes` that comes from the pool.
+    fn pooled(&self, bytes: usize) -> usize {
+        bytes.saturating_sub(self.own_bytes)
+    }
 }
 
 /// Counts a request as waiting for the pool until it is dropped.
@@ -351,11 +362,11 @@ impl Drop for Lease {
         }
         let account = &self.account.0;
         let mut usage = account.usage.lock();
-        let to_pool = pooled(usage.bytes) - pooled(usage.bytes - self.bytes);
+        let to_pool = account.pooled(usage.bytes) - account.pooled(usage.bytes - self.bytes);
         usage.bytes -= self.bytes;
         usage.queued_bytes -= self.queued_bytes;
         if to_pool > 0 {
-            let has_left = usage.bytes <= OWN_BYTES;
+            let has_left = usage.bytes <= account.own_bytes;
             if has_left {
                 usage.progress_bytes = MIN_PROGRESS_BYTES;
             }
@@ -403,6 +414,8 @@ mod tests {
         let over = [b.try_acquire(MB).unwrap(), b.try_acquire(MB).unwrap()];
         assert!(a.try_acquire(1).is_none() && c.try_acquire(OWN_BYTES + 1).is_none());
         assert!(c.try_acquire(OWN_BYTES).is_some());
+        let small = pool.account_owning("c", 100);
+        assert!(small.try_acquire(101).is_none() && small.try_acquire(100).is_some());
         drop(over);
         assert!(c.try_acquire(MB).is_some());
         drop(first);
