@@ -1,0 +1,288 @@
+"""What clients make the broker hold stays within `--memory-limit`, and one tenant leaves room for the others."""
+
+import base64
+import concurrent.futures
+import contextlib
+import pathlib
+import re
+import resource
+import socket
+import time
+
+import amqp_support as amqp
+import pika
+import pulsar
+import pytest
+import rocketmq_support as rocketmq
+import wire
+from hulse import free_port, until
+from websocket import Refused, WebSocket
+
+LIMIT_MB = 128
+
+# The part of the limit that the clients of all tenants share.
+BUDGET_MB = 76 / 3
+
+# What the entry cache and the buffers for reads, publishes and deliveries may add to that.
+CACHES_MB = 67
+
+REFUSAL = "has used up its share of --memory-limit"
+
+
+def status_mb(server, key):
+    status = pathlib.Path(f"/proc/{server.process.pid}/status").read_text()
+    return int(status.split(f"{key}:")[1].split()[0]) / 1024
+
+
+def charged_mb(server, tenant="public"):
+    page = server.get("/metrics/", raw=True)
+    found = re.search(rf'^hulse_client_memory_bytes{{.*tenant="{tenant}".*}} (\S+)', page, re.MULTILINE)
+    return float(found[1]) / (1 << 20) if found else 0
+
+
+def start(configured, **settings):
+    server = configured("--memory-limit", f"{LIMIT_MB}M", **amqp.listening(), **settings)
+    assert server.call("PUT", "/admin/v2/tenants/other", {"allowedClusters": ["standalone"]})[0] == 204
+    assert server.call("PUT", "/admin/v2/namespaces/other/n")[0] == 204
+    return server
+
+
+def serve_another_tenant(server):
+    """Connects and publishes with a message that needs the budget, and prints how long that has taken."""
+    began = time.monotonic()
+    producer = WebSocket(server, "/ws/v2/producer/persistent/other/n/t")
+    producer.send({"payload": base64.b64encode(bytes(50_000)).decode()})
+    assert producer.receive()["result"] == "ok"
+    producer.close()
+    print(f"another tenant has connected and published in {time.monotonic() - began:.3f} s")
+
+
+def fill(server, topic, count, size):
+    client = pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    producer = client.create_producer(topic)
+    for _ in range(count):
+        producer.send(bytes(size))
+    client.close()
+
+
+@contextlib.contextmanager
+def open_transactions(server):
+    """One connection leaves 4 MB uncommitted, and 24 more try that with 24 MB each."""
+
+    def publish(count):
+        connection = amqp.connect(server, heartbeat=0)
+        channel = connection.channel()
+        channel.queue_declare("q", durable=True)
+        channel.tx_select()
+        try:
+            amqp.publish(channel, "q", *[bytes(100_000)] * count)
+            amqp.ready(channel, "q")
+        except pika.exceptions.ChannelClosedByBroker as closed:
+            assert closed.reply_code == 406 and REFUSAL in closed.reply_text
+        return connection, channel
+
+    with concurrent.futures.ThreadPoolExecutor(25) as pool:
+        first = publish(40)
+        others = pool.map(publish, [240] * 24)
+        until(lambda: charged_mb(server) > BUDGET_MB / 2, what="the transactions to fill the share")
+        yield
+        others = list(others)
+    assert not any(channel.is_open for _, channel in others)
+    first[1].tx_commit()
+    assert amqp.ready(first[1], "q") == 40
+    for connection, _ in [first, *others]:
+        connection.close()
+
+
+def queue_with_dead_letters(server, count, size):
+    with amqp.connect(server) as connection:
+        channel = amqp.confirming(connection)
+        channel.queue_declare("q", durable=True, arguments={"x-dead-letter-exchange": "amq.fanout"})
+        amqp.publish(channel, "q", *(number.to_bytes(4, "big") + bytes(size) for number in range(count)))
+
+
+def number_of(body):
+    return int.from_bytes(body[:4], "big")
+
+
+@contextlib.contextmanager
+def slow_workers(server):
+    """Eight workers without a prefetch limit read what they get, and acknowledge it only at the end."""
+    count = 1500
+    queue_with_dead_letters(server, count, 200_000)
+    inboxes = [amqp.Inbox(amqp.connect(server, heartbeat=0).channel(), "q") for _ in range(8)]
+
+    def serve_all():
+        for inbox in inboxes:
+            amqp.serve(inbox.channel)
+        return sum(len(inbox.got) for inbox in inboxes)
+
+    def have_paused():
+        stats = server.get("/admin/v2/persistent/public/default/q/stats")["subscriptions"]
+        permits = [one["availablePermits"] for subscription in stats.values() for one in subscription["consumers"]]
+        return serve_all() and all(inbox.got for inbox in inboxes) and not any(permits)
+
+    until(have_paused, 120, "every worker to have messages and to pause")
+    yield
+    done = []
+
+    def work():
+        serve_all()
+        for inbox in inboxes:
+            for method, _, body in inbox.got:
+                inbox.channel.basic_ack(method.delivery_tag)
+                done.append(number_of(body))
+            inbox.got.clear()
+        return len(done) >= count
+
+    until(work, 120, "all messages", lambda: len(done))
+    assert sorted(done) == list(range(count))
+    for inbox in inboxes:
+        inbox.channel.connection.close()
+
+
+@contextlib.contextmanager
+def websocket_sessions(server):
+    """Readers of a backlog that read nothing, until the tenant gets no more sessions."""
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    server.announce("the peer has stopped reading")
+    sessions = []
+    with pytest.raises(Refused) as refused:
+        for _ in range(2000):
+            sessions.append(WebSocket(server, "/ws/v2/reader/persistent/public/default/t", timeout=120))
+            sessions[-1].socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    assert refused.value.args[0] == 503 and REFUSAL in refused.value.args[1]
+    print(f"{len(sessions)} idle sessions: {status_mb(server, 'VmRSS'):.0f} MB")
+    assert len(sessions) > 300
+    fill(server, "t", 100, 100_000)
+    assert sessions[0].receive()["payload"]
+    yield
+    for session in sessions:
+        session.close()
+
+
+CASES = [open_transactions, slow_workers, websocket_sessions]
+
+
+def run(case, configured):
+    """Returns the memory of the idle server and its peak."""
+    server = start(configured)
+    serve_another_tenant(server)
+    idle = status_mb(server, "VmRSS")
+    with case(server):
+        serve_another_tenant(server)
+        print(f"charged to the tenant: {charged_mb(server):.1f} MB")
+        assert 0 < charged_mb(server) < BUDGET_MB
+    peak = status_mb(server, "VmHWM")
+    print(f"{case.__name__}: idle {idle:.0f} MB, peak {peak:.0f} MB, limit {LIMIT_MB} MB")
+    until(lambda: charged_mb(server) == 0, what="the memory to be released")
+    return idle, peak
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_memory_grows_by_no_more_than_the_budgets(case, configured):
+    idle, peak = run(case, configured)
+    assert peak - idle <= 1.1 * (BUDGET_MB + CACHES_MB)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("case", CASES)
+def test_the_peak_is_within_a_tenth_of_the_limit(case, configured):
+    assert run(case, configured)[1] <= 1.1 * LIMIT_MB
+
+
+def test_large_messages_wait_for_each_other_and_none_is_refused(configured):
+    server = start(configured)
+
+    def publish(_):
+        with amqp.connect(server, heartbeat=0) as connection:
+            channel = amqp.confirming(connection)
+            channel.queue_declare("q", durable=True)
+            amqp.publish(channel, "q", *[bytes(5_000_000)] * 2)
+
+    with concurrent.futures.ThreadPoolExecutor(12) as pool:
+        list(pool.map(publish, range(12)))
+    with amqp.connect(server) as connection:
+        assert amqp.ready(connection.channel(), "q") == 24
+
+
+def test_a_worker_that_pauses_for_memory_gets_its_messages_in_order(configured):
+    server = start(configured)
+    queue_with_dead_letters(server, 100, 500_000)
+    with amqp.connect(server) as connection:
+        inbox = amqp.Inbox(connection.channel(), "q")
+        for count in range(1, 101):
+            inbox.wait(count)
+            assert len(inbox.got) < count + 40
+            inbox.channel.basic_ack(inbox.got[count - 1][0].delivery_tag)
+        assert [number_of(body) for _, _, body in inbox.got] == list(range(100))
+
+
+def test_a_get_is_refused_when_unacknowledged_messages_fill_the_share(configured):
+    server = start(configured)
+    queue_with_dead_letters(server, 30, 1_000_000)
+    with amqp.connect(server) as connection:
+        channel, got = connection.channel(), []
+        with amqp.closed_with(406):
+            while len(got) < 30:
+                got.append(channel.basic_get("q")[0])
+        assert len(got) > 10
+        channel = connection.channel()
+        until(lambda: amqp.ready(channel, "q") == 30, what="the messages to be back in their queue")
+
+
+def test_a_transaction_coordinator_stops_at_its_share_and_can_still_abort(configured):
+    new_txn, end_txn, connect, abort = 50, 56, 62, 1
+    connection = wire.Connection(configured("--memory-limit", "64M").port, timeout=120)
+
+    def ask(kind, *fields, times=1):
+        for _ in range(times):
+            connection.command(kind, b"".join(wire.field(*one) for one in [(1, 1), *fields]))
+        return [connection.read()[1] for _ in range(times)]
+
+    ask(connect, (2, 0))
+    answers = [answer for _ in range(10) for answer in ask(new_txn, (2, 3_600_000), (3, 0), times=500)]
+    opened = [answer.get(2, 0) for answer in answers if 4 not in answer]
+    assert 3000 < len(opened) < 4000 and b"share of --memory-limit" in answers[-1][5]
+    for sequence in opened[:100]:
+        assert 4 not in ask(end_txn, (2, sequence), (3, 0), (4, abort))[0]
+    until(lambda: 4 not in ask(new_txn, (2, 3_600_000), (3, 0))[0], what="room for a transaction")
+    connection.close()
+
+
+def test_rocketmq_reads_no_more_requests_while_waiting_pulls_fill_the_share(configured):
+    port = free_port()
+    server = configured("--memory-limit", "64M", rocketmqListeners=f"rocketmq://127.0.0.1:{port}")
+    consumer, producer = rocketmq.Client(port), rocketmq.Client(port)
+    producer.must(rocketmq.ROUTE, topic="t")
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        pulls = pool.submit(lambda: [consumer.start_pull("t", 0, wait_ms=30_000) for _ in range(1500)])
+        until(lambda: charged_mb(server, tenant="") > 3.5, what="the pulls to wait")
+        rocketmq.succeeded(producer.send("t", b"one"))
+        assert charged_mb(server, tenant="") < 4
+        for _ in range(1500):
+            consumer.read()
+        assert {consumer.response(pull).code for pull in pulls.result()} == {0}
+    consumer.close()
+    producer.close()
+
+
+def test_the_unacknowledged_ids_of_a_websocket_are_charged(configured):
+    server = configured("--memory-limit", "64M")
+    path = "/ws/v2/consumer/persistent/public/default/t/{}?pullMode=true"
+    sessions = [WebSocket(server, path.format(name), timeout=120) for name in range(2)]
+    client = pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    producer = client.create_producer("t", batching_enabled=True, block_if_queue_full=True)
+    for _ in range(300):
+        producer.send_async(b"m", None)
+    producer.flush()
+    client.close()
+    before = charged_mb(server)
+    for session in sessions:
+        session.send({"type": "permit", "permitMessages": 300})
+    ids = [[session.receive()["messageId"] for _ in range(300)] for session in sessions]
+    assert charged_mb(server) - before == 2 * 256 * 256 / (1 << 20)
+    for session, unacknowledged in zip(sessions, ids, strict=True):
+        for one in unacknowledged:
+            session.send({"messageId": one})
+    until(lambda: charged_mb(server) == before, what="the ids to be released")
