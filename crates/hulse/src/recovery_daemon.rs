@@ -12,7 +12,7 @@ use auto_recovery::worker::{DeferralConfig, Outcome};
 use auto_recovery::{
     Catalog, Daemon, DaemonConfig, Decommission, Locks, Repairer, Stats, UnderReplication, WorkerConfig,
 };
-use bookie_server::http::{BookieRemoval, Family, Summary};
+use bookie_server::http::{BookieRemoval, Family, RemovalRefused, Summary};
 use bookkeeper_proto::{BookieId, LedgersRoot};
 use hulse_config::{Bookie as Keys, PolicyClass};
 use ledger::directory::RemoteBookies;
@@ -135,11 +135,11 @@ impl BookieRemoval for BookieDecommissioner {
         });
     }
 
-    async fn decommission(&self, bookie: BookieId) -> Result<(), String> {
+    async fn decommission(&self, bookie: BookieId) -> Result<(), RemovalRefused> {
         let nodes = UnderReplication::new(self.store.clone(), &self.root);
         let decommission =
             Decommission { catalog: self.catalog(), nodes, bookie: bookie.clone(), poll_interval: RESCAN_INTERVAL };
-        decommission.check().await.map_err(|error| cli_tools::chain(&error))?;
+        decommission.check().await.map_err(|error| RemovalRefused { reason: cli_tools::chain(&error) })?;
         runtime::spawn(TaskKind::Job("decommissioning a bookie"), async move {
             match decommission.run(|left| info!(bookie = %decommission.bookie, left, "decommissioning the bookie; `left` ledgers still have to be re-replicated")).await {
                 Ok(()) => info!(%bookie, "no ledger needs the bookie any more; its cookie may be deleted"),

@@ -13,6 +13,16 @@ use crate::error::{BrokerError, BrokerErrorKind};
 /// The most bundles of a namespace. Their boundaries are part of its policies, which every change reads and writes.
 const MAX_BUNDLES: usize = 4096;
 
+/// Why a list of boundaries does not describe the bundles of a namespace.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidBundles {
+    #[error("bundle boundary `{boundary}` is not a hexadecimal number")]
+    NotHexadecimal { boundary: String },
+    /// The boundaries do not rise from the lowest hash to the highest.
+    #[error("Input bundles do not cover the whole hash range. first:{first}, last:{last}")]
+    Incomplete { first: String, last: String },
+}
+
 /// A range of topic hashes of one namespace: the unit of ownership.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Bundle {
@@ -112,24 +122,22 @@ impl Bundles {
 
     /// Parses the boundaries stored in namespace policies. Fails unless they are increasing and cover the whole hash
     /// range.
-    pub fn parse(data: &BundlesData) -> Result<Self, String> {
+    pub fn parse(data: &BundlesData) -> Result<Self, InvalidBundles> {
         let boundaries = data
             .boundaries
             .iter()
             .map(|text| {
                 let digits = text.strip_prefix("0x").unwrap_or(text);
-                u32::from_str_radix(digits, 16)
-                    .map_err(|_| format!("bundle boundary `{text}` is not a hexadecimal number"))
+                u32::from_str_radix(digits, 16).map_err(|_| InvalidBundles::NotHexadecimal { boundary: text.clone() })
             })
-            .collect::<Result<Vec<u32>, String>>()?;
+            .collect::<Result<Vec<u32>, _>>()?;
         let rising = boundaries.windows(2).all(|pair| pair[0] < pair[1]);
         if boundaries.len() < 2 || !rising || boundaries.first() != Some(&0) || boundaries.last() != Some(&u32::MAX) {
             let end = |text: Option<&String>| text.cloned().unwrap_or_default();
-            return Err(format!(
-                "Input bundles do not cover the whole hash range. first:{}, last:{}",
-                end(data.boundaries.first()),
-                end(data.boundaries.last())
-            ));
+            return Err(InvalidBundles::Incomplete {
+                first: end(data.boundaries.first()),
+                last: end(data.boundaries.last()),
+            });
         }
         Ok(Self { boundaries })
     }

@@ -18,7 +18,7 @@ mod system_topics;
 mod time_text;
 
 pub use self::bundle_host::{BackgroundFuture, BundleHost};
-pub use self::bundles::{Bundle, Bundles};
+pub use self::bundles::{Bundle, Bundles, InvalidBundles};
 pub use self::config::{
     BrokerConfig, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics, Listener, TopicCompaction, TopicType,
     TransactionsConfig,

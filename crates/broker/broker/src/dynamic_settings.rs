@@ -16,7 +16,26 @@ use crate::serving::{Broker, limits};
 /// Overridden setting values, by key.
 pub type SettingOverrides = BTreeMap<String, String>;
 
-type Configure = Box<dyn Fn(&SettingOverrides) -> Result<BrokerConfig, String> + Send + Sync>;
+/// An override has a value that its setting cannot take.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct InvalidSetting {
+    reason: String,
+}
+
+impl From<String> for InvalidSetting {
+    fn from(reason: String) -> Self {
+        Self { reason }
+    }
+}
+
+impl From<InvalidSetting> for BrokerError {
+    fn from(error: InvalidSetting) -> Self {
+        BrokerError::new(BrokerErrorKind::InvalidArgument, error.reason)
+    }
+}
+
+type Configure = Box<dyn Fn(&SettingOverrides) -> Result<BrokerConfig, InvalidSetting> + Send + Sync>;
 
 /// The keys that can be changed at run time, and how to apply them.
 pub struct DynamicSettings {
@@ -67,13 +86,13 @@ impl CurrentSettings {
 
 impl DynamicSettings {
     /// Builds the configuration from the stored overrides. Skips keys that only other brokers know, and invalid values.
-    fn apply(&self, stored: &SettingOverrides) -> Result<(Arc<BrokerConfig>, SettingOverrides), String> {
+    fn apply(&self, stored: &SettingOverrides) -> Result<(Arc<BrokerConfig>, SettingOverrides), InvalidSetting> {
         let mut changes = stored.clone();
         changes.retain(|key, value| {
             let single_override = SettingOverrides::from([(key.clone(), value.clone())]);
             let refusal = self.keys.contains(&key.as_str()).then(|| (self.configure)(&single_override).err());
             if let Some(Some(why)) = &refusal {
-                tracing::warn!(key, why, "ignoring an invalid value of a dynamic setting");
+                tracing::warn!(key, why = why.reason, "ignoring an invalid value of a dynamic setting");
             }
             refusal == Some(None)
         });
@@ -119,8 +138,7 @@ impl Broker {
         let _reload_guard = self.inner().settings_reload_lock.lock().await;
         let stored = self.changed_settings().await?;
         let Some(dynamic) = self.inner().dynamic_settings.get() else { return Ok(()) };
-        let (config, changes) =
-            dynamic.apply(&stored).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
+        let (config, changes) = dynamic.apply(&stored)?;
         {
             let mut current = self.inner().settings.0.write();
             if current.overrides == changes {
@@ -168,8 +186,7 @@ impl Broker {
         };
         if let Some(value) = value {
             let single_override = SettingOverrides::from([(key.to_owned(), value.to_owned())]);
-            (dynamic.configure)(&single_override)
-                .map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
+            (dynamic.configure)(&single_override)?;
         }
         self.inner().tenancy.change_setting(key, value).await?;
         // Reload now, so that the caller sees its own change.

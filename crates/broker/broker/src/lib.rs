@@ -94,7 +94,7 @@ mod topic_list;
 mod topic_policies;
 mod transactions;
 
-pub use self::dynamic_settings::{DynamicSettings, SettingOverrides};
+pub use self::dynamic_settings::{DynamicSettings, InvalidSetting, SettingOverrides};
 pub use self::serving::Broker;
 pub use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics,

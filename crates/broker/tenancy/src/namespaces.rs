@@ -476,7 +476,7 @@ impl Tenancy {
         policies.bundles = match policies.bundles.take() {
             Some(data) if !data.boundaries.is_empty() => Some(
                 Bundles::parse(&data)
-                    .map_err(|reason| BrokerError::new(BrokerErrorKind::InvalidArgument, reason))?
+                    .map_err(|error| BrokerError::new(BrokerErrorKind::InvalidArgument, error.to_string()))?
                     .data(),
             ),
             Some(data) if data.num_bundles > 0 => Some(Bundles::even(data.num_bundles).data()),

@@ -37,11 +37,15 @@ use runtime::clock;
 
 pub use crate::archive::{archives_in, definition_in};
 pub use crate::metrics::write_metrics;
-pub use crate::runtimes::java_jars::{JavaInstallation, MAVEN_CENTRAL, default_java_jars, install_java_jars};
+pub use crate::runtimes::java_jars::{
+    InstallError, JavaInstallation, MAVEN_CENTRAL, default_java_jars, install_java_jars,
+};
 pub use crate::runtimes::native::{NativeConnector, NativeKey, native_connectors};
 pub use crate::runtimes::needs::Needs;
 pub use crate::runtimes::{CheckError, companion_program};
-pub use crate::settings::{Authentication, BrokerAccess, Code, InstanceSpec, Isolation, PythonIndexes, Settings};
+pub use crate::settings::{
+    Authentication, BrokerAccess, Code, InstanceSpec, Isolation, PythonIndexes, Settings, UnknownIsolation,
+};
 pub use crate::state::{DEFAULT_STATE_BYTES, FunctionState, StateError, StateStore};
 pub use crate::status::{Counters, Exception, InstanceStatus, Summary};
 pub use crate::supervisor::{Instance, Supervisor};

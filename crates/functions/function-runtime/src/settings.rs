@@ -123,14 +123,19 @@ impl Settings {
     }
 }
 
-impl FromStr for Isolation {
-    type Err = String;
+/// A text that names no [`Isolation`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected none, basic or strict")]
+pub struct UnknownIsolation;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Isolation {
+    type Err = UnknownIsolation;
+
+    fn from_str(text: &str) -> Result<Self, UnknownIsolation> {
         [Self::None, Self::Basic, Self::Strict]
             .into_iter()
             .find(|level| level.to_string().eq_ignore_ascii_case(text))
-            .ok_or_else(|| "expected none, basic or strict".to_owned())
+            .ok_or(UnknownIsolation)
     }
 }
 

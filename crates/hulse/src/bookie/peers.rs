@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bookie_server::http::{Peers, Space};
+use bookie_server::http::{PeerError, Peers, Space};
 use bookkeeper_proto::{BookieId, DigestType, EntryId, LedgerId, LedgerMetadata, LedgersRoot};
 use bytes::Bytes;
 use ledger::remote::{RemoteBookie, RemoteConfig, resolve};
@@ -24,16 +24,17 @@ pub(super) struct RemotePeers {
 }
 
 impl RemotePeers {
-    async fn connect(&self, bookie: &BookieId) -> Result<RemoteBookie, String> {
+    async fn connect(&self, bookie: &BookieId) -> Result<RemoteBookie, PeerError> {
         let found = resolve(&*self.store, &self.root, bookie).await;
-        let (host, port) = found.map_err(|error| cli_tools::chain(&error))?;
-        Ok(RemoteBookie::new(&format!("{host}:{port}"), self.remote.clone()?, &Handle::current()))
+        let (host, port) = found.map_err(unavailable)?;
+        let remote = self.remote.clone().map_err(|reason| PeerError::Unavailable { reason })?;
+        Ok(RemoteBookie::new(&format!("{host}:{port}"), remote, &Handle::current()))
     }
 
-    async fn metadata(&self, ledger: LedgerId) -> Result<LedgerMetadata, String> {
-        let node = self.store.get(&self.root.ledger(ledger)).await.map_err(|error| cli_tools::chain(&error))?;
-        let node = node.ok_or_else(|| format!("no ledger {ledger}"))?;
-        LedgerMetadata::decode(&node.value).map_err(|error| cli_tools::chain(&error))
+    async fn metadata(&self, ledger: LedgerId) -> Result<LedgerMetadata, PeerError> {
+        let node = self.store.get(&self.root.ledger(ledger)).await.map_err(unavailable)?;
+        let node = node.ok_or(PeerError::NoLedger { ledger })?;
+        LedgerMetadata::decode(&node.value).map_err(unavailable)
     }
 }
 
@@ -44,12 +45,9 @@ impl Peers for RemotePeers {
         ledger: LedgerId,
         first: EntryId,
         last: Option<EntryId>,
-    ) -> Result<Vec<(EntryId, Bytes)>, String> {
+    ) -> Result<Vec<(EntryId, Bytes)>, PeerError> {
         if self.root != LedgersRoot::default() {
-            return Err(format!(
-                "entries can only be shown for clusters whose ledgers root is /ledgers; this cluster uses {}",
-                self.root
-            ));
+            return Err(PeerError::OtherRoot { root: self.root.clone() });
         }
         let metadata = self.metadata(ledger).await?;
         let mut bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = Vec::new();
@@ -67,13 +65,13 @@ impl Peers for RemotePeers {
             ..LedgersConfig::default()
         };
         let client = Ledgers::new(Arc::clone(&self.store), bookies, config, random::generator());
-        let confirmed = client.open_read_only(ledger).await.map_err(|error| cli_tools::chain(&error))?.last_confirmed;
+        let confirmed = client.open_read_only(ledger).await.map_err(unavailable)?.last_confirmed;
         let last = last.map_or(confirmed, |last| last.min(confirmed));
         let mut entries = Vec::new();
         let (mut next, mut bytes) = (first, 0);
         while next <= last && bytes < MAX_RESPONSE_BYTES {
             let read = client.read(ledger, next, last, MAX_RESPONSE_BYTES - bytes).await;
-            for entry in read.map_err(|error| cli_tools::chain(&error))? {
+            for entry in read.map_err(unavailable)? {
                 let payload = entry.payload();
                 bytes += payload.len();
                 entries.push((entry.header.entry, payload));
@@ -83,10 +81,14 @@ impl Peers for RemotePeers {
         Ok(entries)
     }
 
-    async fn space(&self, bookie: &BookieId) -> Result<Space, String> {
-        let info = self.connect(bookie).await?.info().await.map_err(|error| cli_tools::chain(&error))?;
-        let missing = || "the bookie did not report its disk space".to_owned();
-        let field = |field: Option<i64>| field.and_then(|bytes| u64::try_from(bytes).ok()).ok_or_else(missing);
+    async fn space(&self, bookie: &BookieId) -> Result<Space, PeerError> {
+        let info = self.connect(bookie).await?.info().await.map_err(unavailable)?;
+        let field =
+            |field: Option<i64>| field.and_then(|bytes| u64::try_from(bytes).ok()).ok_or(PeerError::SpaceUnknown);
         Ok(Space { free: field(info.free_disk_bytes)?, total: field(info.total_disk_bytes)? })
     }
+}
+
+fn unavailable(error: impl std::error::Error) -> PeerError {
+    PeerError::Unavailable { reason: cli_tools::chain(&error) }
 }

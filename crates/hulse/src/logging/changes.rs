@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use runtime::{TaskKind, clock};
-use telemetry::log_filter::{Log, State};
+use telemetry::log_filter::{FilterError, Log, State};
 use tokio::task::AbortHandle;
 use tracing::{Level, info};
 use tracing_subscriber::{EnvFilter, Registry, reload};
@@ -64,7 +64,7 @@ impl Log for ChangeableFilter {
         }
     }
 
-    fn change(&self, filter: &str, duration: Duration) -> Result<(), String> {
+    fn change(&self, filter: &str, duration: Duration) -> Result<(), FilterError> {
         let parsed = EnvFilter::new(effective(filter, &self.0.audit)?);
         info!(target: "audit", filter, seconds = duration.as_secs(), "the log filter is changed");
         let this = self.clone();
@@ -84,7 +84,7 @@ impl Log for ChangeableFilter {
 }
 
 /// Checks a caller's filter, and returns the directives that apply for it.
-fn effective(filter: &str, audit: &str) -> Result<String, String> {
+fn effective(filter: &str, audit: &str) -> Result<String, FilterError> {
     let is_level = |text: &str| ["off", "error", "warn", "info", "debug", "trace"].contains(&text);
     let is_target =
         |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_:".contains(c));
@@ -92,12 +92,10 @@ fn effective(filter: &str, audit: &str) -> Result<String, String> {
         let (target, level) =
             directive.split_once('=').map_or((None, directive), |(target, level)| (Some(target), level));
         if !is_level(level) || !target.is_none_or(is_target) {
-            return Err(format!(
-                "`{directive}` is neither a level nor crate=level. The levels are off, error, warn, info, debug and trace"
-            ));
+            return Err(FilterError::Syntax { directive: directive.to_owned() });
         }
         if target.and_then(|target| target.split(':').next()).is_some_and(|name| QUIET_LIBRARIES.contains(&name)) {
-            return Err(format!("`{directive}`: this library may log secrets, so only HULSE_LOG can set its level"));
+            return Err(FilterError::MayLogSecrets { directive: directive.to_owned() });
         }
     }
     let quiet = QUIET_LIBRARIES.map(|name| format!(",{name}=error")).concat();

@@ -15,5 +15,5 @@ pub(crate) fn routes() -> Routes {
 
 async fn answer(method: Method, Query(parameters): Query<Parameters>) -> Answer {
     let state = log_filter::answer(method.as_str(), &parameters);
-    reply::json(state.map_err(|reason| Refusal::new(StatusCode::BAD_REQUEST, reason))?)
+    reply::json(state.map_err(|error| Refusal::new(StatusCode::BAD_REQUEST, error.to_string()))?)
 }

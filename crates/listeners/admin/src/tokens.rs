@@ -81,6 +81,8 @@ async fn create(State(admin): State<Admin>, Path(role): Path<String>, Query(life
         return Err(Refusal::new(StatusCode::FORBIDDEN, reason));
     }
     let expires = now_ms() / 1000 + seconds;
-    let token = authenticator.issue_token(&role, UNIX_EPOCH + Duration::from_secs(expires)).map_err(invalid)?;
+    let token = authenticator
+        .issue_token(&role, UNIX_EPOCH + Duration::from_secs(expires))
+        .map_err(|error| invalid(error.to_string()))?;
     reply::confidential_json(json!({ "token": token, "expires": expires * 1000 }))
 }

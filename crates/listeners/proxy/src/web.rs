@@ -108,8 +108,9 @@ async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> 
                 (method, "/proxy-stats/log-filter") => {
                     require_super_user(shared, headers).await?;
                     let parameters = Query::try_from_uri(&head.uri).map_err(|error| error.body_text());
-                    let state =
-                        parameters.and_then(|Query(parameters)| log_filter::answer(method.as_str(), &parameters));
+                    let state = parameters.and_then(|Query(parameters)| {
+                        log_filter::answer(method.as_str(), &parameters).map_err(|error| error.to_string())
+                    });
                     Ok(json_response(&json!(state.map_err(|reason| Refusal(StatusCode::BAD_REQUEST, reason))?)))
                 }
                 (&Method::GET, "/proxy-stats/topics") => {

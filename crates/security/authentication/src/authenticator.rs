@@ -13,7 +13,7 @@ use crate::internal::{INTERNAL_ROLE_PREFIX, InternalKeySource, InternalTokens};
 use crate::open_id::{OpenId, OpenIdSettings};
 use crate::passwords::Passwords;
 use crate::proxies::{ProxySettings, SelfAsPrincipal};
-use crate::token::{TokenProvider, TokenSettings};
+use crate::token::{IssueError, TokenProvider, TokenSettings};
 use crate::{AuthenticationError, BadSettings, Identity, MAX_CREDENTIALS, PresentedCredentials};
 
 /// The enabled providers and their settings.
@@ -247,14 +247,11 @@ impl Authenticator {
     }
 
     /// Creates a JWT for `role` that is accepted until `expires`.
-    ///
-    /// # Errors
-    /// There is no key to sign with, or the role is reserved.
-    pub fn issue_token(&self, role: &str, expires: SystemTime) -> Result<String, String> {
+    pub fn issue_token(&self, role: &str, expires: SystemTime) -> Result<String, IssueError> {
         if role.starts_with(INTERNAL_ROLE_PREFIX) {
-            return Err(format!("roles that begin with `{INTERNAL_ROLE_PREFIX}` are reserved"));
+            return Err(IssueError::ReservedRole);
         }
-        self.token_provider().ok_or("tokens are not enabled")?.issue(role, expires)
+        self.token_provider().ok_or(IssueError::Disabled)?.issue(role, expires)
     }
 
     fn token_provider(&self) -> Option<&TokenProvider> {

@@ -39,7 +39,7 @@ pub use internal::{INTERNAL_ROLE_PREFIX, InternalKey, InternalKeySource};
 pub use open_id::{KeyCacheSettings, OpenIdSettings};
 pub use proxies::{ProxySettings, SelfAsPrincipal};
 pub use source::BadSource;
-pub use token::TokenSettings;
+pub use token::{IssueError, TokenSettings};
 
 /// The maximum size of credentials in bytes, well above that of any real ones.
 const MAX_CREDENTIALS: usize = 64 * 1024;

@@ -10,8 +10,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tracing::warn;
 
+use crate::internal::INTERNAL_ROLE_PREFIX;
 use crate::keys::{self, Key, Mismatch};
-use crate::signing::SigningKey;
+use crate::signing::{BadKey, SigningKey};
 use crate::{AuthenticationError, BadSettings, Identity, source};
 
 const BASE64URL: GeneralPurpose = GeneralPurpose::new(
@@ -107,16 +108,29 @@ impl TokenProvider {
     }
 
     /// Creates a token with the claims that this provider requires.
-    pub(crate) fn issue(&self, role: &str, expires: SystemTime) -> Result<String, String> {
-        let key = self.signing_key().ok_or("a public key cannot sign tokens")?;
+    pub(crate) fn issue(&self, role: &str, expires: SystemTime) -> Result<String, IssueError> {
+        let key = self.signing_key().ok_or(IssueError::PublicKey)?;
         let mut claims = json!({ &self.claims.role: role });
         if let Some((claim, audiences)) = &self.claims.audience {
             claims[claim] = json!(audiences);
         }
         claims["exp"] = expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().into();
         let header = json!({ "alg": key.algorithm() });
-        key.sign_json(&header.to_string(), &claims.to_string()).map_err(|error| error.to_string())
+        Ok(key.sign_json(&header.to_string(), &claims.to_string())?)
     }
+}
+
+/// Why a token cannot be issued.
+#[derive(Debug, thiserror::Error)]
+pub enum IssueError {
+    #[error("roles that begin with `{INTERNAL_ROLE_PREFIX}` are reserved")]
+    ReservedRole,
+    #[error("tokens are not enabled")]
+    Disabled,
+    #[error("a public key cannot sign tokens")]
+    PublicKey,
+    #[error(transparent)]
+    Signing(#[from] BadKey),
 }
 
 /// A token that is split into its parts but not verified yet.

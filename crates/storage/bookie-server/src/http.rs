@@ -36,7 +36,7 @@ use telemetry::log_filter;
 use tokio::sync::watch;
 
 use self::autorecovery::AutoRecoveryState;
-pub use self::autorecovery::BookieRemoval;
+pub use self::autorecovery::{BookieRemoval, RemovalRefused};
 pub use self::metrics::{Family, Kind, Metric, Summary};
 use crate::garbage::GarbageTask;
 use crate::health::Health;
@@ -85,10 +85,24 @@ pub trait Peers: Send + Sync {
         ledger: LedgerId,
         first: EntryId,
         last: Option<EntryId>,
-    ) -> Result<Vec<(EntryId, Bytes)>, String>;
+    ) -> Result<Vec<(EntryId, Bytes)>, PeerError>;
 
     /// The disk space of a bookie.
-    async fn space(&self, bookie: &BookieId) -> Result<Space, String>;
+    async fn space(&self, bookie: &BookieId) -> Result<Space, PeerError>;
+}
+
+/// Why [`Peers`] has no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum PeerError {
+    #[error("no ledger {ledger}")]
+    NoLedger { ledger: LedgerId },
+    #[error("entries can only be shown for clusters whose ledgers root is /ledgers; this cluster uses {root}")]
+    OtherRoot { root: LedgersRoot },
+    #[error("the bookie did not report its disk space")]
+    SpaceUnknown,
+    /// The metadata store or the bookies cannot be reached or understood.
+    #[error("{reason}")]
+    Unavailable { reason: String },
 }
 
 /// Disk space in bytes.
@@ -211,7 +225,7 @@ pub fn auto_recovery_metrics(context: AutoRecoveryHttpContext) -> Router {
 /// Reads or changes the log levels of this process. BookKeeper has no such endpoint.
 async fn answer_log_filter(method: Method, Query(parameters): Query<log_filter::Parameters>) -> Response {
     log_filter::answer(method.as_str(), &parameters)
-        .map_or_else(responses::bad_request, |state| responses::json(&state))
+        .map_or_else(|error| responses::bad_request(error.to_string()), |state| responses::json(&state))
 }
 
 /// Returns the routes that a bookie shares with a process that runs only auto-recovery.

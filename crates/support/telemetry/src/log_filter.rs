@@ -16,7 +16,7 @@ pub trait Log: Send + Sync {
     fn state(&self) -> State;
 
     /// Applies `filter` for `duration`, or returns what is wrong with it.
-    fn change(&self, filter: &str, duration: Duration) -> Result<(), String>;
+    fn change(&self, filter: &str, duration: Duration) -> Result<(), FilterError>;
 
     /// Returns to the filter that the process started with.
     fn reset(&self);
@@ -39,6 +39,23 @@ pub struct Parameters {
     pub seconds: Option<u64>,
 }
 
+/// Why a request about the log filter is refused. The HTTP status is 400.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FilterError {
+    #[error("the log filter of this process cannot be changed")]
+    NotInstalled,
+    #[error("the method must be GET, PUT or DELETE")]
+    Method,
+    #[error("give the parameter `filter` with at most {MAX_FILTER_BYTES} bytes, such as filter=info,broker=debug")]
+    Length,
+    #[error("seconds={seconds}: expected 1 to {MAX_SECONDS}. Set HULSE_LOG for a lasting change")]
+    Duration { seconds: u64 },
+    #[error("`{directive}` is neither a level nor crate=level. The levels are off, error, warn, info, debug and trace")]
+    Syntax { directive: String },
+    #[error("`{directive}`: this library may log secrets, so only HULSE_LOG can set its level")]
+    MayLogSecrets { directive: String },
+}
+
 static LOG: OnceLock<Box<dyn Log>> = OnceLock::new();
 
 /// Makes the log available to [`answer`]. Only the first call has an effect.
@@ -47,28 +64,21 @@ pub fn install(log: impl Log + 'static) {
 }
 
 /// Answers a request: `GET` reads the filter, `PUT` changes it, and `DELETE` resets it.
-///
-/// # Errors
-/// The reason for the status 400.
-pub fn answer(method: &str, Parameters { filter, seconds }: &Parameters) -> Result<State, String> {
-    let log = LOG.get().ok_or("the log filter of this process cannot be changed")?;
+pub fn answer(method: &str, Parameters { filter, seconds }: &Parameters) -> Result<State, FilterError> {
+    let log = LOG.get().ok_or(FilterError::NotInstalled)?;
     match method {
         "GET" | "HEAD" => {}
         "DELETE" => log.reset(),
         "PUT" => {
             let filter = filter.as_deref().filter(|filter| (1..=MAX_FILTER_BYTES).contains(&filter.trim().len()));
-            let filter = filter.ok_or(format!(
-                "give the parameter `filter` with at most {MAX_FILTER_BYTES} bytes, such as filter=info,broker=debug"
-            ))?;
+            let filter = filter.ok_or(FilterError::Length)?;
             let seconds = seconds.unwrap_or(DEFAULT_SECONDS);
             if !(1..=MAX_SECONDS).contains(&seconds) {
-                return Err(format!(
-                    "seconds={seconds}: expected 1 to {MAX_SECONDS}. Set HULSE_LOG for a lasting change"
-                ));
+                return Err(FilterError::Duration { seconds });
             }
             log.change(filter.trim(), Duration::from_secs(seconds))?;
         }
-        _ => return Err("the method must be GET, PUT or DELETE".to_owned()),
+        _ => return Err(FilterError::Method),
     }
     Ok(log.state())
 }

@@ -3,7 +3,7 @@
 //! `java/jars.txt` lists the files with their SHA-256 checksums, so the repository need not be trusted.
 
 use std::fs;
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -28,6 +28,19 @@ pub struct JavaInstallation {
     pub fetched_bytes: usize,
 }
 
+/// Why [`install_java_jars`] has stopped. `path` is that of a jar in the repository.
+#[derive(Debug, thiserror::Error)]
+pub enum InstallError {
+    #[error("cannot create {}: {error}", directory.display())]
+    CreateDirectory { directory: PathBuf, error: io::Error },
+    #[error("cannot fetch {path}: {reason}; --repository names a mirror")]
+    Fetch { path: String, reason: String },
+    #[error("the repository's {path} does not have the SHA-256 checksum {checksum}; use another repository")]
+    Checksum { path: String, checksum: String },
+    #[error("cannot write {}: {error}", file.display())]
+    Write { file: PathBuf, error: io::Error },
+}
+
 /// The directory in which the jars are expected unless a setting names another.
 pub fn default_java_jars() -> PathBuf {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
@@ -44,8 +57,9 @@ pub async fn install_java_jars(
     repository: &str,
     directory: &Path,
     mut on_progress: impl FnMut(JavaInstallation),
-) -> Result<JavaInstallation, String> {
-    fs::create_dir_all(directory).map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
+) -> Result<JavaInstallation, InstallError> {
+    fs::create_dir_all(directory)
+        .map_err(|error| InstallError::CreateDirectory { directory: directory.to_owned(), error })?;
     let tls = ClientTls::new(ClientSettings::default()).ok();
     let jars: Vec<(&str, &str)> =
         JARS.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once("  ")).collect();
@@ -72,7 +86,7 @@ async fn install(
     checksum: &str,
     path: &str,
     tls: Option<&ClientTls>,
-) -> Result<usize, String> {
+) -> Result<usize, InstallError> {
     let is_intact = |bytes: &[u8]| {
         digest(&SHA256, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>() == checksum
     };
@@ -81,16 +95,14 @@ async fn install(
         return Ok(0);
     }
     let fetched = fetch(format!("{}/{path}", repository.trim_end_matches('/')), tls).await;
-    let bytes = fetched.map_err(|reason| format!("cannot fetch {path}: {reason}; --repository names a mirror"))?;
+    let bytes = fetched.map_err(|reason| InstallError::Fetch { path: path.to_owned(), reason })?;
     if !is_intact(&bytes) {
-        return Err(format!(
-            "the repository's {path} does not have the SHA-256 checksum {checksum}; use another repository"
-        ));
+        return Err(InstallError::Checksum { path: path.to_owned(), checksum: checksum.to_owned() });
     }
     let unfinished = file.with_extension("part");
     let written = fs::File::create(&unfinished).and_then(|mut new| new.write_all(&bytes).and_then(|()| new.sync_all()));
     let written = written.and_then(|()| fs::rename(&unfinished, &file));
-    written.map(|()| bytes.len()).map_err(|error| format!("cannot write {}: {error}", file.display()))
+    written.map(|()| bytes.len()).map_err(|error| InstallError::Write { file, error })
 }
 
 async fn fetch(mut url: String, tls: Option<&ClientTls>) -> Result<Vec<u8>, String> {
@@ -124,9 +136,9 @@ mod tests {
         let (repository, directory) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let install = || install(repository.path().to_str().unwrap(), directory.path(), OF_ABC, "a.jar", None);
         fs::write(repository.path().join("a.jar"), "abd").unwrap();
-        assert!(install().await.unwrap_err().contains("does not have the SHA-256 checksum"));
+        assert!(install().await.unwrap_err().to_string().contains("does not have the SHA-256 checksum"));
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
         fs::write(repository.path().join("a.jar"), "abc").unwrap();
-        assert_eq!((install().await, install().await), (Ok(3), Ok(0)));
+        assert_eq!((install().await.unwrap(), install().await.unwrap()), (3, 0));
     }
 }

@@ -45,7 +45,7 @@ fn an_issued_token_has_the_configured_claims_and_expires() {
     assert_eq!(check(&settings, issue(&settings, NOW + 1).unwrap()).unwrap(), "a\"b");
     assert_eq!(check(&settings, issue(&settings, NOW).unwrap()).unwrap_err(), "the token has expired");
     let public = with_public("ES256");
-    assert_eq!(issue(&public, NOW + 1).unwrap_err(), "a public key cannot sign tokens");
+    assert_eq!(issue(&public, NOW + 1).unwrap_err().to_string(), "a public key cannot sign tokens");
 }
 
 fn sign(key: &[u8], header: &str, claims: &str) -> String {

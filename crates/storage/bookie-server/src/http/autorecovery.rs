@@ -34,10 +34,14 @@ pub trait BookieRemoval: Send + Sync {
     fn recover(&self, bookie: BookieId, delete_cookie: bool);
 
     /// Starts waiting in the background until auto-recovery has replaced a stopped bookie in all ledgers.
-    ///
-    /// # Errors
-    /// A message that says why the decommissioning cannot start.
-    async fn decommission(&self, bookie: BookieId) -> Result<(), String>;
+    async fn decommission(&self, bookie: BookieId) -> Result<(), RemovalRefused>;
+}
+
+/// A decommissioning cannot start, for example because the bookie is still running.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
+pub struct RemovalRefused {
+    pub reason: String,
 }
 
 impl AutoRecoveryState {
@@ -239,7 +243,7 @@ pub(super) async fn decommission(State(recovery): State<AutoRecoveryState>, meth
         return not_found("Request body not contains bookie_src.");
     };
     let begun = match BookieId::parse(id) {
-        Ok(bookie) => recovery.removal.decommission(bookie).await,
+        Ok(bookie) => recovery.removal.decommission(bookie).await.map_err(|refused| refused.reason),
         Err(error) => Err(error.to_string()),
     };
     match begun {

@@ -33,16 +33,20 @@ impl Peers for Scripted {
         ledger: LedgerId,
         first: EntryId,
         last: Option<EntryId>,
-    ) -> Result<Vec<(EntryId, Bytes)>, String> {
+    ) -> Result<Vec<(EntryId, Bytes)>, PeerError> {
         if ledger != LedgerId(3) {
-            return Err(format!("no ledger {ledger}"));
+            return Err(PeerError::NoLedger { ledger });
         }
         let last = last.map_or(2, |last| last.0.min(2));
         Ok((first.0..=last).map(|entry| (EntryId(entry), Bytes::from(format!("e{entry}\u{e9}")))).collect())
     }
 
-    async fn space(&self, bookie: &BookieId) -> Result<Space, String> {
-        if bookie.0 == "me:1" { Ok(Space { free: 1_234_567, total: 2_000_000_000 }) } else { Err("gone".to_owned()) }
+    async fn space(&self, bookie: &BookieId) -> Result<Space, PeerError> {
+        if bookie.0 == "me:1" {
+            Ok(Space { free: 1_234_567, total: 2_000_000_000 })
+        } else {
+            Err(PeerError::SpaceUnknown)
+        }
     }
 }
 
@@ -52,8 +56,8 @@ impl BookieRemoval for Scripted {
         assert_eq!((bookie.0.as_str(), delete_cookie), ("dead:1", true));
     }
 
-    async fn decommission(&self, bookie: BookieId) -> Result<(), String> {
-        if bookie.0 == "dead:1" { Ok(()) } else { Err(format!("bookie {bookie} runs")) }
+    async fn decommission(&self, bookie: BookieId) -> Result<(), RemovalRefused> {
+        if bookie.0 == "dead:1" { Ok(()) } else { Err(RemovalRefused { reason: format!("bookie {bookie} runs") }) }
     }
 }
 
