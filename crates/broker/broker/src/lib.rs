@@ -45,12 +45,14 @@
 //! | statistics of all open topics | `stats_collection` |
 //! | admin operations on subscriptions and single messages | `subscriptions` |
 //! | state that one broker keeps in a compacted topic | `system_log` |
+//! | how the state machine of a system log is started, driven and restarted | `coordinator` |
 //! | how topic-level policies are read and written | `topic_policies` |
 //! | how transaction coordinators are found and started, and reach topics | `transactions` |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod api;
+pub mod coordinator;
 
 mod admin;
 mod attaching;

@@ -165,6 +165,13 @@ impl Broker {
     }
 }
 
+impl LogRecord {
+    /// Returns the size that the record has in a batch: 32 bytes, its value, and 4/3 of its key.
+    pub fn size(&self) -> usize {
+        entries::size_of(self)
+    }
+}
+
 impl SystemLog {
     /// Queues an atomic batch and returns its number, counted from 1. [`Self::durable`] must be polled to write it.
     ///

@@ -6,6 +6,7 @@
 mod access;
 mod backlog_quota;
 mod compaction;
+mod coordinator;
 mod corruption;
 mod deduplication;
 mod delay_index;
