@@ -375,7 +375,6 @@ impl Frontend {
         let origins = ports.origins.with_hosts([&*host]);
         let services = Services {
             network: &network,
-            budget: &budget,
             storage: &storage,
             serving: keys,
             host: &host,

@@ -18,7 +18,6 @@ use admin::OriginCheck;
 use async_trait::async_trait;
 use authentication::Authenticator;
 use broker::api::{Broker, ClientOptions, DeleteNodes};
-use hulse_config::memory::Budget;
 use hulse_config::{ConfigError, KnownKeys, ListenerConfig, ListenerKeys, ServingKeys, Tls, Values};
 use managed_ledger::Context;
 use network::{AuditLog, Network};
@@ -96,8 +95,6 @@ pub(crate) struct Binding<'a> {
 pub(crate) struct Services<'a> {
     /// The broker, the connection limits, and the memory budget to which connections are charged.
     pub(crate) network: &'a Network,
-    /// The shares of `--memory-limit`.
-    pub(crate) budget: &'a Budget,
     pub(crate) storage: &'a Context,
     pub(crate) serving: &'a ServingKeys,
     /// The advertised host of the broker. An IPv6 address has brackets.

@@ -94,9 +94,10 @@ def plain(role):
 
 @pytest.fixture
 def guarded(kafka, tmp_path):
-    def start(protocol="SASL_PLAINTEXT", **settings):
+    def start(*arguments, protocol="SASL_PLAINTEXT", **settings):
         (tmp_path / "secret.key").write_bytes(SECRET)
         return kafka(
+            *arguments,
             protocol=protocol,
             headers={"Authorization": f"Bearer {token('admin')}"},
             authenticationEnabled="true",

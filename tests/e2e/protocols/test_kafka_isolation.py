@@ -94,6 +94,25 @@ def test_naming_a_tenant_gives_no_way_into_its_transactional_ids_or_group_config
     alice.commit_transaction(SECONDS)
 
 
+def test_the_transactional_ids_of_one_tenant_leave_memory_for_others(guarded):  # noqa: F811
+    server = guarded("--memory-limit", "128MB", kafkaTxnLogTopicNumPartitions=1)
+    assert server.call("PUT", "/admin/v2/tenants/shop", {"allowedClusters": ["standalone"]})[0] == 204
+    assert server.call("PUT", "/admin/v2/namespaces/shop/default")[0] == 204
+
+    def init(wire, number):
+        return wire.error(INIT_PRODUCER_ID, 2, compact(f"{number:30000}") + struct.pack(">i", 60_000))
+
+    shop, full = Flexible(server, "admin", "shop"), KafkaError.COORDINATOR_NOT_AVAILABLE
+    count = next(number for number in range(1000) if init(shop, number) != 0)
+    assert count > 400
+    for number in range(2):
+        shop = Flexible(server, "admin", "shop")
+        assert [init(shop, 0), init(shop, count - 1), init(shop, count + 1)] == [0, 0, full]
+        assert init(Flexible(server, "admin"), number) == 0
+        server.kill9()
+        server.start()
+
+
 def test_a_share_group_admits_only_roles_that_may_consume(guarded):  # noqa: F811
     server = guarded()
     server.create_topic("jobs", **plain("admin"))

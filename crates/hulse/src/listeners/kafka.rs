@@ -307,7 +307,7 @@ impl KafkaPort {
 
 impl KafkaKeys {
     fn settings(&self, services: &Services<'_>, audit: AuditLog) -> Settings {
-        let (broker, serving, budget) = (services.network.broker(), services.serving, services.budget);
+        let (broker, serving) = (services.network.broker(), services.serving);
         let ms = |count: u32| Duration::from_millis(count.into());
         let positive_ms = |count: i64| u64::try_from(count).ok().filter(|count| *count > 0).map(Duration::from_millis);
         let default_delay_ms = if broker.config().initializes_cluster { 0 } else { 3000 };
@@ -344,7 +344,6 @@ impl KafkaKeys {
                 offsets_partitions: self.offsets_partitions.0,
                 max_metadata_bytes: self.max_offset_metadata_bytes as usize,
                 checks_group_id: self.checks_group_id,
-                memory_bytes: budget.publish_buffer / 3,
             },
             transactions: TransactionSettings {
                 is_enabled: self.transactions && broker.has_transactions(),

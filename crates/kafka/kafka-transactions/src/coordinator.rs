@@ -24,9 +24,12 @@ const RETRY_MS: u64 = 250;
 /// The number of sequences that one record of the counter reserves.
 const RESERVATION: u64 = 1024;
 
-/// The memory limits of a coordinator and of one id. Ending a transaction needs no additional memory.
-const MAX_BYTES: usize = 16 << 20;
+/// The memory limit of one id. Ending a transaction needs no additional memory.
 const MAX_ID_BYTES: usize = 512 << 10;
+
+/// Without room, known ids may still have this many transactions at a time, each up to this size.
+const SPARE_TRANSACTIONS: usize = 16;
+const SPARE_ID_BYTES: usize = 8 << 10;
 
 /// The most requests of one id that wait for its transaction to end.
 const MAX_WAITING: usize = 8;
@@ -54,8 +57,9 @@ pub struct Coordinator<R> {
     unfinished: BTreeSet<u64>,
     /// When each id times out, expires or repeats a delivery, in Unix milliseconds.
     timers: BTreeSet<(u64, Arc<str>)>,
-    /// The estimated memory of all ids.
+    /// The estimated memory of all ids, and by how much it may grow.
     bytes: usize,
+    room_bytes: usize,
     /// The number of records that were handed to the log, and of those that are durable.
     written: u64,
     durable: u64,
@@ -116,7 +120,7 @@ pub enum Refusal {
     Busy,
     #[error("the transaction has too many partitions")]
     TooLarge,
-    #[error("the transactional ids of this coordinator have reached the limit of {} MiB", MAX_BYTES >> 20)]
+    #[error("the tenant has used up its memory for transactional ids: raise --memory-limit")]
     Full,
 }
 
@@ -203,6 +207,7 @@ impl<R> Coordinator<R> {
             unfinished: BTreeSet::new(),
             timers: BTreeSet::new(),
             bytes: 0,
+            room_bytes: usize::MAX,
             written: 0,
             durable: 0,
             deferred: BTreeMap::new(),
@@ -247,6 +252,16 @@ impl<R> Coordinator<R> {
     /// Returns the next Unix time at which [`Event::Tick`] has work to do.
     pub fn next_time_ms(&self) -> Option<u64> {
         self.timers.first().map(|(due_ms, _)| *due_ms)
+    }
+
+    /// Returns an estimate of the memory that the ids take.
+    pub fn used_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Sets by how much each of the following requests may raise [`Self::used_bytes`].
+    pub fn set_room(&mut self, bytes: usize) {
+        self.room_bytes = bytes;
     }
 
     /// Returns the state of an id, which may not be durable yet.
@@ -466,12 +481,14 @@ impl<R> Coordinator<R> {
     }
 
     fn check_memory(&self, id: &str, state: &IdState) -> Result<(), Refusal> {
+        let known = self.ids.get(id);
+        let is_open = known.is_some_and(|entry| entry.state.status.transaction().is_some());
+        let has_spare = known.is_some() && self.unfinished.len() - usize::from(is_open) < SPARE_TRANSACTIONS;
         match state.bytes(id) {
             bytes if bytes > MAX_ID_BYTES => Err(Refusal::TooLarge),
-            // New ids leave half of the memory to the transactions of the known ones.
-            bytes if !self.ids.contains_key(id) && self.bytes + bytes > MAX_BYTES / 2 => Err(Refusal::Full),
-            bytes if self.bytes + bytes > MAX_BYTES => Err(Refusal::Full),
-            _ => Ok(()),
+            bytes if bytes.saturating_sub(known.map_or(0, |entry| entry.bytes)) <= self.room_bytes => Ok(()),
+            bytes if has_spare && bytes <= SPARE_ID_BYTES => Ok(()),
+            _ => Err(Refusal::Full),
         }
     }
 

@@ -2,31 +2,33 @@
 //!
 //! A group belongs to one partition of `__consumer_offsets` in its client's metadata namespace, and the owner of that
 //! partition is its coordinator. The decisions are made by `kafka-groups`. A partition is created and replayed when the
-//! first request needs it, and then has a task (`driver`) until the broker loses it.
+//! first request needs it, and then runs (`machine`) until the broker loses it.
 
 mod access;
 mod admin;
 mod classic;
 mod consumer;
 mod deleted_topics;
-mod driver;
 mod lag;
-mod memory;
+mod machine;
 mod offsets;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use broker::api::{BrokerError, Domain, NamespaceName, TopicName};
+use broker::coordinator::Coordinators;
 use futures_util::future::BoxFuture;
 use kafka_groups::{Answer, Call, ClientInfo, GroupError, Identity, MAX_STRING_BYTES, Request, Resolved, partition_of};
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 use runtime::HashMap;
-use tracing::debug;
+use tracing::{debug, warn};
 
 pub(crate) use self::access::check_group_id;
-pub(crate) use self::driver::Tenure;
-use self::memory::Memory;
+pub(crate) use self::machine::Tenure;
+use self::machine::{Machine, ask};
 use crate::{Api, Area, Code, Cx, FindCoordinator, Refusal, Sample, Settings, Shared, api};
 
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
@@ -35,13 +37,14 @@ const OFFSETS_TOPIC: &str = "__consumer_offsets";
 const MAX_ROUNDS: usize = 5;
 
 /// The group coordinators of this broker.
+#[derive(Default)]
 pub(crate) struct Groups {
-    /// The coordinators that run or are being replayed, by their partition.
-    running: Mutex<HashMap<TopicName, Tenure>>,
+    coordinators: Coordinators<Machine>,
     /// The offsets topic and its number of partitions, for the namespaces in which a coordinator has run since this was
     /// last read. An entry is dropped whenever a coordinator ends, because the topic may have been deleted.
     topics: Mutex<HashMap<NamespaceName, (TopicName, u32)>>,
-    memory: Arc<Memory>,
+    /// The members and commits that were refused because of a limit, by tenant.
+    refusals: Mutex<HashMap<String, u64>>,
 }
 
 impl Area for Groups {
@@ -68,15 +71,29 @@ impl Area for Groups {
 
     const FEATURES: &'static [(&'static str, i16)] = &[("group.version", 1)];
 
-    fn new(settings: &Settings) -> Self {
-        let memory = Arc::new(Memory::new(settings.groups.memory_bytes));
-        Self { running: Mutex::default(), topics: Mutex::default(), memory }
+    fn new(_: &Settings) -> Self {
+        Self::default()
     }
 
     fn samples(&self, out: &mut Vec<Sample>) {
-        let running: Vec<Tenure> = self.running.lock().values().cloned().collect();
-        running.iter().for_each(|tenure| tenure.lag().samples(out));
-        self.memory.samples(out);
+        let (running, mut tenants) = (self.coordinators.all(), BTreeMap::<&str, usize>::new());
+        for tenure in &running {
+            tenure.view().lag.samples(out);
+            *tenants.entry(tenure.log().tenant()).or_default() += tenure.view().bytes.load(Relaxed);
+        }
+        let mut refusals = self.refusals.lock();
+        refusals.retain(|tenant, _| tenants.contains_key(tenant.as_str()));
+        for (tenant, bytes) in tenants {
+            let (labels, refused) =
+                (vec![("tenant", tenant.to_owned())], refusals.get(tenant).map_or(0.0, |n| *n as f64));
+            out.push(Sample {
+                name: "kop_server_GROUP_BYTES",
+                kind: "gauge",
+                labels: labels.clone(),
+                value: bytes as f64,
+            });
+            out.push(Sample { name: "kop_server_GROUP_LIMIT_REFUSALS", kind: "counter", labels, value: refused });
+        }
     }
 }
 
@@ -97,9 +114,10 @@ impl Groups {
         let topic = offsets_topic(namespace)?;
         let partitions = shared.ensure_internal_topic(&topic, shared.settings.groups.offsets_partitions).await?;
         let log = topic.partition(partition_of(group, partitions));
-        let running = self.running.lock();
-        if running.contains_key(&log) {
-            self.topics.lock().insert(namespace.clone(), (topic, partitions));
+        // The lock is taken first, so that a coordinator that ends now removes the entry afterwards.
+        let mut topics = self.topics.lock();
+        if self.coordinators.get(&log).is_some_and(|tenure| tenure.is_serving()) {
+            topics.insert(namespace.clone(), (topic, partitions));
         }
         Ok(log)
     }
@@ -113,7 +131,7 @@ impl Groups {
         producer_id: i64,
         is_committed: bool,
     ) -> Result<(), GroupError> {
-        self.coordinator(shared, log).ask(Request::EndTransaction { producer_id, is_committed }).await.map(drop)
+        ask(&self.coordinator(shared, log), Request::EndTransaction { producer_id, is_committed }).await.map(drop)
     }
 
     /// Succeeds if this broker coordinates the group id, and no consumer group has it.
@@ -124,7 +142,7 @@ impl Groups {
         group: &str,
     ) -> Result<Tenure, Refusal> {
         let tenure = self.coordinator(shared, &self.log_of(shared, namespace, group).await?);
-        match tenure.ask(to_group(group, Call::Describe, Resolved::default())).await {
+        match ask(&tenure, to_group(group, Call::Describe, Resolved::default())).await {
             Ok(_) => Err(GroupError::GroupIdNotFound("the group is not a share group").into()),
             Err(GroupError::GroupIdNotFound(_)) => Ok(tenure),
             Err(error) => Err(error.into()),
@@ -134,19 +152,18 @@ impl Groups {
     /// Returns the coordinator of a partition, and starts it if it does not run. Its requests wait for the replay, and
     /// fail if another broker owns the partition.
     fn coordinator(&self, shared: &Arc<Shared>, log: &TopicName) -> Tenure {
-        let mut running = self.running.lock();
-        // A coordinator that has panicked is still listed.
-        match running.get(log).filter(|tenure| tenure.is_current()) {
-            Some(tenure) => tenure.clone(),
-            None => running.entry(log.clone()).insert_entry(driver::start(shared, log)).get().clone(),
-        }
+        self.coordinators.start(&shared.broker, shared, log)
     }
 
-    /// Called by a coordinator that has ended.
-    fn forget(&self, log: &TopicName) {
-        let mut running = self.running.lock();
-        running.remove(log);
-        self.topics.lock().remove(&log.namespace());
+    fn count_refusal(&self, tenant: &str) {
+        let refusals = *self.refusals.lock().entry(tenant.to_owned()).and_modify(|count| *count += 1).or_insert(1);
+        if refusals.is_power_of_two() {
+            warn!(
+                tenant,
+                refusals,
+                "refused a member or offset of a Kafka group: the group is too large, or its tenant needs a higher --memory-limit"
+            );
+        }
     }
 }
 
@@ -168,14 +185,14 @@ impl<'a> Group<'a> {
 
     /// Makes a call that needs no topics.
     async fn ask(&self, call: Call) -> Result<Answer, Refusal> {
-        Ok(self.tenure.ask(to_group(self.id, call, Resolved::default())).await?)
+        Ok(ask(&self.tenure, to_group(self.id, call, Resolved::default())).await?)
     }
 
     /// Makes a call, and looks up the topics that it turns out to need.
     async fn ask_with_topics(&self, call: Call) -> Result<Answer, Refusal> {
         let mut resolved = Resolved::default();
         for _ in 0..MAX_ROUNDS {
-            match self.tenure.ask(to_group(self.id, call.clone(), resolved)).await? {
+            match ask(&self.tenure, to_group(self.id, call.clone(), resolved)).await? {
                 Answer::Resolve { names, regex } => resolved = self.resolve(names, regex).await.map_err(retriable)?,
                 answer => return Ok(answer),
             }

@@ -66,8 +66,6 @@ pub struct GroupSettings {
     pub max_metadata_bytes: usize,
     /// Whether the rules for subscription names apply to group ids.
     pub checks_group_id: bool,
-    /// The memory for the state of all groups.
-    pub memory_bytes: usize,
 }
 
 /// The settings of transactions.

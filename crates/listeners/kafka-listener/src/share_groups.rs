@@ -23,6 +23,7 @@ mod reading;
 mod session;
 mod window;
 
+use broker::api::NamespaceName;
 use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
 
@@ -54,6 +55,13 @@ impl Area for ShareGroups {
 
     fn new(_settings: &Settings) -> Self {
         Self::default()
+    }
+}
+
+impl ShareGroups {
+    /// Drops the groups of a metadata namespace whose coordinators have stopped.
+    pub(crate) fn forget_ended(&self, namespace: &NamespaceName) {
+        self.groups.forget_ended(namespace);
     }
 }
 

@@ -1,13 +1,13 @@
 //! Kafka's transactions.
 //!
 //! The owner of a partition of `__transaction_state` coordinates the transactional ids that hash to it. The decisions
-//! are in the `kafka-transactions` crate, and `driver` runs them on that log. A transaction's messages and markers are
+//! are in the `kafka-transactions` crate, and `machine` runs them on that log. A transaction's messages and markers are
 //! Pulsar's, so Pulsar consumers see exactly the committed messages.
 //!
 //! The broker that stores a message or an offset first asks the coordinator for the producer's open transaction
 //! (`participants`). `peers` carries such requests between brokers, and `requests` has the handlers for clients.
 
-mod driver;
+mod machine;
 mod participants;
 mod peers;
 mod requests;
@@ -17,14 +17,14 @@ use std::time::Duration;
 
 use authorization::Permission;
 use broker::api::{BrokerError, BrokerErrorKind, Domain, NamespaceName, Resource, TopicName};
+use broker::coordinator::Coordinators;
 use kafka_protocol::protocol::StrBytes;
 use kafka_transactions::{Action, Caller, Granted, Request};
-use parking_lot::Mutex;
-use runtime::{HashMap, TaskKind};
-use tokio::sync::{Notify, mpsc, oneshot};
+use runtime::TaskKind;
+use tokio::sync::{Notify, oneshot};
 use tracing::warn;
 
-use self::driver::Command;
+use self::machine::{Command, Machine};
 use self::participants::Verified;
 use crate::{Api, Area, Code, Cx, FindCoordinator, Refusal, Settings, Shared, api};
 
@@ -36,9 +36,6 @@ const LOG: &str = "__transaction_state";
 /// FindCoordinator's key type for transactional ids.
 const KEY_TYPE: i8 = 1;
 
-/// Capacity of a coordinator's queue. When it is full, callers wait.
-const MAX_WAITING: usize = 1000;
-
 /// How often the broker looks for logs that it owns and does not coordinate.
 const RESUME_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -48,8 +45,7 @@ const MAX_ID_BYTES: usize = i16::MAX as usize;
 /// The coordinators that run on this broker.
 #[derive(Default)]
 pub(crate) struct Transactions {
-    /// The queue of each coordinator, by its log. A closed queue means that the coordinator has stopped.
-    running: Mutex<HashMap<TopicName, mpsc::Sender<Command>>>,
+    coordinators: Coordinators<Machine>,
     /// Notified whenever a coordinator is started.
     started: Notify,
     verified: Verified,
@@ -137,7 +133,9 @@ async fn own_logs(shared: &Shared, namespace: &NamespaceName) -> Result<Option<V
     };
     let mut own = Vec::new();
     for partition in (0..metadata.partitions).map(|index| log.partition(index)) {
-        if shared.areas.transactions.queue(&partition).is_some() || shared.broker.owns_stored(&partition).await? {
+        if shared.areas.transactions.coordinators.get(&partition).is_some()
+            || shared.broker.owns_stored(&partition).await?
+        {
             own.push(partition);
         }
     }
@@ -180,37 +178,8 @@ async fn send<T>(
     log: &TopicName,
     command: impl FnOnce(oneshot::Sender<T>) -> Command,
 ) -> Result<T, Refusal> {
-    let (reply, answer) = oneshot::channel();
-    // A coordinator that cannot start, or stops, drops its commands.
-    let _ = run(shared, log).send(command(reply)).await;
-    answer.await.map_err(|_| Refusal::new(Code::NotCoordinator, format!("this broker does not serve {log}")))
-}
-
-/// Returns the queue of a log's coordinator, which is started if it is not running.
-fn run(shared: &Arc<Shared>, log: &TopicName) -> mpsc::Sender<Command> {
-    let transactions = &shared.areas.transactions;
-    let mut running = transactions.running.lock();
-    if let Some(queue) = running.get(log).filter(|queue| !queue.is_closed()) {
-        return queue.clone();
-    }
-    let (queue, commands) = mpsc::channel(MAX_WAITING);
-    running.retain(|_, queue| !queue.is_closed());
-    running.insert(log.clone(), queue.clone());
-    transactions.started.notify_one();
-    let (broker, shared, log) = (&shared.broker, Arc::clone(shared), log.clone());
-    // The task ends when its log is closed, which happens with the broker's other topics.
-    broker.spawn_on(
-        log.bundle_hash() as usize % broker.shards(),
-        TaskKind::Job("Kafka transaction coordinator"),
-        move || driver::run(shared, log, commands),
-    );
-    queue
-}
-
-impl Transactions {
-    fn queue(&self, log: &TopicName) -> Option<mpsc::Sender<Command>> {
-        self.running.lock().get(log).filter(|queue| !queue.is_closed()).cloned()
-    }
+    let answer = shared.areas.transactions.coordinators.start(&shared.broker, shared, log).ask(command).await;
+    answer.map_err(|_| Refusal::new(Code::NotCoordinator, format!("this broker does not serve {log}")))
 }
 
 /// Keeps the coordinators of this broker running, so that transactions end even if no client returns for them.
@@ -245,7 +214,9 @@ async fn resume(shared: &Arc<Shared>) -> Result<bool, BrokerError> {
         match own_logs(shared, &namespace).await {
             Ok(logs) => {
                 has_log |= logs.is_some();
-                logs.iter().flatten().for_each(|log| drop(run(shared, log)));
+                for log in logs.iter().flatten() {
+                    shared.areas.transactions.coordinators.start(&shared.broker, shared, log);
+                }
             }
             Err(error) => failure = Some(error),
         }

@@ -123,12 +123,25 @@ fn memory_is_bounded_and_known_ids_keep_working() {
     let mut fixture = Fixture::new(BTreeMap::new());
     fixture.check(&format!("init add:0:{}", "a".repeat(MAX_ID_BYTES)), "0 TooLarge");
     let producer_id = fixture.producer_id;
-    let is_refused = |number: usize| {
+    let init = |fixture: &mut Fixture, id: usize| {
         let action = Action::Init { timeout_ms: TIMEOUT_MS, was: None };
-        let request = Request { id: format!("{number:30000}").into(), caller: Caller::default(), action };
-        fixture.run(Event::Requested(request, ())) == ["Full"]
+        fixture.run(Event::Requested(Request { id: id.to_string().into(), caller: Caller::default(), action }, ()))
     };
-    assert!((0..MAX_BYTES / 30_000).any(is_refused));
+    let mut others = Vec::new();
+    for id in 0..SPARE_TRANSACTIONS {
+        assert_eq!(init(&mut fixture, id), ["0"]);
+        others.push(Producer { id: fixture.producer_id, epoch: 0 });
+    }
+    fixture.coordinator.set_room(0);
+    assert_eq!(init(&mut fixture, SPARE_TRANSACTIONS), ["Full"]);
     fixture.producer_id = producer_id;
-    fixture.check("add:0:a commit:0", "0 +a 0");
+    fixture.check(&format!("add:0:{} add:0:a commit:0", "a".repeat(SPARE_ID_BYTES)), "Full 0 +a 0");
+
+    for (id, producer) in others.into_iter().enumerate() {
+        let action = Action::Add { producer, participants: vec![Participant::Messages("a".into())] };
+        let request = Request { id: id.to_string().into(), caller: Caller::default(), action };
+        assert_eq!(fixture.run(Event::Requested(request, ())), ["0"]);
+    }
+    fixture.producer_id = producer_id;
+    fixture.check("add:0:a", "Full");
 }

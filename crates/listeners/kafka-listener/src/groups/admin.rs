@@ -63,7 +63,7 @@ async fn list_groups(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
     let is_log = |name: &TopicName| name.is_partition() && name.partitioned_topic() == topic;
     let logs: Vec<TopicName> = stored.iter().filter_map(|name| TopicName::parse(name).ok()).filter(is_log).collect();
     let tenures: Vec<_> = logs.iter().map(|log| groups.coordinator(&cx.shared, log)).collect();
-    let asked: Vec<_> = tenures.iter().map(|tenure| tenure.ask(Request::List)).collect();
+    let asked: Vec<_> = tenures.iter().map(|tenure| super::ask(tenure, Request::List)).collect();
     let answers = join_all(asked).await;
 
     let mut visible = crate::share_groups::list(cx).await?;

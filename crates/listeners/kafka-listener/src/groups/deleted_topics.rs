@@ -9,7 +9,7 @@ use kafka_groups::{Request, TopicId};
 use metadata::Event;
 use uuid::Uuid;
 
-use super::Tenure;
+use super::machine::{self, Tenure};
 use crate::Shared;
 use crate::catalog::RECORDS;
 
@@ -46,7 +46,7 @@ fn note(event: &Event, suspects: &mut Option<BTreeSet<TopicId>>) {
 
 /// Returns the topics that must be checked again.
 async fn check(shared: &Shared, tenure: &Tenure, suspects: Option<BTreeSet<TopicId>>) -> BTreeSet<TopicId> {
-    let offsets = tenure.offsets().await.into_iter();
+    let offsets = machine::offsets(tenure).await.into_iter();
     let mut topics: BTreeMap<_, _> = offsets.map(|offset| (offset.topic_id, offset.partition.topic)).collect();
     // Kafka-on-Pulsar stores no ids.
     topics.retain(|id, _| *id != 0 && suspects.as_ref().is_none_or(|ids| ids.contains(id)));
@@ -61,7 +61,7 @@ async fn check(shared: &Shared, tenure: &Tenure, suspects: Option<BTreeSet<Topic
     }
     if !deleted.is_empty() {
         // This fails only if the coordinator has ended, and its successor checks all topics.
-        let _ = tenure.ask(Request::DeleteTopics(deleted)).await;
+        let _ = machine::ask(tenure, Request::DeleteTopics(deleted)).await;
     }
     undecided
 }

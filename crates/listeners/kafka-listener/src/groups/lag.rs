@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use runtime::HashMap;
 use tokio::sync::Notify;
 
-use super::Tenure;
+use super::machine::{self, Tenure};
 use crate::{Sample, Shared};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,7 +29,7 @@ pub(super) struct Lag {
     samples: Mutex<Vec<Sample>>,
 }
 
-pub(super) struct CommittedOffset {
+pub(crate) struct CommittedOffset {
     group: String,
     pub(super) partition: Partition,
     pub(super) topic_id: TopicId,
@@ -50,13 +50,13 @@ impl Lag {
 }
 
 /// Keeps the lag of a coordinator's groups up to date.
-pub(super) async fn follow(shared: &Arc<Shared>, log: &TopicName, tenure: &Tenure) -> Infallible {
-    let lag = tenure.lag();
+pub(super) async fn follow(shared: &Arc<Shared>, tenure: &Tenure) -> Infallible {
+    let lag = &tenure.view().lag;
     loop {
         lag.scraped.notified().await;
         let mut left = REFRESHES;
         while left > 0 {
-            let samples = measure(shared, log, tenure.offsets().await).await;
+            let samples = measure(shared, tenure.log(), machine::offsets(tenure).await).await;
             *lag.samples.lock() = samples;
             tokio::time::sleep(REFRESH_INTERVAL).await;
             left = if lag.scraped.notified().now_or_never().is_some() { REFRESHES } else { left - 1 };

@@ -102,7 +102,7 @@ pub(super) async fn commit_in_transaction(cx: Cx, request: TxnOffsetCommitReques
     let result = async {
         let identity = identity(&request.member_id, request.group_instance_id.as_ref())?;
         let group = Group::find(&cx, &request.group_id).await?;
-        let Answer::Outcomes(outcomes) = group.tenure.ask(Request::CountOutcomes).await? else {
+        let Answer::Outcomes(outcomes) = super::ask(&group.tenure, Request::CountOutcomes).await? else {
             return Err(mismatch());
         };
         verify_transaction(&cx, &request, &group.log).await?;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use authorization::{Permission, TopicOperation};
-use broker::api::{BrokerErrorKind, NamespaceName, Resource, TopicName};
+use broker::api::{BrokerErrorKind, Charge, NamespaceName, Purpose, Resource, TopicName};
 use kafka_groups::Listing;
 use kafka_protocol::messages::{
     ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
@@ -30,8 +30,9 @@ const CONSUME: Permission = Permission::Topic(TopicOperation::Consume);
 /// The most topics of a member, and of a group.
 const MAX_TOPICS: usize = 1000;
 
-/// The memory for the groups of one metadata namespace. Groups without members are forgotten to stay within it.
-const MAX_NAMESPACE_BYTES: usize = 16 << 20;
+/// The estimated memory of a group, and of each topic that it remembers.
+const GROUP_BYTES: usize = 1024;
+const TOPIC_BYTES: usize = 256;
 
 /// The ACL operations that a client has on a group that it may describe: READ, DELETE and DESCRIBE.
 const GROUP_OPERATIONS: i32 = (1 << 3) | (1 << 6) | (1 << 8);
@@ -45,6 +46,7 @@ struct Group {
     /// The topics that members have been assigned, now or earlier.
     topics: BTreeSet<TopicName>,
     tenure: Tenure,
+    memory: Charge,
 }
 
 impl Directory {
@@ -53,29 +55,39 @@ impl Directory {
         let mut namespaces = self.0.lock();
         let group = namespaces.get_mut(&cx.client.metadata_namespace)?.get_mut(id)?;
         group.membership.expire(since_start());
-        group.tenure.is_current().then(|| work(group))
+        let result = group.tenure.is_current().then(|| work(group));
+        group.charge();
+        result
     }
 
-    /// Makes sure that the group exists, and that its namespace has room for `bytes` more.
+    /// Makes sure that the group exists, and that its tenant has room for `bytes` more. Groups without members are
+    /// forgotten to make room.
     fn reserve(&self, cx: &Cx, id: &str, tenure: Tenure, bytes: usize) -> Result<(), Refusal> {
         let mut namespaces = self.0.lock();
         let groups = namespaces.entry(cx.client.metadata_namespace.clone()).or_default();
-        let (now, used) =
-            (since_start(), |groups: &HashMap<String, Group>| groups.values().map(Group::bytes).sum::<usize>());
-        groups.retain(|_, group| group.tenure.is_current());
-        groups.values_mut().for_each(|group| group.membership.expire(now));
-        if used(groups) + bytes > MAX_NAMESPACE_BYTES {
-            groups.retain(|_, group| !group.membership.members.is_empty());
-        }
-        if used(groups) + bytes > MAX_NAMESPACE_BYTES {
+        let account = cx.broker().memory().account(cx.client.metadata_namespace.tenant(), Purpose::Stored);
+        let is_full = || account.room() < GROUP_BYTES + bytes;
+        let is_crowded = is_full();
+        groups.retain(|_, group| {
+            group.membership.expire(since_start());
+            group.charge();
+            group.tenure.is_current() && !(is_crowded && group.membership.members.is_empty())
+        });
+        if is_full() {
             return Err(Refusal::new(Code::CoordinatorNotAvailable, "the memory for share groups is used up"));
         }
-        groups.entry(id.to_owned()).or_insert(Group {
-            membership: Membership::default(),
-            topics: BTreeSet::new(),
-            tenure,
-        });
+        let (membership, topics, memory) = (Membership::default(), BTreeSet::new(), account.empty_charge());
+        groups.entry(id.to_owned()).or_insert(Group { membership, topics, tenure, memory });
         Ok(())
+    }
+
+    pub(super) fn forget_ended(&self, namespace: &NamespaceName) {
+        let mut namespaces = self.0.lock();
+        let Some(groups) = namespaces.get_mut(namespace) else { return };
+        groups.retain(|_, group| group.tenure.is_current());
+        if groups.is_empty() {
+            namespaces.remove(namespace);
+        }
     }
 
     /// The topics of a group, if it is known.
@@ -85,9 +97,12 @@ impl Directory {
 }
 
 impl Group {
-    fn bytes(&self) -> usize {
+    fn charge(&mut self) {
         let members: usize = self.membership.members.values().map(|member| member.profile.bytes()).sum();
-        1024 + members + 256 * self.topics.len()
+        let bytes = GROUP_BYTES + members + TOPIC_BYTES * self.topics.len();
+        if bytes != self.memory.amount() {
+            self.memory.force_resize(bytes);
+        }
     }
 
     fn state(&self) -> &'static str {

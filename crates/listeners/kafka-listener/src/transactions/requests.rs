@@ -17,8 +17,9 @@ use kafka_protocol::messages::{
 };
 use kafka_transactions::{Action, Coordinator, Granted, IdState, Outcome, Participant, Producer};
 use runtime::HashSet;
+use runtime::clock::unix_ms;
 
-use super::driver::{Command, Reply, unix_ms};
+use super::machine::{Command, Reply};
 use super::{ask, caller_of, log_of, own_logs, send, unavailable};
 use crate::context::DESCRIBE;
 use crate::{Code, Cx, Refusal, Topic, text};

@@ -1,0 +1,166 @@
+//! The groups of one partition of the offsets topic, as a state machine of the broker's coordinator driver.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use broker::api::{BrokerError, LogRecord};
+use broker::coordinator::{self, Input, Log, StateMachine, Unanswered};
+use futures_util::future::LocalBoxFuture;
+use kafka_groups::{Config, Coordinator, Effect, Event, GroupError, Now, Record, Replay, Reply, Request};
+use runtime::{HashMap, clock};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::lag::{CommittedOffset, Lag};
+use crate::Shared;
+
+pub(crate) type Tenure = coordinator::Tenure<Machine>;
+
+pub(crate) struct Machine {
+    shared: Arc<Shared>,
+    tenure: Tenure,
+    coordinator: Coordinator,
+    /// The zero of the coordinator's monotonic time.
+    started: Instant,
+    tokens: u64,
+    waiting: HashMap<u64, oneshot::Sender<Reply>>,
+    effects: Vec<Effect>,
+}
+
+pub(crate) enum Command {
+    Request(Request, oneshot::Sender<Reply>),
+    Offsets(oneshot::Sender<Vec<CommittedOffset>>),
+}
+
+/// The metrics of one coordinator.
+#[derive(Default)]
+pub(crate) struct Figures {
+    pub(super) lag: Lag,
+    pub(super) bytes: AtomicUsize,
+}
+
+/// `NotCoordinator` also means that the coordinator has ended meanwhile, and the outcome is unknown.
+pub(super) async fn ask(tenure: &Tenure, request: Request) -> Reply {
+    tenure.ask(|reply| Command::Request(request, reply)).await.unwrap_or_else(|unanswered| match unanswered {
+        Unanswered::NotStarted(error) if error.redirect_to.is_none() => Err(GroupError::CoordinatorNotAvailable),
+        Unanswered::NotStarted(_) | Unanswered::Stopped => Err(GroupError::NotCoordinator),
+    })
+}
+
+pub(super) async fn offsets(tenure: &Tenure) -> Vec<CommittedOffset> {
+    tenure.ask(Command::Offsets).await.unwrap_or_default()
+}
+
+impl StateMachine for Machine {
+    const NAME: &'static str = "Kafka groups";
+    type Context = Shared;
+    type Request = Command;
+    type Event = ();
+    type View = Figures;
+
+    async fn start(
+        shared: &Arc<Shared>,
+        tenure: &Tenure,
+        log: coordinator::Replay,
+    ) -> Result<(Self, Log), BrokerError> {
+        let started = Instant::now();
+        let mut replay = Replay::new(now(started));
+        let mut log = log.run(|LogRecord { key, value }| replay.apply(&Record { key, value })).await?;
+        let settings = &shared.settings.groups;
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let short_ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        let config = Config {
+            session_timeouts_ms: short_ms(settings.min_session_timeout)..=short_ms(settings.max_session_timeout),
+            initial_rebalance_delay_ms: ms(settings.initial_rebalance_delay),
+            offsets_retention_ms: ms(settings.offsets_retention),
+            retention_check_interval_ms: ms(settings.offsets_retention_check_interval),
+            max_batch_bytes: log.max_batch_bytes(),
+            // No other broker can take a log from a standalone.
+            confirms_reads: !shared.broker.config().initializes_cluster,
+        };
+        let (shared, tenure, mut effects) = (Arc::clone(shared), tenure.clone(), Vec::new());
+        let coordinator = replay.finish(config, now(started), &mut effects);
+        let mut machine =
+            Self { shared, tenure, coordinator, started, tokens: 0, waiting: HashMap::default(), effects };
+        machine.perform(&mut log);
+        Ok((machine, log))
+    }
+
+    fn handle(&mut self, input: Input<Self>, log: &mut Log) {
+        let event = match input {
+            Input::Request(Command::Request(request, reply)) => {
+                self.tokens += 1;
+                self.waiting.insert(self.tokens, reply);
+                self.coordinator.set_room(log.room());
+                Event::Request { token: self.tokens, request }
+            }
+            // Sending fails only if the caller has stopped waiting.
+            Input::Request(Command::Offsets(reply)) => {
+                return drop(reply.send(self.coordinator.offsets().map(CommittedOffset::from).collect()));
+            }
+            Input::Event(()) => Event::Tick,
+            Input::Durable(batch) => Event::Durable { batch },
+        };
+        self.coordinator.on_event(now(self.started), event, &mut self.effects);
+        self.perform(log);
+    }
+
+    async fn next_event(&mut self) {
+        match self.coordinator.next_tick().and_then(|at| self.started.checked_add(Duration::from_millis(at))) {
+            Some(tick) => tokio::time::sleep_until(tick).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    fn background(&mut self) -> LocalBoxFuture<'static, Infallible> {
+        let (shared, tenure) = (Arc::clone(&self.shared), self.tenure.clone());
+        Box::pin(async move {
+            // Neither branch ends.
+            runtime::select! {
+                never = super::deleted_topics::follow(&shared, &tenure) => never,
+                never = super::lag::follow(&shared, &tenure) => never,
+            }
+        })
+    }
+}
+
+impl Machine {
+    /// The coordinator holds its replies by itself until their records are durable.
+    fn perform(&mut self, log: &mut Log) {
+        log.charge(self.coordinator.used_bytes());
+        self.tenure.view().bytes.store(self.coordinator.used_bytes(), Relaxed);
+        for effect in self.effects.drain(..) {
+            match effect {
+                Effect::Append { batch, records } => {
+                    let record = |Record { key, value }| LogRecord { key, value };
+                    let appended = log.append(&records.into_iter().map(record).collect::<Vec<_>>());
+                    assert_eq!(appended, batch, "the log and the coordinator count batches alike");
+                }
+                Effect::Reply { token, reply } => {
+                    if matches!(reply, Err(GroupError::GroupTooLarge | GroupError::TooManyOffsets)) {
+                        self.shared.areas.groups.count_refusal(self.tenure.log().tenant());
+                    }
+                    if let Some(waiting) = self.waiting.remove(&token) {
+                        // Sending fails only if the client has gone.
+                        let _ = waiting.send(reply);
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        // The offsets topic may have been deleted.
+        self.shared.areas.groups.topics.lock().remove(&self.tenure.log().namespace());
+        self.shared.areas.share_groups.forget_ended(&self.tenure.log().namespace());
+    }
+}
+
+fn now(started: Instant) -> Now {
+    Now { monotonic_ms: started.elapsed().as_millis() as u64, unix_ms: clock::unix_ms() as i64 }
+}
