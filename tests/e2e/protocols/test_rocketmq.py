@@ -195,6 +195,21 @@ def test_offsets_are_subscriptions_and_survive_a_crash(configured):
     assert client.committed("T") == 0
 
 
+@pytest.mark.parametrize("is_other_connection", [False, True])
+def test_a_commit_that_repeats_the_offset_of_a_pull_is_durable_when_answered(configured, is_other_connection):
+    server = listening(configured)
+    client = Client(server.rocketmq)
+    for _ in range(3):
+        succeeded(client.send("T", b"x"))
+    assert client.committed("T") is None
+    assert len(client.receive("T", 3)) == 3
+    # Cursors are written at most once a second, so the second of these stays in memory.
+    for offset in (1, 2):
+        client.pull("T", 3, sysFlag=1, commitOffset=offset)
+    (Client(server.rocketmq) if is_other_connection else client).commit("T", 2)
+    assert restart(server).committed("T") == 2
+
+
 def test_members_hear_of_each_other_and_locks_outlive_the_server(configured):
     server = listening(configured)
     one, two = Client(server.rocketmq), Client(server.rocketmq)

@@ -81,7 +81,10 @@ enum Last {
     Unknown,
     /// The client was told that the group has no offset.
     Absent,
+    /// It was read, or a pull has carried it. It may not be durable yet.
     Offset(u64),
+    /// It was committed, and is durable.
+    Committed(u64),
 }
 
 /// Returns the offset of a group.
@@ -124,7 +127,7 @@ pub(crate) async fn update(client: &Client, request: &Command) -> Result<Command
     let (offset, queue) = (request.number("commitOffset")?, client.group_queues.get(group, &partition)?);
     let mut cursor = queue.cursor.lock().await;
     // Clients repeat their offsets every few seconds.
-    if cursor.last != Last::Offset(offset) || cursor.open_consumer().is_none() {
+    if cursor.last != Last::Committed(offset) || cursor.open_consumer().is_none() {
         queue.commit(client, &mut cursor, &mut client.session.open_log(&partition).await?, offset).await?;
     }
     Ok(Command::success())
@@ -214,7 +217,7 @@ impl GroupQueue {
             Last::Absent if offset <= reader.log.offsets()?.end => {
                 return self.commit(client, &mut cursor, &mut reader.log, offset).await;
             }
-            Last::Offset(last) => last,
+            Last::Offset(last) | Last::Committed(last) => last,
             // A broadcasting consumer keeps its offsets by itself, and never asks for them.
             Last::Absent | Last::Unknown => return Ok(()),
         };
@@ -282,13 +285,23 @@ impl GroupQueue {
                 first if is_within && first > stored => entry_at(log, first - 1).await?,
                 _ => last,
             };
-            if whole.next_offset() <= offset {
-                acknowledge_through(consumer, whole.position).await?;
-            }
+            acknowledge_through(
+                consumer,
+                if whole.next_offset() <= offset { whole.position } else { Position::EARLIEST },
+            )
+            .await?;
             self.set_offset_in_batch(client, is_within.then_some(offset)).await?;
+        } else {
+            // The offset that was read may be that of a pull, or of a commit that is still being written.
+            acknowledge_through(consumer, Position::EARLIEST).await?;
+            let broker = &client.shared.broker;
+            let properties = broker.subscription_properties(&self.partition, &self.group).await?;
+            if properties.contains_key(OFFSET_IN_BATCH) {
+                broker.set_subscription_properties(&self.partition, &self.group, properties).await?;
+            }
         }
         self.passed.borrow_mut().retain(|(end, _)| *end > offset);
-        cursor.last = Last::Offset(asked);
+        cursor.last = Last::Committed(asked);
         Ok(())
     }
 
@@ -343,7 +356,7 @@ impl Drop for Attached {
     }
 }
 
-/// Acknowledges all entries up to a position, and returns when that is durable.
+/// Acknowledges all entries up to a position, and returns when that and all earlier acknowledgements are durable.
 async fn acknowledge_through(consumer: &Consumer, position: Position) -> Result<(), Refusal> {
     consumer.ack(AckRequest { ack: Ack::Cumulative(AckId { position, ack_set: None }), request_id: Some(0) });
     loop {
