@@ -17,7 +17,7 @@ use crate::held::{self, Held};
 use crate::locks::Locks;
 use crate::peers::Peers;
 use crate::transactions::Transactions;
-use crate::{Settings, locks, schedule, transactions};
+use crate::{Settings, schedule, transactions};
 
 /// A bound port, with the address that its clients are given in routes.
 pub struct Endpoint {
@@ -81,7 +81,7 @@ impl RocketMqListener {
             created.map_err(|error| StartError::Namespace(namespace.clone(), error))?;
         }
         let gateway = Gateway::new(broker.clone());
-        let ((locks, lock_requests), (transactions, ends)) = (Locks::new(&settings), Transactions::new());
+        let (locks, (transactions, ends)) = (Locks::new(&settings), Transactions::new());
         let shared = Arc::new(Shared {
             network: network.clone(),
             peers: Peers::register(&broker, store, &endpoints).await?,
@@ -98,14 +98,13 @@ impl RocketMqListener {
         };
         let listeners = endpoints.into_iter().map(serve).collect::<io::Result<_>>()?;
         let ((stop, mut stopped), for_task) = (watch::channel(()), Arc::clone(&shared));
-        shared.broker.spawn_on(0, TaskKind::Duty("RocketMQ locks, schedule and transactions"), move || async move {
+        shared.broker.spawn_on(0, TaskKind::Duty("RocketMQ schedule and transactions"), move || async move {
             let shared = &*for_task;
             // Only the first branch ends. What the others are doing is done again by the next owner of their topics.
             runtime::select! {
                 biased;
                 _ = stopped.changed() => {}
                 never = shared.held.collect_receipts() => match never {},
-                never = locks::serve(shared, lock_requests) => match never {},
                 never = schedule::serve(shared) => match never {},
                 never = transactions::serve(shared, ends) => match never {},
             }

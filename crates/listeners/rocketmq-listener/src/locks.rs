@@ -6,16 +6,15 @@
 
 mod table;
 
-use std::collections::VecDeque;
-use std::convert::Infallible;
+use std::sync::Arc;
 
-use broker::api::{Access, BrokerError, Domain, LogRecord, SystemLog, TopicName};
+use broker::api::{Access, BrokerError, Domain, LogRecord, TopicName};
+use broker::coordinator::{Coordinators, Input, Log, Replay, StateMachine, Tenure};
 use runtime::clock::since_start;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::interval;
-use tracing::debug;
+use tokio::sync::oneshot;
+use tokio::time::{Interval, interval};
 
 use self::table::{Change, LockTable};
 use crate::client::Client;
@@ -28,25 +27,25 @@ use crate::{Settings, names};
 
 const VERSION: u8 = 1;
 
-/// The most requests that wait for the coordinator, and the most that wait there for their records.
-const MAX_WAITING: usize = 256;
-
-/// How the connections reach the coordinator's task.
+/// The log of the locks, and its coordinator if that is on this broker.
 pub(crate) struct Locks {
     pub(crate) topic: TopicName,
-    requests: mpsc::Sender<Request>,
+    coordinators: Coordinators<Machine>,
+}
+
+struct Machine {
+    table: LockTable,
+    expiry: Interval,
 }
 
 /// A request to lock or unlock queues.
-pub(crate) struct Request {
+struct Request {
     is_lock: bool,
     holder: String,
     keys: Vec<String>,
-    reply: Reply,
+    /// Gets, for each key, whether the holder has the lock.
+    reply: oneshot::Sender<Vec<bool>>,
 }
-
-/// Gets, for each key, whether the holder has the lock.
-type Reply = oneshot::Sender<Vec<bool>>;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -65,10 +64,9 @@ struct Queue {
 }
 
 impl Locks {
-    pub(crate) fn new(settings: &Settings) -> (Locks, mpsc::Receiver<Request>) {
+    pub(crate) fn new(settings: &Settings) -> Locks {
         let topic = TopicName::of(Domain::Persistent, &settings.metadata_namespace, "__system_log_rocketmq_locks");
-        let (requests, receiver) = mpsc::channel(MAX_WAITING);
-        (Locks { topic: topic.expect("the name is valid"), requests }, receiver)
+        Locks { topic: topic.expect("the name is valid"), coordinators: Coordinators::default() }
     }
 }
 
@@ -101,67 +99,54 @@ pub(crate) async fn change(client: &Client, request: &Command) -> Result<Command
         }
     }
     let holder = format!("{} {client_id}", client.peer.role.as_deref().unwrap_or_default());
-    let (is_lock, (reply, granted)) = (request.code == request::LOCK_BATCH_MQ, oneshot::channel());
+    let is_lock = request.code == request::LOCK_BATCH_MQ;
     // The client has committed its offset before it unlocks, and the next holder must find that.
     let _commits = if is_lock { None } else { Some(client.commit_order.lock().await) };
-    // A request that is not taken loses its reply.
-    let _ = locks.requests.send(Request { is_lock, holder, keys, reply }).await;
-    let granted = granted.await.map_err(|_| Refusal::unavailable("the coordinator of the locks is not available"))?;
+    let coordinator = locks.coordinators.start(&client.shared.broker, &client.shared, &locks.topic);
+    let granted = coordinator.ask(|reply| Request { is_lock, holder, keys, reply }).await;
+    let granted = granted.map_err(|_| Refusal::unavailable("the coordinator of the locks is not available"))?;
     let granted: Vec<_> = queues.iter().zip(granted).filter_map(|(queue, is_held)| is_held.then_some(queue)).collect();
     Ok(Command::success().with_json(&json!({ "lockOKMQSet": granted })))
 }
 
-/// Opens the log for the first request, and again for the first one after it has failed.
-pub(crate) async fn serve(shared: &Shared, mut requests: mpsc::Receiver<Request>) -> Infallible {
-    while let Some(first) = requests.recv().await {
-        let Err(error) = coordinate(shared, first, &mut requests).await;
-        debug!(%error, "stopped coordinating the locks");
-    }
-    std::future::pending().await
-}
+impl StateMachine for Machine {
+    const NAME: &'static str = "RocketMQ locks";
+    type Context = Shared;
+    type Request = Request;
+    type Event = ();
+    type View = ();
 
-async fn coordinate(
-    shared: &Shared,
-    first: Request,
-    requests: &mut mpsc::Receiver<Request>,
-) -> Result<Infallible, BrokerError> {
-    let mut table = LockTable::new(shared.settings.lock_time);
-    let replay = |record| decode(&record).map(|change| table.restore(since_start(), change));
-    let mut log = shared.broker.open_system_log(&shared.locks.topic, replay).await?;
-    let (mut next, mut expiry) = (Some(first), interval(shared.settings.lock_time));
-    // A reply waits for all records before it, because a renewal may follow a grant that is not durable yet.
-    let (mut waiting, mut appended, mut durable) = (VecDeque::<(u64, Reply, Vec<bool>)>::new(), 0, 0);
-    loop {
-        if let Some(Request { is_lock, holder, keys, reply }) = next.take() {
-            let mut changes = Vec::new();
-            let apply = |key| match is_lock {
-                true => table.lock(since_start(), key, &holder, &mut changes),
-                false => {
-                    table.unlock(key, &holder, &mut changes);
-                    false
-                }
-            };
-            let granted = keys.into_iter().map(apply).collect();
-            appended = append(&mut log, changes)?.unwrap_or(appended);
-            waiting.push_back((appended, reply, granted));
-        }
-        while let Some((_, reply, granted)) = waiting.pop_front_if(|(batch, ..)| *batch <= durable) {
-            // The lock of a client that has left expires.
-            let _ = reply.send(granted);
-        }
-        // All branches are cancel-safe. The log comes first, so that nothing is granted after it has failed.
-        runtime::select! {
-            biased;
-            batch = log.durable() => durable = batch?,
-            _ = expiry.tick() => appended = append(&mut log, table.expire(since_start()))?.unwrap_or(appended),
-            request = requests.recv(), if waiting.len() < MAX_WAITING => next = request,
+    async fn start(shared: &Arc<Shared>, _: &Tenure<Self>, replay: Replay) -> Result<(Self, Log), BrokerError> {
+        let mut table = LockTable::new(shared.settings.lock_time, shared.broker.memory().clone());
+        let log = replay.run(|record| decode(&record).map(|change| table.restore(since_start(), change))).await?;
+        Ok((Machine { table, expiry: interval(shared.settings.lock_time) }, log))
+    }
+
+    fn handle(&mut self, input: Input<Self>, log: &mut Log) {
+        let mut append = |changes: Vec<Change>| log.append_all(&changes.into_iter().map(encode).collect::<Vec<_>>());
+        match input {
+            Input::Request(Request { is_lock, holder, keys, reply }) => {
+                let mut changes = Vec::new();
+                let apply = |key| match is_lock {
+                    true => self.table.lock(since_start(), key, &holder, &mut changes),
+                    false => {
+                        self.table.unlock(key, &holder, &mut changes);
+                        false
+                    }
+                };
+                let granted = keys.into_iter().map(apply).collect();
+                append(changes);
+                // A renewal waits too, because it may follow a grant that is not durable yet.
+                log.reply(reply, granted);
+            }
+            Input::Event(()) => append(self.table.expire(since_start())),
+            Input::Durable(_) => {}
         }
     }
-}
 
-/// Returns the number of the last batch, if there is any.
-fn append(log: &mut SystemLog, changes: Vec<Change>) -> Result<Option<u64>, BrokerError> {
-    changes.into_iter().try_fold(None, |_, change| log.append(&[encode(change)]).map(Some))
+    async fn next_event(&mut self) {
+        self.expiry.tick().await;
+    }
 }
 
 fn encode(Change { key, holder }: Change) -> LogRecord {

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
+use broker::api::{Account, Charge, NO_TENANT, Purpose, TenantBudget};
 use runtime::HashMap;
 
-/// The most locks of all groups together.
-const MAX_LOCKS: usize = 500_000;
+/// The estimated memory of a lock besides its key and its holder.
+const LOCK_BYTES: usize = 192;
 
 /// A change that must be stored. `None` frees the lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,29 +22,35 @@ pub(super) struct Change {
 pub(super) struct LockTable {
     lock_time: Duration,
     locks: HashMap<String, Lock>,
+    memory: TenantBudget,
 }
 
 struct Lock {
     holder: String,
     expires: Duration,
+    /// Charged to the tenant of the queue.
+    _memory: Charge,
 }
 
 impl LockTable {
-    pub(super) fn new(lock_time: Duration) -> LockTable {
-        LockTable { lock_time, locks: HashMap::default() }
+    pub(super) fn new(lock_time: Duration, memory: TenantBudget) -> LockTable {
+        LockTable { lock_time, locks: HashMap::default(), memory }
     }
 
     /// Applies a stored change. The previous coordinator may have renewed the lock a moment ago.
     pub(super) fn restore(&mut self, now: Duration, Change { key, holder }: Change) {
         match holder {
-            Some(holder) => self.locks.insert(key, Lock { holder, expires: now + self.lock_time }),
+            Some(holder) => {
+                let _memory = self.account(&key).force_charge(bytes_of(&key, &holder));
+                self.locks.insert(key, Lock { holder, expires: now + self.lock_time, _memory })
+            }
             None => self.locks.remove(&key),
         };
     }
 
-    /// Grants or renews a lock, and returns whether `holder` has it.
+    /// Grants or renews a lock, and returns whether `holder` has it. A free queue is locked only if its tenant has room.
     pub(super) fn lock(&mut self, now: Duration, key: String, holder: &str, out: &mut Vec<Change>) -> bool {
-        let is_full = self.locks.len() >= MAX_LOCKS;
+        let is_full = !self.locks.contains_key(&key) && self.account(&key).room() < bytes_of(&key, holder);
         match self.locks.get_mut(&key) {
             Some(lock) if lock.holder == holder => lock.expires = now + self.lock_time,
             Some(lock) if now < lock.expires => return false,
@@ -68,6 +75,16 @@ impl LockTable {
     pub(super) fn expire(&mut self, now: Duration) -> Vec<Change> {
         self.locks.extract_if(|_, lock| lock.expires <= now).map(|(key, _)| Change { key, holder: None }).collect()
     }
+
+    /// The name of a group has no colon, so the first `://` is that of the partition.
+    fn account(&self, key: &str) -> Account {
+        let tenant = key.split_once("://").and_then(|(_, name)| name.split('/').next());
+        self.memory.account(tenant.unwrap_or(NO_TENANT), Purpose::Stored)
+    }
+}
+
+fn bytes_of(key: &str, holder: &str) -> usize {
+    LOCK_BYTES + key.len() + holder.len()
 }
 
 #[cfg(test)]
@@ -81,13 +98,32 @@ mod tests {
 
     const LOCK_TIME: Duration = Duration::from_secs(60);
 
+    fn table_with(bytes: usize) -> LockTable {
+        LockTable::new(LOCK_TIME, TenantBudget::new("test", bytes))
+    }
+
+    #[test]
+    fn a_tenant_that_is_full_keeps_its_locks_and_leaves_room_for_others() {
+        let (mut table, mut log, now) = (table_with(10_000), Vec::new(), Duration::ZERO);
+        let key = |tenant: &str, queue: usize| format!("G persistent://{tenant}/n/T-partition-{queue}");
+        let granted = (0..100).filter(|queue| table.lock(now, key("a", *queue), "c", &mut log)).count();
+        assert!((20..40).contains(&granted), "{granted}");
+        assert!(table.lock(now, key("a", 0), "c", &mut log) && table.lock(now, key("b", 0), "c", &mut log));
+
+        let mut smaller = table_with(1000);
+        log.into_iter().for_each(|change| smaller.restore(now, change));
+        assert_eq!((smaller.locks.len(), smaller.memory.used()), (granted + 1, table.memory.used()));
+        smaller.expire(LOCK_TIME);
+        assert_eq!(smaller.memory.used(), 0);
+    }
+
     /// Three clients compete for one queue. A client relies on a grant for the lock time from its request on, until it
     /// unlocks. The coordinator crashes, and loses the changes and replies that are not durable.
     #[test]
     fn two_clients_never_rely_on_the_same_lock() {
         for seed in 0..100 {
             let mut random = StdRng::seed_from_u64(seed);
-            let (mut table, mut now, mut handovers) = (LockTable::new(LOCK_TIME), Duration::ZERO, 0);
+            let (mut table, mut now, mut handovers) = (table_with(1 << 20), Duration::ZERO, 0);
             let (mut log, mut durable) = (Vec::new(), 0);
             let (mut replies, mut relies_until, mut last) = (VecDeque::new(), [Duration::ZERO; 3], 0);
             for _ in 0..1000 {
@@ -106,7 +142,7 @@ mod tests {
                     10 => {
                         durable = random.random_range(durable..=log.len());
                         log.truncate(durable);
-                        (table, replies) = (LockTable::new(LOCK_TIME), VecDeque::new());
+                        (table, replies) = (table_with(1 << 20), VecDeque::new());
                         log.iter().for_each(|change| table.restore(now, change.clone()));
                     }
                     11.. => durable = random.random_range(durable..=log.len()),
