@@ -306,6 +306,48 @@ def test_retained_messages_survive_a_crash_until_they_are_removed(mqtt):
     assert reader.payloads(2) == ["two", "live"]
 
 
+def add_tenant(server, tenant):
+    assert server.call("PUT", f"/admin/v2/tenants/{tenant}", {"allowedClusters": ["standalone"]})[0] == 204
+    assert server.call("PUT", f"/admin/v2/namespaces/{tenant}/n")[0] == 204
+
+
+def abandon(server, client_id, topic_filter, **options):
+    """Leaves a session without a connection, and returns the code of its SUBACK."""
+    wire = server.wire().resume(client_id, **options)
+    assert wire.code == 0
+    code = wire.subscribe(topic_filter)
+    wire.send(packet(DISCONNECT << 4))
+    assert wire.is_closed()
+    wire.close()
+    return code
+
+
+def test_abandoned_sessions_of_one_tenant_leave_room_for_others(mqtt):
+    server = mqtt(mqttMaxSessions=100)
+    add_tenant(server, "other")
+    assert [abandon(server, f"c{number}", "x/#") for number in range(120)] == [1] * 90 + [0x97] * 30
+    for number in range(2):
+        assert abandon(server, f"other{number}", "persistent://other/n/#") == 1
+        assert abandon(server, "late", "x/#") == 0x97
+        assert server.wire().resume("willing", will=Will("x/w")).code == 0x97
+        publisher = server.wire().resume("publisher")
+        publisher.send(publish_packet("x/1", b"twice", 2))
+        assert publisher.expect(PUBREC)[2] == 0x97
+        # A stored session is resumed although its tenant has no room.
+        assert server.wire().resume("c89", will=Will("x/w")).was_present
+        crash(server)
+
+
+def test_a_wildcard_without_permission_never_uses_the_share_of_its_tenant(guarded):
+    server = guarded(mqttMaxSessions=100)
+    codes = [abandon(server, f"c{number}", "#", token=token("stranger")) for number in range(95)]
+    assert codes == [1] * 90 + [0x97] * 5
+    for number in range(2):
+        assert abandon(server, f"a{number}", "a", token=token("a")) == 1
+        assert abandon(server, "late", "#", token=token("stranger")) == 0x97
+        crash(server)
+
+
 def test_pulsar_consumers_join_a_shared_subscription(mqtt):
     server = mqtt()
     members = [server.device(), server.device()]

@@ -49,7 +49,6 @@ pub struct LogRecord {
 /// The writer of a system log. Dropping it closes the writer.
 pub struct SystemLog {
     topic: TopicName,
-    shard: usize,
     max_batch_bytes: usize,
     producer: ProducerHandle,
     producer_name: String,
@@ -125,7 +124,6 @@ impl Broker {
         };
         let mut log = SystemLog {
             topic: topic.clone(),
-            shard: self.shard_index(topic),
             max_batch_bytes: self.config().max_message_bytes.clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES),
             producer,
             producer_name: created.name,
@@ -220,14 +218,9 @@ impl SystemLog {
         self.unconfirmed_bytes
     }
 
-    /// Returns the size limit of a batch. A record counts as 32 bytes, its value, and 4/3 of its key.
+    /// Returns the limit for the sum of the [sizes](LogRecord::size) in a batch.
     pub fn max_batch_bytes(&self) -> usize {
         self.max_batch_bytes
-    }
-
-    /// Returns the shard of the log's topic. A task that runs there wakes no other thread when it appends.
-    pub fn shard(&self) -> usize {
-        self.shard
     }
 
     fn send(&mut self, entry: NextEntry) {

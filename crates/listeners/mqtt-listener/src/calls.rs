@@ -237,7 +237,7 @@ pub(crate) async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<An
             let accepted = partition.retain(&scope, messages, shared.settings.max_retained_bytes).await?;
             if accepted.contains(&false) {
                 let namespace = &scope.namespace;
-                tracing::info!(%namespace, "an MQTT message is not retained: the namespace has reached mqttMaxRetainedSizeMB");
+                tracing::info!(%namespace, "an MQTT message is not retained: the namespace has reached mqttMaxRetainedSizeMB, or its tenant its share of --memory-limit");
             }
             let code = |is_accepted| if is_accepted { Reason::SUCCESS.0 } else { Reason::QUOTA_EXCEEDED.0 };
             Ok(Answer { codes: accepted.into_iter().map(code).collect(), ..Answer::default() })

@@ -20,6 +20,7 @@
 //! | how properties map to those of a message | `mapping` |
 //! | CONNECT, authentication, relaying | `handshake` |
 //! | takeover, expiry, wills | `session` |
+//! | what a session takes from its tenant | `session::share` |
 //! | PUBLISH from a client | `connection::publishing`, and `appending` for QoS 2 |
 //! | SUBSCRIBE, and PUBLISH to a client | `connection::subscribing`, `connection::feeds`, `connection::delivering` |
 //! | how wildcards find new topics | `topic_index` |

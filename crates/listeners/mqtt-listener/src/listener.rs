@@ -8,7 +8,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use authentication::Authenticator;
 use authorization::Caller;
 use broker::api::{
-    Access, Broker, BrokerError, BrokerErrorKind, Domain, Lookup, NamespaceName, Outbox, Session, TopicName,
+    Access, Broker, BrokerError, BrokerErrorKind, Domain, Lookup, NamespaceName, Outbox, Session, TenantBudget,
+    TopicName,
 };
 use gateway::Gateway;
 use metadata::MetadataStore;
@@ -83,6 +84,8 @@ pub(crate) struct Shared {
     pub(crate) gateway: Gateway,
     pub(crate) settings: Settings,
     pub(crate) partitions: Partitions,
+    /// The shares that tenants have of [`Settings::max_sessions`].
+    pub(crate) sessions: TenantBudget,
     pub(crate) index: TopicIndex,
     /// `None` on a standalone.
     pub(crate) peers: Option<Peers>,
@@ -131,6 +134,7 @@ impl MqttListener {
         };
         let shared = Arc::new(Shared {
             gateway: Gateway::new(broker.clone()),
+            sessions: TenantBudget::new("mqttMaxSessions", settings.max_sessions as usize),
             broker,
             settings,
             partitions: Partitions::new(&log, partitions),

@@ -2,24 +2,24 @@
 
 mod deleting;
 
-use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use broker::api::{BrokerError, BrokerErrorKind, Deletions, LogRecord, SystemLog, TopicName};
+use broker::api::{BrokerError, BrokerErrorKind, Deletions, LogRecord, TopicName};
+use broker::coordinator::{Coordinators, Input, Log, Replay, StateMachine, Tenure};
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 use gateway::now_ms;
 use mqtt_proto::{Reason, Violation};
 use parking_lot::Mutex;
-use runtime::{HashMap, TaskKind};
-use tokio::sync::{mpsc, oneshot};
-use tracing::{debug, info};
+use runtime::HashMap;
+use tokio::sync::oneshot;
+use tracing::debug;
 
 pub(crate) use self::deleting::DeletedNamespaces;
 use self::deleting::Round;
-use crate::calls::runs_within;
 use crate::handshake::Arrival;
 use crate::listener::Shared;
 use crate::names::Scope;
@@ -28,12 +28,9 @@ use crate::refusal::unavailable;
 use crate::retained::Retained;
 use crate::session::{Handle, Notice, Session};
 
-/// No write is taken while this many bytes wait for the log.
-const MAX_UNCONFIRMED_BYTES: usize = 4 << 20;
-
-/// How often partitions without an owner are looked for, and after how many rounds expired messages are.
+/// How often partitions without an owner are looked for, and how often expired messages are.
 const SUPERVISION_INTERVAL: Duration = Duration::from_secs(1);
-const ROUNDS_PER_SWEEP: u64 = 60;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// All partitions of the log.
 pub(crate) struct Partitions(Box<[Slot]>);
@@ -42,15 +39,13 @@ pub(crate) struct Partitions(Box<[Slot]>);
 pub(crate) struct Slot {
     pub(crate) topic: TopicName,
     open: Mutex<Option<Arc<Partition>>>,
-    /// Held while the log is replayed.
-    opening: tokio::sync::Mutex<()>,
+    coordinator: Coordinators<Machine>,
 }
 
 /// A partition, for as long as this broker writes its log.
 pub(crate) struct Partition {
-    topic: TopicName,
     /// Each session and each connection waits for one write before it sends the next, which bounds the queue.
-    writes: mpsc::UnboundedSender<Write>,
+    tenure: Tenure<Machine>,
     max_batch_bytes: usize,
     sessions: Mutex<HashMap<SessionKey, Handle>>,
     pub(crate) retained: Mutex<Retained>,
@@ -61,6 +56,14 @@ pub(crate) struct Partition {
 /// Resolves when a write is durable, and fails if the partition was closed first.
 pub(crate) type Written = oneshot::Receiver<()>;
 
+/// The state machine of a partition only writes. The sessions have tasks of their own.
+struct Machine {
+    shared: Arc<Shared>,
+    partition: Arc<Partition>,
+    /// The deletions that concern sessions, and the round that the replayed sessions were started with.
+    deletions: Option<(Deletions, Round)>,
+}
+
 struct Write {
     records: Vec<LogRecord>,
     done: oneshot::Sender<()>,
@@ -68,7 +71,8 @@ struct Write {
 
 impl Partitions {
     pub(crate) fn new(log: &TopicName, count: u32) -> Partitions {
-        let slot = |index| Slot { topic: log.partition(index), open: Mutex::default(), opening: Default::default() };
+        let slot =
+            |index| Slot { topic: log.partition(index), open: Mutex::default(), coordinator: Default::default() };
         Partitions((0..count).map(slot).collect())
     }
 
@@ -78,6 +82,10 @@ impl Partitions {
 
     pub(crate) fn of_scope(&self, scope: &Scope) -> &Slot {
         &self.0[(records::digest(&[scope.namespace.as_str()]) % self.0.len() as u64) as usize]
+    }
+
+    fn of_log(&self, topic: &TopicName) -> &Slot {
+        &self.0[topic.partition_index().unwrap_or(0) as usize]
     }
 
     /// The partitions that are open on this broker.
@@ -93,15 +101,10 @@ impl Partitions {
 
 /// Keeps every partition open on its owner, because wills, expiry and new topics do not wait for a client.
 pub(crate) async fn supervise(shared: Arc<Shared>) {
-    for round in 1.. {
+    loop {
         let attempts: Vec<_> =
             shared.partitions.elsewhere().into_iter().map(|slot| slot.open_if_owned(&shared)).collect();
         join_all(attempts).await;
-        if round % ROUNDS_PER_SWEEP == 0 {
-            for partition in shared.partitions.here().collect::<Vec<_>>() {
-                partition.sweep(&shared).await;
-            }
-        }
         tokio::time::sleep(SUPERVISION_INTERVAL).await;
     }
 }
@@ -121,68 +124,103 @@ impl Slot {
 
     /// Returns the partition, after replaying its log if necessary. It fails if another broker owns it.
     pub(crate) async fn open(&self, shared: &Arc<Shared>) -> Result<Arc<Partition>, BrokerError> {
-        let _opening = self.opening.lock().await;
-        if let Some(partition) = self.here() {
-            return Ok(partition);
-        }
-        let mut last = HashMap::default();
-        let replay = |LogRecord { key, value }| {
+        self.coordinator.start(&shared.broker, shared, &self.topic).started().await?;
+        self.here().ok_or_else(|| unavailable("the partition has moved to another broker"))
+    }
+}
+
+impl StateMachine for Machine {
+    const NAME: &'static str = "MQTT sessions";
+    type Context = Shared;
+    type Request = Write;
+    type Event = Infallible;
+    type View = ();
+
+    async fn start(shared: &Arc<Shared>, tenure: &Tenure<Self>, replay: Replay) -> Result<(Self, Log), BrokerError> {
+        let (topic, mut last) = (tenure.log(), HashMap::default());
+        let apply = |LogRecord { key, value }| {
             match value {
-                Some(value) => last.insert(key, value),
+                // A slice would keep its whole entry in memory.
+                Some(value) => last.insert(key, Bytes::copy_from_slice(&value)),
                 None => last.remove(&key),
             };
-            Ok(())
+            Ok::<_, Infallible>(())
         };
-        let log = shared.broker.open_system_log(&self.topic, replay).await?;
+        let log = replay.run(apply).await?;
         let mut contents = Contents::default();
         if let Err(why) = last.into_iter().try_for_each(|(key, value)| contents.add(&key, value)) {
-            tracing::error!(topic = %self.topic, why, "cannot read the MQTT sessions: they stay unavailable");
+            tracing::error!(%topic, why, "cannot read the MQTT sessions: they stay unavailable");
             return Err(BrokerError::new(BrokerErrorKind::Metadata, why));
         }
-        let (of_retained, of_sessions) = deleting::follow(shared, &self.topic).await?;
+        let (of_retained, of_sessions) = deleting::follow(shared, topic).await?;
         let (round, deleted) = Round::begin(&of_sessions);
-        let (sessions, messages) = (contents.sessions.len(), contents.retained.len());
-        info!(topic = %self.topic, sessions, retained = messages, "started serving MQTT sessions");
-        let mut retained = Retained::default();
+        let mut retained = Retained::new(shared.broker.memory().clone());
         for (scope, path, entry) in contents.retained {
-            retained.set(&scope, &path, Some(entry), usize::MAX);
+            retained.set(&scope, &path, Some(entry), None);
         }
-        let (writes, queue) = mpsc::unbounded_channel();
-        let (max_batch_bytes, retained) = (log.max_batch_bytes(), Mutex::new(retained));
         let partition = Arc::new(Partition {
-            topic: self.topic.clone(),
-            writes,
-            max_batch_bytes,
+            tenure: tenure.clone(),
+            max_batch_bytes: log.max_batch_bytes(),
             sessions: Mutex::default(),
-            retained,
+            retained: Mutex::new(retained),
             deletions: of_retained.into(),
         });
+        let deletions = Some((of_sessions, round));
+        let machine = Machine { shared: Arc::clone(shared), partition: Arc::clone(&partition), deletions };
         let mut sessions = partition.sessions.lock();
         for (index, (key, stored)) in contents.sessions.into_iter().enumerate() {
             let shard = index % shared.broker.shards();
             sessions.insert(key.clone(), Session::start(shared, &partition, key, Some((stored, &deleted)), shard));
         }
         drop(sessions);
-        let (writer, follower, own_shared) = (Arc::clone(&partition), Arc::clone(&partition), Arc::clone(shared));
-        shared.broker.spawn_on(log.shard(), TaskKind::Critical("MQTT state of deleted topics"), move || {
-            follower.follow_deletions(own_shared, of_sessions, round)
-        });
-        shared.broker.spawn_on(log.shard(), TaskKind::Job("MQTT session log"), move || writer.run(log, queue));
-        *self.open.lock() = Some(Arc::clone(&partition));
-        Ok(partition)
+        *shared.partitions.of_log(topic).open.lock() = Some(partition);
+        Ok((machine, log))
+    }
+
+    fn handle(&mut self, input: Input<Self>, log: &mut Log) {
+        if let Input::Request(Write { records, done }) = input {
+            log.append_all(&records);
+            log.reply(done, ());
+        }
+    }
+
+    fn background(&mut self) -> LocalBoxFuture<'static, Infallible> {
+        let (shared, partition) = (Arc::clone(&self.shared), Arc::clone(&self.partition));
+        let (of_sessions, round) = self.deletions.take().expect("the background work is started once");
+        Box::pin(async move {
+            let following = partition.follow_deletions(&shared, of_sessions, round);
+            let sweeping = async {
+                loop {
+                    tokio::time::sleep(SWEEP_INTERVAL).await;
+                    partition.sweep(&shared).await;
+                }
+            };
+            // Neither branch ends.
+            runtime::select! {
+                never = following => never,
+                never = sweeping => never,
+            }
+        })
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        *self.shared.partitions.of_log(self.partition.tenure.log()).open.lock() = None;
+        self.partition.retained.lock().clear();
+        std::mem::take(&mut *self.partition.sessions.lock()).values().for_each(|session| session.send(Notice::Closed));
     }
 }
 
 impl Partition {
     pub(crate) fn is_closed(&self) -> bool {
-        self.writes.is_closed()
+        !self.tenure.is_current()
     }
 
     /// Appends records after those of all earlier calls. After a crash, a prefix of them is stored.
     pub(crate) fn write(&self, records: Vec<LogRecord>) -> Written {
         let (done, written) = oneshot::channel();
-        // A closed partition drops the write, which fails it.
-        let _ = self.writes.send(Write { records, done });
+        self.tenure.post(Write { records, done });
         written
     }
 
@@ -230,8 +268,8 @@ impl Partition {
             for (path, entry) in &messages {
                 // The entry may be a slice of a read buffer.
                 let record = records::retained(scope, path, (!entry.is_empty()).then(|| Bytes::copy_from_slice(entry)));
-                let fits = size_in_log(&record) <= self.max_batch_bytes
-                    && retained.set(scope, path, record.value.clone(), limit_bytes);
+                let fits = record.size() <= self.max_batch_bytes
+                    && retained.set(scope, path, record.value.clone(), Some(limit_bytes));
                 accepted.push(fits);
                 records.extend(fits.then_some(record));
             }
@@ -256,52 +294,8 @@ impl Partition {
     /// Removes retained messages, without waiting for the log.
     fn remove_retained(&self, retained: &mut Retained, scope: &Scope, paths: &[String]) {
         for path in paths {
-            retained.set(scope, path, None, 0);
+            retained.set(scope, path, None, None);
         }
         drop(self.write(paths.iter().map(|path| records::retained(scope, path, None)).collect()));
     }
-
-    /// Writes the log until it is closed, which at the latest the broker's shutdown does.
-    async fn run(self: Arc<Self>, mut log: SystemLog, mut queue: mpsc::UnboundedReceiver<Write>) {
-        let mut waiting: VecDeque<(u64, oneshot::Sender<()>)> = VecDeque::new();
-        let error = loop {
-            let has_room = log.unconfirmed_bytes() < MAX_UNCONFIRMED_BYTES;
-            // Both branches are cancel-safe. Writes come first, so that all that are queued share an entry.
-            runtime::select! {
-                biased;
-                Some(Write { records, done }) = queue.recv(), if has_room => match append(&mut log, &records) {
-                    Ok(Some(batch)) => waiting.push_back((batch, done)),
-                    // Sending fails only if the writer has stopped waiting.
-                    Ok(None) => drop(done.send(())),
-                    Err(error) => break error,
-                },
-                durable = log.durable() => match durable {
-                    Ok(last) => {
-                        while let Some((_, done)) = waiting.pop_front_if(|(batch, _)| *batch <= last) {
-                            let _ = done.send(());
-                        }
-                    }
-                    Err(error) => break error,
-                },
-            }
-        };
-        info!(topic = %self.topic, %error, "stopped serving MQTT sessions");
-        drop(queue);
-        *self.retained.lock() = Retained::default();
-        std::mem::take(&mut *self.sessions.lock()).values().for_each(|session| session.send(Notice::Closed));
-    }
-}
-
-/// Appends records in as many batches as they need, and returns the number of the last.
-fn append(log: &mut SystemLog, records: &[LogRecord]) -> Result<Option<u64>, BrokerError> {
-    let mut last = None;
-    for batch in runs_within(records, log.max_batch_bytes(), size_in_log) {
-        last = Some(log.append(batch)?);
-    }
-    Ok(last)
-}
-
-/// The size by which [`SystemLog::max_batch_bytes`] counts a record.
-fn size_in_log(record: &LogRecord) -> usize {
-    32 + record.key.len() * 4 / 3 + record.value.as_ref().map_or(0, Bytes::len)
 }

@@ -50,6 +50,9 @@ pub(crate) struct Header {
     /// `None` while the client is connected.
     pub(crate) disconnected_ms: Option<u64>,
     pub(crate) will: Option<Box<Will>>,
+    /// The tenant that the session is charged to, which may be `NO_TENANT`. `None` until it has a will, a filter or a
+    /// flight.
+    pub(crate) tenant: Option<Arc<str>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,6 +110,9 @@ struct HeaderValue {
     will_delay_s: u32,
     #[prost(bool, tag = 6)]
     has_prefix: bool,
+    /// Earlier releases neither write nor need it.
+    #[prost(string, optional, tag = 7)]
+    tenant: Option<String>,
 }
 
 #[derive(Message)]
@@ -163,6 +169,30 @@ struct IdValue {
     index: u32,
 }
 
+impl Will {
+    /// Returns a will that keeps no other part of its CONNECT in memory.
+    pub(crate) fn copied(delay_s: u32, publish: Publish) -> Box<Will> {
+        let will = Will { delay_s, publish };
+        Will::decode(delay_s, will.encode()).unwrap_or_else(|| Box::new(will))
+    }
+
+    /// Estimates the memory of the will. Its texts are copies of those in the packet, which its payload keeps.
+    pub(crate) fn bytes(&self) -> usize {
+        2 * self.encode().len() - self.publish.payload.len() + 256 + 64 * self.publish.properties.0.len()
+    }
+
+    fn encode(&self) -> Bytes {
+        let (mut packet, id) = (BytesMut::new(), u16::from(self.publish.qos != QoS::AtMostOnce));
+        Packet::Publish(Publish { id, ..self.publish.clone() }).encode(Version::V5, &mut packet);
+        packet.freeze()
+    }
+
+    fn decode(delay_s: u32, packet: Bytes) -> Option<Box<Will>> {
+        let Ok(Packet::Publish(publish)) = mqtt_proto::decode(packet, Version::V5) else { return None };
+        Some(Box::new(Will { delay_s, publish: Publish { id: 0, ..publish } }))
+    }
+}
+
 impl SessionKey {
     /// A stable hash. It selects the partition of the log, and marks the session's messages.
     pub(crate) fn digest(&self) -> u64 {
@@ -174,13 +204,10 @@ impl SessionKey {
             expiry_s: header.expiry_s,
             is_persistent: header.is_persistent,
             disconnected_ms: header.disconnected_ms,
-            will: header.will.as_ref().map(|will| {
-                let (mut packet, id) = (BytesMut::new(), u16::from(will.publish.qos != QoS::AtMostOnce));
-                Packet::Publish(Publish { id, ..will.publish.clone() }).encode(Version::V5, &mut packet);
-                packet.freeze()
-            }),
+            will: header.will.as_deref().map(Will::encode),
             will_delay_s: header.will.as_ref().map_or(0, |will| will.delay_s),
             has_prefix: header.has_prefix,
+            tenant: header.tenant.as_deref().map(str::to_owned),
         });
         self.record(HEADER, "", 0, value)
     }
@@ -270,16 +297,14 @@ impl Contents {
         let topic = |name: &str| TopicName::parse(name).ok();
         match key.kind {
             HEADER => {
-                let HeaderValue { expiry_s, is_persistent, disconnected_ms, will, will_delay_s, has_prefix } =
+                let HeaderValue { expiry_s, is_persistent, disconnected_ms, will, will_delay_s, has_prefix, tenant } =
                     parsed(value)?;
-                let will = match will.map(|packet| mqtt_proto::decode(packet, Version::V5)) {
-                    Some(Ok(Packet::Publish(publish))) => {
-                        Some(Box::new(Will { delay_s: will_delay_s, publish: Publish { id: 0, ..publish } }))
-                    }
-                    Some(_) => return None,
+                let will = match will {
+                    Some(packet) => Some(Will::decode(will_delay_s, packet)?),
                     None => None,
                 };
-                session.header = Header { is_persistent, has_prefix, expiry_s, disconnected_ms, will };
+                let tenant = tenant.map(Arc::from);
+                session.header = Header { is_persistent, has_prefix, expiry_s, disconnected_ms, will, tenant };
             }
             SUBSCRIPTION => {
                 let SubscriptionValue { options, identifier, since_ms, scope } = parsed(value)?;
@@ -344,7 +369,7 @@ mod tests {
         let publish = Publish { qos: QoS::AtLeastOnce, topic: "w".into(), payload: "x".into(), ..Publish::default() };
         let will = Some(Box::new(Will { delay_s: 4, publish }));
         let session = StoredSession {
-            header: Header { is_persistent: true, has_prefix: false, expiry_s: 9, disconnected_ms: Some(7), will },
+            header: Header { is_persistent: true, expiry_s: 9, disconnected_ms: Some(7), will, ..Header::default() },
             subscriptions: vec![Subscription {
                 filter: Filter::parse("#".into(), &Scope::parse("persistent://a/b/").unwrap()).unwrap(),
                 options: SubscribeOptions::from_byte(5).unwrap(),
@@ -393,13 +418,17 @@ mod tests {
     }
 
     #[test]
-    fn golden_header_with_a_prefix() {
+    fn golden_headers_with_a_prefix_and_a_tenant() {
         let key = SessionKey { role: None, client_id: "c".into() };
-        let header = Header { is_persistent: true, has_prefix: true, expiry_s: 9, ..Header::default() };
-        let (record, value) = (key.header(Some(&header)), Bytes::from_static(b"\x08\x09\x10\x01\x30\x01"));
-        assert_eq!(record.value.as_ref(), Some(&value));
-        let mut contents = Contents::default();
-        contents.add(&record.key, value).unwrap();
-        assert_eq!(contents.sessions[&key].header, header);
+        for (tenant, tail) in [(None, &b""[..]), (Some(""), b"\x3a\0"), (Some("t"), b"\x3a\x01t")] {
+            let tenant = tenant.map(Arc::from);
+            let header = Header { is_persistent: true, has_prefix: true, expiry_s: 9, tenant, ..Header::default() };
+            let (record, value) =
+                (key.header(Some(&header)), Bytes::from([b"\x08\x09\x10\x01\x30\x01", tail].concat()));
+            assert_eq!(record.value.as_ref(), Some(&value));
+            let mut contents = Contents::default();
+            contents.add(&record.key, value).unwrap();
+            assert_eq!(contents.sessions[&key].header, header);
+        }
     }
 }

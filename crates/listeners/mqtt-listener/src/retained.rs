@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use broker::api::{Charge, Purpose, TenantBudget};
 use bytes::Bytes;
 use gateway::{Message, Unpacked};
 use mqtt_proto::topic;
@@ -18,29 +19,39 @@ const OVERHEAD_BYTES: usize = 128;
 const PAGE_BYTES: usize = 128 << 10;
 const PAGE_PATHS: usize = 4096;
 
-#[derive(Default)]
 pub(crate) struct Retained {
+    memory: TenantBudget,
     scopes: HashMap<Scope, Messages>,
 }
 
-#[derive(Default)]
 struct Messages {
     /// The entry of each path, and when it expires.
     by_path: BTreeMap<String, (Bytes, Option<u64>)>,
-    bytes: usize,
+    /// Charged to the namespace's tenant.
+    bytes: Charge,
 }
 
 impl Retained {
+    pub(crate) fn new(memory: TenantBudget) -> Retained {
+        Retained { memory, scopes: HashMap::default() }
+    }
+
     /// Replaces or removes the message of a path. Returns false, and changes nothing, if the scope would grow beyond
-    /// `limit_bytes`.
-    pub(crate) fn set(&mut self, scope: &Scope, path: &str, entry: Option<Bytes>, limit_bytes: usize) -> bool {
-        let messages = self.scopes.entry(scope.clone()).or_default();
+    /// `limit_bytes` or beyond its tenant's share of the memory. Without a limit, as in a replay, nothing is refused.
+    pub(crate) fn set(&mut self, scope: &Scope, path: &str, entry: Option<Bytes>, limit_bytes: Option<usize>) -> bool {
+        let messages = self.scopes.entry(scope.clone()).or_insert_with(|| Messages {
+            by_path: BTreeMap::new(),
+            bytes: self.memory.account(scope.namespace.tenant(), Purpose::Stored).empty_charge(),
+        });
         let size = |entry: Option<&Bytes>| entry.map_or(0, |entry| OVERHEAD_BYTES + path.len() + entry.len());
-        let bytes = messages.bytes + size(entry.as_ref()) - size(messages.by_path.get(path).map(|(old, _)| old));
-        if bytes > limit_bytes.max(messages.bytes) {
-            return false;
+        let before = messages.bytes.amount();
+        let bytes = before + size(entry.as_ref()) - size(messages.by_path.get(path).map(|(old, _)| old));
+        match limit_bytes {
+            _ if bytes == before => {}
+            None => messages.bytes.force_resize(bytes),
+            Some(limit) if bytes <= limit.max(before) && messages.bytes.try_resize(bytes).is_ok() => {}
+            Some(_) => return false,
         }
-        messages.bytes = bytes;
         match entry {
             Some(entry) => {
                 let expires_ms = message_of(&entry).as_ref().and_then(expiry_of);
@@ -93,9 +104,13 @@ impl Retained {
         expired.map(|(path, _)| path.clone()).collect()
     }
 
+    pub(crate) fn clear(&mut self) {
+        self.scopes.clear();
+    }
+
     /// The number of messages, and the bytes that they count for.
     pub(crate) fn size(&self) -> (usize, usize) {
-        self.scopes.values().fold((0, 0), |(count, bytes), of| (count + of.by_path.len(), bytes + of.bytes))
+        self.scopes.values().fold((0, 0), |(count, bytes), of| (count + of.by_path.len(), bytes + of.bytes.amount()))
     }
 }
 
@@ -112,9 +127,9 @@ mod tests {
 
     #[test]
     fn pages_hold_every_match_once() {
-        let (mut retained, scope) = (Retained::default(), default_scope());
+        let (mut retained, scope) = (Retained::new(TenantBudget::new("test", 1 << 20)), default_scope());
         for path in ["$a/1", "a", "a-b", "a/1", "a/1/x", "a/2", "b/1"] {
-            assert!(retained.set(&scope, path, Some(vec![0; PAGE_BYTES / 2].into()), usize::MAX));
+            assert!(retained.set(&scope, path, Some(vec![0; PAGE_BYTES / 2].into()), None));
         }
         for (filter, expected) in [("a/#", "a a/1 a/1/x a/2"), ("+/1", "a/1 b/1"), ("a/1", "a/1"), ("a/0", "")] {
             let (mut paths, mut after) = (Vec::new(), Some(String::new()));
@@ -129,12 +144,26 @@ mod tests {
 
     #[test]
     fn a_full_scope_takes_only_what_does_not_grow_it() {
-        let (mut retained, scope) = (Retained::default(), default_scope());
+        let (mut retained, scope) = (Retained::new(TenantBudget::new("test", 1 << 20)), default_scope());
         let mut set =
-            |path, bytes: Option<usize>| retained.set(&scope, path, bytes.map(|len| vec![0; len].into()), 300);
+            |path, bytes: Option<usize>| retained.set(&scope, path, bytes.map(|len| vec![0; len].into()), Some(300));
         let outcomes =
             [set("a", Some(100)), set("b", Some(100)), set("a", Some(99)), set("a", None), set("b", Some(9))];
         assert_eq!(outcomes, [true, false, true, true, true]);
         assert_eq!(retained.size(), (1, OVERHEAD_BYTES + 10));
+    }
+
+    #[test]
+    fn the_namespaces_of_a_tenant_share_its_memory_and_a_replay_is_never_refused() {
+        let mut retained = Retained::new(TenantBudget::new("test", 100_000));
+        let mut set = |namespace: &str, bytes: usize, limit| {
+            let scope = Scope::parse(&format!("persistent://{namespace}/")).unwrap();
+            retained.set(&scope, "p", Some(vec![0; bytes].into()), limit)
+        };
+        let high = Some(usize::MAX);
+        assert_eq!([set("a/1", 60_000, high), set("a/2", 10_000, high), set("b/1", 10_000, high)], [true, false, true]);
+        assert_eq!([set("a/2", 200_000, None), set("a/1", 59_000, high)], [true, true]);
+        retained.clear();
+        assert_eq!(retained.memory.used(), 0);
     }
 }

@@ -3,13 +3,14 @@
 
 mod absence;
 mod journal;
+mod share;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 
-use broker::api::{Access, BrokerError, InitialPosition, TopicName};
+use broker::api::{Access, BrokerError, BrokerErrorKind, InitialPosition, NO_TENANT, TopicName};
 use futures_util::{StreamExt as _, stream};
 use gateway::now_ms;
 use mqtt_proto::{Id, Publish, Reason, Version, Violation};
@@ -18,6 +19,8 @@ use tokio::sync::mpsc;
 use tracing::info;
 
 use self::journal::Journal;
+pub(crate) use self::share::NO_ROOM;
+use self::share::Share;
 use crate::appending::Incoming;
 use crate::connection::{Cause, Connection, Served};
 use crate::flights::{Effect, Event, Flights};
@@ -26,7 +29,7 @@ use crate::listener::Shared;
 use crate::names::{Filter, Subscription};
 use crate::partition::{DeletedNamespaces, Partition};
 use crate::records::{Header, SessionKey, StoredSession, Will};
-use crate::refusal::{is_transient, unavailable};
+use crate::refusal::{is_transient, reason_of, unavailable};
 use crate::topic_index::{Interest, NewTopic, Watched};
 
 /// The number of topics on which a session opens or deletes its subscription at once.
@@ -56,6 +59,7 @@ pub(crate) struct Session {
     may_lack_subscriptions: bool,
     pub(crate) flights: Flights<Incoming, Publish>,
     pub(crate) journal: Journal,
+    share: Share,
 }
 
 /// The way to a session's task. Its queue is bounded by the numbers of connections and topics.
@@ -108,12 +112,14 @@ impl Session {
             may_lack_subscriptions: true,
             flights: Flights::new(is_persistent, random::value()),
             journal: Journal::new(Arc::clone(partition)),
+            share: Share::new(shared, NO_TENANT, false, 0),
         });
         shared.counters.sessions.fetch_add(1, Relaxed);
         if let Some((StoredSession { header, subscriptions, flights }, deleted)) = stored {
             session.header = Some(header);
             subscriptions.into_iter().for_each(|subscription| drop(session.insert(subscription, None)));
             flights.into_iter().for_each(|item| session.flights.restore(item));
+            session.charge_replayed();
             session.forget(deleted);
         }
         session.run_on(shard, None);
@@ -137,6 +143,7 @@ impl Session {
                     Served::Ended(Cause::Unavailable) => return current.close(),
                     Served::Ended(_) => {
                         self.may_lack_subscriptions = !current.has_all_subscriptions();
+                        self.end_if_empty_and_crowded();
                         current.close();
                     }
                 }
@@ -176,7 +183,7 @@ impl Session {
         self.subscriptions.len()
     }
 
-    /// Adds or replaces a subscription, and records that.
+    /// Adds or replaces a subscription, and records that. A new one must have been charged.
     pub(crate) fn subscribe(
         &mut self,
         subscription: Subscription,
@@ -190,7 +197,8 @@ impl Session {
 
     /// Removes a subscription, and records that.
     pub(crate) fn unsubscribe(&mut self, filter: &str) {
-        if self.subscriptions.remove(filter).is_some() {
+        if let Some(removed) = self.subscriptions.remove(filter) {
+            self.share.release(&removed.subscription.filter);
             self.shared.counters.subscriptions.fetch_sub(1, Relaxed);
             if self.is_persistent() {
                 self.journal.push(self.key.subscription(filter, None));
@@ -199,8 +207,10 @@ impl Session {
     }
 
     pub(crate) fn filters_in(&self, deleted: &DeletedNamespaces) -> Vec<String> {
-        let filters = self.subscriptions.values().map(|registered| &registered.subscription.filter);
-        filters.filter(|filter| deleted.contains(&filter.scope.namespace)).map(|filter| filter.text().into()).collect()
+        self.filters()
+            .filter(|filter| deleted.contains(&filter.scope.namespace))
+            .map(|filter| filter.text().into())
+            .collect()
     }
 
     /// Removes the will, the filters and the deliveries in deleted namespaces. A session that loses its last filter
@@ -222,6 +232,7 @@ impl Session {
             self.record_header();
         }
         filters.iter().for_each(|filter| self.unsubscribe(filter));
+        self.leave_deleted(deleted);
         self.journal.hold(deleted);
     }
 
@@ -287,7 +298,10 @@ impl Session {
             Ok((is_present, topics)) => Some(Connection::open(self, *arrival, is_present, topics)),
             Err(error) => {
                 info!(client_id = &*self.key.client_id, %error, "cannot resume or replace an MQTT session");
-                let violation = Violation { reason: Reason::SERVER_UNAVAILABLE, why: "its session is unavailable" };
+                let violation = match reason_of(&error) {
+                    Reason::QUOTA_EXCEEDED => Violation { reason: Reason::QUOTA_EXCEEDED, why: NO_ROOM },
+                    _ => Violation { reason: Reason::SERVER_UNAVAILABLE, why: "its session is unavailable" },
+                };
                 runtime::spawn(
                     TaskKind::Connection("refusing an MQTT connection"),
                     refuse(arrival.transport, arrival.connect.version, violation),
@@ -323,14 +337,22 @@ impl Session {
         let will = connect.will.take().map(|mqtt_proto::Will { qos, retain, mut properties, topic, payload }| {
             let delay_s = properties.number(Id::WillDelay).unwrap_or(0);
             properties.0.retain(|(id, _)| *id != Id::WillDelay);
-            Box::new(Will {
-                delay_s,
-                publish: Publish { qos, retain, properties, topic, payload, ..Publish::default() },
-            })
+            Will::copied(delay_s, Publish { qos, retain, properties, topic, payload, ..Publish::default() })
         });
+        let no_room = || BrokerError::new(BrokerErrorKind::ProducerFailedQuotaExceeded, NO_ROOM);
+        let tenant = match &will {
+            Some(will) => Some(self.tenant_with(will, is_persistent).ok_or_else(no_room)?),
+            None => self.tenant().cloned(),
+        };
         let expiry_s = expiry_s.min(self.shared.settings.max_session_expiry_s);
-        self.header =
-            Some(Header { is_persistent, has_prefix: self.has_prefix(), expiry_s, disconnected_ms: None, will });
+        self.header = Some(Header {
+            is_persistent,
+            has_prefix: self.has_prefix(),
+            expiry_s,
+            disconnected_ms: None,
+            will,
+            tenant,
+        });
         self.record_header();
         self.flush().await?;
         Ok((is_present, topics))
@@ -385,8 +407,9 @@ impl Session {
         Ok(())
     }
 
-    /// Records the header, or its removal if nothing in it must survive a crash.
+    /// Records the header, or its removal if nothing in it must survive a crash, and updates the session's share.
     pub(crate) fn record_header(&mut self) {
+        self.recharge();
         let header = self.header.as_ref().filter(|header| header.is_persistent || header.will.is_some());
         if header.is_some() || self.is_logged {
             self.journal.push(self.key.header(header));

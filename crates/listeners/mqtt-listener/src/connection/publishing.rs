@@ -26,7 +26,7 @@ use crate::mapping::has_stated_format;
 use crate::names::Scope;
 use crate::refusal::reason_of;
 use crate::routing::Destination;
-use crate::session::Session;
+use crate::session::{NO_ROOM, Session};
 
 /// Reading pauses while this many messages, or messages of this size, are unanswered.
 const MAX_PENDING: usize = 1000;
@@ -39,7 +39,7 @@ const MAX_ROUTES: usize = 4096;
 const IDLE_TICKS: u8 = 10;
 
 const REFUSED: &str = "a message was refused, which only MQTT 5 can report";
-const NOT_RETAINED: &str = "the message is stored but not retained: the namespace has reached mqttMaxRetainedSizeMB";
+const NOT_RETAINED: &str = "the message is stored but not retained: the namespace has reached mqttMaxRetainedSizeMB, or its tenant its share of the memory";
 
 #[derive(Default)]
 pub(super) struct Publishing {
@@ -204,7 +204,7 @@ impl Connection {
         self.check(session, &publish)?;
         self.publishing.resolve_alias(&mut publish)?;
         let refusal = match self.prepare(&publish) {
-            Poll::Ready(verdict) => verdict.err(),
+            Poll::Ready(verdict) => verdict.and_then(|()| self.check_share(session, &publish)).err(),
             Poll::Pending => {
                 self.parked = Some(Box::new(Packet::Publish(publish)));
                 return Ok(());
@@ -336,6 +336,19 @@ impl Connection {
             }
         }
         has_news
+    }
+
+    /// The flight of a QoS 2 message may outlive the connection, so its session needs a tenant.
+    #[inline]
+    fn check_share(&self, session: &mut Session, publish: &Publish) -> Result<(), Failure> {
+        if publish.qos == QoS::ExactlyOnce
+            && session.is_persistent()
+            && session.tenant().is_none()
+            && !session.join(self.publishing.routes[&publish.topic].destination.scope.namespace.tenant())
+        {
+            return Err(Failure { reason: Reason::QUOTA_EXCEEDED, why: NO_ROOM.to_owned() });
+        }
+        Ok(())
     }
 
     fn check(&self, session: &Session, publish: &Publish) -> Result<(), Violation> {

@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use broker::api::{Access, InitialPosition, TopicName};
+use authorization::{Caller, NamespaceOperation, Permission};
+use broker::api::{Access, InitialPosition, NO_TENANT, Resource, TopicName};
 use mqtt_proto::{Id, Packet, Properties, QoS, Reason, RetainHandling, SubscribeOptions, Violation};
 
 use super::{Connection, Done, Request};
@@ -24,6 +25,8 @@ pub(super) struct Prepared {
     namespace: Option<Arc<Watched>>,
     /// The topic or partitions of a filter without a wildcard.
     topics: Vec<TopicName>,
+    /// Whether the role has a permission there. Otherwise it must not use up the share of the filter's tenant.
+    is_permitted: bool,
 }
 
 /// A SUBSCRIBE whose filters the session has.
@@ -65,7 +68,8 @@ impl Connection {
         let is_earliest = properties.user("InitialPosition") == Some("1");
         let start = if is_earliest { InitialPosition::Earliest } else { InitialPosition::Latest };
         let (identifier, since_ms) = (properties.number(Id::SubscriptionId), self.now_ms);
-        let (shared, caller, name) =
+        let caller = self.client.principal.caller.clone();
+        let (shared, checked, name) =
             (Arc::clone(&self.shared), self.links.session().clone(), session.subscription_name());
         self.run(async move {
             let mut prepared = Vec::with_capacity(filters.len());
@@ -76,7 +80,8 @@ impl Connection {
                         if filter.group.is_some() {
                             options.qos = options.qos.min(QoS::AtLeastOnce);
                         }
-                        prepare(&shared, &caller, &name, Subscription { filter, options, identifier, since_ms }).await
+                        let subscription = Subscription { filter, options, identifier, since_ms };
+                        prepare(&shared, &checked, &caller, &name, subscription).await
                     }
                     Err(reason) => Err(reason),
                 });
@@ -93,9 +98,13 @@ impl Connection {
         start: InitialPosition,
         filters: Vec<Result<Prepared, Reason>>,
     ) {
-        let mut accept = |Prepared { mut subscription, namespace, topics }| {
+        let mut accept = |Prepared { mut subscription, namespace, topics, is_permitted }| {
             let since_ms = session.subscription(subscription.filter.text()).map(|old| old.since_ms);
-            if since_ms.is_none() && session.subscription_count() >= MAX_FILTERS {
+            let filter = &subscription.filter;
+            let tenant = if is_permitted { filter.scope.namespace.tenant() } else { NO_TENANT };
+            if since_ms.is_none()
+                && (session.subscription_count() >= MAX_FILTERS || !session.charge_filter(tenant, filter))
+            {
                 return Err(Reason::QUOTA_EXCEEDED);
             }
             subscription.since_ms = since_ms.unwrap_or(subscription.since_ms);
@@ -172,13 +181,16 @@ impl Connection {
 async fn prepare(
     shared: &Shared,
     session: &broker::api::Session,
+    caller: &Caller,
     own_name: &str,
     subscription: Subscription,
 ) -> Result<Prepared, Reason> {
     let (filter, refused) = (&subscription.filter, |error| filter_reason_of(&error));
-    let mut topics = Vec::new();
+    let (mut topics, mut is_permitted) = (Vec::new(), true);
     if filter.has_wildcard() {
         shared.broker.namespace(&filter.scope.namespace).await.map_err(refused)?.ok_or(Reason::INVALID_FILTER)?;
+        let (list, namespace) = (Permission::Namespace(NamespaceOperation::GetTopics), &filter.scope.namespace);
+        is_permitted = shared.broker.authorize(caller, list, Resource::Namespace(namespace)).await.is_ok();
     } else {
         let topic = filter.scope.topic(filter.path()).ok_or(Reason::INVALID_FILTER)?;
         let name = filter.group.as_deref().unwrap_or(own_name).to_owned();
@@ -189,5 +201,5 @@ async fn prepare(
         topics = shared.gateway.partitions(&topic, true).await.map_err(refused)?;
     }
     let namespace = watch(shared, filter).await.map_err(refused)?;
-    Ok(Prepared { subscription, namespace, topics })
+    Ok(Prepared { subscription, namespace, topics, is_permitted })
 }

@@ -3,6 +3,7 @@
 //! The retained messages of a namespace are in one partition, so all partitions share one reader of deletions for them.
 //! Any session can have filters in any namespace, so each partition has a reader of its own for those.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use broker::api::{BrokerError, Deletion, Deletions, DeletionsOf, Domain, NamespaceName, TopicName};
@@ -33,6 +34,10 @@ impl DeletedNamespaces {
     pub(crate) fn contains(&self, namespace: &NamespaceName) -> bool {
         self.deletions.iter().any(|deletion| deletion.namespace == *namespace)
     }
+
+    pub(crate) fn has_any_of(&self, tenant: &str) -> bool {
+        self.deletions.iter().any(|deletion| deletion.namespace.tenant() == tenant)
+    }
 }
 
 impl Round {
@@ -56,7 +61,7 @@ impl Partition {
         deletions.refresh().await?;
         for deletion in Vec::from_iter(deletions.pending().cloned()) {
             let scope = |domain| Scope { domain, namespace: deletion.namespace.clone() };
-            if shared.partitions.of_scope(&scope(Domain::Persistent)).topic != self.topic {
+            if shared.partitions.of_scope(&scope(Domain::Persistent)).topic != *self.tenure.log() {
                 continue;
             }
             for scope in [Domain::Persistent, Domain::NonPersistent].map(scope) {
@@ -76,27 +81,26 @@ impl Partition {
         Ok(())
     }
 
-    /// Carries out deletions until the partition is closed. `first` has those that the sessions were started with.
+    /// Carries out deletions. `round` has those that the sessions were started with.
     pub(super) async fn follow_deletions(
-        self: Arc<Self>,
-        shared: Arc<Shared>,
+        &self,
+        shared: &Shared,
         mut of_sessions: Deletions,
-        first: Round,
-    ) {
+        mut round: Round,
+    ) -> Infallible {
         let mut watches = (self.deletions.lock().await.watch(), of_sessions.watch());
-        let mut round = first;
-        while !self.is_closed() {
-            let outcome = self.drop_deleted_retained(&shared).await;
-            if let Err(error) = outcome.and(self.tell_sessions(&shared, &mut of_sessions, &mut round).await) {
-                debug!(topic = %self.topic, %error, "cannot remove the MQTT state of a deletion, will try again");
+        loop {
+            let outcome = self.drop_deleted_retained(shared).await;
+            if let Err(error) = outcome.and(self.tell_sessions(shared, &mut of_sessions, &mut round).await) {
+                debug!(topic = %self.tenure.log(), %error, "cannot remove the MQTT state of a deletion, will try again");
                 tokio::time::sleep(SUPERVISION_INTERVAL).await;
                 continue;
             }
             // All branches are cancel-safe, and lead to the same check.
             runtime::select! {
-                () = self.writes.closed() => {}
                 Some(_) = watches.0.next() => {}
                 Some(_) = watches.1.next() => {}
+                else => std::future::pending().await,
             }
         }
     }

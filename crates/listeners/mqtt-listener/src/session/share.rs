@@ -1,0 +1,156 @@
+//! What a session takes from its tenant's shares of `mqttMaxSessions` and of the memory.
+//!
+//! A client names no tenant when it connects. Its session gets the tenant of the first state that it has: a will, a
+//! filter or a QoS 2 message. The header stores that tenant, so a replay charges the same one, whatever has happened to
+//! the role's permissions. Only growth is refused.
+
+use std::sync::Arc;
+
+use broker::api::{Account, Charge, NO_TENANT, Purpose, TenantBudget};
+use tracing::info;
+
+use super::Session;
+use crate::listener::Shared;
+use crate::names::Filter;
+use crate::partition::DeletedNamespaces;
+use crate::records::Will;
+
+/// The estimated memory of a session that outlives its connection, of a filter besides its text, and of a flight.
+const SESSION_BYTES: usize = 4096;
+const FILTER_BYTES: usize = 512;
+const FLIGHT_BYTES: usize = 128;
+
+/// A stored session may have a will of this size without room, so that its client can return for its messages.
+const SMALL_WILL_BYTES: usize = 1024;
+
+/// Why a session cannot grow.
+pub(crate) const NO_ROOM: &str = "the tenant has its share of mqttMaxSessions or of the memory";
+
+pub(super) struct Share {
+    session: Charge,
+    bytes: Charge,
+}
+
+impl Share {
+    pub(super) fn new(shared: &Shared, tenant: &str, is_persistent: bool, bytes: usize) -> Share {
+        let session = shared.sessions.account(tenant, Purpose::Count).force_charge(1);
+        Share { session, bytes: memory(shared, tenant, is_persistent).force_charge(bytes) }
+    }
+
+    pub(super) fn release(&mut self, filter: &Filter) {
+        self.bytes.shrink(bytes_of(filter));
+    }
+}
+
+impl Session {
+    pub(crate) fn tenant(&self) -> Option<&Arc<str>> {
+        self.header.as_ref()?.tenant.as_ref()
+    }
+
+    /// Charges a new filter, and returns false if it does not fit. A session without a tenant gets `tenant`.
+    pub(crate) fn charge_filter(&mut self, tenant: &str, filter: &Filter) -> bool {
+        let fits = self.join(tenant) && self.share.bytes.try_grow(bytes_of(filter)).is_ok();
+        if !fits {
+            let tenant = self.tenant().map_or(tenant, |own| own);
+            info!(client_id = &*self.key.client_id, tenant, why = NO_ROOM, "an MQTT filter is refused");
+        }
+        fits
+    }
+
+    /// Gives the session this tenant unless it has one. Returns false if the tenant has no room for it.
+    pub(crate) fn join(&mut self, tenant: &str) -> bool {
+        if self.tenant().is_none() && self.fits_into(tenant, self.is_persistent(), FILTER_BYTES) {
+            self.set_tenant(tenant);
+        }
+        self.tenant().is_some()
+    }
+
+    /// Returns the tenant that the session has with a new will, or `None` if the will does not fit.
+    pub(super) fn tenant_with(&mut self, will: &Will, is_persistent: bool) -> Option<Arc<str>> {
+        let Some(tenant) = self.tenant().cloned() else {
+            let tenant = self.tenant_of(will);
+            return self.fits_into(&tenant, is_persistent, will.bytes()).then_some(tenant);
+        };
+        let old = self.header.as_ref().and_then(|header| header.will.as_deref()).map_or(0, Will::bytes);
+        (will.bytes() <= SMALL_WILL_BYTES.max(old + self.share.bytes.account().room())).then_some(tenant)
+    }
+
+    /// Charges a replayed session. An earlier release has stored no tenant, so its sessions get one from their state.
+    pub(super) fn charge_replayed(&mut self) {
+        let will = self.header.as_ref().and_then(|header| header.will.as_deref());
+        let tenant = (self.filters().next().map(|filter| filter.scope.namespace.tenant().into()))
+            .or_else(|| will.map(|will| self.tenant_of(will)))
+            .or_else(|| self.flights.removals().next().map(|_| NO_TENANT.into()));
+        if let Some(header) = self.header.as_mut().filter(|header| header.tenant.is_none()) {
+            header.tenant = tenant;
+        }
+        self.recharge();
+    }
+
+    /// Charges what the session has now. While the client is connected, its connection accounts for the rest.
+    pub(super) fn recharge(&mut self) {
+        let mut bytes = self.filters().map(bytes_of).sum::<usize>();
+        if let Some(header) = &self.header {
+            let is_away = header.disconnected_ms.is_some();
+            bytes += header.will.as_deref().map_or(0, Will::bytes);
+            bytes += if header.is_persistent && (is_away || header.tenant.is_some()) { SESSION_BYTES } else { 0 };
+            bytes += if is_away { FLIGHT_BYTES * self.flights.removals().count() } else { 0 };
+        }
+        self.share.session.force_resize(0);
+        self.share = Share::new(&self.shared, self.tenant().map_or(NO_TENANT, |one| one), self.is_persistent(), bytes);
+    }
+
+    /// Lets a session without a tenant end with its connection if half of a limit is in use. It has no state to lose,
+    /// and would otherwise take from every tenant's share.
+    pub(super) fn end_if_empty_and_crowded(&mut self) {
+        let is_crowded = |budget: &TenantBudget| budget.used() > budget.limit() / 2;
+        if let Some(header) = self.header.as_mut().filter(|header| header.is_persistent && header.tenant.is_none())
+            && (is_crowded(&self.shared.sessions) || is_crowded(self.shared.broker.memory()))
+        {
+            header.expiry_s = 0;
+        }
+    }
+
+    /// Takes a session from its tenant if that has lost a namespace, and has none of the session's filters.
+    pub(super) fn leave_deleted(&mut self, deleted: &DeletedNamespaces) {
+        if let Some(tenant) = self.tenant().filter(|tenant| deleted.has_any_of(tenant))
+            && !self.filters().any(|filter| filter.scope.namespace.tenant() == &**tenant)
+        {
+            self.set_tenant(NO_TENANT);
+        }
+    }
+
+    fn set_tenant(&mut self, tenant: &str) {
+        if let Some(header) = &mut self.header {
+            header.tenant = Some(tenant.into());
+            self.record_header();
+        }
+    }
+
+    /// Whether a tenant has room for this session, which has none yet, and for `bytes` more.
+    fn fits_into(&mut self, tenant: &str, is_persistent: bool, bytes: usize) -> bool {
+        // The session must not count against itself.
+        self.share.session.force_resize(0);
+        let has_place = self.shared.sessions.account(tenant, Purpose::Count).room() > 0;
+        self.share.session.force_resize(1);
+        has_place && memory(&self.shared, tenant, is_persistent).room() >= SESSION_BYTES + bytes
+    }
+
+    fn tenant_of(&self, will: &Will) -> Arc<str> {
+        let target = self.shared.settings.scope.split(&will.publish.topic);
+        target.as_ref().map_or(NO_TENANT, |(scope, _)| scope.namespace.tenant()).into()
+    }
+
+    pub(super) fn filters(&self) -> impl Iterator<Item = &Filter> {
+        self.subscriptions.values().map(|registered| &registered.subscription.filter)
+    }
+}
+
+fn memory(shared: &Shared, tenant: &str, is_persistent: bool) -> Account {
+    shared.broker.memory().account(tenant, if is_persistent { Purpose::Stored } else { Purpose::Connections })
+}
+
+/// The text is in the filter, in the key of the session's map, and in the index of the namespace.
+fn bytes_of(filter: &Filter) -> usize {
+    FILTER_BYTES + 3 * filter.text().len()
+}
