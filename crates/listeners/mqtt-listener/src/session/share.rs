@@ -16,7 +16,7 @@ use crate::partition::DeletedNamespaces;
 use crate::records::Will;
 
 /// The estimated memory of a session that outlives its connection, of a filter besides its text, and of a flight.
-const SESSION_BYTES: usize = 4096;
+const SESSION_BYTES: usize = 6144;
 const FILTER_BYTES: usize = 512;
 const FLIGHT_BYTES: usize = 128;
 
