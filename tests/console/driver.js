@@ -14,7 +14,7 @@ export const page = await (await browser.newContext({ viewport: { width: 1280, h
 page.context().setDefaultTimeout(60_000);
 
 if (process.env.CONSOLE_FROM_DISK) {
-  const folder = fileURLToPath(new URL("../../crates/listeners/admin/console/", import.meta.url));
+  const folder = fileURLToPath(new URL("../../crates/listeners/web-console/assets/", import.meta.url));
   await page.context().route(/\/console\/[\w/]+\.(js|css)$/, (route) =>
     route.fulfill({ path: folder + new URL(route.request().url()).pathname.slice("/console/".length) }));
 }

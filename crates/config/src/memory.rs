@@ -7,12 +7,27 @@
 use std::fmt;
 use std::str::FromStr;
 
+use thiserror::Error;
+
 /// An amount of memory or disk, in bytes. Parses `512MB`, `1G`, `65536`; units are powers of 1024.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub u64);
 
+/// The reason why a text is not accepted as a size.
+#[derive(Debug, Error)]
+pub enum SizeError {
+    #[error("`{0}` is not a size: expected for example 512MB, 2G or 65536")]
+    UnknownUnit(String),
+    #[error("`{0}` does not start with a number")]
+    NoNumber(String),
+    #[error("`{0}` is too large")]
+    TooLarge(String),
+    #[error("the memory limit is too small: it must be at least {SMALLEST_LIMIT}")]
+    LimitTooSmall,
+}
+
 impl FromStr for ByteSize {
-    type Err = String;
+    type Err = SizeError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.trim();
@@ -22,10 +37,10 @@ impl FromStr for ByteSize {
             "K" | "KB" | "KIB" => 10,
             "M" | "MB" | "MIB" => 20,
             "G" | "GB" | "GIB" => 30,
-            _ => return Err(format!("`{text}` is not a size: expected for example 512MB, 2G or 65536")),
+            _ => return Err(SizeError::UnknownUnit(text.to_owned())),
         };
-        let number: u64 = text[..digits].parse().map_err(|_| format!("`{text}` does not start with a number"))?;
-        number.checked_mul(1 << shift).map(Self).ok_or_else(|| format!("`{text}` is too large"))
+        let number: u64 = text[..digits].parse().map_err(|_| SizeError::NoNumber(text.to_owned()))?;
+        number.checked_mul(1 << shift).map(Self).ok_or_else(|| SizeError::TooLarge(text.to_owned()))
     }
 }
 
@@ -66,10 +81,10 @@ pub struct Budget {
 const SMALLEST_LIMIT: ByteSize = ByteSize(64 << 20);
 
 /// Parses the value of `--memory-limit` and rejects a limit that is too small.
-pub fn parse_limit(text: &str) -> Result<ByteSize, String> {
+pub fn parse_limit(text: &str) -> Result<ByteSize, SizeError> {
     let limit = text.parse()?;
     if limit < SMALLEST_LIMIT {
-        return Err(format!("the memory limit is too small: it must be at least {SMALLEST_LIMIT}"));
+        return Err(SizeError::LimitTooSmall);
     }
     Ok(limit)
 }

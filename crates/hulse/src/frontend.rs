@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use admin::{Admin, Sample, Settings};
@@ -26,6 +27,7 @@ use tls::ServerTls;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tracing::warn;
+use web_console::{Console, SqlService};
 use websocket::WebSockets;
 
 use crate::functions::{self, FunctionsConfig};
@@ -141,7 +143,7 @@ pub(crate) struct Frontend {
     export: SpanExport,
     /// The WebSocket service, if it is enabled.
     sockets: Option<WebSockets>,
-    worker: Option<std::sync::Arc<functions_worker::Worker>>,
+    worker: Option<Arc<functions_worker::Worker>>,
 }
 
 /// The validated TLS and authentication settings of the ports, built before any port is bound.
@@ -367,7 +369,7 @@ impl Frontend {
         };
         let network = Network::new(broker.clone(), limits);
         let (pulsar_authentication, admin_authentication) = ports.authentication.unzip();
-        let token_issuing = admin::TokenIssuing::new(
+        let token_issuing = web_console::TokenIssuing::new(
             keys.console_jwt_max_seconds,
             admin_authentication.as_ref(),
             broker.is_authorization_enabled(),
@@ -406,17 +408,19 @@ impl Frontend {
         let sockets =
             web_sockets.then(|| sockets(keys, &budget, &broker, listeners[0].local_port(), options)).transpose()?;
         let listener_stats: Vec<_> = listeners.iter().map(PulsarListener::stats_source).collect();
-        let settings = Settings {
-            is_console_local_only: admin_authentication.is_none() && !deployment.is_console_open,
-            authentication: admin_authentication,
+        let console = Console::new(web_console::Settings {
+            sql: SqlService::new(&keys.sql_service_url, &keys.sql_service_trusted)?,
+            is_read_only: keys.console_read_only,
+            is_local_only: admin_authentication.is_none() && !deployment.is_console_open,
             token_issuing,
+            are_payloads_hidden: keys.console_hide_payloads,
+            masked_fields: keys.console_masked_fields.clone(),
+        });
+        let settings = Settings {
+            authentication: admin_authentication,
             broker_client: ports.between_brokers,
             version: PULSAR_VERSION,
             status_file: (!keys.status_file_path.is_empty()).then(|| PathBuf::from(&keys.status_file_path)),
-            sql: admin::SqlService::new(&keys.sql_service_url, &keys.sql_service_trusted)?,
-            is_console_read_only: keys.console_read_only,
-            are_console_payloads_hidden: keys.console_hide_payloads,
-            console_masked_fields: keys.console_masked_fields.clone(),
             topic_metrics: keys.expose_topic_level_metrics,
             consumer_metrics: keys.expose_consumer_level_metrics,
             producer_metrics: keys.expose_producer_level_metrics,
@@ -443,6 +447,7 @@ impl Frontend {
                 .collect()
         })
         .with_websockets(sockets.clone())
+        .with_extension(Some(Arc::new(console)))
         .with_extension(worker.clone().map(|worker| worker as _));
         let http_port = ports.web.map(|listener| (listener, None));
         let https_port = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));

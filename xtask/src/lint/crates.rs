@@ -129,9 +129,9 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "authorization",
             "broker",
             "websocket",
-            "tls",
         ],
     ),
+    ("web-console", &["tls", "http-client", "http-server", "authentication", "authorization", "broker", "admin"]),
     (
         "proxy",
         &[

@@ -1,4 +1,4 @@
-//! Hands each log line to the HTTP listener, which keeps the newest ones for the web console.
+//! Hands each log line to the web console, which keeps the newest ones.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
@@ -38,7 +38,7 @@ impl<S: Subscriber + for<'span> LookupSpan<'span>, N: 'static> Layer<S> for Keep
             }
         }
         event.record(&mut fields);
-        admin::keep_log_line(*event.metadata().level(), event.metadata().target(), &fields.0);
+        web_console::keep_log_line(*event.metadata().level(), event.metadata().target(), &fields.0);
     }
 }
 

@@ -1,13 +1,11 @@
 //! Tells a caller which requests its role may send, so that the console offers only those. Pulsar does not have this
 //! endpoint.
 
-use std::sync::LazyLock;
-
 use authorization::{Caller, Permission};
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Query, Request, State};
 use axum::http::StatusCode;
-use axum::{Extension, Router};
 use tower::ServiceExt as _;
 
 use crate::Admin;
@@ -15,9 +13,6 @@ use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, Refusal};
 
 const MAX_QUESTIONS: usize = 50;
-
-/// It is built for the first question to a broker with authorization.
-static DECISIONS: LazyLock<Router> = LazyLock::new(|| crate::routes().into_decisions());
 
 pub(crate) fn routes() -> Routes {
     Routes::new().route("/admin/v2/allowed", get(Permission::Open, allowed))
@@ -36,6 +31,7 @@ async fn allowed(
     if !admin.broker.is_authorization_enabled() {
         return reply::json(vec![true; questions.len()]);
     }
+    let decisions = admin.inner.decisions.get_or_init(|| admin.routes().into_decisions());
     let mut answers = Vec::new();
     for (method, path) in questions {
         let unknown = || {
@@ -44,11 +40,11 @@ async fn allowed(
         };
         let question = Request::builder().method(method.as_str()).uri(&path).extension(admin.clone());
         let question = question.extension(caller.clone()).body(Body::empty()).map_err(|_| unknown())?;
-        // An extension checks its permissions itself.
-        if admin.extension.as_ref().is_some_and(|extension| extension.serves(&question)) {
+        // Such an extension checks its permissions itself.
+        if admin.extensions.iter().any(|extension| extension.serves(&question)) {
             return Err(unknown());
         }
-        let Ok(decision) = DECISIONS.clone().oneshot(question).await;
+        let Ok(decision) = decisions.clone().oneshot(question).await;
         answers.push(match decision.status() {
             StatusCode::NO_CONTENT => true,
             StatusCode::FORBIDDEN => false,

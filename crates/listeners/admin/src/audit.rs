@@ -9,8 +9,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use http_server::AuditEvent;
 
+use crate::Admin;
 use crate::redirect::BrokerRedirect;
-use crate::{Admin, sql};
 
 /// Prefix of the paths that contain a configuration key and its new value.
 const CONFIGURATION: &str = "/admin/v2/brokers/configuration/";
@@ -20,9 +20,8 @@ const CONFIGURATION: &str = "/admin/v2/brokers/configuration/";
 pub(crate) async fn log_changes(State(admin): State<Admin>, request: Request, next: Next) -> Response {
     // Publishing is not administration, and a WebSocket URL may contain a token.
     let is_messaging = ["/topics/", "/ws/"].iter().any(|root| request.uri().path().starts_with(root));
-    // A statement is posted, but only reads. It is logged as a view of messages.
-    let is_query = request.uri().path() == sql::ROOT;
-    if AuditEvent::is_read_only(request.method()) || is_messaging || is_query {
+    let only_reads = admin.extensions.iter().any(|extension| extension.only_reads(&request));
+    if AuditEvent::is_read_only(request.method()) || is_messaging || only_reads {
         return next.run(request).await;
     }
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();

@@ -26,7 +26,7 @@ pub struct Authentication {
 }
 
 /// The header in which Pulsar's clients name their authentication method. If it is present, no other method is tried.
-pub(crate) const METHOD: &str = "x-pulsar-auth-method-name";
+pub const METHOD: &str = "x-pulsar-auth-method-name";
 /// The header in which a proxy names the original principal.
 const ORIGINAL: &str = "x-original-principal";
 
@@ -96,7 +96,7 @@ impl Authentication {
 }
 
 /// The token that a handler passes on in the caller's name.
-pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
 }
 
@@ -139,7 +139,7 @@ pub(crate) async fn authenticate(State(admin): State<Admin>, mut request: Reques
 }
 
 /// The 401 response. The reason is also in the status line, because clients display that line.
-pub(crate) fn unauthorized() -> Response {
+pub fn unauthorized() -> Response {
     const REASON: &str = "Authentication required";
     let page = format!(
         "<html><head><title>Error 401 {REASON}</title></head><body><h2>HTTP ERROR 401 {REASON}</h2></body></html>"

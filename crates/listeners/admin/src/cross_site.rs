@@ -30,7 +30,7 @@ fn is_foreign_form(request: &Request) -> bool {
 }
 
 /// Whether the header `Origin` names the host to which the request was sent.
-pub(crate) fn has_own_origin(headers: &HeaderMap) -> bool {
+pub fn has_own_origin(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let origin = text(header::ORIGIN).and_then(|origin| origin.split_once("://"));
     origin.is_some_and(|(_, authority)| Some(authority) == text(header::HOST))

@@ -1,5 +1,6 @@
 //! Lets another crate serve paths of its own, behind this listener's authentication and audit log.
 
+use std::any::Any;
 use std::sync::Arc;
 
 use authorization::Caller;
@@ -11,23 +12,55 @@ use futures_util::future::BoxFuture;
 use http_server::{AuditEvent, PeerInfo};
 
 use crate::authentication::unauthorized;
-use crate::{Admin, Authentication, Limits, Listener};
+use crate::reply::{self, Refusal};
+use crate::{Admin, Authentication, Limits, Listener, Routes};
 
-/// Routes that another crate adds. They take precedence over those of the listener.
-pub trait Extension: Send + Sync {
-    /// Whether [`Extension::serve`] answers this request.
-    fn serves(&self, request: &Request) -> bool;
+/// What another crate adds to the listener. By default it adds nothing.
+pub trait Extension: Any + Send + Sync {
+    /// Routes whose permissions the listener checks, like its own. Their handlers find the extension with
+    /// [`Admin::extension`].
+    fn routes(&self) -> Routes {
+        Routes::new()
+    }
+
+    /// Whether [`Extension::serve`] answers this request. That takes precedence over all routes.
+    fn serves(&self, _request: &Request) -> bool {
+        false
+    }
 
     /// Answers a request of an authenticated caller. Checking the caller's permission is up to the extension.
-    fn serve(self: Arc<Self>, caller: Caller, request: Request) -> BoxFuture<'static, Response>;
+    fn serve(self: Arc<Self>, _caller: Caller, _request: Request) -> BoxFuture<'static, Response> {
+        Box::pin(reply::unknown_path())
+    }
+
+    /// Adds middleware that sees every request first. What it answers itself is public.
+    fn before_authentication(&self, _admin: &Admin, router: Router) -> Router {
+        router
+    }
+
+    /// Adds middleware that sees every authenticated request. The changes that it refuses are audited.
+    fn after_authentication(&self, _admin: &Admin, router: Router) -> Router {
+        router
+    }
+
+    /// Whether a request changes nothing despite its method, so that it is not audited as a change.
+    fn only_reads(&self, _request: &Request) -> bool {
+        false
+    }
+
+    /// Decides whether a page of the extension may see the content of messages. Returns `None` if the request is not
+    /// from such a page.
+    fn judge_view(&self, _request: &Request) -> Option<Result<(), Refusal>> {
+        None
+    }
 
     /// Appends metrics in Prometheus' text format.
-    fn write_metrics(&self, out: &mut String);
+    fn write_metrics(&self, _out: &mut String) {}
 }
 
 /// Middleware that hands a request to the extension that serves it, if there is one.
 pub(crate) async fn dispatch(State(admin): State<Admin>, request: Request, next: Next) -> Response {
-    match admin.extension.filter(|extension| extension.serves(&request)) {
+    match admin.extensions.iter().find(|extension| extension.serves(&request)).cloned() {
         Some(extension) => extension.serve(request.extensions().get().cloned().unwrap_or_default(), request).await,
         None => next.run(request).await,
     }

@@ -18,8 +18,8 @@
 //!
 //! - To change an endpoint, start in the module of its resource, such as `topics`, `subscriptions` or `placement`.
 //!   Status codes are in `reply`, and the parsing of bodies and queries is in `request`.
-//! - To change a required permission, edit the route. Then run the tests with `WRITE_DOCS=1` to regenerate
-//!   `docs/rights.md` and `docs/endpoints.md`.
+//! - To change a required permission, edit the route. Then run the tests of this crate and of `web-console` with
+//!   `WRITE_DOCS=1` to regenerate `docs/endpoints.md` and `docs/rights.md`.
 //! - To change a namespace policy, start in `policies::table` and `policies::values`. For a topic policy, start in
 //!   `topic_policies::table`.
 //! - To change authentication, start in `authentication`. To change which requests are audited, start in `audit`.
@@ -28,30 +28,23 @@
 //! - To change the V1 paths, whose names contain a cluster, start in `v1_paths`.
 //! - To change a topic metric, start in `metrics::families`. The pages that cover all topics are in `metrics` and
 //!   `broker_stats`.
-//! - To change the web console, start in `console/app.js` of this crate. The module `console` embeds its files, and
-//!   `console_session` signs its users in.
-//! - To change the log lines that are kept for the console, start in `recent_log`.
+//! - To change what another crate can add, start in `extension`. The web console is the crate `web-console`.
 //! - To change the health check, start in `health`.
 //! - To change publishing over REST, start in `producing`.
 //! - To change WebSocket paths and their permissions, start in `websockets`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod alerts;
 mod allowed;
 mod audit;
 mod authentication;
 mod body_budget;
 mod bookie_changes;
-mod bookie_figures;
 mod bookies;
 mod broker_stats;
 mod brokers;
 mod clusters;
 mod compaction;
-mod console;
-mod console_figures;
-mod console_session;
 mod cross_site;
 mod delayed_messages;
 mod extension;
@@ -76,22 +69,18 @@ mod permissions;
 mod placement;
 mod policies;
 mod producing;
-mod recent_log;
 mod redirect;
-mod reply;
+pub mod reply;
 mod request;
 mod resource_groups;
 mod resource_quotas;
 mod schemas;
-mod sql;
 mod stored_message;
 mod subscriptions;
 mod tenants;
 #[cfg(test)]
 mod tests;
 mod tiered_storage;
-mod tokens;
-mod topic_list;
 mod topic_policies;
 mod topics;
 mod transactions;
@@ -99,9 +88,10 @@ mod unsupported;
 mod v1_paths;
 mod websockets;
 
+use std::any::Any;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, OnceLock};
 
 use axum::extract::{DefaultBodyLimit, Request};
 use axum::http::Uri;
@@ -113,26 +103,31 @@ use tower::Layer;
 use tower::util::{MapRequest, MapRequestLayer};
 use websocket::WebSockets;
 
-use self::permission_checks::Routes;
-
 pub use authentication::Authentication;
 pub use extension::{Extension, serve_extension};
 pub use form::fields as form_fields;
 pub use http_server::{Limits, Listener, OriginCheck, Site, UploadProbe};
 pub use message_traces::bookie_trace_routes;
-pub use recent_log::keep_log_line;
-pub use sql::SqlService;
 pub use telemetry::Sample;
-pub use tokens::TokenIssuing;
+
+// What an extension writes its routes with, beside `reply`.
+pub use authentication::{METHOD as AUTHENTICATION_METHOD, bearer_token, unauthorized};
+pub use cross_site::has_own_origin;
+pub use message_traces::{LIMITS as NODE_LIMITS, in_time};
+pub use message_views::{TARGET as VIEWS_TARGET, Viewed};
+pub use path::namespace as namespace_in_path;
+pub use peer_brokers::HttpPeerBrokers;
+pub use permission_checks::{Endpoint, RouteDeclaration, Routes, delete, get, post, put};
+pub use request::Body;
 
 /// The state of the HTTP listener, shared by all request handlers. It is cheap to clone.
 #[derive(Clone)]
 pub struct Admin {
-    broker: Broker,
+    pub broker: Broker,
     inner: Arc<Inner>,
     /// `None` if WebSockets are disabled.
     websockets: Option<WebSockets>,
-    extension: Option<Arc<dyn Extension>>,
+    extensions: Arc<Vec<Arc<dyn Extension>>>,
 }
 
 /// Settings of the HTTP listener. A field that comes from a configuration key names that key.
@@ -164,18 +159,6 @@ pub struct Settings {
     pub runtime: Vec<(&'static str, String)>,
     /// Tells whether the value of a configuration key is a secret. With `None`, no value is.
     pub is_secret: Option<fn(&str) -> bool>,
-    /// The server that runs the queries of the console (`sqlServiceUrl`).
-    pub sql: Option<SqlService>,
-    /// Whether changes from browsers are refused (`consoleReadOnly`).
-    pub is_console_read_only: bool,
-    /// Whether the console's files are served only over the loopback interface (`consoleOpenToEveryone`).
-    pub is_console_local_only: bool,
-    /// `None` if super-users cannot create tokens (`consoleJwtMaxSeconds`).
-    pub token_issuing: Option<TokenIssuing>,
-    /// Whether the content of messages is refused to the console (`consoleHidePayloads`).
-    pub are_console_payloads_hidden: bool,
-    /// The names whose values the console masks, separated by commas (`consoleMaskedFields`).
-    pub console_masked_fields: String,
     /// `None` disables authentication.
     pub authentication: Option<Authentication>,
     /// The credentials and TLS settings that this broker uses for requests to other brokers of its cluster.
@@ -198,8 +181,8 @@ struct Inner {
     next_partition: AtomicU32,
     /// Bounds the memory of concurrent scrapes, which hold one permit for each topic whose metrics they keep in memory.
     scrape_permits: Arc<Semaphore>,
-    topic_snapshots: topic_list::SharedSnapshots,
-    alerts: alerts::SharedReport,
+    /// The router of `allowed`. It is built for the first question to a broker with authorization.
+    decisions: OnceLock<Router>,
 }
 
 impl Admin {
@@ -213,12 +196,11 @@ impl Admin {
                 settings,
                 samples: Box::new(samples),
                 next_partition: AtomicU32::new(0),
-                topic_snapshots: topic_list::SharedSnapshots::default(),
-                alerts: alerts::SharedReport::default(),
+                decisions: OnceLock::new(),
                 scrape_permits: Arc::new(Semaphore::new(metrics::MAX_SCRAPED_TOPICS)),
             }),
             websockets: None,
-            extension: None,
+            extensions: Arc::default(),
         }
     }
 
@@ -228,13 +210,29 @@ impl Admin {
         Self { websockets, ..self }
     }
 
-    /// Also serves the routes of another crate, unless the argument is `None`.
+    /// Also serves the routes of another crate, unless the argument is `None`. Each call adds one.
     #[must_use]
-    pub fn with_extension(self, extension: Option<Arc<dyn Extension>>) -> Self {
-        Self { extension, ..self }
+    pub fn with_extension(mut self, extension: Option<Arc<dyn Extension>>) -> Self {
+        Arc::make_mut(&mut self.extensions).extend(extension);
+        self
     }
 
-    fn settings(&self) -> &Settings {
+    /// Returns the extension of this type, if it is mounted.
+    pub fn extension<E: Extension>(&self) -> Option<&E> {
+        self.extensions.iter().find_map(|extension| (&**extension as &dyn Any).downcast_ref())
+    }
+
+    /// Returns the routes of the listener and of its extensions.
+    pub fn routes(&self) -> Routes {
+        self.extensions.iter().fold(routes(), |all, extension| all.merge(extension.routes()))
+    }
+
+    /// Collects the metric samples of the other listeners and of the layers below the broker.
+    pub fn samples(&self) -> Vec<Sample> {
+        (self.inner.samples)()
+    }
+
+    pub fn settings(&self) -> &Settings {
         &self.inner.settings
     }
 }
@@ -259,7 +257,7 @@ fn topic_routes(domain: Domain) -> Routes {
 }
 
 /// The complete HTTP service: every route, with or without a trailing slash, and the V1 paths.
-fn service(admin: Admin) -> MapRequest<Router, fn(Request) -> Request> {
+pub fn service(admin: Admin) -> MapRequest<Router, fn(Request) -> Request> {
     let normalize = |request| v1_paths::translate(trim_trailing_slash(request));
     MapRequestLayer::new(normalize as fn(Request) -> Request).layer(router(admin))
 }
@@ -287,7 +285,7 @@ fn trim_trailing_slash(mut request: Request) -> Request {
     request
 }
 
-/// All routes of the listener.
+/// The listener's own routes.
 fn routes() -> Routes {
     Routes::new()
         .nest("/admin/v2/brokers", brokers::routes())
@@ -297,9 +295,7 @@ fn routes() -> Routes {
         .nest("/admin/v2/persistent", topic_routes(Domain::Persistent))
         .nest("/admin/v2/non-persistent", topic_routes(Domain::NonPersistent))
         .nest("/admin/v2/broker-stats", broker_stats::routes())
-        .nest("/admin/v2/topic-list", topic_list::routes())
         .nest("/admin/v2/traces", message_traces::routes())
-        .nest(sql::ROOT, sql::routes())
         .nest("/admin/v2/bookies", bookies::routes())
         .nest("/admin/v2/schemas", schemas::routes())
         .nest("/admin/namespaces", namespaces::v1_routes())
@@ -314,32 +310,28 @@ fn routes() -> Routes {
         .merge(packages::routes())
         .merge(metrics::routes())
         .merge(log_filter::routes())
-        .merge(console_figures::routes())
-        .merge(console_session::routes())
-        .merge(bookie_figures::routes())
-        .merge(alerts::routes())
         .merge(allowed::routes())
         .merge(bookie_changes::routes())
-        .merge(recent_log::routes())
-        .merge(tokens::routes())
         .merge(brokers::status_routes())
 }
 
 /// Builds the router with its middleware. Unknown paths get a 404 response, as in Pulsar.
 fn router(admin: Admin) -> Router {
-    let routes = routes().into_router().fallback(reply::unknown_path).method_not_allowed_fallback(reply::wrong_method);
+    let routes =
+        admin.routes().into_router().fallback(reply::unknown_path).method_not_allowed_fallback(reply::wrong_method);
     // Wrap all routes as a single service. Otherwise the router would copy each layer for every method of every path.
-    Router::new()
+    let router = Router::new()
         .fallback_service(routes.with_state(admin.clone()))
         // The HTTP server enforces its own limit on the body size.
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn_with_state(admin.clone(), extension::dispatch))
-        .layer(middleware::from_fn(cross_site::refuse_forms))
-        .layer(middleware::from_fn_with_state(admin.clone(), console::refuse_changes))
+        .layer(middleware::from_fn(cross_site::refuse_forms));
+    let router =
+        admin.extensions.iter().fold(router, |router, extension| extension.after_authentication(&admin, router));
+    let router = router
         .layer(middleware::from_fn_with_state(admin.clone(), audit::log_changes))
         .layer(middleware::from_fn(redirect::set_location))
         // The layer that is added last sees a request first.
-        .layer(middleware::from_fn_with_state(admin.clone(), authentication::authenticate))
-        .layer(middleware::from_fn(console_session::resume))
-        .layer(middleware::from_fn_with_state(admin, console::serve_files))
+        .layer(middleware::from_fn_with_state(admin.clone(), authentication::authenticate));
+    admin.extensions.iter().fold(router, |router, extension| extension.before_authentication(&admin, router))
 }

@@ -23,8 +23,7 @@ use crate::reply::{self, Answer, Refusal};
 use crate::request::Body;
 
 /// How long a node has to answer, and the size of its answer.
-pub(crate) const LIMITS: http_client::Limits =
-    http_client::Limits { time: Duration::from_secs(2), response_bytes: 8 << 20 };
+pub const LIMITS: http_client::Limits = http_client::Limits { time: Duration::from_secs(2), response_bytes: 8 << 20 };
 
 /// Where a broker and a bookie answer for themselves only.
 const BROKER_ROOT: &str = "/admin/v2/traces/local";
@@ -261,7 +260,7 @@ impl<'a> Gathering<'a> {
     }
 }
 
-pub(crate) async fn in_time<T>(request: impl Future<Output = Result<T, BrokerError>>) -> Result<T, BrokerError> {
+pub async fn in_time<T>(request: impl Future<Output = Result<T, BrokerError>>) -> Result<T, BrokerError> {
     let late = |_| BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("no answer within {:?}", LIMITS.time));
     tokio::time::timeout(LIMITS.time, request).await.map_err(late)?
 }

@@ -1,28 +1,26 @@
-//! Requests that return the content of messages. They are audited, and refused to the console if it hides payloads.
+//! Requests that return the content of messages. They are audited, and an extension may refuse them to its pages.
 //!
 //! A route opts in with `Endpoint::showing_messages`. Its record has the log target [`TARGET`], so that views are
 //! filtered and kept apart from changes. It names the messages, and never has any of their content.
 
 use authorization::Caller;
 use axum::extract::Request;
-use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tracing::info;
 
-use crate::cross_site::has_own_origin;
+use crate::Admin;
 use crate::path::PathParams;
 use crate::redirect::BrokerRedirect;
-use crate::reply::Refusal;
-use crate::{Admin, console_session};
 
-pub(crate) const TARGET: &str = "audit::messages";
+/// The log target of the records.
+pub const TARGET: &str = "audit::messages";
 
 /// The most that is logged of a text from a refused request. Such a request needs no permission.
 const MAX_REFUSED_BYTES: usize = 256;
 
 /// A response extension with what the handler has read, if the path does not tell.
 #[derive(Clone, Debug)]
-pub(crate) enum Viewed {
+pub enum Viewed {
     /// A message id, or a range of them.
     Messages(String),
     /// The tables of an SQL statement.
@@ -35,10 +33,8 @@ pub(crate) async fn audited<F: Future<Output = Response>>(
     request: Request,
     serve: impl FnOnce(Admin, Request) -> F,
 ) -> Response {
-    let is_session = request.uri().path().starts_with("/ws/");
-    let is_console = console_session::csrf(&request).is_some()
-        || if is_session { is_own_page(request.headers()) } else { is_browser(request.headers()) };
-    if is_session && !is_console {
+    let of_page = admin.extensions.iter().find_map(|extension| extension.judge_view(&request));
+    if of_page.is_none() && request.uri().path().starts_with("/ws/") {
         // Consuming is not viewing.
         return serve(admin, request).await;
     }
@@ -46,11 +42,9 @@ pub(crate) async fn audited<F: Future<Output = Response>>(
     let caller = parts.extensions.get::<Caller>().cloned().unwrap_or_default();
     let (method, uri) = (parts.method.clone(), parts.uri.clone());
     let params = PathParams::read(&mut parts, &admin).await.ok();
-    let response = if is_console && admin.settings().are_console_payloads_hidden {
-        let reason = "the console shows no messages (consoleHidePayloads=true): read them with `hulse admin`";
-        Refusal::new(StatusCode::FORBIDDEN, reason).into_response()
-    } else {
-        serve(admin, Request::from_parts(parts, body)).await
+    let response = match of_page {
+        Some(Err(refusal)) => refusal.into_response(),
+        Some(Ok(())) | None => serve(admin, Request::from_parts(parts, body)).await,
     };
     if response.extensions().get::<BrokerRedirect>().is_some() {
         // The broker that serves the request logs it.
@@ -85,21 +79,4 @@ pub(crate) async fn audited<F: Future<Output = Response>>(
         "message view"
     );
     response
-}
-
-/// Whether a REST request comes from a browser, such as from its address bar. A GET has no `Origin` there.
-fn is_browser(headers: &HeaderMap) -> bool {
-    // PowerShell also calls itself Mozilla, but names no language.
-    is_mozilla(headers) && headers.contains_key(header::ACCEPT_LANGUAGE)
-}
-
-/// Whether a page of this server opens the WebSocket. Web applications have another origin. Some libraries, such as
-/// Python's `websocket-client`, send the server's own.
-fn is_own_page(headers: &HeaderMap) -> bool {
-    is_mozilla(headers) && has_own_origin(headers)
-}
-
-/// Every browser begins its `User-Agent` in this way.
-fn is_mozilla(headers: &HeaderMap) -> bool {
-    headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"))
 }

@@ -101,10 +101,10 @@ async fn scrape(State(admin): State<Admin>) -> Response {
         .await
         .iter()
         .for_each(|(id, stats)| transactions.coordinator(*id, stats));
-    page.samples(&(admin.inner.samples)());
+    page.samples(&admin.samples());
     page.registered();
     let mut of_extension = String::new();
-    admin.extension.iter().for_each(|extension| extension.write_metrics(&mut of_extension));
+    admin.extensions.iter().for_each(|extension| extension.write_metrics(&mut of_extension));
     page.append(&of_extension);
     page.version(settings.version);
     if let Some(authentication) = &settings.authentication {

@@ -7,7 +7,7 @@ use broker::api::{Domain, NamespaceName, TopicName, WebAddress};
 use crate::Admin;
 use crate::reply::Refusal;
 
-pub(crate) fn namespace(tenant: &str, namespace: &str) -> Result<NamespaceName, Refusal> {
+pub fn namespace(tenant: &str, namespace: &str) -> Result<NamespaceName, Refusal> {
     NamespaceName::parse(&format!("{tenant}/{namespace}"))
         .map_err(|_| Refusal::precondition("Namespace name is not valid"))
 }

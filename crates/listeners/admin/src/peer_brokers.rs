@@ -22,9 +22,9 @@ const LIMITS: http_client::Limits = http_client::Limits { time: Duration::from_s
 const MAX_REDIRECTS: usize = 5;
 
 /// An HTTP client for other brokers, whether they run Hulse or Pulsar.
-pub(crate) struct HttpPeerBrokers {
+pub struct HttpPeerBrokers {
     /// The TLS trust settings and the credentials that this broker uses.
-    pub(crate) options: ClientOptions,
+    pub options: ClientOptions,
 }
 
 #[async_trait]

@@ -20,7 +20,7 @@ use crate::{Admin, message_views};
 
 /// One route: a method and path, the permission that it requires, and its handler.
 #[derive(Clone)]
-pub(crate) struct RouteDeclaration {
+pub struct RouteDeclaration {
     /// The HTTP method, or `*` for all methods.
     pub method: &'static str,
     pub path: String,
@@ -34,21 +34,21 @@ pub(crate) struct RouteDeclaration {
 /// The routes below some path. This is a flat list, because nested axum routers copy all of their routes for each level
 /// at every startup.
 #[derive(Default)]
-pub(crate) struct Routes(Vec<RouteDeclaration>);
+pub struct Routes(Vec<RouteDeclaration>);
 
 /// The methods of one path, each with its permission and handler.
 #[derive(Default)]
-pub(crate) struct Endpoint(Vec<RouteDeclaration>);
+pub struct Endpoint(Vec<RouteDeclaration>);
 
 macro_rules! methods {
     ($($method:ident $name:literal)*) => {$(
-        pub(crate) fn $method<T: 'static>(permission: Permission, handler: impl Handler<T, Admin>) -> Endpoint {
+        pub fn $method<T: 'static>(permission: Permission, handler: impl Handler<T, Admin>) -> Endpoint {
             Endpoint::default().$method(permission, handler)
         }
     )*
 
         impl Endpoint {$(
-            pub(crate) fn $method<T: 'static>(mut self, permission: Permission, handler: impl Handler<T, Admin>) -> Endpoint {
+            pub fn $method<T: 'static>(mut self, permission: Permission, handler: impl Handler<T, Admin>) -> Endpoint {
                 self.0.push(RouteDeclaration::new($name, permission, erased(handler)));
                 self
             }
@@ -81,28 +81,28 @@ impl RouteDeclaration {
 
 impl Endpoint {
     /// Declares that the method that was added last returns the content of messages. See [`message_views`].
-    pub(crate) fn showing_messages(mut self) -> Endpoint {
+    pub fn showing_messages(mut self) -> Endpoint {
         self.0.last_mut().expect("an endpoint is created with a method").shows_messages = true;
         self
     }
 }
 
 impl Routes {
-    pub(crate) fn new() -> Routes {
+    pub fn new() -> Routes {
         Routes::default()
     }
 
-    pub(crate) fn route(mut self, path: &str, endpoint: Endpoint) -> Routes {
+    pub fn route(mut self, path: &str, endpoint: Endpoint) -> Routes {
         self.0.extend(endpoint.0.into_iter().map(|one| RouteDeclaration { path: path.to_owned(), ..one }));
         self
     }
 
-    pub(crate) fn merge(mut self, other: Routes) -> Routes {
+    pub fn merge(mut self, other: Routes) -> Routes {
         self.0.extend(other.0);
         self
     }
 
-    pub(crate) fn nest(self, path: &str, mut other: Routes) -> Routes {
+    pub fn nest(self, path: &str, mut other: Routes) -> Routes {
         for one in &mut other.0 {
             one.path = [path, if one.path == "/" { "" } else { &one.path }].concat();
         }
@@ -115,8 +115,7 @@ impl Routes {
         self
     }
 
-    #[cfg(test)]
-    pub(crate) fn declared(self) -> Vec<RouteDeclaration> {
+    pub fn declared(self) -> Vec<RouteDeclaration> {
         self.0
     }
 

@@ -12,7 +12,7 @@ pub(crate) use crate::request::ForceQuery;
 
 /// An error response or a redirect.
 #[derive(Debug)]
-pub(crate) struct Refusal {
+pub struct Refusal {
     status: StatusCode,
     reason: String,
     format: ResponseFormat,
@@ -31,10 +31,10 @@ enum ResponseFormat {
 }
 
 /// The result of a request handler.
-pub(crate) type Answer = Result<Response, Refusal>;
+pub type Answer = Result<Response, Refusal>;
 
 impl Refusal {
-    pub(crate) fn new(status: StatusCode, reason: impl Into<String>) -> Self {
+    pub fn new(status: StatusCode, reason: impl Into<String>) -> Self {
         Self { status, reason: reason.into(), format: ResponseFormat::Json, kind: None }
     }
 
@@ -50,7 +50,7 @@ impl Refusal {
     }
 
     /// A 412 response.
-    pub(crate) fn precondition(reason: impl Into<String>) -> Self {
+    pub fn precondition(reason: impl Into<String>) -> Self {
         Self::new(StatusCode::PRECONDITION_FAILED, reason)
     }
 
@@ -150,12 +150,12 @@ pub(crate) fn no_content() -> Answer {
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-pub(crate) fn json<T: serde::Serialize>(value: T) -> Answer {
+pub fn json<T: serde::Serialize>(value: T) -> Answer {
     Ok(Json(value).into_response())
 }
 
 /// JSON that neither a browser nor a proxy may store.
-pub(crate) fn confidential_json<T: serde::Serialize>(value: T) -> Answer {
+pub fn confidential_json<T: serde::Serialize>(value: T) -> Answer {
     Ok(([(header::CACHE_CONTROL, "no-store")], Json(value)).into_response())
 }
 

@@ -16,7 +16,7 @@ use crate::reply::{self, Refusal};
 ///
 /// Extraction fails with 415 for another content type (an empty body needs none), and with a plain-text 400 for
 /// malformed JSON.
-pub(crate) struct Body(Option<Value>);
+pub struct Body(Option<Value>);
 
 impl<S: Send + Sync> FromRequest<S> for Body {
     type Rejection = Response;
@@ -63,7 +63,7 @@ impl Body {
     }
 
     /// Parses a body that must not be empty. `what` describes the expected content in the 400 response.
-    pub(crate) fn required<T: DeserializeOwned>(self, what: &str) -> Result<T, Refusal> {
+    pub fn required<T: DeserializeOwned>(self, what: &str) -> Result<T, Refusal> {
         self.parse()?
             .ok_or_else(|| Refusal::new(StatusCode::BAD_REQUEST, format!("the body is empty: send {what} as JSON")))
     }

@@ -51,7 +51,6 @@ pub fn targets() -> Vec<Target> {
     let native = br#"{"fileDescriptorSet":"","rootMessageTypeName":"a.B"}"#;
     let key_value = b"\0\0\0\x05\"int\"\0\0\0\x06\"long\"";
     vec![
-        target!(admin::console_session, "a=b; hulse-session-1=BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc\nAAAAAAAAAAAAAAAAAAAAAAAA"),
         target!(admin::multipart_form,
             "multipart/form-data; boundary=x\n--x\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n--x--\r\n"),
         target!(authentication::certificate_common_name, certificate()),
@@ -142,6 +141,7 @@ pub fn targets() -> Vec<Target> {
         target!(traces::trace_context, TRACEPARENT,
             format!("\0\0\0\x48\x22\x46\x0a\x0btraceparent\x12\x37{TRACEPARENT}")),
         target!(transactions::transaction_formats, selected(0, &transaction_record()), selected(2, &snapshot())),
+        target!(web_console::console_session, "a=b; hulse-session-1=BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc\nAAAAAAAAAAAAAAAAAAAAAAAA"),
         target!(websocket::websocket_command,
             r#"{"type":"negativeAcknowledge","messageId":"CAEQAg=="}"#, r#"{"type":"permit","permitMessages":3}"#),
         target!(websocket::websocket_message,

@@ -4,18 +4,16 @@ use authentication::{Authenticator, ProxySettings, TokenSettings};
 use authorization::Caller;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
-use axum::http::Method;
 use axum::{Extension, Router, middleware, routing};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use broker::BrokerConfig;
-use http_server::PeerInfo;
 use ring::hmac;
 use tower::ServiceExt;
 
 use super::fixture::with_fixture;
 use crate::authentication::authenticate;
-use crate::{Authentication, Settings, console_session, service};
+use crate::{Authentication, Settings, service};
 
 const SECRET: &str = "a secret of thirty-two bytes, ok";
 
@@ -143,56 +141,4 @@ fn authentication_results_are_counted() {
             assert!(page.contains(&format!("pulsar_authentication_{name}_total{labels} {count}\n")), "{page}");
         }
     });
-}
-
-#[test]
-fn a_console_session_has_the_role_of_its_token_and_lasts_twelve_hours() {
-    let settings = Settings { is_console_read_only: true, ..settings_with_authentication(None, false) };
-    with_fixture(BrokerConfig::default(), settings, async |fixture| {
-        let send = async |method, path, headers: &[(&str, &str)]| {
-            let mut request = request(path, headers);
-            *request.method_mut() = method;
-            service(fixture.admin.clone()).oneshot(request).await.unwrap()
-        };
-        let (bearer, origin) = (format!("Bearer {}", token("reader")), ("Origin", "https://a"));
-        let sign_in = async |headers: &[(&str, &str)]| send(Method::POST, console_session::PATH, headers).await;
-        assert_eq!(sign_in(&[("Authorization", "Bearer x.y.z"), origin]).await.status(), 401);
-        assert_eq!(sign_in(&[("Authorization", &bearer)]).await.status(), 400);
-
-        let (head, body) = sign_in(&[("Authorization", &bearer), origin]).await.into_parts();
-        let (cookie, attributes) = head.headers["set-cookie"].to_str().unwrap().split_once("; ").unwrap();
-        assert_eq!(attributes, "Max-Age=43200; Path=/; HttpOnly; SameSite=Strict; Secure");
-        let body: serde_json::Value = serde_json::from_slice(&to_bytes(body, 1 << 16).await.unwrap()).unwrap();
-        let session = [("Cookie", cookie), (console_session::CSRF, body["csrf"].as_str().unwrap()), origin];
-
-        let router: Router = Router::new()
-            .route("/", routing::get(show))
-            .layer(middleware::from_fn_with_state(fixture.admin.clone(), authenticate))
-            .layer(middleware::from_fn(console_session::resume));
-        let (head, body) = router.oneshot(request("/", &session)).await.unwrap().into_parts();
-        assert_eq!(to_bytes(body, 1 << 16).await.unwrap(), "reader -");
-        assert_eq!(head.headers["cache-control"], "no-store");
-        assert_eq!(sign_in(&session).await.status(), 401, "a session cannot prolong itself");
-    });
-}
-
-#[test]
-fn a_console_without_authentication_can_be_kept_from_other_machines() {
-    for (is_console_local_only, address, is_encrypted, expected) in [
-        (true, "127.0.0.1:1", true, (200, false)),
-        (true, "[::ffff:127.0.0.1]:1", false, (200, false)),
-        (true, "192.0.2.1:1", false, (403, false)),
-        (false, "192.0.2.1:1", false, (200, false)),
-        (false, "192.0.2.1:1", true, (200, true)),
-    ] {
-        let settings = Settings { is_console_local_only, ..Settings::default() };
-        with_fixture(BrokerConfig::default(), settings, async |fixture| {
-            let mut request = request("/console/", &[]);
-            let peer = PeerInfo { address: address.parse().unwrap(), is_encrypted, certificate: None };
-            request.extensions_mut().insert(peer);
-            let answer = service(fixture.admin.clone()).oneshot(request).await.unwrap();
-            let requires_tls = answer.headers().contains_key("strict-transport-security");
-            assert_eq!((answer.status().as_u16(), requires_tls), expected, "{address}");
-        });
-    }
 }

@@ -1,11 +1,11 @@
 //! Tests of the HTTP listener against an in-memory broker, mostly as tables of requests and expected responses.
 
 mod authentication;
-mod console_pages;
 mod deletion;
 mod endpoints;
 mod fixture;
 mod input;
+mod last_hour;
 mod permission_checks;
 mod placement;
 mod schemas;

@@ -1,5 +1,4 @@
-//! Authorization over HTTP: every route with six roles, attempts to bypass the checks, and the table of routes in
-//! `docs/rights.md`.
+//! Authorization over HTTP: every route with six roles, and attempts to bypass the checks.
 
 use std::collections::BTreeSet;
 
@@ -310,27 +309,4 @@ fn grants_apply_immediately_also_to_partitions_until_revoked() {
         )
         .await;
     });
-}
-
-/// The path of `docs/rights.md`. The test generates the part between the two `routes` markers.
-pub(super) const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/rights.md");
-
-#[test]
-fn the_permissions_page_is_current() {
-    let mut declared = routes().declared();
-    // Both domains require the same permissions.
-    declared.retain(|one| !one.path.starts_with("/admin/v2/non-persistent"));
-    declared.sort_by(|a, b| (&a.path, a.method).cmp(&(&b.path, b.method)));
-    let mut table = "| Method | Path | Required permission |\n|--|--|--|\n".to_owned();
-    for RouteDeclaration { method, path, permission, .. } in &declared {
-        table += &format!("| {} | `{path}` | {permission} |\n", if *method == "*" { "any" } else { method });
-    }
-    let page = std::fs::read_to_string(PAGE).unwrap();
-    let (before, rest) = page.split_once("<!-- routes -->\n").unwrap();
-    let (found, after) = rest.split_once("<!-- end of routes -->").unwrap();
-    if found != table && std::env::var_os("WRITE_DOCS").is_some() {
-        std::fs::write(PAGE, format!("{before}<!-- routes -->\n{table}<!-- end of routes -->{after}")).unwrap();
-        return;
-    }
-    assert!(found == table, "docs/rights.md is out of date: run this test with WRITE_DOCS=1");
 }

@@ -4,17 +4,18 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use admin::reply::{self, Answer, Refusal};
+use admin::{Admin, Authentication, Routes, post};
 use authorization::{Caller, Permission};
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use broker::api::{AuthorizationError, Resource};
+use runtime::clock::unix_ms;
 use serde::Deserialize;
 use serde_json::json;
+use thiserror::Error;
 
-use crate::permission_checks::{Routes, post};
-use crate::producing::now_ms;
-use crate::reply::{self, Answer, Refusal};
-use crate::{Admin, Authentication};
+use crate::Console;
 
 const MAX_ROLE_BYTES: usize = 256;
 
@@ -30,23 +31,24 @@ pub struct TokenIssuing {
     max_seconds: u32,
 }
 
+/// The broker has no key that can sign, or every caller would count as a super-user.
+#[derive(Debug, Error)]
+#[error("consoleJwtMaxSeconds needs authorizationEnabled=true, and AuthenticationProviderToken with a tokenSecretKey")]
+pub struct CannotIssueTokens;
+
 impl TokenIssuing {
     /// Returns `None` if `max_seconds`, the value of `consoleJwtMaxSeconds`, is 0.
-    ///
-    /// # Errors
-    /// The broker has no key that can sign, or every caller would count as a super-user.
     pub fn new(
         max_seconds: u32,
         authentication: Option<&Authentication>,
         is_authorization_enabled: bool,
-    ) -> Result<Option<Self>, &'static str> {
+    ) -> Result<Option<Self>, CannotIssueTokens> {
         match authentication.map(|it| &it.authenticator) {
             _ if max_seconds == 0 => Ok(None),
             Some(authenticator) if authenticator.can_issue_tokens() && is_authorization_enabled => {
                 Ok(Some(Self { authenticator: authenticator.clone(), max_seconds }))
             }
-            _ => Err("consoleJwtMaxSeconds needs authorizationEnabled=true, and AuthenticationProviderToken with a \
-                      tokenSecretKey"),
+            _ => Err(CannotIssueTokens),
         }
     }
 }
@@ -57,7 +59,7 @@ struct Lifetime {
 }
 
 async fn create(State(admin): State<Admin>, Path(role): Path<String>, Query(lifetime): Query<Lifetime>) -> Answer {
-    let Some(TokenIssuing { authenticator, max_seconds }) = &admin.settings().token_issuing else {
+    let Some(TokenIssuing { authenticator, max_seconds }) = &Console::of(&admin).settings.token_issuing else {
         return Err(Refusal::precondition(
             "this broker creates no tokens: use `hulse tokens create`, or set consoleJwtMaxSeconds",
         ));
@@ -80,7 +82,7 @@ async fn create(State(admin): State<Admin>, Path(role): Path<String>, Query(life
         let reason = format!("`{role}` is a super-user or a proxy: create its token with `hulse tokens create`");
         return Err(Refusal::new(StatusCode::FORBIDDEN, reason));
     }
-    let expires = now_ms() / 1000 + seconds;
+    let expires = unix_ms() / 1000 + seconds;
     let token = authenticator
         .issue_token(&role, UNIX_EPOCH + Duration::from_secs(expires))
         .map_err(|error| invalid(error.to_string()))?;

@@ -7,23 +7,21 @@ mod rules;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use admin::reply::{self, Answer, Refusal};
+use admin::{Admin, HttpPeerBrokers, Routes, get, in_time};
 use authorization::Permission;
 use axum::extract::State;
 use broker::BrokerError;
 use broker::api::{PeerBrokers as _, peer_url};
 use futures_util::future::join_all;
+use runtime::clock::unix_ms;
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::rules::OpenAlerts;
 use crate::bookie_figures::{self, Figures};
-use crate::message_traces::in_time;
-use crate::peer_brokers::HttpPeerBrokers;
-use crate::permission_checks::{Routes, get};
-use crate::producing::now_ms;
-use crate::reply::{self, Answer, Refusal};
-use crate::{Admin, topic_list};
+use crate::{Console, topic_list};
 
 /// All callers get the same report for this long, so that more of them cause no more work.
 const SHARED_FOR: Duration = Duration::from_secs(4);
@@ -53,7 +51,7 @@ struct Report {
 }
 
 async fn alerts(State(admin): State<Admin>) -> Answer {
-    let mut last = admin.inner.alerts.0.lock().await;
+    let mut last = Console::of(&admin).alerts.0.lock().await;
     if let Some((_, report)) = last.as_ref().filter(|(made_at, _)| made_at.elapsed() < SHARED_FOR) {
         return reply::json(report);
     }
@@ -67,7 +65,7 @@ impl Report {
     async fn collect(admin: &Admin, earlier: Option<(Duration, &BTreeMap<String, Figures>)>) -> Result<Self, Refusal> {
         let broker = &admin.broker;
         let (of_topics, own_health, others, states, figures, lacking) = tokio::join!(
-            topic_list::alerts(admin, now_ms().saturating_sub(SHARED_FOR.as_millis() as u64)),
+            topic_list::alerts(admin, unix_ms().saturating_sub(SHARED_FOR.as_millis() as u64)),
             in_time(broker.check_metadata()),
             ping_other_brokers(admin),
             in_time(bookie_figures::states_of_all(admin)),

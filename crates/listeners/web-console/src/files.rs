@@ -1,5 +1,4 @@
-//! Serves the files of the web console, which are embedded from the crate's `console` directory, and enforces its
-//! read-only mode.
+//! Serves the files of the web console, which are embedded from the crate's `assets` directory.
 //!
 //! The files are public and are served before authentication, so that the sign-in form can be shown. They contain no
 //! data: the pages call the ordinary REST API with the user's credentials.
@@ -7,6 +6,7 @@
 use std::io::Write as _;
 use std::sync::OnceLock;
 
+use admin::Admin;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
@@ -15,8 +15,7 @@ use flate2::write::GzEncoder;
 use flate2::{Compression, Crc};
 use http_server::PeerInfo;
 
-use crate::reply::Refusal;
-use crate::{Admin, console_session, sql};
+use crate::Console;
 
 /// Allows only the console's own files and requests to its own origin, and forbids HTML from strings.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -26,7 +25,7 @@ const LOCAL_ONLY: &str = "This broker has no authentication, so its console open
     through a forwarded port. Enable authentication, or set consoleOpenToEveryone=true.\n";
 
 macro_rules! files {
-    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../console/", $name)))),*] };
+    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../assets/", $name)))),*] };
 }
 
 /// The name and content of each file.
@@ -69,7 +68,7 @@ pub(crate) async fn serve_files(State(admin): State<Admin>, request: Request, ne
     };
     let peer = request.extensions().get::<PeerInfo>();
     let remote = peer.filter(|peer| !peer.address.ip().to_canonical().is_loopback());
-    if remote.is_some() && admin.settings().is_console_local_only {
+    if remote.is_some() && Console::of(&admin).settings.is_local_only {
         return (StatusCode::FORBIDDEN, LOCAL_ONLY).into_response();
     }
     let mut response = file(index, request.headers());
@@ -106,20 +105,6 @@ fn file(index: usize, request_headers: &HeaderMap) -> Response {
     } else {
         (headers, content).into_response()
     }
-}
-
-/// Middleware that refuses every change from a browser if the console is read-only.
-///
-/// A browser adds the header `Origin` to each request that is not a GET or HEAD, and no script can remove it. The tools
-/// and other brokers do not send it.
-pub(crate) async fn refuse_changes(State(admin): State<Admin>, request: Request, next: Next) -> Response {
-    // A statement of the query page is posted, but can only read. Signing in and out changes only the browser.
-    let is_change = !request.method().is_safe() && ![sql::ROOT, console_session::PATH].contains(&request.uri().path());
-    if admin.settings().is_console_read_only && is_change && request.headers().contains_key(header::ORIGIN) {
-        let reason = "the console is read-only (consoleReadOnly=true): make the change with `hulse admin`";
-        return Refusal::new(StatusCode::FORBIDDEN, reason).into_response();
-    }
-    next.run(request).await
 }
 
 /// Returns an index of [`FILES`]. The path has already lost its trailing slash.

@@ -8,6 +8,8 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use admin::reply::{self, Answer, Refusal};
+use admin::{Admin, Routes, get, in_time, namespace_in_path};
 use authorization::{NamespaceOperation, Permission};
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
@@ -15,16 +17,12 @@ use broker::BrokerError;
 use broker::api::{Domain, NamespaceName, TopicBatch, TopicName, TopicsMode, is_system};
 use broker::stats::TopicSummary;
 use futures_util::{StreamExt as _, stream};
-use runtime::HashMap;
+use runtime::{HashMap, clock};
 use serde::{Deserialize, Serialize};
 
 use self::snapshots::{Snapshot, Snapshots};
+use crate::Console;
 use crate::alerts::OpenAlerts;
-use crate::message_traces::in_time;
-use crate::permission_checks::{Routes, get};
-use crate::producing::now_ms;
-use crate::reply::{self, Answer, Refusal};
-use crate::{Admin, path};
 
 const MAX_PAGE: usize = 100;
 
@@ -143,9 +141,9 @@ async fn of_namespace(
     Path((tenant, namespace)): Path<(String, String)>,
     Query(query): Query<PageQuery>,
 ) -> Answer {
-    let namespace = path::namespace(&tenant, &namespace)?;
+    let namespace = namespace_in_path(&tenant, &namespace)?;
     let collect = NamespaceTopics::collect(&admin, &namespace, query.time);
-    let topics = admin.inner.topic_snapshots.namespaces.get(namespace.as_str(), query.time, collect).await?;
+    let topics = Console::of(&admin).topic_snapshots.namespaces.get(namespace.as_str(), query.time, collect).await?;
     let not_loaded = TopicSummary::default();
     let plain = topics.plain.iter().map(|(name, index)| {
         let figures = index.map_or(&not_loaded, |index| &topics.loaded.topics[index].1);
@@ -186,7 +184,7 @@ async fn add_owners(admin: &Admin, rows: &mut [ShownRow<'_>]) -> Result<(), Brok
 impl LoadedTopics {
     async fn get(admin: &Admin, accepted_ms: Option<u64>) -> Result<Arc<Self>, Refusal> {
         let collect = async {
-            let (unix_ms, batches) = (now_ms(), admin.broker.stats_collector().open_topics().await);
+            let (unix_ms, batches) = (clock::unix_ms(), admin.broker.stats_collector().open_topics().await);
             let mut topics = Vec::with_capacity(batches.iter().map(|batch| batch.count()).sum());
             let asking =
                 stream::iter(interleaved(batches)).map(|batch| admin.broker.stats_collector().summaries_of(batch));
@@ -200,7 +198,7 @@ impl LoadedTopics {
             }
             Ok(Self { unix_ms, topics, alerts })
         };
-        admin.inner.topic_snapshots.loaded.get("", accepted_ms, collect).await
+        Console::of(admin).topic_snapshots.loaded.get("", accepted_ms, collect).await
     }
 }
 

@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn names_and_thresholds_are_those_of_the_rules_for_prometheus() {
         let read = |path: &str| std::fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
-        let (yaml, page) = (read("../../../packaging/helm/monitoring/alerts.yaml"), read("console/health.js"));
+        let (yaml, page) = (read("../../../packaging/helm/monitoring/alerts.yaml"), read("assets/health.js"));
         let yaml = yaml.replace("20 * 2^30", &(20.0 * GIB).to_string()).replace("5 * 2^30", &(5.0 * GIB).to_string());
         for rule in ALL {
             assert!(page.contains(&format!("{}:", rule.name)), "the console does not describe {}", rule.name);

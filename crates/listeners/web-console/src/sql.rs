@@ -5,6 +5,8 @@
 use std::io;
 use std::time::Duration;
 
+use admin::reply::{self, Answer, Refusal};
+use admin::{Admin, Body, Routes, Viewed, bearer_token, get};
 use authorization::Permission;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -13,17 +15,13 @@ use bytes::{Buf as _, Bytes};
 use runtime::net::TcpStream;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use thiserror::Error;
 use tls::rustls::pki_types::ServerName;
-use tls::{ClientSettings, ClientTls};
+use tls::{ClientSettings, ClientTls, TlsError};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::sync::Semaphore;
 
-use crate::Admin;
-use crate::authentication::bearer_token;
-use crate::message_views::Viewed;
-use crate::permission_checks::{Routes, get};
-use crate::reply::{self, Answer, Refusal};
-use crate::request::Body;
+use crate::Console;
 
 pub(crate) const ROOT: &str = "/admin/v2/sql";
 
@@ -56,6 +54,17 @@ pub struct SqlService {
     tls: Option<(ClientTls, ServerName<'static>)>,
 }
 
+/// The reason why the keys name no usable SQL server.
+#[derive(Debug, Error)]
+pub enum SqlServiceError {
+    #[error("sqlServiceTrustCertsFilePath needs an sqlServiceUrl that ends with ?sslmode=verify-full")]
+    CertificatesWithoutTls,
+    #[error("sqlServiceUrl must be postgresql://HOST:PORT, followed by ?sslmode=verify-full for TLS")]
+    InvalidUrl,
+    #[error("cannot set up TLS to the SQL server")]
+    Tls(#[from] TlsError),
+}
+
 #[derive(Deserialize)]
 struct Statement {
     sql: String,
@@ -81,12 +90,12 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn is_configured(State(admin): State<Admin>) -> Answer {
-    reply::json(json!({"configured": admin.settings().sql.is_some()}))
+    reply::json(json!({"configured": Console::of(&admin).settings.sql.is_some()}))
 }
 
 async fn run(State(admin): State<Admin>, headers: HeaderMap, body: Body) -> Answer {
     let unset = || Refusal::precondition("no SQL server is configured: run `hulse sql serve`, and set sqlServiceUrl");
-    let service = admin.settings().sql.as_ref().ok_or_else(unset)?;
+    let service = Console::of(&admin).settings.sql.as_ref().ok_or_else(unset)?;
     let Statement { sql } = body.required("statement")?;
     if sql.contains('\0') {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "a statement cannot contain the character NUL"));
@@ -112,26 +121,20 @@ async fn run(State(admin): State<Admin>, headers: HeaderMap, body: Body) -> Answ
 
 impl SqlService {
     /// Reads the values of `sqlServiceUrl` and `sqlServiceTrustCertsFilePath`.
-    ///
-    /// # Errors
-    /// The URL is invalid, or the certificates cannot be read.
-    pub fn new(url: &str, trusted: &str) -> Result<Option<Self>, String> {
+    pub fn new(url: &str, trusted: &str) -> Result<Option<Self>, SqlServiceError> {
         let plain = url.strip_suffix("?sslmode=verify-full");
         if plain.is_none() && !trusted.is_empty() {
-            return Err(
-                "sqlServiceTrustCertsFilePath needs an sqlServiceUrl that ends with ?sslmode=verify-full".into()
-            );
+            return Err(SqlServiceError::CertificatesWithoutTls);
         }
         if url.is_empty() {
             return Ok(None);
         }
-        let invalid = || "sqlServiceUrl must be postgresql://HOST:PORT, followed by ?sslmode=verify-full for TLS";
+        let invalid = || SqlServiceError::InvalidUrl;
         let address = plain.unwrap_or(url).strip_prefix("postgresql://").ok_or_else(invalid)?.trim_end_matches('/');
         let (host, _) = address.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).ok_or_else(invalid)?;
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| invalid())?;
         let settings = ClientSettings { trusted: (!trusted.is_empty()).then(|| trusted.into()), ..Default::default() };
-        let tls = plain.map(|_| ClientTls::new(settings)).transpose();
-        let tls = tls.map_err(|error| format!("cannot set up TLS to the SQL server: {error}"))?;
+        let tls = plain.map(|_| ClientTls::new(settings)).transpose()?;
         Ok(Some(SqlService { address: address.to_owned(), tls: tls.map(|tls| (tls, name)) }))
     }
 

@@ -7,17 +7,15 @@
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use admin::reply::{self, Answer, Refusal};
+use admin::{Routes, VIEWS_TARGET, get};
 use authorization::Permission;
 use axum::extract::Query;
 use axum::http::StatusCode;
+use runtime::clock::unix_ms;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tracing::Level;
-
-use crate::message_views;
-use crate::permission_checks::{Routes, get};
-use crate::producing::now_ms;
-use crate::reply::{self, Answer, Refusal};
 
 const MAX_LINES: usize = 5000;
 
@@ -32,10 +30,10 @@ static VIEWS: Mutex<Ring> = Mutex::new(Ring::new());
 
 /// Keeps a line of the log, whose message is the field `message`. The caller has escaped and shortened the values.
 pub fn keep_log_line(level: Level, target: &str, fields: &[(&str, String)]) {
-    let encoded = serde_json::to_vec(&(now_ms(), target, fields)).expect("numbers and strings always encode");
+    let encoded = serde_json::to_vec(&(unix_ms(), target, fields)).expect("numbers and strings always encode");
     let ring = match target {
         "audit" => &AUDIT,
-        message_views::TARGET => &VIEWS,
+        VIEWS_TARGET => &VIEWS,
         _ => &LOG,
     };
     lock(ring).push(level, &encoded);
@@ -178,7 +176,7 @@ impl Line {
             serde_json::from_slice(encoded).expect("`keep_log_line` has encoded it");
         let mut fields: Map<String, Value> = fields.into_iter().collect();
         let message = fields.remove("message").as_ref().and_then(Value::as_str).unwrap_or_default().to_owned();
-        let is_audit = ["audit", message_views::TARGET].contains(&target.as_str());
+        let is_audit = ["audit", VIEWS_TARGET].contains(&target.as_str());
         let result = is_audit.then(|| match fields.get("status").and_then(Value::as_str) {
             Some("401" | "403") => Outcome::Denied,
             Some(status) if status.starts_with(['4', '5']) => Outcome::Failed,

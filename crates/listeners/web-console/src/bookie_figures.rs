@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use admin::reply::{self, Answer};
+use admin::{Admin, NODE_LIMITS, Routes, get, in_time};
 use authorization::Permission;
 use axum::extract::State;
 use broker::api::ErrorChain;
@@ -10,11 +12,6 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use serde_json::json;
 use telemetry::Page;
-
-use crate::Admin;
-use crate::message_traces::{LIMITS, in_time};
-use crate::permission_checks::{Routes, get};
-use crate::reply::{self, Answer};
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -72,7 +69,7 @@ pub(crate) async fn states_of_all(admin: &Admin) -> Result<BTreeMap<String, &'st
 pub(crate) async fn figures_of_running(admin: &Admin) -> Result<BTreeMap<String, Figures>, BrokerError> {
     if let [own] = &admin.settings().bookies[..] {
         let mut page = Page::default();
-        page.samples(&(admin.inner.samples)());
+        page.samples(&admin.samples());
         return Ok([(own.clone(), Figures::of(page.text()))].into());
     }
     let (writable, read_only) = in_time(admin.broker.bookie_cluster().running_bookies()).await?;
@@ -97,7 +94,7 @@ pub(crate) async fn under_replicated_ledgers(admin: &Admin) -> Result<usize, Bro
 async fn ask(admin: &Admin, id: &str) -> Result<Figures, BrokerError> {
     let url = format!("{}/metrics", admin.broker.bookie_cluster().bookie_admin_url(id).await?);
     let failed = |reason| BrokerError::new(BrokerErrorKind::ServiceNotReady, reason);
-    match http_client::send(http_client::Request::get(&url), LIMITS, None).await {
+    match http_client::send(http_client::Request::get(&url), NODE_LIMITS, None).await {
         Ok(response) if response.status.is_success() => Ok(Figures::of(&String::from_utf8_lossy(&response.body))),
         Ok(response) => Err(failed(format!("{url} responded with status {}", response.status))),
         Err(error) => Err(failed(ErrorChain(&error).to_string())),

@@ -10,6 +10,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use admin::reply::{self, Answer, Refusal};
+use admin::{AUTHENTICATION_METHOD, Routes, bearer_token, post, unauthorized};
 use authentication::Identity;
 use authorization::Permission;
 use axum::extract::{Query, Request};
@@ -21,13 +23,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use flate2::Crc;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
+use runtime::clock::unix_ms;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-
-use crate::authentication::{METHOD, bearer_token, unauthorized};
-use crate::permission_checks::{Routes, post};
-use crate::producing::now_ms;
-use crate::reply::{self, Answer, Refusal};
 
 pub(crate) const PATH: &str = "/admin/v2/console/session";
 /// The header with the encrypted token. The console sends it with every request, with the value [`SIGNED_OUT`] if it has
@@ -111,7 +109,7 @@ async fn sign_in(request: Request) -> Answer {
                       must pass on";
         return Err(Refusal::new(StatusCode::BAD_REQUEST, reason));
     };
-    let now = Duration::from_millis(now_ms());
+    let now = Duration::from_millis(unix_ms());
     let token_end = request.extensions().get::<Identity>().and_then(|identity| identity.expires);
     let token_lifetime = token_end.map(|end| end.duration_since(UNIX_EPOCH + now).unwrap_or_default());
     let lifetime = token_lifetime.map_or(MAX_LIFETIME, |lifetime| lifetime.min(MAX_LIFETIME));
@@ -130,7 +128,7 @@ async fn sign_out(headers: HeaderMap) -> Answer {
 /// Middleware that replaces a session by its token, and keeps the responses to the console out of caches.
 pub(crate) async fn resume(mut request: Request, next: Next) -> Response {
     let is_from_console = request.headers().contains_key(CSRF);
-    let mut response = match put_token(&mut request, now_ms()) {
+    let mut response = match put_token(&mut request, unix_ms()) {
         Ok(()) => next.run(request).await,
         Err(SessionError::Ended) => unauthorized(),
         Err(SessionError::Foreign) => {
@@ -194,7 +192,7 @@ fn put_token(request: &mut Request, now_ms: u64) -> Result<(), SessionError> {
     let headers = request.headers_mut();
     headers.insert(header::AUTHORIZATION, bearer);
     // Otherwise a token that is no longer valid would get the anonymous role.
-    headers.insert(METHOD, HeaderValue::from_static("token"));
+    headers.insert(AUTHENTICATION_METHOD, HeaderValue::from_static("token"));
     Ok(())
 }
 

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use admin::reply::{self, Answer};
+use admin::{Admin, Routes, get};
 use authorization::Permission;
 use axum::extract::{Query, State};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use telemetry::{LatencyCounts, Sample};
 
-use crate::Admin;
-use crate::permission_checks::{Routes, get};
-use crate::reply::{self, Answer};
+use crate::Console;
 
 const MAX_GROUP_ROWS: usize = 100;
 
@@ -39,12 +39,12 @@ struct GroupLag {
 
 /// Tells the pages what they may offer.
 async fn settings(State(admin): State<Admin>) -> Answer {
-    let settings = admin.settings();
+    let settings = &Console::of(&admin).settings;
     reply::json(json!({
-        "readOnly": settings.is_console_read_only,
+        "readOnly": settings.is_read_only,
         "sql": settings.sql.is_some(),
-        "hidesPayloads": settings.are_console_payloads_hidden,
-        "maskedFields": settings.console_masked_fields,
+        "hidesPayloads": settings.are_payloads_hidden,
+        "maskedFields": settings.masked_fields,
     }))
 }
 
@@ -61,7 +61,7 @@ async fn kafka_groups(State(admin): State<Admin>, Query(query): Query<GroupQuery
         sample.name == "kop_server_GROUP_LAG" && sample.labels.iter().any(matches)
     };
     let row = |sample: Sample| GroupLag { names: sample.labels.into_iter().collect(), lag: sample.value as u64 };
-    let mut rows: Vec<GroupLag> = (admin.inner.samples)().into_iter().filter(is_wanted).map(row).collect();
+    let mut rows: Vec<GroupLag> = admin.samples().into_iter().filter(is_wanted).map(row).collect();
     let count = rows.len();
     rows.sort_unstable_by(|one, other| other.lag.cmp(&one.lag).then_with(|| one.names.cmp(&other.names)));
     rows.truncate(MAX_GROUP_ROWS);

@@ -1,0 +1,117 @@
+//! The web console: its files, its sessions, and the endpoints that exist only for its pages, such as alerts, the list of
+//! topics and the SQL client.
+//!
+//! `admin` mounts it as an [`Extension`], and knows nothing else of it. The pages are plain ES modules in `assets`. For
+//! everything that Pulsar's REST API offers they call that API, with the user's rights.
+//!
+//! Read first: [`Console`], then `assets/app.js`. The `tests` module sends requests to an in-memory broker, and
+//! `tests/e2e/console` drives the pages in a browser.
+//!
+//! # Invariants
+//!
+//! - Only the files are served without authentication, and they contain no data.
+//! - Every route declares the permission that it requires, and `admin` checks it.
+//! - While no page is open, the console has no task and collects nothing but the newest log lines.
+//!
+//! | To change | start in |
+//! |---|---|
+//! | a page | `assets/app.js`; a new file must be listed in `files` |
+//! | signing in | `session` |
+//! | the read-only mode, and hidden payloads | `restrictions` |
+//! | an alert | `alerts::rules` |
+//! | the statements of the query page | `sql` |
+//! | the log lines and audit records that are kept | `recent_log` |
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
+mod alerts;
+mod bookie_figures;
+mod figures;
+mod files;
+#[doc(hidden)]
+pub mod fuzz;
+mod recent_log;
+mod restrictions;
+mod session;
+mod sql;
+#[cfg(test)]
+mod tests;
+mod tokens;
+mod topic_list;
+
+use admin::reply::Refusal;
+use admin::{Admin, Extension, Routes};
+use axum::extract::Request;
+use axum::{Router, middleware};
+
+pub use self::recent_log::keep_log_line;
+pub use self::sql::{SqlService, SqlServiceError};
+pub use self::tokens::{CannotIssueTokens, TokenIssuing};
+
+/// The web console of one broker. Mount it with [`Admin::with_extension`].
+pub struct Console {
+    settings: Settings,
+    topic_snapshots: topic_list::SharedSnapshots,
+    alerts: alerts::SharedReport,
+}
+
+/// The settings of the console. Each field names its configuration key.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// The server that runs the queries (`sqlServiceUrl`).
+    pub sql: Option<SqlService>,
+    /// Whether changes from browsers are refused (`consoleReadOnly`).
+    pub is_read_only: bool,
+    /// Whether the files are served only over the loopback interface (`consoleOpenToEveryone`).
+    pub is_local_only: bool,
+    /// `None` if super-users cannot create tokens (`consoleJwtMaxSeconds`).
+    pub token_issuing: Option<TokenIssuing>,
+    /// Whether the content of messages is refused to the console (`consoleHidePayloads`).
+    pub are_payloads_hidden: bool,
+    /// The names whose values the pages mask, separated by commas (`consoleMaskedFields`).
+    pub masked_fields: String,
+}
+
+impl Console {
+    pub fn new(settings: Settings) -> Self {
+        Self { settings, topic_snapshots: Default::default(), alerts: Default::default() }
+    }
+
+    fn of(admin: &Admin) -> &Self {
+        admin.extension().expect("the console's handlers run only in a listener that has mounted it")
+    }
+}
+
+impl Extension for Console {
+    fn routes(&self) -> Routes {
+        Routes::new()
+            .nest("/admin/v2/topic-list", topic_list::routes())
+            .nest(sql::ROOT, sql::routes())
+            .merge(figures::routes())
+            .merge(session::routes())
+            .merge(bookie_figures::routes())
+            .merge(alerts::routes())
+            .merge(recent_log::routes())
+            .merge(tokens::routes())
+    }
+
+    fn before_authentication(&self, admin: &Admin, router: Router) -> Router {
+        // The layer that is added last sees a request first.
+        router
+            .layer(middleware::from_fn(session::resume))
+            .layer(middleware::from_fn_with_state(admin.clone(), files::serve_files))
+    }
+
+    fn after_authentication(&self, admin: &Admin, router: Router) -> Router {
+        router.layer(middleware::from_fn_with_state(admin.clone(), restrictions::refuse_changes))
+    }
+
+    /// A statement is posted, but only reads. It is logged as a view of messages.
+    fn only_reads(&self, request: &Request) -> bool {
+        request.uri().path() == sql::ROOT
+    }
+
+    fn judge_view(&self, request: &Request) -> Option<Result<(), Refusal>> {
+        restrictions::judge_view(&self.settings, request)
+    }
+}
