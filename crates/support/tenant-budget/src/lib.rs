@@ -11,6 +11,7 @@
 //!
 //! - The amount in use is the sum of the charges that exist.
 //! - Only a forced charge exceeds a share. Nothing is ever taken back: an account over its share just cannot grow.
+//! - Other accounts lose no more room to a forced charge than a regular one could have taken from them, except in a count.
 
 mod coarse;
 #[cfg(test)]
@@ -82,6 +83,8 @@ struct Budget {
 #[derive(Debug, Default)]
 struct Usage {
     total: usize,
+    /// The part of `total` that counts against other accounts; see [`Budget::counted`].
+    counted: usize,
     /// The amounts of each tenant that has any, indexed by [`Purpose`].
     tenants: HashMap<Arc<str>, [usize; PURPOSES]>,
 }
@@ -166,23 +169,41 @@ impl Account {
 
     fn room_in(&self, usage: &Usage) -> usize {
         let AccountKey { budget, tenant, purpose } = &*self.0;
-        let amounts = usage.tenants.get(tenant).copied().unwrap_or_default();
+        let amounts = usage.tenants.get(tenant).map_or([0; PURPOSES], |amounts| budget.counted(amounts));
         let (of_tenant, of_purpose) = (amounts.iter().sum::<usize>(), amounts[*purpose as usize]);
-        let left_by_tenants = budget.limit.saturating_sub(usage.total - of_tenant);
-        let left_by_purposes = (left_by_tenants - left_by_tenants / 10).saturating_sub(of_tenant - of_purpose);
-        let held_back = if *purpose == Purpose::Count { 0 } else { left_by_purposes / 4 };
-        (left_by_purposes - held_back).saturating_sub(of_purpose)
+        let left_by_tenants = budget.limit.saturating_sub(usage.counted - of_tenant);
+        let left_by_purposes = share_of_tenant(left_by_tenants).saturating_sub(of_tenant - of_purpose);
+        let share = if *purpose == Purpose::Count { left_by_purposes } else { share_of_purpose(left_by_purposes) };
+        share.saturating_sub(of_purpose)
     }
 
     fn replace(&self, usage: &mut Usage, old: usize, new: usize) {
-        let AccountKey { tenant, purpose, .. } = &*self.0;
-        let amounts = usage.tenants.entry(tenant.clone()).or_default();
-        amounts[*purpose as usize] = amounts[*purpose as usize] - old + new;
+        let AccountKey { budget, tenant, purpose } = &*self.0;
+        let (amounts, at) = (usage.tenants.entry(tenant.clone()).or_default(), *purpose as usize);
+        usage.counted -= budget.counted(amounts)[at];
+        amounts[at] = amounts[at] - old + new;
+        usage.counted += budget.counted(amounts)[at];
         if *amounts == [0; PURPOSES] {
             usage.tenants.remove(tenant);
         }
         usage.total = usage.total - old + new;
     }
+}
+
+impl Budget {
+    /// Cuts a tenant's amounts to the largest share, so that replaying more than that locks nobody else out.
+    fn counted(&self, amounts: &[usize; PURPOSES]) -> [usize; PURPOSES] {
+        let largest = share_of_purpose(share_of_tenant(self.limit));
+        std::array::from_fn(|at| if at == Purpose::Count as usize { amounts[at] } else { amounts[at].min(largest) })
+    }
+}
+
+fn share_of_tenant(left: usize) -> usize {
+    left - left / 10
+}
+
+fn share_of_purpose(left: usize) -> usize {
+    left - left / 4
 }
 
 impl Charge {

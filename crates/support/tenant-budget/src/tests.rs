@@ -33,11 +33,11 @@ fn a_purpose_leaves_room_for_the_other_purposes_of_its_tenant() {
 }
 
 #[test]
-fn a_forced_charge_exceeds_the_limit_and_can_still_shrink() {
+fn a_forced_charge_exceeds_the_limit_but_leaves_room_for_others() {
     let budget = TenantBudget::new("the limit", 100);
     let mut replayed = budget.account("a", Stored).force_charge(150);
     assert_eq!(replayed.try_grow(1).unwrap_err().to_string(), "tenant `a` has used up its share of the limit");
-    assert_eq!(budget.account("b", Stored).room(), 0);
+    assert_eq!((budget.account("b", Stored).room(), budget.account("a", Connections).room()), (22, 17));
     replayed.try_resize(120).unwrap();
     assert_eq!(budget.used_by_tenant(), [("a".into(), 120)]);
 }
