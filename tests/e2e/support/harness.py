@@ -1,8 +1,12 @@
 """The harness for clusters, and the directories that tests read. `pytest.ini` loads this module as a plugin."""
 
 import contextlib
+import ctypes
 import itertools
 import pathlib
+import shutil
+import subprocess
+import sys
 
 import pytest
 
@@ -14,6 +18,7 @@ from hulse import HERE  # noqa: E402
 
 E2E = pathlib.Path(__file__).resolve().parents[1]
 ROOT = E2E.parents[1]
+CLONE_NEWNET = 0x40000000
 
 
 @contextlib.contextmanager
@@ -39,3 +44,24 @@ def start_cluster(tmp_path):
     folders = (tmp_path / f"cluster{number}" for number in itertools.count())
     with contextlib.ExitStack() as cleanup:
         yield lambda **options: cleanup.enter_context(running_cluster(next(folders), **options))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def private_network(request):
+    """Runs the modules that add network interfaces in a network namespace of their own.
+
+    Chromium cancels its open requests when an interface of the machine changes, which would fail the console's tests.
+    """
+    if sys.platform != "linux" or not hasattr(request.module, "Network") or not shutil.which("ip"):
+        yield
+        return
+    libc = ctypes.CDLL(None)
+    with open("/proc/thread-self/ns/net") as former:
+        # Without this right, the module cannot add interfaces either.
+        is_private = libc.unshare(CLONE_NEWNET) == 0
+        try:
+            if is_private:
+                subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+            yield
+        finally:
+            assert not is_private or libc.setns(former.fileno(), CLONE_NEWNET) == 0
