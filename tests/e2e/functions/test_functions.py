@@ -252,6 +252,7 @@ def test_the_worker_is_off_or_refuses_browsers_where_it_has_no_authentication(co
 def test_localrun(configured, tmp_path):
     server = configured("-nfw")
     arguments = [*Functions(server, tmp_path).up("--subs-position", "Earliest", "--broker-service-url", server.url)[1:]]
+    arguments += ["--max-message-retries", "1", "--dead-letter-topic", "dead"]
     environment = os.environ | {"PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
     client = pulsar.Client(server.url)
     results = client.subscribe("out", "s")
@@ -266,6 +267,7 @@ def test_localrun(configured, tmp_path):
             )
             client.create_producer("in").send(b"hi")
             assert results.receive(60_000).data() == b"HI"
+            assert server.get("/admin/v2/persistent/public/default/dead/subscriptions") == ["dead-letters"]
         finally:
             running.terminate()
             client.close()

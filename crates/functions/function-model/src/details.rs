@@ -52,6 +52,19 @@ impl FunctionDetails {
         Some(if named.is_empty() { format!("{}-{}-DLQ", input.as_str(), self.subscription()) } else { named.clone() })
     }
 
+    /// The dead letter topics on which whoever starts an instance creates a subscription, so that the broker keeps their
+    /// messages. A native sink creates its own.
+    pub fn dead_letter_topics_to_keep(&self) -> Vec<TopicName> {
+        let is_named = self.retry_details.as_ref().is_some_and(|retry| !retry.dead_letter_topic.is_empty());
+        let inputs =
+            self.inputs().filter(|(_, is_pattern)| self.native_connector().is_none() && (is_named || !is_pattern));
+        let names = inputs.filter_map(|(input, _)| self.dead_letter_topic(&TopicName::parse(input).ok()?));
+        let mut topics: Vec<_> =
+            names.flat_map(|name| TopicName::parse(&name)).filter(TopicName::is_persistent).collect();
+        topics.dedup();
+        topics
+    }
+
     /// The number of instances.
     pub fn instance_count(&self) -> u32 {
         self.parallelism.clamp(0, MAX_PARALLELISM).unsigned_abs()

@@ -6,14 +6,13 @@
 use authorization::{DEAD_LETTER_SUBSCRIPTION, Permission, TopicOperation};
 use broker::api::Resource;
 use pulsar_proto::TopicName;
-use runtime::HashSet;
 use tracing::warn;
 
 use crate::api::topics::from_earliest;
 use crate::http::topic_path;
 use crate::logs::Function;
 use crate::refusal::Refusal;
-use crate::{Worker, creator, rights};
+use crate::{Worker, creator};
 
 impl Worker {
     /// Creates the subscription on each dead letter topic. What a broker refuses for good is only logged.
@@ -21,15 +20,7 @@ impl Worker {
     /// # Errors
     /// A broker has failed, and the instance must not start yet.
     pub(crate) async fn keep_dead_letters(&self, function: &Function) -> Result<(), Refusal> {
-        let details = &function.details;
-        let is_named = details.retry_details.as_ref().is_some_and(|retry| !retry.dead_letter_topic.is_empty());
-        let mut seen = HashSet::default();
-        for (input, is_pattern) in details.inputs().filter(|_| details.native_connector().is_none()) {
-            let name = details.dead_letter_topic(&rights::topic(input)?).filter(|_| is_named || !is_pattern);
-            let Some(topic) = name.as_deref().map(rights::topic).transpose()? else { continue };
-            if !topic.is_persistent() || !seen.insert(topic.clone()) {
-                continue;
-            }
+        for topic in function.details.dead_letter_topics_to_keep() {
             match self.subscribe_to_dead_letters(function, &topic).await {
                 Err(Refusal { status, reason }) if status.is_client_error() => warn!(
                     function = %function.name,

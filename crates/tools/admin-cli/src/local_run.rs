@@ -4,14 +4,19 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use client::{Client, ClientConf, ConsumerOptions, InitialPosition, OpenError, ServiceUrl, SubscriptionType};
 use function_model::proto::FunctionDetails;
 use function_runtime::{Authentication, BrokerAccess, Code, InstanceSpec, Isolation, Settings, StateStore, Supervisor};
+use pulsar_proto::proto::ServerError;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::command_line::Invocation;
 use crate::failure::Failure;
 use crate::functions::usage;
+
+/// The name that the worker gives this subscription.
+const DEAD_LETTER_SUBSCRIPTION: &str = "dead-letters";
 
 /// Returns the absolute path of a file that is given by name or as a `file://` URL.
 pub(crate) fn file(given: &str) -> Result<PathBuf, Failure> {
@@ -62,8 +67,55 @@ fn broker_access(invocation: &Invocation) -> BrokerAccess {
     }
 }
 
+/// Creates the subscriptions that keep dead letters, as a worker would. It waits while the broker is unavailable.
+async fn keep_dead_letters(spec: &InstanceSpec) -> Result<(), Box<dyn std::error::Error>> {
+    for topic in spec.details.dead_letter_topics_to_keep() {
+        let client = client_for(&spec.broker)?;
+        let options = ConsumerOptions {
+            subscription_type: SubscriptionType::Shared,
+            initial_position: InitialPosition::Earliest,
+            defers_prefetch: true,
+            ..ConsumerOptions::default()
+        };
+        loop {
+            match client.subscribe(&[topic.to_string()], DEAD_LETTER_SUBSCRIPTION, options.clone()).await {
+                Ok(consumer) => break consumer.close().await,
+                // Somebody is reading the subscription.
+                Err(error) if error.code() == Some(ServerError::ConsumerBusy) => break,
+                Err(OpenError::Request { source, .. }) if source.is_transient() => {
+                    cli_tools::print_error(&format!("waiting for {topic}: {}", cli_tools::chain(&source)));
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        client.close().await;
+    }
+    Ok(())
+}
+
+fn client_for(broker: &BrokerAccess) -> Result<Client, Box<dyn std::error::Error>> {
+    let mut conf = ClientConf::default();
+    if let Authentication::Plugin { name, parameters } = &broker.authentication {
+        conf.set("authPlugin", Some(name.clone()));
+        conf.set("authParams", Some(parameters.clone()));
+    }
+    conf.set("tlsTrustCertsFilePath", broker.tls_trust_certs.as_ref().map(|path| path.display().to_string()));
+    conf.set("tlsAllowInsecureConnection", Some(broker.tls_allow_insecure.to_string()));
+    conf.set("tlsEnableHostnameVerification", Some(broker.tls_verify_hostname.to_string()));
+    let url: ServiceUrl = broker.service_url.parse()?;
+    let options = conf.options(&url)?;
+    Ok(Client::new(url, options))
+}
+
 async fn supervise(supervisor: &Supervisor, spec: InstanceSpec, offset: i32) -> Result<(), Failure> {
     supervisor.check(&spec.details, &spec.code).await.map_err(|error| Failure::Failed(error.to_string()))?;
+    if let Err(error) = keep_dead_letters(&spec).await {
+        let cause = cli_tools::chain(&*error);
+        cli_tools::print_error(&format!(
+            "create a subscription on the dead letter topic to keep its messages: {cause}"
+        ));
+    }
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::Start)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(Failure::Start)?;
     let start = |id: i32| {

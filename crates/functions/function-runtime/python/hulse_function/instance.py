@@ -28,7 +28,7 @@ from . import codecs
 from .context import Context
 from .control import Control
 from .loading import SetupError, load_function
-from .outputs import Deduplicated, LogTopic, Pending, PrintToLog, Redeliveries, keep_dead_letters, producer_options
+from .outputs import Deduplicated, LogTopic, Pending, PrintToLog, Redeliveries, producer_options
 from .stats import Stats
 
 OK = pulsar.Result.Ok
@@ -93,7 +93,6 @@ class Instance:
         self._caller = threading.get_ident()
         # The input whose result is being passed to the client. `_sent` clears it if the client refuses at once.
         self._sending: Any = None
-        self._has_dead_letters = False
         self._forwards_properties = sink.get("forwardSourceMessageProperty", False)
         self._output = sink.get("topic", "")
         self._function = load_function(details["className"])
@@ -309,9 +308,6 @@ class Instance:
         origin = {"REAL_TOPIC": message.topic_name(), "ORIGIN_MESSAGE_ID": str(message.message_id())}
         with opening(topic):
             producer = self._context.producer(topic)
-        if not self._has_dead_letters:
-            self._has_dead_letters = True
-            keep_dead_letters(self._client, topic)
 
         def sent(result: Any, _: Any) -> None:
             if result == OK:

@@ -18,7 +18,6 @@ from .stats import Stats
 COMPRESSION = {"LZ4": "LZ4", "NONE": "NONE", "ZLIB": "ZLib", "ZSTD": "ZSTD", "SNAPPY": "SNAPPY"}
 IDLE_SECONDS = 2
 MAX_LINE_BYTES = 1 << 20
-DEAD_LETTER_SUBSCRIPTION = "dead-letters"
 
 
 def producer_options(spec: dict[str, Any], properties: dict[str, str]) -> dict[str, Any]:
@@ -34,22 +33,6 @@ def producer_options(spec: dict[str, Any], properties: dict[str, str]) -> dict[s
         "max_pending_messages_across_partitions": spec.get("maxPendingMessagesAcrossPartitions") or 50_000,
         "properties": properties,
     }
-
-
-def keep_dead_letters(client: Any, topic: str) -> None:
-    """Creates the subscription that keeps the dead letters, because `localrun` has no worker to do it."""
-    try:
-        client.subscribe(
-            topic,
-            DEAD_LETTER_SUBSCRIPTION,
-            consumer_type=pulsar.ConsumerType.Shared,
-            initial_position=pulsar.InitialPosition.Earliest,
-            receiver_queue_size=1,
-        ).close()
-    except pulsar.ConsumerBusy:
-        pass  # The subscription exists, and somebody is reading it.
-    except pulsar.PulsarException as error:
-        logging.warning("cannot subscribe to %s: %s; create a subscription there to keep dead letters", topic, error)
 
 
 class Redeliveries:
