@@ -52,11 +52,11 @@ CASES = {
 AS_JSON = {name: case[2] for name, case in CASES.items()}
 
 
-def send_avro(bench, *differences):
+def send_avro(bench, *differences, topic="in"):
     fields = [{"name": name, "type": case[0]} for name, case in CASES.items()]
     schema = pulsar.schema.AvroSchema(None, {"type": "record", "name": "R", "fields": fields})
     row = {name: case[1] for name, case in CASES.items()}
-    bench.send([{"content": row | other, "partition_key": "k"} for other in ({}, *differences)], schema=schema)
+    bench.send([{"content": row | other, "partition_key": "k"} for other in ({}, *differences)], topic, schema=schema)
     return schema.encode(row)
 
 
@@ -204,6 +204,35 @@ def test_the_search_sink_keeps_values_and_retries_no_document_for_ever(bench, db
     assert [len(documents(index)) for index in ("piped", "stream", "large")] == [1, 2, 8]
     found = reasons(bench)
     assert len(found) == 7 and "missing" in found[0] and "429" in found[-1], found
+
+
+@slow
+def test_the_search_sink_writes_times_as_the_mapping_reads_them(bench):
+    bench = bench(web.OpenSearch)
+    call, times = bench.target.call, ["day", *(name for name, case in CASES.items() if case[4] == AT)]
+    dates = {"properties": {name: {"type": "date"} for name in times}}
+    seconds = {"properties": {name: {"type": "date", "format": "epoch_second"} for name in times}}
+    dynamic = {"dynamic_templates": [{name: {"match": name, "mapping": {"type": "date"}}} for name in times]}
+    call("PUT", "/existing", {"mappings": dates})
+    templates = {"future": dates, "seconds": seconds, "dynamic": dynamic}
+    for index, mappings in templates.items():
+        call("PUT", f"/_index_template/{index}", {"index_patterns": [index], "template": {"mappings": mappings}})
+    for index in ("existing", *templates):
+        send_avro(bench, topic=index)
+        drain(bench, {"indexName": index, "createIndexIfNeeded": False}, index)
+        call("POST", f"/{index}/_refresh")
+        search = {"docvalue_fields": [{"field": name, "format": "epoch_millis"} for name in times]}
+        (hit,) = call("POST", f"/{index}/_search", search)["hits"]["hits"]
+        assert hit["fields"] == {name: [f"{SECONDS}000"] for name in times} | {"day": ["86400000"]}, index
+        assert hit["_source"]["micros"] == 7
+
+
+@slow
+def test_kinesis_gets_the_bytes_of_avro(bench):
+    bench = bench(web.KinesisSink)
+    sent = send_avro(bench)
+    drain(bench, {})
+    assert bench.target.payloads() == [sent]
 
 
 @slow

@@ -355,13 +355,15 @@ class KinesisSink(Kinesis, SinkTarget):
         return {"content": b"x" * (1 << 20), "partition_key": "large"}
 
     def read(self):
-        found = {}
+        return {row["id"]: row["n"] for row in map(json.loads, self.payloads())}
+
+    def payloads(self):
+        found = []
         for shard in self.call("ListShards", StreamName="rows")["Shards"]:
             where = {"StreamName": "rows", "ShardId": shard["ShardId"], "ShardIteratorType": "TRIM_HORIZON"}
             page = {"NextShardIterator": self.call("GetShardIterator", **where)["ShardIterator"]}
             while (page := self.call("GetRecords", ShardIterator=page["NextShardIterator"], Limit=10_000))["Records"]:
-                rows = [json.loads(base64.b64decode(record["Data"])) for record in page["Records"]]
-                found |= {row["id"]: row["n"] for row in rows}
+                found += [base64.b64decode(record["Data"]) for record in page["Records"]]
         return found
 
 

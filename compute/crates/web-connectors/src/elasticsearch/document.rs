@@ -50,12 +50,13 @@ impl Documents {
         !self.primary_fields.is_empty()
     }
 
-    /// Returns the id, if the record has one, and the source on one line.
+    /// Returns the id, if the record has one, and the source on one line. `fit_times` gets a source that has types.
     pub(super) fn convert<'a>(
         &self,
         key: &Datum,
         value: &'a Datum,
         is_key_value: bool,
+        fit_times: impl FnOnce(&mut Typed<'_>),
     ) -> Result<(Option<String>, Cow<'a, str>), String> {
         let key_row = (self.copies_key_fields && is_key_value).then(|| key.row().ok()).flatten();
         let has_key_fields = key_row.is_some();
@@ -63,7 +64,9 @@ impl Documents {
             has_key_fields || value.kind() == SchemaType::Avro || (self.strips_nulls && value.text()?.contains("null"));
         // Text that needs no change is passed on, which is faster.
         let mut text = if is_rewritten {
-            self.rewritten(key_row.unwrap_or_default(), value.row()?).into()
+            let mut document = self.rewritten(key_row.unwrap_or_default(), value.row()?);
+            fit_times(&mut document);
+            document.to_json(Times::Numbers).into()
         } else {
             value.text()?
         };
@@ -91,7 +94,7 @@ impl Documents {
         Ok((Some(self.hashed(id)), text))
     }
 
-    fn rewritten<'a>(&self, key: Fields<'a>, value: Fields<'a>) -> String {
+    fn rewritten<'a>(&self, key: Fields<'a>, value: Fields<'a>) -> Typed<'a> {
         let (mut fields, mut places) = (Vec::new(), HashMap::new());
         for field in key.0.into_iter().chain(value.0) {
             let place = *places.entry(field.0.clone()).or_insert(fields.len());
@@ -106,7 +109,7 @@ impl Documents {
                 *scalar = Typed::Double((*number).into());
             }
         });
-        document.to_json(Times::Numbers)
+        document
     }
 
     /// Returns the id for the key of a captured table, if it has one.
@@ -154,8 +157,7 @@ impl Documents {
 }
 
 /// Returns the source for the row of a change event.
-pub(super) fn of_row(row: Fields<'_>, times: Times) -> String {
-    let mut document = Typed::Record(row);
+pub(super) fn of_row(mut document: Typed<'_>, times: Times) -> String {
     // A column of JSON has no fixed mapping, and an update makes the server read all fractions as doubles.
     for_each_scalar(&mut document, |scalar| {
         if matches!(scalar, Typed::Json(_)) || (matches!(scalar, Typed::Decimal(_)) && scalar.exact_f64().is_none()) {
@@ -197,7 +199,7 @@ mod tests {
         configs["elasticSearchUrl"] = "http://h".into();
         let documents = Documents::new(&Config::for_test(&super::super::SINK, configs).unwrap());
         let value = Datum::raw(value.to_owned());
-        let (id, source) = documents.convert(key, &value, key.kind() == connector::SchemaType::Json).ok()?;
+        let (id, source) = documents.convert(key, &value, key.kind() == connector::SchemaType::Json, |_| ()).ok()?;
         Some(format!("{} {source}", id.as_deref().unwrap_or("-")))
     }
 

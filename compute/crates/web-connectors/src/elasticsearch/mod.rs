@@ -2,22 +2,25 @@
 
 mod document;
 pub(crate) mod index_name;
+mod mapping;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use connector::changes::{self, Action, Changes};
-use connector::values::Times;
+use connector::values::{Times, Value};
 use connector::{Batching, Config, Connector, Error, Key, Reads, Record, Rejection, Role, Sink, async_trait, json};
 use reqwest::header::{CONTENT_TYPE, HeaderValue};
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::Deserialize;
+use tokio::time::Instant;
 use tracing::warn;
 use url::Url;
 
 use self::document::Documents;
 use self::index_name::IndexName;
+use self::mapping::{Dependence, Mapping};
 use crate::transport::{self, Transport};
 
 pub(crate) const SINK: Connector = Connector {
@@ -33,6 +36,7 @@ pub(crate) const SINK: Connector = Connector {
 const RETRIES: &str = "The sink retries for as long as the server is unavailable.";
 const STORES: &str = "Use PEM files: `tlsTrustCertsFilePath`, `tlsCertificateFilePath` and `tlsKeyFilePath`.";
 const TLS_DEFAULTS: &str = "TLS 1.2 and 1.3 are used, with the default cipher suites.";
+const SEE_MAPPING: &str = "grant the user `view_index_metadata`, or in OpenSearch `indices:admin/mappings/get`";
 const MS: std::ops::RangeInclusive<i64> = 1..=3_600_000;
 
 const KEYS: &[Key] = &[
@@ -105,6 +109,9 @@ const KEYS: &[Key] = &[
 /// The number of indexes known to exist beyond which all are forgotten.
 const MAX_KNOWN_INDEXES: usize = 1000;
 
+/// How long a mapping is used before it is read again. An alias may have got a new index.
+const MAPPING_LIFETIME: Duration = Duration::from_secs(10);
+
 /// The errors with which the processors of an ingest pipeline refuse a document.
 const PIPELINE_ERRORS: &[&str] = &[
     "class_cast_exception",
@@ -136,6 +143,8 @@ struct Elasticsearch {
     known_indexes: HashSet<String>,
     /// The names that the server has reported to be data streams.
     data_streams: HashSet<String>,
+    /// The mappings of the indexes that get Avro's times, and when each was read.
+    mappings: HashMap<String, (Mapping, Instant)>,
     changes: Changes,
     documents: Documents,
     on_null: OnNull,
@@ -158,6 +167,18 @@ enum OnMalformed {
 
 /// The name of an action of `_bulk`, the `_id` if the record gives one, and the line after the action.
 type Operation<'a> = (&'static str, Option<String>, Option<Cow<'a, str>>);
+
+/// The body of a request to `_bulk`, and what became of the records of the batch.
+#[derive(Default)]
+struct Bulk {
+    body: Vec<u8>,
+    /// The places in the batch of the records that have an action in the body.
+    sent: Vec<usize>,
+    nulls: Vec<Rejection>,
+    malformed: Vec<Rejection>,
+    /// The indexes whose documents depend on their mappings.
+    mapped: HashMap<String, Dependence>,
+}
 
 #[derive(Deserialize)]
 struct BulkReply {
@@ -234,6 +255,7 @@ impl Elasticsearch {
             index_settings: config.bool("createIndexIfNeeded").then(|| settings.to_string()),
             known_indexes: HashSet::new(),
             data_streams: HashSet::new(),
+            mappings: HashMap::new(),
             changes,
             documents: Documents::new(config),
             on_null,
@@ -272,7 +294,46 @@ impl Elasticsearch {
         Ok(())
     }
 
-    fn operation<'a>(&self, record: &'a Record, action: Action<'a>) -> Result<Option<Operation<'a>>, String> {
+    /// Reads the mappings that are missing or old, and those with the dependence `always`. Returns whether documents
+    /// must be converted again.
+    async fn read_mappings(
+        &mut self,
+        indexes: &HashMap<String, Dependence>,
+        always: Option<Dependence>,
+    ) -> Result<bool, Error> {
+        let mut has_changed = false;
+        for (index, dependence) in indexes {
+            let is_recent = self.mappings.get(index).is_some_and(|(_, at)| at.elapsed() < MAPPING_LIFETIME);
+            if is_recent && Some(*dependence) != always {
+                continue;
+            }
+            let reply = transport::send(self.request(Method::GET, &[index, "_mapping"], &[])).await?;
+            let mapping = match reply.status {
+                StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST => Mapping::default(),
+                StatusCode::FORBIDDEN => {
+                    if !self.mappings.contains_key(index) {
+                        warn!(
+                            index,
+                            "cannot read the mapping, so a date field may misread Avro's times: {SEE_MAPPING}"
+                        );
+                    }
+                    Mapping::hidden()
+                }
+                _ => Mapping::new(reply.successful()?.json()?),
+            };
+            has_changed |= self.mappings.get(index).is_none_or(|(former, _)| !former.has_the_dates_of(&mapping));
+            self.mappings.insert(index.clone(), (mapping, Instant::now()));
+        }
+        Ok(has_changed)
+    }
+
+    fn operation<'a>(
+        &self,
+        record: &'a Record,
+        action: Action<'a>,
+        mut fit_times: impl FnMut(&mut Value<'_>),
+    ) -> Result<Option<Operation<'a>>, String> {
+        let mut convert = || self.documents.convert(&record.key, &record.value, record.is_key_value, &mut fit_times);
         let script = |row: &str| format!(r#""script":{{{SET_FIELDS},"params":{{"row":{row}}}}}"#);
         Ok(Some(match action {
             Action::Skip => return Ok(None),
@@ -282,20 +343,22 @@ impl Elasticsearch {
                 ("delete", Some(id), None)
             }
             Action::Store => {
-                let (id, document) = self.documents.convert(&record.key, &record.value, record.is_key_value)?;
+                let (id, document) = convert()?;
                 ("index", id, Some(document))
             }
-            Action::Merge(mut row) => match self.documents.convert(&record.key, &record.value, record.is_key_value)? {
+            Action::Merge(mut row) => match convert()? {
                 (None, whole) => ("index", None, Some(whole)),
                 (id, _) => {
                     changes::remove_unchanged(&mut row);
+                    let mut row = Value::Record(row);
+                    fit_times(&mut row);
                     let row = document::of_row(row, Times::Numbers);
                     ("update", id, Some(format!(r#"{{{},"upsert":{row}}}"#, script(&row)).into()))
                 }
             },
             Action::Upsert { key, mut row } => {
                 let is_partial = changes::remove_unchanged(&mut row);
-                let (id, row) = (self.documents.row_id(key), document::of_row(row, Times::Text));
+                let (id, row) = (self.documents.row_id(key), document::of_row(Value::Record(row), Times::Text));
                 if is_partial {
                     ("update", id, Some(format!("{{{}}}", script(&row)).into()))
                 } else {
@@ -306,15 +369,36 @@ impl Elasticsearch {
         }))
     }
 
+    fn prepare(&self, records: &[Record]) -> Bulk {
+        let mut bulk = Bulk::default();
+        for (index, record) in records.iter().enumerate() {
+            let action = self.changes.action(record);
+            if self.on_null == OnNull::DeadLetter && is_null(record) && matches!(action, Ok(Action::Store)) {
+                bulk.nulls.push(Rejection { index, reason: "the value is null: see `nullValueAction`".to_owned() });
+                continue;
+            }
+            match action.and_then(|action| self.append(record, action, &mut bulk)) {
+                Ok(false) => {}
+                Ok(true) => bulk.sent.push(index),
+                Err(reason) => bulk.malformed.push(Rejection { index, reason }),
+            }
+        }
+        bulk
+    }
+
     /// Appends the lines for a record. Returns whether there are any.
-    fn append<'a>(
-        &self,
-        record: &'a Record,
-        action: Action<'a>,
-        index: &str,
-        body: &mut Vec<u8>,
-    ) -> Result<bool, String> {
-        let (action, id, document) = match self.operation(record, action)? {
+    fn append<'a>(&self, record: &'a Record, action: Action<'a>, bulk: &mut Bulk) -> Result<bool, String> {
+        let Bulk { body, mapped, .. } = bulk;
+        let index = &*self.index.of(record.message.topic(), record.time_ms());
+        let fit_times = |document: &mut Value<'_>| {
+            let unknown = Mapping::default();
+            let mapping = self.mappings.get(index).map_or(&unknown, |(mapping, _)| mapping);
+            let dependence = mapping.convert(document, self.data_streams.contains(index));
+            if dependence > mapped.get(index).copied().unwrap_or_default() {
+                mapped.insert(index.to_owned(), dependence);
+            }
+        };
+        let (action, id, document) = match self.operation(record, action, fit_times)? {
             None => return Ok(false),
             Some(operation) if !self.data_streams.contains(index) => operation,
             // With an id from the key, the second record of a key would be taken for a repeated delivery.
@@ -403,6 +487,7 @@ impl Sink for Elasticsearch {
     async fn connect(&mut self) -> Result<(), Error> {
         self.urls.rotate_left(1);
         self.known_indexes.clear();
+        self.mappings.clear();
         self.transport.reset(&self.urls[0])?;
         let reply = transport::send(self.request(Method::GET, &[], &[])).await?;
         // A user that may only write is not allowed this request, and a serverless collection does not have it.
@@ -410,27 +495,28 @@ impl Sink for Elasticsearch {
     }
 
     async fn write(&mut self, records: &[Record]) -> Result<Vec<Rejection>, Error> {
-        let (mut body, mut sent, mut nulls, mut malformed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        for (index, record) in records.iter().enumerate() {
-            let action = self.changes.action(record);
-            if self.on_null == OnNull::DeadLetter && is_null(record) && matches!(action, Ok(Action::Store)) {
-                nulls.push(Rejection { index, reason: "the value is null: see `nullValueAction`".to_owned() });
-                continue;
-            }
-            let name = self.index.of(record.message.topic(), record.time_ms());
-            match action.and_then(|action| self.append(record, action, &name, &mut body)) {
-                Ok(false) => {}
-                Ok(true) => {
-                    sent.push(index);
-                    let name = name.into_owned();
+        if self.mappings.len() > MAX_KNOWN_INDEXES {
+            self.mappings.clear();
+        }
+        let (mut nulls, malformed) = loop {
+            let Bulk { body, sent, nulls, mut malformed, mapped } = self.prepare(records);
+            if self.index_settings.is_some() {
+                for record in sent.iter().map(|index| &records[*index]) {
+                    let name = self.index.of(record.message.topic(), record.time_ms()).into_owned();
                     self.create_index_if_needed(&name).await?;
                 }
-                Err(reason) => malformed.push(Rejection { index, reason }),
             }
-        }
-        if !sent.is_empty() {
-            malformed.extend(self.bulk(body, records, &sent).await?);
-        }
+            if self.read_mappings(&mapped, None).await? {
+                continue;
+            }
+            if !sent.is_empty() {
+                malformed.extend(self.bulk(body, records, &sent).await?);
+            }
+            // If the write has mapped a time as a date, writing the batch again replaces the misread numbers.
+            if !self.read_mappings(&mapped, Some(Dependence::NewField)).await? {
+                break (nulls, malformed);
+            }
+        };
         match self.on_malformed {
             OnMalformed::DeadLetter => nulls.extend(malformed),
             OnMalformed::Ignore => {}
