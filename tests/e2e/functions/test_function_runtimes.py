@@ -11,6 +11,7 @@ import textwrap
 import time
 import zipfile
 
+import pulsar
 import pytest
 import runtimes_support as support
 from hulse import until
@@ -109,6 +110,14 @@ def test_large_results_and_exits_become_dead_letters_that_are_kept(worker, confi
     assert stats["subscriptions"]["dead-letters"]["msgBacklog"] == 3
     status = function.status_when(lambda s: s["numUserExceptions"] + s["numSystemExceptions"] >= 6, "the failures")
     assert (status["numUserExceptions"], status["numSystemExceptions"], status["numRestarts"]) == (2, 4, 0)
+
+
+def test_an_input_above_the_message_size_becomes_a_dead_letter(worker):
+    function = python(worker(), "raise ValueError", maxMessageRetries=0, deadLetterTopic="dead")
+    letters, large = function.subscribe("dead"), "x" * (6 << 20)
+    producer = function.client.create_producer("f-in", compression_type=pulsar.CompressionType.ZSTD)
+    producer.send(large.encode())
+    assert function.receive(1, letters) == [large]
 
 
 def test_thread_pools_and_the_buffer_of_stdout_work(worker):

@@ -107,9 +107,10 @@ class Instance:
         self._client = client = connect(start["broker"])
         labels = {"application": "pulsar-function", "id": self._name, "instance_hostname": socket.gethostname()}
         labels["instance_id"] = str(start["instanceId"])
-        options = producer_options(sink.get("producerSpec", {}), labels)
+        self._producer_options = options = producer_options(sink.get("producerSpec", {}), labels)
         self._context = Context(control, stats, client, options, self._redeliveries)
         self._producers: list[Any] = []
+        self._dead_letters: Any = None
         self._deduplicated: Deduplicated | None = None
         options = {**options, "schema": self._codec.schema}
         with opening(self._output):
@@ -306,8 +307,12 @@ class Instance:
 
     def _send_dead_letter(self, source: Input, message: Any, topic: str) -> None:
         origin = {"REAL_TOPIC": message.topic_name(), "ORIGIN_MESSAGE_ID": str(message.message_id())}
-        with opening(topic):
-            producer = self._context.producer(topic)
+        if self._dead_letters is None:
+            # An input may have arrived compressed or in chunks, and a batch is limited by its uncompressed size.
+            options = {**self._producer_options, "batching_enabled": False, "chunking_enabled": True}
+            with opening(topic):
+                self._dead_letters = self._client.create_producer(topic, **options)
+            self._producers.append(self._dead_letters)
 
         def sent(result: Any, _: Any) -> None:
             if result == OK:
@@ -316,7 +321,7 @@ class Instance:
                 self._stats.system_exception(f"cannot publish to {topic}: {result}")
                 self._redeliveries.add(source.consumer, message.message_id())
 
-        producer.send_async(
+        self._dead_letters.send_async(
             message.data(),
             sent,
             properties={**message.properties(), **origin},
