@@ -122,6 +122,19 @@ def test_a_missing_column_is_reported_or_added_whatever_its_case(bench, db):
 
 
 @on(Postgres, Mariadb)
+def test_a_change_does_not_overwrite_another_row_through_a_unique_index(bench, db):
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, u int, a int)", "INSERT INTO t VALUES (1, 7, 1), (3, 8, 3)")
+    db.sql("CREATE TABLE items (id int PRIMARY KEY, u int UNIQUE, a int)")
+    db.sql("INSERT INTO items VALUES (2, 7, 2), (3, 8, 0)")
+    instance = bench.sink(inputs=[f"db.{db.schema}.t"])
+    bench.source({"table.include.list": f"{db.schema}.t"}, name="source")
+    instance.until(lambda: db.sql("SELECT a FROM items WHERE id = 3") == [(3,)], "the second row")
+    instance.until(lambda: bench.backlog(f"db.{db.schema}.t") == 0, "an empty backlog")
+    assert db.sql("SELECT * FROM items ORDER BY id") == [(2, 7, 2), (3, 8, 3)]
+    assert ["unique" in reason for reason in reasons(bench)] == [True]
+
+
+@on(Postgres, Mariadb)
 def test_a_table_is_copied_into_the_other_database_and_truncated(bench, db, databases):
     other = databases(Mariadb if isinstance(db, Postgres) else Postgres)
     other.sql("DROP TABLE IF EXISTS crossed")

@@ -46,6 +46,16 @@ impl Coverage {
         output.flush().await
     }
 
+    /// Forgets the snapshots of the tables that are not among `published`, because their changes are being missed.
+    pub(crate) async fn restrict(settings: &Settings, output: &Output, published: &Names) -> Result<(), Error> {
+        let name = settings.offset_name("coverage");
+        let Some(stored) = output.offset(&name) else { return Ok(()) };
+        let mut stored = Stored::parse(stored).map_err(Error::Unavailable)?;
+        stored.published = Some(stored.published.map_or_else(|| published.clone(), |names| &names & published));
+        output.checkpoint(&name, connector::json!(stored));
+        output.flush().await
+    }
+
     pub(crate) fn has(&self, schema: &str, table: &str) -> bool {
         self.schemas.passes(schema)
             && self.tables.passes(&format!("{schema}.{table}"))
@@ -53,9 +63,14 @@ impl Coverage {
     }
 
     fn parse(stored: connector::Value) -> Result<Coverage, String> {
-        let Stored { schemas, tables, published } = serde_json::from_value(stored)
-            .map_err(|error| format!("the stored lists of tables cannot be read: {error}"))?;
+        let Stored { schemas, tables, published } = Stored::parse(stored)?;
         Ok(Coverage { schemas: Filter::of(schemas, "schema")?, tables: Filter::of(tables, "table")?, published })
+    }
+}
+
+impl Stored {
+    fn parse(stored: connector::Value) -> Result<Stored, String> {
+        serde_json::from_value(stored).map_err(|error| format!("the stored lists of tables cannot be read: {error}"))
     }
 }
 

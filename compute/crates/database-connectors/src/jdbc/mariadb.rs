@@ -15,6 +15,7 @@ use crate::mysql::connection::{self, quote};
 /// The most placeholders in a statement that the protocol allows.
 const MAX_PARAMETERS: usize = 65_535;
 const MAX_ROWS: usize = 1024;
+const BAD_NULL: u16 = 1048;
 const NO_SUCH_TABLE: u16 = 1146;
 
 pub(super) struct Mariadb {
@@ -40,14 +41,18 @@ impl Mariadb {
         let (columns, mut updated) = (layout.inserted(&rows[0]), layout.updated(&rows[0]));
         let names = layout.list(&columns, ", ", |name, _| name.into());
         let placeholders = format!("({})", layout.list(&columns, ",", |_, _| "?".into()));
+        let guard = guarded_column(layout, &rows[0]).map_or_else(String::new, |guarded| {
+            let is_same = layout.list(&layout.key, " AND ", |name, _| format!("{name} <=> VALUES({name})"));
+            format!("{0} = IF({is_same}, {0}, NULL), ", guarded.quoted)
+        });
         let on_duplicate = match rows[0].action {
             Action::Upsert if updated.is_empty() => {
                 updated.push(layout.key[0]);
-                layout.list(&updated, "", |name, _| format!(" ON DUPLICATE KEY UPDATE {name} = {name}"))
+                layout.list(&updated, "", |name, _| format!(" ON DUPLICATE KEY UPDATE {guard}{name} = {name}"))
             }
             Action::Upsert => {
                 let changes = layout.list(&updated, ", ", |name, _| format!("{name} = VALUES({name})"));
-                format!(" ON DUPLICATE KEY UPDATE {changes}")
+                format!(" ON DUPLICATE KEY UPDATE {guard}{changes}")
             }
             _ => String::new(),
         };
@@ -137,10 +142,31 @@ impl Session for Mariadb {
             self.execute(if self.keeps_zero { keep } else { "SET sql_mode = @mode" }).await?;
         }
         match rows[0].action {
-            Action::Insert | Action::Upsert => self.insert(layout, rows).await.map_err(classify),
+            Action::Insert | Action::Upsert => self.insert(layout, rows).await.map_err(|error| {
+                let guarded = guarded_column(layout, &rows[0]).map(|column| format!("'{}'", column.name));
+                match (&error, guarded) {
+                    (mysql_async::Error::Server(error), Some(name))
+                        if error.code == BAD_NULL && error.message.contains(&name) =>
+                    {
+                        Error::Rejected("a row with another key has the same value in a unique index".into())
+                    }
+                    _ => classify(error),
+                }
+            }),
             Action::Update | Action::Patch | Action::Delete => self.change(layout, rows).await,
         }
     }
+}
+
+/// `ON DUPLICATE KEY UPDATE` changes the row that conflicts in any unique index. If that is not the row of a change
+/// event, the statement is made to fail by setting this column of the primary key to NULL.
+fn guarded_column<'a>(layout: &'a Layout, row: &Row<'_>) -> Option<&'a Column> {
+    layout
+        .table
+        .columns
+        .iter()
+        .find(|column| column.is_primary)
+        .filter(|_| row.is_change && row.action == Action::Upsert)
 }
 
 fn quoted(table: &str) -> String {

@@ -5,7 +5,7 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 
 use super::connection::Connection;
 use super::{Autocreate, PostgresSource, quote};
-use crate::change::coverage::Names;
+use crate::change::coverage::{Coverage, Names};
 
 impl PostgresSource {
     /// The publication must be older than the slot, because each change is decoded with the catalogue of its time.
@@ -16,30 +16,77 @@ impl PostgresSource {
         connection: &mut Connection,
         output: &Output,
     ) -> Result<Option<Names>, Error> {
-        let (name, literal) = (escape_identifier(&self.publication), escape_literal(&self.publication));
-        let query = format!("SELECT puballtables FROM pg_publication WHERE pubname = {literal}");
-        let has_all = connection.texts(&query).await?.pop().map(|[has_all]| has_all == "t");
+        let name = escape_identifier(&self.publication);
+        let has_all = self.has_all_tables(connection).await?;
         let options = if self.via_root { " WITH (publish_via_partition_root = true)" } else { "" };
         let missing = if has_all == Some(true) { String::new() } else { self.missing_tables(connection).await? };
+        if has_all == Some(false) && !missing.is_empty() {
+            Coverage::restrict(&self.settings, output, &self.published_tables(connection).await?).await?;
+        }
         match (self.autocreate, has_all) {
             (_, Some(true)) => return Ok(None),
             (Autocreate::Disabled, None) => {
                 return Err(Error::Unavailable(format!("the publication {name} does not exist: create it")));
             }
             (Autocreate::AllTables, None) => {
-                return connection.execute(&format!("CREATE PUBLICATION {name} FOR ALL TABLES{options}")).await.map(|()| None);
+                return connection
+                    .execute(&format!("CREATE PUBLICATION {name} FOR ALL TABLES{options}"))
+                    .await
+                    .map(|()| None);
             }
             (Autocreate::Filtered, None) if missing.is_empty() => {
                 return Err(Error::Unavailable("no table matches the include and exclude lists".into()));
             }
-            (Autocreate::Filtered, None) => connection.execute(&format!("CREATE PUBLICATION {name} FOR TABLE {missing}{options}")).await?,
+            (Autocreate::Filtered, None) => {
+                connection.execute(&format!("CREATE PUBLICATION {name} FOR TABLE {missing}{options}")).await?
+            }
             (_, Some(false)) if missing.is_empty() => {}
             // No table is ever removed, because another source may read it.
-            (Autocreate::Filtered, Some(false)) => connection.execute(&format!("ALTER PUBLICATION {name} ADD TABLE {missing}")).await?,
-            (_, Some(false)) => output.warn(&format!(
-                "the publication lacks tables that the lists include: exclude them, or run ALTER PUBLICATION {name} ADD TABLE {missing}"
-            )),
+            (Autocreate::Filtered, Some(false)) => {
+                connection.execute(&format!("ALTER PUBLICATION {name} ADD TABLE {missing}")).await?
+            }
+            (_, Some(false)) => self.warn_of_missing(output, &missing),
         }
+        self.published_tables(connection).await.map(Some)
+    }
+
+    /// Reports the captured tables that the publication lacks, unless they are those in `reported`. A table leaves the
+    /// publication when it is dropped, so this also finds one that was created again or replaced by renaming.
+    pub(super) async fn check_publication(
+        &self,
+        connection: &mut Connection,
+        output: &Output,
+        reported: &mut String,
+    ) -> Result<(), Error> {
+        if self.has_all_tables(connection).await? == Some(false) {
+            let missing = self.missing_tables(connection).await?;
+            if !missing.is_empty() && missing != *reported {
+                Coverage::restrict(&self.settings, output, &self.published_tables(connection).await?).await?;
+                self.warn_of_missing(output, &missing);
+            }
+            *reported = missing;
+        }
+        Ok(())
+    }
+
+    fn warn_of_missing(&self, output: &Output, missing: &str) {
+        let name = escape_identifier(&self.publication);
+        let remedy = match self.autocreate {
+            Autocreate::Filtered => format!("restart the source, which adds {missing}"),
+            _ => format!("run ALTER PUBLICATION {name} ADD TABLE {missing} and restart the source"),
+        };
+        output.warn(&format!("the publication lacks tables that the lists include: exclude them, or {remedy}"));
+    }
+
+    /// Returns `None` if the publication does not exist.
+    async fn has_all_tables(&self, connection: &mut Connection) -> Result<Option<bool>, Error> {
+        let literal = escape_literal(&self.publication);
+        let query = format!("SELECT puballtables FROM pg_publication WHERE pubname = {literal}");
+        Ok(connection.texts(&query).await?.pop().map(|[has_all]| has_all == "t"))
+    }
+
+    async fn published_tables(&self, connection: &mut Connection) -> Result<Names, Error> {
+        let literal = escape_literal(&self.publication);
         let query = format!(
             "SELECT c.oid, nspname, relname FROM pg_publication_tables JOIN pg_namespace n ON nspname = schemaname
              JOIN pg_class c ON relnamespace = n.oid AND relname = tablename WHERE pubname = {literal}"
@@ -48,7 +95,7 @@ impl PostgresSource {
         for [id, schema, table] in connection.texts(&query).await? {
             names.extend(self.captured_name(connection, &id, &schema, &table).await?);
         }
-        Ok(Some(names))
+        Ok(names)
     }
 
     /// Returns the name of a table if that is captured, or else that of the nearest captured table of which it is a

@@ -18,6 +18,8 @@ use crate::reader::Malformed;
 
 /// How often the server is told the stored offset.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the publication is compared with the tables that exist.
+const PUBLICATION_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the server may be silent before it is asked for a reply, and before it counts as gone.
 const QUIET: Duration = Duration::from_secs(10);
 const SILENCE: Duration = Duration::from_secs(300);
@@ -62,6 +64,7 @@ impl PostgresSource {
             held: None,
         };
         let (mut heard_at, mut told_at) = (Instant::now(), Instant::now());
+        let (mut checked_at, mut missing) = (Instant::now(), String::new());
         loop {
             let mut must_reply = false;
             match timeout(STATUS_INTERVAL, connection.receive()).await.ok().transpose()? {
@@ -101,6 +104,10 @@ impl PostgresSource {
                 let wants_reply = heard_at.elapsed() > QUIET || until.is_some();
                 connection.copy_data(&pgoutput::status(stored, now_ms(), wants_reply)).await?;
                 told_at = Instant::now();
+            }
+            if until.is_none() && checked_at.elapsed() >= PUBLICATION_INTERVAL {
+                self.check_publication(reopened(&mut stream.catalogue, self).await?, output, &mut missing).await?;
+                checked_at = Instant::now();
             }
         }
         connection.close().await;
