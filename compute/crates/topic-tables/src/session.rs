@@ -126,6 +126,8 @@ impl Engine {
         let mut runtime = RuntimeEnvBuilder::new();
         if settings.audience == Audience::Remote {
             config.options_mut().sql_parser.parse_float_as_decimal = true;
+            // PostgreSQL keeps the order of a subquery, and an outer LIMIT often relies on that.
+            config.options_mut().sql_parser.enable_subquery_sort_elimination = false;
             runtime =
                 runtime.with_disk_manager_builder(DiskManagerBuilder::default().with_mode(DiskManagerMode::Disabled));
         }
