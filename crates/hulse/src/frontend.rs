@@ -19,6 +19,7 @@ use hulse_config::{
 };
 use managed_ledger::Context;
 use network::{ConnectionLimits, Network};
+use peers::{Peers, Registration};
 use pulsar_listener::{LocalPort, Port, PulsarListener, PulsarListenerConfig};
 use runtime::TaskKind;
 use runtime::net::BoundPort;
@@ -137,6 +138,8 @@ pub(crate) struct Frontend {
     listeners: Vec<PulsarListener>,
     /// The listeners of the other protocols.
     protocols: RunningListeners,
+    /// `None` on a standalone.
+    registration: Option<Registration>,
     /// The task that serves the HTTP ports.
     web: JoinHandle<()>,
     stop_web: oneshot::Sender<()>,
@@ -368,6 +371,12 @@ impl Frontend {
             half_open: ports.max_half_open,
         };
         let network = Network::new(broker.clone(), limits);
+        if !is_standalone {
+            let tls = ports.between_brokers.tls.clone();
+            let peers = Peers::new(broker.config(), storage.metadata.clone(), tls);
+            broker.set_dial(peers.dial());
+            network.join_cluster(peers);
+        }
         let (pulsar_authentication, admin_authentication) = ports.authentication.unzip();
         let token_issuing = web_console::TokenIssuing::new(
             keys.console_jwt_max_seconds,
@@ -404,6 +413,11 @@ impl Frontend {
                 ports,
             )?);
         }
+        listeners.extend(PulsarListener::serve_brokers(&network, pulsar_config));
+        let registration = match network.peers() {
+            Some(peers) => Some(peers.register().await),
+            None => None,
+        };
         let options = ports.between_brokers.clone();
         let sockets =
             web_sockets.then(|| sockets(keys, &budget, &broker, listeners[0].local_port(), options)).transpose()?;
@@ -469,7 +483,18 @@ impl Frontend {
             })
             .await
         });
-        Ok(Frontend { unauthenticated_address, broker, listeners, protocols, web, stop_web, export, sockets, worker })
+        Ok(Frontend {
+            unauthenticated_address,
+            broker,
+            listeners,
+            protocols,
+            registration,
+            web,
+            stop_web,
+            export,
+            sockets,
+            worker,
+        })
     }
 
     /// Prints the ready message with the service URLs. `more` is one additional line about the process's storage or
@@ -500,7 +525,7 @@ impl Frontend {
     /// Shuts down gracefully: clients get the outcome of their pending messages before their connections close, and
     /// then the topics are closed. The caller closes the metadata store and the bookies.
     pub(crate) async fn stop(self) {
-        let Frontend { broker, listeners, protocols, web, stop_web, sockets, worker, .. } = self;
+        let Frontend { broker, listeners, protocols, registration, web, stop_web, sockets, worker, .. } = self;
         if let Some(worker) = worker {
             worker.stop().await;
         }
@@ -514,6 +539,9 @@ impl Frontend {
                 listener.stop().await;
             }
             protocols.stop().await;
+            if let Some(registration) = registration {
+                registration.withdraw().await;
+            }
             let _ = stop_web.send(());
             broker.shutdown().await;
         })

@@ -99,7 +99,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "tenant-budget",
         ],
     ),
-    ("network", &["tls", "connection-limit", "rate-limit", "authorization", "broker"]),
+    ("peers", &["tls", "pulsar-proto", "metadata", "broker", "client"]),
+    ("network", &["tls", "connection-limit", "rate-limit", "authorization", "broker", "peers"]),
     (
         "pulsar-listener",
         &[
@@ -111,6 +112,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "authorization",
             "rate-limit",
             "broker",
+            "peers",
         ],
     ),
     (
@@ -164,6 +166,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "kafka-records",
             "kafka-groups",
             "kafka-transactions",
+            "peers",
         ],
     ),
     (
@@ -174,32 +177,30 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "mqtt-listener",
         &[
-            "tls",
             "telemetry",
             "pulsar-proto",
             "mqtt-proto",
             "http-server",
-            "metadata",
             "authentication",
             "authorization",
             "broker",
             "network",
             "gateway",
+            "peers",
         ],
     ),
     (
         "rocketmq-listener",
         &[
-            "tls",
             "java-properties",
             "telemetry",
             "pulsar-proto",
-            "metadata",
             "authentication",
             "authorization",
             "broker",
             "network",
             "gateway",
+            "peers",
         ],
     ),
     (

@@ -67,11 +67,6 @@ pub trait PeerBrokers: Send + Sync {
         Ok(())
     }
 
-    /// Sends a request to the broker's external transaction coordinator, and returns its answer.
-    async fn ask_external_coordinator(&self, url: &str, _request: Value) -> Result<Value, BrokerError> {
-        Err(unsupported(url))
-    }
-
     /// Asks the leader where the topic's bundle goes. `asked` is the id of the broker that has the client's lookup.
     async fn ask_leader(&self, url: &str, _topic: &TopicName, _asked: &str) -> Result<LeaderAnswer, BrokerError> {
         Err(unsupported(url))
@@ -118,7 +113,12 @@ fn unsupported(url: &str) -> BrokerError {
 }
 
 impl Broker {
-    /// Returns a new client for the broker that a lookup has found. It has this broker's credentials, so the caller
+    /// Sets how this broker's clients open their connections to other brokers. Only the first call has an effect.
+    pub fn set_dial(&self, dial: client::Dial) {
+        self.inner().peers.dial.get_or_init(|| dial);
+    }
+
+    /// Returns a new client for the broker that a lookup has found. It has this broker's permissions, so the caller
     /// must check the permissions of whoever it acts for.
     pub fn client_of_owner(&self, owner: &Lookup) -> Result<client::Client, BrokerError> {
         let peers = self.inner().peers.get().ok_or_else(|| not_ready("this broker is starting".to_owned()))?;
@@ -126,7 +126,7 @@ impl Broker {
         let url = url.parse().map_err(|error: client::UrlError| {
             BrokerError::new(BrokerErrorKind::Unknown, format!("cannot reach a broker: {error}"))
         })?;
-        Ok(client::Client::new(url, peers.client_options()))
+        Ok(self.inner().peers.new_client(url, peers.client_options()))
     }
 
     /// Returns `here`, the result of trying the operation on this broker. If that is an error which says that another

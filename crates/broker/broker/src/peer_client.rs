@@ -16,17 +16,20 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reaches other brokers, from the moment at which the server has provided the means.
 #[derive(Default)]
-pub(crate) struct PeerClient(OnceLock<Arc<dyn PeerBrokers>>);
+pub(crate) struct PeerClient {
+    rest: OnceLock<Arc<dyn PeerBrokers>>,
+    pub(crate) dial: OnceLock<client::Dial>,
+}
 
 impl PeerClient {
     /// If this is called twice, the first client is kept: both reach the same brokers.
     pub(crate) fn set(&self, peers: Arc<dyn PeerBrokers>) {
-        let _ = self.0.set(peers);
+        let _ = self.rest.set(peers);
     }
 
     /// Returns `None` while the broker is starting.
     pub(crate) fn get(&self) -> Option<&Arc<dyn PeerBrokers>> {
-        self.0.get()
+        self.rest.get()
     }
 
     /// Returns the client for other brokers, and the URL at which it reaches this one.
@@ -46,7 +49,14 @@ impl PeerClient {
             BrokerError::new(BrokerErrorKind::Unknown, format!("cannot reach a broker: {error}"))
         })?;
         let ours = peers.map(|peer_brokers| peer_brokers.client_options()).unwrap_or_default();
-        Ok(client::Client::new(url, client::ClientOptions { operation_timeout: OPERATION_TIMEOUT, ..ours }))
+        Ok(self.new_client(url, client::ClientOptions { operation_timeout: OPERATION_TIMEOUT, ..ours }))
+    }
+
+    pub(crate) fn new_client(&self, url: client::ServiceUrl, options: client::ClientOptions) -> client::Client {
+        match self.dial.get() {
+            Some(dial) => client::Client::dialing(url, options, Arc::clone(dial)),
+            None => client::Client::new(url, options),
+        }
     }
 
     /// Returns `here`, unless it is an error which says that another broker owns the topic. In that case, forwards the

@@ -8,8 +8,9 @@ use authentication::Authenticator;
 use broker::api::Domain;
 use hulse_config::table::{AtLeastOne, Optional, Parse, keys};
 use hulse_config::{ConfigError, ListenerKeys, Names, OptionalBool, Tls, Values};
-use mqtt_listener::{Cluster, Endpoints, Mapping, MqttListener, Scope, Settings};
+use mqtt_listener::{Endpoints, Mapping, MqttListener, Scope, Settings};
 use network::AuditLog;
+use peers::PeerPort;
 use thiserror::Error;
 use tls::ServerTls;
 
@@ -187,9 +188,9 @@ impl Listener for Mqtt {
         let is_websocket = |at: usize| self.keys.listeners.0.get(at).is_some_and(|port| port.is_websocket);
         let config = services.network.broker().config();
         let direct = ports.iter().enumerate().filter(|(at, _)| !is_websocket(*at)).map(|(_, bound)| bound);
-        let cluster = (!config.initializes_cluster).then(|| cluster(direct, services)).transpose()?;
+        let for_brokers = services.network.peers().map(|_| port_for_brokers(direct, services)).transpose()?;
         let (mut endpoints, mut addresses) =
-            (Endpoints { mqtt: Vec::new(), websocket: Vec::new(), cluster }, Vec::new());
+            (Endpoints { mqtt: Vec::new(), websocket: Vec::new(), for_brokers }, Vec::new());
         for (at, Bound { wanted, address, port }) in ports.into_iter().enumerate() {
             let secure = if wanted.has_tls { "s" } else { "" };
             if is_websocket(at) {
@@ -207,16 +208,19 @@ impl Listener for Mqtt {
 }
 
 /// Chooses the port at which the other brokers reach this one.
-fn cluster<'a>(ports: impl Iterator<Item = &'a Bound>, services: &Services<'_>) -> Result<Cluster, NoPortForBrokers> {
-    let tls = services.to_brokers.tls.clone();
-    let suitable = ports.filter(|bound| bound.wanted.has_tls == tls.is_some());
+fn port_for_brokers<'a>(
+    ports: impl Iterator<Item = &'a Bound>,
+    services: &Services<'_>,
+) -> Result<PeerPort, NoPortForBrokers> {
+    let tls = services.to_brokers.tls.is_some();
+    let suitable = ports.filter(|bound| bound.wanted.has_tls == tls);
     let Some(Bound { address, .. }) = suitable.min_by_key(|bound| bound.address.ip().is_loopback()) else {
-        return Err(if tls.is_some() { NoPortForBrokers::WithTls } else { NoPortForBrokers::Plaintext });
+        return Err(if tls { NoPortForBrokers::WithTls } else { NoPortForBrokers::Plaintext });
     };
     // A certificate has the advertised name.
-    let is_advertised = address.ip().is_unspecified() || tls.is_some();
-    let host = if is_advertised { services.host.trim_matches(['[', ']']).to_owned() } else { address.ip().to_string() };
-    Ok(Cluster { store: services.storage.metadata.clone(), host, port: address.port(), tls })
+    let is_advertised = address.ip().is_unspecified() || tls;
+    let address = if is_advertised { format!("{}:{}", services.host, address.port()) } else { address.to_string() };
+    Ok(PeerPort { address, tls })
 }
 
 impl MqttKeys {

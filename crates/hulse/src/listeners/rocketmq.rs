@@ -171,11 +171,9 @@ impl Listener for RocketMq {
         let settings = Settings {
             authenticator: services.authenticator.cloned(),
             access_keys: self.keys.access_keys()?,
-            tls_to_brokers: services.to_brokers.tls.clone(),
             ..self.keys.settings(services.serving)
         };
-        let listener =
-            RocketMqListener::serve(services.network, services.storage.metadata.clone(), settings, endpoints).await?;
+        let listener = RocketMqListener::serve(services.network, settings, endpoints).await?;
         Ok(Served { addresses, samples: Arc::new(listener.samples_source()), stop: Box::pin(listener.stop()) })
     }
 }
@@ -195,7 +193,7 @@ impl RocketMqKeys {
         Ok(Some(address.to_owned()))
     }
 
-    /// Returns the settings without those for authentication and TLS.
+    /// Returns the settings without those for authentication.
     fn settings(&self, serving: &ServingKeys) -> Settings {
         let ms = |count: u32| Duration::from_millis(count.into());
         Settings {
@@ -219,7 +217,6 @@ impl RocketMqKeys {
             }),
             authenticator: None,
             access_keys: None,
-            tls_to_brokers: None,
         }
     }
 }

@@ -59,10 +59,6 @@ impl PeerBrokers for HttpPeerBrokers {
         self.call(url, Method::DELETE, &path, Value::Null).await.map(drop)
     }
 
-    async fn ask_external_coordinator(&self, url: &str, request: Value) -> Result<Value, BrokerError> {
-        self.call(url, Method::POST, &format!("{}/externalCoordinator", crate::transactions::ROOT), request).await
-    }
-
     async fn ping(&self, url: &str) -> Result<(), BrokerError> {
         let address = format!("{}/admin/v2/brokers/version", url.trim_end_matches('/'));
         self.exchange(url, Method::GET, &address, &Value::Null).await.map(drop)

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use metadata::MetadataStore;
 use network::{Listener, ListenerStats, Network, Port, Protocol, SizePrefixed, Transport};
-use runtime::TaskKind;
+use peers::{Address, Offer};
 use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
 
 use crate::catalog::Catalog;
 use crate::connection::Connection;
 use crate::metrics::{self, Requests};
-use crate::nodes::{Address, Nodes};
+use crate::nodes::{Nodes, SERVICE};
+use crate::transactions::answer_broker;
 use crate::{Areas, Sample, Settings, Shared};
 
 /// A bound port, with the name and the address under which clients know it.
@@ -31,8 +31,8 @@ pub struct Endpoint {
 pub struct KafkaListener {
     shared: Arc<Shared>,
     listeners: Vec<Listener>,
-    /// The task that keeps this broker's addresses registered. A standalone has none.
-    registration: Option<JoinHandle<()>>,
+    /// `None` on a standalone.
+    for_brokers: Option<Listener>,
 }
 
 /// What the connections of one port share.
@@ -43,7 +43,7 @@ pub(crate) struct KafkaPort {
 }
 
 impl KafkaListener {
-    /// Registers this broker's addresses for the other brokers, and starts serving connections on the shard threads.
+    /// Offers this broker's addresses to the other brokers, and starts serving connections on the shard threads.
     pub async fn serve(
         network: &Network,
         store: Arc<dyn MetadataStore>,
@@ -54,7 +54,8 @@ impl KafkaListener {
         let address = |endpoint: &Endpoint| {
             (endpoint.name.clone(), Address { host: endpoint.advertised_host.clone(), port: endpoint.advertised_port })
         };
-        let nodes = Nodes::new(&broker, &store, endpoints.iter().map(address).collect());
+        let offer = Offer { advertised: endpoints.iter().map(address).collect(), ..Offer::default() };
+        let nodes = Nodes::new(network, offer.clone());
         let (areas, offered) = Areas::new(&settings);
         let (requests, catalog) = (Requests::new(&offered), Catalog::default());
         let large_requests = Arc::new(Semaphore::new(broker.config().max_publish_buffer_bytes / 4));
@@ -64,11 +65,12 @@ impl KafkaListener {
             let protocol = KafkaPort { shared: Arc::clone(&shared), name: name.into(), accepts_certificates };
             Listener::serve(network, Arc::new(protocol), vec![port])
         };
-        let registration =
-            shared.nodes.register().await.map(|task| runtime::spawn(TaskKind::Critical("Kafka registration"), task));
+        let for_calls = Arc::clone(&shared);
+        let answer = move |request| answer_broker(Arc::clone(&for_calls), request);
+        let for_brokers = Listener::serve_calls(network, &SERVICE, offer, answer);
         let listeners = endpoints.into_iter().map(serve).collect::<io::Result<_>>()?;
         Areas::start(&shared);
-        Ok(KafkaListener { shared, listeners, registration })
+        Ok(KafkaListener { shared, listeners, for_brokers })
     }
 
     /// Returns a function that reads the metrics. Samples of the same name are adjacent.
@@ -85,15 +87,9 @@ impl KafkaListener {
         }
     }
 
-    /// Withdraws this broker's addresses, closes the connections gracefully, and ends the listener's tasks.
+    /// Closes the connections gracefully, and ends the listener's tasks.
     pub async fn stop(self) {
-        if let Some(registration) = self.registration {
-            registration.abort();
-            // The task ends only by this abort or by a panic, which its thread has already reported.
-            let _ = registration.await;
-            self.shared.nodes.unregister().await;
-        }
-        futures_util::future::join_all(self.listeners.into_iter().map(Listener::stop)).await;
+        futures_util::future::join_all(self.listeners.into_iter().chain(self.for_brokers).map(Listener::stop)).await;
         self.shared.areas.stop().await;
         self.shared.catalog.stop();
     }

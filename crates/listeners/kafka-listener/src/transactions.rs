@@ -5,11 +5,11 @@
 //! Pulsar's, so Pulsar consumers see exactly the committed messages.
 //!
 //! The broker that stores a message or an offset first asks the coordinator for the producer's open transaction
-//! (`participants`). `peers` carries such requests between brokers, and `requests` has the handlers for clients.
+//! (`participants`). `calls` has such requests between brokers, and `requests` has the handlers for clients.
 
+mod calls;
 mod machine;
 mod participants;
-mod peers;
 mod requests;
 
 use std::sync::{Arc, Weak};
@@ -24,6 +24,7 @@ use runtime::TaskKind;
 use tokio::sync::{Notify, oneshot};
 use tracing::warn;
 
+pub(crate) use self::calls::answer_broker;
 use self::machine::{Command, Machine};
 use self::participants::Verified;
 use crate::{Api, Area, Code, Cx, FindCoordinator, Refusal, Settings, Shared, api};
@@ -77,7 +78,7 @@ impl Area for Transactions {
     fn start(shared: &Arc<Shared>) {
         if Self::is_enabled(&shared.settings) {
             let weak = Arc::downgrade(shared);
-            shared.broker.set_external_coordinator(Box::new(peers::Service(weak.clone())));
+            shared.broker.set_external_coordinator(Box::new(calls::Service(weak.clone())));
             // The task ends with its shard.
             shared.broker.spawn_on(0, TaskKind::Critical("Kafka transaction coordinators"), move || {
                 runtime::restarting(move || supervise(weak.clone()))

@@ -1,15 +1,15 @@
 //! The requests that only one broker can answer, and that go to it if it is another one.
 //!
-//! Between brokers, a request or an answer is a Protocol Buffer in an MQTT packet of the reserved type 0. Every request
-//! may be repeated.
+//! Between brokers, a request or an answer is a Protocol Buffer. Every request may be repeated.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{BrokerError, Lookup, TopicName};
+use broker::api::{BrokerError, TopicName};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use mqtt_proto::Reason;
+use peers::{Owner, Peers, Service};
 use prost::{Message, Oneof};
 use runtime::Backoff;
 use tokio::time::{Instant, timeout_at};
@@ -18,6 +18,12 @@ use crate::appending;
 use crate::listener::Shared;
 use crate::names::Scope;
 use crate::refusal::{is_transient, unavailable};
+
+/// Answers a [`Request`].
+pub(crate) const CALLS: Service = Service { name: "mqtt", version: 1, key: "mqttListeners", allows_plaintext: false };
+
+/// A stream that is opened with a [`Relay`], and then carries the packets of that client.
+pub(crate) const SESSIONS: Service = Service { name: "mqtt-sessions", ..CALLS };
 
 /// For how long a request is repeated while its broker is unavailable.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -31,19 +37,13 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(6);
 pub(crate) const REQUEST_BYTES: usize = 256 << 10;
 
 #[derive(Clone, Message)]
-pub(crate) struct Envelope {
-    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6")]
-    pub(crate) request: Option<Request>,
+struct Envelope {
+    #[prost(oneof = "Request", tags = "3, 4, 5, 6")]
+    request: Option<Request>,
 }
 
 #[derive(Clone, Oneof)]
 pub(crate) enum Request {
-    /// The first request of a connection, with the secret of the broker that gets it. It has no answer.
-    #[prost(string, tag = 1)]
-    Hello(String),
-    /// After a successful answer, the connection carries the packets of a client.
-    #[prost(message, tag = 2)]
-    Relay(Relay),
     /// Sets retained messages. The answer has a reason code for each.
     #[prost(message, tag = 3)]
     Retain(Retain),
@@ -128,9 +128,6 @@ pub(crate) struct Announce {
 
 #[derive(Clone, Message)]
 pub(crate) struct Answer {
-    /// Why the request must be repeated.
-    #[prost(string, optional, tag = 1)]
-    pub(crate) error: Option<String>,
     #[prost(bytes = "vec", tag = 2)]
     pub(crate) codes: Vec<u8>,
     #[prost(message, repeated, tag = 3)]
@@ -182,12 +179,12 @@ pub(crate) async fn announce(shared: &Arc<Shared>, topics: Vec<TopicName>) {
     let request = Request::Announce(Announce { topics: topics.iter().map(TopicName::to_string).collect() });
     let elsewhere = async {
         let Some(peers) = &shared.peers else { return };
-        let mut owners: Vec<Lookup> = Vec::new();
+        let mut owners: Vec<Owner> = Vec::new();
         for slot in shared.partitions.elsewhere() {
             let owner = shared.broker.lookup(&slot.topic).await.ok();
-            owners.extend(owner.filter(|owner| !owner.local && !owners.contains(owner)));
+            owners.extend(owner.as_ref().and_then(Owner::other).filter(|owner| !owners.contains(owner)));
         }
-        join_all(owners.iter().map(|owner| peers.ask(owner, &request))).await;
+        join_all(owners.iter().map(|owner| ask(peers, owner, &request))).await;
     };
     let _ = tokio::join!(shared.index.announce(topics), tokio::time::timeout(ANNOUNCEMENT_TIMEOUT, elsewhere));
 }
@@ -200,11 +197,24 @@ pub(crate) async fn ask_owner(
 ) -> Result<Answer, BrokerError> {
     persist(PATIENCE, || async {
         match shared.other_owner(topic).await? {
-            Some((peers, owner)) => peers.ask(&owner, request).await,
+            Some((peers, owner)) => ask(peers, &owner, request).await,
             None => answer(shared, request).await,
         }
     })
     .await
+}
+
+async fn ask(peers: &Peers, owner: &Owner, request: &Request) -> Result<Answer, BrokerError> {
+    let mut encoded = Vec::with_capacity(request.encoded_len());
+    request.encode(&mut encoded);
+    Answer::decode(peers.call(&CALLS, owner, &encoded).await?).map_err(|_| unavailable("an answer is malformed"))
+}
+
+/// Answers the call of another broker.
+pub(crate) async fn serve(shared: Arc<Shared>, request: Bytes) -> Result<Bytes, BrokerError> {
+    let request = Envelope::decode(request).ok().and_then(|envelope| envelope.request);
+    let request = request.ok_or_else(|| unavailable("the request is malformed or unknown"))?;
+    Ok(answer(&shared, &request).await?.encode_to_vec().into())
 }
 
 /// Repeats `attempt` while it fails transiently, for at most `patience`.
@@ -226,7 +236,7 @@ pub(crate) async fn persist<T, F: Future<Output = Result<T, BrokerError>>>(
 }
 
 /// Answers a request on this broker.
-pub(crate) async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<Answer, BrokerError> {
+async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<Answer, BrokerError> {
     let scope_of = |text: &str| Scope::parse(text).ok_or_else(|| unavailable("the scope of a request is invalid"));
     match request {
         Request::Retain(Retain { scope, messages }) => {
@@ -261,7 +271,6 @@ pub(crate) async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<An
             shared.index.announce(topics.iter().filter_map(|topic| TopicName::parse(topic).ok()).collect()).await;
             Ok(Answer::default())
         }
-        Request::Hello(_) | Request::Relay(_) => Err(unavailable("the request is out of order")),
     }
 }
 
@@ -294,9 +303,8 @@ mod tests {
         let (role, connect) = (Some(text("r")), "c".into());
         let relay =
             Relay { role: role.clone(), expires_at_ms: Some(1), address: text("a"), connect, is_id_assigned: true };
-        let cases: [(Request, &[u8]); 6] = [
-            (Request::Hello(text("s")), b"\x0a\x01s"),
-            (Request::Relay(relay), b"\x12\x0d\x0a\x01r\x10\x01\x1a\x01a\x22\x01c\x28\x01"),
+        assert_eq!(relay.encode_to_vec(), b"\x0a\x01r\x10\x01\x1a\x01a\x22\x01c\x28\x01");
+        let cases: [(Request, &[u8]); 4] = [
             (
                 Request::Retain(Retain { scope: text("s"), messages: vec![message.clone()] }),
                 b"\x1a\x0b\x0a\x01s\x12\x06\x0a\x01p\x12\x01e",
@@ -314,7 +322,7 @@ mod tests {
         for (request, golden) in cases {
             assert_eq!(Envelope { request: Some(request) }.encode_to_vec(), golden);
         }
-        let answer = Answer { error: Some(text("x")), codes: vec![1], messages: vec![message], next: Some(text("n")) };
-        assert_eq!(answer.encode_to_vec(), b"\x0a\x01x\x12\x01\x01\x1a\x06\x0a\x01p\x12\x01e\x22\x01n");
+        let answer = Answer { codes: vec![1], messages: vec![message], next: Some(text("n")) };
+        assert_eq!(answer.encode_to_vec(), b"\x12\x01\x01\x1a\x06\x0a\x01p\x12\x01e\x22\x01n");
     }
 }

@@ -9,18 +9,19 @@ use broker::api::BrokerError;
 use bytes::{Bytes, BytesMut};
 use gateway::{Credentials, Principal};
 use mqtt_proto::{ConnAck, Connect, Id, Packet, Properties, Reason, Version, Violation};
-use network::{Closed, Framing, Intake, Transport};
+use network::{Framing, Intake, Opening, Transport};
+use peers::Socket;
+use prost::Message as _;
 use runtime::random;
 use tokio::time::timeout;
 use tracing::{debug, info};
 
-use crate::calls::{self, Answer, Envelope, Relay, Request};
+use crate::calls::{self, Relay};
 use crate::connection::authorize_reply;
 use crate::listener::Shared;
 use crate::mapping::has_stated_format;
 use crate::names::MAX_NAME_BYTES;
 use crate::partition::Partition;
-use crate::peers::{self, Socket};
 use crate::pump::{Plain, pump};
 use crate::records::SessionKey;
 use crate::refusal::reason_of;
@@ -67,23 +68,15 @@ impl Framing for Packets {
     }
 }
 
-/// Serves a new connection of a client or of another broker.
+/// Serves a new connection of a client.
 pub(crate) async fn accept(shared: Arc<Shared>, mut transport: Transport<Packets>, certificate: Option<Vec<u8>>) {
     let peer = transport.remote();
-    let first = match timeout(CONNECT_TIMEOUT, first_packet(&mut transport, shared.peers.is_some())).await {
+    let first = match timeout(CONNECT_TIMEOUT, first_packet(&mut transport)).await {
         Ok(Ok(Some(first))) => first,
         Ok(Ok(None)) => return debug!(%peer, "MQTT connection closed before its CONNECT"),
         Ok(Err(why)) => return info!(%peer, why, "MQTT connection closed"),
         Err(_) => return info!(%peer, "MQTT connection closed: no CONNECT within 10 s"),
     };
-    if let (0, Some(peers)) = (first[0], &shared.peers) {
-        return match peers::parse(first) {
-            Some(Envelope { request: Some(Request::Hello(secret)) }) if peers.accepts(&secret) => {
-                Box::pin(serve_broker(&shared, transport)).await;
-            }
-            _ => info!(%peer, "MQTT connection closed: it is neither a client nor a broker of this cluster"),
-        };
-    }
     let version = match mqtt_proto::connect_version(&first) {
         Ok(version) => version,
         Err(violation) if violation.reason == Reason::UNSUPPORTED_VERSION => {
@@ -142,9 +135,9 @@ pub(crate) async fn authenticate(
 }
 
 /// Returns `None` if the connection ends before it has sent anything.
-async fn first_packet(transport: &mut Transport<Packets>, is_cluster: bool) -> Result<Option<Bytes>, &'static str> {
+async fn first_packet(transport: &mut Transport<Packets>) -> Result<Option<Bytes>, &'static str> {
     loop {
-        if transport.input().first().is_some_and(|first| *first != 0x10 && (*first != 0 || !is_cluster)) {
+        if transport.input().first().is_some_and(|first| *first != 0x10) {
             return Err("the first packet is not a CONNECT");
         }
         if let Some(packet) =
@@ -225,7 +218,9 @@ async fn go_home(
             return Ok(Home::Here(partition));
         }
         match shared.other_owner(&slot.topic).await? {
-            Some((peers, owner)) => peers.relay(&owner, client.clone()).await.map(Home::Elsewhere),
+            Some((peers, owner)) => {
+                Ok(Home::Elsewhere(peers.open(&calls::SESSIONS, &owner, &client.encode_to_vec()).await?))
+            }
             None => slot.open(shared).await.map(Home::Here),
         }
     };
@@ -263,37 +258,16 @@ async fn admit(shared: &Arc<Shared>, partition: &Arc<Partition>, transport: Tran
     }
 }
 
-/// Answers the requests of another broker, one at a time.
-async fn serve_broker(shared: &Arc<Shared>, mut transport: Transport<Packets>) {
-    transport.mark_established();
-    while let Ok(Ok(Some(request))) = timeout(peers::IDLE_TIMEOUT, next_request(&mut transport)).await {
-        let answer = match &request {
-            Request::Relay(client) => {
-                let Ok(Connect { client_id, .. }) = connect_of(client.connect.clone()) else { return };
-                let key = SessionKey { role: client.role.as_deref().map(Arc::from), client_id: client_id.into() };
-                match shared.partitions.of_session(&key).open(shared).await {
-                    Ok(partition) => {
-                        transport.payload(peers::frame(&Answer::default()));
-                        return admit(shared, &partition, transport, client).await;
-                    }
-                    Err(error) => Err(error),
-                }
-            }
-            request => calls::answer(shared, request).await,
-        };
-        let answer = answer.unwrap_or_else(|error| Answer { error: Some(error.message), ..Answer::default() });
-        transport.payload(peers::frame(&answer));
-    }
-}
-
-/// Returns `None` for a request that this broker cannot read.
-async fn next_request(transport: &mut Transport<Packets>) -> Result<Option<Request>, Closed> {
-    loop {
-        match transport.next_frame(usize::MAX) {
-            Ok(Some(frame)) => return Ok(peers::parse::<Envelope>(frame).and_then(|envelope| envelope.request)),
-            Ok(None) => transport.io(Intake::Requests).await?,
-            Err(_) => return Ok(None),
-        }
+/// Serves a client that another broker has authenticated.
+pub(crate) async fn accept_relayed(shared: Arc<Shared>, opening: Opening<Packets>) {
+    let client = Relay::decode(opening.request.clone()).unwrap_or_default();
+    let Ok(Connect { client_id, .. }) = connect_of(client.connect.clone()) else {
+        return opening.refuse("the relayed client is malformed".to_owned()).await;
+    };
+    let key = SessionKey { role: client.role.as_deref().map(Arc::from), client_id: client_id.into() };
+    match shared.partitions.of_session(&key).open(&shared).await {
+        Ok(partition) => admit(&shared, &partition, opening.accept().await, &client).await,
+        Err(error) => opening.refuse(error.message).await,
     }
 }
 

@@ -26,7 +26,7 @@
 //! | how wildcards find new topics | `topic_index` |
 //! | what goes with a deleted topic or namespace | `partition::deleting` |
 //! | the stored format | `records` |
-//! | what brokers ask each other | `calls`, `peers` |
+//! | what brokers ask each other | `calls` |
 
 #![cfg_attr(test, allow(clippy::disallowed_types))]
 
@@ -41,7 +41,6 @@ mod listener;
 mod mapping;
 mod names;
 mod partition;
-mod peers;
 mod pump;
 mod records;
 mod refusal;
@@ -51,6 +50,6 @@ mod session;
 mod topic_index;
 mod websocket;
 
-pub use listener::{Cluster, Endpoints, MqttListener, Settings};
+pub use listener::{Endpoints, MqttListener, Settings};
 pub use mapping::Mapping;
 pub use names::Scope;

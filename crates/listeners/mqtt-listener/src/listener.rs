@@ -8,22 +8,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use authentication::Authenticator;
 use authorization::Caller;
 use broker::api::{
-    Access, Broker, BrokerError, BrokerErrorKind, Domain, Lookup, NamespaceName, Outbox, Session, TenantBudget,
-    TopicName,
+    Access, Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, Outbox, Session, TenantBudget, TopicName,
 };
 use gateway::Gateway;
-use metadata::MetadataStore;
 use network::{Listener, Network, Port, Protocol, Transport};
+use peers::{Offer, Owner, PeerPort, Peers};
 use runtime::TaskKind;
 use telemetry::Sample;
-use tls::ClientTls;
 use tokio::task::JoinHandle;
 
+use crate::calls;
 use crate::handshake::{self, Packets};
 use crate::mapping::Mapping;
 use crate::names::Scope;
 use crate::partition::{self, Partitions};
-use crate::peers::Peers;
 use crate::topic_index::TopicIndex;
 use crate::websocket::WebSocketPort;
 
@@ -57,18 +55,8 @@ pub struct Settings {
 pub struct Endpoints {
     pub mqtt: Vec<Port>,
     pub websocket: Vec<(Port, http_server::OriginCheck)>,
-    /// `None` on a standalone.
-    pub cluster: Option<Cluster>,
-}
-
-/// How the brokers of a cluster reach each other.
-pub struct Cluster {
-    pub store: Arc<dyn MetadataStore>,
-    /// The address of one of this broker's MQTT ports. The host has no brackets.
-    pub host: String,
-    pub port: u16,
-    /// Set if that port, and those of the others, use TLS.
-    pub tls: Option<ClientTls>,
+    /// The port to which other brokers connect. `None` on a standalone.
+    pub for_brokers: Option<PeerPort>,
 }
 
 /// A running listener for MQTT. Call [`Self::stop`] before shutting down the broker.
@@ -128,10 +116,6 @@ impl MqttListener {
             };
             io::Error::other(format!("cannot create {log} for the sessions of MQTT clients: {error}{hint}"))
         })?;
-        let peers = match endpoints.cluster {
-            Some(cluster) => Some(Peers::register(cluster, broker.config()).await.map_err(io::Error::other)?),
-            None => None,
-        };
         let shared = Arc::new(Shared {
             gateway: Gateway::new(broker.clone()),
             sessions: TenantBudget::new("mqttMaxSessions", settings.max_sessions as usize),
@@ -139,7 +123,7 @@ impl MqttListener {
             settings,
             partitions: Partitions::new(&log, partitions),
             index: TopicIndex::default(),
-            peers,
+            peers: network.peers().cloned(),
             counters: Counters::default(),
         });
         let mqtt = Listener::serve(network, Arc::new(MqttPort(Arc::clone(&shared))), endpoints.mqtt)?;
@@ -149,6 +133,12 @@ impl MqttListener {
             listeners.push(Listener::serve(network, Arc::new(websocket), vec![port])?);
         }
         listeners.push(mqtt);
+        let offer = Offer { ports: Vec::from_iter(endpoints.for_brokers), ..Offer::default() };
+        let (for_sessions, for_calls) = (Arc::clone(&shared), Arc::clone(&shared));
+        let relay = move |opening| handshake::accept_relayed(Arc::clone(&for_sessions), opening);
+        let answer = move |request| calls::serve(Arc::clone(&for_calls), request);
+        listeners.extend(Listener::serve_streams(network, &calls::SESSIONS, offer.clone(), relay));
+        listeners.extend(Listener::serve_calls(network, &calls::CALLS, offer, answer));
         let supervised = Arc::clone(&shared);
         let supervise = runtime::restarting(move || partition::supervise(Arc::clone(&supervised)));
         let supervisor = runtime::spawn(TaskKind::Duty("MQTT partitions"), supervise);
@@ -190,6 +180,8 @@ impl MqttListener {
 impl Protocol for MqttPort {
     type Framing = Packets;
 
+    const ADMITS_BROKERS: bool = true;
+
     fn serve(self: Arc<Self>, transport: Transport<Packets>) -> impl Future<Output = ()> + 'static {
         let certificate = transport.certificate().map(<[u8]>::to_vec);
         handshake::accept(Arc::clone(&self.0), transport, certificate)
@@ -203,10 +195,9 @@ impl Shared {
     }
 
     /// Returns the owner of a topic unless that is this broker.
-    pub(crate) async fn other_owner(&self, topic: &TopicName) -> Result<Option<(&Peers, Lookup)>, BrokerError> {
+    pub(crate) async fn other_owner(&self, topic: &TopicName) -> Result<Option<(&Peers, Owner)>, BrokerError> {
         let Some(peers) = &self.peers else { return Ok(None) };
-        let owner = self.broker.lookup(topic).await?;
-        Ok((!owner.local).then_some((peers, owner)))
+        Ok(Owner::other(&self.broker.lookup(topic).await?).map(|owner| (peers, owner)))
     }
 
     /// Returns the scope, the path and the topic of an MQTT name.

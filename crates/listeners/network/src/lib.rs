@@ -15,6 +15,7 @@
 //! |---|---|
 //! | connection limits | `admission` |
 //! | how established connections are protected from connection storms | `accept_throttle` |
+//! | how other brokers are recognized and served | `brokers` |
 //! | which thread serves a connection | `shard_affinity` |
 //! | when a connection stops reading for lack of memory | `budget`, `transport::reading` |
 //! | how slow readers are detected and disconnected | `slow_reader`, `transport::writing` |
@@ -24,6 +25,7 @@
 mod accept_throttle;
 mod admission;
 mod audit;
+mod brokers;
 mod budget;
 mod counters;
 mod frame_progress;
@@ -39,6 +41,7 @@ mod transport;
 
 pub use self::admission::{ConnectionLimitExceeded, ConnectionLimits};
 pub use self::audit::{AuditLog, AuditedChange, AuditedError};
+pub use self::brokers::Opening;
 pub use self::counters::ListenerStats;
 pub use self::framing::{FrameTooLarge, Framing, SizePrefixed};
 pub use self::input::SMALL_FRAME;

@@ -23,6 +23,7 @@ use tracing::{debug, info, warn};
 
 use crate::accept_throttle::AcceptCost;
 use crate::admission::{Admission, ConnectionLimitExceeded};
+use crate::brokers::is_from_broker;
 use crate::counters::{Counters, ListenerStats};
 use crate::framing::Framing;
 use crate::shared::Network;
@@ -42,6 +43,9 @@ const PIPE_BYTES: usize = 16 << 10;
 /// What a listener does with its connections. Both methods run on a shard's thread.
 pub trait Protocol: Send + Sync + 'static {
     type Framing: Framing;
+
+    /// Whether the other brokers of a cluster may connect to the ports of this protocol.
+    const ADMITS_BROKERS: bool = false;
 
     /// Serves a connection that has passed the connection limits and the TLS handshake.
     fn serve(self: Arc<Self>, transport: Transport<Self::Framing>) -> impl Future<Output = ()> + 'static;
@@ -67,7 +71,9 @@ pub struct Port {
 
 /// Serves one protocol on some ports. Call [`Self::stop`] before shutting down the broker.
 pub struct Listener {
-    state: Arc<ListenerState>,
+    pub(crate) state: Arc<ListenerState>,
+    /// The name of the service for other brokers, if that is what it serves.
+    pub(crate) service: Option<&'static str>,
     local_addresses: Vec<SocketAddr>,
     acceptors: Vec<JoinHandle<()>>,
 }
@@ -91,15 +97,9 @@ impl Listener {
     /// Starts serving connections on the broker's shard threads. The accept tasks run on the calling runtime, which
     /// must have I/O and time enabled.
     pub fn serve<P: Protocol>(network: &Network, protocol: Arc<P>, ports: Vec<Port>) -> io::Result<Self> {
-        let state = Arc::new(ListenerState {
-            network: network.clone(),
-            counters: Counters::default(),
-            stopping: AtomicBool::new(false),
-            connections: Mutex::default(),
-            all_closed: Notify::new(),
-        });
-        let admission = network.admission();
-        let mut started = Self { state: Arc::clone(&state), local_addresses: Vec::new(), acceptors: Vec::new() };
+        let mut started = Self::without_ports(network);
+        let (state, admission) = (Arc::clone(&started.state), network.admission());
+        let of_brokers = network.admission_of_brokers().filter(|_| P::ADMITS_BROKERS);
         for Port { listener, tls } in ports {
             started.local_addresses.push(listener.local_addr()?);
             let acceptor = Acceptor {
@@ -107,12 +107,24 @@ impl Listener {
                 protocol: Arc::clone(&protocol),
                 state: Arc::clone(&state),
                 admission: admission.clone(),
+                of_brokers: of_brokers.clone(),
             };
             started
                 .acceptors
                 .push(runtime::spawn(TaskKind::Duty("accepting connections"), accept(listener.attach()?, acceptor)));
         }
         Ok(started)
+    }
+
+    pub(crate) fn without_ports(network: &Network) -> Self {
+        let state = Arc::new(ListenerState {
+            network: network.clone(),
+            counters: Counters::default(),
+            stopping: AtomicBool::new(false),
+            connections: Mutex::default(),
+            all_closed: Notify::new(),
+        });
+        Self { state, service: None, local_addresses: Vec::new(), acceptors: Vec::new() }
     }
 
     /// The bound addresses, in the order of the ports.
@@ -166,6 +178,9 @@ impl Drop for Listener {
     fn drop(&mut self) {
         for acceptor in &self.acceptors {
             acceptor.abort();
+        }
+        if let Some((service, brokers)) = self.service.zip(self.state.network.brokers()) {
+            brokers.end_service(service);
         }
     }
 }
@@ -221,6 +236,8 @@ struct Acceptor<P> {
     protocol: Arc<P>,
     state: Arc<ListenerState>,
     admission: Admission,
+    /// Set if other brokers may connect.
+    of_brokers: Option<Admission>,
 }
 
 async fn accept<P: Protocol>(listener: TcpListener, acceptor: Acceptor<P>) {
@@ -247,7 +264,12 @@ impl<P: Protocol> Acceptor<P> {
         let shard = self.state.network.next_shard();
         stream.set_nodelay(true)?;
         let stream = stream.detach()?;
-        let permit = self.admission.admit(remote.ip());
+        let of_brokers = self.of_brokers.clone();
+        let (mut permit, refused) = match self.admission.admit(remote.ip()) {
+            Ok(admitted) => (Some(admitted), None),
+            // Only the first byte tells whether it is a broker's, to which the limit does not apply.
+            Err(refused) => (of_brokers.as_ref().and_then(|limits| limits.admit(remote.ip()).ok()), Some(refused)),
+        };
         let (state, protocol, tls) = (Arc::clone(&self.state), Arc::clone(&self.protocol), self.tls.clone());
         self.state.network.broker().spawn_on(shard,TaskKind::Connection("client connection"),  move || async move {
             let accept_throttle = state.network.accept_throttle(shard);
@@ -257,15 +279,11 @@ impl<P: Protocol> Acceptor<P> {
                 Ok(stream) => stream,
                 Err(error) => return warn!(%remote, %error, "cannot serve a connection"),
             };
-            let (mut permit, refused) = match permit {
-                Ok(admitted) => (Some(admitted), None),
-                Err(refused) => (None, Some(refused)),
-            };
-            let stream = match (tls, refused) {
+            let mut stream = match (tls, refused) {
                 (None, _) => Stream::Plaintext(stream),
                 // TLS handshakes for connections that are refused anyway would cost unbounded CPU and memory.
-                (Some(_), Some(refused)) => return debug!(%remote, %refused, "connection closed before TLS"),
-                (Some(tls), None) => {
+                (Some(_), Some(refused)) if permit.is_none() => return debug!(%remote, %refused, "connection closed before TLS"),
+                (Some(tls), _) => {
                     let evicted = poll_fn(|cx| permit.as_mut().map_or(Poll::Pending, |admitted| admitted.poll_evicted(cx)));
                     // Eviction takes priority. Nothing is lost by dropping an unfinished handshake.
                     let handshake = runtime::select! {
@@ -282,6 +300,20 @@ impl<P: Protocol> Acceptor<P> {
                     }
                 }
             };
+            if let Some((limits, brokers)) = of_brokers.zip(state.network.brokers()) {
+                let evicted = poll_fn(|cx| permit.as_mut().map_or(Poll::Pending, |admitted| admitted.poll_evicted(cx)));
+                // As above.
+                let is_from_broker = runtime::select! {
+                    biased;
+                    () = evicted => return debug!(%remote, "connection closed: evicted before its first byte because a connection limit was reached"),
+                    found = Box::pin(accept_throttle.run_throttled(AcceptCost::Plain, is_from_broker(&mut stream))) => found,
+                };
+                if is_from_broker {
+                    drop(permit);
+                    let Ok(half_open) = limits.admit(remote.ip()) else { return };
+                    return Box::pin(brokers.serve(stream, remote, half_open, shard)).await;
+                }
+            }
             let transport = Transport::new(state, stream, remote, permit, shard);
             match refused {
                 None => protocol.serve(transport).await,

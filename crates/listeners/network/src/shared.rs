@@ -1,15 +1,17 @@
 //! The state that all listeners of a process share.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 
 use broker::api::Broker;
 use parking_lot::Mutex;
+use peers::Peers;
 use runtime::clock::since_start;
 
 use crate::accept_throttle::{AcceptCost, AcceptThrottle};
 use crate::admission::{Admission, ConnectionLimits, HalfOpenLimit};
+use crate::brokers::Brokers;
 use crate::budget::PublishBudget;
 use crate::shard_affinity::{ShardAffinity, ShardLoad};
 
@@ -22,6 +24,8 @@ struct Inner {
     budget: PublishBudget,
     limits: ConnectionLimits,
     half_open: HalfOpenLimit,
+    /// Empty on a standalone.
+    brokers: OnceLock<Brokers>,
     /// The number of open connections of all listeners.
     connections: AtomicUsize,
     /// Counts the connections that were assigned to a shard thread.
@@ -46,6 +50,7 @@ impl Network {
             budget: PublishBudget::new(Some(broker.config().max_publish_buffer_bytes), largest_frame(&broker)),
             limits,
             half_open: HalfOpenLimit::new(limits.half_open),
+            brokers: OnceLock::new(),
             connections: AtomicUsize::new(0),
             assigned: AtomicUsize::new(0),
             loads: (0..broker.shards()).map(|_| Mutex::default()).collect(),
@@ -57,6 +62,16 @@ impl Network {
     #[inline]
     pub fn broker(&self) -> &Broker {
         &self.0.broker
+    }
+
+    /// Makes the ports accept other brokers. Call it once, before any listener starts.
+    pub fn join_cluster(&self, peers: Peers) {
+        self.0.brokers.get_or_init(|| Brokers::new(peers));
+    }
+
+    /// The other brokers of the cluster. `None` on a standalone.
+    pub fn peers(&self) -> Option<&Peers> {
+        self.brokers().map(|brokers| &brokers.peers)
     }
 
     /// The size of the largest frame for which the budget always has room in the end.
@@ -102,6 +117,15 @@ impl Network {
     /// Creates the connection limits of a new listener.
     pub(crate) fn admission(&self) -> Admission {
         Admission::new(self.0.limits, self.0.half_open.clone())
+    }
+
+    pub(crate) fn brokers(&self) -> Option<&Brokers> {
+        self.0.brokers.get()
+    }
+
+    /// Creates the limits for connections that may be from brokers: only that on half-open connections.
+    pub(crate) fn admission_of_brokers(&self) -> Option<Admission> {
+        self.brokers().map(|_| Admission::new(ConnectionLimits::default(), self.0.half_open.clone()))
     }
 
     /// Chooses the home shard of a new connection.

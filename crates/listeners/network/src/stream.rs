@@ -69,6 +69,21 @@ impl Stream {
         }
     }
 
+    /// Waits for the first byte without taking it. `None` means that the stream has ended or failed.
+    pub(crate) fn poll_first_byte(&mut self, cx: &mut Context<'_>) -> Poll<Option<u8>> {
+        let first = |bytes: &[u8]| bytes.first().copied();
+        let mut byte = [0];
+        let peeked = match self {
+            Stream::Plaintext(socket) => {
+                let mut byte = ReadBuf::new(&mut byte);
+                socket.poll_peek(cx, &mut byte).map_ok(|_| first(byte.filled()))
+            }
+            Stream::Tls(tls) => Pin::new(&mut tls.stream).poll_fill_buf(cx).map_ok(first),
+            Stream::Local(pipe) => Pin::new(&mut **pipe).poll_fill_buf(cx).map_ok(first),
+        };
+        peeked.map(Result::unwrap_or_default)
+    }
+
     /// Whether the peer has closed its side, even if unread data precedes the close.
     pub(crate) fn has_hung_up(&self) -> bool {
         let socket = match self {

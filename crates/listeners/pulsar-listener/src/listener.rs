@@ -9,6 +9,7 @@ use network::{ConnectionLimitExceeded, Listener, ListenerStats, Network, Port, P
 use tracing::info;
 
 use super::connection::Connection;
+use super::local::serve_broker;
 use super::{LocalPort, PulsarListenerConfig, Shared};
 
 /// A running listener for Pulsar's binary protocol. Call [`Self::stop`] before shutting down the broker.
@@ -29,6 +30,18 @@ impl PulsarListener {
     ) -> io::Result<Self> {
         let shared = Shared::new(broker, config);
         Ok(Self { listener: Listener::serve(network, Arc::clone(&shared), ports)?, shared })
+    }
+
+    /// Starts serving the clients that other brokers run. Returns `None` on a standalone.
+    pub fn serve_brokers(network: &Network, config: PulsarListenerConfig) -> Option<Self> {
+        network.peers()?;
+        let shared = Shared::new(network.broker().clone(), PulsarListenerConfig { authentication: None, ..config });
+        let for_streams = Arc::clone(&shared);
+        let serve = move |opening| serve_broker(Arc::clone(&for_streams), opening);
+        Some(Self {
+            listener: Listener::serve_streams(network, &peers::PULSAR, peers::Offer::default(), serve)?,
+            shared,
+        })
     }
 
     /// The bound addresses, in the order of the ports.
@@ -61,6 +74,8 @@ impl PulsarListener {
 
 impl Protocol for Shared {
     type Framing = SizePrefixed;
+
+    const ADMITS_BROKERS: bool = true;
 
     fn serve(self: Arc<Self>, transport: Transport) -> impl Future<Output = ()> + 'static {
         Box::new(Connection::new(self, transport)).run()

@@ -1,12 +1,13 @@
-//! Connections from inside this process, through memory instead of a socket.
+//! Connections from inside this process, through memory instead of a socket, and from other brokers.
 //!
-//! Another listener uses them to act for a caller that it has authenticated itself. They skip TLS, authentication and
+//! Another listener uses the first kind to act for a caller that it has authenticated itself. They skip TLS, authentication and
 //! the connection limits, but every command is authorized for that caller as on any other connection.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use authorization::Caller;
+use network::{Opening, SizePrefixed};
 use tokio::io::DuplexStream;
 
 use super::Shared;
@@ -36,4 +37,11 @@ impl LocalPort {
             connection.run()
         })
     }
+}
+
+/// Serves an authenticated broker. It has checked the permissions of the clients that it acts for.
+pub(super) async fn serve_broker(shared: Arc<Shared>, opening: Opening<SizePrefixed>) {
+    let mut connection = Box::new(Connection::new(shared, opening.accept().await));
+    connection.broker_session = connection.shared.broker.internal_session().session();
+    connection.run().await;
 }

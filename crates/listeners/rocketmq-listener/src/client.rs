@@ -14,9 +14,9 @@ use tokio::time::Instant;
 use crate::groups::Heartbeat;
 use crate::listener::{RocketMqPort, Shared};
 use crate::offsets::GroupQueues;
-use crate::peers::Relays;
 use crate::publisher::{Publisher, Receipt};
 use crate::refusal::Refusal;
+use crate::relays::Relays;
 use crate::routes::KnownTopics;
 use crate::wire::{Command, code, request};
 use crate::{groups, locks, offsets, pulling, routes, sending, transactions};
@@ -129,7 +129,6 @@ impl Client {
             request::GET_CONSUMER_LIST_BY_GROUP => Box::pin(groups::members(self, request)),
             request::LOCK_BATCH_MQ | request::UNLOCK_BATCH_MQ => Box::pin(locks::change(self, request)),
             request::CHECK_CLIENT_CONFIG => return pulling::check_subscription(request),
-            request::ACT_FOR_CLIENT if self.origin.is_relayed => return Ok(Command::success()),
             other => {
                 let remark = format!("request type {other} not supported");
                 return Err(Refusal::new(code::REQUEST_CODE_NOT_SUPPORTED, remark));

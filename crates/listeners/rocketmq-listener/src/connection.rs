@@ -14,15 +14,16 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
-use network::{Closed, FrameTooLarge, Intake, OUTPUT_HIGH_WATERMARK, SMALL_FRAME, Transport};
+use gateway::Principal;
+use network::{Closed, FrameTooLarge, Intake, OUTPUT_HIGH_WATERMARK, Opening, SMALL_FRAME, SizePrefixed, Transport};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tracing::{Instrument as _, debug, info, info_span, warn};
 
-use crate::client::{Client, Pushed, Pusher};
+use crate::client::{Client, Origin, Pushed, Pusher};
 use crate::listener::RocketMqPort;
 use crate::login::{self, Login};
 use crate::refusal::Refusal;
-use crate::wire::{Command, MAX_FRAME_BYTES, Malformed, code, request};
+use crate::wire::{Command, MAX_FRAME_BYTES, Malformed, code};
 use crate::{grpc, sending};
 
 /// The interval of the checks for idleness. A client's first frame must not be incomplete at two of them.
@@ -119,6 +120,18 @@ impl Connection {
             tick: Box::pin(sleep(TICK)),
             transport,
         }
+    }
+
+    /// Serves a client that another broker has authenticated.
+    pub(crate) async fn run_relayed(port: Arc<RocketMqPort>, opening: Opening<SizePrefixed>) {
+        let hello = Command::decode(&opening.request).unwrap_or_default();
+        let (Ok(address), Ok(host)) = (hello.number("address"), hello.number("host")) else {
+            return opening.refuse("the relayed client is malformed".to_owned()).await;
+        };
+        let login = Login::vouched(Principal::new(hello.fields.get("role").map(Into::into), None, address));
+        let mut connection = Box::new(Connection::new(port, opening.accept().await));
+        connection.admit(login, &hello, Some(host));
+        connection.run().await;
     }
 
     pub(crate) async fn run(mut self: Box<Self>) {
@@ -283,24 +296,10 @@ impl Connection {
     /// Makes the sender of a request the connection's client, or renews that client's credentials.
     async fn authenticate(&mut self, request: &Command) -> Result<(), CloseReason> {
         let (shared, address) = (&self.port.shared, self.transport.remote());
-        let is_relayed = self.client.is_none() && request.code == request::ACT_FOR_CLIENT;
-        let login = match is_relayed {
-            true => shared.peers.client_of(request, address).map(Login::vouched),
-            false => Login::of(request, &shared.settings, self.transport.certificate(), address).await.ok(),
-        };
+        let login = Login::of(request, &shared.settings, self.transport.certificate(), address).await.ok();
         let why = match (login, &mut self.client) {
             (Some(login), None) => {
-                let unspecified = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
-                let host = request.number("host").ok().filter(|_| is_relayed).or(self.transport.local_address());
-                let origin = crate::client::Origin {
-                    port: Arc::clone(&self.port),
-                    host: host.unwrap_or(unspecified),
-                    is_relayed,
-                    outbox: Arc::clone(self.transport.outbox()),
-                    pusher: self.pusher.clone(),
-                };
-                self.client = Some((Rc::new(Client::new(origin, &login.principal, request)), login));
-                self.transport.mark_established();
+                self.admit(login, request, None);
                 return Ok(());
             }
             (Some(login), Some((_, current))) if login.principal.role == current.principal.role => {
@@ -315,6 +314,20 @@ impl Connection {
             self.write(Command { format: request.format, opaque: request.opaque, is_response: true, ..response });
         }
         Err(CloseReason::Unauthenticated)
+    }
+
+    /// `relayed_host` is the address at which a relayed client has reached its broker.
+    fn admit(&mut self, login: Login, first: &Command, relayed_host: Option<SocketAddr>) {
+        let unspecified = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
+        let origin = Origin {
+            port: Arc::clone(&self.port),
+            host: relayed_host.or(self.transport.local_address()).unwrap_or(unspecified),
+            is_relayed: relayed_host.is_some(),
+            outbox: Arc::clone(self.transport.outbox()),
+            pusher: self.pusher.clone(),
+        };
+        self.client = Some((Rc::new(Client::new(origin, &login.principal, first)), login));
+        self.transport.mark_established();
     }
 
     fn start(&mut self, request: Command) {

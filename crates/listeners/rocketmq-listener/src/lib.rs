@@ -1,7 +1,7 @@
 //! The listener for RocketMQ's remoting protocol. Each port is both a name server and a broker, on Pulsar topics.
 //!
 //! This crate is the only part of the broker that knows RocketMQ's requests and codes. Clients see a cluster as one
-//! RocketMQ broker: whichever broker they reach passes a request on to the one that owns its topic (`peers`).
+//! RocketMQ broker: whichever broker they reach passes a request on to the one that owns its topic (`relays`).
 //!
 //! Read first: [`RocketMqListener`] (start and stop), `connection` (the event loop of one connection) and `client` (the
 //! table of requests). Unit tests and seeded histories are next to the code; `tests/e2e/test_rocketmq*.py` use clients.
@@ -39,11 +39,11 @@ mod login;
 mod mapping;
 mod names;
 mod offsets;
-mod peers;
 mod publisher;
 mod pulling;
 mod reader;
 mod refusal;
+mod relays;
 mod routes;
 mod schedule;
 mod sending;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use broker::api::{Broker, BrokerError, BrokerErrorKind, NamespaceName, Policies, TenantInfo};
 use gateway::Gateway;
-use metadata::{MetadataError, MetadataStore};
 use network::{Listener, Network, Port, Protocol, SizePrefixed, Transport};
+use peers::{Offer, PeerPort};
 use runtime::TaskKind;
 use telemetry::Sample;
 use tokio::sync::watch;
@@ -15,7 +15,7 @@ use crate::connection::Connection;
 use crate::groups::Groups;
 use crate::held::{self, Held};
 use crate::locks::Locks;
-use crate::peers::Peers;
+use crate::relays::RELAYS;
 use crate::transactions::Transactions;
 use crate::{Settings, schedule, transactions};
 
@@ -41,8 +41,6 @@ pub struct RocketMqListener {
 pub enum StartError {
     #[error("cannot create the namespace {0} for RocketMQ clients")]
     Namespace(NamespaceName, #[source] BrokerError),
-    #[error("cannot register this broker's RocketMQ ports")]
-    Registration(#[from] MetadataError),
     #[error("cannot serve a RocketMQ port")]
     Port(#[from] io::Error),
 }
@@ -53,7 +51,6 @@ pub(crate) struct Shared {
     pub(crate) network: Network,
     pub(crate) gateway: Gateway,
     pub(crate) settings: Settings,
-    pub(crate) peers: Peers,
     pub(crate) groups: Groups,
     pub(crate) locks: Locks,
     pub(crate) held: Held,
@@ -70,7 +67,6 @@ impl RocketMqListener {
     /// Creates the listener's namespaces unless they exist, and starts serving connections on the shard threads.
     pub async fn serve(
         network: &Network,
-        store: Arc<dyn MetadataStore>,
         settings: Settings,
         endpoints: Vec<Endpoint>,
     ) -> Result<RocketMqListener, StartError> {
@@ -84,7 +80,6 @@ impl RocketMqListener {
         let (locks, (transactions, ends)) = (Locks::new(&settings), Transactions::new());
         let shared = Arc::new(Shared {
             network: network.clone(),
-            peers: Peers::register(&broker, store, &endpoints).await?,
             groups: Groups::default(),
             held: Held::new(&gateway, &settings.metadata_namespace),
             broker,
@@ -93,10 +88,16 @@ impl RocketMqListener {
             locks,
             transactions,
         });
+        let for_brokers = |one: &Endpoint| PeerPort { address: one.internal.clone(), tls: one.port.tls.is_some() };
+        let offer = Offer { ports: endpoints.iter().map(for_brokers).collect(), ..Offer::default() };
+        // Routes are never relayed.
+        let relayed = Arc::new(RocketMqPort { shared: Arc::clone(&shared), advertised: String::new() });
+        let relay = move |opening| Connection::run_relayed(Arc::clone(&relayed), opening);
         let serve = |Endpoint { port, advertised, .. }| {
             Listener::serve(network, Arc::new(RocketMqPort { shared: Arc::clone(&shared), advertised }), vec![port])
         };
-        let listeners = endpoints.into_iter().map(serve).collect::<io::Result<_>>()?;
+        let mut listeners = endpoints.into_iter().map(serve).collect::<io::Result<Vec<_>>>()?;
+        listeners.extend(Listener::serve_streams(network, &RELAYS, offer, relay));
         let ((stop, mut stopped), for_task) = (watch::channel(()), Arc::clone(&shared));
         shared.broker.spawn_on(0, TaskKind::Duty("RocketMQ schedule and transactions"), move || async move {
             let shared = &*for_task;
@@ -130,17 +131,18 @@ impl RocketMqListener {
         }
     }
 
-    /// Closes the connections gracefully, ends the background task, and withdraws this broker's addresses.
+    /// Closes the connections gracefully, and ends the background task.
     pub async fn stop(self) {
         futures_util::future::join_all(self.listeners.into_iter().map(Listener::stop)).await;
         self.stop.send_replace(());
         self.stop.closed().await;
-        self.shared.peers.unregister().await;
     }
 }
 
 impl Protocol for RocketMqPort {
     type Framing = SizePrefixed;
+
+    const ADMITS_BROKERS: bool = true;
 
     fn serve(self: Arc<Self>, transport: Transport) -> impl Future<Output = ()> + 'static {
         Box::new(Connection::new(self, transport)).run()

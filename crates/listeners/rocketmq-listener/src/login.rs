@@ -136,7 +136,7 @@ pub(crate) fn needs_body(request: &Command, settings: &Settings) -> bool {
 }
 
 /// Compares two secrets in a time that tells nothing about them.
-pub(crate) fn is_same_secret(a: &[u8], b: &[u8]) -> bool {
+fn is_same_secret(a: &[u8], b: &[u8]) -> bool {
     digest::digest(&digest::SHA256, a).as_ref() == digest::digest(&digest::SHA256, b).as_ref()
 }
 

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use authentication::Authenticator;
 use broker::api::{NamespaceName, RetentionPolicies};
-use tls::ClientTls;
 
 use crate::AccessKeys;
 
@@ -34,8 +33,6 @@ pub struct Settings {
     /// `None` disables authentication.
     pub authenticator: Option<Authenticator>,
     pub access_keys: Option<AccessKeys>,
-    /// For connections to the TLS ports of other brokers.
-    pub tls_to_brokers: Option<ClientTls>,
 }
 
 /// When producers are asked for the outcome of a transaction.

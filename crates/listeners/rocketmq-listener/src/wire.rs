@@ -34,7 +34,7 @@ pub(crate) mod request {
     pub(crate) const SEND_MESSAGE_V2: i32 = 310;
     pub(crate) const SEND_BATCH_MESSAGE: i32 = 320;
     pub(crate) const LITE_PULL_MESSAGE: i32 = 361;
-    /// Not one of RocketMQ's: the first request of a connection between two brokers.
+    /// Not one of RocketMQ's: the request that opens a relay between two brokers.
     pub(crate) const ACT_FOR_CLIENT: i32 = 30_000;
 }
 

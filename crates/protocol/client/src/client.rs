@@ -16,7 +16,7 @@ use crate::address::ServiceUrl;
 use crate::connection::{Connection, Target, Transport};
 use crate::consumer::{Consumer, ConsumerOptions, Topics};
 use crate::credentials::Credentials;
-use crate::embedded::Embedding;
+use crate::embedded::{Dial, DialedSocket, Embedding};
 use crate::error::{ConnectError, OpenError, RequestError};
 use crate::memory::MemoryAccount;
 use crate::migration::Migration;
@@ -71,6 +71,7 @@ struct Inner {
     url: ServiceUrl,
     options: ClientOptions,
     embedding: Option<Embedding>,
+    dial: Option<Dial>,
     /// The addresses of the broker in this process, if the client is embedded.
     local_hosts: Vec<String>,
     /// Shared with the clients for the clusters that topics are migrated to, so that closing ends their connections too.
@@ -98,21 +99,27 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 impl Client {
     /// Creates a client. It does not connect until a producer, consumer or reader is opened.
     pub fn new(url: ServiceUrl, options: ClientOptions) -> Self {
-        Self::create(url, options, None)
+        Self::create(url, options, None, None)
     }
 
     /// Creates a client inside the process of the broker whose advertised address is `url`.
     pub fn embedded(url: ServiceUrl, options: ClientOptions, embedding: Embedding) -> Self {
-        Self::create(url, options, Some(embedding))
+        Self::create(url, options, Some(embedding), None)
     }
 
-    fn create(url: ServiceUrl, options: ClientOptions, embedding: Option<Embedding>) -> Self {
+    /// Creates a client that first tries `dial` for each of its connections.
+    pub fn dialing(url: ServiceUrl, options: ClientOptions, dial: Dial) -> Self {
+        Self::create(url, options, None, Some(dial))
+    }
+
+    fn create(url: ServiceUrl, options: ClientOptions, embedding: Option<Embedding>, dial: Option<Dial>) -> Self {
         Client {
             inner: Arc::new(Inner {
                 local_hosts: if embedding.is_some() { url.hosts().to_vec() } else { Vec::new() },
                 url,
                 options,
                 embedding,
+                dial,
                 pool: Arc::default(),
                 next_host: AtomicUsize::new(0),
                 next_connection: AtomicUsize::new(0),
@@ -130,6 +137,7 @@ impl Client {
                 url: migration.url(&inner.url)?,
                 options: inner.options.clone(),
                 embedding: inner.embedding.clone(),
+                dial: inner.dial.clone(),
                 local_hosts: inner.local_hosts.clone(),
                 pool: inner.pool.clone(),
                 next_host: AtomicUsize::new(0),
@@ -302,8 +310,14 @@ impl Client {
             return Ok(connection.clone());
         }
         let local = self.inner.embedding.as_ref().filter(|_| self.inner.local_hosts.contains(&target.physical));
-        let transport = match (local, self.inner.url.is_tls(), &options.tls) {
-            (Some(embedding), ..) => Transport::Local(&embedding.connect),
+        let failed = |source| ConnectError::Connect { address: target.physical.clone(), source: Arc::new(source) };
+        let open: Option<Box<dyn DialedSocket>> = match (local, &self.inner.dial) {
+            (Some(embedding), _) => Some(Box::new((embedding.connect)())),
+            (None, Some(dial)) => dial(target.physical.clone()).await.map_err(failed)?,
+            (None, None) => None,
+        };
+        let transport = match (open, self.inner.url.is_tls(), &options.tls) {
+            (Some(socket), ..) => Transport::Open(socket),
             (None, false, _) => Transport::Tcp(None),
             (None, true, Some(tls)) => Transport::Tcp(Some(tls)),
             (None, true, None) => return Err(ConnectError::NoTls { address: target.physical.clone() }),

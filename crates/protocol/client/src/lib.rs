@@ -56,7 +56,7 @@ pub use consumer::{
 };
 pub use credentials::{Credentials, CredentialsError, PluginError};
 pub use dead_letters::{DeadLetterError, DeadLetterPolicy, DeadLetters, Rejected};
-pub use embedded::{ConnectLocally, Embedding};
+pub use embedded::{ConnectLocally, Dial, DialedSocket, Dialing, Embedding};
 pub use error::{AckError, ConnectError, OpenError, ReceiveError, RequestError, SendError};
 pub use memory::{Lease, MemoryAccount, MemoryPool, OWN_BYTES};
 pub use message::{Encryption, Message, MessageId, OutgoingMessage};

@@ -24,4 +24,4 @@ pub use packet::{
     Ack, ConnAck, Connect, Packet, Publish, QoS, Reason, RetainHandling, SubscribeOptions, Version, Violation, Will,
 };
 pub use properties::{Id, Properties, Value};
-pub use wire::{MAX_PACKET_BYTES, is_valid_text, packet_body, packet_len, put_fixed_header};
+pub use wire::{MAX_PACKET_BYTES, is_valid_text, packet_len};

@@ -32,7 +32,7 @@ pub fn packet_len(received: &[u8]) -> Option<usize> {
 }
 
 /// Splits a whole packet into its first byte and what follows the fixed header.
-pub fn packet_body(packet: Bytes) -> Result<(u8, Bytes), Violation> {
+pub(crate) fn packet_body(packet: Bytes) -> Result<(u8, Bytes), Violation> {
     let mut reader = Reader(packet);
     let (first, len) = (reader.u8()?, reader.varint()?);
     if len as usize != reader.0.len() {
@@ -43,7 +43,7 @@ pub fn packet_body(packet: Bytes) -> Result<(u8, Bytes), Violation> {
 
 /// Appends the fixed header of a packet in which `body_len` bytes follow.
 #[inline]
-pub fn put_fixed_header(first: u8, body_len: usize, out: &mut BytesMut) {
+pub(crate) fn put_fixed_header(first: u8, body_len: usize, out: &mut BytesMut) {
     out.put_u8(first);
     put_varint(body_len, out);
 }

@@ -1,7 +1,7 @@
 //! Support for an *external coordinator*: a transaction coordinator that a listener runs for its own protocol.
 //!
 //! It issues transaction ids from a range that the broker's coordinators do not use, and keeps its own log. Topics treat
-//! its transactions like any other. Its instances on different brokers reach each other through the admin REST API.
+//! its transactions like any other. In earlier releases, its instances call each other through the admin REST API.
 
 use std::pin::Pin;
 
@@ -12,12 +12,11 @@ use tenancy::Owner;
 use transactions::coordinator::Participant;
 use transactions::{Outcome, TxnId};
 
-use crate::peer_brokers::peer_url;
 use crate::serving::Broker;
 
-/// The side of an external coordinator that other brokers call.
+/// The side of an external coordinator that brokers of earlier releases call.
 pub trait ExternalCoordinator: Send + Sync {
-    /// Answers a request that [`Broker::ask_external_coordinator`] has sent. The sender is a super-user.
+    /// Answers a request from the admin REST API. The sender is a super-user.
     fn serve(&self, request: Value) -> Pin<Box<dyn Future<Output = Result<Value, BrokerError>> + Send + '_>>;
 }
 
@@ -35,21 +34,6 @@ impl Broker {
                 Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, "no listener coordinates transactions here"))
             }
         }
-    }
-
-    /// Sends a request to the external coordinator of the broker that owns `topic`. Returns `None`, and sends nothing,
-    /// if that is this broker.
-    pub async fn ask_external_coordinator(
-        &self,
-        topic: &TopicName,
-        request: impl FnOnce() -> Value,
-    ) -> Result<Option<Value>, BrokerError> {
-        let (_, Owner::Other(other)) = self.inner().owners.owner(topic).await? else { return Ok(None) };
-        let Some(peers) = self.inner().peers.get() else {
-            return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, "this broker cannot reach others yet"));
-        };
-        let url = peer_url(&**peers, &other.http_url, other.http_url_tls.as_deref())?;
-        peers.ask_external_coordinator(url, request()).await.map(Some)
     }
 
     /// Returns whether the topic exists and this broker owns it. If it has no owner, it gets one.

@@ -1,5 +1,5 @@
-//! Links to topics that another broker owns. They speak Pulsar's protocol with this broker's credentials, so the
-//! caller's permission is checked and followed here. The owner's answers become the items that a local shard would send.
+//! Links to topics that another broker owns. They speak Pulsar's protocol with every permission, so the caller's
+//! permission is checked and followed here. The owner's answers become the items that a local shard would send.
 
 use std::sync::{Arc, Weak};
 

@@ -10,7 +10,7 @@ use runtime::HashMap;
 use runtime::clock::since_start;
 use tracing::debug;
 
-use super::{ask_here, caller_of, existing_log_of, peers, unavailable};
+use super::{ask_here, caller_of, calls, existing_log_of, unavailable};
 use crate::{Code, Cx, Refusal, Shared};
 
 /// How long a verification is remembered. No transaction is open for longer.
@@ -71,7 +71,7 @@ pub(crate) async fn transaction_of(
             return Ok(known);
         }
         shared.broker.transactions().announce_once(partition).await.map_err(unavailable)?;
-        let Some(transaction) = peers::verify(shared, &log, &request).await? else {
+        let Some(transaction) = calls::verify(shared, &log, &request).await? else {
             return verify_here(shared, &log, request).await.map(pulsar_id);
         };
         verified.remember(partition, producer_id, request, transaction);
@@ -93,7 +93,7 @@ pub(crate) async fn verify_offsets(
         let (shared, producer) = (&cx.shared, Producer { id: producer_id, epoch });
         let (own_log, request) =
             verification(cx, transactional_id, producer, Participant::Offsets(log.as_str().into())).await?;
-        let transaction = match peers::verify(shared, &own_log, &request).await? {
+        let transaction = match calls::verify(shared, &own_log, &request).await? {
             Some(transaction) => transaction,
             None => verify_here(shared, &own_log, request.clone()).await?,
         };
@@ -124,7 +124,7 @@ pub(super) async fn deliver(shared: &Arc<Shared>, participant: &Participant, end
         };
         return shared.broker.deliver_outcome(&topic, pulsar_id(ending.transaction), outcome, oldest).await;
     }
-    let ended = match peers::end_offsets(shared, &topic, ending).await {
+    let ended = match calls::end_offsets(shared, &topic, ending).await {
         Ok(None) => end_offsets_here(shared, &topic, ending).await,
         elsewhere => elsewhere.map(drop),
     };

@@ -9,10 +9,11 @@ use pulsar_proto::{Command, Frame, FrameDecoder, PROTOCOL_VERSION};
 use runtime::net::TcpStream;
 use tls::rustls::pki_types::ServerName;
 use tls::tokio_rustls::client::TlsStream;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::{READ_BYTES, Target, Transport};
 use crate::credentials::Credentials;
+use crate::embedded::DialedSocket;
 use crate::error::ConnectError;
 
 /// The result of a successful handshake.
@@ -28,7 +29,7 @@ pub(super) struct Established {
 pub(super) enum Socket {
     Plaintext(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
-    Local(DuplexStream),
+    Open(Box<dyn DialedSocket>),
 }
 
 const CLIENT_VERSION: &str = concat!("hulse-", env!("CARGO_PKG_VERSION"));
@@ -41,10 +42,10 @@ pub(super) async fn establish(
 ) -> Result<Established, ConnectError> {
     let tls = match transport {
         Transport::Tcp(tls) => tls,
-        Transport::Local(connect) => {
-            let (mut socket, anonymous) = (connect(), Credentials::default());
+        Transport::Open(mut socket) => {
+            let anonymous = Credentials::default();
             let (buffer, max_message_bytes, auth_data) = exchange_connect(&mut socket, target, &anonymous).await?;
-            return Ok(Established { socket: Socket::Local(socket), buffer, max_message_bytes, auth_data });
+            return Ok(Established { socket: Socket::Open(socket), buffer, max_message_bytes, auth_data });
         }
     };
     let address = &target.physical;

@@ -29,7 +29,7 @@ use self::handshake::{Established, Socket, establish};
 use self::outgoing::Outgoing;
 use crate::client::ClientOptions;
 use crate::credentials::Credentials;
-use crate::embedded::ConnectLocally;
+use crate::embedded::DialedSocket;
 use crate::error::{ConnectError, RequestError};
 use crate::memory::MemoryAccount;
 use crate::migration::Migration;
@@ -53,7 +53,8 @@ impl Target {
 pub(crate) enum Transport<'a> {
     /// Over the network, with TLS unless it is `None`.
     Tcp(Option<&'a ClientTls>),
-    Local(&'a ConnectLocally),
+    /// Through a connection that is open and needs no credentials.
+    Open(Box<dyn DialedSocket>),
 }
 
 /// An event that a connection delivers to a producer.
@@ -167,7 +168,7 @@ impl Connection {
             Socket::Plaintext(socket) => {
                 runtime::spawn(kind, run(inner.clone(), socket.into_split(), buffer, auth_data))
             }
-            Socket::Local(socket) => {
+            Socket::Open(socket) => {
                 runtime::spawn(kind, run(inner.clone(), tokio::io::split(socket), buffer, auth_data))
             }
             Socket::Tls(socket) => {

@@ -1,66 +1,37 @@
 //! Passes requests on to the broker that owns their topic.
 //!
 //! A route names each broker once, with one address and queues that count from 0, so it cannot follow partitions that
-//! move one by one. Instead, a client's connection has a *relay* to each other broker that it needs: a connection in the
-//! same protocol, whose first request names the client's role. That request proves itself with a secret that the other
-//! broker has stored with its addresses in `/rocketmq/brokers`. A standalone stores nothing.
+//! move one by one. Instead, a client's connection has a *relay* to each other broker that it needs: a stream in the same
+//! protocol, which is opened with the client's role.
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{Broker, TopicName};
+use broker::api::TopicName;
 use bytes::BytesMut;
 use futures_util::future::LocalBoxFuture;
-use gateway::Principal;
-use metadata::{Expected, MetadataError, MetadataStore};
 use network::{Framing as _, SizePrefixed};
-use pulsar_proto::topic_name::encode_form;
-use runtime::net::TcpStream;
-use runtime::{HashMap, random};
-use serde::{Deserialize, Serialize};
-use tls::ClientTls;
-use tls::rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use peers::{Owner, Service, Socket};
+use runtime::HashMap;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::sync::{Mutex, Notify, OnceCell, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
-use tracing::{debug, info};
+use tracing::debug;
 
-use crate::Endpoint;
 use crate::client::{Client, Pusher};
-use crate::login::{CREDENTIAL_FIELDS, is_same_secret};
+use crate::login::CREDENTIAL_FIELDS;
 use crate::refusal::Refusal;
-use crate::wire::{Command, MAX_FRAME_BYTES, code, request};
+use crate::wire::{Command, MAX_FRAME_BYTES, request};
 
-const VERSION: u32 = 1;
+pub(crate) const RELAYS: Service =
+    Service { name: "rocketmq", version: 1, key: "rocketmqListeners", allows_plaintext: true };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A relay is closed if a request is not written or answered within this time. No pull waits as long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
-
-/// This broker's registration, and the way to those of the others.
-pub(crate) struct Peers {
-    store: Arc<dyn MetadataStore>,
-    /// The path of the own node and the secret in it. `None` on a standalone.
-    own: Option<(String, String)>,
-}
-
-/// The value of a broker's node. A node that outlives its broker does no harm, because lookups name only live brokers.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct Registration {
-    version: u32,
-    secret: String,
-    plaintext: Option<String>,
-    tls: Option<String>,
-}
-
-/// Another broker, by the URL with which a lookup names it.
-#[derive(Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Owner(String);
 
 /// The relays of one client.
 #[derive(Default)]
@@ -72,7 +43,7 @@ pub(crate) struct Relays {
 
 /// A connection to another broker on behalf of one client.
 pub(crate) struct Relay {
-    output: Mutex<Box<dyn AsyncWrite + Unpin>>,
+    output: Mutex<WriteHalf<Box<dyn Socket>>>,
     last_opaque: Cell<i32>,
     /// `None` once the relay is closed.
     unanswered: RefCell<Option<HashMap<i32, oneshot::Sender<Command>>>>,
@@ -81,50 +52,6 @@ pub(crate) struct Relay {
 
 /// The outcome of opening a relay, which all requests that wait for it share.
 type Opening = OnceCell<Result<Rc<Relay>, Refusal>>;
-
-type Halves = (Box<dyn AsyncRead + Unpin>, Box<dyn AsyncWrite + Unpin>);
-
-impl Peers {
-    pub(crate) async fn register(
-        broker: &Broker,
-        store: Arc<dyn MetadataStore>,
-        endpoints: &[Endpoint],
-    ) -> Result<Peers, MetadataError> {
-        if broker.config().initializes_cluster {
-            return Ok(Peers { store, own: None });
-        }
-        let first =
-            |has_tls| endpoints.iter().find(|one| one.port.tls.is_some() == has_tls).map(|one| one.internal.clone());
-        let (path, secret) = (path_of(&broker.config().web_service_url), random::uuid().to_string());
-        let own = Registration { version: VERSION, secret, plaintext: first(false), tls: first(true) };
-        store.put(&path, serde_json::to_vec(&own).expect("strings encode").into(), Expected::Any).await?;
-        Ok(Peers { store, own: Some((path, own.secret)) })
-    }
-
-    pub(crate) async fn unregister(&self) {
-        if let Some((path, _)) = &self.own {
-            let _ = timeout(Duration::from_secs(1), self.store.delete(path, Expected::Any)).await;
-        }
-    }
-
-    /// Returns the client that the first request of a relay names, if the request is from a broker.
-    pub(crate) fn client_of(&self, request: &Command, from: SocketAddr) -> Option<Principal> {
-        let secrets = self.own.as_ref().zip(request.fields.get("secret"));
-        if !secrets.is_some_and(|((_, own), given)| is_same_secret(own.as_bytes(), given.as_bytes())) {
-            info!(peer = %from, reason = "the secret of a broker is wrong", "authentication failed");
-            return None;
-        }
-        Some(Principal::new(request.fields.get("role").map(Into::into), None, request.number("address").ok()?))
-    }
-
-    async fn registration(&self, owner: &Owner) -> io::Result<Registration> {
-        let node = self.store.get(&path_of(&owner.0)).await.map_err(io::Error::other)?;
-        let node =
-            node.ok_or_else(|| io::Error::other("it has no RocketMQ port: set rocketmqListeners on every broker"))?;
-        let known = serde_json::from_slice(&node.value).ok().filter(|found: &Registration| found.version == VERSION);
-        known.ok_or_else(|| io::Error::other("its registration has an unknown format"))
-    }
-}
 
 impl Relays {
     pub(crate) fn take_readers(&self) -> Vec<LocalBoxFuture<'static, ()>> {
@@ -143,7 +70,7 @@ impl Client {
     /// Returns the owner of a topic unless that is this broker. A topic without an owner gets one.
     pub(crate) async fn other_owner(&self, topic: &TopicName) -> Result<Option<Owner>, Refusal> {
         let broker = &self.shared.broker;
-        if self.shared.peers.own.is_none() {
+        if self.shared.network.peers().is_none() {
             return Ok(None);
         }
         if self.origin.is_relayed {
@@ -153,8 +80,7 @@ impl Client {
                 false => Err(Refusal::unavailable(format!("{topic} is moving to another broker"))),
             };
         }
-        let found = Box::pin(broker.lookup(topic)).await?;
-        Ok((!found.local).then_some(Owner(found.web_service_url)))
+        Ok(Owner::other(&Box::pin(broker.lookup(topic)).await?))
     }
 
     /// Has another broker serve a request.
@@ -169,44 +95,38 @@ impl Client {
             Rc::clone(by_owner.entry(owner.clone()).or_default())
         };
         let open = || async {
-            self.open_relay(owner).await.map_err(|error| {
-                Refusal::unavailable(format!("cannot reach the broker {}, which owns the topic: {error}", owner.0))
-            })
+            let unreachable = |error| Refusal::unavailable(format!("cannot reach the owner of the topic: {error}"));
+            self.open_relay(owner).await.map_err(unreachable)
         };
         slot.get_or_init(open).await.clone()
     }
 
     async fn open_relay(&self, owner: &Owner) -> io::Result<Rc<Relay>> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
-        let registration = timeout_at(deadline, self.shared.peers.registration(owner)).await??;
-        let (input, output) =
-            timeout_at(deadline, connect(&registration, self.shared.settings.tls_to_brokers.as_ref())).await??;
+        let peers = self.shared.network.peers().expect("only a broker of a cluster finds other owners");
+        let socket = timeout_at(deadline, peers.open(&RELAYS, owner, &self.introduction().encode())).await?;
+        let (input, output) = tokio::io::split(socket.map_err(io::Error::other)?);
         let (output, unanswered) = (Mutex::new(output), RefCell::new(Some(HashMap::default())));
         let relay = Rc::new(Relay { output, last_opaque: Cell::new(0), unanswered, on_close: Notify::new() });
         self.relays.readers.borrow_mut().push(Box::pin(Rc::clone(&relay).read(input, self.origin.pusher.clone())));
-        let introduced = timeout_at(deadline, self.introduce(&relay, &registration.secret)).await;
-        // A relay that is not used must not keep the client in its groups.
-        introduced.unwrap_or_else(|elapsed| Err(elapsed.into())).inspect_err(|_| relay.close())?;
-        Ok(relay)
-    }
-
-    async fn introduce(&self, relay: &Relay, secret: &str) -> io::Result<()> {
-        let ((language, version), caller) = (self.library, self.session.caller());
-        let mut hello = Command { language, version, ..Command::new(request::ACT_FOR_CLIENT) }
-            .with("secret", secret)
-            .with("address", caller.address().unwrap_or(self.origin.host))
-            .with("host", self.origin.host);
-        caller.role().into_iter().for_each(|role| hello.fields.push("role", role));
-        let answer = relay.ask(&hello).await.map_err(io::Error::other)?;
-        if answer.code != code::SUCCESS {
-            return Err(io::Error::other(answer.remark));
-        }
         // A broker that has just taken over the groups thus knows their members without waiting for heartbeats.
         let heartbeat = self.heartbeat.borrow().as_ref().map(|(heartbeat, _)| heartbeat.request());
         if let Some(heartbeat) = heartbeat {
-            relay.ask(&heartbeat).await.map_err(io::Error::other)?;
+            let answer = timeout_at(deadline, relay.ask(&heartbeat)).await.unwrap_or_else(|_| Err(lost()));
+            // A relay that is not used must not keep the client in its groups.
+            answer.inspect_err(|_| relay.close()).map_err(io::Error::other)?;
         }
-        Ok(())
+        Ok(relay)
+    }
+
+    /// The request that opens a relay. `Connection::run_relayed` reads it.
+    fn introduction(&self) -> Command {
+        let ((language, version), caller) = (self.library, self.session.caller());
+        let mut hello = Command { language, version, ..Command::new(request::ACT_FOR_CLIENT) }
+            .with("address", caller.address().unwrap_or(self.origin.host))
+            .with("host", self.origin.host);
+        caller.role().into_iter().for_each(|role| hello.fields.push("role", role));
+        hello
     }
 }
 
@@ -248,7 +168,7 @@ impl Relay {
         self.on_close.notify_one();
     }
 
-    async fn read(self: Rc<Self>, input: Box<dyn AsyncRead + Unpin>, client: Pusher) {
+    async fn read(self: Rc<Self>, input: ReadHalf<Box<dyn Socket>>, client: Pusher) {
         // Nothing that is read after the close has a receiver.
         runtime::select! {
             () = self.on_close.notified() => {}
@@ -257,7 +177,7 @@ impl Relay {
         self.unanswered.take();
     }
 
-    async fn read_frames(&self, mut input: Box<dyn AsyncRead + Unpin>, client: Pusher) -> io::Result<()> {
+    async fn read_frames(&self, mut input: ReadHalf<Box<dyn Socket>>, client: Pusher) -> io::Result<()> {
         let mut buffer = BytesMut::new();
         loop {
             let frame_bytes = SizePrefixed::frame_len(&buffer);
@@ -289,46 +209,10 @@ impl Relay {
     }
 }
 
-async fn connect(to: &Registration, tls: Option<&ClientTls>) -> io::Result<Halves> {
-    let (address, tls) = match (to.tls.as_ref().zip(tls), &to.plaintext) {
-        (Some((address, tls)), _) => (address, Some(tls)),
-        (None, Some(address)) => (address, None),
-        (None, None) => return Err(io::Error::other("it has only TLS ports: set brokerClientTlsEnabled=true")),
-    };
-    let socket = TcpStream::connect(address).await?;
-    socket.set_nodelay(true)?;
-    let Some(tls) = tls else {
-        let (input, output) = socket.into_split();
-        return Ok((Box::new(input), Box::new(output)));
-    };
-    let host = address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
-    let host = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    let (input, output) = tokio::io::split(tls.connector().connect(host, socket).await?);
-    Ok((Box::new(input), Box::new(output)))
-}
-
 fn is_closed(relay: &Opening) -> bool {
     relay.get().is_some_and(|opened| !opened.as_ref().is_ok_and(|relay| relay.unanswered.borrow().is_some()))
 }
 
 fn lost() -> Refusal {
     Refusal::unavailable("the connection to the broker that owns the topic is lost, so the outcome is unknown")
-}
-
-fn path_of(web_service_url: &str) -> String {
-    format!("/rocketmq/brokers/{}", encode_form(web_service_url))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn golden_registration() {
-        let golden = r#"{"version":1,"secret":"s","plaintext":"b:9876","tls":null}"#;
-        let registration = Registration { version: 1, secret: "s".into(), plaintext: Some("b:9876".into()), tls: None };
-        assert_eq!(serde_json::to_string(&registration).unwrap(), golden);
-        assert_eq!(serde_json::from_str::<Registration>(golden).unwrap(), registration);
-        assert_eq!(path_of("http://b:8080"), "/rocketmq/brokers/http%3A%2F%2Fb%3A8080");
-    }
 }

@@ -4,17 +4,20 @@
 use std::sync::{Arc, Weak};
 
 use broker::api::{BrokerError, BrokerErrorKind, ExternalCoordinator, TopicName};
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kafka_transactions::{Action, Caller, Outcome, Participant, Producer, Request, TransactionId};
+use peers::Owner;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::participants::{Ending, end_offsets_here, verify_here};
 use super::{LOG, unavailable};
+use crate::nodes::SERVICE;
 use crate::{Code, Refusal, Shared};
 
-/// Answers other brokers.
+/// Answers the brokers of earlier releases, which ask through the admin REST API.
 pub(super) struct Service(pub(super) Weak<Shared>);
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -77,11 +80,12 @@ async fn ask<T: DeserializeOwned>(
     log: &TopicName,
     request: impl FnOnce() -> PeerRequest,
 ) -> Result<Option<T>, Refusal> {
-    let answer = shared.broker.ask_external_coordinator(log, || json!(request())).await.map_err(unavailable)?;
-    match answer.map(serde_json::from_value).transpose() {
-        Ok(None) => Ok(None),
-        Ok(Some(PeerAnswer::Granted(granted))) => Ok(Some(granted)),
-        Ok(Some(PeerAnswer::Refused(code, message))) => {
+    let Some(peers) = &shared.nodes.peers else { return Ok(None) };
+    let Some(owner) = Owner::other(&shared.broker.lookup(log).await.map_err(unavailable)?) else { return Ok(None) };
+    let answer = peers.call(&SERVICE, &owner, json!(request()).to_string().as_bytes()).await;
+    match serde_json::from_slice(&answer.map_err(|error| unavailable(error.into()))?) {
+        Ok(PeerAnswer::Granted(granted)) => Ok(Some(granted)),
+        Ok(PeerAnswer::Refused(code, message)) => {
             Err(Refusal::new(Code::try_from_code(code).unwrap_or(Code::CoordinatorNotAvailable), message))
         }
         Err(error) => Err(Refusal::new(Code::CoordinatorNotAvailable, format!("cannot parse an answer: {error}"))),
@@ -91,15 +95,26 @@ async fn ask<T: DeserializeOwned>(
 impl ExternalCoordinator for Service {
     fn serve(&self, request: Value) -> BoxFuture<'_, Result<Value, BrokerError>> {
         Box::pin(async move {
-            let shared = self.0.upgrade().ok_or_else(BrokerError::stopping)?;
-            let invalid =
-                |error| BrokerError::new(BrokerErrorKind::InvalidArgument, format!("invalid request: {error}"));
-            Ok(json!(match serve(&shared, serde_json::from_value(request).map_err(invalid)?).await {
-                Ok(granted) => PeerAnswer::Granted(granted),
-                Err(refusal) => PeerAnswer::Refused(refusal.code(), refusal.message),
-            }))
+            answer(&self.0.upgrade().ok_or_else(BrokerError::stopping)?, serde_json::from_value(request)).await
         })
     }
+}
+
+/// Answers the call of another broker.
+pub(crate) async fn answer_broker(shared: Arc<Shared>, request: Bytes) -> Result<Bytes, BrokerError> {
+    if !shared.settings.transactions.is_enabled {
+        let message = "transactions are disabled: set transactionCoordinatorEnabled on every broker";
+        return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
+    }
+    Ok(answer(&shared, serde_json::from_slice(&request)).await?.to_string().into())
+}
+
+async fn answer(shared: &Arc<Shared>, request: serde_json::Result<PeerRequest>) -> Result<Value, BrokerError> {
+    let invalid = |error| BrokerError::new(BrokerErrorKind::InvalidArgument, format!("invalid request: {error}"));
+    Ok(json!(match serve(shared, request.map_err(invalid)?).await {
+        Ok(granted) => PeerAnswer::Granted(granted),
+        Err(refusal) => PeerAnswer::Refused(refusal.code(), refusal.message),
+    }))
 }
 
 async fn serve(shared: &Arc<Shared>, request: PeerRequest) -> Result<Value, Refusal> {

@@ -1,0 +1,126 @@
+//! How the brokers of a cluster find and call each other: one registry, and authenticated calls and streams to the
+//! owner of a topic.
+//!
+//! A listener offers a [`Service`], whose requests this crate never interprets. Brokers connect to ports that clients
+//! use too; `network` tells them apart by [`FIRST_BYTE`] and serves them. A standalone uses nothing of this crate.
+//!
+//! Read first: [`Peers`], `wire` (the bytes) and `handshake`. The tests are in `tests`, and in
+//! `tests/e2e/clusters/test_peers.py`.
+//!
+//! # Invariants
+//!
+//! - The metadata store holds only public keys. A private key exists only in the memory of its process.
+//! - No request is sent or read before each side has proved that it has the key of a registered broker.
+//! - A broker that is missing from the registry may be alive: it may run Pulsar or an earlier release.
+
+mod calling;
+mod error;
+#[doc(hidden)]
+pub mod fuzz;
+mod handshake;
+mod legacy;
+mod member;
+mod registry;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+use std::sync::Arc;
+
+use broker::BrokerConfig;
+use metadata::MetadataStore;
+use parking_lot::Mutex;
+use tls::ClientTls;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use self::calling::IdleConnections;
+pub use self::calling::{CALL_TIMEOUT, IDLE_TIMEOUT};
+pub use self::error::{PeerError, Problem};
+pub use self::handshake::Accepted;
+use self::handshake::Identity;
+pub use self::member::{Address, Member, Offer, Owner, PeerPort};
+use self::member::{Offered, Record};
+pub use self::registry::Registration;
+use self::registry::Registry;
+pub use self::wire::{FIRST_BYTE, answer_header};
+
+/// Something that a listener does for the same listener on other brokers.
+#[derive(Debug)]
+pub struct Service {
+    /// The name in the registry and on the wire.
+    pub name: &'static str,
+    /// The version of its requests. A broker refuses callers of any other.
+    pub version: u32,
+    /// The configuration key that opens the listener, for error messages.
+    pub key: &'static str,
+    /// Whether a caller with `brokerClientTlsEnabled` uses a plaintext port if the other broker has no TLS port.
+    pub allows_plaintext: bool,
+}
+
+/// Pulsar's protocol with every permission, for the clients that a broker runs itself. See [`Peers::dial`].
+pub const PULSAR: Service = Service { name: "pulsar", version: 1, key: "brokerServicePort", allows_plaintext: false };
+
+/// A connection to another broker.
+pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+/// This broker as a member of its cluster. Cheap to clone.
+#[derive(Clone)]
+pub struct Peers(Arc<Inner>);
+
+struct Inner {
+    identity: Identity,
+    own: Mutex<Record>,
+    /// The ports for Pulsar's protocol.
+    pulsar_ports: Vec<PeerPort>,
+    registry: Registry,
+    tls: Option<ClientTls>,
+    idle: IdleConnections,
+    max_answer_bytes: usize,
+}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+
+impl Peers {
+    /// Draws this process's key. `tls` is for connections to other brokers. Nothing is stored before [`Self::register`].
+    pub fn new(config: &BrokerConfig, store: Arc<dyn MetadataStore>, tls: Option<ClientTls>) -> Peers {
+        let identity = Identity::new(config.broker_id.clone(), runtime::random::value());
+        let own = Record::new(config, identity.public_key());
+        let urls = [Some(&config.service_url), config.service_url_tls.as_ref()];
+        let mut pulsar_ports: Vec<_> = urls.into_iter().flatten().filter_map(|url| PeerPort::of_url(url)).collect();
+        pulsar_ports.dedup();
+        Peers(Arc::new(Inner {
+            identity,
+            own: Mutex::new(own),
+            pulsar_ports,
+            registry: Registry::new(store, &config.broker_id),
+            tls,
+            idle: IdleConnections::default(),
+            // An answer may hold the largest message, also that of a broker with a higher limit.
+            max_answer_bytes: (2 * config.max_message_bytes).max(64 << 20),
+        }))
+    }
+
+    /// Adds a service to what [`Self::register`] stores, and accepts callers for it.
+    pub fn offer(&self, service: &Service, mut offer: Offer) {
+        if offer.ports.is_empty() {
+            offer.ports.clone_from(&self.0.pulsar_ports);
+        }
+        self.0.own.lock().services.insert(service.name.to_owned(), Offered { version: service.version, offer });
+    }
+
+    /// Stores this broker's key and offers, and keeps them stored. Call it once, when all listeners have started. A
+    /// failure is logged and repeated.
+    pub async fn register(&self) -> Registration {
+        let own = self.0.own.lock().clone();
+        self.0.registry.register(&own).await
+    }
+
+    /// Returns the other brokers that are registered.
+    pub async fn members(&self) -> Result<Arc<[Member]>, metadata::MetadataError> {
+        self.0.registry.members().await
+    }
+
+    fn offered_version(&self, service: &str) -> Option<u32> {
+        self.0.own.lock().services.get(service).map(|offered| offered.version)
+    }
+}

@@ -1,0 +1,183 @@
+//! The ephemeral nodes `/hulse/brokers/<broker id>`: this broker's own, and a cache of the others.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use metadata::{CreateMode, Event, Expected, MetadataError, MetadataStore, SessionWatch, Watch};
+use parking_lot::Mutex;
+use runtime::TaskKind;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
+
+use crate::legacy;
+use crate::member::{Member, Record};
+
+const ROOT: &str = "/hulse/brokers";
+
+/// The parent of the nodes by which brokers of any kind and release register for Pulsar's clients.
+pub(crate) const PULSAR_ROOT: &str = "/loadbalance/brokers";
+
+/// Delay between attempts to register after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Keeps this broker's node in the store until it is withdrawn or dropped.
+pub struct Registration {
+    store: Arc<dyn MetadataStore>,
+    path: String,
+    task: JoinHandle<()>,
+    _held: Arc<()>,
+}
+
+pub(crate) struct Registry {
+    store: Arc<dyn MetadataStore>,
+    own_id: String,
+    /// Alive as long as the [`Registration`].
+    registration: Mutex<Weak<()>>,
+    cache: Mutex<Option<Cache>>,
+    /// Held while the nodes are read, so that any number of callers causes one read at a time.
+    loading: tokio::sync::Mutex<()>,
+}
+
+/// The other brokers. They are valid until one of the watches reports a change.
+struct Cache {
+    members: Arc<[Member]>,
+    nodes: Watch,
+    pulsar_nodes: Watch,
+}
+
+impl Registry {
+    pub(crate) fn new(store: Arc<dyn MetadataStore>, own_id: &str) -> Registry {
+        Registry {
+            store,
+            own_id: own_id.to_owned(),
+            registration: Mutex::default(),
+            cache: Mutex::new(None),
+            loading: tokio::sync::Mutex::new(()),
+        }
+    }
+
+    pub(crate) fn is_registered(&self) -> bool {
+        self.registration.lock().strong_count() > 0
+    }
+
+    pub(crate) async fn members(&self) -> Result<Arc<[Member]>, MetadataError> {
+        if let Some(members) = self.cached() {
+            return Ok(members);
+        }
+        let _loading = self.loading.lock().await;
+        match self.cached() {
+            Some(members) => Ok(members),
+            None => self.load().await,
+        }
+    }
+
+    /// Returns the first member that matches. If there is none, the store is read again, because a watch reports a
+    /// broker that has just started a little later.
+    pub(crate) async fn find(&self, matches: impl Fn(&Member) -> bool) -> Result<Option<Member>, MetadataError> {
+        let find_in = |members: Arc<[Member]>| members.iter().find(|member| matches(member)).cloned();
+        if let Some(member) = self.cached().and_then(find_in) {
+            return Ok(Some(member));
+        }
+        if let Ok(_loading) = self.loading.try_lock() {
+            return self.load().await.map(find_in);
+        }
+        drop(self.loading.lock().await);
+        self.members().await.map(find_in)
+    }
+
+    fn cached(&self) -> Option<Arc<[Member]>> {
+        let mut cache = self.cache.lock();
+        // A broker's node for Pulsar is modified with each load report.
+        cache.take_if(|Cache { nodes, pulsar_nodes, .. }| {
+            nodes.try_next().is_some()
+                || std::iter::from_fn(|| pulsar_nodes.try_next()).any(|event| !matches!(event, Event::Modified { .. }))
+        });
+        cache.as_ref().map(|cache| Arc::clone(&cache.members))
+    }
+
+    async fn load(&self) -> Result<Arc<[Member]>, MetadataError> {
+        let (nodes, pulsar_nodes) = (self.store.watch(ROOT), self.store.watch(PULSAR_ROOT));
+        let (serving, mut members) = (self.store.children(PULSAR_ROOT).await?, Vec::new());
+        for id in self.store.children(ROOT).await?.into_iter().filter(|id| *id != self.own_id) {
+            let Some(node) = self.store.get(&format!("{ROOT}/{id}")).await? else { continue };
+            match Record::decode(&node.value) {
+                Some(record) => members.push(Member { is_serving: serving.contains(&id), id, record }),
+                None => debug!(broker = id, "the registration of a broker is malformed or of a later version"),
+            }
+        }
+        let members: Arc<[Member]> = members.into();
+        *self.cache.lock() = Some(Cache { members: Arc::clone(&members), nodes, pulsar_nodes });
+        Ok(members)
+    }
+
+    pub(crate) async fn register(&self, own: &Record) -> Registration {
+        let (store, path, value) = (Arc::clone(&self.store), format!("{ROOT}/{}", self.own_id), own.encode());
+        let (node, session) = (store.watch(&path), store.session());
+        // A node that an earlier run has left holds another key. If this fails, the node expires by itself.
+        let _ = store.delete(&path, Expected::Any).await;
+        let first = store.create(&path, value.clone(), CreateMode::Ephemeral).await;
+        if let Err(error) = &first {
+            warn!(path, %error, "cannot register this broker for calls between brokers, will try again");
+        }
+        if let Err(error) = legacy::delete_secrets(&*store, own).await {
+            warn!(%error, "cannot delete the secrets of an earlier release from the metadata store; the next start tries again");
+        }
+        let held = Arc::new(());
+        *self.registration.lock() = Arc::downgrade(&held);
+        let keep = keep_registered(Arc::clone(&store), path.clone(), value, (node, session), first.is_ok());
+        Registration {
+            store,
+            path,
+            _held: held,
+            task: runtime::spawn(TaskKind::Critical("registration for other brokers"), keep),
+        }
+    }
+}
+
+impl Registration {
+    /// Deletes the node. Other brokers then refuse this broker's new connections.
+    pub async fn withdraw(mut self) {
+        self.task.abort();
+        // The task ends only by this abort or by a panic, which its thread has already reported.
+        let _ = (&mut self.task).await;
+        // A node that is not deleted here disappears with the session.
+        let _ = timeout(RETRY_DELAY, self.store.delete(&self.path, Expected::Any)).await;
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Creates the node again whenever it is lost.
+async fn keep_registered(
+    store: Arc<dyn MetadataStore>,
+    path: String,
+    value: Bytes,
+    (mut node, mut session): (Watch, SessionWatch),
+    mut is_settled: bool,
+) {
+    loop {
+        if is_settled {
+            // Both branches are cancel-safe, and lead to the same check.
+            runtime::select! {
+                _ = session.changed() => {}
+                event = node.next() => if event.is_none() { return },
+            }
+        } else {
+            sleep(RETRY_DELAY).await;
+        }
+        // The node of an expired session is left alone: the watch reports when it disappears.
+        is_settled = match store.create(&path, value.clone(), CreateMode::Ephemeral).await {
+            Ok(_) | Err(MetadataError::BadVersion { .. }) => true,
+            Err(error) => {
+                debug!(path, %error, "cannot register this broker for calls between brokers, will try again");
+                false
+            }
+        };
+    }
+}
