@@ -115,7 +115,7 @@ impl Transactions {
             announced: Mutex::default(),
             peer_clients: Mutex::default(),
             external: OnceLock::new(),
-            memory: resources.memory.account(NO_TENANT, Purpose::Stored),
+            memory: resources.memory.account(NO_TENANT, Purpose::Coordination),
             config: resources.config.clone(),
             settings: resources.settings.clone(),
             tenancy: resources.tenancy.clone(),

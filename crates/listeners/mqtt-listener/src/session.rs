@@ -143,11 +143,11 @@ impl Session {
                     Served::Ended(Cause::Unavailable) => return current.close(),
                     Served::Ended(_) => {
                         self.may_lack_subscriptions = !current.has_all_subscriptions();
-                        self.end_if_empty_and_crowded();
                         current.close();
                     }
                 }
             }
+            self.end_if_empty_and_crowded();
             let Some(arrival) = Box::pin(self.wait_for_client()).await else { return };
             connection = Box::pin(self.admit(arrival)).await;
         }

@@ -36,8 +36,10 @@ pub struct TenantBudget(Arc<Budget>);
 /// What a tenant is charged for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// State that outlives connections, such as retained messages and the offsets of groups.
+    /// State that outlives connections, such as sessions and retained messages.
     Stored,
+    /// Groups, transactions and locks, which abandoned sessions must not crowd out.
+    Coordination,
     /// What connections hold for their clients, such as buffers and requests that wait.
     Connections,
     /// Messages that cannot be published yet, because they are incomplete or their transaction is open.

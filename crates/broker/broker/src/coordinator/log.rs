@@ -44,7 +44,7 @@ impl Replay {
     ) -> Result<Log, BrokerError> {
         let apply = |record| apply(record).map_err(|error| error.to_string());
         let log = self.broker.open_system_log(&self.topic, apply).await?;
-        let memory = self.broker.memory().account(self.topic.tenant(), Purpose::Stored).empty_charge();
+        let memory = self.broker.memory().account(self.topic.tenant(), Purpose::Coordination).empty_charge();
         Ok(Log { log, failure: None, appended: 0, durable: 0, held: VecDeque::new(), memory })
     }
 }

@@ -65,7 +65,7 @@ impl Directory {
     fn reserve(&self, cx: &Cx, id: &str, tenure: Tenure, bytes: usize) -> Result<(), Refusal> {
         let mut namespaces = self.0.lock();
         let groups = namespaces.entry(cx.client.metadata_namespace.clone()).or_default();
-        let account = cx.broker().memory().account(cx.client.metadata_namespace.tenant(), Purpose::Stored);
+        let account = cx.broker().memory().account(cx.client.metadata_namespace.tenant(), Purpose::Coordination);
         let is_full = || account.room() < GROUP_BYTES + bytes;
         let is_crowded = is_full();
         groups.retain(|_, group| {

@@ -79,7 +79,7 @@ impl LockTable {
     /// The name of a group has no colon, so the first `://` is that of the partition.
     fn account(&self, key: &str) -> Account {
         let tenant = key.split_once("://").and_then(|(_, name)| name.split('/').next());
-        self.memory.account(tenant.unwrap_or(NO_TENANT), Purpose::Stored)
+        self.memory.account(tenant.unwrap_or(NO_TENANT), Purpose::Coordination)
     }
 }
 
