@@ -8,11 +8,13 @@ import struct
 import urllib.request
 
 import amqp_support as amqp
+import confluent_kafka
 import pulsar
 import pytest
 import rocketmq_support as rocketmq
 from harness import running_cluster
 from hulse import free_port, until
+from kafka_support import client_options, consume
 from mqtt_support import PUBACK, Wire, packet, publish_packet, text
 from test_authentication import CLASSES, SECRET, token
 
@@ -149,3 +151,32 @@ def test_brokers_reach_an_owner_whose_ports_are_full_and_keep_their_clients_perm
         amqp.publish(far, "q", b"linked")
         assert amqp.drain(near, "q") == [b"linked"]
         assert other.owner("q") == owner.url
+
+
+def test_a_transaction_ends_on_both_brokers(start_cluster, tmp_path):
+    key, running, ports = tmp_path / "secret.key", start_cluster(), [free_port(), free_port()]
+    key.write_bytes(SECRET)
+    both = [
+        start_broker(
+            running, key, kafkaListeners=f"SASL_PLAINTEXT://127.0.0.1:{port}", transactionCoordinatorEnabled="true"
+        )
+        for port in ports
+    ]
+    assert both[0].call("PUT", "/admin/v2/persistent/public/default/out/partitions", 8)[0] == 204
+    for partition in range(8):
+        both[partition % 2].announce("connection lost")
+        both[partition % 2].get(
+            f"/lookup/v2/topic/persistent/public/default/out-partition-{partition}?authoritative=true"
+        )
+    login = {"sasl_mechanism": "PLAIN", "sasl_username": "public", "sasl_password": f"token:{ADMIN}"}
+    options = client_options(f"127.0.0.1:{ports[0]}", security_protocol="SASL_PLAINTEXT", **login)
+    producer = confluent_kafka.Producer(options | {"transactional.id": "t"})
+    producer.init_transactions(60)
+    producer.begin_transaction()
+    for partition in range(8):
+        producer.produce("out", b"committed", partition=partition)
+    producer.commit_transaction(60)
+    assert len({partition.leader for partition in producer.list_topics("out").topics["out"].partitions.values()}) == 2
+    with contextlib.closing(confluent_kafka.Consumer(options | {"group.id": "g"})) as consumer:
+        consumer.assign([confluent_kafka.TopicPartition("out", partition, 0) for partition in range(8)])
+        assert [record.value() for record in consume(consumer, 8)] == [b"committed"] * 8

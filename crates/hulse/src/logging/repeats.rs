@@ -19,8 +19,16 @@ use tracing_subscriber::layer::Context;
 
 /// The crates and modules whose lines are caused by single requests or connections, beside those of the crates whose
 /// names end with `_listener`.
-const COUNTED_TARGETS: [&str; 7] =
-    ["admin", "authentication", "bookie_server::wire", "gateway", "proxy", "topics::topic::throttling", "websocket"];
+const COUNTED_TARGETS: [&str; 8] = [
+    "admin",
+    "authentication",
+    "bookie_server::wire",
+    "gateway",
+    "network::brokers",
+    "proxy",
+    "topics::topic::throttling",
+    "websocket",
+];
 
 /// The period to which the limits apply, and after which the counts are logged.
 const PERIOD: Duration = Duration::from_secs(10);

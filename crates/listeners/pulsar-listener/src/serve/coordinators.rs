@@ -6,7 +6,7 @@ use std::sync::Arc;
 use authorization::{Caller, Permission, TopicOperation};
 use broker::api::{
     AckedEntry, Acks, AuthorizationError, Broker, BrokerError, BrokerErrorKind, CoordinatorError, CoordinatorRefusal,
-    CoordinatorRequest, EntryPart, Outcome, Participant, Resource, TransactionOwner, TransactionalAck, TxnId,
+    CoordinatorRequest, EntryPart, Outcome, Participant, Resource, Session, TransactionOwner, TransactionalAck, TxnId,
     coordinators_topic, is_system,
 };
 use pulsar_proto::proto::command_ack::AckType;
@@ -89,11 +89,10 @@ impl Connection {
     /// Handles a request from another broker's coordinator to end a transaction in a topic that this broker serves.
     pub(super) fn end_transaction_in_topic(&mut self, request: proto::CommandEndTxnOnPartition) {
         let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
-        let (broker, caller) = (self.shared.broker.clone(), self.broker_session.caller().clone());
+        let (broker, session) = (self.shared.broker.clone(), self.broker_session.clone());
         self.start(async move {
             let ended = async {
-                let topic =
-                    authorize_participant(&broker, &caller, Permission::SuperUser, request.topic(), None).await?;
+                let topic = authorize_participant(&session, Permission::SuperUser, request.topic(), None).await?;
                 let oldest = oldest_of(request.txnid_least_bits_of_low_watermark);
                 broker
                     .transactions()
@@ -110,9 +109,10 @@ impl Connection {
         let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
         let proto::Subscription { topic, subscription } = request.subscription.unwrap_or_default();
         let (outcome, oldest) = (outcome_of(request.txn_action), oldest_of(request.txnid_least_bits_of_low_watermark));
-        self.with_transactions(request_id, move |broker, caller| async move {
+        let session = self.broker_session.clone();
+        self.with_transactions(request_id, move |broker, _| async move {
             let ended = async {
-                let topic = authorize_participant(&broker, &caller, Permission::SuperUser, &topic, None).await?;
+                let topic = authorize_participant(&session, Permission::SuperUser, &topic, None).await?;
                 broker.transactions().end_transaction_on_subscription(&topic, &subscription, id, outcome?, oldest).await
             };
             Some(replies::transaction_ended_on_subscription(request_id, id, ended.await))
@@ -194,6 +194,7 @@ async fn owner_of(broker: &Broker, caller: &Caller) -> TransactionOwner {
 
 /// Adds topics or subscriptions to a transaction, after checking the caller's permission on each.
 async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Participant>) -> replies::WireError {
+    let session = broker.session(caller.clone());
     for participant in &participants {
         // A caller that may not produce or consume on a topic must not end a transaction there either.
         let (operation, subscription) = match participant {
@@ -201,7 +202,7 @@ async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Par
             Participant::Subscription { name, .. } => (TopicOperation::Consume, Some(&**name)),
         };
         if let Err(refused) =
-            authorize_participant(broker, caller, Permission::Topic(operation), participant.topic(), subscription).await
+            authorize_participant(&session, Permission::Topic(operation), participant.topic(), subscription).await
         {
             return Some((replies::server_error(refused.kind), refused.message));
         }
@@ -213,8 +214,7 @@ async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Par
 /// Parses the topic name, and checks that the topic can take part in a transaction and that the caller has the
 /// permission on it.
 async fn authorize_participant(
-    broker: &Broker,
-    caller: &Caller,
+    session: &Session,
     permission: Permission,
     name: &str,
     subscription: Option<&str>,
@@ -224,7 +224,7 @@ async fn authorize_participant(
         BrokerError::new(BrokerErrorKind::InvalidTopicName, message)
     })?;
     let object = subscription.map_or(Resource::Topic(&topic), |name| Resource::Subscription(&topic, name));
-    match broker.authorize(caller, permission, object).await {
+    match session.decide(permission, object).await {
         Ok(()) => Ok(topic),
         Err(AuthorizationError::Undecided(error)) => Err(error),
         Err(AuthorizationError::Denied(denied)) => {
