@@ -162,12 +162,12 @@ def test_a_transaction_ends_on_both_brokers(start_cluster, tmp_path):
         )
         for port in ports
     ]
-    assert both[0].call("PUT", "/admin/v2/persistent/public/default/out/partitions", 8)[0] == 204
     for partition in range(8):
         both[partition % 2].announce("connection lost")
         both[partition % 2].get(
             f"/lookup/v2/topic/persistent/public/default/out-partition-{partition}?authoritative=true"
         )
+    assert both[0].call("PUT", "/admin/v2/persistent/public/default/out/partitions", 8)[0] == 204
     login = {"sasl_mechanism": "PLAIN", "sasl_username": "public", "sasl_password": f"token:{ADMIN}"}
     options = client_options(f"127.0.0.1:{ports[0]}", security_protocol="SASL_PLAINTEXT", **login)
     producer = confluent_kafka.Producer(options | {"transactional.id": "t"})
