@@ -315,8 +315,8 @@ const operating = {
     await askFor("stop");
     await see(/Reconnecting. The figures are from \d/, page.getByRole("status"));
     await see("mail");
-    await askFor("start");
-    await see("Connected again", page.getByRole("status"));
+    // The line goes away after five seconds, which can be before the server is reported healthy.
+    await Promise.all([see("Connected again", page.getByRole("status")), askFor("start")]);
   },
 };
 
