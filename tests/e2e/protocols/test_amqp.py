@@ -1,7 +1,9 @@
 """AMQP with pika on one server: routing, confirms, deliveries, limits, and Pulsar clients on the same topics."""
 
+import concurrent.futures
 import datetime
 import decimal
+import threading
 import time
 import uuid
 
@@ -65,6 +67,24 @@ def test_confirmed_messages_are_plain_messages_of_the_topic(channel, queue, clie
     assert channel.queue_declare(name, durable=True).method.message_count == 1000
     assert [reader.receive(60_000).data() for _ in range(1000)] == numbers(1000)
     assert Inbox(channel, name, auto_ack=True).wait(1000) == numbers(1000)
+
+
+def test_clients_declare_a_new_queue_at_the_same_time(broker):
+    together = threading.Barrier(12)
+
+    def declare():
+        with connect(broker, heartbeat=0) as connection:
+            channel = connection.channel()
+            try:
+                for number in range(40):
+                    together.wait()
+                    channel.queue_declare(f"together-{number}", durable=True)
+            except pika.exceptions.AMQPError:
+                together.abort()
+                raise
+
+    with concurrent.futures.ThreadPoolExecutor(together.parties) as pool:
+        assert [done.exception() for done in [pool.submit(declare) for _ in range(12)]] == [None] * 12
 
 
 def test_properties_come_back_unchanged_and_are_plain_for_pulsar(channel, queue, client):

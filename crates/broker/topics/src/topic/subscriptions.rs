@@ -21,7 +21,7 @@ use crate::outbound::AckReceipt;
 use crate::producing::{NewProducer, ProducerOutcome};
 use crate::subscription::{DispatchLimits, Subscription};
 
-/// A consumer or producer request that is suspended, for example until its subscription exists.
+/// A request that is suspended, for example until its subscription exists.
 pub(super) enum PendingJoin {
     Consumer {
         request: Box<NewConsumer>,
@@ -32,6 +32,11 @@ pub(super) enum PendingJoin {
         request: Box<NewProducer>,
         reply: Reply<ProducerOutcome>,
     },
+    /// A request to create a subscription that is being created. It must not be told that it exists before it does.
+    Creation {
+        request: Box<(String, SubscriptionStart)>,
+        reply: Reply<()>,
+    },
 }
 
 impl PendingJoin {
@@ -40,6 +45,7 @@ impl PendingJoin {
         match self {
             PendingJoin::Consumer { reply, .. } => reply.is_closed(),
             PendingJoin::Producer { reply, .. } => reply.is_closed(),
+            PendingJoin::Creation { reply, .. } => reply.is_closed(),
         }
     }
 
@@ -51,6 +57,7 @@ impl PendingJoin {
         match self {
             PendingJoin::Consumer { reply, .. } => drop(reply.send(Err(error))),
             PendingJoin::Producer { reply, .. } => drop(reply.send(Err(error))),
+            PendingJoin::Creation { reply, .. } => drop(reply.send(Err(error))),
         }
     }
 
@@ -61,6 +68,7 @@ impl PendingJoin {
             PendingJoin::Producer { request, reply } => {
                 topic.request(TopicRequest::CreateProducer { request, reply }, ctx)
             }
+            PendingJoin::Creation { request, reply } => topic.create_subscription(&request.0, request.1, reply, ctx),
         }
     }
 }
@@ -265,7 +273,10 @@ impl Topic {
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) {
-        if self.consuming.subscriptions.contains_key(name) || self.consuming.creating.contains_key(name) {
+        if let Some(waiting) = self.consuming.creating.get_mut(name) {
+            return waiting.push(PendingJoin::Creation { request: Box::new((name.to_owned(), start)), reply });
+        }
+        if self.consuming.subscriptions.contains_key(name) {
             return drop(reply.send(refused(BrokerErrorKind::AlreadyExists, "Subscription already exists for topic")));
         }
         if name.trim().is_empty() || is_reserved(name) {
