@@ -1,31 +1,36 @@
-"""Upgrades three brokers one by one while clients of all five protocols publish, and checks that every confirmed
-message is delivered afterwards. Each message goes to a broker that is chosen at random."""
+"""Upgrades three bookies and three brokers one by one while clients of all five protocols publish, and checks that
+every confirmed message is delivered afterwards. It prints the errors that the clients get at each step."""
 
 import argparse
+import collections
 import contextlib
 import itertools
+import os
 import pathlib
 import random
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import amqp_support as amqp
+import bookies
 import cluster
 import confluent_kafka.admin
 import pulsar
 import rocketmq_support as rocketmq
 from harness import running_cluster
 from hulse import BINARY, free_port, until
-from kafka import KafkaProducer
 from kafka_support import client_options, result
 from mqtt_support import PUBACK, Wire, publish_packet
 
-QUIET = pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)
+QUIET = pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull)
 SECONDS = 60
+
+# The messages after which a sender connects anew, to a broker that is chosen at random.
+PER_CONNECTION = 20
 
 
 def start_broker(running: Any) -> Any:
@@ -43,36 +48,52 @@ def kafka_options(broker: Any, **options: Any) -> dict[str, Any]:
     return client_options(f"127.0.0.1:{broker.ports['kafka']}", **options)
 
 
-def send_pulsar(broker: Any, body: bytes) -> bool:
+def send_pulsar(broker: Any, bodies: Iterable[bytes]) -> Iterator[bytes]:
+    """Like the other senders, this yields each message when it is confirmed, and raises at the first failure."""
     with contextlib.closing(pulsar.Client(broker.url, operation_timeout_seconds=5, logger=QUIET)) as client:
-        return client.create_producer("pulsar", send_timeout_millis=5000).send(body) is not None
+        producer = client.create_producer("pulsar", send_timeout_millis=5000)
+        for body in bodies:
+            producer.send(body)
+            yield body
 
 
-def send_kafka(broker: Any, body: bytes) -> bool:
-    producer = KafkaProducer(
-        bootstrap_servers=kafka_options(broker)["bootstrap.servers"], acks="all", max_block_ms=5000
-    )
-    try:
-        return producer.send("kafka", body, partition=0).get(5) is not None
-    finally:
-        producer.close(1)
+def send_kafka(broker: Any, bodies: Iterable[bytes]) -> Iterator[bytes]:
+    producer = confluent_kafka.Producer(kafka_options(broker, message_timeout_ms=5000, linger_ms=0) | {"log_level": 0})
+    errors: list[Any] = []
+    for body in bodies:
+        producer.produce("kafka", body, partition=0, on_delivery=lambda error, _: errors.append(error))
+        producer.flush(SECONDS)
+        if error := errors.pop():
+            raise RuntimeError(error.name())
+        yield body
 
 
-def send_mqtt(broker: Any, body: bytes) -> bool:
+def send_mqtt(broker: Any, bodies: Iterable[bytes]) -> Iterator[bytes]:
     with contextlib.closing(Wire(broker.ports["mqtt"])) as wire:
-        wire.connect(f"sender-{int(body) % 16}").send(publish_packet("mqtt", body, 1))
-        return wire.expect(PUBACK)[2:3] in (b"", b"\0")
+        wire.socket.settimeout(5)
+        if code := wire.connect(f"sender-{random.randrange(16)}").code:
+            raise RuntimeError(f"CONNACK {code:#x}")
+        for body in bodies:
+            wire.send(publish_packet("mqtt", body, 1))
+            if code := (wire.expect(PUBACK) + b"\0")[2]:
+                raise RuntimeError(f"PUBACK {code:#x}")
+            yield body
 
 
-def send_amqp(broker: Any, body: bytes) -> bool:
+def send_amqp(broker: Any, bodies: Iterable[bytes]) -> Iterator[bytes]:
     with amqp.connect(broker) as connection:
-        amqp.publish(amqp.confirming(connection), "amqp", body)
-        return True
+        channel = amqp.confirming(connection)
+        for body in bodies:
+            amqp.publish(channel, "amqp", body)
+            yield body
 
 
-def send_rocketmq(broker: Any, body: bytes) -> bool:
+def send_rocketmq(broker: Any, bodies: Iterable[bytes]) -> Iterator[bytes]:
     with contextlib.closing(rocketmq.Client(broker.ports["rocketmq"])) as client:
-        return client.send("rocketmq", body).code == 0
+        for body in bodies:
+            if (answer := client.send("rocketmq", body)).code:
+                raise RuntimeError(f"code {answer.code}: {answer.remark}")
+            yield body
 
 
 SENDERS = {"Pulsar": send_pulsar, "Kafka": send_kafka, "MQTT": send_mqtt, "AMQP": send_amqp, "RocketMQ": send_rocketmq}
@@ -124,29 +145,38 @@ def readers(broker: Any, cleanup: contextlib.ExitStack) -> dict[str, Callable[[]
 def upgrade(running: Any, pause: float) -> dict[str, set[bytes]]:
     """Returns the confirmed messages of each protocol."""
     confirmed: dict[str, set[bytes]] = {name: set() for name in SENDERS}
+    failures: list[str] = []
     is_done = threading.Event()
 
     def load(name: str) -> None:
-        for number in itertools.takewhile(lambda _: not is_done.wait(0.01), itertools.count()):
-            # Any failure leaves the message unconfirmed.
-            with contextlib.suppress(Exception):
-                if SENDERS[name](random.choice(running.brokers), b"%d" % number):
-                    confirmed[name].add(b"%d" % number)
+        bodies = (b"%d" % number for number in itertools.count())
+        while not is_done.wait(0.1):
+            try:
+                for body in SENDERS[name](random.choice(running.brokers), itertools.islice(bodies, PER_CONNECTION)):
+                    confirmed[name].add(body)
+                    is_done.wait(0.01)
+            except Exception as error:
+                failures.append(f"{name}: {error!r:.200}")
 
-    def go_on() -> None:
+    def go_on(step: str) -> None:
         time.sleep(pause)
-        print("confirmed:", ", ".join(f"{name} {len(bodies)}" for name, bodies in confirmed.items()), flush=True)
+        print(f"{step}: confirmed", ", ".join(f"{name} {len(bodies)}" for name, bodies in confirmed.items()))
+        for failure, count in sorted(collections.Counter(failures.pop() for _ in range(len(failures))).items()):
+            print(f"    {count} x {failure}")
+        sys.stdout.flush()
 
     threads = [threading.Thread(target=load, args=(name,)) for name in SENDERS]
     for thread in threads:
         thread.start()
     try:
-        go_on()
-        cluster.BINARY = BINARY
-        for broker in running.brokers:
-            broker.stop()
-            broker.start()
-            go_on()
+        go_on("before")
+        cluster.BINARY = bookies.BINARY = BINARY
+        for kind, servers in (("bookie", running.bookies), ("broker", running.brokers)):
+            for number, server in enumerate(servers, 1):
+                server.stop()
+                server.start()
+                go_on(f"{kind} {number}")
+        go_on("after")
         counts = {name: len(bodies) for name, bodies in confirmed.items()}
         until(lambda: all(len(confirmed[name]) > count for name, count in counts.items()), SECONDS, "every protocol")
     finally:
@@ -159,9 +189,9 @@ def upgrade(running: Any, pause: float) -> dict[str, set[bytes]]:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="cargo xtask rolling-upgrade", description=__doc__)
     parser.add_argument("old", metavar="PROGRAM", help="the `hulse` of the earlier release")
-    parser.add_argument("--pause", type=float, default=10, help="seconds after each broker (default: %(default)s)")
+    parser.add_argument("--pause", type=float, default=10, help="seconds after each server (default: %(default)s)")
     options = parser.parse_args()
-    cluster.BINARY = options.old
+    cluster.BINARY = bookies.BINARY = options.old
     with tempfile.TemporaryDirectory() as folder, running_cluster(pathlib.Path(folder), bookies=3) as running:
         first, *_ = [start_broker(running) for _ in range(3)]
         subscribe(first)
