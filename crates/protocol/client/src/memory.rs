@@ -226,6 +226,14 @@ impl MemoryAccount {
         self.0.pool.capacity_bytes
     }
 
+    /// Returns the bytes and the number of messages that a consumer may have in flight, if the account owns less than
+    /// usual. What a paused consumer has read ahead must not hold memory of the pool, or it would count as stalled.
+    pub(crate) fn reduced_demand(&self) -> Option<(usize, u32)> {
+        // The other half is for the commands and the queue, which take less than 512 bytes for each message.
+        let half = self.0.own_bytes / 2;
+        (self.0.own_bytes < OWN_BYTES).then(|| (half, (half / 512).max(1) as u32))
+    }
+
     /// The memory in use for other purposes than queued messages.
     pub(crate) fn working_bytes(&self) -> usize {
         let usage = self.0.usage.lock();

@@ -71,8 +71,9 @@ impl Opener {
         });
         let share = (options.total_receiver_queue / u32::try_from(count).unwrap_or(u32::MAX)).max(1);
         let receiver_queue = options.receiver_queue.clamp(1, share);
+        let (own_target, window) = memory.and_then(MemoryAccount::reduced_demand).unwrap_or((TARGET_BYTES, u32::MAX));
+        let target_bytes = options.receiver_queue_bytes.or(memory.map(|_| own_target));
         // A non-persistent topic drops the messages for which a consumer has no permit.
-        let target_bytes = options.receiver_queue_bytes.or(memory.map(|_| TARGET_BYTES));
         let target_bytes = target_bytes.filter(|_| topic.is_persistent());
         let config = PartitionConfig {
             topic: topic.as_str().into(),
@@ -87,7 +88,7 @@ impl Opener {
                 .min(LARGEST_PAYLOAD_BYTES),
             on_encrypted: options.on_encrypted,
             memory: memory.cloned(),
-            demand: target_bytes.map(|bytes| Demand::new(bytes / count, receiver_queue)),
+            demand: target_bytes.map(|bytes| Demand::new(bytes / count, receiver_queue.min(window))),
         };
         let params = SubscribeParams { initial_position, creates_topic: !origin.is_match, ..self.params.clone() };
         let part = PartitionConsumer::open(&self.client, config, start, params, self.arrived.clone()).await?;
