@@ -75,7 +75,12 @@ pub struct Budget {
     pub topic_compaction: usize,
     /// Uploads, read-ahead and the cache of tiered storage; see [`Budget::with_tiered_storage`].
     pub tiered_storage: usize,
+    /// What sessions and retained messages may take on top of the limit; see [`Budget::without_limit`].
+    pub sessions: Option<usize>,
 }
+
+/// What is divided if `--memory-limit` is not given.
+pub const DEFAULT_LIMIT: ByteSize = ByteSize(512 << 20);
 
 /// The smallest limit at which every share can still hold the largest message.
 const SMALLEST_LIMIT: ByteSize = ByteSize(64 << 20);
@@ -106,7 +111,16 @@ impl Budget {
             compaction: counted / 32,
             topic_compaction: counted / 16,
             tiered_storage: 0,
+            sessions: None,
         }
+    }
+
+    /// Divides [`DEFAULT_LIMIT`]. Larger caches gain little, but the number of sessions is the user's to choose, so
+    /// they get half of what the machine has beyond that, if this is more than the limit has for them.
+    pub fn without_limit(machine: Option<ByteSize>) -> Self {
+        let spare = machine.map_or(0, |machine| machine.0.saturating_sub(DEFAULT_LIMIT.0) / 2);
+        let sessions = usize::try_from(spare).ok().filter(|_| spare > DEFAULT_LIMIT.0 / 4);
+        Self { sessions, ..Self::divide(DEFAULT_LIMIT) }
     }
 
     /// Gives half of the entry cache to tiered storage.
@@ -145,6 +159,14 @@ mod tests {
         }
         for wrong in ["", "MB", "12 parsecs", "99999999999G", "-1"] {
             assert!(wrong.parse::<ByteSize>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn sessions_get_more_than_the_default_limit_only_on_a_machine_that_has_it() {
+        for (machine_mb, sessions_mb) in [(None, None), (Some(256), None), (Some(768), None), (Some(2048), Some(768))] {
+            let budget = Budget::without_limit(machine_mb.map(|mb: u64| ByteSize(mb << 20)));
+            assert_eq!(budget.sessions.map(|bytes| bytes >> 20), sessions_mb);
         }
     }
 

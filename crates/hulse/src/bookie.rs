@@ -188,7 +188,7 @@ async fn serve(
     let instance_id = cluster.instance_id.clone().unwrap_or_default();
     let export =
         tracer::start(tracing, traces::Node { broker: None, bookie: Some(identity.id.to_string()), instance_id });
-    let budget = Budget::divide(args.limit.memory_limit);
+    let budget = Budget::divide(args.limit.size());
     let tiers = folders.tiers(keys, machine)?;
     let storage = open_storage(args, keys, &folders, tiers, &budget).await?;
     let mut mark = Mark::open(cluster.clone(), identity.id.clone(), Arc::clone(&storage), &folders.paths())?;

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use bookie_server::identity::{IdentityError, IdentitySettings, ThisMachine};
 use clap::Parser;
-use hulse_config::memory::Budget;
 use hulse_config::{
     BookieTls, Cluster, Host, LoadBalancerKeys, OffloadKeys, ProcessKind, ServingKeys, TracingKeys, Values,
 };
@@ -107,7 +106,7 @@ async fn serve(
 ) -> Result<(), AnyError> {
     let cluster_settings = ClusterSettings::from_keys(keys)?;
     let tls_to_bookies = outbound_tls::to_bookies(bookie_tls)?;
-    let (offloading, budget) = Offloading::new(offload_keys, Budget::divide(args.limit.memory_limit))?;
+    let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(machine))?;
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
     let host = advertised_host(&keys.advertised_address, ports.address)?;
     let stores = Stores::connect(&cluster_settings, keys, machine).await?;
@@ -159,7 +158,7 @@ async fn serve(
     if keys.fast_failover {
         running.broker.owners().enable_fast_failover();
     }
-    let (memory_limit, probe) = (args.limit.memory_limit.0, machine.usage_probe());
+    let (memory_limit, probe) = (args.limit.size().0, machine.usage_probe());
     let load_manager = runtime::spawn(
         TaskKind::Critical("load manager"),
         running.broker.clone().manage_load(move || probe(memory_limit)),

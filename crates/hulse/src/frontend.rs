@@ -281,7 +281,7 @@ fn sockets(
     let connect = Box::new(move |caller| local.connect(caller));
     Ok(WebSockets::new(
         websocket::Brokers { own_url: own_url.parse()?, connect, options },
-        broker.memory().clone(),
+        broker.session_memory().clone(),
         settings,
     ))
 }
@@ -447,7 +447,7 @@ impl Frontend {
             stop: Some(process::ask_to_stop),
             is_secret: Some(hulse_config::is_secret),
         };
-        let memory = broker.memory().clone();
+        let memory = Vec::from_iter(broker.memory_budgets().cloned());
         let admin = Admin::new(broker.clone(), settings, move || {
             let connections = samples::sums(listener_stats.iter().map(|stats| samples::connections(&stats(), &host)));
             connections

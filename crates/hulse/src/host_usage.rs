@@ -1,4 +1,4 @@
-//! Measures the resources of this process and its machine for the broker's load report.
+//! Measures the resources of this process and its machine, for the broker's load report and its memory budget.
 
 use std::path::Path;
 
@@ -18,6 +18,26 @@ pub(crate) fn sample(memory_limit_bytes: u64) -> HostSample {
     };
     add_interfaces(&mut sample, Path::new("/sys/class/net"));
     sample
+}
+
+/// Returns the machine's memory, or the lowest limit of this process's cgroup and its ancestors if that is less.
+pub(crate) fn memory_bytes(root: &Path) -> Option<u64> {
+    let read = |file: &Path| std::fs::read_to_string(root.join(file)).unwrap_or_default();
+    let (meminfo, cgroups) = (read(Path::new("proc/meminfo")), read(Path::new("proc/self/cgroup")));
+    let total_kib = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next())?;
+    let mut bytes = total_kib.parse::<u64>().ok()? << 10;
+    for line in cgroups.lines() {
+        let (mount, file, own) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", own] => ("sys/fs/cgroup", "memory.max", own),
+            [_, "memory", own] => ("sys/fs/cgroup/memory", "memory.limit_in_bytes", own),
+            _ => continue,
+        };
+        // A container may see its own cgroup as the root, which is the last ancestor.
+        for cgroup in Path::new(own.trim_start_matches('/')).ancestors() {
+            bytes = bytes.min(read(&Path::new(mount).join(cgroup).join(file)).trim().parse().unwrap_or(u64::MAX));
+        }
+    }
+    Some(bytes)
 }
 
 /// Adds the traffic and the speeds of the Ethernet interfaces that are up. Bridges, bonds and the like are skipped,
@@ -41,6 +61,23 @@ fn add_interfaces(sample: &mut HostSample, directory: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_memory_is_the_lowest_of_the_machine_and_the_cgroups() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, text, expected) in [
+            ("proc/self/cgroup", "4:memory:/docker/1\n0::/a/b\n", None),
+            ("proc/meminfo", "MemTotal:       8 kB\nMemFree: 1 kB\n", Some(8192)),
+            ("sys/fs/cgroup/a/b/memory.max", "max\n", Some(8192)),
+            ("sys/fs/cgroup/a/memory.max", "5000\n", Some(5000)),
+            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "4000\n", Some(4000)),
+        ] {
+            let file = root.path().join(file);
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, text).unwrap();
+            assert_eq!(memory_bytes(root.path()), expected);
+        }
+    }
 
     #[test]
     fn only_interfaces_that_carry_their_own_traffic_count() {

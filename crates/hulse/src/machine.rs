@@ -6,6 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use broker::api::HostSample;
 use disk::Disk;
+use hulse_config::memory::ByteSize;
 use metadata::{Address, ConnectError, ConnectOptions, MetadataStore};
 
 use crate::data_folder::{self, DataFolderError};
@@ -25,6 +26,11 @@ pub(crate) trait Machine: Sync {
 
     /// Returns the function that measures the load, given the memory limit in bytes.
     fn usage_probe(&self) -> fn(u64) -> HostSample;
+
+    /// Returns the memory that the process could take, if that is known.
+    fn memory(&self) -> Option<ByteSize> {
+        None
+    }
 
     /// Whether the process prints to standard output that it is ready.
     fn has_output(&self) -> bool;
@@ -54,6 +60,10 @@ impl Machine for RealMachine {
 
     fn usage_probe(&self) -> fn(u64) -> HostSample {
         host_usage::sample
+    }
+
+    fn memory(&self) -> Option<ByteSize> {
+        host_usage::memory_bytes(Path::new("/")).map(ByteSize)
     }
 
     fn has_output(&self) -> bool {

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clap::Args;
-use hulse_config::memory::{self, ByteSize};
+use hulse_config::memory::{self, Budget, ByteSize};
 use runtime::{TaskKind, clock};
 use rustix::process::{Resource, Rlimit, Signal, getpid, getrlimit, kill_process, setrlimit};
 use tokio::runtime::Runtime;
@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use tracing::info;
 
 use crate::logging::{self, Console, LogFormat};
+use crate::machine::Machine;
 use crate::samples;
 
 /// The error with which a process fails to start or shuts itself down.
@@ -24,8 +25,19 @@ pub(crate) type AnyError = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Debug, Args)]
 pub(crate) struct MemoryLimit {
     /// Memory budget for caches and buffers, at least 64MB; clients get back-pressure when it is used up
-    #[arg(long, value_name = "SIZE", default_value = "512MB", value_parser = memory::parse_limit)]
-    pub(crate) memory_limit: ByteSize,
+    /// [default: 512MB, with sessions and retained messages on top]
+    #[arg(long, value_name = "SIZE", value_parser = memory::parse_limit)]
+    memory_limit: Option<ByteSize>,
+}
+
+impl MemoryLimit {
+    pub(crate) fn size(&self) -> ByteSize {
+        self.memory_limit.unwrap_or(memory::DEFAULT_LIMIT)
+    }
+
+    pub(crate) fn budget(&self, machine: &dyn Machine) -> Budget {
+        self.memory_limit.map_or_else(|| Budget::without_limit(machine.memory()), Budget::divide)
+    }
 }
 
 #[derive(Debug, Args)]

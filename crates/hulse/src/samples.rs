@@ -1,6 +1,7 @@
 //! The samples for `/metrics` that do not come from the broker itself: connections, the embedded bookie and the
 //! process.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,10 +30,10 @@ pub(crate) fn connections(stats: &pulsar_listener::PulsarListenerStats, host: &s
 }
 
 /// Returns the memory that each tenant's clients hold. The series without a tenant is always there.
-pub(crate) fn client_memory(budget: &TenantBudget) -> Vec<Sample> {
-    let mut tenants = budget.used_by_tenant();
-    if tenants.first().is_none_or(|(tenant, _)| &**tenant != NO_TENANT) {
-        tenants.insert(0, (NO_TENANT.into(), 0));
+pub(crate) fn client_memory(budgets: &[TenantBudget]) -> Vec<Sample> {
+    let mut tenants = BTreeMap::from([(NO_TENANT.into(), 0)]);
+    for (tenant, bytes) in budgets.iter().flat_map(TenantBudget::used_by_tenant) {
+        *tenants.entry(tenant).or_default() += bytes;
     }
     let sample = |(tenant, bytes): (Arc<str>, usize)| Sample {
         labels: vec![("tenant", tenant.to_string())],

@@ -27,6 +27,7 @@ use crate::control::Control;
 use crate::frontend::{self, Deployment, Frontend, PortConfig, Ports};
 use crate::functions::FunctionsConfig;
 use crate::logging::Console;
+use crate::machine::RealMachine;
 use crate::offloading::{self, Offloading};
 use crate::process::{self, AnyError, Log, MemoryLimit, stop_signal};
 use crate::{data_folder, garbage, listeners, samples, tracer};
@@ -106,7 +107,7 @@ async fn serve(
     tracing: TracingKeys,
 ) -> Result<(), AnyError> {
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
-    let (offloading, budget) = Offloading::new(offload_keys, Budget::divide(args.limit.memory_limit))?;
+    let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(&RealMachine))?;
     let storage = Storage::open(args, serving, keys, &budget).await?;
     let metadata_url =
         format!("embedded://{}", std::path::absolute(args.data_dir.join(consistency::STORE_FOLDER))?.display());

@@ -16,6 +16,7 @@ import pytest
 import rocketmq_support as rocketmq
 import wire
 from hulse import free_port, until
+from mqtt_support import LASTING, PUBACK, PUBCOMP, PUBREC, PUBREL, Wire, listener, publish_packet
 from websocket import Refused, WebSocket
 
 LIMIT_MB = 128
@@ -27,6 +28,7 @@ BUDGET_MB = 76 / 3
 CACHES_MB = 67
 
 REFUSAL = "has used up its share of --memory-limit"
+QUOTA_EXCEEDED = 0x97
 
 
 def status_mb(server, key):
@@ -40,20 +42,45 @@ def charged_mb(server, tenant="public"):
     return float(found[1]) / (1 << 20) if found else 0
 
 
-def start(configured, **settings):
-    server = configured("--memory-limit", f"{LIMIT_MB}M", **amqp.listening(), **settings)
+def start(configured, arguments=("--memory-limit", f"{LIMIT_MB}M")):
+    port, address = listener()
+    server = configured(*arguments, **amqp.listening(), mqttListeners=address, forceDeleteNamespaceAllowed="true")
+    server.mqtt, server.earlier_peak_mb = port, 0
     assert server.call("PUT", "/admin/v2/tenants/other", {"allowedClusters": ["standalone"]})[0] == 204
     assert server.call("PUT", "/admin/v2/namespaces/other/n")[0] == 204
     return server
 
 
+def device(server):
+    wire = Wire(server.mqtt)
+    wire.socket.settimeout(120)
+    return contextlib.closing(wire)
+
+
+def retain(wire, topic, size):
+    """Returns the reason code."""
+    packet = publish_packet(topic, bytes(size), 1)
+    wire.send(bytes([packet[0] | 1]) + packet[1:])
+    return (wire.expect(PUBACK) + b"\0")[2]
+
+
+def abandon(server, number):
+    """Leaves a session without a connection, and returns the code of its SUBACK."""
+    with device(server) as wire:
+        return wire.resume(f"device-{number}").subscribe(f"commands/{number}/#")
+
+
 def serve_another_tenant(server):
-    """Connects and publishes with a message that needs the budget, and prints how long that has taken."""
+    """Connects and publishes in ways that need the budget, and prints how long that has taken."""
     began = time.monotonic()
     producer = WebSocket(server, "/ws/v2/producer/persistent/other/n/t")
     producer.send({"payload": base64.b64encode(bytes(50_000)).decode()})
     assert producer.receive()["result"] == "ok"
     producer.close()
+    with device(server) as wire:
+        assert wire.connect("other", extra=LASTING).subscribe("persistent://other/n/commands/#") == 1
+        assert retain(wire, "persistent://other/n/state", 50_000) == 0
+        assert retain(wire, "persistent://other/n/state", 0) == 0
     print(f"another tenant has connected and published in {time.monotonic() - began:.3f} s")
 
 
@@ -84,7 +111,7 @@ def open_transactions(server):
     with concurrent.futures.ThreadPoolExecutor(25) as pool:
         first = publish(40)
         others = pool.map(publish, [240] * 24)
-        until(lambda: charged_mb(server) > BUDGET_MB / 2, what="the transactions to fill the share")
+        until(lambda: charged_mb(server) > BUDGET_MB / 2, 120, "the transactions to fill the share")
         yield
         others = list(others)
     assert not any(channel.is_open for _, channel in others)
@@ -161,7 +188,54 @@ def websocket_sessions(server):
         session.close()
 
 
-CASES = [open_transactions, slow_workers, websocket_sessions]
+def crash(server):
+    serve_another_tenant(server)
+    server.earlier_peak_mb = status_mb(server, "VmHWM")
+    print(f"peak before the crash: {server.earlier_peak_mb:.0f} MB")
+    server.kill9()
+    server.start()
+
+
+def delete_namespace(server):
+    assert server.call("DELETE", "/admin/v2/namespaces/public/default?force=true")[0] == 204
+
+
+@contextlib.contextmanager
+def retained_messages(server):
+    """A client tries to retain 60 MB, and the server crashes."""
+    with device(server) as wire:
+        wire.connect("writer")
+        codes = [retain(wire, f"state/{number}", 1_000_000) for number in range(60)]
+    kept = codes.count(0)
+    assert kept > 15 and codes[kept:] == [QUOTA_EXCEEDED] * (60 - kept)
+    crash(server)
+    with device(server) as wire:
+        assert retain(wire.connect("writer"), "state/late", 2_000_000) == QUOTA_EXCEEDED
+        assert wire.subscribe(f"state/{kept - 1}") == 1
+        assert wire.delivery().payload == bytes(1_000_000)
+    yield
+    delete_namespace(server)
+
+
+@contextlib.contextmanager
+def abandoned_sessions(server):
+    """Clients leave more sessions than their tenant has room for, and the server crashes."""
+    with concurrent.futures.ThreadPoolExecutor(16) as pool:
+        codes = list(pool.map(lambda number: abandon(server, number), range(3200)))
+    kept = codes.count(1)
+    print(f"{kept} stored sessions")
+    assert 2500 < kept < 3000 and set(codes) == {1, QUOTA_EXCEEDED}
+    crash(server)
+    until(lambda: server.metric("hulse_mqtt_sessions") > kept, 120, "the sessions to be loaded")
+    # The tenant may have room for a few more than before, because fewer clients are connected.
+    assert QUOTA_EXCEEDED in (abandon(server, number) for number in range(3200, 3300))
+    with device(server) as wire:
+        assert wire.resume("device-0").was_present
+    yield
+    delete_namespace(server)
+
+
+CASES = [open_transactions, slow_workers, websocket_sessions, retained_messages, abandoned_sessions]
 
 
 def run(case, configured):
@@ -173,9 +247,9 @@ def run(case, configured):
         serve_another_tenant(server)
         print(f"charged to the tenant: {charged_mb(server):.1f} MB")
         assert 0 < charged_mb(server) < BUDGET_MB
-    peak = status_mb(server, "VmHWM")
+    peak = max(server.earlier_peak_mb, status_mb(server, "VmHWM"))
     print(f"{case.__name__}: idle {idle:.0f} MB, peak {peak:.0f} MB, limit {LIMIT_MB} MB")
-    until(lambda: charged_mb(server) == 0, what="the memory to be released")
+    until(lambda: charged_mb(server) == 0, 120, "the memory to be released", lambda: charged_mb(server))
     return idle, peak
 
 
@@ -189,6 +263,49 @@ def test_memory_grows_by_no_more_than_the_budgets(case, configured):
 @pytest.mark.parametrize("case", CASES)
 def test_the_peak_is_within_a_tenth_of_the_limit(case, configured):
     assert run(case, configured)[1] <= 1.1 * LIMIT_MB
+
+
+def test_without_a_limit_retained_messages_and_sessions_take_what_the_machine_has(configured):
+    server = start(configured, arguments=())
+    with device(server) as wire:
+        wire.connect("writer")
+        for namespace in ("public/a", "public/b"):
+            assert server.call("PUT", f"/admin/v2/namespaces/{namespace}")[0] == 204
+            assert [retain(wire, f"persistent://{namespace}/{number}", 4 << 20) for number in range(12)] == [0] * 12
+    assert charged_mb(server) > 96
+    assert abandon(server, 0) == 1
+
+
+def test_unreleased_messages_of_qos_2_stop_at_the_share(configured):
+    server = start(configured)
+
+    def publish(wire, mids):
+        wire.send(b"".join(publish_packet("t", b"", 2, mid) for mid in mids))
+        answers = sorted(wire.expect(PUBREC) + b"\0" for _ in mids)
+        return [answer[2] for answer in answers]
+
+    with device(server) as wire:
+        assert publish(wire.resume("forgetful"), range(1, 601)) == [0] * 600
+        for size in (4_000_000, 500_000, 50_000, 10_000):
+            assert QUOTA_EXCEEDED in (retain(wire, f"state/{size}/{number}", size) for number in range(200))
+        assert publish(wire, range(601, 801)) == [0] * 168 + [QUOTA_EXCEEDED] * 32
+        assert publish(wire, [768]) == [0]
+        wire.acknowledge(PUBREL, 1)
+        wire.expect(PUBCOMP)
+        assert publish(wire, [800]) == [0]
+
+
+def test_paused_websocket_consumers_need_none_of_the_shared_memory(configured):
+    server = start(configured)
+    path = "/ws/v2/consumer/persistent/public/default/t/{}?receiverQueueSize=40"
+    sessions = [WebSocket(server, path.format(name), timeout=120) for name in range(10)]
+    fill(server, "t", 100, 1000)
+    for session in sessions:
+        for _ in range(40):
+            session.receive()
+    # The later sessions own 8 KiB.
+    subscriptions = server.get("/admin/v2/persistent/public/default/t/stats")["subscriptions"]
+    assert 40 <= subscriptions["9"]["msgOutCounter"] <= 46
 
 
 def test_large_messages_wait_for_each_other_and_none_is_refused(configured):

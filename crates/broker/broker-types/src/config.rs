@@ -267,6 +267,8 @@ pub struct BrokerConfig {
     pub max_publish_buffer_bytes: usize,
     /// The limit on the bytes queued for connections and not yet written to their sockets, over all connections.
     pub max_outbound_bytes: usize,
+    /// The memory for sessions and retained messages, if they do not share that of the clients' other state.
+    pub max_session_bytes: Option<usize>,
     /// `backlogQuotaDefaultLimitBytes`, `backlogQuotaDefaultLimitSecond` and `backlogQuotaDefaultRetentionPolicy`: the
     /// default for each quota type that a namespace does not set.
     pub default_backlog_quota: BacklogQuota,
@@ -410,6 +412,7 @@ impl Default for BrokerConfig {
             max_pending_publishes_per_connection: 1000,
             max_non_persistent_pending_per_connection: 1000,
             max_publish_buffer_bytes: 128 << 20,
+            max_session_bytes: None,
             max_outbound_bytes: 128 << 20,
             default_backlog_quota: BacklogQuota::default(),
             backlog_quota_check_interval: Some(Duration::from_secs(60)),

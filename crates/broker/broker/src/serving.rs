@@ -130,6 +130,7 @@ pub(crate) struct Inner {
     /// Rate limit for the log lines about denied requests.
     pub(crate) denial_log_limit: Mutex<AttemptLimiter>,
     memory: TenantBudget,
+    session_memory: Option<TenantBudget>,
     /// Held by the one topic list watcher that may use the blocking pool to match its pattern.
     pub(crate) long_search: Arc<tokio::sync::Mutex<()>>,
     pub(crate) shards: Arc<Shards>,
@@ -260,6 +261,7 @@ impl Broker {
             long_search: Arc::default(),
             settings: resources.settings,
             memory: resources.memory,
+            session_memory: config.max_session_bytes.map(|bytes| TenantBudget::new("the memory for sessions", bytes)),
             dynamic_settings: OnceLock::new(),
             settings_reload_lock: tokio::sync::Mutex::default(),
             config: resources.config,
@@ -420,6 +422,16 @@ impl Broker {
     /// Returns the budget, in bytes, for the state that clients make this broker hold outside its caches and buffers.
     pub fn memory(&self) -> &TenantBudget {
         &self.inner.memory
+    }
+
+    /// Returns the budget for sessions and retained messages. It is [`Broker::memory`] if `--memory-limit` is given.
+    pub fn session_memory(&self) -> &TenantBudget {
+        self.inner.session_memory.as_ref().unwrap_or(self.memory())
+    }
+
+    /// Returns each budget for the state of clients once.
+    pub fn memory_budgets(&self) -> impl Iterator<Item = &TenantBudget> {
+        std::iter::once(self.memory()).chain(&self.inner.session_memory)
     }
 
     /// Returns the number of shards: the threads that own topics and also serve connections.

@@ -154,7 +154,7 @@ impl StateMachine for Machine {
         }
         let (of_retained, of_sessions) = deleting::follow(shared, topic).await?;
         let (round, deleted) = Round::begin(&of_sessions);
-        let mut retained = Retained::new(shared.broker.memory().clone());
+        let mut retained = Retained::new(shared.broker.session_memory().clone());
         for (scope, path, entry) in contents.retained {
             retained.set(&scope, &path, Some(entry), None);
         }

@@ -341,14 +341,15 @@ impl Connection {
     /// The flight of a QoS 2 message may outlive the connection, so its session needs a tenant.
     #[inline]
     fn check_share(&self, session: &mut Session, publish: &Publish) -> Result<(), Failure> {
-        if publish.qos == QoS::ExactlyOnce
-            && session.is_persistent()
-            && session.tenant().is_none()
-            && !session.join(self.publishing.routes[&publish.topic].destination.scope.namespace.tenant())
-        {
-            return Err(Failure { reason: Reason::QUOTA_EXCEEDED, why: NO_ROOM.to_owned() });
+        if publish.qos != QoS::ExactlyOnce {
+            return Ok(());
         }
-        Ok(())
+        let tenant = || self.publishing.routes[&publish.topic].destination.scope.namespace.tenant();
+        let has_place = !session.is_persistent() || session.tenant().is_some() || session.join(tenant());
+        if has_place && session.charge_flight(publish.id) {
+            return Ok(());
+        }
+        Err(Failure { reason: Reason::QUOTA_EXCEEDED, why: NO_ROOM.to_owned() })
     }
 
     fn check(&self, session: &Session, publish: &Publish) -> Result<(), Violation> {

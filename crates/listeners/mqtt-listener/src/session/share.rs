@@ -20,6 +20,9 @@ const SESSION_BYTES: usize = 6144;
 const FILTER_BYTES: usize = 512;
 const FLIGHT_BYTES: usize = 128;
 
+/// A client may always have this many unreleased QoS 2 messages. More are charged in steps of this size.
+const FLIGHT_STEP: usize = 256;
+
 /// A stored session may have a will of this size without room, so that its client can return for its messages.
 const SMALL_WILL_BYTES: usize = 1024;
 
@@ -29,12 +32,14 @@ pub(crate) const NO_ROOM: &str = "the tenant has its share of mqttMaxSessions or
 pub(super) struct Share {
     session: Charge,
     bytes: Charge,
+    /// The number of unreleased QoS 2 messages that the client may have without a further charge.
+    flights: usize,
 }
 
 impl Share {
     pub(super) fn new(shared: &Shared, tenant: &str, is_persistent: bool, bytes: usize) -> Share {
         let session = shared.sessions.account(tenant, Purpose::Count).force_charge(1);
-        Share { session, bytes: memory(shared, tenant, is_persistent).force_charge(bytes) }
+        Share { session, bytes: memory(shared, tenant, is_persistent).force_charge(bytes), flights: FLIGHT_STEP }
     }
 
     pub(super) fn release(&mut self, filter: &Filter) {
@@ -55,6 +60,18 @@ impl Session {
             info!(client_id = &*self.key.client_id, tenant, why = NO_ROOM, "an MQTT filter is refused");
         }
         fits
+    }
+
+    /// Returns whether the client may have an unreleased QoS 2 message with this identifier. One that it repeats fits.
+    #[inline]
+    pub(crate) fn charge_flight(&mut self, id: u16) -> bool {
+        if self.flights.unreleased_besides(id) >= self.share.flights {
+            if self.share.bytes.try_grow(FLIGHT_STEP * FLIGHT_BYTES).is_err() {
+                return false;
+            }
+            self.share.flights += FLIGHT_STEP;
+        }
+        true
     }
 
     /// Gives the session this tenant unless it has one. Returns false if the tenant has no room for it.
@@ -89,15 +106,17 @@ impl Session {
 
     /// Charges what the session has now. While the client is connected, its connection accounts for the rest.
     pub(super) fn recharge(&mut self) {
-        let mut bytes = self.filters().map(bytes_of).sum::<usize>();
+        let flights = self.flights.removals().count();
+        let mut bytes = self.filters().map(bytes_of).sum::<usize>() + FLIGHT_BYTES * flights;
         if let Some(header) = &self.header {
             let is_away = header.disconnected_ms.is_some();
             bytes += header.will.as_deref().map_or(0, Will::bytes);
             bytes += if header.is_persistent && (is_away || header.tenant.is_some()) { SESSION_BYTES } else { 0 };
-            bytes += if is_away { FLIGHT_BYTES * self.flights.removals().count() } else { 0 };
         }
         self.share.session.force_resize(0);
         self.share = Share::new(&self.shared, self.tenant().map_or(NO_TENANT, |one| one), self.is_persistent(), bytes);
+        // No message has the identifier 0.
+        self.share.flights = FLIGHT_STEP.max(self.flights.unreleased_besides(0));
     }
 
     /// Lets a session without a tenant end with its connection if half of a limit is in use. It has no state to lose,
@@ -105,16 +124,18 @@ impl Session {
     pub(super) fn end_if_empty_and_crowded(&mut self) {
         let is_crowded = |budget: &TenantBudget| budget.used() > budget.limit() / 2;
         if let Some(header) = self.header.as_mut().filter(|header| header.is_persistent && header.tenant.is_none())
-            && (is_crowded(&self.shared.sessions) || is_crowded(self.shared.broker.memory()))
+            && (is_crowded(&self.shared.sessions) || is_crowded(self.shared.broker.session_memory()))
         {
             header.expiry_s = 0;
         }
     }
 
-    /// Takes a session from its tenant if that has lost a namespace, and has none of the session's filters.
+    /// Takes a session from its tenant if that has lost a namespace, and has none of the session's filters. A session
+    /// that does not fit elsewhere stays, or a tenant could get rid of its charges again and again.
     pub(super) fn leave_deleted(&mut self, deleted: &DeletedNamespaces) {
         if let Some(tenant) = self.tenant().filter(|tenant| deleted.has_any_of(tenant))
             && !self.filters().any(|filter| filter.scope.namespace.tenant() == &**tenant)
+            && self.fits_into(NO_TENANT, self.is_persistent(), self.share.bytes.amount())
         {
             self.set_tenant(NO_TENANT);
         }
@@ -127,7 +148,7 @@ impl Session {
         }
     }
 
-    /// Whether a tenant has room for this session, which has none yet, and for `bytes` more.
+    /// Whether a tenant has room for this session, which is not its own yet, and for `bytes` more.
     fn fits_into(&mut self, tenant: &str, is_persistent: bool, bytes: usize) -> bool {
         // The session must not count against itself.
         self.share.session.force_resize(0);
@@ -147,7 +168,7 @@ impl Session {
 }
 
 fn memory(shared: &Shared, tenant: &str, is_persistent: bool) -> Account {
-    shared.broker.memory().account(tenant, if is_persistent { Purpose::Stored } else { Purpose::Connections })
+    shared.broker.session_memory().account(tenant, if is_persistent { Purpose::Stored } else { Purpose::Connections })
 }
 
 /// The text is in the filter, in the key of the session's map, and in the index of the namespace.
