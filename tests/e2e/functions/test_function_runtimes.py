@@ -112,6 +112,52 @@ def test_large_results_and_exits_become_dead_letters_that_are_kept(worker, confi
     assert (status["numUserExceptions"], status["numSystemExceptions"], status["numRestarts"]) == (2, 4, 0)
 
 
+@pytest.mark.parametrize("config", [{}, {"retainOrdering": True}])
+def test_an_input_that_ends_the_process_becomes_a_dead_letter(worker, config):
+    body = """
+        context.incr_counter(value, 1)
+        if value == "exit":
+            os._exit(3)
+        if value == "kill":
+            os.kill(os.getpid(), 9)
+        return value
+    """
+    function = python(worker(), body, maxMessageRetries=1, deadLetterTopic="dead", **config)
+    letters = function.subscribe("dead")
+    function.send(["a", "exit", "kill", "b"], batch=1)
+    assert set(function.drain()) == {"a", "b"}
+    assert function.receive(2, letters) == ["exit", "kill"]
+    assert [function.state(key)["numberValue"] for key in ("exit", "kill")] == [2, 2]
+
+
+def with_limited_output(worker, **config):
+    """The result of `text` fits in the output topic when it is compressed, and that of `random` does not."""
+    body = 'return {"random": os.urandom(200_000), "text": "x" * 200_000}.get(value, value)'
+    function = python(worker(), body, **config)
+    first = function.running()["pid"]
+    assert function.server.call("POST", f"{support.TOPICS}/f-out/maxMessageSize", 5000)[0] in (200, 204)
+    function.status_when(lambda status: status["running"] and status["pid"] != first, "the restart")
+    return function
+
+
+def test_a_result_above_the_limit_of_its_topic_becomes_a_dead_letter(worker):
+    function = with_limited_output(worker, retainOrdering=True, maxMessageRetries=1, deadLetterTopic="dead")
+    # These do not fit in one batch.
+    letters, small = function.subscribe("dead"), [os.urandom(100).hex() + "z" for _ in range(200)]
+    function.send(["a", "random", "text", *small])
+    assert function.drain() == ["a", "x" * 200_000, *small]
+    assert function.receive(1, letters) == ["random"]
+    status = function.status_when(lambda status: status["numSystemExceptions"] == 2, "both attempts")
+    assert "maxMessageSize is 5000" in status["latestSystemExceptions"][0]["exceptionString"]
+    assert status["numRestarts"] == 0
+
+
+def test_a_result_near_the_limit_of_its_topic_keeps_its_place_when_effectively_once(worker):
+    function = with_limited_output(worker, processingGuarantees="EFFECTIVELY_ONCE")
+    function.send(["a", "text", "b", "text"])
+    assert function.drain() == ["a", "x" * 200_000, "b", "x" * 200_000]
+
+
 def test_an_input_above_the_message_size_becomes_a_dead_letter(worker):
     function = python(worker(), "raise ValueError", maxMessageRetries=0, deadLetterTopic="dead")
     letters, large = function.subscribe("dead"), "x" * (6 << 20)

@@ -27,6 +27,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWrit
 use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
 
+use crate::memo::Memo;
 use crate::runtimes::{Layout, secrets};
 use crate::status::{History, Stats, shortened};
 use crate::{Authentication, FunctionState, InstanceSpec};
@@ -90,6 +91,8 @@ pub(crate) fn start_message(spec: &InstanceSpec, layout: &Layout, cluster: &str)
         "package": layout.package().to_string_lossy(),
         "transformPackage": spec.code.transform.as_ref().map(|_| layout.transform().display().to_string()),
         "secrets": secrets(&spec.details),
+        "memo": Memo::is_needed(&spec.details).then(|| layout.memo().display().to_string()),
+        "maxOutputBytes": spec.max_output_bytes,
         "broker": {
             "serviceUrl": broker.service_url,
             "webServiceUrl": broker.web_service_url,

@@ -24,6 +24,7 @@ mod backoff;
 mod control;
 #[doc(hidden)]
 pub mod fuzz;
+mod memo;
 mod metrics;
 mod process;
 mod runtimes;

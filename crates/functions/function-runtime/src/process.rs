@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::control::{self, Session};
+use crate::memo::Memo;
 use crate::runtimes::{self, Layout, Protocol, go};
 use crate::sandbox::{self, Limits, Plan, Report, Restrictions};
 use crate::status::History;
@@ -42,7 +43,14 @@ impl From<String> for End {
 }
 
 /// Runs the instance until it ends or is told to, and returns why it ended. On return its processes and files are gone.
-pub(crate) async fn run(supervisor: &Supervisor, shared: &Shared, orders: &mut watch::Receiver<Orders>) -> End {
+///
+/// `memo` has the contents of the [`Memo`], before and after.
+pub(crate) async fn run(
+    supervisor: &Supervisor,
+    shared: &Shared,
+    orders: &mut watch::Receiver<Orders>,
+    memo: &mut Vec<u8>,
+) -> End {
     let spec = &shared.spec;
     let function = match spec.details.function_name() {
         Ok(function) => function,
@@ -53,7 +61,17 @@ pub(crate) async fn run(supervisor: &Supervisor, shared: &Shared, orders: &mut w
     let reason = match prepare(supervisor, shared, &layout, orders).await {
         Ok((plan, protocol)) => {
             let plan = Plan { log, lease: *supervisor.lease.borrow(), ..plan };
-            let served = serve(supervisor, shared, &layout, &plan, protocol, orders).await;
+            let served = async {
+                if !Memo::is_needed(&spec.details) {
+                    return serve(supervisor, shared, &layout, &plan, protocol, orders).await;
+                }
+                let (path, contents) = (layout.memo(), memo.clone());
+                let file = blocking(move || Memo::create(&path, &contents)).await?;
+                let end = serve(supervisor, shared, &layout, &plan, protocol, orders).await;
+                *memo = blocking(move || file.read()).await;
+                end
+            };
+            let served = served.await;
             // The keeper has done this, unless it was killed.
             blocking(move || plan.cgroups.remove()).await;
             served.unwrap_or_else(|error| format!("cannot start the instance's process: {error}").into())

@@ -65,6 +65,8 @@ pub struct InstanceSpec {
     pub version: u64,
     pub code: Code,
     pub broker: BrokerAccess,
+    /// The `maxMessageSize` of the output topic, if it is known to have one.
+    pub max_output_bytes: Option<u64>,
 }
 
 /// The local files with the code. They are copied at each start, so they must stay until the instance has stopped.

@@ -134,10 +134,10 @@ impl Supervisor {
     async fn supervise(self, shared: Arc<Shared>, mut orders: watch::Receiver<Orders>) {
         let details = &shared.spec.details;
         let function = format!("{}/{}/{}", details.tenant, details.namespace, details.name);
-        let mut backoff = Backoff::new();
+        let (mut backoff, mut memo) = (Backoff::new(), Vec::new());
         loop {
             let started = crate::now();
-            let process::End { cause, error } = process::run(&self, &shared, &mut orders).await;
+            let process::End { cause, error } = process::run(&self, &shared, &mut orders, &mut memo).await;
             let processed = shared.history.lock().end(error);
             if orders.has_changed().is_err() || orders.borrow().stop {
                 return;

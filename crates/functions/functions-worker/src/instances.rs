@@ -93,17 +93,27 @@ impl Slot {
         }
     }
 
+    /// Returns when the instance must be stopped and started again.
     async fn start_and_renew(&self, worker: &Worker, code: &Code, id: u32) {
         loop {
             let mut backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(30));
-            let scope = loop {
+            let (scope, output_limit) = loop {
                 match self.start(worker, code, id).await {
-                    Ok(scope) => break scope,
+                    Ok(started) => break started,
                     Err(refusal) => self.set_error(&code.function, id, refusal),
                 }
                 backoff.wait().await;
             };
-            let refusal = self.renew(worker, &code.function, &scope).await;
+            // A lost right wins. Neither branch holds anything that could be lost.
+            let refusal = runtime::select! {
+                biased;
+                refusal = self.renew(worker, &code.function, &scope) => refusal,
+                () = worker.output_limit_changed(&code.function.details, output_limit) => {
+                    let function = &code.function.name;
+                    tracing::info!(%function, instance = id, "the output's maxMessageSize has changed; restarting");
+                    return;
+                }
+            };
             self.set_error(&code.function, id, refusal);
             let instance = self.instance.lock().take();
             if let Some(instance) = instance {
@@ -146,8 +156,8 @@ impl Slot {
         }
     }
 
-    /// Returns what the token of the instance is good for.
-    async fn start(&self, worker: &Worker, code: &Code, id: u32) -> Result<FunctionScope, Refusal> {
+    /// Returns what the token of the instance is good for, and the limit of its output topic that it was told.
+    async fn start(&self, worker: &Worker, code: &Code, id: u32) -> Result<(FunctionScope, Option<u64>), Refusal> {
         let Function { details, stored, .. } = &*code.function;
         let scope = rights::scope(details, &Needs::of(details).await.map_err(Refusal::failed)?)?;
         worker.require_creator(&code.function, &scope).await?;
@@ -163,6 +173,8 @@ impl Slot {
         }
         let authentication = worker.instance_token(&scope).await?.map_or(Authentication::None, Authentication::Token);
         let named = [&location.original_file_name, &location.package_path].into_iter().find(|name| !name.is_empty());
+        // A limit that cannot be read now is found by a later check.
+        let max_output_bytes = worker.output_limit(details).await.unwrap_or_default();
         let mut details = details.clone();
         if has_pattern(&details) {
             details.source.get_or_insert_default().set_subscription_position(SubscriptionPosition::Earliest);
@@ -173,10 +185,11 @@ impl Slot {
             version: stored.version,
             code: function_runtime::Code { file_name: safe_file_name(named.map_or("", String::as_str)), ..files },
             broker: BrokerAccess { authentication, ..worker.settings.instance_access.clone() },
+            max_output_bytes,
         };
         *self.instance.lock() = Some(worker.supervisor.start(spec));
         self.error.lock().clear();
-        Ok(scope)
+        Ok((scope, max_output_bytes))
     }
 
     pub(crate) fn report(&self) -> (InstanceStatus, InstanceMetrics) {

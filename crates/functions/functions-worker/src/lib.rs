@@ -34,6 +34,7 @@ mod leader;
 mod leases;
 mod logs;
 mod member;
+mod output_limit;
 mod packages;
 mod patterns;
 mod refusal;

@@ -38,7 +38,14 @@ pub(crate) async fn run(invocation: &Invocation, details: FunctionDetails, code:
     };
     let state =
         StateStore::new(std::sync::Arc::new(metadata::MemoryStore::new()), function_runtime::DEFAULT_STATE_BYTES);
-    let spec = InstanceSpec { details, instance_id: 0, version: 0, code, broker: broker_access(invocation) };
+    let spec = InstanceSpec {
+        details,
+        instance_id: 0,
+        version: 0,
+        code,
+        broker: broker_access(invocation),
+        max_output_bytes: None,
+    };
     let offset = invocation.values.get("instance-id-offset").and_then(Value::as_i64).unwrap_or_default() as i32;
     let done = supervise(&Supervisor::new(settings, Some(state)), spec, offset).await;
     // Only copies are left in it.

@@ -27,8 +27,9 @@ import pulsar
 from . import codecs
 from .context import Context
 from .control import Control
+from .crashes import Crashes
 from .loading import SetupError, load_function
-from .outputs import Deduplicated, LogTopic, Pending, PrintToLog, Redeliveries, producer_options
+from .outputs import Deduplicated, LogTopic, Pending, PrintToLog, Redeliveries, SizeLimit, producer_options
 from .stats import Stats
 
 OK = pulsar.Result.Ok
@@ -88,7 +89,8 @@ class Instance:
         # The client refuses less than ten seconds.
         self._ack_timeout_ms = max(timeout_ms, 10_000) if timeout_ms and is_shared else None
         self._redeliveries = Redeliveries(stats, delay_ms=self._retry_delay_ms, ack_timeout_ms=self._ack_timeout_ms)
-        # A restart would forget the number of attempts, so `sys.exit` is an ordinary failure where they are limited.
+        self._crashes = Crashes(start["memo"]) if start["memo"] and self._settles else None
+        # Where the attempts are limited, `sys.exit` is an ordinary failure.
         self._failures = Exception if self._retry is None else BaseException
         self._caller = threading.get_ident()
         # The input whose result is being passed to the client. `_sent` clears it if the client refuses at once.
@@ -112,7 +114,10 @@ class Instance:
         self._producers: list[Any] = []
         self._dead_letters: Any = None
         self._deduplicated: Deduplicated | None = None
-        options = {**options, "schema": self._codec.schema}
+        self._output_options = options = {**options, "schema": self._codec.schema}
+        self._size_limit: SizeLimit | None = None
+        if start["maxOutputBytes"]:
+            self._size_limit = SizeLimit(start["maxOutputBytes"], functools.partial(connect, start["broker"]))
         with opening(self._output):
             if self._output and self._guarantee == "EFFECTIVELY_ONCE":
                 self._deduplicated = Deduplicated(client, self._output, self._name, options)
@@ -135,15 +140,25 @@ class Instance:
         for source, message in self._acknowledge_first(messages) if self._guarantee == "ATMOST_ONCE" else messages:
             if message is not None:
                 self._stats.received += 1
-                if not self._process(source, message):
-                    self._handle_failure(source, message)
+                if self._crashes and (crashes := self._crashes.count(message)):
+                    self._handle_crashed(source, message, crashes)
+                elif not self._process(source, message):
+                    self._handle_failure(source, message, message.redelivery_count())
             elif self._deduplicated:
                 self._deduplicated.close_idle()
         if self._deduplicated:
             self._deduplicated.close()
+        self._flush()
+        self._client.close()
+
+    def _flush(self) -> None:
         for producer in [*self._context.producers.values(), *self._producers]:
             producer.flush()
-        self._client.close()
+
+    def _fail(self, reason: str) -> None:
+        if self._crashes:
+            self._crashes.stop_counting()
+        self._control.fail(reason)
 
     def _subscribe(self, topic: str, source: dict[str, Any], labels: dict[str, str]) -> Input:
         spec = source["inputSpecs"][topic]
@@ -195,7 +210,7 @@ class Instance:
                     merged.put(item)
             except Exception as error:
                 if not self._is_stopping:
-                    self._control.fail(f"cannot receive from an input: {error}")
+                    self._fail(f"cannot receive from an input: {error}")
 
         for source in self._inputs:
             threading.Thread(target=forward, args=(source,), daemon=True).start()
@@ -223,6 +238,8 @@ class Instance:
         """Calls the function and sends its result. Returns False if it failed, or the client refused a message."""
         context, stats, topic = self._context, self._stats, message.topic_name()
         context.message, context.pending, context.consumers[topic] = message, None, source.consumer
+        if crashes := self._crashes:
+            crashes.begin_call(message, topic)
         stats.last_invocation = started = time.time()
         try:
             result = self._function(source.codec.decode(message), context)
@@ -236,6 +253,9 @@ class Instance:
         except self._failures as error:
             stats.user_exception(error)
             return False
+        finally:
+            if crashes:
+                crashes.end_call()
         pending: Pending | None = context.pending
         if pending is not None and pending.is_too_big and self._settles:
             return False
@@ -251,13 +271,19 @@ class Instance:
                 output.sequence_id(sequence)
             else:
                 producer = self._producers[0]
-            if pending is not None:
-                pending.add()
-            self._sending = message
-            producer._producer.send_async(output.build(), functools.partial(self._sent, source, message, pending))
-            if self._sending is None:
-                return False
-            self._sending = None
+            output = output.build()
+            if self._size_limit and not self._size_limit.admits(output, self._producers):
+                if not self._send_large(self._size_limit, producer, output):
+                    return False
+                output = None
+            else:
+                if pending is not None:
+                    pending.add()
+                self._sending = message
+                producer._producer.send_async(output, functools.partial(self._sent, source, message, pending))
+                if self._sending is None:
+                    return False
+                self._sending = None
         stats.processed += 1
         if pending is not None:
             pending.on_done = functools.partial(self._settle, source, message)
@@ -265,6 +291,19 @@ class Instance:
         elif output is None:
             self._settle(source, message, True)
         return True
+
+    def _send_large(self, limit: SizeLimit, producer: Any, output: Any) -> bool:
+        topic, name = self._output, None
+        if self._deduplicated:
+            topic, name = producer.topic(), producer.producer_name()
+            self._deduplicated.close()
+        if limit.try_to_send(topic, name, self._output_options, output):
+            return True
+        self._stats.system_exception(
+            f"cannot publish to {self._output}: the result has {len(output.data())} bytes before compression, "
+            f"and the topic's maxMessageSize is {limit.max_bytes}"
+        )
+        return False
 
     def _sent(self, source: Input, message: Any, pending: Pending | None, result: Any, _: Any) -> None:
         is_ok = result == OK
@@ -287,12 +326,26 @@ class Instance:
                 source.consumer.acknowledge(message)
         elif self._retries_in_place:
             self._stats.report()
-            self._control.fail("a result could not be published; the instance restarts to keep the order of messages")
+            self._fail("a result could not be published; the instance restarts to keep the order of messages")
         elif self._settles:
             self._redeliveries.add(source.consumer, message.message_id())
 
-    def _handle_failure(self, source: Input, message: Any) -> None:
-        retries, delay = message.redelivery_count(), 0.1
+    def _handle_crashed(self, source: Input, message: Any, crashes: int) -> None:
+        """Handles an input during which earlier processes have ended. Each of these counts as a failed attempt."""
+        assert self._retry is not None
+        retries = message.redelivery_count() + crashes
+        is_exhausted = crashes > self._retry.get("maxMessageRetries", 0)
+        if is_exhausted:
+            self._stats.system_exception(f"the process has ended {crashes} times during {message.message_id()}")
+            self._send_dead_letter(source, message, self._retry["deadLetterTopic"])
+        # The next crash must not undo what is done.
+        self._flush()
+        time.sleep(ACK_DELAY_SECONDS)
+        if not is_exhausted and not self._process(source, message):
+            self._handle_failure(source, message, retries)
+
+    def _handle_failure(self, source: Input, message: Any, retries: int) -> None:
+        delay = 0.1
         while self._guarantee != "ATMOST_ONCE" and not self._is_stopping:
             if self._retry is not None and retries >= self._retry.get("maxMessageRetries", 0):
                 return self._send_dead_letter(source, message, self._retry["deadLetterTopic"])

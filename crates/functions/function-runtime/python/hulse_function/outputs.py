@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import io
 import logging
+import queue
 import threading
 import time
 import zlib
@@ -156,6 +158,51 @@ class Deduplicated:
         for producer in self._open.pop(source)[2].values():
             producer.flush()
             producer.close()
+
+
+class SizeLimit:
+    """Keeps messages above the `maxMessageSize` of the output topic from its producer.
+
+    The client answers a broker's refusal by reconnecting, and sends that message and all later ones again for ever.
+    """
+
+    # More than the metadata of a batch, of each of its messages, and of each property.
+    BATCH_BYTES, MESSAGE_BYTES, PROPERTY_BYTES = 1024, 256, 16
+    TRIAL_SECONDS = 5
+
+    def __init__(self, max_bytes: int, connect: Callable[[], Any]) -> None:
+        self.max_bytes, self._connect = max_bytes, connect
+        # Compression can add to the size.
+        self._room = self._capacity = max_bytes * 4 // 5 - self.BATCH_BYTES
+        self._client: Any = None
+
+    def admits(self, output: Any, producers: list[Any]) -> bool:
+        """Returns whether `output` is certain to fit, and ends the batch before it if that is necessary."""
+        size = len(output.data()) + self.MESSAGE_BYTES
+        size += sum(len((name + value).encode()) + self.PROPERTY_BYTES for name, value in output.properties().items())
+        if size > self._room:
+            self._room = self._capacity
+            for producer in producers:
+                producer.flush()
+        self._room -= size
+        return size <= self._capacity
+
+    def try_to_send(self, topic: str, name: str | None, options: dict[str, Any], output: Any) -> bool:
+        """Only the broker can tell whether `output` fits once it is compressed, so it is sent on a connection of its
+        own. Returns whether it was stored in time."""
+        self._client = self._client or self._connect()
+        producer = self._client.create_producer(topic, name, **{**options, "batching_enabled": False})
+        results: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        producer._producer.send_async(output, lambda result, _: results.put(result))
+        # The client's own timeout never expires, because each reconnection starts it again.
+        with contextlib.suppress(queue.Empty):
+            if results.get(timeout=self.TRIAL_SECONDS) == pulsar.Result.Ok:
+                producer.close()
+                return True
+        # The producer may be reconnecting, and only this is certain to release its name.
+        self._client.shutdown()
+        self._client = None
+        return False
 
 
 class LogTopic(logging.Handler):

@@ -7,6 +7,7 @@
 //! | `token`, `ca.pem` | credentials and trusted certificates |
 //! | `runner`, `code`, `dependencies` | what a runtime adds |
 //! | `work`, `work/run` | the only place that the instance can write to, and its working directory |
+//! | `work/.memo` | what one life leaves for the next |
 //!
 //! The working directory is two levels deep because old versions of the Go SDK change to its parent.
 
@@ -50,6 +51,10 @@ impl Layout {
 
     pub(crate) fn writable(&self) -> PathBuf {
         self.root.join("work")
+    }
+
+    pub(crate) fn memo(&self) -> PathBuf {
+        self.root.join("work/.memo")
     }
 
     pub(crate) fn working_directory(&self) -> PathBuf {

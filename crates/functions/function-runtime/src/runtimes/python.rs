@@ -18,12 +18,13 @@ macro_rules! sources {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("../../python/hulse_function/", $name)))),*] };
 }
 
-const RUNNER: [(&str, &str); 10] = sources!(
+const RUNNER: [(&str, &str); 11] = sources!(
     "__init__.py",
     "__main__.py",
     "codecs.py",
     "context.py",
     "control.py",
+    "crashes.py",
     "instance.py",
     "loading.py",
     "outputs.py",
