@@ -5,6 +5,7 @@ import contextlib
 import json
 import pathlib
 import random
+import re
 import shutil
 import signal
 import tarfile
@@ -506,6 +507,38 @@ def test_a_table_that_is_created_again_is_reported_and_gets_a_snapshot(bench, db
     instance.stop()
     bench.source(configs)
     assert changes.rows(1) == [("r", {"id": 2, "a": "b"})]
+
+
+@on(*ALL)
+def test_a_truncation_that_is_not_published_is_reported(bench, db):
+    db.sql(TABLE)
+    instance = bench.source({})
+    instance.until(lambda: "reading changes" in instance.log_text(), "the stream")
+    db.sql("TRUNCATE TABLE t")
+    instance.until(lambda: f"the truncation of {db.schema}.t is not published" in instance.log_text(), "the warning")
+
+
+@on(Postgres)
+def test_unlogged_tables_and_the_rows_of_an_attached_partition_are_reported(bench, db):
+    def attach(name, number):
+        db.sql(f"CREATE TABLE {name} (LIKE t INCLUDING ALL)", f"INSERT INTO {name} VALUES ({number}, 'a')")
+        db.sql(f"ALTER TABLE t ATTACH PARTITION {name} FOR VALUES IN ({number})")
+
+    def warned():
+        return set(re.findall(r"the rows that public\.(\w+) had", instance.log_text()))
+
+    db.sql(f"{TABLE} PARTITION BY LIST (id)", *(f"CREATE UNLOGGED TABLE {name} (id int)" for name in "uv"))
+    attach("in_snapshot", 1)
+    configs = {"table.include.list": "public.[tu]"}
+    instance = bench.source(configs)
+    instance.until(lambda: "unlogged tables cannot be captured: exclude public.u, or" in instance.log_text(), "u")
+    db.sql("CREATE TABLE created PARTITION OF t FOR VALUES IN (2)", "INSERT INTO t VALUES (2, 'a')")
+    attach("while_running", 3)
+    assert instance.until(warned, "the warning") == {"while_running"}
+    instance.stop()
+    attach("while_stopped", 4)
+    instance = bench.source(configs)
+    instance.until(lambda: "while_stopped" in warned(), "the warning after the start")
 
 
 @on(*ALL)

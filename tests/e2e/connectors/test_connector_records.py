@@ -81,14 +81,15 @@ def test_doubles_keep_every_bit(bench):
 
 def test_clickhouse_gets_no_number_that_it_would_cut_and_goes_on_after_an_unknown_word(bench):
     bench = bench(web.ClickHouse)
-    columns = "u Nullable(UInt8), a Array(Int8), at DateTime, e Enum8('a' = 1)"
+    columns = "u Nullable(UInt8), a Array(Int8), at DateTime, e Enum8('a' = 1), d Int8 DEFAULT 0"
     bench.target.query(f"CREATE TABLE odd ({columns}) ENGINE = Memory")
-    good = {"u": 255, "a": [-128], "at": 1_700_000_000, "e": "a"}
-    rows = [{"u": 256}, {"u": "256"}, {"a": [1, 128]}, {"at": 1_700_000_000_000}, {"e": "z"}, good]
+    good = {"u": 255, "a": [-128], "at": 1_700_000_000, "e": "a", "d": None}
+    rows = [{"u": 256}, {"u": "256"}, {"a": [1, 128]}, {"at": 1_700_000_000_000}, {"e": "z"}]
+    rows += [good | {"at": None}, good]
     bench.send(plain(*[json.dumps(row).encode() for row in rows]))
     bench.start({"tableName": "odd"})
     bench.settle()
-    assert bench.target.query("SELECT * FROM odd") == "255\t[-128]\t2023-11-14 22:13:20\ta\n"
+    assert bench.target.query("SELECT * FROM odd") == "255\t[-128]\t2023-11-14 22:13:20\ta\t0\n"
     assert sorted(letter.data() for letter in bench.dead_letters()) == sorted(
         json.dumps(row).encode() for row in rows[:-1]
     )

@@ -150,3 +150,54 @@ def test_a_table_is_copied_into_the_other_database_and_truncated(bench, db, data
     for statement in ("UPDATE t SET n = -n", "UPDATE t SET id = 'b'", "TRUNCATE TABLE t"):
         expected = db.sql(statement, "SELECT * FROM t")
         sink.until(lambda expected=expected: other.sql("SELECT * FROM crossed") == expected, statement)
+
+
+def copy_of_t(bench, db, configs=None):
+    """Starts the source and the sink, and returns what waits until `items` equals `t`."""
+    sink = bench.sink(configs, inputs=["db.public.t"])
+    bench.source({"table.include.list": "public.t"}, name="source")
+
+    def wait():
+        expected = db.sql("SELECT * FROM t ORDER BY id")
+        sink.until(lambda: db.sql("SELECT * FROM items ORDER BY id") == expected, "the copy")
+
+    wait()
+    return wait
+
+
+@on(Postgres)
+def test_rows_that_pass_a_deferrable_key_on_are_all_copied(bench, db):
+    db.sql("CREATE TABLE t (id int PRIMARY KEY DEFERRABLE, a text)", "ALTER TABLE t REPLICA IDENTITY FULL")
+    db.sql("CREATE TABLE items (id int PRIMARY KEY, a text)", "INSERT INTO t VALUES (1, 'a'), (2, 'a'), (3, 'c')")
+    wait = copy_of_t(bench, db)
+    twin = "BEGIN; SET CONSTRAINTS ALL DEFERRED; INSERT INTO t VALUES (3, 'x'); DELETE FROM t WHERE a = 'x'; COMMIT"
+    for number, statement in enumerate(("UPDATE t SET id = id + 1", "UPDATE t SET id = 6 - id", twin)):
+        # The copy must not look right merely because the changes have not arrived.
+        db.sql(statement, f"INSERT INTO t VALUES ({100 * (number + 1)}, 'mark')")
+        wait()
+
+
+@on(Postgres)
+def test_an_identity_column_is_copied_and_a_change_to_it_is_a_dead_letter(bench, db):
+    for name in ("t", "items"):
+        db.sql(f"CREATE TABLE {name} (id text PRIMARY KEY, n bigint GENERATED ALWAYS AS IDENTITY, a int)")
+    db.sql("INSERT INTO t OVERRIDING SYSTEM VALUE VALUES ('a', 70, 0)")
+    wait = copy_of_t(bench, db)
+    db.sql("UPDATE t SET a = 1")
+    wait()
+    db.sql("UPDATE t SET n = DEFAULT, a = 2", "INSERT INTO t (id) VALUES ('b')")
+    expected = [("a", 70, 1), ("b", 2, None)]
+    bench.instances[0].until(lambda: db.sql("SELECT * FROM items ORDER BY id") == expected, "the later row")
+    bench.instances[0].until(lambda: bench.backlog("db.public.t") == 0, "an empty backlog")
+    assert ["IDENTITY" in reason for reason in reasons(bench)] == [True]
+
+
+@on(Postgres)
+def test_an_unchanged_large_value_of_a_renamed_column_is_a_dead_letter(bench, db):
+    db.sql(*(f"CREATE TABLE {name} (id int PRIMARY KEY, n int, a text)" for name in ("t", "items")))
+    db.sql("ALTER TABLE t ALTER a SET STORAGE EXTERNAL; INSERT INTO t VALUES (1, 0, repeat('x', 4096)), (2, 0, 'y')")
+    copy_of_t(bench, db, {"autoEvolve": True})
+    db.sql("ALTER TABLE t RENAME a TO b", "UPDATE t SET n = 1")
+    bench.instances[0].until(lambda: db.sql("SELECT n FROM items WHERE id = 2") == [(1,)], "the small value")
+    bench.instances[0].until(lambda: bench.backlog("db.public.t") == 0, "an empty backlog")
+    assert ["has NULL" in reason for reason in reasons(bench)] == [True]

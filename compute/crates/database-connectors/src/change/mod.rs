@@ -7,6 +7,7 @@ mod json;
 mod maxwell;
 pub(crate) mod settings;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use connector::schema::{self, Encoding};
@@ -80,6 +81,8 @@ pub(crate) struct Publisher<'a> {
     schema: Option<Arc<Schema>>,
     /// The latest row of the snapshot. It is held back, because the last one is marked.
     held: Option<SourceRecord>,
+    /// The tables of which a truncation was reported as not published.
+    truncated: HashSet<String>,
 }
 
 impl Table {
@@ -161,10 +164,14 @@ impl<'a> Publisher<'a> {
     pub(crate) fn new(settings: &'a Settings, output: &'a Output) -> Publisher<'a> {
         let bytes = schema::of(SchemaType::None, "");
         let pair = Arc::new(schema::key_value(&bytes, &bytes, Encoding::Separated));
-        Publisher { settings, output, schema: (settings.envelope == Envelope::Debezium).then_some(pair), held: None }
+        let schema = (settings.envelope == Envelope::Debezium).then_some(pair);
+        Publisher { settings, output, schema, held: None, truncated: HashSet::new() }
     }
 
     pub(crate) async fn publish(&mut self, table: &Table, change: Change<'_>, origin: Origin<'_>) -> Result<(), Error> {
+        if matches!(change, Change::Truncate) {
+            self.report_truncation(table);
+        }
         for mut message in messages(self.settings, table, change, origin, now_ms()).into_iter().flatten() {
             message.event_time_ms = u64::try_from(origin.time_ms).ok();
             let record = SourceRecord { topic: table.topic.clone(), schema: self.schema.clone(), message };
@@ -174,6 +181,18 @@ impl<'a> Publisher<'a> {
             }
         }
         Ok(())
+    }
+
+    fn report_truncation(&mut self, table: &Table) {
+        let reason = match self.settings.envelope {
+            Envelope::Maxwell => "Maxwell's envelope has no message for it",
+            Envelope::Debezium if self.settings.skips(Change::Truncate) => "set skipped.operations=none",
+            Envelope::Debezium => return,
+        };
+        let name = format!("{}.{}", table.schema, table.name);
+        if self.truncated.insert(name.clone()) {
+            self.output.warn(&format!("the truncation of {name} is not published, so copies keep its rows: {reason}"));
+        }
     }
 
     /// Sends the last row of the snapshot.

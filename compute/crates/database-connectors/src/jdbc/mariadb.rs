@@ -71,7 +71,8 @@ impl Mariadb {
 
     async fn change(&mut self, layout: &Layout, rows: &[Row<'_>]) -> Result<(), Error> {
         let (table, updated) = (&layout.table.quoted, layout.updated(&rows[0]));
-        let matches = layout.list(&layout.key, " AND ", |name, _| format!("{name} = ?"));
+        let matches = layout.list(&layout.key, " AND ", |name, _| format!("{name} = ?"))
+            + &layout.list(&rows[0].unchanged, "", |name, _| format!(" AND {name} IS NOT NULL"));
         let statement = match rows[0].action {
             Action::Delete => format!("DELETE FROM {table} WHERE {matches}"),
             _ if updated.is_empty() => return Ok(()),
@@ -117,6 +118,7 @@ impl Session for Mariadb {
                 is_primary: key == "PRI",
                 falls_back_to_default: null == "NO" && (default.is_some() || extra.contains("auto_increment")),
                 can_widen: (null == "YES" || key == "PRI") && default.is_none() && extra.is_empty(),
+                is_fixed: false,
             });
         }
         Ok(Some(table))

@@ -35,7 +35,7 @@ const COLUMNS: &str = "
            a.attname::text, format_type(t.oid, -1), coalesce(e.typname, t.typname)::text, e.oid IS NOT NULL,
            coalesce(a.attnum = ANY (i.indkey), false), a.attnotnull AND (a.atthasdef OR a.attidentity <> ''),
            greatest(a.atttypmod, d.typtypmod, m.typtypmod), a.attgenerated <> '',
-           d.typtype <> 'd' AND coalesce(m.oid = e.oid, true) AND t.typname NOT LIKE '%money'
+           d.typtype <> 'd' AND coalesce(m.oid = e.oid, true) AND t.typname NOT LIKE '%money', a.attidentity = 'a'
     FROM pg_class c
     JOIN pg_namespace n ON n.oid = c.relnamespace
     JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
@@ -102,16 +102,28 @@ impl Postgres {
     }
 
     async fn unnest(&self, layout: &Layout, rows: &[&Row<'_>]) -> Result<(), Error> {
-        let Some((statement, columns)) = statement(layout, rows[0]) else { return Ok(()) };
-        let array = |column: &usize| rows.iter().map(|row| text(&row.cells[*column])).collect::<Vec<_>>();
-        let arrays: Vec<_> = columns.iter().map(array).collect();
-        let parameters: Vec<_> = arrays.iter().map(|array| (array as &(dyn ToSql + Sync), Type::TEXT_ARRAY)).collect();
-        let count = self.client.execute_typed(&statement, &parameters).await.map_err(classify)?;
+        if let Some(query) = other_identities(layout, rows[0])
+            && self.count(query, rows).await? > 0
+        {
+            return Err(Error::Rejected(
+                "the row has another value in a column that is GENERATED ALWAYS AS IDENTITY".into(),
+            ));
+        }
+        let Some(statement) = statement(layout, rows[0]) else { return Ok(()) };
+        let count = self.count(statement, rows).await?;
         let keys = rows.iter().map(|row| layout.key.iter().map(|column| &row.cells[*column]).collect::<Vec<_>>());
         if rows[0].action == Action::Patch && count < keys.collect::<HashSet<_>>().len() as u64 {
             return Err(Error::Rejected(NO_ROW_TO_PATCH.into()));
         }
         Ok(())
+    }
+
+    /// Runs a statement whose parameters are the arrays of `columns`, and returns the number of its rows.
+    async fn count(&self, (statement, columns): (String, Vec<usize>), rows: &[&Row<'_>]) -> Result<u64, Error> {
+        let array = |column: &usize| rows.iter().map(|row| text(&row.cells[*column])).collect::<Vec<_>>();
+        let arrays: Vec<_> = columns.iter().map(array).collect();
+        let parameters: Vec<_> = arrays.iter().map(|array| (array as &(dyn ToSql + Sync), Type::TEXT_ARRAY)).collect();
+        self.client.execute_typed(&statement, &parameters).await.map_err(classify)
     }
 }
 
@@ -138,6 +150,7 @@ impl Session for Postgres {
             is_primary: row.get(7),
             falls_back_to_default: row.get(8),
             can_widen: row.get(11),
+            is_fixed: row.get(12),
         };
         Ok(Some(Table {
             quoted: format!("{}.{}", escape_identifier(first.get(0)), escape_identifier(first.get(1))),
@@ -236,17 +249,15 @@ fn without_repeated_keys<'r, 'a>(layout: &Layout, rows: &'r [Row<'a>]) -> Vec<Ve
 
 /// Returns the statement for rows like `row`, and the columns whose arrays are its parameters.
 fn statement(layout: &Layout, row: &Row<'_>) -> Option<(String, Vec<usize>)> {
-    let (table, updated) = (&layout.table.quoted, layout.updated(row));
+    let (table, mut updated) = (&layout.table.quoted, layout.updated(row));
+    updated.retain(|column| !layout.table.columns[*column].is_fixed);
     let columns = match row.action {
         Action::Insert | Action::Upsert => layout.inserted(row),
         Action::Update | Action::Patch if updated.is_empty() => return None,
         Action::Update | Action::Patch => [layout.key.as_slice(), &updated].concat(),
         Action::Delete => layout.key.clone(),
     };
-    let cast = |column: usize| format!("c{column}::{}", layout.table.columns[column].type_name);
-    let arrays = (1..=columns.len()).map(|number| format!("${number}")).collect::<Vec<_>>().join(", ");
-    let aliases = layout.list(&columns, ", ", |_, column| format!("c{column}"));
-    let input = format!("unnest({arrays}) WITH ORDINALITY AS r({aliases}, n)");
+    let (input, cast) = (input(layout, &columns), |column| cast(layout, column));
     let values = layout.list(&columns, ", ", |_, column| cast(column));
     let matches = layout.list(&layout.key, " AND ", |name, column| format!("t.{name} = r.{}", cast(column)));
     let insert = || {
@@ -264,11 +275,39 @@ fn statement(layout: &Layout, row: &Row<'_>) -> Option<(String, Vec<usize>)> {
             let changes = layout.list(&updated, ", ", |name, column| format!("{name} = r.{}", cast(column)));
             let key = layout.list(&layout.key, ", ", |_, column| cast(column));
             let latest = format!("SELECT DISTINCT ON ({key}) * FROM {input} ORDER BY {key}, n DESC");
-            format!("UPDATE {table} AS t SET {changes} FROM ({latest}) AS r WHERE {matches}")
+            let has_values = layout.list(&row.unchanged, "", |name, _| format!(" AND num_nonnulls(t.{name}) = 1"));
+            format!("UPDATE {table} AS t SET {changes} FROM ({latest}) AS r WHERE {matches}{has_values}")
         }
         Action::Delete => format!("DELETE FROM {table} AS t USING {input} WHERE {matches}"),
     };
     Some((statement, columns))
+}
+
+/// Like [`statement`], for a query that finds the existing rows whose identity columns would have to change.
+fn other_identities(layout: &Layout, row: &Row<'_>) -> Option<(String, Vec<usize>)> {
+    let mut fixed = layout.updated(row);
+    fixed.retain(|column| layout.table.columns[*column].is_fixed);
+    let has_key = layout.key.iter().all(|column| row.cells[*column] != Cell::Omitted);
+    if fixed.is_empty() || !has_key || matches!(row.action, Action::Insert | Action::Delete) {
+        return None;
+    }
+    let columns = [layout.key.as_slice(), &fixed].concat();
+    let matches = layout.list(&layout.key, " AND ", |name, column| format!("t.{name} = r.{}", cast(layout, column)));
+    let differs =
+        layout.list(&fixed, " OR ", |name, column| format!("t.{name} IS DISTINCT FROM r.{}", cast(layout, column)));
+    let (table, input) = (&layout.table.quoted, input(layout, &columns));
+    Some((format!("SELECT FROM {table} AS t, {input} WHERE {matches} AND ({differs}) LIMIT 1"), columns))
+}
+
+/// Returns the table `r` of the parameters, in which `n` numbers the rows.
+fn input(layout: &Layout, columns: &[usize]) -> String {
+    let arrays = (1..=columns.len()).map(|number| format!("${number}")).collect::<Vec<_>>().join(", ");
+    let aliases = layout.list(columns, ", ", |_, column| format!("c{column}"));
+    format!("unnest({arrays}) WITH ORDINALITY AS r({aliases}, n)")
+}
+
+fn cast(layout: &Layout, column: usize) -> String {
+    format!("c{column}::{}", layout.table.columns[column].type_name)
 }
 
 /// Returns the text from which PostgreSQL parses the value, or `None` for NULL.
@@ -351,7 +390,7 @@ mod tests {
 
     fn row(id: i64, name: &'static str) -> Row<'static> {
         let cells = vec![Cell::Integer(id), Cell::Text(name.into()), Cell::Integer(0)];
-        Row { action: Action::Upsert, cells, has_other_fields: false, is_change: false }
+        Row { action: Action::Upsert, cells, has_other_fields: false, is_change: false, unchanged: Vec::new() }
     }
 
     #[test]

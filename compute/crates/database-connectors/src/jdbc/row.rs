@@ -33,6 +33,8 @@ pub(super) struct Column {
     pub falls_back_to_default: bool,
     /// The sink can change the type without losing anything else of the definition.
     pub can_widen: bool,
+    /// It is `GENERATED ALWAYS AS IDENTITY`, so a new row takes a value, but no update changes it.
+    pub is_fixed: bool,
 }
 
 /// The keys of the configuration that say how records become rows.
@@ -77,6 +79,8 @@ pub(super) struct Row<'a> {
     /// The record has fields that no column takes.
     pub has_other_fields: bool,
     pub is_change: bool,
+    /// The columns whose values a patch lacks. No such value is NULL, so a row that has NULL there is not the same.
+    pub unchanged: Vec<usize>,
 }
 
 /// An empty payload counts as a null value, as it does for topic compaction.
@@ -85,8 +89,8 @@ pub(super) fn is_tombstone(value: &Datum) -> bool {
 }
 
 /// Why a [`Action::Patch`] is rejected.
-pub(super) const NO_ROW_TO_PATCH: &str = "the table lacks the row, and the change lacks its unchanged large values: \
-    unless the row was deleted later, copy it, or give the source's table REPLICA IDENTITY FULL";
+pub(super) const NO_ROW_TO_PATCH: &str = "the change lacks its unchanged large values, and the table lacks the row \
+    or has NULL for them: unless a later change explains that, copy the row, or give the source's table REPLICA IDENTITY FULL";
 
 impl Mapping {
     /// Whether the record comes from a captured table that is not for this sink.
@@ -133,6 +137,7 @@ impl Row<'_> {
     pub(super) fn joins(&self, next: &Self) -> bool {
         let omits_same = |(a, b): (&Cell<'_>, &Cell<'_>)| matches!(a, Cell::Omitted) == matches!(b, Cell::Omitted);
         (self.action, self.is_change) == (next.action, next.is_change)
+            && self.unchanged == next.unchanged
             && self.cells.iter().zip(&next.cells).all(omits_same)
     }
 
@@ -214,7 +219,7 @@ impl Layout {
             Operation::Tombstone => return Ok([None, None]),
             Operation::Truncate => {
                 let cells = vec![Cell::Omitted; self.table.columns.len()];
-                Row { action: Action::Delete, cells, has_other_fields: false, is_change: true }
+                Row { action: Action::Delete, cells, has_other_fields: false, is_change: true, unchanged: Vec::new() }
             }
             Operation::Insert if self.key.is_empty() => convert(&change.row, Action::Insert)?,
             Operation::Insert | Operation::Update => convert(&change.row, write)?,
@@ -250,6 +255,7 @@ impl Layout {
 
         let mut cells: Vec<_> = self.table.columns.iter().map(|_| Cell::Omitted).collect();
         let (mut taken, is_change) = (0, matches!(value, Some((Format::Change, _))));
+        let mut unchanged = Vec::new();
         let (first, second): (&[usize], &[usize]) = match action {
             Action::Insert | Action::Upsert => (&self.inserted, &[]),
             Action::Update | Action::Patch => (&self.key, &self.updated),
@@ -262,8 +268,9 @@ impl Layout {
             let found = in_value
                 .or_else(|| key_fields.and_then(|(format, fields)| Some((format, self.field(fields, column)?))));
             let cell = match (found, key) {
-                (Some((_, Value::Unchanged)), _) if action == Action::Upsert => {
+                (Some((_, Value::Unchanged)), _) if matches!(action, Action::Upsert | Action::Patch) => {
                     action = Action::Patch;
+                    unchanged.extend(self.updated.contains(&index).then_some(index));
                     Ok(Cell::Omitted)
                 }
                 (Some((_, Value::Unchanged)), _) if action == Action::Insert => {
@@ -285,6 +292,7 @@ impl Layout {
             has_other_fields: action != Action::Delete && value.is_some_and(|(_, fields)| fields.len() > taken),
             is_change,
             cells,
+            unchanged,
         };
         if matches!(action, Action::Update | Action::Patch | Action::Delete) || is_change && action == Action::Upsert {
             if let Some(missing) = self.key.iter().find(|column| row.cells[**column].is_absent()) {
@@ -338,6 +346,7 @@ pub(super) mod tests {
             is_primary: name == "id",
             falls_back_to_default: name == "rank",
             can_widen: true,
+            is_fixed: false,
         };
         let columns =
             vec![column("id", Kind::Integer(32)), column("name", Kind::Other), column("rank", Kind::Integer(32))];

@@ -14,6 +14,8 @@ use crate::reader::Malformed;
 pub(super) struct Described {
     pub relation: Relation,
     pub table: Table,
+    /// The indexes of the key's columns if it is `DEFERRABLE`, so that rows can share it within a transaction.
+    pub deferrable_key: Vec<usize>,
     kinds: Vec<Type>,
 }
 
@@ -30,7 +32,7 @@ impl Described {
             columns.push(typed(connection, column).await?);
         }
         // The catalogue is of now, and the relation may be older. So its identity wins, and only the order is taken.
-        let mut key = key_columns(connection, relation.id).await?;
+        let (mut key, is_deferrable) = key_columns(connection, relation.id).await?;
         let identity = relation.columns.iter().filter(|column| column.is_identity && !relation.logs_whole_rows);
         let mut identity: Vec<String> = identity.map(|column| column.name.clone()).collect();
         if !identity.is_empty() {
@@ -41,7 +43,9 @@ impl Described {
         }
         let kinds = columns.iter().map(|column| column.of.clone()).collect();
         let table = Table::new(settings, (&schema, &name), columns, &key).map_err(Error::Unavailable)?;
-        Ok(Described { relation, table, kinds })
+        let position = |name: &String| relation.columns.iter().position(|column| column.name == *name);
+        let deferrable_key = key.iter().filter(|_| is_deferrable).filter_map(position).collect();
+        Ok(Described { relation, table, deferrable_key, kinds })
     }
 
     pub(super) fn values<'a>(
@@ -60,17 +64,20 @@ impl Described {
     }
 }
 
-/// Returns the columns of the index that is the replica identity, or else of the primary key.
-async fn key_columns(connection: &mut Connection, table: u32) -> Result<Vec<String>, Error> {
+/// Returns the columns of the index that is the replica identity, or else of the primary key, and whether it is
+/// deferrable.
+async fn key_columns(connection: &mut Connection, table: u32) -> Result<(Vec<String>, bool), Error> {
     let query = format!(
-        "SELECT attname FROM pg_index i JOIN pg_class c ON c.oid = indrelid
+        "SELECT attname, indimmediate FROM pg_index i JOIN pg_class c ON c.oid = indrelid
          CROSS JOIN unnest(indkey::int2[]) WITH ORDINALITY AS k(number, place)
          JOIN pg_attribute ON attrelid = indrelid AND attnum = number
          WHERE indrelid = {table} AND place <= indnkeyatts
            AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END
          ORDER BY place"
     );
-    Ok(connection.texts(&query).await?.into_iter().map(|[name]| name).collect())
+    let columns = connection.texts(&query).await?;
+    let is_deferrable = columns.iter().any(|[_, is_immediate]| is_immediate == "f");
+    Ok((columns.into_iter().map(|[name, _]| name).collect(), is_deferrable))
 }
 
 /// Follows domains and one array to a built-in type.

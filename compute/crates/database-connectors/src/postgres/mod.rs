@@ -7,6 +7,7 @@
 mod catalogue;
 mod connection;
 pub(crate) mod fuzz;
+mod gaps;
 mod pgoutput;
 mod publication;
 mod snapshot;

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::catalogue::Described;
 use super::connection::{self, Connection, Mode};
+use super::gaps::Seen;
 use super::pgoutput::{self, Field, Lsn, Message, Relation};
 use super::{Offset, PostgresSource, quote};
 use crate::change::{Change, Origin, Place, Publisher, now_ms};
@@ -64,7 +65,10 @@ impl PostgresSource {
             held: None,
         };
         let (mut heard_at, mut told_at) = (Instant::now(), Instant::now());
-        let (mut checked_at, mut missing) = (Instant::now(), String::new());
+        let (mut checked_at, mut missing, mut seen) = (Instant::now(), String::new(), Seen::default());
+        if until.is_none() {
+            self.check_gaps(reopened(&mut stream.catalogue, self).await?, output, &mut seen).await?;
+        }
         loop {
             let mut must_reply = false;
             match timeout(STATUS_INTERVAL, connection.receive()).await.ok().transpose()? {
@@ -106,7 +110,9 @@ impl PostgresSource {
                 told_at = Instant::now();
             }
             if until.is_none() && checked_at.elapsed() >= PUBLICATION_INTERVAL {
-                self.check_publication(reopened(&mut stream.catalogue, self).await?, output, &mut missing).await?;
+                let catalogue = reopened(&mut stream.catalogue, self).await?;
+                self.check_publication(catalogue, output, &mut missing).await?;
+                self.check_gaps(catalogue, output, &mut seen).await?;
                 checked_at = Instant::now();
             }
         }
@@ -177,6 +183,20 @@ impl Stream<'_> {
                 let Some(described) = table(relation)? else { return Ok(()) };
                 let present;
                 let partial = after.as_ref().filter(|fields| fields.contains(&Field::Unchanged)).cloned();
+                let vacated =
+                    before.as_ref().filter(|before| vacates_deferrable_key(described, before, after.as_deref()));
+                let mut holder = None;
+                if let Some(before) = vacated {
+                    let connection = reopened(&mut self.catalogue, self.source).await?;
+                    match key_holder(connection, self.source, described, &before.fields, begun).await {
+                        Ok(row) => holder = row,
+                        Err(error) => {
+                            self.catalogue = None;
+                            reopened(&mut self.catalogue, self.source).await?;
+                            self.output.warn(&format!("cannot read the row that has taken a deferrable key: {error}"));
+                        }
+                    }
+                }
                 let before = before.map(|before| former_row(described, before)).transpose()?;
                 let mut after = after.map(|fields| described.values(fields.into_iter())).transpose()?;
                 for (new, old) in after.iter_mut().flatten().zip(before.iter().flatten()) {
@@ -190,7 +210,7 @@ impl Stream<'_> {
                     && described.table.changes_key(before, after)
                 {
                     let connection = reopened(&mut self.catalogue, self.source).await?;
-                    present = present_row(connection, &described.relation, &fields, begun).await;
+                    present = unchanged_fields(connection, &described.relation, &fields, begun).await;
                     match &present {
                         Ok(Some(row)) => {
                             let fields = connection::fields(row)?
@@ -217,7 +237,15 @@ impl Stream<'_> {
                     (Some(row), None) => Change::Delete(row),
                     (None, None) => return Err(Malformed("a change has no row").into()),
                 };
-                self.publisher.publish(&described.table, change, origin(at)).await?;
+                let ends_transaction = begun.ends_transaction && holder.is_none();
+                self.publisher.publish(&described.table, change, Origin { ends_transaction, ..origin(at) }).await?;
+                if let Some(row) = holder {
+                    let fields =
+                        connection::fields(&row)?.into_iter().map(|field| field.map_or(Field::Null, Field::Text));
+                    self.publisher
+                        .publish(&described.table, Change::Create(&described.values(fields)?), origin(at))
+                        .await?;
+                }
             }
             Message::Truncate { at, relations } => {
                 for relation in relations {
@@ -246,11 +274,65 @@ async fn reopened<'c>(kept: &'c mut Option<Connection>, source: &PostgresSource)
     Ok(kept.insert(Connection::open(&source.endpoint, Mode::Queries).await?))
 }
 
-/// Reads the unchanged fields of a row as they are now. If they are newer than the change, the log has them later too.
-async fn present_row(
+/// Whether a row gives up a key that another row may have taken earlier in the transaction, as in `SET id = id + 1`.
+fn vacates_deferrable_key(described: &Described, before: &pgoutput::Before<'_>, after: Option<&[Field<'_>]>) -> bool {
+    let differs = |column: &usize| after.is_none_or(|after| after.get(*column) != before.fields.get(*column));
+    described.deferrable_key.iter().any(differs)
+}
+
+/// Reads the row that has the deferrable key of `former` now. The log cannot tell, because two rows may be equal.
+async fn key_holder(
+    connection: &mut Connection,
+    source: &PostgresSource,
+    described: &Described,
+    former: &[Field<'_>],
+    origin: Origin<'_>,
+) -> Result<Option<Bytes>, Error> {
+    let relation = &described.relation;
+    let query = format!(
+        "SELECT to_jsonb(p)->>'rowfilter' FROM pg_publication_tables p WHERE (pubname, schemaname, tablename) = ({})",
+        [&source.publication, &relation.schema, &relation.name].map(|name| escape_literal(name)).join(", ")
+    );
+    let row_filter = connection.texts(&query).await?.pop().filter(|[filter]| !filter.is_empty());
+    let mut conditions = key_conditions(relation, former, |column| described.deferrable_key.contains(&column))?;
+    conditions.extend(row_filter.map(|[filter]| format!("({filter})")));
+    let selected: Vec<String> = relation.columns.iter().map(|column| escape_identifier(&column.name)).collect();
+    present_row(connection, relation, &selected, &conditions, origin).await
+}
+
+/// Reads the unchanged fields of a row. The others are null.
+async fn unchanged_fields(
     connection: &mut Connection,
     relation: &Relation,
     fields: &[Field<'_>],
+    origin: Origin<'_>,
+) -> Result<Option<Bytes>, Error> {
+    let conditions = key_conditions(relation, fields, |column| relation.columns[column].is_identity)?;
+    let names = relation.columns.iter().map(|column| escape_identifier(&column.name)).zip(fields);
+    let selected: Vec<String> =
+        names.map(|(name, field)| if *field == Field::Unchanged { name } else { "NULL".into() }).collect();
+    present_row(connection, relation, &selected, &conditions, origin).await
+}
+
+fn key_conditions(
+    relation: &Relation,
+    fields: &[Field<'_>],
+    is_key: impl Fn(usize) -> bool,
+) -> Result<Vec<String>, Error> {
+    let key = relation.columns.iter().zip(fields).enumerate().filter(|(index, _)| is_key(*index));
+    key.map(|(_, (column, field))| match field {
+        Field::Text(text) => Ok(format!("{} = {}", escape_identifier(&column.name), escape_literal(text))),
+        _ => Err(Error::Unavailable("the key itself has a large value".into())),
+    })
+    .collect()
+}
+
+/// Reads a row as it is now. If that is newer than the change at `origin`, the log has it later too.
+async fn present_row(
+    connection: &mut Connection,
+    relation: &Relation,
+    selected: &[String],
+    conditions: &[String],
     origin: Origin<'_>,
 ) -> Result<Option<Bytes>, Error> {
     // A commit is sent a moment before other sessions see it.
@@ -258,16 +340,6 @@ async fn present_row(
     let began = Instant::now();
     while began.elapsed() < QUIET && !connection.texts::<0>(&running).await?.is_empty() {
         sleep(Duration::from_millis(5)).await;
-    }
-    let (mut selected, mut conditions) = (Vec::new(), Vec::new());
-    for (column, field) in relation.columns.iter().zip(fields) {
-        let name = escape_identifier(&column.name);
-        match (field, column.is_identity) {
-            (Field::Text(text), true) => conditions.push(format!("{name} = {}", escape_literal(text))),
-            (_, true) => return Err(Error::Unavailable("the key itself has a large value".into())),
-            (_, false) => {}
-        }
-        selected.push(if *field == Field::Unchanged { name } else { "NULL".into() });
     }
     let table = quote(&relation.schema, &relation.name);
     connection

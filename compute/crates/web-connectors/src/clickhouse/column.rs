@@ -16,6 +16,8 @@ pub(crate) struct Column {
     /// The name in JSON, with the colon.
     pub(super) label: String,
     pub(super) is_nullable: bool,
+    /// The table declares a `DEFAULT`, which also stands for a null.
+    pub(super) has_default: bool,
     is_array: bool,
     /// The type of the column, or of the items of an array.
     kind: Kind,
@@ -63,9 +65,11 @@ impl Column {
             "String" | "FixedString" => Kind::Text,
             _ => Kind::Other,
         };
-        let (is_nullable, is_array) = (outer.starts_with("Nullable("), outer.starts_with("Array("));
+        let is_nullable = ["Nullable(", "Variant(", "Dynamic"].iter().any(|start| outer.starts_with(start))
+            || outer.starts_with("SimpleAggregateFunction(") && outer.contains(", Nullable(");
+        let is_array = outer.starts_with("Array(");
         let label = format!("{}:", connector::Value::from(name.as_str()));
-        Column { name, type_name, label, is_nullable, is_array, kind, rounds }
+        Column { name, type_name, label, is_nullable, has_default: false, is_array, kind, rounds }
     }
 
     /// `times` is the form of a time in a column of text.

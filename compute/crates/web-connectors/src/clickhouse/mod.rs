@@ -137,7 +137,12 @@ impl ClickHouse {
             }
             columns.retain(|column| declared.iter().any(|name| column.name.eq_ignore_ascii_case(name)));
         }
-        Ok(columns.into_iter().map(|column| Column::new(column.name, column.r#type, self.rounds)).collect())
+        let writable = |described: Described| {
+            let mut column = Column::new(described.name, described.r#type, self.rounds);
+            column.has_default = !described.default_type.is_empty();
+            column
+        };
+        Ok(columns.into_iter().map(writable).collect())
     }
 }
 
@@ -167,6 +172,8 @@ impl Sink for ClickHouse {
                 Action::Upsert { row, .. } => return append_row(&columns, &row, None, Times::Text, body),
                 Action::Delete { mut row, .. } if marks_deletes => {
                     changes::remove_unchanged(&mut row);
+                    // The event may have only the key, and null for all other columns.
+                    row.0.retain(|(_, value)| *value != Value::Null);
                     row.0.push((IS_DELETED.into(), Value::Int(1)));
                     return append_row(&columns, &row, None, Times::Text, body);
                 }
@@ -205,10 +212,16 @@ fn append_row<'a>(
         let field = in_value.or_else(|| key?.find(&column.name, |_| false));
         uses_value |= in_value.is_some();
         has_gap |= field.is_none();
-        let Some(field) = field.filter(|field| column.is_nullable || !matches!(field, Value::Null)) else { continue };
+        let Some(field) = field else { continue };
+        let described = |reason| format!("column `{}` of type {}: {reason}", column.name, column.type_name);
+        if matches!(field, Value::Null) && !column.is_nullable {
+            if column.has_default {
+                continue;
+            }
+            return Err(described("the value is null: make the column `Nullable`, or give it a `DEFAULT`"));
+        }
         out.push(if out.len() == start { b'{' } else { b',' });
         out.extend_from_slice(column.label.as_bytes());
-        let described = |reason| format!("column `{}` of type {}: {reason}", column.name, column.type_name);
         column.append(field, times, out).map_err(described)?;
     }
     if out.len() == start {
@@ -295,14 +308,20 @@ mod tests {
             append_row(&columns, &value.row().unwrap(), key.row().ok().as_ref(), Times::Numbers, &mut out).ok()?;
             String::from_utf8(out).ok()
         };
-        let value = json!({"on": true, "doc": {"x": "\n"}, "a": null, "b": null, "other": 1});
+        let value = json!({"on": true, "doc": {"x": "\n"}, "a": null, "other": 1});
         assert_eq!(row(value, json!({"id": 7})).unwrap(), r#"{"id":7,"On":1,"doc":"{\"x\":\"\\n\"}","a":null}"#);
         assert_eq!(row(json!({"other": 1}), Value::Null), None);
         assert_eq!(
             row(json!({"on": 255, "a": -128, "b": "127"}), Value::Null).unwrap(),
             r#"{"On":255,"a":-128,"b":"127"}"#
         );
-        for value in [json!({"on": 256}), json!({"on": -1}), json!({"a": [-129]}), json!({"b": "128"})] {
+        for value in [
+            json!({"on": 256}),
+            json!({"on": -1}),
+            json!({"a": [-129]}),
+            json!({"b": "128"}),
+            json!({"id": 1, "b": null}),
+        ] {
             assert_eq!(row(value, Value::Null), None);
         }
     }

@@ -1,0 +1,98 @@
+//! Reports the rows of captured tables that the WAL does not have: those of unlogged tables and attached partitions.
+
+use std::collections::HashSet;
+
+use connector::{Error, Output};
+use postgres_protocol::escape::escape_literal;
+
+use super::connection::Connection;
+use super::{PostgresSource, quote};
+
+/// What the earlier checks of one stream have found.
+#[derive(Default)]
+pub(super) struct Seen {
+    unlogged: String,
+    /// The id of each partition with that of the transaction that attached it. `None` before the first check.
+    partitions: Option<HashSet<(String, String)>>,
+}
+
+impl PostgresSource {
+    /// The first check must come before the slot is advanced, because the slot tells which partitions are new.
+    pub(super) async fn check_gaps(
+        &self,
+        connection: &mut Connection,
+        output: &Output,
+        seen: &mut Seen,
+    ) -> Result<(), Error> {
+        let unlogged = self.unlogged_tables(connection).await?;
+        if !unlogged.is_empty() && unlogged != seen.unlogged {
+            output.warn(&format!(
+                "unlogged tables cannot be captured: exclude {unlogged}, or run ALTER TABLE … SET LOGGED"
+            ));
+        }
+        seen.unlogged = unlogged;
+
+        let query = format!(
+            "SELECT c.oid, i.xmin, nspname, relname, age(i.xmin) BETWEEN 0 AND age(catalog_xmin)
+             FROM pg_inherits i JOIN pg_class c ON c.oid = inhrelid JOIN pg_namespace n ON n.oid = relnamespace
+             JOIN pg_replication_slots ON slot_name = '{}'
+             WHERE relispartition AND relkind IN ('r', 'p') AND relpersistence = 'p'",
+            self.slot
+        );
+        let mut partitions = HashSet::new();
+        for [id, transaction, schema, name, is_recent] in connection.texts(&query).await? {
+            let partition = (id, transaction);
+            let is_new = seen.partitions.as_ref().map_or(is_recent == "t", |known| !known.contains(&partition));
+            if is_new && self.has_unpublished_rows(connection, &partition, &schema, &name).await? {
+                output.warn(&format!(
+                    "the rows that {schema}.{name} had when it became a partition may be missing: take a new snapshot"
+                ));
+            }
+            partitions.insert(partition);
+        }
+        seen.partitions = Some(partitions);
+        Ok(())
+    }
+
+    async fn unlogged_tables(&self, connection: &mut Connection) -> Result<String, Error> {
+        let query = "SELECT c.oid, nspname, relname, relispartition FROM pg_class c
+                     JOIN pg_namespace n ON n.oid = relnamespace
+                     WHERE relkind = 'r' AND relpersistence = 'u' ORDER BY 2, 3";
+        let mut names = Vec::new();
+        for [id, schema, name, is_partition] in connection.texts(query).await? {
+            if self.settings.captures(&schema, &name)
+                || is_partition == "t" && self.captured_name(connection, &id, &schema, &name).await?.is_some()
+            {
+                names.push(format!("{schema}.{name}"));
+            }
+        }
+        Ok(names.join(", "))
+    }
+
+    async fn has_unpublished_rows(
+        &self,
+        connection: &mut Connection,
+        (id, transaction): &(String, String),
+        schema: &str,
+        name: &str,
+    ) -> Result<bool, Error> {
+        if self.captured_name(connection, id, schema, name).await?.is_none() {
+            return Ok(false);
+        }
+        let query = format!(
+            "SELECT puballtables AND to_jsonb(p)->>'pubviaroot' IS DISTINCT FROM 'true',
+                    has_table_privilege({}::oid, 'SELECT')
+             FROM pg_publication p WHERE pubname = {}",
+            escape_literal(id),
+            escape_literal(&self.publication)
+        );
+        let Some([keeps_name, is_readable]) = connection.texts(&query).await?.pop() else { return Ok(false) };
+        // Then its rows went to the same topic before.
+        if keeps_name == "t" && self.settings.captures(schema, name) {
+            return Ok(false);
+        }
+        let (table, transaction) = (quote(schema, name), escape_literal(transaction));
+        let older = format!("SELECT FROM {table} WHERE age(xmin) >= age({transaction}::xid) LIMIT 1");
+        Ok(is_readable != "t" || !connection.texts::<0>(&older).await?.is_empty())
+    }
+}
