@@ -145,6 +145,10 @@ def test_corner_cases_do_not_differ_silently(port, reference):
     assert len(compare(port, reference, "Europe/Berlin", listed)) <= 0.2 * len(listed)
 
 
+def test_joins_and_subqueries_are_answered(port, reference):
+    assert compare(port, reference, "UTC", cases("corners.txt", "Joins")) == []
+
+
 def test_the_time_zone_follows_the_login_and_transactions(port, reference, monkeypatch):
     steps = """SET TIME ZONE 'Asia/Tokyo'; BEGIN; SET LOCAL TIME ZONE -5; SAVEPOINT a; SET timezone = 'UTC';
         ROLLBACK TO a; COMMIT; BEGIN; SET TIME ZONE 'Europe/Oslo'; ROLLBACK"""

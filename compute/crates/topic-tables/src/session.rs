@@ -259,7 +259,7 @@ impl Session {
             let mut translated = statement.clone();
             self.translate(&mut translated, parameters)?;
             let mut plan = self.plan_allowed(translated).await?;
-            plan.logical = postgres::with_float_unions(plan.logical)?;
+            plan.logical = postgres::with_exact_subqueries(postgres::with_float_unions(plan.logical)?)?;
             if self.has_descriptive_names {
                 // They are those of the terminal, if DataFusion's dialect has the statement.
                 let mut state = self.state.clone();

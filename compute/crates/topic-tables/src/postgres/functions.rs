@@ -31,10 +31,10 @@ use crate::text::is_text;
 #[rustfmt::skip]
 pub(super) const ADAPTED: &[&str] = &[
     "acos", "array_length", "array_position", "asin", "avg", "cardinality", "coalesce", "concat", "concat_ws",
-    "date_bin", "date_part", "date_trunc", "dense_rank", "encode", "exp", "greatest", "least", "length", "ln", "log",
-    "log10", "make_date", "mean", "ntile", "nullif", "percentile_cont", "pow", "power", "quote_ident", "rank",
-    "regexp_match", "regexp_replace", "round", "row_number", "sum", "to_char", "to_date", "to_hex", "to_timestamp",
-    "trunc",
+    "date_bin", "date_part", "date_trunc", "dense_rank", "encode", "exp", "greatest", "lag", "lead", "least", "length",
+    "ln", "log", "log10", "make_date", "mean", "ntile", "nullif", "percentile_cont", "pow", "power", "quote_ident",
+    "rank", "regexp_match", "regexp_replace", "round", "row_number", "sum", "to_char", "to_date", "to_hex",
+    "to_timestamp", "trunc",
 ];
 
 /// The functions that exist only here.
@@ -347,6 +347,7 @@ impl Scope<'_> {
                     return self.binary(sum, Operator::Divide, with_function(call, count_udaf()));
                 }
             }
+            ("lag" | "lead", [value, _, default]) => self.unify(&mut [value, default])?,
             ("percentile_cont", all) => {
                 for argument in all {
                     if self.type_of(argument)?.is_numeric() {

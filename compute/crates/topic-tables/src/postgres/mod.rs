@@ -15,7 +15,9 @@ mod names;
 mod operators;
 mod output;
 mod patterns;
+mod subqueries;
 mod syntax;
+mod using;
 mod zone;
 
 pub use self::casts::{NUMERIC, convert};
@@ -24,5 +26,6 @@ pub(crate) use self::names::shown;
 pub(crate) use self::operators::{Planner, TO_MICROSECONDS, with_float_unions};
 pub use self::output::to_text;
 pub(crate) use self::patterns::{format_number, format_time, parse_time};
+pub(crate) use self::subqueries::with_exact_subqueries;
 pub(crate) use self::syntax::Translator;
 pub use self::zone::Zone;

@@ -7,7 +7,7 @@ use datafusion::sql::sqlparser::ast::{
 };
 
 /// It begins the suffix, and is invisible in plans and error messages.
-const SEPARATOR: char = '\u{2063}';
+pub(super) const SEPARATOR: char = '\u{2063}';
 
 /// Which names the expressions of a `SELECT` get.
 #[derive(Clone, Copy, PartialEq)]

@@ -22,11 +22,11 @@ use datafusion::optimizer::AnalyzerRule as _;
 use datafusion::optimizer::analyzer::type_coercion::TypeCoercion;
 use datafusion::sql::sqlparser::ast::{BinaryOperator, TableFactor};
 
-use super::arithmetic;
 use super::casts::{DURATION, INTERVAL, NUMERIC, TIME, TIMESTAMP, convert, strict, timestamptz};
 use super::kernel::kernel;
 use super::syntax::MARKER;
 use super::zone::Zone;
+use super::{arithmetic, using};
 use crate::text::is_text;
 
 /// The function that makes an instant more precise, which push-down recognizes. DataFusion would remove its own cast
@@ -54,7 +54,17 @@ impl ExprPlanner for Planner {
 
 /// Until DataFusion has analysed a union, its columns have the types of its first side. The rules need the final ones.
 impl RelationPlanner for Planner {
-    fn plan_relation(&self, table: TableFactor, context: &mut dyn RelationPlannerContext) -> Result<RelationPlanning> {
+    fn plan_relation(
+        &self,
+        mut table: TableFactor,
+        context: &mut dyn RelationPlannerContext,
+    ) -> Result<RelationPlanning> {
+        if let TableFactor::NestedJoin { table_with_joins, alias: None } = &mut table
+            && let Some(is_natural) = using::unmark(table_with_joins)
+        {
+            let plan = using::merge(context.plan(table)?, is_natural)?;
+            return Ok(RelationPlanning::Planned(Box::new(PlannedRelation::new(plan, None))));
+        }
         match table {
             TableFactor::NestedJoin { table_with_joins, alias } if table_with_joins.joins.is_empty() => {
                 let plan = with_float_unions(context.plan(table_with_joins.relation)?)?;

@@ -16,6 +16,7 @@ use datafusion::sql::sqlparser::parser::Parser;
 use super::casts::{elements, interval_in_words};
 use super::functions::{ADAPTED, ADDED};
 use super::names::{self, Naming, folded, unqualified};
+use super::using;
 use super::zone::Zone;
 
 /// The start of a marker operator, which no statement can contain. The name of a rule follows, and the right operand is
@@ -32,6 +33,7 @@ pub(crate) struct Translator<'a> {
     /// That of the next query. The outermost one is visited first.
     naming: Naming,
     has_union: bool,
+    has_outer_join: bool,
     /// Whether the statement uses `value`, which is DataFusion's name for the column of `generate_series`.
     names_value: bool,
 }
@@ -39,7 +41,7 @@ pub(crate) struct Translator<'a> {
 impl<'a> Translator<'a> {
     pub(crate) fn new(zone: &'a Zone, parameters: &'a [Option<ArrowType>], has_descriptive_names: bool) -> Self {
         let naming = if has_descriptive_names { Naming::Descriptive } else { Naming::Result };
-        Translator { zone, parameters, naming, has_union: false, names_value: false }
+        Translator { zone, parameters, naming, has_union: false, has_outer_join: false, names_value: false }
     }
 
     pub(crate) fn translate(mut self, statement: &mut Statement) -> Result<()> {
@@ -85,6 +87,8 @@ impl<'a> Translator<'a> {
     fn body(&mut self, body: &mut SetExpr, order: &mut [OrderByExpr], naming: Naming) -> Result<()> {
         match body {
             SetExpr::Select(select) => {
+                self.has_outer_join |= using::has_outer_join(select);
+                using::mark(select, order)?;
                 names::assign(select, order, naming);
                 for item in &mut select.projection {
                     if let SelectItem::ExprWithAlias { expr, .. } = item {
@@ -177,7 +181,10 @@ impl<'a> Translator<'a> {
         Ok(match &mut expr {
             Expr::Value(value) => match &value.value {
                 Value::Number(digits, _) if digits.contains(['e', 'E']) || digits.len() > 38 => {
-                    self.cast(quoted(digits), DataType::Float8)?
+                    match without_exponent(digits) {
+                        Some(plain) => Expr::value(Value::Number(plain, false)),
+                        None => self.cast(quoted(digits), DataType::Float8)?,
+                    }
                 }
                 Value::Placeholder(name) => {
                     let index = name.get(1..).and_then(|digits| digits.parse::<usize>().ok()?.checked_sub(1));
@@ -244,6 +251,12 @@ impl<'a> Translator<'a> {
             }
             Expr::Collate { expr, collation } if ["C", "POSIX", "default"].contains(&&*unqualified(collation)) => {
                 take(expr)
+            }
+            Expr::IsNull(row) if let Some(fields) = fields_of(row) => all_of(fields, Expr::IsNull),
+            Expr::IsNotNull(row) if let Some(fields) = fields_of(row) => all_of(fields, Expr::IsNotNull),
+            // DataFusion would also count the rows that the join has filled with NULL.
+            Expr::Function(call) if self.has_outer_join && takes_whole_rows(&call.args) => {
+                return not_impl_err!("{call} is not supported with an outer join: name a column of the join's key");
             }
             Expr::Function(call) => {
                 let (name, is_bare) = (unqualified(&call.name), call.args == FunctionArguments::None);
@@ -396,6 +409,54 @@ fn correct_precedence(expr: &mut Expr) {
         }
         other => **last = other,
     }
+}
+
+/// Writes a number with a point instead of an exponent, which keeps it `numeric`. With a large exponent, results
+/// would soon exceed the digits of that type, and a float is nearer to them.
+fn without_exponent(number: &str) -> Option<String> {
+    let (mantissa, exponent) = number.split_once(['e', 'E'])?;
+    let exponent = exponent.parse::<i8>().ok().filter(|exponent| (-9..=9).contains(exponent))?;
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let (digits, point) = (format!("{whole}{fraction}"), whole.len() as isize + isize::from(exponent));
+    let mut plain = "0".repeat(point.min(0).unsigned_abs()) + &digits;
+    let point = point.max(0).unsigned_abs();
+    plain += &"0".repeat(point.saturating_sub(plain.len()));
+    plain.insert(point, '.');
+    Some(plain).filter(|plain| plain.len() <= 38)
+}
+
+/// Returns the fields of `(a, b)` or `ROW(a, b)`, if it has any.
+fn fields_of(row: &Expr) -> Option<Vec<Expr>> {
+    let fields = match row {
+        Expr::Nested(inner) => return fields_of(inner),
+        Expr::Tuple(fields) => fields.clone(),
+        Expr::Function(call) if unqualified(&call.name) == "row" => {
+            let field = |argument: &FunctionArgExpr| {
+                if let FunctionArgExpr::Expr(field) = argument { Some(field.clone()) } else { None }
+            };
+            unnamed(&call.args).map(field).collect::<Option<_>>()?
+        }
+        _ => return None,
+    };
+    Some(fields).filter(|fields| !fields.is_empty())
+}
+
+/// Tests each of at least one field. Halving keeps the result shallow.
+fn all_of(mut fields: Vec<Expr>, test: fn(Box<Expr>) -> Expr) -> Expr {
+    if fields.len() == 1 {
+        return test(Box::new(fields.remove(0)));
+    }
+    let tail = fields.split_off(fields.len() / 2);
+    binary(all_of(fields, test), Op::And, all_of(tail, test))
+}
+
+fn takes_whole_rows(arguments: &FunctionArguments) -> bool {
+    unnamed(arguments).any(|argument| matches!(argument, FunctionArgExpr::QualifiedWildcard(_)))
+}
+
+fn unnamed(arguments: &FunctionArguments) -> impl Iterator<Item = &FunctionArgExpr> {
+    let all = if let FunctionArguments::List(list) = arguments { &list.args[..] } else { &[] };
+    all.iter().filter_map(|argument| if let FunctionArg::Unnamed(value) = argument { Some(value) } else { None })
 }
 
 /// Returns the negation of a comparison other than `=`.
