@@ -338,6 +338,28 @@ def test_abandoned_sessions_of_one_tenant_leave_room_for_others(mqtt):
         crash(server)
 
 
+def test_a_tenant_that_deletes_namespaces_still_leaves_room_for_others(mqtt):
+    server = mqtt(mqttMaxSessions=100, mqttSessionLogPartitions=1)
+    add_tenant(server, "t")
+    kept = 0
+
+    def leave_wills():
+        nonlocal kept
+        while (wire := server.wire()).resume(f"c{kept}", will=Will("persistent://t/n/w", delay_s=3600)).code == 0:
+            kept += 1
+            wire.close()
+        until(lambda: server.metric("hulse_mqtt_sessions") == kept, what="the refused session to end")
+        return kept
+
+    assert leave_wills() == 90
+    for number in range(4):
+        for method in ("PUT", "DELETE"):
+            assert server.call(method, f"/admin/v2/namespaces/t/{number}")[0] == 204
+        # The first sessions leave the tenant, which makes room for some more.
+        until(lambda: leave_wills() > 90, what="room for sessions")
+    assert abandon(server, "other", "x/#") == 1
+
+
 def test_a_wildcard_without_permission_never_uses_the_share_of_its_tenant(guarded):
     server = guarded(mqttMaxSessions=100)
     codes = [abandon(server, f"c{number}", "#", token=token("stranger")) for number in range(95)]
