@@ -50,7 +50,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("kafka-load", Script("kafka_load"), "Check Kafka clients at scale: a million messages to Pulsar and back, broker kills, CPU beside Kafka"),
         ("mqtt", Script("mqtt_load"), "Check MQTT at scale: QoS 1 and 2 under kills, 10 000 connections, and Paho's conformance tests"),
         ("rocketmq", Script("rocketmq_crash"), "Kill the server under RocketMQ's Java client, and check that no confirmed message is lost"),
-        ("rolling-upgrade", Script("rolling_upgrade"), "Upgrade three brokers from an earlier release under load in all five protocols"),
+        ("rolling-upgrade", Script("rolling_upgrade"), "Upgrade a cluster from an earlier release under load in all five protocols"),
         ("disk-use", Script("disk_use"), "Write ten times a bookie's disk quota to the compose cluster, across a rolling restart"),
         ("ledgers", Devtools, "Test Hulse's BookKeeper client against a running cluster"),
     ]),
