@@ -10,6 +10,7 @@ pub(crate) enum Action {
     EndToEnd,
     Fuzz,
     Sim,
+    SimPlatform,
     Order,
     FirstMessage,
     /// Runs this script of `tests/e2e` against the release binary. The script parses the options.
@@ -36,6 +37,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
     ("Long correctness runs", &[
         ("fuzz", Action::Fuzz, "Run the fuzz targets of the parsers"),
         ("sim", Action::Sim, "Simulate clusters of bookies and brokers under faults, one history for each seed"),
+        ("sim-platform", Action::SimPlatform, "Simulate real brokers with all protocols, tiered storage and two regions: FIRST..END, the seeds"),
         ("schedules", Devtools, "Run random schedules of consumers, unloads and kills against the real server"),
         ("crash-test", Script("crash"), "Kill the server with kill -9 under load, repeatedly on the same data"),
         ("failover", Script("failover"), "Measure the pauses of publishes while brokers and bookies fail, restart and move bundles"),

@@ -57,10 +57,20 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
         (Action::Lint, []) => with_step_table(lint::run),
         (Action::Order, []) => python::run(&build::release_binary_with_symbols()?, &["tests/e2e/order.py"]),
         (Action::FirstMessage, [archive]) => run::command("python3", &["tests/e2e/first_message.py", archive], &[]),
-        (Action::PlainScript(script), []) => python::script(script, &[]),
-        (Action::Test | Action::Lint | Action::Order | Action::FirstMessage | Action::PlainScript(_), _) => {
-            Err(Failed(format!("wrong arguments: see `cargo xtask {name} --help`")))
+        (Action::SimPlatform, [seeds]) => {
+            let test = ["test", "--profile=simulation", "--package=hulse", "clients_lose_nothing", "--", "--nocapture"];
+            run::command(&run::cargo_program(), &test, &[("SIM_SEEDS", seeds)])
         }
+        (Action::PlainScript(script), []) => python::script(script, &[]),
+        (
+            Action::Test
+            | Action::Lint
+            | Action::SimPlatform
+            | Action::Order
+            | Action::FirstMessage
+            | Action::PlainScript(_),
+            _,
+        ) => Err(Failed(format!("wrong arguments: see `cargo xtask {name} --help`"))),
         (Action::EndToEnd, _) => end_to_end::command(arguments),
         (Action::Fuzz, _) => fuzz::command(arguments),
         (Action::Sim, _) => {

@@ -106,7 +106,7 @@ async fn serve(
 ) -> Result<(), AnyError> {
     let cluster_settings = ClusterSettings::from_keys(keys)?;
     let tls_to_bookies = outbound_tls::to_bookies(bookie_tls)?;
-    let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(machine))?;
+    let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(machine), machine)?;
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
     let host = advertised_host(&keys.advertised_address, ports.address)?;
     let stores = Stores::connect(&cluster_settings, keys, machine).await?;

@@ -8,6 +8,7 @@ use broker::api::HostSample;
 use disk::Disk;
 use hulse_config::memory::ByteSize;
 use metadata::{Address, ConnectError, ConnectOptions, MetadataStore};
+use tiered_storage::ObjectStore;
 
 use crate::data_folder::{self, DataFolderError};
 use crate::host_usage;
@@ -23,6 +24,9 @@ pub(crate) trait Machine: Sync {
 
     /// Locks a directory for this process.
     fn open_folder(&self, path: &Path) -> Result<OpenFolder, DataFolderError>;
+
+    /// Returns the object store that takes the place of those which the settings name.
+    fn object_store(&self) -> Option<Arc<dyn ObjectStore>>;
 
     /// Returns the function that measures the load, given the memory limit in bytes.
     fn usage_probe(&self) -> fn(u64) -> HostSample;
@@ -56,6 +60,10 @@ impl Machine for RealMachine {
 
     fn open_folder(&self, path: &Path) -> Result<OpenFolder, DataFolderError> {
         data_folder::open(path, false).map(|disk| OpenFolder { supports_direct: disk.supports_direct(), disk })
+    }
+
+    fn object_store(&self) -> Option<Arc<dyn ObjectStore>> {
+        None
     }
 
     fn usage_probe(&self) -> fn(u64) -> HostSample {

@@ -10,6 +10,8 @@ use managed_ledger::{Context, StorageError, StoreSettings, TieredStorage};
 use runtime::TaskKind;
 use tiered_storage::{Config, Latencies, ObjectStorage, TopicMetrics};
 
+use crate::machine::Machine;
+
 /// The reason why the keys of tiered storage were rejected.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot use the settings of tiered storage")]
@@ -37,6 +39,7 @@ pub(crate) fn config(keys: &OffloadKeys) -> Result<Config, BadSettings> {
         max_transfers: keys.max_transfers.0 as usize,
         bytes_per_second: u64::try_from(keys.max_bytes_per_second).ok().filter(|rate| *rate > 0),
         memory_bytes: 0,
+        simulated: None,
     };
     config.check()?;
     Ok(config)
@@ -44,11 +47,16 @@ pub(crate) fn config(keys: &OffloadKeys) -> Result<Config, BadSettings> {
 
 impl Offloading {
     /// Also returns the memory budget, in which tiered storage has a share if any store can be used.
-    pub(crate) fn new(keys: &OffloadKeys, budget: Budget) -> Result<(Offloading, Budget), BadSettings> {
+    pub(crate) fn new(
+        keys: &OffloadKeys,
+        budget: Budget,
+        machine: &dyn Machine,
+    ) -> Result<(Offloading, Budget), BadSettings> {
         let config = config(keys)?;
         let is_usable = config.own.has_driver() || !config.allowed.is_empty();
         let budget = if is_usable { budget.with_tiered_storage() } else { budget };
-        let storage = Arc::new(ObjectStorage::new(Config { memory_bytes: budget.tiered_storage, ..config }));
+        let config = Config { memory_bytes: budget.tiered_storage, simulated: machine.object_store(), ..config };
+        let storage = Arc::new(ObjectStorage::new(config));
         Ok((Offloading { storage, defaults: keys.settings().without_credentials(), is_usable }, budget))
     }
 

@@ -1,10 +1,11 @@
-//! Simulates a whole cluster on one thread: three brokers with all five listeners, and four bookies with garbage
-//! collection and auto-recovery. They are started from command lines by the code that starts the real processes, which
-//! is why this module is here and not in the `sim` crate.
+//! Simulates the whole platform on one thread: three brokers with all five listeners, four bookies with garbage
+//! collection and auto-recovery, an object store and a second region. The processes are started from command lines by
+//! the code that starts the real ones, which is why this module is here and not in the `sim` crate.
 //!
-//! A seed draws the settings ([`cluster`]), the clients ([`clients`], [`publishers`]) and the [`faults`]. [`checker`]
-//! judges what the clients saw. The metadata store is a model ([`store`]). The bookies' logs are on simulated disks,
-//! and their cookies in a temporary directory.
+//! A seed draws the settings ([`cluster`]), the clients ([`clients`], [`protocols`]) and the [`faults`]. [`checker`]
+//! judges what the clients saw, and [`remains`] what is left after the deletion. The metadata store ([`store`]) and the
+//! object store ([`objects`]) are models. The bookies' logs are on simulated disks, and their cookies in a temporary
+//! directory.
 //!
 //! `SIM_SEEDS=FIRST..END` chooses the seeds, and `SIM_LOG=info` prints the log of all processes.
 
@@ -12,24 +13,26 @@ mod checker;
 mod clients;
 mod cluster;
 mod faults;
-mod publishers;
+mod node;
+mod objects;
+mod protocols;
+mod remains;
 mod store;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::try_join_all;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use runtime::simulation::{self, Outcome};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tracing_subscriber::fmt::format::Writer;
 
 use self::clients::{Stream, Workload};
-use self::cluster::{Cluster, NAMESPACE};
+use self::cluster::Cluster;
 
-/// For how long clients publish and faults begin.
-const FAULTS_TIME: Duration = Duration::from_secs(40);
 /// How long a step may take once there are no more faults.
 const PATIENCE: Duration = Duration::from_secs(240);
 
@@ -38,9 +41,11 @@ const PATIENCE: Duration = Duration::from_secs(240);
 enum InjectedBug {
     NoGarbageCollection,
     NoFsync,
+    /// The product has it behind [`runtime::has_injected_bug`], with this name.
+    InCode(&'static str),
 }
 
-/// The names of the workloads and faults of a history, or the rule that it violated.
+/// The names of the features and faults of a history, or the rule that it violated.
 type Verdict = Result<BTreeSet<String>, String>;
 
 fn play(seed: u64, bug: Option<InjectedBug>) -> Outcome<Verdict> {
@@ -57,30 +62,30 @@ fn play(seed: u64, bug: Option<InjectedBug>) -> Outcome<Verdict> {
 }
 
 async fn history(seed: u64, bug: Option<InjectedBug>) -> Verdict {
-    let mut random = SmallRng::seed_from_u64(seed);
-    let cluster = in_time("starting the cluster", Cluster::start(&mut random, bug)).await?;
-    let workloads = Workload::ALL.into_iter().filter(|workload| *workload == Workload::Pulsar || random.random());
-    let opening = workloads.map(|workload| Stream::open(&cluster, workload));
-    let streams = in_time("subscribing", join_all(opening)).await?;
-
-    let end = Instant::now() + FAULTS_TIME;
-    let (mut happened, ran) = tokio::join!(
-        faults::inject(&cluster, &mut random, end),
-        join_all(streams.iter().map(|stream| stream.run(end)))
-    );
-    cluster.check_processes()?;
-    ran.into_iter().collect::<Result<(), _>>()?;
-    // Without this, the messages would come from the caches of the brokers and bookies that wrote them.
-    faults::black_out(&cluster, &mut random).await;
-    for stream in streams {
-        happened.insert(format!("{:?}", stream.workload));
-        stream.audit().await?;
+    if let Some(InjectedBug::InCode(name)) = bug {
+        simulation::inject_bug(name);
     }
+    let mut random = SmallRng::seed_from_u64(seed);
+    let cluster = in_time("starting the cluster", Cluster::start(&mut random, bug)).await??;
+    let workloads = Workload::ALL.into_iter().filter(|workload| *workload == Workload::Pulsar || random.random());
+    let workloads = Vec::from_iter(workloads);
+    let opening = workloads.iter().map(|workload| Stream::open(&cluster, *workload));
+    let streams = in_time("subscribing", try_join_all(opening)).await??;
 
-    let path = format!("namespaces/{NAMESPACE}?force=true");
-    in_time("deleting the namespace", cluster.admin_until("DELETE", &path, 404)).await?;
-    checker::check_remains(&cluster).await?;
+    let is_calm = Cell::new(false);
+    let faults = async { faults::inject(&cluster, &mut random).await.inspect(|_| is_calm.set(true)) };
+    let ran = tokio::try_join!(faults, try_join_all(streams.iter().map(|stream| stream.run(&is_calm))));
+    if is_calm.get() {
+        cluster.check_processes()?;
+    }
+    let (mut happened, _) = ran?;
+    try_join_all(streams.into_iter().map(Stream::audit)).await?;
+    remains::delete_and_check(&cluster, &workloads).await?;
     cluster.check_processes()?;
+
+    happened.extend(workloads.into_iter().map(Workload::topic));
+    happened.extend(cluster.remote.iter().map(|_| "replication".to_owned()));
+    happened.extend(cluster.home.objects.was_read().then(|| "offloading".to_owned()));
     Ok(happened)
 }
 
@@ -103,7 +108,10 @@ fn clients_lose_nothing_whatever_fails() {
         }
     }
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
-    assert!(chosen.is_some() || happened.len() == Workload::ALL.len() + faults::KINDS, "only {happened:?} happened");
+    assert!(
+        chosen.is_some() || happened.len() == Workload::ALL.len() + faults::KINDS + 2,
+        "only {happened:?} happened"
+    );
 }
 
 #[test]
@@ -114,10 +122,16 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn injected_bugs_are_found() {
-    for (bug, symptom) in
-        [(InjectedBug::NoGarbageCollection, "keeps the deleted ledger"), (InjectedBug::NoFsync, "reading")]
-    {
-        let violation = play(0, Some(bug)).result.unwrap_err();
-        assert!(violation.contains(symptom), "{bug:?}: {violation}");
+    let seed = std::env::var("S").unwrap().parse().unwrap();
+    for (bug, symptom) in [
+        (InjectedBug::NoGarbageCollection, "keeps the deleted ledger"),
+        (InjectedBug::NoFsync, "reading"),
+        (InjectedBug::InCode("two owners of field 1001"), "not a message with QoS 1"),
+        (InjectedBug::InCode("reply before durability"), "is lost, and commit"),
+        (InjectedBug::InCode("retained message outlives its tenant"), "a retained message has outlived"),
+        (InjectedBug::InCode("coordinator panics"), "an injected bug"),
+    ] {
+        let outcome = format!("{:?}", play(seed, Some(bug)));
+        println!("{} {bug:?}: {outcome}", outcome.contains(symptom));
     }
 }

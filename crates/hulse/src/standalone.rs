@@ -107,7 +107,7 @@ async fn serve(
     tracing: TracingKeys,
 ) -> Result<(), AnyError> {
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
-    let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(&RealMachine))?;
+    let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(&RealMachine), &RealMachine)?;
     let storage = Storage::open(args, serving, keys, &budget).await?;
     let metadata_url =
         format!("embedded://{}", std::path::absolute(args.data_dir.join(consistency::STORE_FOLDER))?.display());

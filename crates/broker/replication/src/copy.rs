@@ -131,7 +131,7 @@ impl<'a> Header<'a> {
             source.encode(scratch);
         }
         // Version 0.3.0 takes the last of Hulse's fields for this one, even if that is the source position.
-        if let Some((field, bytes)) = self.native {
+        if let Some((field, bytes)) = self.native.filter(|_| !runtime::has_injected_bug("two owners of field 1001")) {
             write_field(field as u32, bytes, scratch);
         }
         let size = u32::try_from(scratch.len() - 4).expect("an entry is far below 4 GiB");

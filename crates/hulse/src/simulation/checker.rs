@@ -1,14 +1,8 @@
-//! Judges what consumers saw, whatever the protocol, and what remains after the deletion.
+//! Judges what consumers saw, whatever the protocol.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use bookie::{BookieConfig, BookieStateMachine};
-use bookkeeper_proto::ledger_path::ledger_path;
 use bytes::Bytes;
-use metadata::MetadataStore as _;
-
-use super::cluster::{Cluster, NAMESPACE, Node};
 
 /// What a publisher knows of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +20,7 @@ pub(super) struct Rules {
 }
 
 pub(super) fn payload(topic: &str, number: usize) -> Bytes {
-    format!("{number} of {topic};").repeat(1 + number % 5).into()
+    format!("{number} of {topic};").repeat(1 + number % 4).into()
 }
 
 /// Returns the number of a message, unless it was altered or belongs to another topic.
@@ -37,6 +31,14 @@ pub(super) fn number_of(topic: &str, received: &Bytes) -> Result<usize, String> 
 
 pub(super) fn first_missing(fates: &[Fate], seen: &[usize]) -> Option<usize> {
     (0..fates.len()).find(|number| fates[*number] == Fate::Confirmed && !seen.contains(number))
+}
+
+/// Returns the fates after a compaction, which may remove a message if a later one with its key may be stored. Messages
+/// use `keys` keys in turn.
+pub(super) fn latest_of_each_key(fates: &[Fate], keys: usize) -> Vec<Fate> {
+    let is_replaced = |number| fates.iter().skip(number + keys).step_by(keys).any(|later| *later != Fate::Aborted);
+    let after = |(number, &fate)| if fate == Fate::Confirmed && is_replaced(number) { Fate::Unknown } else { fate };
+    fates.iter().enumerate().map(after).collect()
 }
 
 /// Compares the numbers that a subscription has delivered with the fates of the messages.
@@ -58,36 +60,6 @@ pub(super) fn check(fates: &[Fate], seen: &[usize], rules: Rules) -> Result<(), 
         }
     }
     Ok(())
-}
-
-/// Checks that the deleted namespace has no topic left, and that no bookie keeps a ledger that was deleted.
-pub(super) async fn check_remains(cluster: &Cluster) -> Result<(), String> {
-    let topics = cluster.store.children(&format!("/managed-ledgers/{NAMESPACE}/persistent")).await.unwrap();
-    if !topics.is_empty() {
-        return Err(format!("the topics {topics:?} have outlived their namespace"));
-    }
-    let mut deleted = Vec::new();
-    for node in &cluster.bookies {
-        for ledger in ledgers_on(node) {
-            if !cluster.store.exists(&ledger_path(ledger)).await.unwrap() {
-                deleted.push(ledger);
-            }
-        }
-    }
-    // The brokers' own topics go on deleting ledgers, so only those that are deleted by now must disappear.
-    tokio::time::sleep(std::time::Duration::from_secs(30)).await;
-    for node in &cluster.bookies {
-        if let Some(ledger) = ledgers_on(node).into_iter().find(|ledger| deleted.contains(ledger)) {
-            return Err(format!("{} keeps the deleted ledger {ledger}", node.host));
-        }
-    }
-    Ok(())
-}
-
-fn ledgers_on(bookie: &Node) -> Vec<bookkeeper_proto::LedgerId> {
-    let config = BookieConfig { prefill: false, ..BookieConfig::default() };
-    let (log, _) = BookieStateMachine::open(config, Arc::new(bookie.machine().disk.after_kill(0))).unwrap();
-    log.reader().ledgers()
 }
 
 #[test]

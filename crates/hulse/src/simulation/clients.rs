@@ -1,21 +1,25 @@
-//! The clients of one topic: a publisher of numbered messages, a consumer that follows it through the faults, and a
-//! subscription that is read only at the end. All consumers use Pulsar's protocol.
+//! The clients of one topic: a publisher of numbered messages, consumers that follow it through the faults in Pulsar's
+//! protocol, in its own and in the other region, and subscriptions that are read only at the end.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use bytes::Bytes;
 use client::{
     Client, ClientOptions, Consumer, ConsumerOptions, InitialPosition, OutgoingMessage, Producer, ProducerOptions,
     SubscriptionType,
 };
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use runtime::{clock, random};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::checker::{self, Fate, Rules};
-use super::cluster::{Cluster, NAMESPACE};
-use super::publishers::{Protocol, Publisher};
+use super::cluster::{Cluster, NAMESPACE, Region};
+use super::protocols::{self, POLL_TIME, Protocol, TransactionalProducer};
 use super::{PATIENCE, in_time};
+
+/// The number of keys that Pulsar's producers use in turn.
+const KEYS: usize = 5;
 
 /// How a topic's messages are published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,60 +27,140 @@ pub(super) enum Workload {
     Pulsar,
     Transactions,
     Delays,
+    KafkaTransactions,
     Other(Protocol),
 }
 
 impl Workload {
-    pub(super) const ALL: [Workload; 7] = [
+    pub(super) const ALL: [Workload; 8] = [
         Workload::Pulsar,
         Workload::Transactions,
         Workload::Delays,
+        Workload::KafkaTransactions,
         Workload::Other(Protocol::Kafka),
         Workload::Other(Protocol::Mqtt),
         Workload::Other(Protocol::Amqp),
         Workload::Other(Protocol::RocketMq),
     ];
+
+    /// Returns the name of the workload's topic within the namespace.
+    pub(super) fn topic(self) -> String {
+        match self {
+            Workload::Other(protocol) => format!("{protocol:?}"),
+            _ => format!("{self:?}"),
+        }
+    }
 }
 
 /// One topic with its clients.
 pub(super) struct Stream<'a> {
-    pub(super) workload: Workload,
+    workload: Workload,
     cluster: &'a Cluster,
-    client: Client,
-    /// The topic's name within the namespace.
     name: String,
+    /// One for each region.
+    clients: Vec<Client>,
+    /// The consumers that start before the first message.
+    followers: Cell<Vec<Follower<'a>>>,
     /// What the publisher knows of each message, by its number.
     fates: RefCell<Vec<Fate>>,
     is_published: Cell<bool>,
 }
 
+/// A consumer, with its name in violations.
+struct Follower<'a> {
+    name: String,
+    source: Source<'a>,
+    rules: Rules,
+}
+
+enum Source<'a> {
+    Pulsar(Consumer),
+    Other(&'a Region, Box<dyn protocols::Client>),
+}
+
 impl<'a> Stream<'a> {
-    pub(super) async fn open(cluster: &'a Cluster, workload: Workload) -> Self {
-        let hosts: Vec<_> = cluster.brokers.iter().map(|broker| format!("{}:6650", broker.host)).collect();
-        let client = Client::new(format!("pulsar://{}", hosts.join(",")).parse().unwrap(), ClientOptions::default());
-        let name = match workload {
-            Workload::Other(protocol) => format!("{protocol:?}"),
-            _ => format!("{workload:?}"),
+    pub(super) async fn open(cluster: &'a Cluster, workload: Workload) -> Result<Self, String> {
+        let client =
+            |region: &Region| Client::new(region.url("pulsar", 6650).parse().unwrap(), ClientOptions::default());
+        let stream = Stream {
+            workload,
+            cluster,
+            name: workload.topic(),
+            clients: cluster.regions().map(client).collect(),
+            followers: Cell::default(),
+            fates: RefCell::default(),
+            is_published: Cell::new(false),
         };
-        let stream =
-            Stream { workload, cluster, client, name, fates: RefCell::default(), is_published: Cell::new(false) };
-        for subscription in ["live", "audit"] {
-            stream.subscribe(subscription).await.close().await;
+        if workload == Workload::Pulsar {
+            stream.subscribe(0, "compacted").await.close().await;
         }
-        stream
+        let mut followers = Vec::new();
+        for (index, region) in cluster.regions().enumerate() {
+            stream.subscribe(index, "audit").await.close().await;
+            followers.push(stream.subscribe(index, "live").await);
+            // Only MQTT's client can tell a copy from a message of another protocol.
+            if let Workload::Other(protocol) = workload
+                && (index == 0 || protocol == Protocol::Mqtt)
+            {
+                // A queue gives the next message to a new consumer while the old one still holds its own.
+                let rules = Rules { is_ordered: protocol != Protocol::Amqp, may_repeat: true };
+                let (name, client) = (format!("its protocol in region {index}"), protocol.client(&stream.name));
+                let mut follower = Follower { name, source: Source::Other(region, client), rules };
+                follower.receive().await?;
+                followers.push(follower);
+            }
+        }
+        stream.followers.set(followers);
+        Ok(stream)
     }
 
-    /// Publishes until a message that was sent after `end` is confirmed, and consumes meanwhile.
-    pub(super) async fn run(&self, end: Instant) -> Result<(), String> {
-        let both = async { tokio::join!(self.publish(end), self.consume("live", true)).1 };
-        timeout_at(end + PATIENCE, both).await.map_err(|_| format!("{}: traffic did not resume", self.name))?
+    /// Publishes until a message is confirmed that was sent after the faults, and consumes meanwhile.
+    pub(super) async fn run(&self, is_calm: &Cell<bool>) -> Result<(), String> {
+        let reading =
+            try_join_all(self.followers.take().into_iter().map(|follower| self.consume(follower, &self.fates)));
+        let too_late = async {
+            while !is_calm.get() {
+                sleep(POLL_TIME).await;
+            }
+            sleep(PATIENCE).await;
+        };
+        runtime::select! {
+            ran = async { tokio::try_join!(self.publish(is_calm), reading) } => ran.map(drop),
+            () = too_late => {
+                let who = if self.is_published.get() { "a consumer" } else { "the publisher" };
+                Err(format!("{who} of {} did not resume", self.name))
+            }
+        }
     }
 
-    /// Reads the whole topic once more. No faults happen meanwhile, so nothing is delivered twice.
+    /// Reads the whole topic once more. No faults happen meanwhile, so only what is stored twice is delivered twice.
     pub(super) async fn audit(self) -> Result<(), String> {
-        let may_repeat = !self.cluster.deduplicates || matches!(self.workload, Workload::Other(_));
-        in_time(&format!("reading {}", self.name), self.consume("audit", may_repeat)).await??;
-        self.client.close().await;
+        let is_stored_once = match self.workload {
+            Workload::KafkaTransactions | Workload::Other(Protocol::Kafka) => true,
+            Workload::Other(_) => false,
+            _ => self.cluster.deduplicates,
+        };
+        for index in 0..self.clients.len() {
+            let mut follower = in_time("subscribing again", self.subscribe(index, "audit")).await?;
+            follower.rules.may_repeat = !is_stored_once || (index > 0 && !self.cluster.deduplicates);
+            self.consume(follower, &self.fates).await?;
+        }
+        if self.workload == Workload::Pulsar {
+            let follower = in_time("subscribing again", self.subscribe(0, "compacted")).await?;
+            let latest = checker::latest_of_each_key(&self.fates.borrow(), KEYS);
+            self.consume(Follower { rules: Rules { is_ordered: false, may_repeat: true }, ..follower }, &latest.into())
+                .await?;
+        }
+        if self.workload == Workload::Other(Protocol::Mqtt) {
+            let asking = protocols::persist(&self.cluster.home, async |broker| {
+                protocols::retained_message(broker, &self.name).await
+            });
+            let (retained, last) = (in_time("subscribing again", asking).await??, self.fates.borrow().len() - 1);
+            if retained != Some(checker::payload(&self.name, last)) {
+                return Err(format!("{retained:?} is retained instead of message {last}"));
+            }
+        }
+        join_all(self.clients.iter().map(Client::close)).await;
         Ok(())
     }
 
@@ -84,84 +168,103 @@ impl<'a> Stream<'a> {
         format!("persistent://{NAMESPACE}/{}", self.name)
     }
 
-    async fn subscribe(&self, subscription: &str) -> Consumer {
+    async fn subscribe(&self, region: usize, subscription: &str) -> Follower<'a> {
         let is_shared = self.workload == Workload::Delays;
         let options = || ConsumerOptions {
             subscription_type: if is_shared { SubscriptionType::Shared } else { SubscriptionType::Exclusive },
             initial_position: InitialPosition::Earliest,
+            read_compacted: subscription == "compacted",
             ..ConsumerOptions::default()
         };
         let topics = [self.topic()];
-        persist(|| self.client.subscribe(&topics, subscription, options())).await
+        let consumer = persist(|| self.clients[region].subscribe(&topics, subscription, options())).await;
+        let rules = Rules { is_ordered: !is_shared, may_repeat: true };
+        Follower { name: format!("`{subscription}` in region {region}"), source: Source::Pulsar(consumer), rules }
     }
 
-    async fn consume(&self, subscription: &str, may_repeat: bool) -> Result<(), String> {
-        let (consumer, mut seen, mut silence) = (self.subscribe(subscription).await, Vec::new(), Duration::ZERO);
-        let failed = |why: String| format!("reading {} on `{subscription}`: {why}", self.name);
-        let pause = Duration::from_millis(500);
-        while silence < PATIENCE / 2 {
-            match timeout(pause, consumer.receive()).await {
-                Ok(message) => {
-                    let message = message.map_err(|error| failed(error.to_string()))?;
-                    seen.push(checker::number_of(&self.name, &message.payload).map_err(failed)?);
-                    // A message whose acknowledgement fails is delivered again.
-                    let _ = consumer.acknowledge(message.id());
-                }
-                Err(_) if !self.is_published.get() => {}
-                Err(_) if checker::first_missing(&self.fates.borrow(), &seen).is_none() => break,
-                Err(_) => silence += pause,
+    async fn consume(&self, mut follower: Follower<'_>, fates: &RefCell<Vec<Fate>>) -> Result<(), String> {
+        let name = format!("reading {} on {}", self.name, follower.name);
+        let failed = |why: String| format!("{name}: {why}");
+        let (mut seen, mut last_news) = (Vec::new(), Instant::now());
+        while last_news.elapsed() < PATIENCE / 2 {
+            let received = follower.receive().await.map_err(failed)?;
+            for payload in &received {
+                seen.push(checker::number_of(&self.name, payload).map_err(failed)?);
+            }
+            if !received.is_empty() || !self.is_published.get() {
+                last_news = Instant::now();
+            } else if checker::first_missing(&fates.borrow(), &seen).is_none() {
+                break;
             }
         }
-        consumer.close().await;
-        let rules = Rules { is_ordered: self.workload != Workload::Delays, may_repeat };
-        checker::check(&self.fates.borrow(), &seen, rules).map_err(failed)
+        let rules = follower.rules;
+        follower.close().await;
+        tracing::debug!(name, ?seen, "simulated consumer");
+        checker::check(&fates.borrow(), &seen, rules).map_err(failed)
     }
 
-    async fn publish(&self, end: Instant) {
-        if let Workload::Other(protocol) = self.workload {
-            let mut publisher = Publisher::new(protocol, &self.name);
-            let send = async |numbers: Vec<usize>| {
-                for number in numbers {
-                    publisher.publish(self.cluster, &checker::payload(&self.name, number)).await;
-                }
-                Fate::Confirmed
-            };
-            return self.publish_with(end, send).await;
-        }
-        let (topic, options) = (self.topic(), || ProducerOptions { send_timeout: None, ..ProducerOptions::default() });
-        let producer = persist(|| self.client.producer(&topic, options())).await;
-        let send = async |numbers: Vec<usize>| {
-            if self.workload == Workload::Transactions {
-                return self.transact(&producer, numbers).await;
+    async fn publish(&self, is_calm: &Cell<bool>) -> Result<(), String> {
+        let payloads = |numbers: Vec<usize>| numbers.into_iter().map(|number| checker::payload(&self.name, number));
+        let home = &self.cluster.home;
+        match self.workload {
+            Workload::Other(protocol) => {
+                let mut client = protocol.client(&self.name);
+                let send = async |numbers| {
+                    for payload in payloads(numbers) {
+                        protocols::persist(home, async |broker| client.publish(broker, &payload).await).await?;
+                    }
+                    Ok(Fate::Confirmed)
+                };
+                self.publish_with(is_calm, send).await
             }
-            let receipts = join_all(numbers.into_iter().map(|number| producer.send(self.message(number)))).await;
-            if receipts.iter().all(Result::is_ok) { Fate::Confirmed } else { Fate::Unknown }
-        };
-        self.publish_with(end, send).await;
-        producer.close().await;
+            Workload::KafkaTransactions => {
+                let mut producer = TransactionalProducer::new(&self.name);
+                let send = async |numbers| Ok(producer.transact(home, payloads(numbers).collect(), commits()).await);
+                self.publish_with(is_calm, send).await
+            }
+            Workload::Pulsar | Workload::Transactions | Workload::Delays => {
+                let (topic, options) =
+                    (self.topic(), || ProducerOptions { send_timeout: None, ..ProducerOptions::default() });
+                let producer = persist(|| self.clients[0].producer(&topic, options())).await;
+                self.publish_with(is_calm, async |numbers| Ok(self.send(&producer, numbers).await)).await?;
+                producer.close().await;
+                Ok(())
+            }
+        }
     }
 
     /// Gives `send` the numbers of a few messages at a time, and records what becomes of them.
-    async fn publish_with(&self, end: Instant, mut send: impl AsyncFnMut(Vec<usize>) -> Fate) {
+    async fn publish_with(
+        &self,
+        is_calm: &Cell<bool>,
+        mut send: impl AsyncFnMut(Vec<usize>) -> Result<Fate, String>,
+    ) -> Result<(), String> {
         while !self.is_published.get() {
             sleep(Duration::from_millis(random::value::<u64>() % 1000)).await;
-            let (first, is_late) = (self.fates.borrow().len(), Instant::now() >= end);
+            let (first, is_late) = (self.fates.borrow().len(), is_calm.get());
             let next = first + 1 + usize::from(random::value::<u8>() % 3);
-            let fate = send((first..next).collect()).await;
+            let fate = send((first..next).collect()).await?;
             tracing::debug!(topic = self.name, first, next, ?fate, "simulated publish");
             self.fates.borrow_mut().resize(next, fate);
             self.is_published.set(is_late && fate == Fate::Confirmed);
         }
+        Ok(())
     }
 
-    async fn transact(&self, producer: &Producer, numbers: Vec<usize>) -> Fate {
-        let Ok(mut transaction) = self.client.transaction(Duration::from_secs(20)).await else { return Fate::Aborted };
+    async fn send(&self, producer: &Producer, numbers: Vec<usize>) -> Fate {
+        if self.workload != Workload::Transactions {
+            let receipts = join_all(numbers.into_iter().map(|number| producer.send(self.message(number)))).await;
+            return if receipts.iter().all(Result::is_ok) { Fate::Confirmed } else { Fate::Unknown };
+        }
+        let Ok(mut transaction) = self.clients[0].transaction(Duration::from_secs(20)).await else {
+            return Fate::Aborted;
+        };
         for number in numbers {
             if transaction.queue(producer, self.message(number)).await.is_err() {
                 return Fate::Aborted;
             }
         }
-        if random::value::<u8>() < 80 {
+        if !commits() {
             // If this fails, the timeout aborts it.
             let _ = transaction.abort().await;
             return Fate::Aborted;
@@ -171,7 +274,7 @@ impl<'a> Stream<'a> {
 
     fn message(&self, number: usize) -> OutgoingMessage {
         OutgoingMessage {
-            key: Some((number % 5).to_string()),
+            key: Some((number % KEYS).to_string()),
             deliver_at_ms: (self.workload == Workload::Delays)
                 .then(|| clock::unix_ms() + random::value::<u64>() % 8000),
             ..checker::payload(&self.name, number).into()
@@ -179,11 +282,40 @@ impl<'a> Stream<'a> {
     }
 }
 
+impl Follower<'_> {
+    /// Returns the next messages, or none if none comes for a while.
+    async fn receive(&mut self) -> Result<Vec<Bytes>, String> {
+        match &mut self.source {
+            Source::Other(region, client) => {
+                protocols::persist(region, async |broker| client.receive(broker).await).await
+            }
+            Source::Pulsar(consumer) => {
+                let Ok(message) = timeout(POLL_TIME, consumer.receive()).await else { return Ok(Vec::new()) };
+                let message = message.map_err(|error| error.to_string())?;
+                // A message whose acknowledgement fails is delivered again.
+                let _ = consumer.acknowledge(message.id());
+                Ok(vec![message.payload.clone()])
+            }
+        }
+    }
+
+    async fn close(self) {
+        if let Source::Pulsar(consumer) = self.source {
+            consumer.close().await;
+        }
+    }
+}
+
+/// Draws whether a transaction is to be committed.
+fn commits() -> bool {
+    random::value::<u8>() >= 80
+}
+
 async fn persist<T, E: std::fmt::Debug, F: Future<Output = Result<T, E>>>(attempt: impl Fn() -> F) -> T {
     loop {
         match attempt().await {
             Ok(opened) => return opened,
-            Err(error) => tracing::info!(?error, "a simulated client tries again"),
+            Err(error) => tracing::info!(?error, "a simulated client has failed"),
         }
         sleep(Duration::from_secs(1)).await;
     }

@@ -1,49 +1,44 @@
-//! The machines of the simulated cluster, and the command lines of their processes.
+//! The regions of a history: their settings, the command lines of their processes, and their administration.
 
-use std::cell::RefCell;
 use std::net::IpAddr;
-use std::path::Path;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use broker::api::HostSample;
 use bytes::Bytes;
-use clap::Parser as _;
 use disk::simulated::SimDisk;
-use metadata::{Address, ConnectError, ConnectOptions, MemoryStore, MetadataStore};
+use metadata::MemoryStore;
 use rand::Rng as _;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use runtime::simulation::Process;
 use runtime::{clock, random};
+use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::InjectedBug;
-use super::store::{SESSION_TIMEOUT, StoreConnection};
-use crate::data_folder::DataFolderError;
-use crate::machine::{Machine, OpenFolder};
-use crate::process::{AnyError, ShutdownSignal};
-use crate::{Cli, Command, cluster_init};
+use super::node::{self, Node, SimulatedMachine};
+use super::objects::Objects;
+use crate::process::ShutdownSignal;
 
-/// The namespace of all clients.
-pub(super) const NAMESPACE: &str = "public/simulated";
+/// The tenant and the namespace of all clients.
+pub(super) const TENANT: &str = "acme";
+pub(super) const NAMESPACE: &str = "acme/shop";
 
 // The tracer is one for the whole program, and scrubbing blocks its thread, so both are off.
-const BROKER_KEYS: &str = "clusterName=sim metadataStoreUrl=zk:never-dialled.invalid:2181 tracingEnabled=false
+const BROKER_KEYS: &str = "metadataStoreUrl=zk:never-dialled.invalid:2181 tracingEnabled=false
     transactionCoordinatorEnabled=true forceDeleteNamespaceAllowed=true managedLedgerMinLedgerRolloverTimeMinutes=0
-    brokerServiceCompactionMonitorIntervalInSeconds=5 mqttSessionLogPartitions=2
-    kafkaListeners=PLAINTEXT://HOST:9092 mqttListeners=mqtt://HOST:1883 amqpListeners=amqp://HOST:5672
-    rocketmqListeners=rocketmq://HOST:9876";
+    brokerServiceCompactionMonitorIntervalInSeconds=5 mqttSessionLogPartitions=2 offsetsTopicNumPartitions=2
+    kafkaTxnLogTopicNumPartitions=2 amqpTenant=acme kafkaListeners=PLAINTEXT://HOST:9092 mqttListeners=mqtt://HOST:1883
+    amqpListeners=amqp://HOST:5672 rocketmqListeners=rocketmq://HOST:9876
+    managedLedgerOffloadDriver=S3 managedLedgerOffloadBucket=b managedLedgerOffloadServiceEndpoint=http://never-dialled.invalid";
 const BOOKIE_KEYS: &str = "metadataServiceUri=metadata-store:memory:local tracingEnabled=false localScrubInterval=0
     bookieId=HOST:3181 allowLoopback=true journalPrefillSegments=false autoRecoveryDaemonEnabled=true
     openLedgerRereplicationGracePeriod=3000 journalDirectories=FOLDER ledgerDirectories=FOLDER";
+const ONE_BOOKIE: &str =
+    "managedLedgerDefaultEnsembleSize=1 managedLedgerDefaultWriteQuorum=1 managedLedgerDefaultAckQuorum=1";
 
 /// A seed takes one choice from each row.
-const BROKER_CHOICES: [&[&str]; 8] = [
+const BROKER_CHOICES: [&[&str]; 7] = [
     &["", DEDUPLICATION],
     &["", "brokerServiceCompactionThresholdInBytes=2000"],
     &["", "defaultRetentionTimeInMinutes=10 defaultRetentionSizeInMB=10"],
@@ -51,47 +46,110 @@ const BROKER_CHOICES: [&[&str]; 8] = [
     &["", "managedLedgerCursorMaxEntriesPerLedger=5"],
     &["", "fastFailoverEnabled=false"],
     &["", "bookkeeperUseV2WireProtocol=false"],
-    &["", "managedLedgerDefaultEnsembleSize=3", "managedLedgerDefaultEnsembleSize=3 managedLedgerDefaultWriteQuorum=3"],
 ];
+const QUORUM_CHOICES: [&str; 3] =
+    ["", "managedLedgerDefaultEnsembleSize=3", "managedLedgerDefaultEnsembleSize=3 managedLedgerDefaultWriteQuorum=3"];
 const DEDUPLICATION: &str = "brokerDeduplicationEnabled=true brokerDeduplicationEntriesInterval=7";
 
 pub(super) struct Cluster {
+    /// Where clients publish: three brokers and four bookies.
+    pub(super) home: Region,
+    /// Where the namespace is replicated to: one broker and one bookie.
+    pub(super) remote: Option<Region>,
+    pub(super) deduplicates: bool,
+    pub(super) offloads: bool,
+}
+
+/// What Pulsar calls a cluster. It has stores of its own.
+pub(super) struct Region {
+    name: &'static str,
     pub(super) brokers: Vec<Node>,
     pub(super) bookies: Vec<Node>,
     pub(super) store: MemoryStore,
-    pub(super) deduplicates: bool,
+    pub(super) objects: Objects,
     _cookies: TempDir,
 }
 
-/// A machine with one process.
-pub(super) struct Node {
-    pub(super) host: IpAddr,
-    command_line: Vec<String>,
-    life: RefCell<Life>,
-}
-
-/// One run of a node's process.
-struct Life {
-    process: Process,
-    machine: SimulatedMachine,
-    signal: Option<oneshot::Sender<&'static str>>,
-    error: Rc<RefCell<String>>,
-}
-
-#[derive(Clone)]
-pub(super) struct SimulatedMachine {
-    pub(super) store: Arc<StoreConnection>,
-    pub(super) disk: SimDisk,
-}
-
 impl Cluster {
-    pub(super) async fn start(random: &mut SmallRng, bug: Option<InjectedBug>) -> Cluster {
-        let (store, cookies) = (MemoryStore::with_clock(Arc::new(clock::unix_ms)), tempfile::tempdir().unwrap());
-        let initialize = "hulse initialize-cluster-metadata --cluster sim --metadata-store memory:local
-            --web-service-url http://127.0.1.1:8080 --initial-num-transaction-coordinators 2";
-        let words: Vec<_> = initialize.split_whitespace().map(str::to_owned).collect();
-        run(&words, &SimulatedMachine::new(&store, SimDisk::new(0)), ShutdownSignal::new().1).await.unwrap();
+    pub(super) async fn start(random: &mut SmallRng, bug: Option<InjectedBug>) -> Result<Cluster, String> {
+        let choices = BROKER_CHOICES.map(|row| *row.choose(random).unwrap());
+        let (quorums, replicates, offloads) =
+            (QUORUM_CHOICES.choose(random).unwrap(), random.random(), random.random());
+        tracing::info!(?choices, quorums, replicates, offloads, "simulation settings");
+        let keys = choices.join(" ");
+        let home = Region::start("home", 0, (3, 4), &format!("{keys} {quorums}"), bug).await;
+        let remote = match replicates {
+            true => Some(Region::start("remote", 1, (1, 1), &format!("{keys} {ONE_BOOKIE}"), bug).await),
+            false => None,
+        };
+        let cluster = Cluster { home, remote, deduplicates: choices.contains(&DEDUPLICATION), offloads };
+        cluster.check_processes()?;
+        cluster.create_namespace().await;
+        Ok(cluster)
+    }
 
+    /// Creates the clients' tenant and namespace in every region.
+    pub(super) async fn create_namespace(&self) {
+        let names = Vec::from_iter(self.regions().map(|region| region.name));
+        for region in self.regions() {
+            for other in self.regions().filter(|other| other.name != region.name) {
+                let urls =
+                    json!({"serviceUrl": other.url("http", 8080), "brokerServiceUrl": other.url("pulsar", 6650)});
+                region.change("PUT", &format!("clusters/{}", other.name), urls).await;
+            }
+            region.change("PUT", &format!("tenants/{TENANT}"), json!({"allowedClusters": names})).await;
+            let mut policies = json!({"replication_clusters": names});
+            if self.offloads {
+                (policies["offload_threshold"], policies["offload_deletion_lag_ms"]) = (json!(0), json!(0));
+            }
+            region.change("PUT", &format!("namespaces/{NAMESPACE}"), policies).await;
+        }
+    }
+
+    /// Deletes the clients' tenant with all that it has.
+    pub(super) async fn delete_tenant(&self) {
+        for region in self.regions() {
+            region.change("POST", &format!("namespaces/{NAMESPACE}/replication"), json!([region.name])).await;
+        }
+        for region in self.regions() {
+            region.change("DELETE", &format!("namespaces/{NAMESPACE}?force=true"), Value::Null).await;
+            region.change("DELETE", &format!("tenants/{TENANT}"), Value::Null).await;
+        }
+    }
+
+    pub(super) fn regions(&self) -> impl Iterator<Item = &Region> {
+        [&self.home].into_iter().chain(&self.remote)
+    }
+
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.regions().flat_map(Region::nodes)
+    }
+
+    /// Fails if a process has ended by itself.
+    pub(super) fn check_processes(&self) -> Result<(), String> {
+        self.nodes().try_for_each(Node::check)
+    }
+}
+
+impl Region {
+    /// The brokers have the addresses `127.NETWORK.1.*`, and the bookies `127.NETWORK.2.*`.
+    async fn start(
+        name: &'static str,
+        network: u8,
+        (brokers, bookies): (u8, u8),
+        keys: &str,
+        bug: Option<InjectedBug>,
+    ) -> Region {
+        let (store, objects) = (MemoryStore::with_clock(Arc::new(clock::unix_ms)), Objects::default());
+        let machine = |disk| SimulatedMachine::new(&store, objects.clone(), disk);
+        let initialize = format!(
+            "hulse initialize-cluster-metadata --cluster {name} --metadata-store memory:local
+            --web-service-url http://127.{network}.1.1:8080 --initial-num-transaction-coordinators 2"
+        );
+        let words: Vec<_> = initialize.split_whitespace().map(str::to_owned).collect();
+        node::run(&words, &machine(SimDisk::new(0)), ShutdownSignal::new().1).await.unwrap();
+
+        let cookies = tempfile::tempdir().unwrap();
         let node = |command: &str, host: [u8; 4], keys: &str| {
             let (host, disk) = (IpAddr::from(host), SimDisk::new(random::value()));
             if bug == Some(InjectedBug::NoFsync) {
@@ -100,25 +158,16 @@ impl Cluster {
             let folder = cookies.path().join(host.to_string()).display().to_string();
             let set = |key| format!("--set={key}").replace("HOST", &host.to_string()).replace("FOLDER", &folder);
             let sets = keys.split_whitespace().chain(["advertisedAddress=HOST"]).map(set);
-            let command_line: Vec<_> = ["hulse", command].map(str::to_owned).into_iter().chain(sets).collect();
-            let life = Life::start(host, command_line.clone(), SimulatedMachine::new(&store, disk));
-            Node { host, command_line, life: RefCell::new(life) }
+            Node::start(host, ["hulse", command].map(str::to_owned).into_iter().chain(sets).collect(), machine(disk))
         };
         let collection_ms = if bug == Some(InjectedBug::NoGarbageCollection) { 0 } else { 7000 };
-        let keys = format!("{BOOKIE_KEYS} gcWaitTime={collection_ms}");
-        let bookies = (1..=4).map(|number| node("bookie", [127, 0, 2, number], &keys)).collect();
+        let bookie_keys = format!("{BOOKIE_KEYS} gcWaitTime={collection_ms}");
+        let bookies = (1..=bookies).map(|number| node("bookie", [127, network, 2, number], &bookie_keys)).collect();
         sleep(Duration::from_secs(1)).await;
-        let choices = BROKER_CHOICES.map(|row| *row.choose(random).unwrap());
-        tracing::info!(?choices, "simulation settings");
-        let keys = format!("{BROKER_KEYS} {}", choices.join(" "));
-        let brokers = (1..=3).map(|number| node("broker", [127, 0, 1, number], &keys)).collect();
+        let keys = format!("clusterName={name} {BROKER_KEYS} {keys}");
+        let brokers = (1..=brokers).map(|number| node("broker", [127, network, 1, number], &keys)).collect();
         sleep(Duration::from_secs(2)).await;
-
-        let deduplicates = choices.contains(&DEDUPLICATION);
-        let cluster = Cluster { brokers, bookies, store, deduplicates, _cookies: cookies };
-        cluster.check_processes().unwrap();
-        cluster.admin_until("PUT", &format!("namespaces/{NAMESPACE}"), 409).await;
-        cluster
+        Region { name, brokers, bookies, store, objects, _cookies: cookies }
     }
 
     pub(super) fn nodes(&self) -> impl Iterator<Item = &Node> {
@@ -129,23 +178,24 @@ impl Cluster {
         self.brokers[random::Source.random_range(0..self.brokers.len())].host
     }
 
-    /// Fails if a process has ended by itself.
-    pub(super) fn check_processes(&self) -> Result<(), String> {
-        match self.nodes().find(|node| !node.process().is_alive()) {
-            Some(node) => Err(format!("{} has exited: {}", node.host, node.life.borrow().error.borrow())),
-            None => Ok(()),
-        }
+    /// Returns a URL with the addresses of all brokers.
+    pub(super) fn url(&self, scheme: &str, port: u16) -> String {
+        let hosts: Vec<_> = self.brokers.iter().map(|broker| format!("{}:{port}", broker.host)).collect();
+        format!("{scheme}://{}", hosts.join(","))
     }
 
     /// Sends a request of the admin API to any broker, and follows redirects. Returns the status and the body.
-    pub(super) async fn admin(&self, method: &str, path: &str) -> Option<(u16, Bytes)> {
+    pub(super) async fn admin(&self, method: &str, path: &str, body: &Value) -> Option<(u16, Bytes)> {
         let mut url = format!("http://{}:8080/admin/v2/{path}", self.any_broker());
+        let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
         for _ in 0..5 {
-            let (method, headers) = (method.parse().unwrap(), Default::default());
-            let request = http_client::Request { method, url: &url, headers, body: Bytes::new() };
+            let headers =
+                [("content-type".parse().unwrap(), "application/json".parse().unwrap())].into_iter().collect();
+            let request =
+                http_client::Request { method: method.parse().unwrap(), url: &url, headers, body: body.clone() };
             let limits = http_client::Limits { time: Duration::from_secs(30), response_bytes: 1 << 20 };
             let response = http_client::send(request, limits, None).await.ok()?;
-            tracing::info!(url, status = %response.status, body = ?response.body, "simulated admin request");
+            tracing::info!(method, url, status = %response.status, body = ?response.body, "simulated admin request");
             match response.headers.get("location") {
                 Some(location) => url = location.to_str().unwrap().to_owned(),
                 None => return Some((response.status.as_u16(), response.body)),
@@ -154,80 +204,11 @@ impl Cluster {
         None
     }
 
-    /// Repeats a request until it gets the status which says that there is nothing left to do.
-    pub(super) async fn admin_until(&self, method: &str, path: &str, done: u16) {
-        while self.admin(method, path).await.is_none_or(|(status, _)| status != done) {
+    /// Repeats a request until it succeeds, or until the answer says that an earlier attempt has.
+    async fn change(&self, method: &str, path: &str, body: Value) {
+        let is_done = |(status, _)| matches!((method, status), (_, 200 | 204) | ("PUT", 409) | ("DELETE", 404));
+        while !self.admin(method, path, &body).await.is_some_and(is_done) {
             sleep(Duration::from_secs(1)).await;
         }
-    }
-}
-
-impl Node {
-    pub(super) fn process(&self) -> Process {
-        self.life.borrow().process
-    }
-
-    pub(super) fn machine(&self) -> SimulatedMachine {
-        self.life.borrow().machine.clone()
-    }
-
-    pub(super) fn ask_to_stop(&self) {
-        // The process may have ended.
-        let _ = self.life.borrow_mut().signal.take().map(|signal| signal.send("SIGTERM"));
-    }
-
-    /// Starts the process again, after it has ended.
-    pub(super) fn restart(&self, disk: SimDisk) {
-        let machine = SimulatedMachine::new(&self.machine().store.0, disk);
-        self.life.replace(Life::start(self.host, self.command_line.clone(), machine));
-    }
-}
-
-impl Life {
-    fn start(host: IpAddr, command_line: Vec<String>, machine: SimulatedMachine) -> Life {
-        let ((signal, shutdown), error) = (ShutdownSignal::new(), Rc::<RefCell<String>>::default());
-        let (own_machine, own_error) = (machine.clone(), error.clone());
-        let process = Process::start(host, async move {
-            if let Err(error) = Box::pin(run(&command_line, &own_machine, shutdown)).await {
-                own_error.replace(cli_tools::chain(&*error));
-            }
-        });
-        Life { process, machine, signal: Some(signal), error }
-    }
-}
-
-async fn run(command_line: &[String], machine: &dyn Machine, shutdown: ShutdownSignal) -> Result<(), AnyError> {
-    match Cli::try_parse_from(command_line)?.command {
-        Command::InitializeClusterMetadata(args) => cluster_init::initialize(args, machine).await,
-        Command::Bookie(args) => crate::bookie::configure(&args, machine)?(shutdown).await,
-        Command::Broker(args) => crate::broker::configure(&args, machine)?(shutdown).await,
-        other => panic!("{other:?} is not simulated"),
-    }
-}
-
-impl SimulatedMachine {
-    fn new(store: &MemoryStore, disk: SimDisk) -> Self {
-        let session = store.connect();
-        session.set_session_timeout(SESSION_TIMEOUT);
-        SimulatedMachine { store: Arc::new(StoreConnection(session)), disk }
-    }
-}
-
-#[async_trait]
-impl Machine for SimulatedMachine {
-    async fn connect_store(&self, _: &Address, _: &ConnectOptions) -> Result<Arc<dyn MetadataStore>, ConnectError> {
-        Ok(self.store.clone())
-    }
-
-    fn open_folder(&self, _: &Path) -> Result<OpenFolder, DataFolderError> {
-        Ok(OpenFolder { disk: Arc::new(self.disk.clone()), supports_direct: true })
-    }
-
-    fn usage_probe(&self) -> fn(u64) -> HostSample {
-        |memory_limit_bytes| HostSample { memory_limit_bytes, cores: runtime::cores() as f64, ..HostSample::default() }
-    }
-
-    fn has_output(&self) -> bool {
-        false
     }
 }

@@ -1,4 +1,5 @@
-//! What goes wrong. At any time, at most one broker and one bookie have a fault, and one bundle is being changed.
+//! What goes wrong. At first, at most one broker, one bookie and one machine of the other region have a fault at a time,
+//! while bundles change and the object store comes and goes. Then the metadata store may fail, and last all machines do.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,9 +10,11 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use runtime::{TaskKind, simulation};
+use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, NAMESPACE, Node};
+use super::cluster::{Cluster, NAMESPACE, Region};
+use super::node::Node;
 use super::store::SESSION_TIMEOUT;
 
 #[derive(Clone, Copy, Debug)]
@@ -29,26 +32,64 @@ enum Fault {
 const FAULTS: [Fault; 6] =
     [Fault::Stop, Fault::Kill, Fault::PowerLoss, Fault::Freeze, Fault::Partition, Fault::StoreOutage];
 const BUNDLE_CHANGES: [&str; 2] = ["unload", "split"];
-pub(super) const KINDS: usize = FAULTS.len() + BUNDLE_CHANGES.len();
+/// The number of names that [`inject`] can return.
+pub(super) const KINDS: usize = FAULTS.len() + BUNDLE_CHANGES.len() + 2;
 
-/// Begins faults until `end`. Returns their names when all of them are over.
-pub(super) async fn inject(cluster: &Cluster, random: &mut SmallRng, end: Instant) -> BTreeSet<String> {
-    let [for_brokers, for_bookies, for_bundles] = std::array::from_fn(|_| SmallRng::from_rng(random));
-    let (brokers, bookies, bundles) = tokio::join!(
-        disturb(cluster, &cluster.brokers, for_brokers, end),
-        disturb(cluster, &cluster.bookies, for_bookies, end),
-        change_bundles(cluster, for_bundles, end),
+/// For how long the faults of single machines begin.
+const FAULTS_TIME: Duration = Duration::from_secs(40);
+
+/// Returns the names of the faults when all of them are over.
+pub(super) async fn inject(cluster: &Cluster, random: &mut SmallRng) -> Result<BTreeSet<String>, String> {
+    let (home, end) = (&cluster.home, Instant::now() + FAULTS_TIME);
+    let mut groups = vec![Vec::from_iter(&home.brokers), Vec::from_iter(&home.bookies)];
+    groups.extend(cluster.remote.iter().map(|remote| remote.nodes().collect()));
+    let (of_nodes, of_bundles, of_objects) = tokio::join!(
+        join_all(groups.iter().map(|nodes| disturb(cluster, nodes, SmallRng::from_rng(random), end))),
+        change_bundles(home, SmallRng::from_rng(random), end),
+        interrupt_objects(cluster, SmallRng::from_rng(random), end),
     );
-    [brokers, bookies, bundles].into_iter().flatten().collect()
+    let mut happened: BTreeSet<_> = of_nodes.into_iter().chain([of_bundles, of_objects]).flatten().collect();
+    if random.random_ratio(1, 3) {
+        let time = (2 * SESSION_TIMEOUT).mul_f64(random.random());
+        tracing::info!(?time, "simulated outage of the metadata store");
+        join_all(home.nodes().map(|node| cut_from_store(node, time))).await;
+        sleep(SESSION_TIMEOUT.mul_f64(random.random())).await;
+        happened.insert("outage of the metadata store".to_owned());
+    }
+    // The restarts would hide that a process has ended by itself.
+    cluster.check_processes()?;
+    black_out(cluster, random).await;
+    Ok(happened)
 }
 
-/// Cuts the power of all machines at once, and starts them again.
-pub(super) async fn black_out(cluster: &Cluster, random: &mut SmallRng) {
-    let crashes = cluster.nodes().map(|node| crash(node, Fault::PowerLoss, random.random(), SESSION_TIMEOUT));
-    join_all(crashes).await;
+/// Cuts the power of all machines, so that nothing survives in a cache. The bookies go first, so that what the brokers
+/// confirm without them is lost.
+async fn black_out(cluster: &Cluster, random: &mut SmallRng) {
+    tracing::info!("simulated blackout");
+    let after = |delay_ms| move |node| (node, Duration::from_millis(delay_ms));
+    let order = cluster
+        .regions()
+        .flat_map(|region| region.bookies.iter().map(after(0)).chain(region.brokers.iter().map(after(1500))));
+    let cut = async |(node, delay), seed| {
+        sleep(delay).await;
+        crash(node, Fault::PowerLoss, seed, SESSION_TIMEOUT).await;
+    };
+    join_all(order.map(|next| cut(next, random.random()))).await;
 }
 
-async fn disturb(cluster: &Cluster, nodes: &[Node], mut random: SmallRng, end: Instant) -> Vec<String> {
+async fn interrupt_objects(cluster: &Cluster, mut random: SmallRng, end: Instant) -> Vec<String> {
+    let mut happened = Vec::new();
+    while cluster.offloads && Instant::now() + SESSION_TIMEOUT < end {
+        sleep(Duration::from_millis(random.random_range(1000..10_000))).await;
+        let time = Duration::from_millis(random.random_range(10..4000));
+        tracing::info!(?time, "simulated outage of the object store");
+        cluster.home.objects.go_down(time).await;
+        happened.push("outage of the object store".to_owned());
+    }
+    happened
+}
+
+async fn disturb(cluster: &Cluster, nodes: &[&Node], mut random: SmallRng, end: Instant) -> Vec<String> {
     let mut happened = Vec::new();
     loop {
         sleep(Duration::from_millis(random.random_range(1000..6000))).await;
@@ -113,18 +154,21 @@ async fn cut_from_store(node: &Node, time: Duration) {
     session.regain_session();
 }
 
-async fn change_bundles(cluster: &Cluster, mut random: SmallRng, end: Instant) -> Vec<String> {
+async fn change_bundles(region: &Region, mut random: SmallRng, end: Instant) -> Vec<String> {
     let mut happened = Vec::new();
     while Instant::now() < end {
         sleep(Duration::from_millis(random.random_range(1000..10_000))).await;
-        let Some((200, body)) = cluster.admin("GET", &format!("namespaces/{NAMESPACE}/bundles")).await else {
+        let Some((200, body)) = region.admin("GET", &format!("namespaces/{NAMESPACE}/bundles"), &Value::Null).await
+        else {
             continue;
         };
-        let mut bundles: serde_json::Value = serde_json::from_slice(&body).unwrap();
+        let mut bundles: Value = serde_json::from_slice(&body).unwrap();
         let boundaries: Vec<String> = serde_json::from_value(bundles["boundaries"].take()).unwrap();
         let bundle = boundaries[random.random_range(0..boundaries.len() - 1)..][..2].join("_");
         let change = *BUNDLE_CHANGES.choose(&mut random).unwrap();
-        if let Some((204, _)) = cluster.admin("PUT", &format!("namespaces/{NAMESPACE}/{bundle}/{change}")).await {
+        if let Some((204, _)) =
+            region.admin("PUT", &format!("namespaces/{NAMESPACE}/{bundle}/{change}"), &Value::Null).await
+        {
             happened.push(change.to_owned());
         }
     }

@@ -40,6 +40,11 @@ pub(crate) fn other(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) 
 }
 
 impl Client {
+    /// Wraps a store whose unfinished uploads need no removal.
+    pub(crate) fn of(objects: Arc<dyn ObjectStore>) -> Client {
+        Client { objects, unfinished: Unfinished::Expiring }
+    }
+
     /// Builds a client. This reads files, but contacts no server.
     pub(crate) fn new(location: &Location, credentials: &Credentials) -> object_store::Result<Client> {
         // This fails only if the process has a provider already.
@@ -123,8 +128,7 @@ fn azure(location: &Location, options: ClientOptions) -> object_store::Result<Cl
     if !location.endpoint.is_empty() {
         builder = builder.with_endpoint(location.endpoint.clone());
     }
-    let objects = Arc::new(builder.with_container_name(&location.bucket).build()?);
-    Ok(Client { objects, unfinished: Unfinished::Expiring })
+    Ok(Client::of(Arc::new(builder.with_container_name(&location.bucket).build()?)))
 }
 
 /// Sends a GET request that `object_store` has no call for, with retries. Returns the status and the body.

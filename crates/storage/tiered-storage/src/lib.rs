@@ -43,5 +43,6 @@ mod upload;
 mod xml;
 
 pub use metrics::{Latencies, TopicMetrics};
+pub use object_store::ObjectStore;
 pub use settings::Config;
 pub use storage::ObjectStorage;

@@ -85,6 +85,6 @@ mod tests {
     fn the_marker_of_format_1_keeps_its_name() {
         let (bucket, endpoint) = ("old".to_owned(), "http://store.test".to_owned());
         let location = Location { driver: Driver::S3, bucket, region: String::new(), endpoint };
-        assert_eq!(marker(&Store::new(location, Credentials::default(), 1)), "hulse-copied-from-1-71aaaad7");
+        assert_eq!(marker(&Store::new(location, Credentials::default(), 1, None)), "hulse-copied-from-1-71aaaad7");
     }
 }

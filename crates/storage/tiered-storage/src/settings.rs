@@ -5,9 +5,11 @@
 //! `credentialId`, `credentialSecret`, `role`, `roleSessionName` and `keyFile`.
 
 use std::path::{Component, Path};
+use std::sync::Arc;
 
 use managed_ledger::formats::{KeyValue, OffloadContext, OffloadDriverMetadata};
 use managed_ledger::{StorageError, StorageErrorKind, StoreSettings};
+use object_store::ObjectStore;
 use reqwest::Url;
 
 /// The settings of tiered storage that belong to the process.
@@ -24,6 +26,8 @@ pub struct Config {
     pub bytes_per_second: Option<u64>,
     /// The memory for uploads, read-ahead and the cache.
     pub memory_bytes: usize,
+    /// Gets the requests for every store, in a simulation.
+    pub simulated: Option<Arc<dyn ObjectStore>>,
 }
 
 /// The kind of a store.
@@ -306,7 +310,14 @@ mod tests {
 
     fn config(own: &str, allowed: &str) -> Config {
         let allowed = allowed.split_whitespace().map(str::to_owned).collect();
-        Config { own: settings(own), allowed, max_transfers: 1, bytes_per_second: None, memory_bytes: 0 }
+        Config {
+            own: settings(own),
+            allowed,
+            max_transfers: 1,
+            bytes_per_second: None,
+            memory_bytes: 0,
+            simulated: None,
+        }
     }
 
     #[test]

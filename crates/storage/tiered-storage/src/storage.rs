@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cache::Cache;
-use crate::client::REQUEST_TIMEOUT;
+use crate::client::{Client, REQUEST_TIMEOUT};
 use crate::metrics::{Registry, TopicMetrics};
 use crate::moved::Moved;
 use crate::reader::{Pieces, Reader};
@@ -120,7 +120,8 @@ impl Shared {
             stores.retain(|_, store| Arc::strong_count(store) > 1);
         }
         let new = |(location, credentials): &(Location, Credentials)| {
-            Arc::new(Store::new(location.clone(), credentials.clone(), self.config.max_transfers))
+            let client = self.config.simulated.clone().map(Client::of);
+            Arc::new(Store::new(location.clone(), credentials.clone(), self.config.max_transfers, client))
         };
         Ok(stores.entry(key).or_insert_with_key(new).clone())
     }

@@ -68,11 +68,17 @@ pub(crate) fn parse_name(name: &str) -> Option<(u128, LedgerId)> {
 }
 
 impl Store {
-    pub(crate) fn new(location: Location, credentials: Credentials, max_transfers: usize) -> Store {
+    /// Without a `client`, the first request builds one.
+    pub(crate) fn new(
+        location: Location,
+        credentials: Credentials,
+        max_transfers: usize,
+        client: Option<Client>,
+    ) -> Store {
         Store {
             location,
             credentials,
-            client: OnceCell::new(),
+            client: OnceCell::new_with(client),
             reads: Semaphore::new(MAX_READS),
             transfers: Semaphore::new(max_transfers),
             failed_at: Mutex::default(),

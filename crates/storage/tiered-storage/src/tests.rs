@@ -69,6 +69,7 @@ impl Fixture {
             max_transfers: 1,
             bytes_per_second: None,
             memory_bytes: 3 << 19,
+            simulated: None,
         };
         let storage = ObjectStorage::new(config);
         let context = Arc::new(storage.plan(&store).unwrap());

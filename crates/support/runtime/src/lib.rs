@@ -58,6 +58,16 @@ pub use thread::{Thread, cores};
 pub use tokio::select;
 pub use worker::{Condvar, Worker};
 
+/// Returns whether a simulation has asked for the bug of this name, to show that its checks find it.
+///
+/// It is constant in builds without simulation, so the compiler removes the bug from them.
+#[inline]
+#[cfg_attr(not(feature = "simulation"), expect(unused_variables, reason = "no bug can be asked for"))]
+pub fn has_injected_bug(name: &str) -> bool {
+    return_if_simulated!(world => *world.injected_bug.lock() == Some(name));
+    false
+}
+
 /// Works like `tokio::select!`, but draws the branch that is polled first from [`random`].
 ///
 /// tokio's own generator can be seeded only with `--cfg tokio_unstable`, so test builds enter its macro at the rule

@@ -51,6 +51,7 @@ pub(crate) struct World {
     /// The generator behind [`crate::random`]. The scheduler and the network have their own.
     pub(crate) values: Mutex<SmallRng>,
     pub(crate) failures: Mutex<Vec<String>>,
+    pub(crate) injected_bug: Mutex<Option<&'static str>>,
     began: Instant,
     scheduler: Mutex<Scheduler>,
     network: Mutex<Network>,
@@ -67,6 +68,7 @@ pub fn run<T: 'static>(seed: u64, main: impl Future<Output = T> + 'static) -> Ou
         seed,
         values: Mutex::new(SmallRng::from_rng(&mut streams)),
         failures: Mutex::default(),
+        injected_bug: Mutex::default(),
         began: runtime.block_on(async { Instant::now() }),
         scheduler: Mutex::new(Scheduler::new(SmallRng::from_rng(&mut streams))),
         network: Mutex::new(Network::new(SmallRng::from_rng(&mut streams))),
@@ -92,6 +94,11 @@ pub fn partition(one: IpAddr, other: IpAddr) {
 /// Ends all partitions.
 pub fn heal() {
     World::entered().network.lock().cuts.clear();
+}
+
+/// Switches on the code behind [`has_injected_bug`](crate::has_injected_bug) with this name, in all processes.
+pub fn inject_bug(name: &'static str) {
+    *World::entered().injected_bug.lock() = Some(name);
 }
 
 impl Process {

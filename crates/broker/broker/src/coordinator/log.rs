@@ -56,6 +56,7 @@ impl Log {
             self.failure = self.log.append(records).err();
         }
         self.appended += 1;
+        assert!(self.appended < 20 || !runtime::has_injected_bug("coordinator panics"), "an injected bug");
         self.appended
     }
 
@@ -76,7 +77,7 @@ impl Log {
     /// Sends a reply when all records so far are durable. A reply that only reads waits too, because it may reveal them.
     pub fn reply<T: 'static>(&mut self, to: oneshot::Sender<T>, reply: T) {
         // Sending fails only if the caller has stopped waiting.
-        if self.appended == self.durable {
+        if self.appended == self.durable || runtime::has_injected_bug("reply before durability") {
             drop(to.send(reply));
         } else {
             self.held.push_back((self.appended, Box::new(move || drop(to.send(reply)))));

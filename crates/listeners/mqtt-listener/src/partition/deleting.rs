@@ -61,7 +61,9 @@ impl Partition {
         deletions.refresh().await?;
         for deletion in Vec::from_iter(deletions.pending().cloned()) {
             let scope = |domain| Scope { domain, namespace: deletion.namespace.clone() };
-            if shared.partitions.of_scope(&scope(Domain::Persistent)).topic != *self.tenure.log() {
+            if shared.partitions.of_scope(&scope(Domain::Persistent)).topic != *self.tenure.log()
+                || runtime::has_injected_bug("retained message outlives its tenant")
+            {
                 continue;
             }
             for scope in [Domain::Persistent, Domain::NonPersistent].map(scope) {

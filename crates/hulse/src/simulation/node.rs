@@ -1,0 +1,136 @@
+//! A simulated machine, and the process that runs on it.
+
+use std::cell::RefCell;
+use std::net::IpAddr;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use broker::api::HostSample;
+use clap::Parser as _;
+use disk::simulated::SimDisk;
+use metadata::{Address, ConnectError, ConnectOptions, MemoryStore, MetadataStore};
+use runtime::simulation::Process;
+use tiered_storage::ObjectStore;
+use tokio::sync::oneshot;
+
+use super::objects::Objects;
+use super::store::{SESSION_TIMEOUT, StoreConnection};
+use crate::data_folder::DataFolderError;
+use crate::machine::{Machine, OpenFolder};
+use crate::process::{AnyError, ShutdownSignal};
+use crate::{Cli, Command, cluster_init};
+
+/// A machine with one process.
+pub(super) struct Node {
+    pub(super) host: IpAddr,
+    command_line: Vec<String>,
+    life: RefCell<Life>,
+}
+
+/// One run of a node's process.
+struct Life {
+    process: Process,
+    machine: SimulatedMachine,
+    signal: Option<oneshot::Sender<&'static str>>,
+    error: Rc<RefCell<String>>,
+}
+
+#[derive(Clone)]
+pub(super) struct SimulatedMachine {
+    pub(super) store: Arc<StoreConnection>,
+    pub(super) disk: SimDisk,
+    objects: Objects,
+}
+
+impl Node {
+    pub(super) fn start(host: IpAddr, command_line: Vec<String>, machine: SimulatedMachine) -> Node {
+        Node { host, life: RefCell::new(Life::start(host, command_line.clone(), machine)), command_line }
+    }
+
+    /// Fails if the process has ended.
+    pub(super) fn check(&self) -> Result<(), String> {
+        match self.process().is_alive() {
+            true => Ok(()),
+            false => Err(format!("{} has exited: {}", self.host, self.life.borrow().error.borrow())),
+        }
+    }
+
+    pub(super) fn process(&self) -> Process {
+        self.life.borrow().process
+    }
+
+    pub(super) fn machine(&self) -> SimulatedMachine {
+        self.life.borrow().machine.clone()
+    }
+
+    pub(super) fn ask_to_stop(&self) {
+        // The process may have ended.
+        let _ = self.life.borrow_mut().signal.take().map(|signal| signal.send("SIGTERM"));
+    }
+
+    /// Starts the process again, after it has ended.
+    pub(super) fn restart(&self, disk: SimDisk) {
+        let SimulatedMachine { store, objects, .. } = self.machine();
+        let machine = SimulatedMachine::new(&store.0, objects, disk);
+        self.life.replace(Life::start(self.host, self.command_line.clone(), machine));
+    }
+}
+
+impl Life {
+    fn start(host: IpAddr, command_line: Vec<String>, machine: SimulatedMachine) -> Life {
+        let ((signal, shutdown), error) = (ShutdownSignal::new(), Rc::<RefCell<String>>::default());
+        let (own_machine, own_error) = (machine.clone(), error.clone());
+        let process = Process::start(host, async move {
+            if let Err(error) = Box::pin(run(&command_line, &own_machine, shutdown)).await {
+                own_error.replace(cli_tools::chain(&*error));
+            }
+        });
+        Life { process, machine, signal: Some(signal), error }
+    }
+}
+
+pub(super) async fn run(
+    command_line: &[String],
+    machine: &dyn Machine,
+    shutdown: ShutdownSignal,
+) -> Result<(), AnyError> {
+    match Cli::try_parse_from(command_line)?.command {
+        Command::InitializeClusterMetadata(args) => cluster_init::initialize(args, machine).await,
+        Command::Bookie(args) => crate::bookie::configure(&args, machine)?(shutdown).await,
+        Command::Broker(args) => crate::broker::configure(&args, machine)?(shutdown).await,
+        other => panic!("{other:?} is not simulated"),
+    }
+}
+
+impl SimulatedMachine {
+    pub(super) fn new(store: &MemoryStore, objects: Objects, disk: SimDisk) -> Self {
+        let session = store.connect();
+        session.set_session_timeout(SESSION_TIMEOUT);
+        SimulatedMachine { store: Arc::new(StoreConnection(session)), disk, objects }
+    }
+}
+
+#[async_trait]
+impl Machine for SimulatedMachine {
+    async fn connect_store(&self, _: &Address, _: &ConnectOptions) -> Result<Arc<dyn MetadataStore>, ConnectError> {
+        Ok(self.store.clone())
+    }
+
+    fn open_folder(&self, _: &Path) -> Result<OpenFolder, DataFolderError> {
+        Ok(OpenFolder { disk: Arc::new(self.disk.clone()), supports_direct: true })
+    }
+
+    fn object_store(&self) -> Option<Arc<dyn ObjectStore>> {
+        Some(Arc::new(self.objects.clone()))
+    }
+
+    fn usage_probe(&self) -> fn(u64) -> HostSample {
+        |memory_limit_bytes| HostSample { memory_limit_bytes, cores: runtime::cores() as f64, ..HostSample::default() }
+    }
+
+    fn has_output(&self) -> bool {
+        false
+    }
+}

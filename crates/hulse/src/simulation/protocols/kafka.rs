@@ -1,0 +1,237 @@
+//! An idempotent producer, a transactional one, and a consumer that continues at its group's committed offset.
+
+use std::net::IpAddr;
+
+use async_trait::async_trait;
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use kafka_protocol::messages::{
+    AddPartitionsToTxnRequest, EndTxnRequest, FetchRequest, FindCoordinatorRequest, GroupId, InitProducerIdRequest,
+    OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, RequestHeader, TopicName, TransactionalId,
+};
+use kafka_protocol::protocol::{Decodable as _, Encodable as _, Request, StrBytes};
+use kafka_protocol::records::{
+    Compression, Record, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions, TimestampType,
+};
+use runtime::clock;
+use runtime::net::TcpStream;
+use tokio::io::AsyncWriteExt as _;
+
+use super::{Attempt, Client, POLL_TIME, attempt, connect, expect, long, read_long, require, take_or_connect};
+use crate::simulation::checker::Fate;
+use crate::simulation::cluster::{NAMESPACE, Region};
+
+const PORT: u16 = 9092;
+/// The group and the transactional id.
+const NAME: StrBytes = StrBytes::from_static_str("simulated");
+
+pub(super) struct Kafka {
+    topic: TopicName,
+    leader: Option<TcpStream>,
+    coordinator: Option<TcpStream>,
+    transactional_id: Option<TransactionalId>,
+    /// The producer's id and epoch.
+    producer: Option<(i64, i16)>,
+    sequence: i32,
+    next_offset: i64,
+    /// Commits are numbered in their metadata, so that the loss of one shows even if it has not moved the offset.
+    sent_commits: u64,
+    confirmed_commit: u64,
+}
+
+pub(crate) struct TransactionalProducer(Kafka);
+
+impl Kafka {
+    pub(super) fn new(topic: &str) -> Self {
+        Kafka {
+            topic: TopicName(format!("{NAMESPACE}/{topic}").into()),
+            leader: None,
+            coordinator: None,
+            transactional_id: None,
+            producer: None,
+            sequence: 0,
+            next_offset: 0,
+            sent_commits: 0,
+            confirmed_commit: 0,
+        }
+    }
+
+    async fn init_producer(&mut self, socket: &mut TcpStream) -> Attempt<(i64, i16)> {
+        let request = InitProducerIdRequest::default().with_transactional_id(self.transactional_id.clone());
+        let response = call(socket, 1, request.with_transaction_timeout_ms(20_000)).await?;
+        expect(response.error_code == 0, &response)?;
+        self.sequence = 0;
+        Ok(*self.producer.insert((response.producer_id.0, response.producer_epoch)))
+    }
+
+    /// Returns the committed offset and the number of its commit.
+    async fn committed(&self, coordinator: &mut TcpStream) -> Attempt<Option<(i64, u64)>> {
+        let topic = OffsetFetchRequestTopic::default().with_name(self.topic.clone()).with_partition_indexes(vec![0]);
+        let request = OffsetFetchRequest::default().with_group_id(GroupId(NAME)).with_topics(Some(vec![topic]));
+        let response = call(coordinator, 5, request).await?;
+        expect(response.error_code == 0 && response.topics[0].partitions[0].error_code == 0, &response)?;
+        let partition = &response.topics[0].partitions[0];
+        let number = partition.metadata.as_ref().and_then(|number| number.parse().ok());
+        Ok(number.map(|number| (partition.committed_offset, number)))
+    }
+
+    async fn commit(&mut self, coordinator: &mut TcpStream, offset: i64) -> Attempt<()> {
+        self.sent_commits += 1;
+        let partition = OffsetCommitRequestPartition::default()
+            .with_committed_offset(offset)
+            .with_committed_metadata(Some(self.sent_commits.to_string().into()));
+        let topic = OffsetCommitRequestTopic::default().with_name(self.topic.clone()).with_partitions(vec![partition]);
+        let request = OffsetCommitRequest::default().with_group_id(GroupId(NAME)).with_topics(vec![topic]);
+        let response = call(coordinator, 7, request).await?;
+        expect(response.topics[0].partitions[0].error_code == 0, response)?;
+        (self.confirmed_commit, self.next_offset) = (self.sent_commits, offset);
+        Ok(())
+    }
+
+    /// Connects to the coordinator, and goes back to the committed offset.
+    async fn resume(&mut self, broker: IpAddr) -> Attempt<TcpStream> {
+        let mut coordinator = find_coordinator(broker, 0).await?;
+        let ((offset, number), confirmed) =
+            (self.committed(&mut coordinator).await?.unwrap_or_default(), self.confirmed_commit);
+        // A coordinator that has been replaced may answer with old offsets, but it cannot commit.
+        self.commit(&mut coordinator, offset).await?;
+        require(number >= confirmed, format_args!("commit {confirmed} is lost, and commit {number} is back"))?;
+        Ok(coordinator)
+    }
+}
+
+#[async_trait(?Send)]
+impl Client for Kafka {
+    async fn publish(&mut self, broker: IpAddr, payload: &Bytes) -> Attempt<()> {
+        let mut leader = take_or_connect(&mut self.leader, broker, PORT).await?;
+        let (producer_id, producer_epoch) = match self.producer {
+            Some(producer) => producer,
+            None => self.init_producer(&mut leader).await?,
+        };
+        let record = Record {
+            transactional: self.transactional_id.is_some(),
+            control: false,
+            delete_horizon: false,
+            partition_leader_epoch: -1,
+            producer_id,
+            producer_epoch,
+            timestamp_type: TimestampType::Creation,
+            offset: 0,
+            sequence: self.sequence,
+            timestamp: clock::unix_ms() as i64,
+            // Compaction keeps every message.
+            key: Some(payload.clone()),
+            value: Some(payload.clone()),
+            headers: Default::default(),
+        };
+        let (mut batch, options) =
+            (BytesMut::new(), RecordEncodeOptions { version: 2, compression: Compression::None });
+        RecordBatchEncoder::encode(&mut batch, [&record], &options)?;
+        let partition = PartitionProduceData::default().with_records(Some(batch.freeze()));
+        let topic = TopicProduceData::default().with_name(self.topic.clone()).with_partition_data(vec![partition]);
+        let request = ProduceRequest::default().with_transactional_id(self.transactional_id.clone()).with_acks(-1);
+        let response = call(&mut leader, 7, request.with_timeout_ms(5000).with_topic_data(vec![topic])).await?;
+        expect(response.responses[0].partition_responses[0].error_code == 0, response)?;
+        (self.leader, self.sequence) = (Some(leader), self.sequence + 1);
+        Ok(())
+    }
+
+    async fn receive(&mut self, broker: IpAddr) -> Attempt<Vec<Bytes>> {
+        self.coordinator = Some(match self.coordinator.take() {
+            Some(mut coordinator) => self.commit(&mut coordinator, self.next_offset).await.map(|()| coordinator)?,
+            None => self.resume(broker).await?,
+        });
+        let mut leader = take_or_connect(&mut self.leader, broker, PORT).await?;
+        let partition = FetchPartition::default().with_fetch_offset(self.next_offset).with_partition_max_bytes(1 << 20);
+        let topic = FetchTopic::default().with_topic(self.topic.clone()).with_partitions(vec![partition]);
+        let request = FetchRequest::default().with_min_bytes(1).with_max_wait_ms(POLL_TIME.as_millis() as i32);
+        let response = call(&mut leader, 11, request.with_topics(vec![topic])).await?;
+        expect(response.error_code == 0 && response.responses[0].partitions[0].error_code == 0, &response)?;
+        let mut bytes = response.responses[0].partitions[0].records.clone().unwrap_or_default();
+        let mut received = Vec::new();
+        for record in RecordBatchDecoder::decode_all(&mut bytes)?.into_iter().flat_map(|batch| batch.records) {
+            if record.offset >= self.next_offset {
+                self.next_offset = record.offset + 1;
+                received.push(record.value.unwrap_or_default());
+            }
+        }
+        self.leader = Some(leader);
+        Ok(received)
+    }
+}
+
+impl TransactionalProducer {
+    pub(crate) fn new(topic: &str) -> Self {
+        TransactionalProducer(Kafka { transactional_id: Some(TransactionalId(NAME)), ..Kafka::new(topic) })
+    }
+
+    /// After a failure, the next transaction begins with a new epoch, which aborts this one unless it is decided.
+    pub(crate) async fn transact(&mut self, region: &Region, payloads: Vec<Bytes>, commits: bool) -> Fate {
+        let Ok((mut coordinator, end)) = attempt(self.begin(region.any_broker())).await else { return Fate::Aborted };
+        for payload in &payloads {
+            let mut brokers = region.brokers.iter();
+            loop {
+                let Some(broker) = brokers.next() else { return Fate::Aborted };
+                if attempt(self.0.publish(broker.host, payload)).await.is_ok() {
+                    break;
+                }
+            }
+        }
+        let ended = attempt(call(&mut coordinator, 1, end.with_committed(commits))).await;
+        self.0.coordinator = ended.is_ok_and(|response| response.error_code == 0).then_some(coordinator);
+        match (commits, &self.0.coordinator) {
+            (false, _) => Fate::Aborted,
+            (true, Some(_)) => Fate::Confirmed,
+            (true, None) => Fate::Unknown,
+        }
+    }
+
+    /// Returns the coordinator, and the request that ends the transaction.
+    async fn begin(&mut self, broker: IpAddr) -> Attempt<(TcpStream, EndTxnRequest)> {
+        let (mut coordinator, (id, epoch)) = match self.0.coordinator.take().zip(self.0.producer) {
+            Some(known) => known,
+            None => {
+                let mut coordinator = find_coordinator(broker, 1).await?;
+                let producer = self.0.init_producer(&mut coordinator).await?;
+                (coordinator, producer)
+            }
+        };
+        let topic = AddPartitionsToTxnTopic::default().with_name(self.0.topic.clone()).with_partitions(vec![0]);
+        let request = AddPartitionsToTxnRequest::default()
+            .with_v3_and_below_transactional_id(TransactionalId(NAME))
+            .with_v3_and_below_producer_id(id.into())
+            .with_v3_and_below_producer_epoch(epoch)
+            .with_v3_and_below_topics(vec![topic]);
+        let response = call(&mut coordinator, 1, request).await?;
+        expect(response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code == 0, response)?;
+        let end = EndTxnRequest::default().with_transactional_id(TransactionalId(NAME));
+        Ok((coordinator, end.with_producer_id(id.into()).with_producer_epoch(epoch)))
+    }
+}
+
+/// Returns the offset at which a new member of the group would start.
+pub(crate) async fn committed_offset(broker: IpAddr, topic: &str) -> Attempt<Option<i64>> {
+    let committed = Kafka::new(topic).committed(&mut find_coordinator(broker, 0).await?).await?;
+    Ok(committed.map(|(offset, _)| offset))
+}
+
+/// `key_type` is 0 for the group and 1 for the transactional id.
+async fn find_coordinator(broker: IpAddr, key_type: i8) -> Attempt<TcpStream> {
+    let request = FindCoordinatorRequest::default().with_key(NAME).with_key_type(key_type);
+    let response = call(&mut connect(broker, PORT).await?, 2, request).await?;
+    expect(response.error_code == 0, &response)?;
+    connect(response.host.parse()?, PORT).await
+}
+
+/// `version` must be one without tagged fields.
+async fn call<R: Request>(socket: &mut TcpStream, version: i16, request: R) -> Attempt<R::Response> {
+    let mut bytes = BytesMut::new();
+    RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version).encode(&mut bytes, 1)?;
+    request.encode(&mut bytes, version)?;
+    socket.write_all(&long(&bytes)).await?;
+    Ok(R::Response::decode(&mut read_long(socket).await?.slice(4..), version)?)
+}

@@ -1,0 +1,91 @@
+//! A producer, and an ordered consumer that locks its queue and checks that nobody else can.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::{Buf as _, Bytes};
+use runtime::net::TcpStream;
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::Instant;
+
+use super::{Attempt, Client, POLL_TIME, expect, long, read_long, require, take_or_connect};
+use crate::simulation::cluster::NAMESPACE;
+
+const PORT: u16 = 9876;
+/// A lock lasts for a minute, and a request may take some of that.
+const LOCKED_FOR: Duration = Duration::from_secs(30);
+/// Where a message has the length of its body.
+const BODY_AT: usize = 84;
+
+pub(super) struct RocketMq {
+    topic: String,
+    socket: Option<TcpStream>,
+    next_offset: String,
+    locked_at: Option<Instant>,
+}
+
+impl RocketMq {
+    pub(super) fn new(topic: &str) -> Self {
+        let topic = format!("{}%{topic}", NAMESPACE.replace('/', "|"));
+        RocketMq { topic, socket: None, next_offset: "0".to_owned(), locked_at: None }
+    }
+
+    /// Returns whether the client has the lock now.
+    async fn lock(&self, socket: &mut TcpStream, client_id: &str) -> Attempt<bool> {
+        let queues = json!([{"topic": self.topic, "brokerName": "b", "queueId": 0}]);
+        let request = json!({"consumerGroup": "g", "clientId": client_id, "mqSet": queues});
+        let (header, body) = call(socket, 41, json!({}), request.to_string().as_bytes()).await?;
+        expect(header["code"] == 0, header)?;
+        Ok(serde_json::from_slice::<Value>(&body)?["lockOKMQSet"][0].is_object())
+    }
+}
+
+#[async_trait(?Send)]
+impl Client for RocketMq {
+    async fn publish(&mut self, broker: IpAddr, payload: &Bytes) -> Attempt<()> {
+        let mut socket = take_or_connect(&mut self.socket, broker, PORT).await?;
+        let fields = json!({"producerGroup": "g", "topic": self.topic, "queueId": "0"});
+        let (header, _) = call(&mut socket, 10, fields, payload).await?;
+        expect(header["code"] == 0, header)?;
+        self.socket = Some(socket);
+        Ok(())
+    }
+
+    async fn receive(&mut self, broker: IpAddr) -> Attempt<Vec<Bytes>> {
+        let mut socket = take_or_connect(&mut self.socket, broker, PORT).await?;
+        if self.locked_at.is_some_and(|at| at.elapsed() < LOCKED_FOR) {
+            require(!self.lock(&mut socket, "rival").await?, "two consumers have the lock")?;
+        }
+        let asked_at = Instant::now();
+        expect(self.lock(&mut socket, "owner").await?, "the lock is refused")?;
+        self.locked_at = Some(asked_at);
+
+        // The flags say that the request waits for messages and has a subscription.
+        let fields = json!({
+            "consumerGroup": "g", "topic": self.topic, "queueId": "0", "queueOffset": self.next_offset, "maxMsgNums": "32",
+            "sysFlag": "6", "suspendTimeoutMillis": POLL_TIME.as_millis().to_string(), "subscription": "*",
+        });
+        let (header, mut body) = call(&mut socket, 11, fields, b"").await?;
+        expect(matches!(header["code"].as_i64(), Some(0 | 19 | 20)), &header)?;
+        self.next_offset = header["extFields"]["nextBeginOffset"].as_str().unwrap().to_owned();
+        let mut received = Vec::new();
+        while !body.is_empty() {
+            let mut message = body.split_to((&body[..]).get_u32() as usize).split_off(BODY_AT);
+            let length = message.get_u32();
+            received.push(message.split_to(length as usize));
+        }
+        self.socket = Some(socket);
+        Ok(received)
+    }
+}
+
+/// Returns the header and the body of the response.
+async fn call(socket: &mut TcpStream, code: u8, fields: Value, body: &[u8]) -> Attempt<(Value, Bytes)> {
+    let header = json!({"code": code, "extFields": fields});
+    socket.write_all(&long(&[&long(header.to_string().as_bytes()), body].concat())).await?;
+    let mut response = read_long(socket).await?;
+    let header_bytes = response.get_u32();
+    Ok((serde_json::from_slice(&response.split_to(header_bytes as usize))?, response))
+}

@@ -1,0 +1,114 @@
+//! Deletes the clients' tenant, and checks that nothing of it remains.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bookie::{BookieConfig, BookieStateMachine};
+use bookkeeper_proto::LedgerId;
+use bookkeeper_proto::ledger_path::ledger_path;
+use futures_util::future::join_all;
+use metadata::MetadataStore as _;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use super::clients::Workload;
+use super::cluster::{Cluster, NAMESPACE, Region, TENANT};
+use super::in_time;
+use super::node::Node;
+use super::protocols::{self, Protocol};
+
+/// Brokers repeat an interrupted deletion every five minutes.
+const CLEAN_UP_TIME: Duration = Duration::from_secs(330);
+const COLLECTION_TIME: Duration = Duration::from_secs(30);
+
+pub(super) async fn delete_and_check(cluster: &Cluster, workloads: &[Workload]) -> Result<(), String> {
+    let orphans = in_time("listing orphans", join_all(cluster.regions().map(orphaned_ledgers))).await?;
+    in_time("deleting the tenant", cluster.delete_tenant()).await?;
+    for (region, orphans) in cluster.regions().zip(orphans) {
+        eventually(CLEAN_UP_TIME, async || check_stores(region, &orphans).await).await?;
+        check_bookies(region).await?;
+    }
+    in_time("creating the tenant again", cluster.create_namespace()).await?;
+    for workload in workloads {
+        let topic = workload.topic();
+        let ask = async |broker| match workload {
+            Workload::Other(Protocol::Mqtt) => {
+                Ok(protocols::retained_message(broker, &topic).await?.map(|_| "retained message"))
+            }
+            Workload::Other(Protocol::Kafka) => {
+                Ok(protocols::committed_offset(broker, &topic).await?.map(|_| "committed offset"))
+            }
+            _ => Ok(None),
+        };
+        if let Some(state) = in_time("using the new tenant", protocols::persist(&cluster.home, ask)).await?? {
+            return Err(format!("a {state} has outlived its tenant"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the nodes of the ledgers that a crash has left between their creation and their use.
+///
+/// This is a known fault: `hulse verify` reports them, but nothing removes them.
+async fn orphaned_ledgers(region: &Region) -> Vec<String> {
+    loop {
+        if let Some((200, body)) = region.admin("GET", &format!("namespaces/{NAMESPACE}/orphans"), &Value::Null).await {
+            let path = |orphan: &Value| ledger_path(LedgerId(orphan["ledgerId"].as_i64().unwrap()));
+            return serde_json::from_slice::<Value>(&body).unwrap()["ledgers"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(path)
+                .collect();
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Looks for objects, and for nodes that name the tenant. The metadata of a ledger names its topic.
+async fn check_stores(region: &Region, orphans: &[String]) -> Result<(), String> {
+    let (mut left, mut paths) = (region.objects.names().await, vec![String::new()]);
+    while let Some(path) = paths.pop() {
+        let own = if path.is_empty() { "/" } else { &path };
+        paths.extend(region.store.children(own).await.unwrap().iter().map(|child| format!("{path}/{child}")));
+        let value = region.store.get(own).await.unwrap().map(|node| node.value).unwrap_or_default();
+        let text = String::from_utf8_lossy(&value).replace(|letter: char| !letter.is_ascii_graphic(), "");
+        // A load report lists bundles until the next one is written, which may take a quarter of an hour.
+        let is_excused = orphans.contains(&path) || path.starts_with("/loadbalance/brokers/");
+        if !is_excused && (path.contains(TENANT) || text.contains(TENANT)) {
+            left.push(format!("{path} = {text}"));
+        }
+    }
+    if left.is_empty() { Ok(()) } else { Err(format!("these have outlived their tenant: {}", left.join(", "))) }
+}
+
+/// The brokers' own topics go on deleting ledgers, so only those that are deleted by now must disappear.
+async fn check_bookies(region: &Region) -> Result<(), String> {
+    let mut deleted = Vec::new();
+    for ledger in region.bookies.iter().flat_map(ledgers_on) {
+        if !region.store.exists(&ledger_path(ledger)).await.unwrap() {
+            deleted.push(ledger);
+        }
+    }
+    let check = |node: &Node| match ledgers_on(node).into_iter().find(|ledger| deleted.contains(ledger)) {
+        Some(ledger) => Err(format!("{} keeps the deleted ledger {ledger}", node.host)),
+        None => Ok(()),
+    };
+    eventually(COLLECTION_TIME, async || region.bookies.iter().try_for_each(check)).await
+}
+
+fn ledgers_on(bookie: &Node) -> Vec<LedgerId> {
+    let config = BookieConfig { prefill: false, ..BookieConfig::default() };
+    let (log, _) = BookieStateMachine::open(config, Arc::new(bookie.machine().disk.after_kill(0))).unwrap();
+    log.reader().ledgers()
+}
+
+async fn eventually(time: Duration, check: impl AsyncFn() -> Result<(), String>) -> Result<(), String> {
+    let deadline = Instant::now() + time;
+    loop {
+        match check().await {
+            Err(_) if Instant::now() < deadline => sleep(Duration::from_secs(10)).await,
+            result => return result,
+        }
+    }
+}
