@@ -116,13 +116,12 @@ fn clients_lose_nothing_whatever_fails() {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    // This seed uses all five protocols.
-    assert_eq!(play(2, None), play(2, None));
+    // This seed draws all five protocols, offloading and replication.
+    assert_eq!(play(5, None), play(5, None));
 }
 
 #[test]
 fn injected_bugs_are_found() {
-    let seed = std::env::var("S").unwrap().parse().unwrap();
     for (bug, symptom) in [
         (InjectedBug::NoGarbageCollection, "keeps the deleted ledger"),
         (InjectedBug::NoFsync, "reading"),
@@ -131,7 +130,8 @@ fn injected_bugs_are_found() {
         (InjectedBug::InCode("retained message outlives its tenant"), "a retained message has outlived"),
         (InjectedBug::InCode("coordinator panics"), "an injected bug"),
     ] {
-        let outcome = format!("{:?}", play(seed, Some(bug)));
-        println!("{} {bug:?}: {outcome}", outcome.contains(symptom));
+        // These seeds draw Kafka, MQTT and replication.
+        let mut outcomes = [27, 20, 25, 12, 26].into_iter().map(|seed| format!("{:?}", play(seed, Some(bug))));
+        assert!(outcomes.any(|outcome| dbg!(outcome).contains(symptom)), "{bug:?} was not found");
     }
 }

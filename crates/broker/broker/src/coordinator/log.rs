@@ -77,7 +77,7 @@ impl Log {
     /// Sends a reply when all records so far are durable. A reply that only reads waits too, because it may reveal them.
     pub fn reply<T: 'static>(&mut self, to: oneshot::Sender<T>, reply: T) {
         // Sending fails only if the caller has stopped waiting.
-        if self.appended == self.durable || runtime::has_injected_bug("reply before durability") {
+        if self.appended == self.durable {
             drop(to.send(reply));
         } else {
             self.held.push_back((self.appended, Box::new(move || drop(to.send(reply)))));
@@ -113,7 +113,11 @@ impl Log {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
         }
-        self.durable = self.log.durable().await?;
+        self.durable = match runtime::has_injected_bug("reply before durability") {
+            false => self.log.durable().await?,
+            true if self.durable < self.appended => self.appended,
+            true => self.log.durable().await?.max(self.durable),
+        };
         while let Some((_, send)) = self.held.pop_front_if(|(batch, _)| *batch <= self.durable) {
             send();
         }

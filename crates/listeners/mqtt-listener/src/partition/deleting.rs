@@ -61,9 +61,7 @@ impl Partition {
         deletions.refresh().await?;
         for deletion in Vec::from_iter(deletions.pending().cloned()) {
             let scope = |domain| Scope { domain, namespace: deletion.namespace.clone() };
-            if shared.partitions.of_scope(&scope(Domain::Persistent)).topic != *self.tenure.log()
-                || runtime::has_injected_bug("retained message outlives its tenant")
-            {
+            if shared.partitions.of_scope(&scope(Domain::Persistent)).topic != *self.tenure.log() {
                 continue;
             }
             for scope in [Domain::Persistent, Domain::NonPersistent].map(scope) {
@@ -76,6 +74,9 @@ impl Partition {
                     }
                     None => retained.expired(&scope, u64::MAX),
                 };
+                if runtime::has_injected_bug("retained message outlives its tenant") {
+                    break;
+                }
                 self.remove_retained(&mut retained, &scope, &paths);
             }
             self.confirm(shared, &mut deletions, &deletion).await?;
