@@ -178,6 +178,17 @@ def test_rows_that_pass_a_deferrable_key_on_are_all_copied(bench, db):
 
 
 @on(Postgres)
+def test_a_row_of_an_inheriting_table_does_not_take_a_deferrable_key(bench, db):
+    db.sql("CREATE TABLE t (id int PRIMARY KEY DEFERRABLE, a text)", "ALTER TABLE t REPLICA IDENTITY FULL")
+    db.sql("CREATE TABLE items (id int PRIMARY KEY, a text)", "INSERT INTO t VALUES (1, 'parent')")
+    copy_of_t(bench, db)
+    db.sql("CREATE TABLE child () INHERITS (t)", "INSERT INTO child VALUES (1, 'child')")
+    db.sql("DELETE FROM ONLY t", "INSERT INTO t VALUES (2, 'mark')")
+    bench.instances[0].until(lambda: db.sql("SELECT * FROM items WHERE id = 2"), "the later row")
+    assert db.sql("SELECT * FROM items") == [(2, "mark")]
+
+
+@on(Postgres)
 def test_an_identity_column_is_copied_and_a_change_to_it_is_a_dead_letter(bench, db):
     for name in ("t", "items"):
         db.sql(f"CREATE TABLE {name} (id text PRIMARY KEY, n bigint GENERATED ALWAYS AS IDENTITY, a int)")

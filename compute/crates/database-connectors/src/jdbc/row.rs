@@ -33,7 +33,7 @@ pub(super) struct Column {
     pub falls_back_to_default: bool,
     /// The sink can change the type without losing anything else of the definition.
     pub can_widen: bool,
-    /// It is `GENERATED ALWAYS AS IDENTITY`, so a new row takes a value, but no update changes it.
+    /// Whether the column is `GENERATED ALWAYS AS IDENTITY`, so that a new row takes a value, but no update changes it.
     pub is_fixed: bool,
 }
 

@@ -81,18 +81,22 @@ impl PostgresSource {
         }
         let query = format!(
             "SELECT puballtables AND to_jsonb(p)->>'pubviaroot' IS DISTINCT FROM 'true',
-                    has_table_privilege({}::oid, 'SELECT')
-             FROM pg_publication p WHERE pubname = {}",
+                    has_table_privilege({0}::oid, 'SELECT') AND NOT row_security_active({0}::oid)
+                        AND has_schema_privilege({1}, 'USAGE')
+             FROM pg_publication p WHERE pubname = {2}",
             escape_literal(id),
+            escape_literal(schema),
             escape_literal(&self.publication)
         );
         let Some([keeps_name, is_readable]) = connection.texts(&query).await?.pop() else { return Ok(false) };
-        // Then its rows went to the same topic before.
+        // A table that was captured under its own name has already published its rows.
         if keeps_name == "t" && self.settings.captures(schema, name) {
             return Ok(false);
         }
         let (table, transaction) = (quote(schema, name), escape_literal(transaction));
-        let older = format!("SELECT FROM {table} WHERE age(xmin) >= age({transaction}::xid) LIMIT 1");
+        // The stream waits for this query, so it reads only a sample. Older rows are usually stored first.
+        let sample = format!("SELECT xmin AS writer FROM {table} LIMIT 10000");
+        let older = format!("SELECT FROM ({sample}) s WHERE age(writer) >= age({transaction}::xid) LIMIT 1");
         Ok(is_readable != "t" || !connection.texts::<0>(&older).await?.is_empty())
     }
 }

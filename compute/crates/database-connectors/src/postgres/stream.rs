@@ -242,9 +242,13 @@ impl Stream<'_> {
                 if let Some(row) = holder {
                     let fields =
                         connection::fields(&row)?.into_iter().map(|field| field.map_or(Field::Null, Field::Text));
-                    self.publisher
-                        .publish(&described.table, Change::Create(&described.values(fields)?), origin(at))
-                        .await?;
+                    // The type of a column may have changed since this transaction.
+                    match described.values(fields).map_err(Error::from) {
+                        Ok(row) => self.publisher.publish(&described.table, Change::Create(&row), origin(at)).await?,
+                        Err(error) => {
+                            self.output.warn(&format!("cannot read the row that has taken a deferrable key: {error}"));
+                        }
+                    }
                 }
             }
             Message::Truncate { at, relations } => {
@@ -296,6 +300,9 @@ async fn key_holder(
     let row_filter = connection.texts(&query).await?.pop().filter(|[filter]| !filter.is_empty());
     let mut conditions = key_conditions(relation, former, |column| described.deferrable_key.contains(&column))?;
     conditions.extend(row_filter.map(|[filter]| format!("({filter})")));
+    // A table that inherits from this one has keys of its own.
+    let partitions = "SELECT oid FROM pg_class WHERE relispartition";
+    conditions.push(format!("(tableoid = {} OR tableoid IN ({partitions}))", relation.id));
     let selected: Vec<String> = relation.columns.iter().map(|column| escape_identifier(&column.name)).collect();
     present_row(connection, relation, &selected, &conditions, origin).await
 }
