@@ -1,4 +1,4 @@
-//! A file whose contents pass from one life of an instance to the next, however the process ends.
+//! A file whose contents pass from one process of an instance to the next, however the process ends.
 //!
 //! The Python runner notes there which input it is processing. The worker does not interpret the contents.
 
@@ -11,7 +11,7 @@ use function_model::proto::{FunctionDetails, Runtime};
 
 const BYTES: usize = 256 << 10;
 
-/// It stays open, because the instance can replace the file, and its keeper removes it.
+/// The open file. It is kept open, because the instance can replace the file, and its keeper removes it.
 pub(crate) struct Memo(File);
 
 impl Memo {
@@ -19,7 +19,7 @@ impl Memo {
         details.runtime() == Runtime::Python && details.retry_details.is_some()
     }
 
-    /// It must be called before the instance starts. Zeros follow `contents`.
+    /// Creates the file, which must happen before the instance starts. Zeros follow `contents`.
     pub(crate) fn create(path: &Path, contents: &[u8]) -> io::Result<Memo> {
         let file = File::create_new(path)?;
         // The instance may have a user of its own. The mode of its directory keeps others out.

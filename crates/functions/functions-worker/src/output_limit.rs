@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use function_model::proto::{FunctionDetails, Runtime};
-use http_client::Method;
+use http_client::{Method, StatusCode};
 use tokio::time::sleep;
 
 use crate::Worker;
@@ -23,7 +23,9 @@ impl Worker {
         for policy in ["/maxMessageSize", "/maxMessageSize?isGlobal=true"] {
             let answer = match self.admin(Method::GET, &topic_path(&topic(output)?, policy), Body::default()).await {
                 // The topic does not exist yet, or topic policies are switched off.
-                Err(refusal) if refusal.status.is_client_error() => break,
+                Err(refusal) if refusal.status.is_client_error() && refusal.status != StatusCode::TOO_MANY_REQUESTS => {
+                    break;
+                }
                 answer => answer?,
             };
             if let Ok(bytes) = serde_json::from_slice::<u64>(&answer) {

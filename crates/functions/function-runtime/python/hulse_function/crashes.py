@@ -37,6 +37,6 @@ class Crashes:
         self._slots[0] = 0
 
     def stop_counting(self) -> None:
-        """Any thread calls it before it ends the process for a reason other than the function."""
+        """Stops counting crashes. Call it before the process ends for a reason other than the function."""
         self._is_counting = False
         self.end_call()

@@ -166,7 +166,7 @@ class SizeLimit:
     The client answers a broker's refusal by reconnecting, and sends that message and all later ones again for ever.
     """
 
-    # More than the metadata of a batch, of each of its messages, and of each property.
+    # Upper bounds for the metadata of a batch, of each of its messages, and of each property.
     BATCH_BYTES, MESSAGE_BYTES, PROPERTY_BYTES = 1024, 256, 16
     TRIAL_SECONDS = 5
 
@@ -188,10 +188,16 @@ class SizeLimit:
         return size <= self._capacity
 
     def try_to_send(self, topic: str, name: str | None, options: dict[str, Any], output: Any) -> bool:
-        """Only the broker can tell whether `output` fits once it is compressed, so it is sent on a connection of its
-        own. Returns whether it was stored in time."""
+        """Sends `output` on a connection of its own, and returns whether it was stored in time.
+
+        Only the broker can tell whether it fits once it is compressed.
+        """
         self._client = self._client or self._connect()
-        producer = self._client.create_producer(topic, name, **{**options, "batching_enabled": False})
+        try:
+            producer = self._client.create_producer(topic, name, **{**options, "batching_enabled": False})
+        except pulsar.PulsarException as error:
+            logging.warning("cannot open a producer for a large result on %s: %s", topic, error)
+            return False
         results: queue.SimpleQueue[Any] = queue.SimpleQueue()
         producer._producer.send_async(output, lambda result, _: results.put(result))
         # The client's own timeout never expires, because each reconnection starts it again.
