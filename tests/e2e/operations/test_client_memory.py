@@ -295,6 +295,20 @@ def test_unreleased_messages_of_qos_2_stop_at_the_share(configured):
         assert publish(wire, [800]) == [0]
 
 
+def test_a_burst_of_qos_2_is_charged_to_its_tenant_until_it_is_released(configured):
+    server, mids = start(configured), range(1, 901)
+    with device(server) as wire:
+        wire.connect("burst")
+        wire.send(b"".join(publish_packet("t", b"", 2, mid) for mid in mids))
+        for _ in mids:
+            wire.expect(PUBREC)
+        held_mb = charged_mb(server)
+        for mid in mids:
+            wire.acknowledge(PUBREL, mid)
+            wire.expect(PUBCOMP)
+        assert held_mb - charged_mb(server) >= 512 * 128 / (1 << 20)
+
+
 def test_paused_websocket_consumers_need_none_of_the_shared_memory(configured):
     server = start(configured)
     path = "/ws/v2/consumer/persistent/public/default/t/{}?receiverQueueSize=40"

@@ -452,7 +452,10 @@ impl Connection {
             Packet::PubAck(Ack { id, .. }) => self.on_confirmation(session, Event::PubAck { id }),
             Packet::PubRec(Ack { id, reason, .. }) => self.on_confirmation(session, Event::PubRec { id, reason }),
             Packet::PubComp(Ack { id, .. }) => self.on_confirmation(session, Event::PubComp { id }),
-            Packet::PubRel(Ack { id, .. }) => self.apply(session, Event::PubRel { id }),
+            Packet::PubRel(Ack { id, .. }) => {
+                self.apply(session, Event::PubRel { id });
+                session.release_flights();
+            }
             Packet::Subscribe { id, properties, filters } => self.on_subscribe(session, id, &properties, filters)?,
             Packet::Unsubscribe { id, filters, .. } => self.on_unsubscribe(session, id, filters),
             Packet::PingReq => self.send(&Packet::PingResp),

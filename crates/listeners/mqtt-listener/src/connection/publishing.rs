@@ -338,14 +338,15 @@ impl Connection {
         has_news
     }
 
-    /// The flight of a QoS 2 message may outlive the connection, so its session needs a tenant.
+    /// The flight of a QoS 2 message may outlive the connection, so its session needs a tenant. So does one that is charged.
     #[inline]
     fn check_share(&self, session: &mut Session, publish: &Publish) -> Result<(), Failure> {
         if publish.qos != QoS::ExactlyOnce {
             return Ok(());
         }
         let tenant = || self.publishing.routes[&publish.topic].destination.scope.namespace.tenant();
-        let has_place = !session.is_persistent() || session.tenant().is_some() || session.join(tenant());
+        let needs_tenant = session.is_persistent() || session.exceeds_flights(publish.id);
+        let has_place = !needs_tenant || session.tenant().is_some() || session.join(tenant());
         if has_place && session.charge_flight(publish.id) {
             return Ok(());
         }

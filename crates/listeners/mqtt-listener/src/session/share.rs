@@ -65,13 +65,26 @@ impl Session {
     /// Returns whether the client may have an unreleased QoS 2 message with this identifier. One that it repeats fits.
     #[inline]
     pub(crate) fn charge_flight(&mut self, id: u16) -> bool {
-        if self.flights.unreleased_besides(id) >= self.share.flights {
+        if self.exceeds_flights(id) {
             if self.share.bytes.try_grow(FLIGHT_STEP * FLIGHT_BYTES).is_err() {
                 return false;
             }
             self.share.flights += FLIGHT_STEP;
         }
         true
+    }
+
+    /// Returns whether a QoS 2 message with this identifier needs a further charge.
+    pub(crate) fn exceeds_flights(&self, id: u16) -> bool {
+        self.flights.unreleased_besides(id) >= self.share.flights
+    }
+
+    /// Releases one step of the charge for QoS 2 messages if two steps are unused.
+    pub(crate) fn release_flights(&mut self) {
+        if self.flights.unreleased_besides(0) + 2 * FLIGHT_STEP <= self.share.flights {
+            self.share.bytes.shrink(FLIGHT_STEP * FLIGHT_BYTES);
+            self.share.flights -= FLIGHT_STEP;
+        }
     }
 
     /// Gives the session this tenant unless it has one. Returns false if the tenant has no room for it.
@@ -106,7 +119,7 @@ impl Session {
 
     /// Charges what the session has now. While the client is connected, its connection accounts for the rest.
     pub(super) fn recharge(&mut self) {
-        let flights = self.flights.removals().count();
+        let flights = self.flights.removals().count().max(self.flights.unreleased_besides(0));
         let mut bytes = self.filters().map(bytes_of).sum::<usize>() + FLIGHT_BYTES * flights;
         if let Some(header) = &self.header {
             let is_away = header.disconnected_ms.is_some();
