@@ -132,6 +132,10 @@ fn injected_bugs_are_found() {
     ] {
         // These seeds draw Kafka, MQTT and replication.
         let mut outcomes = [27, 20, 25, 12, 26].into_iter().map(|seed| format!("{:?}", play(seed, Some(bug))));
-        assert!(outcomes.any(|outcome| dbg!(outcome).contains(symptom)), "{bug:?} was not found");
+        let has_symptom = |outcome: String| {
+            println!("{bug:?}: {outcome}");
+            outcome.contains(symptom)
+        };
+        assert!(outcomes.any(has_symptom), "{bug:?} was not found");
     }
 }

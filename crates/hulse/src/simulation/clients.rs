@@ -57,17 +57,17 @@ pub(super) struct Stream<'a> {
     workload: Workload,
     cluster: &'a Cluster,
     name: String,
-    /// One for each region.
+    /// The Pulsar client of each region.
     clients: Vec<Client>,
     /// The consumers that start before the first message.
-    followers: Cell<Vec<Follower<'a>>>,
+    consumers: Cell<Vec<CheckedConsumer<'a>>>,
     /// What the publisher knows of each message, by its number.
     fates: RefCell<Vec<Fate>>,
     is_published: Cell<bool>,
 }
 
 /// A consumer, with its name in violations.
-struct Follower<'a> {
+struct CheckedConsumer<'a> {
     name: String,
     source: Source<'a>,
     rules: Rules,
@@ -87,17 +87,17 @@ impl<'a> Stream<'a> {
             cluster,
             name: workload.topic(),
             clients: cluster.regions().map(client).collect(),
-            followers: Cell::default(),
+            consumers: Cell::default(),
             fates: RefCell::default(),
             is_published: Cell::new(false),
         };
         if workload == Workload::Pulsar {
             stream.subscribe(0, "compacted").await.close().await;
         }
-        let mut followers = Vec::new();
+        let mut consumers = Vec::new();
         for (index, region) in cluster.regions().enumerate() {
             stream.subscribe(index, "audit").await.close().await;
-            followers.push(stream.subscribe(index, "live").await);
+            consumers.push(stream.subscribe(index, "live").await);
             // Only MQTT's client can tell a copy from a message of another protocol.
             if let Workload::Other(protocol) = workload
                 && (index == 0 || protocol == Protocol::Mqtt)
@@ -105,19 +105,18 @@ impl<'a> Stream<'a> {
                 // A queue gives the next message to a new consumer while the old one still holds its own.
                 let rules = Rules { is_ordered: protocol != Protocol::Amqp, may_repeat: true };
                 let (name, client) = (format!("its protocol in region {index}"), protocol.client(&stream.name));
-                let mut follower = Follower { name, source: Source::Other(region, client), rules };
-                follower.receive().await?;
-                followers.push(follower);
+                let mut checked = CheckedConsumer { name, source: Source::Other(region, client), rules };
+                checked.receive().await?;
+                consumers.push(checked);
             }
         }
-        stream.followers.set(followers);
+        stream.consumers.set(consumers);
         Ok(stream)
     }
 
     /// Publishes until a message is confirmed that was sent after the faults, and consumes meanwhile.
     pub(super) async fn run(&self, is_calm: &Cell<bool>) -> Result<(), String> {
-        let reading =
-            try_join_all(self.followers.take().into_iter().map(|follower| self.consume(follower, &self.fates)));
+        let reading = try_join_all(self.consumers.take().into_iter().map(|checked| self.consume(checked, &self.fates)));
         let too_late = async {
             while !is_calm.get() {
                 sleep(POLL_TIME).await;
@@ -141,18 +140,21 @@ impl<'a> Stream<'a> {
             _ => self.cluster.deduplicates,
         };
         for index in 0..self.clients.len() {
-            let mut follower = in_time("subscribing again", self.subscribe(index, "audit")).await?;
-            follower.rules.may_repeat = !is_stored_once || (index > 0 && !self.cluster.deduplicates);
-            self.consume(follower, &self.fates).await?;
+            let mut checked = in_time("subscribing again", self.subscribe(index, "audit")).await?;
+            checked.rules.may_repeat = !is_stored_once || (index > 0 && !self.cluster.deduplicates);
+            self.consume(checked, &self.fates).await?;
         }
         if self.workload == Workload::Pulsar {
-            let follower = in_time("subscribing again", self.subscribe(0, "compacted")).await?;
+            let checked = in_time("subscribing again", self.subscribe(0, "compacted")).await?;
             let latest = checker::latest_of_each_key(&self.fates.borrow(), KEYS);
-            self.consume(Follower { rules: Rules { is_ordered: false, may_repeat: true }, ..follower }, &latest.into())
-                .await?;
+            self.consume(
+                CheckedConsumer { rules: Rules { is_ordered: false, may_repeat: true }, ..checked },
+                &latest.into(),
+            )
+            .await?;
         }
         if self.workload == Workload::Other(Protocol::Mqtt) {
-            let asking = protocols::persist(&self.cluster.home, async |broker| {
+            let asking = protocols::retry(&self.cluster.home, async |broker| {
                 protocols::retained_message(broker, &self.name).await
             });
             let (retained, last) = (in_time("subscribing again", asking).await??, self.fates.borrow().len() - 1);
@@ -168,7 +170,7 @@ impl<'a> Stream<'a> {
         format!("persistent://{NAMESPACE}/{}", self.name)
     }
 
-    async fn subscribe(&self, region: usize, subscription: &str) -> Follower<'a> {
+    async fn subscribe(&self, region: usize, subscription: &str) -> CheckedConsumer<'a> {
         let is_shared = self.workload == Workload::Delays;
         let options = || ConsumerOptions {
             subscription_type: if is_shared { SubscriptionType::Shared } else { SubscriptionType::Exclusive },
@@ -177,17 +179,21 @@ impl<'a> Stream<'a> {
             ..ConsumerOptions::default()
         };
         let topics = [self.topic()];
-        let consumer = persist(|| self.clients[region].subscribe(&topics, subscription, options())).await;
+        let consumer = retry(|| self.clients[region].subscribe(&topics, subscription, options())).await;
         let rules = Rules { is_ordered: !is_shared, may_repeat: true };
-        Follower { name: format!("`{subscription}` in region {region}"), source: Source::Pulsar(consumer), rules }
+        CheckedConsumer {
+            name: format!("`{subscription}` in region {region}"),
+            source: Source::Pulsar(consumer),
+            rules,
+        }
     }
 
-    async fn consume(&self, mut follower: Follower<'_>, fates: &RefCell<Vec<Fate>>) -> Result<(), String> {
-        let name = format!("reading {} on {}", self.name, follower.name);
+    async fn consume(&self, mut checked: CheckedConsumer<'_>, fates: &RefCell<Vec<Fate>>) -> Result<(), String> {
+        let name = format!("reading {} on {}", self.name, checked.name);
         let failed = |why: String| format!("{name}: {why}");
         let (mut seen, mut last_news) = (Vec::new(), Instant::now());
         while last_news.elapsed() < PATIENCE / 2 {
-            let received = follower.receive().await.map_err(failed)?;
+            let received = checked.receive().await.map_err(failed)?;
             for payload in &received {
                 seen.push(checker::number_of(&self.name, payload).map_err(failed)?);
             }
@@ -197,8 +203,8 @@ impl<'a> Stream<'a> {
                 break;
             }
         }
-        let rules = follower.rules;
-        follower.close().await;
+        let rules = checked.rules;
+        checked.close().await;
         tracing::debug!(name, ?seen, "simulated consumer");
         checker::check(&fates.borrow(), &seen, rules).map_err(failed)
     }
@@ -211,7 +217,7 @@ impl<'a> Stream<'a> {
                 let mut client = protocol.client(&self.name);
                 let send = async |numbers| {
                     for payload in payloads(numbers) {
-                        protocols::persist(home, async |broker| client.publish(broker, &payload).await).await?;
+                        protocols::retry(home, async |broker| client.publish(broker, &payload).await).await?;
                     }
                     Ok(Fate::Confirmed)
                 };
@@ -225,7 +231,7 @@ impl<'a> Stream<'a> {
             Workload::Pulsar | Workload::Transactions | Workload::Delays => {
                 let (topic, options) =
                     (self.topic(), || ProducerOptions { send_timeout: None, ..ProducerOptions::default() });
-                let producer = persist(|| self.clients[0].producer(&topic, options())).await;
+                let producer = retry(|| self.clients[0].producer(&topic, options())).await;
                 self.publish_with(is_calm, async |numbers| Ok(self.send(&producer, numbers).await)).await?;
                 producer.close().await;
                 Ok(())
@@ -282,12 +288,12 @@ impl<'a> Stream<'a> {
     }
 }
 
-impl Follower<'_> {
+impl CheckedConsumer<'_> {
     /// Returns the next messages, or none if none comes for a while.
     async fn receive(&mut self) -> Result<Vec<Bytes>, String> {
         match &mut self.source {
             Source::Other(region, client) => {
-                protocols::persist(region, async |broker| client.receive(broker).await).await
+                protocols::retry(region, async |broker| client.receive(broker).await).await
             }
             Source::Pulsar(consumer) => {
                 let Ok(message) = timeout(POLL_TIME, consumer.receive()).await else { return Ok(Vec::new()) };
@@ -311,7 +317,7 @@ fn commits() -> bool {
     random::value::<u8>() >= 80
 }
 
-async fn persist<T, E: std::fmt::Debug, F: Future<Output = Result<T, E>>>(attempt: impl Fn() -> F) -> T {
+async fn retry<T, E: std::fmt::Debug, F: Future<Output = Result<T, E>>>(attempt: impl Fn() -> F) -> T {
     loop {
         match attempt().await {
             Ok(opened) => return opened,

@@ -1,4 +1,4 @@
-//! What goes wrong. At first, at most one broker, one bookie and one machine of the other region have a fault at a time,
+//! Injects the faults. At first, at most one broker, one bookie and one machine of the other region have a fault at a time,
 //! while bundles change and the object store comes and goes. Then the metadata store may fail, and last all machines do.
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
-//! The least that clients of Kafka, MQTT, AMQP and RocketMQ must say to publish and to consume. The libraries of these
-//! protocols open real sockets, so they cannot be simulated.
+//! Minimal clients of Kafka, MQTT, AMQP and RocketMQ. The libraries of these protocols open real sockets, so they cannot
+//! be simulated.
 
 mod amqp;
 mod kafka;
@@ -62,7 +62,7 @@ impl Protocol {
 }
 
 /// Repeats `call` with any broker until it succeeds or finds a violation.
-pub(super) async fn persist<T>(region: &Region, mut call: impl AsyncFnMut(IpAddr) -> Attempt<T>) -> Result<T, String> {
+pub(super) async fn retry<T>(region: &Region, mut call: impl AsyncFnMut(IpAddr) -> Attempt<T>) -> Result<T, String> {
     loop {
         match attempt(call(region.any_broker())).await {
             Ok(result) => return Ok(result),

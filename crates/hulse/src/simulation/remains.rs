@@ -40,7 +40,7 @@ pub(super) async fn delete_and_check(cluster: &Cluster, workloads: &[Workload]) 
             }
             _ => Ok(None),
         };
-        if let Some(state) = in_time("using the new tenant", protocols::persist(&cluster.home, ask)).await?? {
+        if let Some(state) = in_time("using the new tenant", protocols::retry(&cluster.home, ask)).await?? {
             return Err(format!("a {state} has outlived its tenant"));
         }
     }

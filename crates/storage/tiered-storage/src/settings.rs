@@ -26,7 +26,7 @@ pub struct Config {
     pub bytes_per_second: Option<u64>,
     /// The memory for uploads, read-ahead and the cache.
     pub memory_bytes: usize,
-    /// Gets the requests for every store, in a simulation.
+    /// The object store that replaces all others in a simulation.
     pub simulated: Option<Arc<dyn ObjectStore>>,
 }
 
