@@ -97,7 +97,7 @@ async fn in_time<T>(step: &str, work: impl Future<Output = T>) -> Result<T, Stri
 #[test]
 fn clients_lose_nothing_whatever_fails() {
     let chosen = std::env::var("SIM_SEEDS").ok();
-    let (first, end) = chosen.as_deref().unwrap_or("0..6").split_once("..").unwrap();
+    let (first, end) = chosen.as_deref().unwrap_or("0..12").split_once("..").unwrap();
     let (mut happened, mut failed) = (BTreeSet::new(), Vec::new());
     for seed in first.parse().unwrap()..end.parse().unwrap() {
         let outcome = play(seed, None);
