@@ -15,7 +15,6 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::InjectedBug;
 use super::node::{self, Node, SimulatedMachine};
 use super::objects::Objects;
 use crate::process::ShutdownSignal;
@@ -71,15 +70,15 @@ pub(super) struct Region {
 }
 
 impl Cluster {
-    pub(super) async fn start(random: &mut SmallRng, bug: Option<InjectedBug>) -> Result<Cluster, String> {
+    pub(super) async fn start(random: &mut SmallRng) -> Result<Cluster, String> {
         let choices = BROKER_CHOICES.map(|row| *row.choose(random).unwrap());
         let (quorums, replicates, offloads) =
             (QUORUM_CHOICES.choose(random).unwrap(), random.random(), random.random());
         tracing::info!(?choices, quorums, replicates, offloads, "simulation settings");
         let keys = choices.join(" ");
-        let home = Region::start("home", 0, (3, 4), &format!("{keys} {quorums}"), bug).await;
+        let home = Region::start("home", 0, (3, 4), &format!("{keys} {quorums}")).await;
         let remote = match replicates {
-            true => Some(Region::start("remote", 1, (1, 1), &format!("{keys} {ONE_BOOKIE}"), bug).await),
+            true => Some(Region::start("remote", 1, (1, 1), &format!("{keys} {ONE_BOOKIE}")).await),
             false => None,
         };
         let cluster = Cluster { home, remote, deduplicates: choices.contains(&DEDUPLICATION), offloads };
@@ -133,13 +132,7 @@ impl Cluster {
 
 impl Region {
     /// The brokers have the addresses `127.NETWORK.1.*`, and the bookies `127.NETWORK.2.*`.
-    async fn start(
-        name: &'static str,
-        network: u8,
-        (brokers, bookies): (u8, u8),
-        keys: &str,
-        bug: Option<InjectedBug>,
-    ) -> Region {
+    async fn start(name: &'static str, network: u8, (brokers, bookies): (u8, u8), keys: &str) -> Region {
         let (store, objects) = (MemoryStore::with_clock(Arc::new(clock::unix_ms)), Objects::default());
         let machine = |disk| SimulatedMachine::new(&store, objects.clone(), disk);
         let initialize = format!(
@@ -152,15 +145,15 @@ impl Region {
         let cookies = tempfile::tempdir().unwrap();
         let node = |command: &str, host: [u8; 4], keys: &str| {
             let (host, disk) = (IpAddr::from(host), SimDisk::new(random::value()));
-            if bug == Some(InjectedBug::NoFsync) {
-                bookie::SYNC_POINTS.iter().for_each(|point| disk.skip_sync(*point));
+            if runtime::has_injected_bug("no fsync") {
+                disk.skip_sync(bookie::SYNC_COMMIT);
             }
             let folder = cookies.path().join(host.to_string()).display().to_string();
             let set = |key| format!("--set={key}").replace("HOST", &host.to_string()).replace("FOLDER", &folder);
             let sets = keys.split_whitespace().chain(["advertisedAddress=HOST"]).map(set);
             Node::start(host, ["hulse", command].map(str::to_owned).into_iter().chain(sets).collect(), machine(disk))
         };
-        let collection_ms = if bug == Some(InjectedBug::NoGarbageCollection) { 0 } else { 7000 };
+        let collection_ms = if runtime::has_injected_bug("no garbage collection") { 0 } else { 7000 };
         let bookie_keys = format!("{BOOKIE_KEYS} gcWaitTime={collection_ms}");
         let bookies = (1..=bookies).map(|number| node("bookie", [127, network, 2, number], &bookie_keys)).collect();
         sleep(Duration::from_secs(1)).await;
