@@ -47,39 +47,52 @@ pub(super) async fn delete_and_check(cluster: &Cluster, workloads: &[Workload]) 
     Ok(())
 }
 
-/// Returns the nodes of the ledgers that a crash has left between their creation and their use.
+/// Returns the nodes of the ledgers that a crash or a lost session has left between their creation and their use.
 ///
-/// This is a known fault: `hulse verify` reports them, but nothing removes them.
+/// This is a known fault: nothing removes them, and `hulse verify` reports only those of topics and cursors.
 async fn orphaned_ledgers(region: &Region) -> Vec<String> {
-    loop {
-        if let Some((200, body)) = region.admin("GET", &format!("namespaces/{NAMESPACE}/orphans"), &Value::Null).await {
-            let path = |orphan: &Value| ledger_path(LedgerId(orphan["ledgerId"].as_i64().unwrap()));
-            return serde_json::from_slice::<Value>(&body).unwrap()["ledgers"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .map(path)
-                .collect();
+    let report: Value = loop {
+        match region.admin("GET", &format!("namespaces/{NAMESPACE}/orphans"), &Value::Null).await {
+            Some((200, body)) => break serde_json::from_slice(&body).unwrap(),
+            _ => sleep(Duration::from_secs(1)).await,
         }
-        sleep(Duration::from_secs(1)).await;
+    };
+    let path = |orphan: &Value| ledger_path(LedgerId(orphan["ledgerId"].as_i64().unwrap()));
+    let mut orphans = Vec::from_iter(report["ledgers"].as_array().unwrap().iter().map(path));
+    // Every schema has one version, and so one ledger.
+    let schemas = region.store.children(&format!("/schemas/{NAMESPACE}")).await.unwrap();
+    let mut of_schemas = nodes_of_tenant(region).await;
+    of_schemas.retain(|(_, text)| text.contains("pulsar/schemaId"));
+    if of_schemas.len() > schemas.len() {
+        orphans.extend(of_schemas.into_iter().map(|(path, _)| path));
     }
+    orphans
 }
 
-/// Looks for objects, and for nodes that name the tenant. The metadata of a ledger names its topic.
 async fn check_stores(region: &Region, orphans: &[String]) -> Result<(), String> {
-    let (mut left, mut paths) = (region.objects.names().await, vec![String::new()]);
+    let mut left = region.objects.names().await;
+    for (path, text) in nodes_of_tenant(region).await {
+        // A load report lists bundles until the next one is written, which may take a quarter of an hour.
+        if !orphans.contains(&path) && !path.starts_with("/loadbalance/brokers/") {
+            left.push(format!("{path} = {text}"));
+        }
+    }
+    if left.is_empty() { Ok(()) } else { Err(format!("these have outlived their tenant: {}", left.join(", "))) }
+}
+
+/// Returns the path and the text of each node that names the tenant. The metadata of a ledger names its topic.
+async fn nodes_of_tenant(region: &Region) -> Vec<(String, String)> {
+    let (mut found, mut paths) = (Vec::new(), vec![String::new()]);
     while let Some(path) = paths.pop() {
         let own = if path.is_empty() { "/" } else { &path };
         paths.extend(region.store.children(own).await.unwrap().iter().map(|child| format!("{path}/{child}")));
         let value = region.store.get(own).await.unwrap().map(|node| node.value).unwrap_or_default();
         let text = String::from_utf8_lossy(&value).replace(|letter: char| !letter.is_ascii_graphic(), "");
-        // A load report lists bundles until the next one is written, which may take a quarter of an hour.
-        let is_excused = orphans.contains(&path) || path.starts_with("/loadbalance/brokers/");
-        if !is_excused && (path.contains(TENANT) || text.contains(TENANT)) {
-            left.push(format!("{path} = {text}"));
+        if path.contains(TENANT) || text.contains(TENANT) {
+            found.push((path, text));
         }
     }
-    if left.is_empty() { Ok(()) } else { Err(format!("these have outlived their tenant: {}", left.join(", "))) }
+    found
 }
 
 /// The brokers' own topics go on deleting ledgers, so only those that are deleted by now must disappear.
