@@ -40,6 +40,7 @@ pub(super) fn serve_parent() {
     let run = move || {
         // A thread gets its keys when it first needs them.
         HAS_FIXED_KEYS.set(true);
+        #[expect(clippy::disallowed_types, reason = "tokio uses this one")]
         std::hint::black_box(std::hash::RandomState::new());
         HAS_FIXED_KEYS.set(false);
         let time: fn(&mut Writer<'_>) -> std::fmt::Result = |out| write!(out, "{:.3?}", runtime::clock::since_start());
