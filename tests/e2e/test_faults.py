@@ -510,6 +510,8 @@ def test_a_metadata_store_that_cannot_be_written_ends_the_process(serve):
     server = serve()
     for expected in ("metadata store stopped", "metadata session lost", "topic closed without storing its final state"):
         server.announce(expected)
+    # The server records the end of the log twice a second, so that write may meet the failure too.
+    server.announce("cannot record the end of the log in the metadata store")
     # A file beyond the limit that is set below is an error then, not a signal.
     server.host = Host("127.0.0.1", ("env", "--ignore-signal=XFSZ"))
     server.start()
