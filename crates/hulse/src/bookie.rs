@@ -8,6 +8,7 @@
 
 mod folders;
 mod peers;
+mod self_repair;
 mod settings;
 mod web;
 
@@ -78,6 +79,10 @@ pub(crate) struct Args {
     /// are then deleted, and their ids are not used again
     #[arg(long)]
     accept_older_store: bool,
+    /// Serve the stored entries read-only, without contacting the metadata store, so that `hulse metadata restore` can
+    /// see them
+    #[arg(long, conflicts_with = "accept_older_store")]
+    without_metadata: bool,
     #[command(flatten)]
     log: Log,
 }
@@ -113,6 +118,9 @@ pub(crate) fn configure(
     let tracing = TracingKeys::parse(&values)?;
     Ok(async move |shutdown| {
         log_ignored_keys(&values);
+        if args.without_metadata {
+            return serve_without_metadata(args, &keys, machine, shutdown).await;
+        }
         serve(args, &keys, &tracing, machine, shutdown).await
     })
 }
@@ -244,10 +252,12 @@ async fn serve(
         let recovery = metrics_stats.iter().flat_map(|stats| recovery_daemon::families(stats));
         recovery.chain(web::families(tracer::samples())).chain(web::process_metrics()).collect()
     };
+    let peers = Arc::new(peers::RemotePeers { store: Arc::clone(&store), root: cluster.root.clone(), remote });
+    let self_repair = self_repair::start(&storage, identity.id.clone(), peers.clone());
     let pages = BookieHttpContext {
         bookie: identity.id.clone(),
         removal: Arc::new(decommissioner),
-        peers: Arc::new(peers::RemotePeers { store: Arc::clone(&store), root: cluster.root.clone(), remote }),
+        peers,
         store,
         root: cluster.root,
         storage: Arc::clone(&storage),
@@ -287,6 +297,7 @@ async fn serve(
     };
     lifecycle.is_stopping.store(true, Ordering::Relaxed);
     // Stop auto-recovery first: a process that is shutting down must not copy entries.
+    self_repair.abort();
     if let Some(recovery) = recovery {
         recovery.stop().await;
     }
@@ -302,6 +313,35 @@ async fn serve(
     export.stop().await;
     info!("server stopped");
     failure.map_or(Ok(()), Err)
+}
+
+/// Runs only the storage and the port, so nothing is registered or collected.
+async fn serve_without_metadata(
+    args: &Args,
+    keys: &Keys,
+    machine: &dyn Machine,
+    shutdown: ShutdownSignal,
+) -> Result<(), AnyError> {
+    let reserved = bind(keys, &ClusterSettings::from_keys(keys)?)?;
+    let mut folders = Folders::open(keys, machine, args.without_lost_folders || args.accept_lost_folders)?;
+    // A restore would take the ledgers of a disk that is not mounted for deleted.
+    if let Some(folder) = folders.all.iter().find(|folder| !folder.cookie_file().exists()) {
+        return Err(format!("`{}` has no cookie: mount this bookie's disk there", folder.configured).into());
+    }
+    let budget = Budget::divide(args.limit.size());
+    let tiers = folders.tiers(keys, machine)?;
+    let storage = open_storage(args, keys, &folders, tiers, &budget).await?;
+    storage.set_read_only(true);
+    let (config, served) = (settings::wire(keys, reserved.address, &budget)?, Arc::clone(&storage));
+    let space = Arc::new(bookie_server::wire::Folders(folders.paths()));
+    let start = move || Server::start(config, served, &Arc::<WireStats>::default(), space);
+    let server = runtime::blocking("starting the bookie port", start).await??;
+    cli_tools::print_line(&format!("the bookie at {} is ready for `hulse metadata restore`", reserved.address));
+    let signal = shutdown.wait().await;
+    info!(signal, "stopping the server");
+    runtime::blocking("stopping the bookie port", move || server.shutdown()).await?;
+    storage.close();
+    Ok(())
 }
 
 /// Keeps the registration in step with the bookie's mode (writable or read-only). Returns the reason when the bookie
@@ -383,7 +423,7 @@ async fn open_storage(
     let scrub = keys.local_scrub_interval.0.map(|seconds| bookie::ScrubConfig {
         interval: Duration::from_secs(seconds),
         bytes_per_second: keys.local_scrub_bytes_per_second.0.into(),
-        ..bookie::ScrubConfig::default()
+        first_after: bookie::ScrubConfig::default().first_after.min(Duration::from_secs(seconds)),
     });
     let config = StorageConfig { log, disk_use, scrub, accept_lost_folders: args.accept_lost_folders };
     let logs = folders.logs.clone();

@@ -11,6 +11,7 @@ pub use crate::input_limits::{MAX_BATCH_MESSAGES, check_topic_properties};
 pub use crate::load_manager::{DecisionCount, HostSample, LoadExplanation, LoadManager, LoadManagerStats, Rebalancer};
 pub use crate::migration::{MigratingTopic, Migration};
 pub use crate::moves::{BundleMoves, SplitPoint};
+pub use crate::orphans::{LedgerOwner, OrphanLedger, OrphanRemoval};
 pub use crate::owners::{BundleOwners, Owners};
 pub use crate::peer_brokers::{ForwardedRequest, LeaderAnswer, PeerBrokers, peer_url};
 pub use crate::permission_checks::{AuthorizationError, Resource};
@@ -24,7 +25,7 @@ pub use crate::stats_collection::{StatsCollector, TopicBatch, TopicGroup};
 pub use crate::stored_message::StoredMessage;
 pub use crate::subscriptions::ResetTo;
 pub use crate::system_log::{LogRecord, SystemLog};
-pub use crate::tiered_storage::{Orphans, TieredStorage};
+pub use crate::tiered_storage::{Orphans, RemovedOrphans, TieredStorage};
 pub use crate::topic_list::{TopicListChange, TopicPattern, TopicWatcher, WatcherEnd};
 pub use crate::topic_policies::TopicPolicyStore;
 pub use crate::transactions::{
@@ -36,7 +37,8 @@ pub use broker_types::{
 };
 pub use client::{ClientOptions, Credentials};
 pub use ledger::ErrorChain;
-pub use managed_ledger::audit::{LedgerCheck, OrphanLedger, ScannedObject};
+pub use ledger::OnDamage;
+pub use managed_ledger::audit::{LedgerCheck, ScannedObject};
 pub use managed_ledger::{OffloadStatus, Position, Scanned, node_created_ms};
 pub use packages::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
 pub use policies::avro::AvroJson;

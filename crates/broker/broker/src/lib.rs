@@ -70,6 +70,7 @@ mod load_manager;
 mod migration;
 mod moves;
 mod namespace_deletion;
+mod orphans;
 mod owners;
 mod partitioned;
 mod parts;

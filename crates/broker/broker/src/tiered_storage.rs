@@ -1,10 +1,11 @@
 //! Tiered storage for the admin API: offloading on request, checks of policies, and the checks of `hulse verify`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind};
-use managed_ledger::audit::{self, LedgerCheck, OrphanLedger, ScannedObject};
+use ledger::OnDamage;
+use managed_ledger::audit::{self, LedgerCheck, ScannedObject};
 use managed_ledger::{Context, OffloadStatus, Position, StorageError, StorageErrorKind, StoreSettings};
 use policies::Offload;
 use pulsar_proto::{NamespaceName, TopicName};
@@ -14,19 +15,23 @@ use topics::TopicRequest;
 
 use crate::catalog::{Catalog, Creation};
 use crate::dynamic_settings::Settings;
+use crate::orphans::{self, MAY_BE_SHARED, ORPHAN_GRACE, OrphanLedger, OrphanRemoval, kept};
 use crate::parts::Resources;
 use crate::routing::TopicRouter;
 use crate::topic_policies::FollowedNamespaces;
-
-/// Data counts as an orphan only if it still is one after this time, because it is unnamed for a moment while it is
-/// created or deleted.
-const ORPHAN_GRACE: Duration = Duration::from_secs(3);
 
 /// The data of a namespace that no metadata names.
 #[derive(Clone, Debug, Default)]
 pub struct Orphans {
     pub ledgers: Vec<OrphanLedger>,
     pub objects: Vec<ScannedObject>,
+}
+
+/// The outcome for each ledger and object of an [`OrphanRemoval`] that still was an orphan.
+#[derive(Debug)]
+pub struct RemovedOrphans {
+    pub ledgers: BTreeMap<i64, Result<(), BrokerError>>,
+    pub objects: BTreeMap<String, Result<(), BrokerError>>,
 }
 
 fn broker_error(error: StorageError) -> BrokerError {
@@ -97,6 +102,11 @@ impl TieredStorage {
         audit::check_ledger(&self.storage, &name, &store, ledger, from).await.map_err(broker_error)
     }
 
+    /// Continues the check of a ledger with all replicas on bookies.
+    pub async fn check_replicas(&self, ledger: i64, on_damage: OnDamage, check: &mut LedgerCheck) {
+        audit::check_replicas(&self.storage, ledger, on_damage, check).await;
+    }
+
     async fn offload_store(&self, topic: &TopicName) -> Result<StoreSettings, BrokerError> {
         Ok(StoreSettings(self.followed.effective_policies(topic).await?.offload.store.clone()))
     }
@@ -129,10 +139,40 @@ impl TieredStorage {
         Ok(second)
     }
 
+    /// Removes those of the wanted ledgers and objects that are orphans of the namespace now.
+    pub async fn remove_orphans(
+        &self,
+        namespace: &NamespaceName,
+        wanted: &OrphanRemoval,
+    ) -> Result<RemovedOrphans, BrokerError> {
+        let mut found = self.unnamed_data(namespace).await?;
+        found.ledgers.retain(|orphan| wanted.ledgers.contains(&orphan.ledger));
+        found.objects.retain(|orphan| wanted.objects.contains(&orphan.object.url));
+        // The objects go first, because a ledger may be all that tells whose they are.
+        let mut objects = BTreeMap::new();
+        for orphan in &found.objects {
+            let removed =
+                if wanted.exclusive_storage { self.remove_object(orphan).await } else { Err(kept(MAY_BE_SHARED)) };
+            objects.insert(orphan.object.url.clone(), removed);
+        }
+        let ledgers = match wanted.exclusive_storage || !orphans::has_separate_bookkeeper(&self.storage).await? {
+            true => orphans::remove_ledgers(&self.storage, &found.ledgers).await,
+            false => found.ledgers.iter().map(|orphan| (orphan.ledger, Err(kept(MAY_BE_SHARED)))).collect(),
+        };
+        Ok(RemovedOrphans { ledgers, objects })
+    }
+
+    async fn remove_object(&self, orphan: &ScannedObject) -> Result<(), BrokerError> {
+        let name = orphan.managed_ledger.as_deref().unwrap_or_default();
+        let unknown = |_| kept("its topic cannot be told, so another namespace may need it");
+        let topic = TopicName::from_managed_ledger_name(name).map_err(unknown)?;
+        orphans::remove_object(&self.storage, name, self.offload_store(&topic).await?, orphan).await
+    }
+
     async fn unnamed_data(&self, namespace: &NamespaceName) -> Result<Orphans, BrokerError> {
         let mut objects = self.offloaded_objects(namespace).await?;
         objects.retain(|object| !object.is_named);
-        let ledgers = audit::orphan_ledgers(&self.storage, &prefix_of(namespace)).await.map_err(broker_error)?;
+        let ledgers = orphans::unnamed_ledgers(&self.storage, namespace).await?;
         Ok(Orphans { ledgers, objects })
     }
 }

@@ -17,8 +17,10 @@ mod formats;
 pub mod fuzz;
 mod json;
 mod limits;
+mod locators;
 mod registry;
 mod rules;
 mod storage;
 
+pub use self::locators::{ledgers_of_locator, locator_of_entry};
 pub use self::registry::{SchemaRegistry, SchemaRules};

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bookkeeper_proto::label::{Label, LedgerKind};
 use bookkeeper_proto::{EntryId, LedgerId};
 use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaLocation, SchemaType, SchemaVersion};
 use bytes::Bytes;
@@ -246,6 +247,7 @@ impl SchemaStorage {
             let custom = custom.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
             let mut written = self.ledgers.write(custom).await.map_err(|error| failed(&error))?;
             let ledger = written.ledger();
+            let payload = [&written.label(Label::new(LedgerKind::Schema, id))[..], &payload].concat().into();
             let added = written.add(payload).map(drop).map_err(|error| failed(&error));
             let closed = written.close().await.map(drop).map_err(|error| failed(&error));
             match added.and(closed) {

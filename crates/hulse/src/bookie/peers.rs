@@ -1,4 +1,4 @@
-//! Access to other bookies for the admin API, through the ledger client.
+//! Access to other bookies for the admin API and for repairs, through the ledger client.
 
 use std::sync::Arc;
 
@@ -24,6 +24,29 @@ pub(super) struct RemotePeers {
 }
 
 impl RemotePeers {
+    /// Returns a client for the bookies of one ledger.
+    pub(super) async fn client(&self, ledger: LedgerId) -> Result<Ledgers, PeerError> {
+        if self.root != LedgersRoot::default() {
+            return Err(PeerError::OtherRoot { root: self.root.clone() });
+        }
+        let metadata = self.metadata(ledger).await?;
+        let mut bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = Vec::new();
+        for id in metadata.segments.iter().flat_map(|segment| &segment.bookies) {
+            if bookies.iter().all(|(known, _)| known != id)
+                && let Ok(found) = self.connect(id).await
+            {
+                bookies.push((id.clone(), Arc::new(found)));
+            }
+        }
+        let config = LedgersConfig {
+            password: metadata.password.unwrap_or_default(),
+            digest: metadata.digest.unwrap_or(DigestType::Crc32c),
+            verify: Verify::Digest,
+            ..LedgersConfig::default()
+        };
+        Ok(Ledgers::new(Arc::clone(&self.store), bookies, config, random::generator()))
+    }
+
     async fn connect(&self, bookie: &BookieId) -> Result<RemoteBookie, PeerError> {
         let found = resolve(&*self.store, &self.root, bookie).await;
         let (host, port) = found.map_err(unavailable)?;
@@ -46,25 +69,7 @@ impl Peers for RemotePeers {
         first: EntryId,
         last: Option<EntryId>,
     ) -> Result<Vec<(EntryId, Bytes)>, PeerError> {
-        if self.root != LedgersRoot::default() {
-            return Err(PeerError::OtherRoot { root: self.root.clone() });
-        }
-        let metadata = self.metadata(ledger).await?;
-        let mut bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = Vec::new();
-        for id in metadata.segments.iter().flat_map(|segment| &segment.bookies) {
-            if bookies.iter().all(|(known, _)| known != id)
-                && let Ok(found) = self.connect(id).await
-            {
-                bookies.push((id.clone(), Arc::new(found)));
-            }
-        }
-        let config = LedgersConfig {
-            password: metadata.password.unwrap_or_default(),
-            digest: metadata.digest.unwrap_or(DigestType::Crc32c),
-            verify: Verify::Digest,
-            ..LedgersConfig::default()
-        };
-        let client = Ledgers::new(Arc::clone(&self.store), bookies, config, random::generator());
+        let client = self.client(ledger).await?;
         let confirmed = client.open_read_only(ledger).await.map_err(unavailable)?.last_confirmed;
         let last = last.map_or(confirmed, |last| last.min(confirmed));
         let mut entries = Vec::new();

@@ -37,6 +37,8 @@ pub(super) enum BookiesError {
     Join(#[from] JoinError),
     #[error("cannot list the bookies")]
     List(#[from] MetadataError),
+    #[error("cannot get the key of ledger labels")]
+    LabelKey(#[source] Box<ledger::LedgerError>),
     #[error("cannot start the thread for connections to bookies")]
     Thread(#[from] std::io::Error),
 }
@@ -92,7 +94,9 @@ pub(super) async fn connect(
     let rng = random::generator;
     let directory = directory(keys, host);
     let bookies = RegisteredBookies::follow(stores.clone(), directory, remote, rng(), thread.thread.handle()).await?;
-    let ledgers = Ledgers::with_bookies(stores.ledgers, Arc::new(bookies), config, rng());
+    let key = ledger::label_key(&*stores.racks, &random::uuid().to_string()).await;
+    let key = key.map_err(|error| BookiesError::LabelKey(Box::new(error)))?;
+    let ledgers = Ledgers::with_bookies(stores.ledgers, Arc::new(bookies), config, rng()).with_label_key(key);
     Ok(Bookies { ledgers: Arc::new(ledgers), thread })
 }
 

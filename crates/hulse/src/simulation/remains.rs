@@ -8,7 +8,7 @@ use bookkeeper_proto::LedgerId;
 use bookkeeper_proto::ledger_path::ledger_path;
 use futures_util::future::join_all;
 use metadata::MetadataStore as _;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::clients::Workload;
@@ -22,10 +22,10 @@ const CLEAN_UP_TIME: Duration = Duration::from_secs(330);
 const COLLECTION_TIME: Duration = Duration::from_secs(30);
 
 pub(super) async fn delete_and_check(cluster: &Cluster, workloads: &[Workload]) -> Result<(), String> {
-    let orphans = in_time("listing orphans", join_all(cluster.regions().map(orphaned_ledgers))).await?;
+    in_time("removing orphans", join_all(cluster.regions().map(remove_orphans))).await?;
     in_time("deleting the tenant", cluster.delete_tenant()).await?;
-    for (region, orphans) in cluster.regions().zip(orphans) {
-        eventually(CLEAN_UP_TIME, async || check_stores(region, &orphans).await).await?;
+    for region in cluster.regions() {
+        eventually(CLEAN_UP_TIME, async || check_stores(region).await).await?;
         check_bookies(region).await?;
     }
     in_time("creating the tenant again", cluster.create_namespace()).await?;
@@ -47,33 +47,28 @@ pub(super) async fn delete_and_check(cluster: &Cluster, workloads: &[Workload]) 
     Ok(())
 }
 
-/// Returns the nodes of the ledgers that a crash or a lost session has left between their creation and their use.
-///
-/// This is a known fault: nothing removes them, and `hulse verify` reports only those of topics and cursors.
-async fn orphaned_ledgers(region: &Region) -> Vec<String> {
-    let report: Value = loop {
-        match region.admin("GET", &format!("namespaces/{NAMESPACE}/orphans"), &Value::Null).await {
-            Some((200, body)) => break serde_json::from_slice(&body).unwrap(),
-            _ => sleep(Duration::from_secs(1)).await,
+/// Does what `hulse verify --repair` does about the ledgers that a crash or a lost session has left between their
+/// creation and their use.
+async fn remove_orphans(region: &Region) {
+    let path = format!("namespaces/{NAMESPACE}/orphans");
+    loop {
+        if let Some((200, body)) = region.admin("GET", &path, &Value::Null).await {
+            let report: Value = serde_json::from_slice(&body).unwrap();
+            let ledgers = Vec::from_iter(report["ledgers"].as_array().unwrap().iter().map(|found| &found["ledgerId"]));
+            if ledgers.is_empty() {
+                return;
+            }
+            region.admin("POST", &path, &json!({ "ledgers": ledgers })).await;
         }
-    };
-    let path = |orphan: &Value| ledger_path(LedgerId(orphan["ledgerId"].as_i64().unwrap()));
-    let mut orphans = Vec::from_iter(report["ledgers"].as_array().unwrap().iter().map(path));
-    // Every schema has one version, and so one ledger.
-    let schemas = region.store.children(&format!("/schemas/{NAMESPACE}")).await.unwrap();
-    let mut of_schemas = nodes_of_tenant(region).await;
-    of_schemas.retain(|(_, text)| text.contains("pulsar/schemaId"));
-    if of_schemas.len() > schemas.len() {
-        orphans.extend(of_schemas.into_iter().map(|(path, _)| path));
+        sleep(Duration::from_secs(1)).await;
     }
-    orphans
 }
 
-async fn check_stores(region: &Region, orphans: &[String]) -> Result<(), String> {
+async fn check_stores(region: &Region) -> Result<(), String> {
     let mut left = region.objects.names().await;
     for (path, text) in nodes_of_tenant(region).await {
         // A load report lists bundles until the next one is written, which may take a quarter of an hour.
-        if !orphans.contains(&path) && !path.starts_with("/loadbalance/brokers/") {
+        if !path.starts_with("/loadbalance/brokers/") {
             left.push(format!("{path} = {text}"));
         }
     }

@@ -1,10 +1,12 @@
-//! Tiered storage: offloading a topic on request, its status, and the scan of a namespace's objects. The two endpoints
+//! Tiered storage: offloading a topic on request, its status, and the scan of a namespace's objects. The endpoints
 //! of `hulse verify`, which Pulsar does not have, are here too.
 
 use authorization::{Access, Permission, PolicyName, TopicOperation};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use broker::api::{OffloadStatus, Position, ScannedObject, TopicName};
+use broker::api::{
+    BrokerError, LedgerOwner, OffloadStatus, OnDamage, OrphanRemoval, Position, ScannedObject, TopicName,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -19,15 +21,19 @@ pub(crate) fn topic_routes() -> Routes {
     let permission = Permission::Topic(TopicOperation::Offload);
     Routes::new()
         .route("/{tenant}/{namespace}/{topic}/offload", get(permission, status).put(permission, offload))
-        .route("/{tenant}/{namespace}/{topic}/verifyLedger", get(Permission::SuperUser, verify_ledger))
+        .route(
+            "/{tenant}/{namespace}/{topic}/verifyLedger",
+            get(Permission::SuperUser, verify_ledger).post(Permission::SuperUser, repair_ledger),
+        )
 }
 
 /// Routes below `/namespaces`.
 pub(crate) fn namespace_routes() -> Routes {
     let permission = Permission::NamespacePolicy(PolicyName::Offload, Access::Read);
-    Routes::new()
-        .route("/{tenant}/{namespace}/scanOffloadedLedgers", get(permission, scan))
-        .route("/{tenant}/{namespace}/orphans", get(Permission::SuperUser, orphans))
+    Routes::new().route("/{tenant}/{namespace}/scanOffloadedLedgers", get(permission, scan)).route(
+        "/{tenant}/{namespace}/orphans",
+        get(Permission::SuperUser, orphans).post(Permission::SuperUser, remove_orphans),
+    )
 }
 
 /// The part of a message id that selects the ledgers to offload.
@@ -105,6 +111,8 @@ struct VerifyQuery {
     ledger_id: i64,
     #[serde(default)]
     from_entry: u64,
+    #[serde(default)]
+    replicas: bool,
 }
 
 async fn verify_ledger(
@@ -112,13 +120,30 @@ async fn verify_ledger(
     Topic(topic): Topic,
     QueryParams(query): QueryParams<VerifyQuery>,
 ) -> Answer {
-    check_persistent(&topic)?;
-    let check = admin.broker.tiered_storage().check_ledger(&topic, query.ledger_id, query.from_entry).await?;
+    check_ledger(&admin, &topic, &query, query.replicas.then_some(OnDamage::Report)).await
+}
+
+async fn repair_ledger(
+    State(admin): State<Admin>,
+    Topic(topic): Topic,
+    QueryParams(query): QueryParams<VerifyQuery>,
+) -> Answer {
+    check_ledger(&admin, &topic, &query, Some(OnDamage::Repair)).await
+}
+
+async fn check_ledger(admin: &Admin, topic: &TopicName, query: &VerifyQuery, replicas: Option<OnDamage>) -> Answer {
+    check_persistent(topic)?;
+    let storage = admin.broker.tiered_storage();
+    let mut check = storage.check_ledger(topic, query.ledger_id, query.from_entry).await?;
+    if let Some(on_damage) = replicas {
+        storage.check_replicas(query.ledger_id, on_damage, &mut check).await;
+    }
     reply::json(json!({
         "nextEntry": check.next_entry,
         "bookieBytes": check.bookie_bytes,
         "objectBytes": check.object_bytes,
         "damage": check.damage,
+        "badReplicas": check.bad_replicas,
         "unchecked": check.unchecked,
     }))
 }
@@ -127,10 +152,10 @@ async fn orphans(State(admin): State<Admin>, Path((tenant, namespace)): Path<(St
     let orphans = admin.broker.tiered_storage().orphans(&path::namespace(&tenant, &namespace)?).await?;
     let topic =
         |name: &str| TopicName::from_managed_ledger_name(name).map_or(name.to_owned(), |topic| topic.to_string());
-    let ledgers = orphans
-        .ledgers
-        .iter()
-        .map(|orphan| json!({ "ledgerId": orphan.ledger, "topic": topic(&orphan.managed_ledger) }));
+    let ledgers = orphans.ledgers.iter().map(|orphan| match &orphan.owner {
+        LedgerOwner::ManagedLedger(name) => json!({ "ledgerId": orphan.ledger, "topic": topic(name) }),
+        LedgerOwner::Schema(id) => json!({ "ledgerId": orphan.ledger, "topic": null, "schema": id }),
+    });
     let objects = orphans.objects.iter().map(|ScannedObject { object, managed_ledger, .. }| {
         json!({
             "uri": object.url,
@@ -140,5 +165,19 @@ async fn orphans(State(admin): State<Admin>, Path((tenant, namespace)): Path<(St
             "unfinishedUpload": object.is_unfinished,
         })
     });
+    reply::json(json!({ "ledgers": Vec::from_iter(ledgers), "objects": Vec::from_iter(objects) }))
+}
+
+async fn remove_orphans(
+    State(admin): State<Admin>,
+    Path((tenant, namespace)): Path<(String, String)>,
+    body: Body,
+) -> Answer {
+    let missing = || Refusal::new(StatusCode::BAD_REQUEST, "expected the `ledgers` and `objects` to remove");
+    let wanted: OrphanRemoval = body.parse()?.ok_or_else(missing)?;
+    let removed = admin.broker.tiered_storage().remove_orphans(&path::namespace(&tenant, &namespace)?, &wanted).await?;
+    let kept = |outcome: Result<(), BrokerError>| outcome.err().map(|reason| reason.to_string());
+    let ledgers = removed.ledgers.into_iter().map(|(id, outcome)| json!({ "ledgerId": id, "kept": kept(outcome) }));
+    let objects = removed.objects.into_iter().map(|(url, outcome)| json!({ "uri": url, "kept": kept(outcome) }));
     reply::json(json!({ "ledgers": Vec::from_iter(ledgers), "objects": Vec::from_iter(objects) }))
 }

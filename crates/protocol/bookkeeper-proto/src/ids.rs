@@ -10,6 +10,20 @@ pub struct LedgerId(pub i64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct EntryId(pub i64);
 
+impl LedgerId {
+    /// Hulse's extension of the wire protocol: the entries of the returned ledger, whose id is negative, are the ids of
+    /// some of the bookie's ledgers, from this one on and without omissions. A Java bookie has no such ledger.
+    #[must_use]
+    pub fn listing(self) -> LedgerId {
+        LedgerId(self.0 | i64::MIN)
+    }
+
+    /// The inverse of [`LedgerId::listing`]. -1 keeps its meaning of "no ledger".
+    pub fn listed_from(self) -> Option<LedgerId> {
+        (self.0 < -1).then_some(LedgerId(self.0 & i64::MAX))
+    }
+}
+
 impl EntryId {
     /// "No entry": the LAC of an empty ledger.
     pub const NONE: EntryId = EntryId(-1);

@@ -67,6 +67,11 @@ impl LedgerMetadata {
         &self.segments[after.saturating_sub(1)]
     }
 
+    /// The value of a key of the custom metadata, if it is text.
+    pub fn custom_text(&self, key: &str) -> Option<&str> {
+        std::str::from_utf8(&self.custom.iter().find(|(name, _)| name == key)?.1).ok()
+    }
+
     /// The segment that a writer adds to.
     pub fn last_segment(&self) -> &Segment {
         self.segments.last().expect("a ledger has at least one segment")

@@ -55,7 +55,8 @@ pub enum ContinuityError {
     Metadata(#[from] MetadataError),
 }
 
-fn node_path(cluster: &Cluster, name: &str) -> String {
+/// Returns the path of a node in the table above.
+pub fn node_path(cluster: &Cluster, name: &str) -> String {
     format!("{}/underreplication/hulse-{}/{name}", cluster.root, cluster.instance_id.as_deref().unwrap_or_default())
 }
 

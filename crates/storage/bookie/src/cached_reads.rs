@@ -13,7 +13,7 @@ impl BookieReader {
     pub fn read_cached(&self, ledger: LedgerId, entry: EntryId) -> Option<Result<Bytes, BookieError>> {
         let candidates = match self.cached_candidates(ledger, entry)? {
             Ok(candidates) => candidates,
-            Err(error) => return Some(Err(error)),
+            Err(error) => return Some(Err(self.note_loss(error))),
         };
         match candidates.into_iter().next() {
             Some(Candidate::InMemory(bytes)) => {

@@ -54,6 +54,7 @@ pub(crate) struct Shared {
     pub(crate) pinned_segments: PinnedSegments,
     /// A callback waiting for the log to advance. It is called after the next commit has become visible.
     pub(crate) at_next_commit: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    pub(crate) on_damaged_entry: std::sync::OnceLock<OnDamagedEntry>,
     /// Open segment files, the most recently used last.
     files: Mutex<VecDeque<OpenFile>>,
     /// Buffers for large reads.
@@ -64,6 +65,9 @@ pub(crate) struct Shared {
     pub(crate) read_ahead: ReadAhead,
     span_cache: SpanCache,
 }
+
+/// See [`Storage::watch_damaged_entries`](crate::Storage::watch_damaged_entries).
+pub(crate) type OnDamagedEntry = Arc<dyn Fn(LedgerId, EntryId) + Send + Sync>;
 
 /// A cached handle of a segment file.
 struct OpenFile {
@@ -168,7 +172,7 @@ impl BookieReader {
                     let detail = "the entry's segment was recycled during every attempt to read it".into();
                     return Err(BookieError::ReadFailed { ledger, file: "log".into(), detail });
                 }
-                Err(ReadAttemptError::Failed(error)) => return Err(error),
+                Err(ReadAttemptError::Failed(error)) => return Err(self.note_loss(error)),
                 Ok(read) => return Ok(read),
             }
         }
@@ -491,6 +495,10 @@ impl BookieReader {
                 continue;
             }
             if !entries.is_empty() {
+                // The client may ask another bookie for this entry, so no later read is sure to find it.
+                if self.is_still_there(ledger, entry, stamp, *location) {
+                    self.note_damage(ledger, entry);
+                }
                 break;
             }
             if !self.is_still_there(ledger, entry, stamp, *location) {
@@ -532,6 +540,20 @@ impl BookieReader {
         let read = self.file(segment, OpenMode::Direct)?.read_at(block.as_mut(), from)?;
         block.resize(read);
         Ok((from, Bytes::from_owner(block)))
+    }
+
+    /// Returns the error, after telling the watcher of damaged entries if it is a loss.
+    pub(crate) fn note_loss(&self, error: BookieError) -> BookieError {
+        if let BookieError::Corrupt { ledger, entry, .. } | BookieError::InDoubt { ledger, entry, .. } = error {
+            self.note_damage(ledger, entry);
+        }
+        error
+    }
+
+    fn note_damage(&self, ledger: LedgerId, entry: EntryId) {
+        if let Some(watch) = self.shared.on_damaged_entry.get() {
+            watch(ledger, entry);
+        }
     }
 
     fn report_corrupt_entry(
@@ -661,6 +683,7 @@ impl Shared {
             disk,
             sorted_disk,
             next_id: AtomicU64::new(first_id),
+            on_damaged_entry: Default::default(),
             compaction: CompactionControl::default(),
             garbage: Garbage::default(),
             pinned_segments: PinnedSegments::default(),

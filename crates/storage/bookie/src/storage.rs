@@ -343,6 +343,16 @@ impl Storage {
         }
     }
 
+    /// Calls `watch` for each entry that a read or a scrub finds to be corrupt, or suspects. Adding the entry again
+    /// repairs it. `watch` must not block, and only one can be set.
+    pub fn watch_damaged_entries(&self, watch: impl Fn(LedgerId, EntryId) + Send + Sync + 'static) {
+        let watch: crate::reader::OnDamagedEntry = Arc::new(watch);
+        for folder in &self.shared.folders {
+            folder.reader.shared.on_damaged_entry.get_or_init(|| watch.clone());
+        }
+        self.watch_corruption(move |found| found.entries.iter().for_each(|(ledger, entry)| watch(*ledger, *entry)));
+    }
+
     /// Checks disk usage now, rather than after the next [`DiskUseConfig::check_interval`].
     pub fn check_disks(&self) {
         self.shared.measure();

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bookkeeper_proto::label::{Label, LabelKey};
 use bookkeeper_proto::{BookieId, EnsembleSlotId, EntryId, LedgerId};
 
 use crate::ledgers::Layout;
@@ -20,6 +21,7 @@ const MAX_FRUITLESS_WAITS: u8 = 8;
 pub struct EnsembleSlots {
     ledger: LedgerId,
     quorums: Quorums,
+    pub(crate) label_key: Option<Arc<LabelKey>>,
     /// The ledger's isolation groups. They are kept here so that an unsuccessful search for replacements, which every
     /// ledger repeats while a bookie is down, does not read the metadata store.
     groups: Option<Box<Groups>>,
@@ -86,6 +88,7 @@ impl EnsembleSlots {
         EnsembleSlots {
             ledger,
             quorums,
+            label_key: None,
             groups,
             ensemble: (0..ensemble.len() as u32).map(EnsembleSlotId).collect(),
             bookies_by_slot: ensemble,
@@ -129,6 +132,14 @@ impl EnsembleSlots {
     /// The current slot of each position in the ensemble.
     pub fn ensemble(&self) -> &[EnsembleSlotId] {
         &self.ensemble
+    }
+
+    /// Adds the ensemble and the quorums to a label, and encodes it for the first entry. Empty without a label key.
+    pub fn label(&self, label: Label) -> Vec<u8> {
+        let Some(key) = &self.label_key else { return Vec::new() };
+        let bookies = self.ensemble.iter().map(|slot| self.bookie(*slot).0.clone()).collect();
+        let (write_quorum, ack_quorum) = (self.quorums.write() as u32, self.quorums.ack() as u32);
+        key.encode(self.ledger, &Label { bookies, write_quorum, ack_quorum, ..label })
     }
 
     /// Addresses an explicit LAC to all bookies of the current ensemble.

@@ -1,5 +1,6 @@
 //! Creates the metadata nodes that a new BookKeeper cluster needs.
 
+use bookkeeper_proto::label::{LABEL_KEY_PATH, LabelKey};
 use bookkeeper_proto::layout::{
     AVAILABLE_PATH, HIERARCHICAL_LAYOUT, INSTANCE_ID_PATH, LAYOUT_PATH, LEDGERS_ROOT, READ_ONLY_PATH,
 };
@@ -24,6 +25,11 @@ pub async fn initialize(store: &dyn MetadataStore, new_instance_id: &str) -> Res
         return Err(LedgerError::OtherLayout { found: layout, expected: HIERARCHICAL_LAYOUT });
     }
     Ok(instance_id)
+}
+
+/// Returns the key of the cluster's ledger labels. `new_secret` is used only if the cluster has none yet.
+pub async fn label_key(store: &dyn MetadataStore, new_secret: &str) -> Result<LabelKey, LedgerError> {
+    Ok(LabelKey::new(get_or_create(store, LABEL_KEY_PATH, new_secret).await?.as_bytes()))
 }
 
 /// Returns the value of the node, after creating the node with `value` if it does not exist.

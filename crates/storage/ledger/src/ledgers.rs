@@ -6,6 +6,7 @@
 mod following;
 mod ids;
 mod reading;
+mod repairing;
 mod replicas;
 
 use std::collections::BTreeSet;
@@ -14,6 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use bookkeeper_proto::id_counter::IdCounter;
+use bookkeeper_proto::label::LabelKey;
 use bookkeeper_proto::layout::ID_GENERATOR_PREFIX;
 use bookkeeper_proto::ledger_path::ledger_path;
 use bookkeeper_proto::{
@@ -26,6 +28,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use runtime::HashMap;
 
+pub use self::repairing::{OnDamage, ReplicaCheck};
 pub use self::replicas::Speculation;
 use crate::bookies::{Bookies, FixedBookies, NotEnoughBookies};
 use crate::placement::Groups;
@@ -103,6 +106,7 @@ pub struct Ledgers {
     id_counter: Mutex<Option<IdCounter>>,
     /// Allocated and unused ledger ids; see [`Self::reserve_ids`].
     reserved_ids: Mutex<BTreeSet<LedgerId>>,
+    label_key: Option<Arc<LabelKey>>,
 }
 
 /// A newly created ledger: its only writer, and access to its bookies.
@@ -188,7 +192,14 @@ impl Ledgers {
             is_stopping,
             id_counter: Mutex::default(),
             reserved_ids: Mutex::default(),
+            label_key: None,
         }
+    }
+
+    /// Lets the writers of new ledgers label them; see [`EnsembleSlots::label`].
+    #[must_use]
+    pub fn with_label_key(self, key: LabelKey) -> Ledgers {
+        Ledgers { label_key: Some(Arc::new(key)), ..self }
     }
 
     /// Ends all present and future waiting for bookies, so that a process that is stopping can close its ledgers.
@@ -467,7 +478,9 @@ impl Ledgers {
             true => OnFailure::Replace,
         };
         let writer = LedgerWriter::new(ledger, quorums, on_failure, layout.digester.clone(), self.key());
-        Ok(NewLedger { writer, slots: EnsembleSlots::new(ledger, &layout, ensemble, self.bookies.clone()) })
+        let mut slots = EnsembleSlots::new(ledger, &layout, ensemble, self.bookies.clone());
+        slots.label_key = self.label_key.clone();
+        Ok(NewLedger { writer, slots })
     }
 
     /// Chooses the bookies for a new ledger and resolves them.

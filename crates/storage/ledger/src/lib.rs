@@ -28,6 +28,7 @@
 //! - When an entry counts as written, and when a bookie is replaced: `writer`; the metadata update: `ensemble_change`.
 //! - How a ledger is recovered, and what happens to lost entries at its end: `recovery`.
 //! - Which bookie a reader asks, and when it tries the next: `ledgers::replicas` and `ledgers::reading`.
+//! - How a corrupt replica is found and repaired: `ledgers::repairing`.
 //! - Which bookies a ledger gets (racks, regions, zones, isolation groups): `placement`.
 //! - Which bookies are known or quarantined, and how their addresses are resolved: `directory`.
 //! - When a bookie counts as slow or unreachable: `remote::health`.
@@ -59,8 +60,8 @@ pub use chain::ErrorChain;
 pub use ensemble_slots::{EnsembleChangeOutcome, EnsembleSlots, FailedSlots, ReplacementBookie};
 pub use error::LedgerError;
 pub use explicit_lac::{ExplicitLac, LacBroadcast};
-pub use initialize::initialize;
-pub use ledgers::{LedgerHandle, Ledgers, LedgersConfig, NewLedger, Speculation, Verify};
+pub use initialize::{initialize, label_key};
+pub use ledgers::{LedgerHandle, Ledgers, LedgersConfig, NewLedger, OnDamage, ReplicaCheck, Speculation, Verify};
 pub use open_ledger::{OpenLedger, WriteError};
 pub use recovery::{Recovery, RecoveryEffect, RecoveryError, RecoveryEvent};
 pub use writer::{

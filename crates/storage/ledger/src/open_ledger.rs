@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bookkeeper_proto::label::Label;
 use bookkeeper_proto::{AddDone, AddSink, DigestType, EntryId, LedgerId};
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -91,6 +92,11 @@ impl<'a> OpenLedger<'a> {
         self.writer.ledger()
     }
 
+    /// See [`EnsembleSlots::label`].
+    pub fn label(&self, label: Label) -> Vec<u8> {
+        self.slots.label(label)
+    }
+
     /// Number of adds that are neither confirmed nor failed.
     pub fn pending(&self) -> usize {
         self.writer.pending()
@@ -171,7 +177,7 @@ impl<'a> OpenLedger<'a> {
 }
 
 /// Forwards the results of adds to the writing task.
-struct CompletionSink(mpsc::UnboundedSender<AddDone>);
+pub(crate) struct CompletionSink(pub(crate) mpsc::UnboundedSender<AddDone>);
 
 impl AddSink for CompletionSink {
     fn added(&self, done: Vec<AddDone>) {

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use bookkeeper_proto::label::{Label, insert_label};
 use bookkeeper_proto::{AddDone, BookieError, DigestType, EntryId, EntryView, LedgerId};
 use bytes::Bytes;
 use ledger::{
     EnsembleChangeOutcome, EnsembleSlots, LedgerWriter, NewAdd, NewLedger, WriterEffect, WriterEffects, WriterEvent,
 };
+use pulsar_proto::entry_metadata::ENTRY_METADATA_MAGIC;
 
 use crate::effect::{Effect, Effects, Now};
 use crate::task::{Purpose, Task, Work};
@@ -19,6 +21,10 @@ pub(crate) struct Appender {
     writer: LedgerWriter,
     ensemble: EnsembleSlots,
     digest: DigestType,
+    /// The encoded label, until the first entry takes it.
+    label: Box<[u8]>,
+    /// The bytes that precede the payload in a labelled first entry.
+    labelled_prefix_len: u32,
     /// When to look for replacement bookies again, in monotonic milliseconds.
     retry_at: u64,
     /// When to send the next explicit LAC, in monotonic milliseconds, if nothing is added until then.
@@ -56,6 +62,8 @@ impl Appender {
             writer,
             ensemble: slots,
             digest,
+            label: Box::default(),
+            labelled_prefix_len: 0,
             retry_at: 0,
             explicit_lac_at: 0,
             next_entry_at_last_check: EntryId(0),
@@ -98,7 +106,27 @@ impl Appender {
 
     /// The payloads of the unconfirmed entries of a stuck ledger, in order.
     pub(crate) fn unconfirmed_payloads(&self) -> impl Iterator<Item = Bytes> {
-        self.writer.pending_payloads()
+        let mut skipped = if self.last_confirmed().is_none() { self.labelled_prefix_len as usize } else { 0 };
+        self.writer.pending_payloads().map(move |payload| payload.slice(std::mem::take(&mut skipped)..))
+    }
+
+    /// Sets the label of an empty ledger, and returns the bytes that it adds to the first entry. That entry must have
+    /// broker entry metadata as its prefix, or be a protobuf message.
+    pub(crate) fn set_label(&mut self, label: Label) -> usize {
+        self.label = self.ensemble.label(label).into();
+        self.label.len()
+    }
+
+    /// The label does not fit into a prefix, so this one entry of the ledger is copied.
+    #[cold]
+    fn append_labelled(&mut self, prefix: &[u8], payload: &[u8], owner: u64, out: &mut Effects) -> EntryId {
+        let label = std::mem::take(&mut self.label);
+        let prefix =
+            if prefix.is_empty() { label.into() } else { insert_label(&label, prefix, ENTRY_METADATA_MAGIC.len()) };
+        self.labelled_prefix_len = prefix.len() as u32;
+        let entry = [&prefix[..], payload].concat();
+        let crc = crc32c::crc32c(&entry);
+        self.append(&[], entry.into(), crc, owner, out)
     }
 
     /// Sends an entry. `owner` identifies the topic within its shard, and is returned in the bookies' responses. The
@@ -111,6 +139,9 @@ impl Appender {
         owner: u64,
         out: &mut Effects,
     ) -> EntryId {
+        if !self.label.is_empty() {
+            return self.append_labelled(prefix, &payload, owner, out);
+        }
         let (ledger, digest) = (self.writer.ledger(), self.digest);
         let mut out = EffectTranslator { ledger, digest, ensemble: &mut self.ensemble, out, confirmed: never_confirms };
         let add = NewAdd { prefix, payload, payload_crc, owner };

@@ -1,15 +1,16 @@
-//! Read-only checks of what is stored, for `hulse verify`. They work on the metadata nodes, so any broker can run them,
+//! Checks of what is stored, for `hulse verify`. They work on the metadata nodes, so any broker can run them,
 //! whether the managed ledger is open or not.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use futures_util::future::join_all;
-use ledger::{ErrorChain, LedgerError};
+use ledger::{ErrorChain, LedgerError, OnDamage};
 
 use crate::formats::{LedgerInfo, OffloadContext};
-use crate::managed_ledger::{ManagedLedger, stored_ledgers};
+use crate::managed_ledger::stored_ledgers;
 use crate::offload::deletions::unavailable;
 use crate::offload::work::tiered;
 use crate::offload::{OffloadedLedger, StorageError, StorageErrorKind, StoreSettings, StoredObject, Verification};
@@ -34,13 +35,10 @@ pub struct LedgerCheck {
     pub damage: Vec<String>,
     /// What could not be checked now.
     pub unchecked: Vec<String>,
-}
-
-/// A ledger on bookies that its managed ledger does not name.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OrphanLedger {
-    pub ledger: i64,
-    pub managed_ledger: String,
+    /// The entries of which bookies returned a good replica.
+    pub readable: Range<u64>,
+    /// The replicas of those entries that are missing or corrupt; see [`check_replicas`].
+    pub bad_replicas: Vec<String>,
 }
 
 /// An object in tiered storage, and what the metadata says about it.
@@ -77,6 +75,30 @@ pub async fn check_ledger(
             return Ok(LedgerCheck::default());
         }
         listed = now;
+    }
+}
+
+/// Continues a check with every replica of the entries that it has read from bookies.
+pub async fn check_replicas(context: &Context, ledger: i64, on_damage: OnDamage, check: &mut LedgerCheck) {
+    let (ledger, entries) =
+        (LedgerId(ledger), EntryId(check.readable.start as i64)..EntryId(check.readable.end as i64));
+    let bookies: BTreeSet<_> = match context.ledgers.metadata(ledger).await {
+        Ok(metadata) => metadata.into_iter().flat_map(|found| found.segments).flat_map(|part| part.bookies).collect(),
+        Err(error) => return check.unchecked.push(ErrorChain(&error).to_string()),
+    };
+    let mut requests = Vec::new();
+    for bookie in &bookies {
+        requests.push(context.ledgers.check_replica(ledger, bookie, entries.clone(), on_damage));
+    }
+    for (bookie, replica) in bookies.iter().zip(join_all(requests).await) {
+        match replica {
+            Ok(replica) => check.bad_replicas.extend(replica.first_damaged.map(|(entry, error)| {
+                format!("{} bad entries on bookie {bookie}, first {entry}: {}", replica.damaged, ErrorChain(&error))
+            })),
+            // The ledger was trimmed or offloaded during the check.
+            Err(LedgerError::NotFound { .. }) => {}
+            Err(error) => check.unchecked.push(ErrorChain(&error).to_string()),
+        }
     }
 }
 
@@ -150,6 +172,7 @@ async fn check_bookies(context: &Context, ledger: LedgerId, expected: Option<u64
         match context.ledgers.read_entries(ledger, EntryId(next as i64), EntryId(entries as i64 - 1), 1 << 20).await {
             Ok(read) => {
                 next += read.len() as u64;
+                check.readable = from..next;
                 check.bookie_bytes += read.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
             }
             Err(error) => {
@@ -168,37 +191,6 @@ async fn owner_on_bookies(context: &Context, ledger: LedgerId) -> Result<Option<
     let custom = |key: &str| metadata.custom.iter().find(|(name, _)| name == key).map(|(_, value)| &value[..]);
     let owner = custom("pulsar/managed-ledger").filter(|_| custom("component") == Some(b"managed-ledger"));
     Ok(owner.map(|name| String::from_utf8_lossy(name).into_owned()))
-}
-
-/// Finds the ledgers that were created for a managed ledger whose name starts with `prefix`, and that neither it nor
-/// one of its cursors names. A ledger that is being created or deleted right now may be among them.
-///
-/// # Errors
-/// The metadata cannot be read.
-pub async fn orphan_ledgers(context: &Context, prefix: &str) -> Result<Vec<OrphanLedger>, StorageError> {
-    let mut by_owner = BTreeMap::<String, Vec<i64>>::new();
-    for ledgers in context.ledgers.list().await.map_err(|error| unavailable(&error))?.chunks(CONCURRENCY) {
-        let owners = join_all(ledgers.iter().map(|ledger| owner_on_bookies(context, *ledger))).await;
-        for (ledger, owner) in ledgers.iter().zip(owners) {
-            if let Some(owner) = owner?.filter(|owner| owner.starts_with(prefix)) {
-                by_owner.entry(owner).or_default().push(ledger.0);
-            }
-        }
-    }
-    let mut orphans = Vec::new();
-    for (name, ledgers) in by_owner {
-        let mut named = BTreeSet::new();
-        let stored = ManagedLedger::stored(&*context.metadata, &name).await.map_err(|error| unavailable(&error))?;
-        if let Some(stored) = stored {
-            let is_dropped =
-                |info: &LedgerInfo| info.offload_context.as_ref().is_some_and(OffloadContext::bookkeeper_deleted);
-            named.extend(stored.info.ledger_info.iter().filter(|info| !is_dropped(info)).map(|info| info.ledger_id));
-            named.extend(stored.cursors.iter().map(|cursor| cursor.info.cursors_ledger_id));
-        }
-        let unnamed = ledgers.into_iter().filter(|ledger| !named.contains(ledger));
-        orphans.extend(unnamed.map(|ledger| OrphanLedger { ledger, managed_ledger: name.clone() }));
-    }
-    Ok(orphans)
 }
 
 /// Lists the objects in every store that these managed ledgers or the settings `store` use. Objects of managed ledgers

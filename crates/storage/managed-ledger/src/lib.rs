@@ -46,6 +46,7 @@ pub mod audit;
 pub mod formats;
 #[doc(hidden)]
 pub mod fuzz;
+pub mod stored_list;
 pub mod unknown;
 
 mod ack_groups;
@@ -76,6 +77,8 @@ pub use cursor::{Ack, CursorStats, InitialPosition, NewCursor};
 pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
 pub use entry::Entry;
 pub use find::Scanned;
+pub use managed_ledger::creation::CREATED_MS;
+pub use managed_ledger::info::NEXT_INDEX;
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};
 pub use managed_ledger::{
     LedgerStats, ManagedLedger, OpenError, OpenOptions, RELEASED_BEFORE, Read, ReadCounts, ReadLimit, Stats,

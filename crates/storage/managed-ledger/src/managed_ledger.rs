@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bookkeeper_proto::label::{Label, LabelPosition, LedgerKind};
 use bookkeeper_proto::{AddDone, BookieError, EntryId, LedgerId};
 use ledger::{EnsembleSlots, ErrorChain};
 use pulsar_proto::entry_metadata::EntryPrefix;
@@ -29,9 +30,9 @@ use crate::position::Position;
 use crate::task::{Outcome, Purpose, Recovered, Task, TaskResult, Work};
 
 mod closing;
-mod creation;
+pub(crate) mod creation;
 mod cursors;
-mod info;
+pub(crate) mod info;
 mod offloading;
 mod opening;
 mod read_ahead;
@@ -380,7 +381,14 @@ impl ManagedLedger {
         self.sent_index += u64::from(entry.messages);
         let prefix = EntryPrefix::new(now.unix_ms, self.sent_index - 1);
         let prefix = if self.config.adds_entry_metadata { prefix.as_bytes() } else { &[] };
-        let bytes = prefix.len() + entry.payload.len();
+        let mut bytes = prefix.len() + entry.payload.len();
+        // A transaction log has no prefix, and its entries are protobuf messages unless they begin with Pulsar's magic.
+        if appender.next_entry() == EntryId(0) && !(prefix.is_empty() && entry.payload.starts_with(&[0x0e])) {
+            let last = self.ledger_list.last();
+            let after = (!last.entry.is_none()).then(|| LabelPosition::new(last.ledger, last.entry));
+            let label = Label { created_ms: self.created_ms, after, ..Label::new(LedgerKind::Messages, &self.name) };
+            bytes += appender.set_label(label);
+        }
         let id = appender.append(prefix, entry.payload, entry.payload_crc, self.owner, out);
         self.adding.push_back(PendingAdd {
             token: entry.token,

@@ -266,7 +266,8 @@ impl OffloadContext {
     }
 
     /// Whether the context names objects that can be removed.
-    pub(crate) fn names_objects(&self) -> bool {
+    #[must_use]
+    pub fn names_objects(&self) -> bool {
         self.uuid().is_some()
             && (self.driver_metadata.is_some() || self.is_offloaded())
             && self.unsupported_format().is_none()

@@ -44,7 +44,7 @@ pub const POSITION_INFO: Shape = Shape { last: 6, inner: &[(4, PAIR)] };
 
 impl Shape {
     fn knows(&self, tag: u32) -> bool {
-        tag <= self.last || tag == HULSE_FIELD
+        tag <= self.last || tag == HULSE_FIELD || tag == bookkeeper_proto::label::LABEL_FIELD
     }
 
     fn inner(&self, tag: u32) -> Option<&Shape> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
+use bookkeeper_proto::label::LabelKey;
 use bookkeeper_proto::{BookieId, EntryId};
 use ledger::{BookieAccess, Bookies, Ledgers, LedgersConfig, NotEnoughBookies, Quorums};
 use managed_ledger::{Effect, Effects, ManagedLedger, ManagedLedgerConfig, Retention};
@@ -54,15 +55,20 @@ impl Bookies for Cluster {
 
 /// Confirms add 0, and loses a bookie while adds 1 and 2 are in flight. Returns once the ledger is stuck.
 fn stuck() -> (Fixture, Arc<Cluster>, ManagedLedger, Driver) {
+    stuck_after(1)
+}
+
+fn stuck_after(confirmed: u64) -> (Fixture, Arc<Cluster>, ManagedLedger, Driver) {
     let retention = Retention::from_policy(-1, -1);
     let mut fixture = Fixture::new(1, ManagedLedgerConfig { retention, ..ManagedLedgerConfig::default() });
     let cluster = Arc::new(Cluster { bookie: fixture.bookie.clone(), running: 3.into() });
     let quorums = Quorums::new(3, 2, 2).unwrap();
     let config = LedgersConfig { quorums, opportunistic_striping: true, ..LedgersConfig::default() };
     let (store, rng) = (fixture.context.metadata.clone(), StdRng::seed_from_u64(1));
-    fixture.context.ledgers = Arc::new(Ledgers::with_bookies(store, cluster.clone(), config, rng));
+    fixture.context.ledgers =
+        Arc::new(Ledgers::with_bookies(store, cluster.clone(), config, rng).with_label_key(LabelKey::new(b"secret")));
     let (mut ml, mut driver) = (fixture.open(), Driver::default());
-    driver.add(&fixture, &mut ml, 0, 1);
+    (0..confirmed).for_each(|token| driver.add(&fixture, &mut ml, token, 1));
     driver.settle(&mut fixture, &mut ml);
     driver.add(&fixture, &mut ml, 1, 2);
     driver.add(&fixture, &mut ml, 2, 1);
@@ -115,4 +121,16 @@ fn they_fail_if_that_ledger_cannot_be_created() {
     cluster.running.store(1, Ordering::Relaxed);
     driver.settle(&mut fixture, &mut ml);
     assert_eq!(results(&driver), "0@0#0 1! 2!");
+}
+
+#[test]
+fn a_repeated_first_entry_has_only_the_label_of_its_new_ledger() {
+    let (mut fixture, _, mut ml, mut driver) = stuck_after(0);
+    driver.settle(&mut fixture, &mut ml);
+    let last = ml.last_confirmed().ledger;
+    let entries = block_on(fixture.context.ledgers.read(last, EntryId(0), EntryId(1), 1 << 20)).unwrap();
+    let first = entries[0].payload();
+    assert_eq!(LabelKey::new(b"secret").find(last, &first).unwrap().bookies.len(), 2);
+    assert_eq!(first.slice(6 + usize::from(first[5])..), "payload 1");
+    assert_eq!(ml.stats().bytes, entries[1].header.length);
 }

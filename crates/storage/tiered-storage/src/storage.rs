@@ -105,6 +105,15 @@ impl ObjectStorage {
         }))
     }
 
+    /// Reads the index of a copy. It is written after the data, so a copy that has one is complete.
+    ///
+    /// # Errors
+    /// [`StorageErrorKind::Damaged`] if it is missing or corrupt.
+    pub async fn index(&self, copy: &OffloadedLedger) -> Result<crate::format::Index, StorageError> {
+        let (store, names) = (self.0.store_of(copy)?, Names::of(copy)?);
+        self.0.thread.run(async move { store.read_index(&names.index).await }).await
+    }
+
     /// Returns the metrics of each managed ledger that has used tiered storage recently, sorted by name.
     #[must_use]
     pub fn metrics(&self) -> Vec<(Arc<str>, TopicMetrics)> {
@@ -413,8 +422,7 @@ impl TieredStorage for ObjectStorage {
     }
 
     async fn owner(&self, copy: OffloadedLedger) -> Result<Option<String>, StorageError> {
-        let (store, names) = (self.0.store_of(&copy)?, Names::of(&copy)?);
-        match self.0.thread.run(async move { store.read_index(&names.index).await }).await {
+        match self.index(&copy).await {
             Ok(index) => Ok(index.managed_ledger),
             Err(error) if error.kind == StorageErrorKind::Damaged => Ok(None),
             Err(error) => Err(error),

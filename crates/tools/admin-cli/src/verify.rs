@@ -3,6 +3,8 @@
 //! The broker checks a bounded part of one ledger per request, so this command shows the progress, and the check ends
 //! when the command does.
 
+mod repair;
+
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
@@ -10,6 +12,7 @@ use std::process::ExitCode;
 use pulsar_proto::{NamespaceName, TopicName};
 use serde_json::{Value, json};
 
+use self::repair::{Plan, Repair};
 use crate::command_line::{GLOBAL_OPTIONS, GlobalOptions};
 use crate::failure::Failure;
 use crate::print::Format;
@@ -19,21 +22,26 @@ use crate::values;
 
 const HELP: &str = "\
 Check that every ledger of a topic or namespace is complete and has right checksums, on bookies and in tiered storage,
-and list the ledgers and objects that no topic names. Nothing is repaired or deleted. Needs a super-user role.
+and list the ledgers and objects that no topic names. Only --repair --yes changes anything. Needs a super-user role.
 
 Usage: hulse verify [OPTIONS] TOPIC | TENANT/NAMESPACE
 
 Examples:
   hulse verify persistent://public/default/orders
   hulse verify --admin-url http://broker:8080 public/default
+  hulse verify --replicas --repair public/default
 
 Exit codes:
   0  Everything is intact, and there is no orphan
-  1  A ledger is missing, incomplete or corrupt
+  1  A ledger or a replica is missing, incomplete or corrupt
   2  Something could not be checked, or the command line is wrong
   3  Everything is intact, but there are orphans
 
 Options:
+  --replicas                          Read every replica on bookies, not just one
+  --repair                            Print a plan to rewrite bad replicas and to remove orphans
+  --yes                               Carry out that plan
+  --exclusive-storage                 No other cluster uses the buckets, or a separate BookKeeper: remove orphans there too
 ";
 
 /// What is checked.
@@ -45,6 +53,7 @@ enum Target {
 /// The totals and findings so far.
 #[derive(Default)]
 struct Report {
+    reads_replicas: bool,
     topics: u64,
     ledgers: u64,
     bookie_bytes: u64,
@@ -52,6 +61,7 @@ struct Report {
     damage: Vec<String>,
     unchecked: Vec<String>,
     orphans: Vec<String>,
+    plan: Plan,
     /// When progress was last printed, in Unix milliseconds.
     shown_ms: i64,
 }
@@ -67,6 +77,7 @@ pub fn verify(arguments: &[String]) -> ExitCode {
 
 fn run(arguments: &[String]) -> Result<ExitCode, Failure> {
     let (mut options, mut targets) = (GlobalOptions::default(), Vec::new());
+    let (mut reads_replicas, mut repairs, mut is_confirmed, mut is_exclusive) = (false, false, false, false);
     let mut words = arguments.iter().map(String::as_str);
     while let Some(word) = words.next() {
         if ["-h", "--help"].contains(&word) {
@@ -75,9 +86,20 @@ fn run(arguments: &[String]) -> Result<ExitCode, Failure> {
             return Ok(ExitCode::SUCCESS);
         } else if !word.starts_with('-') {
             targets.push(word);
+        } else if word == "--replicas" {
+            reads_replicas = true;
+        } else if word == "--repair" {
+            repairs = true;
+        } else if word == "--yes" {
+            is_confirmed = true;
+        } else if word == "--exclusive-storage" {
+            is_exclusive = true;
         } else if !options.read(word, &mut words)? {
             return Err(Failure::Usage(format!("unknown option `{}`", word.split('=').next().unwrap_or(word))));
         }
+    }
+    if !repairs && (is_confirmed || is_exclusive) {
+        return Err(Failure::Usage("--yes and --exclusive-storage need --repair".to_owned()));
     }
     let target = match targets[..] {
         [name] if name.matches('/').count() == 1 => {
@@ -88,7 +110,7 @@ fn run(arguments: &[String]) -> Result<ExitCode, Failure> {
     };
     let (format, mut server) = (options.format()?, options.server()?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Start)?;
-    let mut report = Report { shown_ms: now_ms(), ..Report::default() };
+    let mut report = Report { reads_replicas, shown_ms: now_ms(), ..Report::default() };
     let checked = runtime.block_on(report.check(&mut server, &target));
     clear_progress();
     match checked {
@@ -96,11 +118,30 @@ fn run(arguments: &[String]) -> Result<ExitCode, Failure> {
         Err(failure) if report.ledgers > 0 => report.unchecked.push(cli_tools::chain(&failure)),
         checked => checked?,
     }
-    cli_tools::print_line(&if matches!(format, Format::Json) {
-        report.to_json().to_string()
-    } else {
-        report.to_text()
-    });
+    let is_json = matches!(format, Format::Json);
+    if !is_json {
+        cli_tools::print_line(&report.to_text());
+        if repairs {
+            cli_tools::print_line(&report.plan.to_text(is_confirmed, is_exclusive));
+        }
+    }
+    let mut outcome = repair::Outcome::default();
+    if is_confirmed {
+        let namespace = match &target {
+            Target::Topic(topic) => topic.namespace(),
+            Target::Namespace(namespace) => namespace.clone(),
+        };
+        runtime.block_on(outcome.repair(&mut server, &mut report, &namespace, is_exclusive));
+    }
+    if is_json {
+        let mut json = report.to_json();
+        if repairs {
+            json["repair"] = outcome.to_json(&report.plan);
+        }
+        cli_tools::print_line(&json.to_string());
+    } else if is_confirmed {
+        cli_tools::print_line(&outcome.to_text());
+    }
     let codes = [(&report.damage, 1), (&report.unchecked, 2), (&report.orphans, 3)];
     Ok(ExitCode::from(codes.iter().find(|(findings, _)| !findings.is_empty()).map_or(0, |(_, code)| *code)))
 }
@@ -155,16 +196,25 @@ impl Report {
         let orphans = get(server, format!("namespaces/{}/orphans", namespace.as_str())).await?;
         let is_ours = |orphan: &&Value| match target {
             Target::Namespace(_) => true,
-            Target::Topic(_) => names.iter().any(|name| orphan["topic"] == *name),
+            Target::Topic(topic) => {
+                names.iter().any(|name| orphan["topic"] == *name) || orphan["schema"] == topic.schema_id()
+            }
         };
-        let owner = |orphan: &Value| orphan["topic"].as_str().unwrap_or("an unknown topic").to_owned();
+        let owner = |orphan: &Value| match orphan["schema"].as_str() {
+            Some(id) => format!("the schema {id}"),
+            None => orphan["topic"].as_str().unwrap_or("an unknown topic").to_owned(),
+        };
         for orphan in items(&orphans["ledgers"]).filter(is_ours) {
-            self.orphans.push(format!("ledger {} on bookies, created for {}", orphan["ledgerId"], owner(orphan)));
+            let finding = format!("ledger {} on bookies, created for {}", orphan["ledgerId"], owner(orphan));
+            self.plan.add(Repair::RemoveLedger(orphan["ledgerId"].clone()), &finding);
+            self.orphans.push(finding);
         }
         for orphan in items(&orphans["objects"]).filter(is_ours) {
             let kind = if orphan["unfinishedUpload"] == true { "unfinished upload" } else { "object" };
             let url = orphan["uri"].as_str().unwrap_or_default();
-            self.orphans.push(format!("{kind} {url}, written for {}", owner(orphan)));
+            let finding = format!("{kind} {url}, written for {}", owner(orphan));
+            self.plan.add(Repair::RemoveObject(orphan["uri"].clone()), &finding);
+            self.orphans.push(finding);
         }
         Ok(())
     }
@@ -178,14 +228,18 @@ impl Report {
         let (ledgers, problem) = ledgers_of(server, topic).await?;
         self.unchecked.extend(problem.map(|problem| format!("{topic}: {problem}")));
         for (done, ledger) in ledgers.iter().enumerate() {
-            let (mut next, mut damage) = (Some(0), Vec::new());
+            let (mut next, mut damage, mut replicas) = (Some(0), Vec::new(), Vec::new());
             while let Some(from) = next {
                 let path = format!("{}/verifyLedger?ledgerId={ledger}&fromEntry={from}", topic.rest_path());
-                let check = get(server, path).await?;
+                let check = get(server, format!("{path}&replicas={}", self.reads_replicas)).await?;
+                if self.reads_replicas && check["badReplicas"].is_null() {
+                    return Err(Failure::Answer("the broker is too old to check replicas".to_owned()));
+                }
                 self.bookie_bytes += check["bookieBytes"].as_u64().unwrap_or(0);
                 self.object_bytes += check["objectBytes"].as_u64().unwrap_or(0);
                 let finding = |text: &Value| format!("{topic}, ledger {ledger}: {}", text.as_str().unwrap_or_default());
                 damage.extend(items(&check["damage"]).map(finding));
+                replicas.extend(items(&check["badReplicas"]).map(|text| (path.clone(), finding(text))));
                 self.unchecked.extend(items(&check["unchecked"]).map(finding));
                 next = check["nextEntry"].as_u64();
                 self.show_progress(&format!(
@@ -198,8 +252,12 @@ impl Report {
             damage.dedup();
             self.unchecked.dedup();
             // A ledger may have been deleted since it was listed.
-            if !damage.is_empty() && ledgers_of(server, topic).await?.0.contains(ledger) {
+            if damage.len() + replicas.len() > 0 && ledgers_of(server, topic).await?.0.contains(ledger) {
                 self.damage.extend(damage);
+                for (path, finding) in replicas {
+                    self.plan.add(Repair::Rewrite { path }, &finding);
+                    self.damage.push(finding);
+                }
             }
             self.ledgers += 1;
         }

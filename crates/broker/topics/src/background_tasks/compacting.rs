@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bookkeeper_proto::label::{Label, LabelPosition, LedgerKind, insert_label};
 use bookkeeper_proto::{DigestType, EntryId, LedgerId};
 use bytes::Bytes;
 use compaction::{CompactionError, CompactionRules, FirstPass, NextPass, SecondPass, Summary};
@@ -172,12 +173,13 @@ impl CompactionJob {
     ) -> Result<Summary, CompactingError> {
         let mut source = InputReader::new(self, context);
         let mut unconfirmed_bytes = 0;
+        let mut label = Some(output.label(self.label()));
         while let Some(entries) = source.next().await? {
             for entry in &entries {
                 // The broker entry metadata is kept, because it has the offsets.
                 let Some(kept) = second.process(self.id_of(entry.position), &entry.data)? else { continue };
                 unconfirmed_bytes += kept.len();
-                output.add(kept)?;
+                output.add(label.take().map(|label| insert_label(&label, &kept, 0).into()).unwrap_or(kept))?;
                 while unconfirmed_bytes > IO_WINDOW_BYTES && output.pending() > 0 {
                     output.progress().await;
                 }
@@ -191,6 +193,20 @@ impl CompactionJob {
 
     fn id_of(&self, position: Position) -> MessageId {
         MessageId::new(position.ledger.0, position.entry.0, self.partition)
+    }
+
+    fn label(&self) -> Label {
+        let position = |at: Position| LabelPosition::new(at.ledger, at.entry);
+        Label {
+            replaces: self
+                .previous
+                .as_ref()
+                .filter(|previous| !previous.last.is_none())
+                .map(|previous| previous.ledger.0),
+            after: self.previous.as_ref().map(|previous| position(previous.end)),
+            compacted_to: Some(position(self.end)),
+            ..Label::new(LedgerKind::Compacted, &self.topic.managed_ledger_name())
+        }
     }
 
     fn custom_metadata(&self) -> Vec<(String, Bytes)> {

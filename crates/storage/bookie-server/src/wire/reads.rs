@@ -80,10 +80,7 @@ impl Read {
                 Response::BatchRead { status, ledger, first, request_id, entries: entries.unwrap_or_default() }
             }
             Read::List { ledger } => {
-                let runs = storage
-                    .list_entries(*ledger)
-                    .map(|runs| Availability::of_runs(runs.into_iter().map(|run| (run.first, run.last))).encode());
-                let (status, entries) = status_and_value(runs);
+                let (status, entries) = status_and_value(list(storage, *ledger).map(|list| list.encode()));
                 Response::ListEntries { status, ledger: *ledger, entries }
             }
             Read::Info(request) => answer_info(*request, space),
@@ -169,6 +166,19 @@ impl Read {
 
 /// Reads one entry, or returns `None` if that would need the disk.
 type ReadEntry<'a> = &'a dyn Fn(LedgerId, EntryId) -> Option<Result<Bytes, BookieError>>;
+
+/// Lists the entries of a ledger, or ledgers; see [`LedgerId::listing`].
+fn list(storage: &Storage, ledger: LedgerId) -> Result<Availability, BookieError> {
+    /// A response then has at most 1.2 MB.
+    const MAX_LEDGERS: usize = 50_000;
+    Ok(match ledger.listed_from() {
+        Some(first) => {
+            let ledgers = crate::garbage::LocalLedgers::ledgers(storage).into_iter().filter(|ledger| *ledger >= first);
+            Availability::of(ledgers.take(MAX_LEDGERS).map(|ledger| EntryId(ledger.0)))
+        }
+        None => Availability::of_runs(storage.list_entries(ledger)?.into_iter().map(|run| (run.first, run.last))),
+    })
+}
 
 fn read_last(storage: &Storage, ledger: LedgerId, read: ReadEntry<'_>) -> Option<Result<Bytes, BookieError>> {
     match storage.last_entry(ledger) {

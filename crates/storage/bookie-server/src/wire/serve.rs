@@ -97,6 +97,9 @@ impl Connection {
             Request::BatchRead(read) => self.serve_batch_read(context, read),
             Request::WriteLac(write) => self.serve_write_lac(context, write),
             Request::ReadLac { ledger } => self.serve_read_of(context, ledger, Read::Lac { ledger }),
+            Request::ListEntries { ledger } if ledger.listed_from().is_some() => {
+                self.start_read(context, Read::List { ledger });
+            }
             Request::ListEntries { ledger } => self.serve_read_of(context, ledger, Read::List { ledger }),
             Request::BookieInfo(info) => self.start_read(context, Read::Info(info)),
             Request::ForceLedger { ledger } => {

@@ -148,7 +148,7 @@ impl Scrubbing {
                     entries = entries.len(),
                     ledgers = ledgers.len(),
                     ?first,
-                    "scrubbing found corrupt entries: reads of them fail on this bookie and must use replicas on other bookies; check the disk"
+                    "scrubbing found corrupt entries: reads of them fail on this bookie until they are repaired from other bookies; check the disk"
                 );
             } else {
                 tracing::warn!(

@@ -135,7 +135,7 @@ impl Ledgers {
         (newer.segments != old.segments).then_some(newer)
     }
 
-    async fn read_from(
+    pub(super) async fn read_from(
         &self,
         ledger: LedgerId,
         id: &BookieId,
@@ -172,7 +172,7 @@ impl Ledgers {
 impl Layout {
     /// Returns the segment of `first`, and the last entry up to `last` that a single bookie of it can return without
     /// gaps.
-    fn run_from(&self, first: EntryId, last: EntryId) -> (&Segment, EntryId) {
+    pub(super) fn run_from(&self, first: EntryId, last: EntryId) -> (&Segment, EntryId) {
         let (segment, next) = self.segment_of(first);
         let end = if self.is_striped() { first } else { next.map_or(last, |next| next.first_entry.previous()) };
         (segment, last.min(end))

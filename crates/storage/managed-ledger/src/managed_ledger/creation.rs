@@ -8,7 +8,7 @@ use super::info::NEXT_INDEX;
 use crate::formats::{ManagedLedgerInfo, decode_node};
 
 /// Hulse's property for the creation time, in Unix milliseconds.
-pub(super) const CREATED_MS: &str = "hulse.created-ms";
+pub const CREATED_MS: &str = "hulse.created-ms";
 
 /// Returns when the managed ledger with this node was created, in Unix milliseconds, or 0 if that is unknown.
 #[must_use]

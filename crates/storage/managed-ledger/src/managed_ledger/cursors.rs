@@ -450,7 +450,7 @@ impl ManagedLedger {
         &mut self,
         now: Now,
         id: CursorId,
-        created: Result<Box<Appender>, ledger::LedgerError>,
+        mut created: Result<Box<Appender>, ledger::LedgerError>,
         out: &mut Effects,
     ) {
         let slot = self.cursors.get_mut(&id).filter(|slot| slot.phase == Phase::Live);
@@ -463,7 +463,11 @@ impl ManagedLedger {
         }
         let wanted = !self.is_fenced_or_closed() && self.cursors.get(&id).is_some_and(|slot| slot.phase == Phase::Live);
         if wanted {
+            let label = Label { created_ms: self.created_ms, ..Label::new(LedgerKind::Cursor, &self.name) };
             self.with_cursor(id, out, |cursor, ml, _, work| {
+                if let Ok(appender) = &mut created {
+                    appender.set_label(Label { cursor: String::from(&*cursor.name), ..label });
+                }
                 cursor.ledger_created(now, created.ok(), ml.config, work);
             });
         } else {

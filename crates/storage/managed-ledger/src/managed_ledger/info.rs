@@ -21,7 +21,7 @@ use crate::unknown::MANAGED_LEDGER_INFO;
 
 /// Hulse's property for the index of the next message at the time the node was written. It keeps the index from
 /// restarting when all entries are trimmed.
-pub(crate) const NEXT_INDEX: &str = "hulse.next-index";
+pub const NEXT_INDEX: &str = "hulse.next-index";
 
 /// Hulse's property for a ledger id. The retention policy does not keep the ledgers before it.
 pub const RELEASED_BEFORE: &str = "hulse.released-before-ledger";

@@ -1,0 +1,106 @@
+//! Checks the replica that one bookie has of a ledger, and repairs it from the others.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bookkeeper_proto::{
+    AddOp, AddSink, BookieError, BookieId, EnsembleSlotId, EntryBuf, EntryId, LedgerId, LedgerState,
+};
+use tokio::sync::mpsc;
+
+use super::{Layout, Ledgers};
+use crate::LedgerError;
+use crate::open_ledger::CompletionSink;
+
+const READ_BYTES: usize = 1 << 20;
+
+/// What a check does about an entry that a bookie should have and cannot return.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OnDamage {
+    Report,
+    /// Writes the entry to the bookie again, byte for byte as another one has it.
+    Repair,
+}
+
+/// The result of [`Ledgers::check_replica`].
+#[derive(Debug, Default)]
+pub struct ReplicaCheck {
+    /// The entries that were written again. They are durable, and were read back.
+    pub repaired: u64,
+    /// The entries that are still corrupt or missing.
+    pub damaged: u64,
+    /// The first of those, with the error of its read or of its repair.
+    pub first_damaged: Option<(EntryId, LedgerError)>,
+}
+
+impl Ledgers {
+    /// Reads from `bookie` those of `entries` that the metadata assigns to it. The ledger's writer is not disturbed.
+    ///
+    /// # Errors
+    /// The metadata cannot be read, or the bookie does not answer.
+    pub async fn check_replica(
+        &self,
+        ledger: LedgerId,
+        bookie: &BookieId,
+        entries: Range<EntryId>,
+        on_damage: OnDamage,
+    ) -> Result<ReplicaCheck, LedgerError> {
+        let metadata = self.metadata_of(ledger).await?.metadata;
+        let layout = self.cache_layout(ledger, &metadata)?;
+        let (end, is_open) = match metadata.state {
+            LedgerState::Closed { last_entry, .. } => (entries.end.min(last_entry.next()), false),
+            LedgerState::Open | LedgerState::InRecovery => (entries.end, true),
+        };
+        let (mut check, mut next) = (ReplicaCheck::default(), entries.start);
+        while next < end {
+            let (entry, (segment, last)) = (next, layout.run_from(next, end.previous()));
+            next = entry.next();
+            if layout.quorums.write_set(entry).all(|position| segment.bookies[position] != *bookie) {
+                continue;
+            }
+            let repaired = match self.read_from(ledger, bookie, &layout, (entry, last), READ_BYTES).await {
+                Ok(read) => {
+                    next = EntryId(entry.0 + read.len() as i64);
+                    continue;
+                }
+                // Beyond the ack quorum, the add may still be on its way.
+                Err(error) if is_open && error.proves_absence() => continue,
+                Err(error) if !is_damage(&error) => return Err(error),
+                Err(error) if on_damage == OnDamage::Report => Err(error),
+                Err(_) => self.write_again(ledger, bookie, &layout, entry).await,
+            };
+            match repaired {
+                Ok(()) => check.repaired += 1,
+                Err(error) => {
+                    check.damaged += 1;
+                    check.first_damaged.get_or_insert((entry, error));
+                }
+            }
+        }
+        Ok(check)
+    }
+
+    async fn write_again(
+        &self,
+        ledger: LedgerId,
+        bookie: &BookieId,
+        layout: &Layout,
+        entry: EntryId,
+    ) -> Result<(), LedgerError> {
+        let good = self.read(ledger, entry, entry, READ_BYTES).await?;
+        let bytes = EntryBuf::verbatim(good[0].bytes().clone()).expect("a parsed entry has a header");
+        let add = AddOp { ledger, entry, key: self.key(), recovery: true, bytes, owner: 0, slot: EnsembleSlotId(0) };
+        let (sender, mut completions) = mpsc::unbounded_channel();
+        let access = self.access_to(ledger, bookie).await?;
+        access.add(add, &(Arc::new(CompletionSink(sender)) as Arc<dyn AddSink>));
+        let added = completions.recv().await.map_or(Err(BookieError::Gone { ledger }), |done| done.result);
+        added.map_err(|source| LedgerError::Bookie { doing: "repair", ledger, bookie: bookie.clone(), source })?;
+        self.read_from(ledger, bookie, layout, (entry, entry), READ_BYTES).await.map(drop)
+    }
+}
+
+/// On the wire, a corrupt entry is an I/O error.
+fn is_damage(error: &LedgerError) -> bool {
+    let is_io_error = matches!(error, LedgerError::Bookie { source: BookieError::ReadFailed { .. }, .. });
+    is_io_error || error.is_loss() || error.proves_absence()
+}
