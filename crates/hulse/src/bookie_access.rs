@@ -1,9 +1,11 @@
 //! The ledger client's access to a bookie in the same process, without encoding, copying or a socket.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bookie::{Bookie, Request};
+use bookkeeper_proto::wire::Availability;
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryId, Fenced, LedgerId, MasterKey};
 use bytes::Bytes;
 use ledger::BookieAccess;
@@ -98,5 +100,17 @@ impl BookieAccess for InProcess {
 
     async fn forget(&self, ledger: LedgerId) -> Result<(), BookieError> {
         self.submit(ledger, |done| Request::Delete { ledger, done }).await
+    }
+}
+
+#[async_trait]
+impl metadata_backup::Inventory for InProcess {
+    async fn ledgers(&self) -> Result<BTreeSet<LedgerId>, BookieError> {
+        Ok(self.bookie.ledgers().into_iter().collect())
+    }
+
+    async fn entries(&self, ledger: LedgerId) -> Result<Availability, BookieError> {
+        let runs = self.read_blocking(ledger, 0, move |bookie| bookie.list_entries(ledger)).await?;
+        Ok(Availability::of_runs(runs.into_iter().map(|run| (run.first, run.last))))
     }
 }

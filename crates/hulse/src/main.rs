@@ -23,6 +23,7 @@
 //! - Auto-recovery, inside a bookie or as a separate process: [`recovery_daemon`].
 //! - Ownership and format of a data directory: [`data_folder`]; whether its metadata and log match: [`consistency`].
 //! - Backups: [`backup`]; the socket over which a running server is asked for one: [`control`].
+//! - Backups of a cluster's metadata: [`metadata_command`].
 //! - The adapter between the ledger client and a bookie in the same process: [`bookie_access`].
 //! - The settings, start-up check and metrics of tiered storage: [`offloading`].
 //! - The simulation of whole clusters: `simulation`; what it replaces: [`machine`].
@@ -58,6 +59,7 @@ mod java_runtime;
 mod listeners;
 mod logging;
 mod machine;
+mod metadata_command;
 mod offloading;
 mod origins;
 mod outbound_tls;
@@ -93,6 +95,9 @@ enum Command {
     Standalone(standalone::Args),
     /// Take a consistent backup of a standalone service's data, even while it runs
     Backup(backup::Args),
+    /// Back up the metadata of a cluster, or restore it and recover what was written since
+    #[command(subcommand)]
+    Metadata(metadata_command::Command),
     /// Run a broker of a cluster, using ZooKeeper or etcd for metadata and remote bookies for storage
     Broker(broker::Args),
     /// Initialize the metadata of a new cluster; run once, before its first broker starts
@@ -109,7 +114,7 @@ enum Command {
     /// Administer any Pulsar server with the commands of `pulsar-admin` (see `hulse admin --help`)
     #[command(disable_help_flag = true)]
     Admin(AdminArgs),
-    /// Check that every ledger of a topic or namespace is complete, on bookies and in tiered storage, and list orphans
+    /// Check that every ledger of a topic or namespace is complete, on bookies and in tiered storage, and repair what can be
     #[command(disable_help_flag = true)]
     Verify(AdminArgs),
     /// Show the way of one message through broker and bookies to its consumers, with the slowest step marked
@@ -157,6 +162,10 @@ fn main() -> ExitCode {
         Command::Backup(args) => {
             logging::start_for_tool();
             exit_code(backup::run(&args))
+        }
+        Command::Metadata(command) => {
+            logging::start_for_tool();
+            exit_code(metadata_command::run(&command))
         }
         Command::Broker(args) => exit_code(broker::run(args)),
         Command::InitializeClusterMetadata(args) => {

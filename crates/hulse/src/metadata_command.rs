@@ -1,0 +1,251 @@
+//! `hulse metadata backup` and `restore`: gives the `metadata-backup` crate its store, bookies and tiered storage.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bookie::{Bookie, BookieConfig};
+use bookkeeper_proto::BookieId;
+use clap::Subcommand;
+use disk::Disk;
+use hulse_config::{BookieTls, Cluster, OffloadKeys, ProcessKind, ServingKeys, Values};
+use ledger::remote::{Protocol, RemoteBookie, RemoteConfig};
+use metadata::{Address, ConnectOptions, EmbeddedStore, MetadataStore, Mode, WatchScope};
+use metadata_backup::{Backup, Inventory, Objects, Plan, PlanOptions, Progress, Survey, SurveyOptions};
+use runtime::clock;
+use tiered_storage::ObjectStorage;
+use tokio::runtime::Handle;
+
+use crate::bookie_access::InProcess;
+use crate::process::{AnyError, now_ms};
+use crate::{consistency, data_folder, listeners, offloading, outbound_tls, standalone};
+
+/// The memory for reads from tiered storage, and for those from the log of a standalone server.
+const READ_BYTES: usize = 256 << 20;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Copy the metadata of a cluster to a new file, even while the cluster runs
+    Backup(Common),
+    /// Restore a backup into an empty store, together with what was written to bookies and tiered storage since
+    #[command(after_help = "\
+Stop all brokers first, and start each bookie with `hulse bookie --without-metadata`. Then:
+  hulse metadata restore --conf broker.conf metadata.backup         # prints the plan
+  hulse metadata restore --conf broker.conf metadata.backup --yes   # carries it out")]
+    Restore(Restore),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Common {
+    /// The backup file
+    file: PathBuf,
+    /// The brokers' configuration file, for the metadata store, TLS to bookies and tiered storage
+    #[arg(short, long, value_name = "FILE")]
+    conf: Option<PathBuf>,
+    /// Set a configuration key, overriding the file and the environment; may be repeated
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    sets: Vec<String>,
+    /// Use this store instead of metadataStoreUrl: zk:host:2181 or etcd:http://host:2379
+    #[arg(long, value_name = "URL")]
+    metadata_store: Option<Address>,
+    /// Use the embedded store in the data directory of a `hulse standalone` that is not running
+    #[arg(long, value_name = "DIR", conflicts_with = "metadata_store")]
+    data_dir: Option<PathBuf>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Restore {
+    #[command(flatten)]
+    common: Common,
+    /// Carry out the plan after printing it
+    #[arg(long)]
+    yes: bool,
+    /// Also ask this bookie, which joined after the backup or whose id is not its address; may be repeated
+    #[arg(long, value_name = "[ID=]HOST:PORT", value_parser = bookie_at)]
+    bookie: Vec<(BookieId, String)>,
+    /// Do not ask this bookie, and give up what only it has received since the backup; may be repeated
+    #[arg(long, value_name = "ID", value_parser = BookieId::parse)]
+    without_bookie: Vec<BookieId>,
+    /// Do not search tiered storage, and give up the ledgers that have moved there since the backup
+    #[arg(long)]
+    without_tiered_storage: bool,
+    /// Do not add the subscription `hulse-restored`, which keeps recovered messages from being trimmed
+    #[arg(long)]
+    no_hold: bool,
+}
+
+/// An open store.
+struct Store {
+    nodes: Arc<dyn MetadataStore>,
+    embedded: Option<(Arc<EmbeddedStore>, Arc<dyn Disk>)>,
+}
+
+pub(crate) fn run(command: &Command) -> Result<(), AnyError> {
+    let (Command::Backup(common) | Command::Restore(Restore { common, .. })) = command;
+    let values = Values::read(listeners::known_keys(), ProcessKind::Broker, common.conf.as_deref(), &common.sets)?;
+    let shown = Cell::new(clock::now());
+    let progress = |step: &str, done, total| {
+        if clock::now() - shown.get() >= PROGRESS_INTERVAL {
+            shown.set(clock::now());
+            cli_tools::print_error(&format!("{step}: {done} of {total}"));
+        }
+    };
+    if let (Command::Backup(_), Some(root)) = (command, &common.data_dir)
+        && !root.join(consistency::store_file()).exists()
+    {
+        return Err(crate::backup::BackupError::NoData { root: root.clone() }.into());
+    }
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let store = Store::open(common, &Cluster::parse(&values)?).await?;
+        let result = match command {
+            Command::Backup(_) => back_up(&store, &common.file, &progress).await,
+            Command::Restore(args) => restore(&store, args, &values, &progress).await,
+        };
+        match &store.embedded {
+            Some((embedded, _)) => EmbeddedStore::close(embedded)?,
+            None => store.nodes.close().await,
+        }
+        result
+    })
+}
+
+impl Store {
+    async fn open(args: &Common, keys: &Cluster) -> Result<Store, AnyError> {
+        if let Some(root) = &args.data_dir {
+            let (disk, folder): (Arc<dyn Disk>, _) =
+                (data_folder::open(root, false)?, Path::new(consistency::STORE_FOLDER));
+            let store = Arc::new(EmbeddedStore::open(disk.clone(), folder, Arc::new(now_ms), Mode::Threaded)?);
+            return Ok(Store { nodes: store.clone(), embedded: Some((store, disk)) });
+        }
+        let configured = [&keys.metadata_store_url, &keys.zookeeper_servers].into_iter().find(|url| !url.is_empty());
+        let address = match &args.metadata_store {
+            Some(address) => address.clone(),
+            None => configured.ok_or("name the store with --conf, --metadata-store or --data-dir")?.parse()?,
+        };
+        let options = ConnectOptions {
+            operation_timeout: Duration::from_secs(keys.metadata_store_operation_timeout_seconds.0.into()),
+            max_packet_bytes: keys.max_packet_bytes.0 as usize,
+            config_path: Some(&keys.metadata_store_config_path).filter(|path| !path.is_empty()).map(PathBuf::from),
+            private_nodes: keys.zk_enable_security,
+            watch_scope: WatchScope::OnDemand,
+            ..ConnectOptions::default()
+        };
+        Ok(Store { nodes: metadata::connect(&address, &options).await?, embedded: None })
+    }
+
+    /// Opens the log beside an embedded store, if there is one.
+    fn open_log(&self) -> Result<Option<Arc<Bookie>>, AnyError> {
+        let Some((_, disk)) = self.embedded.as_ref().filter(|(_, disk)| disk.list(Path::new("log")).is_ok()) else {
+            return Ok(None);
+        };
+        Ok(Some(Arc::new(Bookie::open(BookieConfig { prefill: false, ..BookieConfig::default() }, disk.clone())?.0)))
+    }
+}
+
+async fn back_up(store: &Store, file: &Path, progress: Progress<'_>) -> Result<(), AnyError> {
+    if file.exists() {
+        return Err(format!("`{}` exists already: use a new file for each backup", file.display()).into());
+    }
+    let backup = Backup::take(&store.nodes, progress).await?;
+    write_durably(file, &backup.encode()).map_err(|error| format!("cannot write `{}`: {error}", file.display()))?;
+    cli_tools::print_line(&format!("copied {} nodes to `{}`", backup.nodes.len(), file.display()));
+    Ok(())
+}
+
+/// Only the owner may read the file, because the metadata has keys and credentials.
+fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let unfinished = path.with_added_extension("unfinished");
+    let mut file = disk::create_private_file(&unfinished)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(&unfinished, &path)?;
+    File::open(path.parent().unwrap_or(&path))?.sync_all()
+}
+
+async fn restore(store: &Store, args: &Restore, values: &Values, progress: Progress<'_>) -> Result<(), AnyError> {
+    let file = &args.common.file;
+    let content = fs::read(file).map_err(|error| format!("cannot read `{}`: {error}", file.display()))?;
+    let backup = Backup::decode(content.into())?;
+    if args.yes {
+        metadata_backup::check_target(&*store.nodes).await?;
+    }
+    let (mut objects, mut survey, log) = (Objects::default(), Survey::default(), store.open_log()?);
+    if backup.first_new_ledger.is_some() {
+        if !args.without_tiered_storage {
+            let keys = OffloadKeys::parse(values)?;
+            let storage =
+                ObjectStorage::new(tiered_storage::Config { memory_bytes: READ_BYTES, ..offloading::config(&keys)? });
+            objects = Objects::search(&backup, &storage, &keys.settings().without_credentials(), progress).await?;
+        }
+        survey = ask_bookies((&backup, &objects), log.as_ref(), args, values, progress).await?;
+    }
+    let cluster = Some(Cluster::parse(values)?.cluster_name).filter(|name| !name.is_empty());
+    let plan =
+        Plan::new(&backup, &survey, &objects, &PlanOptions { cluster, holds: !args.no_hold, now_ms: now_ms() as i64 })?;
+    cli_tools::print_line(&format!("the backup is {} minutes old", now_ms().saturating_sub(backup.taken_ms) / 60_000));
+    for line in plan.lines() {
+        cli_tools::print_line(&cli_tools::escape_value(&line));
+    }
+    if !args.yes {
+        cli_tools::print_line("nothing was changed: add --yes to carry it out");
+        return Ok(());
+    }
+    // Until the end, the log shows that the store is incomplete, so that no server starts on it.
+    log.as_ref().map(|log| log.store_counter(i64::MAX as u64)).transpose()?;
+    metadata_backup::restore(&*store.nodes, plan, (&backup, &survey, &objects), progress).await?;
+    if let Some((log, (embedded, _))) = log.zip(store.embedded.as_ref()) {
+        log.store_counter(embedded.commits()?)?;
+        log.close();
+    }
+    cli_tools::print_line(
+        "restored: restart the bookies, start the brokers, run `hulse verify`, and take a new backup",
+    );
+    Ok(())
+}
+
+async fn ask_bookies(
+    (backup, objects): (&Backup, &Objects),
+    log: Option<&Arc<Bookie>>,
+    args: &Restore,
+    values: &Values,
+    progress: Progress<'_>,
+) -> Result<Survey, AnyError> {
+    let keys = Cluster::parse(values)?;
+    let max_message_bytes = ServingKeys::parse(values)?.max_message_size.0 as usize;
+    let remote = RemoteConfig {
+        protocol: Protocol::V3,
+        tls: outbound_tls::to_bookies(&BookieTls::parse(values)?)?,
+        read_timeout: Duration::from_secs(keys.bookkeeper_timeout_seconds.0.into()),
+        max_frame_bytes: RemoteConfig::default().max_frame_bytes + max_message_bytes,
+        ..RemoteConfig::default()
+    };
+    let addresses = BTreeMap::from_iter(args.bookie.clone());
+    let connect = |bookie: &BookieId| -> Option<Arc<dyn Inventory>> {
+        if let Some(log) = log.filter(|_| bookie.0 == standalone::BOOKIE) {
+            return Some(Arc::new(InProcess::new(log.clone(), READ_BYTES, max_message_bytes)));
+        }
+        let address = addresses.get(bookie).or(bookie.host_and_port().map(|_| &bookie.0))?;
+        Some(Arc::new(RemoteBookie::new(address, remote.clone(), &Handle::current())))
+    };
+    let options = SurveyOptions {
+        connect: &connect,
+        added: addresses.keys().cloned().chain(log.map(|_| standalone::BOOKIE.into())).collect(),
+        left_out: BTreeSet::from_iter(args.without_bookie.clone()),
+        digest: keys.digest_type.0,
+        password: keys.password.into(),
+    };
+    Ok(Survey::take(backup, objects, &options, progress).await?)
+}
+
+fn bookie_at(text: &str) -> Result<(BookieId, String), AnyError> {
+    let (id, address) = text.rsplit_once('=').unwrap_or((text, text));
+    BookieId::from(address).host_and_port().ok_or("expected HOST:PORT or ID=HOST:PORT")?;
+    Ok((BookieId::parse(id)?, address.to_owned()))
+}

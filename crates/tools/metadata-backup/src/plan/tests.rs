@@ -1,0 +1,94 @@
+//! The backup has a topic, created at time 1, with the closed ledger 1 and the open ledger 2. Ids from 10 on are new.
+
+use bookkeeper_proto::LedgerMetadata;
+use bookkeeper_proto::label::LabelPosition;
+use managed_ledger::formats::{KeyValue, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo};
+use prost::Message;
+
+use super::*;
+use crate::survey::Found;
+
+const NAME: &str = "t/n/persistent/a";
+const PATH: &str = "/managed-ledgers/t/n/persistent/a";
+
+/// Every ledger has five entries.
+fn end_of(ledger: i64) -> Option<LabelPosition> {
+    (ledger > 0).then_some(LabelPosition { ledger, entry: 4 })
+}
+
+fn messages(created_ms: u64, after: i64) -> Option<Label> {
+    Some(Label { created_ms, after: end_of(after), ..Label::new(LedgerKind::Messages, NAME) })
+}
+
+fn plan(held: Vec<(i64, Option<Label>)>) -> Plan {
+    let listed = |ledger_id, entries| LedgerInfo { ledger_id, entries, ..LedgerInfo::default() };
+    let info = ManagedLedgerInfo {
+        ledger_info: vec![listed(1, Some(5)), listed(2, None)],
+        properties: vec![KeyValue { key: managed_ledger::CREATED_MS.into(), value: "1".into() }],
+        terminated_position: None,
+    };
+    let nodes = [(PATH.into(), info.encode_to_vec().into())].into();
+    let backup = Backup { first_new_ledger: Some(10), nodes, ..Backup::default() };
+    let metadata = LedgerMetadata::decode(b"BookieMetadataFormatVersion\t1\n1\n1\n50\n0\tb:1\n4\tCLOSED").unwrap();
+    let mut survey = Survey::default();
+    for (ledger, label) in held {
+        survey.ledgers.insert(ledger, Found { metadata: metadata.clone(), label, missing: 0, last_payload: None });
+    }
+    Plan::new(&backup, &survey, &Objects::default(), &PlanOptions::default()).unwrap()
+}
+
+#[test]
+fn a_topic_gets_the_ledgers_that_follow_its_own() {
+    use Note::{Gone, Recover, Untraced};
+    let deleted = Some(Label::new(LedgerKind::Messages, "t/n/persistent/deleted"));
+    for (case, later, listed, kept, notes) in [
+        ("rollovers", vec![(10, messages(1, 2)), (11, messages(1, 10))], vec![10, 11], vec![10, 11], vec![Recover]),
+        ("a reserved id", vec![(5, messages(1, 2))], vec![5], vec![5], vec![Recover]),
+        ("nothing confirmed", vec![(10, messages(1, 2)), (11, messages(1, 2))], vec![11], vec![10, 11], vec![Recover]),
+        ("a gap", vec![(12, messages(1, 11))], vec![12], vec![12], vec![Recover, Gone]),
+        ("trimmed before the backup", vec![(0, messages(1, 0))], vec![], vec![], vec![Recover]),
+        ("deleted before the backup", vec![(7, deleted)], vec![], vec![], vec![Recover]),
+        ("no label", vec![(10, None)], vec![], vec![10], vec![Recover, Untraced]),
+        ("another time, but linked", vec![(10, messages(9, 2))], vec![10], vec![10], vec![Recover]),
+    ] {
+        let plan = plan([vec![(1, None), (2, None)], later].concat());
+        let with_metadata = Vec::from_iter(plan.nodes.keys().filter_map(|path| Some(parse_ledger_path(path)?.0)));
+        assert_eq!(listed_in(&plan), [vec![1, 2], listed].concat(), "{case}");
+        assert_eq!(with_metadata, [vec![1, 2], kept].concat(), "{case}");
+        assert_eq!(Vec::from_iter(plan.notes.iter().map(|(note, _)| *note)), notes, "{case}");
+    }
+}
+
+fn listed_in(plan: &Plan) -> Vec<i64> {
+    ManagedLedgerInfo::decode(&*plan.nodes[PATH]).unwrap().ledger_info.iter().map(|info| info.ledger_id).collect()
+}
+
+#[test]
+fn a_topic_that_was_created_again_has_none_of_the_former_messages() {
+    let held = vec![(2, messages(1, 1)), (10, messages(1, 2)), (11, messages(9, 0)), (12, messages(9, 11))];
+    assert_eq!(listed_in(&plan(held)), [11, 12]);
+}
+
+#[test]
+fn a_compacted_ledger_is_used_only_if_it_must_be_finished() {
+    let compacted = |replaces, after, end| {
+        Some(Label {
+            replaces,
+            after: end_of(after),
+            compacted_to: end_of(end),
+            ..Label::new(LedgerKind::Compacted, NAME)
+        })
+    };
+    let (older, newer) = ((20, compacted(None, 0, 1)), (21, compacted(Some(20), 1, 2)));
+    for (held, expected) in [
+        (vec![(1, None), (2, None), older.clone()], (None, 1, -1)),
+        (vec![(2, None), older.clone()], (Some(20), 1, 4)),
+        (vec![(2, None), older.clone(), newer.clone()], (Some(20), 1, 4)),
+        (vec![(2, None), newer.clone()], (Some(21), 2, 4)),
+        (vec![older, newer], (Some(21), 2, 4)),
+    ] {
+        let cursor = ManagedCursorInfo::decode(&*plan(held).nodes[&format!("{PATH}/__compaction")]).unwrap();
+        let ledger = cursor.properties.first().map(|property| property.value);
+        assert_eq!((ledger, cursor.mark_delete_ledger_id(), cursor.mark_delete_entry_id()), expected);
+    }
+}

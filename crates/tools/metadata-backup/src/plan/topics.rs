@@ -1,0 +1,223 @@
+//! The list of a topic's ledgers, and the nodes that a new topic needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bookkeeper_proto::LedgerState;
+use bookkeeper_proto::label::LedgerKind;
+use broker_types::Bundles;
+use managed_ledger::formats::{KeyValue, LedgerInfo, ManagedLedgerInfo};
+use managed_ledger::unknown::MANAGED_LEDGER_INFO;
+use managed_ledger::{CREATED_MS, NEXT_INDEX};
+use policies::{PartitionedTopicMetadata, Policies, TenantInfo};
+use prost::Message;
+use pulsar_proto::TopicName;
+use serde_json::json;
+
+use super::{Labels, Note, Planner};
+use crate::Error;
+use crate::backup::{CLUSTERS, TOPICS, below};
+
+/// What has become of a topic since the backup.
+pub(super) struct History {
+    pub topic: TopicName,
+    pub path: String,
+    /// See [`Label::created_ms`](bookkeeper_proto::label::Label::created_ms).
+    pub created_ms: u64,
+    /// The last ledger of an earlier topic with this name, if one was deleted after the backup.
+    pub replaced_after: Option<i64>,
+    /// The ledgers that are nowhere any more, each with its last entry.
+    pub gone: BTreeMap<i64, i64>,
+    pub first_ledger: Option<i64>,
+    pub has_recovered_entries: bool,
+}
+
+impl History {
+    pub(super) fn may_be_from(&self, created_ms: u64) -> bool {
+        self.created_ms == created_ms || self.created_ms == 0 || created_ms == 0
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn topic(&mut self, name: &str, labels: &Labels<'_>) -> Result<(), Error> {
+        let (path, stored) = (format!("{TOPICS}/{name}"), self.backup.topic(name)?);
+        let topic = TopicName::from_managed_ledger_name(name).map_err(|_| Error::Node(path.clone()))?;
+        let is_heartbeat = topic.tenant() == "pulsar" && topic.namespace_str().contains(':');
+        // Bookies keep the ledgers of a topic for a while after its deletion.
+        if stored.is_none() && (is_heartbeat || !labels.keys().any(|ledger| self.backup.is_new(*ledger))) {
+            return Ok(());
+        }
+        let mut info = stored.clone().unwrap_or_default();
+        let mut history = History {
+            topic: topic.clone(),
+            path: path.clone(),
+            created_ms: number(&info, CREATED_MS),
+            replaced_after: None,
+            gone: BTreeMap::new(),
+            first_ledger: None,
+            has_recovered_entries: false,
+        };
+        self.append_traced(&mut info, labels, &mut history);
+        self.locate_all(name, &mut info, &mut history);
+        if stored.as_ref() != Some(&info) {
+            let unknown = self.backup.nodes.get(&path).map(|old| MANAGED_LEDGER_INFO.unknown(old)).unwrap_or_default();
+            self.plan.nodes.insert(path, MANAGED_LEDGER_INFO.with_unknown(info.encode_to_vec(), &unknown).into());
+        }
+        if stored.is_none() {
+            self.note(Note::Create, format!("topic {topic}"));
+            self.create_parents(&topic)?;
+        }
+        self.cursors(&history, labels)
+    }
+
+    /// Appends the ledgers that follow those of the backup.
+    fn append_traced(&mut self, info: &mut ManagedLedgerInfo, labels: &Labels<'_>, history: &mut History) {
+        let last_id = |info: &ManagedLedgerInfo| info.ledger_info.last().map_or(-1, |last| last.ledger_id);
+        let later = labels.range(last_id(info) + 1..).filter(|(_, label)| label.kind() == LedgerKind::Messages);
+        for (&ledger_id, label) in later {
+            // Whatever drops out below stays on its bookies as an orphan.
+            self.kept.insert(ledger_id);
+            let previous = label.after.and_then(|at| info.ledger_info.iter().rposition(|it| it.ledger_id == at.ledger));
+            if let Some(previous) = previous {
+                // No entry was confirmed in the ledgers between the two.
+                info.ledger_info.truncate(previous + 1);
+            } else if !history.may_be_from(label.created_ms) {
+                self.note(
+                    Note::Gone,
+                    format!("{}: deleted and created again; the newer one is restored", history.topic),
+                );
+                (history.replaced_after, history.gone) = (Some(last_id(info)), BTreeMap::new());
+                *info = ManagedLedgerInfo::default();
+            }
+            history.gone.extend(label.after.map(|after| (after.ledger, after.entry)));
+            info.ledger_info.push(LedgerInfo { ledger_id, ..LedgerInfo::default() });
+            if label.created_ms > 0 {
+                history.created_ms = label.created_ms;
+                set_number(info, CREATED_MS, label.created_ms);
+            }
+        }
+    }
+
+    fn locate_all(&mut self, name: &str, info: &mut ManagedLedgerInfo, history: &mut History) {
+        let (topic, mut ledgers, mut entries) = (&history.topic, 0, 0);
+        for listed in std::mem::take(&mut info.ledger_info) {
+            let id = listed.ledger_id;
+            let Some(mut located) = self.locate(name, &listed) else {
+                history.gone.extend(listed.entries.filter(|count| *count > 0).map(|count| (id, count - 1)));
+                continue;
+            };
+            history.gone.remove(&id);
+            if located.offload_context.as_ref().is_some_and(|copy| copy.bookkeeper_deleted()) {
+                self.kept.remove(&id);
+                let copy =
+                    self.objects.new.get(&id).filter(|copy| copy.info.offload_context == located.offload_context);
+                if let Some(next) = copy.and_then(|copy| copy.next_index) {
+                    set_number(info, NEXT_INDEX, next.max(number(info, NEXT_INDEX)));
+                }
+            } else if let Some(found) = self.survey.ledgers.get(&id) {
+                self.kept.insert(id);
+                if found.missing > 0 {
+                    self.note(
+                        Note::Lost,
+                        format!("{topic}: {} entries of ledger {id} are on no bookie", found.missing),
+                    );
+                }
+            }
+            if located.entries.is_some() {
+                located.timestamp = listed.timestamp.filter(|ms| *ms > 0).or(Some(self.options.now_ms));
+            }
+            if located.entries() > listed.entries() {
+                (ledgers, entries) = (ledgers + 1, entries + located.entries());
+            }
+            info.ledger_info.push(located);
+        }
+        if entries > 0 {
+            self.note(
+                Note::Recover,
+                format!("{topic}: {entries} entries in {ledgers} ledgers that were open or are new"),
+            );
+        }
+        if let Some((first, last)) = history.gone.keys().next().zip(history.gone.keys().last()) {
+            let count = history.gone.len();
+            self.note(Note::Gone, format!("{topic}: at least {count} ledgers from {first} to {last} were trimmed, or are in storage that was not searched"));
+        }
+        history.first_ledger = info.ledger_info.first().map(|first| first.ledger_id);
+        history.has_recovered_entries = entries > 0;
+    }
+
+    /// Returns where a ledger is now, or `None` if it is nowhere.
+    fn locate(&self, name: &str, listed: &LedgerInfo) -> Option<LedgerInfo> {
+        let (id, mut info) = (listed.ledger_id, listed.clone());
+        if let Some(mut copy) = info.offload_context.take_if(|copy| copy.is_offloaded())
+            && !self.objects.gone.contains(&copy.uuid())
+        {
+            if !self.is_whole(id) {
+                copy.bookkeeper_deleted = Some(true);
+            }
+            return Some(LedgerInfo { offload_context: Some(copy), ..info });
+        }
+        let on_bookies = self.survey.ledgers.get(&id).map(|found| found.metadata.state);
+        if let Some(LedgerState::Closed { last_entry, length }) = on_bookies {
+            (info.entries, info.size) = (Some(last_entry.0 + 1), Some(length as i64));
+        }
+        let copy = self.objects.new.get(&id).filter(|copy| {
+            let is_ours = copy.label.is_some() || listed.entries.is_none_or(|count| count == copy.info.entries());
+            // A copy may not have been verified yet while the bookies still have the whole ledger.
+            let is_needed = !self.is_whole(id) || (copy.label.is_some() && copy.info.entries > info.entries);
+            copy.managed_ledger == name && is_ours && is_needed
+        });
+        copy.map(|copy| copy.info.clone()).or(on_bookies.map(|_| info))
+    }
+
+    /// Creates the tenant, the namespace and the partitioned topic, unless a configuration store has them.
+    fn create_parents(&mut self, topic: &TopicName) -> Result<(), Error> {
+        let clusters = below(&self.backup.nodes, CLUSTERS).map(|(name, _)| name);
+        let clusters: BTreeSet<&str> = clusters.filter(|name| *name != "global" && !name.contains('/')).collect();
+        let Some(first) = clusters.first() else { return Ok(()) };
+        let cluster = self.options.cluster.clone().or((clusters.len() == 1).then(|| (*first).to_owned()));
+        let own = Vec::from_iter(cluster.clone());
+        let tenant =
+            TenantInfo { admin_roles: Some(Vec::new()), allowed_clusters: own.clone(), ..TenantInfo::default() };
+        let policies =
+            Policies { replication_clusters: own, bundles: Some(Bundles::even(4).data()), ..Policies::default() };
+        for (kind, name, value) in
+            [("tenant", topic.tenant(), json!(tenant)), ("namespace", topic.namespace_str(), json!(policies))]
+        {
+            let node = self.plan.nodes.entry(format!("/admin/policies/{name}")).or_default();
+            if node.is_empty() {
+                cluster.as_ref().ok_or_else(|| Error::NoClusterName(topic.namespace_str().to_owned()))?;
+                *node = value.to_string().into();
+                self.note(Note::Create, format!("{kind} {name}, without policies and permissions"));
+            }
+        }
+        // Brokers create a system log again with its configured partitions, by whose number its keys are placed.
+        let Some(index) = topic.partition_index().filter(|_| !broker_types::is_system_log(topic)) else {
+            return Ok(());
+        };
+        let whole = topic.partitioned_topic();
+        let path = format!("/admin/partitioned-topics/{}", whole.managed_ledger_name());
+        let stored = self.plan.nodes.get(&path).filter(|value| !value.is_empty());
+        let is_first = stored == self.backup.nodes.get(&path);
+        let stored = stored.map(|value| serde_json::from_slice(value).map_err(|_| Error::Node(path.clone())));
+        let metadata: PartitionedTopicMetadata = stored.transpose()?.unwrap_or_default();
+        if metadata.partitions <= index {
+            let grown = PartitionedTopicMetadata { partitions: index + 1, ..metadata };
+            self.plan.nodes.insert(path, json!(grown).to_string().into());
+            if is_first {
+                self.note(
+                    Note::Create,
+                    format!("partitions of {whole}, up to the last one with a ledger: check their number"),
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+fn number(info: &ManagedLedgerInfo, key: &str) -> u64 {
+    info.properties.iter().find(|pair| pair.key == key).and_then(|pair| pair.value.parse().ok()).unwrap_or(0)
+}
+
+fn set_number(info: &mut ManagedLedgerInfo, key: &str, value: u64) {
+    info.properties.retain(|pair| pair.key != key);
+    info.properties.push(KeyValue { key: key.to_owned(), value: value.to_string() });
+}

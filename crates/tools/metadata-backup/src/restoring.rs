@@ -1,0 +1,100 @@
+//! Writes a plan to an empty store, and moves every counter past the values that the lost store may have given out.
+
+use bookie_server::cluster::Cluster;
+use bookie_server::continuity::node_path;
+use bookkeeper_proto::LedgersRoot;
+use bookkeeper_proto::id_counter::IdCounter;
+use bookkeeper_proto::layout::INSTANCE_ID_PATH;
+use bytes::Bytes;
+use managed_ledger::stored_list;
+use metadata::{Expected, MetadataStore};
+use runtime::clock;
+
+use crate::backup::{CLUSTERS, Nodes, RESTORING, ZOOKEEPER, below, count_broker_start, topic_at};
+use crate::{Backup, Error, Objects, Plan, Progress, Survey, for_each};
+
+/// How far the counters of broker starts and of Kafka's transaction logs may have come since the backup. Each step costs
+/// a write, because no store can set them.
+const COUNTER_MARGIN: i64 = 1000;
+
+/// Without this node, brokers start Kafka's producer ids at a new random number.
+const PRODUCER_IDS: &str = "/kafka/producer-ids";
+const TRANSACTION_LOGS: &str = "/kafka/transaction-logs";
+
+/// Checks that the store is empty, or has only what an interrupted restore has left. Returns the roots of that.
+pub async fn check_target(store: &dyn MetadataStore) -> Result<Vec<String>, Error> {
+    let mut roots = store.children("/").await?;
+    roots.retain(|name| *name != ZOOKEEPER[1..] && *name != RESTORING[1..]);
+    let is_interrupted = store.exists(RESTORING).await? && !store.exists(INSTANCE_ID_PATH).await?;
+    match roots.first() {
+        Some(root) if !is_interrupted => Err(Error::NotEmpty(root.clone())),
+        _ => Ok(roots),
+    }
+}
+
+/// Carries out a plan that was made from the other arguments. After a failure, the whole restore can be repeated.
+pub async fn restore(
+    store: &dyn MetadataStore,
+    Plan { mut nodes, .. }: Plan,
+    (backup, survey, objects): (&Backup, &Survey, &Objects),
+    progress: Progress<'_>,
+) -> Result<(), Error> {
+    let leftovers = check_target(store).await?;
+    survey.fence(progress).await?;
+    store.put(RESTORING, Bytes::new(), Expected::Any).await?;
+    for root in leftovers {
+        store.delete_recursive(&format!("/{root}")).await?;
+    }
+    if let Some(first_new) = backup.first_new_ledger {
+        let held = survey.bookies.values().filter_map(|(_, ledgers)| ledgers.last()).map(|ledger| ledger.0);
+        let high = (held.chain(objects.new.keys().copied()).fold(first_new, i64::max) >> 32) + 1;
+        nodes.insert(format!("{}/HOB-{high:010}", IdCounter::long_parent(&LedgersRoot::default())), Bytes::new());
+        nodes.remove(PRODUCER_IDS);
+        let accepted = make_current(&mut nodes, survey);
+        for (path, margin) in [(&*accepted, 1), (TRANSACTION_LOGS, COUNTER_MARGIN)] {
+            let target = backup.versions.get(path).unwrap_or(&0) + margin;
+            count_to(target, progress, async || Ok(store.put(path, Bytes::new(), Expected::Any).await?.version))
+                .await?;
+        }
+        // A producer with the name of an earlier one would have its messages dropped as duplicates.
+        count_to(backup.broker_starts + COUNTER_MARGIN, progress, async || count_broker_start(store).await).await?;
+    }
+    // Parents go first. No broker starts without its cluster, and no bookie without the instance id.
+    let turn =
+        |(path, _): &(String, Bytes)| (path == INSTANCE_ID_PATH, path.starts_with(CLUSTERS), path.matches('/').count());
+    let mut nodes = Vec::from_iter(nodes);
+    nodes.sort_by_cached_key(turn);
+    let write = async |(path, value): &(String, Bytes)| match topic_at(path) {
+        Some(name) => Ok(stored_list::write(store, name, value.clone(), Expected::Absent).await?),
+        None => Ok(store.put(path, value.clone(), Expected::Any).await?),
+    };
+    for nodes in nodes.chunk_by(|a, b| turn(a) == turn(b)) {
+        for_each((progress, "writing nodes"), nodes, &write).await?;
+    }
+    Ok(store.delete(RESTORING, Expected::Any).await?)
+}
+
+/// Lets the bookies that the plan has accounted for take the store for current; see [`bookie_server::continuity`]. Returns
+/// the path of the node whose new version stops the brokers that are still running.
+fn make_current(nodes: &mut Nodes, survey: &Survey) -> String {
+    let instance_id = nodes.get(INSTANCE_ID_PATH).map(|id| String::from_utf8_lossy(id).into_owned());
+    let cluster = Cluster { root: LedgersRoot::default(), instance_id };
+    // A bookie raises its mark about once a second, so the time is above it also after an earlier restore.
+    let mark = Bytes::from(clock::unix().as_millis().to_string());
+    let marked = Vec::from_iter(below(nodes, &node_path(&cluster, "marks")).map(|(bookie, _)| bookie.to_owned()));
+    // A Java bookie has no mark, and brokers would wait for its answer if it got one.
+    for bookie in survey.bookies.keys().chain(survey.left_out.iter().filter(|bookie| marked.contains(&bookie.0))) {
+        nodes.insert(node_path(&cluster, &format!("marks/{bookie}")), mark.clone());
+    }
+    nodes.remove(&node_path(&cluster, "older"));
+    node_path(&cluster, "accepted")
+}
+
+async fn count_to(
+    target: i64,
+    progress: Progress<'_>,
+    step: impl AsyncFn() -> Result<i64, Error>,
+) -> Result<(), Error> {
+    let steps = usize::try_from(target - step().await?).unwrap_or(0);
+    for_each((progress, "advancing counters"), 0..steps, async |_| step().await).await.map(drop)
+}

@@ -1,0 +1,252 @@
+"""`hulse metadata backup` and `restore`: the store is destroyed some time after its backup."""
+
+import contextlib
+import json
+import shutil
+import subprocess
+
+import cluster
+import confluent_kafka
+import pulsar
+import pytest
+from bookies import Bookie
+from hulse import BINARY, free_port, until
+from kafka_support import client_options, consume, produce
+from offloading import Topic, verify
+from test_store_continuity import holds
+
+STRIPED = (3, 2, 2)
+SMALL_LEDGERS = {"managedLedgerMaxEntriesPerLedger": 10, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
+EARLIEST = pulsar.InitialPosition.Earliest
+
+
+def metadata(*arguments, code=0):
+    done = subprocess.run([BINARY, "metadata", *map(str, arguments)], capture_output=True, text=True, timeout=300)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def connect(server):
+    return contextlib.closing(pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)))
+
+
+def texts(topic, numbers):
+    return [f"{topic} {number}" for number in numbers]
+
+
+def publish(client, topic, numbers):
+    """Returns the ledgers of the messages."""
+    with contextlib.closing(client.create_producer(topic)) as producer:
+        return [producer.send(text.encode(), partition_key=text[-1]).ledger_id() for text in texts(topic, numbers)]
+
+
+def read(client, topic, **options):
+    with contextlib.closing(client.create_reader(topic, pulsar.MessageId.earliest, **options)) as reader:
+        return [reader.read_next(30_000).data().decode() for _ in iter(reader.has_message_available, False)]
+
+
+def change(server, method, path, body=None):
+    status, text = server.call(method, path if path.startswith("/") else f"/admin/v2/{path}", body)
+    assert status < 300, text
+
+
+def add_schema(broker, topic, fields):
+    definition = {"type": "record", "name": "R", "fields": [{"name": f, "type": "int", "default": 0} for f in fields]}
+    change(broker, "POST", f"schemas/public/default/{topic}/schema", {"type": "AVRO", "schema": json.dumps(definition)})
+
+
+def compact(topic):
+    change(topic.server, "PUT", f"{topic.path}/compaction")
+    until(lambda: topic.server.get(f"{topic.path}/compaction")["status"] == "SUCCESS", what="the compaction")
+
+
+def await_collection(bookies, ledger):
+    until(lambda: not any(holds(one, ledger, entry) for one in bookies for entry in (0, 1)), 90, "garbage collection")
+
+
+def lose_store(running, new_store):
+    """Kills every process, and gives the cluster an empty store."""
+    for process in [*running.brokers, *running.bookies]:
+        process.kill9()
+    running.server.stop()
+    shutil.rmtree(running.folder / "store")
+    running.server = new_store(running.folder / "store")
+    running.store = running.server.store
+    for bookie in running.bookies:
+        bookie.settings["metadataServiceUri"] = f"metadata-store:{running.store}"
+
+
+@contextlib.contextmanager
+def without_metadata(bookies):
+    with contextlib.ExitStack() as cleanup:
+        for bookie in bookies:
+            command = [*bookie.command(), "--without-metadata"]
+            bookie.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=bookie.log)
+            cleanup.callback(bookie.stop)
+            assert b"is ready" in bookie.process.stdout.readline(), bookie.log_text()
+        yield
+
+
+@pytest.mark.parametrize(("lost", "new"), [(cluster.etcd, cluster.zookeeper), (cluster.zookeeper, cluster.etcd)])
+def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lost, new):
+    running, backup = start_cluster(bookies=3, store=lost, gcWaitTime=500, zkTimeout=30_000), tmp_path / "backup"
+    (tmp_path / "cold").mkdir()
+    kafka = f"127.0.0.1:{free_port()}"
+    settings = SMALL_LEDGERS | {
+        "managedLedgerOffloadDriver": "filesystem",
+        "fileSystemURI": f"file://{tmp_path}/cold",
+        "managedLedgerOffloadDeletionLagMs": 0,
+        "brokerDeduplicationEnabled": "true",
+        "kafkaListeners": f"PLAINTEXT://{kafka}",
+        "metadataStoreSessionTimeoutMillis": 30_000,
+    }
+    broker, ledgers = running.broker(STRIPED, **settings), {}
+    old, cold, trimmed, table = (Topic(broker, name) for name in ("old", "cold", "trimmed", "table"))
+    later = ["new", "parts-partition-0", "parts-partition-1", "persistent://tenant/space/new", "again"]
+    with connect(broker) as client:
+        for topic in ("old", "cold", "trimmed", "table", "again"):
+            client.subscribe(topic, "s").close()
+            ledgers[topic] = publish(client, topic, range(15))
+        cold.offload()
+        cold.await_offloaded()
+        compact(table)
+        add_schema(broker, "typed", "a")
+
+        assert "copied" in metadata("backup", "--metadata-store", running.store, backup)
+
+        for topic in ("old", "cold", "trimmed", "table"):
+            ledgers[topic] += publish(client, topic, range(15, 45))
+        assert len(set(ledgers["old"])) >= 4
+        change(broker, "PUT", "tenants/tenant", {"allowedClusters": ["test"]})
+        change(broker, "PUT", "namespaces/tenant/space")
+        change(broker, "PUT", "persistent/public/default/parts/partitions", 2)
+        change(broker, "DELETE", "persistent/public/default/again")
+        for topic in later:
+            client.subscribe(topic, "s").close()
+            ledgers[topic] = publish(client, topic, range(100, 125))
+        client.subscribe("old", "a new one", initial_position=EARLIEST).close()
+        client.subscribe("records", "s").close()
+    change(broker, "POST", f"{old.path}/subscription/a%20new%20one/skip/22")
+    change(broker, "POST", f"{old.path}/maxConsumers", 7)
+    add_schema(broker, "typed", "ab")
+    add_schema(broker, "typed-later", "c")
+    schemas = {
+        name: broker.get(f"/admin/v2/schemas/public/default/{name}/schemas") for name in ("typed", "typed-later")
+    }
+    idempotent = client_options(kafka, enable_idempotence=True)
+    assert produce(confluent_kafka.Producer(idempotent), "records", [b"0", b"1"]) == [0, 1]
+    compact(table)
+    # Its cursors are now in their nodes, which are lost.
+    table.unload()
+    change(broker, "POST", f"{trimmed.path}/deduplicationEnabled", False)
+    change(broker, "POST", f"{trimmed.path}/subscription/s/skip/33")
+
+    def is_trimmed():
+        change(broker, "POST", f"{trimmed.path}/trim")
+        return trimmed.ledgers()[0]["ledgerId"] == ledgers["trimmed"][33]
+
+    until(is_trimmed, what="trimming")
+    cold.offload()
+    cold.await_offloaded()
+    await_collection(running.bookies, cold.closed()[-1]["ledgerId"])
+
+    lose_store(running, new)
+    (tmp_path / "broker.conf").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+    restore = ["restore", "--conf", tmp_path / "broker.conf", "--metadata-store", running.store, backup]
+    assert "--without-metadata" in metadata(*restore, "--yes", code=1)
+    with without_metadata(running.bookies):
+        plan = metadata(*restore)
+        assert f"GONE      {trimmed.name}" in plan and "0 untraced, 0 lost\nnothing was changed" in plan, plan
+        print(metadata(*restore, "--yes"))
+        assert "not empty" in metadata(*restore, "--yes", code=1)
+    for bookie in running.bookies:
+        bookie.start()
+    broker = running.broker(STRIPED, **settings)
+
+    with connect(broker) as client:
+        [fresh] = publish(client, "fresh", [0])
+        assert fresh > max(max(ids) for ids in ledgers.values())
+        change(broker, "DELETE", "persistent/public/default/fresh")
+        await_collection(running.bookies, fresh)
+        # A producer with the name of one from before the restore would lose its messages to deduplication.
+        for topic in ("cold", "old"):
+            publish(client, topic, range(45, 50))
+            assert read(client, topic) == texts(topic, range(50))
+        for topic in later:
+            assert read(client, topic) == texts(topic, range(100, 125))
+        assert read(client, "table", is_read_compacted=True) == texts("table", range(35, 45))
+        for topic, subscription, first in [("old", "s", 0), ("old", "a new one", 22), ("trimmed", "s", 33)]:
+            assert client.subscribe(topic, subscription).receive(30_000).data().decode() == f"{topic} {first}"
+    assert broker.get("/admin/v2/persistent/public/default/parts/partitions")["partitions"] == 2
+    assert broker.get(f"{old.path}/maxConsumers") == 7
+    assert {name: broker.get(f"/admin/v2/schemas/public/default/{name}/schemas") for name in schemas} == schemas
+    assert produce(confluent_kafka.Producer(idempotent), "records", [b"2"]) == [2]
+    with contextlib.closing(confluent_kafka.Consumer(client_options(kafka, group_id="g"))) as consumer:
+        consumer.assign([confluent_kafka.TopicPartition("records", 0, 0)])
+        assert [record.value() for record in consume(consumer, 3)] == [b"0", b"1", b"2"]
+    code, report = verify(broker)
+    assert code == 0, report
+
+
+def test_bookies_that_failed_and_joined_after_the_backup(start_cluster, tmp_path):
+    running, backup = start_cluster(bookies=3, gcWaitTime=500, zkTimeout=30_000), tmp_path / "backup"
+    broker = running.broker(STRIPED, metadataStoreSessionTimeoutMillis=30_000, **SMALL_LEDGERS)
+    failed = running.bookies[0]
+    with connect(broker) as client:
+        client.subscribe("t", "s").close()
+        publish(client, "t", range(13))
+        metadata("backup", "--metadata-store", running.store, backup)
+        joined = Bookie(tmp_path / "joined", running.uri, zkTimeout=30_000)
+        running.bookies.append(joined.start())
+        broker.announce(failed.id)
+        failed.stop()
+        publish(client, "t", range(13, 35))
+    with contextlib.closing(joined.connect()) as connection:
+        assert connection.add(9999, 0, b"an entry without a label") == 0
+
+    lose_store(running, cluster.etcd)
+    restore = ["restore", "--metadata-store", running.store, backup, "--yes"]
+    with without_metadata(running.bookies[1:]):
+        assert f"--without-bookie {failed.id}" in metadata(*restore, code=1)
+        plan = metadata(*restore, "--without-bookie", failed.id)
+        assert "UNTRACED  ledger 9999" in plan and "1 untraced, 1 lost" in plan, plan
+    advice = joined.refused().split("`hulse shell ")[1].split("`")[0].split()
+    shell = [BINARY, "shell", "--set", f"metadataServiceUri=metadata-store:{running.store}"]
+    for arguments in (advice, ["ledgermetadata", "-ledgerid", "9999"]):
+        subprocess.run([*shell, *arguments], check=True, timeout=60)
+    for bookie in running.bookies[1:]:
+        bookie.start()
+    broker = running.broker(STRIPED, metadataStoreSessionTimeoutMillis=30_000)
+    broker.announce(failed.id)
+    with connect(broker) as client:
+        assert read(client, "t") == texts("t", range(35))
+
+
+def test_the_embedded_store_is_copied_to_etcd_and_back(server, tmp_path):
+    with connect(server) as client:
+        client.subscribe("t", "s").close()
+        publish(client, "t", range(5))
+    server.kill9()
+    first, second = tmp_path / "first", tmp_path / "second"
+    metadata("backup", "--data-dir", server.folder, first)
+    assert first.stat().st_mode & 0o077 == 0
+    assert "exists already" in metadata("backup", "--data-dir", server.folder, first, code=1)
+    etcd = cluster.etcd(tmp_path / "etcd")
+    try:
+        assert "holds no cluster" in metadata("backup", "--metadata-store", etcd.store, second, code=1)
+        # This is what an interrupted restore leaves.
+        for key in ("/hulse-restoring", "/schemas"):
+            put = ["etcdctl", f"--endpoints=127.0.0.1:{etcd.port}", "put", key, "leftover"]
+            subprocess.run(put, check=True, capture_output=True, timeout=60)
+        metadata("restore", "--metadata-store", etcd.store, first, "--yes")
+        metadata("backup", "--metadata-store", etcd.store, second)
+        assert b"leftover" not in second.read_bytes()
+    finally:
+        etcd.stop()
+    shutil.rmtree(f"{server.folder}/metadata")
+    first.write_bytes(first.read_bytes()[:-1])
+    assert "truncated or corrupt" in metadata("restore", "--data-dir", server.folder, first, code=1)
+    metadata("restore", "--data-dir", server.folder, second, "--yes")
+    with connect(server.start()) as client:
+        publish(client, "t", range(5, 10))
+        assert read(client, "t") == texts("t", range(10))
