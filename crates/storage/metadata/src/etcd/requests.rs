@@ -490,7 +490,9 @@ fn write_error(path: &str, value: &Bytes, fault: RequestError) -> MetadataError 
         RequestError::NotSent(reason) => MetadataError::Unreachable { reason },
         RequestError::Refused(status) if is_too_large(&status) => {
             let hint = "; raise `--max-request-bytes` of the etcd servers";
-            MetadataError::TooLarge { path: path.into(), size: value.len(), limit: DEFAULT_MAX_REQUEST_BYTES, hint }
+            // etcd does not tell its limit, which may be below the default.
+            let limit = DEFAULT_MAX_REQUEST_BYTES.min(value.len().saturating_sub(1));
+            MetadataError::TooLarge { path: path.into(), size: value.len(), limit, hint }
         }
         RequestError::Refused(status) => refused(path, &status),
     }

@@ -28,6 +28,7 @@ pub(super) struct Request<'a> {
     deadline: Instant,
     /// Whether the value is so large that a server might close the connection. Such a value is not sent twice.
     is_large: bool,
+    value_bytes: usize,
     _permit: InFlight<'a>,
 }
 
@@ -49,6 +50,7 @@ impl<'a> Request<'a> {
             session,
             deadline,
             is_large: SizeLimits::exceeds_default_limit(bytes),
+            value_bytes: bytes,
             _permit: session.in_flight.acquire(bytes, deadline).await?,
         })
     }
@@ -335,7 +337,13 @@ impl<'a> Request<'a> {
         while !self.is_past_deadline() {
             match self.once(call(client.clone())).await {
                 Ok(done) => return Ok(done),
-                Err(RequestError::Unanswered(_)) => tokio::time::sleep(RETRY_AFTER).await,
+                Err(RequestError::Unanswered(_)) => {
+                    let probing = Box::pin(self.session.sizes.finds_low_limit(self.value_bytes));
+                    if matches!(timeout_at(self.deadline, probing).await, Ok(Ok(true))) {
+                        break;
+                    }
+                    tokio::time::sleep(RETRY_AFTER).await;
+                }
                 Err(RequestError::Refused(_) | RequestError::Failed(_)) => break,
             }
         }

@@ -3,6 +3,7 @@
 //! A server responds to an oversized packet by closing the connection. That fails every other request of the session,
 //! and would happen again on each retry. A size above the default limit is therefore probed first, in a separate
 //! session and with a request that changes nothing.
+//! A limit below the default is measured in the same way, once a write has lost its connection twice.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +17,7 @@ use super::connector::Connector;
 use super::requests::is_unanswered;
 use crate::{ConnectOptions, MetadataError, path};
 
-/// ZooKeeper's default for `jute.maxbuffer`, in bytes. Every server accepts packets of this size.
+/// ZooKeeper's default for `jute.maxbuffer`, in bytes.
 const DEFAULT_SERVER_LIMIT: usize = 0xf_ffff;
 
 /// Upper bound of the bytes that a packet needs in addition to its value.
@@ -27,6 +28,11 @@ const STEP: usize = 1 << 20;
 
 /// A rejected size is probed again after this long, because the servers' limit may have been changed.
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(60);
+
+/// Values up to this size are never suspected of exceeding the limit of the servers.
+const SMALL_VALUE_BYTES: usize = 4096;
+
+const SERVER_HINT: &str = "; the ZooKeeper servers close the connection on larger values: raise their `jute.maxbuffer` (Pulsar uses 10485760)";
 
 /// Path of the probe. No such node exists, so writing it has no effect.
 const PROBE_PATH: &str = "/hulse-size-trial";
@@ -44,6 +50,8 @@ pub(super) struct SizeLimits {
     largest_accepted: AtomicUsize,
     /// The smallest packet that was rejected, and when. The lock is held during a probe.
     refused: Mutex<Option<(usize, Instant)>>,
+    /// The limit of servers that do not accept the default, and when it was last confirmed.
+    low_limit: parking_lot::Mutex<Option<(usize, Instant)>>,
 }
 
 impl SizeLimits {
@@ -54,6 +62,7 @@ impl SizeLimits {
             probe_timeout: options.operation_timeout,
             largest_accepted: AtomicUsize::new(DEFAULT_SERVER_LIMIT),
             refused: Mutex::new(None),
+            low_limit: parking_lot::Mutex::new(None),
         }
     }
 
@@ -76,6 +85,9 @@ impl SizeLimits {
         if size + PACKET_OVERHEAD > self.client_limit {
             return too_large(self.client_limit, "; raise `jute.maxbuffer` here and on the ZooKeeper servers");
         }
+        if size > SMALL_VALUE_BYTES {
+            Box::pin(self.check_low_limit(path, size)).await?;
+        }
         if size + PACKET_OVERHEAD <= self.largest_accepted.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -91,8 +103,45 @@ impl SizeLimits {
         if !is_refused {
             *refused = Some((packet, Instant::now()));
         }
-        let hint = "; the ZooKeeper servers close the connection on larger values: raise their `jute.maxbuffer` (Pulsar uses 10485760)";
-        too_large(self.largest_accepted.load(Ordering::Acquire), hint)
+        too_large(self.largest_accepted.load(Ordering::Acquire), SERVER_HINT)
+    }
+
+    /// Returns whether a limit below the default may be why a write of this size gets no response. Later writes are
+    /// checked against that limit.
+    pub(super) async fn finds_low_limit(&self, size: usize) -> Result<bool, MetadataError> {
+        if size <= SMALL_VALUE_BYTES {
+            return Ok(false);
+        }
+        let _probing = self.refused.lock().await;
+        let (mut accepted, mut refused) = (SMALL_VALUE_BYTES, size + PACKET_OVERHEAD);
+        if self.low_limit.lock().is_some_and(|(limit, _)| limit < size) {
+            return Ok(true);
+        }
+        if self.probe(refused).await? {
+            return Ok(false);
+        }
+        while refused - accepted > accepted / 16 {
+            let middle = (accepted * refused).isqrt();
+            if self.probe(middle).await? { accepted = middle } else { refused = middle }
+        }
+        *self.low_limit.lock() = Some((accepted, Instant::now()));
+        Ok(true)
+    }
+
+    async fn check_low_limit(&self, path: &str, size: usize) -> Result<(), MetadataError> {
+        let Some((packet, confirmed_at)) = *self.low_limit.lock() else { return Ok(()) };
+        let limit = (packet + path::MAX_PATH_BYTES).saturating_sub(PACKET_OVERHEAD + path.len());
+        if size <= limit {
+            return Ok(());
+        }
+        if confirmed_at.elapsed() >= TRY_AGAIN_AFTER {
+            *self.low_limit.lock() = Some((packet, Instant::now()));
+            if self.probe(packet + packet / 8).await? {
+                *self.low_limit.lock() = None;
+                return Ok(());
+            }
+        }
+        Err(MetadataError::TooLarge { path: path.into(), size, limit, hint: SERVER_HINT })
     }
 
     /// Returns whether the servers accept a packet of `packet` bytes.
