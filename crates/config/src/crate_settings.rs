@@ -7,7 +7,8 @@ use broker::{
     BrokerConfig, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics, Listener, RatesConfig,
     ReplicationConfig, TopicCompaction, TopicType,
 };
-use managed_ledger::{ManagedLedgerConfig, Retention};
+use managed_ledger::formats::NodeCompression;
+use managed_ledger::{ListConfig, ManagedLedgerConfig, Retention};
 use rate_limit::{Rate, Rates};
 
 use super::keys::{InactiveTopicMode, Listeners, ReplicationStart, TopicKind};
@@ -243,6 +244,14 @@ pub fn managed_ledger_config(keys: &ServingKeys) -> ManagedLedgerConfig {
         min_rollover_time: minutes(keys.managed_ledger_min_ledger_rollover_time_minutes),
         max_rollover_time: minutes(keys.managed_ledger_max_ledger_rollover_time_minutes.0),
         retention: Retention::from_policy(keys.default_retention_time_in_minutes, keys.default_retention_size_in_mb),
+        list: ListConfig {
+            compression: NodeCompression {
+                codec: keys.ledger_list_codec,
+                threshold_bytes: keys.ledger_list_threshold_bytes,
+            },
+            max_node_bytes: Some(keys.ledger_list_max_bytes).filter(|bytes| *bytes > 0),
+        },
+        cursor_compression: NodeCompression { codec: keys.cursor_codec, threshold_bytes: keys.cursor_threshold_bytes },
         lazy_cursor_interval: ManagedLedgerConfig::interval_of_rate(rate),
         max_entries_per_cursor_ledger: u64::from(keys.managed_ledger_cursor_max_entries_per_ledger.0),
         cursor_rollover_time: Duration::from_secs(u64::from(keys.managed_ledger_cursor_rollover_time_in_seconds.0)),

@@ -6,6 +6,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 
 use broker::Listener;
 use broker::api::{BacklogPolicy, SchemaCompatibility};
+use managed_ledger::formats::CompressionType;
 
 use super::authorization::{Provider, Roles};
 use super::table::{AtLeastOne, BindAddress, Host, Optional, Parse, Threshold, keys};
@@ -200,6 +201,13 @@ impl Parse for SchemaStrategy {
     }
 }
 
+impl Parse for CompressionType {
+    const EXPECTED: &'static str = "NONE, LZ4, ZLIB, ZSTD or SNAPPY";
+    fn parse(text: &str) -> Option<Self> {
+        if text.is_empty() { Some(Self::None) } else { Self::from_str_name(text) }
+    }
+}
+
 keys! {
     /// The keys for serving clients that both `hulse standalone` and `hulse broker` use.
     ServingKeys;
@@ -327,6 +335,11 @@ keys! {
     "managedLedgerMaxLedgerRolloverTimeMinutes" managed_ledger_max_ledger_rollover_time_minutes: AtLeastOne = "240", "min", "Maximum age of a topic's ledger before it is rolled over.";
     "autoSkipNonRecoverableData" auto_skip_non_recoverable_data: bool = "false", "", "Let subscriptions skip lost or corrupt entries, which are treated as acknowledged. If false, a subscription stops at such an entry.";
     "managedLedgerDefaultMarkDeleteRateLimit" managed_ledger_default_mark_delete_rate_limit: f64 = "1.0", "1/s", "Rate limit for the cursor writes that persist acknowledgements without a receipt. Acknowledgements with a receipt are always written immediately.";
+    "managedLedgerInfoCompressionType" ledger_list_codec: CompressionType = "NONE", "", "Compression of a topic's list of ledgers in the metadata store: NONE, LZ4, ZLIB, ZSTD or SNAPPY.";
+    "managedLedgerInfoCompressionThresholdInBytes" ledger_list_threshold_bytes: u32 = "16384", "bytes", "Size up to which a topic's list of ledgers is not compressed.";
+    "managedLedgerInfoMaxSizeInBytes" ledger_list_max_bytes: u32 = "0", "bytes", "Stored size above which a topic's list of ledgers is split into pages, which makes its rollovers cheap but which Java brokers cannot read. With 0, it is split only when the metadata store refuses it. Not in Pulsar.";
+    "managedCursorInfoCompressionType" cursor_codec: CompressionType = "NONE", "", "Compression of a cursor's node in the metadata store: NONE, LZ4, ZLIB, ZSTD or SNAPPY.";
+    "managedCursorInfoCompressionThresholdInBytes" cursor_threshold_bytes: u32 = "16384", "bytes", "Size up to which a cursor's node is not compressed.";
     "managedLedgerCursorMaxEntriesPerLedger" managed_ledger_cursor_max_entries_per_ledger: AtLeastOne = "50000", "entries", "Maximum number of entries in a cursor's ledger before it is rolled over.";
     "managedLedgerCursorRolloverTimeInSeconds" managed_ledger_cursor_rollover_time_in_seconds: AtLeastOne = "14400", "s", "Maximum age of a cursor's ledger before it is rolled over.";
     "defaultRetentionTimeInMinutes" default_retention_time_in_minutes: i64 = "0", "min", "Default retention time of acknowledged messages. -1 means no time limit.";

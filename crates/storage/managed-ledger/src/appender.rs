@@ -14,11 +14,15 @@ use crate::task::{Purpose, Task, Work};
 /// Delay before another attempt to replace a failed bookie for which no replacement was found.
 const RETRY_MS: u64 = 10_000;
 
+/// Each ensemble change adds a fragment to the ledger's metadata node. After this many, the ledger is rolled over.
+const MAX_ENSEMBLE_CHANGES: u8 = 32;
+
 /// The writer of one open ledger together with its connections to the bookies of the ensemble.
 pub(crate) struct Appender {
     writer: LedgerWriter,
     ensemble: EnsembleSlots,
     digest: DigestType,
+    ensemble_changes: u8,
     /// When to look for replacement bookies again, in monotonic milliseconds.
     retry_at: u64,
     /// When to send the next explicit LAC, in monotonic milliseconds, if nothing is added until then.
@@ -55,6 +59,7 @@ impl Appender {
         Appender {
             writer,
             ensemble: slots,
+            ensemble_changes: 0,
             digest,
             retry_at: 0,
             explicit_lac_at: 0,
@@ -84,6 +89,10 @@ impl Appender {
     /// Bytes up to the last confirmed entry.
     pub(crate) fn length(&self) -> u64 {
         self.writer.confirmed_length()
+    }
+
+    pub(crate) fn has_many_fragments(&self) -> bool {
+        self.ensemble_changes >= MAX_ENSEMBLE_CHANGES && !self.last_confirmed().is_none()
     }
 
     /// Returns whether the ensemble has more than one bookie.
@@ -130,7 +139,13 @@ impl Appender {
     ) -> Result<(), BookieError> {
         let event = match answer {
             WriterResponse::Added(done) => done.into(),
-            WriterResponse::EnsembleChanged { change, .. } => self.ensemble.apply_change(change),
+            WriterResponse::EnsembleChanged { change, .. } => {
+                let before = self.ensemble.ensemble().to_vec();
+                let event = self.ensemble.apply_change(change);
+                let is_changed = before != self.ensemble.ensemble();
+                self.ensemble_changes = self.ensemble_changes.saturating_add(is_changed.into());
+                event
+            }
         };
         self.on_event(event, out, confirmed)
     }

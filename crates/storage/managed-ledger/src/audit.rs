@@ -81,8 +81,8 @@ pub async fn check_ledger(
 }
 
 async fn listed_ledger(context: &Context, name: &str, ledger: i64) -> Result<Option<LedgerInfo>, StorageError> {
-    let ledgers = stored_ledgers(&*context.metadata, name).await.map_err(|error| unavailable(&error))?;
-    Ok(ledgers.into_iter().find(|info| info.ledger_id == ledger))
+    let found = crate::stored_list::find_ledgers(&*context.metadata, name, [ledger].into()).await;
+    Ok(found.map_err(|error| unavailable(&error))?.pop())
 }
 
 async fn check_copies(

@@ -5,6 +5,7 @@ use std::time::Duration;
 use ledger::Quorums;
 use ledger::placement::Groups;
 
+use crate::formats::NodeCompression;
 use crate::offload::OffloadConfig;
 
 /// Settings for ledger rollover, retention and cursor persistence. All managed ledgers of a namespace share one value;
@@ -30,6 +31,10 @@ pub struct ManagedLedgerConfig {
     pub retention: Retention,
     /// Tiered storage.
     pub offload: OffloadConfig,
+    /// How the list of ledgers is stored.
+    pub list: ListConfig,
+    /// Compression of the nodes of cursors (`managedCursorInfoCompressionType`, default none).
+    pub cursor_compression: NodeCompression,
     /// Minimum time between two writes of a cursor for acknowledgements that need no receipt
     /// (`managedLedgerDefaultMarkDeleteRateLimit`, default 1 per second).
     pub lazy_cursor_interval: Duration,
@@ -82,6 +87,8 @@ impl Default for ManagedLedgerConfig {
             max_rollover_time: Duration::from_secs(240 * 60),
             retention: Retention::default(),
             offload: OffloadConfig::default(),
+            list: ListConfig::default(),
+            cursor_compression: NodeCompression::default(),
             lazy_cursor_interval: Duration::from_secs(1),
             max_cursor_ledger_bytes: 256 << 20,
             max_entries_per_cursor_ledger: 50_000,
@@ -109,6 +116,15 @@ impl ManagedLedgerConfig {
             Duration::ZERO
         }
     }
+}
+
+/// Settings of [`stored_list`](crate::stored_list).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ListConfig {
+    /// Compression of a list that is one node (`managedLedgerInfoCompressionType`, default none).
+    pub compression: NodeCompression,
+    /// Size above which the list is paged even if the store would accept it (`managedLedgerInfoMaxSizeInBytes`).
+    pub max_node_bytes: Option<u32>,
 }
 
 /// Converts the numbers of a persistence policy to quorums. Returns `None` if they are not valid for a ledger.

@@ -19,7 +19,7 @@ use crate::acks::{Acks, Changes, partial_info, range_info};
 use crate::appender::{Appender, WriterResponse};
 use crate::config::ManagedLedgerConfig;
 use crate::cursor_ledger::{CursorLedger, EntryExtras, InFlight, Progress, State};
-use crate::effect::{Effect, Effects, Now};
+use crate::effect::{CursorError, Effect, Effects, Now};
 use crate::formats::{LongProperty, ManagedCursorInfo, StringProperty};
 use crate::ledger_list::LedgerList;
 use crate::position::Position;
@@ -126,6 +126,19 @@ pub(crate) struct Persistence {
     needs_snapshot: bool,
     /// The last attempt to create a ledger failed.
     lacks_ledger: bool,
+    room: NodeRoom,
+    /// The `cursor_properties` in the node, while an update of them is not stored yet.
+    stored_properties: Option<Box<[StringProperty]>>,
+}
+
+/// What fits into the cursor's node, as far as the store's refusals have shown. The cursor ledger has the rest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NodeRoom {
+    WholeState,
+    /// The position and all properties, but no individual acknowledgements.
+    Properties,
+    /// The position and the subscription's properties, but not the numeric ones, such as the state of deduplication.
+    Position,
 }
 
 /// Progress of the switch to the next cursor ledger, or of a write to the cursor's node.
@@ -226,7 +239,8 @@ impl Cursor {
     ) {
         match &mut self.persistence {
             Some(store) => {
-                store.cursor_properties = properties;
+                let before = std::mem::replace(&mut store.cursor_properties, properties);
+                store.stored_properties.get_or_insert_with(|| before.into());
                 store.property_updates.push(token);
             }
             None => out.push(Effect::AckDone { token, result: Ok(()) }),
@@ -275,7 +289,7 @@ impl Cursor {
         // a ledger first.
         let has_property_updates = !store.property_updates.is_empty();
         let may_update_properties =
-            has_property_updates && (store.ledger_in_node.is_some() || fits_into_node(&self.acks, config));
+            has_property_updates && (store.ledger_in_node.is_some() || fits_into_node(&self.acks, store.room, config));
         let wanted = !self.waiting.is_empty() || lazily_due || has_property_updates && !may_update_properties;
         store.next = match std::mem::replace(&mut store.next, Next::NotNeeded) {
             Next::NotNeeded if may_update_properties => {
@@ -358,7 +372,7 @@ impl Cursor {
             (Next::Creating, Some(appender)) => store.next = Next::Created(CursorLedger::new(appender, now)),
             // Retry later if the current ledger still accepts appends and is merely due for rollover, or if the state
             // is too large for the node.
-            (Next::Creating, None) if store.current.is_some() || !fits_into_node(&self.acks, config) => {
+            (Next::Creating, None) if store.current.is_some() || !fits_into_node(&self.acks, store.room, config) => {
                 store.next = Next::RetryAt(now.monotonic_ms + RETRY_MS);
             }
             (Next::Creating, None) => {
@@ -495,7 +509,9 @@ impl Cursor {
             (Next::UpdatingProperties { info, tokens, .. }, None) => {
                 store.next = Next::UpdatingProperties { info, tokens, retry_at: Some(now.monotonic_ms + RETRY_MS) };
             }
-            (Next::UpdatingProperties { tokens, .. }, Some(version)) => {
+            (Next::UpdatingProperties { info, tokens, .. }, Some(version)) => {
+                let stored = ManagedCursorInfo::decode(info).ok().filter(|_| !store.property_updates.is_empty());
+                store.stored_properties = stored.map(|stored| stored.cursor_properties.into());
                 store.info_version = version;
                 confirm(tokens, out);
             }
@@ -511,6 +527,40 @@ impl Cursor {
             }
             (other, _) => store.next = other,
         }
+    }
+
+    /// Handles a write of the node that the store has refused for its size, by leaving more to the cursor ledger. The
+    /// last resort is to refuse an update of the subscription's properties. Returns `false` if nothing is left to try.
+    pub(crate) fn shrink_node(&mut self, now: Now, out: &mut Effects) -> bool {
+        let Some(store) = &mut self.persistence else { return false };
+        if store.room == NodeRoom::Position && store.stored_properties.is_none() {
+            return false;
+        }
+        if let Next::UpdatingProperties { tokens, .. } = &mut store.next {
+            store.property_updates.splice(0..0, std::mem::take(tokens));
+        }
+        store.room = match store.room {
+            NodeRoom::WholeState => NodeRoom::Properties,
+            NodeRoom::Properties => NodeRoom::Position,
+            NodeRoom::Position => {
+                store.cursor_properties = store.stored_properties.take().unwrap_or_default().into();
+                let refuse = |token| Effect::AckDone { token, result: Err(CursorError::PropertiesTooLarge) };
+                out.extend(store.property_updates.drain(..).map(refuse));
+                NodeRoom::WholeState
+            }
+        };
+        match std::mem::replace(&mut store.next, Next::NotNeeded) {
+            Next::Installing { ledger, .. } => {
+                let info = store.info_of(self.acks.mark_delete(), now);
+                let info = store.value_of(&ManagedCursorInfo { cursors_ledger_id: ledger.appender.ledger().0, ..info });
+                store.next = Next::Installing { ledger, info, retry_at: Some(now.monotonic_ms) };
+            }
+            Next::InNode { tokens, .. } => self.retry(now, tokens, None, &mut Vec::new()),
+            Next::Closing { .. } => (self.changes.mark_delete, store.needs_snapshot) = (true, true),
+            Next::UpdatingProperties { .. } => {}
+            other => store.next = other,
+        }
+        true
     }
 
     /// Handles a failed first snapshot: requeues its receipts, deletes its ledger and schedules a new one.
@@ -549,7 +599,7 @@ impl Cursor {
             if !unwritten && store.ledger_in_node.is_none() {
                 return true;
             }
-            if fits_into_node(&self.acks, config) {
+            if fits_into_node(&self.acks, store.room, config) {
                 let info = store.full_info(&self.acks, now);
                 store.next = Next::Closing { info: info.clone(), retry_at: None };
                 self.changes.clear();
@@ -618,9 +668,9 @@ impl Cursor {
 }
 
 /// Returns whether there are few enough ranges and partly acknowledged batches to store the state in the node.
-fn fits_into_node(acks: &Acks, config: &ManagedLedgerConfig) -> bool {
+fn fits_into_node(acks: &Acks, room: NodeRoom, config: &ManagedLedgerConfig) -> bool {
     let holes = acks.count_ranges(config.max_ranges_in_metadata + 1) + acks.partial().len();
-    holes <= config.max_ranges_in_metadata
+    room == NodeRoom::WholeState && holes <= config.max_ranges_in_metadata
 }
 
 fn confirm(tokens: Vec<u64>, out: &mut Effects) {
@@ -644,6 +694,8 @@ impl Persistence {
             next_covers_reset: false,
             needs_snapshot: false,
             lacks_ledger: false,
+            room: NodeRoom::WholeState,
+            stored_properties: None,
         }
     }
 
@@ -667,7 +719,7 @@ impl Persistence {
             cursors_ledger_id: -1,
             mark_delete_ledger_id: Some(mark_delete.ledger.0),
             mark_delete_entry_id: Some(mark_delete.entry.0),
-            properties: self.extras.properties.clone(),
+            properties: if self.room == NodeRoom::Position { Vec::new() } else { self.extras.properties.clone() },
             last_active: Some(now.unix_ms as i64),
             cursor_properties: self.cursor_properties.clone(),
             ..ManagedCursorInfo::default()

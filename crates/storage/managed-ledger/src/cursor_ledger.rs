@@ -82,6 +82,7 @@ impl CursorLedger {
         let since = self.entries - self.first_snapshot_entries;
         let max_bytes = config.max_cursor_ledger_bytes + (2 * DELTA_TO_SNAPSHOT_RATIO * self.snapshot_bytes) as u64;
         since >= config.max_entries_per_cursor_ledger
+            || self.appender.has_many_fragments()
             || self.appender.length() >= max_bytes && since > 0
             || age_ms >= config.cursor_rollover_time.as_millis() as u64 && since > 0
     }

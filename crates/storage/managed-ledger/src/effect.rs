@@ -184,6 +184,8 @@ pub enum CursorError {
     /// The acknowledged entry does not exist yet.
     #[error("cannot acknowledge {position}: it is beyond the last confirmed entry")]
     BeyondEnd { position: Position },
+    #[error("the properties are too large for one node of the metadata store: use fewer or shorter ones")]
+    PropertiesTooLarge,
     /// The change may have been stored.
     #[error("cannot store cursor `{name}`")]
     Metadata {

@@ -8,10 +8,10 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use prost::Message;
-use pulsar_proto::compression::{DecompressError, decompress};
-use pulsar_proto::proto::CompressionType;
+use pulsar_proto::compression::{DecompressError, compress, decompress};
+pub use pulsar_proto::proto::CompressionType;
 
-/// Value of `/managed-ledgers/<name>`.
+/// Value of `/managed-ledgers/<name>`, unless the list is paged. Read it with [`crate::stored_list::read`].
 #[derive(Clone, PartialEq, Message)]
 pub struct ManagedLedgerInfo {
     /// The ledgers, oldest first. The last one is open (it has no `entries` or `size`), unless the topic is terminated.
@@ -251,6 +251,8 @@ pub enum FormatError {
     Decompress(#[from] DecompressError),
     #[error("cannot decode the protobuf message")]
     Protobuf(#[from] prost::DecodeError),
+    #[error("the head of the paged ledger list is corrupt, or was written by a newer version of Hulse")]
+    PagedHead,
 }
 
 /// Decodes a node's value, which may be compressed.
@@ -258,8 +260,29 @@ pub fn decode_node<M: Message + Default>(value: &[u8]) -> Result<M, FormatError>
     Ok(M::decode(&*uncompressed(value)?)?)
 }
 
+/// Which nodes are written in Pulsar's compressed form. The default compresses none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeCompression {
+    pub codec: CompressionType,
+    /// Messages up to this size are not compressed.
+    pub threshold_bytes: u32,
+}
+
+impl NodeCompression {
+    /// Returns the value of the node for an encoded message.
+    pub(crate) fn apply(self, message: Bytes) -> Bytes {
+        let sizes = self.threshold_bytes as usize + 1..=MAX_UNCOMPRESSED_BYTES;
+        if self.codec == CompressionType::None || !sizes.contains(&message.len()) {
+            return message;
+        }
+        let header = CompressionHeader { codec: self.codec as i32, uncompressed_bytes: message.len() as i32 };
+        let (header, body) = (header.encode_to_vec(), compress(self.codec, &message));
+        [&COMPRESSED_MAGIC[..], &(header.len() as u32).to_be_bytes(), &header, &body].concat().into()
+    }
+}
+
 /// The largest size of a node after decompression: a dozen times what a metadata store holds in one node.
-const MAX_UNCOMPRESSED_BYTES: usize = 128 << 20;
+pub(crate) const MAX_UNCOMPRESSED_BYTES: usize = 128 << 20;
 
 /// Pulsar's `ManagedLedgerInfoMetadata` and `ManagedCursorInfoMetadata`, which have the same fields.
 #[derive(Clone, PartialEq, Message)]
@@ -271,7 +294,7 @@ struct CompressionHeader {
     uncompressed_bytes: i32,
 }
 
-/// Returns the protobuf message in a node's value. Hulse never compresses a node; Pulsar does it like this:
+/// Returns the protobuf message in a node's value. A compressed node looks like this:
 ///
 /// | Bytes | Content |
 /// |---|---|
@@ -409,6 +432,10 @@ mod tests {
             let info: ManagedLedgerInfo = decode_node(&node).unwrap();
             assert_eq!(info.ledger_info, (5..13).map(open).collect::<Vec<_>>());
             assert_eq!(crate::unknown::MANAGED_LEDGER_INFO.unknown(&node), [0x98, 0x06, 7]);
+            let (codec, message) = (i32::from(node[7]).try_into().unwrap(), uncompressed(&node).unwrap().to_vec());
+            let write = |threshold_bytes| NodeCompression { codec, threshold_bytes }.apply(message.clone().into());
+            assert_eq!((&write(50)[..10], &*uncompressed(&write(50)).unwrap()), (&node[..10], &message[..]));
+            assert_eq!(write(51), message);
             // A cut node is never taken for a shorter list of ledgers.
             for len in 1..node.len() {
                 assert!(decode_node(&node[..len]).ok().is_none_or(|cut: ManagedLedgerInfo| cut == info), "{hex} {len}");

@@ -63,7 +63,11 @@ impl LedgerList {
         self.ledgers.binary_search_by_key(&ledger, |(ledger, _)| *ledger)
     }
 
-    fn starting_with(&self, first: LedgerId) -> impl Iterator<Item = (LedgerId, &LedgerSummary)> {
+    pub(crate) fn len(&self) -> usize {
+        self.ledgers.len()
+    }
+
+    pub(crate) fn starting_with(&self, first: LedgerId) -> impl DoubleEndedIterator<Item = (LedgerId, &LedgerSummary)> {
         let (Ok(index) | Err(index)) = self.find(first);
         self.ledgers.range(index..).map(|(ledger, part)| (*ledger, part))
     }

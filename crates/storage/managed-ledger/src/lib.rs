@@ -28,6 +28,7 @@
 //! # Where to start
 //!
 //! - To change rollover or trimming, start in `limits`.
+//! - To change how the list of ledgers is stored, start in [`stored_list`]; `tests/long_lists.rs` tests it.
 //! - To change what a cursor stores, start in `acks`, `cursor_ledger` and `ack_groups`.
 //! - To change the formats shared with Java brokers, start in [`formats`] and [`unknown`]; `tests/handover.rs` tests
 //!   them.
@@ -46,6 +47,7 @@ pub mod audit;
 pub mod formats;
 #[doc(hidden)]
 pub mod fuzz;
+pub mod stored_list;
 pub mod unknown;
 
 mod ack_groups;
@@ -71,7 +73,7 @@ mod source;
 mod task;
 
 pub use cache::CacheBudget;
-pub use config::{ManagedLedgerConfig, Retention, RetentionSize, RetentionTime, quorums_of_policy};
+pub use config::{ListConfig, ManagedLedgerConfig, Retention, RetentionSize, RetentionTime, quorums_of_policy};
 pub use cursor::{Ack, CursorStats, InitialPosition, NewCursor};
 pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
 pub use entry::Entry;

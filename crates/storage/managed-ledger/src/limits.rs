@@ -28,8 +28,8 @@ pub(crate) fn trimmable(
     retention: Retention,
     unix_ms: u64,
 ) -> Vec<LedgerId> {
-    let count = ledger_list.iter().count();
-    let total = ledger_list.bytes();
+    let count = ledger_list.len();
+    let total = std::cell::LazyCell::new(|| ledger_list.bytes());
     let mut chosen_bytes = 0;
     let mut chosen = Vec::new();
     for (ledger, part) in ledger_list.iter().take(count.saturating_sub(1)) {
@@ -45,7 +45,7 @@ pub(crate) fn trimmable(
         };
         let over_quota = match retention.size {
             RetentionSize::Unlimited => false,
-            RetentionSize::Bytes(quota) => total - (chosen_bytes + part.bytes) >= quota,
+            RetentionSize::Bytes(quota) => *total - (chosen_bytes + part.bytes) >= quota,
         };
         if !consumed || !(expired || over_quota) {
             break;

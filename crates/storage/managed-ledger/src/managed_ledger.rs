@@ -26,6 +26,7 @@ use crate::ledger_list::LedgerList;
 use crate::limits::rollover_is_due;
 use crate::log_throttle::LogThrottle;
 use crate::position::Position;
+use crate::stored_list::format::Head;
 use crate::task::{Outcome, Purpose, Recovered, Task, TaskResult, Work};
 
 mod closing;
@@ -41,6 +42,7 @@ pub(crate) mod shadow;
 mod stuck;
 
 pub use creation::node_created_ms;
+pub(crate) use info::InfoWork;
 pub use info::{RELEASED_BEFORE, TrimKeeps};
 pub use offloading::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
 pub(crate) use opening::stored_ledgers;
@@ -73,6 +75,8 @@ pub struct ManagedLedger {
     unknown: OnDemand<Vec<u8>>,
     /// Version of the metadata node, which the next compare-and-set expects.
     info_version: i64,
+    /// The head in that version of the node, if the list is paged; see [`stored_list`](crate::stored_list).
+    head: Option<Arc<Head>>,
     /// The compare-and-set of `ManagedLedgerInfo` that is in flight or waiting for a retry. There is at most one at a
     /// time.
     info_put: Option<Box<InfoPut>>,
@@ -555,7 +559,9 @@ impl ManagedLedger {
     fn roll_is_due(&self, now: Now, appender: &Appender, opened_ms: u64) -> bool {
         let Some(part) = self.ledger_list.get(appender.ledger()) else { return false };
         let age = Duration::from_millis(now.monotonic_ms.saturating_sub(opened_ms));
-        appender.is_stuck || rollover_is_due(&self.config, part.entries, part.bytes, age)
+        appender.is_stuck
+            || appender.has_many_fragments()
+            || rollover_is_due(&self.config, part.entries, part.bytes, age)
     }
 
     /// Starts all work that is possible now. Idempotent.
@@ -658,7 +664,7 @@ impl ManagedLedger {
                 }
             }
             (Purpose::Resume, Outcome::Writable(result)) => self.resume(now, result.is_ok(), out),
-            (Purpose::Info, Outcome::Put(result)) => self.info_was_put(now, result, out),
+            (Purpose::Info, Outcome::InfoPut(result)) => self.info_was_put(now, result, out),
             (Purpose::CloseLedger, Outcome::Closed(result)) => self.ledger_was_closed(result, out),
             (Purpose::Read { first }, Outcome::Read(Err(error))) if error.lost().is_some() => {
                 self.read_found_nothing(now, first, error, out);

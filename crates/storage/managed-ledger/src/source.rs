@@ -10,9 +10,9 @@ use crate::config::ManagedLedgerConfig;
 use crate::effect::ReadError;
 use crate::entry::Entry;
 use crate::formats::OffloadContext;
-use crate::managed_ledger::stored_ledgers;
 use crate::offload::{OffloadedLedger, StorageError, TieredStorage};
 use crate::position::Position;
+use crate::stored_list::find_ledgers;
 use crate::task::Context;
 
 /// A place that holds the entries of ledgers. The `tiered-storage` crate has the conformance suite.
@@ -106,11 +106,11 @@ impl LedgerLocations {
 
     /// Asks the metadata store whether the ledger is offloaded now.
     async fn offloaded_since(&self, context: &Context, ledger: LedgerId) -> Result<Option<OffloadedLedger>, ReadError> {
-        let ledgers = stored_ledgers(&*context.metadata, &self.name).await.map_err(|error| {
+        let ledgers = find_ledgers(&*context.metadata, &self.name, [ledger.0].into()).await.map_err(|error| {
             let message = format!("it is not on its bookies, and may have been offloaded: {}", ErrorChain(&error));
             ReadError::Offloaded { ledger, source: StorageError::unavailable(message) }
         })?;
-        let offload = ledgers.into_iter().find(|info| info.ledger_id == ledger.0).and_then(|info| info.offload_context);
+        let offload = ledgers.into_iter().find_map(|info| info.offload_context);
         Ok(offload.filter(OffloadContext::is_offloaded).map(|offload| self.copy(ledger, Arc::new(offload))))
     }
 

@@ -15,12 +15,13 @@ use crate::effect::{CursorId, ReadError};
 use crate::entry::Entry;
 use crate::find::{self, Scanned, Span};
 use crate::formats::LedgerInfo;
-use crate::managed_ledger::{OpenError, stored_ledgers};
+use crate::managed_ledger::{InfoWork, OpenError, stored_ledgers};
 use crate::next_index::LedgerTail;
 use crate::offload::TieredStorage;
 use crate::offload::work::{OffloadOutcome, OffloadWork};
 use crate::position::Position;
 use crate::source::LedgerLocations;
+use crate::stored_list::writing::Written;
 
 /// The services and settings needed to run tasks and to open managed ledgers. Cheap to clone.
 #[derive(Clone)]
@@ -115,9 +116,9 @@ pub(crate) enum Work {
         last: EntryId,
         length: u64,
     },
-    /// Closes the ledger in `close`, if any, and then writes a node by compare-and-set.
+    PutInfo(Arc<InfoWork>),
+    /// Writes a cursor's node by compare-and-set.
     Put {
-        close: Option<(LedgerId, EntryId, u64)>,
         path: String,
         value: Bytes,
         expected: Expected,
@@ -169,6 +170,7 @@ pub(crate) enum Outcome {
     Writable(Result<(), LedgerError>),
     Recovered(Result<Recovered, LedgerError>),
     Closed(Result<(), LedgerError>),
+    InfoPut(Result<Written, PutError>),
     Put(Result<Stat, PutError>),
     /// The new node of a cursor, and the version that the managed ledger's node had afterwards.
     CursorNodeCreated(Result<(Stat, Option<i64>), MetadataError>),
@@ -181,7 +183,7 @@ pub(crate) enum Outcome {
     CleanedUp,
 }
 
-/// Which of the two steps of a [`Work::Put`] failed.
+/// Which step of a write to a node failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PutError {
     #[error("cannot close the previous ledger")]
@@ -226,8 +228,9 @@ impl Task {
             Work::CheckWritable { quorums } => Outcome::Writable(check_writable(context, quorums)),
             Work::Recover { ledger, confirmed } => Outcome::Recovered(recover(context, ledger, confirmed).await),
             Work::Close { ledger, last, length } => Outcome::Closed(context.ledgers.close(ledger, last, length).await),
-            Work::Put { close, path, value, expected } => {
-                Outcome::Put(close_and_put(context, close, &path, value, expected).await)
+            Work::PutInfo(work) => Outcome::InfoPut(Box::pin(work.run(context)).await),
+            Work::Put { path, value, expected } => {
+                Outcome::Put(put(&*context.metadata, &path, value, expected).await.map_err(PutError::Put))
             }
             Work::CreateCursorNode { parent, path, value } => {
                 Outcome::CursorNodeCreated(create_cursor_node(&*context.metadata, &parent, &path, value).await)
@@ -308,19 +311,6 @@ pub(crate) async fn read(
     let entries = context.ledgers.read(ledger, first, last, max_bytes).await?;
     let entry = |view: EntryView| Entry::new(Position { ledger, entry: view.header.entry }, view.payload());
     Ok(entries.into_iter().map(entry).collect())
-}
-
-async fn close_and_put(
-    context: &Context,
-    close: Option<(LedgerId, EntryId, u64)>,
-    path: &str,
-    value: Bytes,
-    expected: Expected,
-) -> Result<Stat, PutError> {
-    if let Some((ledger, last, length)) = close {
-        context.ledgers.close(ledger, last, length).await.map_err(PutError::Close)?;
-    }
-    put(&*context.metadata, path, value, expected).await.map_err(PutError::Put)
 }
 
 /// Writes a node by compare-and-set, and may be repeated after an unknown outcome. If the node already holds `value`,

@@ -98,22 +98,22 @@ impl Shape {
     }
 }
 
-fn put_message(tag: u32, parts: &[&[u8]], out: &mut Vec<u8>) {
+pub(crate) fn put_message(tag: u32, parts: &[&[u8]], out: &mut Vec<u8>) {
     encode_key(tag, WireType::LengthDelimited, out);
     encode_varint(parts.iter().map(|part| part.len() as u64).sum(), out);
     parts.iter().for_each(|part| out.extend_from_slice(part));
 }
 
 /// Iterates over the fields of a decodable message in order.
-struct Fields<'a>(&'a [u8]);
+pub(crate) struct Fields<'a>(pub &'a [u8]);
 
 /// One encoded protobuf field.
-struct Field<'a> {
-    tag: u32,
+pub(crate) struct Field<'a> {
+    pub tag: u32,
     /// The encoded field, including its key.
-    raw: &'a [u8],
+    pub raw: &'a [u8],
     /// The content of a length-delimited field (message, string or bytes). Empty for other wire types.
-    value: &'a [u8],
+    pub value: &'a [u8],
 }
 
 impl<'a> Field<'a> {

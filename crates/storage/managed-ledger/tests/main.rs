@@ -4,6 +4,7 @@ mod corruption;
 mod fixture;
 mod handover;
 mod hostile;
+mod long_lists;
 mod model;
 mod offloading;
 mod scenarios;

@@ -308,8 +308,10 @@ fn a_crash_at_any_write_loses_nothing_and_leaves_nothing() {
 #[test]
 fn histories_with_faults_and_former_owners() {
     let (mut damaged, mut fenced, mut trimmed) = (0, 0, 0);
-    for seed in 0..150 {
+    for seed in 0..250 {
         let (mut world, mut rng) = (World::new(seed, 5), StdRng::seed_from_u64(seed));
+        // The later histories have a paged list.
+        Arc::make_mut(&mut world.fixture.context.config).list.max_node_bytes = (seed >= 150).then_some(200);
         world.configure(OffloadConfig {
             deletion_lag: Some(Duration::from_secs(rng.random_range(0..60))),
             ..offloading()

@@ -112,6 +112,7 @@ pub fn targets() -> Vec<Target> {
             r#"{"small":"6","large":1.5,"ratio":"2","flag":1,"text":5,"list":[null,{}],"map":{"a":true},"any":[1]}"#, "eA"),
         target!(load_balancer::load_report, load_balancer::fuzz::PULSAR_REPORT),
         target!(managed_ledger::managed_ledger_nodes, b"\x0a\x0a\x08\x3b\x20\0\x32\x04\x0a\0\x12\0\x4a\x01\x07",
+            b"\x07hulse-pages\x01\x22\x06\x08\x05\x12\x02\x08\x05\x28\x80\x01\x30\x01",
             b"\x47\x78\0\0\0\x04\x08\x01\x10\x06\x60\x0a\x04\x08\x05\x20\0"),
         target!(metadata::metadata_addresses,
             "zk:a:2181,b:2181/root", "zk+hierarchical://a:2181;b:2181/ledgers", "etcd:http://a:2379",

@@ -462,6 +462,7 @@ pub(super) fn cursor_error(error: &CursorError) -> BrokerError {
     let kind = match error {
         CursorError::Exists { .. } => BrokerErrorKind::AlreadyExists,
         CursorError::Metadata { source, .. } if source.is_invalid_path() => BrokerErrorKind::NotAllowed,
+        CursorError::PropertiesTooLarge => BrokerErrorKind::NotAllowed,
         CursorError::NotFound => BrokerErrorKind::SubscriptionNotFound,
         CursorError::Fenced { .. } | CursorError::Closed => BrokerErrorKind::ServiceNotReady,
         _ => BrokerErrorKind::Metadata,

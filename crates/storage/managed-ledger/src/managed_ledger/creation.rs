@@ -5,7 +5,8 @@
 use metadata::{Node, Stat};
 
 use super::info::NEXT_INDEX;
-use crate::formats::{ManagedLedgerInfo, decode_node};
+use crate::formats::{KeyValue, ManagedLedgerInfo};
+use crate::stored_list::properties_of;
 
 /// Hulse's property for the creation time, in Unix milliseconds.
 pub(super) const CREATED_MS: &str = "hulse.created-ms";
@@ -13,25 +14,24 @@ pub(super) const CREATED_MS: &str = "hulse.created-ms";
 /// Returns when the managed ledger with this node was created, in Unix milliseconds, or 0 if that is unknown.
 #[must_use]
 pub fn node_created_ms(node: &Node) -> u64 {
-    let info = decode_node::<ManagedLedgerInfo>(&node.value).ok();
-    info.as_ref().and_then(recorded_ms).unwrap_or(node.stat.created_ms)
+    properties_of(&node.value).ok().as_deref().and_then(recorded_ms).unwrap_or(node.stat.created_ms)
 }
 
 /// Returns the creation time of a managed ledger that is being opened, or 0 if Pulsar or an older release has used it on
 /// etcd. A node without a time that has never been opened counts as created now, because it has no older messages.
 pub(super) fn created_ms(info: &ManagedLedgerInfo, stat: &Stat, now_ms: u64) -> u64 {
     let was_opened = !info.ledger_info.is_empty() || info.properties.iter().any(|property| property.key == NEXT_INDEX);
-    recorded_ms(info).unwrap_or(if stat.created_ms > 0 || was_opened { stat.created_ms } else { now_ms })
+    recorded_ms(&info.properties).unwrap_or(if stat.created_ms > 0 || was_opened { stat.created_ms } else { now_ms })
 }
 
-fn recorded_ms(info: &ManagedLedgerInfo) -> Option<u64> {
-    info.properties.iter().find(|property| property.key == CREATED_MS)?.value.parse().ok()
+fn recorded_ms(properties: &[KeyValue]) -> Option<u64> {
+    properties.iter().find(|property| property.key == CREATED_MS)?.value.parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::formats::{KeyValue, LedgerInfo};
+    use crate::formats::LedgerInfo;
 
     fn stat(created_ms: u64) -> Stat {
         Stat { version: 0, created_ms, modified_ms: created_ms, ephemeral: false, mine: false }

@@ -480,6 +480,10 @@ impl ManagedLedger {
     ) {
         let Some(slot) = self.cursors.get_mut(&id) else { return };
         let is_deleting = matches!(slot.phase, Phase::Deleting { .. });
+        let is_too_large = matches!(result, Err(PutError::Put(metadata::MetadataError::TooLarge { .. })));
+        if is_too_large && !is_deleting && slot.cursor.shrink_node(now, out) {
+            return;
+        }
         let version = match result {
             Ok(stat) => {
                 slot.failed_puts.succeeded();
@@ -527,9 +531,8 @@ impl ManagedLedger {
                 }
                 CursorWork::PutInfo(info) => {
                     let work = Work::Put {
-                        close: None,
                         path: self.cursor_path(&name),
-                        value: info,
+                        value: self.config.cursor_compression.apply(info),
                         expected: Expected::Version(version),
                     };
                     run(out, Purpose::CursorInfo(id), work);

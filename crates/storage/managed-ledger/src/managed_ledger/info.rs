@@ -3,7 +3,7 @@
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
-use metadata::{Expected, MetadataError, MetadataStore, Stat};
+use metadata::{Expected, MetadataError, MetadataStore};
 use prost::Message;
 
 use super::creation::CREATED_MS;
@@ -11,12 +11,14 @@ use super::offloading::run_offload;
 use super::*;
 use crate::config::Retention;
 use crate::effect::CursorError;
-use crate::formats::{ManagedLedgerInfo, NestedPositionInfo, OffloadContext};
+use crate::formats::{LedgerInfo, ManagedLedgerInfo, NestedPositionInfo, OffloadContext};
 use crate::ledger_list::LedgerSummary;
 use crate::limits::trimmable;
-use crate::offload::deletions::Deletion;
+use crate::offload::deletions::{self, Deletion};
 use crate::offload::work::OffloadWork;
-use crate::task::PutError;
+use crate::stored_list::path_of;
+use crate::stored_list::writing::{Content, ListPut, Written, check_room};
+use crate::task::{Context, PutError};
 use crate::unknown::MANAGED_LEDGER_INFO;
 
 /// Hulse's property for the index of the next message at the time the node was written. It keeps the index from
@@ -26,11 +28,43 @@ pub(crate) const NEXT_INDEX: &str = "hulse.next-index";
 /// Hulse's property for a ledger id. The retention policy does not keep the ledgers before it.
 pub const RELEASED_BEFORE: &str = "hulse.released-before-ledger";
 
+/// The most ledgers that one write trims. It bounds the deletions that start at once, and the delay of a rollover.
+const MAX_TRIMMED: usize = 1000;
+
+/// The space that properties must leave in the node, so that the head of a paged list always fits beside them.
+const HEAD_ROOM_BYTES: usize = 2048;
+
+/// The new state of some ledgers. `None` removes a ledger.
+type LedgerChanges = Vec<(LedgerId, Option<LedgerSummary>)>;
+
+/// The steps of one write of the node, in their order. Each may be repeated.
+#[derive(Debug)]
+pub(crate) struct InfoWork {
+    /// A ledger to seal, with its last entry and length.
+    close: Option<(LedgerId, EntryId, u64)>,
+    /// A size that the store must accept for one node.
+    needed_bytes: Option<usize>,
+    /// The deletions to record, because the write drops their references.
+    deletions: Vec<Deletion>,
+    put: ListPut,
+}
+
+impl InfoWork {
+    pub(crate) async fn run(&self, context: &Context) -> Result<Written, PutError> {
+        if let Some((ledger, last, length)) = self.close {
+            context.ledgers.close(ledger, last, length).await.map_err(PutError::Close)?;
+        }
+        if let Some(bytes) = self.needed_bytes {
+            check_room(&*context.metadata, bytes).await.map_err(PutError::Put)?;
+        }
+        deletions::record(context, &self.deletions).await.map_err(PutError::Put)?;
+        self.put.run(&*context.metadata).await.map_err(PutError::Put)
+    }
+}
+
 /// A write of the node that is in flight or waiting for a retry.
 pub(super) struct InfoPut {
-    /// A ledger to seal before the node is written, with its last entry and length.
-    close: Option<(LedgerId, EntryId, u64)>,
-    value: Bytes,
+    work: Arc<InfoWork>,
     change: InfoChange,
     /// When to retry after a failed attempt, in monotonic milliseconds.
     retry_at: Option<u64>,
@@ -148,11 +182,9 @@ impl ManagedLedger {
             "ledger {sealed} is sealed with {} of {confirmed} confirmed entries",
             summary.entries
         );
-        let mut ledger_list = self.ledger_list.clone();
-        replace(&mut ledger_list, sealed, &summary);
-        ledger_list.insert(next.ledger(), LedgerSummary::default());
-        let info = self.info_of(&ledger_list, self.terminated);
-        self.start_put(info, close, InfoChange::Switched { sealed, summary, next, recovered }, out);
+        let kept = (summary.entries > 0).then(|| summary.clone());
+        let changes = vec![(sealed, kept), (next.ledger(), Some(LedgerSummary::default()))];
+        self.start_put(changes, close, InfoChange::Switched { sealed, summary, next, recovered }, out);
     }
 
     /// Deletes the ledgers that all durable cursors have consumed, without waiting for the next
@@ -204,15 +236,15 @@ impl ManagedLedger {
         if self.cancel_upload_of(&ledgers) {
             return;
         }
-        let tokens = self.trim_requests.take_all().into_iter().map(|(_, token)| token).collect();
+        let completed = if ledgers.len() > MAX_TRIMMED { Vec::new() } else { self.trim_requests.take_all() };
+        let tokens = completed.into_iter().map(|(_, token)| token).collect();
+        ledgers.truncate(MAX_TRIMMED);
         if ledgers.is_empty() {
             return self.answer(tokens, &Ok(()), out);
         }
-        let mut ledger_list = self.ledger_list.clone();
-        ledgers.iter().for_each(|&ledger| ledger_list.remove(ledger));
-        let info = self.info_of(&ledger_list, self.terminated);
+        let changes = ledgers.iter().map(|&ledger| (ledger, None)).collect();
         let deletions = self.deletions_of(&ledgers);
-        self.start_put(info, None, InfoChange::Trimmed { ledgers, tokens, deletions }, out);
+        self.start_put(changes, None, InfoChange::Trimmed { ledgers, tokens, deletions }, out);
     }
 
     /// Starts the node write that replaces the offload context of a ledger.
@@ -223,10 +255,9 @@ impl ManagedLedger {
         deletion: Option<Deletion>,
         out: &mut Effects,
     ) {
-        let mut ledger_list = self.ledger_list.clone();
-        ledger_list.get_mut(ledger).expect("the caller checked that the ledger is listed").offload_context = context;
-        let info = self.info_of(&ledger_list, self.terminated);
-        self.start_put(info, None, InfoChange::Offloaded { deletions: deletion.into_iter().collect() }, out);
+        let listed = self.ledger_list.get(ledger).expect("the caller checked that the ledger is listed");
+        let changes = vec![(ledger, Some(LedgerSummary { offload_context: context, ..listed.clone() }))];
+        self.start_put(changes, None, InfoChange::Offloaded { deletions: deletion.into_iter().collect() }, out);
     }
 
     fn answer(&self, tokens: Vec<u64>, result: &Result<(), CursorError>, out: &mut Effects) {
@@ -269,16 +300,14 @@ impl ManagedLedger {
         if !self.may_change_node() {
             return false;
         }
-        let mut info = self.info_of(&self.ledger_list, self.terminated);
-        change(&mut info.properties, changes);
-        self.start_put(info, None, InfoChange::Properties { changes: changes.to_vec(), token }, out);
+        self.start_put(Vec::new(), None, InfoChange::Properties { changes: changes.to_vec(), token }, out);
         true
     }
 
     /// Sets a property now, and starts the node write that stores it.
     pub(super) fn put_own_property(&mut self, key: &str, value: String, out: &mut Effects) {
         set(&mut self.properties, key, value);
-        self.start_put(self.info_of(&self.ledger_list, self.terminated), None, InfoChange::OwnProperty, out);
+        self.start_put(Vec::new(), None, InfoChange::OwnProperty, out);
     }
 
     /// Fences this owner if another one has opened the managed ledger. `version` is a result of
@@ -295,7 +324,7 @@ impl ManagedLedger {
 
     /// Reads the version of a managed ledger's node; `None` if the node does not exist.
     pub async fn stored_version(store: &dyn MetadataStore, name: &str) -> Result<Option<i64>, MetadataError> {
-        Ok(store.get(&opening::path_of(name)).await?.map(|node| node.stat.version))
+        Ok(store.get(&path_of(name)).await?.map(|node| node.stat.version))
     }
 
     /// Whether the node may be written now without delaying a rollover.
@@ -328,17 +357,16 @@ impl ManagedLedger {
             part.closed_ms = Some(now.unix_ms);
         }
         let at = self.ledger_list.last();
-        let info = self.info_of(&self.ledger_list, Some(at));
-        self.start_put(info, Some(close), InfoChange::Terminated { at }, out);
+        let changes = vec![(ledger, self.ledger_list.get(ledger).cloned())];
+        self.start_put(changes, Some(close), InfoChange::Terminated { at }, out);
     }
 
-    pub(super) fn info_of(&self, ledger_list: &LedgerList, terminated: Option<Position>) -> ManagedLedgerInfo {
+    pub(super) fn info_of(&self, mut ledger_info: Vec<LedgerInfo>, terminated: Option<Position>) -> ManagedLedgerInfo {
         let mut properties = self.properties.to_vec();
         set(&mut properties, NEXT_INDEX, self.confirmed_index.to_string());
         if self.created_ms > 0 {
             set(&mut properties, CREATED_MS, self.created_ms.to_string());
         }
-        let mut ledger_info = ledger_list.to_infos();
         ledger_info.retain(|listed| !self.borrows(LedgerId(listed.ledger_id)));
         ManagedLedgerInfo {
             ledger_info,
@@ -349,7 +377,7 @@ impl ManagedLedger {
     }
 
     pub(super) fn path(&self) -> String {
-        opening::path_of(&self.name)
+        path_of(&self.name)
     }
 
     /// Encodes `info` and the preserved unknown fields as the value of the node.
@@ -359,30 +387,50 @@ impl ManagedLedger {
 
     fn start_put(
         &mut self,
-        info: ManagedLedgerInfo,
+        ledgers: LedgerChanges,
         close: Option<(LedgerId, EntryId, u64)>,
         change: InfoChange,
         out: &mut Effects,
     ) {
         assert!(self.info_put.is_none(), "only one write to the metadata node may be in flight");
-        let put = Box::new(InfoPut { close, value: self.value_of(&info), change, retry_at: None });
+        // The write of a paged list has only the changed ledgers, so its cost does not depend on the list's length.
+        let is_whole = self.head.as_ref().is_none_or(|head| head.may_fit_again(self.ledger_list.len()));
+        let mut written = if is_whole { self.ledger_list.clone() } else { LedgerList::default() };
+        let mut removed = Vec::new();
+        for (ledger, summary) in ledgers {
+            match summary {
+                Some(summary) => written.insert(ledger, summary),
+                None => {
+                    written.remove(ledger);
+                    removed.push(ledger.0);
+                }
+            }
+        }
+        let terminated = if let InfoChange::Terminated { at } = change { Some(at) } else { self.terminated };
+        let mut info = self.info_of(written.to_infos(), terminated);
+        let mut needed_bytes = None;
+        if let InfoChange::Properties { changes, .. } = &change {
+            let size = |info: &ManagedLedgerInfo| prost::encoding::message::encoded_len_repeated(3, &info.properties);
+            let before = size(&info);
+            self::change(&mut info.properties, changes);
+            needed_bytes = (size(&info) > before.max(HEAD_ROOM_BYTES)).then(|| size(&info) + HEAD_ROOM_BYTES);
+        }
+        let value = self.value_of(&info);
+        let content =
+            if is_whole { Content::Whole { value, before: None } } else { Content::Changes { value, removed } };
+        let put = self.list_put(content, Expected::Version(self.info_version));
+        let work = Arc::new(InfoWork { close, needed_bytes, deletions: change.deletions().to_vec(), put });
+        let put = Box::new(InfoPut { work, change, retry_at: None });
         self.run_put(&put, out);
         self.info_put = Some(put);
     }
 
+    pub(super) fn list_put(&self, content: Content, expected: Expected) -> ListPut {
+        ListPut { name: self.name.clone(), expected, head: self.head.clone(), content, config: self.config.list }
+    }
+
     fn run_put(&self, put: &InfoPut, out: &mut Effects) {
-        if !put.change.deletions().is_empty() {
-            let (deletions, expected) = (put.change.deletions().to_vec(), Expected::Version(self.info_version));
-            let work = OffloadWork::Put { deletions, path: self.path(), value: put.value.clone(), expected };
-            return run_offload(out, Purpose::Info, work);
-        }
-        let work = Work::Put {
-            close: put.close,
-            path: self.path(),
-            value: put.value.clone(),
-            expected: Expected::Version(self.info_version),
-        };
-        run(out, Purpose::Info, work);
+        run(out, Purpose::Info, Work::PutInfo(put.work.clone()));
     }
 
     pub(super) fn drive_info(&mut self, now: Now, out: &mut Effects) {
@@ -395,11 +443,11 @@ impl ManagedLedger {
         }
     }
 
-    pub(super) fn info_was_put(&mut self, now: Now, result: Result<Stat, PutError>, out: &mut Effects) {
+    pub(super) fn info_was_put(&mut self, now: Now, result: Result<Written, PutError>, out: &mut Effects) {
         let Some(mut put) = self.info_put.take() else { return };
         match result {
-            Ok(stat) => {
-                self.info_version = stat.version;
+            Ok(Written { stat, head }) => {
+                (self.info_version, self.head) = (stat.version, head);
                 self.failed_puts.succeeded();
                 self.apply_info_change(now, put.change, out);
             }
@@ -408,6 +456,11 @@ impl ManagedLedger {
             }
             Err(PutError::Close(error @ ledger::LedgerError::ClosedElsewhere { .. })) => {
                 self.fence(format!("the open ledger was closed by another client ({error})"), out);
+            }
+            Err(PutError::Put(MetadataError::TooLarge { .. }))
+                if let InfoChange::Properties { token, .. } = put.change =>
+            {
+                out.push(Effect::AckDone { token, result: Err(CursorError::PropertiesTooLarge) });
             }
             // The node may hold the old or the new value, so no other change may be tried until this one is settled.
             Err(error) => {

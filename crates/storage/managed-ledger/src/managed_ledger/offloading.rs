@@ -73,6 +73,8 @@ pub enum OffloadRefusal {
 #[derive(Default)]
 pub(super) struct Offloader {
     step: Step,
+    /// The ledgers with a lower id are only in tiered storage, so the search for work skips them.
+    settled_before: i64,
     /// Set while an explicit request runs: the closed ledgers before this one are to be offloaded.
     requested_before: Option<LedgerId>,
     /// The incomplete copy that this owner has named, and its settings. A failed upload is repeated under the same
@@ -262,6 +264,13 @@ impl ManagedLedger {
 
     fn choose(&self, offloader: &mut Offloader, now: Now, out: &mut Effects) -> Step {
         let config = &self.config.offload;
+        let is_settled = |part: &LedgerSummary| part.offloaded().is_some_and(|context| context.bookkeeper_deleted());
+        let settled = self.ledger_list.starting_with(LedgerId(offloader.settled_before));
+        if let Some((last, _)) = settled.take_while(|(_, part)| is_settled(part)).last() {
+            offloader.settled_before = last.0 + 1;
+        }
+        let first_unsettled = LedgerId(offloader.settled_before);
+        let unsettled = || self.ledger_list.starting_with(first_unsettled);
         let next = self.ledgers_to_offload(offloader, now).last();
         offloader
             .attempt
@@ -269,7 +278,7 @@ impl ManagedLedger {
         let attempt = offloader.attempt.as_ref().map(|(ledger, _)| *ledger);
 
         // Copies that an earlier attempt or owner left incomplete.
-        for (ledger, part) in self.ledger_list.iter().filter(|(ledger, _)| Some(*ledger) != attempt) {
+        for (ledger, part) in unsettled().filter(|(ledger, _)| Some(*ledger) != attempt) {
             let context = part.offload_context.clone().filter(|context| !context.is_offloaded());
             let deletion = context.and_then(|context| Deletion::of_objects(&self.name, ledger, context, &config.store));
             if deletion.is_some() {
@@ -278,7 +287,7 @@ impl ManagedLedger {
         }
 
         if next.is_none() && offloader.run.take().is_some() {
-            let first = self.ledger_list.iter().find(|(_, part)| part.offloaded().is_none());
+            let first = unsettled().find(|(_, part)| part.offloaded().is_none());
             let after_last = self.last_confirmed().next_entry();
             let first_unoffloaded = first.map_or(after_last, |(ledger, _)| Position { ledger, entry: EntryId(0) });
             (offloader.last_run, offloader.requested_before) = (OffloadStatus::Succeeded { first_unoffloaded }, None);
@@ -287,7 +296,7 @@ impl ManagedLedger {
         // Freeing the bookies comes before the next upload, so that their disks empty while a long backlog moves.
         if let Some(lag) = config.deletion_lag.filter(|_| offloader.verifications.is_due(now.monotonic_ms)) {
             let is_later = |(ledger, _): &(LedgerId, _)| Some(*ledger) > offloader.unverified;
-            for (ledger, part) in self.ledger_list.iter().filter(is_later).chain(self.ledger_list.iter()) {
+            for (ledger, part) in unsettled().filter(is_later).chain(unsettled()) {
                 let Some(context) = part.offloaded().filter(|context| !context.bookkeeper_deleted()) else { continue };
                 if age(now, context.timestamp() as u64) >= lag {
                     let (copy, transfer) = (self.copy(ledger, context.clone()), Arc::<Transfer>::default());
@@ -326,7 +335,7 @@ impl ManagedLedger {
         let config = &self.config.offload;
         let (requested_before, unreadable) = (offloader.requested_before, offloader.unreadable.clone());
         let (has_driver, mut bytes) = (config.store.has_driver(), 0);
-        self.ledger_list.iter().rev().filter(move |(ledger, part)| {
+        self.ledger_list.starting_with(LedgerId(offloader.settled_before)).rev().filter(move |(ledger, part)| {
             let Some(closed_ms) = part.closed_ms else { return false };
             bytes += part.bytes;
             let is_due = requested_before.is_some_and(|before| *ledger < before)

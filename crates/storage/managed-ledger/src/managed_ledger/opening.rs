@@ -23,6 +23,8 @@ use crate::next_index::{LedgerTail, after_unindexed};
 use crate::offload::deletions::{self, Deletion};
 use crate::offload::{StoreSettings, WRITTEN_BY};
 use crate::source::LedgerLocations;
+use crate::stored_list::writing::{Content, Written};
+use crate::stored_list::{self, StoredList, path_of};
 use crate::task::{self, Context};
 use crate::unknown::{MANAGED_CURSOR_INFO, MANAGED_LEDGER_INFO};
 
@@ -132,15 +134,7 @@ fn check_offloaded(context: &Context, name: &str, info: &ManagedLedgerInfo) -> R
 
 /// Returns the ledgers that the node of a managed ledger lists now; none if there is no node.
 pub(crate) async fn stored_ledgers(store: &dyn MetadataStore, name: &str) -> Result<Vec<LedgerInfo>, OpenError> {
-    let path = path_of(name);
-    let node = store.get(&path).await.map_err(|source| OpenError::Metadata { path: path.clone(), source })?;
-    let Some(node) = node else { return Ok(Vec::new()) };
-    let info = decode_node::<ManagedLedgerInfo>(&node.value).map_err(|source| OpenError::Format { path, source })?;
-    Ok(info.ledger_info)
-}
-
-pub(super) fn path_of(name: &str) -> String {
-    format!("/managed-ledgers/{name}")
+    Ok(stored_list::read(store, name).await?.map(|list| list.info.ledger_info).unwrap_or_default())
 }
 
 impl ManagedLedger {
@@ -157,13 +151,14 @@ impl ManagedLedger {
         let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
         let ledger_error = |source| OpenError::Ledger { name: name.to_owned(), source };
 
-        let node = context.metadata.get(&path).await.map_err(metadata_error)?;
+        let node = stored_list::read(&*context.metadata, name).await?;
         // A node without a value is merely the parent of other nodes.
         let node = node.filter(|node| !node.value.is_empty() || options.create_if_missing);
+        let head = node.as_ref().and_then(|node| node.head.clone());
+        let before = node.as_ref().filter(|_| head.is_some()).map(|node| (node.value.clone(), node.pages.clone()));
         let (mut info, unknown, version, created_ms) = match node {
             Some(node) => {
-                let info = decode_node::<ManagedLedgerInfo>(&node.value)
-                    .map_err(|source| OpenError::Format { path: path.clone(), source })?;
+                let info = node.info;
                 let unknown = MANAGED_LEDGER_INFO.unknown(&node.value);
                 let created_ms = creation::created_ms(&info, &node.stat, options.now.unix_ms);
                 (info, unknown, Expected::Version(node.stat.version), created_ms)
@@ -270,6 +265,7 @@ impl ManagedLedger {
             terminated,
             unknown: unknown.into(),
             info_version: 0,
+            head,
             info_put: None,
             trim_requests: OnDemand::default(),
             offloader: None,
@@ -301,9 +297,10 @@ impl ManagedLedger {
             opened.ledger_list.insert(appender.ledger(), LedgerSummary::default());
         }
         // Write the node even for a terminated topic, because the new version fences earlier owners.
-        let value = opened.value_of(&opened.info_of(&opened.ledger_list, terminated));
-        match task::put(&*context.metadata, &path, value, version).await {
-            Ok(stat) => opened.info_version = stat.version,
+        let value = opened.value_of(&opened.info_of(opened.ledger_list.to_infos(), terminated));
+        let put = opened.list_put(Content::Whole { value, before }, version);
+        match put.run(&*context.metadata).await {
+            Ok(Written { stat, head }) => (opened.info_version, opened.head) = (stat.version, head),
             Err(source) => {
                 // After any other error the node may list the new ledger, so it must not be deleted.
                 if source.is_bad_version()
@@ -395,9 +392,7 @@ impl ManagedLedger {
     pub async fn stored(store: &dyn MetadataStore, name: &str) -> Result<Option<StoredManagedLedger>, OpenError> {
         let path = path_of(name);
         let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
-        let Some(node) = store.get(&path).await.map_err(metadata_error)? else { return Ok(None) };
-        let info = decode_node::<ManagedLedgerInfo>(&node.value)
-            .map_err(|source| OpenError::Format { path: path.clone(), source })?;
+        let Some(StoredList { stat, info, .. }) = stored_list::read(store, name).await? else { return Ok(None) };
         let mut cursors = Vec::new();
         for child in store.children(&path).await.map_err(metadata_error)? {
             let path = format!("{path}/{child}");
@@ -409,7 +404,7 @@ impl ManagedLedger {
             let name = decode_form(&child).map_or_else(|| child.clone(), Cow::into_owned);
             cursors.push(StoredCursor { name, stat: node.stat, info });
         }
-        Ok(Some(StoredManagedLedger { stat: node.stat, info, cursors }))
+        Ok(Some(StoredManagedLedger { stat, info, cursors }))
     }
 
     /// Deletes a managed ledger that no broker has open: first its cursors, then its node, then all its ledgers. A
@@ -443,19 +438,18 @@ impl ManagedLedger {
         let path = path_of(name);
         let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
         let contended = || OpenError::Contended { name: name.to_owned() };
-        let Some(mut node) = context.metadata.get(&path).await.map_err(metadata_error)? else { return Ok(()) };
+        let Some(mut node) = stored_list::read(&*context.metadata, name).await? else { return Ok(()) };
         let found = node.stat.version;
         if closed_at.is_some_and(|version| version != found) {
             return Err(contended());
         }
-        let mut info = decode_node::<ManagedLedgerInfo>(&node.value)
-            .map_err(|source| OpenError::Format { path: path.clone(), source })?;
+        let mut info = node.info;
         shadow::drop_borrowed_ledgers(context, name, &mut info).await?;
         // Deleting it would leave such data in tiered storage forever.
         check_offloaded(context, name, &info)?;
         // Increase the version first. With a concurrent open, one of the two operations then fails before any cursor is
         // deleted.
-        node.stat = match context.metadata.put(&path, node.value.clone(), Expected::Version(found)).await {
+        node.stat = match context.metadata.put(&path, node.node, Expected::Version(found)).await {
             Err(error) if error.is_bad_version() => return Err(contended()),
             claimed => claimed.map_err(metadata_error)?,
         };
@@ -479,6 +473,9 @@ impl ManagedLedger {
             Err(error) if error.is_bad_version() => return Err(contended()),
             Err(error) if !error.is_not_found() => return Err(metadata_error(error)),
             _ => {}
+        }
+        if let Err(error) = stored_list::delete_leftover_pages(&*context.metadata, name).await {
+            tracing::debug!(managed_ledger = name, %error, "cannot delete the pages of the ledger list now");
         }
         for ledgers in info.ledger_info.chunks(MAX_CONCURRENCY) {
             join_all(ledgers.iter().map(|ledger| remove(context, LedgerId(ledger.ledger_id)))).await;

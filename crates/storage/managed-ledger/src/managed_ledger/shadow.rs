@@ -13,11 +13,12 @@ use prost::Message;
 use pulsar_proto::TopicName;
 
 use super::info::NEXT_INDEX;
-use super::opening::{path_of, stored_ledgers};
+use super::opening::stored_ledgers;
 use super::*;
 use crate::effect::ReadError;
-use crate::formats::{LedgerInfo, ManagedLedgerInfo, decode_node};
+use crate::formats::{LedgerInfo, ManagedLedgerInfo};
 use crate::ledger_list::LedgerSummary;
+use crate::stored_list::{path_of, properties_of};
 use crate::task::Context;
 
 /// The property of a shadow topic that names its source topic.
@@ -59,8 +60,8 @@ pub fn new_node(properties: BTreeMap<String, String>) -> Bytes {
 
 /// Reads the source that the node of a managed ledger names, whether it is open or not.
 pub async fn stored_shadow_source(store: &dyn MetadataStore, name: &str) -> Result<Option<String>, MetadataError> {
-    let info = store.get(&path_of(name)).await?.and_then(|node| decode_node::<ManagedLedgerInfo>(&node.value).ok());
-    let mut properties = info.into_iter().flat_map(|info| info.properties);
+    let stored = store.get(&path_of(name)).await?.and_then(|node| properties_of(&node.value).ok());
+    let mut properties = stored.into_iter().flatten();
     Ok(properties.find(|property| property.key == SHADOW_SOURCE).map(|property| property.value))
 }
 

@@ -15,7 +15,7 @@ use prost::Message;
 
 use super::{OffloadedLedger, StorageError, StoreSettings};
 use crate::formats::{LedgerInfo, OffloadContext, PendingDeletion};
-use crate::managed_ledger::stored_ledgers;
+use crate::stored_list::find_ledgers;
 use crate::task::Context;
 
 const ROOT: &str = "/hulse/offload-deletions";
@@ -25,6 +25,9 @@ const VERSION: u32 = 1;
 
 /// Number of deletions that are recorded or finished concurrently.
 const CONCURRENCY: usize = 16;
+
+/// Number of records that are in memory at a time.
+const BATCH: usize = 1000;
 
 /// The intent to delete one copy of a ledger.
 #[derive(Clone, Debug)]
@@ -153,7 +156,8 @@ async fn finish(context: &Context, deletions: &[Deletion], on_error: OnError) ->
     let Some(name) = deletions.first().map(|first| &first.copy.managed_ledger) else { return 0 };
     let mut left = deletions.len();
     let finished = async {
-        let ledgers = stored_ledgers(&*context.metadata, name).await.map_err(|error| unavailable(&error))?;
+        let wanted = deletions.iter().map(|deletion| deletion.copy.ledger.0).collect();
+        let ledgers = find_ledgers(&*context.metadata, name, wanted).await.map_err(|error| unavailable(&error))?;
         let mut each = Vec::new();
         for deletion in deletions {
             each.push(deletion.finish(context, &ledgers));
@@ -180,8 +184,19 @@ async fn finish(context: &Context, deletions: &[Deletion], on_error: OnError) ->
 /// # Errors
 /// The records cannot be read.
 pub async fn finish_deletions(context: &Context) -> Result<usize, MetadataError> {
+    let mut children = context.metadata.children(ROOT).await?;
+    // This orders them by ledger id, so that a batch needs few pages of a long list.
+    children.sort_by_key(String::len);
+    let mut left = 0;
+    for batch in children.chunks(BATCH) {
+        left += finish_records(context, batch).await?;
+    }
+    Ok(left)
+}
+
+async fn finish_records(context: &Context, children: &[String]) -> Result<usize, MetadataError> {
     let mut deletions = Vec::new();
-    for child in context.metadata.children(ROOT).await? {
+    for child in children {
         // A record of a later version is left to that version.
         let node = context.metadata.get(&format!("{ROOT}/{child}")).await?;
         deletions.extend(node.and_then(|node| Deletion::decode(&node.value)));

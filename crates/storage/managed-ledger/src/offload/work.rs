@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use bookkeeper_proto::{EntryId, LedgerId};
-use bytes::Bytes;
 use ledger::Ledgers;
-use metadata::Expected;
 
 use super::deletions::{self, Deletion, Doomed};
 use super::{
@@ -13,7 +11,7 @@ use super::{
 };
 use crate::formats::{KeyValue, OffloadContext};
 use crate::source::LedgerSource;
-use crate::task::{self, Context, Outcome, PutError};
+use crate::task::{Context, Outcome};
 
 /// How often a former owner tries to record a deletion. It has no timer left with which to try again later.
 const DISCARD_ATTEMPTS: u32 = 5;
@@ -28,13 +26,6 @@ pub(crate) enum OffloadWork {
         copy: OffloadedLedger,
         entries: u64,
         transfer: Arc<Transfer>,
-    },
-    /// Records the deletions, and then writes the node that drops their references.
-    Put {
-        deletions: Vec<Deletion>,
-        path: String,
-        value: Bytes,
-        expected: Expected,
     },
     /// Finishes recorded deletions.
     Delete(Vec<Deletion>),
@@ -67,13 +58,6 @@ impl OffloadWork {
             }
             OffloadWork::Verify { copy, entries, transfer } => {
                 Outcome::Offload(OffloadOutcome::Verified(verify(context, copy, entries, transfer).await))
-            }
-            OffloadWork::Put { deletions, path, value, expected } => {
-                let put = async {
-                    deletions::record(context, &deletions).await.map_err(PutError::Put)?;
-                    task::put(&*context.metadata, &path, value, expected).await.map_err(PutError::Put)
-                };
-                Outcome::Put(put.await)
             }
             OffloadWork::Delete(deletions) => {
                 deletions::finish_or_retry(context, &deletions).await;
