@@ -43,6 +43,7 @@ keys! {
     "managedLedgerOffloadMaxBytesPerSecond" max_bytes_per_second: i64 = "-1", "bytes/s", "Rate limit for all uploads to tiered storage and their verification together. -1 or 0 means no limit. Not in Pulsar.";
     "managedLedgerOffloadAllowedEndpoints" allowed_endpoints: Names = "", "", "The stores that the offload policies of namespaces and topics may use besides the broker's own, separated by commas: URLs of endpoints, file:// URLs of directories, and names of drivers, which allow that provider's own endpoints. Not in Pulsar.";
     "managedLedgerOffloadBucket" bucket: String = "", "", "Bucket, or Azure container, for offloaded ledgers.";
+    "managedLedgerOffloadKeyPrefix" key_prefix: String = "", "", "Folder, such as prod/east, for the objects of this cluster in every bucket and directory, so that clusters can share them. Ledgers that are offloaded already stay where they are. Java brokers do not support it. Not in Pulsar.";
     "managedLedgerOffloadRegion" region: String = "", "", "Region of the bucket for offloaded ledgers.";
     "managedLedgerOffloadServiceEndpoint" endpoint: String = "", "URL", "Endpoint of the store for offloaded ledgers. If empty, the provider's own endpoint is used.";
     "managedLedgerOffloadReadBufferSizeInBytes" read_bytes: Optional = "", "bytes", "Size of one range read from tiered storage, and of the blocks that are written there, from 64 KiB to 4 MiB. If empty, it is 1 MiB.";

@@ -6,7 +6,7 @@ use admin::Sample;
 use broker::api::{Offload, TopicName};
 use hulse_config::OffloadKeys;
 use hulse_config::memory::Budget;
-use managed_ledger::{Context, StorageError, StoreSettings, TieredStorage};
+use managed_ledger::{StorageError, StoreSettings, TieredStorage};
 use runtime::TaskKind;
 use tiered_storage::{Config, Latencies, ObjectStorage, TopicMetrics};
 
@@ -36,6 +36,7 @@ pub(crate) fn config(keys: &OffloadKeys) -> Result<Config, BadSettings> {
     let config = Config {
         allowed: allowed.collect(),
         own,
+        key_prefix: keys.key_prefix.trim_matches('/').to_owned(),
         max_transfers: keys.max_transfers.0 as usize,
         bytes_per_second: u64::try_from(keys.max_bytes_per_second).ok().filter(|rate| *rate > 0),
         memory_bytes: 0,
@@ -64,16 +65,12 @@ impl Offloading {
         self.storage.clone()
     }
 
-    /// Checks the broker's own store, and resumes the deletions that a crash has interrupted. The server starts
-    /// without waiting for either, and also if the store is unusable, because most topics do not need it.
-    pub(crate) fn start(&self, context: Context) {
+    /// Checks the broker's own store. The server starts without waiting for that, and also if the store is unusable,
+    /// because most topics do not need it.
+    pub(crate) fn start(&self) {
         let (storage, own) = (self.storage.clone(), StoreSettings(self.defaults.store.clone()));
         // The task ends by itself or with the process.
         runtime::spawn(TaskKind::Job("checking the object store"), async move {
-            // If the metadata cannot be read now, the retries find out later.
-            if managed_ledger::has_deletions(&context).await.unwrap_or(true) {
-                storage.retry_deletions(&context);
-            }
             if !own.has_driver() {
                 return;
             }

@@ -110,7 +110,7 @@ impl Broker {
         deleted: Deleted<'_>,
     ) -> Result<(), BrokerError> {
         let storage = &self.inner().storage;
-        let record = ledgers::record(storage, topic, &closed).await?;
+        let records = ledgers::record(storage, topic, &closed).await?;
         self.delete_feature_state(deleted).await?;
         // The partitions of a topic share one schema and one set of policies, which are deleted after the last one.
         let mut has_policies = false;
@@ -119,7 +119,7 @@ impl Broker {
             has_policies = !matches!(timeout(POLICIES_TIMEOUT, self.drop_grants_and_policies(topic)).await, Ok(Ok(())));
         }
         closed.delete().await?;
-        if let Some(record) = record {
+        for record in records {
             ledgers::forget(storage, &record).await;
         }
         // Deleting policies is a write to a topic, which a full disk refuses until some data is gone.

@@ -19,10 +19,16 @@ use crate::xml;
 /// A session is requested for an hour, and renewed after this time.
 const RENEW_AFTER: Duration = Duration::from_secs(45 * 60);
 
-/// Returns the access key from the settings, the environment or the credentials file, in this order. Without one,
+/// The credentials file is read again for a request that comes this long after the last reading.
+const READ_AGAIN_AFTER: Duration = Duration::from_secs(1);
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Returns the access key from the settings or else the environment. Without one, the [`KeyFile`] applies, and then
 /// `object_store` tries a web identity, the container's credentials and the instance's.
 pub(crate) fn static_key(driver: Driver, credentials: &Credentials) -> Option<AwsCredential> {
-    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let key = |(key_id, secret_key), token| AwsCredential { key_id, secret_key, token };
     let of_driver =
         |prefix: &str| variable(&format!("{prefix}ACCESS_KEY_ID")).zip(variable(&format!("{prefix}ACCESS_KEY_SECRET")));
@@ -33,15 +39,72 @@ pub(crate) fn static_key(driver: Driver, credentials: &Credentials) -> Option<Aw
     if let Some(given) = given {
         return Some(key(given, None));
     }
-    if let Some(given) = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY")) {
-        return Some(key(given, variable("AWS_SESSION_TOKEN")));
+    let given = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY"))?;
+    Some(key(given, variable("AWS_SESSION_TOKEN")))
+}
+
+/// A profile in a credentials file, which need not exist.
+#[derive(Clone, Debug)]
+pub(crate) struct KeyFile {
+    path: PathBuf,
+    profile: String,
+}
+
+impl KeyFile {
+    /// Returns `None` if a web identity takes precedence.
+    pub(crate) fn of_environment() -> Option<KeyFile> {
+        let usual = || variable("HOME").map(|home| PathBuf::from(home).join(".aws/credentials"));
+        let path = variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or_else(usual)?;
+        let profile = variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
+        variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_none().then_some(KeyFile { path, profile })
     }
-    if variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() {
-        return None;
+
+    pub(crate) fn read(&self) -> Option<AwsCredential> {
+        profile(&std::fs::read_to_string(&self.path).ok()?, &self.profile)
     }
-    let usual = || variable("HOME").map(|home| PathBuf::from(home).join(".aws/credentials"));
-    let file = std::fs::read_to_string(variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or_else(usual)?);
-    profile(&file.ok()?, variable("AWS_PROFILE").as_deref().unwrap_or("default"))
+}
+
+/// The key that a credentials file has now. While the file has none, as during its replacement, the last one stays.
+pub(crate) struct RenewedKey {
+    file: KeyFile,
+    /// The credentials that apply until the file has had a key.
+    fallback: AwsCredentialProvider,
+    /// The last key in the file, and when the file was last read.
+    last: tokio::sync::Mutex<(Option<Arc<AwsCredential>>, Option<Instant>)>,
+}
+
+impl RenewedKey {
+    pub(crate) fn new(file: KeyFile, fallback: AwsCredentialProvider) -> Self {
+        Self { file, fallback, last: tokio::sync::Mutex::default() }
+    }
+
+    async fn current(&self) -> object_store::Result<Option<Arc<AwsCredential>>> {
+        let (key, read_at) = &mut *self.last.lock().await;
+        if read_at.is_none_or(|at| at.elapsed() >= READ_AGAIN_AFTER) {
+            let file = self.file.clone();
+            let read = runtime::blocking("reading the AWS credentials file", move || file.read()).await?;
+            (*key, *read_at) = (read.map(Arc::new).or(key.take()), Some(Instant::now()));
+        }
+        Ok(key.clone())
+    }
+}
+
+#[async_trait]
+impl CredentialProvider for RenewedKey {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        match self.current().await? {
+            Some(key) => Ok(key),
+            None => self.fallback.get_credential().await,
+        }
+    }
+}
+
+impl std::fmt::Debug for RenewedKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RenewedKey").field("file", &self.file).finish_non_exhaustive()
+    }
 }
 
 /// Returns the access key of one profile of a credentials file.
@@ -125,6 +188,21 @@ impl std::fmt::Debug for AssumedRole {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_key_follows_its_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = KeyFile { path: directory.path().join("credentials"), profile: "p".to_owned() };
+        let text = |id: &str| format!("[p]\naws_access_key_id={id}\naws_secret_access_key=s\n");
+        let fallback = object_store::StaticCredentialProvider::new(profile(&text("other"), "p").unwrap());
+        let renewed = RenewedKey::new(file.clone(), Arc::new(fallback));
+        for (content, expected) in [(String::new(), "other"), (text("a"), "a"), (String::new(), "a"), (text("b"), "b")]
+        {
+            std::fs::write(&file.path, content).unwrap();
+            tokio::time::advance(READ_AGAIN_AFTER).await;
+            assert_eq!(renewed.get_credential().await.unwrap().key_id, expected);
+        }
+    }
 
     #[test]
     fn a_profile_has_only_its_own_keys() {

@@ -7,15 +7,17 @@ use std::time::Duration;
 use ledger::ErrorChain;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider};
 use object_store::azure::MicrosoftAzureBuilder;
-use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpRequestBody, ReqwestConnector};
+use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpRequestBody};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
+use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig, StaticCredentialProvider};
 use reqwest::{StatusCode, Url};
 use runtime::Backoff;
 
 use crate::aws;
 use crate::settings::{Credentials, Driver, Location};
+use crate::throttling::PatientConnector;
 use crate::unfinished::{Signer, Unfinished};
 
 /// The retries of one request. If three requests in ten fail, one in six million fails every time.
@@ -51,16 +53,20 @@ impl Client {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let is_plaintext = location.endpoint.starts_with("http://");
         let options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_allow_http(is_plaintext);
-        match location.driver {
+        let mut client = match location.driver {
             Driver::AwsS3 | Driver::S3 | Driver::Aliyun => s3(location, credentials, options),
             Driver::Google => google(location, credentials, options),
             Driver::Azure => azure(location, options),
             Driver::Directory => {
                 let path = PathBuf::from(location.endpoint.trim_start_matches("file://"));
                 let objects = Arc::new(LocalFileSystem::new_with_prefix(&path)?.with_fsync(true));
-                Ok(Client { objects, unfinished: Unfinished::Files(path) })
+                Ok(Client { objects, unfinished: Unfinished::Files(path.join(&location.prefix)) })
             }
+        }?;
+        if !location.prefix.is_empty() {
+            client.objects = Arc::new(PrefixStore::new(client.objects, location.prefix.as_str()));
         }
+        Ok(client)
     }
 }
 
@@ -75,14 +81,17 @@ fn s3(location: &Location, credentials: &Credentials, mut options: ClientOptions
     };
     let bucket_url = if is_virtual_host { endpoint.clone() } else { format!("{endpoint}/{}", location.bucket) };
     let key = aws::static_key(location.driver, credentials);
+    let file = aws::KeyFile::of_environment().filter(|_| key.is_none());
+    let key = key.or_else(|| file.as_ref()?.read());
     if key.is_some() && credentials.role.is_none() && endpoint.starts_with("http://") {
         // No TLS is needed, and a container image may have no certificates.
         options = options.with_no_system_certificates(true);
     }
-    let http = ReqwestConnector::default().connect(&options)?;
+    let http = PatientConnector.connect(&options)?;
     let mut builder = AmazonS3Builder::from_env()
         .with_client_options(options)
         .with_retry(RETRY)
+        .with_http_connector(PatientConnector)
         .with_config(AmazonS3ConfigKey::S3Endpoint, endpoint.clone())
         .with_virtual_hosted_style_request(is_virtual_host)
         .with_region(region)
@@ -92,6 +101,10 @@ fn s3(location: &Location, credentials: &Credentials, mut options: ClientOptions
         builder = builder.with_credentials(Arc::new(StaticCredentialProvider::new(key)));
     }
     let mut store = builder.clone().build()?;
+    if let Some(file) = file {
+        let renewed = aws::RenewedKey::new(file, store.credentials().clone());
+        store = builder.clone().with_credentials(Arc::new(renewed)).build()?;
+    }
     if let Some(role) = credentials.role.clone() {
         let is_amazon =
             Url::parse(&endpoint).is_ok_and(|url| url.host_str().is_some_and(|host| host.ends_with(domain)));
@@ -103,24 +116,33 @@ fn s3(location: &Location, credentials: &Credentials, mut options: ClientOptions
     }
     let signer = Signer::Aws { credentials: store.credentials().clone(), region: region.to_owned() };
     let store = Arc::new(store);
-    Ok(Client { objects: store.clone(), unfinished: Unfinished::Multipart { store, bucket_url, signer, http } })
+    let folder = location.prefix.clone();
+    Ok(Client { objects: store.clone(), unfinished: Unfinished::Multipart { store, bucket_url, folder, signer, http } })
 }
 
 fn google(location: &Location, credentials: &Credentials, options: ClientOptions) -> object_store::Result<Client> {
     let endpoint = if location.endpoint.is_empty() { "https://storage.googleapis.com" } else { &location.endpoint };
-    let http = ReqwestConnector::default().connect(&options)?;
+    let http = PatientConnector.connect(&options)?;
     let builder = match &credentials.key_file {
         Some(file) => GoogleCloudStorageBuilder::new().with_service_account_path(file),
         None => GoogleCloudStorageBuilder::from_env(),
     };
-    let builder = builder.with_client_options(options).with_retry(RETRY).with_base_url(endpoint);
+    let builder = builder
+        .with_client_options(options)
+        .with_retry(RETRY)
+        .with_http_connector(PatientConnector)
+        .with_base_url(endpoint);
     let store = Arc::new(builder.with_bucket_name(&location.bucket).build()?);
     let (bucket_url, signer) = (format!("{endpoint}/{}", location.bucket), Signer::Google(store.credentials().clone()));
-    Ok(Client { objects: store.clone(), unfinished: Unfinished::Multipart { store, bucket_url, signer, http } })
+    let folder = location.prefix.clone();
+    Ok(Client { objects: store.clone(), unfinished: Unfinished::Multipart { store, bucket_url, folder, signer, http } })
 }
 
 fn azure(location: &Location, options: ClientOptions) -> object_store::Result<Client> {
-    let mut builder = MicrosoftAzureBuilder::from_env().with_client_options(options).with_retry(RETRY);
+    let mut builder = MicrosoftAzureBuilder::from_env()
+        .with_client_options(options)
+        .with_retry(RETRY)
+        .with_http_connector(PatientConnector);
     // This is the name that Pulsar reads. The library knows Pulsar's name for the key.
     if let Ok(account) = std::env::var("AZURE_STORAGE_ACCOUNT") {
         builder = builder.with_account(account);

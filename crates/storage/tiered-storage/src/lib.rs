@@ -38,6 +38,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod thread;
+mod throttling;
 mod unfinished;
 mod upload;
 mod xml;

@@ -72,7 +72,7 @@ impl Moved {
 
 /// Returns the name of the object which says that its store was copied from `former`.
 fn marker(former: &Store) -> String {
-    let place = format!("{}/{}", former.location.endpoint, former.location.bucket);
+    let place = format!("{}/{}", former.location.endpoint, former.location.bucket_path());
     format!("hulse-copied-from-1-{:08x}", crc32c::crc32c(place.as_bytes()))
 }
 
@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn the_marker_of_format_1_keeps_its_name() {
         let (bucket, endpoint) = ("old".to_owned(), "http://store.test".to_owned());
-        let location = Location { driver: Driver::S3, bucket, region: String::new(), endpoint };
+        let location = Location { driver: Driver::S3, bucket, region: String::new(), endpoint, prefix: String::new() };
         assert_eq!(marker(&Store::new(location, Credentials::default(), 1, None)), "hulse-copied-from-1-71aaaad7");
     }
 }

@@ -17,6 +17,8 @@ use reqwest::Url;
 pub struct Config {
     /// The broker's own store and credentials.
     pub own: StoreSettings,
+    /// The folder for new objects in every store (`managedLedgerOffloadKeyPrefix`), without outer slashes, or empty.
+    pub key_prefix: String,
     /// What policies may name besides (`managedLedgerOffloadAllowedEndpoints`): URLs of endpoints and directories, and
     /// names of drivers, which stand for the provider's own endpoints.
     pub allowed: Vec<String>,
@@ -81,6 +83,8 @@ pub(crate) struct Location {
     pub region: String,
     /// A URL without a trailing slash, `file:///PATH` for a directory, or empty for the provider's own endpoint.
     pub endpoint: String,
+    /// What the keys of all objects start with. It is empty or ends with a slash.
+    pub prefix: String,
 }
 
 /// The credentials that settings give. Whatever is missing comes from the environment.
@@ -105,14 +109,10 @@ impl Location {
                 bucket: String::new(),
                 region: String::new(),
                 endpoint: directory(endpoint)?,
+                prefix: String::new(),
             });
         }
         let name = driver.row().1;
-        let is_word = |text: &str, others: &str| {
-            text.len() <= 255
-                && text.starts_with(|first: char| first.is_ascii_alphanumeric())
-                && text.chars().all(|char| char.is_ascii_alphanumeric() || others.contains(char))
-        };
         if bucket.is_empty() {
             return Err(invalid(format!("the offload driver {name} needs a bucket")));
         }
@@ -134,7 +134,7 @@ impl Location {
             _ => {}
         }
         let endpoint = if endpoint.is_empty() { String::new() } else { http_endpoint(endpoint)? };
-        Ok(Location { driver, bucket: bucket.to_owned(), region: region.to_owned(), endpoint })
+        Ok(Location { driver, bucket: bucket.to_owned(), region: region.to_owned(), endpoint, prefix: String::new() })
     }
 
     fn of_settings(store: &StoreSettings) -> Result<Location, StorageError> {
@@ -149,18 +149,29 @@ impl Location {
         let driver = copy.driver_metadata.as_ref().filter(|driver| !driver.properties.is_empty())?;
         let get = |key| copy.driver_property(key).unwrap_or_default();
         let endpoint = copy.driver_property("serviceEndpoint").unwrap_or(get("endpoint"));
-        Some(
-            Driver::named(&driver.name)
-                .and_then(|driver| Location::new(driver, get("bucket"), get("region"), endpoint)),
-        )
+        let (bucket, folder) = get("bucket").split_once('/').unwrap_or((get("bucket"), ""));
+        let location =
+            Driver::named(&driver.name).and_then(|driver| Location::new(driver, bucket, get("region"), endpoint));
+        Some(location.and_then(|location| location.in_folder(folder)))
+    }
+
+    fn in_folder(self, folder: &str) -> Result<Location, StorageError> {
+        Ok(Location { prefix: prefix_of(folder)?, ..self })
+    }
+
+    /// Returns the bucket, followed by the folder if there is one. The metadata has this as the bucket, so that a broker
+    /// that knows no prefixes does not look at the top of the bucket and take the objects for lost.
+    pub(crate) fn bucket_path(&self) -> String {
+        format!("{}/{}", self.bucket, self.prefix).trim_end_matches('/').to_owned()
     }
 
     /// Returns the description of a copy in this store, as Pulsar writes it.
     pub(crate) fn context(&self, uuid: u128) -> OffloadContext {
+        let bucket = self.bucket_path();
         let (_, _, name, constant) = self.driver.row();
         let properties = [
             ("managedLedgerOffloadDriver", constant),
-            ("bucket", &self.bucket),
+            ("bucket", &bucket),
             ("region", &self.region),
             ("serviceEndpoint", &self.endpoint),
         ];
@@ -180,9 +191,9 @@ impl Location {
             Driver::Aliyun => "oss",
             Driver::Google => "gs",
             Driver::Azure => "az",
-            Driver::Directory => return format!("{}/{name}", self.endpoint),
+            Driver::Directory => return format!("{}/{}{name}", self.endpoint, self.prefix),
         };
-        format!("{scheme}://{}/{name}", self.bucket)
+        format!("{scheme}://{}/{name}", self.bucket_path())
     }
 
     fn has_service_of(&self, other: &Location) -> bool {
@@ -203,6 +214,26 @@ impl Location {
             Err(_) => http_endpoint(allowed).is_ok_and(|endpoint| endpoint == self.endpoint),
         }
     }
+}
+
+fn is_word(text: &str, others: &str) -> bool {
+    text.len() <= 255
+        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.chars().all(|char| char.is_ascii_alphanumeric() || others.contains(char))
+}
+
+/// Returns the [`Location::prefix`] of a folder.
+fn prefix_of(folder: &str) -> Result<String, StorageError> {
+    if folder.is_empty() {
+        return Ok(String::new());
+    }
+    if folder.len() > 255 || !folder.split('/').all(|name| is_word(name, "-._")) {
+        return Err(invalid(format!(
+            "{folder:?} is not valid for managedLedgerOffloadKeyPrefix: expected up to 255 characters such as \
+             prod/east-1, where each name starts with a letter or digit and may also have `-`, `.` and `_`"
+        )));
+    }
+    Ok(format!("{folder}/"))
 }
 
 fn http_endpoint(text: &str) -> Result<String, StorageError> {
@@ -254,6 +285,7 @@ impl Config {
                 http_endpoint(allowed)?;
             }
         }
+        prefix_of(&self.key_prefix)?;
         Credentials::of(&self.own)?;
         if self.own.has_driver() { self.resolve(&self.own, None).map(drop) } else { Ok(()) }
     }
@@ -265,9 +297,14 @@ impl Config {
         copy: Option<&OffloadContext>,
     ) -> Result<(Location, Credentials), StorageError> {
         let (named, own) = (Location::of_settings(store), Location::of_settings(&self.own).ok());
-        let location = copy.and_then(Location::of_copy).unwrap_or_else(|| named.clone())?;
+        let mut location = match copy {
+            Some(copy) => Location::of_copy(copy).unwrap_or_else(|| named.clone())?,
+            None => named.clone()?.in_folder(&self.key_prefix)?,
+        };
         // A bucket may have been created again in another region.
-        let location = named.clone().ok().filter(|named| named.has_bucket_of(&location)).unwrap_or(location);
+        if let Some(named) = named.clone().ok().filter(|named| named.has_bucket_of(&location)) {
+            location = Location { prefix: location.prefix, ..named };
+        }
         let is_own_service = own.as_ref().is_some_and(|own| own.has_service_of(&location));
         if !is_own_service && !self.allowed.iter().any(|allowed| location.is_covered_by(allowed)) {
             let what = if location.endpoint.is_empty() { location.driver.row().1 } else { &location.endpoint };
@@ -312,6 +349,7 @@ mod tests {
         let allowed = allowed.split_whitespace().map(str::to_owned).collect();
         Config {
             own: settings(own),
+            key_prefix: String::new(),
             allowed,
             max_transfers: 1,
             bytes_per_second: None,
@@ -348,6 +386,20 @@ mod tests {
             let resolved = config(own, allowed).resolve(&settings(policy), None);
             let text = resolved.map_or_else(|error| error.message, |(location, _)| location.url_of("x"));
             assert!(text.contains(expected), "{policy}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_copy_keeps_the_prefix_with_which_it_was_written() {
+        let with = |prefix: &str| Config { key_prefix: prefix.into(), ..config("driver=S3 bucket=b region=r", "") };
+        let own = with("").own;
+        for (prefix, bucket, url) in [("", "b", "s3://b/x"), ("prod/east", "b/prod/east", "s3://b/prod/east/x")] {
+            let copy = with(prefix).resolve(&own, None).unwrap().0.context(1);
+            assert_eq!(copy.driver_property("bucket"), Some(bucket));
+            assert_eq!(with("other").resolve(&own, Some(&copy)).unwrap().0.url_of("x"), url);
+        }
+        for prefix in ["..", "a/../b", "a//b", "a b", "a#1"] {
+            assert!(with(prefix).check().is_err_and(|error| error.message.contains("KeyPrefix")), "{prefix}");
         }
     }
 

@@ -134,7 +134,9 @@ impl Shared {
     fn moved(&self, settings: &StoreSettings, copy: &OffloadContext) -> Option<Moved> {
         let current = self.store(settings, None).or_else(|_| self.store(&self.config.own, None)).ok()?;
         let former = self.store(settings, Some(copy));
-        let is_same = former.as_ref().is_ok_and(|former| former.location.has_bucket_of(&current.location));
+        let is_same = former.as_ref().is_ok_and(|former| {
+            former.location.has_bucket_of(&current.location) && former.location.prefix == current.location.prefix
+        });
         (!is_same).then_some(Moved { current, former })
     }
 

@@ -19,6 +19,7 @@ use uuid::Uuid;
 use crate::client::{Client, other};
 use crate::format::Index;
 use crate::settings::{Credentials, Driver, Location};
+use crate::unfinished::{Unfinished, remove_staged};
 use crate::xml;
 
 /// The number of reads in flight to one store. Each store has its own, so that a slow one delays only its readers.
@@ -229,6 +230,10 @@ impl Store {
 
     /// Aborts the unfinished uploads of both objects of a copy.
     pub(crate) async fn abort_uploads(&self, names: &Names) -> Result<(), StorageError> {
+        if let Unfinished::Files(directory) = &self.client().await?.unfinished {
+            let removed = remove_staged([&names.data, &names.index].map(|name| directory.join(name))).await;
+            return removed.map_err(|error| self.error("abort the upload of", &names.data, &error));
+        }
         for upload in self.unfinished(&names.data).await? {
             let aborted = self.client().await?.unfinished.abort(&upload).await;
             aborted.map_err(|error| self.error("abort the upload of", &upload.name, &error))?;

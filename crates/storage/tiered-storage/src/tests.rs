@@ -65,6 +65,7 @@ impl Fixture {
             StoreSettings::from_iter([("driver", "filesystem"), ("directory", path), ("readBufferSize", "65536")]);
         let config = Config {
             own: store.clone(),
+            key_prefix: String::new(),
             allowed: vec![],
             max_transfers: 1,
             bytes_per_second: None,

@@ -17,7 +17,7 @@ use crate::xml;
 /// How a store keeps unfinished uploads.
 pub(crate) enum Unfinished {
     /// As multipart uploads of the S3 protocol, which Google Cloud Storage has too.
-    Multipart { store: Arc<dyn MultipartStore>, bucket_url: String, signer: Signer, http: HttpClient },
+    Multipart { store: Arc<dyn MultipartStore>, bucket_url: String, folder: String, signer: Signer, http: HttpClient },
     /// As files named `NAME#NUMBER` in this directory.
     Files(PathBuf),
     /// Azure removes uncommitted blocks by itself after a week, and has no request for it.
@@ -42,13 +42,19 @@ impl Unfinished {
     /// permit or support that.
     pub(crate) async fn list(&self, prefix: &str) -> object_store::Result<Option<Vec<Upload>>> {
         match self {
-            Unfinished::Multipart { bucket_url, signer, http, .. } => {
-                list_multipart(http, signer, bucket_url, prefix).await
+            Unfinished::Multipart { bucket_url, folder, signer, http, .. } => {
+                let mut uploads = list_multipart(http, signer, bucket_url, &format!("{folder}{prefix}")).await?;
+                uploads.iter_mut().flatten().for_each(|upload| upload.name.replace_range(..folder.len(), ""));
+                Ok(uploads)
             }
             Unfinished::Files(directory) => {
                 let (directory, prefix) = (directory.clone(), prefix.to_owned());
                 let list = move || {
                     let mut uploads = Vec::new();
+                    // The folder of a key prefix is created with its first object.
+                    if !directory.try_exists()? {
+                        return Ok(Some(uploads));
+                    }
                     for file in std::fs::read_dir(directory)? {
                         let file = file?.file_name();
                         let parts = file.to_str().and_then(|file| file.split_once('#'));
@@ -66,22 +72,38 @@ impl Unfinished {
     /// Aborts an upload. Idempotent.
     pub(crate) async fn abort(&self, upload: &Upload) -> object_store::Result<()> {
         match self {
-            Unfinished::Multipart { store, .. } => {
-                match store.abort_multipart(&upload.name.as_str().into(), &upload.id).await {
+            Unfinished::Multipart { store, folder, .. } => {
+                match store.abort_multipart(&format!("{folder}{}", upload.name).into(), &upload.id).await {
                     Err(object_store::Error::NotFound { .. }) => Ok(()),
                     aborted => aborted,
                 }
             }
-            Unfinished::Files(directory) => {
-                let file = directory.join(format!("{}#{}", upload.name, upload.id));
-                match runtime::blocking("removing an unfinished upload", || std::fs::remove_file(file)).await? {
-                    Err(error) if error.kind() != ErrorKind::NotFound => Err(other(error)),
-                    _ => Ok(()),
-                }
-            }
+            Unfinished::Files(directory) => remove_staged([directory.join(&upload.name)]).await,
             Unfinished::Expiring => Ok(()),
         }
     }
+}
+
+/// Removes the unfinished uploads of these files without listing their directory, which has all offloaded ledgers.
+///
+/// An upload takes the lowest free number from 1 on, so only uploads of one file that run at the same time leave gaps.
+pub(crate) async fn remove_staged<const N: usize>(files: [PathBuf; N]) -> object_store::Result<()> {
+    const MAX_GAP: u32 = 8;
+    let remove = move || {
+        for file in files {
+            let (mut number, mut last_found) = (1, 0);
+            while number <= last_found + MAX_GAP {
+                match std::fs::remove_file(format!("{}#{number}", file.display())) {
+                    Ok(()) => last_found = number,
+                    Err(error) if error.kind() == ErrorKind::NotFound => {}
+                    Err(error) => return Err(other(error)),
+                }
+                number += 1;
+            }
+        }
+        Ok(())
+    };
+    runtime::blocking("removing unfinished uploads", remove).await?
 }
 
 async fn list_multipart(

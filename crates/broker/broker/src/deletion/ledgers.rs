@@ -1,6 +1,6 @@
 //! Deletes the ledgers that an interrupted deletion of a topic has left.
 //!
-//! A topic's nodes go before its ledgers, so the ledgers are first listed in a node below [`ROOT`]. Such a record
+//! A topic's nodes go before its ledgers, so the ledgers are first listed in nodes below [`ROOT`]. Such a record
 //! deletes nothing while its topic exists.
 
 use std::time::Duration;
@@ -8,20 +8,24 @@ use std::time::Duration;
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
-use managed_ledger::{Context, ManagedLedger, SHADOW_SOURCE, node_created_ms};
-use metadata::Expected;
+use managed_ledger::{Context, ManagedLedger, SHADOW_SOURCE, has_deletions, node_created_ms, stored_list};
+use metadata::{Event, Expected, Watch};
 use pulsar_proto::TopicName;
 use serde::{Deserialize, Serialize};
 use topics::ClosedTopic;
 use tracing::debug;
 
 use super::store_failed;
+use crate::registration::REGISTRATIONS;
 
 /// The name has the version of the format.
 const ROOT: &str = "/hulse/ledger-deletions-1";
 
 /// How often a broker looks for what another one has left.
 const INTERVAL: Duration = Duration::from_secs(300);
+
+/// The number of ledgers in one record, which keeps it to a few kilobytes.
+const LEDGERS_PER_RECORD: usize = 500;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -32,18 +36,18 @@ struct Record {
     ledgers: Vec<i64>,
 }
 
-/// Records the ledgers of a topic, and returns the path of the record if there are any. Fails if another broker has
+/// Records the ledgers of a topic, and returns the paths of the records. Fails if another broker has
 /// opened the topic since its close, because a former owner must delete nothing.
 pub(super) async fn record(
     storage: &Context,
     topic: &TopicName,
     closed: &ClosedTopic,
-) -> Result<Option<String>, BrokerError> {
-    let Some(version) = closed.version else { return Ok(None) };
+) -> Result<Vec<String>, BrokerError> {
+    let Some(version) = closed.version else { return Ok(Vec::new()) };
     let managed_ledger = topic.managed_ledger_name();
     let created_ms = created_ms(storage, &managed_ledger).await?;
     let stored = ManagedLedger::stored(&*storage.metadata, &managed_ledger).await.map_err(|error| failed(&error))?;
-    let Some((stored, created_ms)) = stored.zip(created_ms) else { return Ok(None) };
+    let Some((stored, created_ms)) = stored.zip(created_ms) else { return Ok(Vec::new()) };
     if stored.stat.version != version {
         let message = format!("cannot delete topic {topic}: another broker has opened it, so try again");
         return Err(BrokerError::new(BrokerErrorKind::Metadata, message));
@@ -53,10 +57,15 @@ pub(super) async fn record(
     let mut ledgers: Vec<i64> = closed.other_ledgers.iter().map(|ledger| ledger.0).collect();
     ledgers.extend(stored.info.ledger_info.iter().filter(|_| !is_shadow).map(|ledger| ledger.ledger_id));
     ledgers.extend(stored.cursors.iter().map(|cursor| cursor.info.cursors_ledger_id).filter(|id| *id >= 0));
-    let Some(path) = ledgers.iter().max().map(|newest| format!("{ROOT}/{newest}")) else { return Ok(None) };
-    let value = serde_json::to_vec(&Record { managed_ledger, created_ms, ledgers }).expect("numbers and text encode");
-    storage.metadata.put(&path, value.into(), Expected::Any).await.map_err(store_failed)?;
-    Ok(Some(path))
+    let mut paths = Vec::new();
+    for ledgers in ledgers.chunks(LEDGERS_PER_RECORD) {
+        let path = format!("{ROOT}/{}", ledgers.iter().max().expect("a chunk is not empty"));
+        let record = Record { managed_ledger: managed_ledger.clone(), created_ms, ledgers: ledgers.to_vec() };
+        let value = serde_json::to_vec(&record).expect("numbers and text encode");
+        storage.metadata.put(&path, value.into(), Expected::Any).await.map_err(store_failed)?;
+        paths.push(path);
+    }
+    Ok(paths)
 }
 
 /// Deletes a record whose ledgers are gone.
@@ -66,17 +75,33 @@ pub(super) async fn forget(storage: &Context, path: &str) {
     }
 }
 
-/// Finishes the recorded deletions, now and periodically.
+/// Finishes the recorded deletions of ledgers and of offloaded objects: now, when a broker leaves, and periodically.
 pub(crate) async fn delete_leftover_ledgers(storage: Context) {
+    let mut brokers = storage.metadata.watch(REGISTRATIONS);
     loop {
+        if let Some(tiered) = &storage.tiered
+            && has_deletions(&storage).await.unwrap_or(false)
+        {
+            tiered.retry_deletions(&storage);
+        }
         // After a failure the next round tries again.
         for name in storage.metadata.children(ROOT).await.unwrap_or_default() {
             if let Err(error) = finish(&storage, &format!("{ROOT}/{name}")).await {
                 debug!(name, %error, "cannot delete the ledgers of a deleted topic, will try again");
             }
         }
-        tokio::time::sleep(INTERVAL).await;
+        let _ = tokio::time::timeout(INTERVAL, departure(&mut brokers)).await;
     }
+}
+
+/// Waits until a broker may have left the cluster.
+async fn departure(brokers: &mut Watch) {
+    while let Some(event) = brokers.next().await {
+        if matches!(event, Event::Deleted { .. } | Event::Resync) {
+            return;
+        }
+    }
+    std::future::pending().await
 }
 
 async fn finish(storage: &Context, path: &str) -> Result<(), BrokerError> {
@@ -87,6 +112,7 @@ async fn finish(storage: &Context, path: &str) -> Result<(), BrokerError> {
     if created_ms(storage, &record.managed_ledger).await?.is_some_and(may_be_same) {
         return Ok(());
     }
+    stored_list::delete_leftover_pages(&*storage.metadata, &record.managed_ledger).await.map_err(store_failed)?;
     for ledger in record.ledgers {
         storage.ledgers.delete(LedgerId(ledger)).await.map_err(|error| failed(&error))?;
     }
