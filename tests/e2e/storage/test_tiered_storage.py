@@ -368,6 +368,49 @@ def test_another_broker_reads_and_deletes_what_one_has_offloaded(start_cluster, 
     until(lambda: not list(cold.glob("*-ledger-*")), what="the objects to be deleted")
 
 
+def test_a_renewed_credentials_file_is_read_again(configured, bucket, gate, tmp_path, monkeypatch):
+    file, text = tmp_path / "credentials", "[default]\naws_access_key_id={}\naws_secret_access_key=secret\n"
+    file.write_text(text.format("wrong"))
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_PROFILE", "AWS_WEB_IDENTITY_TOKEN_FILE"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
+    # A server that ignored the file would otherwise ask the machine's instance metadata for credentials.
+    monkeypatch.setenv("AWS_METADATA_ENDPOINT", gate.url)
+    keyless = {key: value for key, value in bucket.settings(gate.port).items() if "Credential" not in key}
+    topic = Topic(configured(**SETTINGS, **AT_ONCE, **keyless), "t")
+    topic.server.announce("tiered storage is unusable|cannot offload ledger")
+    topic.fill(range(20), 100)
+    until(lambda: topic.status()["status"] == "ERROR", what="the expired key to be refused")
+    file.write_text(text.format("renewed"))
+    topic.await_offloaded()
+    assert gate.last_key.value == b"renewed"
+
+
+def test_clusters_with_key_prefixes_share_a_bucket(start_cluster, bucket):
+    settings = {**SETTINGS, **AT_ONCE, **bucket.settings(), "metadataStoreSessionTimeoutMillis": 30_000}
+    first, second = start_cluster(), start_cluster()
+    plain = Topic(first.broker(**settings), "t")
+    east = Topic(second.broker(**settings, managedLedgerOffloadKeyPrefix="prod/east/"), "t")
+    for topic in (plain, east):
+        topic.fill(range(20), 300_000)
+        topic.await_offloaded()
+    assert [verify(topic.server)[0] for topic in (plain, east)] == [0, 0]
+
+    first.stop_brokers()
+    west = Topic(first.broker(**settings, managedLedgerOffloadKeyPrefix="prod/west"), "t")
+    west.fill(range(20, 40), 300_000)
+    west.await_offloaded()
+    west.check(range(40), 300_000)
+    folders = {name.rpartition("/")[0]: name for name in bucket.names()}
+    assert sorted(folders) == ["", "prod/east", "prod/west"]
+    for folder in ("prod/east", "prod/west"):
+        bucket.call("POST", folders[folder], query="uploads=")
+    assert west.server.call("DELETE", west.path + "?force=true")[0] == 204
+    until(lambda: len(bucket.names()) == 2, what="the objects to be deleted")
+    assert bucket.uploads() == [folders["prod/east"]]
+    east.check(range(20), 300_000)
+
+
 def test_a_server_that_does_not_offload_has_no_thread_for_it(server):
     topic = Topic(server, "t")
     topic.publish(range(3), 100)
