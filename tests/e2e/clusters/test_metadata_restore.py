@@ -12,7 +12,7 @@ import pytest
 from bookies import Bookie
 from hulse import BINARY, free_port, until
 from kafka_support import client_options, consume, produce
-from offloading import Topic, verify
+from offloading import SETTINGS, Topic, verify
 from test_store_continuity import holds
 
 STRIPED = (3, 2, 2)
@@ -38,6 +38,16 @@ def publish(client, topic, numbers):
     """Returns the ledgers of the messages."""
     with contextlib.closing(client.create_producer(topic)) as producer:
         return [producer.send(text.encode(), partition_key=text[-1]).ledger_id() for text in texts(topic, numbers)]
+
+
+def fill(client, topic, numbers):
+    """Like `publish`, but waits for the rollover after every tenth message."""
+    ledgers = []
+    for first in numbers[::5]:
+        ledgers += publish(client, topic.name.rsplit("/")[-1], range(first, first + 5))
+        if first % 10 == 5:
+            until(lambda full=ledgers[-1]: topic.ledgers()[-1]["ledgerId"] > full, what="the rollover")
+    return ledgers
 
 
 def read(client, topic, **options):
@@ -80,6 +90,7 @@ def lose_store(running, new_store):
 def without_metadata(bookies):
     with contextlib.ExitStack() as cleanup:
         for bookie in bookies:
+            bookie.announce("set by the operator")
             command = [*bookie.command(), "--without-metadata"]
             bookie.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=bookie.log)
             cleanup.callback(bookie.stop)
@@ -106,7 +117,7 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
     with connect(broker) as client:
         for topic in ("old", "cold", "trimmed", "table", "again"):
             client.subscribe(topic, "s").close()
-            ledgers[topic] = publish(client, topic, range(15))
+            ledgers[topic] = fill(client, Topic(broker, topic), range(15))
         cold.offload()
         cold.await_offloaded()
         compact(table)
@@ -115,8 +126,8 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
         assert "copied" in metadata("backup", "--metadata-store", running.store, backup)
 
         for topic in ("old", "cold", "trimmed", "table"):
-            ledgers[topic] += publish(client, topic, range(15, 45))
-        assert len(set(ledgers["old"])) >= 4
+            ledgers[topic] += fill(client, Topic(broker, topic), range(15, 45))
+        assert len(set(ledgers["old"])) == 5
         change(broker, "PUT", "tenants/tenant", {"allowedClusters": ["test"]})
         change(broker, "PUT", "namespaces/tenant/space")
         change(broker, "PUT", "persistent/public/default/parts/partitions", 2)
@@ -157,7 +168,7 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
     with without_metadata(running.bookies):
         plan = metadata(*restore)
         assert f"GONE      {trimmed.name}" in plan and "0 untraced, 0 lost\nnothing was changed" in plan, plan
-        print(metadata(*restore, "--yes"))
+        metadata(*restore, "--yes")
         assert "not empty" in metadata(*restore, "--yes", code=1)
     for bookie in running.bookies:
         bookie.start()
@@ -220,6 +231,26 @@ def test_bookies_that_failed_and_joined_after_the_backup(start_cluster, tmp_path
     broker.announce(failed.id)
     with connect(broker) as client:
         assert read(client, "t") == texts("t", range(35))
+
+
+def test_a_list_of_ledgers_that_outgrows_one_node(start_cluster, tmp_path, monkeypatch):
+    monkeypatch.setenv("ETCD_MAX_REQUEST_BYTES", "15728")
+    running, backup = start_cluster(zkTimeout=30_000), tmp_path / "backup"
+    settings = (
+        SETTINGS | SMALL_LEDGERS | {"managedLedgerMaxEntriesPerLedger": 1, "metadataStoreSessionTimeoutMillis": 30_000}
+    )
+    topic, count = Topic(running.broker(**settings), "t"), 0
+    while "is now paged" not in topic.server.log_text():
+        topic.publish(range(count, count := count + 100), 20, window=1)
+    # The list changes while it is copied.
+    with subprocess.Popen([BINARY, "metadata", "backup", "--metadata-store", running.store, backup]) as copying:
+        while copying.poll() is None:
+            topic.publish(range(count, count := count + 20), 20, window=1)
+    lose_store(running, cluster.etcd)
+    with without_metadata(running.bookies):
+        assert "0 untraced, 0 lost" in metadata("restore", "--metadata-store", running.store, backup, "--yes")
+    running.bookies[0].start()
+    Topic(running.broker(**settings), "t").check(range(count), 20)
 
 
 def test_the_embedded_store_is_copied_to_etcd_and_back(server, tmp_path):

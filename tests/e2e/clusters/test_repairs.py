@@ -98,8 +98,9 @@ def test_orphans_are_removed_and_nothing_else(start_cluster, tmp_path):
     change(broker, "POST", f"{topic.path}/subscription/s/skip/1")
     add_schema(broker, "t", "a")
     stats = broker.get(f"{topic.path}/internalStats")
+    schema = broker.get("/admin/v2/schemas/public/default/t/metadata")["info"]["ledgerId"]
     closed, current = (ledger["ledgerId"] for ledger in topic.ledgers())
-    models = [current, stats["cursors"]["s"]["cursorLedger"], stats["schemaLedgers"][0]["ledgerId"]]
+    models = [current, stats["cursors"]["s"]["cursorLedger"], schema]
     models.append(deleted.ledgers()[-1]["ledgerId"])
     orphans = {
         ledger: ledger_metadata(running, model) for ledger, model in [(closed, closed), *enumerate(models, 9000)]
@@ -128,7 +129,14 @@ def test_orphans_are_removed_and_nothing_else(start_cluster, tmp_path):
     assert broker.get(f"{topic.path}/internal-info")["version"] > version
     assert verify(broker, "--repair", "--yes", "--exclusive-storage")[0] == 0
     assert set(cold.glob("*-ledger-*")) == objects
+    broker.announce("fenced|closed without storing its final state")
     topic.unload()
     topic.publish(range(25, 30), 1000)
     topic.check(range(30), 1000)
     assert verify(broker)[0] == 0
+
+    shell(running, "deleteledger", "-ledgerid", str(schema), "-force")
+    set_ledger_metadata(running, 9010, orphans[9002])
+    code, report = verify(broker, "--repair", "--yes")
+    assert code == 1 and f"ledger {schema}" in report["damaged"][0], report
+    assert "last good copy" in report["repair"]["kept"][0]

@@ -155,7 +155,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Returns the ledgers that a topic's metadata names: those of its messages, cursors, compaction and schemas. The
-/// second value says why the last two kinds are missing, if the topic cannot be opened.
+/// second value says why that of compaction is missing, if the topic cannot be opened.
 async fn ledgers_of(server: &mut impl Server, topic: &TopicName) -> Result<(BTreeSet<i64>, Option<String>), Failure> {
     // Opening the topic replaces ledgers, so it comes first.
     let (stats, problem) = match get(server, format!("{}/internalStats", topic.rest_path())).await {
@@ -164,8 +164,12 @@ async fn ledgers_of(server: &mut impl Server, topic: &TopicName) -> Result<(BTre
         Err(failure) => return Err(failure),
     };
     let info = get(server, format!("{}/internal-info", topic.rest_path())).await?;
+    let schema = match get(server, format!("schemas/{}/metadata", topic.schema_id())).await {
+        Err(Failure::Refused { status, .. }) if status == 404 => Value::Null,
+        schema => schema?,
+    };
     let cursors = info["cursors"].as_object().into_iter().flat_map(|cursors| cursors.values());
-    let ledgers = items(&info["ledgers"]).chain(items(&stats["schemaLedgers"])).chain([&stats["compactedLedger"]]);
+    let ledgers = items(&info["ledgers"]).chain(items(&schema["index"])).chain([&stats["compactedLedger"]]);
     let ids = ledgers.map(|ledger| &ledger["ledgerId"]).chain(cursors.map(|cursor| &cursor["cursorsLedgerId"]));
     Ok((ids.filter_map(Value::as_i64).filter(|id| *id >= 0).collect(), problem))
 }

@@ -8,7 +8,7 @@ use managed_ledger::unknown::MANAGED_CURSOR_INFO;
 use prost::Message;
 use pulsar_proto::topic_name::encode_form;
 
-use super::topics::History;
+use super::topics::{History, is_heartbeat};
 use super::{COMPACTION_CURSOR, HOLDING_CURSOR, Labels, Note, Planner};
 use crate::Error;
 use crate::backup::below;
@@ -46,9 +46,10 @@ impl Planner<'_> {
             let replaced = cursors.insert(COMPACTION_CURSOR.to_owned(), cursor);
             self.kept.remove(&replaced.map_or(-1, |replaced| replaced.cursors_ledger_id));
         }
+        let is_of_users = !broker_types::is_system(topic) && !is_heartbeat(topic);
         if history.has_recovered_entries && topic.partitioned_topic().local_name() == "__change_events" {
             cursors.entry(COMPACTION_CURSOR.to_owned()).or_insert(start);
-        } else if history.has_recovered_entries && self.options.holds && !broker_types::is_system(topic) {
+        } else if history.has_recovered_entries && self.options.holds && is_of_users {
             cursors.insert(HOLDING_CURSOR.to_owned(), start);
             self.plan.held_topics += 1;
         }

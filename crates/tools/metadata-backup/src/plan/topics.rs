@@ -41,9 +41,8 @@ impl Planner<'_> {
     pub(super) fn topic(&mut self, name: &str, labels: &Labels<'_>) -> Result<(), Error> {
         let (path, stored) = (format!("{TOPICS}/{name}"), self.backup.topic(name)?);
         let topic = TopicName::from_managed_ledger_name(name).map_err(|_| Error::Node(path.clone()))?;
-        let is_heartbeat = topic.tenant() == "pulsar" && topic.namespace_str().contains(':');
         // Bookies keep the ledgers of a topic for a while after its deletion.
-        if stored.is_none() && (is_heartbeat || !labels.keys().any(|ledger| self.backup.is_new(*ledger))) {
+        if stored.is_none() && (is_heartbeat(&topic) || !labels.keys().any(|ledger| self.backup.is_new(*ledger))) {
             return Ok(());
         }
         let mut info = stored.clone().unwrap_or_default();
@@ -211,6 +210,11 @@ impl Planner<'_> {
         }
         Ok(())
     }
+}
+
+/// Whether the topic belongs to a broker's health check.
+pub(super) fn is_heartbeat(topic: &TopicName) -> bool {
+    topic.tenant() == "pulsar" && topic.namespace_str().contains(':')
 }
 
 fn number(info: &ManagedLedgerInfo, key: &str) -> u64 {
