@@ -1,8 +1,11 @@
 //! Authorization: loads the tenant and namespace data that a decision needs, and notifies listeners when permissions
 //! may have changed.
 
-use authorization::{Caller, Denied, Permission, ResourceContext};
-use broker_types::{BrokerError, is_system};
+use std::net::SocketAddr;
+
+use authorization::{Caller, Denied, Permission, ResourceContext, TopicOperation};
+use broker_types::{BrokerError, BrokerErrorKind, is_system};
+use policies::acls::{Acls, Kind};
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::clock::since_start;
 use tokio::sync::watch;
@@ -102,14 +105,32 @@ impl Broker {
         Ok(authorization.decide(caller, permission, context)?)
     }
 
+    /// Returns Kafka's ACLs in a namespace, from the cache that [`Self::authorize`] uses.
+    pub async fn acls(&self, name: &NamespaceName) -> Result<Acls, BrokerError> {
+        let Some(namespace) = self.inner().tenancy.namespace(name).await? else { return Ok(Acls::default()) };
+        let malformed =
+            || BrokerError::new(BrokerErrorKind::Unauthorized, format!("cannot parse the grants of {name}"));
+        Ok(namespace.grants().ok_or_else(malformed)?.acls.clone())
+    }
+
     /// Returns the roles that may produce to a topic because of a grant on it, whatever they may do in its namespace.
+    /// It includes the producers that an ACL names, because ACLs tell the topics of a namespace apart too.
     pub async fn roles_granted_produce(&self, topic: &TopicName) -> Result<Vec<String>, BrokerError> {
         let namespace = self.inner().tenancy.namespace(&topic.namespace()).await?;
         let Some(grants) = namespace.as_deref().and_then(|namespace| namespace.grants()) else { return Ok(Vec::new()) };
         let names = [topic.clone(), topic.partitioned_topic()];
         let granted = names.iter().filter_map(|name| grants.destination_auth.get(name.as_str())).flatten();
         let producers = granted.filter(|(_, actions)| actions.iter().any(|action| action == "produce"));
-        Ok(producers.map(|(role, _)| role.clone()).collect())
+        let mut roles: Vec<String> = producers.map(|(role, _)| role.clone()).collect();
+        for acl in grants.acls.as_slice().iter().filter(|acl| acl.pattern.kind == Kind::Topic) {
+            let caller = Caller::new(Some(acl.role.as_str().into()), None, acl.host.map(|ip| SocketAddr::new(ip, 0)));
+            match self.authorize(&caller, Permission::Topic(TopicOperation::Produce), Resource::Topic(topic)).await {
+                Ok(()) => roles.push(acl.role.clone()),
+                Err(AuthorizationError::Denied(_)) => {}
+                Err(AuthorizationError::Undecided(error)) => return Err(error),
+            }
+        }
+        Ok(roles)
     }
 
     /// Logs why a request was denied. The log is rate-limited, so that a client that floods a listener cannot flood the

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::acls::Acls;
 use crate::stored::Policies;
 
 /// The granted actions, by role.
@@ -26,6 +27,9 @@ pub struct Grants {
     /// them.
     #[serde(skip)]
     pub subscriptions_have_prefix: bool,
+    /// Kafka's ACLs, which are stored in a sibling field too.
+    #[serde(skip)]
+    pub acls: Acls,
 }
 
 /// The name of the policies field that holds the grants.
@@ -56,7 +60,7 @@ impl Grants {
             Some(value) => Option::<Mode>::deserialize(value)?.unwrap_or_default(),
             None => Mode::None,
         };
-        Ok(Grants { subscriptions_have_prefix: mode == Mode::Prefix, ..grants })
+        Ok(Grants { subscriptions_have_prefix: mode == Mode::Prefix, acls: Acls::of(policies)?, ..grants })
     }
 }
 

@@ -12,6 +12,7 @@
 //! - To change topic-level policies or their events, start in [`topic`] and [`events`].
 //! - To change which value takes effect, start in [`effective`].
 
+pub mod acls;
 pub mod effective;
 pub mod events;
 #[doc(hidden)]

@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use policies::acls::Principal;
+
 /// The sender of a request. The listeners create one for each connection or request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
@@ -30,6 +32,12 @@ impl Caller {
     #[must_use]
     pub fn original_principal(&self) -> Option<&str> {
         self.original_principal.as_deref()
+    }
+
+    /// Returns everyone who must have a permission: the authenticated role, and the client behind a proxy.
+    pub fn principals(&self) -> impl Iterator<Item = Principal<'_>> {
+        let own = self.role().map(|role| Principal { role, host: self.address.map(|address| address.ip()) });
+        own.into_iter().chain(self.original_principal().map(|role| Principal { role, host: None }))
     }
 
     /// Returns the peer address of the caller's connection, if it is known.

@@ -1,9 +1,10 @@
 //! Decides which roles have which permission. Superusers have all permissions, the admin roles of a tenant have most of
 //! them within that tenant, and other roles need a grant: a stored list of actions, such as `produce`, for a role on a
-//! namespace or topic.
+//! namespace or topic. Kafka's ACLs on reading and writing topics add to the grants, and their denials override them.
 
 use std::collections::BTreeSet;
 
+use policies::acls::{Kind, Operation, Principal, Verdict};
 use policies::{ByRole, Grants, TenantInfo};
 use pulsar_proto::TopicName;
 
@@ -127,12 +128,17 @@ impl Authorization {
         if permission == Permission::Public {
             return Ok(());
         }
-        let role = caller.role().ok_or(Denied::NoRole)?;
-        self.decide_role(role, permission, resource)?;
-        caller.original_principal().map_or(Ok(()), |original| self.decide_role(original, permission, resource))
+        caller.role().ok_or(Denied::NoRole)?;
+        caller.principals().try_for_each(|principal| self.decide_for(principal, permission, resource))
     }
 
-    fn decide_role(&self, role: &str, permission: Permission, resource: ResourceContext<'_>) -> Result<(), Denied> {
+    fn decide_for(
+        &self,
+        principal: Principal<'_>,
+        permission: Permission,
+        resource: ResourceContext<'_>,
+    ) -> Result<(), Denied> {
+        let role = principal.role;
         let requirement = requirement_for(permission, resource.is_system_topic);
         if matches!(requirement, Requirement::Nothing) || self.super_users.contains(role) || role == WORKER_ROLE {
             return Ok(());
@@ -145,12 +151,25 @@ impl Authorization {
             return Err(denied());
         }
         let tenant = resource.tenant.ok_or(Denied::NoTenant)?;
+        let verdict = acl_verdict(principal, permission, resource).unwrap_or(Verdict::Unmanaged);
+        if verdict == Verdict::Denied {
+            return Err(denied());
+        }
         if tenant.admin_roles.iter().flatten().any(|admin| admin == role) {
             return Ok(());
         }
         let grants = resource.grants.ok_or_else(denied)?;
         let is_granted = match requirement {
-            Requirement::Nothing | Requirement::SuperUser | Requirement::Admin => false,
+            Requirement::Nothing | Requirement::SuperUser => false,
+            // Monitors may read Kafka's offsets, but without a subscription, which would keep the log from shrinking.
+            Requirement::Admin => {
+                verdict == Verdict::Allowed
+                    && permission == Permission::Topic(TopicOperation::Consume)
+                    && resource.subscription.is_none()
+                    && resource
+                        .topic
+                        .is_some_and(|topic| topic.partitioned_topic().local_name() == "__consumer_offsets")
+            }
             Requirement::InNamespace(actions) => self.is_granted(&grants.namespace_auth, role, actions),
             Requirement::InTopic(actions) => {
                 let topic = resource.topic.ok_or_else(denied)?;
@@ -161,6 +180,7 @@ impl Authorization {
                     grants.destination_auth.get(name).is_some_and(|by_role| self.is_granted(by_role, role, actions))
                 };
                 self.is_granted(&grants.namespace_auth, role, actions)
+                    || verdict == Verdict::Allowed
                     || of(topic.as_str())
                     || topic.is_partition() && of(topic.partitioned_topic().as_str())
             }
@@ -174,6 +194,23 @@ impl Authorization {
             return true;
         }
         self.wildcards && by_role.iter().any(|(pattern, granted)| matches_wildcard(pattern, role) && has(granted))
+    }
+}
+
+/// Returns what Kafka's ACLs say about a permission that a grant on a topic could give.
+fn acl_verdict(principal: Principal<'_>, permission: Permission, resource: ResourceContext<'_>) -> Option<Verdict> {
+    let acls = Some(&resource.grants?.acls).filter(|acls| !acls.as_slice().is_empty())?;
+    let topic = resource.topic.filter(|topic| topic.is_persistent())?.partitioned_topic();
+    let verdict = |operation| acls.verdict(principal, operation, Kind::Topic, topic.local_name());
+    match requirement_for(permission, false) {
+        Requirement::InTopic([PRODUCE]) => Some(verdict(Operation::Write)),
+        Requirement::InTopic([CONSUME]) => Some(verdict(Operation::Read)),
+        Requirement::InTopic(_) if verdict(Operation::Describe) == Verdict::Denied => Some(Verdict::Denied),
+        // A lookup may create the topic, so Describe alone does not allow it.
+        Requirement::InTopic(_) => {
+            [Operation::Read, Operation::Write].into_iter().map(verdict).find(|one| *one == Verdict::Allowed)
+        }
+        Requirement::Nothing | Requirement::SuperUser | Requirement::Admin | Requirement::InNamespace(_) => None,
     }
 }
 
