@@ -46,6 +46,17 @@ pub struct LogOffsets {
     pub end: u64,
 }
 
+/// How far a log has been copied to other clusters.
+#[derive(Clone, Debug)]
+pub struct LogReplication {
+    /// The epoch in the copies of its entries. `None` if the log has no replicator.
+    pub epoch: Option<u64>,
+    /// The offset after the last durable entry, and that entry's position.
+    pub end: (u64, Position),
+    /// The position of the first entry that each cluster lacks, unless it has all.
+    pub unsent: Vec<(String, Position)>,
+}
+
 /// A request to read from an offset.
 #[derive(Clone, Copy, Debug)]
 pub struct Fetch {
@@ -117,6 +128,7 @@ pub(crate) enum LogRequest {
     /// Reports a read of the compacted ledger.
     Count(Traffic),
     Producers(Reply<Vec<ProducerState>>),
+    Replication(oneshot::Sender<LogReplication>),
     Close,
 }
 
@@ -124,6 +136,8 @@ pub(crate) enum LogRequest {
 pub(crate) struct LogRead {
     pub fetch: Fetch,
     pub from: Position,
+    /// Whether it counts for statistics and rate limits.
+    pub is_counted: bool,
     pub reply: oneshot::Sender<Result<ReadOutcome, FetchError>>,
 }
 

@@ -83,7 +83,8 @@ pub use self::consuming::{
 };
 pub use self::deleting::ClosedTopic;
 pub use self::fetching::{
-    Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogCommand, LogHandle, LogOffsets, OpenedLog,
+    Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogCommand, LogHandle, LogOffsets, LogReplication,
+    OpenedLog,
 };
 pub use self::idempotence::{ProducerSequence, ProducerState, Sequencing};
 pub use self::links::{LinkCommand, LinkEvents, LinkRequest, RemoteTask, Remotes};

@@ -15,6 +15,10 @@ use crate::redirect::BrokerRedirect;
 /// Prefix of the paths that contain a configuration key and its new value.
 const CONFIGURATION: &str = "/admin/v2/brokers/configuration/";
 
+/// Marks the response to a request that belongs to consuming, not to administration.
+#[derive(Clone)]
+pub(crate) struct Unaudited;
+
 /// Middleware that writes an audit line for every request that modifies something, including refused and, above all,
 /// unauthorized ones.
 pub(crate) async fn log_changes(State(admin): State<Admin>, request: Request, next: Next) -> Response {
@@ -27,6 +31,9 @@ pub(crate) async fn log_changes(State(admin): State<Admin>, request: Request, ne
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let answer = next.run(request).await;
+    if answer.extensions().get::<Unaudited>().is_some() {
+        return answer;
+    }
     // A redirected request is logged by the broker that serves it, and an admitted upload when it has arrived.
     if answer.extensions().get::<BrokerRedirect>().is_none() && !answer.status().is_informational() {
         let path = uri.path_and_query().map_or("", |path| path.as_str());

@@ -15,9 +15,11 @@ use broker::{BrokerError, BrokerErrorKind};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::audit::Unaudited;
 use crate::path::{ServedTopic, Subscription, Topic};
 use crate::permission_checks::{Routes, delete, get, post, put, require};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
+use crate::request::Body;
 use crate::{Admin, producing, stored_message};
 
 const MAX_PAGE_MESSAGES: u16 = 100;
@@ -57,12 +59,26 @@ pub(crate) fn routes() -> Routes {
             &subscription("/replicatedSubscriptionStatus"),
             get(Permission::Topic(Do::Consume), replication).post(Permission::Topic(Do::Consume), set_replication),
         )
+        .route(&of_topic("kafkaGroupOffsets"), post(Permission::Topic(Do::Consume), receive_group_offsets))
         .route(&of_topic("backlog"), get(Permission::Topic(Do::GetBacklogSize), backlog))
         .route(&of_topic("trim"), post(Permission::Topic(Do::TrimTopic), trim))
         // Pulsar requires the lookup permission first, and then this one.
         .route(&of_topic("truncate"), delete(Permission::TenantAdmin, truncate))
         .route(&of_topic("terminate"), post(Permission::Topic(Do::Terminate), terminate))
         .route(&of_topic("terminate/partitions"), post(Permission::Topic(Do::Terminate), terminate_partitions))
+}
+
+/// Takes the offsets that a Kafka group has committed in another cluster. Pulsar has no such route.
+async fn receive_group_offsets(
+    State(admin): State<Admin>,
+    Extension(caller): Extension<Caller>,
+    Topic(topic): Topic,
+    body: Body,
+) -> Answer {
+    let outcomes = admin.broker.replication().receive_offsets(caller, topic, body.value().unwrap_or_default()).await?;
+    let mut answer = reply::json(outcomes)?;
+    answer.extensions_mut().insert(Unaudited);
+    Ok(answer)
 }
 
 /// The number at the end of a path.

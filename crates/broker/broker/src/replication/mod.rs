@@ -4,11 +4,12 @@
 //! opens the topics that have something to replicate but no client.
 
 mod link;
+mod offsets;
 mod remote;
 mod resume;
 mod shadows;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind};
 use http_client::{Method, StatusCode};
@@ -32,6 +33,7 @@ pub use self::shadows::parse_shadow_source;
 /// Connects the replicators of this broker's topics to other clusters and to shadow topics.
 pub struct Replication {
     remote_clusters: RemoteClusters,
+    offset_receiver: OnceLock<offsets::OffsetReceiver>,
     config: Arc<BrokerConfig>,
     tenancy: Arc<Tenancy>,
     ownership: Arc<OwnershipDriver>,
@@ -53,6 +55,7 @@ impl Replication {
     ) -> Arc<Self> {
         Arc::new(Self {
             remote_clusters: RemoteClusters::default(),
+            offset_receiver: OnceLock::new(),
             config: resources.config.clone(),
             tenancy: resources.tenancy.clone(),
             ownership: resources.ownership.clone(),

@@ -218,7 +218,13 @@ impl Remote {
         self.call(method, &path, body, accepted).await.map(drop)
     }
 
-    async fn call(&self, method: Method, path: &str, body: String, accepted: &[StatusCode]) -> Result<Value, String> {
+    pub(super) async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: String,
+        accepted: &[StatusCode],
+    ) -> Result<Value, String> {
         let (field, urls) = match self.options.tls {
             Some(_) => ("serviceUrlTls", &self.data.service_url_tls),
             None => ("serviceUrl", &self.data.service_url),

@@ -45,6 +45,7 @@ pub struct LogHandle {
     /// Set while the reader is in a compacted ledger. It stays in that one even if a newer one appears, which might
     /// lack the tombstones of keys that it has read.
     compacted: Option<CompactedPlace>,
+    is_counted: bool,
     /// Returns false once the reader has lost its permission.
     is_allowed: Option<Box<dyn Fn() -> bool + Send + Sync>>,
 }
@@ -63,7 +64,7 @@ struct CompactedPlace {
 impl OpenedLog {
     /// Creates the handle, which searches and reads `storage` by itself.
     pub fn into_handle(self, storage: Context) -> LogHandle {
-        LogHandle { last_read: [self.end; 2], log: self, storage, compacted: None, is_allowed: None }
+        LogHandle { last_read: [self.end; 2], log: self, storage, compacted: None, is_counted: true, is_allowed: None }
     }
 
     fn post(&self, request: LogRequest) {
@@ -89,6 +90,13 @@ impl LogHandle {
     #[must_use]
     pub fn while_allowed(mut self, is_allowed: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         self.is_allowed = Some(Box::new(is_allowed));
+        self
+    }
+
+    /// Keeps the reads out of the topic's statistics and dispatch rates, because no client gets them.
+    #[must_use]
+    pub fn uncounted(mut self) -> Self {
+        self.is_counted = false;
         self
     }
 
@@ -144,13 +152,16 @@ impl LogHandle {
                 Some(_) | None => match Box::pin(self.locate(fetch, is_at_start)).await? {
                     Located::Log(place) => place,
                     Located::Compacted(entries) => {
-                        self.log.post(LogRequest::Count(Traffic::of(&entries, limit)));
+                        if self.is_counted {
+                            self.log.post(LogRequest::Count(Traffic::of(&entries, limit)));
+                        }
                         let next_offset = entries.last().map_or(fetch.offset, FetchedEntry::next_offset);
                         return Ok(Fetched { entries, next_offset, offsets: self.offsets()? });
                     }
                 },
             };
-            let read = |reply| LogRequest::Read(LogRead { fetch, from: place.position, reply });
+            let read =
+                |reply| LogRequest::Read(LogRead { fetch, from: place.position, is_counted: self.is_counted, reply });
             let outcome = self.log.ask(read).await?;
             // After a failure the next fetch searches, so that it can begin behind an unreadable entry.
             self.last_read = [Place { offset: u64::MAX, ..place }; 2];
@@ -214,6 +225,10 @@ impl LogHandle {
         // The topic publishes its offsets before it answers this.
         self.view().await?;
         Ok(self.offsets()?.start)
+    }
+
+    pub async fn replication(&self) -> Result<super::LogReplication, FetchError> {
+        self.log.ask(LogRequest::Replication).await
     }
 
     /// Lists the idempotent producers that the topic remembers.

@@ -110,6 +110,7 @@ impl Topic {
             LogRequest::DeleteBefore { offset, ledger, reply } => self.delete_before(offset, ledger, reply, ctx),
             LogRequest::Count(traffic) => self.count_fetch(traffic, ctx),
             LogRequest::Producers(reply) => self.followers.idempotence.list(reply),
+            LogRequest::Replication(reply) => drop(reply.send(super::followers::replication::progress(&self.ledger))),
             LogRequest::Close => {
                 fetching.handles -= 1;
                 fetching.reading.remove(&reader);
@@ -320,7 +321,9 @@ impl Topic {
             None if is_at_limit => limit.max(read.fetch.offset),
             None => return Some(read),
         };
-        self.count_fetch(Traffic::of(&fetched, limit), ctx);
+        if read.is_counted {
+            self.count_fetch(Traffic::of(&fetched, limit), ctx);
+        }
         let next = Place { offset, position: read.from };
         drop(read.reply.send(Ok(ReadOutcome::Entries { entries: fetched, next })));
         None

@@ -24,6 +24,7 @@ use self::subscriptions::Markers;
 use super::{FollowedTopic, Follower, Request};
 use crate::backoff::Backoff;
 use crate::consuming::Expiry;
+use crate::fetching::LogReplication;
 use crate::links::Remotes;
 use crate::mailbox::{Reply, SubscriptionRequest};
 use crate::stats::{ReplicationMetrics, ReplicatorStats};
@@ -532,6 +533,15 @@ fn wanted(topic: &FollowedTopic<'_>, ctx: &ShardContext<'_>) -> Vec<String> {
     let is_replicated = || !is_system(name) || name.partitioned_topic().local_name() == CHANGE_EVENTS;
     let clusters = topic.policies.replication_clusters.iter().filter(|cluster| *cluster != local && is_replicated());
     clusters.cloned().chain(shadows::wanted(topic)).collect()
+}
+
+pub(in crate::topic) fn progress(log: &TopicLog) -> LogReplication {
+    let behind = cursors(log).into_iter().filter(|(cursor, _)| log.backlog_entries(*cursor) > 0);
+    LogReplication {
+        epoch: stored_epoch(log),
+        end: (log.managed().map_or(0, |log| log.next_index()), log.last_confirmed()),
+        unsent: behind.filter_map(|(cursor, cluster)| Some((cluster, log.nth_unacked(cursor, 1)?))).collect(),
+    }
 }
 
 /// The replicators' cursors, with their clusters.
