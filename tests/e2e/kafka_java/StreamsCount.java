@@ -5,10 +5,13 @@ import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.kstream.Materialized;
 import org.apache.kafka.streams.state.Stores;
 
-/** Counts the values of the topic `words` into `counts`, exactly once, until it is killed. Arguments: bootstrap server, state directory. */
+/** Counts the values of the topic `words` into `counts`, exactly once, until it is killed. Arguments: bootstrap server, state directory, and perhaps a file of properties. */
 public class StreamsCount {
     public static void main(String[] args) throws Exception {
         Properties options = new Properties();
+        if (args.length > 2) {
+            options.load(new java.io.FileReader(args[2]));
+        }
         options.put("bootstrap.servers", args[0]);
         options.put("state.dir", args[1]);
         options.put("application.id", "count");

@@ -303,11 +303,13 @@ def test_acls_are_grants(guarded):
     assert error_code(joe.create_topics([NewTopic("u", 1)])) == 29
     assert joe.list_topics(timeout=SECONDS).topics == {}
 
-    def acl(operation, permission=AclPermissionType.ALLOW):
-        return AclBinding(ResourceType.TOPIC, "t", ResourcePatternType.LITERAL, "User:joe", "*", operation, permission)
+    def acl(operation):
+        return AclBinding(
+            ResourceType.TOPIC, "t", ResourcePatternType.LITERAL, "User:joe", "*", operation, AclPermissionType.ALLOW
+        )
 
     assert error_code(joe.create_acls([acl(AclOperation.WRITE)])) == 31
-    assert error_code(admin.create_acls([acl(AclOperation.WRITE, AclPermissionType.DENY)])) == 42
+    assert error_code(admin.create_acls([acl(AclOperation.CLUSTER_ACTION)])) == 42
     result(admin.create_acls([acl(AclOperation.WRITE)]))
     assert server.get("/admin/v2/persistent/public/default/t/permissions") == {"joe": ["produce"]}
     assert list(joe.list_topics(timeout=SECONDS).topics) == ["t"]

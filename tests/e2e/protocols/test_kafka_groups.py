@@ -1,6 +1,7 @@
 """Kafka's consumer groups under both protocols, their offsets and their permissions."""
 
 import re
+import struct
 import subprocess
 import sys
 import threading
@@ -218,6 +219,27 @@ def test_30_a_group_is_described_reset_and_deleted(kafka, protocol):
     assert error_code(admin.delete_consumer_groups(["g"])) == 0
     assert error_code(admin.delete_consumer_groups(["g"])) == KafkaError.GROUP_ID_NOT_FOUND
     assert (committed(admin), admin.list_consumer_groups().result(SECONDS).valid) == ({}, [])
+
+
+def test_monitors_read_the_records_of_kafka_from_the_offsets_topic(kafka):
+    server = kafka(offsetsTopicNumPartitions=1)
+    server.create_topic("t")
+    produce(server.producer(), "t", [b"m"] * 4)
+    for protocol, group in ((KIP_848, "h"), (CLASSIC, "g")):
+        consumer = server.consumer(group, enable_auto_commit=False, **protocol)
+        consumer.subscribe(["t"])
+        consumer.commit(consume(consumer, 4)[-1], asynchronous=False)
+        consumer.close()
+    admin, monitor, records = server.admin(), server.consumer("monitor", enable_auto_commit=False), []
+    result(admin.delete_consumer_groups(["g"]))
+    monitor.assign([TopicPartition("__consumer_offsets", 0, 0)])
+    group, of_g, of_h = b"\0\2\0\1g", b"\0\1\0\1g\0\1t\0\0\0\0", b"\0\1\0\1h\0\1t\0\0\0\0"
+    while (group, None) not in records:
+        records += [(message.key(), message.value()) for message in consume(monitor, 1)]
+    monitor.close()
+    offsets = [(key, value and struct.unpack(">hqihq", value)[:2]) for key, value in records if key != group]
+    assert offsets == [(of_h, (3, 4)), (of_g, (3, 4)), (of_g, None)]
+    assert {value[:12] for key, value in records if key == group and value} == {b"\0\3\0\x08consumer"}
 
 
 def test_31_members_of_both_protocols_share_a_group(kafka, members):

@@ -20,7 +20,7 @@ import confluent_kafka
 import confluent_kafka.admin
 import languages
 from harness import E2E
-from hulse import free_port, until
+from hulse import BINARY, free_port, until
 from kafka_support import SECONDS, KafkaServer, client_options, consume, produce, result
 
 OLD, NEW, TOOLS = "2.8.2", "4.4.0", "4.0.0"
@@ -232,6 +232,44 @@ def streams(server: KafkaServer, folder: pathlib.Path) -> None:
     assert counts == collections.Counter(words), counts
 
 
+def streams_with_acls(server: KafkaServer, folder: pathlib.Path) -> None:
+    """The same application as a role that has only the ACLs of the manual."""
+    server.create_topic("words", 3)
+    server.create_topic("counts")
+    produce(server.producer(), "words", [b"word"])
+    server.stop()
+    run(BINARY, "tokens", "create-secret-key", "--output", folder / "key")
+    key, logins = f"file://{folder / 'key'}", {}
+    sasl = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
+    for role in ("app", "admin"):
+        token = run(BINARY, "tokens", "create", "--secret-key", key, "--subject", role).strip()
+        module = "org.apache.kafka.common.security.plain.PlainLoginModule"
+        login = f'{module} required username="public" password="token:{token}";'
+        logins[role] = properties(folder / role, {**sasl, "sasl.jaas.config": login})
+    server.headers = {"Authorization": f"Bearer {token}"}
+    server.settings |= {
+        "kafkaListeners": f"SASL_PLAINTEXT://{server.bootstrap}",
+        "authenticationEnabled": "true",
+        "authenticationProviders": "org.apache.pulsar.broker.authentication.AuthenticationProviderToken",
+        "tokenSecretKey": key,
+        "authorizationEnabled": "true",
+        "superUserRoles": "admin",
+    }
+    server.start()
+    tool = [*java(), "org.apache.kafka.tools.AclCommand", "--bootstrap-server", server.bootstrap]
+    for rule in (
+        "Read --topic words",
+        "Write --topic counts",
+        "All --resource-pattern-type prefixed --topic count- --transactional-id count- --group count",
+    ):
+        run(*tool, "--command-config", logins["admin"], *f"--add --allow-principal User:app --operation {rule}".split())
+    consumer = server.consumer("check", **sasl, sasl_username="public", sasl_password=f"token:{token}")
+    command = [*java(), E2E / "kafka_java/StreamsCount.java", server.bootstrap, folder / "state", logins["app"]]
+    with contextlib.closing(consumer), running(folder / "streams.log", *command):
+        consumer.subscribe(["counts"])
+        eventually(lambda: [message.value() for message in consumer.consume(1, 0.1)] == [b"1"], "the count")
+
+
 def mirror_maker(server: KafkaServer, folder: pathlib.Path) -> None:
     """MirrorMaker 2 copies a topic with its configs, and the offsets of a group, from Apache Kafka."""
     source, controller = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
@@ -345,6 +383,7 @@ PARTS = {
     "tools": tools,
     "connect": connect,
     "streams": streams,
+    "streams-acls": streams_with_acls,
     "mirror-maker": mirror_maker,
     "franz-go-tests": franz_go_tests,
 }

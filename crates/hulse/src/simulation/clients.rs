@@ -139,6 +139,13 @@ impl<'a> Stream<'a> {
             Workload::Other(_) => false,
             _ => self.cluster.deduplicates,
         };
+        if let (Workload::Other(Protocol::Kafka), Some(remote)) = (self.workload, &self.cluster.remote) {
+            let last = self.fates.borrow().len() - 1;
+            for offset in [last / 2, last] {
+                let following = protocols::follow_offset(&self.cluster.home, remote, &self.name, offset);
+                in_time("replicating an offset", following).await??;
+            }
+        }
         for index in 0..self.clients.len() {
             let mut checked = in_time("subscribing again", self.subscribe(index, "audit")).await?;
             checked.rules.may_repeat = !is_stored_once || (index > 0 && !self.cluster.deduplicates);

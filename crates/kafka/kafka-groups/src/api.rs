@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::assignors::Assignor;
+use crate::committed::StoredOffset;
 
 /// The time of an event.
 #[derive(Clone, Copy, Debug)]
@@ -58,6 +59,8 @@ pub enum Call {
     Leave(Vec<Identity>),
     ConsumerHeartbeat(ConsumerHeartbeat),
     Commit(Commit),
+    /// Stores the copies of offsets from another cluster, except where a commit is newer. The group must be empty.
+    Follow(Vec<(Partition, StoredOffset)>),
     /// `None` asks for all partitions that have an offset.
     Fetch {
         member: Option<Membership>,

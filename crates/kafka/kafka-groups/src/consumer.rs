@@ -112,6 +112,10 @@ impl ConsumerGroup {
         self.bytes = bytes_of(self.stored(), step.group);
     }
 
+    pub(crate) fn release_memory(&mut self) {
+        crate::committed::release_if_empty(&mut self.members);
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }

@@ -2,13 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::api::{Answer, Call, Commit, Config, GroupError, Now, Offset, Partition, Reply, Request, Resolved};
+use crate::api::{Answer, Call, Commit, Config, GroupError, Now, Offset, Partition, Reply, Request, Resolved, TopicId};
+use crate::committed::StoredOffset;
 use crate::format::{MAX_STRING_BYTES, Record};
 use crate::group::Group;
 use crate::step::{Output, Step, Stop};
 
 /// The number of transaction outcomes that are remembered to recognize offsets that arrive after their transaction.
 const REMEMBERED_OUTCOMES: usize = 4096;
+
+/// The members of a coordinator's existing groups may always take one in this many bytes of the reserve.
+const GUARANTEED_PART: usize = 32;
 
 #[derive(Clone, Debug)]
 pub enum Event {
@@ -39,7 +43,7 @@ pub enum Effect {
 /// it are durable. So no client ever learns of a state that a successor might not have.
 pub struct Coordinator {
     config: Config,
-    groups: BTreeMap<String, Slot>,
+    groups: BTreeMap<String, Box<Slot>>,
     timers: BTreeSet<(u64, String)>,
     /// `None` while there are no groups.
     next_expiry: Option<u64>,
@@ -50,6 +54,11 @@ pub struct Coordinator {
     outcomes: u64,
     used_bytes: usize,
     room_bytes: usize,
+    reserve_bytes: usize,
+    /// The part of `used_bytes` that members take.
+    active_bytes: usize,
+    /// See [`Self::take_moved`].
+    moved: BTreeMap<String, i64>,
     appended: u64,
     durable: u64,
     /// Replies with the batch that they wait for.
@@ -62,8 +71,9 @@ struct Slot {
     group: Group,
     /// Its entry in `timers`.
     wake_at: Option<u64>,
-    /// Its share of `used_bytes`.
+    /// Its shares of `used_bytes` and `active_bytes`.
     bytes: usize,
+    active_bytes: usize,
 }
 
 impl Coordinator {
@@ -85,15 +95,19 @@ impl Coordinator {
             outcomes: 0,
             used_bytes: 0,
             room_bytes: usize::MAX,
+            reserve_bytes: 0,
+            active_bytes: 0,
+            moved: BTreeMap::new(),
             appended: 0,
             durable: 0,
             held: VecDeque::new(),
         };
         let mut output = Output { records, replies: Vec::new() };
         for (id, group) in groups {
-            this.groups.insert(id.clone(), Slot { group, ..Slot::default() });
+            this.groups.insert(id.clone(), Box::new(Slot { group, ..Slot::default() }));
             this.step(now, &id, &Resolved::default(), &mut output, |group, step| {
                 group.start(step);
+                step.moved_since_ms = Some(i64::MIN);
                 group.expire(step);
             });
         }
@@ -137,11 +151,49 @@ impl Coordinator {
         self.room_bytes = bytes;
     }
 
+    /// Keeps the last bytes of the room from new groups, and half of them from new offsets. So abandoned groups, however
+    /// many, leave room for the members of the existing ones.
+    pub fn set_reserve(&mut self, bytes: usize) {
+        self.reserve_bytes = bytes;
+    }
+
     /// Returns all committed offsets with their groups, including those that are not durable yet.
-    pub fn offsets(&self) -> impl Iterator<Item = (&str, &Partition, &Offset)> {
-        self.groups.iter().flat_map(|(id, slot)| {
-            slot.group.offsets.committed().map(move |(partition, stored)| (id.as_str(), partition, &stored.offset))
-        })
+    pub fn offsets(&self) -> impl Iterator<Item = (&str, Partition, Offset)> {
+        self.groups.keys().flat_map(|id| self.offsets_of(id).map(move |(at, stored)| (id.as_str(), at, stored.offset)))
+    }
+
+    /// Returns the committed offsets of a group, ordered by topic.
+    pub fn offsets_of(&self, id: &str) -> impl Iterator<Item = (Partition, StoredOffset)> {
+        self.groups.get(id).into_iter().flat_map(|slot| slot.group.offsets.committed().iter())
+    }
+
+    pub fn offset_of(&self, id: &str, partition: &Partition) -> Option<StoredOffset> {
+        self.groups.get(id)?.group.offsets.committed().get(partition)
+    }
+
+    /// Returns the topics that a group has committed offsets for, some of them more than once.
+    pub fn topics_of(&self, id: &str) -> impl Iterator<Item = (&str, TopicId)> {
+        self.groups.get(id).into_iter().flat_map(|slot| slot.group.offsets.committed().topics())
+    }
+
+    /// Like [`Self::topics_of`], for all groups.
+    pub fn topics(&self) -> impl Iterator<Item = (&str, TopicId)> {
+        self.groups.keys().flat_map(|id| self.topics_of(id))
+    }
+
+    pub fn has_members(&self, id: &str) -> bool {
+        self.groups.get(id).is_some_and(|slot| slot.group.has_members())
+    }
+
+    pub fn has_moved(&self) -> bool {
+        !self.moved.is_empty()
+    }
+
+    /// Returns the groups whose offsets have moved since the last call, each with the earliest time of those commits.
+    ///
+    /// The time is `i64::MIN` for all groups after a replay, and for those with members after each retention check.
+    pub fn take_moved(&mut self) -> BTreeMap<String, i64> {
+        std::mem::take(&mut self.moved)
     }
 
     fn on_request(&mut self, now: Now, token: u64, request: Request, output: &mut Output) -> Result<Answer, Stop> {
@@ -168,8 +220,8 @@ impl Coordinator {
             }
             Request::List => Ok(Answer::Groups(self.groups.iter().map(|(id, slot)| slot.group.listing(id)).collect())),
             Request::DeleteTopics(topics) => {
-                let affected = self.offsets().filter(|(_, _, offset)| topics.contains(&offset.topic_id));
-                for id in affected.map(|(id, ..)| id.to_owned()).collect::<BTreeSet<_>>() {
+                let affected = self.groups.keys().filter(|id| self.topics_of(id).any(|(_, id)| topics.contains(&id)));
+                for id in affected.cloned().collect::<Vec<_>>() {
                     self.step(now, &id, &Resolved::default(), output, |group, step| {
                         group.offsets.delete_topics(&topics, step);
                         group.expire(step);
@@ -216,7 +268,10 @@ impl Coordinator {
         }
         if self.next_expiry.take_if(|at| *at <= now.monotonic_ms).is_some() {
             for id in self.groups.keys().cloned().collect::<Vec<_>>() {
-                self.step(now, &id, &Resolved::default(), output, Group::expire);
+                self.step(now, &id, &Resolved::default(), output, |group, step| {
+                    step.moved_since_ms = group.has_members().then_some(i64::MIN);
+                    group.expire(step);
+                });
             }
         }
     }
@@ -235,9 +290,22 @@ impl Coordinator {
             Some(slot) => slot,
             None => self.groups.entry(id.to_owned()).or_default(),
         };
-        let (config, room_bytes) = (&self.config, self.room_bytes);
-        let mut step = Step { now, config, group: id, resolved, room_bytes, wake_at: slot.wake_at, output };
+        let room_beyond = |reserve: usize| self.room_bytes.saturating_sub(reserve);
+        let (room_bytes, offset_room_bytes) = if slot.group.offsets.is_empty() && !slot.group.has_members() {
+            (room_beyond(self.reserve_bytes), room_beyond(self.reserve_bytes))
+        } else {
+            // A replay or other coordinators may have used up the reserve too.
+            let guaranteed = (self.reserve_bytes / GUARANTEED_PART).saturating_sub(self.active_bytes);
+            (self.room_bytes.max(guaranteed), room_beyond(self.reserve_bytes / 2))
+        };
+        let (config, wake_at, moved_since_ms) = (&self.config, slot.wake_at, None);
+        let mut step =
+            Step { now, config, group: id, resolved, room_bytes, offset_room_bytes, moved_since_ms, wake_at, output };
         let result = act(&mut slot.group, &mut step);
+        slot.group.release_memory();
+        if let Some(since_ms) = step.moved_since_ms {
+            self.moved.entry(id.to_owned()).and_modify(|known| *known = since_ms.min(*known)).or_insert(since_ms);
+        }
 
         let is_unused = slot.group.is_unused();
         let wake_at = step.wake_at.filter(|_| !is_unused);
@@ -249,6 +317,8 @@ impl Coordinator {
         }
         let bytes = if is_unused { 0 } else { slot.group.bytes(id) };
         self.used_bytes = self.used_bytes - std::mem::replace(&mut slot.bytes, bytes) + bytes;
+        let bytes = slot.group.active_bytes();
+        self.active_bytes = self.active_bytes - std::mem::replace(&mut slot.active_bytes, bytes) + bytes;
         if !slot.group.offsets.has_staged() {
             self.staging.remove(id);
         } else if !self.staging.contains(id) {
@@ -256,6 +326,7 @@ impl Coordinator {
         }
         if is_unused {
             self.groups.remove(id);
+            self.moved.remove(id);
         } else if self.next_expiry.is_none() {
             self.next_expiry = Some(now.monotonic_ms.saturating_add(self.config.retention_check_interval_ms.max(1)));
         }

@@ -13,6 +13,7 @@
 //! differ.
 
 pub(crate) mod envelope;
+pub(crate) mod public;
 pub(crate) mod wire;
 
 use std::collections::BTreeMap;
@@ -23,15 +24,17 @@ use self::wire::{Reader, Writer};
 use crate::api::{Assignment, ClientInfo, ConsumerMember, Identity, Offset, Partition, Protocol, Topic, TopicId};
 use crate::assignors::Assignor;
 use crate::classic::{self, ClassicGroup};
+use crate::committed::StoredOffset;
 use crate::consumer::ConsumerGroup;
-use crate::offsets::{StagedOffset, StoredOffset};
+use crate::offsets::StagedOffset;
 
 /// The longest string that can be stored.
 pub const MAX_STRING_BYTES: usize = i16::MAX as usize;
 
-/// The tagged fields of a committed offset. Kafka defines the first since 4.1, and the second is Hulse's.
+/// The tagged fields of a committed offset. Kafka defines the first since 4.1, and the others are Hulse's.
 const TOPIC_ID_TAG: u64 = 0;
 const EXPIRE_TAG: u64 = 1000;
+const COPY_TAG: u64 = 1001;
 
 /// One message of the offsets topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,7 +137,9 @@ pub(crate) fn encode_offset(stored: &StoredOffset) -> Bytes {
     writer.unsigned_varint(metadata.len() + 1);
     writer.raw(metadata.as_bytes());
     writer.i64(stored.commit_ms);
-    writer.unsigned_varint(usize::from(*topic_id != 0) + usize::from(stored.expire_ms.is_some()));
+    writer.unsigned_varint(
+        usize::from(*topic_id != 0) + usize::from(stored.expire_ms.is_some()) + usize::from(stored.is_copy),
+    );
     let mut tagged = |tag: u64, value: &[u8]| {
         writer.unsigned_varint(tag as usize);
         writer.unsigned_varint(value.len());
@@ -145,6 +150,9 @@ pub(crate) fn encode_offset(stored: &StoredOffset) -> Bytes {
     }
     if let Some(expire_ms) = stored.expire_ms {
         tagged(EXPIRE_TAG, &expire_ms.to_be_bytes());
+    }
+    if stored.is_copy {
+        tagged(COPY_TAG, &[]);
     }
     writer.finish()
 }
@@ -158,11 +166,12 @@ pub(crate) fn decode_offset(value: &[u8]) -> Result<StoredOffset, FormatError> {
         topic_id: 0,
     };
     // Version 1 goes on with an expiry time. Kafka-on-Pulsar derives it from its configuration, so ours replaces it.
-    let mut stored = StoredOffset { offset, commit_ms: reader.i64()?, expire_ms: None };
+    let mut stored = StoredOffset { offset, commit_ms: reader.i64()?, expire_ms: None, is_copy: false };
     reader.tagged_fields(|tag, mut field| {
         match tag {
             TOPIC_ID_TAG => stored.offset.topic_id = field.uuid()?,
             EXPIRE_TAG => stored.expire_ms = Some(field.i64()?),
+            COPY_TAG => stored.is_copy = true,
             _ => {}
         }
         Ok(())

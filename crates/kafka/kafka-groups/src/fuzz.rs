@@ -24,7 +24,9 @@ pub fn kafka_group_records(input: &[u8]) {
     let _ = replay.apply(&Record { key: bytes.clone(), value: None });
     let _ = replay.apply(&Record { key: Bytes::new(), value: Some(bytes) });
     for key in keys {
-        let _ = replay.apply(&Record::new(key.encode("g"), input, 0));
+        let record = Record::new(key.encode("g"), input, 0);
+        let _ = replay.apply(&record);
+        crate::to_kafka_record(&record.key, record.value.as_deref(), |topic| Some(topic.to_owned()));
     }
     let config = Config {
         session_timeouts_ms: 1..=1000,

@@ -4,14 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api::{Answer, Call, Commit, ConsumerHeartbeat, GroupError, Identity, Join, Listing, Membership, Partition};
 use crate::classic::ClassicGroup;
+use crate::committed::{StoredOffset, release_if_empty};
 use crate::consumer::ConsumerGroup;
 use crate::consumer_protocol::PROTOCOL_TYPE;
 use crate::offsets::Offsets;
 use crate::step::{Outcome, Step, Stop};
 
 /// An estimate of the memory of a group without members and offsets, and of a member id that has been handed out.
-const GROUP_BYTES: usize = 2048;
+const GROUP_BYTES: usize = 640;
 const PENDING_BYTES: usize = 512;
+
+/// An estimate of the memory that comes with the first member.
+const ACTIVE_BYTES: usize = 2048;
 
 /// The most protocols that a member may offer. Clients offer one to three, and choosing one takes quadratic time.
 const MAX_PROTOCOLS: usize = 32;
@@ -80,6 +84,7 @@ impl Group {
             (Call::Leave(leaving), _) => Ok(self.leave(&leaving, step)),
             (Call::ConsumerHeartbeat(heartbeat), _) => self.consumer_heartbeat(heartbeat, step),
             (Call::Commit(commit), _) => self.commit(commit, step),
+            (Call::Follow(copies), _) => self.follow(copies, step),
             (Call::Fetch { member, partitions }, members) => {
                 if let (Some(member), Members::Consumer(consumer)) = (member, members) {
                     consumer.check_epoch(&member)?;
@@ -92,12 +97,16 @@ impl Group {
             (Call::Describe, Members::Classic(classic)) => Ok(Answer::Description(classic.describe())),
             (Call::Describe, Members::Consumer(consumer)) => Ok(Answer::Description(consumer.describe())),
             (Call::Topics, members) => {
-                let mut topics: BTreeSet<&String> = self.offsets.topics().collect();
+                let mut topics: BTreeSet<&str> = self.offsets.topics().collect();
                 match members {
-                    Members::Classic(classic) => topics.extend(classic.members.values().flat_map(|one| &one.topics)),
-                    Members::Consumer(consumer) => topics.extend(consumer.topics().map(|topic| &topic.full_name)),
+                    Members::Classic(classic) => {
+                        topics.extend(classic.members.values().flat_map(|one| &one.topics).map(String::as_str))
+                    }
+                    Members::Consumer(consumer) => {
+                        topics.extend(consumer.topics().map(|topic| topic.full_name.as_str()))
+                    }
                 }
-                Ok(Answer::Topics(topics.into_iter().cloned().collect()))
+                Ok(Answer::Topics(topics.into_iter().map(str::to_owned).collect()))
             }
         };
         self.downgrade_if_possible(step);
@@ -132,7 +141,25 @@ impl Group {
     }
 
     pub(crate) fn bytes(&self, id: &str) -> usize {
-        GROUP_BYTES + 3 * id.len() + self.members_bytes() + self.offsets.bytes() + self.pending.len() * PENDING_BYTES
+        let members = if self.has_members() { 0 } else { self.members_bytes() };
+        GROUP_BYTES + 3 * id.len() + members + self.active_bytes() + self.offsets.bytes()
+    }
+
+    /// Returns the part of [`Self::bytes`] that is freed when all clients have gone.
+    pub(crate) fn active_bytes(&self) -> usize {
+        self.pending.len() * PENDING_BYTES + if self.has_members() { ACTIVE_BYTES + self.members_bytes() } else { 0 }
+    }
+
+    pub(crate) fn has_members(&self) -> bool {
+        self.empty_since_ms().is_none()
+    }
+
+    pub(crate) fn release_memory(&mut self) {
+        release_if_empty(&mut self.pending);
+        match &mut self.members {
+            Members::Classic(classic) => release_if_empty(&mut classic.members),
+            Members::Consumer(consumer) => consumer.release_memory(),
+        }
     }
 
     pub(crate) fn listing(&self, id: &str) -> Listing {
@@ -258,6 +285,14 @@ impl Group {
             })?,
         }
         self.offsets.commit(commit, step)?;
+        Ok(Answer::Done)
+    }
+
+    fn follow(&mut self, copies: Vec<(Partition, StoredOffset)>, step: &mut Step<'_>) -> Outcome {
+        if self.has_members() {
+            return Err(GroupError::NonEmptyGroup.into());
+        }
+        self.offsets.follow(copies, step)?;
         Ok(Answer::Done)
     }
 

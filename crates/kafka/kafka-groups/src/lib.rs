@@ -18,11 +18,13 @@
 //! | groups with both kinds of member | `consumer::migration` |
 //! | which member gets which partition | `assignors` |
 //! | commits, transactions and expiry | `offsets`, `group` |
+//! | the memory of an offset | `committed` |
 //! | stored bytes, and taking over from Kafka-on-Pulsar | `format`, `replay` |
 
 mod api;
 mod assignors;
 mod classic;
+mod committed;
 mod consumer;
 pub mod consumer_protocol;
 mod coordinator;
@@ -38,7 +40,9 @@ mod tests;
 
 pub use self::api::*;
 pub use self::assignors::Assignor;
+pub use self::committed::StoredOffset;
 pub use self::coordinator::{Coordinator, Effect, Event};
+pub use self::format::public::to_kafka_record;
 pub use self::format::{FormatError, MAX_STRING_BYTES, Record};
 pub use self::replay::Replay;
 

@@ -6,19 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api::{Commit, FetchedOffset, GroupError, Offset, Partition, TopicId};
+use crate::committed::{Committed, StoredOffset, release_if_empty};
 use crate::format::{self, Key};
 use crate::step::Step;
 
-/// An estimate of the memory of an offset without its strings.
-const OFFSET_BYTES: usize = 224;
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct StoredOffset {
-    pub(crate) offset: Offset,
-    pub(crate) commit_ms: i64,
-    /// When the offset may expire, if the client has asked for a retention of its own.
-    pub(crate) expire_ms: Option<i64>,
-}
+/// An estimate of the memory of a staged offset without its strings.
+const STAGED_BYTES: usize = 224;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StagedOffset {
@@ -29,14 +22,14 @@ pub(crate) struct StagedOffset {
 
 #[derive(Default)]
 pub(crate) struct Offsets {
-    committed: BTreeMap<Partition, StoredOffset>,
+    committed: Committed,
     /// The offsets of open transactions, by partition and producer id.
     staged: BTreeMap<(Partition, i64), StagedOffset>,
-    bytes: usize,
+    staged_bytes: usize,
 }
 
 fn bytes_of(partition: &Partition, offset: &Offset) -> usize {
-    OFFSET_BYTES + partition.topic.len() + offset.metadata.len()
+    STAGED_BYTES + partition.topic.len() + offset.metadata.len()
 }
 
 impl Offsets {
@@ -49,59 +42,58 @@ impl Offsets {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.committed.bytes() + self.staged_bytes
     }
 
-    pub(crate) fn committed(&self) -> impl Iterator<Item = (&Partition, &StoredOffset)> {
-        self.committed.iter()
+    pub(crate) fn committed(&self) -> &Committed {
+        &self.committed
     }
 
-    pub(crate) fn is_committed(&self, partition: &Partition) -> bool {
-        self.committed.contains_key(partition)
-    }
-
-    /// Returns the topic of each offset.
-    pub(crate) fn topics(&self) -> impl Iterator<Item = &String> {
-        let staged = self.staged.keys().map(|(partition, _)| partition);
-        self.committed.keys().chain(staged).map(|partition| &partition.topic)
+    /// Returns the topics of the offsets, some of them more than once.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = &str> {
+        let staged = self.staged.keys().map(|(partition, _)| partition.topic.as_str());
+        self.committed.topics().map(|(topic, _)| topic).chain(staged)
     }
 
     /// Changes a committed offset in memory only.
     pub(crate) fn set(&mut self, partition: &Partition, stored: Option<StoredOffset>) {
-        self.bytes += stored.as_ref().map_or(0, |new| bytes_of(partition, &new.offset));
-        let old = match stored {
-            Some(stored) => self.committed.insert(partition.clone(), stored),
+        match stored {
+            Some(stored) => self.committed.insert(partition, stored),
             None => self.committed.remove(partition),
-        };
-        self.bytes -= old.map_or(0, |old| bytes_of(partition, &old.offset));
+        }
     }
 
     /// Changes a staged offset in memory only.
     pub(crate) fn set_staged(&mut self, partition: &Partition, producer_id: i64, staged: Option<StagedOffset>) {
-        self.bytes += staged.as_ref().map_or(0, |new| bytes_of(partition, &new.stored.offset));
+        self.staged_bytes += staged.as_ref().map_or(0, |new| bytes_of(partition, &new.stored.offset));
         let key = (partition.clone(), producer_id);
         let old = match staged {
             Some(staged) => self.staged.insert(key, staged),
             None => self.staged.remove(&key),
         };
-        self.bytes -= old.map_or(0, |old| bytes_of(partition, &old.stored.offset));
+        release_if_empty(&mut self.staged);
+        self.staged_bytes -= old.map_or(0, |old| bytes_of(partition, &old.stored.offset));
     }
 
     pub(crate) fn commit(&mut self, commit: Commit, step: &mut Step<'_>) -> Result<(), GroupError> {
-        // An offset that is staged for a partition with a committed one is charged only until its transaction ends.
-        // It is always admitted once, so that transactional consumers go on when there is no room.
-        let growth = |(partition, offset): &(Partition, Offset)| {
-            let is_crowded = commit.staging.is_some() && self.staged_of(partition).nth(1).is_some();
-            let old = self.committed.get(partition).filter(|_| !is_crowded);
-            bytes_of(partition, offset).saturating_sub(old.map_or(0, |old| bytes_of(partition, &old.offset)))
-        };
-        if commit.offsets.iter().map(growth).sum::<usize>() > step.room_bytes {
-            return Err(GroupError::TooManyOffsets);
-        }
         let commit_ms = step.now.unix_ms;
         let expire_ms = commit.retention_ms.map(|retention_ms| commit_ms.saturating_add_unsigned(retention_ms));
-        for (partition, offset) in commit.offsets {
-            let stored = StoredOffset { offset, commit_ms, expire_ms };
+        let stored = |(partition, offset)| (partition, StoredOffset { offset, commit_ms, expire_ms, is_copy: false });
+        let offsets: Vec<_> = commit.offsets.into_iter().map(stored).collect();
+        // An offset that is staged for a partition with a committed one is charged only until its transaction ends.
+        // It is always admitted once, so that transactional consumers go on when there is no room.
+        let staged_growth = |(partition, new): &(Partition, StoredOffset)| {
+            let old = self.committed.get(partition).filter(|_| self.staged_of(partition).nth(1).is_none());
+            bytes_of(partition, &new.offset).saturating_sub(old.map_or(0, |old| bytes_of(partition, &old.offset)))
+        };
+        let growth = match commit.staging {
+            Some(_) => offsets.iter().map(staged_growth).sum(),
+            None => self.committed.growth(&offsets),
+        };
+        if growth > step.offset_room_bytes {
+            return Err(GroupError::TooManyOffsets);
+        }
+        for (partition, stored) in offsets {
             let Some(staging) = commit.staging else {
                 self.store(&partition, stored, step);
                 self.unstage(&partition, |_, _| true, step);
@@ -112,6 +104,20 @@ impl Offsets {
             step.put(&Key::Staged(partition.clone(), staging.producer_id), &format::encode_staged(&staged));
             self.set_staged(&partition, staging.producer_id, Some(staged));
         }
+        Ok(())
+    }
+
+    pub(crate) fn follow(
+        &mut self,
+        mut copies: Vec<(Partition, StoredOffset)>,
+        step: &mut Step<'_>,
+    ) -> Result<(), GroupError> {
+        copies
+            .retain(|(at, new)| self.committed.get(at).is_none_or(|old| old.commit_ms <= new.commit_ms && old != *new));
+        if self.committed.growth(&copies) > step.offset_room_bytes {
+            return Err(GroupError::TooManyOffsets);
+        }
+        copies.into_iter().for_each(|(partition, stored)| self.store(&partition, stored, step));
         Ok(())
     }
 
@@ -130,15 +136,15 @@ impl Offsets {
 
     pub(crate) fn fetch(&self, partitions: Option<Vec<Partition>>) -> Vec<FetchedOffset> {
         let fetch = |partition: Partition| FetchedOffset {
-            committed: self.committed.get(&partition).map(|stored| stored.offset.clone()),
+            committed: self.committed.get(&partition).map(|stored| stored.offset),
             is_unstable: self.staged_of(&partition).next().is_some(),
             partition,
         };
-        partitions.unwrap_or_else(|| self.committed.keys().cloned().collect()).into_iter().map(fetch).collect()
+        partitions.unwrap_or_else(|| self.committed.iter().map(|(at, _)| at).collect()).into_iter().map(fetch).collect()
     }
 
     pub(crate) fn delete(&mut self, partition: &Partition, step: &mut Step<'_>) {
-        if self.committed.contains_key(partition) {
+        if self.committed.get(partition).is_some() {
             step.delete(&Key::Offset(partition.clone()));
             self.set(partition, None);
         }
@@ -148,7 +154,7 @@ impl Offsets {
     /// Staged offsets stay, because they may be for a new topic of the same name.
     pub(crate) fn delete_topics(&mut self, topics: &BTreeSet<TopicId>, step: &mut Step<'_>) {
         let doomed = self.committed.iter().filter(|(_, stored)| topics.contains(&stored.offset.topic_id));
-        for partition in doomed.map(|(partition, _)| partition.clone()).collect::<Vec<_>>() {
+        for partition in doomed.map(|(partition, _)| partition).collect::<Vec<_>>() {
             self.set(&partition, None);
             step.delete(&Key::Offset(partition));
         }
@@ -156,7 +162,7 @@ impl Offsets {
 
     pub(crate) fn delete_all(&mut self, step: &mut Step<'_>) {
         let Offsets { committed, staged, .. } = std::mem::take(self);
-        committed.into_keys().for_each(|partition| step.delete(&Key::Offset(partition)));
+        committed.iter().for_each(|(partition, _)| step.delete(&Key::Offset(partition)));
         staged.into_keys().for_each(|(partition, producer_id)| step.delete(&Key::Staged(partition, producer_id)));
     }
 
@@ -173,12 +179,15 @@ impl Offsets {
                 && self.staged_of(partition).next().is_none()
         };
         let expired = self.committed.iter().filter(|(partition, stored)| has_expired(partition, stored));
-        for partition in expired.map(|(partition, _)| partition.clone()).collect::<Vec<_>>() {
+        for partition in expired.map(|(partition, _)| partition).collect::<Vec<_>>() {
             self.delete(&partition, step);
         }
     }
 
     fn store(&mut self, partition: &Partition, stored: StoredOffset, step: &mut Step<'_>) {
+        if !stored.is_copy && self.committed.get(partition).is_none_or(|old| old.offset != stored.offset) {
+            step.moved_since_ms = Some(stored.commit_ms.min(step.moved_since_ms.unwrap_or(i64::MAX)));
+        }
         step.put(&Key::Offset(partition.clone()), &format::encode_offset(&stored));
         self.set(partition, Some(stored));
     }

@@ -119,8 +119,8 @@ impl Replay {
             return records;
         }
         for (id, group) in self.groups.iter().filter(|(_, group)| group.is_foreign) {
-            records.extend(group.offsets.committed().map(|(partition, stored)| {
-                Record::new(Key::Offset(partition.clone()).encode(id), &format::encode_offset(stored), now.unix_ms)
+            records.extend(group.offsets.committed().iter().map(|(partition, stored)| {
+                Record::new(Key::Offset(partition).encode(id), &format::encode_offset(&stored), now.unix_ms)
             }));
             let classic = group.classic.as_ref().map(format::encode_classic);
             last.extend(classic.map(|value| Record::new(Key::Classic.encode(id), &value, now.unix_ms)));
@@ -133,7 +133,8 @@ impl Replay {
             };
             let group = self.groups.get(&id);
             match decoded {
-                Key::Offset(partition) if group.is_some_and(|group| group.offsets.is_committed(&partition)) => {}
+                Key::Offset(partition)
+                    if group.is_some_and(|group| group.offsets.committed().get(&partition).is_some()) => {}
                 Key::Offset(_) => records.push(tombstone),
                 Key::Classic if group.is_none_or(|group| group.classic.is_none()) => last.push(tombstone),
                 Key::Classic | Key::Staged(..) | Key::Consumer | Key::Member(_) => {}

@@ -42,6 +42,10 @@ pub(crate) struct Step<'a> {
     pub(crate) resolved: &'a Resolved,
     /// The bytes by which the group may grow.
     pub(crate) room_bytes: usize,
+    /// The part of them that its offsets may take.
+    pub(crate) offset_room_bytes: usize,
+    /// The earliest commit time of the offsets that have moved in this step.
+    pub(crate) moved_since_ms: Option<i64>,
     /// When the group wants its next tick, at the latest.
     pub(crate) wake_at: Option<u64>,
     pub(crate) output: &'a mut Output,

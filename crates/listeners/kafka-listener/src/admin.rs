@@ -14,8 +14,6 @@ use crate::{Api, Area, Code, Refusal, Settings, api};
 
 /// Kafka's numbers for the operations that an ACL allows.
 pub(crate) mod operation {
-    pub(crate) const ANY: i8 = 1;
-    pub(crate) const ALL: i8 = 2;
     pub(crate) const READ: i8 = 3;
     pub(crate) const WRITE: i8 = 4;
     pub(crate) const CREATE: i8 = 5;
@@ -46,8 +44,6 @@ impl Area for Admin {
         api!(ElectLeaders, 0..=2, replicas::elect_leaders),
         api!(AlterPartitionReassignments, 0..=1, replicas::reassign),
         api!(ListPartitionReassignments, 0..=0, replicas::list_reassignments),
-        api!(DescribeClientQuotas, 0..=1, users::describe_quotas),
-        api!(AlterClientQuotas, 0..=1, users::alter_quotas),
         api!(DescribeUserScramCredentials, 0..=0, users::describe_credentials),
         api!(AlterUserScramCredentials, 0..=0, users::alter_credentials),
     ];
@@ -58,7 +54,7 @@ impl Area for Admin {
 }
 
 /// Returns the error code and message for `result`. What may pass is reported as a timeout, which applications retry.
-fn outcome<T>(result: Result<T, Refusal>) -> (i16, Option<kafka_protocol::protocol::StrBytes>) {
+pub(crate) fn outcome<T>(result: Result<T, Refusal>) -> (i16, Option<kafka_protocol::protocol::StrBytes>) {
     match result {
         Ok(_) => (0, None),
         Err(refusal) => {
@@ -81,7 +77,7 @@ fn remove_repeated<T, K: Clone + Eq + Hash>(items: &mut Vec<T>, key: impl Fn(&T)
     repeated
 }
 
-fn invalid_request(message: impl Into<String>) -> Refusal {
+pub(crate) fn invalid_request(message: impl Into<String>) -> Refusal {
     Refusal::new(Code::InvalidRequest, message)
 }
 

@@ -60,7 +60,7 @@ impl Client {
         }
     }
 
-    fn namespaces(&self) -> Namespaces<'_> {
+    pub(crate) fn namespaces(&self) -> Namespaces<'_> {
         Namespaces { default: &self.namespace, metadata: &self.metadata_namespace }
     }
 }
@@ -77,6 +77,14 @@ impl Cx {
         resource: Resource<'_>,
         denied: Code,
     ) -> Result<(), Refusal> {
+        match self.permission_acl(permission, resource).await? {
+            Some(true) => return Ok(()),
+            Some(false) => {
+                self.log_denial(permission, resource);
+                return Err(Refusal::new(denied, "an ACL denies this operation"));
+            }
+            None => {}
+        }
         self.client.session.check(permission, resource, "do this").await.map_err(|error| match error.kind {
             BrokerErrorKind::Unauthorized => Refusal::new(denied, format!("the permission `{permission}` is required")),
             _ => error.into(),
@@ -85,6 +93,14 @@ impl Cx {
 
     /// Returns whether the client has the permission, for lists that leave out what it may not see.
     pub(crate) async fn may(&self, permission: Permission, resource: Resource<'_>) -> Result<bool, Refusal> {
+        match self.permission_acl(permission, resource).await? {
+            Some(is_allowed) => Ok(is_allowed),
+            None => self.is_granted(permission, resource).await,
+        }
+    }
+
+    /// Like [`Self::may`], without the ACLs that apply only to Kafka's protocol.
+    pub(crate) async fn is_granted(&self, permission: Permission, resource: Resource<'_>) -> Result<bool, Refusal> {
         match self.broker().authorize(&self.client.caller, permission, resource).await {
             Ok(()) => Ok(true),
             Err(AuthorizationError::Denied(_)) => Ok(false),

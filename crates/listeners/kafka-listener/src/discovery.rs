@@ -19,6 +19,7 @@ use kafka_protocol::messages::{
     FindCoordinatorRequest, FindCoordinatorResponse, MetadataRequest, MetadataResponse,
 };
 use kafka_protocol::protocol::StrBytes;
+use policies::acls::Operation;
 use runtime::HashSet;
 use tracing::debug;
 
@@ -175,6 +176,9 @@ async fn find_or_create(cx: &Cx, name: &str, may_create: bool) -> Result<Arc<Top
     if !is_allowed || names::check_creatable(&name).is_err() {
         return Err(missing);
     }
+    if !cx.may_as_user(&name, Operation::Create).await? {
+        return Err(Refusal::new(Code::TopicAuthorizationFailed, "the role may not create the topic"));
+    }
     match Box::pin(cx.shared.create_topic(&name, partitions, Configs::new())).await {
         // The topic may still be in the middle of its deletion, in which case the client asks again.
         Err(refusal) if refusal.code == Code::TopicAlreadyExists => cx.shared.current_topic(&name).await,
@@ -197,7 +201,8 @@ async fn describe_partition(cx: &Cx, topic: &Topic, index: i32) -> MetadataRespo
 
 /// Returns the bit set of the operations that the client may perform on a topic.
 async fn topic_operations(cx: &Cx, topic: &TopicName) -> i32 {
-    let mut operations = 0;
+    let sees_configs = cx.may_as_user(topic, Operation::DescribeConfigs).await.unwrap_or(false);
+    let mut operations = i32::from(sees_configs) << operation::DESCRIBE_CONFIGS;
     for (permission, bits) in [
         (Permission::Topic(TopicOperation::Consume), 1 << operation::READ),
         (Permission::Topic(TopicOperation::Produce), 1 << operation::WRITE),
@@ -205,7 +210,7 @@ async fn topic_operations(cx: &Cx, topic: &TopicName) -> i32 {
         (Permission::Namespace(NamespaceOperation::DeleteTopic), 1 << operation::DELETE),
         (Permission::TopicPolicy(PolicyName::Partition, Access::Write), 1 << operation::ALTER),
         (Permission::TopicPolicy(PolicyName::All, Access::Write), 1 << operation::ALTER_CONFIGS),
-        (DESCRIBE, 1 << operation::DESCRIBE | 1 << operation::DESCRIBE_CONFIGS),
+        (DESCRIBE, 1 << operation::DESCRIBE),
     ] {
         if cx.may(permission, Resource::Topic(topic)).await.unwrap_or(false) {
             operations |= bits;

@@ -12,6 +12,7 @@ mod deleted_topics;
 mod lag;
 mod machine;
 mod offsets;
+mod replication;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,15 +24,18 @@ use futures_util::future::BoxFuture;
 use kafka_groups::{Answer, Call, ClientInfo, GroupError, Identity, MAX_STRING_BYTES, Request, Resolved, partition_of};
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
+use policies::acls::Operation;
 use runtime::HashMap;
 use tracing::{debug, warn};
 
 pub(crate) use self::access::check_group_id;
 pub(crate) use self::machine::Tenure;
 use self::machine::{Machine, ask};
+pub(crate) use self::replication::{REPLICATE_OFFSETS, answer_broker};
+use crate::rights::Admission;
 use crate::{Api, Area, Code, Cx, FindCoordinator, Refusal, Sample, Settings, Shared, api};
 
-const OFFSETS_TOPIC: &str = "__consumer_offsets";
+pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
 /// How often a call is repeated with the topics that it asks for. More than two rounds take a concurrent change.
 const MAX_ROUNDS: usize = 5;
@@ -45,6 +49,7 @@ pub(crate) struct Groups {
     topics: Mutex<HashMap<NamespaceName, (TopicName, u32)>>,
     /// The members and commits that were refused because of a limit, by tenant.
     refusals: Mutex<HashMap<String, u64>>,
+    searches: replication::Searches,
 }
 
 impl Area for Groups {
@@ -73,6 +78,10 @@ impl Area for Groups {
 
     fn new(_: &Settings) -> Self {
         Self::default()
+    }
+
+    fn start(shared: &Arc<Shared>) {
+        replication::start(shared);
     }
 
     fn samples(&self, out: &mut Vec<Sample>) {
@@ -173,14 +182,20 @@ struct Group<'a> {
     id: &'a str,
     log: TopicName,
     tenure: Tenure,
+    admission: Admission,
 }
 
 impl<'a> Group<'a> {
+    /// For a request of a member.
     async fn find(cx: &'a Cx, id: &'a str) -> Result<Self, Refusal> {
-        check_group_id(cx, id).await?;
+        Self::find_for(cx, id, Operation::Read).await
+    }
+
+    async fn find_for(cx: &'a Cx, id: &'a str, operation: Operation) -> Result<Self, Refusal> {
+        let admission = check_group_id(cx, id, operation).await?;
         let groups = &cx.shared.areas.groups;
         let log = groups.log_of(&cx.shared, &cx.client.metadata_namespace, id).await?;
-        Ok(Self { cx, id, tenure: groups.coordinator(&cx.shared, &log), log })
+        Ok(Self { cx, id, tenure: groups.coordinator(&cx.shared, &log), log, admission })
     }
 
     /// Makes a call that needs no topics.
@@ -234,7 +249,7 @@ pub(crate) fn code(error: GroupError) -> Code {
 
 fn find_coordinator(cx: Cx, group: StrBytes) -> BoxFuture<'static, Result<TopicName, Refusal>> {
     Box::pin(async move {
-        check_group_id(&cx, &group).await?;
+        check_group_id(&cx, &group, Operation::Describe).await?;
         cx.shared.areas.groups.log_of(&cx.shared, &cx.client.metadata_namespace, &group).await
     })
 }

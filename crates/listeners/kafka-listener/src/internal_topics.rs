@@ -63,6 +63,10 @@ impl Cx {
         if self.may(Permission::Namespace(NamespaceOperation::GetTopics), Resource::Namespace(namespace)).await? {
             return Ok(true);
         }
+        let acls = self.broker().acls(namespace).await?;
+        if self.client.caller.principals().all(|own| acls.as_slice().iter().any(|acl| acl.allows && acl.names(own))) {
+            return Ok(true);
+        }
         let Some(policies) = self.broker().namespace(namespace).await? else { return Ok(false) };
         let by_topic = policies.rest.get(AUTH_POLICIES).and_then(|grants| grants.get("destination_auth")?.as_object());
         let topics: Vec<_> =

@@ -22,6 +22,9 @@
 //! | the addresses that clients are given | `nodes`, `discovery` |
 //! | transactions | `transactions`; the decisions are in `kafka-transactions` |
 //! | authentication | `sasl` |
+//! | what an ACL allows | `rights`; how it is stored in `admin::acls` |
+//! | client quotas | `quotas` |
+//! | how offsets follow a replicated topic | `groups::replication` |
 //! | requests of admin clients | `admin` |
 //! | the audit records of their changes | `audit` |
 //! | consumer groups, their offsets and who may use them | `groups`; the decisions are in `kafka-groups` |
@@ -43,8 +46,10 @@ mod listener;
 mod metrics;
 mod names;
 mod nodes;
+mod quotas;
 mod records;
 mod refusal;
+mod rights;
 mod sasl;
 mod settings;
 mod share_groups;
@@ -76,6 +81,7 @@ area::areas! {
     discovery: discovery::Discovery,
     sasl: sasl::Sasl,
     admin: admin::Admin,
+    quotas: quotas::Quotas,
     transactions: transactions::Transactions,
     groups: groups::Groups,
     share_groups: share_groups::ShareGroups,

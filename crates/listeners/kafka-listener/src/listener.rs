@@ -66,7 +66,15 @@ impl KafkaListener {
             Listener::serve(network, Arc::new(protocol), vec![port])
         };
         let for_calls = Arc::clone(&shared);
-        let answer = move |request| answer_broker(Arc::clone(&for_calls), request);
+        let answer = move |request: bytes::Bytes| {
+            let shared = Arc::clone(&for_calls);
+            async move {
+                match crate::groups::answer_broker(&shared, &request).await {
+                    Some(answer) => Ok(answer),
+                    None => answer_broker(shared, request).await,
+                }
+            }
+        };
         let for_brokers = Listener::serve_calls(network, &SERVICE, offer, answer);
         let listeners = endpoints.into_iter().map(serve).collect::<io::Result<_>>()?;
         Areas::start(&shared);

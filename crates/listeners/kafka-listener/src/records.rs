@@ -8,6 +8,7 @@
 //! | the order and the answers of Produce | `produce` |
 //! | what is checked before a batch is stored | `appending` |
 //! | when Fetch answers, and how much | `fetch` |
+//! | which partitions a Fetch and its answer may leave out | `fetch_session` |
 //! | what a consumer sees of a log | `reading` |
 //! | which converted batches are kept | `cache` |
 //! | ListOffsets, DeleteRecords and the like | `queries`, `time_search` |
@@ -17,7 +18,9 @@ mod background;
 mod cache;
 mod fetch;
 mod fetch_response;
+mod fetch_session;
 mod memory;
+mod offsets_topic;
 mod partition;
 mod produce;
 mod producer_ids;

@@ -15,11 +15,11 @@ mod requests;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use authorization::Permission;
-use broker::api::{BrokerError, BrokerErrorKind, Domain, NamespaceName, Resource, TopicName};
+use broker::api::{BrokerError, BrokerErrorKind, Domain, NamespaceName, TopicName};
 use broker::coordinator::Coordinators;
 use kafka_protocol::protocol::StrBytes;
 use kafka_transactions::{Action, Caller, Granted, Request};
+use policies::acls::{Kind, Operation};
 use runtime::TaskKind;
 use tokio::sync::{Notify, oneshot};
 use tracing::warn;
@@ -27,6 +27,7 @@ use tracing::warn;
 pub(crate) use self::calls::answer_broker;
 use self::machine::{Command, Machine};
 use self::participants::Verified;
+use crate::rights::Admission;
 use crate::{Api, Area, Code, Cx, FindCoordinator, Refusal, Settings, Shared, api};
 
 pub(crate) use self::participants::{transaction_of, verify_offsets};
@@ -65,7 +66,7 @@ impl Area for Transactions {
     ];
 
     const COORDINATORS: &'static [(i8, FindCoordinator)] =
-        &[(KEY_TYPE, |cx: Cx, id: StrBytes| Box::pin(async move { log_of(&cx, &id).await }))];
+        &[(KEY_TYPE, |cx: Cx, id: StrBytes| Box::pin(async move { log_of(&cx, &id, Operation::Describe).await }))];
 
     fn new(_: &Settings) -> Self {
         Self::default()
@@ -89,9 +90,11 @@ impl Area for Transactions {
 
 /// Returns the partition of the log whose owner coordinates a transactional id, if the client may have ids in its
 /// tenant. The log is created if necessary.
-async fn log_of(cx: &Cx, id: &str) -> Result<TopicName, Refusal> {
+async fn log_of(cx: &Cx, id: &str, operation: Operation) -> Result<TopicName, Refusal> {
     check_id(cx, id)?;
-    cx.check_metadata_tenant(Code::TransactionalIdAuthorizationFailed).await?;
+    if cx.admit(operation, Kind::TransactionalId, id).await? == Admission::Implicit {
+        cx.check_metadata_tenant(Code::TransactionalIdAuthorizationFailed).await?;
+    }
     let log = log_in(&cx.client.metadata_namespace);
     let partitions = cx.shared.ensure_internal_topic(&log, cx.shared.settings.transactions.log_partitions).await?;
     Ok(log.partition(kafka_groups::partition_of(id, partitions)))
@@ -143,17 +146,17 @@ async fn own_logs(shared: &Shared, namespace: &NamespaceName) -> Result<Option<V
     Ok(Some(own))
 }
 
-async fn caller_of(cx: &Cx) -> Result<Caller, Refusal> {
-    let is_unrestricted = cx.may(Permission::SuperUser, Resource::Cluster).await;
-    let is_unrestricted =
-        is_unrestricted.map_err(|refusal| Refusal { code: Code::CoordinatorNotAvailable, ..refusal })?;
-    Ok(Caller { role: cx.client.caller.role().map(Arc::from), is_restricted: !is_unrestricted })
+/// Fails if the ACLs of the id exclude the client.
+async fn caller_of(cx: &Cx, id: &str, operation: Operation) -> Result<Caller, Refusal> {
+    let is_restricted = cx.admit(operation, Kind::TransactionalId, id).await? == Admission::Implicit;
+    Ok(Caller { role: cx.client.caller.role().map(Arc::from), is_restricted })
 }
 
 /// Sends a client's request to the coordinator of its transactional id, which must be on this broker.
 async fn ask(cx: &Cx, id: &str, action: Action) -> Result<Granted, Refusal> {
-    let log = log_of(cx, id).await?;
-    ask_here(&cx.shared, &log, Request { id: id.into(), caller: caller_of(cx).await?, action }).await
+    let log = log_of(cx, id, Operation::Write).await?;
+    ask_here(&cx.shared, &log, Request { id: id.into(), caller: caller_of(cx, id, Operation::Write).await?, action })
+        .await
 }
 
 async fn ask_here(shared: &Arc<Shared>, log: &TopicName, request: Request) -> Result<Granted, Refusal> {

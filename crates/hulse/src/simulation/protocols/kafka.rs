@@ -145,6 +145,12 @@ impl Client for Kafka {
             Some(mut coordinator) => self.commit(&mut coordinator, self.next_offset).await.map(|()| coordinator)?,
             None => self.resume(broker).await?,
         });
+        self.fetch(broker).await
+    }
+}
+
+impl Kafka {
+    async fn fetch(&mut self, broker: IpAddr) -> Attempt<Vec<Bytes>> {
         let mut leader = take_or_connect(&mut self.leader, broker, PORT).await?;
         let partition = FetchPartition::default().with_fetch_offset(self.next_offset).with_partition_max_bytes(1 << 20);
         let topic = FetchTopic::default().with_topic(self.topic.clone()).with_partitions(vec![partition]);
@@ -217,6 +223,19 @@ impl TransactionalProducer {
 pub(crate) async fn committed_offset(broker: IpAddr, topic: &str) -> Attempt<Option<i64>> {
     let committed = Kafka::new(topic).committed(&mut find_coordinator(broker, 0).await?).await?;
     Ok(committed.map(|(offset, _)| offset))
+}
+
+/// Commits an offset at home, and returns when the group would resume with the same message in the other region.
+pub(crate) async fn follow_offset(home: &Region, remote: &Region, topic: &str, offset: usize) -> Result<(), String> {
+    let next_message = async |broker| {
+        let mut client = Kafka::new(topic);
+        client.next_offset = committed_offset(broker, topic).await?.ok_or("the group has no offset")?;
+        Attempt::Ok(client.fetch(broker).await?.into_iter().next().ok_or("no message has come")?)
+    };
+    let commit = async |broker| Kafka::new(topic).commit(&mut find_coordinator(broker, 0).await?, offset as i64).await;
+    super::retry(home, commit).await?;
+    let expected = super::retry(home, &next_message).await?;
+    super::retry(remote, async |broker| expect(next_message(broker).await? == expected, "another message")).await
 }
 
 /// `key_type` is 0 for the group and 1 for the transactional id.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{Harness, NOW};
 use crate::consumer_protocol::{Subscription, decode_assignment, encode_assignment};
 use crate::format::{self, Key};
-use crate::offsets::{StagedOffset, StoredOffset};
+use crate::offsets::StagedOffset;
 use crate::*;
 
 /// Group `g`, topic `t`, partition 0.
@@ -59,7 +59,7 @@ fn partition(index: i32) -> Partition {
 
 fn stored(leader_epoch: i32) -> StoredOffset {
     let offset = Offset { offset: 7, leader_epoch, metadata: "m".to_owned(), topic_id: 0 };
-    StoredOffset { offset, commit_ms: 1000, expire_ms: None }
+    StoredOffset { offset, commit_ms: 1000, expire_ms: None, is_copy: false }
 }
 
 #[test]

@@ -101,6 +101,82 @@ fn without_room_only_existing_offsets_move() {
 }
 
 #[test]
+fn twenty_thousand_abandoned_groups_of_a_hundred_partitions_fit_the_default_share() {
+    let mut h = Harness::with_two_members(|join| join);
+    let offsets = (0..100).map(|index| (Partition { index, ..first_partition() }, Offset::default())).collect();
+    h.call(Call::Commit(Commit { member: member("a", 2), offsets, ..Commit::default() })).unwrap();
+    h.wait(2 * SESSION_MS);
+    assert_eq!(h.state(), "Empty");
+    let long_names = 3 * 64 + 64;
+    assert!(20_000 * (h.coordinator.used_bytes() + long_names) < (86 << 20) / 8 * 7);
+}
+
+#[test]
+fn the_reserve_is_for_existing_groups_and_their_members_need_no_room() {
+    let mut h = Harness::new();
+    h.coordinator.set_reserve(1 << 20);
+    h.coordinator.set_room(1 << 20);
+    assert_eq!(
+        (h.commit(nobody(), 1, None), h.call(Call::Join(new_member("a")))),
+        (Err(TooManyOffsets), Err(GroupTooLarge))
+    );
+    h.coordinator.set_room(2 << 20);
+    h.commit(nobody(), 1, None).unwrap();
+    h.coordinator.set_room(0);
+    let mut is_refused = |number: &u32| {
+        let token = h.send(Call::Join(new_member(&number.to_string())));
+        h.replies.get(&token) == Some(&Err(GroupTooLarge))
+    };
+    assert!(matches!((0..100).find(&mut is_refused), Some(30..50)));
+}
+
+#[test]
+fn copies_yield_to_members_and_newer_commits_and_are_not_passed_on() {
+    let copy = |offset, commit_ms| {
+        let offset = Offset { offset, ..Offset::default() };
+        Call::Follow(vec![(first_partition(), StoredOffset { offset, commit_ms, expire_ms: None, is_copy: true })])
+    };
+    assert_eq!(Harness::with_two_members(|join| join).call(copy(9, i64::MAX)), Err(NonEmptyGroup));
+    let mut h = Harness::new();
+    h.commit(nobody(), 5, None).unwrap();
+    assert_eq!(h.coordinator.take_moved(), [("g".to_owned(), NOW.unix_ms)].into());
+    for (offset, later_ms, expected) in [(9, -1, 5), (3, 1, 3), (4, 1, 4), (9, 0, 4)] {
+        h.call(copy(offset, NOW.unix_ms + later_ms)).unwrap();
+        assert_eq!((h.offset().0, h.coordinator.has_moved()), (Some(expected), false));
+    }
+    h.restart();
+    let (_, stored) = h.coordinator.offsets_of("g").next().unwrap();
+    let golden = b"\0\x04\0\0\0\0\0\0\0\x04\0\0\0\0\x01\0\0\0\0\0\x0f\x42\x41\x01\xe9\x07\0";
+    assert_eq!(format::encode_offset(&stored), golden[..]);
+}
+
+#[test]
+fn the_compact_offsets_behave_like_a_map() {
+    let (mut compact, mut model, mut state) = (committed::Committed::default(), BTreeMap::new(), 1u64);
+    let mut draw = |below: u64| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (state >> 33) % below
+    };
+    for commit_ms in 0..3000 {
+        let partition = Partition { topic: draw(3).to_string(), index: draw(6) as i32 };
+        let (metadata, topic_id) = ("m".repeat(draw(3) as usize), draw(2).into());
+        let offset = Offset { offset: commit_ms, leader_epoch: draw(3) as i32, metadata, topic_id };
+        let stored = StoredOffset { offset, commit_ms, expire_ms: (draw(3) == 0).then_some(7), is_copy: draw(2) == 0 };
+        if draw(3) == 0 {
+            compact.remove(&partition);
+            model.remove(&partition);
+        } else {
+            compact.insert(&partition, stored.clone());
+            model.insert(partition.clone(), stored);
+        }
+        assert_eq!((compact.get(&partition).as_ref(), compact.iter().count()), (model.get(&partition), model.len()));
+        assert_eq!(compact.iter().collect::<BTreeMap<_, _>>(), model);
+    }
+    model.keys().for_each(|partition| compact.remove(partition));
+    assert_eq!((compact.is_empty(), compact.bytes()), (true, 0));
+}
+
+#[test]
 fn a_group_with_more_offsets_than_fit_in_a_batch_is_deleted() {
     let mut h = Harness::new();
     let offsets = (0..20_000).map(|index| (Partition { index, ..first_partition() }, Offset::default())).collect();

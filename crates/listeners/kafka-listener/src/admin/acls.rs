@@ -1,15 +1,14 @@
-//! ACLs, as far as Pulsar's grants express them.
+//! DescribeAcls, CreateAcls and DeleteAcls.
 //!
-//! | An ACL that allows `User:<role>` from host `*` | is |
-//! |---|---|
-//! | Read, or Write, on a topic | the grant `consume`, or `produce`, on the topic |
-//! | the same on the prefix `tenant/namespace/` | that grant on the namespace |
-//! | the same on the topic `*` | that grant on the client's own namespace |
-//! | Describe, DescribeConfigs or Create on these | implied by either grant, and not stored |
-//! | the use of a group or a transactional id; IdempotentWrite | allowed to every role, and not stored |
+//! An ACL belongs to a namespace, whose tenant's admins manage it: that of its topics, the client's own for the cluster,
+//! and the metadata namespace for groups and transactional ids.
+
+mod storage;
+
+use std::net::IpAddr;
 
 use authorization::{NamespaceOperation, Permission};
-use broker::api::{AUTH_POLICIES, Grants, NamespaceName, Policies, Resource, TopicName};
+use broker::api::{BrokerErrorKind, Domain, NamespaceName, Resource, TopicName};
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
@@ -20,78 +19,89 @@ use kafka_protocol::messages::{
     DescribeAclsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
-use serde_json::json;
+use policies::acls::{Acl, Kind, Operation, Pattern, WILDCARD};
 
-use super::operation::{ALL, ANY, CREATE, DESCRIBE, DESCRIBE_CONFIGS, IDEMPOTENT_WRITE, READ, WRITE};
+use self::storage::Presence;
 use super::{invalid_request, outcome};
+use crate::rights::CLUSTER;
 use crate::{Code, Cx, Refusal, text};
 
-// Kafka's numbers for the types of resources.
-const TOPIC: i8 = 2;
-const GROUP: i8 = 3;
-const CLUSTER: i8 = 4;
-const TRANSACTIONAL_ID: i8 = 5;
+/// Kafka's number for a field of a filter that matches everything.
+const ANY: i8 = 1;
 
 // Kafka's numbers for the types of patterns.
 const MATCH: i8 = 2;
 const LITERAL: i8 = 3;
 const PREFIXED: i8 = 4;
 
-/// Kafka's number for an ACL that allows rather than denies.
+// Kafka's numbers for the types of permissions.
+const DENY: i8 = 2;
 const ALLOW: i8 = 3;
 
-/// The operations that are stored, with their actions in Pulsar.
-const ACTIONS: [(i8, &str); 2] = [(WRITE, "produce"), (READ, "consume")];
+const KINDS: [Kind; 4] = [Kind::Topic, Kind::Group, Kind::Cluster, Kind::TransactionalId];
 
-const MAX_ROLE_BYTES: usize = 1024;
+/// The longest role, and the longest name of a resource.
+const MAX_NAME_BYTES: usize = 1024;
 
-/// What a grant is on.
-#[derive(Clone, PartialEq)]
-enum Target {
-    Namespace(NamespaceName),
-    Topic(TopicName),
-}
-
-/// One action that is granted to one role.
-#[derive(Clone, PartialEq)]
-struct Acl {
-    target: Target,
-    role: String,
-    operation: i8,
-}
-
-impl Target {
-    fn parse(cx: &Cx, pattern_type: i8, name: &str) -> Result<Target, Refusal> {
-        let namespace = name.strip_prefix("persistent://").unwrap_or(name).strip_suffix('/');
-        match (pattern_type, namespace.and_then(|namespace| NamespaceName::parse(namespace).ok())) {
-            (LITERAL | MATCH | ANY, _) if name == "*" => Ok(Target::Namespace(cx.client.namespace.clone())),
-            (PREFIXED | MATCH | ANY, Some(namespace)) => Ok(Target::Namespace(namespace)),
-            (LITERAL | MATCH | ANY, None) => cx.topic_name(name).map(Target::Topic),
-            _ => Err(invalid_request("an ACL must name one topic, the topic `*`, or the prefix `tenant/namespace/`")),
+/// The operations that an ACL may have. Changing the cluster is left to admin roles.
+fn operations(kind: Kind) -> &'static [Operation] {
+    use Operation::{
+        All, Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs, IdempotentWrite, Read, Write,
+    };
+    match kind {
+        Kind::Topic | Kind::Group | Kind::TransactionalId => {
+            &[All, Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs]
         }
-    }
-
-    fn namespace(&self) -> NamespaceName {
-        match self {
-            Target::Namespace(namespace) => namespace.clone(),
-            Target::Topic(topic) => topic.namespace(),
-        }
-    }
-
-    /// Returns the type and the name of the pattern.
-    fn pattern(&self, cx: &Cx) -> (i8, StrBytes) {
-        match self {
-            Target::Namespace(namespace) if *namespace == cx.client.namespace => (LITERAL, "*".into()),
-            Target::Namespace(namespace) => (PREFIXED, text(format!("{namespace}/"))),
-            Target::Topic(topic) => (LITERAL, text(cx.kafka_name(topic))),
-        }
+        Kind::Cluster => &[Create, Describe, DescribeConfigs, IdempotentWrite],
     }
 }
 
-impl Acl {
-    fn principal(&self) -> StrBytes {
-        text(format!("User:{}", self.role))
+/// Returns the namespace that holds the ACLs of a client's pattern, and the pattern there.
+fn parse(cx: &Cx, kind: Kind, pattern_type: i8, name: &str) -> Result<(NamespaceName, Pattern), Refusal> {
+    if !(1..=MAX_NAME_BYTES).contains(&name.len()) || ![LITERAL, PREFIXED].contains(&pattern_type) {
+        return Err(invalid_request(format!("an ACL needs a literal name or a prefix of 1 to {MAX_NAME_BYTES} bytes")));
     }
+    let (own, is_prefix) = (cx.client.namespace.clone(), pattern_type == PREFIXED);
+    let pattern = |name: &str| Pattern { kind, name: name.to_owned(), is_prefix };
+    Ok(match (kind, name.strip_prefix("persistent://").unwrap_or(name).rsplit_once('/')) {
+        (Kind::Group | Kind::TransactionalId, _) => (cx.client.metadata_namespace.clone(), pattern(name)),
+        (Kind::Cluster, _) if name == CLUSTER => (own, pattern(name)),
+        (Kind::Cluster, _) => return Err(invalid_request(format!("the name of the cluster is `{CLUSTER}`"))),
+        (Kind::Topic, _) if name == WILDCARD || is_prefix && !name.contains('/') => (own, pattern(name)),
+        (Kind::Topic, parts) if is_prefix => {
+            let parts = parts.and_then(|(namespace, rest)| Some((NamespaceName::parse(namespace).ok()?, rest)));
+            match parts.ok_or_else(|| invalid_request("a prefix with a slash must begin with `tenant/namespace/`"))? {
+                (namespace, "") => (namespace, Pattern { is_prefix: false, ..pattern(WILDCARD) }),
+                (namespace, rest) => (namespace, pattern(rest)),
+            }
+        }
+        (Kind::Topic, _) => cx.topic_name(name).map(|topic| (topic.namespace(), pattern(topic.local_name())))?,
+    })
+}
+
+/// The inverse of [`parse`]. Returns the type and the name of the pattern.
+fn shown(cx: &Cx, namespace: &NamespaceName, Pattern { kind, name, is_prefix }: &Pattern) -> (i8, StrBytes) {
+    let is_own = *kind != Kind::Topic || *namespace == cx.client.namespace;
+    match (is_prefix, TopicName::of(Domain::Persistent, namespace, name)) {
+        (true, _) if is_own => (PREFIXED, text(name)),
+        (true, _) => (PREFIXED, text(format!("{namespace}/{name}"))),
+        (false, _) if name == WILDCARD && !is_own => (PREFIXED, text(format!("{namespace}/"))),
+        (false, Ok(topic)) if *kind == Kind::Topic && name != WILDCARD => (LITERAL, text(cx.kafka_name(&topic))),
+        (false, _) => (LITERAL, text(name)),
+    }
+}
+
+fn parse_host(host: &str) -> Result<Option<IpAddr>, Refusal> {
+    let address = (host != WILDCARD).then(|| host.parse().map(|address: IpAddr| address.to_canonical()));
+    address.transpose().map_err(|_| invalid_request("the host of an ACL must be an IP address or `*`"))
+}
+
+fn description(acl: &Acl) -> AclDescription {
+    AclDescription::default()
+        .with_principal(text(format!("User:{}", acl.role)))
+        .with_host(acl.host.map_or(WILDCARD.into(), |host| text(host.to_string())))
+        .with_operation(acl.operation as i8)
+        .with_permission_type(if acl.allows { ALLOW } else { DENY })
 }
 
 pub(super) async fn describe(cx: Cx, request: DescribeAclsRequest) -> DescribeAclsResponse {
@@ -104,14 +114,12 @@ pub(super) async fn describe(cx: Cx, request: DescribeAclsRequest) -> DescribeAc
         .with_operation(request.operation)
         .with_permission_type(request.permission_type);
     let (found, mut response) = (matching(&cx, &filter).await, DescribeAclsResponse::default());
-    for of_target in found.as_deref().unwrap_or_default().chunk_by(|one, next| one.target == next.target) {
-        let mut resource = DescribeAclsResource::default().with_resource_type(TOPIC);
-        (resource.pattern_type, resource.resource_name) = of_target[0].target.pattern(&cx);
-        for acl in of_target {
-            let described = AclDescription::default().with_principal(acl.principal()).with_host("*".into());
-            resource.acls.push(described.with_operation(acl.operation).with_permission_type(ALLOW));
+    for (namespace, acls) in found.iter().flatten() {
+        for acls in acls.chunk_by(|one, next| one.pattern == next.pattern) {
+            let mut resource = DescribeAclsResource::default().with_resource_type(acls[0].pattern.kind as i8);
+            (resource.pattern_type, resource.resource_name) = shown(&cx, namespace, &acls[0].pattern);
+            response.resources.push(resource.with_acls(acls.iter().map(description).collect()));
         }
-        response.resources.push(resource);
     }
     (response.error_code, response.error_message) = outcome(found);
     response
@@ -119,51 +127,37 @@ pub(super) async fn describe(cx: Cx, request: DescribeAclsRequest) -> DescribeAc
 
 pub(super) async fn create(cx: Cx, request: CreateAclsRequest) -> CreateAclsResponse {
     let mut results = vec![AclCreationResult::default(); request.creations.len()];
-    // What a grant implies is checked after the grants of the same request have been stored.
-    for is_stored in [true, false] {
-        for (creation, result) in request.creations.iter().zip(&mut results) {
-            if [READ, WRITE, ALL].contains(&creation.operation) == is_stored {
-                let audit = cx.audit("CreateAcls", format!("acls/{}/{}", creation.principal, creation.resource_name));
-                (result.error_code, result.error_message) = outcome(audit.end(create_one(&cx, creation).await));
-            }
-        }
+    for (creation, result) in request.creations.iter().zip(&mut results) {
+        let audit = cx.audit("CreateAcls", format!("acls/{}/{}", creation.principal, creation.resource_name));
+        (result.error_code, result.error_message) = outcome(audit.end(create_one(&cx, creation).await));
     }
     CreateAclsResponse::default().with_results(results)
 }
 
 async fn create_one(cx: &Cx, creation: &AclCreation) -> Result<(), Refusal> {
     check_enabled(cx)?;
-    if creation.permission_type != ALLOW || creation.host != *"*" {
-        return Err(invalid_request("grants can only allow, and apply to all hosts"));
+    if ![ALLOW, DENY].contains(&creation.permission_type) {
+        return Err(invalid_request("an ACL must allow or deny"));
     }
-    let role = creation.principal.strip_prefix("User:").filter(|role| (1..=MAX_ROLE_BYTES).contains(&role.len()));
-    let role =
-        role.filter(|role| *role != "*").ok_or_else(|| invalid_request("the principal must be `User:<role>`"))?;
-    let target = match (creation.resource_type, creation.resource_pattern_type, creation.operation) {
-        (TOPIC, pattern_type @ (LITERAL | PREFIXED), _) => Target::parse(cx, pattern_type, &creation.resource_name)?,
-        (GROUP, _, READ | DESCRIBE | ALL)
-        | (TRANSACTIONAL_ID, _, WRITE | DESCRIBE | ALL)
-        | (CLUSTER, _, IDEMPOTENT_WRITE) => {
-            return Ok(());
-        }
-        _ => return Err(needs_admin_role()),
-    };
-    let namespace = target.namespace();
+    let role = creation.principal.strip_prefix("User:").filter(|role| (1..=MAX_NAME_BYTES).contains(&role.len()));
+    let role = role.ok_or_else(|| invalid_request("the principal must be `User:<role>` or `User:*`"))?.to_owned();
+    let kind = KINDS.into_iter().find(|kind| *kind as i8 == creation.resource_type).ok_or_else(needs_admin_role)?;
+    let operation =
+        *operations(kind).iter().find(|one| **one as i8 == creation.operation).ok_or_else(needs_admin_role)?;
+    let (namespace, pattern) = parse(cx, kind, creation.resource_pattern_type, &creation.resource_name)?;
+    let acl =
+        Acl { pattern, role, host: parse_host(&creation.host)?, operation, allows: creation.permission_type == ALLOW };
     authorize(cx, NamespaceOperation::GrantPermission, &namespace).await?;
-    let operations = match creation.operation {
-        ALL => vec![WRITE, READ],
-        operation @ (READ | WRITE) => vec![operation],
-        DESCRIBE | DESCRIBE_CONFIGS | CREATE => {
-            let covers = |acl: &Acl| acl.target == target || matches!(acl.target, Target::Namespace(_));
-            let is_implied = of_namespace(cx, &namespace).await?.iter().any(|acl| acl.role == role && covers(acl));
-            return is_implied
-                .then_some(())
-                .ok_or_else(|| invalid_request("this operation comes only with Read or Write"));
+    if cx.broker().namespace(&namespace).await?.is_none() {
+        if namespace != cx.client.metadata_namespace || !cx.shared.settings.creates_internal_topics {
+            return Err(invalid_request(format!("the namespace {namespace} does not exist: create it first")));
         }
-        _ => return Err(needs_admin_role()),
-    };
-    let acl = |operation| Acl { target: target.clone(), role: role.to_owned(), operation };
-    store(cx, &namespace, &operations.into_iter().map(acl).collect::<Vec<_>>(), Presence::Granted).await
+        match cx.broker().create_namespace(&namespace, None).await {
+            Err(error) if error.kind == BrokerErrorKind::AlreadyExists => {}
+            created => created?,
+        }
+    }
+    storage::store(cx, &namespace, &[acl], Presence::Granted).await
 }
 
 pub(super) async fn delete(cx: Cx, request: DeleteAclsRequest) -> DeleteAclsResponse {
@@ -185,111 +179,76 @@ async fn delete_matching(
     filter: &DeleteAclsFilter,
     deleted: &mut Vec<DeleteAclsMatchingAcl>,
 ) -> Result<(), Refusal> {
-    let mut found = matching(cx, filter).await?;
-    while let Some(namespace) = found.first().map(|acl| acl.target.namespace()) {
-        let acls: Vec<Acl> = found.extract_if(.., |acl| acl.target.namespace() == namespace).collect();
+    for (namespace, acls) in matching(cx, filter).await? {
         authorize(cx, NamespaceOperation::RevokePermission, &namespace).await?;
-        store(cx, &namespace, &acls, Presence::Revoked).await?;
+        storage::store(cx, &namespace, &acls, Presence::Revoked).await?;
         for acl in acls {
-            let mut gone = DeleteAclsMatchingAcl::default().with_error_message(None).with_resource_type(TOPIC);
-            (gone.pattern_type, gone.resource_name) = acl.target.pattern(cx);
-            let gone = gone.with_principal(acl.principal()).with_host("*".into());
-            deleted.push(gone.with_operation(acl.operation).with_permission_type(ALLOW));
+            let AclDescription { principal, host, operation, permission_type, .. } = description(&acl);
+            let mut gone = DeleteAclsMatchingAcl::default().with_error_message(None);
+            (gone.pattern_type, gone.resource_name) = shown(cx, &namespace, &acl.pattern);
+            let gone = gone.with_resource_type(acl.pattern.kind as i8).with_principal(principal).with_host(host);
+            deleted.push(gone.with_operation(operation).with_permission_type(permission_type));
         }
     }
     Ok(())
 }
 
-/// Returns the ACLs that match a filter: in the namespace that it names, or else in the listed ones.
-async fn matching(cx: &Cx, filter: &DeleteAclsFilter) -> Result<Vec<Acl>, Refusal> {
+/// Returns the ACLs that match a filter: in the namespaces that it names, or else in the listed ones.
+async fn matching(cx: &Cx, filter: &DeleteAclsFilter) -> Result<Vec<(NamespaceName, Vec<Acl>)>, Refusal> {
     check_enabled(cx)?;
-    let pattern_type = filter.pattern_type_filter;
-    let wanted = filter.resource_name_filter.as_ref().map(|name| Target::parse(cx, pattern_type, name)).transpose();
-    let may_match = [ANY, TOPIC].contains(&filter.resource_type_filter)
-        && [ANY, ALLOW].contains(&filter.permission_type)
-        && filter.host_filter.as_deref().is_none_or(|host| host == "*");
-    let (Ok(wanted), true) = (wanted, may_match) else { return Ok(Vec::new()) };
-    let own = wanted.as_ref().map_or_else(|| cx.client.namespace.clone(), Target::namespace);
-    authorize(cx, NamespaceOperation::GetPermission, &own).await?;
-    let mut acls = Vec::new();
-    for namespace in if wanted.is_some() { vec![own] } else { cx.listed_namespaces().await? } {
-        if cx.may(Permission::Namespace(NamespaceOperation::GetPermission), Resource::Namespace(&namespace)).await? {
-            acls.extend(of_namespace(cx, &namespace).await?);
-        }
-    }
-    acls.retain(|acl| {
-        let is_of_resource = match &wanted {
-            Some(wanted) => {
-                acl.target == *wanted || pattern_type == MATCH && matches!(acl.target, Target::Namespace(_))
-            }
-            None => [ANY, MATCH, acl.target.pattern(cx).0].contains(&pattern_type),
-        };
-        is_of_resource
-            && [ANY, ALL, acl.operation].contains(&filter.operation)
-            && filter.principal_filter.as_ref().is_none_or(|principal| *principal == acl.principal())
-    });
-    Ok(acls)
-}
-
-async fn of_namespace(cx: &Cx, namespace: &NamespaceName) -> Result<Vec<Acl>, Refusal> {
-    let Some(policies) = cx.broker().namespace(namespace).await? else { return Ok(Vec::new()) };
-    let (grants, mut acls) = (grants_of(&policies)?, Vec::new());
-    let of_topics = grants.destination_auth.iter().filter_map(|(topic, by_role)| {
-        let topic = TopicName::parse(topic).ok().filter(|topic| topic.is_persistent() && !topic.is_partition())?;
-        Some((Target::Topic(topic), by_role))
-    });
-    for (target, by_role) in
-        [(Target::Namespace(namespace.clone()), &grants.namespace_auth)].into_iter().chain(of_topics)
-    {
-        for (role, actions) in by_role {
-            let granted = ACTIONS.iter().filter(|(_, action)| actions.iter().any(|granted| granted == action));
-            acls.extend(granted.map(|&(operation, _)| Acl { target: target.clone(), role: role.clone(), operation }));
-        }
-    }
-    Ok(acls)
-}
-
-#[derive(Clone, Copy, PartialEq)]
-enum Presence {
-    Granted,
-    Revoked,
-}
-
-/// Adds or removes grants of one namespace. Its other grants and actions are kept.
-async fn store(cx: &Cx, namespace: &NamespaceName, acls: &[Acl], presence: Presence) -> Result<(), Refusal> {
-    let change = |policies: &mut Policies| {
-        let mut grants = grants_of(policies)?;
-        for Acl { target, role, operation } in acls {
-            let by_role = match target {
-                Target::Namespace(_) => &mut grants.namespace_auth,
-                Target::Topic(topic) => grants.destination_auth.entry(topic.to_string()).or_default(),
-            };
-            let actions = by_role.entry(role.clone()).or_default();
-            for (_, action) in ACTIONS.iter().filter(|(known, _)| known == operation) {
-                actions.retain(|granted| granted != action);
-                actions.extend((presence == Presence::Granted).then(|| (*action).to_owned()));
-            }
-            // Pulsar lists `produce` and `consume` first, in this order.
-            actions.sort_by_key(|granted| {
-                ACTIONS.iter().position(|(_, action)| granted == action).unwrap_or(ACTIONS.len())
-            });
-            by_role.retain(|_, actions| !actions.is_empty());
-        }
-        grants.destination_auth.retain(|_, by_role| !by_role.is_empty());
-        let stored = json!({
-            "namespace_auth": grants.namespace_auth,
-            "destination_auth": grants.destination_auth,
-            "subscription_auth_roles": grants.subscription_auth_roles,
-        });
-        policies.rest.insert(AUTH_POLICIES.to_owned(), stored);
-        Ok::<(), Refusal>(())
+    let (name, pattern_type) = (filter.resource_name_filter.as_deref(), filter.pattern_type_filter);
+    let is_kind = |kind: Kind| [ANY, kind as i8].contains(&filter.resource_type_filter);
+    let is_type = |one: i8| [ANY, MATCH, one].contains(&pattern_type);
+    let readings = KINDS.into_iter().flat_map(|kind| [(kind, LITERAL), (kind, PREFIXED)]);
+    let readings = readings.filter(|(kind, one)| is_kind(*kind) && is_type(*one));
+    let named: Vec<_> = readings.filter_map(|(kind, one)| parse(cx, kind, one, name?).ok()).collect();
+    let mut namespaces: Vec<_> = match name {
+        Some(_) => named.iter().map(|(namespace, _)| namespace.clone()).collect(),
+        None => [cx.listed_namespaces().await?, vec![cx.client.metadata_namespace.clone()]].concat(),
     };
-    cx.broker().update_namespace(namespace, change).await
+    super::remove_repeated(&mut namespaces, NamespaceName::clone);
+    let mut found = Vec::new();
+    for (at, namespace) in namespaces.into_iter().enumerate() {
+        if !may_list(cx, &namespace).await? {
+            if at > 0 {
+                continue;
+            }
+            authorize(cx, NamespaceOperation::GetPermission, &namespace).await?;
+        }
+        let is_of_resource = |pattern: &Pattern| match name {
+            Some(_) => named
+                .iter()
+                .filter(|(home, one)| *home == namespace && one.kind == pattern.kind)
+                .any(|(_, one)| one == pattern || pattern_type == MATCH && pattern.matches(&one.name)),
+            None => {
+                let is_visible = match pattern.kind {
+                    Kind::Topic => true,
+                    Kind::Cluster => namespace == cx.client.namespace,
+                    Kind::Group | Kind::TransactionalId => namespace == cx.client.metadata_namespace,
+                };
+                is_visible && is_kind(pattern.kind) && is_type(shown(cx, &namespace, pattern).0)
+            }
+        };
+        let all = storage::load(cx, &namespace).await?.into_iter();
+        let acls: Vec<_> = all.filter(|acl| is_of_resource(&acl.pattern) && passes(acl, filter)).collect();
+        found.extend((!acls.is_empty()).then_some((namespace, acls)));
+    }
+    Ok(found)
 }
 
-fn grants_of(policies: &Policies) -> Result<Grants, Refusal> {
-    Grants::of(policies)
-        .map_err(|error| Refusal::new(Code::KafkaStorageError, format!("cannot read the grants: {error}")))
+fn passes(acl: &Acl, filter: &DeleteAclsFilter) -> bool {
+    let described = description(acl);
+    // Earlier releases stored All as two grants, which removing All must still revoke.
+    let is_part_of_all = filter.operation == Operation::All as i8 && storage::action_of(acl).is_some();
+    ([ANY, described.operation].contains(&filter.operation) || is_part_of_all)
+        && [ANY, described.permission_type].contains(&filter.permission_type)
+        && filter.principal_filter.as_ref().is_none_or(|principal| *principal == described.principal)
+        && filter.host_filter.as_ref().is_none_or(|host| parse_host(host).is_ok_and(|host| host == acl.host))
+}
+
+async fn may_list(cx: &Cx, namespace: &NamespaceName) -> Result<bool, Refusal> {
+    Ok(cx.may(Permission::Namespace(NamespaceOperation::GetPermission), Resource::Namespace(namespace)).await?
+        || cx.may_describe_cluster(namespace).await?)
 }
 
 fn check_enabled(cx: &Cx) -> Result<(), Refusal> {
@@ -305,5 +264,5 @@ async fn authorize(cx: &Cx, operation: NamespaceOperation, namespace: &Namespace
 }
 
 fn needs_admin_role() -> Refusal {
-    invalid_request("no grant allows this operation: make the role an admin of the tenant, or a superuser")
+    invalid_request("no ACL allows this operation: make the role an admin of the tenant, or a superuser")
 }

@@ -16,11 +16,13 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use network::AuditedChange;
+use policies::acls::{self, Operation, Verdict};
 use pulsar_proto::topic_name::encode_form;
 use serde::{Deserialize, Serialize};
 
 use super::topics::{check_not_internal, current_topic};
 use super::{invalid_request, outcome, remove_repeated, to_completion};
+use crate::rights::Admission;
 use crate::topic_config::{
     self, CLEANUP_POLICY, Configs, DEFAULT_RETENTION_MINUTES, Definition, Kind, MAX_MESSAGE_BYTES, MIN_INSYNC_REPLICAS,
     RETENTION_BYTES, RETENTION_MS, Storage, TOPIC_CONFIGS, define, items, keeps_messages,
@@ -51,6 +53,7 @@ const MAX_DESCRIBED_RESOURCES: usize = 10_000;
 const GROUP_CONFIGS: &[Definition] = &[
     define("consumer.heartbeat.interval.ms", "5000", Kind::Int { min: 1 }),
     define("consumer.session.timeout.ms", "45000", Kind::Int { min: 1 }),
+    define(crate::groups::REPLICATE_OFFSETS, "true", Kind::OneOf(&["true", "false"])),
     define("share.auto.offset.reset", "latest", Kind::OneOf(&["latest", "earliest"])),
     define("share.heartbeat.interval.ms", "5000", Kind::Int { min: 1 }),
     define("share.isolation.level", "read_committed", Kind::OneOf(&["read_committed"])),
@@ -152,7 +155,14 @@ pub(super) async fn describe(cx: Cx, mut request: DescribeConfigsRequest) -> Des
 async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec<Described>, Refusal> {
     match resource_type {
         TOPIC => {
-            let topic = current_topic(cx, name).await?;
+            let name = cx.topic_name(name)?;
+            if !cx.may_as_user(&name, Operation::DescribeConfigs).await? {
+                return Err(Refusal::new(
+                    Code::TopicAuthorizationFailed,
+                    "the role may not describe the topic's configs",
+                ));
+            }
+            let topic = cx.shared.current_topic(&name).await?;
             let policies = cx.broker().effective_policies(&topic.name).await?;
             let retention = policies.retention.as_ref().unwrap_or(&cx.shared.settings.default_retention);
             let mut described = of_topic(cx, &topic.name, &topic.configs, retention).await?;
@@ -164,13 +174,16 @@ async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec
             }
             Ok(described)
         }
+        BROKER if cx.cluster_verdict(&cx.client.namespace, Operation::DescribeConfigs).await? == Verdict::Denied => {
+            Err(Refusal::new(Code::ClusterAuthorizationFailed, "an ACL denies this operation"))
+        }
         // An empty name asks for the defaults that have been set at run time.
         BROKER if name.is_empty() => Ok(Vec::new()),
         BROKER if name.parse() == Ok(cx.shared.nodes.own_id()) => Ok(of_broker(cx)),
         BROKER => Err(invalid_request(format!("this is broker {}, not {name}", cx.shared.nodes.own_id()))),
         BROKER_LOGGER => Ok(Vec::new()),
         GROUP => {
-            crate::groups::check_group_id(cx, name).await?;
+            crate::groups::check_group_id(cx, name, Operation::DescribeConfigs).await?;
             Ok(with_defaults(GROUP_CONFIGS, &cx.group_config(name).await?, SET_ON_GROUP))
         }
         other => Err(invalid_request(format!("resources of type {other} have no configs"))),
@@ -327,7 +340,9 @@ async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, valida
         GROUP if name.is_empty() => Err(invalid_request("the group id must not be empty")),
         GROUP => {
             let tenant = Resource::Tenant(cx.client.metadata_namespace.tenant());
-            cx.authorize(Permission::TenantAdmin, tenant, Code::GroupAuthorizationFailed).await?;
+            if cx.admit(Operation::AlterConfigs, acls::Kind::Group, name).await? == Admission::Implicit {
+                cx.authorize(Permission::TenantAdmin, tenant, Code::GroupAuthorizationFailed).await?;
+            }
             if validates_only {
                 return changes.apply(&mut cx.group_config(name).await?, GROUP_CONFIGS);
             }

@@ -48,7 +48,7 @@ async fn create_one(
     let name = cx.topic_name(&wanted.name)?;
     names::check_creatable(&name)?;
     let (permission, namespace) = (Permission::Namespace(NamespaceOperation::CreateTopic), name.namespace());
-    cx.authorize(permission, Resource::Namespace(&namespace), DENIED).await?;
+    cx.authorize(permission, Resource::Topic(&name), DENIED).await?;
     cx.shared.check_topic_missing(&name).await?;
     let (default_partitions, _) = cx.broker().default_partitions(&name).await.map_err(|error| match error.kind {
         // Admin clients would retry UNKNOWN_TOPIC_OR_PARTITION.
@@ -111,7 +111,7 @@ pub(super) async fn delete(cx: Cx, request: DeleteTopicsRequest) -> DeleteTopics
             result.name.get_or_insert_with(|| messages::TopicName(text(cx.kafka_name(&topic.name))));
             (result.topic_id, audit.path) = (topic.id, topic.name.to_string());
             let permission = Permission::Namespace(NamespaceOperation::DeleteTopic);
-            cx.authorize(permission, Resource::Namespace(&topic.name.namespace()), DENIED).await?;
+            cx.authorize(permission, Resource::Topic(&topic.name), DENIED).await?;
             check_not_internal(&topic)?;
             let shared = Arc::clone(&cx.shared);
             to_completion(async move { shared.delete_topic(&topic).await }).await

@@ -1,19 +1,17 @@
-//! The SCRAM credentials and the quotas of users.
+//! The SCRAM credentials of users.
 
 use std::collections::BTreeMap;
 
 use authorization::Permission;
 use broker::api::Resource;
-use kafka_protocol::messages::alter_client_quotas_response::{EntityData, EntryData};
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialUpsertion;
 use kafka_protocol::messages::alter_user_scram_credentials_response::AlterUserScramCredentialsResult;
 use kafka_protocol::messages::describe_user_scram_credentials_response::{
     CredentialInfo, DescribeUserScramCredentialsResult,
 };
 use kafka_protocol::messages::{
-    AlterClientQuotasRequest, AlterClientQuotasResponse, AlterUserScramCredentialsRequest,
-    AlterUserScramCredentialsResponse, DescribeClientQuotasRequest, DescribeClientQuotasResponse,
-    DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
+    AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, DescribeUserScramCredentialsRequest,
+    DescribeUserScramCredentialsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
 use tracing::info;
@@ -137,24 +135,4 @@ fn no_credential() -> Refusal {
 
 fn unacceptable(message: String) -> Refusal {
     Refusal::new(Code::UnacceptableCredential, message)
-}
-
-/// No client has a quota. Kafka's tools ask for quotas whenever they describe a user.
-pub(super) async fn describe_quotas(_: Cx, _: DescribeClientQuotasRequest) -> DescribeClientQuotasResponse {
-    DescribeClientQuotasResponse::default().with_error_message(None).with_entries(Some(Vec::new()))
-}
-
-pub(super) async fn alter_quotas(_: Cx, request: AlterClientQuotasRequest) -> AlterClientQuotasResponse {
-    const MESSAGE: &str = "rate limits belong to topics and namespaces: use `hulse admin namespaces set-publish-rate`";
-    let mut response = AlterClientQuotasResponse::default();
-    for entry in request.entries {
-        let mut refused = EntryData::default().with_error_code(Code::InvalidRequest.code());
-        for part in entry.entity {
-            refused
-                .entity
-                .push(EntityData::default().with_entity_type(part.entity_type).with_entity_name(part.entity_name));
-        }
-        response.entries.push(refused.with_error_message(Some(MESSAGE.into())));
-    }
-    response
 }

@@ -1,6 +1,6 @@
 //! Who may do what with a group.
 //!
-//! Pulsar has no permissions on groups, so they follow from those on topics:
+//! A group that has ACLs follows them (`rights`). For the others, permissions follow from those on topics:
 //!
 //! - Subscribing to a topic, and reading or changing an offset for it, needs the permission to consume the topic.
 //! - A group that has subscriptions or offsets is open only to roles that may consume one of its topics. A member has
@@ -13,8 +13,11 @@ use std::collections::BTreeSet;
 use authorization::{Permission, TopicOperation};
 use broker::api::{Resource, TopicName};
 use kafka_groups::{Answer, Call, GroupError, MAX_STRING_BYTES, Resolved, Topic};
+use policies::acls::{Kind, Operation};
 
 use super::{Group, mismatch, retriable};
+use crate::context::DESCRIBE;
+use crate::rights::Admission;
 use crate::{Code, Cx, Refusal};
 
 const CONSUME: Permission = Permission::Topic(TopicOperation::Consume);
@@ -25,12 +28,16 @@ const MAX_TOPICS: usize = 10_000;
 /// The most memory that a member's regular expression may take when compiled.
 const MAX_REGEX_BYTES: usize = 1 << 20;
 
-/// Succeeds if the id is valid and the client may have groups in its metadata namespace.
-pub(crate) async fn check_group_id(cx: &Cx, group: &str) -> Result<(), Refusal> {
+/// Succeeds if the id is valid and neither its ACLs nor its tenant exclude the client.
+pub(crate) async fn check_group_id(cx: &Cx, group: &str, operation: Operation) -> Result<Admission, Refusal> {
     if group.len() > MAX_STRING_BYTES {
         return Err(GroupError::InvalidGroupId.into());
     }
-    cx.check_metadata_tenant(Code::GroupAuthorizationFailed).await
+    let admission = cx.admit(operation, Kind::Group, group).await?;
+    if admission == Admission::Implicit {
+        cx.check_metadata_tenant(Code::GroupAuthorizationFailed).await?;
+    }
+    Ok(admission)
 }
 
 impl Group<'_> {
@@ -51,6 +58,12 @@ impl Group<'_> {
         self.cx.may(CONSUME, resource).await.map_err(retriable)
     }
 
+    /// Returns whether the client may read the group's offsets for a topic, although it may not consume that.
+    pub(super) async fn may_monitor(&self, topic: &TopicName) -> Result<bool, Refusal> {
+        Ok(self.admission == Admission::Explicit
+            && self.cx.may(DESCRIBE, Resource::Topic(topic)).await.map_err(retriable)?)
+    }
+
     /// Succeeds if the group has no topics, or the client may consume one of them.
     pub(super) async fn check_any_topic(&self) -> Result<(), Refusal> {
         let (allowed, denied) = self.count_topics().await?;
@@ -66,7 +79,7 @@ impl Group<'_> {
     /// its grants, and does not count against the client.
     async fn count_topics(&self) -> Result<(usize, usize), Refusal> {
         let (mut allowed, mut denied) = (0, 0);
-        if !self.cx.broker().is_authorization_enabled() {
+        if self.admission == Admission::Explicit {
             return Ok((allowed, denied));
         }
         let Answer::Topics(names) = self.ask(Call::Topics).await? else { return Err(mismatch()) };

@@ -11,15 +11,24 @@ use kafka_protocol::messages::{
     ListGroupsRequest, ListGroupsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
+use policies::acls::{Kind, Operation};
 use runtime::HashSet;
 
-use super::{Group, check_group_id, error_code, mismatch, offsets_topic, unavailable};
+use super::{Group, error_code, mismatch, offsets_topic, unavailable};
+use crate::rights::Admission;
 use crate::{Code, Cx, Refusal, text};
 
-/// Returns the bit set of the ACL operations that a client has on a group that it may describe: READ, DELETE and
-/// DESCRIBE. The smallest number means that it has not asked.
-pub(super) fn authorized_operations(is_asked: bool) -> i32 {
-    if is_asked { (1 << 3) | (1 << 6) | (1 << 8) } else { i32::MIN }
+/// Returns the bit set of the ACL operations that a client has on a group that it may describe. The smallest number
+/// means that it has not asked.
+pub(super) async fn authorized_operations(cx: &Cx, id: &str, is_asked: bool) -> i32 {
+    if !is_asked {
+        return i32::MIN;
+    }
+    let mut bits = 0;
+    for operation in [Operation::Read, Operation::Delete, Operation::Describe] {
+        bits |= i32::from(matches!(cx.admission(operation, Kind::Group, id).await, Ok(Some(_)))) << operation as i32;
+    }
+    bits
 }
 
 /// Removes repeated ids, with which a small request could ask for a huge response.
@@ -53,7 +62,7 @@ pub(super) async fn list(cx: Cx, request: ListGroupsRequest) -> ListGroupsRespon
 
 /// Returns the groups of the partitions that exist and that this broker owns. Clients ask every broker.
 async fn list_groups(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
-    check_group_id(cx, "").await?;
+    cx.check_metadata_tenant(Code::GroupAuthorizationFailed).await?;
     let (namespace, groups) = (&cx.client.metadata_namespace, &cx.shared.areas.groups);
     let topic = offsets_topic(namespace)?;
     let stored = match cx.broker().topics(namespace, TopicsMode::Persistent, true).await {
@@ -66,6 +75,7 @@ async fn list_groups(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
     let asked: Vec<_> = tenures.iter().map(|tenure| super::ask(tenure, Request::List)).collect();
     let answers = join_all(asked).await;
 
+    let sees_all = cx.may_describe_cluster(namespace).await.map_err(super::retriable)?;
     let mut visible = crate::share_groups::list(cx).await?;
     for ((log, tenure), answer) in logs.into_iter().zip(tenures).zip(answers) {
         let listings = match answer {
@@ -74,7 +84,9 @@ async fn list_groups(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
             other => return Err(other.err().map_or_else(mismatch, Refusal::from)),
         };
         for listing in listings {
-            let group = Group { cx, id: &listing.group, log: log.clone(), tenure: tenure.clone() };
+            let admission = cx.admission(Operation::Describe, Kind::Group, &listing.group).await?;
+            let Some(admission) = sees_all.then_some(Admission::Explicit).or(admission) else { continue };
+            let group = Group { cx, admission, id: &listing.group, log: log.clone(), tenure: tenure.clone() };
             match group.check_any_topic().await {
                 Ok(()) => visible.push(listing),
                 Err(refusal) if [Code::GroupAuthorizationFailed, Code::NotCoordinator].contains(&refusal.code) => {}
@@ -86,7 +98,7 @@ async fn list_groups(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
 }
 
 pub(super) async fn describe_group(cx: &Cx, id: &str) -> Result<Description, Refusal> {
-    let group = Group::find(cx, id).await?;
+    let group = Group::find_for(cx, id, Operation::Describe).await?;
     let Answer::Description(description) = group.ask(Call::Describe).await? else { return Err(mismatch()) };
     // The check comes second, so that it covers every member whose id the description reveals.
     group.check_any_topic().await?;
@@ -95,8 +107,8 @@ pub(super) async fn describe_group(cx: &Cx, id: &str) -> Result<Description, Ref
 
 pub(super) async fn describe(cx: Cx, request: DescribeGroupsRequest) -> DescribeGroupsResponse {
     let mut groups = Vec::new();
-    let operations = authorized_operations(request.include_authorized_operations);
     for id in distinct(request.groups) {
+        let operations = authorized_operations(&cx, &id, request.include_authorized_operations).await;
         let described = match describe_group(&cx, &id).await {
             Ok(Description::Classic { state, protocol_type, protocol, members }) => DescribedGroup::default()
                 .with_group_state(text(state))
@@ -144,7 +156,7 @@ pub(super) async fn delete(cx: Cx, request: DeleteGroupsRequest) -> DeleteGroups
 }
 
 async fn delete_group(cx: &Cx, id: &str) -> Result<(), Refusal> {
-    let group = Group::find(cx, id).await?;
+    let group = Group::find_for(cx, id, Operation::Delete).await?;
     group.check_all_topics().await?;
     group.ask(Call::Delete).await.map(drop)
 }

@@ -105,6 +105,7 @@ pub(super) async fn describe(cx: Cx, request: ConsumerGroupDescribeRequest) -> C
     for id in distinct(request.group_ids) {
         let described = match describe_group(&cx, &id).await {
             Ok(Description::Consumer { state, epoch, assignor, members }) => {
+                let operations = authorized_operations(&cx, &id, request.include_authorized_operations).await;
                 let names = topic_names(&cx, &members);
                 described::DescribedGroup::default()
                     .with_group_state(text(state))
@@ -112,7 +113,7 @@ pub(super) async fn describe(cx: Cx, request: ConsumerGroupDescribeRequest) -> C
                     .with_assignment_epoch(epoch)
                     .with_assignor_name(text(assignor.name()))
                     .with_members(members.into_iter().map(|member| describe_member(member, &names)).collect())
-                    .with_authorized_operations(authorized_operations(request.include_authorized_operations))
+                    .with_authorized_operations(operations)
             }
             other => {
                 let is_classic = || GroupError::GroupIdNotFound("the group uses the classic protocol").into();

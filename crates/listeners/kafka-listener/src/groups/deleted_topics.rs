@@ -46,8 +46,8 @@ fn note(event: &Event, suspects: &mut Option<BTreeSet<TopicId>>) {
 
 /// Returns the topics that must be checked again.
 async fn check(shared: &Shared, tenure: &Tenure, suspects: Option<BTreeSet<TopicId>>) -> BTreeSet<TopicId> {
-    let offsets = machine::offsets(tenure).await.into_iter();
-    let mut topics: BTreeMap<_, _> = offsets.map(|offset| (offset.topic_id, offset.partition.topic)).collect();
+    let topics = machine::inspect(tenure, |all| all.topics().map(|(name, id)| (id, name.to_owned())).collect()).await;
+    let mut topics: BTreeMap<TopicId, String> = topics.unwrap_or_default();
     // Kafka-on-Pulsar stores no ids.
     topics.retain(|id, _| *id != 0 && suspects.as_ref().is_none_or(|ids| ids.contains(id)));
     let (mut deleted, mut undecided) = (BTreeSet::new(), BTreeSet::new());

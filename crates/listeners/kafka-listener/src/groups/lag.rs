@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use broker::api::TopicName;
 use futures_util::FutureExt;
-use kafka_groups::{Offset, Partition, TopicId};
+use kafka_groups::{Coordinator, Offset, Partition, TopicId};
 use parking_lot::Mutex;
-use runtime::HashMap;
 use tokio::sync::Notify;
 
 use super::machine::{self, Tenure};
@@ -22,24 +21,14 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of refreshes that follow a scrape.
 const REFRESHES: u32 = 30;
 
+/// The id of each partition's topic, and its next offset.
+type Ends = BTreeMap<Partition, Option<(TopicId, u64)>>;
+
 /// The lag of the groups of one coordinator.
 #[derive(Default)]
 pub(super) struct Lag {
     scraped: Notify,
     samples: Mutex<Vec<Sample>>,
-}
-
-pub(crate) struct CommittedOffset {
-    group: String,
-    pub(super) partition: Partition,
-    pub(super) topic_id: TopicId,
-    offset: i64,
-}
-
-impl From<(&str, &Partition, &Offset)> for CommittedOffset {
-    fn from((group, partition, offset): (&str, &Partition, &Offset)) -> Self {
-        Self { group: group.to_owned(), partition: partition.clone(), topic_id: offset.topic_id, offset: offset.offset }
-    }
 }
 
 impl Lag {
@@ -56,7 +45,7 @@ pub(super) async fn follow(shared: &Arc<Shared>, tenure: &Tenure) -> Infallible 
         lag.scraped.notified().await;
         let mut left = REFRESHES;
         while left > 0 {
-            let samples = measure(shared, tenure.log(), machine::offsets(tenure).await).await;
+            let samples = measure(shared, tenure).await;
             *lag.samples.lock() = samples;
             tokio::time::sleep(REFRESH_INTERVAL).await;
             left = if lag.scraped.notified().now_or_never().is_some() { REFRESHES } else { left - 1 };
@@ -67,27 +56,37 @@ pub(super) async fn follow(shared: &Arc<Shared>, tenure: &Tenure) -> Infallible 
 
 /// Returns a sample for each group and topic. One whose lag is not known for all its partitions has none, because a
 /// value that is too low would hide a problem.
-async fn measure(shared: &Arc<Shared>, log: &TopicName, offsets: Vec<CommittedOffset>) -> Vec<Sample> {
-    let mut ends = HashMap::default();
-    let mut lags = BTreeMap::<(String, String), Option<u64>>::new();
-    for CommittedOffset { group, partition, topic_id, offset } in offsets {
-        let key = (partition.topic.clone(), partition.index);
-        if !ends.contains_key(&key) {
-            ends.insert(key.clone(), end_of(shared, &partition).await);
-        }
-        let lag = match ends[&key] {
-            Some((current_id, _)) if topic_id != 0 && topic_id != current_id => continue,
-            Some((_, end)) => Some(end.saturating_sub(u64::try_from(offset).unwrap_or(0))),
-            None => None,
-        };
-        let sum = lags.entry((group, partition.topic)).or_insert(Some(0));
-        *sum = sum.zip(lag).map(|(sum, lag)| sum.saturating_add(lag));
+async fn measure(shared: &Arc<Shared>, tenure: &Tenure) -> Vec<Sample> {
+    let partitions = machine::inspect(tenure, |all| {
+        let mut ends = Ends::new();
+        // Unlike `collect`, this does not hold the partitions of all groups at once.
+        ends.extend(all.offsets().map(|(_, partition, _)| (partition, None)));
+        ends
+    });
+    let mut ends = partitions.await.unwrap_or_default();
+    for (partition, end) in &mut ends {
+        *end = end_of(shared, partition).await;
     }
+    let (log, lags) = (tenure.log(), machine::inspect(tenure, move |all| lags(all, &ends)).await.unwrap_or_default());
     let sample = |((group, topic), lag): ((String, String), Option<u64>)| {
         let labels = vec![("tenant", log.tenant().to_owned()), ("group", group), ("topic", topic)];
         Some(Sample { name: "kop_server_GROUP_LAG", kind: "gauge", labels, value: lag? as f64 })
     };
     lags.into_iter().filter_map(sample).collect()
+}
+
+fn lags(coordinator: &Coordinator, ends: &Ends) -> BTreeMap<(String, String), Option<u64>> {
+    let mut lags = BTreeMap::new();
+    for (group, partition, Offset { topic_id, offset, .. }) in coordinator.offsets() {
+        let lag = match ends.get(&partition).copied().flatten() {
+            Some((current_id, _)) if topic_id != 0 && topic_id != current_id => continue,
+            Some((_, end)) => Some(end.saturating_sub(u64::try_from(offset).unwrap_or(0))),
+            None => None,
+        };
+        let sum = lags.entry((group.to_owned(), partition.topic)).or_insert(Some(0u64));
+        *sum = sum.zip(lag).map(|(sum, lag)| sum.saturating_add(lag));
+    }
+    lags
 }
 
 /// Returns the id of the partition's topic and its next offset, from whichever broker owns it.

@@ -6,16 +6,19 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use broker::api::{BrokerError, LogRecord};
+use broker::api::{Account, BrokerError, LogRecord, Purpose};
 use broker::coordinator::{self, Input, Log, StateMachine, Unanswered};
 use futures_util::future::LocalBoxFuture;
 use kafka_groups::{Config, Coordinator, Effect, Event, GroupError, Now, Record, Replay, Reply, Request};
 use runtime::{HashMap, clock};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::lag::{CommittedOffset, Lag};
+use super::lag::Lag;
 use crate::Shared;
+
+/// One in this many bytes of a tenant's share is kept from new groups.
+const RESERVED_PART: usize = 8;
 
 pub(crate) type Tenure = coordinator::Tenure<Machine>;
 
@@ -23,6 +26,7 @@ pub(crate) struct Machine {
     shared: Arc<Shared>,
     tenure: Tenure,
     coordinator: Coordinator,
+    account: Account,
     /// The zero of the coordinator's monotonic time.
     started: Instant,
     tokens: u64,
@@ -32,14 +36,18 @@ pub(crate) struct Machine {
 
 pub(crate) enum Command {
     Request(Request, oneshot::Sender<Reply>),
-    Offsets(oneshot::Sender<Vec<CommittedOffset>>),
+    Inspect(Inspection),
 }
 
-/// The metrics of one coordinator.
+type Inspection = Box<dyn FnOnce(&mut Coordinator, &mut Log) + Send>;
+
+/// What a coordinator shows without a request.
 #[derive(Default)]
 pub(crate) struct Figures {
     pub(super) lag: Lag,
     pub(super) bytes: AtomicUsize,
+    /// Notified while [`Coordinator::has_moved`].
+    pub(super) moved: Notify,
 }
 
 /// `NotCoordinator` also means that the coordinator has ended meanwhile, and the outcome is unknown.
@@ -50,8 +58,13 @@ pub(super) async fn ask(tenure: &Tenure, request: Request) -> Reply {
     })
 }
 
-pub(super) async fn offsets(tenure: &Tenure) -> Vec<CommittedOffset> {
-    tenure.ask(Command::Offsets).await.unwrap_or_default()
+/// Looks at the groups, and returns the result once what it has seen is durable.
+pub(super) async fn inspect<T: Send + 'static>(
+    tenure: &Tenure,
+    look: impl FnOnce(&mut Coordinator) -> T + Send + 'static,
+) -> Result<T, GroupError> {
+    let command = |reply| Command::Inspect(Box::new(move |coordinator, log| log.reply(reply, look(coordinator))));
+    tenure.ask(command).await.map_err(|_| GroupError::NotCoordinator)
 }
 
 impl StateMachine for Machine {
@@ -83,8 +96,9 @@ impl StateMachine for Machine {
         };
         let (shared, tenure, mut effects) = (Arc::clone(shared), tenure.clone(), Vec::new());
         let coordinator = replay.finish(config, now(started), &mut effects);
+        let account = shared.broker.memory().account(tenure.log().tenant(), Purpose::Coordination);
         let mut machine =
-            Self { shared, tenure, coordinator, started, tokens: 0, waiting: HashMap::default(), effects };
+            Self { shared, tenure, coordinator, account, started, tokens: 0, waiting: HashMap::default(), effects };
         machine.perform(&mut log);
         Ok((machine, log))
     }
@@ -94,13 +108,12 @@ impl StateMachine for Machine {
             Input::Request(Command::Request(request, reply)) => {
                 self.tokens += 1;
                 self.waiting.insert(self.tokens, reply);
-                self.coordinator.set_room(log.room());
+                let room = log.room();
+                self.coordinator.set_room(room);
+                self.coordinator.set_reserve((room + self.account.used()) / RESERVED_PART);
                 Event::Request { token: self.tokens, request }
             }
-            // Sending fails only if the caller has stopped waiting.
-            Input::Request(Command::Offsets(reply)) => {
-                return drop(reply.send(self.coordinator.offsets().map(CommittedOffset::from).collect()));
-            }
+            Input::Request(Command::Inspect(look)) => return look(&mut self.coordinator, log),
             Input::Event(()) => Event::Tick,
             Input::Durable(batch) => Event::Durable { batch },
         };
@@ -118,9 +131,10 @@ impl StateMachine for Machine {
     fn background(&mut self) -> LocalBoxFuture<'static, Infallible> {
         let (shared, tenure) = (Arc::clone(&self.shared), self.tenure.clone());
         Box::pin(async move {
-            // Neither branch ends.
+            // No branch ends.
             runtime::select! {
                 never = super::deleted_topics::follow(&shared, &tenure) => never,
+                never = super::replication::follow(&shared, &tenure) => never,
                 never = super::lag::follow(&shared, &tenure) => never,
             }
         })
@@ -132,6 +146,9 @@ impl Machine {
     fn perform(&mut self, log: &mut Log) {
         log.charge(self.coordinator.used_bytes());
         self.tenure.view().bytes.store(self.coordinator.used_bytes(), Relaxed);
+        if self.coordinator.has_moved() {
+            self.tenure.view().moved.notify_one();
+        }
         for effect in self.effects.drain(..) {
             match effect {
                 Effect::Append { batch, records } => {

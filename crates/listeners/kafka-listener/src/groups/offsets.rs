@@ -24,6 +24,7 @@ use kafka_protocol::messages::{
     OffsetFetchResponse, TxnOffsetCommitRequest, TxnOffsetCommitResponse,
 };
 use kafka_protocol::protocol::StrBytes;
+use policies::acls::Operation;
 use runtime::HashSet;
 
 use super::{Group, code, error_code, identity, mismatch, owned};
@@ -132,7 +133,8 @@ pub(super) async fn delete(cx: Cx, request: OffsetDeleteRequest) -> OffsetDelete
         let changes = topic.partitions.iter().map(|one| Change { index: one.partition_index, ..Change::default() });
         topics.push((topic.name.clone(), changes.collect()));
     }
-    let result = async { Group::find(&cx, &request.group_id).await?.delete_offsets(&mut topics).await };
+    let result =
+        async { Group::find_for(&cx, &request.group_id, Operation::Delete).await?.delete_offsets(&mut topics).await };
     if let Err(refusal) = cx.audit_group("OffsetDelete", &request.group_id).end(result.await) {
         return OffsetDeleteResponse::default().with_error_code(refusal.code());
     }
@@ -167,7 +169,10 @@ pub(super) async fn fetch(cx: Cx, request: OffsetFetchRequest) -> OffsetFetchRes
                 identity: Identity { member_id, instance_id: None },
                 generation: asked.member_epoch,
             });
-            Group::find(&cx, &asked.group_id).await?.fetch(member, topics.as_ref(), request.require_stable).await
+            Group::find_for(&cx, &asked.group_id, Operation::Describe)
+                .await?
+                .fetch(member, topics.as_ref(), request.require_stable)
+                .await
         };
         let result = result.await;
         let group =
@@ -191,8 +196,12 @@ pub(super) async fn fetch(cx: Cx, request: OffsetFetchRequest) -> OffsetFetchRes
 async fn fetch_one_group(cx: &Cx, request: OffsetFetchRequest) -> OffsetFetchResponse {
     let asked: Option<ByTopic<i32>> =
         request.topics.map(|topics| topics.into_iter().map(|one| (one.name, one.partition_indexes)).collect());
-    let result =
-        async { Group::find(cx, &request.group_id).await?.fetch(None, asked.as_ref(), request.require_stable).await };
+    let result = async {
+        Group::find_for(cx, &request.group_id, Operation::Describe)
+            .await?
+            .fetch(None, asked.as_ref(), request.require_stable)
+            .await
+    };
     let result = result.await;
     let failure = error_code(&result);
     // Version 1 has no error code but those of the partitions, and some clients look only there in later versions too.
@@ -303,7 +312,10 @@ impl Group<'_> {
         asked.iter().for_each(|(name, indexes)| merged.entry(name).or_default().extend(indexes));
         let (mut topics, mut partitions, mut bytes) = (Vec::new(), Vec::new(), 0);
         for (name, indexes) in merged {
-            let topic = self.permitted(name).await?;
+            let topic = match self.cx.topic_name(name) {
+                Ok(topic) if self.may_monitor(&topic).await? => Ok(topic),
+                Ok(_) | Err(_) => self.permitted(name).await?,
+            };
             bytes += indexes.len() * (FETCHED_BYTES + topic.as_ref().map_or(0, |topic| topic.as_str().len()));
             if bytes > MAX_FETCH_BYTES {
                 return Err(Refusal::new(Code::InvalidRequest, "too many partitions"));
@@ -341,7 +353,7 @@ impl Group<'_> {
         let mut response = Vec::new();
         for (name, offsets) in topics {
             let Ok(topic) = TopicName::parse(&name) else { continue };
-            if !self.may_consume(&topic).await? {
+            if !self.may_monitor(&topic).await? && !self.may_consume(&topic).await? {
                 continue;
             }
             let mut fetched = self.current(&topic, offsets, requires_stable).await?;

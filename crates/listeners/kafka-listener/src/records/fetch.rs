@@ -2,8 +2,6 @@
 //!
 //! A partition that is slow to open or to read does not hold up the others. The request is answered without it, and the
 //! work goes on, so that a later request finds its result.
-//!
-//! Fetch sessions are not offered, so every request names all its partitions.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,12 +17,14 @@ use runtime::HashMap;
 use runtime::clock::since_start;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::fetch_response::{PartitionAnswer, encode};
+use super::fetch_response::{Head, PartitionAnswer, encode};
+use super::fetch_session::{self, Session};
 use super::memory::{Held, MEMORY_RETRY, free_bytes};
 use super::partition::{Failure, MAX_OPENING, PartitionKey, TopicKey};
 use super::read_options;
 use super::reading::{OpenLog, Read};
-use crate::{Body, Call, Code, ConnectionState, Cx, Reply};
+use crate::quotas::Direction;
+use crate::{Body, Call, ConnectionState, Cx, Reply};
 
 /// The most bytes of one answer, unless its first batch is larger.
 const MAX_ANSWER_BYTES: usize = 8 << 20;
@@ -48,6 +48,7 @@ pub(super) struct Fetching {
     /// Counts the requests.
     number: u64,
     request: Option<Request>,
+    session: Option<Session>,
     /// The partitions of the request.
     slots: Vec<Slot>,
     /// Unused readers are closed at this time, or when there are this many.
@@ -131,26 +132,33 @@ struct Slot {
 }
 
 pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
-    let request: FetchRequest = match call.decode(body) {
+    let mut request: FetchRequest = match call.decode(body) {
         Ok(request) => request,
         Err(close) => return close,
     };
     if let Err(close) = TopicKey::check_lengths(request.topics.iter().map(|topic| &topic.topic.0)) {
         return close;
     }
-    if request.session_epoch > 0 {
-        return Reply::of(&FetchResponse::default().with_error_code(Code::FetchSessionIdNotFound.code()), call.version);
+    if let Some(quota) = state.quota(&call.client_id, Direction::Fetch) {
+        request.max_bytes = request.max_bytes.min(quota.bytes_per_second.try_into().unwrap_or(i32::MAX));
     }
     let (cx, now) = (state.cx(&call), Instant::now());
     cx.shared.areas.records.partitions.sweep(since_start());
-    state.areas.records.fetching.get_or_insert_with(|| Box::new(Fetching::new(now))).begin(cx, &request, now);
+    let fetching = state.areas.records.fetching.get_or_insert_with(|| Box::new(Fetching::new(now)));
+    if let Err(code) = fetch_session::expand(&mut fetching.session, &cx, &mut request) {
+        return Reply::of(&FetchResponse::default().with_error_code(code.code()), call.version);
+    }
+    fetching.begin(cx, &request, now);
     Reply::Poll(poll_answer)
 }
 
 fn poll_answer(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply> {
     let fetching = state.areas.records.fetching.as_mut().expect("a request is waiting");
     ready!(fetching.poll_due(cx));
-    let (parts, bytes, shard) = fetching.answer();
+    let request = fetching.request.take().expect("a request is waiting");
+    let throttle = state.charge_quota(&request.cx.client_id, Direction::Fetch, request.bytes);
+    let fetching = state.areas.records.fetching.as_mut().expect("a request is waiting");
+    let (parts, bytes, shard) = fetching.answer(&request, throttle);
     if let Some(shard) = shard {
         state.worked_on_shard(shard);
     }
@@ -165,6 +173,7 @@ impl Fetching {
             by_key: HashMap::default(),
             number: 0,
             request: None,
+            session: None,
             slots: Vec::new(),
             prune_at: (now, 0),
             is_known_to_read: false,
@@ -270,8 +279,7 @@ impl Fetching {
     }
 
     /// Ends the request. Returns the answer, the bytes of its batches, and the shard that most of them came from.
-    fn answer(&mut self) -> (Vec<Bytes>, usize, Option<usize>) {
-        let request = self.request.take().expect("a request is waiting");
+    fn answer(&mut self, request: &Request, throttle: Duration) -> (Vec<Bytes>, usize, Option<usize>) {
         let shard = self.slots.iter().filter(|slot| slot.bytes > 0).max_by_key(|slot| slot.bytes).and_then(|slot| {
             if let ReaderState::Idle(open) = &self.readers[slot.reader].state { Some(open.shard) } else { None }
         });
@@ -281,7 +289,10 @@ impl Fetching {
             failure: slot.failure.as_deref(),
             batches: std::mem::take(&mut slot.batches),
         });
-        let parts = encode(answers.collect(), request.isolation, request.cx.version);
+        let session_id = self.session.as_ref().map_or(0, |session| session.id);
+        let head = Head { throttle_ms: throttle.as_millis() as i32, session_id };
+        let answers = answers.filter(|answer| self.session.as_mut().is_none_or(|session| session.tell(answer)));
+        let parts = encode(head, answers.collect(), request.isolation, request.cx.version);
         self.slots.clear();
         self.has_answered_with_messages |= request.bytes > 0;
         (parts, request.bytes, shard)

@@ -15,14 +15,31 @@ pub(super) struct PartitionAnswer<'a> {
     pub(super) batches: Vec<Bytes>,
 }
 
+/// What an answer says besides its partitions.
+#[derive(Clone, Copy)]
+pub(super) struct Head {
+    pub(super) throttle_ms: i32,
+    /// 0 without a session.
+    pub(super) session_id: i32,
+}
+
 /// Returns the parts of the body.
-pub(super) fn encode(mut answers: Vec<PartitionAnswer<'_>>, isolation: IsolationLevel, version: i16) -> Vec<Bytes> {
+pub(super) fn encode(
+    head: Head,
+    mut answers: Vec<PartitionAnswer<'_>>,
+    isolation: IsolationLevel,
+    version: i16,
+) -> Vec<Bytes> {
     let mut parts = Vec::with_capacity(2 + answers.iter().map(|answer| answer.batches.len()).sum::<usize>());
     let mut out = Encoder { bytes: BytesMut::with_capacity(128 + 48 * answers.len()), is_flexible: version >= 12 };
     let same_topic = |one: &PartitionAnswer<'_>, other: &PartitionAnswer<'_>| one.key.topic == other.key.topic;
     let mut leaders: Vec<&Node> = Vec::new();
-    // No throttling, and from version 7 on no error and no session.
-    out.bytes.put_bytes(0, if version >= 7 { 10 } else { 4 });
+    out.bytes.put_i32(head.throttle_ms);
+    if version >= 7 {
+        // No error.
+        out.bytes.put_i16(0);
+        out.bytes.put_i32(head.session_id);
+    }
     out.length(answers.chunk_by(same_topic).count());
     for partitions in answers.chunk_by_mut(same_topic) {
         match &partitions[0].key.topic {
@@ -152,10 +169,13 @@ mod tests {
                 PartitionAnswer { key: &keys[2], offsets: None, failure: Some(&moved), batches: Vec::new() },
             ];
             let is_committed = version % 2 == 0;
-            let mut body =
-                Bytes::from(encode(answers, super::super::fetch::isolation(is_committed.into()), version).concat());
+            let head = Head { throttle_ms: 8, session_id: 9 };
+            let mut body = Bytes::from(
+                encode(head, answers, super::super::fetch::isolation(is_committed.into()), version).concat(),
+            );
             let response = FetchResponse::decode(&mut body, version).unwrap();
             assert!(body.is_empty(), "version {version}");
+            assert_eq!((response.throttle_time_ms, response.session_id), (8, if version >= 7 { 9 } else { 0 }));
             let [a, b] = &response.responses[..] else { panic!("two topics were encoded") };
             assert_eq!(TopicKey::of(&b.topic, b.topic_id, version), keys[2].topic);
             let [read, failed] = &a.partitions[..] else { panic!("two partitions were encoded") };

@@ -31,7 +31,7 @@ const FIRST_READ_BYTES: usize = 1 << 20;
 pub(super) const MAX_OPENING: usize = 64;
 
 /// A topic as a request names it.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum TopicKey {
     Name(StrBytes),
     Id(Uuid),

@@ -21,6 +21,7 @@ use rustc_hash::FxHashMap;
 
 use super::appending::{HELD_BY_QUOTA, Part, Preparation, Stage, Target, prepare, prepare_now};
 use super::partition::{Failure, PartitionKey, TopicKey};
+use crate::quotas::Direction;
 use crate::{Call, Code, ConnectionState, Refusal, Reply};
 
 /// The first version with record batches.
@@ -86,6 +87,7 @@ pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Rep
     if call.version < FIRST_VERSION {
         return refuse_old_version(call, &body).unwrap_or_else(|close| close);
     }
+    let throttle = state.charge_quota(&call.client_id, Direction::Produce, body.len());
     let request: ProduceRequest = match call.decode(body) {
         Ok(request) => request,
         Err(close) => return close,
@@ -95,7 +97,7 @@ pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Rep
     }
     let broker = &state.shared.broker;
     let producing = state.areas.records.producing.get_or_insert_with(|| Box::new(Producing::new(broker.new_outbox())));
-    producing.push(call, request, state.shared.settings.request_timeout);
+    producing.push(call, request, state.shared.settings.request_timeout, throttle);
     Reply::Poll(poll_oldest)
 }
 
@@ -124,7 +126,7 @@ impl Producing {
         }
     }
 
-    fn push(&mut self, call: Call, request: ProduceRequest, max_timeout: Duration) {
+    fn push(&mut self, call: Call, request: ProduceRequest, max_timeout: Duration, throttle: Duration) {
         let first_ticket = self.next_ticket;
         let mut parts = Vec::with_capacity(request.topic_data.iter().map(|topic| topic.partition_data.len()).sum());
         for topic in request.topic_data {
@@ -142,7 +144,7 @@ impl Producing {
         // The timeout is meant for replication, so some clients send 0 or very little.
         let timeout = Duration::from_millis(request.timeout_ms.max(5000) as u64).min(max_timeout);
         let (transactional_id, wants_answer) = (request.transactional_id.map(|id| id.0), request.acks != 0);
-        let (unanswered, throttle) = (0, Duration::ZERO);
+        let unanswered = 0;
         let request =
             Request { call, transactional_id, timeout, wants_answer, first_ticket, parts, unanswered, throttle };
         self.requests.push_back(request);

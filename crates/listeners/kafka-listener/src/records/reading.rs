@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use broker::api::{Fetch, FetchError, FetchedEntry, LogHandle, read_chunks};
+use broker::api::{Fetch, FetchError, FetchedEntry, LogHandle, is_system_log, read_chunks};
 use bytes::Bytes;
 use kafka_records::{ChunkedMessage, Converted, OffsetRange, ReadOptions, cover, join_chunks, to_batch};
 use pulsar_proto::PayloadBlock;
@@ -18,7 +18,8 @@ use tracing::warn;
 use super::cache::CacheKey;
 use super::in_background;
 use super::partition::{Failure, Partition, PartitionKey};
-use crate::{Code, Cx, Refusal, Shared, metrics};
+use crate::groups::OFFSETS_TOPIC;
+use crate::{Client, Code, Cx, Refusal, Shared, metrics};
 
 /// An entry, or a chunked message, may decompress to this many times `maxMessageSize`.
 const MAX_EXPANSION: usize = 8;
@@ -31,6 +32,8 @@ pub(super) struct OpenLog {
     pub(super) log: LogHandle,
     pub(super) partition: Arc<Partition>,
     pub(super) shard: usize,
+    /// The client, if the partition is one of `__consumer_offsets`.
+    monitor: Option<Arc<Client>>,
 }
 
 /// The batches that one read gave.
@@ -61,7 +64,9 @@ impl OpenLog {
 
     pub(super) fn new(cx: &Cx, log: LogHandle, partition: Arc<Partition>) -> OpenLog {
         partition.readers.fetch_add(1, Relaxed);
-        OpenLog { shard: cx.broker().shard_with(log.mailbox()).unwrap_or_default(), log, partition }
+        let is_offsets = is_system_log(&partition.name) && partition.name.local_name().starts_with(OFFSETS_TOPIC);
+        let monitor = is_offsets.then(|| Arc::clone(&cx.client));
+        OpenLog { shard: cx.broker().shard_with(log.mailbox()).unwrap_or_default(), log, partition, monitor }
     }
 
     /// Reads about `fetch.max_bytes`, and at least one batch if the log has anything at or after the offset.
@@ -83,6 +88,10 @@ impl OpenLog {
             });
             converted.await.ok_or(FetchError::Moved)?
         };
+        if let Some(client) = self.monitor.clone() {
+            let rewrite = move || super::offsets_topic::rewrite(read, fetch.offset, &client, options.limit_bytes);
+            read = in_background(rewrite).await.ok_or(FetchError::Moved)?;
+        }
         if let Some((entry, message)) = last_chunk {
             read.next_offset = entry.next_offset();
             if let Some(batch) = Box::pin(joined_batch(&mut self.log, &entry, &message, options)).await? {

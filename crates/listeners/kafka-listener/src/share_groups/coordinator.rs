@@ -14,6 +14,7 @@ use kafka_protocol::messages::{
     share_group_describe_response as described, share_group_heartbeat_response as assigned,
 };
 use parking_lot::Mutex;
+use policies::acls::{Kind, Operation};
 use runtime::clock::since_start;
 use runtime::{HashMap, HashSet};
 
@@ -23,6 +24,7 @@ use super::membership::{AssignedTopic, HeartbeatError, JOIN_EPOCH, LEAVE_EPOCH, 
 use super::partition::CONSUMER_NAME;
 use crate::context::DESCRIBE;
 use crate::groups::{Tenure, check_group_id};
+use crate::rights::Admission;
 use crate::{Code, Cx, Refusal, text};
 
 const CONSUME: Permission = Permission::Topic(TopicOperation::Consume);
@@ -115,9 +117,9 @@ fn directory(cx: &Cx) -> &Directory {
 }
 
 /// Succeeds if the client may name the group, this broker coordinates it, and it is not a consumer group.
-pub(super) async fn coordinate(cx: &Cx, id: &str) -> Result<Tenure, Refusal> {
+pub(super) async fn coordinate(cx: &Cx, id: &str, operation: Operation) -> Result<Tenure, Refusal> {
     check_id("group", id)?;
-    check_group_id(cx, id).await?;
+    check_group_id(cx, id, operation).await?;
     cx.shared.areas.groups.coordinate_share_group(&cx.shared, &cx.client.metadata_namespace, id).await
 }
 
@@ -141,7 +143,7 @@ pub(super) async fn heartbeat(cx: Cx, request: ShareGroupHeartbeatRequest) -> Sh
 async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGroupHeartbeatResponse, Refusal> {
     let (id, member, epoch) = (request.group_id.as_str(), request.member_id.as_str(), request.member_epoch);
     check_id("member", member)?;
-    let tenure = coordinate(cx, id).await?;
+    let tenure = coordinate(cx, id, Operation::Read).await?;
     check_any_topic(cx, id).await?;
     let response = ShareGroupHeartbeatResponse::default().with_assignment(None);
     if epoch == LEAVE_EPOCH {
@@ -180,7 +182,7 @@ async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGrou
 /// Succeeds if the group has no topics, or the client may consume one of them. A deleted topic has lost its grants, and
 /// does not count against the client.
 async fn check_any_topic(cx: &Cx, id: &str) -> Result<(), Refusal> {
-    if !cx.broker().is_authorization_enabled() {
+    if cx.admit(Operation::Read, Kind::Group, id).await? == Admission::Explicit {
         return Ok(());
     }
     let mut verdict = Ok(());
@@ -276,7 +278,7 @@ pub(super) async fn describe(cx: Cx, request: ShareGroupDescribeRequest) -> Shar
 }
 
 async fn describe_group(cx: &Cx, id: &str) -> Result<described::DescribedGroup, Refusal> {
-    coordinate(cx, id).await?;
+    coordinate(cx, id, Operation::Describe).await?;
     let found = directory(cx).with(cx, id, |group| (description(group), group.topics.clone()));
     let (description, topics) = found.ok_or_else(not_found)?;
     if !may_describe(cx, &topics).await? {
@@ -328,6 +330,7 @@ pub(crate) async fn list(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
     let mut listings = Vec::new();
     for id in ids {
         if let Some((state, topics)) = directory(cx).with(cx, &id, |group| (group.state(), group.topics.clone()))
+            && cx.admission(Operation::Describe, Kind::Group, &id).await?.is_some()
             && may_describe(cx, &topics).await?
         {
             listings.push(Listing { group: id, protocol_type: "share".to_owned(), state, kind: "share" });

@@ -11,6 +11,7 @@ use kafka_protocol::messages::describe_share_group_offsets_response::{
     DescribeShareGroupOffsetsResponseTopic as TopicOffsets,
 };
 use kafka_protocol::messages::{DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse};
+use policies::acls::Operation;
 use runtime::HashSet;
 
 use super::coordinator::{coordinate, retriable};
@@ -30,7 +31,7 @@ pub(super) async fn describe(cx: Cx, request: DescribeShareGroupOffsetsRequest) 
 
 async fn offsets_of(cx: &Cx, asked: &Asked) -> Result<Vec<TopicOffsets>, Refusal> {
     let group = asked.group_id.as_str();
-    coordinate(cx, group).await?;
+    coordinate(cx, group, Operation::Describe).await?;
     let mut wanted: BTreeMap<String, BTreeSet<i32>> = BTreeMap::new();
     for topic in asked.topics.iter().flatten() {
         wanted.entry(topic.topic_name.to_string()).or_default().extend(&topic.partitions);

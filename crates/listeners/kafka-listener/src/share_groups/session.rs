@@ -17,6 +17,7 @@ use kafka_protocol::messages::{
     share_acknowledge_response as acknowledged, share_fetch_response as fetched,
 };
 use kafka_protocol::protocol::StrBytes;
+use policies::acls::{Kind, Operation};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -27,6 +28,7 @@ use super::outcome;
 use super::partition::{Holder, Receipt, not_locked};
 use super::reading::{Records, read};
 use super::window::{Allowance, MAX_LOCKS, Verdict};
+use crate::quotas::Direction;
 use crate::records::Held;
 use crate::{Body, Call, Code, ConnectionState, Cx, Refusal, Reply};
 
@@ -80,8 +82,13 @@ pub(super) fn serve_fetch(state: &mut ConnectionState, call: Call, body: Bytes) 
         Err(close) => return close,
     };
     let (cx, slot) = (state.cx(&call), Arc::clone(state.areas.share_groups.0.get_or_insert_default()));
+    let quota = state.quota(&call.client_id, Direction::Fetch).cloned();
     let outbox = Arc::clone(&state.outbox);
     Reply::Later(Box::pin(async move {
+        // The wait comes first, because the locks of the records would expire during it.
+        if let Some(quota) = &quota {
+            quota.wait().await;
+        }
         let response = fetch(&cx, &mut *slot.lock().await, &request).await.unwrap_or_else(|refusal| {
             ShareFetchResponse::default().with_error_code(refusal.code()).with_error_message(refusal.text())
         });
@@ -89,6 +96,9 @@ pub(super) fn serve_fetch(state: &mut ConnectionState, call: Call, body: Bytes) 
             Reply::Now(Body::One(body)) => {
                 let weight = body.len();
                 outbox.charge(weight);
+                if let Some(quota) = &quota {
+                    quota.charge(weight);
+                }
                 Reply::Now(Body::Charged(vec![body], weight))
             }
             close => close,
@@ -136,6 +146,7 @@ async fn fetch(
         }
         slot.insert(Session::open(cx, &id).await?)
     } else {
+        cx.admit(Operation::Read, Kind::Group, id.names()?.0).await?;
         resume(slot, &id)?
     };
     let mut receipts = Vec::new();
@@ -244,7 +255,7 @@ impl SessionId<'_> {
 impl Session {
     async fn open(cx: &Cx, id: &SessionId<'_>) -> Result<Self, Refusal> {
         let (group, member) = id.names()?;
-        crate::groups::check_group_id(cx, group).await?;
+        crate::groups::check_group_id(cx, group, Operation::Read).await?;
         Ok(Self {
             config: GroupConfig::of(&cx.group_config(group).await?),
             group: group.into(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use broker::api::{Outcome as PulsarOutcome, TopicName, TxnId};
 use kafka_transactions::{Action, MAX_TIMEOUT_MS, Outcome, Participant, Producer, Request, TransactionId};
 use parking_lot::Mutex;
+use policies::acls::Operation;
 use runtime::HashMap;
 use runtime::clock::since_start;
 use tracing::debug;
@@ -150,7 +151,7 @@ async fn verification(
     producer: Producer,
     participant: Participant,
 ) -> Result<(TopicName, Request), Refusal> {
-    let (log, caller) = (existing_log_of(cx, id).await?, caller_of(cx).await?);
+    let (log, caller) = (existing_log_of(cx, id).await?, caller_of(cx, id, Operation::Write).await?);
     Ok((log, Request { id: id.into(), caller, action: Action::Verify { producer, participant } }))
 }
 

@@ -15,13 +15,15 @@ use kafka_protocol::messages::{
     DescribeTransactionsRequest, DescribeTransactionsResponse, EndTxnRequest, EndTxnResponse, InitProducerIdRequest,
     InitProducerIdResponse, ListTransactionsRequest, ListTransactionsResponse, ProducerId, TransactionalId,
 };
-use kafka_transactions::{Action, Coordinator, Granted, IdState, Outcome, Participant, Producer};
+use kafka_transactions::{Action, Caller, Coordinator, Granted, IdState, Outcome, Participant, Producer};
+use policies::acls::{Kind, Operation};
 use runtime::HashSet;
 use runtime::clock::unix_ms;
 
 use super::machine::{Command, Reply};
 use super::{ask, caller_of, log_of, own_logs, send, unavailable};
 use crate::context::DESCRIBE;
+use crate::rights::Admission;
 use crate::{Code, Cx, Refusal, Topic, text};
 
 /// More partitions than the coordinator accepts in one transaction. The names of further ones are not kept.
@@ -99,7 +101,7 @@ pub(super) async fn add_partitions(cx: Cx, request: AddPartitionsToTxnRequest) -
 /// Adds the log that has the group's offsets. The permission for them is checked when they are committed.
 pub(super) async fn add_offsets(cx: Cx, request: AddOffsetsToTxnRequest) -> AddOffsetsToTxnResponse {
     let added = async {
-        crate::groups::check_group_id(&cx, &request.group_id).await?;
+        crate::groups::check_group_id(&cx, &request.group_id, Operation::Read).await?;
         let log = cx.shared.areas.groups.log_of(&cx.shared, &cx.client.metadata_namespace, &request.group_id).await;
         let log =
             log.map_err(|_| Refusal::new(Code::CoordinatorNotAvailable, "the log of the group is unavailable"))?;
@@ -146,21 +148,24 @@ pub(super) async fn list(cx: Cx, request: ListTransactionsRequest) -> ListTransa
             Err(refusal) if refusal.code == Code::TransactionalIdAuthorizationFailed => return Ok(Vec::new()),
             checked => checked?,
         }
-        let caller = caller_of(&cx).await?;
+        let caller = Caller { role: cx.client.caller.role().map(Arc::from), is_restricted: true };
         let is_wanted = Arc::new(move |state: &IdState| {
             let started_ms = state.status.transaction().map(|transaction| transaction.started_ms);
-            caller.may_use(state)
-                && states.contains(&state.status.name())
+            states.contains(&state.status.name())
                 && (producers.is_empty() || producers.contains(&state.producer.id))
                 && started_before_ms.is_none_or(|before_ms| started_ms.is_some_and(|started_ms| started_ms < before_ms))
         });
         let mut listed = Vec::new();
         for log in own_logs(&cx.shared, &cx.client.metadata_namespace).await.map_err(unavailable)?.unwrap_or_default() {
-            let is_wanted = Arc::clone(&is_wanted);
+            let (is_wanted, caller) = (Arc::clone(&is_wanted), caller.clone());
             let rows = move |coordinator: &Coordinator<Reply>| {
-                coordinator.ids().filter(|(_, state)| is_wanted(state)).map(|(id, state)| row(id, state)).collect()
+                let wanted = coordinator.ids().filter(|(_, state)| is_wanted(state));
+                wanted.map(|(id, state)| (row(id, state), caller.may_use(state))).collect::<Vec<_>>()
             };
-            listed.append(&mut inspect(&cx, &log, rows).await?);
+            for (row, is_own) in inspect(&cx, &log, rows).await? {
+                let admission = cx.admission(Operation::Describe, Kind::TransactionalId, &row.transactional_id).await?;
+                listed.extend(admission.filter(|admission| is_own || *admission == Admission::Explicit).map(|_| row));
+            }
         }
         Ok::<_, Refusal>(listed)
     };
@@ -179,7 +184,8 @@ fn row(id: &str, state: &IdState) -> Listed {
 }
 
 async fn describe_one(cx: &Cx, id: &str) -> Result<Described, Refusal> {
-    let (log, caller, name) = (log_of(cx, id).await?, caller_of(cx).await?, id.to_owned());
+    let (log, caller, name) =
+        (log_of(cx, id, Operation::Describe).await?, caller_of(cx, id, Operation::Describe).await?, id.to_owned());
     let state = inspect(cx, &log, move |coordinator| coordinator.get(&name).cloned()).await?;
     let state = state.ok_or_else(|| Refusal::new(Code::TransactionalIdNotFound, "no such transactional id"))?;
     if !caller.may_use(&state) {

@@ -1,0 +1,160 @@
+"""Kafka's ACLs on groups, transactional ids and prefixes, and those that deny."""
+
+import contextlib
+import struct
+
+import pulsar
+import pytest
+from confluent_kafka import KafkaError, TopicPartition
+from confluent_kafka.admin import (
+    AclBinding,
+    AclBindingFilter,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+    NewPartitions,
+    NewTopic,
+)
+from hulse import until
+from kafka_groups_wire import commit_from_outside
+from kafka_records_wire import batch
+from kafka_support import SECONDS, consume, error_code, kafka, produce, result
+from test_authentication import token
+from test_kafka import guarded, plain
+from test_kafka_groups import committed
+from test_kafka_isolation import INIT_PRODUCER_ID, Flexible, compact
+
+assert kafka and guarded  # Fixtures.
+
+TOPIC, GROUP, CLUSTER = 29, 30, 31
+TRANSACTIONAL_ID = KafkaError.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+
+
+def acl(line):
+    """Parses `allow ann read group g`, where `g...` is a prefix. A host may follow."""
+    permission, role, operation, kind, name, host, *_ = [*line.split(), "*"]
+    pattern = "prefixed" if name.endswith("...") else "literal"
+    return AclBinding(kind, name.removesuffix("..."), pattern, f"User:{role}", host, operation, permission)
+
+
+def add(server, *lines):
+    admin = server.admin(**plain("admin"))
+    for line in lines:
+        result(admin.create_acls([acl(line)]))
+
+
+def matching(kind="any", name=None, pattern="any"):
+    return AclBindingFilter(kind, name, pattern, None, None, "any", "any")
+
+
+def test_a_group_with_an_acl_is_closed_to_other_readers_of_its_topic(guarded):
+    server = guarded()
+    server.create_topic("t", **plain("admin"))
+    add(server, "allow ann read topic t", "allow bob read topic t", "allow ann read group app...")
+    add(server, "allow monitor describe group app1", "allow monitor describe topic *", "deny ann all group app2")
+
+    def commit(role, group, offset):
+        return commit_from_outside(Flexible(server, role), group, "t", [offset])
+
+    for _ in range(2):
+        assert [commit("ann", "app1", 5), commit("bob", "app1", 99), commit("monitor", "app1", 99)] == [0, GROUP, GROUP]
+        assert [commit("ann", "app2", 5), commit("bob", "without-acls", 5)] == [GROUP, 0]
+        server.kill9()
+        server.start()
+    admin, ann, bob, monitor = (server.admin(**plain(role)) for role in ("admin", "ann", "bob", "monitor"))
+    assert committed(monitor, "app1") == {("t", 0): 5}
+    assert [one.group_id for one in bob.list_consumer_groups().result(SECONDS).valid] == ["without-acls"]
+    assert error_code(ann.delete_consumer_groups(["app1"])) == GROUP
+    assert Flexible(server, "bob").join_share_group("app3", ["t"]) == GROUP
+    assert error_code(bob.create_acls([acl("allow bob read group app1")])) == CLUSTER
+
+    assert Flexible(server, "monitor").fetch("__consumer_offsets", 0).error == TOPIC
+    add(server, "allow monitor all topic __consumer_offsets")
+    assert Flexible(server, "monitor").fetch("__consumer_offsets", 0).error == 0
+    assert Flexible(server, "monitor").produce("__consumer_offsets", batch(b"x"))[0] != 0
+
+    removed = result(admin.delete_acls([matching("group", "app1", "match")]))
+    assert removed == [acl("allow ann read group app..."), acl("allow monitor describe group app1")]
+    assert commit("bob", "app1", 99) == 0
+
+
+def test_an_application_works_with_the_acls_that_streams_needs(guarded):
+    server = guarded()
+    server.create_topic("in", **plain("admin"))
+    produce(server.producer(**plain("admin")), "in", [b"x"])
+    lines = [
+        "allow app read topic in",
+        *(f"allow app all {kind} app..." for kind in ("topic", "group", "transactional_id")),
+    ]
+    add(server, *lines)
+    admin, app = server.admin(**plain("admin")), server.admin(**plain("app"))
+    assert sorted(admin.describe_acls(matching()).result(SECONDS)) == sorted(map(acl, lines))
+    assert [error_code(app.create_topics([NewTopic(name, 1)])) for name in ("app-log", "other")] == [0, TOPIC]
+
+    producer = server.producer(**plain("app"), transactional_id="app-1")
+    with contextlib.closing(server.consumer("app", enable_auto_commit=False, **plain("app"))) as consumer:
+        consumer.subscribe(["in"])
+        producer.init_transactions(SECONDS)
+        producer.begin_transaction()
+        produce(producer, "app-log", [consume(consumer, 1)[0].value()])
+        producer.send_offsets_to_transaction([TopicPartition("in", 0, 1)], consumer.consumer_group_metadata(), SECONDS)
+        producer.commit_transaction(SECONDS)
+    assert committed(app, "app") == {("in", 0): 1}
+    assert Flexible(server, "app").read_all("app-log") == [(0, b"x")]
+
+    def init(role, name):
+        return Flexible(server, role).error(INIT_PRODUCER_ID, 2, compact(name) + struct.pack(">i", 60_000))
+
+    add(server, "allow heir write transactional_id app-1")
+    assert [init("eve", "app-2"), init("eve", "own"), init("heir", "app-1")] == [TRANSACTIONAL_ID, 0, 0]
+
+    retention = [ConfigEntry("retention.ms", "60000", incremental_operation=AlterConfigOpType.SET)]
+    for name, code in (("app-log", 0), ("in", TOPIC)):
+        assert error_code(app.describe_configs([ConfigResource("topic", name)])) == 0
+        assert (
+            error_code(app.incremental_alter_configs([ConfigResource("topic", name, incremental_configs=retention)]))
+            == code
+        )
+        assert error_code(app.create_partitions([NewPartitions(name, 2)])) == code
+        assert Flexible(server, "app").delete_records(name, 1)[0] == code
+        assert error_code(app.delete_topics([name])) == code
+
+
+def test_a_denial_overrides_grants_in_every_protocol_and_on_open_connections(guarded):
+    server = guarded()
+    server.create_topic("secret", **plain("admin"))
+    add(server, "allow joe read topic *", "allow * write topic s... 127.0.0.1", "deny joe all topic * 127.0.0.9")
+    joe = Flexible(server, "joe")
+    assert (joe.produce("secret", batch(b"x")), joe.read_all("secret")) == ((0, 0), [(0, b"x")])
+    add(server, "deny joe read topic public/default/sec...")
+    until(lambda: joe.fetch("secret", 0).error == TOPIC, what="the revocation")
+    assert joe.produce("secret", batch(b"y")) == (0, 1)
+    client = pulsar.Client(server.url, pulsar.AuthenticationToken(token("joe")))
+    with contextlib.closing(client), pytest.raises(pulsar.AuthorizationError):
+        client.subscribe("secret-partition-0", "s")
+
+
+def test_describe_creates_nothing_and_the_cluster_is_one_namespace(guarded):
+    server = guarded()
+    assert server.call("PUT", "/admin/v2/namespaces/public/other")[0] == 204
+    add(server, "allow joe describe topic *")
+    assert server.producer(**plain("joe")).list_topics("new", SECONDS).topics["new"].error.code() == TOPIC
+    add(server, "allow joe create broker kafka-cluster")
+    joe = server.admin(**plain("joe"))
+    assert [error_code(joe.create_topics([NewTopic(name, 1)])) for name in ("new", "public/other/new")] == [0, TOPIC]
+    assert Flexible(server, "joe").fetch("new", 0).error == TOPIC
+
+
+def test_another_region_needs_the_rights_of_a_replicator_and_of_a_member(guarded):
+    server = guarded()
+    server.create_topic("t", **plain("admin"))
+    add(server, "allow * read topic t", "allow east write topic t", "allow ann read group closed")
+    commits = [{"partition": 0, "progress": [[["east", 1], [7, 0, 1]]], "metadata": "", "commit_ms": 1 << 50}]
+
+    def send(role, group, version=1):
+        server.headers = {"Authorization": f"Bearer {token(role)}"}
+        update = {"version": version, "tenant": None, "group": group, "commits": commits}
+        return server.call("POST", "/admin/v2/persistent/public/default/t/kafkaGroupOffsets", update)[0]
+
+    assert [send("ann", "g"), send("east", "closed"), send("east", "g", 2), send("east", "g")] == [401, 401, 400, 200]
+    assert committed(server.admin(**plain("admin"))) == {("t", 0): 0}
