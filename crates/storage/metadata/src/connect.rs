@@ -68,7 +68,7 @@ pub enum ConnectError {
     /// The configuration asks for a security feature that would have no effect.
     #[error("{0}")]
     Unprotected(&'static str),
-    #[error("cannot listen on 127.0.0.1, which TLS to ZooKeeper needs")]
+    #[error("cannot listen on 127.0.0.1, which the connection to ZooKeeper needs")]
     Loopback(#[source] std::io::Error),
     #[error("cannot use TLS to reach the metadata store")]
     Tls(#[from] tls::TlsError),

@@ -47,6 +47,7 @@ mod address;
 pub mod conformance;
 mod connect;
 mod embedded;
+mod ensemble;
 mod etcd;
 #[doc(hidden)]
 pub mod fuzz;

@@ -27,9 +27,8 @@ pub(super) async fn follow(etcd: Etcd, prefix: String, watchers: Arc<Watchers>, 
     let mut backoff = BACKOFF;
     loop {
         let (began, mut progress) = (Instant::now(), Progress { next, held: Vec::new() });
-        if let Err(error) = follow_stream(&etcd, &prefix, &watchers, &mut progress).await {
+        if let Err(error) = etcd.members.until_left(follow_stream(&etcd, &prefix, &watchers, &mut progress)).await {
             tracing::debug!(prefix, %error, "the etcd watch failed and is started again");
-            etcd.leave_if_leaderless(&error);
         }
         if progress.next > next || began.elapsed() >= WORKING_AFTER {
             backoff = BACKOFF;

@@ -8,7 +8,7 @@
 //! | next sequence number of a parent | the version of the parent's key, which is rewritten to take a number |
 //! | creation and modification times | not stored: always 0, as in Pulsar |
 //!
-//! `wire` has the gRPC calls and `tls_connector` their TLS transport, `session` keeps the lease alive, `changes` runs
+//! `wire` has the gRPC calls and `members` their connections, `session` keeps the lease alive, `changes` runs
 //! the watch, and `requests` translates store operations to etcd transactions.
 //!
 //! **Differences from Pulsar on etcd.** Missing parents are written as empty keys in the transaction that adds their
@@ -17,13 +17,15 @@
 //! that Pulsar never wrote is reported as absent here too, although its children are listed.
 //!
 //! **Writes.** As on ZooKeeper, a conditional write whose response is lost is sent again, and only a successful retry
-//! settles the outcome.
+//! settles the outcome. A frozen member may still hold the first attempt and propose it much later, when its condition
+//! may hold again. So with several members, a client that gives an attempt up first writes the *barrier* key, and every
+//! write has the condition that the barrier is not newer than the revision that its client knew when sending it.
 
 mod changes;
 pub(crate) mod config;
+mod members;
 mod requests;
 mod session;
-mod tls_connector;
 mod wire;
 
 use std::sync::Arc;

@@ -27,6 +27,9 @@ const PAGE_KEYS: i64 = 1000;
 /// etcd's default for the largest request (`--max-request-bytes`).
 const DEFAULT_MAX_REQUEST_BYTES: usize = 1_572_864;
 
+/// An empty key. Writing it cancels the writes that have been sent and not yet applied.
+const BARRIER: &str = "/hulse-write-barrier";
+
 /// One store operation with its deadline.
 pub(super) struct Request<'a> {
     session: &'a EtcdSession,
@@ -373,9 +376,46 @@ impl<'a> Request<'a> {
         Err(RequestError::Unanswered(lost))
     }
 
+    /// Makes one attempt of a transaction. With several members, an attempt that is reported as unanswered before the
+    /// operation's deadline can no longer take effect.
     async fn txn(&self, deadline: Instant, txn: &TxnRequest) -> Result<TxnResponse, RequestError> {
+        if !self.session.etcd.members.are_several() {
+            return self.send(deadline, txn.clone()).await;
+        }
+        loop {
+            let seen = self.session.revision();
+            let guarded = when(vec![wire::is_unchanged_since(BARRIER, seen)], vec![nested(txn.clone())], vec![]);
+            match self.send(deadline, guarded).await {
+                // The response has brought a revision past the barrier.
+                Ok(answer) if !answer.succeeded => {}
+                Ok(answer) => {
+                    let answer = inner(answer.responses.first()).cloned();
+                    return answer.ok_or_else(|| RequestError::Failed(unexpected_response(BARRIER)));
+                }
+                Err(lost @ RequestError::Unanswered(_)) => {
+                    self.cancel_writes_sent_at(seen).await;
+                    return Err(lost);
+                }
+                Err(fault) => return Err(fault),
+            }
+        }
+    }
+
+    /// Makes the barrier newer than `revision`, retrying until there is a response or the deadline passes.
+    async fn cancel_writes_sent_at(&self, revision: i64) {
+        let raise = wire::add(BARRIER, &Bytes::new(), 0);
+        let txn = when(vec![wire::is_unchanged_since(BARRIER, revision)], vec![raise], vec![]);
+        while !self.is_past_deadline()
+            && let Err(RequestError::Unanswered(_) | RequestError::NotSent(_)) =
+                self.send(self.attempt_deadline(), txn.clone()).await
+        {
+            sleep(RETRY_AFTER).await;
+        }
+    }
+
+    async fn send(&self, deadline: Instant, txn: TxnRequest) -> Result<TxnResponse, RequestError> {
         let seen = self.session.revision();
-        let answer = self.once(deadline, self.session.etcd.txn(txn.clone())).await?;
+        let answer = self.once(deadline, self.session.etcd.txn(txn)).await?;
         let unknown = |_| MetadataError::OutcomeUnknown { reason: "the metadata store went back in time".into() };
         self.session.check_revision(seen, answer.header).map_err(unknown).map_err(RequestError::Failed)?;
         Ok(answer)

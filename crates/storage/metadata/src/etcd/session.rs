@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use super::changes;
 use super::config::Config;
-use super::tls_connector::TlsConnector;
+use super::members::Members;
 use super::wire::proto::{RangeRequest, ResponseHeader};
 use super::wire::{Etcd, below, describe};
 use crate::on_demand::OnDemand;
@@ -70,19 +70,8 @@ impl EtcdSession {
     ) -> Result<(EtcdSession, i64), ConnectError> {
         let config = options.config_path.as_deref().map(|path| security::read(path, Config::parse));
         let config = config.transpose()?.unwrap_or_default();
-        let etcd = match endpoints.iter().map(|endpoint| endpoint.strip_prefix("https://")).collect::<Option<Vec<_>>>()
-        {
-            Some(servers) => {
-                let connector = TlsConnector::new(servers.into_iter().map(str::to_owned).collect(), &config)?;
-                Etcd::with_tls(connector)
-            }
-            None if config.wants_tls => {
-                return Err(ConnectError::Unprotected("`useTls: true` needs addresses with https://"));
-            }
-            None => Etcd::new(endpoints).map_err(|error| ConnectError::Refused { reason: error.to_string() })?,
-        };
         let etcd_session = EtcdSession {
-            etcd: etcd.with_login(config.login),
+            etcd: Etcd::new(Members::new(endpoints, &config)?, config.login),
             endpoints: endpoints.join(","),
             // etcd counts whole seconds.
             ttl_seconds: options.session_timeout.as_secs().max(1).try_into().unwrap_or(i64::MAX),

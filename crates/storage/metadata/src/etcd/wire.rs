@@ -2,21 +2,22 @@
 
 use std::error::Error as _;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream;
+use runtime::TaskKind;
 use tokio::sync::Mutex;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use super::tls_connector::TlsConnector;
+use super::members::Members;
 use crate::security::Login;
 
 #[allow(clippy::all, unreachable_pub, reason = "generated")]
@@ -33,18 +34,14 @@ use proto::{
     WatchRequest, WatchResponse,
 };
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Interval of HTTP/2 keep-alive pings. Servers disconnect clients that ping more often than every five seconds.
-const PING_EVERY: Duration = Duration::from_secs(10);
-const PONG_WITHIN: Duration = Duration::from_secs(5);
+/// Interval between the probes of the current member, if there are several.
+const PROBE_EVERY: Duration = Duration::from_millis(500);
+const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// A connection to any of several etcd servers, established and re-established on demand. Clones share it.
 #[derive(Clone)]
 pub(super) struct Etcd {
-    channel: Arc<parking_lot::Mutex<Channel>>,
-    /// With TLS the channel is one connection to one server, which this connector chooses. Without TLS it is balanced
-    /// over all servers.
-    tls_connector: Option<Arc<TlsConnector>>,
+    pub(super) members: Arc<Members>,
     user: Option<Arc<User>>,
 }
 
@@ -59,30 +56,17 @@ struct User {
 type Token = AsciiMetadataValue;
 
 impl Etcd {
-    /// Creates a plaintext client. Each endpoint is `http://host:port`.
-    pub(super) fn new(endpoints: &[String]) -> Result<Etcd, tonic::transport::Error> {
-        let prepared =
-            endpoints.iter().map(|endpoint| Ok(with_connection_settings(Endpoint::from_shared(endpoint.clone())?)));
-        let prepared = prepared.collect::<Result<Vec<_>, tonic::transport::Error>>()?;
-        let channel = match prepared.as_slice() {
-            [one] => one.connect_lazy(),
-            many => Channel::balance_list(many.iter().cloned()),
-        };
-        Ok(Etcd { channel: Arc::new(channel.into()), tls_connector: None, user: None })
-    }
-
-    /// Creates a client that connects over TLS.
-    pub(super) fn with_tls(tls_connector: Arc<TlsConnector>) -> Etcd {
-        let channel = Arc::new(tls_channel(tls_connector.clone()).into());
-        Etcd { channel, tls_connector: Some(tls_connector), user: None }
-    }
-
-    pub(super) fn with_login(self, login: Option<Login>) -> Etcd {
-        Etcd { user: login.map(|login| Arc::new(User { login, token: Mutex::new(None) })), ..self }
+    pub(super) fn new(members: Members, login: Option<Login>) -> Etcd {
+        let members = Arc::new(members);
+        let user = login.map(|login| Arc::new(User { login, token: Mutex::new(None) }));
+        if members.are_several() {
+            runtime::spawn(TaskKind::Critical("probing etcd members"), probe(Arc::downgrade(&members), user.clone()));
+        }
+        Etcd { members, user }
     }
 
     pub(super) async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        self.unary("/etcdserverpb.KV/Range", request).await
+        self.unary(RANGE, request).await
     }
 
     pub(super) async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
@@ -129,20 +113,12 @@ impl Etcd {
             Some(user) => self.log_in(&user.login).await?,
             None => None,
         };
-        let mut grpc = self.ready().await?;
+        let mut grpc = ready(self.members.current()).await?;
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let mut request = with_token(requests, token);
         // A member that is cut off from the others sees no changes. This makes it end the stream instead of staying silent.
         request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
         Ok(grpc.streaming(request, path, ProstCodec::default()).await?.into_inner())
-    }
-
-    /// Makes later calls connect to the next server, if all calls go to one server and `status` says that it has no
-    /// leader.
-    pub(super) fn leave_if_leaderless(&self, status: &Status) {
-        if let Some(tls_connector) = self.tls_connector.clone().filter(|_| status.message().contains("no leader")) {
-            *self.channel.lock() = tls_channel(tls_connector);
-        }
     }
 
     /// Makes a unary call. A call that is rejected because of its token had no effect, and is retried once with a new
@@ -191,24 +167,42 @@ impl Etcd {
         Q: prost::Message + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,
     {
-        let mut grpc = self.ready().await?;
-        let codec = ProstCodec::default();
-        Ok(grpc.unary(with_token(request, token), PathAndQuery::from_static(path), codec).await?.into_inner())
-    }
-
-    async fn ready(&self) -> Result<Grpc<Channel>, Status> {
-        let channel = self.channel.lock().clone();
-        // The size of a response is bounded by the request, and one value with its framing always fits.
-        let mut grpc = Grpc::new(channel).max_decoding_message_size(LARGEST_ANSWER_BYTES);
-        grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
-        Ok(grpc)
+        self.members.until_left(async { call_on(self.members.current(), path, request, token).await }).await
     }
 }
 
-fn tls_channel(tls_connector: Arc<TlsConnector>) -> Channel {
-    // The URI is a placeholder, because the connector chooses the server.
-    let endpoint = with_connection_settings(Endpoint::from_static("http://etcd"));
-    endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| Arc::clone(&tls_connector).connect(uri)))
+/// Background task that keeps the calls on a member that answers, until the client is dropped. The probe is a
+/// linearizable read, so a member that is cut off from the leader fails it too.
+async fn probe(members: Weak<Members>, user: Option<Arc<User>>) {
+    let request = &RangeRequest { key: key("/"), count_only: true, ..RangeRequest::default() };
+    while let Some(members) = members.upgrade() {
+        // A login may be waiting for a frozen member with the lock. A refusal is an answer too.
+        let token = &user.as_ref().and_then(|user| user.token.try_lock().ok()?.clone());
+        let answers = |channel| async move {
+            let answer: Result<RangeResponse, _> = call_on(channel, RANGE, request.clone(), token.clone()).await;
+            answer.err().is_none_or(|status| Failure::of(&status) == Failure::Refused || wants_token(&status))
+        };
+        members.check(answers).await;
+        drop(members);
+        tokio::time::sleep(PROBE_EVERY).await;
+    }
+}
+
+async fn call_on<Q, A>(channel: Channel, path: &'static str, request: Q, token: Option<Token>) -> Result<A, Status>
+where
+    Q: prost::Message + Send + Sync + 'static,
+    A: prost::Message + Default + Send + Sync + 'static,
+{
+    let mut grpc = ready(channel).await?;
+    let codec = ProstCodec::default();
+    Ok(grpc.unary(with_token(request, token), PathAndQuery::from_static(path), codec).await?.into_inner())
+}
+
+async fn ready(channel: Channel) -> Result<Grpc<Channel>, Status> {
+    // The size of a response is bounded by the request, and one value with its framing always fits.
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(LARGEST_ANSWER_BYTES);
+    grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
+    Ok(grpc)
 }
 
 fn with_token<T>(message: T, token: Option<Token>) -> Request<T> {
@@ -224,14 +218,6 @@ fn with_token<T>(message: T, token: Option<Token>) -> Request<T> {
 fn wants_token(status: &Status) -> bool {
     let words = ["user name is empty", "revision of auth store is old", "revision in header is old"];
     status.code() == Code::Unauthenticated || words.iter().any(|words| status.message().contains(words))
-}
-
-fn with_connection_settings(endpoint: Endpoint) -> Endpoint {
-    endpoint
-        .connect_timeout(CONNECT_WITHIN)
-        .http2_keep_alive_interval(PING_EVERY)
-        .keep_alive_timeout(PONG_WITHIN)
-        .tcp_nodelay(true)
 }
 
 /// Describes a failed call by its message and its root cause.
@@ -323,6 +309,11 @@ pub(super) fn exists(path: &str) -> Compare {
 /// Holds if the key was created at or before `revision`, or does not exist.
 pub(super) fn is_not_newer(path: &str, revision: i64) -> Compare {
     compare(path, Is::Less, Target::Create, TargetUnion::CreateRevision(revision.saturating_add(1)))
+}
+
+/// Holds if the key was last written at or before `revision`, or does not exist.
+pub(super) fn is_unchanged_since(path: &str, revision: i64) -> Compare {
+    compare(path, Is::Less, Target::Mod, TargetUnion::ModRevision(revision.saturating_add(1)))
 }
 
 /// Holds if the key has no lease, or does not exist.

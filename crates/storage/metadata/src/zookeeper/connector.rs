@@ -12,10 +12,10 @@ use crate::{ConnectError, ConnectOptions};
 
 /// The addresses and credentials with which sessions are opened.
 pub(super) struct Connector {
-    /// The connection string: the servers, or the local addresses of the tunnels to them.
+    /// The connection string: the server, or the local address of the tunnel.
     connect_string: String,
-    /// With TLS, one loopback tunnel per server, through which the client library connects. Empty for plaintext.
-    tunnels: Vec<Tunnel>,
+    /// The tunnel through which the client library connects. A single server without TLS needs none.
+    tunnel: Option<Tunnel>,
     config: Config,
 }
 
@@ -28,15 +28,22 @@ impl Connector {
                 "zkEnableSecurity restricts nodes to their creator, but no ZooKeeper credentials are configured: set a login or a client certificate in the file named by metadataStoreConfigPath",
             ));
         }
-        let Some(tls) = config.tls.clone().map(ClientTls::new).transpose()? else {
-            return Ok(Connector { connect_string: servers.join(","), tunnels: Vec::new(), config });
-        };
-        let mut tunnels = Vec::new();
-        for server in servers {
-            tunnels.push(Tunnel::to(server, tls.clone()).await.map_err(ConnectError::Loopback)?);
+        let tls = config.tls.clone().map(ClientTls::new).transpose()?;
+        if let ([server], None) = (servers, &tls) {
+            return Ok(Connector { connect_string: server.clone(), tunnel: None, config });
         }
-        let local_addresses: Vec<String> = tunnels.iter().map(|tunnel| tunnel.local_address.to_string()).collect();
-        Ok(Connector { connect_string: local_addresses.join(","), tunnels, config })
+        let tunnel = Tunnel::to(servers, tls).map_err(ConnectError::Loopback)?;
+        // The library tries each address once before it backs off, and each attempt reaches the next server.
+        let connect_string = vec![tunnel.local_address.to_string(); servers.len()].join(",");
+        Ok(Connector { connect_string, tunnel: Some(tunnel), config })
+    }
+
+    /// Waits for the answer to a request, and has the server checked while it is overdue.
+    pub(super) async fn answer<T>(&self, request: impl Future<Output = T>) -> T {
+        match &self.tunnel {
+            Some(tunnel) => tunnel.answer(request).await,
+            None => request.await,
+        }
     }
 
     /// Opens a session, trying each server once.
@@ -58,6 +65,6 @@ impl Connector {
 
     /// Returns why no session could be opened on any server.
     pub(super) fn failure_reason(&self) -> String {
-        self.tunnels.iter().find_map(Tunnel::failure).unwrap_or_else(|| "no server can be reached".to_owned())
+        self.tunnel.as_ref().and_then(Tunnel::failure).unwrap_or_else(|| "no server can be reached".to_owned())
     }
 }

@@ -344,7 +344,7 @@ impl<'a> Request<'a> {
 
     /// Makes one attempt of a call, and classifies its failure.
     async fn once<T>(&self, call: impl Future<Output = Result<T, ZkError>>) -> Result<T, RequestError> {
-        match timeout_at(self.deadline, call).await {
+        match timeout_at(self.deadline, self.session.connector.answer(call)).await {
             Ok(Ok(done)) => Ok(done),
             Ok(Err(ZkError::SessionExpired | ZkError::AuthFailed | ZkError::ClientClosed)) => {
                 Err(RequestError::Failed(MetadataError::SessionLost))

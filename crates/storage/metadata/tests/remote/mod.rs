@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code outside of test functions")]
 
+mod ensembles;
 mod faults;
 mod limits;
 mod rules;
