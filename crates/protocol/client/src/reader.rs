@@ -34,6 +34,8 @@ pub struct ReaderOptions {
     /// The start of the generated subscription name. A namespace may require it to be the reader's role.
     pub subscription_prefix: Option<String>,
     pub on_encrypted: OnEncrypted,
+    /// As [`ConsumerOptions::schema`].
+    pub schema: Option<crate::schema::Schema>,
 }
 
 impl Default for ReaderOptions {
@@ -45,6 +47,7 @@ impl Default for ReaderOptions {
             name: None,
             subscription_prefix: None,
             on_encrypted: OnEncrypted::default(),
+            schema: None,
         }
     }
 }
@@ -76,6 +79,7 @@ impl Reader {
             read_compacted: options.read_compacted,
             name: options.name,
             on_encrypted: options.on_encrypted,
+            schema: options.schema,
             ..Default::default()
         };
         let consumer = Consumer::open(client, &[topic.to_owned()], &subscription, options, Some(start)).await?;

@@ -70,6 +70,7 @@ impl Client {
             receiver_queue_bytes: Some(buffer_bytes),
             read_compacted,
             name: Some(name),
+            schema: Some(crate::schema::auto_consume()),
             on_encrypted: OnEncrypted::Deliver,
             ..Default::default()
         };

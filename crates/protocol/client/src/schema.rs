@@ -174,6 +174,12 @@ pub fn type_named(name: &str) -> SchemaType {
     all.find(|kind| kind.as_str_name().eq_ignore_ascii_case(&name)).unwrap_or(SchemaType::None)
 }
 
+/// Returns the schema of a consumer that decodes each message with the version that it carries. Hulse translates the
+/// records of Confluent's serializers for such a consumer, and not for one without a schema.
+pub fn auto_consume() -> Schema {
+    Schema { r#type: SchemaType::AutoConsume as i32, ..Default::default() }
+}
+
 /// Decodes messages of any topic, each with the schema version that it carries.
 pub struct Decoder {
     client: Client,

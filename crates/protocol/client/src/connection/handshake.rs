@@ -21,7 +21,7 @@ pub(super) struct Established {
     pub(super) socket: Socket,
     /// Bytes that were received after the CONNECTED frame.
     pub(super) buffer: BytesMut,
-    pub(super) max_message_bytes: usize,
+    pub(super) server: Server,
     /// The authentication data that the server accepted.
     pub(super) auth_data: Bytes,
 }
@@ -34,6 +34,12 @@ pub(super) enum Socket {
 
 const CLIENT_VERSION: &str = concat!("hulse-", env!("CARGO_PKG_VERSION"));
 
+/// What a server says about itself in CONNECTED.
+pub(super) struct Server {
+    pub(super) max_message_bytes: usize,
+    pub(super) protocol_version: i32,
+}
+
 /// Connects to `target` and authenticates.
 pub(super) async fn establish(
     target: &Target,
@@ -44,8 +50,8 @@ pub(super) async fn establish(
         Transport::Tcp(tls) => tls,
         Transport::Open(mut socket) => {
             let anonymous = Credentials::default();
-            let (buffer, max_message_bytes, auth_data) = exchange_connect(&mut socket, target, &anonymous).await?;
-            return Ok(Established { socket: Socket::Open(socket), buffer, max_message_bytes, auth_data });
+            let (buffer, server, auth_data) = exchange_connect(&mut socket, target, &anonymous).await?;
+            return Ok(Established { socket: Socket::Open(socket), buffer, server, auth_data });
         }
     };
     let address = &target.physical;
@@ -54,25 +60,25 @@ pub(super) async fn establish(
     // The layers above already batch, so Nagle's algorithm would only delay the last small packet.
     socket.set_nodelay(true).map_err(failed)?;
     let Some(tls) = tls else {
-        let (buffer, max_message_bytes, auth_data) = exchange_connect(&mut socket, target, credentials).await?;
-        return Ok(Established { socket: Socket::Plaintext(socket), buffer, max_message_bytes, auth_data });
+        let (buffer, server, auth_data) = exchange_connect(&mut socket, target, credentials).await?;
+        return Ok(Established { socket: Socket::Plaintext(socket), buffer, server, auth_data });
     };
     let failed = |source: std::io::Error| ConnectError::Tls { address: address.clone(), source: Arc::new(source) };
     let host = address.rsplit_once(':').map_or(&**address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     let host = ServerName::try_from(host).map_err(|error| failed(std::io::Error::other(error)))?;
     let mut socket = tls.connector().connect(host, socket).await.map_err(failed)?;
-    let (buffer, max_message_bytes, auth_data) = exchange_connect(&mut socket, target, credentials).await?;
-    Ok(Established { socket: Socket::Tls(Box::new(socket)), buffer, max_message_bytes, auth_data })
+    let (buffer, server, auth_data) = exchange_connect(&mut socket, target, credentials).await?;
+    Ok(Established { socket: Socket::Tls(Box::new(socket)), buffer, server, auth_data })
 }
 
 /// Sends CONNECT and answers challenges until CONNECTED arrives. Returns the bytes received after that frame, the
-/// server's maximum message size, and the accepted authentication data.
+/// server's properties, and the accepted authentication data.
 async fn exchange_connect(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
     target: &Target,
     credentials: &Credentials,
-) -> Result<(BytesMut, usize, Bytes), ConnectError> {
+) -> Result<(BytesMut, Server, Bytes), ConnectError> {
     let address = &target.physical;
     let failed = |source: std::io::Error| ConnectError::Connect { address: address.clone(), source: Arc::new(source) };
     let no_credentials = |source| ConnectError::Credentials { address: address.clone(), source };
@@ -94,7 +100,9 @@ async fn exchange_connect(
         match frame.map_err(|_| ConnectError::Handshake { address: address.clone() })? {
             Some(Frame { command: Command::Connected(connected), .. }) => {
                 let max = connected.max_message_size.and_then(|max| usize::try_from(max).ok()).filter(|max| *max > 0);
-                return Ok((buffer, max.unwrap_or(DEFAULT_MAX_MESSAGE_BYTES), auth_data));
+                let max_message_bytes = max.unwrap_or(DEFAULT_MAX_MESSAGE_BYTES);
+                let server = Server { max_message_bytes, protocol_version: connected.protocol_version() };
+                return Ok((buffer, server, auth_data));
             }
             Some(Frame { command: Command::Error(error), .. }) => {
                 let (code, message) = (error.error(), error.message.clone());

@@ -99,6 +99,7 @@ pub(crate) struct Connection {
 struct Inner {
     address: String,
     max_message_bytes: usize,
+    protocol_version: i32,
     request_timeout: Duration,
     keep_alive: Duration,
     outgoing: Mutex<Outgoing>,
@@ -144,10 +145,11 @@ impl Connection {
         let after = options.connect_timeout;
         let timed_out = |_| ConnectError::Timeout { address: target.physical.clone(), after };
         let established = timeout(after, establish(target, transport, &options.credentials)).await;
-        let Established { socket, buffer, max_message_bytes, auth_data } = established.map_err(timed_out)??;
+        let Established { socket, buffer, server, auth_data } = established.map_err(timed_out)??;
         let inner = Arc::new(Inner {
             address: target.physical.clone(),
-            max_message_bytes,
+            max_message_bytes: server.max_message_bytes,
+            protocol_version: server.protocol_version,
             request_timeout: options.operation_timeout,
             keep_alive: options.keep_alive,
             outgoing: Mutex::default(),
@@ -181,6 +183,11 @@ impl Connection {
     /// Returns the maximum size of metadata plus payload that the server accepts.
     pub(crate) fn max_message_bytes(&self) -> usize {
         self.inner.max_message_bytes
+    }
+
+    /// Whether the server can parse the schema. `AUTO_CONSUME` came with protocol version 21.
+    pub(crate) fn understands(&self, schema: &crate::schema::Schema) -> bool {
+        schema.r#type() != crate::schema::SchemaType::AutoConsume || self.inner.protocol_version >= 21
     }
 
     pub(crate) fn address(&self) -> &str {

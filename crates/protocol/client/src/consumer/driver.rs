@@ -478,7 +478,7 @@ impl PartitionConsumer {
             read_compacted: Some(self.subscribe_params.read_compacted),
             priority_level: Some(self.subscribe_params.priority),
             consumer_epoch,
-            schema: self.subscribe_params.schema.clone(),
+            schema: self.subscribe_params.schema.clone().filter(|schema| connection.understands(schema)),
             metadata: self.subscribe_params.properties.clone(),
             force_topic_creation: (!self.subscribe_params.creates_topic).then_some(false),
             start_message_rollback_duration_sec: rollback_seconds,

@@ -227,6 +227,7 @@ async fn subscribe(client: &Client, arguments: &Arguments) -> Result<Consumer, F
         },
         receiver_queue: if arguments.queue_size > 0 { arguments.queue_size } else { defaults.receiver_queue },
         redelivery_delay: Duration::from_secs(1),
+        schema: arguments.style.schema(),
         ..defaults
     };
     let consumer = client.subscribe_all(topics, &arguments.subscription_name, options).await?;

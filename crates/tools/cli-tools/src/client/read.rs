@@ -63,7 +63,8 @@ async fn read_messages(
     let client = cluster.client();
     let defaults = ReaderOptions::default();
     let receiver_queue = if arguments.queue_size > 0 { arguments.queue_size } else { defaults.receiver_queue };
-    let reader = client.reader(&arguments.topic, from, ReaderOptions { receiver_queue, ..Default::default() }).await?;
+    let options = ReaderOptions { receiver_queue, schema: arguments.style.schema(), ..defaults };
+    let reader = client.reader(&arguments.topic, from, options).await?;
     if let Some(unix_ms) = arguments.start_timestamp {
         reader.seek(SeekTarget::PublishTime(unix_ms)).await.map_err(Failure::Seek)?;
     }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 
 use client::Message;
-use client::schema::Decoder;
+use client::schema::{Decoder, Schema, auto_consume};
 use serde_json::Value;
 
 use crate::failure::Failure;
@@ -33,6 +33,11 @@ enum SchemaType {
 }
 
 impl Style {
+    /// Returns the schema to subscribe with.
+    pub(super) fn schema(self) -> Option<Schema> {
+        (self.schema_type == SchemaType::AutoConsume).then(auto_consume)
+    }
+
     /// Prints a message. `count` is the number of messages so far, including this one. Returns `false` if standard
     /// output is closed.
     pub(super) async fn print(self, message: &Message, count: u64, decoder: &mut Decoder) -> Result<bool, Failure> {
