@@ -52,7 +52,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("load-balancer", &["broker-types"]),
     ("tenancy", &["pulsar-proto", "metadata", "managed-ledger", "policies", "rate-limit", "broker-types"]),
     ("packages", &["pulsar-proto", "bookkeeper-proto", "metadata", "ledger", "broker-types", "tenancy"]),
-    ("schemas", &["bookkeeper-proto", "metadata", "ledger", "broker-types", "tenancy"]),
+    ("schemas", &["bookkeeper-proto", "pulsar-proto", "metadata", "ledger", "broker-types", "tenancy"]),
     (
         "topics",
         &[

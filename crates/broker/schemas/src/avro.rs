@@ -5,15 +5,20 @@
 
 mod aliases;
 mod defaults;
+mod printing;
 mod resolution;
+mod rewriting;
 #[cfg(test)]
 mod tests;
+mod to_json_schema;
 
 use std::fmt;
 
 use runtime::{HashMap, HashSet};
 use sha2::{Digest as _, Sha256};
 
+pub(crate) use self::printing::self_contained;
+pub(crate) use self::rewriting::{put_long, take_long, unify};
 use super::json::{Json, hash_text};
 use super::limits::{Problem, check_name_size};
 

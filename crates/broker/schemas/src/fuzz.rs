@@ -2,14 +2,22 @@
 
 use std::fmt::Debug;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use broker_types::SchemaCompatibility::{AlwaysIncompatible, Backward, Forward, Full};
 use broker_types::{Schema, SchemaType};
 use bytes::Bytes;
 use prost::Message;
+use pulsar_proto::PayloadBlock;
+use pulsar_proto::batch::BatchBuilder;
+use pulsar_proto::proto::MessageMetadata;
 
 use crate::formats::{SchemaEntry, SchemaInfo, SchemaLocator};
 use crate::limits::Work;
 use crate::rules::{check, identity, validate};
+use crate::subjects::definition::{Resolved, Root, convert};
+use crate::subjects::{Definition, Format, Index};
+use crate::translation::entry::{Ids, Target, Unpacked};
 
 /// Separates the two definitions in an input of [`schema_rules`]. It cannot occur in JSON.
 pub const SEPARATOR: u8 = 0xff;
@@ -44,6 +52,39 @@ pub fn schema_formats(input: &[u8]) {
     check_round_trip::<SchemaLocator>(input);
     check_round_trip::<SchemaEntry>(input);
     check_round_trip::<SchemaInfo>(input);
+    check_round_trip::<Index>(input);
+}
+
+/// Registers two versions of a subject, and translates a batch. The input is their format, where 3 means an encoded
+/// descriptor, and then the two schemas and any number of values, with [`SEPARATOR`] between them.
+pub fn schema_subjects(input: &[u8]) {
+    let [kind, rest @ ..] = input else { return };
+    let format = Format::try_from(i32::from(*kind)).unwrap_or(Format::Protobuf);
+    let mut parts = rest.split(|byte| *byte == SEPARATOR);
+    let versions: [_; 2] = std::array::from_fn(|_| {
+        let part = parts.next().unwrap_or_default();
+        let text = if *kind == 3 { BASE64_STANDARD.encode(part) } else { String::from_utf8_lossy(part).into_owned() };
+        Resolved { definition: Definition { format, text, references: Vec::new() }, imports: Vec::new() }
+    });
+    if versions.iter().any(|version| version.guid().is_err()) {
+        return;
+    }
+    let _ = versions[1].follows(&versions[0], Full, &mut Work::for_check());
+    let of_topic = versions.map(|version| version.for_topic(&Root::Preferably(String::new())).ok().flatten());
+    of_topic.iter().flatten().for_each(|schema| drop(convert(schema)));
+
+    let mut batch = BatchBuilder::new();
+    parts.for_each(|value| batch.push(Default::default(), value));
+    let metadata = MessageMetadata { num_messages_in_batch: Some(batch.count() as i32), ..Default::default() };
+    let unpack = |entry| Unpacked::new(entry, 1 << 20).expect("the batch is well-formed");
+    let before = unpack(PayloadBlock::build(&metadata, &batch.finish()).into_bytes());
+    let ids = Ids { formats: [(1, format), (2, format)].into(), by_guid: Default::default(), last_id: 3 };
+    let targets = before.survey(&ids).written.into_iter().map(|written| Target {
+        version: written.id.into(),
+        schema: of_topic[written.id as usize - 1].clone(),
+        written,
+    });
+    assert_eq!(unpack(before.rewrite(&ids, targets.collect())).messages().count(), before.messages().count());
 }
 
 fn check_against_itself(schema: &Schema) {

@@ -47,6 +47,12 @@ impl Json {
         if let Json::Array(items) = self { Some(items) } else { None }
     }
 
+    /// Returns the members of an object. Any other value has none.
+    pub(super) fn members(&self) -> impl Iterator<Item = (&str, &Json)> {
+        let members = if let Json::Object(members) = self { &members[..] } else { &[] };
+        members.iter().map(|(name, value)| (&**name, value))
+    }
+
     /// Adds this value to a hash, regardless of whitespace and of the order of members.
     pub(super) fn hash(&self, hash: &mut Sha256) {
         match self {
@@ -73,6 +79,25 @@ impl Json {
             }
         }
         hash.update(b"}");
+    }
+}
+
+impl serde::Serialize for Json {
+    fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Json::Null => out.serialize_unit(),
+            Json::Bool(value) => out.serialize_bool(*value),
+            Json::Number(number) => number.serialize(out),
+            Json::String(text) => out.serialize_str(text),
+            Json::Array(items) => out.collect_seq(items),
+            Json::Object(_) => out.collect_map(self.members()),
+        }
+    }
+}
+
+impl fmt::Display for Json {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&serde_json::to_string(self).map_err(|_| fmt::Error)?)
     }
 }
 

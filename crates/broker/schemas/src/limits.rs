@@ -22,6 +22,15 @@ pub(super) const MAX_VERSIONS: usize = 10_000;
 /// Maximum total size of the versions that are returned together.
 pub(super) const MAX_LISTED_BYTES: usize = 16 << 20;
 
+/// Maximum size of a subject's schema together with all that it refers to.
+pub(super) const MAX_RESOLVED_BYTES: usize = 1 << 20;
+
+/// Maximum number of other schemas that a subject's schema uses, directly or not.
+pub(super) const MAX_IMPORTS: usize = 100;
+
+/// Maximum size of the index of a namespace's subjects. With every version soft-deleted, ZooKeeper still takes it.
+pub(super) const MAX_INDEX_BYTES: usize = 800_000;
+
 /// Why a definition cannot be used.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Problem {

@@ -259,7 +259,7 @@ impl SchemaStorage {
     }
 }
 
-fn path_of(id: &str) -> String {
+pub(super) fn path_of(id: &str) -> String {
     format!("/schemas/{id}")
 }
 

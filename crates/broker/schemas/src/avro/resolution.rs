@@ -21,10 +21,20 @@ impl<'a> Avro<'a> {
     /// # Errors
     /// The first incompatibility, or that the schemas are too complex to compare.
     pub(crate) fn can_read(&self, writer: &Avro<'a>, work: &mut Work) -> Result<(), Problem> {
+        self.resolve(writer, Rules::Pulsar, work)
+    }
+
+    /// Like [`Self::can_read`], but also compares the names of records and the symbols of enums, as Confluent does.
+    pub(crate) fn can_read_all(&self, writer: &Avro<'a>, work: &mut Work) -> Result<(), Problem> {
+        self.resolve(writer, Rules::Specification, work)
+    }
+
+    fn resolve(&self, writer: &Avro<'a>, rules: Rules, work: &mut Work) -> Result<(), Problem> {
         let renamed = writer.renamed_for(self);
         let writer = renamed.as_ref().unwrap_or(writer);
         let allowed = work.steps_left.min(MAX_COMPARISON_STEPS);
         let mut resolution = Resolution {
+            rules,
             reader: &self.named,
             writer: &writer.named,
             work: Work { steps_left: allowed },
@@ -39,7 +49,14 @@ impl<'a> Avro<'a> {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rules {
+    Pulsar,
+    Specification,
+}
+
 struct Resolution<'a> {
+    rules: Rules,
     reader: &'a [Named<'a>],
     writer: &'a [Named<'a>],
     work: Work,
@@ -68,7 +85,7 @@ impl<'a> Resolution<'a> {
         }
         match (reader, writer) {
             (_, Type::Union(written)) => {
-                let is_equivalent = self.is_equivalent(reader, writer, depth)?;
+                let is_equivalent = self.rules == Rules::Pulsar && self.is_equivalent(reader, writer, depth)?;
                 for pair in self.assumed_equivalent.drain(..) {
                     if !is_equivalent && self.equivalent.get(&pair) == Some(&true) {
                         self.equivalent.remove(&pair);
@@ -121,6 +138,14 @@ impl<'a> Resolution<'a> {
         };
         let has_same_name = reader.name.simple == writer.name.simple;
         Ok(match (&reader.shape, &writer.shape) {
+            _ if self.rules == Rules::Specification && !has_same_name => Some(Mismatch::Kind),
+            (Shape::Enum(symbols), Shape::Enum(written))
+                if self.rules == Rules::Specification && reader.definition.get("default").is_none() =>
+            {
+                self.work.spend(symbols.iter().chain(written).map(|symbol| text_steps(symbol)).sum())?;
+                let known: HashSet<_> = symbols.iter().collect();
+                written.iter().find(|symbol| !known.contains(symbol)).map(|symbol| Mismatch::Symbol(symbol))
+            }
             (Shape::Enum(_), Shape::Enum(_)) if has_same_name => None,
             (Shape::Fixed(size), Shape::Fixed(written)) if has_same_name && size == written => None,
             (Shape::Record(fields, _), Shape::Record(_, written)) => {
@@ -271,6 +296,8 @@ enum Mismatch<'a> {
     Kind,
     /// The reader has this field without a default, and the writer lacks it.
     NewField(&'a str),
+    /// Only the writer's enum has this symbol.
+    Symbol(&'a str),
 }
 
 impl Mismatch<'_> {
@@ -278,6 +305,7 @@ impl Mismatch<'_> {
         let (reader, writer) = (describe(resolution.reader, reader), describe(resolution.writer, writer));
         match self {
             Mismatch::Kind => format!("{writer} cannot be read as {reader}"),
+            Mismatch::Symbol(name) => format!("{reader} has neither the symbol `{name}` nor a default"),
             Mismatch::NewField(name) => format!("field `{name}` of {reader} was not written and has no default"),
         }
     }

@@ -1,0 +1,227 @@
+//! Protobuf files, given as `.proto` text or as a `FileDescriptorProto` in Base64, and Pulsar's `PROTOBUF_NATIVE` form of
+//! them. `protox` parses and links them, and this module adds the limits that it lacks.
+
+mod evolution;
+mod printing;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use prost::Message as _;
+use protox::file::{File, FileResolver as _, GoogleFileResolver};
+use protox::prost_reflect::prost_types::{DescriptorProto, FileDescriptorProto};
+use protox::prost_reflect::{DescriptorPool, FileDescriptor, MessageDescriptor, ReflectMessage as _, Value};
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{MAX_IMPORTS, Problem, check_name_size};
+
+/// The files that Confluent's serializers import without registering them, beside those of `google/protobuf`. A line has
+/// a name and the declarations.
+const BUILT_IN: &str = include_str!("protobuf/built_in.txt");
+
+/// The name of the file that is registered.
+const ROOT_FILE: &str = "default";
+
+/// The parser recurses for each level of brackets.
+const MAX_NESTING: usize = 32;
+
+/// Maximum size of one file. A parsed declaration can take a hundred times its text.
+const MAX_FILE_BYTES: usize = 256 << 10;
+
+/// A file that is linked with its imports.
+pub(crate) struct Protobuf(FileDescriptor);
+
+/// The data of a `PROTOBUF_NATIVE` schema.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Native {
+    pub(crate) file_descriptor_set: String,
+    pub(crate) root_message_type_name: String,
+    #[serde(default)]
+    root_file_descriptor_name: String,
+}
+
+/// A `FileDescriptorSet` whose files stay encoded, which keeps their custom options.
+#[derive(prost::Message)]
+struct FileSet {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    files: Vec<Vec<u8>>,
+}
+
+impl Protobuf {
+    pub(crate) fn parse(text: &str, imports: &[(String, String)]) -> Result<Self, Problem> {
+        link(&mut DescriptorPool::new(), ROOT_FILE, Some(text), imports, &mut Vec::new()).map(Self)
+    }
+
+    /// Returns the file that has the root message.
+    pub(crate) fn of_native(native: &Native) -> Option<Self> {
+        let set = FileSet::decode(&BASE64_STANDARD.decode(&native.file_descriptor_set).ok()?[..]).ok()?;
+        let named =
+            |file: &Vec<u8>| Some((FileDescriptorProto::decode(&file[..]).ok()?.name?, BASE64_STANDARD.encode(file)));
+        let files: Vec<_> = set.files.iter().map(named).collect::<Option<_>>()?;
+        let mut pool = DescriptorPool::new();
+        for (name, _) in &files {
+            link(&mut pool, name, None, &files, &mut Vec::new()).ok()?;
+        }
+        Some(Self(pool.get_message_by_name(&native.root_message_type_name)?.parent_file()))
+    }
+
+    pub(crate) fn to_native(&self, root: &MessageDescriptor) -> Native {
+        Native {
+            file_descriptor_set: BASE64_STANDARD.encode(self.0.parent_pool().encode_to_vec()),
+            root_message_type_name: root.full_name().to_owned(),
+            root_file_descriptor_name: self.0.name().to_owned(),
+        }
+    }
+
+    /// Returns the `FileDescriptorProto` in Base64.
+    pub(crate) fn serialized(&self) -> String {
+        BASE64_STANDARD.encode(self.0.encode_to_vec())
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.0.name()
+    }
+
+    /// Returns the files that were linked before this one and are not built in, each after those that it imports.
+    pub(crate) fn earlier_files(&self) -> Vec<Protobuf> {
+        let earlier = self.0.parent_pool().files().take(self.0.index());
+        earlier.filter(|file| built_in(file.name()).is_none()).map(Self).collect()
+    }
+
+    pub(crate) fn imports(&self, name: &str) -> bool {
+        self.0.dependencies().any(|file| file.name() == name)
+    }
+
+    /// Returns the message type that the indexes in a record's prefix name.
+    pub(crate) fn message_at(&self, indexes: &[usize]) -> Option<MessageDescriptor> {
+        let (first, nested) = indexes.split_first()?;
+        nested.iter().try_fold(self.0.messages().nth(*first)?, |outer, index| outer.child_messages().nth(*index))
+    }
+
+    pub(crate) fn message_named(&self, name: &str) -> Option<MessageDescriptor> {
+        self.0.parent_pool().get_message_by_name(name).filter(|message| message.parent_file() == self.0)
+    }
+
+    /// Guesses the type of a topic's messages: the first that is not part of another.
+    pub(crate) fn likely_message(&self) -> Option<MessageDescriptor> {
+        let mut parts = runtime::HashSet::default();
+        for message in self.0.parent_pool().all_messages() {
+            let types = message.fields().filter_map(|field| field.kind().as_message().cloned());
+            parts.extend(types.filter(|part| *part != message).map(|part| part.full_name().to_owned()));
+        }
+        self.0.messages().find(|message| !parts.contains(message.full_name())).or(self.0.messages().next())
+    }
+}
+
+/// Adds a file to the pool after its imports. `opened` has the names of all files that were begun.
+fn link(
+    pool: &mut DescriptorPool,
+    name: &str,
+    text: Option<&str>,
+    imports: &[(String, String)],
+    opened: &mut Vec<String>,
+) -> Result<FileDescriptor, Problem> {
+    if let Some(linked) = pool.get_file_by_name(name) {
+        return Ok(linked);
+    }
+    if opened.iter().any(|other| other == name) || opened.len().max(pool.files().len()) > 2 * MAX_IMPORTS {
+        return Err(format!("`{name:.200}` imports itself, or there are too many imports").into());
+    }
+    opened.push(name.to_owned());
+    let text = text.or_else(|| imports.iter().find(|(known, _)| known == name).map(|(_, text)| &**text));
+    if text.is_some_and(|text| text.len() > MAX_FILE_BYTES) {
+        return Err(Problem::TooLarge(format!("a Protobuf file may have {MAX_FILE_BYTES} bytes")));
+    }
+    let mut encoded = text.and_then(|text| BASE64_STANDARD.decode(text).ok());
+    let mut file = match (&mut encoded, text) {
+        (Some(encoded), _) => {
+            // Of two names, the later one counts.
+            encoded.extend(FileDescriptorProto { name: Some(name.to_owned()), ..Default::default() }.encode_to_vec());
+            FileDescriptorProto::decode(&encoded[..]).map_err(|error| error.to_string())?
+        }
+        (None, Some(text)) => parse_text(name, text)?,
+        (None, None) => {
+            built_in(name).ok_or_else(|| format!("the import `{name:.200}` is not among the references"))?
+        }
+    };
+    if !matches!(file.syntax.as_deref(), None | Some("proto2" | "proto3")) {
+        return Err("only the syntaxes proto2 and proto3 are supported".into());
+    }
+    file.source_code_info = None;
+    check_names(&file.message_type, file.package().len())?;
+    file.service.iter().try_for_each(|service| check_name_size(service.name().len()))?;
+    check_options(&Value::Message(file.transcode_to_dynamic()))?;
+    for import in &file.dependency {
+        link(pool, import, None, imports, opened)?;
+    }
+    match encoded {
+        Some(encoded) => pool.decode_file_descriptor_proto(&encoded[..]),
+        None => pool.add_file_descriptor_proto(file),
+    }
+    .map_err(|error| error.to_string())?;
+    Ok(pool.get_file_by_name(name).expect("the file was just added"))
+}
+
+fn built_in(name: &str) -> Option<FileDescriptorProto> {
+    match BUILT_IN.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('\t')) {
+        Some(text) => parse_text(name, &format!("syntax = \"proto3\"; {text}")).ok(),
+        None => GoogleFileResolver::new().open_file(name).ok().map(Into::into),
+    }
+}
+
+fn parse_text(name: &str, text: &str) -> Result<FileDescriptorProto, Problem> {
+    check_nesting(text.as_bytes())?;
+    Ok(File::from_source(name, text).map_err(|error| format!("{error:?}"))?.into())
+}
+
+/// Refuses brackets that are unbalanced or too deep, outside strings and comments.
+fn check_nesting(mut rest: &[u8]) -> Result<(), Problem> {
+    let (mut closers, mut quote) = (Vec::new(), None);
+    while !rest.is_empty() {
+        let mut size = 1;
+        match (quote, rest) {
+            (Some(_), [b'\n' | 0, ..] | [b'\\', b'\n' | 0, ..]) => return Err("a string does not end".into()),
+            (Some(_), [b'\\', _, ..]) => size = 2,
+            (Some(_), _) => quote = quote.filter(|quote| *quote != rest[0]),
+            (None, [b'"' | b'\'', ..]) => quote = Some(rest[0]),
+            (None, [b'#', ..]) => return Err("a comment begins with `//`, not with `#`".into()),
+            (None, [b'/', b'/', ..]) => size = rest.iter().take_while(|byte| **byte != b'\n').count(),
+            (None, [b'/', b'*', body @ ..]) => {
+                size = 4 + body.windows(2).position(|end| end == b"*/").ok_or("a comment does not end")?;
+                if rest[2..size].windows(2).any(|start| start == b"/*") {
+                    return Err("a comment contains `/*`".into());
+                }
+            }
+            // In ASCII, each of these closes two places later.
+            (None, [b'{' | b'[' | b'<', ..]) => closers.push(rest[0] + 2),
+            (None, [b'}' | b']' | b'>', ..]) if closers.pop() != Some(rest[0]) => {
+                return Err("the brackets do not match".into());
+            }
+            _ => {}
+        }
+        if closers.len() > MAX_NESTING {
+            return Err(Problem::TooLarge(format!("it is nested more than {MAX_NESTING} deep")));
+        }
+        rest = &rest[size..];
+    }
+    Ok(())
+}
+
+/// Limits the depth of the options in a part of a descriptor, because the pool recurses when it interprets them.
+fn check_options(part: &Value) -> Result<(), Problem> {
+    match part {
+        Value::List(items) => items.iter().try_for_each(check_options),
+        Value::Message(message) => message.fields().try_for_each(|(field, value)| match (field.name(), value) {
+            ("name", Value::List(parts)) if parts.len() > MAX_NESTING => Err("an option's name is too long".into()),
+            ("aggregate_value", Value::String(text)) => check_nesting(text.as_bytes()),
+            _ => check_options(value),
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Limits the full names of types, which the pool repeats for each field.
+fn check_names(messages: &[DescriptorProto], scope_bytes: usize) -> Result<(), Problem> {
+    check_name_size(scope_bytes)?;
+    messages.iter().try_for_each(|message| check_names(&message.nested_type, scope_bytes + 1 + message.name().len()))
+}

@@ -1,0 +1,180 @@
+use prost::Message as _;
+
+use super::*;
+use crate::avro::unify;
+
+fn schema(format: Format, text: &str) -> Resolved {
+    Resolved {
+        definition: Definition { format, text: text.replace('\'', "\""), references: Vec::new() },
+        imports: Vec::new(),
+    }
+}
+
+fn record(fields: &str) -> String {
+    format!("{{'type':'record','name':'R','fields':[{fields}]}}").replace('\'', "\"")
+}
+
+/// Each case has an old and a new schema, and says in which directions they are compatible.
+fn check_evolution(format: Format, complete: impl Fn(&str) -> String, cases: &[(&str, &str, &str)]) {
+    for case @ (old, new, expected) in cases {
+        let [old, new] = [old, new].map(|text| schema(format, &complete(text)));
+        assert_ne!(old.guid().unwrap(), new.guid().unwrap());
+        let holds = |level| new.follows(&old, level, &mut Work::for_check()).is_ok();
+        let verdict = match (holds(SchemaCompatibility::Backward), holds(SchemaCompatibility::Forward)) {
+            (true, true) => "full",
+            (true, false) => "backward",
+            (false, true) => "forward",
+            (false, false) => "none",
+        };
+        assert_eq!(verdict, *expected, "{case:?}");
+    }
+}
+
+#[test]
+fn avro_follows_the_specification() {
+    let (one, two) = ("{'type':'enum','name':'E','symbols':['A']}", "{'type':'enum','name':'E','symbols':['A','B']}");
+    let cases = [
+        ("'int'", "'long'", "backward"),
+        (one, two, "backward"),
+        (&format!("['null',{one}]"), &format!("['null',{two}]"), "backward"),
+        ("{'type':'enum','name':'E','symbols':['A'],'default':'A'}", two, "full"),
+        (&record(""), "{'type':'record','name':'S','fields':[]}", "none"),
+        (&record(""), "{'type':'record','name':'S','aliases':['R'],'fields':[]}", "backward"),
+        (&record(""), &record("{'name':'a','type':'int'}"), "forward"),
+    ];
+    check_evolution(Format::Avro, str::to_owned, &cases);
+}
+
+#[test]
+fn a_json_schema_reads_what_it_includes() {
+    let cases = [
+        ("'type':'integer'", "'type':'number'", "backward"),
+        ("'type':['null','string']", "'oneOf':[{'type':'string'},{'type':'null'}]", "full"),
+        ("'type':'string','maxLength':5", "'type':'string','maxLength':4", "forward"),
+        ("'multipleOf':4", "'multipleOf':2", "backward"),
+        ("'pattern':'a'", "'pattern':'b'", "none"),
+        ("'const':1", "'enum':[1,'a']", "backward"),
+        ("'properties':{}", "'properties':{'a':{'type':'string'}}", "forward"),
+        ("'additionalProperties':false", "'additionalProperties':false,'properties':{'a':{}}", "backward"),
+        ("'patternProperties':{'^a':{'const':1}}", "'properties':{'ab':{'type':'number'}}", "backward"),
+        ("'properties':{'a':{}}", "'properties':{'a':{}},'required':['a']", "forward"),
+        ("'properties':{'a':{}}", "'properties':{'a':{'default':1}},'required':['a']", "full"),
+        ("'items':[{}],'additionalItems':false", "'prefixItems':[{},{}],'items':false", "backward"),
+        ("'not':{'type':'number'}", "'not':{'type':'integer'}", "backward"),
+        ("'allOf':[{'minimum':1},{'maximum':2}]", "'allOf':[{'maximum':2}]", "backward"),
+        ("'dependencies':{'a':['b','c']}", "'dependencies':{'a':['b']}", "backward"),
+        ("'items':{'$ref':'#'},'maxItems':1", "'items':{'$ref':'#'},'maxItems':2", "backward"),
+        ("'$ref':'#/$defs/a','$defs':{'a':{'type':'null'}}", "'$ref':'#/$defs/a','$defs':{'a':{}}", "backward"),
+    ];
+    check_evolution(Format::Json, |members| format!("{{{members}}}"), &cases);
+}
+
+#[test]
+fn protobuf_keeps_its_encodings() {
+    let cases = [
+        ("int32 a = 1;", "uint64 b = 1; string c = 2;", "full"),
+        ("int32 a = 1;", "sint32 a = 1;", "none"),
+        ("string a = 1;", "repeated bytes a = 1;", "full"),
+        ("optional int32 a = 1;", "repeated int32 a = 1;", "none"),
+        ("map<string, int32> a = 1;", "map<string, int64> b = 1;", "full"),
+        ("map<string, int32> a = 1;", "map<string, string> a = 1;", "none"),
+        ("M a = 1;", "M a = 1; message N {}", "backward"),
+        ("M a = 1; message N {}", "N a = 1; message N {}", "none"),
+        ("bool a = 1; bool b = 2;", "oneof o { bool a = 1; bool b = 2; }", "forward"),
+        ("oneof o { bool a = 1; }", "oneof o { bool a = 1; bool b = 2; }", "backward"),
+    ];
+    check_evolution(Format::Protobuf, |body| format!("syntax = 'proto3'; message M {{ {body} }}"), &cases);
+}
+
+#[test]
+fn a_protobuf_file_is_the_same_as_text_and_as_a_descriptor() {
+    let names = include_str!("../protobuf/built_in.txt").lines().filter_map(|line| line.split('\t').next());
+    let imports: String = names.map(|name| format!("import '{name}';")).collect();
+    let text = format!(
+        "syntax = 'proto2'; package p; {imports} option optimize_for = SPEED;
+         message M {{ message A {{}} map<string, A> a_b = 2; message B {{}} optional group G = 1 {{ required E e = 1; }}
+           oneof o {{ string s = 3 [default = 'é\\n', json_name = 'S']; bytes t = 4 [(confluent.field_meta) = {{ tags: 'x' }}]; }}
+           reserved 7 to 9; reserved 'z'; extensions 100 to max; }}
+         enum E {{ Y = 1; X = 0 [deprecated = true]; }} extend M {{ optional int32 x_y = 100; }}
+         service S {{ rpc Call(stream M) returns (M) {{ option deprecated = true; }} }}"
+    );
+    let original = schema(Format::Protobuf, &text);
+    let file = original.protobuf().unwrap();
+    assert_eq!(schema(Format::Protobuf, &file.text()).protobuf().unwrap().serialized(), file.serialized());
+    assert_eq!(schema(Format::Protobuf, &file.serialized()).guid(), original.guid());
+}
+
+#[test]
+fn invalid_and_oversized_schemas_are_refused() {
+    for (format, text, expected) in [
+        (Format::Avro, "'Unknown'", "undefined name"),
+        (Format::Json, "{'properties':{'a':{'type':'text'}}}", "is not a type"),
+        (Format::Protobuf, "import 'a.proto';", "not among the references"),
+        (Format::Protobuf, "import 'default';", "imports itself"),
+        (Format::Protobuf, &"message M { // }\n".repeat(10_000), "nested more than"),
+        (Format::Protobuf, &format!("option (a){} = 1;", ".a".repeat(10_000)), "name is too long"),
+        (Format::Protobuf, &format!("package {};", "p".repeat(600)), "the limit is 512"),
+    ] {
+        let why = schema(format, text).guid().unwrap_err().into_text();
+        assert!(why.contains(expected), "{why}");
+    }
+}
+
+#[test]
+fn avro_values_of_two_versions_are_rewritten_into_one() {
+    let (a, b) = ("{'name':'a','type':'int','default':1}", "{'name':'b','type':'string','default':'x'}");
+    let map = |of| format!("{{'name':'m','type':{{'type':'map','values':{of}}}}}");
+    // The newer and the older fields, a value of each, the chosen version, and the other value in that version.
+    type Case<'a> = ([&'a str; 2], [&'a [u8]; 2], usize, Option<&'a [u8]>);
+    let cases: [Case<'_>; _] = [
+        ([&format!("{b},{a}"), a], [b"\0\0", b"\x08"], 0, Some(b"\x02x\x08")),
+        ([a, &format!("{b},{a}")], [b"\x08", b"\x02y\0"], 1, Some(b"\x02x\x08")),
+        ([b, a], [b"\0", b"\x02"], 0, Some(b"\x02x")),
+        ([b, a], [b"\0", b"\x08"], 0, None),
+        ([b, "{'name':'a','type':'int'}"], [b"\0", b"\x08"], 0, Some(b"\x02x")),
+        (["{'name':'c','type':'long','aliases':['a']}", a], [b"\0", b"\x08"], 0, Some(b"\x08")),
+        (
+            [&map("['null','float']"), &map("'int'")],
+            [b"\0", b"\x01\x06\x02k\x02\0"],
+            0,
+            Some(b"\x02\x02k\x02\0\0\x80\x3f\0"),
+        ),
+    ];
+    for (fields, values, chosen, other) in cases {
+        let schemas = fields.map(record);
+        let found = unify(&schemas.each_ref().map(String::as_bytes), &[(0, values[0]), (1, values[1])]).unwrap();
+        assert_eq!((found.0, found.1[1 - chosen].as_deref()), (chosen, other), "{fields:?}");
+    }
+}
+
+fn stored(guid: u8, references: Vec<Reference>) -> StoredSchema {
+    StoredSchema { guid: vec![guid], text: 7, format: Format::Json as i32, references }
+}
+
+#[test]
+fn a_full_index_takes_no_version_but_can_be_emptied() {
+    let mut full = Index::default();
+    full.add(&"s".repeat(crate::limits::MAX_INDEX_BYTES), stored(1, Vec::new()), Imported::default()).unwrap();
+    full.add("t", stored(1, Vec::new()), Imported::default()).unwrap();
+    let (mut added, mut deleted) = (full.clone(), full.clone());
+    added.add("t", stored(2, Vec::new()), Imported::default()).unwrap();
+    deleted.delete("t", None, Removal::Soft).unwrap();
+    assert!(store::check_size(&full, &added).is_err() && store::check_size(&full, &deleted).is_ok());
+}
+
+#[test]
+fn the_stored_index_has_its_golden_bytes() {
+    let golden = b"\x08\x01\x10\x01\x1a\x1c\x08\x01\x12\x18\x0a\x01g\x11\x07\0\0\0\0\0\0\0\x18\x01\x22\x08\x0a\x01n\x12\x01r\x18\x03\
+        \x22\x1a\x0a\x01s\x12\x15\x0a\x06\x08\x01\x10\x01\x18\x01\x12\x0b\x09\x09\0\0\0\0\0\0\0\x10\x01\
+        \x2a\x06\x12\x04FULL\x32\x05\x0a\x01s\x10\x02";
+    let mut index = Index::default();
+    let reference = Reference { name: "n".into(), subject: "r".into(), version: 3 };
+    index.add("s", stored(b'g', vec![reference]), Imported::default()).unwrap();
+    index.format_version = index::FORMAT_VERSION;
+    index.subjects.get_mut("s").unwrap().links.insert(9, 1);
+    index.delete("s", None, Removal::Soft).unwrap();
+    index.set_level("", Some(SchemaCompatibility::Full)).unwrap();
+    index.set_mode("s", Some(Mode::Import), false).unwrap();
+    assert_eq!(Index::decode(&golden[..]).as_ref(), Ok(&index));
+    assert_eq!(index.encode_to_vec(), golden);
+}

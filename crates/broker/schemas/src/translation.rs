@@ -1,0 +1,201 @@
+//! Lets typed clients of one protocol read what those of the other have written.
+//!
+//! Confluent's serializers put a schema id before each value, whereas Pulsar's clients put a schema version into the
+//! metadata of a batch. Entries are stored as they were sent, and are translated on their way to a consumer, and only if
+//! their topic has a subject. `entry` rewrites the bytes, and this module finds the ids and versions.
+
+pub(crate) mod entry;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use broker_types::BrokerError;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use metadata::Expected;
+use parking_lot::Mutex;
+use pulsar_proto::TopicName;
+
+use self::entry::{Ids, Target, Unpacked, Written};
+use crate::subjects::store::{ChangeWatch, Snapshot};
+use crate::subjects::{Format, Subjects, Visible, subject_of};
+
+/// An entry that is larger when decompressed is translated on another thread.
+const INLINE_BYTES: usize = 128 << 10;
+
+/// The size of each of a translator's caches. Producers choose their keys.
+const MAX_CACHED: usize = 256;
+
+/// Translates the entries of one topic.
+pub struct Translator {
+    subjects: Arc<Subjects>,
+    topic: TopicName,
+    max_message_bytes: usize,
+    known: Mutex<Option<Arc<Known>>>,
+}
+
+/// What is known about the topic's subject, until the index or the topic's schema changes.
+struct Known {
+    index_version: Expected,
+    index_watch: Arc<ChangeWatch>,
+    /// `None` if the topic has no subject.
+    schema_watch: Option<ChangeWatch>,
+    ids: Ids,
+    /// The identifiers for which the index was read again in vain.
+    missing: Mutex<BTreeSet<Vec<u8>>>,
+    versions: Mutex<BTreeMap<Written, Option<i64>>>,
+    prefixes: Mutex<BTreeMap<i64, Bytes>>,
+}
+
+impl Translator {
+    pub fn new(subjects: Arc<Subjects>, topic: TopicName, max_message_bytes: usize) -> Self {
+        Self { subjects, topic, max_message_bytes, known: Mutex::default() }
+    }
+
+    /// Learns whether the topic has a subject, so that its first entry need not wait for the metadata store.
+    pub fn prepare(&self) -> BoxFuture<'_, Result<(), BrokerError>> {
+        Box::pin(async { self.known().await.map(drop) })
+    }
+
+    /// Returns whether [`Self::for_pulsar`] may change an entry.
+    pub fn concerns_pulsar(&self, entry: &Bytes) -> bool {
+        !self.has_no_subject() && entry::untyped_bytes(entry).is_some()
+    }
+
+    /// Returns an entry for a Pulsar consumer with a schema: without the prefixes of its values, and with a version.
+    pub fn for_pulsar(self: Arc<Self>, entry: Bytes) -> BoxFuture<'static, Result<Bytes, BrokerError>> {
+        Box::pin(async move { Ok(self.translate(&entry).await?.unwrap_or(entry)) })
+    }
+
+    /// Returns the schema version of an entry whose values may need a [`Self::prefix`] for a Kafka consumer.
+    pub fn concerns_kafka(&self, entry: &Bytes) -> Option<i64> {
+        if self.has_no_subject() { None } else { entry::schema_version(entry) }
+    }
+
+    /// Returns the bytes before a value of this schema version. They are empty if the version can have no id.
+    pub fn prefix(self: &Arc<Self>, version: i64) -> BoxFuture<'_, Result<Bytes, BrokerError>> {
+        Box::pin(async move {
+            let known = self.known().await?;
+            let cached = known.prefixes.lock().get(&version).cloned();
+            if cached.is_some() || known.schema_watch.is_none() {
+                return Ok(cached.unwrap_or_default());
+            }
+            // A read may not be polled for a while, and must not hold up the writers of the index then.
+            let this = self.clone();
+            let task =
+                runtime::spawn_with_result(
+                    "schema id",
+                    async move { this.subjects.prefix(&this.topic, version).await },
+                );
+            let prefix = Bytes::from(task.await.map_err(|_| BrokerError::stopping())??.unwrap_or_default());
+            remember(&known.prefixes, version, prefix.clone());
+            Ok(prefix)
+        })
+    }
+
+    async fn translate(&self, entry: &Bytes) -> Result<Option<Bytes>, BrokerError> {
+        let Some(size) = entry::untyped_bytes(entry) else { return Ok(None) };
+        let mut known = self.known().await?;
+        if known.schema_watch.is_none() {
+            return Ok(None);
+        }
+        let (entry, max_bytes) = (entry.clone(), self.max_message_bytes);
+        let Some(unpacked) = self.run(size, move || Unpacked::new(entry, max_bytes)).await? else { return Ok(None) };
+        let unpacked = Arc::new(unpacked);
+        let survey = |known: &Arc<Known>| {
+            let (unpacked, known) = (unpacked.clone(), known.clone());
+            self.run(size, move || unpacked.survey(&known.ids))
+        };
+        let mut found = survey(&known).await?;
+        let is_news = {
+            let missing = known.missing.lock();
+            missing.len() < MAX_CACHED && !found.unknown.is_subset(&missing)
+        };
+        if is_news {
+            // Another broker may have registered the schema a moment ago.
+            let snapshot = self.subjects.read(&self.topic.namespace()).await?;
+            if snapshot.expected != known.index_version {
+                known = self.learn(&snapshot);
+                found = survey(&known).await?;
+            }
+            known.missing.lock().extend(found.unknown.iter().cloned());
+        }
+        if !found.has_typed {
+            return Ok(None);
+        }
+        let (is_mixed, mut targets) = (found.written.len() > 1, Vec::new());
+        for written in found.written {
+            let Some(version) = self.version(&known, &written).await? else { continue };
+            let mut schema = None;
+            if is_mixed && known.ids.format(written.id) != Some(Format::Json) {
+                schema = self.subjects.schemas.version(&self.topic.schema_id(), Some(version)).await?;
+            }
+            targets.push(Target { written, version, schema: schema.map(|version| version.schema) });
+        }
+        self.run(if is_mixed { usize::MAX } else { size }, move || Some(unpacked.rewrite(&known.ids, targets))).await
+    }
+
+    async fn version(&self, known: &Known, written: &Written) -> Result<Option<i64>, BrokerError> {
+        if let Some(version) = known.versions.lock().get(written) {
+            return Ok(*version);
+        }
+        let version = Box::pin(self.subjects.topic_version(&self.topic, written.id, written.indexes.clone())).await?;
+        remember(&known.versions, written.clone(), version);
+        Ok(version)
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, BrokerError> {
+        if bytes <= INLINE_BYTES { Ok(work()) } else { self.subjects.compute(work).await }
+    }
+
+    fn has_no_subject(&self) -> bool {
+        self.known.lock().as_ref().is_some_and(|known| known.schema_watch.is_none() && known.is_current())
+    }
+
+    async fn known(&self) -> Result<Arc<Known>, BrokerError> {
+        if let Some(known) = self.known.lock().clone().filter(|known| known.is_current()) {
+            return Ok(known);
+        }
+        Ok(self.learn(&self.subjects.read_cached(&self.topic.namespace()).await?))
+    }
+
+    fn learn(&self, snapshot: &Snapshot) -> Arc<Known> {
+        let index = &snapshot.index;
+        let versions = index.versions(&subject_of(&self.topic), Visible::All).unwrap_or_default();
+        let schemas = versions.iter().filter_map(|version| index.schemas.get_key_value(&version.id));
+        let watch = || ChangeWatch::new(&*self.subjects.store, &crate::storage::path_of(&self.topic.schema_id()));
+        let known = Arc::new(Known {
+            index_version: snapshot.expected,
+            index_watch: snapshot.watch.clone(),
+            schema_watch: (!versions.is_empty()).then(watch),
+            ids: Ids {
+                formats: schemas.clone().map(|(id, schema)| (*id, schema.format())).collect(),
+                by_guid: schemas.map(|(id, schema)| (schema.guid.clone(), *id)).collect(),
+                last_id: index.last_id,
+            },
+            missing: Mutex::default(),
+            versions: Mutex::default(),
+            prefixes: Mutex::default(),
+        });
+        *self.known.lock() = Some(known.clone());
+        known
+    }
+}
+
+impl Known {
+    fn is_current(&self) -> bool {
+        !self.index_watch.has_changed() && !self.schema_watch.as_ref().is_some_and(ChangeWatch::has_changed)
+    }
+}
+
+fn remember<K: Ord, V>(cache: &Mutex<BTreeMap<K, V>>, key: K, value: V) {
+    let mut cache = cache.lock();
+    if cache.len() == MAX_CACHED {
+        cache.clear();
+    }
+    cache.insert(key, value);
+}
