@@ -11,7 +11,7 @@ const TEST_PACKAGES: &[&str] = &[
     "pytest-xdist==3.8.0",
     // Clients of the other protocols.
     "celery==5.7.0",
-    "confluent-kafka==2.16.2",
+    "confluent-kafka[avro,json,protobuf,schemaregistry]==2.16.2",
     "kafka-python==3.0.13",
     "opentelemetry-proto==1.46.2",
     "paho-mqtt==2.2.0",

@@ -462,6 +462,7 @@ impl Frontend {
         })
         .with_websockets(sockets.clone())
         .with_extension(Some(Arc::new(console)))
+        .with_extension(Some(Arc::new(admin::SchemaRegistryApi(broker.clone()))))
         .with_extension(worker.clone().map(|worker| worker as _));
         let http_port = ports.web.map(|listener| (listener, None));
         let https_port = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));

@@ -2,11 +2,15 @@
 //!
 //! The `schemas` crate stores and compares the schemas. This module applies each topic's policies to it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaCompatibility, SchemaLocation, SchemaVersion};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use pulsar_proto::{NamespaceName, TopicName};
-use schemas::{SchemaRegistry, SchemaRules};
+use runtime::HashMap;
+use schemas::subjects::{Registration, SubjectError, Subjects, Version, topic_of};
+use schemas::{SchemaRegistry, SchemaRules, Translator};
 use tenancy::Tenancy;
 use topics::{NewConsumer, NewProducer, TopicRequest};
 
@@ -18,7 +22,11 @@ use crate::topic_policies::FollowedNamespaces;
 
 /// The schema registry, under the policies of each topic.
 pub struct TopicSchemas {
-    schemas: SchemaRegistry,
+    schemas: Arc<SchemaRegistry>,
+    subjects: Arc<Subjects>,
+    /// The translators in use, by partitioned topic.
+    translators: Mutex<HashMap<TopicName, Weak<Translator>>>,
+    max_message_bytes: usize,
     settings: Arc<Settings>,
     tenancy: Arc<Tenancy>,
     catalog: Arc<Catalog>,
@@ -33,8 +41,13 @@ impl TopicSchemas {
         followed: &Arc<FollowedNamespaces>,
         router: &Arc<TopicRouter>,
     ) -> Arc<Self> {
+        let store = &resources.storage.metadata;
+        let schemas = Arc::new(SchemaRegistry::new(store.clone(), resources.storage.ledgers.clone()));
         Arc::new(Self {
-            schemas: SchemaRegistry::new(resources.storage.metadata.clone(), resources.storage.ledgers.clone()),
+            subjects: Arc::new(Subjects::new(store.clone(), schemas.clone())),
+            schemas,
+            translators: Mutex::default(),
+            max_message_bytes: resources.config.max_message_bytes,
             settings: resources.settings.clone(),
             tenancy: resources.tenancy.clone(),
             catalog: catalog.clone(),
@@ -51,6 +64,7 @@ impl TopicSchemas {
             None if let Some(source) = Box::pin(self.lender_of_schemas(topic)).await? => {
                 schemas.version(&source.schema_id(), version).await
             }
+            None if version.is_none() && self.restore(topic).await? => schemas.version(&topic.schema_id(), None).await,
             own => Ok(own),
         }
     }
@@ -116,8 +130,55 @@ impl TopicSchemas {
         if force { schemas.delete(&id).await } else { schemas.mark_deleted(&id).await }
     }
 
+    /// Returns the registry as Confluent's clients know it.
+    pub fn subjects(&self) -> &Subjects {
+        &self.subjects
+    }
+
+    /// Adds a version to a subject, under the strategy of the subject's topic as well as its own level.
+    pub async fn register_subject(
+        &self,
+        namespace: &NamespaceName,
+        request: &Registration,
+    ) -> Result<Version, SubjectError> {
+        let mut strategy = None;
+        if let Some(topic) = topic_of(namespace, &request.subject) {
+            if broker_types::is_system(&topic) || self.catalog.shadow_source(&topic).await?.is_some() {
+                return Err(SubjectError::NotPermitted(format!(
+                    "{topic} is a system or shadow topic, and takes no schema"
+                )));
+            }
+            // Pulsar's default would refuse changes that Confluent's default allows.
+            strategy =
+                Some(self.schema_rules(&topic).await?.compatibility).filter(|one| *one != SchemaCompatibility::Full);
+        }
+        self.subjects.register(namespace, request, strategy.unwrap_or(SchemaCompatibility::AlwaysCompatible)).await
+    }
+
+    /// Returns the translator that all readers of a topic share.
+    pub fn translator(&self, topic: &TopicName) -> Arc<Translator> {
+        let (topic, mut all) = (topic.partitioned_topic(), self.translators.lock());
+        if let Some(shared) = all.get(&topic).and_then(Weak::upgrade) {
+            return shared;
+        }
+        if all.len() == all.capacity() {
+            all.retain(|_, translator| translator.strong_count() > 0);
+            let in_use = all.len();
+            all.reserve(in_use);
+        }
+        let translator = Arc::new(Translator::new(self.subjects.clone(), topic.clone(), self.max_message_bytes));
+        all.insert(topic, Arc::downgrade(&translator));
+        translator
+    }
+
+    /// Gives a topic without a schema that of its subject, and returns whether it has one now.
+    fn restore<'a>(&'a self, topic: &'a TopicName) -> BoxFuture<'a, Result<bool, BrokerError>> {
+        Box::pin(self.subjects.restore(topic))
+    }
+
     /// Removes the schemas of a namespace, which may belong to topics that never existed.
     pub(crate) async fn delete_all(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        self.subjects.delete_index(namespace).await?;
         for id in self.tenancy.schema_ids(namespace).await? {
             self.schemas.delete(&id).await?;
         }
@@ -125,7 +186,14 @@ impl TopicSchemas {
     }
 
     async fn add_schema(&self, topic: &TopicName, schema: &Schema) -> Result<i64, BrokerError> {
-        let rules = self.schema_rules(topic).await?;
+        let mut rules = self.schema_rules(topic).await?;
+        // The root message of the topic's schema may be only a guess from the subject's file.
+        if self.restore(topic).await?
+            && rules.compatibility != SchemaCompatibility::AlwaysIncompatible
+            && Box::pin(self.subjects.has_message_type(topic, schema)).await?
+        {
+            rules.compatibility = SchemaCompatibility::AlwaysCompatible;
+        }
         self.schemas.put(&topic.schema_id(), schema, rules).await
     }
 
@@ -172,6 +240,7 @@ impl TopicSchemas {
         creation: Creation,
     ) -> Result<(), BrokerError> {
         let (topic, Some(schema)) = (&request.topic, &request.schema) else { return Ok(()) };
+        self.translator(topic).prepare().await?;
         let is_idle = self.router.ask_topic(topic, creation, |reply| TopicRequest::IsIdle { reply }).await?;
         let has_schema = self.schemas.version(&topic.schema_id(), None).await?.is_some();
         if !has_schema && self.catalog.shadow_source(topic).await?.is_some() {
@@ -183,11 +252,15 @@ impl TopicSchemas {
             let strategy = self.schema_rules(topic).await?.compatibility;
             return self.schemas.check_consumer(&source.schema_id(), schema, strategy).await;
         }
-        if is_idle && !has_schema {
+        if !has_schema && !self.restore(topic).await? && is_idle {
             return self.add_schema(topic, schema).await.map(drop);
         }
         let strategy = self.schema_rules(topic).await?.compatibility;
-        self.schemas.check_consumer(&topic.schema_id(), schema, strategy).await
+        match self.schemas.check_consumer(&topic.schema_id(), schema, strategy).await {
+            // A subject does not say which message type of its file the records have.
+            Err(_) if Box::pin(self.subjects.has_message_type(topic, schema)).await? => Ok(()),
+            verdict => verdict,
+        }
     }
 
     async fn schema_rules(&self, topic: &TopicName) -> Result<SchemaRules, BrokerError> {

@@ -1,5 +1,7 @@
 //! A stored entry, decoded for the admin API (peek, examine, get message by id).
 
+use std::sync::Arc;
+
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
 use managed_ledger::{Entry, Position};
@@ -7,6 +9,7 @@ use prost::Message as _;
 use pulsar_proto::compression::decompress;
 use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
+use schemas::Translator;
 
 /// A stored entry, decoded into metadata and payload.
 #[derive(Clone, Debug)]
@@ -28,6 +31,21 @@ pub struct StoredMessage {
 }
 
 impl StoredMessage {
+    /// Changes the payload and the schema version to those that a consumer with a schema gets.
+    pub async fn translate(&mut self, translator: &Arc<Translator>) -> Result<(), BrokerError> {
+        let plain = MessageMetadata { compression: None, ..self.metadata.clone() };
+        let entry = translator.clone().for_pulsar(PayloadBlock::build(&plain, &self.payload).into_bytes()).await?;
+        // The translator compresses only an entry that outgrows the limit on messages, which is then shown as it is.
+        if let Ok(block) = PayloadBlock::parse(entry)
+            && let (Ok(Ok(metadata)), Ok(payload)) = (block.metadata().map(MessageMetadata::decode), block.payload())
+            && metadata.compression.is_none()
+        {
+            self.metadata = MessageMetadata { compression: self.metadata.compression, ..metadata };
+            self.payload = payload;
+        }
+        Ok(())
+    }
+
     /// Decodes an entry. Fails with `Metadata` if it is corrupt.
     pub(super) fn of(entry: &Entry, max_bytes: usize) -> Result<Self, BrokerError> {
         let corrupt = |why: String| {

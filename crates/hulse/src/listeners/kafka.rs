@@ -50,7 +50,7 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["kopOauth2"], "OAUTHBEARER tokens are checked by the providers in authenticationProviders"),
     (
         &["kopSchemaRegistry"],
-        "Hulse has no Confluent schema registry; that registry can run beside it as a Kafka client",
+        "the schema registry is always served on the HTTP ports, below /schema-registry/TENANT/NAMESPACE",
     ),
     (
         &["kopPrometheusStats", "kopEnableGroupLevelConsumerMetrics"],

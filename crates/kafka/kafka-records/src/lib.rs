@@ -26,6 +26,7 @@ pub mod fuzz;
 mod stored;
 mod to_batch;
 mod to_entry;
+mod value_prefix;
 mod varint;
 mod writer;
 
@@ -36,4 +37,5 @@ pub use codec::Codec;
 pub use error::BatchError;
 pub use to_batch::{Converted, OffsetRange, ReadOptions, cover, producer_id_of, to_batch, visit_timestamps};
 pub use to_entry::{EntryFormat, EntryOptions, to_entry};
+pub use value_prefix::ValuePrefix;
 pub use writer::BatchWriter;

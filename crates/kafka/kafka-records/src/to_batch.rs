@@ -8,7 +8,7 @@ use pulsar_proto::proto::MarkerType;
 
 use crate::fields::{BASE64, BASE64_ENCODED, ENCODING_PREFIX, NULL_ENCODED, TEXT_ENCODED};
 use crate::stored::{self, Message, Metadata};
-use crate::{Batch, BatchWriter, ChunkedMessage, Codec, HEADER_BYTES, Header, Producer, buffers};
+use crate::{Batch, BatchWriter, ChunkedMessage, Codec, HEADER_BYTES, Header, Producer, ValuePrefix, buffers};
 
 /// The offsets of an entry's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +27,8 @@ pub struct ReadOptions {
     pub reads_zstd: bool,
     /// An entry that decompresses to more is delivered undecoded.
     pub limit_bytes: usize,
+    /// Goes before each value that is decoded and not null.
+    pub value_prefix: Option<ValuePrefix>,
 }
 
 /// What a Kafka consumer sees of an entry.
@@ -87,7 +89,8 @@ pub fn to_batch(entry: &Bytes, offsets: OffsetRange, options: &ReadOptions) -> C
 
 /// Calls `visit` with the offset and the timestamp of each record that a consumer sees of an entry, in order.
 pub fn visit_timestamps(entry: &Bytes, offsets: OffsetRange, limit_bytes: usize, mut visit: impl FnMut(u64, i64)) {
-    match to_batch(entry, offsets, &ReadOptions { codec: Some(Codec::None), reads_zstd: true, limit_bytes }) {
+    let options = ReadOptions { codec: Some(Codec::None), reads_zstd: true, limit_bytes, value_prefix: None };
+    match to_batch(entry, offsets, &options) {
         Converted::Batch(batches) => {
             let mut rest = &batches[..];
             while let Ok((Batch { header, body }, after)) = Batch::parse(rest) {
@@ -180,6 +183,7 @@ fn decode(
     // A record is about as large as a message in a batch. Outside a batch, the metadata has the key and the headers.
     let expected_bytes = plain.len() + if peek.is_batch() { plain.len() / 128 + 16 } else { metadata.encoded.len() };
     let mut writer = MessageWriter::new(metadata, Header { codec, ..offsets.header() }, expected_bytes);
+    writer.prefix = options.value_prefix.map(|prefix| (prefix, Vec::new()));
     if peek.is_batch() {
         let mut rest = &plain[..];
         for index in 0..peek.messages() {
@@ -242,13 +246,21 @@ struct MessageWriter {
     has_append_time: bool,
     /// The buffer for what is decoded from Base64.
     decoded: Vec<u8>,
+    /// With the buffer in which it is joined to a value.
+    prefix: Option<(ValuePrefix, Vec<u8>)>,
 }
 
 impl MessageWriter {
     fn new(metadata: &Metadata<'_>, header: Header, expected_bytes: usize) -> MessageWriter {
         let has_append_time = metadata.has_append_time;
         let batch = BatchWriter::new(with_transaction(Header { has_append_time, ..header }, metadata), expected_bytes);
-        MessageWriter { batch, publish_time_ms: metadata.publish_time_ms(), has_append_time, decoded: Vec::new() }
+        MessageWriter {
+            batch,
+            publish_time_ms: metadata.publish_time_ms(),
+            has_append_time,
+            decoded: Vec::new(),
+            prefix: None,
+        }
     }
 
     #[inline]
@@ -271,7 +283,11 @@ impl MessageWriter {
             key => key,
         };
         let timestamp_ms = message.timestamp_ms.filter(|_| !self.has_append_time).unwrap_or(self.publish_time_ms);
-        self.batch.record(offset_delta, timestamp_ms, key, message.value);
+        let value = match (&mut self.prefix, message.value) {
+            (Some((prefix, buffer)), Some(value)) => Some(prefix.before(value, buffer)),
+            (_, value) => value,
+        };
+        self.batch.record(offset_delta, timestamp_ms, key, value);
     }
 }
 

@@ -29,6 +29,7 @@
 //! - To change a topic metric, start in `metrics::families`. The pages that cover all topics are in `metrics` and
 //!   `broker_stats`.
 //! - To change what another crate can add, start in `extension`. The web console is the crate `web-console`.
+//! - To change Confluent's Schema Registry API, start in `subjects`.
 //! - To change the health check, start in `health`.
 //! - To change publishing over REST, start in `producing`.
 //! - To change WebSocket paths and their permissions, start in `websockets`.
@@ -76,6 +77,7 @@ mod resource_groups;
 mod resource_quotas;
 mod schemas;
 mod stored_message;
+mod subjects;
 mod subscriptions;
 mod tenants;
 #[cfg(test)]
@@ -108,6 +110,7 @@ pub use extension::{Extension, serve_extension};
 pub use form::fields as form_fields;
 pub use http_server::{Limits, Listener, OriginCheck, Site, UploadProbe};
 pub use message_traces::bookie_trace_routes;
+pub use subjects::SchemaRegistryApi;
 pub use telemetry::Sample;
 
 // What an extension writes its routes with, beside `reply`.

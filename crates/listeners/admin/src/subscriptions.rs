@@ -355,6 +355,9 @@ struct PageQuery {
     first: Option<i64>,
     /// The number of messages after which no further entry is read.
     limit: Option<u16>,
+    /// Whether entries are returned as a consumer with a schema gets them.
+    #[serde(default)]
+    typed: bool,
 }
 
 /// Returns entries of one ledger, from the given one backwards, so that a page of the console leaves one audit record.
@@ -371,8 +374,12 @@ async fn message_page(
     }
     not_partitioned(&admin, &topic, "entries are read from a partition, not from a partitioned topic").await?;
     let mut page = stored_message::Page::default();
+    let translator = query.typed.then(|| admin.broker.topic_schemas().translator(&topic));
     for entry in (query.first.unwrap_or(0).max(0)..=entry).rev() {
-        let Some(message) = admin.broker.message(&topic, Position::new(ledger, entry)).await? else { break };
+        let Some(mut message) = admin.broker.message(&topic, Position::new(ledger, entry)).await? else { break };
+        if let Some(translator) = &translator {
+            message.translate(translator).await?;
+        }
         page.push(&message);
         if page.is_full(limit.into()) {
             break;

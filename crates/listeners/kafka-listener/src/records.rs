@@ -19,6 +19,7 @@ mod fetch;
 mod fetch_response;
 mod memory;
 mod partition;
+mod prefixes;
 mod produce;
 mod producer_ids;
 mod queries;
@@ -37,6 +38,7 @@ use crate::{Api, Area, ConnectionState, Sample, Settings, api};
 
 pub(crate) use self::background::in_background;
 pub(crate) use self::memory::Held;
+pub(crate) use self::prefixes::Prefixes;
 pub(crate) use self::reading::{joined_batch, read_options};
 
 /// The state of this area that all connections share.

@@ -243,7 +243,9 @@ impl Connection {
             .await;
         }
         match reason {
-            CloseReason::Network(Closed::NotReading | Closed::NotSending) | CloseReason::WatcherOutOfMemory => {
+            CloseReason::Network(Closed::NotReading | Closed::NotSending)
+            | CloseReason::WatcherOutOfMemory
+            | CloseReason::SchemaUnavailable(_) => {
                 warn!(cnx = %self.address, reason = %reason, "connection closed")
             }
             reason => debug!(cnx = %self.address, reason = %ErrorChain(&reason), "connection closed"),
@@ -447,7 +449,9 @@ impl Connection {
             if let Err(closed) = self.transport.poll_write(cx) {
                 return Poll::Ready(Wakeup::Closed(closed.into()));
             }
-            progress |= !self.taken.is_empty() && !self.transport.is_congested();
+            progress |= !self.taken.is_empty()
+                && self.consumers.typed.poll_ready(cx).is_ready()
+                && !self.transport.is_congested();
             if let Poll::Ready(reason) = self.poll_slow_reader(cx) {
                 return Poll::Ready(Wakeup::Closed(reason));
             }
@@ -485,6 +489,7 @@ impl Connection {
             Tick::Close(violation) => return Err(CloseReason::Session(violation)),
         }
         self.producers.forget_old_closings();
+        self.consumers.forget_closed_translators();
         self.transport.tick();
         self.taken.shrink_to(RETAINED_BATCH_CAPACITY);
         Ok(())
@@ -507,14 +512,21 @@ impl Connection {
         let mut weight = 0;
         while self.transport.output_len() < OUTPUT_HIGH_WATERMARK {
             let Some(item) = self.taken.pop_front() else { break };
-            self.encoded_items += 1;
             match item {
-                PendingOutput::FromShard(outgoing) => {
-                    weight += outgoing.weight();
+                PendingOutput::FromShard(mut outgoing) => {
+                    let queued_weight = outgoing.weight();
+                    if let Outgoing::Message(message) = &mut outgoing
+                        && self.consumers.typed.translate(message).map_err(CloseReason::SchemaUnavailable)?.is_pending()
+                    {
+                        self.taken.push_front(PendingOutput::FromShard(outgoing));
+                        break;
+                    }
+                    weight += queued_weight;
                     self.encode_outgoing(outgoing)?;
                 }
                 PendingOutput::Answer(command) => self.answer(command),
             }
+            self.encoded_items += 1;
         }
         self.transport.release_when_written(weight);
         self.transport.update_budget();
@@ -643,6 +655,7 @@ impl Connection {
     /// Sends all pending responses and waits for the peer to disconnect. The deadline bounds the wait for a peer that
     /// does not read.
     async fn close_gracefully(&mut self, deadline: Instant) {
+        self.consumers.typed.stop();
         let flush = poll_fn(|cx| {
             // The topics are closed, so all requests complete, except the long-lived watchers.
             while let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx) {

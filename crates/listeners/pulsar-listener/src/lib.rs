@@ -50,6 +50,7 @@ mod tests;
 mod text_limits;
 mod throttle;
 mod topic_list_history;
+mod typed_consumers;
 
 use std::sync::Arc;
 

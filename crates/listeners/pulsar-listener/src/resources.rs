@@ -2,10 +2,11 @@
 //! requests.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use broker::api::{
-    BrokerError, Consumer, Grant, Lookup, Producer, ProducerCreated, TopicListChange, TopicWatcher, ValidPublish,
-    WatcherEnd,
+    BrokerError, Consumer, Grant, Lookup, Producer, ProducerCreated, TopicListChange, TopicWatcher, Translator,
+    ValidPublish, WatcherEnd,
 };
 use pulsar_proto::Command;
 use pulsar_proto::proto::ServerError;
@@ -15,6 +16,7 @@ use tokio::sync::oneshot;
 use super::connection::{Connection, SharedConsumer};
 use super::credentials::{Authenticated, AuthenticationFailure};
 use super::replies;
+use super::typed_consumers::TypedConsumers;
 
 /// Distinguishes two requests for the same producer or consumer id, when the client has abandoned the first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +97,7 @@ pub(super) struct Producers {
 #[derive(Default)]
 pub(super) struct Consumers {
     pub(super) slots: FxHashMap<u64, ConsumerSlot>,
+    pub(super) typed: TypedConsumers,
     /// Counter from which each new [`Attempt`] is numbered.
     attempts: u64,
     /// Names of known pattern consumers. A pattern consumer uses the same name on all of its topics.
@@ -272,6 +275,19 @@ impl Consumers {
         let attempt = Attempt(self.attempts);
         self.slots.insert(consumer_id, ConsumerSlot::Opening(attempt));
         attempt
+    }
+
+    pub(super) fn set_translator(&mut self, consumer_id: u64, translator: Option<Arc<Translator>>) {
+        if self.typed.translators.len() > 2 * self.slots.len() {
+            self.forget_closed_translators();
+        }
+        self.typed.translators.remove(&consumer_id);
+        self.typed.translators.extend(translator.map(|translator| (consumer_id, translator)));
+    }
+
+    /// A consumer that is gone was closed by its client, which drops further messages, or after its last message.
+    pub(super) fn forget_closed_translators(&mut self) {
+        self.typed.translators.retain(|id, _| self.slots.contains_key(id));
     }
 
     pub(super) fn record_pattern_consumer(&mut self, name: &str) {

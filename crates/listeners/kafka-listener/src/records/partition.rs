@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use broker::api::{Broker, Outbox, TopicName};
+use broker::api::{Broker, Outbox, TopicName, Translator};
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 use runtime::HashMap;
@@ -67,6 +67,7 @@ pub(super) struct Partition {
     pub(super) name: TopicName,
     topic_id: Uuid,
     labels: (String, i32),
+    pub(super) translator: Arc<Translator>,
     pub(super) counters: Counters,
     pub(super) cache: Mutex<Cache>,
     /// Held while entries are converted, so that consumers that wake together do not all convert them. Shard threads
@@ -179,6 +180,7 @@ impl Partitions {
             name: name.clone(),
             topic_id: topic.id,
             labels: (label.to_owned(), index),
+            translator: broker.topic_schemas().translator(&name),
             counters: Counters::default(),
             cache: Mutex::new(Cache::new(Arc::clone(self.cache_budget.get_or_init(budget)))),
             converting_on_shard: Mutex::default(),

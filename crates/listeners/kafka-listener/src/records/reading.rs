@@ -18,6 +18,7 @@ use tracing::warn;
 use super::cache::CacheKey;
 use super::in_background;
 use super::partition::{Failure, Partition, PartitionKey};
+use super::prefixes::Prefixes;
 use crate::{Code, Cx, Refusal, Shared, metrics};
 
 /// An entry, or a chunked message, may decompress to this many times `maxMessageSize`.
@@ -45,7 +46,7 @@ pub(super) struct Read {
 /// Returns how entries are converted for a consumer.
 pub(crate) fn read_options(shared: &Shared, reads_zstd: bool) -> ReadOptions {
     let limit_bytes = MAX_EXPANSION * shared.broker.config().max_message_bytes;
-    ReadOptions { codec: shared.areas.records.fetch_codec, reads_zstd, limit_bytes }
+    ReadOptions { codec: shared.areas.records.fetch_codec, reads_zstd, limit_bytes, value_prefix: None }
 }
 
 impl OpenLog {
@@ -71,7 +72,8 @@ impl OpenLog {
         metrics::record_read(since_start() - started);
         let (mut entries, mut next_offset) = (fetched.entries, fetched.next_offset);
         let codec_bytes = limit_work(&mut entries, &mut next_offset, &options);
-        let conversion = Conversion { entries, next_offset, max_bytes: fetch.max_bytes, options };
+        let prefixes = Prefixes::of(&entries, &self.partition.translator).await?;
+        let conversion = Conversion { entries, prefixes, next_offset, max_bytes: fetch.max_bytes, options };
         let (mut read, last_chunk) = if codec_bytes <= INLINE_CODEC_BYTES {
             let _turn = self.partition.converting_on_shard.lock();
             conversion.run(&self.partition)
@@ -85,6 +87,8 @@ impl OpenLog {
         };
         if let Some((entry, message)) = last_chunk {
             read.next_offset = entry.next_offset();
+            let prefixes = Prefixes::of(std::slice::from_ref(&entry), &self.partition.translator).await?;
+            let options = prefixes.options(&entry, &options);
             if let Some(batch) = Box::pin(joined_batch(&mut self.log, &entry, &message, options)).await? {
                 keep(&self.partition, &entry, &batch, &options);
                 read.push(batch, &entry);
@@ -138,6 +142,7 @@ impl Read {
 /// The entries of a read that are to be converted.
 struct Conversion {
     entries: Vec<FetchedEntry>,
+    prefixes: Prefixes,
     next_offset: u64,
     max_bytes: usize,
     options: ReadOptions,
@@ -159,10 +164,12 @@ impl Conversion {
         // Aborted messages are left out, which spares the client from filtering them.
         for entry in self.entries.into_iter().filter(|entry| !entry.is_aborted) {
             let cached = partition.cache.lock().get(&CacheKey::of(&entry, self.options.reads_zstd));
-            let batch = match cached.ok_or_else(|| to_batch(&entry.payload, offsets_of(&entry), &self.options)) {
+            let options = self.prefixes.options(&entry, &self.options);
+            let cached = cached.filter(|_| options.value_prefix.is_none());
+            let batch = match cached.ok_or_else(|| to_batch(&entry.payload, offsets_of(&entry), &options)) {
                 Ok(batch) => batch,
                 Err(Converted::Batch(batch)) => {
-                    keep(partition, &entry, &batch, &self.options);
+                    keep(partition, &entry, &batch, &options);
                     batch
                 }
                 Err(Converted::Hidden) => continue,
@@ -183,6 +190,10 @@ impl Conversion {
 /// Counts a conversion and offers its result to the cache.
 fn keep(partition: &Partition, entry: &FetchedEntry, batch: &Bytes, options: &ReadOptions) {
     partition.counters.converted_out.fetch_add(entry.facts.messages.into(), Relaxed);
+    // A prefix comes and goes with the subject.
+    if options.value_prefix.is_some() {
+        return;
+    }
     let (key, readers) = (CacheKey::of(entry, options.reads_zstd), partition.readers.load(Relaxed));
     partition.cache.lock().insert(key, batch, readers, since_start());
 }

@@ -1,9 +1,10 @@
 //! Reads the record batches for acquired offsets.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{Fetch, FetchError, FetchedEntry, IsolationLevel, LogHandle};
+use broker::api::{Fetch, FetchError, FetchedEntry, IsolationLevel, LogHandle, Translator};
 use bytes::Bytes;
 use kafka_protocol::messages::share_fetch_response::AcquiredRecords;
 use kafka_records::{Converted, OffsetRange, ReadOptions, to_batch};
@@ -14,7 +15,7 @@ use tokio::time::timeout;
 
 use super::partition::Holder;
 use super::window::{Acquired, Verdict};
-use crate::records::{in_background, joined_batch, read_options};
+use crate::records::{Prefixes, in_background, joined_batch, read_options};
 use crate::{Code, Cx, Refusal};
 
 /// The subscription has already left out aborted messages and held back those of open transactions.
@@ -42,13 +43,14 @@ struct Reading {
 pub(super) async fn read(
     cx: &Cx,
     log: &mut LogHandle,
+    translator: &Arc<Translator>,
     holder: &Holder,
     acquired: Vec<Acquired>,
     max_bytes: usize,
 ) -> Result<Records, Refusal> {
     let mut reading =
         Reading { unread: acquired.into(), records: Records::default(), missing: Vec::new(), bytes_left: max_bytes };
-    let outcome = reading.run(log, read_options(&cx.shared, true)).await;
+    let outcome = reading.run(log, translator, read_options(&cx.shared, true)).await;
     let missing = reading.missing.into_iter().map(|run| (run.offsets, Verdict::Finish));
     let verdicts: Vec<_> =
         missing.chain(reading.unread.into_iter().map(|run| (run.offsets, Verdict::Unsent))).collect();
@@ -67,7 +69,12 @@ pub(super) async fn read(
 }
 
 impl Reading {
-    async fn run(&mut self, log: &mut LogHandle, options: ReadOptions) -> Result<(), FetchError> {
+    async fn run(
+        &mut self,
+        log: &mut LogHandle,
+        translator: &Arc<Translator>,
+        options: ReadOptions,
+    ) -> Result<(), FetchError> {
         while self.bytes_left > 0
             && let Some(offset) = self.unread.front().map(|run| run.offsets.start)
         {
@@ -87,10 +94,11 @@ impl Reading {
             }
             let wanted: Vec<_> = fetched.entries.into_iter().filter(|entry| self.wants(entry)).collect();
             let (count, max_bytes) = (wanted.len(), self.bytes_left);
+            let prefixes = Prefixes::of(&wanted, translator).await?;
             let converted = if options.codec.is_some() || wanted.iter().any(is_compressed) {
-                in_background(move || convert(wanted, max_bytes, &options)).await.ok_or(FetchError::Moved)?
+                in_background(move || convert(wanted, max_bytes, &prefixes, &options)).await.ok_or(FetchError::Moved)?
             } else {
-                convert(wanted, max_bytes, &options)
+                convert(wanted, max_bytes, &prefixes, &options)
             };
             let is_complete = converted.len() == count;
             for (entry, converted) in converted {
@@ -100,7 +108,10 @@ impl Reading {
                 let batch = match converted {
                     Converted::Batch(batch) => Some(batch),
                     Converted::Hidden => None,
-                    Converted::LastChunk(message) => Box::pin(joined_batch(log, &entry, &message, options)).await?,
+                    Converted::LastChunk(message) => {
+                        let prefixes = Prefixes::of(std::slice::from_ref(&entry), translator).await?;
+                        Box::pin(joined_batch(log, &entry, &message, prefixes.options(&entry, &options))).await?
+                    }
                 };
                 self.skip_before(entry.first_offset);
                 match batch {
@@ -157,11 +168,16 @@ impl Reading {
 }
 
 /// Converts entries until their batches have `max_bytes`.
-fn convert(entries: Vec<FetchedEntry>, max_bytes: usize, options: &ReadOptions) -> Vec<(FetchedEntry, Converted)> {
+fn convert(
+    entries: Vec<FetchedEntry>,
+    max_bytes: usize,
+    prefixes: &Prefixes,
+    options: &ReadOptions,
+) -> Vec<(FetchedEntry, Converted)> {
     let (mut all, mut bytes) = (Vec::new(), 0);
     for entry in entries {
         let offsets = OffsetRange { first: entry.first_offset, count: entry.facts.messages };
-        let converted = to_batch(&entry.payload, offsets, options);
+        let converted = to_batch(&entry.payload, offsets, &prefixes.options(&entry, options));
         if let Converted::Batch(batch) = &converted {
             bytes += batch.len();
         }

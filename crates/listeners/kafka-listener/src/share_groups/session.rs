@@ -62,6 +62,7 @@ struct OpenPartition {
     grant: Grant,
     holder: Holder,
     log: LogHandle,
+    translator: Arc<broker::api::Translator>,
 }
 
 /// The fields with which a request names its session.
@@ -349,7 +350,7 @@ impl Session {
                 continue;
             }
             self.last_served = *id;
-            match read(cx, &mut open.log, &open.holder, acquired, max_bytes).await {
+            match read(cx, &mut open.log, &open.translator, &open.holder, acquired, max_bytes).await {
                 Ok(records) if records.acquired.is_empty() => {}
                 Ok(records) => {
                     // Converted records may be much larger than their entries.
@@ -384,7 +385,7 @@ impl OpenPartition {
         };
         let holder =
             cx.shared.areas.share_groups.partitions.join(cx.broker(), &topic, group, config.initial_position, peer);
-        Ok(Self { grant, holder, log })
+        Ok(Self { grant, holder, log, translator: cx.broker().topic_schemas().translator(&topic) })
     }
 
     fn check_grant(&self) -> Result<(), Refusal> {

@@ -48,6 +48,10 @@ impl Connection {
         }
         let takes_any = |schema: &proto::Schema| schema.r#type == SchemaType::AutoConsume as i32;
         let takes_any_schema = request.schema.as_ref().is_some_and(takes_any);
+        let reads_records = request.schema.as_ref().is_some_and(|schema| {
+            use SchemaType::{AutoConsume, Avro, Json, Protobuf, ProtobufNative};
+            matches!(schema.r#type(), AutoConsume | Avro | Json | Protobuf | ProtobufNative)
+        });
         let schema = match schema_of(request.schema.take().filter(|_| !takes_any_schema)) {
             Ok(schema) => schema,
             Err(message) => {
@@ -59,6 +63,8 @@ impl Connection {
             proto::command_subscribe::InitialPosition::Latest => self.latest_for(&request, &topic),
             proto::command_subscribe::InitialPosition::Earliest => InitialPosition::Earliest,
         };
+        let translator = reads_records.then(|| self.shared.broker.topic_schemas().translator(&topic));
+        self.consumers.set_translator(consumer_id, translator);
         let new = NewConsumer {
             topic,
             sub_type,

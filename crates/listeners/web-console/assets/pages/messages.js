@@ -104,6 +104,9 @@ function* entriesBackwards(ledgers, [newestLedger, newestEntry], [oldestLedger, 
   }
 }
 
+/** The broker moves a value that it cannot translate into a property. @param {string} name @param {string} value */
+const maskProperty = (name, value) => (name === "__untranslated_value" && hasMasks() ? MASK : maskField(name, value));
+
 /** Returns a function that reads entries by their positions, from `last` backwards until there are `limit` messages. Each
  * is decoded with the schema version that it was written with. @param {Topic} topic */
 function entryReader(topic) {
@@ -121,14 +124,14 @@ function entryReader(topic) {
       ...message,
       entry,
       key: message.key && (isOpaque ? MASK : maskField("__key__", message.key)),
-      properties: Object.fromEntries(Object.entries(message.properties).map(([name, value]) => [name, maskField(name, value)])),
+      properties: Object.fromEntries(Object.entries(message.properties).map(([name, value]) => [name, maskProperty(name, value)])),
       decoded: isOpaque ? MASKED_WHOLE : decode(message.payload, schema),
     }));
   };
   return async (/** @type {number} */ ledger, /** @type {number} */ first, /** @type {number} */ last, /** @type {number} */ limit) => {
     /** @type {Map<string, Shown[]>} */
     const read = new Map();
-    const { entries } = await get(`${topic.path}/ledger/${ledger}/entries/${last}?first=${first}&limit=${limit}`);
+    const { entries } = await get(`${topic.path}/ledger/${ledger}/entries/${last}?first=${first}&limit=${limit}&typed=true`);
     for (const { metadata, payload } of entries) read.set(metadata["message-id"], await unpack(metadata, bytesOf(payload)));
     return read;
   };

@@ -1,0 +1,57 @@
+//! Passes the messages of consumers with a schema through the broker's [`Translator`], so that they can read what
+//! Confluent's serializers have written.
+//!
+//! A translation may have to wait for a schema. What the connection has queued behind the message then waits too, which
+//! keeps the order of messages and answers.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use broker::api::{BrokerError, OutgoingMessage, Translator};
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
+use rustc_hash::FxHashMap;
+
+#[derive(Default)]
+pub(super) struct TypedConsumers {
+    /// By consumer id. Those of closed consumers are removed now and then.
+    pub(super) translators: FxHashMap<u64, Arc<Translator>>,
+    /// The translation of the first queued message.
+    running: Option<Box<Translation>>,
+}
+
+type Translation = MaybeDone<BoxFuture<'static, Result<Bytes, BrokerError>>>;
+
+impl TypedConsumers {
+    /// Translates the first queued message if it needs that. After `Pending`, call it again with the same message.
+    #[inline]
+    pub(super) fn translate(&mut self, message: &mut OutgoingMessage) -> Poll<Result<(), BrokerError>> {
+        let running = match (&mut self.running, self.translators.get(&message.consumer_id)) {
+            (Some(running), _) => running,
+            (running, Some(translator)) if translator.concerns_pulsar(&message.entry) => {
+                running.insert(Box::new(maybe_done(translator.clone().for_pulsar(message.entry.clone()))))
+            }
+            (None, _) => return Poll::Ready(Ok(())),
+        };
+        // The connection registers its waker in `poll_ready` before it sleeps.
+        running.as_mut().now_or_never();
+        let Some(result) = std::pin::Pin::new(running.as_mut()).take_output() else { return Poll::Pending };
+        self.running = None;
+        Poll::Ready(result.map(|entry| message.entry = entry))
+    }
+
+    /// Holds back every further message of a connection that is closing and drops its queued messages. Otherwise the next
+    /// one would get the translation of a dropped one.
+    pub(super) fn stop(&mut self) {
+        if !self.translators.is_empty() || self.running.is_some() {
+            self.running = Some(Box::new(maybe_done(std::future::pending().boxed())));
+        }
+    }
+
+    /// Ready unless the first queued message waits for its translation.
+    #[inline]
+    pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.running.as_mut().map_or(Poll::Ready(()), |running| running.poll_unpin(cx))
+    }
+}

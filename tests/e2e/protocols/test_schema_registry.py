@@ -1,0 +1,408 @@
+"""Confluent's Schema Registry API, and typed records between Confluent's serializers and Pulsar's schemas."""
+
+import base64
+import concurrent.futures
+import http.client
+import itertools
+import json
+import subprocess
+
+import pulsar
+import pytest
+from confluent_kafka import TopicPartition
+from confluent_kafka.schema_registry import (
+    Schema,
+    SchemaReference,
+    SchemaRegistryClient,
+    SchemaRegistryError,
+    header_schema_id_serializer,
+)
+from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
+from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSerializer
+from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
+from confluent_kafka.serialization import MessageField, SerializationContext
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+from hulse import BINARY, until
+from kafka_records_wire import Wire, batch
+from kafka_support import SECONDS, consume, kafka, produce, result
+from opentelemetry.proto.trace.v1.trace_pb2 import Span
+from test_authentication import CLASSES, SECRET, client, token
+
+assert kafka  # A fixture.
+
+ROOT = "/schema-registry/public/default"
+TOPIC_SCHEMA = "/admin/v2/schemas/public/default/t/schema"
+VALUE = SerializationContext("t", MessageField.VALUE)
+TEA = {"id": 42, "item": "tea"}
+
+
+def record(*fields, name="Order"):
+    return json.dumps({"type": "record", "name": name, "fields": fields})
+
+
+ID, ITEM = {"name": "id", "type": "long"}, {"name": "item", "type": "string"}
+V1, V2 = record(ID, ITEM), record({"name": "note", "type": "string", "default": "-"}, ID, ITEM)
+
+
+class Order(pulsar.schema.Record):
+    id = pulsar.schema.Long(required=True)
+    item = pulsar.schema.String(required=True)
+
+
+class Native(pulsar.schema.Schema):
+    """The PROTOBUF_NATIVE schema of Pulsar's Java client."""
+
+    def __init__(self, message):
+        files, pending = {}, [message.DESCRIPTOR.file]
+        while pending:
+            file = pending.pop()
+            files[file.name] = FileDescriptorProto.FromString(file.serialized_pb)
+            pending += file.dependencies
+        definition = {
+            "fileDescriptorSet": base64.b64encode(FileDescriptorSet(file=files.values()).SerializeToString()).decode(),
+            "rootMessageTypeName": message.DESCRIPTOR.full_name,
+            "rootFileDescriptorName": message.DESCRIPTOR.file.name,
+        }
+        super().__init__(message, pulsar._pulsar.SchemaType(20), definition, "native")
+
+    def encode(self, obj):
+        return obj.SerializeToString()
+
+    def decode(self, data):
+        return self._record_cls.FromString(data)
+
+
+@pytest.fixture
+def server(kafka):
+    """A server with the topic `t` and the Pulsar client `app`."""
+    started = kafka()
+    started.create_topic("t")
+    started.app = client(started)
+    yield started
+    started.app.close()
+
+
+def registry(server, root=ROOT, **options):
+    return SchemaRegistryClient({"url": server.web + root} | options)
+
+
+def ask(server, request, body=None):
+    """The body of the answer, or the code of an error. A string as `body` is an Avro schema."""
+    method, path = request.split()
+    status, text = server.call(method, ROOT + path, {"schema": body} if isinstance(body, str) else body)
+    answer = json.loads(text)
+    assert status == 200 or str(answer["error_code"]).startswith(str(status))
+    return answer if status == 200 else answer["error_code"]
+
+
+def check(server, rows):
+    """Of an object, only the expected members are compared."""
+    for request, body, expected in rows:
+        answer = ask(server, request, body)
+        if isinstance(answer, dict) and isinstance(expected, dict):
+            answer = {name: answer.get(name) for name in expected}
+        assert answer == expected, (request, body)
+
+
+def avro(text):
+    return pulsar.schema.AvroSchema(None, json.loads(text))
+
+
+def subscribe(server, schema, name="s"):
+    return server.app.subscribe("t", name, schema=schema, initial_position=pulsar.InitialPosition.Earliest)
+
+
+def received(consumer, count=1):
+    return [consumer.receive(SECONDS * 1000).value() for _ in range(count)]
+
+
+def fetched(server, count=1):
+    consumer = server.consumer("g")
+    consumer.assign([TopicPartition("t", 0, 0)])
+    values = [message.value() for message in consume(consumer, count)]
+    consumer.close()
+    return values
+
+
+def test_requests_get_confluents_answers(server):
+    respelled = json.dumps(json.loads(record(ID, {"name": "item", "type": {"type": "string"}})), indent=1)
+    user = {"schema": '["null","Order"]', "references": [{"name": "Order", "subject": "b", "version": 1}]}
+    rows = [
+        ("GET /subjects", None, []),
+        ("POST /compatibility/subjects/a/versions/latest", V1, {"is_compatible": True}),
+        ("POST /subjects/a/versions?normalize=False", V1, {"id": 1}),
+        ("POST /subjects/a/versions", respelled, {"id": 1, "version": 1}),
+        ("POST /subjects/b/versions", V1, {"id": 1}),
+        ("POST /subjects/a/versions", V2, {"id": 2}),
+        ("POST /subjects/a/versions", '"int"', 40901),
+        ("POST /subjects/a/versions", "{", 42201),
+        ("POST /subjects/a/versions", " " * (1 << 20) + V1, 42209),
+        ("POST /subjects/a/versions", {"schema": V1, "ruleSet": {"domainRules": [{}]}}, 42201),
+        ("POST /subjects/x%2Fy%2Ft-value/versions", V1, 42208),
+        ("POST /subjects/a", V2, {"subject": "a", "version": 2, "id": 2, "schema": V2}),
+        ("POST /subjects/b", V2, 40403),
+        ("GET /subjects", None, ["a", "b"]),
+        ("GET /subjects?offset=1&limit=-1", None, ["b"]),
+        ("GET /subjects/a/versions", None, [1, 2]),
+        ("GET /subjects/c/versions", None, 40401),
+        ("GET /subjects/a/versions/-1", None, {"version": 2}),
+        ("GET /subjects/a/versions/1/schema", None, json.loads(V1)),
+        ("GET /subjects/a/versions/3", None, 40402),
+        ("GET /subjects/a/versions/0", None, 42202),
+        ("GET /schemas/ids/1", None, {"schema": V1, "schemaType": None}),
+        ("GET /schemas/ids/2/versions", None, [{"subject": "a", "version": 2}]),
+        ("GET /schemas/ids/1/subjects", None, ["a", "b"]),
+        ("GET /schemas/ids/3", None, 40403),
+        ("GET /schemas/types", None, ["JSON", "PROTOBUF", "AVRO"]),
+        ("GET /config", None, {"compatibilityLevel": "BACKWARD"}),
+        ("GET /config/a", None, 40408),
+        ("PUT /config/a", {"compatibility": "ALWAYS_COMPATIBLE"}, 42203),
+        ("PUT /config/a", {"compatibility": "NONE", "alias": "b"}, 42203),
+        ("POST /compatibility/subjects/a/versions", V2.replace("default", "doc"), {"is_compatible": True}),
+        ("PUT /config/a", {"compatibility": "BACKWARD_TRANSITIVE"}, {"compatibility": "BACKWARD_TRANSITIVE"}),
+        ("POST /compatibility/subjects/a/versions", V2.replace("default", "doc"), {"is_compatible": False}),
+        ("POST /subjects/user/versions", user, {"id": 3}),
+        ("GET /subjects/b/versions/1/referencedby", None, [3]),
+        ("DELETE /subjects/b", None, 42206),
+        ("DELETE /subjects/a/versions/2?permanent=true", None, 40407),
+        ("DELETE /subjects/a/versions/2", None, 2),
+        ("DELETE /subjects/a/versions/2", None, 40406),
+        ("DELETE /subjects/a?permanent=true", None, 40405),
+        ("DELETE /subjects/a", None, [1]),
+        ("DELETE /subjects/a", None, 40404),
+        ("GET /subjects?deletedOnly=true", None, ["a"]),
+        ("GET /schemas/ids/2", None, {"schema": V2}),
+        ("DELETE /subjects/a?permanent=true", None, [1, 2]),
+        ("GET /schemas/ids/2", None, 40403),
+        ("POST /subjects/a/versions", V2, {"id": 4, "version": 1}),
+        ("GET /mode", None, {"mode": "READWRITE"}),
+        ("GET /mode/a", None, 40409),
+        ("PUT /mode", {"mode": "x"}, 42204),
+        ("PUT /mode", {"mode": "READONLY"}, {"mode": "READONLY"}),
+        ("POST /subjects/a/versions", V2, {"id": 4}),
+        ("POST /subjects/a/versions", V1, 42205),
+    ]
+    check(server, rows)
+    assert [one["id"] for one in ask(server, "GET /schemas?latestOnly=true")] == [4, 1, 3]
+
+
+def test_imported_ids_decode_the_records_that_are_already_stored(server):
+    produce(server.producer(), "t", [b"\0" + (100_007).to_bytes(4) + b"\x54\x06tea"])
+    register = "POST /subjects/t-value/versions"
+    rows = [
+        (register, {"schema": V1, "id": 100_007}, 42205),
+        ("PUT /mode", {"mode": "IMPORT"}, {}),
+        (register, V1, 42205),
+        (register, {"schema": V1, "id": 100_007, "version": 5}, {"id": 100_007, "version": 5}),
+        (register, {"schema": V2, "id": 100_007}, 42205),
+        (register, {"schema": V2, "id": 9, "version": 5}, 42205),
+        ("PUT /mode", {"mode": "READWRITE"}, {}),
+        ("PUT /mode", {"mode": "IMPORT"}, 42205),
+        (register, V2, {"id": 100_008, "version": 6}),
+    ]
+    check(server, rows)
+    server.kill9()
+    server.start()
+    assert received(subscribe(server, avro(V1))) == [TEA]
+
+
+@pytest.mark.parametrize("codec", ["none", "zstd"])
+def test_avro_records_reach_typed_consumers_and_others_get_the_bytes(server, codec):
+    waiting = subscribe(server, avro(V1), "early")
+    orders = [TEA] + [{"id": number, "item": "x" * 300} for number in range(3000)]
+    serialize = AvroSerializer(registry(server), V1)
+    sent = [serialize(order, VALUE) for order in orders]
+    produce(server.producer(compression_type=codec, linger_ms=100), "t", sent)
+    assert received(waiting, len(sent)) == orders
+    assert received(subscribe(server, pulsar.schema.BytesSchema()), len(sent)) == sent
+    assert fetched(server, len(sent)) == sent
+    tool = [BINARY, "client", "--url", server.url, "consume", "t", "-s", "cli", "-p", "Earliest"]
+    shown = subprocess.check_output([*tool, "--schema-type", "auto_consume"], text=True, timeout=SECONDS)
+    assert '{"id":42,"item":"tea"}' in shown
+
+
+def test_a_batch_with_several_schemas_is_read_correctly_or_fails(server):
+    old, new = (AvroSerializer(registry(server), text) for text in [V1, V2])
+    foreign = AvroSerializer(registry(server), record(ITEM, ID))(TEA, SerializationContext("u", MessageField.VALUE))
+    assert Wire(server.kafka_port).produce("t", batch(old(TEA, VALUE), new(TEA | {"note": "hot"}, VALUE), foreign)) == (
+        0,
+        0,
+    )
+    consumer = subscribe(server, avro(V2))
+    assert received(consumer, 2) == [TEA | {"note": "-"}, TEA | {"note": "hot"}]
+    last = consumer.receive(SECONDS * 1000)
+    assert base64.b64decode(last.properties()["__untranslated_value"]) == foreign
+    with pytest.raises((EOFError, IndexError)):
+        last.value()
+    page = f"/admin/v2/persistent/public/default/t-partition-0/ledger/{last.message_id().ledger_id()}/entries/0"
+    (entry,) = server.get(page + "?typed=true")["entries"]
+    assert base64.b64decode(entry["metadata"]["base64-schema-version"]) == (1).to_bytes(8)
+    assert b"\x02-\x54\x06tea" in base64.b64decode(entry["payload"])
+    assert "base64-schema-version" not in server.get(page)["entries"][0]["metadata"]
+
+
+def test_references_and_ids_in_headers(server):
+    schemas = registry(server)
+    schemas.register_schema("order", Schema(V1))
+    outer = Schema(
+        record({"name": "order", "type": "Order"}, name="Cart"), "AVRO", [SchemaReference("Order", "order", 1)]
+    )
+    context = SerializationContext("t", MessageField.VALUE, [])
+    value = AvroSerializer(schemas, outer, conf={"schema.id.serializer": header_schema_id_serializer})(
+        {"order": TEA}, context
+    )
+    produce(server.producer(), "t", [value], headers=context.headers)
+    assert AvroDeserializer(registry(server))(value, context) == {"order": TEA}
+    note = {"name": "note", "type": "string", "default": "-"}
+    reader = record(note, {"name": "order", "type": json.loads(V1)}, name="Cart")
+    assert received(subscribe(server, avro(reader))) == [{"note": "-", "order": TEA}]
+    assert server.get(TOPIC_SCHEMA)["type"] == "AVRO"
+
+
+def test_json_records_cross_in_both_directions(server):
+    schemas = registry(server)
+    schemas.register_schema("id", Schema('{"type":"integer"}', "JSON"))
+    properties = {"id": {"$ref": "id.json"}, "item": {"type": "string"}}
+    text = json.dumps({"title": "Order", "type": "object", "properties": properties, "required": ["id", "item"]})
+    serialize = JSONSerializer(Schema(text, "JSON", [SchemaReference("id.json", "id", 1)]), schemas)
+    produce(server.producer(), "t", [serialize(TEA, VALUE)])
+    assert json.loads(server.get(TOPIC_SCHEMA)["data"])["fields"] == [ID, ITEM]
+    server.app.create_producer("t", schema=pulsar.schema.JsonSchema(Order)).send(Order(**TEA))
+    assert received(subscribe(server, pulsar.schema.JsonSchema(Order)), 2) == [Order(**TEA)] * 2
+    deserialize = JSONDeserializer(None, schema_registry_client=registry(server))
+    assert [deserialize(value, VALUE) for value in fetched(server, 2)] == [TEA] * 2
+
+
+@pytest.mark.parametrize("first", ["kafka", "pulsar"])
+def test_protobuf_records_cross_in_both_directions(server, first):
+    # The type is nested in the fourth of its file, which imports two others.
+    event = Span.Event(name="tea", attributes=[{"key": "id", "value": {"int_value": 42}}])
+    for writer in sorted(["kafka", "pulsar"], key=first.__ne__):
+        if writer == "kafka":
+            produce(server.producer(), "t", [ProtobufSerializer(Span.Event, registry(server))(event, VALUE)])
+        else:
+            server.app.create_producer("t", schema=Native(Span.Event)).send(event)
+    assert received(subscribe(server, Native(Span.Event)), 2) == [event] * 2
+    assert json.loads(server.get(TOPIC_SCHEMA)["data"])["rootMessageTypeName"] == Span.Event.DESCRIPTOR.full_name
+    values = fetched(server, 2)
+    deserialize = ProtobufDeserializer(Span.Event, schema_registry_client=registry(server))
+    assert [deserialize(value, VALUE) for value in values] == [event] * 2
+    assert values[0][5:] == values[1][5:]
+    latest = ask(server, "GET /subjects/t-value/versions/latest")
+    assert "  message Event {\n" in latest["schema"]
+    assert ask(server, "POST /subjects/t-value", latest) == latest
+
+
+def test_pulsars_records_get_their_ids_once_the_topic_has_a_subject(server):
+    server.app.create_producer("t", schema=avro(V1)).send(TEA)
+    assert fetched(server) == [b"\x54\x06tea"]
+    assert ask(server, "POST /subjects/t-value/adopt") == [1]
+    large = TEA | {"note": "x" * (6 << 20)}
+    server.app.create_producer("t", schema=avro(V2), chunking_enabled=True).send(large)
+    server.app.create_producer("t").send(b"plain")
+    *typed, plain = fetched(server, 3)
+    assert [AvroDeserializer(registry(server))(value, VALUE) for value in typed] == [TEA, large]
+    assert plain == b"plain"
+    assert ask(server, "GET /subjects/t-value/versions") == [1, 2]
+
+
+def test_a_subject_obeys_its_topic_and_outlives_it(server):
+    register, strategy = (
+        "POST /subjects/t-value/versions",
+        "/admin/v2/namespaces/public/default/schemaCompatibilityStrategy",
+    )
+    assert server.call("POST", TOPIC_SCHEMA, {"type": "AVRO", "schema": V1})[0] in (200, 202)
+    assert ask(server, register, '"int"') == 40901
+    value = AvroSerializer(registry(server), V2)(TEA | {"note": ""}, VALUE)
+    admin = server.admin()
+    result(admin.delete_topics(["t"]))
+    server.create_topic("t")
+    produce(server.producer(), "t", [value])
+    assert received(subscribe(server, avro(V1))) == [TEA]
+    assert server.call("PUT", strategy, "FORWARD")[0] == 204
+    assert ask(server, register, record(ID)) == 40901
+
+
+def test_tenants_and_grants_guard_the_subjects(kafka, tmp_path):
+    (tmp_path / "key").write_bytes(SECRET)
+    server = kafka(
+        headers={"Authorization": f"Bearer {token('admin')}"},
+        authenticationEnabled="true",
+        authenticationProviders=f"{CLASSES}Token",
+        tokenSecretKey=f"file://{tmp_path}/key",
+        authorizationEnabled="true",
+        superUserRoles="admin",
+    )
+    for method, path, body in [
+        ("PUT", "tenants/shop", {"adminRoles": ["owner"], "allowedClusters": ["standalone"]}),
+        ("PUT", "namespaces/shop/eu", None),
+        ("PUT", "persistent/shop/eu/t", None),
+        ("POST", "persistent/shop/eu/t/permissions/writer", ["produce"]),
+        ("POST", "namespaces/shop/eu/permissions/reader", ["consume"]),
+    ]:
+        assert server.call(method, f"/admin/v2/{path}", body)[0] == 204
+
+    def role(name, root="/schema-registry/shop/eu"):
+        return registry(server, root, **{"basic.auth.user.info": f"any:token:{token(name)}"})
+
+    assert role("admin", ROOT).register_schema("t-value", Schema(V2)) == 1
+    assert role("writer").register_schema("shop/eu/t-value", Schema(V1)) == 1
+    assert role("owner").register_schema("u-value", Schema(V2)) == 2
+    assert role("writer").get_schema(1).schema_str == V1
+    assert role("reader").get_subjects() == ["t-value", "u-value"]
+    borrowing = Schema('"Order"', "AVRO", [SchemaReference("Order", "u-value", 1)])
+    for status, request, *arguments in [
+        (401, registry(server).get_subjects),
+        (403, role("owner", ROOT).get_subjects),
+        (403, role("owner", ROOT).get_schema, 1),
+        (403, role("owner", ROOT).get_schema, 99),
+        (403, role("writer").get_schema, 2),
+        (403, role("writer").register_schema, "u-value", Schema(V1)),
+        (403, role("writer").register_schema, "t-key", borrowing),
+        (403, role("writer").set_compatibility, "t-value", "NONE"),
+        (403, role("writer").delete_subject, "t-value"),
+        (403, role("reader").register_schema, "t-value", Schema(V2)),
+        (404, role("owner", "/schema-registry/shop/us").register_schema, "t-key", Schema(V2)),
+    ]:
+        with pytest.raises(SchemaRegistryError) as refused:
+            request(*arguments)
+        assert refused.value.http_status_code == status, (request, arguments)
+    for method, path in [
+        ("DELETE", "persistent/shop/eu/t"),
+        ("DELETE", "namespaces/shop/eu"),
+        ("PUT", "namespaces/shop/eu"),
+    ]:
+        assert server.call(method, f"/admin/v2/{path}")[0] == 204
+    assert role("owner").get_subjects(deleted=True) == []
+
+
+def test_the_proxy_forwards_the_api(server, proxied):
+    assert registry(proxied(server)).register_schema("a/b.avsc", Schema(V1)) == 1
+    assert ask(server, "GET /subjects") == ["a/b.avsc"]
+
+
+def test_races_and_a_crash_give_no_id_to_two_schemas(start_cluster):
+    running = start_cluster()
+    doomed, survivor = running.broker(), running.broker()
+    confirmed = []
+
+    def register(broker, writer):
+        for number in itertools.count() if broker is doomed else range(12):
+            # Every other schema is also registered by all other writers.
+            text = record(name=f"R{number}_{writer * (number % 2)}")
+            try:
+                confirmed.append((ask(broker, f"POST /subjects/w{writer}-{number}/versions", text)["id"], text))
+            except (OSError, http.client.HTTPException):
+                assert broker is doomed
+                return
+
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        writers = pool.map(register, [doomed, survivor] * 2, range(4))
+        try:
+            until(lambda: len(confirmed) >= 24, SECONDS, progress=lambda: len(confirmed))
+        finally:
+            doomed.kill9()
+        list(writers)
+    assert len(dict(confirmed)) == len({text for _, text in confirmed})
+    for schema_id, text in confirmed:
+        assert ask(survivor, f"GET /schemas/ids/{schema_id}")["schema"] == text
