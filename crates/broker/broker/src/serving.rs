@@ -444,6 +444,11 @@ impl Broker {
         self.inner.shards.busy_time(shard)
     }
 
+    /// Has the topics of this broker report to `watch`. Returns false if they report to another one.
+    pub fn watch_traffic(&self, watch: &Arc<topics::TrafficWatch>) -> bool {
+        self.inner.shards.all().iter().all(|shard| shard.traffic_watch.set(Arc::clone(watch)).is_ok())
+    }
+
     /// Returns the index of the shard that has this mailbox, as found in a producer or consumer handle.
     pub fn shard_with(&self, mailbox: &Mailbox) -> Option<usize> {
         self.inner.shards.all().iter().position(|shard| std::ptr::eq(&**shard, mailbox))

@@ -120,6 +120,12 @@ impl Peers {
         self.0.registry.members().await
     }
 
+    /// Returns the other brokers that offer a service, without those that are stopping or taken for dead.
+    pub async fn offering(&self, service: &Service) -> Result<Vec<Owner>, metadata::MetadataError> {
+        let members = self.members().await?;
+        Ok(members.iter().filter(|one| one.is_serving && one.offer(service).is_some()).map(Member::as_owner).collect())
+    }
+
     fn offered_version(&self, service: &str) -> Option<u32> {
         self.0.own.lock().services.get(service).map(|offered| offered.version)
     }

@@ -80,6 +80,11 @@ impl Member {
         *web_service_url == owner.url || (owner.url_tls.is_some() && *web_service_url_tls == owner.url_tls)
     }
 
+    /// Returns the name by which it is called.
+    pub fn as_owner(&self) -> Owner {
+        Owner { url: self.record.web_service_url.clone(), url_tls: self.record.web_service_url_tls.clone() }
+    }
+
     pub fn offer(&self, service: &Service) -> Option<&Offer> {
         self.record.services.get(service.name).map(|offered| &offered.offer)
     }

@@ -15,6 +15,10 @@ use crate::mailbox::{Command, ConsumerCommand, Mailbox};
 use crate::outbound::{AckReceipt, Outbox};
 use crate::producing::Peer;
 
+/// A key in the metadata of a non-durable consumer that subscribes again at its last position when it is closed. The
+/// topic keeps what it has not acknowledged, also while it moves.
+pub const RESUMING_READER: &str = "hulse.resuming";
+
 /// Pulsar's subscription types, which decide how messages are distributed among consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SubscriptionType {

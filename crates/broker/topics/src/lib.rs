@@ -36,6 +36,8 @@
 //! | which consumer gets which message | `subscription::consumers`, `topic::dispatch` |
 //! | the active consumer of a Failover subscription | `subscription::failover` |
 //! | Key_Shared assignment and ordering | `subscription::{selector, key_shared_dispatch, key_shared_state, replay}` |
+//! | work queues: priorities, turns, purges, moves | [`work_queue`], `subscription::queueing`, `topic::work_queues` |
+//! | what is kept for readers without a durable subscription | `topic::resuming_readers`, `traffic` |
 //! | delayed delivery | `subscription::delayed`, `topic::delayed`, `background_tasks::delayed` |
 //! | reading by offset, long polls, the log start | `fetching`, `topic::fetching` |
 //! | idempotent producers | `idempotence`, `topic::followers::idempotence` |
@@ -58,6 +60,7 @@
 pub mod fuzz;
 pub mod mailbox;
 pub mod stats;
+pub mod work_queue;
 
 mod ack_log;
 mod background_tasks;
@@ -74,12 +77,13 @@ mod producing;
 mod shard;
 mod subscription;
 mod topic;
+mod traffic;
 
 pub use self::closing::Closer;
 pub use self::consuming::{
     Ack, AckId, AckIds, AckRequest, ConsumerHandle, ConsumerSnapshot, Expiry, HashRange, InitialPosition,
-    KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, Redeliver, SeekTo, SubscriptionStart, SubscriptionType,
-    TransactionalAck,
+    KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, RESUMING_READER, Redeliver, SeekTo, SubscriptionStart,
+    SubscriptionType, TransactionalAck,
 };
 pub use self::deleting::ClosedTopic;
 pub use self::fetching::{
@@ -102,3 +106,4 @@ pub use self::shard::{ShardRuntime, run_shard, start_shard};
 pub use self::topic::{
     Env, InactiveTopicDeletion, ProducerNames, PublishLatencies, from_txn_position, to_txn_position,
 };
+pub use self::traffic::{Traffic, TrafficWatch};

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bookkeeper_proto::{AddDone, AddSink, LedgerId};
@@ -32,6 +32,7 @@ use crate::producing::{DroppedPublish, NewProducer, ProducerOutcome, Publish};
 use crate::stats::{
     BufferStats, LogStats, MessageState, PendingAckStats, ShardInspector, StatsDetail, TopicInternalStats, TopicStats,
 };
+use crate::traffic::TrafficWatch;
 
 /// The channel on which a request is answered.
 pub type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;
@@ -521,6 +522,8 @@ pub struct Mailbox {
     notify: Notify,
     /// See [`Mailbox::spare_time_used`].
     spare_us: AtomicU64,
+    /// Where the shard's topics report their traffic.
+    pub traffic_watch: OnceLock<Arc<TrafficWatch>>,
 }
 
 /// The posted commands, and whether the shard has stopped taking them.

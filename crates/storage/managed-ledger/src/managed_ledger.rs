@@ -78,6 +78,8 @@ pub struct ManagedLedger {
     info_put: Option<Box<InfoPut>>,
     /// Explicit trim requests with their tokens, waiting until `info_put` is free.
     trim_requests: OnDemand<Vec<(TrimKeeps, u64)>>,
+    /// See [`ManagedLedger::keep_after`].
+    kept_after: Position,
     offloader: Option<Box<Offloader>>,
     shadow: Option<Box<Shadow>>,
 

@@ -9,6 +9,7 @@ use super::selector::Slot;
 use crate::outbound::{OutSlot, Outboxes};
 use crate::producing::Peer;
 use crate::topic::Rates;
+use crate::work_queue::Worker;
 
 /// The dispatcher's state for one consumer.
 pub(crate) struct Consumer {
@@ -25,6 +26,10 @@ pub(crate) struct Consumer {
     pub epoch: Option<u64>,
     pub peer: Peer,
     pub metadata: BTreeMap<String, String>,
+    /// Set if the consumer treats its subscription as a work queue.
+    pub worker: Option<Worker>,
+    /// It is another worker's turn.
+    pub(super) is_standby: bool,
     /// The consumer accepts any schema and does not bind the topic to one.
     pub takes_any_schema: bool,
     pub connected_since_ms: u64,
@@ -88,6 +93,8 @@ impl Consumer {
             epoch: None,
             peer: Peer::default(),
             metadata: BTreeMap::new(),
+            worker: None,
+            is_standby: false,
             takes_any_schema: false,
             connected_since_ms: 0,
             counters: ConsumerCounters::default(),
@@ -110,7 +117,7 @@ impl Consumer {
     }
 
     pub(crate) fn is_blocked(&self) -> bool {
-        self.blocked
+        self.blocked || self.is_standby
     }
 
     pub(super) fn rank(&self) -> Rank {
@@ -119,7 +126,7 @@ impl Consumer {
 
     /// Whether the consumer has permits and is not blocked.
     pub(super) fn is_ready(&self) -> bool {
-        self.permits > 0 && !self.blocked
+        self.permits > 0 && !self.is_blocked()
     }
 
     /// Whether the consumer is ready and its connection has capacity for a message of this weight, and for the last one

@@ -4,6 +4,7 @@
 //! queue, from which they are dispatched. The index stores most entries in *buckets* (one ledger each), which it loads
 //! one *segment* at a time.
 
+use broker_types::DelayLimits;
 use delayed_delivery::{Cursor, Delay, Index};
 use managed_ledger::Position;
 
@@ -53,7 +54,7 @@ impl Subscription {
     /// Adds the entry to the index and returns true if it is not due yet. This applies only to Shared and Key_Shared
     /// subscriptions; the others deliver everything in order.
     pub(super) fn delay(&mut self, kind: ReadKind, entry: &Deliverable, now_ms: u64) -> bool {
-        let (Some(at_ms), Some(limits), ReadKind::Next) = (entry.deliver_at_ms, self.limits.delays, kind) else {
+        let (Some(at_ms), Some(limits), ReadKind::Next) = (entry.deliver_at_ms, self.delay_limits(), kind) else {
             return false;
         };
         // An overdue entry from the log must not overtake overdue entries in the index.
@@ -74,6 +75,13 @@ impl Subscription {
         self.delays.as_ref().map_or(0, |delayed| backlog.min(delayed.index.waiting(now_ms) as u64))
     }
 
+    /// A work queue delivers nothing early.
+    fn delay_limits(&self) -> Option<DelayLimits> {
+        self.limits
+            .delays
+            .map(|limits| if self.queue.is_some() { DelayLimits { early_ms: 0, ..limits } } else { limits })
+    }
+
     pub(super) fn waits_for_index(&self) -> bool {
         self.delays.as_ref().is_some_and(|delayed| delayed.index.blocks_reader())
     }
@@ -85,7 +93,7 @@ impl Subscription {
         delayed.index.covers(position) || Some(position) < delayed.read_before && self.is_in_flight(position)
     }
 
-    fn is_in_flight(&self, position: Position) -> bool {
+    pub(super) fn is_in_flight(&self, position: Position) -> bool {
         self.consumers.holder(position).is_some()
             || self.replay.contains(position)
             || self.withheld.contains_key(&position)
@@ -128,7 +136,7 @@ impl Subscription {
         if !self.can_release_due(out) {
             return;
         }
-        let (Some(delayed), Some(limits)) = (&mut self.delays, self.limits.delays) else { return };
+        let (Some(limits), Some(delayed)) = (self.delay_limits(), &mut self.delays) else { return };
         let Some(first_ms) = delayed.index.first_ms() else { return };
         let round_ms = match delayed.round_ms {
             // The clock may have been set back.
@@ -154,10 +162,10 @@ impl Subscription {
     /// Computes when [`Self::release_due`] next has work. Events that free capacity or load a segment trigger a
     /// dispatch themselves.
     pub(crate) fn plan_release(&mut self, out: &mut Outboxes) {
-        let can_release = self.can_release_due(out);
+        let (can_release, limits) = (self.can_release_due(out), self.delay_limits());
         let Some(delayed) = &mut self.delays else { return };
         let first_ms = delayed.index.first_ms().filter(|_| can_release && !delayed.index.waits_for_segment());
-        delayed.wake_ms = first_ms.zip(self.limits.delays).map(|(first_ms, limits)| match delayed.round_ms {
+        delayed.wake_ms = first_ms.zip(limits).map(|(first_ms, limits)| match delayed.round_ms {
             Some(round_ms) if first_ms <= round_ms + limits.early_ms => 0,
             Some(round_ms) => first_ms.max(round_ms + limits.tick_ms),
             None => first_ms,

@@ -16,6 +16,8 @@ mod delayed;
 mod failover;
 mod key_shared_dispatch;
 mod key_shared_state;
+mod priorities;
+mod queueing;
 mod replay;
 mod ring;
 mod selector;
@@ -52,6 +54,7 @@ use crate::topic::{CompactedReader, DropRate, PendingAckState, Rates, TracedDeli
 pub(crate) use self::consumer::Consumer;
 pub(crate) use self::delayed::Delayed;
 pub(crate) use self::key_shared_dispatch::KeyAssignment;
+pub(crate) use self::queueing::{Handover, WorkQueue};
 
 /// Settings of a dispatcher; policies may change them.
 #[derive(Clone, Copy, Debug)]
@@ -229,6 +232,8 @@ pub(crate) struct Subscription {
     replay: OnDemand<Replay>,
     /// `None` if the subscription knows of no delayed message.
     pub delays: Option<Box<Delayed>>,
+    /// `None` unless the subscription is a work queue.
+    pub queue: Option<Box<WorkQueue>>,
     /// `None` until a Shared or Key_Shared subscription sends a chunk.
     chunks: Option<Box<Chunks>>,
     /// The redelivery count of each entry that has been redelivered.
@@ -324,6 +329,7 @@ impl Subscription {
             read_position: Position::EARLIEST,
             replay: OnDemand::default(),
             delays: None,
+            queue: None,
             chunks: None,
             redeliveries: FxHashMap::default(),
             blocked: false,
@@ -437,6 +443,7 @@ impl Subscription {
         }
         let order = self.order();
         self.consumers.insert(consumer, order);
+        self.worker_joined(key);
         self.reassign_slots(self.waiting_slots_of(key));
         let has_changed = self.choose_active(join.now_ms, Some(key), out);
         if !has_changed {
@@ -457,6 +464,7 @@ impl Subscription {
     /// `now_ms` is monotonic time.
     pub(crate) fn leave(&mut self, key: u64, topic: &str, now_ms: u64, out: &mut Outboxes) -> Option<OutSlot> {
         let slot = self.consumers.get(key)?.slot;
+        self.worker_leaves(key);
         if self.consumers.len() == 1 {
             self.leave_all();
             return Some(slot);
@@ -484,7 +492,9 @@ impl Subscription {
     pub(crate) fn leave_all(&mut self) {
         self.consumers.clear();
         self.chunks = None;
-        self.redeliveries = FxHashMap::default();
+        if self.queue.is_none() {
+            self.redeliveries = FxHashMap::default();
+        }
         self.blocked = false;
         match &mut self.mode {
             Some(Mode::KeyShared(keyed)) => **keyed = KeySharedState::new(&keyed.policy, self.limits.ring_points),
@@ -522,6 +532,7 @@ impl Subscription {
         if let Some(delayed) = &mut self.delays {
             delayed.rewind();
         }
+        self.queue.iter_mut().for_each(|queue| queue.rewind());
         self.withheld.clear();
         if let Some(Mode::KeyShared(keyed)) = &mut self.mode {
             keyed.forget_all();

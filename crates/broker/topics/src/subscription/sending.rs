@@ -14,7 +14,7 @@ use crate::outbound::{Outboxes, Outgoing, OutgoingMessage};
 impl Subscription {
     /// Returns the next read, or `None` while a read is in flight or no consumer can take a message.
     pub(crate) fn next_read(&mut self, out: &mut Outboxes) -> Option<ReadRequest> {
-        if self.reading.is_some() || self.blocked || self.due_ms().is_some() {
+        if self.reading.is_some() || self.blocked || self.due_ms().is_some() || self.awaits_workers() {
             return None;
         }
         if let Some(Mode::KeyShared(_)) = self.mode {
@@ -33,9 +33,13 @@ impl Subscription {
         if entries == 0 {
             return None;
         }
+        let may_read_on = !self.failed_next.is_backing_off && !self.waits_for_index() && !self.has_read_far_ahead();
+        if !may_read_on {
+            self.choose_by_priority(entries);
+        }
         let Some(first) = self.replay.first().filter(|_| !self.failed_replay.is_backing_off) else {
             let next = ReadRequest { kind: ReadKind::Next, from: self.read_position, entries };
-            return (!self.failed_next.is_backing_off && !self.waits_for_index()).then_some(next);
+            return may_read_on.then_some(next);
         };
         // Consecutive entries are read together; a gap ends the read.
         let mut expected = first;
@@ -83,7 +87,7 @@ impl Subscription {
 
     /// Moves to the next consumer in round-robin order for the entries of a new read.
     pub(crate) fn begin_batch(&mut self) {
-        if let Some(Mode::Shared) = self.mode {
+        if let (Some(Mode::Shared), None) = (&self.mode, &self.queue) {
             self.consumers.pass_turn();
         }
     }
@@ -100,6 +104,10 @@ impl Subscription {
                 return true;
             }
             None | Some(Mode::Exclusive(_) | Mode::Shared | Mode::Failover(_)) => {}
+        }
+        if self.queue.is_some() && self.sets_aside(kind, &entry) {
+            self.skip(kind, entry.position);
+            return true;
         }
         let weight = Outgoing::message_weight(entry.payload.len());
         let Some(key) = self.choose(weight, entry.chunk, out) else {
@@ -143,18 +151,21 @@ impl Subscription {
         }
         self.consumers.change(key, |consumer| {
             consumer.permits -= i64::from(entry.messages);
-            consumer.blocked = is_shared && consumer.unacked >= self.limits.unacked_per_consumer;
+            // A worker has a prefetch limit of its own, and counts towards the limit of the subscription.
+            consumer.blocked =
+                is_shared && consumer.worker.is_none() && consumer.unacked >= self.limits.unacked_per_consumer;
             consumer.counters.messages_out += messages;
             consumer.counters.bytes_out += bytes;
             consumer.counters.entries_out += 1;
             consumer.counters.redelivered += redelivered;
             consumer.counters.last_consumed_ms = now_ms;
+            let queue = self.queue.as_ref().filter(|_| consumer.worker.is_some());
             let message = OutgoingMessage {
                 consumer_id: consumer.consumer_id,
                 position: self.visible_position.unwrap_or(entry.position),
                 first_index: entry.first_index,
                 partition: self.partition,
-                redelivery_count,
+                redelivery_count: redelivery_count | queue.map_or(0, |queue| queue.doubt(entry.position)),
                 ack_set: entry.ack_set,
                 consumer_epoch: consumer.epoch,
                 entry: entry.payload,
@@ -182,6 +193,7 @@ impl Subscription {
         let bound = self.active_key().or_else(|| self.chunks.as_ref()?.consumer(chunk?));
         match bound.and_then(|key| self.consumers.get(key)) {
             Some(consumer) => is_able(consumer).then_some(consumer.key),
+            None if self.queue.is_some() => self.consumers.take_turn(1, is_able),
             None => self.consumers.take_turn(self.limits.round_robin_entries, is_able),
         }
     }

@@ -13,11 +13,15 @@ use super::peeks::{TimeSearch, read_error};
 use super::subscriptions::{PendingJoin, PendingOperation, cursor_error, refused};
 use super::tokens::TokenOwner;
 use super::traced::taken_back;
+use super::work_queues::worker_of;
 use super::{CompactedReader, ShardContext, Topic, answer, is_reserved};
-use crate::consuming::{ConsumerHandle, ConsumerSnapshot, InitialPosition, NewConsumer, Redeliver, SubscriptionType};
+use crate::consuming::{
+    ConsumerHandle, ConsumerSnapshot, InitialPosition, NewConsumer, RESUMING_READER, Redeliver, SubscriptionType,
+};
 use crate::mailbox::{ConsumerCommand, Reply};
 use crate::outbound::{Outgoing, ReconnectHint};
 use crate::subscription::{Consumer, Join};
+use crate::work_queue::Notice;
 
 impl Topic {
     pub(super) fn subscribe(
@@ -39,6 +43,9 @@ impl Topic {
         if self.consuming.subscriptions.contains_key(&name) {
             if let Some(rollback) = request.start_rollback {
                 return self.join_rolled_back(&name, request, rollback, reply, ctx);
+            }
+            if let Some(cursor) = self.unrecorded_queue(&request) {
+                return self.record_queue(cursor, request, reply, ctx);
             }
             return drop(reply.send(self.join(&name, *request, ctx)));
         }
@@ -136,6 +143,9 @@ impl Topic {
         let slot = ctx.out.register(&request.outbox);
         let mut consumer =
             Consumer::new(key, request.consumer_id, slot, request.name.as_str().into(), request.priority_level);
+        let resumes = !subscription.durable && request.metadata.contains_key(RESUMING_READER);
+        let resumes_at = self.ledger.mark_delete(subscription.cursor).filter(|_| resumes);
+        consumer.worker = worker_of(&request);
         consumer.epoch = request.consumer_epoch;
         consumer.peer = request.peer;
         consumer.metadata = request.metadata;
@@ -149,6 +159,9 @@ impl Topic {
         let becomes_replicated = request.replicated && subscription.durable && !subscription.is_replicated;
         self.consuming.consumers.insert(key, name.clone());
         self.note_use(name, ctx);
+        if let Some(mark_delete) = resumes_at {
+            self.resuming_reader_joined(mark_delete, ctx);
+        }
         if becomes_replicated {
             let token = self.tokens.next(TokenOwner::Requests);
             self.follow(Followers::replication, ctx, |one, topic, ctx| {
@@ -335,7 +348,12 @@ impl Topic {
                     Redeliver::Some(positions) => Some(positions.as_slice()),
                 };
                 taken_back(subscription, Some(key), positions, "negative acknowledgement or timeout", ctx);
-                subscription.redeliver(key, positions, epoch);
+                let (log, cursor) = (&self.ledger, subscription.cursor);
+                let is_open = |position| log.contains(position) && !log.is_acked(cursor, position);
+                match positions.and_then(Notice::of) {
+                    Some((notice, positions)) => subscription.on_notice(key, notice, positions, is_open),
+                    None => subscription.redeliver(key, positions, epoch),
+                }
                 self.dirty = true;
             }
             ConsumerCommand::Unsubscribe { force, reply } => {

@@ -157,7 +157,8 @@ fn dispatch(
             ReadKind::Next => (ledger.next_unacked(subscription.cursor, request.from), None),
             ReadKind::Replay => (request.from, subscription.scattered_positions(request.from, ctx.out)),
         };
-        let mut limit = ReadLimit { max_entries: scattered.as_ref().map_or(request.entries, Vec::len), max_bytes };
+        let max_entries = scattered.as_ref().map_or(subscription.entries_to_read(request), Vec::len);
+        let mut limit = ReadLimit { max_entries, max_bytes };
         if let Some(throttle) = &subscription.throttle {
             limit = throttle.cap_read(ctx.time(), limit);
         }
@@ -186,6 +187,7 @@ fn dispatch(
                 return;
             }
             Read::AtEnd => match request.kind {
+                ReadKind::Next if subscription.choose_by_priority(request.entries) => {}
                 ReadKind::Next => return,
                 // No entry from this position on exists any more.
                 ReadKind::Replay => subscription.forget_replay(from, Position::LATEST),

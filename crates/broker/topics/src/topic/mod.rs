@@ -24,6 +24,7 @@ mod properties;
 mod publishing;
 mod quota_checks;
 mod rates;
+mod resuming_readers;
 mod stats;
 mod storage_metrics;
 mod subscriptions;
@@ -33,6 +34,7 @@ mod throttling;
 mod tokens;
 mod traced;
 mod unused_subscriptions;
+mod work_queues;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -56,6 +58,7 @@ use self::peeks::Peek;
 use self::properties::PendingChanges;
 use self::publishing::Publishing;
 use self::quota_checks::QuotaChecking;
+use self::resuming_readers::ResumingReaders;
 use self::stats::{StatsQuery, TopicMeters};
 use self::subscriptions::{Consuming, PendingOperation};
 use self::throttling::Throttling;
@@ -169,6 +172,9 @@ pub(crate) struct Topic {
 
     publishing: Publishing,
     consuming: Consuming,
+    resuming_readers: Option<Box<ResumingReaders>>,
+    /// The last epoch in which the topic has reported an entry to the [`TrafficWatch`](crate::TrafficWatch), or 0.
+    reported_epoch: u64,
     /// `None` while nobody reads by offset.
     fetching: Option<Box<Fetching>>,
     /// The components that read the log on behalf of the topic.
@@ -256,6 +262,8 @@ impl Topic {
             new_ack_logs: OnDemand::default(),
             publishing: Publishing::new(epoch),
             consuming: Consuming::default(),
+            resuming_readers: None,
+            reported_epoch: 0,
             fetching: None,
             followers: Followers::default(),
             waiting: OnDemand::default(),
@@ -281,6 +289,8 @@ impl Topic {
                 topic.add_subscription(name.into(), cursor, true, properties, ctx);
             }
         }
+        topic.expect_resuming_readers(ctx.now.monotonic_ms);
+        topic.take_over_queues(ctx.now.monotonic_ms);
         topic.tell_followers(ctx, Follower::open);
         topic
     }
@@ -451,6 +461,11 @@ impl Topic {
         }
         match effect {
             Effect::Added { token, position, index } => {
+                if let Some(watch) = ctx.env.mailbox.traffic_watch.get()
+                    && watch.epoch() != self.reported_epoch
+                {
+                    self.report_entry(watch, position, ctx);
+                }
                 self.followers.idempotence.stored(token, index, ctx.now.unix_ms);
                 self.publish_added(token, position, index, ctx);
             }
@@ -566,6 +581,8 @@ impl Topic {
         self.tick_fetching(ctx);
         self.tick_ack_logs(ctx.now);
         self.tick_delays();
+        self.tick_queues(ctx);
+        self.tick_resuming_readers(ctx);
         self.tick_traces(ctx.now.monotonic_us);
         self.continue_migration(ctx);
         self.note_idleness(ctx);
@@ -663,6 +680,7 @@ impl Topic {
                 if self.publishing.pending.is_empty() {
                     self.disconnect_producers(ctx);
                 }
+                self.hand_over_queues(ctx);
                 self.disconnect_all_consumers(ctx);
                 self.close_ack_logs(ctx.now);
                 self.close_indexes(ctx);

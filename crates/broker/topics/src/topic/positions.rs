@@ -125,6 +125,7 @@ impl Topic {
                 self.admit_after_reset(&name, ctx);
             }
             Some(PendingOperation::Join { request, reply }) => self.on_rollback_stored(request, reply, result, ctx),
+            Some(PendingOperation::RecordQueue { request, reply, .. }) => self.on_queue_recorded(request, reply, ctx),
             Some(PendingOperation::Properties { reply }) => {
                 drop(reply.send(result.map_err(|error| cursor_error(&error))));
                 // The topic may have become a shadow topic, or have ceased to be one.
@@ -237,8 +238,12 @@ impl Topic {
         }
     }
 
-    /// Acknowledges the whole backlog.
+    /// Acknowledges the whole backlog, other than what the consumers of a work queue hold.
     pub(super) fn skip_all(&mut self, name: &Arc<str>, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
+        let subscription = self.consuming.subscriptions.get(name);
+        if subscription.is_some_and(|one| one.queue.is_some() && (one.unacked() > 0 || one.awaits_workers())) {
+            return self.purge(name, reply, ctx);
+        }
         let may_have_trimmed =
             self.consuming.subscriptions.get(name).is_some_and(|one| trimmed::is_tracked(one, &self.ledger));
         match self.ledger.last_confirmed() {

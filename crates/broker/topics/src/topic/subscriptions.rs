@@ -113,6 +113,12 @@ pub(super) enum PendingOperation {
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
     },
+    /// The cursor is recording that its work queue is in use, after which the consumer joins.
+    RecordQueue {
+        deadline_ms: u64,
+        request: Box<NewConsumer>,
+        reply: Reply<ConsumerHandle>,
+    },
     /// A new ledger of the delayed-delivery index is being recorded in the cursor.
     RegisterIndexLedger(Box<IndexOwner>),
     /// A search by publish time.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use broker::api::{
     Ack, AckRequest, BrokerError, BrokerErrorKind, Consumer, InitialPosition, KeySharedPolicy, NewConsumer, Outbox,
-    OutgoingMessage, Peer, Position, Redeliver, SubscriptionType, TopicName,
+    OutgoingMessage, Peer, Position, RESUMING_READER, Redeliver, SubscriptionType, TopicName,
 };
 use runtime::TaskKind;
 use tokio::time::Instant;
@@ -64,7 +64,10 @@ pub fn new_consumer(topic: TopicName, subscription: impl Into<String>, outbox: &
 impl<T> Links<T> {
     /// Adds a consumer on a topic or partition. [`LinkEvent::Subscribed`] or [`LinkEvent::ConsumerFailed`] follows.
     /// The consumer id, the peer and the outbox of the request are set here.
-    pub fn subscribe(&mut self, request: NewConsumer) -> ConsumerId {
+    pub fn subscribe(&mut self, mut request: NewConsumer) -> ConsumerId {
+        if !request.durable && request.topic.is_persistent() {
+            request.metadata.insert(RESUMING_READER.to_owned(), String::new());
+        }
         let id = self.new_id();
         let incarnation = Incarnation::first(id);
         let request = NewConsumer { peer: self.context.peer.clone(), outbox: self.outbox().clone(), ..request };

@@ -9,7 +9,7 @@ use prost::Message;
 use super::creation::CREATED_MS;
 use super::offloading::run_offload;
 use super::*;
-use crate::config::Retention;
+use crate::config::{Retention, RetentionSize, RetentionTime};
 use crate::effect::CursorError;
 use crate::formats::{ManagedLedgerInfo, NestedPositionInfo, OffloadContext};
 use crate::ledger_list::LedgerSummary;
@@ -25,6 +25,9 @@ pub(crate) const NEXT_INDEX: &str = "hulse.next-index";
 
 /// Hulse's property for a ledger id. The retention policy does not keep the ledgers before it.
 pub const RELEASED_BEFORE: &str = "hulse.released-before-ledger";
+
+/// The most that [`ManagedLedger::keep_after`] keeps. No backlog quota limits a reader without a durable cursor.
+const KEPT_FOR_READERS: Retention = Retention { time: RetentionTime::Unlimited, size: RetentionSize::Bytes(1 << 30) };
 
 /// A write of the node that is in flight or waiting for a retry.
 pub(super) struct InfoPut {
@@ -172,6 +175,12 @@ impl ManagedLedger {
         self.trim(now, out);
     }
 
+    /// Keeps the entries after `position` from being trimmed, unless they are followed by more than 1 GiB or the topic
+    /// is truncated. It replaces the previous position, and is not stored.
+    pub fn keep_after(&mut self, position: Position) {
+        self.kept_after = position;
+    }
+
     /// Deletes the consumed ledgers that are outside the retention policy, or all consumed ledgers if a trim request
     /// asks for that.
     pub(super) fn trim(&mut self, now: Now, out: &mut Effects) {
@@ -188,6 +197,10 @@ impl ManagedLedger {
         let retention = if is_truncated { Retention::default() } else { self.config.retention };
         let slowest = self.slowest_durable();
         let mut ledgers = trimmable(&self.ledger_list, slowest, retention, now.unix_ms);
+        if self.kept_after != Position::LATEST && !is_truncated && !ledgers.is_empty() {
+            let count = |slowest, retention| trimmable(&self.ledger_list, slowest, retention, now.unix_ms).len();
+            ledgers.truncate(count(Some(self.kept_after), Retention::default()).max(count(None, KEPT_FOR_READERS)));
+        }
         if let Some(kept) = self.property(RELEASED_BEFORE).and_then(|ledger| ledger.parse().ok()).map(LedgerId)
             && self.start().ledger < kept
         {

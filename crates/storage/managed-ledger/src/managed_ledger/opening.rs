@@ -272,6 +272,7 @@ impl ManagedLedger {
             info_version: 0,
             info_put: None,
             trim_requests: OnDemand::default(),
+            kept_after: Position::LATEST,
             offloader: None,
             writing: if shadow.is_some() { Writing::Borrowing } else { Writing::Terminated },
             shadow,

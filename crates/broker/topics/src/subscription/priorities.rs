@@ -1,0 +1,75 @@
+//! The order of a work queue with priorities. The subscription reads to the end of its backlog, keeps only the
+//! positions, and reads an entry again when it has the highest priority.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use managed_ledger::Position;
+
+/// The subscription reads no further ahead while it has this many runs, which take about 4 MB.
+const MAX_RUNS: usize = 1 << 16;
+
+/// The entries that wait, as runs of consecutive entries with one priority.
+#[derive(Default)]
+pub(super) struct Priorities {
+    /// Maps the priority and the first position of each run to its length.
+    runs: BTreeMap<(Reverse<u8>, Position), i64>,
+}
+
+impl Priorities {
+    pub(super) fn is_full(&self) -> bool {
+        self.runs.len() >= MAX_RUNS
+    }
+
+    pub(super) fn insert(&mut self, priority: u8, position: Position) {
+        let key = (Reverse(priority), position);
+        if let Some(((level, first), length)) = self.runs.range_mut(..=key).next_back()
+            && (*level, first.ledger) == (key.0, position.ledger)
+            && position.entry.0 <= first.entry.0 + *length
+        {
+            *length = (*length).max(position.entry.0 - first.entry.0 + 1);
+        } else {
+            self.runs.insert(key, 1);
+        }
+    }
+
+    /// Removes up to `most` consecutive entries: the oldest of the highest priority.
+    pub(super) fn take(&mut self, most: usize) -> Vec<Position> {
+        let Some(((level, first), length)) = self.runs.pop_first() else { return Vec::new() };
+        let (taken, nth) = (length.min(most as i64), |n| Position::new(first.ledger.0, first.entry.0 + n));
+        if taken < length {
+            self.runs.insert((level, nth(taken)), length - taken);
+        }
+        (0..taken).map(nth).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// A step inserts an entry, which may be there already, or takes some.
+        #[test]
+        fn entries_leave_by_priority_and_then_by_age(steps in prop::collection::vec((0i64..40, 0usize..12), 0..200)) {
+            let (mut priorities, mut model) = (Priorities::default(), BTreeSet::new());
+            for (number, most) in steps.into_iter().chain([(0, 1); 40]) {
+                if (1..4).contains(&most) {
+                    let taken = priorities.take(most);
+                    prop_assert_eq!(taken.is_empty(), model.is_empty());
+                    for position in taken {
+                        prop_assert_eq!(model.pop_first().map(|(_, first)| first), Some(position));
+                    }
+                } else {
+                    let (priority, position) = ((number / 6 % 3) as u8, Position::new(number / 20, number % 20));
+                    priorities.insert(priority, position);
+                    model.insert((Reverse(priority), position));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! The dispatch rules of a [work queue](crate::work_queue): which entries may be repeats, who holds entries after a
+//! move, whose turn it is, and priorities.
+
+use std::collections::BTreeSet;
+
+use managed_ledger::Position;
+use prost::Message as _;
+use pulsar_proto::PayloadBlock;
+use pulsar_proto::proto::MessageMetadata;
+
+use super::consumer::Pending;
+use super::priorities::Priorities;
+use super::{Consumer, Deliverable, Mode, ReadKind, ReadRequest, Subscription};
+use crate::work_queue::{MAYBE_DELIVERED, Notice, PRIORITY};
+
+/// The state of a subscription that has had a [`Worker`](crate::work_queue::Worker).
+pub(crate) struct WorkQueue {
+    pub handover: Handover,
+    /// When the wait for the workers ends, in monotonic milliseconds.
+    pub deadline_ms: u64,
+    /// Whether the cursor says that this owner delivers messages, which voids the handover that it has found there.
+    pub is_recorded: bool,
+    max_priority: u8,
+    priorities: Priorities,
+    /// The entries in the replay queue that come from `priorities`.
+    chosen: BTreeSet<Position>,
+}
+
+/// What the owner of a work queue tells the next one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Handover {
+    /// A client may have had the entries up to this one, whatever their redelivery counts say.
+    pub delivered_through: Position,
+    /// Nothing is sent until this many workers have said what they hold.
+    pub awaited: usize,
+}
+
+impl Handover {
+    pub(crate) const NOTHING: Handover = Handover { delivered_through: Position::EARLIEST, awaited: 0 };
+}
+
+impl WorkQueue {
+    pub(crate) fn new(handover: Handover, deadline_ms: u64) -> Box<WorkQueue> {
+        let (priorities, chosen) = Default::default();
+        Box::new(WorkQueue { handover, deadline_ms, is_recorded: false, max_priority: 0, priorities, chosen })
+    }
+
+    pub(super) fn rewind(&mut self) {
+        (self.max_priority, self.priorities, self.chosen) = Default::default();
+    }
+
+    /// Returns the bits that a worker gets in addition to the redelivery count of an entry.
+    pub(super) fn doubt(&self, position: Position) -> u32 {
+        if position <= self.handover.delivered_through { MAYBE_DELIVERED } else { 0 }
+    }
+}
+
+impl Subscription {
+    pub(crate) fn awaits_workers(&self) -> bool {
+        self.queue.as_ref().is_some_and(|queue| queue.handover.awaited > 0)
+    }
+
+    /// Returns what the next owner must know if the topic closes now.
+    pub(crate) fn handover(&self) -> Option<Handover> {
+        let Handover { delivered_through, awaited } = self.queue.as_ref()?.handover;
+        let delivered = self.consumers.pending().chain(self.redeliveries.keys().copied());
+        let workers = || self.consumers.iter().filter(|one| one.worker.is_some_and(|worker| !worker.is_sweeper));
+        let must_wait = awaited > 0 || workers().any(|one| one.pending_entries > 0 || one.is_standby);
+        Some(Handover {
+            delivered_through: delivered.fold(delivered_through, Position::max),
+            awaited: if must_wait { awaited + workers().count() } else { 0 },
+        })
+    }
+
+    /// Handles a worker's notice. `is_open` tells whether an entry exists and is not acknowledged.
+    pub(crate) fn on_notice(
+        &mut self,
+        key: u64,
+        notice: Notice,
+        positions: &[Position],
+        is_open: impl Fn(Position) -> bool,
+    ) {
+        let (Some(queue), Some(Mode::Shared)) = (&mut self.queue, &self.mode) else { return };
+        match notice {
+            Notice::Holding => {
+                queue.handover.awaited = queue.handover.awaited.saturating_sub(1);
+                for &position in positions {
+                    let has_room = self.consumers.unacked() < self.limits.unacked_per_subscription;
+                    if has_room && is_open(position) && self.consumers.holder(position).is_none() {
+                        self.replay.remove(position);
+                        self.consumers.hold(position, Pending { consumer: key, messages: 1, key_slot: None });
+                    }
+                }
+            }
+            Notice::Unseen => {
+                let whole = self.chunks.as_ref().map(|chunks| chunks.with_siblings(positions));
+                for (position, pending) in self.consumers.take_from(key, whole.as_deref().or(Some(positions))) {
+                    self.queue_for_replay(position, pending);
+                }
+                self.unblock(key);
+            }
+            Notice::Cancelled => {
+                self.consumers.change(key, |consumer| consumer.permits = 0);
+                self.end_turn(key);
+            }
+        }
+    }
+
+    /// Forgets the entries that no consumer holds, because they are being acknowledged. Returns the others in order.
+    pub(crate) fn forget_unheld(&mut self) -> Vec<Position> {
+        self.forget_replay(Position::EARLIEST, Position::LATEST);
+        self.redeliveries.retain(|position, _| self.consumers.holder(*position).is_some());
+        if let Some(queue) = &mut self.queue {
+            (queue.priorities, queue.chosen) = Default::default();
+        }
+        let mut held: Vec<Position> = self.consumers.pending().collect();
+        held.sort_unstable();
+        held
+    }
+
+    /// Moves up to `most` entries of the highest priority to the replay queue. Returns false if there are none.
+    pub(crate) fn choose_by_priority(&mut self, most: usize) -> bool {
+        // Entries that are still in the replay queue wait for a failed read.
+        let Some(queue) = self.queue.as_mut().filter(|_| self.replay.len() == 0) else { return false };
+        queue.chosen.clear();
+        while queue.chosen.is_empty() {
+            let taken = queue.priorities.take(most);
+            if taken.is_empty() {
+                return false;
+            }
+            queue.chosen.extend(taken.into_iter().filter(|position| self.consumers.holder(*position).is_none()));
+        }
+        queue.chosen.iter().for_each(|position| self.replay.insert(*position, None));
+        true
+    }
+
+    /// Returns the size of a read. With priorities, new entries are read whether or not there are permits for them.
+    pub(crate) fn entries_to_read(&self, request: ReadRequest) -> usize {
+        let has_priorities = self.queue.as_ref().is_some_and(|queue| queue.max_priority > 0);
+        if has_priorities && request.kind == ReadKind::Next { self.limits.read_entries } else { request.entries }
+    }
+
+    pub(super) fn has_read_far_ahead(&self) -> bool {
+        self.queue.as_ref().is_some_and(|queue| queue.priorities.is_full())
+    }
+
+    /// Returns true if an entry that was read is not to be sent now: a worker has it from the previous owner, or it
+    /// must wait for higher priorities.
+    pub(super) fn sets_aside(&mut self, kind: ReadKind, entry: &Deliverable) -> bool {
+        if kind == ReadKind::Next && self.is_in_flight(entry.position) {
+            return true;
+        }
+        let Some(queue) = self.queue.as_mut().filter(|queue| queue.max_priority > 0) else { return false };
+        if queue.chosen.remove(&entry.position) {
+            return false;
+        }
+        queue.priorities.insert(queue.max_priority.min(priority_of(entry).unwrap_or(0)), entry.position);
+        true
+    }
+
+    pub(super) fn worker_joined(&mut self, key: u64) {
+        let Some(worker) = self.consumers.get(key).and_then(|consumer| consumer.worker) else { return };
+        let queue = self.queue.get_or_insert_with(|| WorkQueue::new(Handover::NOTHING, 0));
+        queue.max_priority = queue.max_priority.max(worker.max_priority);
+        if worker.turn.is_some() {
+            self.choose_turn();
+        }
+    }
+
+    /// To be called before a consumer is removed. Its client may have had the entries that it holds.
+    pub(super) fn worker_leaves(&mut self, key: u64) {
+        let (Some(queue), Some(consumer)) = (&mut self.queue, self.consumers.get(key)) else { return };
+        if !consumer.worker.is_some_and(|worker| worker.is_sweeper) {
+            let held = consumer.sent.iter().copied().filter(|position| self.consumers.holder(*position) == Some(key));
+            queue.handover.delivered_through = held.fold(queue.handover.delivered_through, Position::max);
+        }
+        self.end_turn(key);
+    }
+
+    fn end_turn(&mut self, key: u64) {
+        if self.consumers.change(key, |consumer| consumer.worker.as_mut()?.turn.take()).flatten().is_some() {
+            self.choose_turn();
+        }
+    }
+
+    fn choose_turn(&mut self) {
+        let turn_of = |consumer: &Consumer| Some((consumer.worker?.turn?, consumer.key));
+        let turns: Vec<(u64, u64)> = self.consumers.iter().filter_map(turn_of).collect();
+        let first = turns.iter().min();
+        for turn in &turns {
+            self.consumers.change(turn.1, |consumer| consumer.is_standby = Some(turn) != first);
+        }
+    }
+}
+
+fn priority_of(entry: &Deliverable) -> Option<u8> {
+    let block = PayloadBlock::parse(entry.payload.clone()).ok()?;
+    let metadata = MessageMetadata::decode(block.metadata().ok()?).ok()?;
+    metadata.properties.iter().find(|property| property.key == PRIORITY)?.value.parse().ok()
+}

@@ -1,0 +1,127 @@
+//! Keeps the entries that the readers with [`RESUMING_READER`] have not acknowledged.
+//!
+//! Their subscriptions are not stored, so they vanish while the topic moves. The topic therefore remembers that it has
+//! had such readers, and trims only what they had all passed a while ago. A new owner trims nothing for that long.
+
+use managed_ledger::Position;
+use tokio::sync::oneshot;
+
+use super::{ShardContext, Topic, Window};
+use crate::consuming::RESUMING_READER;
+use crate::traffic::{Traffic, TrafficWatch};
+
+/// The property of a topic that has had such a reader. Its value is the version, 1.
+const PROPERTY: &str = "hulse.resuming-readers";
+
+/// A reader has at least this long to return.
+const WINDOW_MS: u64 = 30_000;
+
+/// The traffic of a topic without producers has ended after this long without an entry.
+const QUIET_MS: u64 = 5000;
+
+/// The lowest mark-delete position of the readers in the current window, and in the one before.
+pub(super) struct ResumingReaders {
+    window: Window,
+    current: Position,
+    previous: Position,
+    /// The last entry at the previous tick, and since when it has been the last.
+    last: (Position, u64),
+}
+
+impl ResumingReaders {
+    fn new(now_ms: u64) -> Self {
+        Self {
+            window: Window::new(now_ms),
+            current: Position::EARLIEST,
+            previous: Position::EARLIEST,
+            last: (Position::EARLIEST, now_ms),
+        }
+    }
+
+    /// Notes the position of the slowest reader, and returns the position after which entries are kept.
+    fn observe(&mut self, slowest: Position, now_ms: u64) -> Position {
+        if self.window.ended(now_ms, WINDOW_MS).is_some() {
+            self.previous = std::mem::replace(&mut self.current, slowest);
+        }
+        self.current = self.current.min(slowest);
+        self.current.min(self.previous)
+    }
+}
+
+impl Topic {
+    /// To be called when the topic has been opened.
+    pub(super) fn expect_resuming_readers(&mut self, now_ms: u64) {
+        if self.ledger.property(PROPERTY).is_some() {
+            self.keep_for_reader(Position::EARLIEST, now_ms);
+        }
+    }
+
+    pub(super) fn resuming_reader_joined(&mut self, mark_delete: Position, ctx: &mut ShardContext<'_>) {
+        if self.resuming_readers.is_none() && self.ledger.managed().is_some() {
+            // The write is repeated until it succeeds, and a close waits for it.
+            self.change_properties(vec![(PROPERTY.to_owned(), Some("1".to_owned()))], oneshot::channel().0, ctx);
+        }
+        self.keep_for_reader(mark_delete, ctx.now.monotonic_ms);
+    }
+
+    pub(super) fn tick_resuming_readers(&mut self, ctx: &ShardContext<'_>) {
+        if self.resuming_readers.is_some() && self.is_serving() {
+            let resuming = self.consuming.subscriptions.values().filter(|one| {
+                !one.durable && one.consumers().iter().any(|reader| reader.metadata.contains_key(RESUMING_READER))
+            });
+            let slowest = resuming.filter_map(|one| self.ledger.mark_delete(one.cursor)).min();
+            self.keep_for_reader(slowest.unwrap_or(Position::LATEST), ctx.now.monotonic_ms);
+            self.report_if_quiet(ctx);
+        }
+    }
+
+    #[cold]
+    pub(super) fn report_entry(&mut self, watch: &TrafficWatch, first: Position, ctx: &mut ShardContext<'_>) {
+        let reported_epoch = std::mem::replace(&mut self.reported_epoch, watch.epoch());
+        if self.ledger.managed().is_some() && (watch.report)(&self.name, Traffic::Began { first, reported_epoch }) {
+            self.resuming_reader_joined(self.ledger.preceding(first), ctx);
+        }
+    }
+
+    fn report_if_quiet(&mut self, ctx: &ShardContext<'_>) {
+        let (Some(readers), Some(watch)) = (&mut self.resuming_readers, ctx.env.mailbox.traffic_watch.get()) else {
+            return;
+        };
+        let (last, now_ms) = (self.ledger.last_confirmed(), ctx.now.monotonic_ms);
+        if readers.last.0 != last {
+            readers.last = (last, now_ms);
+        } else if self.reported_epoch > 0 && self.publishing.producers.is_empty() && readers.last.1 + QUIET_MS <= now_ms
+        {
+            self.reported_epoch = 0;
+            (watch.report)(&self.name, Traffic::Ended { last });
+        }
+    }
+
+    fn keep_for_reader(&mut self, mark_delete: Position, now_ms: u64) {
+        let Some(ledger) = self.ledger.managed_mut() else { return };
+        let readers = self.resuming_readers.get_or_insert_with(|| Box::new(ResumingReaders::new(now_ms)));
+        ledger.keep_after(readers.observe(mark_delete, now_ms));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_position_is_kept_for_a_whole_window_after_its_reader_has_left() {
+        let (mut readers, at) = (ResumingReaders::new(0), Position::new(3, 4));
+        let (all, none) = (Position::EARLIEST, Position::LATEST);
+        for (second, slowest, kept) in [
+            (1, none, all),
+            (30, at, all),
+            (60, at, at),
+            (89, at, at),
+            (90, none, at),
+            (119, none, at),
+            (120, none, none),
+        ] {
+            assert_eq!(readers.observe(slowest, second * 1000), kept, "at {second} s");
+        }
+    }
+}
