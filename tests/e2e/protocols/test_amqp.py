@@ -416,7 +416,7 @@ def test_what_is_published_just_before_a_close_is_stored(broker, channel, queue)
 @pytest.mark.parametrize(
     ("code", "attempt"),
     [
-        (406, lambda channel: channel.queue_declare("p", arguments={"x-max-priority": 5})),
+        (406, lambda channel: channel.queue_declare("p", arguments={"x-max-priority": 256})),
         (406, lambda channel: channel.queue_declare("known", durable=False)),
         (406, lambda channel: channel.queue_declare("known", durable=True, arguments={"x-max-length": 1})),
         (406, lambda channel: channel.exchange_declare("amq.topic", "direct", durable=True)),

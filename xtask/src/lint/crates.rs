@@ -205,7 +205,17 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "amqp-listener",
-        &["telemetry", "pulsar-proto", "metadata", "authentication", "authorization", "broker", "network", "gateway"],
+        &[
+            "telemetry",
+            "pulsar-proto",
+            "metadata",
+            "authentication",
+            "authorization",
+            "broker",
+            "network",
+            "gateway",
+            "peers",
+        ],
     ),
     ("function-model", &["lenient-json", "pulsar-proto"]),
     ("function-scheduler", &[]),

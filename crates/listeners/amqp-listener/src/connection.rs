@@ -421,6 +421,7 @@ impl Connection {
         self.links.outbox().take_probes().into_iter().for_each(|probe| _ = probe.send(()));
         self.close_idle_producers();
         self.close_idle_getters();
+        self.enforce_consumer_timeouts();
         self.links.shrink();
         self.memory.tick();
         self.transport.tick();

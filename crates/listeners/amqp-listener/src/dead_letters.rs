@@ -17,6 +17,7 @@ pub(crate) enum Reason {
     Rejected,
     Expired,
     MaxLength,
+    DeliveryLimit,
 }
 
 /// A message on its way to a dead letter exchange.
@@ -31,6 +32,7 @@ impl Reason {
             Reason::Rejected => "rejected",
             Reason::Expired => "expired",
             Reason::MaxLength => "maxlen",
+            Reason::DeliveryLimit => "delivery_limit",
         }
     }
 }
@@ -94,7 +96,8 @@ impl DeadLetter {
     /// Whether the message has died in this queue before, and no client has rejected it since. It would go round for
     /// ever.
     pub(crate) fn would_cycle(&self, queue: &str) -> bool {
-        let mut automatic = deaths(&self.headers).take_while(|death| text(death, "reason") != Reason::Rejected.name());
+        let by_clients = [Reason::Rejected.name(), Reason::DeliveryLimit.name()];
+        let mut automatic = deaths(&self.headers).take_while(|death| !by_clients.contains(&text(death, "reason")));
         automatic.any(|death| text(death, "queue") == queue)
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter::Peekable;
 
+use broker::api::work_queue::MAYBE_DELIVERED;
 use broker::api::{AckId, OutgoingMessage, Position, unpinned};
 use gateway::{Message, Messages, Reassembly, Unpacked};
 use pulsar_proto::EntryFacts;
@@ -55,6 +56,8 @@ pub(crate) struct Item {
     pub(crate) id: MessageId,
     pub(crate) message: Message,
     pub(crate) is_redelivered: bool,
+    /// How often clients have returned it since its topic was opened.
+    pub(crate) returns: u32,
     /// Requeueing it takes the message.
     pub(crate) is_batched: bool,
     /// When the consumer was ready for it, unless it had to wait here. A message that was alive then has not expired
@@ -67,6 +70,8 @@ pub(crate) struct Item {
 pub(crate) struct Effects {
     pub(crate) acks: Vec<AckId>,
     pub(crate) returns: Vec<Position>,
+    /// Like `returns`, for entries that the client has not got.
+    pub(crate) unseen: Vec<Position>,
     /// The outbox weight of the entries that no longer wait.
     pub(crate) released: usize,
 }
@@ -80,6 +85,9 @@ struct Held {
     is_unpacked: bool,
     /// The other entries of a chunked message.
     chunks: Vec<Position>,
+    /// How often the entry had been returned when it came, and how often each message of a batch has been since.
+    returns: u32,
+    requeues: BTreeMap<u32, u32>,
 }
 
 struct Waiting {
@@ -118,11 +126,13 @@ impl Feed {
         }
     }
 
-    /// The consumer has joined its subscription, again or for the first time.
-    pub(crate) fn on_subscribed(&mut self) {
+    /// The consumer has joined its subscription again. Returns the entries that it still holds.
+    pub(crate) fn on_subscribed(&mut self) -> Vec<Position> {
+        self.give_back();
         (self.permits, self.is_shedding) = (0, false);
         // The chunks come again, and must not be taken for repetitions, which are acknowledged.
         self.chunks = Reassembly::new();
+        self.held.iter().flat_map(|(position, held)| held.chunks.iter().chain([position])).copied().collect()
     }
 
     pub(crate) fn on_entry(&mut self, entry: OutgoingMessage, weight: usize) {
@@ -132,13 +142,13 @@ impl Feed {
         self.message_bytes = entry.entry.len() / messages as usize;
         let is_shed = self.is_shedding;
         self.is_shedding &= self.permits > 0;
-        // After a move, the new owner sends again what this consumer still has.
+        // An owner of an earlier release sends again what this consumer still has.
         if self.held.contains_key(&entry.position) {
             self.effects.released += weight;
             return;
         }
         if is_shed {
-            self.effects.returns.push(entry.position);
+            self.effects.unseen.push(entry.position);
             self.effects.released += weight;
             return;
         }
@@ -190,7 +200,9 @@ impl Feed {
     pub(crate) fn next(&mut self) -> Option<Item> {
         if let Some((id, message)) = self.requeued.pop_first() {
             self.out += 1;
-            return Some(Item { id, message, is_redelivered: true, is_batched: true, asked_at_ms: None });
+            let held = &self.held[&id.position];
+            let returns = held.returns + held.requeues[&id.index];
+            return Some(Item { id, message, returns, is_redelivered: true, is_batched: true, asked_at_ms: None });
         }
         loop {
             let Some(current) = &mut self.current else {
@@ -202,7 +214,7 @@ impl Feed {
             let held = self.held.get_mut(&position).expect("an entry is held until it is unpacked");
             let is_wanted = |index: u32| held.unsettled.as_deref().is_none_or(|words| has_bit(words, index));
             let found = current.messages.find(|(index, _)| is_wanted(*index));
-            let is_batched = held.unsettled.is_some();
+            let (is_batched, returns) = (held.unsettled.is_some(), held.returns);
             held.open += u32::from(found.is_some());
             if current.messages.peek().is_none() {
                 held.is_unpacked = true;
@@ -212,7 +224,7 @@ impl Feed {
             if let Some((index, message)) = found {
                 self.out += 1;
                 let id = MessageId { position, index };
-                return Some(Item { id, message, is_redelivered, is_batched, asked_at_ms });
+                return Some(Item { id, message, returns, is_redelivered, is_batched, asked_at_ms });
             }
         }
     }
@@ -232,7 +244,8 @@ impl Feed {
     /// Makes a message available again. `message` must be given if it [is batched](Item::is_batched).
     pub(crate) fn requeue(&mut self, id: MessageId, message: Option<Message>) {
         self.out -= 1;
-        if self.held.get(&id.position).is_some_and(|held| held.unsettled.is_some()) {
+        if let Some(held) = self.held.get_mut(&id.position).filter(|held| held.unsettled.is_some()) {
+            *held.requeues.entry(id.index).or_default() += 1;
             self.requeued.insert(id, message.expect("the caller keeps batched messages"));
         } else if let Some(held) = self.held.remove(&id.position) {
             self.effects.returns.extend(held.chunks);
@@ -244,7 +257,7 @@ impl Feed {
     pub(crate) fn give_back(&mut self) {
         for Waiting { entry, weight, .. } in self.waiting.drain(..) {
             self.held.remove(&entry.position);
-            self.effects.returns.push(entry.position);
+            self.effects.unseen.push(entry.position);
             self.effects.released += weight;
         }
         (self.waiting_messages, self.parked_bytes) = (0, 0);
@@ -298,6 +311,7 @@ impl Feed {
         if messages.batch_size() > 1 {
             held.unsettled = Some(entry.ack_set.unwrap_or_else(|| all_bits(messages.batch_size())));
         }
+        held.returns = entry.redelivery_count & !MAYBE_DELIVERED;
         self.held.insert(position, held);
         let (messages, is_redelivered) = (messages.peekable(), entry.redelivery_count > 0);
         self.current = Some(Box::new(Current { position, messages, is_redelivered, asked_at_ms }));

@@ -12,6 +12,7 @@ use gateway::Gateway;
 use metadata::MetadataStore;
 use network::{AuditLog, Listener, Network, Port, Protocol, Transport};
 use parking_lot::Mutex;
+use peers::{Offer, Peers};
 use pulsar_proto::topic_name::decode_form;
 use runtime::{HashMap, TaskKind};
 use telemetry::Sample;
@@ -21,7 +22,7 @@ use tracing::warn;
 use crate::codec::Frames;
 use crate::connection;
 use crate::exception::Exception;
-use crate::vhost::{ROOT, VirtualHost};
+use crate::vhost::{ANNOUNCEMENTS, ROOT, VirtualHost, on_announcement};
 
 /// How long the listener waits before it tries again to read the stored virtual hosts.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -44,6 +45,7 @@ pub struct Settings {
 pub struct AmqpListener {
     shared: Arc<Shared>,
     listener: Listener,
+    for_brokers: Option<Listener>,
 }
 
 /// What the connections share.
@@ -56,6 +58,7 @@ pub(crate) struct Shared {
     pub(crate) unroutable: AtomicU64,
     pub(crate) delivered: AtomicU64,
     store: Arc<dyn MetadataStore>,
+    peers: Option<Peers>,
     vhosts: Mutex<HashMap<NamespaceName, Arc<OnceCell<Arc<VirtualHost>>>>>,
 }
 
@@ -75,6 +78,7 @@ impl AmqpListener {
             unroutable: AtomicU64::new(0),
             delivered: AtomicU64::new(0),
             store,
+            peers: network.peers().cloned(),
             vhosts: Mutex::default(),
         });
         // Limits of queues hold also while no client is connected. The task ends with its shard at the latest.
@@ -85,7 +89,10 @@ impl AmqpListener {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         });
-        Ok(AmqpListener { listener: Listener::serve(network, shared.clone(), ports)?, shared })
+        let callee = shared.clone();
+        let answer = move |path| on_announcement(callee.clone(), path);
+        let for_brokers = Listener::serve_calls(network, &ANNOUNCEMENTS, Offer::default(), answer);
+        Ok(AmqpListener { listener: Listener::serve(network, shared.clone(), ports)?, for_brokers, shared })
     }
 
     /// Returns a function that reads the metrics.
@@ -110,6 +117,9 @@ impl AmqpListener {
     /// Tells the clients that the broker is stopping, and returns when their connections have closed.
     pub async fn stop(self) {
         self.listener.stop().await;
+        if let Some(listener) = self.for_brokers {
+            listener.stop().await;
+        }
     }
 }
 
@@ -117,7 +127,14 @@ impl Shared {
     /// The namespace must exist.
     pub(crate) async fn vhost(&self, namespace: NamespaceName) -> Result<Arc<VirtualHost>, Exception> {
         let slot = self.vhosts.lock().entry(namespace.clone()).or_default().clone();
-        slot.get_or_try_init(|| VirtualHost::open(&self.gateway, &self.store, namespace)).await.cloned()
+        slot.get_or_try_init(|| VirtualHost::open(&self.gateway, &self.store, self.peers.clone(), namespace))
+            .await
+            .cloned()
+    }
+
+    /// Whether the virtual host is open or being opened.
+    pub(crate) fn knows(&self, namespace: &NamespaceName) -> bool {
+        self.vhosts.lock().contains_key(namespace)
     }
 
     async fn open_stored_vhosts(&self) -> Result<(), String> {

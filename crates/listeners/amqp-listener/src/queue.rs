@@ -1,19 +1,23 @@
 //! A queue as one broker knows it: its topic, its depth, and what the connections of this broker tell each other.
 
-use std::collections::BTreeSet;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use broker::api::{Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, Position, TopicName, is_system};
+use broker::api::work_queue::{PRIORITY, Worker};
+use broker::api::{Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, TopicName, is_system};
 use broker::stats::{ConsumerStats, StatsDetail};
-use gateway::{Message, now_ms};
+use gateway::{Message, Property, now_ms};
 use parking_lot::Mutex;
 use pulsar_proto::topic_name::encode_form;
 use runtime::HashMap;
 use tokio::time::{Instant, sleep};
 
+use crate::content::Content;
 use crate::exception::{Code, Exception};
+use crate::properties::Field;
 use crate::records::QueueSpec;
 use crate::sweeping::Sweeper;
 
@@ -21,14 +25,11 @@ use crate::sweeping::Sweeper;
 pub(crate) const SUBSCRIPTION: &str = "defaultSubscription";
 
 /// The key in a consumer's metadata that says what it is for. Through it, all brokers see who consumes exclusively.
-pub(crate) const PURPOSE: &str = "amqp";
+const PURPOSE: &str = "amqp";
 pub(crate) const CONSUME: &str = "consume";
 pub(crate) const CONSUME_EXCLUSIVELY: &str = "consume-exclusively";
 pub(crate) const GET: &str = "get";
 pub(crate) const SWEEP: &str = "sweep";
-
-/// The most positions that are remembered as delivered before.
-const MAX_RETURNED: usize = 1 << 16;
 
 /// For how long another broker may still list a consumer that has been closed here.
 const CLOSING_MS: u64 = 5000;
@@ -45,8 +46,8 @@ pub(crate) struct Queue {
     /// When this broker last told the others of such a use.
     pub(crate) announced_ms: AtomicU64,
     is_deleted: AtomicBool,
-    /// Entries that clients have had and not acknowledged. A subscription forgets that when its last consumer leaves.
-    returned: Mutex<BTreeSet<Position>>,
+    /// Whether an auto-delete queue has had a consumer.
+    pub(crate) was_consumed: AtomicBool,
     /// The names of cancelled consumers, each with the time at which it was closed. Until then it stays in the
     /// subscription for the sake of its unacknowledged messages.
     cancelled: Mutex<HashMap<String, Option<u64>>>,
@@ -75,7 +76,7 @@ impl Queue {
             used_ms: AtomicU64::new(now_ms()),
             announced_ms: AtomicU64::new(0),
             is_deleted: AtomicBool::new(false),
-            returned: Mutex::default(),
+            was_consumed: AtomicBool::new(false),
             cancelled: Mutex::default(),
         }
     }
@@ -116,26 +117,44 @@ impl Queue {
         })
     }
 
-    /// Returns the earlier of the times at which the queue's and the message's TTL end.
-    pub(crate) fn expiry_ms(&self, publish_time_ms: u64, own_expiry_ms: Option<u64>) -> Option<u64> {
-        let by_queue = self.spec.arguments.message_ttl_ms.map(|ttl| publish_time_ms.saturating_add(ttl));
-        by_queue.into_iter().chain(own_expiry_ms).min()
+    /// Returns the metadata of a consumer that starts now.
+    pub(crate) fn consumer_metadata(&self, purpose: &str) -> BTreeMap<String, String> {
+        let (arguments, is_sweeper) = (&self.spec.arguments, purpose == SWEEP);
+        let worker = Worker {
+            is_sweeper,
+            // Each sweep would read the whole backlog.
+            max_priority: arguments.max_priority.filter(|_| !is_sweeper).unwrap_or(0),
+            turn: (arguments.single_active_consumer && purpose == CONSUME).then(now_ms),
+        };
+        worker.to_metadata().into_iter().chain([(PURPOSE.to_owned(), purpose.to_owned())]).collect()
+    }
+
+    /// Returns a message as this queue stores it.
+    pub(crate) fn with_priority<'a>(&self, message: &'a Message) -> Cow<'a, Message> {
+        let mut message = Cow::Borrowed(message);
+        if self.spec.arguments.max_priority.is_some()
+            && let Some(&[priority]) = Content::of(&message, &self.name).properties().get(Field::Priority)
+        {
+            message.to_mut().properties.insert(0, Property::new(PRIORITY, priority.to_string()));
+        }
+        message
+    }
+
+    /// Returns the earlier of the times at which the queue's and the message's TTL end. Both begin after its delay.
+    pub(crate) fn expiry_ms(&self, published_ms: u64, due_ms: Option<u64>, own_expiry_ms: Option<u64>) -> Option<u64> {
+        let by_queue = self.spec.arguments.message_ttl_ms.map(|ttl| published_ms.saturating_add(ttl));
+        let delay_ms = due_ms.map_or(0, |due_ms| due_ms.saturating_sub(published_ms));
+        by_queue.into_iter().chain(own_expiry_ms).min().map(|expiry| expiry.saturating_add(delay_ms))
     }
 
     pub(crate) fn has_expired(&self, message: &Message, at_ms: u64) -> bool {
-        self.expiry_ms(message.publish_time_ms, message.expires_at_ms()).is_some_and(|expiry| expiry < at_ms)
+        let expiry = self.expiry_ms(message.publish_time_ms, message.deliver_at_ms, message.expires_at_ms());
+        expiry.is_some_and(|expiry| expiry < at_ms)
     }
 
-    pub(crate) fn note_returned(&self, position: Position) {
-        let mut returned = self.returned.lock();
-        returned.insert(position);
-        if returned.len() > MAX_RETURNED {
-            returned.pop_first();
-        }
-    }
-
-    pub(crate) fn was_returned(&self, position: Position) -> bool {
-        self.returned.lock().contains(&position)
+    /// Whether a message that clients have returned so many times is delivered no more.
+    pub(crate) fn exceeds_delivery_limit(&self, returns: u32) -> bool {
+        self.spec.arguments.delivery_limit.is_some_and(|limit| u64::from(returns) > limit)
     }
 
     pub(crate) fn note_cancelled(&self, consumer: &str) {
@@ -188,6 +207,22 @@ where
                 sleep(Duration::from_millis(100)).await;
             }
             outcome => return outcome,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ttl_begins_when_a_delayed_message_is_due() {
+        let mut spec = QueueSpec::default();
+        spec.arguments.message_ttl_ms = Some(50);
+        let queue = Queue::new("q".to_owned(), TopicName::parse("q").unwrap(), spec);
+        for (due_ms, own_ms, expected) in [(None, None, 1050), (Some(3000), None, 3050), (Some(3000), Some(1020), 3020)]
+        {
+            assert_eq!(queue.expiry_ms(1000, due_ms, own_ms), Some(expected));
         }
     }
 }

@@ -3,6 +3,7 @@
 //! This is a stored format. Each queue and each exchange is one node of the metadata store, in JSON, and holds the
 //! bindings that lead to it.
 
+use amq_protocol::protocol::exchange;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -24,6 +25,9 @@ pub(crate) struct Record {
     /// A queue whose topic is being deleted. It is gone for clients, but its name cannot be declared yet.
     #[serde(default, rename = "deleting", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_deleting: bool,
+    /// An auto-delete queue that has had a consumer.
+    #[serde(default, rename = "consumed", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) was_consumed: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -69,6 +73,14 @@ pub(crate) struct QueueArguments {
     pub(crate) dead_letter_exchange: Option<String>,
     pub(crate) dead_letter_routing_key: Option<String>,
     pub(crate) quorum: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) max_priority: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) delivery_limit: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) consumer_timeout_ms: Option<u64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) single_active_consumer: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,6 +101,9 @@ pub(crate) struct ExchangeSpec {
     pub(crate) auto_delete: bool,
     pub(crate) internal: bool,
     pub(crate) alternate_exchange: Option<String>,
+    /// It was declared as `x-delayed-message`. Every exchange observes the header `x-delay`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) delayed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,7 +127,7 @@ pub(crate) struct Binding {
 
 impl Record {
     pub(crate) fn new(declared: Declared) -> Record {
-        Record { version: VERSION, declared, bindings: Vec::new(), is_deleting: false }
+        Record { version: VERSION, declared, bindings: Vec::new(), is_deleting: false, was_consumed: false }
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Record, String> {
@@ -133,7 +148,7 @@ impl Record {
 }
 
 impl QueueArguments {
-    /// Refuses every `x-` argument that would have no effect. Other names belong to the application.
+    /// Ignores unknown names, as RabbitMQ does, and its hints about how it stores and replicates a queue.
     pub(crate) fn parse(table: &FieldTable) -> Result<QueueArguments, Exception> {
         let mut parsed = QueueArguments::default();
         for (name, value) in table {
@@ -158,11 +173,24 @@ impl QueueArguments {
                 ("x-dead-letter-routing-key", _) => parsed.dead_letter_routing_key = Some(short_text(name, value)?),
                 ("x-queue-type", Some(kind @ ("classic" | "quorum"))) => parsed.quorum = kind == "quorum",
                 ("x-queue-type", _) => return Err(invalid(name, "expected classic or quorum")),
-                // These ask for what holds anyway: messages are on disk, and every broker serves every queue.
+                ("x-max-priority", _) => {
+                    let highest = as_integer(value).and_then(|number| u8::try_from(number).ok());
+                    parsed.max_priority = Some(highest.ok_or_else(|| invalid(name, "expected 0 to 255"))?);
+                }
+                // A negative limit is none.
+                ("x-delivery-limit", _) if as_integer(value).is_some_and(i64::is_negative) => {}
+                ("x-delivery-limit", _) => parsed.delivery_limit = at_least(0)?,
+                ("x-consumer-timeout", _) => parsed.consumer_timeout_ms = at_least(1)?,
+                ("x-single-active-consumer", _) => {
+                    parsed.single_active_consumer =
+                        value.as_bool().ok_or_else(|| invalid(name, "expected a boolean"))?;
+                }
+                // Messages are always on disk, and a dead letter is always stored at least once.
                 ("x-queue-mode", Some("default" | "lazy"))
-                | ("x-queue-master-locator" | "x-queue-leader-locator", Some(_)) => {}
-                ("x-single-active-consumer", _) if *value == AMQPValue::Boolean(false) => {}
-                _ => refuse_extension(name)?,
+                | ("x-dead-letter-strategy", Some("at-most-once" | "at-least-once")) => {}
+                ("x-queue-mode", _) => return Err(invalid(name, "expected default or lazy")),
+                ("x-dead-letter-strategy", _) => return Err(invalid(name, "expected at-most-once or at-least-once")),
+                _ => refuse_stream_argument(name)?,
             }
         }
         if parsed.dead_letter_routing_key.is_some() && parsed.dead_letter_exchange.is_none() {
@@ -196,6 +224,9 @@ impl QueueSpec {
             ("x-dead-letter-exchange", ours.dead_letter_exchange != theirs.dead_letter_exchange),
             ("x-dead-letter-routing-key", ours.dead_letter_routing_key != theirs.dead_letter_routing_key),
             ("x-queue-type", ours.quorum != theirs.quorum),
+            ("x-max-priority", ours.max_priority != theirs.max_priority),
+            ("x-delivery-limit", ours.delivery_limit != theirs.delivery_limit),
+            ("x-single-active-consumer", ours.single_active_consumer != theirs.single_active_consumer),
         ])
     }
 }
@@ -204,7 +235,14 @@ impl ExchangeSpec {
     /// Returns the exchange of this name that every virtual host has, other than the default exchange.
     pub(crate) fn built_in(name: &str) -> Option<&'static ExchangeSpec> {
         const fn of(kind: ExchangeKind) -> ExchangeSpec {
-            ExchangeSpec { kind, durable: true, auto_delete: false, internal: false, alternate_exchange: None }
+            ExchangeSpec {
+                kind,
+                durable: true,
+                auto_delete: false,
+                internal: false,
+                alternate_exchange: None,
+                delayed: false,
+            }
         }
         static ALL: [(&str, ExchangeSpec); 5] = [
             ("amq.direct", of(ExchangeKind::Direct)),
@@ -216,16 +254,26 @@ impl ExchangeSpec {
         ALL.iter().find(|(known, _)| *known == name).map(|(_, spec)| spec)
     }
 
-    /// Returns the alternate exchange, which is the only argument.
-    pub(crate) fn parse_arguments(table: &FieldTable) -> Result<Option<String>, Exception> {
-        table.inner().keys().try_for_each(|name| refuse_extension(name.as_str()))?;
-        table.inner().get("alternate-exchange").map(|value| short_text("alternate-exchange", value)).transpose()
+    pub(crate) fn parse(declare: &exchange::Declare) -> Result<ExchangeSpec, Exception> {
+        let text = |name: &str| declare.arguments.inner().get(name).map(|value| short_text(name, value)).transpose();
+        let delayed = declare.kind.as_str() == "x-delayed-message";
+        let kind = if delayed { text("x-delayed-type")? } else { Some(declare.kind.to_string()) };
+        let kind =
+            kind.ok_or_else(|| invalid("x-delayed-type", "it must name the type by which the exchange routes"))?;
+        Ok(ExchangeSpec {
+            kind: ExchangeKind::parse(&kind)?,
+            durable: declare.durable,
+            auto_delete: declare.auto_delete,
+            internal: declare.internal,
+            alternate_exchange: text("alternate-exchange")?,
+            delayed,
+        })
     }
 
     /// Returns the name of something in which a second declaration differs.
     pub(crate) fn difference(&self, other: &ExchangeSpec) -> Option<&'static str> {
         first_difference([
-            ("type", self.kind != other.kind),
+            ("type", (self.kind, self.delayed) != (other.kind, other.delayed)),
             ("durable", self.durable != other.durable),
             ("auto_delete", self.auto_delete != other.auto_delete),
             ("internal", self.internal != other.internal),
@@ -235,7 +283,7 @@ impl ExchangeSpec {
 }
 
 impl ExchangeKind {
-    pub(crate) fn parse(name: &str) -> Result<ExchangeKind, Exception> {
+    fn parse(name: &str) -> Result<ExchangeKind, Exception> {
         match name {
             "direct" => Ok(ExchangeKind::Direct),
             "fanout" => Ok(ExchangeKind::Fanout),
@@ -247,9 +295,10 @@ impl ExchangeKind {
     }
 }
 
-/// Fails for the name of an extension, which the caller has not recognized.
-pub(crate) fn refuse_extension(name: &str) -> Result<(), Exception> {
-    if name.starts_with("x-") { Err(invalid(name, "this broker does not support it")) } else { Ok(()) }
+/// Fails for an argument that only streams have. RabbitMQ refuses those for other queues too.
+pub(crate) fn refuse_stream_argument(name: &str) -> Result<(), Exception> {
+    let is_for_streams = name == "x-max-age" || name.starts_with("x-stream-");
+    if is_for_streams { Err(invalid(name, "streams are not supported")) } else { Ok(()) }
 }
 
 pub(crate) fn invalid(argument: &str, why: &str) -> Exception {
@@ -283,7 +332,11 @@ mod tests {
     fn records_of_version_1_are_read_and_written() {
         let queue = r#"{"version":1,"queue":{"id":18446744073709551615,"durable":true,"autoDelete":false,"exclusive":{"broker":"b:8080","connection":7},"createdTopic":true,"role":"app","arguments":{"messageTtlMs":5,"expiresMs":null,"maxLength":3,"maxLengthBytes":null,"overflow":"reject-publish","deadLetterExchange":"","deadLetterRoutingKey":"dead","quorum":false}},"bindings":[{"source":"x","key":"a.*","arguments":"AAAAAwFhVg=="}],"deleting":true}"#;
         let exchange = r#"{"version":1,"exchange":{"type":"topic","durable":true,"autoDelete":false,"internal":false,"alternateExchange":"other"},"bindings":[]}"#;
-        for stored in [queue, exchange] {
+        let optional =
+            r#""quorum":false,"maxPriority":5,"deliveryLimit":2,"consumerTimeoutMs":9,"singleActiveConsumer":true"#;
+        let full_queue = queue.replace(r#""quorum":false"#, optional).replace("deleting", "consumed");
+        let delayed = exchange.replace(r#""other""#, r#""other","delayed":true"#);
+        for stored in [queue, exchange, &full_queue, &delayed] {
             assert_eq!(Record::decode(stored.as_bytes()).unwrap().encode(), stored);
             assert!(Record::decode(stored.replacen('1', "2", 1).as_bytes()).is_err());
         }
@@ -293,15 +346,17 @@ mod tests {
     }
 
     #[test]
-    fn arguments_that_would_have_no_effect_are_refused() {
+    fn arguments_are_checked_and_unknown_ones_are_ignored() {
         for (name, value, is_accepted) in [
             ("x-message-ttl", AMQPValue::ShortShortInt(0), true),
             ("x-message-ttl", AMQPValue::LongInt(-1), false),
             ("x-message-ttl", text_value("5"), false),
             ("x-expires", AMQPValue::LongInt(0), false),
-            ("x-max-priority", AMQPValue::LongInt(5), false),
+            ("x-max-priority", AMQPValue::LongInt(5), true),
+            ("x-max-priority", AMQPValue::LongInt(256), false),
+            ("x-ha-policy", text_value("all"), true),
             ("x-queue-type", text_value("stream"), false),
-            ("x-single-active-consumer", AMQPValue::Boolean(true), false),
+            ("x-single-active-consumer", AMQPValue::Boolean(true), true),
             ("x-dead-letter-routing-key", text_value("k"), false),
             ("owner", text_value("billing"), true),
         ] {

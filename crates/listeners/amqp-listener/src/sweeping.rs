@@ -23,7 +23,7 @@ use tracing::{debug, warn};
 use crate::dead_letters::{DeadLetter, Reason, routing_keys};
 use crate::exception::{Code, Exception};
 use crate::feed::{Feed, Item, WINDOW};
-use crate::queue::{Depth, PURPOSE, Queue, SUBSCRIPTION, SWEEP};
+use crate::queue::{Depth, Queue, SUBSCRIPTION, SWEEP};
 use crate::records::Overflow;
 use crate::steering::Steering;
 use crate::vhost::VirtualHost;
@@ -114,7 +114,7 @@ async fn run(vhost: Arc<VirtualHost>, queue: Arc<Queue>) {
     }
 }
 
-async fn is_local(vhost: &VirtualHost, queue: &Queue) -> bool {
+pub(crate) async fn is_local(vhost: &VirtualHost, queue: &Queue) -> bool {
     !vhost.is_clustered() || vhost.broker().lookup(&queue.topic).await.is_ok_and(|owner| owner.local)
 }
 
@@ -172,7 +172,8 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Option<u64>, E
 
 fn expiry_ms(queue: &Queue, StoredMessage { metadata, .. }: &StoredMessage) -> Option<u64> {
     let own = metadata.properties.iter().find(|property| property.key == names::EXPIRES_AT);
-    queue.expiry_ms(metadata.publish_time, own.and_then(|property| property.value.parse().ok()))
+    let deliver_at_ms = metadata.deliver_at_time.and_then(|time| time.try_into().ok());
+    queue.expiry_ms(metadata.publish_time, deliver_at_ms, own.and_then(|property| property.value.parse().ok()))
 }
 
 /// Returns how many of the newest entries the length limits let stay.
@@ -224,7 +225,7 @@ async fn remove(
         name: "amqp-sweeper".to_owned(),
         priority_level: i32::MIN,
         force_topic_creation: false,
-        metadata: [(PURPOSE.to_owned(), SWEEP.to_owned())].into(),
+        metadata: queue.consumer_metadata(SWEEP),
         ..new_consumer(queue.topic.clone(), SUBSCRIPTION, links.outbox())
     });
     if let LinkEvent::ConsumerFailed { error, .. } = links.event().await {
@@ -266,7 +267,7 @@ async fn remove(
                 let options = ProducerOptions { needs_existing_topic: true, ..ProducerOptions::default() };
                 let producer =
                     producers.entry(target.spec.id).or_insert_with(|| links.producer(target.topic.clone(), options));
-                bytes += links.publish(*producer, &stored, target);
+                bytes += links.publish(*producer, &target.with_priority(&stored), target);
                 if bytes > MAX_TAKEN_BYTES {
                     await_dead_letters(&mut links).await?;
                 }

@@ -3,22 +3,25 @@
 //! The records are the nodes `/amqp/NAMESPACE/q-NAME` and `/amqp/NAMESPACE/x-NAME`, with URL-encoded names. The copy is
 //! changed only by reading a record again, one at a time, so it never goes back to an older state.
 
+mod announcing;
 mod declaring;
 mod upkeep;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use amq_protocol::types::FieldTable;
 use broker::api::{Broker, Deleted, DeletingNodes, Domain, NamespaceName, TopicName};
 use gateway::{Gateway, now_ms};
 use metadata::{Event, Expected, MetadataError, MetadataStore, Watch};
 use parking_lot::{Mutex, RwLock};
+use peers::Peers;
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::{HashMap, TaskKind};
 
+pub(crate) use self::announcing::{ANNOUNCEMENTS, on_announcement};
 use crate::exception::{Code, Exception};
 use crate::queue::{self, Queue};
 use crate::records::{Declared, ExchangeSpec, Record};
@@ -34,6 +37,10 @@ pub(crate) struct VirtualHost {
     pub(crate) namespace: NamespaceName,
     pub(crate) gateway: Gateway,
     store: Arc<dyn MetadataStore>,
+    /// See [`Self::catch_up_briefly`].
+    is_store_slow: AtomicBool,
+    /// `None` on a standalone.
+    peers: Option<Peers>,
     path: String,
     topology: RwLock<Topology>,
     changes: Mutex<Changes>,
@@ -63,6 +70,7 @@ impl VirtualHost {
     pub(crate) async fn open(
         gateway: &Gateway,
         store: &Arc<dyn MetadataStore>,
+        peers: Option<Peers>,
         namespace: NamespaceName,
     ) -> Result<Arc<VirtualHost>, Exception> {
         let path = path_of_vhost(&namespace);
@@ -71,6 +79,8 @@ impl VirtualHost {
             namespace,
             gateway: gateway.clone(),
             store: store.clone(),
+            is_store_slow: AtomicBool::new(false),
+            peers,
             path,
             topology: RwLock::default(),
             reloading: tokio::sync::Mutex::default(),
@@ -212,9 +222,13 @@ impl VirtualHost {
                 Err(error) => return Err(store_failed(error)),
             }
         };
-        let _reloading = self.reloading.lock().await;
-        self.install(name, self.read(name).await?.0)?;
+        self.reload(name).await?;
         Ok(outcome)
+    }
+
+    async fn reload(self: &Arc<Self>, name: &Name) -> Result<(), Exception> {
+        let _reloading = self.reloading.lock().await;
+        self.install(name, self.read(name).await?.0)
     }
 
     /// Returns a record, and what a write that replaces it must expect.
@@ -229,6 +243,7 @@ impl VirtualHost {
 
     fn install(self: &Arc<Self>, name: &Name, record: Option<Record>) -> Result<(), Exception> {
         let is_deleting = record.as_ref().is_some_and(|record| record.is_deleting);
+        let was_consumed = record.as_ref().is_some_and(|record| record.was_consumed);
         let (declared, bindings) = record.filter(|_| !is_deleting).map(|one| (one.declared, one.bindings)).unzip();
         let mut topology = self.topology.write();
         topology.routes.set_bindings(name, bindings.unwrap_or_default());
@@ -247,6 +262,7 @@ impl VirtualHost {
                 if let Some(known) = topology.queues.get(name).filter(|known| Some(&known.spec) == spec.as_ref()) {
                     // Writing a record again is how brokers tell each other that its queue is in use.
                     known.used_ms.store(now_ms(), Relaxed);
+                    known.was_consumed.store(was_consumed, Relaxed);
                     return Ok(());
                 }
                 if let Some(gone) = topology.queues.remove(name) {
@@ -255,6 +271,7 @@ impl VirtualHost {
                 }
                 let Some(spec) = spec else { return Ok(()) };
                 let queue = Arc::new(Queue::new(name.clone(), queue::topic_of(&self.namespace, name)?, spec));
+                queue.was_consumed.store(was_consumed, Relaxed);
                 topology.queues.insert(name.clone(), queue.clone());
                 if queue.spec.arguments.needs_sweeping() {
                     sweeping::start(self, &queue);

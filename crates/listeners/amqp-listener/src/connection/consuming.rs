@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{FieldTable, ShortString};
+use broker::api::work_queue::Notice;
 use broker::api::{BrokerError, BrokerErrorKind, Domain, NamespaceName, NewConsumer, OutgoingMessage, TopicName};
 use gateway::{ConsumerId, Unpacked, new_consumer, now_ms};
 use runtime::random;
@@ -18,8 +19,8 @@ use crate::content::Content;
 use crate::exception::{Code, Exception};
 use crate::feed::Feed;
 use crate::listener::max_unpacked_bytes;
-use crate::queue::{CONSUME, CONSUME_EXCLUSIVELY, GET, PURPOSE, Queue, SUBSCRIPTION};
-use crate::records::{invalid, refuse_extension};
+use crate::queue::{CONSUME, CONSUME_EXCLUSIVELY, GET, Queue, SUBSCRIPTION};
+use crate::records::{invalid, refuse_stream_argument};
 use crate::routing::Name;
 use crate::sweeping;
 
@@ -107,6 +108,7 @@ impl Connection {
             consumer.role =
                 Role::Consuming { tag: tag.clone(), no_ack, prefetch: self.channel(number).consumer_prefetch };
             self.add_consumer(id, consumer);
+            self.vhost().note_consumer(&queue).await?;
         }
         if !nowait {
             self.send_basic(number, Method::ConsumeOk(basic::ConsumeOk { consumer_tag: tag }));
@@ -121,6 +123,8 @@ impl Connection {
         if let Some(id) = self.consumer_with(number, &cancel.consumer_tag) {
             self.cancel(id);
             self.advance();
+            // A channel that closes keeps its turn instead, until its messages are back in their places.
+            self.links.redeliver(id, Notice::Cancelled.about([]));
             self.delete_abandoned_queues().await;
         }
         if !cancel.nowait {
@@ -250,7 +254,7 @@ impl Connection {
             name: name.clone(),
             priority_level,
             force_topic_creation: false,
-            metadata: [(PURPOSE.to_owned(), purpose.to_owned())].into(),
+            metadata: queue.consumer_metadata(purpose),
             ..new_consumer(queue.topic.clone(), SUBSCRIPTION, self.links.outbox())
         };
         let id = self.subscribe(request).await?;
@@ -281,7 +285,11 @@ impl Connection {
         if let Some((_, outcome)) = self.opening.as_mut().filter(|(opening, _)| *opening == id) {
             *outcome = Some(Ok(()));
         } else if let Some(consumer) = self.wake(id) {
-            consumer.feed.on_subscribed();
+            let (held, is_cancelled) = (consumer.feed.on_subscribed(), matches!(consumer.role, Role::Cancelled));
+            if is_cancelled {
+                self.links.redeliver(id, Notice::Cancelled.about([]));
+            }
+            self.links.redeliver(id, Notice::Holding.about(held));
         } else {
             self.links.flow(id, REPLY_PERMITS);
         }
@@ -340,10 +348,8 @@ impl Connection {
 
     /// Closes a consumer, which returns to the queue whatever it still has.
     pub(super) fn retire(&mut self, id: ConsumerId, mut consumer: Box<Consumer>) {
-        self.perform_effects(id, &mut consumer);
         consumer.feed.give_back();
-        self.count_parked(&mut consumer);
-        self.transport.release_when_written(consumer.feed.take_effects().released);
+        self.perform_effects(id, &mut consumer);
         self.links.close_consumer(id);
         consumer.queue.note_closed(consumer.name);
     }
@@ -420,11 +426,7 @@ impl Connection {
 
 /// Returns Pulsar's priority level, of which the lowest is served first, for the arguments of a consumer.
 fn priority_level(arguments: &FieldTable) -> Result<i32, Exception> {
-    arguments
-        .inner()
-        .keys()
-        .filter(|name| name.as_str() != "x-priority")
-        .try_for_each(|name| refuse_extension(name.as_str()))?;
+    arguments.inner().keys().try_for_each(|name| refuse_stream_argument(name.as_str()))?;
     let Some(priority) = arguments.inner().get("x-priority") else { return Ok(0) };
     let level = as_integer(priority).and_then(|priority| i32::try_from(priority).ok()?.checked_neg());
     level.ok_or_else(|| invalid("x-priority", "expected a 32-bit integer"))

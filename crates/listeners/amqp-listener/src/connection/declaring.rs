@@ -105,9 +105,11 @@ impl Connection {
     async fn purge_queue(&mut self, number: u16, name: &ShortString) -> Result<u32, Exception> {
         let queue = self.readable_queue(number, name).await?;
         let broker = self.vhost().broker();
-        let message_count = count(queue.depth(broker).await?.ready());
-        patiently(|| broker.skip_all(&queue.topic, SUBSCRIPTION)).await?;
-        Ok(message_count)
+        let purge = || async {
+            let ready = queue.depth(broker).await?.ready();
+            broker.skip_all(&queue.topic, SUBSCRIPTION).await.map(|()| count(ready))
+        };
+        Ok(patiently(purge).await?)
     }
 
     async fn declare_queue(&mut self, number: u16, declare: &queue::Declare) -> Result<queue::DeclareOk, Stop> {
@@ -174,6 +176,9 @@ impl Connection {
         if queue.spec.id == wanted.id && wanted.exclusive.is_some() {
             self.exclusive_queues.push(queue.clone());
         }
+        if queue.spec.id == wanted.id {
+            self.vhost().announce(&Name::Queue(name.to_owned())).await?;
+        }
         self.check_equivalent(queue.spec.difference(&wanted), &Name::Queue(name.to_owned()))?;
         Ok(queue)
     }
@@ -210,6 +215,7 @@ impl Connection {
             return Err(Code::PreconditionFailed.because(format!("{what} not empty")));
         }
         vhost.delete_queue(&queue).await?;
+        vhost.announce(&Name::Queue(queue.name.clone())).await?;
         Ok(count(ready))
     }
 
@@ -233,13 +239,7 @@ impl Connection {
         if declare.passive {
             return self.existing_exchange(name).await.map(drop);
         }
-        let wanted = ExchangeSpec {
-            kind: ExchangeKind::parse(declare.kind.as_str())?,
-            durable: declare.durable,
-            auto_delete: declare.auto_delete,
-            internal: declare.internal,
-            alternate_exchange: ExchangeSpec::parse_arguments(&declare.arguments)?,
-        };
+        let wanted = ExchangeSpec::parse(declare)?;
         let present = match unless_missing(self.existing_exchange(name).await)? {
             Some(present) => Some(present),
             None => {

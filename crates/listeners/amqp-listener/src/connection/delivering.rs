@@ -4,18 +4,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
-use amq_protocol::types::ShortString;
+use amq_protocol::types::{AMQPValue, ShortString};
+use broker::api::work_queue::Notice;
 use broker::api::{Ack, AckIds, BrokerError, OutgoingMessage, Redeliver, unpinned};
 use gateway::{ConsumerId, Message, now_ms};
 use network::OUTPUT_HIGH_WATERMARK;
 
 use super::Connection;
 use super::channels::Mode;
-use crate::codec::short;
+use super::memory::MAX_KEPT_BYTES;
+use crate::codec::{self, short};
 use crate::content::Content;
 use crate::dead_letters::Reason;
 use crate::exception::{Code, Exception};
 use crate::feed::{Effects, Feed, Item, MessageId, WINDOW};
+use crate::properties::Field;
 use crate::queue::Queue;
 
 /// One consumer of a queue's subscription.
@@ -55,19 +58,23 @@ pub(super) struct Unacked {
     kept: Option<Box<Message>>,
     /// Whether it counts against the channel's prefetch limit. What `basic.get` returns does not.
     is_prefetched: bool,
+    /// Whether one more return would exceed the queue's delivery limit.
+    is_last_attempt: bool,
+    /// When the queue's consumer timeout ends.
+    deadline_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy)]
 pub(super) enum Fate {
     Acknowledged,
     Requeued,
-    Rejected,
+    Dead(Reason),
 }
 
 impl Fate {
     /// Returns the fate that a `basic.nack` or `basic.reject` asks for.
     pub(super) fn of(requeue: bool) -> Fate {
-        if requeue { Fate::Requeued } else { Fate::Rejected }
+        if requeue { Fate::Requeued } else { Fate::Dead(Reason::Rejected) }
     }
 }
 
@@ -160,7 +167,8 @@ impl Connection {
                 self.park(consumer);
                 break (Turn::Done, 0);
             }
-            if consumer.feed.out() > 0 && !self.charge_deliveries() {
+            let keeps_too_much = room == u32::MAX && self.memory.kept_bytes > MAX_KEPT_BYTES;
+            if consumer.feed.out() > 0 && (!self.charge_deliveries() || keeps_too_much) {
                 self.park(consumer);
                 break (Turn::Interrupted { was_served }, 0);
             }
@@ -190,17 +198,21 @@ impl Connection {
         if awaits_dead_letters { Turn::Interrupted { was_served } } else { turn }
     }
 
-    /// Returns the consumer's next message that has not expired.
+    /// Returns the consumer's next message that has neither expired nor exceeded the delivery limit.
     pub(super) fn next_alive(&mut self, id: ConsumerId, consumer: &mut Consumer) -> Option<Item> {
         loop {
             let item = consumer.feed.next()?;
             // A requeued message has had its chance, however long the consumer has been waiting for it.
             let asked_at_ms = item.asked_at_ms.filter(|_| !item.is_redelivered);
-            if !consumer.queue.has_expired(&item.message, asked_at_ms.unwrap_or_else(now_ms)) {
+            let reason = if consumer.queue.has_expired(&item.message, asked_at_ms.unwrap_or_else(now_ms)) {
+                Reason::Expired
+            } else if consumer.queue.exceeds_delivery_limit(item.returns) {
+                Reason::DeliveryLimit
+            } else {
                 return Some(item);
-            }
+            };
             let source = Some((id, item.id));
-            if !self.dead_letter(consumer.channel, &consumer.queue, item.message, Reason::Expired, source) {
+            if !self.dead_letter(consumer.channel, &consumer.queue, item.message, reason, source) {
                 consumer.feed.settle(item.id);
             }
         }
@@ -216,10 +228,14 @@ impl Connection {
         method: impl FnOnce(u64, bool, ShortString, ShortString) -> Method,
     ) {
         let (number, queue) = (consumer.channel, &consumer.queue);
-        let Content { exchange, routing_key, properties, body } = Content::of(&item.message, &queue.name);
-        let is_redelivered = item.is_redelivered
-            || item.message.publish_time_ms < self.shared.started_ms
-            || queue.was_returned(item.id.position);
+        let mut content = Content::of(&item.message, &queue.name);
+        if item.returns > 0 && queue.spec.arguments.quorum {
+            let mut headers = content.headers();
+            headers.insert(short("x-delivery-count"), AMQPValue::LongLongInt(item.returns.into()));
+            content.set(Field::Headers, Some(&codec::encode_table(&headers)));
+        }
+        let Content { exchange, routing_key, properties, body } = content;
+        let is_redelivered = item.is_redelivered || item.message.publish_time_ms < self.shared.started_ms;
         self.channel(number).last_tag += 1;
         let tag = self.channel(number).last_tag;
         self.send_content(
@@ -239,12 +255,26 @@ impl Connection {
         let is_prefetched = matches!(consumer.role, Role::Consuming { .. });
         let channel = self.channel(number);
         channel.prefetched += u32::from(is_prefetched);
-        channel.unacked.insert(tag, Unacked { consumer: id, id: item.id, kept, is_prefetched });
+        let is_last_attempt = queue.exceeds_delivery_limit(item.returns + 1);
+        let deadline_ms = queue.spec.arguments.consumer_timeout_ms.map(|timeout| now_ms().saturating_add(timeout));
+        let unacked = Unacked { consumer: id, id: item.id, kept, is_prefetched, is_last_attempt, deadline_ms };
+        channel.unacked.insert(tag, unacked);
+    }
+
+    /// Closes the channels that have held a message for longer than its queue allows.
+    pub(super) fn enforce_consumer_timeouts(&mut self) {
+        let now = now_ms();
+        let is_overdue = |unacked: &Unacked| unacked.deadline_ms.is_some_and(|deadline| deadline <= now);
+        let late = self.channels.iter().filter(|(_, channel)| channel.unacked.values().any(is_overdue));
+        for number in Vec::from_iter(late.map(|(number, _)| *number)) {
+            let text = format!("delivery acknowledgement on channel {number} timed out: see x-consumer-timeout");
+            self.fail_channel(number, Code::PreconditionFailed.because(text));
+        }
     }
 
     pub(super) fn perform_effects(&mut self, id: ConsumerId, consumer: &mut Consumer) {
         self.count_parked(consumer);
-        let Effects { acks, returns, released } = consumer.feed.take_effects();
+        let Effects { acks, returns, unseen, released } = consumer.feed.take_effects();
         if !acks.is_empty() {
             // A consumer without acknowledgements has none in the transaction, and would never let the commit end.
             let is_part = !matches!(consumer.role, Role::Consuming { no_ack: true, .. });
@@ -257,6 +287,9 @@ impl Connection {
         }
         if !returns.is_empty() {
             self.links.redeliver(id, Redeliver::Some(returns));
+        }
+        if !unseen.is_empty() {
+            self.links.redeliver(id, Notice::Unseen.about(unseen));
         }
         self.transport.release_when_written(released);
     }
@@ -280,6 +313,8 @@ impl Connection {
             let Some((tag, unacked)) = channel.unacked.extract_if(tags.clone(), |_, _| true).next() else {
                 return Ok(());
             };
+            let is_exhausted = matches!(fate, Fate::Requeued) && unacked.is_last_attempt;
+            let fate = if is_exhausted { Fate::Dead(Reason::DeliveryLimit) } else { fate };
             match &mut channel.mode {
                 Mode::Transactional(transaction) => transaction.settlements.push((tag, unacked, fate)),
                 Mode::Plain | Mode::Confirming => self.settle(number, unacked, fate),
@@ -294,7 +329,7 @@ impl Connection {
     }
 
     pub(super) fn settle(&mut self, number: u16, unacked: Unacked, fate: Fate) {
-        let Unacked { consumer: id, id: message_id, kept, is_prefetched } = unacked;
+        let Unacked { consumer: id, id: message_id, kept, is_prefetched, .. } = unacked;
         self.memory.kept_bytes -= kept.as_deref().map_or(0, size_of_message);
         let channel = self.channel(number);
         let was_full = channel.shared_prefetch > 0 && channel.prefetched >= u32::from(channel.shared_prefetch);
@@ -305,17 +340,14 @@ impl Connection {
         }
         let Some(consumer) = self.wake(id) else { return };
         match (fate, kept) {
-            (Fate::Requeued, kept) => {
-                consumer.queue.note_returned(message_id.position);
-                consumer.feed.requeue(message_id, kept.map(|kept| *kept));
-            }
-            (Fate::Rejected, Some(kept)) if !consumer.queue.is_deleted() => {
+            (Fate::Requeued, kept) => consumer.feed.requeue(message_id, kept.map(|kept| *kept)),
+            (Fate::Dead(reason), Some(kept)) if !consumer.queue.is_deleted() => {
                 let queue = consumer.queue.clone();
-                if !self.dead_letter(number, &queue, *kept, Reason::Rejected, Some((id, message_id))) {
+                if !self.dead_letter(number, &queue, *kept, reason, Some((id, message_id))) {
                     self.wake(id).into_iter().for_each(|consumer| consumer.feed.settle(message_id));
                 }
             }
-            (Fate::Acknowledged | Fate::Rejected, _) => consumer.feed.settle(message_id),
+            (Fate::Acknowledged | Fate::Dead(_), _) => consumer.feed.settle(message_id),
         }
     }
 }

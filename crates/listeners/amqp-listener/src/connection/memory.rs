@@ -20,8 +20,8 @@ const OWN_BYTES: usize = 64 << 10;
 /// The most bytes that a connection holds in incomplete messages and uncommitted transactions, beyond one message.
 const MAX_BUFFERED_BYTES: usize = 32 << 20;
 
-/// The most bytes that a connection keeps for dead-lettering and requeueing.
-const MAX_KEPT_BYTES: usize = 32 << 20;
+/// A consumer without a prefetch limit pauses when its connection keeps this much for dead-lettering and requeueing.
+pub(super) const MAX_KEPT_BYTES: usize = 32 << 20;
 
 /// `basic.get` cannot pause, so it is refused if the connection keeps this much and the tenant has nothing left.
 const KEPT_BYTES_OF_GETS: usize = 1 << 20;
@@ -135,7 +135,7 @@ impl Connection {
             // A consumer that has paused earlier in this round needs another turn.
             self.links.outbox().wake();
         }
-        may_grow && *kept_bytes <= MAX_KEPT_BYTES
+        may_grow
     }
 
     /// Parks the messages that a consumer cannot take now, or returns them to their queue if there is no memory.

@@ -266,7 +266,7 @@ impl Connection {
         let keys = routing_keys(&content.routing_key, &headers);
         let mut queues = self.vhost().route(&content.exchange, &keys, &headers);
         if queues.is_empty() && self.vhost().is_clustered() {
-            Box::pin(self.vhost().catch_up()).await?;
+            Box::pin(self.vhost().catch_up_briefly()).await;
             queues = self.vhost().route(&content.exchange, &keys, &headers);
         }
         if queues.is_empty() {
@@ -302,7 +302,7 @@ impl Connection {
             while self.unconfirmed_bytes < MAX_UNCONFIRMED_BYTES
                 && let Some(queue) = fanout.queues.next()
             {
-                self.store(&queue.topic, Some(&queue), &fanout.message, fanout.purpose);
+                self.store(&queue.topic, Some(&queue), &queue.with_priority(&fanout.message), fanout.purpose);
             }
             if fanout.queues.len() > 0 {
                 return self.fanouts.push_front(fanout);

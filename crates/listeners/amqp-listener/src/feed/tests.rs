@@ -56,7 +56,7 @@ impl Subscription {
             self.backlog.entry(position.entry.0).and_modify(|bits| *bits &= ack_set.map_or(0, |words| words[0]));
         }
         self.backlog.retain(|_, bits| *bits != 0);
-        effects.returns.iter().for_each(|position| _ = self.sent.remove(&position.entry.0));
+        effects.returns.iter().chain(&effects.unseen).for_each(|position| _ = self.sent.remove(&position.entry.0));
     }
 
     fn disconnect(&mut self) {
@@ -113,7 +113,9 @@ fn only_settled_messages_are_acknowledged_and_all_are_delivered_in_order() {
                 97 => {
                     moves += 1;
                     topic.disconnect();
-                    feed.on_subscribed();
+                    // An owner of an earlier release ignores what the consumer holds.
+                    let held = feed.on_subscribed().into_iter().filter(|_| seed % 2 == 0);
+                    topic.sent.extend(held.map(|position| position.entry.0));
                 }
                 98 => {
                     feed.give_back();

@@ -92,6 +92,18 @@ impl VirtualHost {
         }
     }
 
+    /// Records that an auto-delete queue has a consumer, so that it also goes if that consumer's broker does.
+    pub(crate) async fn note_consumer(self: &Arc<Self>, queue: &Queue) -> Result<(), Exception> {
+        if !queue.spec.auto_delete || queue.spec.exclusive.is_some() || queue.was_consumed.load(Relaxed) {
+            return Ok(());
+        }
+        self.update(&Name::Queue(queue.name.clone()), |record| {
+            record.iter_mut().filter(|one| one.queue() == Some(&queue.spec)).for_each(|one| one.was_consumed = true);
+            Ok(())
+        })
+        .await
+    }
+
     /// Deletes a queue with its messages and bindings, unless it has gone already.
     pub(crate) async fn delete_queue(self: &Arc<Self>, queue: &Queue) -> Result<(), Exception> {
         if self.begin_deletion(queue).await? {
@@ -147,6 +159,7 @@ impl VirtualHost {
             Ok(())
         })
         .await?;
+        self.announce(&Name::Exchange(name.to_owned())).await?;
         Ok(self.exchange(name))
     }
 
@@ -168,12 +181,14 @@ impl VirtualHost {
             }
             Ok(())
         })
-        .await
+        .await?;
+        self.announce(destination).await
     }
 
     pub(crate) async fn unbind(self: &Arc<Self>, destination: &Name, binding: &Binding) -> Result<(), Exception> {
         let removed = self.remove_bindings(destination, |other| other == binding).await?;
-        self.delete_unused_exchanges(removed).await
+        self.delete_unused_exchanges(removed).await?;
+        self.announce(destination).await
     }
 
     /// Returns the bindings that led to the exchange. Its own go first, so that a crash leaves none without it.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -10,13 +11,19 @@ use tracing::{debug, info, warn};
 
 use super::VirtualHost;
 use crate::exception::Exception;
+use crate::queue::Queue;
 use crate::routing::Name;
+use crate::sweeping;
 
 /// The interval between two looks for what is left over.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The delay after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// An auto-delete queue is abandoned if it has no consumer at this many looks, a second apart. The consumers of a queue
+/// that has moved return sooner.
+const ABANDONED_LOOKS: usize = 6;
 
 /// What the previous look has found. Only what two looks in a row find is taken over.
 #[derive(Default)]
@@ -113,6 +120,34 @@ impl VirtualHost {
             self.delete_queue(queue).await?;
         }
         suspects.without_broker = orphans.iter().map(|queue| queue.spec.id).collect();
+        self.delete_abandoned_queues().await
+    }
+
+    /// Deletes the auto-delete queues of this broker whose last consumer has gone together with its own broker.
+    async fn delete_abandoned_queues(self: &Arc<Self>) -> Result<(), Exception> {
+        let mut queues = self.queues();
+        queues.retain(|queue| queue.was_consumed.load(Relaxed));
+        for look in 1..=ABANDONED_LOOKS {
+            for queue in std::mem::take(&mut queues) {
+                match self.is_here_without_consumers(&queue).await {
+                    true if look == ABANDONED_LOOKS => {
+                        info!(topic = %queue.topic, "deleting an auto-delete AMQP queue whose consumers have gone");
+                        self.delete_queue(&queue).await?;
+                    }
+                    true => queues.push(queue),
+                    false => {}
+                }
+            }
+            if queues.is_empty() {
+                break;
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
         Ok(())
+    }
+
+    async fn is_here_without_consumers(&self, queue: &Queue) -> bool {
+        sweeping::is_local(self, queue).await
+            && queue.depth(self.broker()).await.is_ok_and(|depth| depth.consumers == 0)
     }
 }

@@ -1,0 +1,194 @@
+"""How queues deliver. With HULSE_RABBITMQ set, the tests that take `peer` also run against a real RabbitMQ."""
+
+import random
+import time
+import uuid
+
+import pytest
+import rabbitmq
+from amqp_support import Inbox, closed_with, confirming, connect, drain, listening, publish, ready, serve
+from hulse import Server, until
+
+TOPICS = "/admin/v2/persistent/public/default"
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory):
+    settings = listening() | {"maxUnackedMessagesPerConsumer": 50}
+    running = Server(tmp_path_factory.mktemp("amqp") / "data", settings=settings).start()
+    yield running
+    running.stop()
+    assert running.unannounced() == []
+
+
+@pytest.fixture(scope="module", params=["hulse", "rabbitmq"] if rabbitmq.PROGRAM else ["hulse"])
+def peer(request, tmp_path_factory):
+    if request.param == "hulse":
+        yield request.getfixturevalue("broker")
+    else:
+        with rabbitmq.running(tmp_path_factory.mktemp("rabbitmq")) as running:
+            yield running
+
+
+@pytest.fixture
+def channel(peer):
+    with connect(peer) as connection:
+        yield confirming(connection)
+
+
+def declare(channel, name=None, **arguments):
+    """Declares a durable queue: `message_ttl=5` is the argument `x-message-ttl`."""
+    arguments = {"x-" + key.replace("_", "-"): value for key, value in arguments.items()}
+    return channel.queue_declare(name or f"q{uuid.uuid4().hex}", durable=True, arguments=arguments).method.queue
+
+
+def numbers(count):
+    return [b"%d" % number for number in range(count)]
+
+
+def unload(peer, name):
+    if isinstance(peer, Server):
+        assert peer.call("PUT", f"{TOPICS}/{name}/unload")[0] == 204
+
+
+def test_unknown_arguments_and_hints_about_storage_are_accepted(channel):
+    name = declare(channel, ha_policy="all", queue_version=2, own=1)
+    declare(channel, queue_type="quorum", dead_letter_strategy="at-least-once", quorum_initial_group_size=3)
+    channel.exchange_declare("hinted", arguments={"x-own": 1})
+    Inbox(channel, name, arguments={"x-cancel-on-ha-failover": True})
+    for arguments in ({"max_priority": 256}, {"max_age": "1D"}, {"name": name, "max_priority": 3}):
+        with closed_with(406):
+            declare(channel.connection.channel(), **arguments)
+
+
+def test_idle_consumers_get_a_burst_in_turns(channel):
+    name, burst = declare(channel), channel.connection.channel()
+    first, second = Inbox(channel, name), Inbox(channel, name)
+    burst.tx_select()
+    publish(burst, name, *numbers(10))
+    burst.tx_commit()
+    until(lambda: len(first.wait(0) + second.wait(0)) == 10)
+    assert sorted([first.wait(0), second.wait(0)]) == [numbers(10)[::2], numbers(10)[1::2]]
+
+
+def test_a_purge_spares_unacknowledged_messages(peer, channel):
+    name, worker = declare(channel), channel.connection.channel()
+    publish(channel, name, *numbers(6))
+    tags = [worker.basic_get(name)[0].delivery_tag for _ in range(3)]
+    worker.basic_nack(tags[1])
+    until(lambda: ready(channel, name) == 4)
+    unload(peer, name)
+    channel.queue_purge(name)
+    assert ready(channel, name) == 0
+    worker.close()
+    until(lambda: ready(channel, name) == 2)
+    assert drain(channel, name) == [b"0", b"2"]
+
+
+def test_only_the_prefetch_limits_what_is_unacknowledged(channel):
+    name = declare(channel, dead_letter_exchange="amq.fanout")
+    publish(channel, name, *[bytes(500_000)] * 101)
+    channel.basic_qos(prefetch_count=100)
+    assert (len(Inbox(channel, name).wait(100)), ready(channel, name)) == (100, 1)
+    channel.queue_delete(name)
+
+
+def test_higher_priorities_overtake_the_backlog(channel):
+    name = declare(channel, max_priority=5)
+    publish(channel, name, *numbers(150))
+    for priority in (1, 9, 5, 3):
+        publish(channel, name, b"p%d" % priority, priority=priority)
+    channel.basic_qos(prefetch_count=1)
+    inbox = Inbox(channel, name)
+    inbox.wait(1)
+    publish(channel, name, b"p4", priority=4)
+    for tag in range(1, 7):
+        inbox.wait(tag)
+        channel.basic_ack(tag)
+    assert inbox.wait(7) == [b"p9", b"p5", b"p4", b"p3", b"p1", b"0", b"1"]
+
+
+def test_a_single_active_consumer_is_replaced_only_when_it_leaves(peer, channel):
+    name = declare(channel, single_active_consumer=True)
+    first, second, third = (Inbox(channel.connection.channel(), name) for _ in range(3))
+    publish(channel, name, b"a", b"b")
+    first.wait(2)
+    unload(peer, name)
+    publish(channel, name, b"c")
+    assert (first.wait(3), second.got) == ([b"a", b"b", b"c"], [])
+    first.channel.close()
+    assert second.wait(3) == [b"a", b"b", b"c"]
+    second.channel.basic_cancel(second.tag)
+    publish(channel, name, b"d")
+    assert third.wait(1) == [b"d"]
+
+
+@pytest.mark.parametrize("is_nacked", [True, False])
+def test_a_message_dies_at_its_delivery_limit(channel, is_nacked):
+    dead, counts = declare(channel), []
+    limited = dict(queue_type="quorum", delivery_limit=2, dead_letter_exchange="", dead_letter_routing_key=dead)
+    name = declare(channel, **limited)
+    publish(channel, name, b"poison")
+    for _ in range(3):
+        until(lambda: ready(channel, name) == 1)
+        with channel.connection.channel() as worker:
+            method, properties, _ = worker.basic_get(name)
+            counts.append((properties.headers or {}).get("x-delivery-count"))
+            if is_nacked:
+                worker.basic_nack(method.delivery_tag)
+    assert (counts, drain(channel, name)) == ([None, 1, 2], [])
+    inbox = Inbox(channel, dead)
+    assert inbox.wait(1) == [b"poison"]
+    assert inbox.got[0][1].headers["x-first-death-reason"] == "delivery_limit"
+
+
+@pytest.mark.parametrize(("seed", "levels"), [(1, 0), (2, 0), (3, 3), (4, 3)])
+def test_seeded_operations_agree_with_a_model_while_the_queue_moves(peer, channel, seed, levels):
+    chance, name = random.Random(seed), declare(channel, **({"max_priority": levels} if levels else {}))
+    waiting, held, seen = set(), {}, set()
+    for number in range(200):
+        step = chance.choices(["publish", "get", "ack", "nack", "purge", "move"], [30, 30, 12, 15, 2, 4])[0]
+        if step == "publish":
+            priority = chance.randrange(5)
+            publish(channel, name, b"%d" % number, priority=priority)
+            waiting.add((-min(priority, levels), number))
+        elif step == "get" and waiting:
+            (method, _, body), first = channel.basic_get(name), min(waiting)
+            assert int(body) == first[1], number
+            # After a move, a message that others have overtaken may be flagged too.
+            assert method.redelivered == (first in seen) or (levels and method.redelivered), number
+            held[method.delivery_tag] = first
+            waiting.remove(first)
+            seen.add(first)
+        elif step in ("ack", "nack") and held:
+            message = held.pop(tag := chance.choice(list(held)))
+            if step == "nack":
+                waiting.add(message)
+            channel.basic_nack(tag, requeue=step == "nack")
+        elif step == "purge":
+            assert channel.queue_purge(name).method.message_count == len(waiting), number
+            waiting.clear()
+        elif step == "move":
+            unload(peer, name)
+        until(lambda: ready(channel, name) == len(waiting), what=f"the length after step {number}")
+
+
+def test_a_delayed_message_is_never_early(broker):
+    with connect(broker) as connection:
+        channel = confirming(connection)
+        channel.exchange_declare("later", "x-delayed-message", arguments={"x-delayed-type": "topic"})
+        channel.queue_bind(name := declare(channel), "later", "a.*")
+        inbox, before = Inbox(channel, name), time.time()
+        publish(channel, "a.b", b"late", exchange="later", headers={"x-delay": 900})
+        assert inbox.wait(1) == [b"late"] and time.time() - before > 0.89
+        with closed_with(406):
+            channel.exchange_declare("later", "topic")
+
+
+def test_a_consumer_that_holds_a_message_for_too_long_loses_its_channel(broker):
+    with connect(broker, heartbeat=6) as connection:
+        channel, worker = confirming(connection), connection.channel()
+        publish(channel, name := declare(channel, consumer_timeout=100), b"job")
+        worker.basic_get(name)
+        until(lambda: serve(channel) or worker.is_closed)
+        assert drain(channel, name) == [b"job"]
