@@ -6,6 +6,7 @@ Each sensor is a connection of its own. It publishes JSON to `readings` at QoS 1
     mosquitto_sub -t 'sensors/+/status' -v
 
 The server needs `--set mqttListeners=mqtt://127.0.0.1:1883`, and this program `pip install paho-mqtt`.
+With `--set 'mqttTopicMappings=sensors/#=sensors'`, one topic holds the status of any number of sensors.
 """
 
 import argparse

@@ -150,9 +150,11 @@ def connect_packet(
     )
 
 
-def publish_packet(topic: str, payload: bytes, qos: int, mid: int = 1, dup: bool = False, extra: bytes = b"") -> bytes:
+def publish_packet(
+    topic: str, payload: bytes, qos: int, mid: int = 1, dup: bool = False, extra: bytes = b"", retain: bool = False
+) -> bytes:
     identifier = struct.pack(">H", mid) if qos else b""
-    return packet(0x30 | 8 * dup | qos << 1, text(topic) + identifier + block(extra) + payload)
+    return packet(0x30 | 8 * dup | qos << 1 | retain, text(topic) + identifier + block(extra) + payload)
 
 
 @dataclasses.dataclass

@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use authentication::Authenticator;
 use broker::api::Domain;
 use hulse_config::table::{AtLeastOne, Optional, Parse, keys};
-use hulse_config::{ConfigError, ListenerKeys, Names, OptionalBool, Tls, Values};
-use mqtt_listener::{Endpoints, Mapping, MqttListener, Scope, Settings};
+use hulse_config::{ConfigError, ListenerConfig, ListenerKeys, Names, OptionalBool, ServingKeys, Tls, Values};
+use mqtt_listener::{Acl, Endpoints, Mapping, MqttListener, Rules, Scope, Settings};
 use network::AuditLog;
 use peers::PeerPort;
 use thiserror::Error;
@@ -124,6 +124,8 @@ keys! {
     "mqttProxyPort" proxy_port: u16 = "5682", "port", "The MQTT port on bindAddress that mqttProxyEnabled opens.";
     "mqttProxyTlsEnabled" has_proxy_tls_port: bool = "false", "", "With mqttProxyEnabled, also open mqttProxyTlsPort.";
     "mqttProxyTlsPort" proxy_tls_port: u16 = "5683", "port", "The port for MQTT over TLS on bindAddress that mqttProxyTlsEnabled opens.";
+    "mqttTopicMappings" rules: String = "", "rules", "Comma-separated rules such as `sensors/#=sensors`. The messages of all MQTT names that the filter matches are stored in that topic, with the name as their key. It must be the same on all brokers. Not in MQTT-on-Pulsar.";
+    "mqttAclFile" acl_file: String = "", "file", "Rights of MQTT clients by topic filter, in the format of mosquitto's ACL file. They apply in addition to the permissions of roles. The file is read at the start. Not in MQTT-on-Pulsar.";
     "mqttMetadataTenant" metadata_tenant: NamePart = "public", "name", "The tenant whose namespace `__mqtt` stores MQTT sessions and retained messages. Not in MQTT-on-Pulsar.";
     "mqttSessionLogPartitions" log_partitions: Optional = "", "partitions", "Number of partitions with which the log of MQTT sessions is created. If empty, it is 16 in a cluster and 1 on a standalone. Not in MQTT-on-Pulsar.";
     "mqttMaxSessions" max_sessions: AtLeastOne = "1000000", "sessions", "Maximum number of MQTT sessions on this broker, connected or stored. Not in MQTT-on-Pulsar.";
@@ -175,6 +177,10 @@ impl Listener for Mqtt {
         &self.keys.runtime
     }
 
+    fn check(&self, _: &ServingKeys, _: &ListenerConfig) -> Result<(), AnyError> {
+        Ok(self.keys.rules().and(self.keys.acl()).map(drop)?)
+    }
+
     fn certificates(&self, of_broker: &Tls) -> Option<Certificates> {
         self.keys.has_tls().then(|| Certificates::Own(Box::new(self.keys.tls(of_broker))))
     }
@@ -201,7 +207,7 @@ impl Listener for Mqtt {
                 endpoints.mqtt.push(port);
             }
         }
-        let settings = self.keys.settings(config, services.authenticator.cloned());
+        let settings = self.keys.settings(config, services.authenticator.cloned())?;
         let listener = MqttListener::serve(services.network, settings, endpoints).await?;
         Ok(Served { addresses, samples: Arc::new(listener.samples_source()), stop: Box::pin(listener.stop()) })
     }
@@ -257,11 +263,32 @@ impl MqttKeys {
         }
     }
 
-    fn settings(&self, broker: &broker::BrokerConfig, authenticator: Option<Authenticator>) -> Settings {
+    fn scope(&self) -> Scope {
+        Scope { domain: self.domain.0, namespace: self.tenant.with(&self.namespace) }
+    }
+
+    fn rules(&self) -> Result<Rules, String> {
+        Rules::parse(&self.rules, &self.scope()).map_err(|why| format!("cannot use mqttTopicMappings: {why}"))
+    }
+
+    fn acl(&self) -> Result<Option<Acl>, String> {
+        let read =
+            || Acl::parse(&std::fs::read_to_string(&self.acl_file).map_err(|error| error.to_string())?, &self.scope());
+        let acl = (!self.acl_file.is_empty()).then(read).transpose();
+        acl.map_err(|why| format!("cannot use mqttAclFile {}: {why}", self.acl_file))
+    }
+
+    fn settings(
+        &self,
+        broker: &broker::BrokerConfig,
+        authenticator: Option<Authenticator>,
+    ) -> Result<Settings, String> {
         let name = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());
         let positive = |number: Optional| number.0.filter(|number| *number > 0);
-        Settings {
-            scope: Scope { domain: self.domain.0, namespace: self.tenant.with(&self.namespace) },
+        Ok(Settings {
+            scope: self.scope(),
+            rules: self.rules()?,
+            acl: self.acl()?.map(Arc::new),
             metadata_namespace: self.metadata_tenant.with(&NamePart(METADATA_NAMESPACE.to_owned())),
             log_partitions: self.log_partitions.0.unwrap_or(if broker.initializes_cluster { 1 } else { 16 }),
             authenticator,
@@ -278,7 +305,7 @@ impl MqttKeys {
                 event_time: name(&self.event_time_property),
                 adds_event_time: self.adds_event_time,
             },
-        }
+        })
     }
 }
 

@@ -15,8 +15,8 @@ use runtime::HashMap;
 use crate::calls::{self, Request, RetainedMessage, SequencedEntry};
 use crate::flights::{Append, Appended, Sequence};
 use crate::listener::{OwnOutbox, Shared};
-use crate::names::Scope;
 use crate::refusal::{is_transient, reason_of, unavailable};
+use crate::retaining::Update;
 
 /// The codes of an answer besides the reason codes of failures.
 const STORED: u8 = 0;
@@ -26,8 +26,8 @@ const SKIPPED: u8 = 2;
 /// A QoS 2 message of a client.
 pub(crate) struct Incoming {
     pub(crate) message: Message,
-    /// The scope and the path, if the message is to be retained.
-    pub(crate) retain: Option<(Scope, String)>,
+    /// Set if the message is to be retained.
+    pub(crate) retain: Option<Update>,
     pub(crate) _memory: Lease,
 }
 
@@ -70,7 +70,7 @@ pub(crate) async fn append(
     }
     let (mut places, mut retained) = (Vec::new(), Vec::new());
     for (at, Append { message: incoming, .. }) in batch.iter().enumerate() {
-        if let (Some((scope, path)), Appended::Stored) = (&incoming.retain, outcomes[at]) {
+        if let (Some(Update { scope, path, .. }), Appended::Stored) = (&incoming.retain, outcomes[at]) {
             places.push(at);
             retained.push((scope.clone(), RetainedMessage::of(path, &incoming.message)));
         }

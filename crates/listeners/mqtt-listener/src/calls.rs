@@ -5,18 +5,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{BrokerError, TopicName};
+use broker::api::{BrokerError, LogRecord, TopicName};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use mqtt_proto::Reason;
 use peers::{Owner, Peers, Service};
 use prost::{Message, Oneof};
 use runtime::Backoff;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::appending;
 use crate::listener::Shared;
 use crate::names::Scope;
+use crate::records::SessionKey;
 use crate::refusal::{is_transient, unavailable};
 
 /// Answers a [`Request`].
@@ -30,15 +31,21 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const FIRST_DELAY: Duration = Duration::from_millis(10);
 const LONGEST_DELAY: Duration = Duration::from_millis(500);
 
-/// A publisher waits this long for other brokers, which is more than they wait for their sessions.
-const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(6);
+/// A request to all brokers waits this long, which is more than they wait for their sessions.
+const BROADCAST_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// How long it waits for the list of the brokers, which may come from the metadata store.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request holds messages up to this size, or a single one.
 pub(crate) const REQUEST_BYTES: usize = 256 << 10;
 
+/// Another broker, or `None` for this one.
+pub(crate) type Host = Option<Owner>;
+
 #[derive(Clone, Message)]
 struct Envelope {
-    #[prost(oneof = "Request", tags = "3, 4, 5, 6")]
+    #[prost(oneof = "Request", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     request: Option<Request>,
 }
 
@@ -55,6 +62,21 @@ pub(crate) enum Request {
     Append(Append),
     #[prost(message, tag = 6)]
     Announce(Announce),
+    /// Waits for the retained messages that the broker's clients are publishing.
+    #[prost(message, tag = 7)]
+    AwaitRetained(Scan),
+    /// Lists the connections that a broker still has of a partition that it no longer owns.
+    #[prost(message, tag = 8)]
+    ListHosted(ListHosted),
+    /// Ends one of them.
+    #[prost(message, tag = 9)]
+    TakeOver(TakeOver),
+    /// Stores the records of one of them. The answer has one reason code.
+    #[prost(message, tag = 10)]
+    Write(Write),
+    /// Asks a partition for the filters of a shared subscription.
+    #[prost(message, tag = 11)]
+    LeaveGroup(LeaveGroup),
 }
 
 /// A client that has been authenticated.
@@ -127,6 +149,80 @@ pub(crate) struct Announce {
 }
 
 #[derive(Clone, Message)]
+pub(crate) struct ListHosted {
+    #[prost(uint32, tag = 1)]
+    pub(crate) partition: u32,
+    /// Only the answer to an owner's first call has the names of the sessions.
+    #[prost(bool, tag = 2)]
+    pub(crate) is_first: bool,
+    /// The connections that must end, because the owner runs their sessions.
+    #[prost(fixed64, repeated, tag = 3)]
+    pub(crate) unknown: Vec<u64>,
+    /// The namespaces that the sessions must forget.
+    #[prost(string, repeated, tag = 4)]
+    pub(crate) deleted: Vec<String>,
+}
+
+#[derive(Clone, Message)]
+pub(crate) struct HostedSession {
+    #[prost(fixed64, tag = 1)]
+    pub(crate) connection: u64,
+    #[prost(message, optional, tag = 2)]
+    pub(crate) name: Option<SessionName>,
+    /// Whether the log got a header when the connection began.
+    #[prost(bool, tag = 3)]
+    pub(crate) is_logged: bool,
+}
+
+#[derive(Clone, Message)]
+pub(crate) struct SessionName {
+    #[prost(string, optional, tag = 1)]
+    pub(crate) role: Option<String>,
+    #[prost(string, tag = 2)]
+    pub(crate) client_id: String,
+}
+
+#[derive(Clone, Message)]
+pub(crate) struct TakeOver {
+    #[prost(uint32, tag = 1)]
+    pub(crate) partition: u32,
+    #[prost(fixed64, tag = 2)]
+    pub(crate) connection: u64,
+}
+
+#[derive(Clone, Message)]
+pub(crate) struct Write {
+    #[prost(message, optional, tag = 1)]
+    pub(crate) name: Option<SessionName>,
+    #[prost(fixed64, tag = 2)]
+    pub(crate) connection: u64,
+    /// The number of the session's records before these.
+    #[prost(uint64, tag = 3)]
+    pub(crate) sequence: u64,
+    #[prost(message, repeated, tag = 4)]
+    pub(crate) records: Vec<Record>,
+}
+
+#[derive(Clone, Message)]
+pub(crate) struct Record {
+    #[prost(bytes = "bytes", tag = 1)]
+    pub(crate) key: Bytes,
+    #[prost(bytes = "bytes", optional, tag = 2)]
+    pub(crate) value: Option<Bytes>,
+}
+
+#[derive(Clone, Message)]
+pub(crate) struct LeaveGroup {
+    #[prost(uint32, tag = 1)]
+    pub(crate) partition: u32,
+    /// The key of the record of the filter that no longer counts.
+    #[prost(bytes = "bytes", tag = 2)]
+    pub(crate) member: Bytes,
+    #[prost(string, tag = 3)]
+    pub(crate) group: String,
+}
+
+#[derive(Clone, Message)]
 pub(crate) struct Answer {
     #[prost(bytes = "vec", tag = 2)]
     pub(crate) codes: Vec<u8>,
@@ -135,6 +231,22 @@ pub(crate) struct Answer {
     /// The path after which the next page begins.
     #[prost(string, optional, tag = 4)]
     pub(crate) next: Option<String>,
+    #[prost(message, repeated, tag = 5)]
+    pub(crate) hosted: Vec<HostedSession>,
+    #[prost(string, repeated, tag = 6)]
+    pub(crate) filters: Vec<String>,
+}
+
+impl From<&SessionKey> for SessionName {
+    fn from(key: &SessionKey) -> Self {
+        SessionName { role: key.role.as_deref().map(str::to_owned), client_id: key.client_id.to_string() }
+    }
+}
+
+impl From<&SessionName> for SessionKey {
+    fn from(name: &SessionName) -> Self {
+        SessionKey { role: name.role.as_deref().map(Arc::from), client_id: name.client_id.as_str().into() }
+    }
 }
 
 impl RetainedMessage {
@@ -170,23 +282,58 @@ pub(crate) async fn scan(
     filter: &str,
     after: String,
 ) -> Result<Answer, BrokerError> {
-    let request = Request::Scan(Scan { scope: scope.to_string(), filter: filter.to_owned(), after });
-    ask_owner(shared, &shared.partitions.of_scope(scope).topic, &request).await
+    let scan = Scan { scope: scope.to_string(), filter: filter.to_owned(), after };
+    if scan.after.is_empty() {
+        broadcast(shared, &Request::AwaitRetained(scan.clone())).await;
+    }
+    ask_owner(shared, &shared.partitions.of_scope(scope).topic, &Request::Scan(scan)).await
 }
 
-/// Announces new topics to every broker that has sessions. One that cannot be reached finds them by itself.
+/// Announces new topics to every broker. One that cannot be reached finds them by itself.
 pub(crate) async fn announce(shared: &Arc<Shared>, topics: Vec<TopicName>) {
-    let request = Request::Announce(Announce { topics: topics.iter().map(TopicName::to_string).collect() });
-    let elsewhere = async {
-        let Some(peers) = &shared.peers else { return };
-        let mut owners: Vec<Owner> = Vec::new();
-        for slot in shared.partitions.elsewhere() {
-            let owner = shared.broker.lookup(&slot.topic).await.ok();
-            owners.extend(owner.as_ref().and_then(Owner::other).filter(|owner| !owners.contains(owner)));
+    broadcast(shared, &Request::Announce(Announce { topics: topics.iter().map(TopicName::to_string).collect() })).await;
+}
+
+/// Has the owner of a session's partition store records. It fails if the session is no longer that of `connection`,
+/// also without records.
+pub(crate) async fn write(
+    shared: &Arc<Shared>,
+    key: &SessionKey,
+    connection: u64,
+    mut sequence: u64,
+    records: &[LogRecord],
+) -> Result<(), BrokerError> {
+    let parts = if records.is_empty() { vec![records] } else { runs_within(records, REQUEST_BYTES, LogRecord::size) };
+    for part in parts {
+        let records = part.iter().cloned().map(|LogRecord { key, value }| Record { key, value }).collect();
+        let request = Request::Write(Write { name: Some(key.into()), connection, sequence, records });
+        if ask_owner(shared, &shared.partitions.of_session(key).topic, &request).await?.codes != [Reason::SUCCESS.0] {
+            return Err(unavailable("the session has moved to another broker"));
         }
-        join_all(owners.iter().map(|owner| ask(peers, owner, &request))).await;
-    };
-    let _ = tokio::join!(shared.index.announce(topics), tokio::time::timeout(ANNOUNCEMENT_TIMEOUT, elsewhere));
+        sequence += part.len() as u64;
+    }
+    Ok(())
+}
+
+/// Returns this broker, and the others as far as they are known.
+pub(crate) async fn all_brokers(shared: &Shared) -> Vec<Host> {
+    let Some(peers) = &shared.peers else { return vec![None] };
+    let others = timeout(REGISTRY_TIMEOUT, peers.offering(&CALLS)).await.ok().and_then(Result::ok);
+    others.into_iter().flatten().map(Some).chain([None]).collect()
+}
+
+/// Sends a request to all brokers, and ignores their answers and failures.
+async fn broadcast(shared: &Arc<Shared>, request: &Request) {
+    let brokers = all_brokers(shared).await;
+    let calls: Vec<_> = brokers.iter().map(|broker| ask_broker(shared, broker, request)).collect();
+    let _ = timeout(BROADCAST_TIMEOUT, join_all(calls)).await;
+}
+
+pub(crate) async fn ask_broker(shared: &Arc<Shared>, broker: &Host, request: &Request) -> Result<Answer, BrokerError> {
+    match shared.peers.as_ref().zip(broker.as_ref()) {
+        Some((peers, broker)) => ask(peers, broker, request).await,
+        None => answer(shared, request).await,
+    }
 }
 
 /// Has a request answered by the owner of `topic`.
@@ -238,6 +385,7 @@ pub(crate) async fn persist<T, F: Future<Output = Result<T, BrokerError>>>(
 /// Answers a request on this broker.
 async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<Answer, BrokerError> {
     let scope_of = |text: &str| Scope::parse(text).ok_or_else(|| unavailable("the scope of a request is invalid"));
+    let slot = |index: u32| shared.partitions.all().get(index as usize).ok_or_else(|| unavailable("no such partition"));
     match request {
         Request::Retain(Retain { scope, messages }) => {
             let scope = scope_of(scope)?;
@@ -265,6 +413,27 @@ async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<Answer, Broke
             }
             let messages = page.into_iter().map(|(path, entry)| RetainedMessage { path, entry }).collect();
             Ok(Answer { messages, next, ..Answer::default() })
+        }
+        Request::AwaitRetained(Scan { scope, filter, .. }) => {
+            shared.retaining.wait(&scope_of(scope)?, filter).await;
+            Ok(Answer::default())
+        }
+        Request::ListHosted(list) => {
+            Ok(Answer { hosted: slot(list.partition)?.list_hosted(list).await, ..Answer::default() })
+        }
+        Request::TakeOver(TakeOver { partition, connection }) => {
+            slot(*partition)?.take_over(*connection).await;
+            Ok(Answer::default())
+        }
+        Request::Write(write) => {
+            let key = SessionKey::from(write.name.as_ref().ok_or_else(|| unavailable("a write names no session"))?);
+            let is_stored = shared.partitions.of_session(&key).open(shared).await?.write_remote(&key, write).await?;
+            let reason = if is_stored { Reason::SUCCESS } else { Reason::SESSION_TAKEN_OVER };
+            Ok(Answer { codes: vec![reason.0], ..Answer::default() })
+        }
+        Request::LeaveGroup(leave) => {
+            let filters = slot(leave.partition)?.open(shared).await?.members.lock().leave(leave);
+            Ok(Answer { filters, ..Answer::default() })
         }
         Request::Append(append) => Ok(Answer { codes: appending::store(shared, append).await?, ..Answer::default() }),
         Request::Announce(Announce { topics }) => {
@@ -304,7 +473,33 @@ mod tests {
         let relay =
             Relay { role: role.clone(), expires_at_ms: Some(1), address: text("a"), connect, is_id_assigned: true };
         assert_eq!(relay.encode_to_vec(), b"\x0a\x01r\x10\x01\x1a\x01a\x22\x01c\x28\x01");
-        let cases: [(Request, &[u8]); 4] = [
+        let name = Some(SessionName { role: None, client_id: text("c") });
+        let hosted = vec![HostedSession { connection: 1, name: name.clone(), is_logged: true }];
+        assert_eq!(
+            Answer { hosted, filters: vec![text("f")], ..Answer::default() }.encode_to_vec(),
+            b"\x2a\x10\x09\x01\0\0\0\0\0\0\0\x12\x03\x12\x01c\x18\x01\x32\x01f"
+        );
+        let records = vec![Record { key: "k".into(), value: Some("v".into()) }];
+        let cases: [(Request, &[u8]); 9] = [
+            (Request::AwaitRetained(Scan { scope: text("s"), ..Scan::default() }), b"\x3a\x03\x0a\x01s"),
+            (
+                Request::ListHosted(ListHosted {
+                    partition: 1,
+                    is_first: true,
+                    unknown: vec![2],
+                    deleted: vec![text("d")],
+                }),
+                b"\x42\x11\x08\x01\x10\x01\x1a\x08\x02\0\0\0\0\0\0\0\x22\x01d",
+            ),
+            (Request::TakeOver(TakeOver { partition: 1, connection: 2 }), b"\x4a\x0b\x08\x01\x11\x02\0\0\0\0\0\0\0"),
+            (
+                Request::Write(Write { name, connection: 1, sequence: 2, records }),
+                b"\x52\x18\x0a\x03\x12\x01c\x11\x01\0\0\0\0\0\0\0\x18\x02\x22\x06\x0a\x01k\x12\x01v",
+            ),
+            (
+                Request::LeaveGroup(LeaveGroup { partition: 1, member: "m".into(), group: text("g") }),
+                b"\x5a\x08\x08\x01\x12\x01m\x1a\x01g",
+            ),
             (
                 Request::Retain(Retain { scope: text("s"), messages: vec![message.clone()] }),
                 b"\x1a\x0b\x0a\x01s\x12\x06\x0a\x01p\x12\x01e",
@@ -322,7 +517,7 @@ mod tests {
         for (request, golden) in cases {
             assert_eq!(Envelope { request: Some(request) }.encode_to_vec(), golden);
         }
-        let answer = Answer { codes: vec![1], messages: vec![message], next: Some(text("n")) };
+        let answer = Answer { codes: vec![1], messages: vec![message], next: Some(text("n")), ..Answer::default() };
         assert_eq!(answer.encode_to_vec(), b"\x12\x01\x01\x1a\x06\x0a\x01p\x12\x01e\x22\x01n");
     }
 }

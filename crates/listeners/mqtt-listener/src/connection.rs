@@ -29,6 +29,7 @@ use self::feeds::Feeds;
 use self::publishing::Publishing;
 pub(crate) use self::publishing::authorize_reply;
 use self::subscribing::{Prepared, Subscribing};
+use crate::acl::Rights;
 use crate::appending::Incoming;
 use crate::flights::{Effect, Event};
 use crate::handshake::{self, Arrival, CLOSE_TIMEOUT, Packets};
@@ -78,6 +79,9 @@ struct Client {
     id: Arc<str>,
     version: Version,
     principal: Principal,
+    rights: Rights,
+    /// A bridge of MQTT 3 subscribes with No Local and Retain As Published, which it cannot ask for.
+    is_bridge: bool,
     authentication_method: Option<String>,
     /// The connection ends after this much silence.
     max_silence: Option<Duration>,
@@ -175,6 +179,8 @@ impl Connection {
         let links = Links::new(&shared.gateway, caller, peer, transport.outbox().clone());
         let max_packet_bytes = asked.number(Id::MaximumPacketSize).map_or(usize::MAX, |bytes| bytes as usize);
         let client = Client {
+            rights: shared.rights_of(&key),
+            is_bridge: connect.is_bridge && connect.version != Version::V5,
             id: key.client_id,
             version: connect.version,
             principal,
@@ -209,7 +215,7 @@ impl Connection {
         connection.send(&Packet::ConnAck(connack));
         connection.apply(session, Event::Connected { window: connection.client.window as usize });
         for NewTopic { topic, subscription, .. } in topics {
-            connection.feeds.add(topic, &subscription, start_since(&subscription), None);
+            connection.add_feed(topic, &subscription, start_since(&subscription), None);
         }
         connection
     }
@@ -340,9 +346,10 @@ impl Connection {
                 Some(Notice::NewTopic(new)) => {
                     let NewTopic { topic, subscription, publisher } = *new;
                     if let Some(current) = session.subscription(subscription.filter.text()) {
-                        self.feeds.add(topic, current, InitialPosition::Earliest, publisher);
+                        self.add_feed(topic, current, InitialPosition::Earliest, publisher);
                     }
                 }
+                Some(Notice::Traffic(report)) => self.on_traffic(session, report.0, report.1),
                 Some(Notice::Deleted(deleted)) => {
                     let filters = session.filters_in(&deleted);
                     filters.iter().for_each(|filter| drop(self.remove_filter(session, filter)));
@@ -353,7 +360,9 @@ impl Connection {
                         self.end(Cause::Refused(Violation { reason: Reason::ADMINISTRATIVE_ACTION, why }));
                     }
                 }
-                Some(Notice::Closed) | None => {
+                Some(Notice::Closed) => {}
+                Some(Notice::Dismissed(cause)) => self.end(cause),
+                None => {
                     self.end(Cause::Unavailable);
                     break;
                 }

@@ -2,10 +2,25 @@
 
 use bytes::{Bytes, BytesMut};
 
+use crate::acl::{Acl, Rights};
 use crate::names::{Filter, Scope, path_of};
 use crate::pump::Wrapping as _;
-use crate::records::Contents;
+use crate::records::{Contents, SessionKey};
+use crate::rules::Rules;
 use crate::websocket::{Frames, respond};
+
+/// A valid ACL file.
+pub const ACL: &str = "# A comment.\ntopic read news\n\nuser back end\ntopic up/#\ntopic deny up/+/key\n\
+                       pattern write up/%u/#\npattern read down/%c\n";
+
+/// Reads the input as an ACL file and as mapping rules.
+pub fn mqtt_rules(input: &[u8]) {
+    let (text, scope) =
+        (String::from_utf8_lossy(input), Scope::parse("persistent://a/b/").expect("the scope is valid"));
+    let client = SessionKey { role: Some("r".into()), client_id: "c".into() };
+    Rights::of(Acl::parse(&text, &scope).ok().as_ref(), &client).may_use("up/r/t", &scope);
+    let _ = Rules::parse(&text, &scope).map(|rules| rules.topic(&scope, "s/1"));
+}
 
 /// Reads a WebSocket handshake and the frames after it.
 pub fn mqtt_websocket(input: &[u8]) {

@@ -185,6 +185,11 @@ async fn log_in(
                 why: "the payload of the will is not UTF-8",
             });
         }
+        let (rights, scope) = (shared.rights_of(&key_of(&connect.client_id)), &shared.settings.scope);
+        let may_reply = will.properties.text(Id::ResponseTopic).is_none_or(|reply| rights.may_use(reply, scope));
+        if !rights.may_write(&will.topic, scope) || !may_reply {
+            return Err(Violation { reason: Reason::NOT_AUTHORIZED, why: "mqttAclFile does not allow the will" });
+        }
         let session = shared.broker.session(principal.caller.clone());
         let refused = |error: BrokerError| match reason_of(&error) {
             Reason::SERVER_BUSY => Violation { reason: Reason::SERVER_UNAVAILABLE, why: "the will cannot be checked" },
@@ -251,6 +256,7 @@ async fn admit(shared: &Arc<Shared>, partition: &Arc<Partition>, transport: Tran
     };
     let principal = Principal::new(client.role.as_deref().map(Arc::from), client.expires_at_ms, address);
     let key = SessionKey { role: principal.role.clone(), client_id: connect.client_id.as_str().into() };
+    partition.recall(shared, &key).await;
     let (thread, is_id_assigned) = (thread::current().id(), client.is_id_assigned);
     let arrival = Box::new(Arrival { transport, thread, key, principal, connect, is_id_assigned });
     if let Err((arrival, violation)) = partition.admit(shared, arrival) {

@@ -11,18 +11,21 @@
 //!
 //! - A packet that promises something leaves only when that is durable: the message in its topic, and the change of a
 //!   persistent session in the log.
-//! - A client id of one role has one task in the cluster, because the partition's log has one writer.
+//! - A client id of one role has one task that can store records, because the partition's log has one writer.
 //! - Everything that is read or written for a client, also in its absence, is checked against its role.
 //!
 //! | To change | start in |
 //! |---|---|
-//! | how names map to topics | `names` |
+//! | how names map to topics | `names`, `rules` |
+//! | rights by topic filter | `acl` |
 //! | how properties map to those of a message | `mapping` |
 //! | CONNECT, authentication, relaying | `handshake` |
 //! | takeover, expiry, wills | `session` |
 //! | what a session takes from its tenant | `session::share` |
 //! | PUBLISH from a client | `connection::publishing`, and `appending` for QoS 2 |
 //! | SUBSCRIBE, and PUBLISH to a client | `connection::subscribing`, `connection::feeds`, `connection::delivering` |
+//! | when a shared subscription ends | `groups` |
+//! | how connections outlast a move of their partition | `partition::hosting`, `partition::remote_sessions` |
 //! | how wildcards find new topics | `topic_index` |
 //! | what goes with a deleted topic or namespace | `partition::deleting` |
 //! | the stored format | `records` |
@@ -30,12 +33,14 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_types))]
 
+mod acl;
 mod appending;
 mod calls;
 mod connection;
 mod flights;
 #[doc(hidden)]
 pub mod fuzz;
+mod groups;
 mod handshake;
 mod listener;
 mod mapping;
@@ -45,11 +50,15 @@ mod pump;
 mod records;
 mod refusal;
 mod retained;
+mod retaining;
 mod routing;
+mod rules;
 mod session;
 mod topic_index;
 mod websocket;
 
+pub use acl::Acl;
 pub use listener::{Endpoints, MqttListener, Settings};
 pub use mapping::Mapping;
 pub use names::Scope;
+pub use rules::Rules;

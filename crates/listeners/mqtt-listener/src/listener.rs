@@ -17,11 +17,15 @@ use runtime::TaskKind;
 use telemetry::Sample;
 use tokio::task::JoinHandle;
 
+use crate::acl::{Acl, Rights};
 use crate::calls;
 use crate::handshake::{self, Packets};
 use crate::mapping::Mapping;
 use crate::names::Scope;
 use crate::partition::{self, Partitions};
+use crate::records::SessionKey;
+use crate::retaining::Retaining;
+use crate::rules::Rules;
 use crate::topic_index::TopicIndex;
 use crate::websocket::WebSocketPort;
 
@@ -49,6 +53,8 @@ pub struct Settings {
     /// The limit for the retained messages of one namespace.
     pub max_retained_bytes: usize,
     pub mapping: Mapping,
+    pub rules: Rules,
+    pub acl: Option<Arc<Acl>>,
 }
 
 /// The bound ports.
@@ -75,6 +81,7 @@ pub(crate) struct Shared {
     /// The shares that tenants have of [`Settings::max_sessions`].
     pub(crate) sessions: TenantBudget,
     pub(crate) index: TopicIndex,
+    pub(crate) retaining: Retaining,
     /// `None` on a standalone.
     pub(crate) peers: Option<Peers>,
     pub(crate) counters: Counters,
@@ -119,10 +126,11 @@ impl MqttListener {
         let shared = Arc::new(Shared {
             gateway: Gateway::new(broker.clone()),
             sessions: TenantBudget::new("mqttMaxSessions", settings.max_sessions as usize),
+            index: TopicIndex::new(&broker, settings.rules.clone()),
             broker,
             settings,
             partitions: Partitions::new(&log, partitions),
-            index: TopicIndex::default(),
+            retaining: Retaining::default(),
             peers: network.peers().cloned(),
             counters: Counters::default(),
         });
@@ -194,6 +202,10 @@ impl Shared {
         self.broker.session(Caller::new(role, None, None))
     }
 
+    pub(crate) fn rights_of(&self, client: &SessionKey) -> Rights {
+        Rights::of(self.settings.acl.as_deref(), client)
+    }
+
     /// Returns the owner of a topic unless that is this broker.
     pub(crate) async fn other_owner(&self, topic: &TopicName) -> Result<Option<(&Peers, Owner)>, BrokerError> {
         let Some(peers) = &self.peers else { return Ok(None) };
@@ -202,7 +214,8 @@ impl Shared {
 
     /// Returns the scope, the path and the topic of an MQTT name.
     pub(crate) fn locate<'a>(&self, name: &'a str) -> Result<(Scope, &'a str, TopicName), BrokerError> {
-        let found = self.settings.scope.split(name).and_then(|(scope, path)| Some((scope.topic(path)?, scope, path)));
+        let Settings { scope, rules, .. } = &self.settings;
+        let found = scope.split(name).and_then(|(scope, path)| Some((rules.topic(&scope, path)?, scope, path)));
         let invalid = || BrokerError::new(BrokerErrorKind::InvalidTopicName, "the topic name is too long, or reserved");
         found.map(|(topic, scope, path)| (scope, path, topic)).ok_or_else(invalid)
     }

@@ -50,8 +50,7 @@ impl Scope {
     /// Splits a name or a filter into its scope and its path. `self` is the default scope.
     pub(crate) fn split<'a>(&self, text: &'a str) -> Option<(Scope, &'a str)> {
         let (scope, path) = Scope::strip(text).unwrap_or_else(|| Some((self.clone(), text)))?;
-        let is_valid = (1..=MAX_PATH_BYTES).contains(&path.len()) && path.split('/').count() <= MAX_LEVELS;
-        is_valid.then_some((scope, path))
+        is_within_limits(path).then_some((scope, path))
     }
 
     /// The inverse of `Display`.
@@ -81,6 +80,10 @@ impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}/", self.domain.as_str(), self.namespace)
     }
+}
+
+pub(crate) fn is_within_limits(path: &str) -> bool {
+    (1..=MAX_PATH_BYTES).contains(&path.len()) && path.split('/').count() <= MAX_LEVELS
 }
 
 /// Returns the path of a topic or partition, unless no MQTT client can be sent it.
@@ -138,6 +141,20 @@ pub(crate) fn matches(filter: &str, path: &str) -> bool {
 #[cfg(test)]
 pub(crate) fn default_scope() -> Scope {
     Scope::parse("persistent://public/default/").unwrap()
+}
+
+/// Returns all filters of up to three levels from a small alphabet, and the names that tell them apart.
+#[cfg(test)]
+pub(crate) fn all_filters() -> (Vec<String>, Vec<String>) {
+    let paths = |levels: &[&str], depth| {
+        let first = Vec::from_iter(levels.iter().map(ToString::to_string));
+        let longer = |paths: &Vec<String>| {
+            Some(paths.iter().flat_map(|path| levels.iter().map(move |level| format!("{path}/{level}"))).collect())
+        };
+        let all = std::iter::successors(Some(first), longer).take(depth).flatten();
+        all.filter(|path| topic::is_valid_filter(path)).collect::<Vec<_>>()
+    };
+    (paths(&["a", "b", "+", "#"], 3), paths(&["a", "b", "c"], 4))
 }
 
 #[cfg(test)]

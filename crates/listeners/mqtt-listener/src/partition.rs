@@ -1,6 +1,8 @@
 //! The partitions of the system log. The owner of a partition runs its sessions and keeps its retained messages.
 
 mod deleting;
+mod hosting;
+mod remote_sessions;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,7 +12,7 @@ use std::time::Duration;
 use broker::api::{BrokerError, BrokerErrorKind, Deletions, LogRecord, TopicName};
 use broker::coordinator::{Coordinators, Input, Log, Replay, StateMachine, Tenure};
 use bytes::Bytes;
-use futures_util::future::{LocalBoxFuture, join_all};
+use futures_util::future::{LocalBoxFuture, join, join_all};
 use gateway::now_ms;
 use mqtt_proto::{Reason, Violation};
 use parking_lot::Mutex;
@@ -20,6 +22,10 @@ use tracing::debug;
 
 pub(crate) use self::deleting::DeletedNamespaces;
 use self::deleting::Round;
+pub(crate) use self::hosting::Presence;
+use self::hosting::{Connected, Former};
+use self::remote_sessions::RemoteSessions;
+use crate::groups::Members;
 use crate::handshake::Arrival;
 use crate::listener::Shared;
 use crate::names::Scope;
@@ -39,6 +45,7 @@ pub(crate) struct Partitions(Box<[Slot]>);
 pub(crate) struct Slot {
     pub(crate) topic: TopicName,
     open: Mutex<Option<Arc<Partition>>>,
+    former: Mutex<Vec<Former>>,
     coordinator: Coordinators<Machine>,
 }
 
@@ -48,6 +55,11 @@ pub(crate) struct Partition {
     tenure: Tenure<Machine>,
     max_batch_bytes: usize,
     sessions: Mutex<HashMap<SessionKey, Handle>>,
+    /// Those of them that have a connection, by its number. They outlast the partition.
+    connected: Mutex<HashMap<u64, Connected>>,
+    /// Locked before `sessions`.
+    remote: Mutex<RemoteSessions>,
+    pub(crate) members: Mutex<Members>,
     pub(crate) retained: Mutex<Retained>,
     /// The deletions that concern retained messages. Locked while one is carried out.
     pub(crate) deletions: tokio::sync::Mutex<Deletions>,
@@ -71,8 +83,12 @@ struct Write {
 
 impl Partitions {
     pub(crate) fn new(log: &TopicName, count: u32) -> Partitions {
-        let slot =
-            |index| Slot { topic: log.partition(index), open: Mutex::default(), coordinator: Default::default() };
+        let slot = |index| Slot {
+            topic: log.partition(index),
+            open: Mutex::default(),
+            former: Mutex::default(),
+            coordinator: Default::default(),
+        };
         Partitions((0..count).map(slot).collect())
     }
 
@@ -85,7 +101,11 @@ impl Partitions {
     }
 
     fn of_log(&self, topic: &TopicName) -> &Slot {
-        &self.0[topic.partition_index().unwrap_or(0) as usize]
+        &self.0[index_of(topic) as usize]
+    }
+
+    pub(crate) fn all(&self) -> &[Slot] {
+        &self.0
     }
 
     /// The partitions that are open on this broker.
@@ -94,19 +114,33 @@ impl Partitions {
     }
 
     /// The partitions that are not open on this broker.
-    pub(crate) fn elsewhere(&self) -> Vec<&Slot> {
+    fn elsewhere(&self) -> Vec<&Slot> {
         self.0.iter().filter(|slot| slot.here().is_none()).collect()
     }
 }
 
 /// Keeps every partition open on its owner, because wills, expiry and new topics do not wait for a client.
 pub(crate) async fn supervise(shared: Arc<Shared>) {
-    loop {
-        let attempts: Vec<_> =
-            shared.partitions.elsewhere().into_iter().map(|slot| slot.open_if_owned(&shared)).collect();
-        join_all(attempts).await;
-        tokio::time::sleep(SUPERVISION_INTERVAL).await;
-    }
+    let opening = async {
+        loop {
+            let attempts: Vec<_> =
+                shared.partitions.elsewhere().into_iter().map(|slot| slot.open_if_owned(&shared)).collect();
+            join_all(attempts).await;
+            tokio::time::sleep(SUPERVISION_INTERVAL).await;
+        }
+    };
+    // Leases also end while an attempt hangs.
+    let expiring = async {
+        loop {
+            shared.partitions.all().iter().for_each(Slot::end_expired_leases);
+            tokio::time::sleep(SUPERVISION_INTERVAL).await;
+        }
+    };
+    let ((), ()) = join(opening, expiring).await;
+}
+
+pub(crate) fn index_of(log: &TopicName) -> u32 {
+    log.partition_index().unwrap_or(0)
 }
 
 impl Slot {
@@ -138,7 +172,10 @@ impl StateMachine for Machine {
 
     async fn start(shared: &Arc<Shared>, tenure: &Tenure<Self>, replay: Replay) -> Result<(Self, Log), BrokerError> {
         let (topic, mut last) = (tenure.log(), HashMap::default());
-        let apply = |LogRecord { key, value }| {
+        let mut members = Members::default();
+        let apply = |record: LogRecord| {
+            members.apply(&record);
+            let LogRecord { key, value } = record;
             match value {
                 // A slice would keep its whole entry in memory.
                 Some(value) => last.insert(key, Bytes::copy_from_slice(&value)),
@@ -148,12 +185,14 @@ impl StateMachine for Machine {
         };
         let log = replay.run(apply).await?;
         let mut contents = Contents::default();
-        if let Err(why) = last.into_iter().try_for_each(|(key, value)| contents.add(&key, value)) {
+        if let Err(why) = last.iter().try_for_each(|(key, value)| contents.add(key, value.clone())) {
             tracing::error!(%topic, why, "cannot read the MQTT sessions: they stay unavailable");
             return Err(BrokerError::new(BrokerErrorKind::Metadata, why));
         }
         let (of_retained, of_sessions) = deleting::follow(shared, topic).await?;
         let (round, deleted) = Round::begin(&of_sessions);
+        let has_deletions = !deleted.namespaces.is_empty();
+        let remote = RemoteSessions::find(shared, index_of(topic), &mut contents, last, has_deletions).await;
         let mut retained = Retained::new(shared.broker.session_memory().clone());
         for (scope, path, entry) in contents.retained {
             retained.set(&scope, &path, Some(entry), None);
@@ -162,6 +201,9 @@ impl StateMachine for Machine {
             tenure: tenure.clone(),
             max_batch_bytes: log.max_batch_bytes(),
             sessions: Mutex::default(),
+            connected: Mutex::default(),
+            remote: Mutex::new(remote),
+            members: Mutex::new(members),
             retained: Mutex::new(retained),
             deletions: of_retained.into(),
         });
@@ -179,6 +221,8 @@ impl StateMachine for Machine {
 
     fn handle(&mut self, input: Input<Self>, log: &mut Log) {
         if let Input::Request(Write { records, done }) = input {
+            let mut members = self.partition.members.lock();
+            records.iter().for_each(|record| members.apply(record));
             log.append_all(&records);
             log.reply(done, ());
         }
@@ -198,7 +242,7 @@ impl StateMachine for Machine {
             // Neither branch ends.
             runtime::select! {
                 never = following => never,
-                never = sweeping => never,
+                (never, ()) = join(sweeping, partition.follow_hosts(&shared)) => never,
             }
         })
     }
@@ -206,7 +250,8 @@ impl StateMachine for Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        *self.shared.partitions.of_log(self.partition.tenure.log()).open.lock() = None;
+        self.shared.partitions.of_log(self.partition.tenure.log()).begin_hosting(Arc::clone(&self.partition));
+        *self.partition.remote.lock() = RemoteSessions::default();
         self.partition.retained.lock().clear();
         std::mem::take(&mut *self.partition.sessions.lock()).values().for_each(|session| session.send(Notice::Closed));
     }

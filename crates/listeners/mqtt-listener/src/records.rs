@@ -40,7 +40,8 @@ pub(crate) struct SessionKey {
 /// What decides when a session ends and when its will is due.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// Whether the session was created to outlive a connection. Otherwise it is stored only for its will.
+    /// Whether the session was created to outlive a connection. Otherwise it is stored only for its will and its
+    /// shared filters.
     pub(crate) is_persistent: bool,
     /// Whether the Pulsar subscriptions of a session without a role have a prefix before the client id. Only those that
     /// an earlier version has created have none.
@@ -53,6 +54,8 @@ pub(crate) struct Header {
     /// The tenant that the session is charged to, which may be `NO_TENANT`. `None` until it has a will, a filter or a
     /// flight.
     pub(crate) tenant: Option<Arc<str>>,
+    /// A random number for the last connection, or 0 if an earlier release has served that.
+    pub(crate) connection: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,6 +116,8 @@ struct HeaderValue {
     /// Earlier releases neither write nor need it.
     #[prost(string, optional, tag = 7)]
     tenant: Option<String>,
+    #[prost(fixed64, tag = 8)]
+    connection: u64,
 }
 
 #[derive(Message)]
@@ -194,6 +199,12 @@ impl Will {
 }
 
 impl SessionKey {
+    /// Returns the session that a record belongs to.
+    pub(crate) fn of_record(key: &[u8]) -> Option<SessionKey> {
+        let key = Key::decode(key).ok().filter(|key| key.kind != RETAINED)?;
+        Some(SessionKey { role: (!key.owner.is_empty()).then(|| key.owner.into()), client_id: key.client_id.into() })
+    }
+
     /// A stable hash. It selects the partition of the log, and marks the session's messages.
     pub(crate) fn digest(&self) -> u64 {
         digest(&[self.role.as_deref().unwrap_or_default(), "\0", &self.client_id])
@@ -208,6 +219,7 @@ impl SessionKey {
             will_delay_s: header.will.as_ref().map_or(0, |will| will.delay_s),
             has_prefix: header.has_prefix,
             tenant: header.tenant.as_deref().map(str::to_owned),
+            connection: header.connection,
         });
         self.record(HEADER, "", 0, value)
     }
@@ -275,6 +287,14 @@ pub(crate) fn retained(scope: &Scope, path: &str, entry: Option<Bytes>) -> LogRe
     LogRecord { key: key.encode_to_vec().into(), value: entry }
 }
 
+/// Returns the filter of a record, if it is that of a shared subscription.
+pub(crate) fn shared_filter(key: &[u8], value: &[u8]) -> Option<Filter> {
+    // The first two fields tell most records apart without decoding them.
+    let key = Key::decode(key.strip_prefix(&[1 << 3, VERSION as u8, 2 << 3, SUBSCRIPTION as u8])?).ok()?;
+    let scope = Scope::parse(&SubscriptionValue::decode(value).ok()?.scope)?;
+    Filter::parse(key.name, &scope).ok().filter(|filter| filter.group.is_some())
+}
+
 impl Contents {
     /// Adds the last record of a key.
     pub(crate) fn add(&mut self, key: &[u8], value: Bytes) -> Result<(), String> {
@@ -297,14 +317,23 @@ impl Contents {
         let topic = |name: &str| TopicName::parse(name).ok();
         match key.kind {
             HEADER => {
-                let HeaderValue { expiry_s, is_persistent, disconnected_ms, will, will_delay_s, has_prefix, tenant } =
-                    parsed(value)?;
+                let HeaderValue {
+                    expiry_s,
+                    is_persistent,
+                    disconnected_ms,
+                    will,
+                    will_delay_s,
+                    has_prefix,
+                    tenant,
+                    connection,
+                } = parsed(value)?;
                 let will = match will {
                     Some(packet) => Some(Will::decode(will_delay_s, packet)?),
                     None => None,
                 };
                 let tenant = tenant.map(Arc::from);
-                session.header = Header { is_persistent, has_prefix, expiry_s, disconnected_ms, will, tenant };
+                session.header =
+                    Header { is_persistent, has_prefix, expiry_s, disconnected_ms, will, tenant, connection };
             }
             SUBSCRIPTION => {
                 let SubscriptionValue { options, identifier, since_ms, scope } = parsed(value)?;
@@ -418,11 +447,17 @@ mod tests {
     }
 
     #[test]
-    fn golden_headers_with_a_prefix_and_a_tenant() {
+    fn golden_headers_with_their_optional_fields() {
         let key = SessionKey { role: None, client_id: "c".into() };
-        for (tenant, tail) in [(None, &b""[..]), (Some(""), b"\x3a\0"), (Some("t"), b"\x3a\x01t")] {
+        for (tenant, connection, tail) in [
+            (None, 0, &b""[..]),
+            (Some(""), 0, b"\x3a\0"),
+            (Some("t"), 0, b"\x3a\x01t"),
+            (None, 7, b"\x41\x07\0\0\0\0\0\0\0"),
+        ] {
             let tenant = tenant.map(Arc::from);
-            let header = Header { is_persistent: true, has_prefix: true, expiry_s: 9, tenant, ..Header::default() };
+            let header =
+                Header { is_persistent: true, has_prefix: true, expiry_s: 9, tenant, connection, ..Header::default() };
             let (record, value) =
                 (key.header(Some(&header)), Bytes::from([b"\x08\x09\x10\x01\x30\x01", tail].concat()));
             assert_eq!(record.value.as_ref(), Some(&value));

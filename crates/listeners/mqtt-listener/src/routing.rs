@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use broker::api::{BrokerError, Session, TopicName};
+use bytes::Bytes;
 use gateway::Message;
 use pulsar_proto::hash::java_string_hash;
 
@@ -37,9 +38,14 @@ impl Destination {
     }
 
     /// Returns the index of a message's partition. A key selects it as in Pulsar's Java client. The other messages of
-    /// a session all go to one partition, because MQTT promises their order.
-    pub(crate) fn partition_of(&self, message: &Message, origin: u64) -> usize {
-        let hash = message.key.as_ref().map_or(origin, |key| java_string_hash(&String::from_utf8_lossy(key)).into());
+    /// a session all go to one partition, because MQTT promises their order. So do those whose `mapped` path a rule
+    /// has matched, and that path becomes their key.
+    pub(crate) fn place(&self, message: &mut Message, mapped: Option<&str>, origin: u64) -> usize {
+        let key = message.key.as_ref().filter(|_| mapped.is_none());
+        let hash = key.map_or(origin, |key| java_string_hash(&String::from_utf8_lossy(key)).into());
+        if let Some(path) = mapped {
+            message.key = Some(Bytes::copy_from_slice(path.as_bytes()));
+        }
         (hash % self.topics.len() as u64) as usize
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 
-use broker::api::{Access, BrokerError, BrokerErrorKind, InitialPosition, NO_TENANT, TopicName};
+use broker::api::{Access, BrokerError, BrokerErrorKind, InitialPosition, NO_TENANT, TopicName, Traffic};
 use futures_util::{StreamExt as _, stream};
 use gateway::now_ms;
 use mqtt_proto::{Id, Publish, Reason, Version, Violation};
@@ -22,8 +22,10 @@ use self::journal::Journal;
 pub(crate) use self::share::NO_ROOM;
 use self::share::Share;
 use crate::appending::Incoming;
+use crate::calls;
 use crate::connection::{Cause, Connection, Served};
 use crate::flights::{Effect, Event, Flights};
+use crate::groups;
 use crate::handshake::{Arrival, refuse};
 use crate::listener::Shared;
 use crate::names::{Filter, Subscription};
@@ -69,9 +71,13 @@ pub(crate) struct Handle(mpsc::UnboundedSender<Notice>);
 pub(crate) enum Notice {
     Arrival(Box<Arrival>),
     NewTopic(Box<NewTopic>),
+    /// What a topic of a lazy filter has reported.
+    Traffic(Box<(NewTopic, Traffic)>),
     Deleted(Arc<DeletedNamespaces>),
-    /// This broker no longer owns the session's partition.
+    /// This broker no longer owns the session's partition. A connection goes on.
     Closed,
+    /// The connection must end, because the new owner of the partition runs the session.
+    Dismissed(Cause),
 }
 
 struct Registered {
@@ -111,13 +117,13 @@ impl Session {
             subscriptions: BTreeMap::new(),
             may_lack_subscriptions: true,
             flights: Flights::new(is_persistent, random::value()),
-            journal: Journal::new(Arc::clone(partition)),
+            journal: Journal::new(shared, partition),
             share: Share::new(shared, NO_TENANT, false, 0),
         });
         shared.counters.sessions.fetch_add(1, Relaxed);
         if let Some((StoredSession { header, subscriptions, flights }, deleted)) = stored {
             session.header = Some(header);
-            subscriptions.into_iter().for_each(|subscription| drop(session.insert(subscription, None)));
+            subscriptions.into_iter().for_each(|subscription| session.insert(Arc::new(subscription), None));
             flights.into_iter().for_each(|item| session.flights.restore(item));
             session.charge_replayed();
             session.forget(deleted);
@@ -188,11 +194,20 @@ impl Session {
         &mut self,
         subscription: Subscription,
         namespace: Option<Arc<Watched>>,
+        start: InitialPosition,
     ) -> Arc<Subscription> {
-        if self.is_persistent() {
+        let subscription = Arc::new(subscription);
+        let is_stored = self.is_persistent() || subscription.filter.group.is_some();
+        let may_be_lazy = !is_stored && subscription.filter.has_wildcard() && matches!(start, InitialPosition::Latest);
+        let interest = namespace.map(|of| of.register(Arc::clone(&subscription), self.handle.clone(), may_be_lazy));
+        self.insert(Arc::clone(&subscription), interest);
+        if is_stored {
+            if !self.is_logged {
+                self.record_header();
+            }
             self.journal.push(self.key.subscription(subscription.filter.text(), Some(&subscription)));
         }
-        self.insert(subscription, namespace)
+        subscription
     }
 
     /// Removes a subscription, and records that.
@@ -200,7 +215,7 @@ impl Session {
         if let Some(removed) = self.subscriptions.remove(filter) {
             self.share.release(&removed.subscription.filter);
             self.shared.counters.subscriptions.fetch_sub(1, Relaxed);
-            if self.is_persistent() {
+            if self.is_persistent() || removed.subscription.filter.group.is_some() {
                 self.journal.push(self.key.subscription(filter, None));
             }
         }
@@ -236,6 +251,14 @@ impl Session {
         self.journal.hold(deleted);
     }
 
+    /// Whether a filter has consumers only on the topics that get messages.
+    pub(crate) fn is_lazy(&self, filter: &str) -> bool {
+        self.subscriptions
+            .get(filter)
+            .and_then(|registered| registered.interest.as_ref())
+            .is_some_and(|one| one.is_lazy)
+    }
+
     /// Returns the existing topics that a filter matches.
     pub(crate) fn topics_of(&self, filter: &str) -> Vec<TopicName> {
         let interest = self.subscriptions.get(filter).and_then(|registered| registered.interest.as_ref());
@@ -259,14 +282,17 @@ impl Session {
         topics: Vec<TopicName>,
     ) -> impl Future<Output = Result<(), BrokerError>> + Send + use<> {
         let (session, name) = (self.shared.session_of(self.key.role.clone()), self.subscription_name());
-        let partition = Arc::clone(&self.partition);
+        let (shared, partition) = (Arc::clone(&self.shared), Arc::clone(&self.partition));
+        let connection = self.journal.presence.as_ref().map(|presence| (self.key.clone(), presence.connection));
         let delete = move |topic: TopicName| {
             let (session, name, partition) = (session.clone(), name.clone(), Arc::clone(&partition));
+            let (shared, connection) = (Arc::clone(&shared), connection.clone());
             async move {
                 session.authorize(&Access::Consume { topic: topic.clone(), subscription: Some(name.clone()) }).await?;
                 // The next owner may have given the client a new session.
                 if partition.is_closed() {
-                    return Err(moved());
+                    let (key, connection) = connection.ok_or_else(moved)?;
+                    Box::pin(calls::write(&shared, &key, connection, 0, &[])).await?;
                 }
                 session.broker().delete_subscription(&topic, &name, true).await
             }
@@ -280,14 +306,28 @@ impl Session {
         }
     }
 
-    fn insert(&mut self, subscription: Subscription, namespace: Option<Arc<Watched>>) -> Arc<Subscription> {
-        let subscription = Arc::new(subscription);
-        let interest = namespace.map(|namespace| namespace.register(Arc::clone(&subscription), self.handle.clone()));
+    /// Returns a future that takes those of the filters that are shared out of their groups.
+    pub(crate) fn leave_groups(&self, filters: &[String]) -> impl Future<Output = ()> + Send + use<> {
+        let known = filters.iter().filter_map(|text| Some(&self.subscription(text)?.filter));
+        let filters: Vec<Filter> = known.filter(|filter| filter.group.is_some()).cloned().collect();
+        let topics: Vec<_> = filters.iter().map(|filter| self.topics_of(filter.text())).collect();
+        let (shared, key) = (Arc::clone(&self.shared), self.key.clone());
+        async move {
+            for (filter, topics) in filters.into_iter().zip(topics) {
+                Box::pin(groups::leave(&shared, &key, &filter, &topics)).await;
+            }
+        }
+    }
+
+    fn has_shared_filter(&self) -> bool {
+        self.filters().any(|filter| filter.group.is_some())
+    }
+
+    fn insert(&mut self, subscription: Arc<Subscription>, interest: Option<Interest>) {
         let registered = Registered { subscription: Arc::clone(&subscription), interest };
         if self.subscriptions.insert(subscription.filter.text().to_owned(), registered).is_none() {
             self.shared.counters.subscriptions.fetch_add(1, Relaxed);
         }
-        subscription
     }
 
     async fn admit(&mut self, mut arrival: Box<Arrival>) -> Option<Box<Connection>> {
@@ -345,6 +385,7 @@ impl Session {
             None => self.tenant().cloned(),
         };
         let expiry_s = expiry_s.min(self.shared.settings.max_session_expiry_s);
+        let connection = random::value();
         self.header = Some(Header {
             is_persistent,
             has_prefix: self.has_prefix(),
@@ -352,9 +393,12 @@ impl Session {
             disconnected_ms: None,
             will,
             tenant,
+            connection,
         });
         self.record_header();
         self.flush().await?;
+        let presence = self.partition.enter(&self.key, connection, self.is_logged, self.handle.clone());
+        self.journal.presence = Some(presence.ok_or_else(moved)?);
         Ok((is_present, topics))
     }
 
@@ -366,15 +410,20 @@ impl Session {
             if interest.is_none() {
                 let namespace = watch(&self.shared, filter).await?;
                 *interest =
-                    namespace.map(|namespace| namespace.register(Arc::clone(subscription), self.handle.clone()));
+                    namespace.map(|namespace| namespace.register(Arc::clone(subscription), self.handle.clone(), false));
             }
-            let topics = match filter.scope.topic(filter.path()) {
-                _ if filter.has_wildcard() => interest.as_ref().map(Interest::topics).unwrap_or_default(),
-                Some(topic) if includes_exact => match self.shared.gateway.partitions(&topic, false).await {
-                    Err(error) if is_transient(&error) => return Err(error),
-                    // Subscribing creates the topic again if that is allowed.
-                    partitions => partitions.unwrap_or_else(|_| vec![topic]),
-                },
+            let known = interest.as_ref().map(Interest::topics).unwrap_or_default();
+            let topics = match self.shared.settings.rules.topic(&filter.scope, filter.path()) {
+                _ if filter.has_wildcard() => known,
+                Some(topic) if includes_exact => {
+                    let current = match self.shared.gateway.partitions(&topic, false).await {
+                        Err(error) if is_transient(&error) => return Err(error),
+                        // Subscribing creates the topic again if that is allowed.
+                        partitions => partitions.unwrap_or_else(|_| vec![topic.clone()]),
+                    };
+                    // The name's own topic may have a backlog from before its mapping rule.
+                    known.into_iter().filter(|other| other.partitioned_topic() != topic).chain(current).collect()
+                }
                 Some(_) | None => continue,
             };
             let new = |topic| NewTopic { topic, subscription: Arc::clone(subscription), publisher: None };
@@ -397,20 +446,27 @@ impl Session {
                 self.journal.push(self.key.change(change));
             }
         }
-        for filter in self.subscriptions.keys().cloned().collect::<Vec<_>>() {
+        let filters: Vec<String> = self.subscriptions.keys().cloned().collect();
+        if self.has_shared_filter() {
+            // A replayed session does not know its topics yet.
+            self.find_topics(false).await?;
+            self.leave_groups(&filters).await;
+        }
+        for filter in filters {
             self.unsubscribe(&filter);
         }
         self.header = None;
         self.record_header();
         self.flush().await?;
-        (self.flights, self.journal) = (Flights::new(false, 0), Journal::new(Arc::clone(&self.partition)));
+        (self.flights, self.journal) = (Flights::new(false, 0), Journal::new(&self.shared, &self.partition));
         Ok(())
     }
 
     /// Records the header, or its removal if nothing in it must survive a crash, and updates the session's share.
     pub(crate) fn record_header(&mut self) {
         self.recharge();
-        let header = self.header.as_ref().filter(|header| header.is_persistent || header.will.is_some());
+        let must_survive = |header: &&Header| header.is_persistent || header.will.is_some() || self.has_shared_filter();
+        let header = self.header.as_ref().filter(must_survive);
         if header.is_some() || self.is_logged {
             self.journal.push(self.key.header(header));
         }

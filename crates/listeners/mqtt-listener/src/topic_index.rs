@@ -2,14 +2,19 @@
 //!
 //! A namespace is watched while a session of this broker has a filter in it. A topic without a subscription does not
 //! keep its messages, so an MQTT publisher also *announces* a new topic, and waits until the sessions have subscribed.
+//!
+//! A *lazy* filter is told of the traffic of its topics instead, and has consumers only on those that get messages.
+//! That needs a standalone and a session that ends with its connection: no crash then loses a report and spares its
+//! recipient.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use broker::api::{
-    Broker, BrokerError, NamespaceName, TopicListChange, TopicName, TopicPattern, TopicWatcher, WatcherEnd,
+    Broker, BrokerError, NamespaceName, TopicListChange, TopicName, TopicPattern, TopicWatcher, Traffic, TrafficWatch,
+    WatcherEnd,
 };
 use mqtt_proto::topic;
 use parking_lot::Mutex;
@@ -19,6 +24,7 @@ use tokio::task::AbortHandle;
 use tracing::warn;
 
 use crate::names::{self, Subscription};
+use crate::rules::Rules;
 use crate::session::{Handle, Notice};
 
 /// For how long a publisher waits for the sessions. Those that are slower still start at the topic's first message.
@@ -26,23 +32,35 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-#[derive(Default)]
-pub(crate) struct TopicIndex(Mutex<HashMap<NamespaceName, Weak<Watched>>>);
+pub(crate) struct TopicIndex {
+    rules: Rules,
+    namespaces: Arc<Mutex<HashMap<NamespaceName, Weak<Watched>>>>,
+    /// `None` in a cluster.
+    traffic: Option<Arc<TrafficWatch>>,
+}
 
 /// A namespace that is watched.
-#[derive(Default)]
 pub(crate) struct Watched {
     task: OnceCell<AbortHandle>,
+    traffic: Option<Arc<TrafficWatch>>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
+    rules: Rules,
     /// The topic or the partitions of each path.
     topics: BTreeMap<String, Vec<TopicName>>,
     /// The filters by their literal prefix, and then by a number.
-    filters: HashMap<String, BTreeMap<u64, (Arc<Subscription>, Handle)>>,
+    filters: HashMap<String, BTreeMap<u64, Recipient>>,
     last_number: u64,
+}
+
+struct Recipient {
+    subscription: Arc<Subscription>,
+    session: Handle,
+    /// The epoch that a lazy filter has begun.
+    epoch: Option<u64>,
 }
 
 /// The registration of a filter. Dropping it ends the notices.
@@ -50,6 +68,7 @@ pub(crate) struct Interest {
     namespace: Arc<Watched>,
     subscription: Arc<Subscription>,
     number: u64,
+    pub(crate) is_lazy: bool,
 }
 
 /// A new topic that a session's filter matches.
@@ -66,12 +85,24 @@ pub(crate) struct Waiting {
 }
 
 impl TopicIndex {
+    pub(crate) fn new(broker: &Broker, rules: Rules) -> TopicIndex {
+        let mut index = TopicIndex { rules, namespaces: Arc::default(), traffic: None };
+        let namespaces = Arc::clone(&index.namespaces);
+        let watch = Arc::new(TrafficWatch::new(move |topic, traffic| {
+            let watched = namespaces.lock().get(&topic.namespace()).and_then(Weak::upgrade);
+            watched.is_some_and(|watched| watched.state.lock().report(topic, traffic))
+        }));
+        index.traffic = (broker.config().initializes_cluster && broker.watch_traffic(&watch)).then_some(watch);
+        index
+    }
+
     /// Returns a namespace once its topics are known.
     pub(crate) async fn watch(&self, broker: &Broker, namespace: &NamespaceName) -> Result<Arc<Watched>, BrokerError> {
         let watched = {
-            let mut namespaces = self.0.lock();
+            let mut namespaces = self.namespaces.lock();
             namespaces.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
-                let watched = Arc::new(Watched::default());
+                let state = Mutex::new(State { rules: self.rules.clone(), ..State::default() });
+                let watched = Arc::new(Watched { task: OnceCell::new(), traffic: self.traffic.clone(), state });
                 namespaces.retain(|_, watched| watched.strong_count() > 0);
                 namespaces.insert(namespace.clone(), Arc::downgrade(&watched));
                 watched
@@ -94,7 +125,7 @@ impl TopicIndex {
         let (sender, mut all_dropped) = mpsc::channel(1);
         let publisher = Waiting { _sender: sender };
         for topic in topics.into_iter().filter(TopicName::is_persistent) {
-            let watched = self.0.lock().get(&topic.namespace()).and_then(Weak::upgrade);
+            let watched = self.namespaces.lock().get(&topic.namespace()).and_then(Weak::upgrade);
             if let Some(watched) = watched {
                 watched.state.lock().add(topic, Some(&publisher));
             }
@@ -135,13 +166,21 @@ fn parsed<'a>(names: impl Iterator<Item = &'a str>) -> impl Iterator<Item = Topi
 }
 
 impl Watched {
-    pub(crate) fn register(self: Arc<Self>, subscription: Arc<Subscription>, session: Handle) -> Interest {
+    pub(crate) fn register(
+        self: Arc<Self>,
+        subscription: Arc<Subscription>,
+        session: Handle,
+        may_be_lazy: bool,
+    ) -> Interest {
         let mut state = self.state.lock();
+        // A topic that sees the new epoch waits for the lock, and so finds the filter.
+        let epoch = self.traffic.as_ref().filter(|_| may_be_lazy).map(|watch| watch.begin_epoch());
+        let recipient = Recipient { subscription: Arc::clone(&subscription), session, epoch };
         state.last_number += 1;
         let (number, prefix) = (state.last_number, topic::literal_prefix(subscription.filter.path()));
-        state.filters.entry(prefix.to_owned()).or_default().insert(number, (Arc::clone(&subscription), session));
+        state.filters.entry(prefix.to_owned()).or_default().insert(number, recipient);
         drop(state);
-        Interest { namespace: self, subscription, number }
+        Interest { namespace: self, subscription, number, is_lazy: epoch.is_some() }
     }
 
     async fn list(&self, broker: &Broker, namespace: &NamespaceName) -> Result<TopicWatcher, BrokerError> {
@@ -169,15 +208,37 @@ impl State {
         if is_known && publisher.is_none() {
             return;
         }
-        let candidates =
-            topic::prefixes(&path).filter_map(|prefix| self.filters.get(prefix)).flat_map(BTreeMap::values);
-        for (subscription, session) in candidates.filter(|(of, _)| names::matches(of.filter.path(), &path)) {
+        for Recipient { subscription, session, .. } in self.recipients(&topic, &path, |epoch| epoch.is_none()) {
             let (topic, subscription) = (topic.clone(), Arc::clone(subscription));
             session.send(Notice::NewTopic(Box::new(NewTopic { topic, subscription, publisher: publisher.cloned() })));
         }
         if !is_known {
             self.topics.entry(path).or_insert_with(|| Vec::with_capacity(1)).push(topic);
         }
+    }
+
+    /// Tells the lazy filters, and returns whether there are any.
+    fn report(&self, topic: &TopicName, traffic: Traffic) -> bool {
+        let Some(path) = names::path_of(topic) else { return false };
+        let told = if let Traffic::Began { reported_epoch, .. } = traffic { reported_epoch } else { 0 };
+        let recipients = self.recipients(topic, &path, |epoch| epoch > Some(told));
+        for Recipient { subscription, session, .. } in &recipients {
+            let new = NewTopic { topic: topic.clone(), subscription: Arc::clone(subscription), publisher: None };
+            session.send(Notice::Traffic(Box::new((new, traffic))));
+        }
+        !recipients.is_empty()
+    }
+
+    /// Returns the filters that read a topic, of those whose epoch `is_meant`.
+    fn recipients(&self, topic: &TopicName, path: &str, is_meant: impl Fn(Option<u64>) -> bool) -> Vec<&Recipient> {
+        let candidates: Vec<_> = match self.rules.is_target(topic) {
+            true => self.filters.values().collect(),
+            false => topic::prefixes(path).filter_map(|prefix| self.filters.get(prefix)).collect(),
+        };
+        let candidates = candidates.into_iter().flat_map(BTreeMap::values);
+        candidates
+            .filter(|one| is_meant(one.epoch) && self.rules.reads(one.subscription.filter.path(), topic))
+            .collect()
     }
 
     fn remove(&mut self, topic: &TopicName) {
@@ -198,7 +259,10 @@ impl Interest {
         let end = if topic::has_wildcard(filter) { Bound::Unbounded } else { Bound::Included(filter) };
         let candidates = state.topics.range::<str, _>((Bound::Included(prefix), end));
         let candidates = candidates.take_while(|(path, _)| path.starts_with(prefix));
-        candidates.filter(|(path, _)| names::matches(filter, path)).flat_map(|(_, topics)| topics).cloned().collect()
+        let named = candidates.filter(|(path, _)| names::matches(filter, path)).map(|(_, topics)| topics);
+        let targets = state.rules.targets_of(&self.subscription.filter).filter(|path| !names::matches(filter, path));
+        let mapped = BTreeSet::from_iter(targets).into_iter().filter_map(|path| state.topics.get(&path));
+        named.chain(mapped).flatten().cloned().collect()
     }
 }
 

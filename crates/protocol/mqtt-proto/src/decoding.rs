@@ -18,7 +18,7 @@ const MAX_FILTERS: usize = 1024;
 /// [`Reason::UNSUPPORTED_VERSION`] if it is MQTT of another level. Any other reason means that it is not MQTT.
 pub fn connect_version(packet: &Bytes) -> Result<Version, Violation> {
     match packet_body(packet.clone())? {
-        (0x10, body) => version_of(&mut Reader(body)),
+        (0x10, body) => version_of(&mut Reader(body)).map(|(version, _)| version),
         _ => Err(Violation::protocol_error("the first packet is not a CONNECT")),
     }
 }
@@ -67,12 +67,14 @@ pub fn decode(packet: Bytes, version: Version) -> Result<Packet, Violation> {
     if body.reader.is_empty() { Ok(packet) } else { Err(Violation::malformed("the packet has bytes after its end")) }
 }
 
-fn version_of(reader: &mut Reader) -> Result<Version, Violation> {
-    // A bridge sets the top bit of the level.
-    match (&reader.binary()?[..], reader.u8()? & 0x7f) {
-        (b"MQIsdp", 3) => Ok(Version::V31),
-        (b"MQTT", 4) => Ok(Version::V311),
-        (b"MQTT", 5) => Ok(Version::V5),
+/// Returns the version, and whether the client is a bridge.
+fn version_of(reader: &mut Reader) -> Result<(Version, bool), Violation> {
+    let (name, level) = (reader.binary()?, reader.u8()?);
+    let is_bridge = level & 0x80 != 0;
+    match (&name[..], level & 0x7f) {
+        (b"MQIsdp", 3) => Ok((Version::V31, is_bridge)),
+        (b"MQTT", 4) => Ok((Version::V311, is_bridge)),
+        (b"MQTT", 5) => Ok((Version::V5, is_bridge)),
         (b"MQTT" | b"MQIsdp", _) => {
             Err(Violation { reason: Reason::UNSUPPORTED_VERSION, why: "the version is not 3.1, 3.1.1 or 5" })
         }
@@ -89,7 +91,8 @@ struct Body {
 
 impl Body {
     fn connect(&mut self) -> Result<Connect, Violation> {
-        self.version = version_of(&mut self.reader)?;
+        let (version, is_bridge) = version_of(&mut self.reader)?;
+        self.version = version;
         let flags = self.reader.u8()?;
         let [has_user, has_password, retain, has_will, is_clean, is_reserved] =
             [0x80, 0x40, 0x20, 0x04, 0x02, 0x01].map(|bit| flags & bit != 0);
@@ -111,7 +114,7 @@ impl Body {
         }
         let user = has_user.then(|| self.reader.text()).transpose()?;
         let password = has_password.then(|| self.reader.binary()).transpose()?;
-        Ok(Connect { version: self.version, is_clean, keep_alive_s, properties, client_id, will, user, password })
+        Ok(Connect { version, is_bridge, is_clean, keep_alive_s, properties, client_id, will, user, password })
     }
 
     fn connack(&mut self) -> Result<ConnAck, Violation> {

@@ -90,9 +90,9 @@ fn framed(kind: u8, out: &mut BytesMut, put_body: impl FnOnce(&mut BytesMut)) {
 }
 
 fn put_connect(connect: &Connect, body: &mut BytesMut) {
-    let Connect { version, is_clean, keep_alive_s, properties, client_id, will, user, password } = connect;
+    let Connect { version, is_bridge, is_clean, keep_alive_s, properties, client_id, will, user, password } = connect;
     put_binary(if *version == Version::V31 { b"MQIsdp" } else { b"MQTT" }, body);
-    body.put_u8(*version as u8);
+    body.put_u8(*version as u8 | u8::from(*is_bridge) << 7);
     let will_flags = will.as_ref().map_or(0, |will| u8::from(will.retain) << 5 | (will.qos as u8) << 3 | 4);
     let credentials = u8::from(user.is_some()) << 7 | u8::from(password.is_some()) << 6;
     body.put_u8(credentials | will_flags | u8::from(*is_clean) << 1);

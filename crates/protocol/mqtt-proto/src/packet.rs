@@ -56,6 +56,8 @@ pub enum Packet {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connect {
     pub version: Version,
+    /// The top bit of the protocol level, which a bridge sets. It is an extension of mosquitto.
+    pub is_bridge: bool,
     /// Clean Start, which is Clean Session before MQTT 5.
     pub is_clean: bool,
     /// 0 disables the keep-alive.

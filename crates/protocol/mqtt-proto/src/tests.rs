@@ -12,7 +12,17 @@ fn encoded(packet: &Packet, version: Version) -> Bytes {
 
 fn connect(version: Version) -> Connect {
     let (properties, client_id) = Default::default();
-    Connect { version, is_clean: true, keep_alive_s: 60, properties, client_id, will: None, user: None, password: None }
+    Connect {
+        version,
+        is_bridge: false,
+        is_clean: true,
+        keep_alive_s: 60,
+        properties,
+        client_id,
+        will: None,
+        user: None,
+        password: None,
+    }
 }
 
 fn numbers(numbers: &[(Id, u32)]) -> Properties {

@@ -17,9 +17,9 @@ use super::{Connection, Request};
 use crate::appending::Incoming;
 use crate::calls::{self, Answer, RetainedMessage};
 use crate::flights::{Event, Feed, MessageId};
-use crate::listener::Shared;
+use crate::listener::{Settings, Shared};
 use crate::mapping::Recipient;
-use crate::names::Subscription;
+use crate::names::{self, Subscription};
 use crate::refusal::is_transient;
 use crate::retained::message_of;
 use crate::session::Session;
@@ -105,6 +105,7 @@ impl Connection {
             return self.transport.outbox().written(weight);
         };
         reader.waiting_entries += 1;
+        reader.last_entry = Some(entry.position);
         if !feed.topic.is_persistent() {
             // The flights tell entries apart by their positions, which here are all the same. The numbers follow the
             // clock, because they must also exceed those of the session's earlier connections.
@@ -255,14 +256,19 @@ impl Connection {
             let word = |words: &[i64]| words.get(index as usize / 64).copied().unwrap_or(0);
             current.ack_set.as_deref().is_none_or(|words| word(words) >> (index % 64) & 1 == 1)
         };
-        if let Some((index, message)) = current.messages.next().filter(|(index, _)| is_unacknowledged(*index))
+        if let Some((index, mut message)) = current.messages.next().filter(|(index, _)| is_unacknowledged(*index))
             && let Some(reader) = self.feeds.reader(&current.feed)
         {
             let source = (current.feed.clone(), MessageId { position: current.position, index });
             let recipient = Recipient { version: self.client.version, origin: session.origin };
-            let subscriptions = reader.subscriptions.iter().map(|subscription| &**subscription);
-            let publish =
-                self.shared.settings.mapping.to_publish(message, &reader.path, subscriptions, recipient, self.now_ms);
+            let (settings, key) = (&self.shared.settings, message.key.take_if(|_| reader.is_mapped));
+            let named = key.as_ref().and_then(|key| settings.rules.path_in(&current.feed.topic, key));
+            let path = named.unwrap_or(&reader.path);
+            let subscriptions = reader.subscriptions.iter().map(|subscription| &**subscription).filter(|of| {
+                (!reader.is_mapped || names::matches(of.filter.path(), path))
+                    && self.client.rights.may_read(&of.filter.scope, path)
+            });
+            let publish = settings.mapping.to_publish(message, path, subscriptions, recipient, self.now_ms);
             self.offer(session, Some(source), publish);
         }
         // The entry ends at once: if it waited for room, the client's last acknowledgement could go unused.
@@ -275,8 +281,10 @@ impl Connection {
 
     fn offer_retained(&mut self, session: &mut Session, subscription: &Subscription, retained: &RetainedMessage) {
         let recipient = Recipient { version: self.client.version, origin: session.origin };
-        let publish = message_of(&retained.entry).and_then(|message| {
-            let mapping = &self.shared.settings.mapping;
+        let (Settings { mapping, rules, .. }, scope) = (&self.shared.settings, &subscription.filter.scope);
+        let message = message_of(&retained.entry).filter(|_| self.client.rights.may_read(scope, &retained.path));
+        let publish = message.and_then(|mut message| {
+            message.key.take_if(|_| rules.of_path(scope, &retained.path).is_some());
             mapping.to_publish(message, &retained.path, std::iter::once(subscription), recipient, self.now_ms)
         });
         self.offer(session, None, publish.map(|publish| Publish { retain: true, ..publish }));
@@ -307,7 +315,7 @@ async fn fetch_page(
         return Ok(page);
     }
     for message in std::mem::take(&mut page.messages) {
-        let Some(topic) = filter.scope.topic(&message.path) else { continue };
+        let Some(topic) = shared.settings.rules.topic(&filter.scope, &message.path) else { continue };
         match session.authorize(&Access::Consume { topic, subscription: Some(own_name.clone()) }).await {
             Ok(()) => page.messages.push(message),
             Err(error) if is_transient(&error) => return Err(error),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use broker::api::{
     Ack, AckId, AckIds, BrokerError, BrokerErrorKind, InitialPosition, NewConsumer, Position, SubscriptionType,
-    TopicName,
+    TopicName, Traffic,
 };
 use gateway::{ConsumerId, Reassembly, new_consumer};
 use mqtt_proto::Reason;
@@ -17,10 +17,11 @@ use tracing::{debug, info};
 
 use super::{Connection, Request};
 use crate::flights::{Event, Feed};
+use crate::groups;
 use crate::names::{Subscription, path_of};
 use crate::refusal::{filter_reason_of, is_transient};
 use crate::session::{CONCURRENT_TOPICS, Session};
-use crate::topic_index::Waiting;
+use crate::topic_index::{NewTopic, Waiting};
 
 /// The permits of a connection are divided among its consumers, each of which gets at least the second number.
 const PERMITS: usize = 1000;
@@ -46,10 +47,15 @@ pub(super) struct Feeds {
 /// The consumer of one feed.
 pub(super) struct Reader {
     pub(super) path: String,
+    /// The topic is the target of a mapping rule, so each message has a path of its own.
+    pub(super) is_mapped: bool,
     /// The subscriptions that match it. There is at least one.
     pub(super) subscriptions: Vec<Arc<Subscription>>,
     state: State,
     start: InitialPosition,
+    /// The first entry that the topic has reported to a lazy filter. It replaces `start`.
+    start_at: Option<Position>,
+    pub(super) last_entry: Option<Position>,
     has_failed: bool,
     publishers: Vec<Waiting>,
     permits: u32,
@@ -94,8 +100,19 @@ impl Feeds {
         }
     }
 
+    pub(super) fn reader(&mut self, feed: &Feed) -> Option<&mut Reader> {
+        self.readers.get_mut(feed).map(|reader| &mut **reader)
+    }
+
+    pub(super) fn of_consumer(&mut self, consumer: ConsumerId) -> Option<(Feed, &mut Reader)> {
+        let feed = self.by_consumer.get(&consumer)?;
+        Some((feed.clone(), self.readers.get_mut(feed)?))
+    }
+}
+
+impl Connection {
     /// Adds a topic that a subscription matches. `start` applies if the topic has no Pulsar subscription for it.
-    pub(super) fn add(
+    pub(super) fn add_feed(
         &mut self,
         topic: TopicName,
         subscription: &Arc<Subscription>,
@@ -103,14 +120,22 @@ impl Feeds {
         publisher: Option<Waiting>,
     ) {
         let Some(path) = path_of(&topic) else { return };
-        let feed = Feed { topic, group: subscription.filter.group.clone() };
-        let reader = self.readers.entry(feed).or_insert_with_key(|feed| {
-            self.queued.push_back(feed.clone());
+        let (rules, filter) = (&self.shared.settings.rules, &subscription.filter);
+        // A member acknowledges what it may not read, so the others would lose that.
+        if filter.group.is_some() && !self.client.rights.may_read(&filter.scope, filter.path()) {
+            return;
+        }
+        let feed = Feed { group: rules.group_of(filter, &topic), topic };
+        let reader = self.feeds.readers.entry(feed).or_insert_with_key(|feed| {
+            self.feeds.queued.push_back(feed.clone());
             Box::new(Reader {
                 path,
+                is_mapped: rules.is_target(&feed.topic),
                 subscriptions: Vec::with_capacity(1),
                 state: State::Closed,
                 start,
+                start_at: None,
+                last_entry: None,
                 has_failed: false,
                 publishers: Vec::new(),
                 permits: 0,
@@ -126,17 +151,55 @@ impl Feeds {
         reader.publishers.extend(publisher.filter(|_| !matches!(reader.state, State::Open(_)) && !reader.has_failed));
     }
 
-    pub(super) fn reader(&mut self, feed: &Feed) -> Option<&mut Reader> {
-        self.readers.get_mut(feed).map(|reader| &mut **reader)
+    /// Adds a new lazy filter to the feeds that it reads, because their entries may overtake the report of them.
+    pub(super) fn add_to_open_feeds(&mut self, subscription: &Arc<Subscription>) {
+        let (filter, rules) = (&subscription.filter, &self.shared.settings.rules);
+        let own = self.feeds.readers.keys().filter(|feed| feed.group.is_none()).map(|feed| &feed.topic);
+        let in_scope =
+            own.filter(|topic| topic.is_persistent() && topic.namespace_str() == filter.scope.namespace.as_str());
+        for topic in Vec::from_iter(in_scope.filter(|topic| rules.reads(filter.path(), topic)).cloned()) {
+            self.add_feed(topic, subscription, InitialPosition::Latest, None);
+        }
     }
 
-    pub(super) fn of_consumer(&mut self, consumer: ConsumerId) -> Option<(Feed, &mut Reader)> {
-        let feed = self.by_consumer.get(&consumer)?;
-        Some((feed.clone(), self.readers.get_mut(feed)?))
+    /// Opens or closes the feed of a lazy filter.
+    pub(super) fn on_traffic(&mut self, session: &mut Session, of: NewTopic, traffic: Traffic) {
+        let (feed, text) = (Feed { topic: of.topic, group: None }, of.subscription.filter.text());
+        let Some(current) = session.subscription(text) else { return };
+        match (traffic, self.feeds.readers.get(&feed)) {
+            (Traffic::Began { .. }, Some(reader))
+                if reader.subscriptions.iter().any(|one| one.filter.text() == text) => {}
+            (Traffic::Began { first, .. }, _) => {
+                self.add_feed(feed.topic.clone(), current, InitialPosition::Latest, None);
+                self.start_feed_at(feed, first);
+            }
+            (Traffic::Ended { last }, Some(reader)) => {
+                let is_lazy = reader.subscriptions.iter().all(|one| session.is_lazy(one.filter.text()));
+                if is_lazy && reader.last_entry == Some(last) && reader.waiting_entries == 0 {
+                    self.remove_feeds(session, vec![feed]);
+                }
+            }
+            (Traffic::Ended { .. }, None) => {}
+        }
     }
-}
 
-impl Connection {
+    /// A later filter may have opened the feed just after this entry, and it is then opened again.
+    fn start_feed_at(&mut self, feed: Feed, first: Position) {
+        let Some(reader) = self.feeds.readers.get_mut(&feed) else { return };
+        if reader.start_at.is_some() || reader.last_entry.is_some() || !matches!(reader.start, InitialPosition::Latest)
+        {
+            return;
+        }
+        reader.start_at = Some(first);
+        if let State::Opening(consumer) | State::Open(consumer) = reader.state {
+            self.feeds.opening -= usize::from(reader.state == State::Opening(consumer));
+            reader.state = State::Closed;
+            self.feeds.by_consumer.remove(&consumer);
+            self.links.close_consumer(consumer);
+            self.feeds.queued.push_back(feed);
+        }
+    }
+
     /// Starts opening the next feeds.
     pub(super) fn open_feeds(&mut self, session: &Session) {
         let feeds = &mut self.feeds;
@@ -160,6 +223,8 @@ impl Connection {
                 name: self.client.id.to_string(),
                 durable: is_durable(&feed, session),
                 initial_position: reader.start,
+                start_at: reader.start_at,
+                subscription_properties: groups::properties(feed.group.as_ref()),
                 ..new_consumer(feed.topic.clone(), name, self.transport.outbox())
             });
             reader.state = State::Opening(consumer);

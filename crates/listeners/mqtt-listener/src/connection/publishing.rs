@@ -21,10 +21,10 @@ use super::{Connection, Done, MAX_ALIASES};
 use crate::appending::{self, Incoming, Outcomes};
 use crate::calls::{self, RetainedMessage};
 use crate::flights::{Append, Appended, Event};
-use crate::listener::Shared;
+use crate::listener::{Settings, Shared};
 use crate::mapping::has_stated_format;
-use crate::names::Scope;
 use crate::refusal::reason_of;
+use crate::retaining::Update;
 use crate::routing::Destination;
 use crate::session::{NO_ROOM, Session};
 
@@ -43,6 +43,7 @@ const NOT_RETAINED: &str = "the message is stored but not retained: the namespac
 
 #[derive(Default)]
 pub(super) struct Publishing {
+    /// By the name that [`route_of`] returns.
     routes: HashMap<String, Box<Route>>,
     /// Why the parked packet has no route.
     unroutable: Option<BrokerError>,
@@ -84,7 +85,7 @@ struct Pending {
 }
 
 struct ToRetain {
-    scope: Scope,
+    update: Update,
     message: RetainedMessage,
     _memory: Lease,
 }
@@ -108,6 +109,13 @@ pub(crate) async fn authorize_reply(
         return Ok(());
     }
     session.authorize(&Access::produce(topic)).await
+}
+
+/// Returns the name of the route for a name, and the name's path if a rule maps it. All names of one rule share a route
+/// and its producers, which keeps their order.
+#[inline]
+fn route_of<'a>(settings: &'a Settings, name: &'a str) -> (&'a str, Option<&'a str>) {
+    settings.rules.of_name(name, &settings.scope).map_or((name, None), |(rule, path)| (rule.name.as_str(), Some(path)))
 }
 
 impl From<&BrokerError> for Failure {
@@ -234,21 +242,24 @@ impl Connection {
             return Ok(());
         }
         publishing.pending_bytes += bytes;
-        let route = publishing.routes.get_mut(&publish.topic).expect("a prepared message has a route");
+        let name = std::mem::take(&mut publish.topic);
+        let (route, mapped) = route_of(&self.shared.settings, &name);
+        let route = publishing.routes.get_mut(route).expect("a prepared message has a route");
         route.idle_ticks = 0;
-        let message = self.shared.settings.mapping.to_message(publish, session.origin, self.now_ms);
+        let mut message = self.shared.settings.mapping.to_message(publish, session.origin, self.now_ms);
         let (destination, network) = (&route.destination, self.transport.network());
-        let partition = destination.partition_of(&message, session.origin);
+        let partition = destination.place(&mut message, mapped, session.origin);
+        let path = mapped.unwrap_or(&destination.path);
+        let retain = retain.then(|| self.shared.retaining.begin(&destination.scope, path));
         let topic = || destination.topics[partition].clone();
         if qos == QoS::ExactlyOnce {
-            let retain = retain.then(|| (destination.scope.clone(), destination.path.clone()));
             let (topic, message) = (topic(), Incoming { message, retain, _memory: network.lease(bytes) });
             self.apply(session, Event::Publish { id, topic, message });
             return Ok(());
         }
-        let retain = retain.then(|| {
-            let (scope, message) = (destination.scope.clone(), RetainedMessage::of(&destination.path, &message));
-            Box::new(ToRetain { scope, _memory: network.lease(message.entry.len()), message })
+        let retain = retain.map(|update| {
+            let message = RetainedMessage::of(path, &message);
+            Box::new(ToRetain { update, _memory: network.lease(message.entry.len()), message })
         });
         let links = &mut self.links;
         let producer =
@@ -303,7 +314,7 @@ impl Connection {
         if publishing.retaining.is_none() && !publishing.to_retain.is_empty() {
             let (numbers, shared) = (std::mem::take(&mut publishing.to_retain), Arc::clone(&self.shared));
             let copy = |number: &u64| {
-                publishing.pending_mut(*number).retain.as_ref().map(|of| (of.scope.clone(), of.message.clone()))
+                publishing.pending_mut(*number).retain.as_ref().map(|of| (of.update.scope.clone(), of.message.clone()))
             };
             let messages = numbers.iter().filter_map(copy).collect();
             publishing.retaining = Some(Box::pin(async move { (numbers, calls::retain(&shared, messages).await) }));
@@ -344,7 +355,8 @@ impl Connection {
         if publish.qos != QoS::ExactlyOnce {
             return Ok(());
         }
-        let tenant = || self.publishing.routes[&publish.topic].destination.scope.namespace.tenant();
+        let route = || &self.publishing.routes[route_of(&self.shared.settings, &publish.topic).0];
+        let tenant = || route().destination.scope.namespace.tenant();
         let needs_tenant = session.is_persistent() || session.exceeds_flights(publish.id);
         let has_place = !needs_tenant || session.tenant().is_some() || session.join(tenant());
         if has_place && session.charge_flight(publish.id) {
@@ -375,8 +387,13 @@ impl Connection {
             let why = "the payload is not UTF-8".to_owned();
             return Poll::Ready(Err(Failure { reason: Reason::INVALID_PAYLOAD_FORMAT, why }));
         }
-        let reply =
-            publish.properties.text(Id::ResponseTopic).filter(|_| self.shared.broker.is_authorization_enabled());
+        let (rights, scope) = (&self.client.rights, &self.shared.settings.scope);
+        let reply = publish.properties.text(Id::ResponseTopic);
+        if !rights.may_write(&publish.topic, scope) || reply.is_some_and(|name| !rights.may_use(name, scope)) {
+            let why = "the ACL does not allow the topic or the response topic".to_owned();
+            return Poll::Ready(Err(Failure { reason: Reason::NOT_AUTHORIZED, why }));
+        }
+        let reply = reply.filter(|_| self.shared.broker.is_authorization_enabled());
         match (reply, self.publishing.reply.as_deref()) {
             (None, _) => {}
             (Some(name), Some((checked, verdict))) if checked == name => {
@@ -391,13 +408,14 @@ impl Connection {
                 return Poll::Pending;
             }
         }
-        if self.publishing.routes.get(&publish.topic).is_some_and(|route| !route.is_outdated) {
+        let (name, _) = route_of(&self.shared.settings, &publish.topic);
+        if self.publishing.routes.get(name).is_some_and(|route| !route.is_outdated) {
             return Poll::Ready(Ok(()));
         }
         if self.publishing.routes.len() >= MAX_ROUTES {
             self.publishing.routes.retain(|_, route| !route.close(&mut self.links));
         }
-        let (shared, session, name) = (Arc::clone(&self.shared), self.links.session().clone(), publish.topic.clone());
+        let (shared, session, name) = (Arc::clone(&self.shared), self.links.session().clone(), name.to_owned());
         self.run(async move {
             let found = Destination::find(&shared, &session, &name).await;
             Done::Routed(name, found)

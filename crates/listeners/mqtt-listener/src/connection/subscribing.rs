@@ -68,14 +68,22 @@ impl Connection {
         let is_earliest = properties.user("InitialPosition") == Some("1");
         let start = if is_earliest { InitialPosition::Earliest } else { InitialPosition::Latest };
         let (identifier, since_ms) = (properties.number(Id::SubscriptionId), self.now_ms);
-        let caller = self.client.principal.caller.clone();
+        let (caller, is_bridge) = (self.client.principal.caller.clone(), self.client.is_bridge);
+        let rights = self.shared.rights_of(&session.key);
+        // A wildcard of the session's own delivers the part that the client may read.
+        let is_allowed = move |filter: &Filter| {
+            filter.has_wildcard() && filter.group.is_none() || rights.may_read(&filter.scope, filter.path())
+        };
         let (shared, checked, name) =
             (Arc::clone(&self.shared), self.links.session().clone(), session.subscription_name());
         self.run(async move {
             let mut prepared = Vec::with_capacity(filters.len());
             for (text, mut options) in filters {
                 prepared.push(match Filter::parse(text, &shared.settings.scope) {
+                    Ok(filter) if !is_allowed(&filter) => Err(Reason::NOT_AUTHORIZED),
                     Ok(filter) => {
+                        options.no_local |= is_bridge && filter.group.is_none();
+                        options.retain_as_published |= is_bridge;
                         // A member that leaves cannot keep a message from going to another one.
                         if filter.group.is_some() {
                             options.qos = options.qos.min(QoS::AtLeastOnce);
@@ -108,11 +116,11 @@ impl Connection {
                 return Err(Reason::QUOTA_EXCEEDED);
             }
             subscription.since_ms = since_ms.unwrap_or(subscription.since_ms);
-            Ok(Accepted {
-                subscription: session.subscribe(subscription, namespace),
-                is_new: since_ms.is_none(),
-                topics,
-            })
+            let subscription = session.subscribe(subscription, namespace, start);
+            if session.is_lazy(subscription.filter.text()) {
+                self.add_to_open_feeds(&subscription);
+            }
+            Ok(Accepted { subscription, is_new: since_ms.is_none(), topics })
         };
         let filters = filters.into_iter().map(|filter| filter.and_then(&mut accept)).collect();
         self.request = Some(Request::Recording(Box::new(Subscribing { id, start, filters })));
@@ -122,7 +130,14 @@ impl Connection {
         let removed: Vec<_> = filters.iter().flat_map(|filter| self.remove_filter(session, filter)).collect();
         let own = removed.into_iter().filter(|feed| feed.group.is_none() && session.is_persistent());
         let delete = session.delete_subscriptions(own.map(|feed| feed.topic).collect());
-        self.run(async move { Done::Unsubscribed { id, filters, deleted: delete.await } });
+        let leave = session.leave_groups(&filters);
+        self.run(async move {
+            let deleted = delete.await;
+            if deleted.is_ok() {
+                leave.await;
+            }
+            Done::Unsubscribed { id, filters, deleted }
+        });
     }
 
     pub(super) fn on_unsubscribed(&mut self, session: &mut Session, id: u16, filters: &[String]) {
@@ -144,11 +159,11 @@ impl Connection {
             match self.request.take() {
                 Some(Request::Recording(mut subscribing)) if session.journal.is_idle() => {
                     for Accepted { subscription, topics, .. } in subscribing.filters.iter_mut().flatten() {
-                        if subscription.filter.has_wildcard() {
+                        if subscription.filter.has_wildcard() && !session.is_lazy(subscription.filter.text()) {
                             *topics = session.topics_of(subscription.filter.text());
                         }
                         for topic in std::mem::take(topics) {
-                            self.feeds.add(topic, subscription, subscribing.start, None);
+                            self.add_feed(topic, subscription, subscribing.start, None);
                         }
                     }
                     self.request = Some(Request::Opening(subscribing));
@@ -192,8 +207,8 @@ async fn prepare(
         let (list, namespace) = (Permission::Namespace(NamespaceOperation::GetTopics), &filter.scope.namespace);
         is_permitted = shared.broker.authorize(caller, list, Resource::Namespace(namespace)).await.is_ok();
     } else {
-        let topic = filter.scope.topic(filter.path()).ok_or(Reason::INVALID_FILTER)?;
-        let name = filter.group.as_deref().unwrap_or(own_name).to_owned();
+        let topic = shared.settings.rules.topic(&filter.scope, filter.path()).ok_or(Reason::INVALID_FILTER)?;
+        let name = shared.settings.rules.group_of(filter, &topic).as_deref().unwrap_or(own_name).to_owned();
         session
             .authorize(&Access::Consume { topic: topic.clone(), subscription: Some(name) })
             .await

@@ -19,7 +19,7 @@ use crate::session::Notice;
 
 /// Namespaces that have been deleted. A session holds this until it has passed its changes to the partition.
 pub(crate) struct DeletedNamespaces {
-    deletions: Vec<Deletion>,
+    pub(super) namespaces: Vec<NamespaceName>,
     _held: mpsc::Sender<()>,
 }
 
@@ -31,19 +31,26 @@ pub(super) struct Round {
 }
 
 impl DeletedNamespaces {
+    /// The channel closes when nobody holds the value.
+    pub(super) fn new(namespaces: Vec<NamespaceName>) -> (Arc<DeletedNamespaces>, mpsc::Receiver<()>) {
+        let (_held, released) = mpsc::channel(1);
+        (Arc::new(DeletedNamespaces { namespaces, _held }), released)
+    }
+
     pub(crate) fn contains(&self, namespace: &NamespaceName) -> bool {
-        self.deletions.iter().any(|deletion| deletion.namespace == *namespace)
+        self.namespaces.contains(namespace)
     }
 
     pub(crate) fn has_any_of(&self, tenant: &str) -> bool {
-        self.deletions.iter().any(|deletion| deletion.namespace.tenant() == tenant)
+        self.namespaces.iter().any(|namespace| namespace.tenant() == tenant)
     }
 }
 
 impl Round {
     pub(super) fn begin(of_sessions: &Deletions) -> (Round, Arc<DeletedNamespaces>) {
-        let ((_held, released), deletions) = (mpsc::channel(1), Vec::from_iter(of_sessions.pending().cloned()));
-        (Round { deletions: deletions.clone(), released }, Arc::new(DeletedNamespaces { deletions, _held }))
+        let deletions = Vec::from_iter(of_sessions.pending().cloned());
+        let (deleted, released) = DeletedNamespaces::new(deletions.iter().map(|one| one.namespace.clone()).collect());
+        (Round { deletions, released }, deleted)
     }
 }
 
@@ -68,9 +75,15 @@ impl Partition {
                 let mut retained = self.retained.lock();
                 let paths = match &deletion.topic {
                     Some(topic) => {
-                        let path = names::path_of(topic).filter(|path| scope.topic(path) == deletion.topic);
+                        let rules = &shared.settings.rules;
+                        let mut paths = match rules.is_target(topic) {
+                            true => retained.expired(&scope, u64::MAX),
+                            false => Vec::from_iter(names::path_of(topic)),
+                        };
+                        paths.retain(|path| rules.topic(&scope, path) == deletion.topic);
                         // The notice may come after a message to the next topic of that name.
-                        Vec::from_iter(path.filter(|path| !retained.is_newer(&scope, path, deletion.at_ms)))
+                        paths.retain(|path| !retained.is_newer(&scope, path, deletion.at_ms));
+                        paths
                     }
                     None => retained.expired(&scope, u64::MAX),
                 };
@@ -86,8 +99,8 @@ impl Partition {
 
     /// Carries out deletions. `round` has those that the sessions were started with.
     pub(super) async fn follow_deletions(
-        &self,
-        shared: &Shared,
+        self: &Arc<Self>,
+        shared: &Arc<Shared>,
         mut of_sessions: Deletions,
         mut round: Round,
     ) -> Infallible {
@@ -110,8 +123,8 @@ impl Partition {
 
     /// A round that has failed is finished and not repeated, because sessions may use a new namespace by then.
     async fn tell_sessions(
-        &self,
-        shared: &Shared,
+        self: &Arc<Self>,
+        shared: &Arc<Shared>,
         deletions: &mut Deletions,
         round: &mut Round,
     ) -> Result<(), BrokerError> {
@@ -127,6 +140,7 @@ impl Partition {
             if round.deletions.is_empty() {
                 return Ok(());
             }
+            self.tell_hosts(shared, &deleted).await;
             self.sessions.lock().values().for_each(|session| session.send(Notice::Deleted(Arc::clone(&deleted))));
         }
     }

@@ -15,6 +15,7 @@ use tracing::{debug, info};
 use super::{CONCURRENT_TOPICS, Notice, Session, start_since};
 use crate::calls::{self, RetainedMessage};
 use crate::flights::Event;
+use crate::groups;
 use crate::handshake::Arrival;
 use crate::listener::{OwnOutbox, Shared};
 use crate::refusal::is_transient;
@@ -48,6 +49,10 @@ impl Session {
         let mut retry_ms = 0;
         loop {
             self.flush().await.ok()?;
+            self.journal.presence = None;
+            if self.partition.is_closed() {
+                return None;
+            }
             if self.successor.is_some() {
                 if let Some(will) = will
                     && will.await.is_ok()
@@ -97,12 +102,13 @@ impl Session {
                             queued.push_back((*new, InitialPosition::Earliest));
                         }
                     }
+                    Notice::Traffic(_) => {}
                     Notice::Deleted(deleted) => {
                         self.forget(&deleted);
                         queued.retain(|(new, _)| !deleted.contains(&new.topic.namespace()));
                         will = will.filter(|_| self.will_due_ms().is_some());
                     }
-                    Notice::Closed => return None,
+                    Notice::Closed | Notice::Dismissed(_) => return None,
                 },
                 Some(published) = OptionFuture::from(will.as_mut()) => {
                     will = None;
@@ -140,6 +146,8 @@ impl Session {
         let will = self.header.as_ref().and_then(|header| header.will.as_ref()).map(|will| will.publish.clone());
         let (shared, key, origin) = (Arc::clone(&self.shared), self.key.clone(), self.origin);
         Box::pin(async move {
+            // The ACL may have changed with a restart.
+            let will = will.filter(|will| shared.rights_of(&key).may_write(&will.topic, &shared.settings.scope));
             let Some(will) = will else { return Ok(()) };
             match publish(&shared, shared.session_of(key.role), origin, will).await {
                 Err(error) if !is_transient(&error) => {
@@ -156,12 +164,14 @@ impl Session {
     fn reserve(&self, (new, start): Reservation) -> BoxFuture<'static, Option<Reservation>> {
         let (outbox, session) = (OwnOutbox::new(&self.shared), self.shared.session_of(self.key.role.clone()));
         let mut links = Links::<()>::new(&self.shared.gateway, session, Peer::default(), outbox.0.clone());
-        let (name, sub_type) = match &new.subscription.filter.group {
+        let group = self.shared.settings.rules.group_of(&new.subscription.filter, &new.topic);
+        let (name, sub_type) = match &group {
             Some(group) => (group.to_string(), SubscriptionType::Shared),
             None => (self.subscription_name(), SubscriptionType::Exclusive),
         };
         let mut request = new_consumer(new.topic.clone(), name, &outbox.0);
         (request.sub_type, request.initial_position) = (sub_type, start);
+        request.subscription_properties = groups::properties(group.as_ref());
         links.subscribe(request);
         let open = async move {
             let event = links.event().await;
@@ -185,10 +195,12 @@ async fn publish(
     publish: Publish,
 ) -> Result<(), BrokerError> {
     let (destination, retain) = (Destination::find(shared, &session, &publish.topic).await?, publish.retain);
-    let message = shared.settings.mapping.to_message(publish, origin, now_ms());
+    let _update = retain.then(|| shared.retaining.begin(&destination.scope, &destination.path));
+    let mut message = shared.settings.mapping.to_message(publish, origin, now_ms());
     let outbox = OwnOutbox::new(shared);
     let mut links = Links::new(&shared.gateway, session, Peer::default(), outbox.0.clone());
-    let topic = destination.topics[destination.partition_of(&message, origin)].clone();
+    let mapped = shared.settings.rules.of_path(&destination.scope, &destination.path).map(|_| &*destination.path);
+    let topic = destination.topics[destination.place(&mut message, mapped, origin)].clone();
     let producer = links.producer(topic, ProducerOptions::default());
     links.publish(producer, &message, ());
     if let LinkEvent::Published { result, .. } = links.event().await {

@@ -1,28 +1,44 @@
-//! The records of one session on their way to the log.
+//! The records of one session on their way to the log, which may be on another broker while the session is connected.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use broker::api::LogRecord;
+use futures_util::future::BoxFuture;
 
-use crate::partition::{DeletedNamespaces, Partition, Written};
+use crate::calls;
+use crate::listener::Shared;
+use crate::partition::{DeletedNamespaces, Partition, Presence};
 
 /// Writes records in order. Those that are added during a write share the next one.
 pub(crate) struct Journal {
+    shared: Arc<Shared>,
     partition: Arc<Partition>,
+    /// Set from the start of a connection until its last records are durable.
+    pub(super) presence: Option<Presence>,
     pending: Vec<LogRecord>,
     /// The deletions that wait for the pending records.
     held: Vec<Arc<DeletedNamespaces>>,
     /// The number of the flights' changes that were added.
     changes: u64,
-    /// The current write, and the number of changes up to its end.
-    writing: Option<(Written, u64)>,
+    /// The number of records in earlier writes.
+    written: u64,
+    /// The current write. It returns the number of changes up to its end.
+    writing: Option<BoxFuture<'static, Option<u64>>>,
 }
 
 impl Journal {
-    pub(super) fn new(partition: Arc<Partition>) -> Journal {
-        Journal { partition, pending: Vec::new(), held: Vec::new(), changes: 0, writing: None }
+    pub(super) fn new(shared: &Arc<Shared>, partition: &Arc<Partition>) -> Journal {
+        Journal {
+            shared: Arc::clone(shared),
+            partition: Arc::clone(partition),
+            presence: None,
+            pending: Vec::new(),
+            held: Vec::new(),
+            changes: 0,
+            written: 0,
+            writing: None,
+        }
     }
 
     pub(super) fn push(&mut self, record: LogRecord) {
@@ -46,19 +62,31 @@ impl Journal {
         self.pending.is_empty() && self.writing.is_none()
     }
 
-    /// Ready with the number of durable changes when a write has ended, or with `None` if the partition is closed.
+    /// Ready with the number of durable changes when a write has ended, or with `None` if the session may run elsewhere.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<u64>> {
-        if self.is_idle() {
-            return Poll::Pending;
+        if self.writing.is_none() && !self.pending.is_empty() {
+            self.writing = Some(self.start_write());
         }
-        let start = || {
-            let written = self.partition.write(std::mem::take(&mut self.pending));
-            self.held.clear();
-            (written, self.changes)
-        };
-        let (written, changes) = self.writing.get_or_insert_with(start);
-        let durable = ready!(Pin::new(written).poll(cx)).ok().map(|()| *changes);
+        let Some(writing) = &mut self.writing else { return Poll::Pending };
+        let durable = ready!(writing.as_mut().poll(cx));
         self.writing = None;
         Poll::Ready(durable)
+    }
+
+    fn start_write(&mut self) -> BoxFuture<'static, Option<u64>> {
+        let (records, held) = (std::mem::take(&mut self.pending), std::mem::take(&mut self.held));
+        let (shared, changes, sequence) = (Arc::clone(&self.shared), self.changes, self.written);
+        let connection = self.presence.as_ref().map(|presence| (presence.key.clone(), presence.connection));
+        self.written += records.len() as u64;
+        let written = self.partition.write(records.clone());
+        Box::pin(async move {
+            let _held = held;
+            if written.await.is_err() {
+                // The log may have some of the records. Writing them again changes nothing.
+                let (key, connection) = connection?;
+                Box::pin(calls::write(&shared, &key, connection, sequence, &records)).await.ok()?;
+            }
+            Some(changes)
+        })
     }
 }

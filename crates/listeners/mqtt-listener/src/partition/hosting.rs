@@ -1,0 +1,136 @@
+//! Keeps the connected sessions of a partition running on this broker, their *host*, after the partition has moved.
+//!
+//! Such a session sends its records to the new owner, and ends with its connection. `remote_sessions` is the owner's
+//! side. A session that no owner has asked for in a while is closed, because it may have been started elsewhere.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::api::NamespaceName;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use super::{DeletedNamespaces, Partition, Slot};
+use crate::calls::{HostedSession, ListHosted};
+use crate::connection::Cause;
+use crate::records::SessionKey;
+use crate::session::{Handle, Notice};
+
+/// For how long sessions run without a call from the owner of their partition.
+const LEASE: Duration = Duration::from_secs(30);
+
+/// How often and at what interval the first call of a new owner looks whether the partition has closed here.
+const CLOSING_POLLS: usize = 100;
+const CLOSING_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A session that has a connection.
+pub(super) struct Connected {
+    key: SessionKey,
+    is_logged: bool,
+    handle: Handle,
+    /// Dropped when the connection has ended and its last records are durable.
+    waiters: Vec<oneshot::Sender<()>>,
+}
+
+/// Lists a session among those with a connection until it is dropped.
+pub(crate) struct Presence {
+    partition: Arc<Partition>,
+    pub(crate) key: SessionKey,
+    pub(crate) connection: u64,
+}
+
+/// A closed partition that may still have connections.
+pub(super) struct Former {
+    partition: Arc<Partition>,
+    lease_end: Instant,
+}
+
+impl Partition {
+    /// Returns `None` if the partition has closed, because its next owner may not learn of the connection.
+    pub(crate) fn enter(
+        self: &Arc<Self>,
+        key: &SessionKey,
+        connection: u64,
+        is_logged: bool,
+        handle: Handle,
+    ) -> Option<Presence> {
+        self.connected
+            .lock()
+            .insert(connection, Connected { key: key.clone(), is_logged, handle, waiters: Vec::new() });
+        let presence = Presence { partition: Arc::clone(self), key: key.clone(), connection };
+        (!self.is_closed()).then_some(presence)
+    }
+}
+
+impl Drop for Presence {
+    fn drop(&mut self) {
+        self.partition.connected.lock().remove(&self.connection);
+    }
+}
+
+impl Slot {
+    /// Notes that the partition has closed on this broker.
+    pub(super) fn begin_hosting(&self, partition: Arc<Partition>) {
+        self.former.lock().push(Former { partition, lease_end: Instant::now() + LEASE });
+        *self.open.lock() = None;
+    }
+
+    /// Answers the periodic call of the partition's owner.
+    pub(crate) async fn list_hosted(&self, request: &ListHosted) -> Vec<HostedSession> {
+        for _ in 0..CLOSING_POLLS {
+            if !request.is_first || self.open.lock().is_none() {
+                break;
+            }
+            sleep(CLOSING_POLL_INTERVAL).await;
+        }
+        for connection in &request.unknown {
+            self.dismiss(*connection, Cause::Unavailable, None);
+        }
+        if !request.deleted.is_empty() {
+            let namespaces = request.deleted.iter().filter_map(|name| NamespaceName::parse(name).ok()).collect();
+            let (deleted, mut released) = DeletedNamespaces::new(namespaces);
+            self.for_each_hosted(move |_, session| session.handle.send(Notice::Deleted(Arc::clone(&deleted))));
+            released.recv().await;
+        }
+        self.former.lock().iter_mut().for_each(|former| former.lease_end = Instant::now() + LEASE);
+        let mut hosted = Vec::new();
+        self.for_each_hosted(|connection, Connected { key, is_logged, .. }| {
+            let name = request.is_first.then(|| key.into());
+            hosted.push(HostedSession { connection, name, is_logged: *is_logged });
+        });
+        hosted
+    }
+
+    /// Ends a connection whose client has connected again, and returns when its session has stored its last records.
+    pub(crate) async fn take_over(&self, connection: u64) {
+        let (waiter, ended) = oneshot::channel();
+        self.dismiss(connection, Cause::TakenOver, Some(waiter));
+        // The sender is only ever dropped.
+        let _ = ended.await;
+    }
+
+    pub(super) fn end_expired_leases(&self) {
+        self.former.lock().retain(|Former { partition, lease_end }| {
+            let (connected, has_expired) = (partition.connected.lock(), *lease_end <= Instant::now());
+            if has_expired {
+                connected.values().for_each(|session| session.handle.send(Notice::Dismissed(Cause::Unavailable)));
+            }
+            !has_expired && (!connected.is_empty() || !partition.is_closed())
+        });
+    }
+
+    fn dismiss(&self, connection: u64, cause: Cause, mut waiter: Option<oneshot::Sender<()>>) {
+        for former in self.former.lock().iter() {
+            if let Some(session) = former.partition.connected.lock().get_mut(&connection) {
+                session.waiters.extend(waiter.take());
+                session.handle.send(Notice::Dismissed(cause));
+            }
+        }
+    }
+
+    fn for_each_hosted(&self, mut visit: impl FnMut(u64, &Connected)) {
+        for former in self.former.lock().iter() {
+            former.partition.connected.lock().iter().for_each(|(connection, session)| visit(*connection, session));
+        }
+    }
+}

@@ -1,0 +1,182 @@
+"""What a fleet of MQTT devices needs: many names, mapping rules, rights by filter, groups and bridges."""
+
+import pytest
+from hulse import until
+from mqtt_support import PUBACK, SECONDS, Device, Will, admin_path, publish_packet
+from test_authentication import token
+from test_mqtt import crash, guarded, mqtt, subscriptions
+
+assert guarded and mqtt  # Fixtures.
+
+TOPICS = "/admin/v2/persistent/public/default"
+
+
+def named(messages):
+    return [(message.topic, message.payload.decode()) for message in messages]
+
+
+def test_a_clean_wildcard_has_consumers_only_on_the_names_that_are_in_use(mqtt):
+    server = mqtt()
+    publisher = server.device()
+    for name in ("s/idle", "s/busy", "s/exact"):
+        publisher.publish(name, "old", retain=True)
+    publisher.close()
+    reader = server.device()
+    reader.subscribe("s/#", "s/exact")
+    assert reader.payloads(4) == ["old"] * 4
+    assert subscriptions(server, "s/busy") == subscriptions(server, "s/idle") == {}
+    for text in ("first", "again"):
+        until(lambda: subscriptions(server, "s/busy") == subscriptions(server, "s/idle") == {})
+        for name in ("exact", "busy"):
+            producer = server.pulsar().create_producer(f"s%2F{name}")
+            producer.send(text.encode())
+            producer.close()
+            assert named(reader.take(1)) == [(f"s/{name}", text)]
+    assert reader.messages.empty()
+
+
+def test_a_slow_wildcard_loses_neither_messages_nor_its_connection_to_an_unload(mqtt):
+    server, payloads = mqtt(), [b"%d" % number for number in range(1300)]
+    publisher, slow = server.wire().connect("publisher"), server.wire().connect("slow", extra=b"\x21\0\1")
+    assert slow.subscribe("burst/#") == 1
+    publisher.send(b"".join(publish_packet("burst/1", payload, 1, mid) for mid, payload in enumerate(payloads, 1)))
+    for _ in payloads:
+        publisher.expect(PUBACK)
+    for namespace in ("default", "__mqtt"):
+        assert server.call("PUT", f"/admin/v2/namespaces/public/{namespace}/unload")[0] == 204
+    assert server.call("POST", admin_path("burst/1") + "/trim")[0] in (200, 204)
+    for payload in payloads:
+        assert (delivery := slow.delivery()).payload == payload
+        slow.acknowledge(PUBACK, delivery.mid)
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+def test_a_subscriber_never_keeps_an_outdated_retained_message(mqtt, qos):
+    server = mqtt()
+    publisher, names = server.wire().connect("publisher"), [f"state/{number}" for number in range(10)]
+    for number in range(15):
+        reader, value = server.wire().connect("reader"), b"%d" % number
+        wires = [server.wire().connect(name) for name in names]
+        reader.subscribe(names[0], 0x20)
+        mids = range(10 * number + 1, 10 * number + 11)
+        publisher.send(
+            b"".join(publish_packet(n, value, qos, m, retain=True) for n, m in zip(names, mids, strict=True))
+        )
+        # The first message is in its topic now, and may not be retained yet.
+        reader.delivery()
+        assert [wire.subscribe(name, 0) for name, wire in zip(names, wires, strict=True)] == [0] * 10
+        for wire in wires:
+            while wire.delivery().payload != value:
+                pass
+            wire.close()
+            publisher.read()
+
+
+def test_a_bridge_gets_the_retain_flag_and_not_its_own_messages(mqtt):
+    server, bridge = mqtt(), Device("bridge", version=4)
+    bridge.client.enable_bridge_mode()
+    try:
+        bridge.connect(server.mqtt_port).subscribe("#")
+        bridge.publish("t", "own")
+        server.device().publish("t", "foreign", retain=True)
+        assert [(message.payload, message.retain) for message in bridge.take(1)] == [(b"foreign", True)]
+    finally:
+        bridge.close()
+
+
+def test_a_group_ends_with_its_last_session(mqtt):
+    server = mqtt()
+    publisher, member, absent = server.device(), server.device(), server.device("absent", lasting=True)
+    assert server.call("PUT", admin_path("c/kept") + "/subscription/g")[0] == 204
+    member.subscribe("$share/g/c/+")
+    absent.subscribe("$share/g/c/1")
+    absent.close()
+    publisher.publish("c/2", "live")
+    assert member.payloads(1) == ["live"]
+    member.unsubscribe("$share/g/c/+")
+    assert [list(subscriptions(server, f"c/{name}")) for name in ("1", "2", "kept")] == [["g"], [], ["g"]]
+    publisher.publish("c/1", "waiting")
+    publisher.publish("c/2", "stale")
+    assert server.device("absent", lasting=True).payloads(1) == ["waiting"]
+    member.subscribe("$share/g/c/2")
+    publisher.publish("c/2", "fresh")
+    assert member.payloads(1) == ["fresh"]
+    crash(server)
+    until(lambda: subscriptions(server, "c/2") == {})
+    assert list(subscriptions(server, "c/1")) == ["g"]
+
+
+def test_a_rule_stores_many_names_in_one_topic_and_keeps_their_order(mqtt):
+    server = mqtt(mqttTopicMappings="sensors/#=fleet")
+    assert server.call("PUT", f"{TOPICS}/fleet/partitions", 3)[0] == 204
+    client, publisher = server.pulsar(), server.device()
+    copy = client.subscribe("fleet", "copy")
+    everything, one, absent = server.device(), server.device(), server.device("absent", lasting=True)
+    members = {kind: server.device() for kind in "ab"}
+    everything.subscribe("#")
+    one.subscribe("sensors/7/a")
+    absent.subscribe("+/+/b", qos=2)
+    absent.close()
+    for kind, member in members.items():
+        member.subscribe(f"$share/g/sensors/+/{kind}")
+    sent = [(f"sensors/{number}/{kind}", f"{number}{kind}") for number in range(50) for kind in "ab"]
+    mids = [publisher.client.publish(name, text, 1, retain=True).mid for name, text in sent]
+    assert [publisher.answer(mid) for mid in mids] == [[0]] * 100
+    assert (named(everything.take(100)), one.payloads(1)) == (sent, ["7a"])
+    assert [named(member.take(50)) for member in members.values()] == [sent[::2], sent[1::2]]
+    stored = [copy.receive(SECONDS * 1000) for _ in sent]
+    assert [(message.partition_key(), message.data().decode()) for message in stored] == sent
+    assert not any("sensors" in topic for topic in server.get(TOPICS))
+
+    producer = client.create_producer("fleet")
+    for key, name in (("sensors/7/a", "sensors/7/a"), ("commands/7", "fleet")):
+        producer.send(b"of Pulsar", partition_key=key)
+        assert named(everything.take(1)) == [(name, "of Pulsar")]
+    assert publisher.publish("sensors/7/a", "once", qos=2, retain=True) == 0
+    assert one.payloads(2) == ["of Pulsar", "once"]
+    server.wire().connect("dying", will=Will("sensors/7/a")).close()
+    assert one.payloads(1) == ["gone"]
+    client.close()
+
+    crash(server)
+    assert named(server.device("absent", lasting=True).take(50)) == sent[1::2]
+    late = server.device()
+    late.subscribe("sensors/7/#")
+    assert late.payloads(2) == ["once", "7b"]
+    assert server.call("DELETE", f"{TOPICS}/fleet/partitions?force=true")[0] == 204
+    until(lambda: server.metric("hulse_mqtt_retained_messages") == 0)
+
+
+def test_sessions_keep_their_backlog_when_a_rule_is_added(mqtt):
+    server, filters = mqtt(), {"exact": "s/1", "wildcard": "s/+"}
+    for name, text in filters.items():
+        assert (wire := server.wire().resume(name)).subscribe(text) == 1
+        wire.close()
+    server.device().publish("s/1", "before")
+    assert server.call("PUT", f"{TOPICS}/fleet/partitions", 2)[0] == 204
+    server.settings["mqttTopicMappings"] = "s/#=fleet"
+    crash(server)
+    server.device().publish("s/1", "after")
+    until(lambda: len(server.get(f"{TOPICS}/fleet/subscriptions")) == 2)
+    for name in filters:
+        assert sorted(named(server.device(name, lasting=True).take(2))) == [("s/1", "after"), ("s/1", "before")]
+
+
+def test_a_device_reaches_only_its_own_names(guarded, tmp_path):
+    (tmp_path / "acl").write_text("pattern write up/%u/#\npattern read down/%c\nuser admin\ntopic #\n")
+    server = guarded(mqttAclFile=tmp_path / "acl", mqttTopicMappings="up/#=a,down/#=a")
+    backend, device = server.device(password=token("admin")), server.device("d1", password=token("a"))
+    backend.subscribe("up/#")
+    names = ["up/b/t", "persistent://public/default/up/b/t", "a", "down/d1", "up/a/t"]
+    assert [device.publish(name, name) for name in names] == [0x87] * 4 + [0]
+    assert device.publish("up/a/t", "", ResponseTopic="down/d2") == 0x87
+    assert backend.payloads(1) == ["up/a/t"]
+    assert server.wire().connect("d2", token=token("a"), will=Will("up/b/t")).code == 0x87
+    # The ACL does not replace the permission for the topic.
+    assert server.device(password=token("b")).publish("up/b/t", "") == 0x87
+
+    backend.publish("down/d0", "retained for another", retain=True)
+    assert device.subscribe("down/d0", "$share/g/down/+", "#") == [0x87, 0x87, 1]
+    for name in ("down/d0", "down/d1"):
+        backend.publish(name, name)
+    assert device.payloads(1) == ["down/d1"]
