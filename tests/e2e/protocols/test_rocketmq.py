@@ -12,6 +12,7 @@ import time
 import urllib.parse
 import zlib
 
+import languages
 import pulsar
 import pytest
 import rocketmq_support as rocketmq
@@ -72,6 +73,28 @@ def tls_settings(authority):
     certificate, key = authority.sign("server")
     trusted = authority.certificate("authority")
     return {"tlsCertificateFilePath": certificate, "tlsKeyFilePath": key, "tlsTrustCertsFilePath": trusted}
+
+
+def test_the_go_client_creates_and_lists_topics_and_filters_by_sql(configured, tmp_path):
+    languages.need("go")
+    program = languages.BUILD / "rocketmq-go"
+    languages.build(["go", "build", "-o", str(program), "."], E2E / "rocketmq_go")
+    command = [program, f"127.0.0.1:{listening(configured).rocketmq}"]
+    done = subprocess.run(command, env={"HOME": tmp_path}, capture_output=True, text=True, timeout=240)
+    assert done.stdout.splitlines() == ["[T] 3", "[10 11 9]"], done.stderr
+
+
+def test_only_admins_create_topics_and_queues_are_never_removed(guarded, tmp_path):
+    server = secured(guarded, tmp_path)
+    admin, shop = Client(server.rocketmq, token("admin")), Client(server.rocketmq, "shop", "s3cret")
+    assert shop.ask(rocketmq.CREATE_TOPIC, topic="T", writeQueueNums=3).code == NO_PERMISSION
+    assert shop.ask(rocketmq.LIST_TOPICS).code == NO_PERMISSION
+    answers = [admin.ask(rocketmq.CREATE_TOPIC, topic="T", writeQueueNums=count) for count in (0, 3, 3, 4, 2)]
+    assert [answer.code == 0 for answer in answers] == [False, True, True, True, False]
+    assert server.get(path("T") + "/partitions")["partitions"] == 4
+    assert json.loads(admin.must(rocketmq.LIST_TOPICS).body) == {"topicList": ["T", "a", "b"]}
+    # Without its expression, the consumer would get what it has not asked for.
+    assert admin.pull("T", 0, expressionType="SQL92").code == 24
 
 
 def test_the_java_client(configured, guarded, tmp_path):

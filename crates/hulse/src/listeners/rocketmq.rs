@@ -156,7 +156,7 @@ impl Listener for RocketMq {
         listen("rocketmqListeners", self.keys.listeners.0.clone(), tls)
     }
 
-    async fn serve(&self, ports: Vec<Bound>, services: &Services<'_>, _: AuditLog) -> Result<Served, AnyError> {
+    async fn serve(&self, ports: Vec<Bound>, services: &Services<'_>, audit: AuditLog) -> Result<Served, AnyError> {
         let endpoint = |Bound { wanted, address, port }| {
             let internal = match &*wanted.host {
                 _ if address.ip().is_unspecified() => format!("{}:{}", services.host, address.port()),
@@ -171,7 +171,7 @@ impl Listener for RocketMq {
         let settings = Settings {
             authenticator: services.authenticator.cloned(),
             access_keys: self.keys.access_keys()?,
-            ..self.keys.settings(services.serving)
+            ..self.keys.settings(services.serving, audit)
         };
         let listener = RocketMqListener::serve(services.network, settings, endpoints).await?;
         Ok(Served { addresses, samples: Arc::new(listener.samples_source()), stop: Box::pin(listener.stop()) })
@@ -194,7 +194,7 @@ impl RocketMqKeys {
     }
 
     /// Returns the settings without those for authentication.
-    fn settings(&self, serving: &ServingKeys) -> Settings {
+    fn settings(&self, serving: &ServingKeys, audit: AuditLog) -> Settings {
         let ms = |count: u32| Duration::from_millis(count.into());
         Settings {
             namespace: self.tenant.with(&self.namespace),
@@ -217,6 +217,7 @@ impl RocketMqKeys {
             }),
             authenticator: None,
             access_keys: None,
+            audit,
         }
     }
 }

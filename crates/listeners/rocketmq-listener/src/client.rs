@@ -19,7 +19,7 @@ use crate::refusal::Refusal;
 use crate::relays::Relays;
 use crate::routes::KnownTopics;
 use crate::wire::{Command, code, request};
-use crate::{groups, locks, offsets, pulling, routes, sending, transactions};
+use crate::{admin, groups, locks, offsets, pulling, routes, sending, transactions};
 
 /// The limit for the decompressed messages of a connection that are not durable yet.
 pub(crate) const MAX_UNCONFIRMED_BYTES: u32 = 16 << 20;
@@ -117,6 +117,8 @@ impl Client {
             request::CONSUMER_SEND_MSG_BACK => Box::pin(sending::send_back(self, request)),
             request::END_TRANSACTION => Box::pin(transactions::end(self, request)),
             request::GET_ROUTEINFO_BY_TOPIC => Box::pin(routes::route(self, request)),
+            request::UPDATE_AND_CREATE_TOPIC => Box::pin(admin::create_topic(self, request)),
+            request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER => Box::pin(admin::list_topics(self)),
             request::QUERY_CONSUMER_OFFSET => Box::pin(offsets::query(self, request)),
             request::UPDATE_CONSUMER_OFFSET => Box::pin(offsets::update(self, request)),
             request::GET_MIN_OFFSET

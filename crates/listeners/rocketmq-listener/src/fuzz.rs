@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::groups::Heartbeat;
+use crate::selector::Selector;
 use crate::wire::{Command, Properties, decode_batch, decompress};
 use crate::{grpc, mapping};
 
@@ -35,4 +36,10 @@ pub fn rocketmq_body(input: &[u8]) {
     for system_flags in [0x101, 0x201, 0x301] {
         let _ = decompress(system_flags, &body);
     }
+}
+
+/// Parses a filter in SQL92, and applies it.
+pub fn rocketmq_selector(input: &[u8]) {
+    let properties = Properties(vec![("a".to_owned(), "1".to_owned())]);
+    let _ = Selector::parse(&String::from_utf8_lossy(input)).map(|selector| selector.matches(&properties));
 }

@@ -16,16 +16,17 @@
 //! | To change | start in |
 //! |---|---|
 //! | a frame or the encoding of a message | `wire` |
-//! | how names map to topics; how topics are created | `names`, `routes` |
+//! | how names map to topics; how topics are created | `names`, `routes`, `admin` |
 //! | how a message is stored | `mapping` |
 //! | sending, retries and dead letters | `sending` |
-//! | pulls and tags | `pulling`, `reader` |
+//! | pulls and their filters | `pulling`, `reader`, `selector` |
 //! | the offsets of groups | `offsets` |
 //! | the members of groups; ordered consumption | `groups`; `locks` |
 //! | delayed and transactional messages | `held`, `schedule`, `transactions` |
 //! | authentication | `login` |
 //! | which code a broker error becomes | `refusal` |
 
+mod admin;
 mod client;
 mod connection;
 #[doc(hidden)]
@@ -46,6 +47,7 @@ mod refusal;
 mod relays;
 mod routes;
 mod schedule;
+mod selector;
 mod sending;
 mod settings;
 mod transactions;

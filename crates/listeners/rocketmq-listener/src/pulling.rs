@@ -1,4 +1,4 @@
-//! Pulls with their tag filters, and the other requests that read a queue.
+//! Pulls with their filters, and the other requests that read a queue.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use crate::names::{self, PhysicalOffset, RETRY_PREFIX};
 use crate::reader::{ISOLATION, Reader, Stored, read_one};
 use crate::refusal::Refusal;
 use crate::routes::IfMissing;
+use crate::selector::Selector;
 use crate::wire::{Command, Placement, code, request};
 
 /// The system flags of a pull.
@@ -32,9 +33,14 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 const MAX_FETCHES: usize = 16;
 const MAX_SCANNED: usize = 16_000;
 
-/// The tags that a consumer wants. `None` means all messages.
-#[derive(Debug, PartialEq)]
-struct Filter(Option<Vec<String>>);
+/// The messages that a consumer wants.
+#[derive(Debug)]
+enum Filter {
+    All,
+    /// Sorted.
+    Tags(Vec<String>),
+    Sql(Selector),
+}
 
 /// What a pull asks for.
 struct Pull<'a> {
@@ -174,7 +180,8 @@ impl Pull<'_> {
                         break;
                     }
                 }
-                Some(_) => {}
+                // A long filter must not keep the thread for all the messages that it refuses.
+                Some(_) => tokio::task::coop::consume_budget().await,
                 None if fetches < MAX_FETCHES && reader.fetch((self.max_messages - found).min(1 << 20)).await? => {
                     fetches += 1;
                 }
@@ -213,7 +220,8 @@ fn encode(client: &Client, topic: &str, queue_id: u32, Stored { offset, stored_m
 
 impl Filter {
     /// Without a subscription that is at least as new as the pull, nothing is filtered. Clients check the tags again,
-    /// whereas an outdated filter would skip messages for good.
+    /// whereas an outdated filter would skip messages for good. They do not check a filter in SQL92 again, so its pulls
+    /// wait for the next heartbeat. The Go client's pulls do not say which kind they have.
     fn of_pull(client: &Client, request: &Command, flags: i32) -> Result<Filter, Refusal> {
         let kind = request.fields.get("expressionType");
         if flags & HAS_SUBSCRIPTION != 0 {
@@ -223,27 +231,39 @@ impl Filter {
         let (version, heartbeat) = (request.optional_number("subVersion")?.unwrap_or(0), client.heartbeat.borrow());
         match heartbeat.as_ref().and_then(|(heartbeat, _)| heartbeat.subscription(group, topic, version)) {
             Some(known) => Filter::parse(known.expression_type.as_deref(), known.sub_string.as_deref()),
+            None if kind == Some("SQL92") || request.language_name() == "GO" => {
+                Err(Refusal::new(code::SUBSCRIPTION_NOT_EXIST, "the subscription is unknown until the next heartbeat"))
+            }
             None => Filter::parse(kind, None),
         }
     }
 
     fn parse(kind: Option<&str>, expression: Option<&str>) -> Result<Filter, Refusal> {
-        if !matches!(kind, None | Some("" | "TAG")) {
-            return Err(Refusal::invalid("the broker filters messages only by tag, and not by SQL92"));
+        let malformed = |why: String| Refusal::new(code::SUBSCRIPTION_PARSE_FAILED, why);
+        match kind {
+            None | Some("" | "TAG") => {}
+            Some("SQL92") => {
+                return Selector::parse(expression.unwrap_or_default()).map(Filter::Sql).map_err(malformed);
+            }
+            Some(_) => return Err(malformed("the type of a filter must be TAG or SQL92".to_owned())),
         }
         let tags = expression.filter(|text| text.trim() != "*").unwrap_or_default().split("||").map(str::trim);
         let mut tags: Vec<String> = tags.filter(|tag| !tag.is_empty()).map(str::to_owned).collect();
         tags.sort_unstable();
-        Ok(Filter((!tags.is_empty()).then_some(tags)))
+        Ok(if tags.is_empty() { Filter::All } else { Filter::Tags(tags) })
     }
 
     fn matches(&self, message: &gateway::Message, now_ms: u64) -> bool {
-        let has_tag = |tags: &Vec<String>| {
-            message.text(TAGS).is_some_and(|tag| tags.binary_search_by(|wanted| wanted.as_str().cmp(tag)).is_ok())
+        let is_wanted = match self {
+            Filter::All => true,
+            Filter::Tags(tags) => {
+                message.text(TAGS).is_some_and(|tag| tags.binary_search_by(|wanted| wanted.as_str().cmp(tag)).is_ok())
+            }
+            Filter::Sql(selector) => selector.matches(&mapping::message(message.clone()).properties),
         };
         // A time long before the message is the application's own property of that name, such as one in seconds.
         let expiry_ms = message.expires_at_ms().filter(|expiry_ms| *expiry_ms >= message.publish_time_ms / 2);
-        self.0.as_ref().is_none_or(has_tag) && expiry_ms.is_none_or(|expiry_ms| now_ms < expiry_ms)
+        is_wanted && expiry_ms.is_none_or(|expiry_ms| now_ms < expiry_ms)
     }
 }
 
@@ -263,7 +283,7 @@ mod tests {
             };
             assert_eq!(["Aa", "BB", "c", "-"].into_iter().filter(matches).collect::<Vec<_>>().join(" "), expected);
         }
-        assert!(Filter::parse(Some("SQL92"), Some("a > 1")).is_err());
+        assert!(Filter::parse(Some("SQL92"), Some("a >")).is_err());
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use broker::api::{BrokerError, BrokerErrorKind, FetchError};
+use network::AuditedError;
 use serde::de::DeserializeOwned;
 
 use crate::wire::{Command, Malformed, code};
@@ -31,6 +32,18 @@ impl Refusal {
     /// The client should try again.
     pub(crate) fn unavailable(remark: impl Into<String>) -> Refusal {
         Refusal::new(code::SERVICE_NOT_AVAILABLE, remark)
+    }
+}
+
+impl AuditedError for Refusal {
+    fn outcome(&self) -> (u16, String) {
+        let status = match self.code {
+            code::NO_PERMISSION => 403,
+            code::TOPIC_NOT_EXIST => 404,
+            code::SYSTEM_BUSY | code::SERVICE_NOT_AVAILABLE => 503,
+            _ => 400,
+        };
+        (status, self.code.to_string())
     }
 }
 

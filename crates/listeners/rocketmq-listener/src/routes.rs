@@ -20,7 +20,7 @@ use crate::wire::{Command, code};
 const RETENTION: RetentionPolicies = RetentionPolicies { retention_time_in_minutes: 72 * 60, retention_size_in_mb: -1 };
 
 /// The queues of a route may be read and written.
-const READ_AND_WRITE: u32 = 6;
+pub(crate) const READ_AND_WRITE: u32 = 6;
 
 /// An existing topic.
 #[derive(Clone)]
@@ -101,18 +101,22 @@ impl Client {
         self.partition(request.text("topic")?, request.number("queueId")?, IfMissing::Refuse).await
     }
 
-    /// Returns a topic that the client may produce to or consume from, as it is now.
-    pub(crate) async fn current_topic(&self, name: &str, missing: IfMissing) -> Result<Topic, Refusal> {
-        let shared = &self.shared;
-        let topic = names::to_pulsar(name, &shared.settings.namespace)?;
-        if topic.namespace() == shared.settings.metadata_namespace {
+    pub(crate) fn topic_named(&self, name: &str) -> Result<TopicName, Refusal> {
+        let topic = names::to_pulsar(name, &self.shared.settings.namespace)?;
+        if topic.namespace() == self.shared.settings.metadata_namespace {
             return Err(Refusal::new(code::NO_PERMISSION, format!("{name} is a system topic")));
         }
+        Ok(topic)
+    }
+
+    /// Returns a topic that the client may produce to or consume from, as it is now.
+    pub(crate) async fn current_topic(&self, name: &str, missing: IfMissing) -> Result<Topic, Refusal> {
+        let (shared, topic) = (&self.shared, self.topic_named(name)?);
         let lookup = Permission::Topic(TopicOperation::Lookup);
         self.session.check(lookup, Resource::Topic(&topic), &format!("use the topic {name}")).await?;
         let partitions = match shared.broker.partitions(&topic, false).await {
             Err(error) if error.kind == BrokerErrorKind::TopicNotFound && missing == IfMissing::Create => {
-                create(shared, &topic).await?;
+                create_automatically(shared, &topic).await?;
                 shared.broker.partitions(&topic, false).await?
             }
             found => found?,
@@ -126,8 +130,7 @@ impl Client {
     }
 }
 
-/// Creates a partitioned topic. Its policies are stored first, so that no crash leaves a topic that keeps nothing.
-async fn create(shared: &Shared, topic: &TopicName) -> Result<(), Refusal> {
+async fn create_automatically(shared: &Shared, topic: &TopicName) -> Result<(), Refusal> {
     let (broker, settings) = (&shared.broker, &shared.settings);
     let (_, is_auto_created) = broker.default_partitions(topic).await?;
     let inherited = broker.inherited_policies(topic).await?;
@@ -140,6 +143,13 @@ async fn create(shared: &Shared, topic: &TopicName) -> Result<(), Refusal> {
             return Err(Refusal::new(code::TOPIC_NOT_EXIST, remark));
         }
     };
+    create(shared, topic, partitions).await
+}
+
+/// Creates a partitioned topic. Its policies are stored first, so that no crash leaves a topic that keeps nothing.
+pub(crate) async fn create(shared: &Shared, topic: &TopicName, partitions: u32) -> Result<(), Refusal> {
+    let (broker, settings) = (&shared.broker, &shared.settings);
+    let inherited = broker.inherited_policies(topic).await?;
     let retention = inherited.retention.as_ref().unwrap_or(&settings.default_retention);
     let keeps_nothing = retention.retention_time_in_minutes == 0 || retention.retention_size_in_mb == 0;
     if broker.config().topic_policies {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use authentication::Authenticator;
 use broker::api::{NamespaceName, RetentionPolicies};
+use network::AuditLog;
 
 use crate::AccessKeys;
 
@@ -33,6 +34,7 @@ pub struct Settings {
     /// `None` disables authentication.
     pub authenticator: Option<Authenticator>,
     pub access_keys: Option<AccessKeys>,
+    pub audit: AuditLog,
 }
 
 /// When producers are asked for the outcome of a transaction.

@@ -15,6 +15,7 @@ pub(crate) mod request {
     pub(crate) const PULL_MESSAGE: i32 = 11;
     pub(crate) const QUERY_CONSUMER_OFFSET: i32 = 14;
     pub(crate) const UPDATE_CONSUMER_OFFSET: i32 = 15;
+    pub(crate) const UPDATE_AND_CREATE_TOPIC: i32 = 17;
     pub(crate) const SEARCH_OFFSET_BY_TIMESTAMP: i32 = 29;
     pub(crate) const GET_MAX_OFFSET: i32 = 30;
     pub(crate) const GET_MIN_OFFSET: i32 = 31;
@@ -31,6 +32,7 @@ pub(crate) mod request {
     pub(crate) const UNLOCK_BATCH_MQ: i32 = 42;
     pub(crate) const CHECK_CLIENT_CONFIG: i32 = 46;
     pub(crate) const GET_ROUTEINFO_BY_TOPIC: i32 = 105;
+    pub(crate) const GET_ALL_TOPIC_LIST_FROM_NAMESERVER: i32 = 206;
     pub(crate) const SEND_MESSAGE_V2: i32 = 310;
     pub(crate) const SEND_BATCH_MESSAGE: i32 = 320;
     pub(crate) const LITE_PULL_MESSAGE: i32 = 361;
@@ -52,6 +54,8 @@ pub(crate) mod code {
     pub(crate) const PULL_RETRY_IMMEDIATELY: i32 = 20;
     pub(crate) const PULL_OFFSET_MOVED: i32 = 21;
     pub(crate) const QUERY_NOT_FOUND: i32 = 22;
+    pub(crate) const SUBSCRIPTION_PARSE_FAILED: i32 = 23;
+    pub(crate) const SUBSCRIPTION_NOT_EXIST: i32 = 24;
     pub(crate) const SUBSCRIPTION_GROUP_NOT_EXIST: i32 = 26;
 }
 

@@ -86,11 +86,18 @@ public final class Checks {
         equal(bodies(received), List.of("tagA"));
         equal(received.get(0).getQueueOffset(), 2L);
 
+        var selected = new CopyOnWriteArrayList<MessageExt>();
+        var selecting = clients.consumer("selecting", "T", "*");
+        selecting.subscribe("T", MessageSelector.bySql("TAGS IS NOT NULL AND TAGS IN ('tagA', 'other')"));
+        start(selecting, selected::add);
+        until("the selected message", () -> !selected.isEmpty());
+        equal(bodies(selected), List.of("tagA"));
+
         var bySql = clients.consumer("sql", "T", "*");
-        bySql.subscribe("T", MessageSelector.bySql("a > 1"));
+        bySql.subscribe("T", MessageSelector.bySql("a >"));
         try {
             start(bySql, received::add);
-            throw new AssertionError("a filter in SQL92 was accepted");
+            throw new AssertionError("a malformed filter in SQL92 was accepted");
         } catch (MQClientException expected) {
             equal(expected.getMessage().contains("SQL92"), true);
         }
