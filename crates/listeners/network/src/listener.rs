@@ -296,6 +296,8 @@ impl<P: Protocol> Acceptor<P> {
                         Err(error) if tls::is_plaintext(&error) => {
                             return info!(%remote, "connection closed: this port is for TLS only, but the client sent plaintext");
                         }
+                        // Heartbeats and health checks connect and leave.
+                        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return debug!(%remote, "connection closed during the TLS handshake"),
                         Err(error) => return info!(%remote, %error, "connection closed: TLS handshake failed"),
                     }
                 }

@@ -66,6 +66,8 @@ pub(crate) async fn serve<S>(
                 let remote = PeerInfo { address, is_encrypted: true, certificate };
                 serve_requests(stream, remote, origins, permit, &shared, service, stopped).await;
             }
+            // Heartbeats and health checks connect and leave.
+            Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {}
             Ok(Err(error)) if tls::is_plaintext(&error) => {
                 refused(&"the client sent plain HTTP to an HTTPS port");
             }

@@ -15,6 +15,7 @@
 //! | the hash maps of `std` | [`HashMap`], [`HashSet`] |
 //! | the TCP sockets of `std` and tokio | [`net`] |
 //! | a delay that doubles | [`Backoff`], [`RetryTimer`] |
+//! | TCP keepalive, to notice a frozen peer | [`Heartbeat`], [`Cutoff`] |
 //!
 //! The timers, channels and locks of tokio are used directly, because a simulation controls tokio's clock.
 
@@ -37,7 +38,9 @@ macro_rules! return_if_simulated {
 
 mod backoff;
 pub mod clock;
+mod cutoff;
 mod hashing;
+mod heartbeat;
 pub mod net;
 pub mod random;
 #[cfg(feature = "simulation")]
@@ -48,7 +51,9 @@ mod thread;
 mod worker;
 
 pub use backoff::{Backoff, RetryTimer};
+pub use cutoff::{Cutoff, GuardedSocket};
 pub use hashing::{HashMap, HashSet, RandomState};
+pub use heartbeat::{Heartbeat, Liveness};
 pub use spawning::{
     Task, blocking, blocking_future, spawn, spawn_in, spawn_local, spawn_local_in, spawn_on, spawn_with_result,
 };
