@@ -102,6 +102,16 @@ pub trait MetadataStore: Send + Sync {
     /// restarts at 0.
     async fn create(&self, path: &str, value: Bytes, mode: CreateMode) -> Result<Created, MetadataError>;
 
+    /// Uses up a sequence number, and returns the path that a sequential [`Self::create`] would have given its node.
+    async fn take_sequence_number(&self, prefix: &str) -> Result<String, MetadataError> {
+        let path = self.create(prefix, Bytes::new(), CreateMode::EphemeralSequential).await?.path;
+        if let Err(error) = self.delete(&path, Expected::Any).await {
+            // The node is ephemeral, so it disappears with this process at the latest.
+            tracing::debug!(path, %error, "cannot delete the node that took a sequence number");
+        }
+        Ok(path)
+    }
+
     /// Deletes a node that has no children. [`Expected::Absent`] makes no sense here and fails with `BadVersion`.
     async fn delete(&self, path: &str, expected: Expected) -> Result<(), MetadataError>;
 

@@ -200,6 +200,10 @@ impl MetadataStore for CheckedStore {
         self.checked().await?.create(path, value, mode).await
     }
 
+    async fn take_sequence_number(&self, prefix: &str) -> Result<String, MetadataError> {
+        self.checked().await?.take_sequence_number(prefix).await
+    }
+
     async fn delete(&self, path: &str, expected: Expected) -> Result<(), MetadataError> {
         self.checked().await?.delete(path, expected).await
     }

@@ -3,9 +3,7 @@
 use bookkeeper_proto::LedgerId;
 use bookkeeper_proto::id_counter::IdCounter;
 use bookkeeper_proto::layout::LedgersRoot;
-use bytes::Bytes;
 use futures_util::future::join_all;
-use metadata::{CreateMode, Expected};
 
 use super::Ledgers;
 use crate::LedgerError;
@@ -14,7 +12,7 @@ use crate::LedgerError;
 const MAX_RESERVED_IDS: usize = 256;
 
 impl Ledgers {
-    /// Allocates ids for `count` ledgers that [`Self::create_after`] is about to create, which saves each of them two
+    /// Allocates ids for `count` ledgers that [`Self::create_after`] is about to create, which saves each of them its
     /// writes to the metadata store. After a failure they allocate their ids themselves.
     pub async fn reserve_ids(&self, count: usize) {
         let allocated = join_all((0..count.min(MAX_RESERVED_IDS)).map(|_| self.allocate_id())).await;
@@ -31,8 +29,8 @@ impl Ledgers {
         reserved.pop_last()
     }
 
-    /// Allocates a ledger id that is greater than all earlier ones. As in BookKeeper, the id comes from a sequential
-    /// node that is deleted immediately.
+    /// Allocates a ledger id that is greater than all earlier ones. As in BookKeeper, the id is the number of a
+    /// sequential node.
     ///
     /// # Errors
     /// [`LedgerError::Metadata`] and [`LedgerError::IdsExhausted`].
@@ -47,12 +45,8 @@ impl Ledgers {
         };
         loop {
             let prefix = counter.prefix(&root);
-            let created = self.store.create(&prefix, Bytes::new(), CreateMode::EphemeralSequential).await;
-            let path = created.map_err(|source| LedgerError::Metadata { doing: "create", path: prefix, source })?.path;
-            if let Err(error) = self.store.delete(&path, Expected::Any).await {
-                // The node is ephemeral, so it disappears with this process at the latest.
-                tracing::debug!(path, %error, "cannot delete the sequential node that allocated a ledger id");
-            }
+            let taken = self.store.take_sequence_number(&prefix).await;
+            let path = taken.map_err(|source| LedgerError::Metadata { doing: "create", path: prefix, source })?;
             if let Some(id) = counter.id(&path) {
                 let mut known = self.id_counter.lock();
                 *known = (*known).max(Some(counter));

@@ -9,7 +9,7 @@
 //! | creation and modification times | not stored: always 0, as in Pulsar |
 //!
 //! `wire` has the gRPC calls and `tls_connector` their TLS transport, `session` keeps the lease alive, `changes` runs
-//! the watch, and `requests` translates store operations to etcd transactions.
+//! the watch, and `requests` translates store operations to etcd transactions, which `batching` combines under load.
 //!
 //! **Differences from Pulsar on etcd.** Missing parents are written as empty keys in the transaction that adds their
 //! child. Pulsar does that only on ZooKeeper, but the keys do not disturb it, because it finds children by prefix. An
@@ -19,6 +19,7 @@
 //! **Writes.** As on ZooKeeper, a conditional write whose response is lost is sent again, and only a successful retry
 //! settles the outcome.
 
+mod batching;
 mod changes;
 pub(crate) mod config;
 mod requests;
@@ -100,6 +101,12 @@ impl MetadataStore for EtcdStore {
         path::check_created(path, mode)?;
         path::check_size(path, &value, MAX_VALUE_BYTES)?;
         Request::begin(&self.session, value.len()).await?.create(path, &value, mode).await
+    }
+
+    async fn take_sequence_number(&self, prefix: &str) -> Result<String, MetadataError> {
+        path::check_created(prefix, CreateMode::EphemeralSequential)?;
+        self.session.lease()?;
+        Request::begin(&self.session, 0).await?.next_path(prefix).await
     }
 
     async fn delete(&self, path: &str, expected: Expected) -> Result<(), MetadataError> {

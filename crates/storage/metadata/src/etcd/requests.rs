@@ -177,23 +177,27 @@ impl<'a> Request<'a> {
     /// Creates a sequential node. The number is consumed before the node is added, so it is not reused even if the
     /// addition fails.
     async fn create_numbered(&self, prefix: &str, value: &Bytes, lease: i64) -> Result<Created, MetadataError> {
-        let parent = match prefix.strip_suffix('/') {
-            Some("") => "/",
-            Some(parent) => parent,
-            None => parent_of(prefix).unwrap_or("/"),
-        };
         loop {
-            let number = self.take_number(parent).await?;
-            let path = format!("{prefix}{number:010}");
-            let txn = when(vec![], vec![nested(self.add_txn(&path, value, lease))], vec![]);
-            let answer = self.write(Resend::Never, &txn).await.map_err(|fault| write_error(&path, value, fault))?;
-            match added(&path, inner(answer.responses.first()), lease, lease) {
+            let path = self.next_path(prefix).await?;
+            let result = self.add_with(Resend::Never, &path, value, lease).await;
+            match result.map_err(|fault| write_error(&path, value, fault))? {
                 Ok(stat) => return Ok(Created { path, stat }),
                 // The parent was deleted at some point, and its counter restarted at 0.
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Returns `prefix` with its parent's next sequence number.
+    pub(super) async fn next_path(&self, prefix: &str) -> Result<String, MetadataError> {
+        let parent = match prefix.strip_suffix('/') {
+            Some("") => "/",
+            Some(parent) => parent,
+            None => parent_of(prefix).unwrap_or("/"),
+        };
+        let number = self.take_number(parent).await?;
+        Ok(format!("{prefix}{number:010}"))
     }
 
     /// Takes the next sequence number of `parent` by increasing the version of its key. A missing parent is created.
@@ -222,8 +226,26 @@ impl<'a> Request<'a> {
 
     /// Adds a node that must not exist yet.
     async fn add(&self, path: &str, value: &Bytes, lease: i64) -> Result<Result<Stat, MetadataError>, RequestError> {
+        self.add_with(Resend::Conditional, path, value, lease).await
+    }
+
+    async fn add_with(
+        &self,
+        resend: Resend,
+        path: &str,
+        value: &Bytes,
+        lease: i64,
+    ) -> Result<Result<Stat, MetadataError>, RequestError> {
+        // Transactions that may add the same ancestor cannot share a batch, and usually no ancestor is missing.
+        if let Some(parent) = parent_of(path).filter(|_| self.session.batcher.is_busy()) {
+            let fits = vec![wire::version_is(path, 0), wire::exists(parent), wire::is_not_ephemeral(parent)];
+            let answer = self.write(resend, &when(fits, vec![wire::add(path, value, lease)], vec![])).await?;
+            if answer.succeeded {
+                return Ok(added(path, Some(&answer), lease, lease));
+            }
+        }
         let txn = when(vec![], vec![nested(self.add_txn(path, value, lease))], vec![]);
-        let answer = self.write(Resend::Conditional, &txn).await?;
+        let answer = self.write(resend, &txn).await?;
         Ok(added(path, inner(answer.responses.first()), lease, lease))
     }
 
@@ -328,7 +350,7 @@ impl<'a> Request<'a> {
     async fn read(&self, request: &RangeRequest) -> Result<RangeResponse, RequestError> {
         loop {
             let seen = self.session.revision();
-            match self.once(self.attempt_deadline(), self.session.etcd.range(request.clone())).await {
+            match self.once(self.attempt_deadline(), self.session.batcher.range(&self.session.etcd, request)).await {
                 Ok(answer) => {
                     self.session.check_revision(seen, answer.header).map_err(RequestError::Failed)?;
                     return Ok(answer);
@@ -375,7 +397,7 @@ impl<'a> Request<'a> {
 
     async fn txn(&self, deadline: Instant, txn: &TxnRequest) -> Result<TxnResponse, RequestError> {
         let seen = self.session.revision();
-        let answer = self.once(deadline, self.session.etcd.txn(txn.clone())).await?;
+        let answer = self.once(deadline, self.session.batcher.txn(&self.session.etcd, txn)).await?;
         let unknown = |_| MetadataError::OutcomeUnknown { reason: "the metadata store went back in time".into() };
         self.session.check_revision(seen, answer.header).map_err(unknown).map_err(RequestError::Failed)?;
         Ok(answer)

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::{Code, Status};
 
+use super::batching::Batcher;
 use super::changes;
 use super::config::Config;
 use super::tls_connector::TlsConnector;
@@ -40,6 +41,7 @@ pub(super) struct EtcdSession {
     /// The attempts to create ephemeral nodes, used to settle the outcome after a lost response.
     pub(super) attempts: Attempts,
     pub(super) in_flight: InFlightLimit,
+    pub(super) batcher: Batcher,
     /// The watches if the whole tree is watched. Otherwise they are in `on_demand`.
     pub(super) watchers: Arc<Watchers>,
     pub(super) on_demand: Option<OnDemand>,
@@ -90,6 +92,7 @@ impl EtcdSession {
             session: SessionCell::new(1),
             attempts: Attempts::default(),
             in_flight: InFlightLimit::new("etcd"),
+            batcher: Batcher::new(),
             watchers: Arc::default(),
             on_demand: (options.watch_scope == WatchScope::OnDemand).then(OnDemand::new),
             lease: Mutex::new(None),

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code outside of test functions")]
 
+mod bursts;
 mod faults;
 mod limits;
 mod rules;
