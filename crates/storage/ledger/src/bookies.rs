@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bookkeeper_proto::BookieId;
+use runtime::Cutoff;
 
 use crate::placement::Groups;
 use crate::{BookieAccess, Quorums};
@@ -74,6 +75,14 @@ pub trait Bookies: Send + Sync {
     /// # Errors
     /// Too few bookies are writable.
     fn check_writable(&self, quorums: Quorums) -> Result<(), NotEnoughBookies>;
+
+    /// Returns when `count` writable bookies have answered a request, or fewer than that are registered.
+    async fn until_reachable(&self, _count: usize) {}
+
+    /// The switch that fails all requests to remote bookies.
+    fn cutoff(&self) -> Option<&Cutoff> {
+        None
+    }
 
     /// Records a request failure that suggests the bookie is unhealthy.
     fn note_failure(&self, _bookie: &BookieId) {}

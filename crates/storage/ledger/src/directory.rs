@@ -12,6 +12,7 @@
 mod connections;
 mod known;
 mod quarantine;
+mod reachability;
 #[cfg(test)]
 mod tests;
 
@@ -25,7 +26,7 @@ use bytes::Bytes;
 use metadata::{Event, MetadataError, MetadataStore, Watch};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use runtime::TaskKind;
+use runtime::{Cutoff, TaskKind};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -179,7 +180,19 @@ impl Bookies for RegisteredBookies {
         self.choose(quorums).map(drop)
     }
 
+    async fn until_reachable(&self, count: usize) {
+        self.directory.until_reachable(count).await;
+    }
+
+    fn cutoff(&self) -> Option<&Cutoff> {
+        Some(&self.directory.remote.config.cutoff)
+    }
+
     fn note_failure(&self, bookie: &BookieId) {
+        // Such failures are not the bookie's fault.
+        if self.cutoff().is_some_and(Cutoff::is_set) {
+            return;
+        }
         let now = self.directory.began.elapsed();
         let State { known, rng, .. } = &mut *self.directory.state.lock();
         if known.note_failure(now, bookie, rng) {

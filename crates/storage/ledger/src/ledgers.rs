@@ -24,7 +24,7 @@ use metadata::{Expected, MetadataError, MetadataStore};
 use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
-use runtime::HashMap;
+use runtime::{Cutoff, HashMap};
 
 pub use self::replicas::Speculation;
 use crate::bookies::{Bookies, FixedBookies, NotEnoughBookies};
@@ -196,8 +196,26 @@ impl Ledgers {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
+    /// Returns when enough bookies for the default ack quorum have answered a request, or too few are registered.
+    pub async fn until_bookies_answer(&self) {
+        self.bookies.until_reachable(self.config.quorums.ack()).await;
+    }
+
+    /// Fails all pending and new requests to remote bookies until `work` has ended. Must not be cancelled while this
+    /// client stays in use.
+    pub async fn without_bookies(&self, work: impl Future<Output = ()>) {
+        let cutoff = self.bookies.cutoff().cloned().unwrap_or_default();
+        cutoff.set(true);
+        work.await;
+        cutoff.set(false);
+    }
+
     pub(crate) fn bookie_wait(&self) -> Duration {
-        if self.is_stopping.load(Ordering::Relaxed) { Duration::ZERO } else { self.config.bookie_wait }
+        if self.is_stopping.load(Ordering::Relaxed) || self.bookies.cutoff().is_some_and(Cutoff::is_set) {
+            Duration::ZERO
+        } else {
+            self.config.bookie_wait
+        }
     }
 
     /// Creates a ledger with the key-value pairs `custom` as its custom metadata. No bookie is contacted.
@@ -268,26 +286,29 @@ impl Ledgers {
     /// [`LedgerError::Recovery`]: too few bookies answered to determine the end; the ledger is fenced but stays open.
     /// Retry later.
     pub async fn open_recover(&self, ledger: LedgerId) -> Result<LedgerHandle, LedgerError> {
-        let mut failed = None;
+        let (mut failed, mut written) = (None, None);
         for _ in 0..MAX_TRIES {
-            let found = self.metadata_of(ledger).await?;
+            let found = match written.take() {
+                Some(written) => written,
+                None => self.metadata_of(ledger).await?,
+            };
             let layout = self.cache_layout(ledger, &found.metadata)?;
-            let replaced = match found.metadata.state {
+            let metadata = match found.metadata.state {
                 LedgerState::Closed { last_entry, .. } => {
                     return Ok(LedgerHandle { ledger, metadata: found.metadata, last_confirmed: last_entry });
                 }
                 // This comes first, so that the writer can no longer change the ensemble that recovery is about to
                 // query.
-                LedgerState::Open => self.set_state(ledger, &found, LedgerState::InRecovery).await?,
+                LedgerState::Open => LedgerMetadata { state: LedgerState::InRecovery, ..found.metadata.clone() },
                 LedgerState::InRecovery => {
                     let end = recover::find_end(self, ledger, &layout, self.key()).await?;
                     let state = LedgerState::Closed { last_entry: end.last_entry, length: end.length };
-                    let closed = LedgerMetadata { state, segments: end.segments, ..found.metadata.clone() };
-                    self.replace(ledger, &found, &closed).await?
+                    LedgerMetadata { state, segments: end.segments, ..found.metadata.clone() }
                 }
             };
-            if let MetadataUpdate::ReadAgain(error) = replaced {
-                failed = Some(error);
+            match self.replace(ledger, &found, &metadata).await? {
+                MetadataUpdate::Applied => written = Some(Versioned { metadata, version: found.version + 1 }),
+                MetadataUpdate::ReadAgain(error) => failed = Some(error),
             }
         }
         Err(self.retries_exhausted(ledger, failed))

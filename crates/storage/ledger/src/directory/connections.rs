@@ -16,7 +16,7 @@ use crate::remote::{AddressSource, Registration, RemoteBookie, RemoteConfig, Res
 pub struct RemoteBookies {
     store: Arc<dyn MetadataStore>,
     root: LedgersRoot,
-    config: RemoteConfig,
+    pub(super) config: RemoteConfig,
     runtime: Handle,
     cache: Mutex<AddressCache>,
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bookkeeper_proto::wire::DEFAULT_MAX_FRAME_BYTES;
-use runtime::Backoff;
+use runtime::{Backoff, Cutoff};
 
 use super::ClientTls;
 
@@ -40,6 +40,8 @@ pub struct RemoteConfig {
     pub tls: Option<ClientTls>,
     /// The largest frame in bytes, its length word included; the bookie's `nettyMaxFrameSizeBytes`.
     pub max_frame_bytes: usize,
+    /// While this is set, connections close and their requests fail.
+    pub cutoff: Cutoff,
 }
 
 impl Default for RemoteConfig {
@@ -57,6 +59,7 @@ impl Default for RemoteConfig {
             max_read_bytes: 64 << 20,
             tls: None,
             max_frame_bytes: DEFAULT_MAX_FRAME_BYTES,
+            cutoff: Cutoff::default(),
         }
     }
 }

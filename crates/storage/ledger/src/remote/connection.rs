@@ -39,7 +39,8 @@ pub(super) async fn serve(shared: Arc<Shared>) {
 
 /// Returns whether the connection was opened.
 async fn connect_and_serve(shared: &Shared) -> bool {
-    match timeout(shared.config.connect_timeout, connect(shared)).await {
+    let connecting = async { shared.config.cutoff.run(connect(shared)).await? };
+    match timeout(shared.config.connect_timeout, connecting).await {
         Ok(Ok(stream)) => {
             shared.connected();
             let error = match stream {
@@ -201,6 +202,10 @@ async fn enforce_timeouts(shared: &Shared) -> io::Error {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
+        // Checking here, instead of waiting for the switch, keeps it off the path of every response.
+        if shared.config.cutoff.is_set() {
+            return ErrorKind::ConnectionAborted.into();
+        }
         shared.fail_timed_out(Instant::now());
     }
 }

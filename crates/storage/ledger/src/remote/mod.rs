@@ -130,6 +130,9 @@ impl RemoteBookie {
     /// Whether the bookie is neither unreachable nor slow, as far as is known. If it was unreachable, this also tries
     /// to connect to it in the background, so that a later call notices its return.
     pub fn is_responsive(&self) -> bool {
+        if self.config.cutoff.is_set() {
+            return false;
+        }
         if !self.health.is_unreachable() {
             return !self.health.is_slow();
         }

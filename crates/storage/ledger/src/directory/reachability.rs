@@ -1,0 +1,60 @@
+//! Asks bookies for a sign of life, to tell whether this process is cut off from them.
+
+use std::time::Duration;
+
+use bookkeeper_proto::BookieId;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::sleep;
+
+use super::Directory;
+
+/// The delay before the remaining bookies are asked too, and before one that has failed is asked again.
+const DELAY: Duration = Duration::from_millis(250);
+
+impl Directory {
+    /// See [`Bookies::until_reachable`](crate::Bookies::until_reachable).
+    pub(super) async fn until_reachable(&self, count: usize) {
+        let writable = || self.state.lock().known.registered().writable.clone();
+        loop {
+            let bookies = writable();
+            if bookies.len() < count {
+                return;
+            }
+            let ask = |(index, bookie)| self.until_answered(bookie, index >= count);
+            let answers: FuturesUnordered<_> = bookies.clone().into_iter().enumerate().map(ask).collect();
+            let changed = async {
+                while writable() == bookies {
+                    sleep(DELAY).await;
+                }
+            };
+            // The requests change nothing, so they may be dropped.
+            runtime::select! {
+                _ = answers.take(count).count() => return,
+                () = changed => {}
+            }
+        }
+    }
+
+    async fn until_answered(&self, bookie: BookieId, is_spare: bool) {
+        if is_spare {
+            sleep(DELAY).await;
+        }
+        // The known address comes first, because the metadata store may be away.
+        let mut access = self.remote.known(&bookie);
+        loop {
+            if let Some(access) = access {
+                // This ends the back-off of the connections if the bookie has returned.
+                access.is_responsive();
+                if access.info().await.is_ok() {
+                    return;
+                }
+                sleep(DELAY).await;
+            }
+            access = self.remote.find(&bookie).await;
+            if access.is_none() {
+                sleep(DELAY).await;
+            }
+        }
+    }
+}
