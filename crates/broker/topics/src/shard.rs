@@ -8,13 +8,14 @@
 
 mod adds;
 mod commands;
+mod load_queue;
 mod opening;
 mod rounds;
 mod runtime;
 mod topic_config;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::hash::Hash;
 use std::ops::Bound;
@@ -37,6 +38,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use traces::{Recorder, Tracer};
 
 use self::adds::Adds;
+use self::load_queue::LoadQueue;
 use self::opening::{FailedOpening, OpenedStorage};
 use self::rounds::{RoundOperation, Rounds};
 pub use self::runtime::{ShardRuntime, run_shard, start_shard};
@@ -170,10 +172,7 @@ struct Shard<G> {
     names: BTreeMap<TopicName, TopicSlot>,
     /// Topics that failed to open. Requests get the cached error until the backoff has elapsed.
     failed: FxHashMap<TopicName, FailedOpening>,
-    /// Topics waiting to be opened because the limit of concurrent loads is reached.
-    queued: VecDeque<(TopicName, OwnershipGrant)>,
-    /// The number of topics being opened.
-    loading: usize,
+    loads: LoadQueue<OwnershipGrant>,
     out: Outboxes,
     traces: Recorder,
     next_key: u64,
@@ -237,8 +236,7 @@ impl<G: ShardRuntime> Shard<G> {
             topics: FxHashMap::default(),
             names: BTreeMap::new(),
             failed: FxHashMap::default(),
-            queued: VecDeque::new(),
-            loading: 0,
+            loads: LoadQueue::new(shard_count),
             next_key: 0,
             dirty: Vec::new(),
             resumed_reading: FxHashSet::default(),
@@ -275,7 +273,7 @@ impl<G: ShardRuntime> Shard<G> {
                 if posted.as_mut().poll(cx).is_ready() || arrived.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(());
                 }
-                if !self.topics.is_empty() && alarm.as_mut().poll(cx).is_ready() {
+                if (!self.topics.is_empty() || self.loads.has_waiting()) && alarm.as_mut().poll(cx).is_ready() {
                     self.runtime.reset_sleep(alarm.as_mut(), TICK);
                     return Poll::Ready(());
                 }
@@ -590,6 +588,7 @@ impl<G: ShardRuntime> Shard<G> {
             self.env.publish_latencies.roll();
         }
         self.begin_ticks();
+        self.load_queued(now);
         let interval = self.env.config.inactive_topics.map(|policy| policy.check_interval);
         if interval.is_some_and(|every| u128::from(now.monotonic_ms - self.inactive_checked_ms) >= every.as_millis()) {
             self.inactive_checked_ms = now.monotonic_ms;
@@ -607,7 +606,7 @@ impl<G: ShardRuntime> Shard<G> {
                 self.with_topic(topic, now, |topic, ctx| topic.on_event(Event::Finished(result), ctx));
             }
             Completion::Opened { key, name, grant, result } => {
-                self.loading -= 1;
+                self.loads.finish(key);
                 self.opened(key, name, grant, result, now);
                 self.load_queued(now);
             }

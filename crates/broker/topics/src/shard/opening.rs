@@ -6,6 +6,7 @@ use managed_ledger::{ManagedLedger, Now, OpenError, OpenOptions};
 use pulsar_proto::TopicName;
 use runtime::TaskKind;
 
+use super::load_queue::Requester;
 use super::{Completion, ServiceState, Shard, ShardRuntime, TopicSlot};
 use crate::ack_log;
 use crate::backoff::Backoff;
@@ -43,7 +44,10 @@ impl<G: ShardRuntime> Shard<G> {
                 let key = *key;
                 self.with_topic(key, now, |topic, ctx| topic.request(request, ctx));
             }
-            Some(TopicSlot::Loading(waiting)) => waiting.push((grant, request)),
+            Some(TopicSlot::Loading(waiting)) => {
+                self.loads.promote(&name, requester(&request));
+                waiting.push((grant, request));
+            }
             Some(TopicSlot::Deleting) => {
                 let message = format!("topic {name} is being deleted");
                 request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
@@ -61,18 +65,16 @@ impl<G: ShardRuntime> Shard<G> {
                 {
                     return request.refuse(failed.error.clone());
                 }
-                self.names.insert(name.clone(), TopicSlot::Loading(vec![(grant.clone(), request)]));
-                self.queued.push_back((name, grant));
+                self.loads.push(name.clone(), requester(&request), grant.clone());
+                self.names.insert(name, TopicSlot::Loading(vec![(grant, request)]));
                 self.load_queued(now);
             }
         }
     }
 
     pub(super) fn load_queued(&mut self, now: Now) {
-        while self.loading < self.env.config.max_concurrent_topic_loads
-            && let Some((name, grant)) = self.queued.pop_front()
-        {
-            self.loading += 1;
+        let max_loads = self.env.config.max_concurrent_topic_loads;
+        while let Some((name, grant)) = self.loads.start(self.next_key + 1, max_loads, now.monotonic_ms) {
             self.next_key += 1;
             let key = self.next_key;
             let (context, completions) = (self.context.clone(), self.completions.clone());
@@ -205,5 +207,18 @@ impl<G: ShardRuntime> Shard<G> {
             self.unloaded.get(&bundle).is_some_and(|tenure| grant.tenure <= *tenure)
         };
         grant.term < self.term || !self.unloaded.is_empty() && is_unloaded()
+    }
+}
+
+fn requester(request: &TopicRequest) -> Requester {
+    match request {
+        // The last two precede a producer or consumer that has a schema.
+        TopicRequest::CreateProducer { .. }
+        | TopicRequest::Subscribe { .. }
+        | TopicRequest::OpenLog { .. }
+        | TopicRequest::EndTransaction { .. }
+        | TopicRequest::Touch { .. }
+        | TopicRequest::IsIdle { .. } => Requester::Client,
+        _ => Requester::Administrator,
     }
 }
