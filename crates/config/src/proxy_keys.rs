@@ -21,6 +21,7 @@ keys! {
     "brokerProxyAllowedHostNames" allowed_hosts: Hosts = "*", "names", "Comma-separated host names of the brokers to which the proxy may connect clients. `*` matches any text.";
     "brokerProxyAllowedIPAddresses" allowed_networks: Networks = "*", "addresses", "Comma-separated IP addresses of the brokers to which the proxy may connect clients, checked after DNS resolution: `10.0.0.5`, `10.0.0.0/8` or `10.1.*.*`.";
     "brokerProxyAllowedTargetPorts" allowed_ports: PortRanges = "*", "ports", "Broker ports to which the proxy may connect clients: `6650,6651` or `6650-6660`.";
+    "brokerProxyHeartbeatEnabled" fast_failover: bool = "true", "", "Probe a broker that has sent nothing for a second, and close the connections of its clients after 3.5 seconds without an answer, so that they find the next owners of their topics.";
     "brokerProxyConnectTimeoutMs" connect_timeout_ms: AtLeastOne = "10000", "ms", "Timeout for the proxy's connection to a broker. The same time is allowed again for the handshake.";
     "httpProxyTimeout" http_timeout_ms: AtLeastOne = "300000", "ms", "Timeout for the start of a broker's HTTP response, and for each further chunk of it.";
     "bindAddress" bind_address: BindAddress = "0.0.0.0", "address", "Address on which the proxy listens.";

@@ -133,6 +133,7 @@ impl ProxyConfig {
             authentication: authentication(&keys, &listener_config, own_credentials.clone())?,
             tls: outbound_tls::to_brokers_with_switch(switch, &listener_config.broker_client_tls, own_credentials)?.tls,
             connect_timeout: milliseconds(keys.connect_timeout_ms),
+            fast_failover: keys.fast_failover,
             http_timeout: milliseconds(keys.http_timeout_ms),
             threads: count(keys.threads),
             connections: proxy::ConnectionLimits {

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::link::Stream;
+use crate::liveness::BrokerLiveness;
 use crate::{Allowed, BrokerAddress, Protocol, Settings};
 
 /// The known brokers of the cluster, and the settings for connecting to them.
@@ -37,6 +38,8 @@ pub(crate) struct Brokers {
     allowed: Allowed,
     tls: Option<ClientTls>,
     connect_timeout: Duration,
+    /// `None` if fast failover is off.
+    liveness: Option<Arc<BrokerLiveness>>,
 }
 
 /// An address that is known to belong to a broker of the cluster.
@@ -101,6 +104,7 @@ impl Brokers {
             allowed: settings.allowed.clone(),
             tls: settings.tls.clone(),
             connect_timeout: settings.connect_timeout,
+            liveness: settings.fast_failover.then(Arc::default),
         }
     }
 
@@ -208,14 +212,37 @@ impl Brokers {
             if addresses.is_empty() {
                 return Err(ConnectError::NotAllowed(address.clone()));
             }
-            let socket = TcpStream::connect(&addresses[..]).await.map_err(failed)?;
-            socket.set_nodelay(true).map_err(failed)?;
-            let Some(tls) = &self.tls else { return Ok(Box::new(socket) as Stream) };
+            let socket = match &self.liveness {
+                Some(liveness) => liveness.connect(&addresses).await.map_err(failed)?,
+                None => {
+                    let socket = TcpStream::connect(&addresses[..]).await.map_err(failed)?;
+                    socket.set_nodelay(true).map_err(failed)?;
+                    Box::new(socket)
+                }
+            };
+            let Some(tls) = &self.tls else { return Ok(socket) };
             let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other).map_err(failed)?;
             Ok(Box::new(tls.connector().connect(name, socket).await.map_err(failed)?))
         };
         let connected = timeout(self.connect_timeout, Box::pin(connecting)).await;
         connected.unwrap_or_else(|_| Err(failed(io::ErrorKind::TimedOut.into())))
+    }
+
+    /// Returns when the next broker stops answering.
+    async fn until_one_is_lost(&self) {
+        match &self.liveness {
+            Some(liveness) => liveness.lost.notified().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Returns when a connection from [`Self::connect_any`] may lead to a broker that has stopped answering, although
+    /// its address answers: a configured address may be that of a load balancer.
+    pub(crate) async fn until_entry_is_in_doubt(&self) {
+        if self.configured.iter().all(|(protocol, _)| *protocol != Protocol::Binary) {
+            return std::future::pending().await;
+        }
+        self.until_one_is_lost().await;
     }
 
     async fn read_again(&self) {
@@ -245,7 +272,11 @@ impl Brokers {
             was_read = is_read;
             self.read.notify_waiters();
             sleep(READ_PAUSE).await;
-            let _ = timeout(READ_EVERY, self.missed.notified()).await;
+            // Both branches only start the next read.
+            runtime::select! {
+                _ = timeout(READ_EVERY, self.missed.notified()) => {}
+                () = self.until_one_is_lost() => {}
+            }
         }
     }
 

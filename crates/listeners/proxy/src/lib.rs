@@ -18,6 +18,7 @@
 //! - Which brokers the proxy connects to: `brokers` and `allowed`.
 //! - The binary-protocol handshake, and what brokers are told about a client: `binary`.
 //! - Everything after the handshake, including lookups and credential refresh: `relay` and `renewal`.
+//! - When a broker counts as frozen: `liveness`.
 //! - HTTP requests and WebSockets: `web`.
 
 mod address;
@@ -27,6 +28,7 @@ mod brokers;
 mod counters;
 mod frames;
 mod link;
+mod liveness;
 mod relay;
 mod renewal;
 mod web;
@@ -69,6 +71,8 @@ pub struct Settings {
     pub authentication: Option<Authentication>,
     /// The timeout for connecting to a broker. The same time is allowed again for the handshake.
     pub connect_timeout: Duration,
+    /// Whether the connections to a broker that has stopped answering are closed.
+    pub fast_failover: bool,
     /// The timeout for the start of a broker's HTTP response, and for each further chunk.
     pub http_timeout: Duration,
     /// The number of threads for binary-protocol connections. `None` means one per core.

@@ -101,6 +101,7 @@ pub(crate) async fn run(
     let renews = admitted.connect.feature_flags.is_some_and(|flags| flags.supports_auth_refresh());
     let lead =
         shared.settings.authentication.as_ref().filter(|_| renews).map_or(Duration::ZERO, |one| one.renewal_time);
+    let is_for_lookups = admitted.connect.proxy_to_broker_url().is_empty();
     let state = State {
         renewal: if renews { Renewal::Valid } else { Renewal::Unsupported },
         deadline: due(admitted.expires(), lead, now()),
@@ -122,12 +123,13 @@ pub(crate) async fn run(
     let mut up = Box::pin(relay.relay_direction(Side::Client, from_client, client.buffer, to_broker, None));
     let mut down = Box::pin(relay.relay_direction(Side::Broker, from_broker, broker.buffer, to_client, Some(own)));
     // The branches are polled in random order, so that neither direction starves the other. Data in flight is dropped
-    // only when the proxy closes the connection with an error.
+    // only when the proxy closes the connection with an error, or gives up on its broker.
     let other = runtime::select! {
         ended = &mut up => ended.map(|()| down)?,
         ended = &mut down => ended.map(|()| up)?,
         ended = relay.watch_credentials() => return ended,
         ended = relay.follow_redirects() => return ended,
+        () = shared.brokers.until_entry_is_in_doubt(), if is_for_lookups => return Ok(()),
     };
     timeout(LINGER, other).await.unwrap_or(Ok(()))
 }
