@@ -155,9 +155,8 @@ async fn serve(
         .concat(),
     };
     let running = Frontend::open(ports, deployment, serving, &budget, context, || {}, Vec::new).await?;
-    if keys.fast_failover {
-        running.broker.owners().enable_fast_failover();
-    }
+    let failover = keys.fast_failover.then(|| running.broker.enable_fast_failover());
+    let failover = failover.map(|watching| runtime::spawn(TaskKind::Critical("fast failover"), watching));
     let (memory_limit, probe) = (args.limit.size().0, machine.usage_probe());
     let load_manager = runtime::spawn(
         TaskKind::Critical("load manager"),
@@ -170,6 +169,7 @@ async fn serve(
     let result = shutdown.wait_unless(stores.checked.until_older()).await;
     running.stop().await;
     load_manager.abort();
+    failover.inspect(|task| task.abort());
     stores.close().await;
     bookies.close();
     info!("server stopped");

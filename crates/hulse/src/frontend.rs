@@ -373,7 +373,7 @@ impl Frontend {
         let network = Network::new(broker.clone(), limits);
         if !is_standalone {
             let tls = ports.between_brokers.tls.clone();
-            let peers = Peers::new(broker.config(), storage.metadata.clone(), tls);
+            let peers = Peers::new(broker.config(), storage.metadata.clone(), tls, broker.peer_liveness());
             broker.set_dial(peers.dial());
             network.join_cluster(peers);
         }

@@ -20,6 +20,7 @@ mod objects;
 mod protocols;
 mod remains;
 mod store;
+mod suspicion;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -42,6 +43,9 @@ const PATIENCE: Duration = Duration::from_secs(240);
 type Verdict = Result<BTreeSet<String>, String>;
 
 async fn history(seed: u64, bug: &'static str) -> Verdict {
+    if let Some(name) = bug.strip_prefix(suspicion::PREFIX) {
+        return Box::pin(suspicion::history(name)).await;
+    }
     runtime::simulation::inject_bug(bug);
     let mut random = SmallRng::seed_from_u64(seed);
     let cluster = in_time("starting the cluster", Cluster::start(&mut random)).await??;

@@ -215,11 +215,11 @@ impl Broker {
         self.ask_topic(topic, Creation::Always, |reply| TopicRequest::Touch { reply }).await
     }
 
-    /// Creates a non-partitioned topic whose `properties` name a source. It fails like [`Self::create_topic`].
+    /// Creates a persistent topic together with its `properties`, in one write. It fails like [`Self::create_topic`].
     ///
-    /// The topic must never be open as an ordinary one. Its cursors would get positions in a ledger that is newer than
-    /// the source's, and the shadow would take everything before those for announced.
-    pub async fn create_shadow_topic(
+    /// A shadow topic must never be open as an ordinary one. Its cursors would get positions in a ledger that is newer
+    /// than the source's, and the shadow would take everything before those for announced.
+    pub async fn create_topic_with(
         &self,
         topic: &TopicName,
         properties: BTreeMap<String, String>,
@@ -231,7 +231,11 @@ impl Broker {
         if may_create && !self.inner().tenancy.create_stored(topic, properties).await? {
             return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
         }
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await
+        match self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await {
+            // The topic exists, and its next owner opens it.
+            Err(error) if may_create && error.kind == BrokerErrorKind::ServiceNotReady => Ok(()),
+            opened => opened,
+        }
     }
 
     pub(super) async fn check_topic_name_unused(&self, topic: &TopicName) -> Result<(), BrokerError> {
@@ -288,12 +292,11 @@ impl Broker {
 
     /// Like [`Self::topic_stats`], with a choice of how much detail to include.
     pub async fn topic_stats_with(&self, topic: &TopicName, detail: StatsDetail) -> Result<TopicStats, BrokerError> {
-        let ask = |reply| TopicRequest::Stats { detail, reply };
-        let here = self.ask_topic(topic, Creation::Never, ask).await.map(|stats| *stats);
-        if matches!(&here, Err(error) if error.redirect_to.is_some()) {
-            return self.or_forward(topic, here, || ForwardedRequest::Stats(detail)).await;
-        }
-        let mut stats = here?;
+        self.at_owner(topic, || self.stats_here(topic, detail), || ForwardedRequest::Stats(detail)).await
+    }
+
+    async fn stats_here(&self, topic: &TopicName, detail: StatsDetail) -> Result<TopicStats, BrokerError> {
+        let mut stats = *self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Stats { detail, reply }).await?;
         if detail.earliest_time && topic.is_persistent() {
             for (name, subscription) in stats.subscriptions.iter_mut().filter(|(_, one)| one.msg_backlog > 0) {
                 subscription.earliest_msg_publish_time_in_backlog = self.first_publish_time(topic, name).await?;

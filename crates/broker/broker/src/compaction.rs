@@ -1,7 +1,7 @@
 //! On-demand topic compaction, which keeps only the latest message of each key. The topic performs it; this module
 //! routes the admin requests to the topic.
 
-use broker_types::BrokerError;
+use broker_types::{BrokerError, BrokerErrorKind};
 use pulsar_proto::TopicName;
 use topics::{CompactionStatus, TopicRequest};
 
@@ -15,8 +15,12 @@ impl Broker {
     pub async fn compact_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         let mut error = None;
         for part in self.inner().catalog.partitions_or_self(topic).await? {
-            let here = self.ask_topic(&part, Creation::Never, |reply| TopicRequest::Compact { reply }).await;
-            error = error.or(self.or_forward(&part, here, || ForwardedRequest::Compact).await.err());
+            let here = || self.ask_topic(&part, Creation::Never, |reply| TopicRequest::Compact { reply });
+            match self.at_owner(&part, here, || ForwardedRequest::Compact).await {
+                // Each further partition could take as long to fail.
+                Err(refused) if refused.kind == BrokerErrorKind::ServiceNotReady => return Err(refused),
+                started => error = error.or(started.err()),
+            }
         }
         error.map_or(Ok(()), Err)
     }

@@ -77,6 +77,10 @@ impl Broker {
     /// Fails with `TopicNotFound`, or with `PreconditionFailed` if the topic has producers or consumers and `force` is
     /// not set.
     pub async fn delete_topic(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
+        self.at_owner(topic, || self.delete_here(topic, force), || ForwardedRequest::Delete { force }).await
+    }
+
+    async fn delete_here(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
         let (broker, name, (reply, answer)) = (self.clone(), topic.clone(), oneshot::channel());
         // The task goes on if the caller is dropped, and ends with its shard at the latest.
         self.spawn_on(self.shard_index(topic), TaskKind::Critical("topic deletion"), move || async move {
@@ -87,8 +91,7 @@ impl Broker {
             };
             drop(reply.send(deleted.await));
         });
-        let here = answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()));
-        self.or_forward(topic, here, || ForwardedRequest::Delete { force }).await
+        answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
     }
 
     /// Deletes the topics that the shards close for inactivity.

@@ -66,6 +66,7 @@ mod deletion;
 mod dynamic_settings;
 mod fetching;
 mod input_limits;
+mod liveness;
 mod load_manager;
 mod migration;
 mod moves;
@@ -97,6 +98,7 @@ mod topic_policies;
 mod transactions;
 
 pub use self::dynamic_settings::{DynamicSettings, InvalidSetting, SettingOverrides};
+pub use self::liveness::PeerLiveness;
 pub use self::serving::Broker;
 pub use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics,

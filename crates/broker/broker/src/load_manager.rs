@@ -145,6 +145,12 @@ impl LoadManager {
         Ok(addresses)
     }
 
+    /// Returns the load reports of the other registered brokers.
+    pub(crate) async fn other_reports(&self) -> Result<Vec<Arc<LoadReport>>, BrokerError> {
+        let balancer = self.read_reports().await?.balancer.lock();
+        Ok(balancer.reports().filter(|(id, _)| *id != self.config.broker_id).map(|(_, it)| Arc::clone(it)).collect())
+    }
+
     fn view(&self) -> &LoadView {
         let registration = &self.registration;
         self.view.get_or_init(|| {
@@ -247,7 +253,7 @@ pub(crate) async fn check_load_managers(store: &dyn MetadataStore, own_id: &str)
     Ok(())
 }
 
-fn web_address(report: &LoadReport) -> WebAddress {
+pub(crate) fn web_address(report: &LoadReport) -> WebAddress {
     WebAddress { url: report.web_service_url.clone().unwrap_or_default(), url_tls: report.web_service_url_tls.clone() }
 }
 

@@ -3,6 +3,7 @@
 //! A move lasts from just before a topic is closed on this broker until its next owner (possibly this broker again) can
 //! open it.
 
+mod evacuation;
 mod handover;
 mod splitting;
 
@@ -69,13 +70,18 @@ impl BundleMoves {
     pub async fn unload_namespace(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
         let known = self.catalog.existing_namespace(namespace).await?;
         for bundle in known.bundles.all(namespace.as_str()) {
-            match (self.owners.live_owner(&bundle).await?, self.peers.get()) {
-                (Some(other), Some(peers)) => {
-                    let url = peer_url(&**peers, &other.http_url, other.http_url_tls.as_deref())?;
-                    peers.unload_bundle(url, namespace, &bundle.range()).await?;
-                }
-                _ => self.release_bundle(&bundle).await,
+            self.peers.retry_while_moving(|| self.unload_at_owner(namespace, &bundle)).await?;
+        }
+        Ok(())
+    }
+
+    async fn unload_at_owner(&self, namespace: &NamespaceName, bundle: &Bundle) -> Result<(), BrokerError> {
+        match (self.owners.live_owner(bundle).await?, self.peers.get()) {
+            (Some(other), Some(peers)) => {
+                let url = peer_url(&**peers, &other.http_url, other.http_url_tls.as_deref())?;
+                peers.unload_bundle(url, namespace, &bundle.range()).await?;
             }
+            _ => self.release_bundle(bundle).await,
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! by its owner, and its metadata nodes are deleted last. Pulsar uses the same order. An interrupted deletion is
 //! completed by whichever broker is asked next.
 
-use broker_types::{BrokerError, BrokerErrorKind, is_system};
+use broker_types::{BrokerError, BrokerErrorKind, Bundle, is_system};
 use policies::Policies;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 
@@ -100,16 +100,23 @@ impl Broker {
     }
 
     async fn give_up_bundles(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        let ownership = &self.inner().ownership;
         for bundle in self.inner().catalog.existing_namespace(namespace).await?.bundles.all(namespace.as_str()) {
-            match (ownership.other_owner(&bundle).await?, self.inner().peers.get()) {
-                (Some(other), Some(peers)) => {
-                    let url = peer_url(&**peers, &other.http_url, other.http_url_tls.as_deref())?;
-                    peers.delete_bundle(url, namespace, &bundle.range()).await?;
-                }
-                _ => ownership.unload(&bundle).await,
+            self.inner().peers.retry_while_moving(|| self.give_up_bundle(namespace, &bundle)).await?;
+        }
+        Ok(())
+    }
+
+    async fn give_up_bundle(&self, namespace: &NamespaceName, bundle: &Bundle) -> Result<(), BrokerError> {
+        let owners = &self.inner().owners;
+        if let (Some(other), Some(peers)) = (owners.live_owner(bundle).await?, self.inner().peers.get()) {
+            let url = peer_url(&**peers, &other.http_url, other.http_url_tls.as_deref())?;
+            let released = peers.delete_bundle(url, namespace, &bundle.range()).await;
+            // A broker refuses a bundle that it has just lost.
+            if released.is_ok() || owners.live_owner(bundle).await?.is_some() {
+                return released;
             }
         }
+        self.inner().ownership.unload(bundle).await;
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 //! into its backoff, which soon lasts much longer than the change.
 
 mod assigning;
+mod searches;
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +19,7 @@ use runtime::{HashMap, TaskKind};
 use tenancy::{Failover, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy};
 use tokio::time::{sleep, timeout};
 
+use self::searches::Searches;
 use crate::catalog::Catalog;
 use crate::dynamic_settings::Settings;
 use crate::load_manager::LoadManager;
@@ -81,6 +83,9 @@ pub struct Owners {
     failover: OnceLock<Arc<Failover>>,
     /// Set once the broker has begun to hand its bundles over because it is stopping.
     is_leaving: AtomicBool,
+    /// Set while this broker cannot reach the bookies although another one can.
+    is_without_bookies: AtomicBool,
+    searches: Searches<Result<Option<Arc<NamespaceEphemeralData>>, BrokerError>>,
     config: Arc<BrokerConfig>,
     settings: Arc<Settings>,
     storage: Context,
@@ -105,6 +110,8 @@ impl Owners {
         Arc::new(Self {
             failover: OnceLock::new(),
             is_leaving: AtomicBool::new(false),
+            is_without_bookies: AtomicBool::new(false),
+            searches: Searches::new(),
             config: resources.config.clone(),
             settings: resources.settings.clone(),
             storage: resources.storage.clone(),
@@ -121,8 +128,14 @@ impl Owners {
 
     /// From now on, takes the bundles of a broker whose process has ended without waiting for its metadata session to
     /// expire.
-    pub fn enable_fast_failover(&self) {
-        self.failover.get_or_init(|| Failover::new(self.ownership.clone(), Box::new(TcpProber)));
+    pub(crate) fn enable_fast_failover(&self) -> Arc<Failover> {
+        let prober = Box::new(TcpProber(self.peers.liveness.clone()));
+        self.failover.get_or_init(|| Failover::new(self.ownership.clone(), prober)).clone()
+    }
+
+    /// While this is set, the broker acquires no bundles. Returns the previous value.
+    pub(crate) fn set_without_bookies(&self, is_without: bool) -> bool {
+        self.is_without_bookies.swap(is_without, Ordering::Relaxed)
     }
 
     /// Stops acquiring bundles. Returns false if that had happened before.
@@ -131,7 +144,15 @@ impl Owners {
     }
 
     fn is_leaving(&self) -> bool {
-        self.is_leaving.load(Ordering::Relaxed)
+        self.is_leaving.load(Ordering::Relaxed) || self.is_without_bookies.load(Ordering::Relaxed)
+    }
+
+    /// Returns why a broker that is leaving takes no bundle.
+    fn refusal(&self) -> BrokerError {
+        match self.is_leaving.load(Ordering::Relaxed) {
+            true => BrokerError::stopping(),
+            false => not_ready("this broker cannot reach the bookies".to_owned()),
+        }
     }
 
     /// Begins to look up owners. The result does not notice later changes, so it is for one request.
@@ -158,7 +179,13 @@ impl Owners {
                 return Ok((namespace, owner));
             }
             // The futures are boxed because this path is rare, and every topic request would otherwise carry their size.
-            match Box::pin(self.place_elsewhere(topic, &namespace, &bundle, choice)).await {
+            let place = || self.place_elsewhere(topic, &namespace, &bundle, choice);
+            let placed = match choice {
+                BrokerChoice::Undecided => Box::pin(self.searches.share(&bundle, place)).await,
+                // The broker that has chosen this one waits, and a search here may be waiting for that broker.
+                BrokerChoice::ThisBroker => place().await,
+            };
+            match placed {
                 Ok(Some(other)) => return Ok((namespace, Owner::Other(other))),
                 Ok(None) => {}
                 Err(error) => {
@@ -241,7 +268,7 @@ impl Owners {
             match choice {
                 _ if !self.is_leaving() => self.place_unowned(topic, namespace, bundle, choice).await,
                 BrokerChoice::Undecided => self.place_while_leaving(topic, bundle).await.map(Some),
-                BrokerChoice::ThisBroker => Err(BrokerError::stopping()),
+                BrokerChoice::ThisBroker => Err(self.refusal()),
             }
         })
     }
@@ -258,7 +285,7 @@ impl Owners {
     pub(crate) async fn ask_to_take_bundle(&self, broker: &WebAddress, topic: &TopicName) -> Result<(), BrokerError> {
         let peers = self.peers.get().ok_or_else(|| not_ready("this broker is starting".to_owned()))?;
         let url = peer_url(&**peers, &broker.url, broker.url_tls.as_deref())?;
-        let taken = timeout(PLACEMENT_TIMEOUT, peers.take_bundle(url, topic)).await;
+        let taken = timeout(PLACEMENT_TIMEOUT, self.peers.unless_gone(broker, peers.take_bundle(url, topic))).await;
         taken.map_err(|_| not_ready(format!("the broker at {url} does not answer")))?
     }
 

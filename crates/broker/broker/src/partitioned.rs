@@ -1,6 +1,7 @@
 //! Partitioned topics: one name for many partitions, each of which is served like any other topic.
 
 use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
+use futures_util::future::try_join_all;
 use managed_ledger::Position;
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::TopicName;
@@ -13,6 +14,9 @@ use crate::catalog::Creation;
 use crate::deletion::Deleted;
 use crate::peer_brokers::ForwardedRequest;
 use crate::serving::Broker;
+
+/// The number of partitions whose nodes are written at a time.
+const CONCURRENT_WRITES: usize = 64;
 
 impl Broker {
     /// Fails with `InvalidArgument` unless a topic may be given this number of partitions.
@@ -43,6 +47,10 @@ impl Broker {
     ) -> Result<(), BrokerError> {
         let namespace = self.inner().catalog.namespace_for_new_topic(topic).await?;
         self.check_partitions(metadata.partitions)?;
+        if self.partitioned_metadata(topic).await?.is_some_and(|stored| stored == metadata) {
+            // The refusal below must not leave an earlier attempt half done.
+            self.store_partitions(topic, metadata.partitions).await?;
+        }
         self.check_topic_name_unused(topic).await?;
         self.inner().catalog.check_topic_limit_for(topic, &namespace, metadata.partitions).await?;
         if !self.inner().tenancy.create_partitioned(topic, &metadata).await? {
@@ -84,22 +92,33 @@ impl Broker {
     }
 
     async fn create_partitions(&self, topic: &TopicName, count: u32) -> Result<(), BrokerError> {
-        let properties = self.partitioned_metadata(topic).await?.and_then(|metadata| metadata.properties);
-        let source = properties.and_then(|properties| TopicName::parse(properties.get(SHADOW_SOURCE)?).ok());
-        // Partitions of a non-persistent topic are created by their first client.
-        for partition in self.partition_names(topic, if topic.is_persistent() { count } else { 0 })? {
-            if let Some((source, index)) = source.as_ref().zip(partition.partition_index()) {
-                self.inner().tenancy.create_shadow_partition(&partition, &source.partition(index)).await?;
-            }
+        for partition in self.store_partitions(topic, count).await? {
             match self.ask_topic(&partition, Creation::Always, |reply| TopicRequest::Touch { reply }).await {
-                // The owning broker creates the partition for its first client.
-                Err(error) if error.redirect_to.is_some() => {
-                    self.inner().tenancy.create_partition_placeholder(&partition).await?
-                }
-                created => created?,
+                // Another broker owns the partition or is about to, and opens it for its first client.
+                Err(error) if error.kind == BrokerErrorKind::ServiceNotReady => {}
+                opened => opened?,
             }
         }
         Ok(())
+    }
+
+    /// Gives each partition a node unless it has one, and returns their names. This needs no owner of any bundle.
+    async fn store_partitions(&self, topic: &TopicName, count: u32) -> Result<Vec<TopicName>, BrokerError> {
+        let properties = self.partitioned_metadata(topic).await?.and_then(|metadata| metadata.properties);
+        let source = properties.and_then(|properties| TopicName::parse(properties.get(SHADOW_SOURCE)?).ok());
+        // Partitions of a non-persistent topic are created by their first client.
+        let partitions = self.partition_names(topic, if topic.is_persistent() { count } else { 0 })?;
+        let (tenancy, source) = (&self.inner().tenancy, source.as_ref());
+        let store = |partition: TopicName| async move {
+            match source.zip(partition.partition_index()) {
+                Some((source, index)) => tenancy.create_shadow_partition(&partition, &source.partition(index)).await,
+                None => tenancy.create_partition_placeholder(&partition).await,
+            }
+        };
+        for some in partitions.chunks(CONCURRENT_WRITES) {
+            try_join_all(some.iter().cloned().map(store)).await?;
+        }
+        Ok(partitions)
     }
 
     /// Increases the number of partitions and copies the durable subscriptions of partition 0 to the others. Repeating
@@ -213,8 +232,8 @@ impl Broker {
     /// with `TopicNotFound`.
     pub async fn unload_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         for part in self.inner().catalog.partitions_or_self(topic).await? {
-            let here = self.unload_part(&part).await;
-            self.or_forward(&part, here, || ForwardedRequest::Unload).await?;
+            let here = || self.unload_part(&part);
+            self.at_owner(&part, here, || ForwardedRequest::Unload).await?;
         }
         Ok(())
     }

@@ -12,6 +12,7 @@ use serde_json::Value;
 use topics::SubscriptionStart;
 use topics::stats::StatsDetail;
 
+use crate::liveness::PeerLiveness;
 use crate::migration::MigratingTopic;
 use crate::owners::not_ready;
 use crate::serving::{Broker, Lookup};
@@ -65,6 +66,11 @@ pub trait PeerBrokers: Send + Sync {
     /// Succeeds if the broker answers at all.
     async fn ping(&self, _url: &str) -> Result<(), BrokerError> {
         Ok(())
+    }
+
+    /// Succeeds if the broker has stored a message.
+    async fn check_health(&self, url: &str) -> Result<(), BrokerError> {
+        Err(unsupported(url))
     }
 
     /// Asks the leader where the topic's bundle goes. `asked` is the id of the broker that has the client's lookup.
@@ -129,15 +135,19 @@ impl Broker {
         Ok(self.inner().peers.new_client(url, peers.client_options()))
     }
 
-    /// Returns `here`, the result of trying the operation on this broker. If that is an error which says that another
-    /// broker owns the topic, forwards the request and returns that broker's result.
-    pub(super) async fn or_forward<T: DeserializeOwned>(
+    /// Returns what this broker knows about brokers that have stopped answering.
+    pub fn peer_liveness(&self) -> PeerLiveness {
+        self.inner().peers.liveness.clone()
+    }
+
+    /// See [`PeerClient::at_owner`](crate::peer_client::PeerClient::at_owner).
+    pub(super) async fn at_owner<T: DeserializeOwned, F: Future<Output = Result<T, BrokerError>>>(
         &self,
         topic: &TopicName,
-        here: Result<T, BrokerError>,
-        request: impl FnOnce() -> ForwardedRequest,
+        here: impl Fn() -> F,
+        request: impl Fn() -> ForwardedRequest,
     ) -> Result<T, BrokerError> {
-        self.inner().peers.or_forward(topic, here, request).await
+        self.inner().peers.at_owner(topic, here, request).await
     }
 }
 

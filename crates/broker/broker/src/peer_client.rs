@@ -1,24 +1,33 @@
 //! The broker's client for the admin REST API and the binary protocol of other brokers.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
 use pulsar_proto::TopicName;
+use runtime::Backoff;
 use serde::de::DeserializeOwned;
 use tenancy::NamespaceEphemeralData;
+use tokio::time::Instant;
 
+use crate::liveness::PeerLiveness;
 use crate::owners::not_ready;
 use crate::peer_brokers::{ForwardedRequest, PeerBrokers, peer_url};
 
 /// Timeout for a request that a client from [`PeerClient::client_of`] sends.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// For how long a step of an admin operation is repeated. That covers a handover and a fast failover.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// Reaches other brokers, from the moment at which the server has provided the means.
 #[derive(Default)]
 pub(crate) struct PeerClient {
     rest: OnceLock<Arc<dyn PeerBrokers>>,
     pub(crate) dial: OnceLock<client::Dial>,
+    pub(crate) liveness: PeerLiveness,
+    is_stopping: AtomicBool,
 }
 
 impl PeerClient {
@@ -59,9 +68,33 @@ impl PeerClient {
         }
     }
 
+    /// Fails a call to another broker as soon as that broker is taken for dead.
+    pub(crate) async fn unless_gone<T>(
+        &self,
+        broker: &WebAddress,
+        call: impl Future<Output = Result<T, BrokerError>>,
+    ) -> Result<T, BrokerError> {
+        let cutoff = self.liveness.cutoff(&broker.url, broker.url_tls.as_deref());
+        cutoff
+            .run(call)
+            .await
+            .map_err(|error| not_ready(format!("cannot call the broker at {}: {error}", broker.url)))?
+    }
+
+    /// Performs an operation that may be repeated at the topic's owner, also if that changes meanwhile: with `here` if
+    /// it is this broker, and otherwise by forwarding `request`.
+    pub(crate) async fn at_owner<T: DeserializeOwned, F: Future<Output = Result<T, BrokerError>>>(
+        &self,
+        topic: &TopicName,
+        here: impl Fn() -> F,
+        request: impl Fn() -> ForwardedRequest,
+    ) -> Result<T, BrokerError> {
+        self.retry_while_moving(|| async { self.or_forward(topic, here().await, &request).await }).await
+    }
+
     /// Returns `here`, unless it is an error which says that another broker owns the topic. In that case, forwards the
     /// request and returns that broker's result.
-    pub(crate) async fn or_forward<T: DeserializeOwned>(
+    async fn or_forward<T: DeserializeOwned>(
         &self,
         topic: &TopicName,
         here: Result<T, BrokerError>,
@@ -71,10 +104,31 @@ impl PeerClient {
             return here;
         };
         let url = peer_url(&**peers, &there.url, there.url_tls.as_deref())?;
-        let answer = peers.send(url, topic, &request()).await?;
+        let answer = self.unless_gone(there, peers.send(url, topic, &request())).await?;
         serde_json::from_value(answer).map_err(|error| {
             let message = format!("cannot parse the response of the broker at {url} about {topic}: {error}");
             BrokerError::new(BrokerErrorKind::Unknown, message)
         })
+    }
+
+    /// Ends the repetition of steps, because this broker is stopping.
+    pub(crate) fn stop_retrying(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Repeats one step of an admin operation while its bundle is between two owners. A redirect is left to the caller.
+    pub(crate) async fn retry_while_moving<T, F: Future<Output = Result<T, BrokerError>>>(
+        &self,
+        step: impl Fn() -> F,
+    ) -> Result<T, BrokerError> {
+        let (began, mut backoff) = (Instant::now(), Backoff::from_millis(10, 500));
+        loop {
+            match Box::pin(step()).await {
+                Err(BrokerError { kind: BrokerErrorKind::ServiceNotReady, redirect_to: None, .. })
+                    if began.elapsed() < MOVE_TIMEOUT && !self.is_stopping.load(Ordering::Relaxed) => {}
+                outcome => return outcome,
+            }
+            backoff.wait().await;
+        }
     }
 }

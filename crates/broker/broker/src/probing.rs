@@ -7,13 +7,19 @@ use std::time::Duration;
 use runtime::net::TcpStream;
 use tenancy::{NamespaceEphemeralData, Probe, Prober};
 
+use crate::liveness::PeerLiveness;
+
 /// Timeout for connecting to both ports. Lookups wait for it if the other machine is down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-pub(crate) struct TcpProber;
+#[derive(Default)]
+pub(crate) struct TcpProber(pub(crate) PeerLiveness);
 
 impl Prober for TcpProber {
     fn probe(&self, broker: &NamespaceEphemeralData) -> Pin<Box<dyn Future<Output = Probe> + Send>> {
+        if self.0.is_silent(broker.name()) {
+            return Box::pin(std::future::ready(Probe::Unresponsive));
+        }
         let binary = Some(&broker.native_url).filter(|url| !url.is_empty()).or(broker.native_url_tls.as_ref());
         // The web port comes first, because Pulsar logs every connection to the other one.
         let addresses = [Some(broker.name()), binary.map(String::as_str)].map(|url| url.and_then(host_and_port));
@@ -40,7 +46,7 @@ impl Prober for TcpProber {
     }
 }
 
-fn host_and_port(url: &str) -> Option<String> {
+pub(crate) fn host_and_port(url: &str) -> Option<String> {
     url.split_once("://")?.1.split('/').next().map(str::to_owned)
 }
 
@@ -66,11 +72,11 @@ mod tests {
             // A busy machine may exceed the timeout.
             for _ in 0..100 {
                 if probe == Probe::Silent {
-                    probe = TcpProber.probe(&broker).await;
+                    probe = TcpProber::default().probe(&broker).await;
                 }
             }
             assert_eq!(probe, expected, "{broker:?}");
         }
-        assert_eq!(TcpProber.probe(&NamespaceEphemeralData::default()).await, Probe::Silent);
+        assert_eq!(TcpProber::default().probe(&NamespaceEphemeralData::default()).await, Probe::Silent);
     }
 }

@@ -52,6 +52,7 @@ impl TopicRouter {
     /// Refuses all further requests.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::SeqCst);
+        self.peers.stop_retrying();
     }
 
     /// Sends a request to the shard of a topic that this broker owns, opening the topic if necessary.
@@ -83,8 +84,8 @@ impl TopicRouter {
     pub(crate) async fn subscriptions(&self, topic: &TopicName) -> Result<Vec<String>, BrokerError> {
         let mut names = Vec::new();
         for part in self.catalog.partitions_or_self(topic).await? {
-            let here = self.ask_topic(&part, Creation::Never, |reply| TopicRequest::Subscriptions { reply }).await;
-            names.extend(self.peers.or_forward(&part, here, || ForwardedRequest::Subscriptions).await?);
+            let here = || self.ask_topic(&part, Creation::Never, |reply| TopicRequest::Subscriptions { reply });
+            names.extend(self.peers.at_owner(&part, here, || ForwardedRequest::Subscriptions).await?);
         }
         names.sort_unstable();
         names.dedup();
@@ -93,8 +94,8 @@ impl TopicRouter {
 
     /// Returns the state of a topic's ledgers and cursors, asking the owning broker if necessary.
     pub(crate) async fn topic_internal_stats(&self, topic: &TopicName) -> Result<TopicInternalStats, BrokerError> {
-        let here = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::InternalStats { reply }).await;
-        self.peers.or_forward(topic, here.map(|stats| *stats), || ForwardedRequest::InternalStats).await
+        let here = || self.ask_topic(topic, Creation::Never, |reply| TopicRequest::InternalStats { reply });
+        self.peers.at_owner(topic, here, || ForwardedRequest::InternalStats).await.map(|stats| *stats)
     }
 
     /// Checks that this broker owns the topic, and collects what its shard needs to open it: proof of ownership, the

@@ -12,6 +12,7 @@ use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, Listener, SharedLimits, is_coordinator, topic_not_found,
 };
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ledger::{ErrorChain, LedgerError, Ledgers};
 use managed_ledger::{Context, quorums_of_policy};
 use metadata::CreateMode;
@@ -35,6 +36,7 @@ use crate::bookie_cluster::BookieCluster;
 use crate::catalog::{Catalog, Creation, Existence};
 use crate::deletion::{DeleteNodes, delete_leftover_ledgers};
 use crate::dynamic_settings::{DynamicSettings, Settings};
+use crate::liveness::PeerMonitor;
 use crate::load_manager::{HostSample, LoadManager, Rebalancer, check_load_managers};
 use crate::migration::Migration;
 use crate::moves::BundleMoves;
@@ -327,6 +329,21 @@ impl Broker {
     /// measures the resources of this process and machine. For a standalone broker it returns at once.
     pub async fn manage_load(self, probe: impl Fn() -> HostSample + Send + Sync) {
         self.inner.load_manager.run(&self.inner.rebalancer, probe).await;
+    }
+
+    /// From now on, takes the bundles of a broker that has ended or stands still, and gives the own ones away while the
+    /// bookies are out of reach. The returned future watches for both until it is dropped.
+    pub fn enable_fast_failover(&self) -> BoxFuture<'static, ()> {
+        let (inner, failover) = (self.inner.clone(), self.inner.owners.enable_fast_failover());
+        Box::pin(async move {
+            let monitor = PeerMonitor {
+                liveness: &inner.peers.liveness,
+                failover: &failover,
+                load_manager: &inner.load_manager,
+                store: &*inner.storage.metadata,
+            };
+            tokio::join!(monitor.run(), inner.bundle_moves.watch_bookies(&inner.ledgers));
+        })
     }
 
     /// Checks that there are enough bookies for ledgers with this persistence policy.

@@ -80,14 +80,16 @@ impl Broker {
             let (name, start) = (subscription.to_owned(), start.clone());
             let request = || ForwardedRequest::CreateSubscription { name: name.clone(), start: start.clone() };
             let ask = |reply| TopicRequest::CreateSubscription { name: name.clone(), start: start.clone(), reply };
-            let here = self.ask_topic(part, Creation::IfAllowed, ask).await;
-            match self.or_forward(part, here, request).await {
+            let here = || self.ask_topic(part, Creation::IfAllowed, ask);
+            match self.at_owner(part, here, request).await {
                 Err(refused) if refused.kind == BrokerErrorKind::AlreadyExists => {
                     exists += 1;
                     if exists == parts.len() {
                         error = Some(refused);
                     }
                 }
+                // Each further partition could take as long to fail.
+                Err(refused) if refused.kind == BrokerErrorKind::ServiceNotReady => return Err(refused),
                 Err(refused) => error = Some(refused),
                 Ok(()) => {}
             }
@@ -104,9 +106,9 @@ impl Broker {
         let mut properties = BTreeMap::new();
         for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::Properties { reply };
-            let here = self.ask_subscription(&part, subscription, ask).await;
+            let here = || self.ask_subscription(&part, subscription, ask);
             let request = || ForwardedRequest::SubscriptionProperties { name: subscription.to_owned() };
-            properties.append(&mut self.or_forward(&part, here, request).await?);
+            properties.append(&mut self.at_owner(&part, here, request).await?);
         }
         Ok(properties)
     }
@@ -120,35 +122,48 @@ impl Broker {
     ) -> Result<(), BrokerError> {
         for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::SetProperties { properties: properties.clone(), reply };
-            let here = self.ask_subscription(&part, subscription, ask).await;
-            let (name, properties) = (subscription.to_owned(), properties.clone());
-            self.or_forward(&part, here, || ForwardedRequest::SetSubscriptionProperties { name, properties }).await?;
+            let here = || self.ask_subscription(&part, subscription, ask);
+            let request = || ForwardedRequest::SetSubscriptionProperties {
+                name: subscription.to_owned(),
+                properties: properties.clone(),
+            };
+            self.at_owner(&part, here, request).await?;
         }
         Ok(())
     }
 
-    /// Fails with `SubscriptionNotFound`, or with `PreconditionFailed` if the subscription has consumers and `force` is
-    /// not set.
+    /// Fails with `SubscriptionNotFound` if no partition has the subscription, or with `PreconditionFailed` if it has
+    /// consumers and `force` is not set.
     pub async fn delete_subscription(
         &self,
         topic: &TopicName,
         subscription: &str,
         force: bool,
     ) -> Result<(), BrokerError> {
+        let (mut has_deleted, mut missing) = (false, None);
         for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::Delete { force, reply };
-            let here = self.ask_subscription(&part, subscription, ask).await;
+            let here = || self.ask_subscription(&part, subscription, ask);
             let request = || ForwardedRequest::DeleteSubscription { name: subscription.to_owned(), force };
-            self.or_forward(&part, here, request).await?;
+            match self.at_owner(&part, here, request).await {
+                Ok(()) => has_deleted = true,
+                // An earlier attempt may have got this far. Another broker's answer does not tell the two kinds apart.
+                Err(error)
+                    if matches!(error.kind, BrokerErrorKind::SubscriptionNotFound | BrokerErrorKind::TopicNotFound) =>
+                {
+                    missing = missing.or(Some(error));
+                }
+                Err(error) => return Err(error),
+            }
         }
-        Ok(())
+        missing.filter(|_| !has_deleted).map_or(Ok(()), Err)
     }
 
     /// Acknowledges the whole backlog of a subscription.
     pub async fn skip_all(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
         for part in self.inner().catalog.partitions_or_self(topic).await? {
-            let here = self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::SkipAll { reply }).await;
-            self.or_forward(&part, here, || ForwardedRequest::SkipAll { name: subscription.to_owned() }).await?;
+            let here = || self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::SkipAll { reply });
+            self.at_owner(&part, here, || ForwardedRequest::SkipAll { name: subscription.to_owned() }).await?;
         }
         Ok(())
     }
@@ -168,10 +183,9 @@ impl Broker {
         time_ms: u64,
     ) -> Result<(), BrokerError> {
         for part in self.inner().catalog.partitions_or_self(topic).await? {
-            let to = SeekTo::PublishTime(time_ms);
-            let here =
-                self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::Seek { to, reply }).await;
-            self.or_forward(&part, here, || ForwardedRequest::ResetToTime { name: subscription.to_owned(), time_ms })
+            let ask = |reply| SubscriptionRequest::Seek { to: SeekTo::PublishTime(time_ms), reply };
+            let here = || self.ask_subscription(&part, subscription, ask);
+            self.at_owner(&part, here, || ForwardedRequest::ResetToTime { name: subscription.to_owned(), time_ms })
                 .await?;
         }
         Ok(())
@@ -223,17 +237,22 @@ impl Broker {
             self.check_not_partitioned(topic, "Expire message at position is not supported for partitioned-topic")
                 .await?;
         }
+        let mut error = None;
         for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::Expire { expiry, reply };
-            let here = self.ask_subscription(&part, subscription, ask).await;
+            let here = || self.ask_subscription(&part, subscription, ask);
             // An expiry by position concerns a single topic, so the client is redirected instead of the request being
             // forwarded.
-            let Expiry::OlderThan(age) = expiry else { return here };
+            let Expiry::OlderThan(age) = expiry else { return here().await };
             let request =
                 || ForwardedRequest::Expire { name: subscription.to_owned(), older_than_seconds: age.as_secs() };
-            self.or_forward(&part, here, request).await?;
+            match self.at_owner(&part, here, request).await {
+                // A partition with nothing to expire, as after an earlier attempt, must not keep the others from it.
+                Err(refused) if refused.kind == BrokerErrorKind::AlreadyExists => error = error.or(Some(refused)),
+                expired => expired?,
+            }
         }
-        Ok(())
+        error.map_or(Ok(()), Err)
     }
 
     /// Runs [`Self::expire_messages`] on every subscription, and then returns the first error, if any.
@@ -365,8 +384,8 @@ impl Broker {
     pub async fn trim_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| TopicRequest::Trim { kept: TrimKeeps::Retained, reply };
-            let here = self.ask_topic(&part, Creation::Never, ask).await;
-            self.or_forward(&part, here, || ForwardedRequest::Trim).await?;
+            let here = || self.ask_topic(&part, Creation::Never, ask);
+            self.at_owner(&part, here, || ForwardedRequest::Trim).await?;
         }
         Ok(())
     }
@@ -376,8 +395,8 @@ impl Broker {
     pub async fn truncate_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         check_not_system_topic(topic, "Truncation")?;
         for part in self.inner().catalog.partitions_or_self(topic).await? {
-            let here = self.truncate_here(&part).await;
-            self.or_forward(&part, here, || ForwardedRequest::Truncate).await?;
+            let here = || self.truncate_here(&part);
+            self.at_owner(&part, here, || ForwardedRequest::Truncate).await?;
         }
         Ok(())
     }
@@ -411,10 +430,10 @@ impl Broker {
         };
         let mut ends = Vec::new();
         for partition in self.partition_names(topic, metadata.partitions)? {
-            let here = self.terminate_topic(&partition).await;
-            let here = here.map(|end| RestPosition { ledger_id: end.ledger.0, entry_id: end.entry.0 });
+            let in_rest_form = |end: Position| RestPosition { ledger_id: end.ledger.0, entry_id: end.entry.0 };
+            let here = || async { self.terminate_topic(&partition).await.map(in_rest_form) };
             let RestPosition { ledger_id, entry_id } =
-                self.or_forward(&partition, here, || ForwardedRequest::Terminate).await?;
+                self.at_owner(&partition, here, || ForwardedRequest::Terminate).await?;
             ends.push(Position::new(ledger_id, entry_id));
         }
         Ok(ends)
@@ -429,9 +448,9 @@ impl Broker {
     ) -> Result<(), BrokerError> {
         for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::SetReplicated { is_replicated, reply };
-            let here = self.ask_subscription(&part, subscription, ask).await;
+            let here = || self.ask_subscription(&part, subscription, ask);
             let request = || ForwardedRequest::SetReplicated { name: subscription.to_owned(), is_replicated };
-            self.or_forward(&part, here, request).await?;
+            self.at_owner(&part, here, request).await?;
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use client::{Dial, DialedSocket};
 use parking_lot::Mutex;
 use runtime::net::TcpStream;
-use runtime::{HashMap, random};
+use runtime::{Cutoff, HashMap, random};
 use tls::rustls::pki_types::ServerName;
 use tokio::time::{Instant, timeout};
 
@@ -95,9 +95,11 @@ impl Peers {
 
     async fn connect(&self, service: &Service, member: &Member, opening: &[u8]) -> Result<Box<dyn Socket>, Problem> {
         let port = member.port(service, self.0.tls.is_some())?;
+        let cutoff =
+            self.0.liveness.cutoff(&member.record.web_service_url, member.record.web_service_url_tls.as_deref());
         let connect = async {
             let failed = |error| Problem::Connect { address: port.address.clone(), error };
-            let mut socket = self.open_socket(port).await.map_err(failed)?;
+            let mut socket = self.open_socket(port, &cutoff).await.map_err(failed)?;
             self.0.identity.introduce(&mut *socket, service, &member.public_key(), random::value()).await?;
             Ok::<_, Problem>(socket)
         };
@@ -106,9 +108,10 @@ impl Peers {
         Ok(socket)
     }
 
-    async fn open_socket(&self, port: &PeerPort) -> io::Result<Box<dyn Socket>> {
-        let socket = TcpStream::connect(&port.address).await?;
+    async fn open_socket(&self, port: &PeerPort, cutoff: &Cutoff) -> io::Result<Box<dyn Socket>> {
+        let socket = cutoff.run(TcpStream::connect(&port.address)).await??;
         socket.set_nodelay(true)?;
+        let socket = cutoff.guard(socket);
         let Some(tls) = self.0.tls.as_ref().filter(|_| port.tls) else { return Ok(Box::new(socket)) };
         let host = port.address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
         let host = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;

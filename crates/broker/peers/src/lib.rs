@@ -11,6 +11,7 @@
 //!
 //! - The metadata store holds only public keys. A private key exists only in the memory of its process.
 //! - No request is sent or read before each side has proved that it has the key of a registered broker.
+//! - Calls and streams fail as soon as fast failover takes the other broker for dead.
 //! - A broker that is missing from the registry may be alive: it may run Pulsar or an earlier release.
 
 mod calling;
@@ -27,7 +28,7 @@ mod wire;
 
 use std::sync::Arc;
 
-use broker::BrokerConfig;
+use broker::{BrokerConfig, PeerLiveness};
 use metadata::MetadataStore;
 use parking_lot::Mutex;
 use tls::ClientTls;
@@ -74,6 +75,7 @@ struct Inner {
     pulsar_ports: Vec<PeerPort>,
     registry: Registry,
     tls: Option<ClientTls>,
+    liveness: PeerLiveness,
     idle: IdleConnections,
     max_answer_bytes: usize,
 }
@@ -82,7 +84,12 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 impl Peers {
     /// Draws this process's key. `tls` is for connections to other brokers. Nothing is stored before [`Self::register`].
-    pub fn new(config: &BrokerConfig, store: Arc<dyn MetadataStore>, tls: Option<ClientTls>) -> Peers {
+    pub fn new(
+        config: &BrokerConfig,
+        store: Arc<dyn MetadataStore>,
+        tls: Option<ClientTls>,
+        liveness: PeerLiveness,
+    ) -> Peers {
         let identity = Identity::new(config.broker_id.clone(), runtime::random::value());
         let own = Record::new(config, identity.public_key());
         let urls = [Some(&config.service_url), config.service_url_tls.as_ref()];
@@ -94,6 +101,7 @@ impl Peers {
             pulsar_ports,
             registry: Registry::new(store, &config.broker_id),
             tls,
+            liveness,
             idle: IdleConnections::default(),
             // An answer may hold the largest message, also that of a broker with a higher limit.
             max_answer_bytes: (2 * config.max_message_bytes).max(64 << 20),

@@ -21,7 +21,7 @@ fn config(host: &str) -> BrokerConfig {
 }
 
 fn unregistered(store: &MemoryStore, host: &str) -> Peers {
-    let peers = Peers::new(&config(host), Arc::new(store.connect()), None);
+    let peers = Peers::new(&config(host), Arc::new(store.connect()), None, broker::PeerLiveness::default());
     peers.offer(&SERVICE, Offer::default());
     peers
 }

@@ -3,7 +3,8 @@
 //! A broker that is about to send a client to another broker first connects to that broker's ports. If the other
 //! machine refuses the connections, nothing listens there, or a firewall is in the way. To tell these apart, the broker
 //! *challenges* the other one by deleting its registration, which a live Hulse or Pulsar broker restores at once. If
-//! the registration stays away, each bundle of that broker is freed when it is next requested.
+//! the registration stays away, each bundle of that broker is freed when it is next requested. A broker that leaves
+//! heartbeats unanswered is challenged in the same way.
 //!
 //! No guarantee depends on being right. The next owner fences the ledgers and nodes of each topic that it opens, as it
 //! does after an expired session, and a live broker closes the topics of a bundle whose node is deleted.
@@ -51,6 +52,8 @@ pub enum Probe {
     Accepted,
     /// Its machine has refused the connections to both the web port and the port of the binary protocol.
     Refused,
+    /// It has left heartbeats unanswered for some seconds.
+    Unresponsive,
     /// Any other result, such as a timeout.
     Silent,
 }
@@ -82,6 +85,8 @@ struct Peer {
     verdict: Option<(Step, Duration)>,
     /// The broker's id, once its registration has been looked for.
     id: Option<String>,
+    /// Whether the last probe was [`Probe::Unresponsive`].
+    is_unresponsive: bool,
 }
 
 /// The registration of a broker.
@@ -135,14 +140,24 @@ impl Failover {
         verdict.is_some_and(|(step, until)| step != Step::Gone && self.prober.now() < until)
     }
 
+    /// Checks a broker without reusing a verdict, and returns whether its bundles may be taken.
+    pub async fn examine(&self, broker: &NamespaceEphemeralData) -> bool {
+        if let Some((_, until)) = &mut self.peer(broker).lock().await.verdict {
+            *until = Duration::ZERO;
+        }
+        self.is_gone(broker).await
+    }
+
+    fn peer(&self, broker: &NamespaceEphemeralData) -> Arc<tokio::sync::Mutex<Peer>> {
+        let mut peers = self.peers.lock();
+        if peers.len() >= MAX_REMEMBERED {
+            peers.retain(|_, peer| Arc::strong_count(peer) > 1);
+        }
+        peers.entry(broker.name().to_owned()).or_default().clone()
+    }
+
     async fn is_gone(&self, broker: &NamespaceEphemeralData) -> bool {
-        let peer = {
-            let mut peers = self.peers.lock();
-            if peers.len() >= MAX_REMEMBERED {
-                peers.retain(|_, peer| Arc::strong_count(peer) > 1);
-            }
-            peers.entry(broker.name().to_owned()).or_default().clone()
-        };
+        let peer = self.peer(broker);
         let mut peer = peer.lock().await;
         let before = peer.verdict;
         if let Some((step, _)) = before.filter(|(_, until)| self.prober.now() < *until) {
@@ -155,6 +170,14 @@ impl Failover {
         peer.verdict = Some((step, self.prober.now() + lasts));
         match step {
             _ if before.is_some_and(|(before, _)| before == step) => {}
+            Step::Gone if peer.is_unresponsive => tracing::info!(
+                broker = broker.name(),
+                "broker does not answer and is not registered any more; its bundles go to other brokers"
+            ),
+            Step::Refuted if peer.is_unresponsive => tracing::info!(
+                broker = broker.name(),
+                "broker is running but does not answer from here; it keeps its bundles"
+            ),
             Step::Gone => tracing::info!(
                 broker = broker.name(),
                 "broker refuses connections and is not registered any more; its bundles go to other brokers"
@@ -173,15 +196,17 @@ impl Failover {
         let (store, mut has_unregistered) = (self.ownership.store(), false);
         loop {
             let (probe, mut registration) = (self.prober.probe(broker).await, None);
+            peer.is_unresponsive = probe == Probe::Unresponsive;
             let observation = match probe {
                 Probe::Accepted => Observation::Accepted,
                 Probe::Silent => Observation::Silent,
-                Probe::Refused => {
+                Probe::Refused | Probe::Unresponsive => {
                     if peer.id.is_none() {
                         peer.id = Some(find_id(store, broker).await?);
                     }
                     registration = read_registration(store, peer.id.as_deref().unwrap_or_default()).await?;
-                    Observation::Refused(registration.as_ref().map(|found| found.incarnation))
+                    let found = registration.as_ref().map(|found| found.incarnation);
+                    if peer.is_unresponsive { Observation::Unresponsive(found) } else { Observation::Refused(found) }
                 }
             };
             let id = peer.id.as_deref().unwrap_or_default();

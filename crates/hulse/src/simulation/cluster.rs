@@ -132,7 +132,7 @@ impl Cluster {
 
 impl Region {
     /// The brokers have the addresses `127.NETWORK.1.*`, and the bookies `127.NETWORK.2.*`.
-    async fn start(name: &'static str, network: u8, (brokers, bookies): (u8, u8), keys: &str) -> Region {
+    pub(super) async fn start(name: &'static str, network: u8, (brokers, bookies): (u8, u8), keys: &str) -> Region {
         let (store, objects) = (MemoryStore::with_clock(Arc::new(clock::unix_ms)), Objects::default());
         let machine = |disk| SimulatedMachine::new(&store, objects.clone(), disk);
         let initialize = format!(

@@ -64,6 +64,13 @@ impl PeerBrokers for HttpPeerBrokers {
         self.exchange(url, Method::GET, &address, &Value::Null).await.map(drop)
     }
 
+    async fn check_health(&self, url: &str) -> Result<(), BrokerError> {
+        let address = format!("{}/admin/v2/brokers/health", url.trim_end_matches('/'));
+        let response = self.exchange(url, Method::GET, &address, &Value::Null).await?;
+        // The body of a success is plain text.
+        if response.status.is_success() { Ok(()) } else { parse(url, response).map(drop) }
+    }
+
     async fn ask_leader(&self, url: &str, topic: &TopicName, asked: &str) -> Result<LeaderAnswer, BrokerError> {
         let path = format!("{}?authoritative=false&askedBroker={}", lookup_path(topic), escaped(asked));
         let address = format!("{}{path}", url.trim_end_matches('/'));

@@ -127,12 +127,14 @@ async fn create(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) ->
     check_lone_partition(&admin, &topic).await?;
     // Pulsar responds with 409 when there are too many topics.
     let refusal = |error| Refusal::from(error).replace_status(StatusCode::TOO_MANY_REQUESTS, StatusCode::CONFLICT);
-    if properties.contains_key(SHADOW_SOURCE) {
-        admin.broker.create_shadow_topic(&topic, properties).await.map_err(refusal)?;
+    let has_properties = topic.is_persistent() && !properties.is_empty();
+    // A partition may already have an empty node.
+    if properties.contains_key(SHADOW_SOURCE) || has_properties && !topic.is_partition() {
+        admin.broker.create_topic_with(&topic, properties).await.map_err(refusal)?;
         return reply::no_content();
     }
     admin.broker.create_topic(&topic).await.map_err(refusal)?;
-    if topic.is_persistent() {
+    if has_properties {
         admin.broker.change_topic_properties(&topic, set(properties)).await?;
     }
     reply::no_content()

@@ -90,7 +90,8 @@ impl LoadManager {
         self.registered_broker(&leader).await.ok()??;
         let address = view.address_of(&leader)?;
         let (peers, url) = self.peers.reach(&address).ok()?;
-        match timeout(LEADER_TIMEOUT, peers.ask_leader(url, topic, &self.config.broker_id)).await {
+        let asking = peers.ask_leader(url, topic, &self.config.broker_id);
+        match timeout(LEADER_TIMEOUT, self.peers.unless_gone(&address, asking)).await {
             Ok(Ok(answer)) => return Some(answer),
             Ok(Err(error)) => tracing::info!(%topic, leader, %error, "the leader chose no broker; choosing without it"),
             Err(_) => {

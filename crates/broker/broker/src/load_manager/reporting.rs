@@ -71,7 +71,12 @@ impl LoadManager {
             }
             let written = registration.report();
             let bundles = self.measure_bundles().await.into_iter().map(|(bundle, stats)| (bundle.to_string(), stats));
-            let next = LoadReport { last_update: unix_ms(), bundles: written.bundles.clone(), ..resources.clone() };
+            let next = LoadReport {
+                last_update: unix_ms(),
+                bundles: written.bundles.clone(),
+                persistent_topics_enabled: written.persistent_topics_enabled,
+                ..resources.clone()
+            };
             let report = Arc::new(next.with_bundles(bundles.collect()));
             topics = u32::try_from(report.num_topics).unwrap_or(u32::MAX);
             *view.measured.lock() = report.clone();

@@ -130,7 +130,7 @@ impl BundleMoves {
         }
         let leave = async {
             self.registration.unregister().await;
-            self.give_all_away().await;
+            self.give_all_away(CONCURRENT_HANDOVERS).await;
         };
         // Without the metadata store, no other broker can take anything.
         let mut session = self.ownership.session();
@@ -161,7 +161,7 @@ impl BundleMoves {
         let (moves, (reply, done)) = (self.clone(), oneshot::channel());
         // This runs in its own task, because the caller may be cancelled half-way.
         self.shards.spawn_on(0, TaskKind::Job("draining the broker"), move || async move {
-            moves.give_all_away().await;
+            moves.give_all_away(CONCURRENT_HANDOVERS).await;
             let _ = reply.send(());
         });
         done.await.map_err(|_| BrokerError::stopping())?;
@@ -169,17 +169,17 @@ impl BundleMoves {
     }
 
     /// Returns the bundles of this broker, except that of its health check.
-    fn movable_bundles(&self) -> Vec<Bundle> {
+    pub(super) fn movable_bundles(&self) -> Vec<Bundle> {
         let mut bundles = self.ownership.bundles();
         bundles
             .retain(|bundle| !NamespaceName::parse(bundle.namespace()).is_ok_and(|it| self.catalog.is_heartbeat(&it)));
         bundles
     }
 
-    async fn give_all_away(self: &Arc<Self>) {
+    pub(super) async fn give_all_away(self: &Arc<Self>, at_a_time: usize) {
         let mut running = JoinSet::new();
         for bundle in self.movable_bundles() {
-            if running.len() == CONCURRENT_HANDOVERS {
+            if running.len() == at_a_time {
                 running.join_next().await;
             }
             let moves = self.clone();

@@ -93,7 +93,7 @@ impl Owners {
                 return self.owner_that_was_asked(bundle).await;
             }
         }
-        Err(BrokerError::stopping())
+        Err(self.refusal())
     }
 
     /// Returns the best other broker to which the bundle has not been `offered` yet, and adds its id to that list.

@@ -1,10 +1,13 @@
-//! Decides whether the process of another broker has ended.
+//! Decides whether the process of another broker has ended or stands still.
 
 use std::time::Duration;
 
 /// How long the registration of a broker must stay absent. A live broker needs a notification and one write to restore
 /// it.
 pub const GRACE: Duration = Duration::from_millis(500);
+
+/// Replaces [`GRACE`] for a broker that leaves heartbeats unanswered, which may merely be slow.
+const UNRESPONSIVE_GRACE: Duration = Duration::from_secs(1);
 
 /// Interval between two looks at the registration during [`GRACE`].
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -20,8 +23,8 @@ pub(super) type Incarnation = u64;
 
 /// What this broker has concluded about another one. Times are durations since an origin that the caller chooses.
 ///
-/// Invariant: a process that has been challenged is challenged again only after it has accepted a connection, and after
-/// [`QUIET_TIME`]. A firewall that rejects connections therefore causes one challenge, and no cycle of takeovers.
+/// Invariant: a process that has been challenged is challenged again only after it has accepted a connection, and for
+/// refusing only after [`QUIET_TIME`]. A firewall therefore causes one challenge, and no cycle of takeovers.
 #[derive(Default)]
 pub(super) struct Suspicion {
     /// The first and the latest time of an unbroken series of observations without a registration.
@@ -45,6 +48,8 @@ pub(super) enum Observation {
     Silent,
     /// The ports refuse connections, and the broker has this registration.
     Refused(Option<Incarnation>),
+    /// The broker leaves heartbeats unanswered, and has this registration.
+    Unresponsive(Option<Incarnation>),
     /// The completion of [`Step::Challenge`].
     Challenged(Incarnation),
 }
@@ -67,14 +72,21 @@ pub(super) enum Step {
 impl Suspicion {
     pub(super) fn on_event(&mut self, now: Duration, observation: Observation) -> Step {
         let absent = self.absent.take();
+        let (grace, quiet_time) = match observation {
+            // The heartbeats themselves become more patient after a wrong suspicion.
+            Observation::Unresponsive(_) => (UNRESPONSIVE_GRACE, Duration::ZERO),
+            _ => (GRACE, QUIET_TIME),
+        };
         match observation {
             Observation::Accepted => {
                 self.challenge.iter_mut().for_each(|challenge| challenge.was_reached = true);
                 Step::Trust
             }
             Observation::Silent => Step::Trust,
-            Observation::Refused(Some(incarnation)) => match &self.challenge {
-                Some(last) if last.incarnation == incarnation && !(last.was_reached && now >= last.at + QUIET_TIME) => {
+            Observation::Refused(Some(incarnation)) | Observation::Unresponsive(Some(incarnation)) => match &self
+                .challenge
+            {
+                Some(last) if last.incarnation == incarnation && !(last.was_reached && now >= last.at + quiet_time) => {
                     Step::Refuted
                 }
                 Some(_) | None => Step::Challenge(incarnation),
@@ -84,10 +96,10 @@ impl Suspicion {
                 self.absent = Some((now, now));
                 Step::Wait(POLL_INTERVAL)
             }
-            Observation::Refused(None) => {
+            Observation::Refused(None) | Observation::Unresponsive(None) => {
                 let since = absent.filter(|(_, latest)| now <= *latest + MAX_GAP).map_or(now, |(since, _)| since);
                 self.absent = Some((since, now));
-                match (since + GRACE).saturating_sub(now) {
+                match (since + grace).saturating_sub(now) {
                     Duration::ZERO => Step::Gone,
                     left => Step::Wait(left.min(POLL_INTERVAL)),
                 }
@@ -101,7 +113,8 @@ mod tests {
     use super::*;
 
     /// Each input is a time in milliseconds and an observation. `+`: accepted; `?`: silent; `a`, `b`: refused, and
-    /// registered as that process; `-`: refused and not registered. A challenge completes at once.
+    /// registered as that process; `-`: refused and not registered. A challenge completes at once. `A`, `_`: like `a`
+    /// and `-`, but unresponsive.
     fn check(input: &str, expected: &str) {
         let mut suspicion = Suspicion::default();
         let steps = input.split_whitespace().map(|word| {
@@ -111,6 +124,8 @@ mod tests {
                 "+" => Observation::Accepted,
                 "?" => Observation::Silent,
                 "-" => Observation::Refused(None),
+                "_" => Observation::Unresponsive(None),
+                "A" => Observation::Unresponsive(Some(b'a'.into())),
                 process => Observation::Refused(Some(process.as_bytes()[0].into())),
             };
             match suspicion.on_event(now, observation) {
@@ -135,6 +150,13 @@ mod tests {
         check("0- 400+ 500- 999- 1000-", "wait trust wait wait gone");
         check("0- 400? 500-", "wait trust wait");
         check("0- 500- 2501- 3001-", "wait gone wait gone");
+    }
+
+    #[test]
+    fn an_unresponsive_broker_is_challenged_once_in_each_silence() {
+        check("0A 999_ 1000_", "challenge wait gone");
+        check("0A 100A 9000000A", "challenge refuted refuted");
+        check("0A 900_ 950+ 5000A 5900_", "challenge wait trust challenge wait");
     }
 
     #[test]

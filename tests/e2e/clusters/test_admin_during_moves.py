@@ -1,0 +1,76 @@
+"""An admin operation with several steps completes while bundles move, and can be repeated after an interruption."""
+
+import concurrent.futures
+import itertools
+import threading
+
+from hulse import until
+
+NAMESPACE = "/admin/v2/namespaces/public/moving"
+TOPICS = "/admin/v2/persistent/public/moving"
+
+
+def test_operations_on_partitions_complete_while_their_bundle_moves(start_cluster):
+    running = start_cluster()
+    brokers = [running.broker(metadataStoreSessionTimeoutMillis=600_000) for _ in range(2)]
+    assert brokers[0].call("PUT", NAMESPACE, {"bundles": {"numBundles": 1}})[0] == 204
+    brokers[0].get("/lookup/v2/topic/persistent/public/moving/t?authoritative=true")
+    is_done = threading.Event()
+
+    def move():
+        moves = 0
+        for owner, to in itertools.cycle([brokers, brokers[::-1]]):
+            moves += owner.call("PUT", f"{NAMESPACE}/0x00000000_0xffffffff/unload?destinationBroker={to.id}")[0] == 204
+            if is_done.wait(0.2):
+                break
+        return moves
+
+    def succeeds(method, path, body=None):
+        status, text = brokers[0].call(method, f"{TOPICS}/t/{path}", body)
+        assert status in (200, 204), (method, path, status, text)
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        moving = pool.submit(move)
+        try:
+            succeeds("PUT", "partitions", 40)
+            assert len(brokers[1].get(TOPICS)) == 40
+            succeeds("DELETE", "partitions?force=true")
+            succeeds("PUT", "partitions", 6)
+            succeeds("PUT", "subscription/s")
+            succeeds("POST", "partitions", 8)
+            partitions = brokers[0].get(f"{TOPICS}/t/partitioned-stats?perPartition=true")["partitions"]
+            assert [list(one["subscriptions"]) for one in partitions.values()] == [["s"]] * 8
+            succeeds("PUT", "subscription/s/properties", {"a": "b"})
+            succeeds("POST", "subscription/s/skip_all")
+            succeeds("POST", "subscription/s/resetcursor/1")
+            succeeds("DELETE", "truncate")
+            succeeds("DELETE", "subscription/s")
+            assert brokers[0].get(f"{TOPICS}/t/subscriptions") == []
+            succeeds("POST", "terminate/partitions")
+            succeeds("PUT", "unload")
+            succeeds("DELETE", "partitions")
+            assert brokers[1].get(TOPICS) == []
+        finally:
+            is_done.set()
+    assert moving.result() > 0
+
+
+def test_a_repeated_operation_completes_an_interrupted_one(server):
+    topics = "/admin/v2/persistent/public/default"
+    assert server.call("PUT", f"{topics}/t/partitions", 3)[0] == 204
+    assert server.call("DELETE", f"{topics}/t-partition-2")[0] == 204
+    assert server.call("PUT", f"{topics}/t/partitions", 3)[0] == 409
+    assert len(server.get(topics)) == 3
+
+    assert server.call("PUT", f"{topics}/t/subscription/s")[0] == 204
+    assert (
+        server.call("POST", "/topics/persistent/public/default/t/partitions/2", {"messages": [{"payload": "x"}]})[0]
+        == 200
+    )
+    stats = f"{topics}/t-partition-2/stats"
+    expire = f"{topics}/t/subscription/s/expireMessages/1"
+    until(lambda: server.call("POST", expire) and server.get(stats)["subscriptions"]["s"]["msgBacklog"] == 0)
+
+    assert server.call("DELETE", f"{topics}/t-partition-0/subscription/s")[0] == 204
+    assert [server.call("DELETE", f"{topics}/t/subscription/s")[0] for _ in range(2)] == [204, 404]
+    assert server.get(f"{topics}/t/subscriptions") == []

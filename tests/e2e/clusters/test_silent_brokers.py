@@ -1,0 +1,70 @@
+"""Topics leave a broker that is frozen or cut off. Sessions and timeouts are longer than any test waits."""
+
+import contextlib
+import shutil
+import signal
+
+import cluster
+import languages
+import pytest
+from hulse import until
+from namespaces import Network
+from steady_load import PythonLoad
+
+PATIENT = {"metadataStoreSessionTimeoutMillis": 600_000, "bookkeeperClientTimeoutInSeconds": 600}
+NAMESPACE = "/admin/v2/namespaces/public/silent"
+LOOKUP = "/lookup/v2/topic/persistent/public/silent/t0"
+
+
+@contextlib.contextmanager
+def load_on(owner, url):
+    assert owner.call("PUT", NAMESPACE, {"bundles": {"numBundles": 1}})[0] == 204
+    assert owner.get(f"{LOOKUP}?authoritative=true")["brokerUrl"] == owner.url
+    with contextlib.closing(PythonLoad(url, "persistent://public/silent/t", topics=4, rate=40)) as flow:
+        flow.lap()
+        yield flow
+        verdict = flow.finish()
+        assert verdict.is_clean(), verdict
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+def test_clients_behind_the_proxy_leave_a_frozen_broker(start_cluster, proxied, has_store):
+    running = start_cluster()
+    frozen, other = running.broker(**PATIENT), running.broker(**PATIENT)
+    frozen.announce("taken over|fenced|write failed|without storing its final state")
+    proxy = proxied(metadataStoreUrl=running.store) if has_store else proxied(other)
+    with load_on(frozen, proxy.url) as flow:
+        frozen.process.send_signal(signal.SIGSTOP)
+        print(flow.lap())
+        assert "closing the connections of its clients" in proxy.log_text()
+        assert other.get("/admin/v2/brokers") == [other.id]
+
+        frozen.process.send_signal(signal.SIGCONT)
+        until(lambda: frozen.get(LOOKUP)["brokerUrl"] == other.url, what="the former owner to notice")
+        move = f"{NAMESPACE}/0x00000000_0xffffffff/unload?destinationBroker={frozen.id}"
+        until(lambda: other.call("PUT", move)[0] == 204, what="the move back")
+        flow.lap()
+
+
+def test_a_broker_without_bookies_hands_its_bundles_over(tmp_path):
+    if shutil.which("nft") is None:
+        languages.missing("`nft`")
+    try:
+        network = Network("store", "bookie", "first", "second")
+    except OSError as error:
+        pytest.skip(f"network namespaces are not available: {error}")
+    with contextlib.closing(network):
+        store = cluster.zookeeper(tmp_path / "store", network.hosts["store"])
+        running = cluster.Cluster(tmp_path, store, [network.hosts["bookie"]])
+        first, second = (running.broker(host=network.hosts[name], **PATIENT) for name in ("first", "second"))
+        with load_on(first, first.url) as flow:
+            network.part(["first"], ["bookie"])
+            print(flow.lap())
+            assert first.get(LOOKUP)["brokerUrl"] == second.url
+            move = f"{NAMESPACE}/0x00000000_0xffffffff/unload?destinationBroker={first.id}"
+
+            network.heal()
+            until(lambda: "reaches the bookies again" in first.log_text(), what="the end of the outage")
+            assert second.call("PUT", move) == (204, "")
+            flow.lap()
+        assert second.unannounced() == []
