@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code outside of test functions")]
 
 mod bursts;
+mod ensembles;
 mod faults;
 mod limits;
 mod rules;
