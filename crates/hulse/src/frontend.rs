@@ -373,7 +373,7 @@ impl Frontend {
         let network = Network::new(broker.clone(), limits);
         if !is_standalone {
             let tls = ports.between_brokers.tls.clone();
-            let peers = Peers::new(broker.config(), storage.metadata.clone(), tls);
+            let peers = Peers::new(broker.config(), storage.metadata.clone(), tls, broker.peer_liveness());
             broker.set_dial(peers.dial());
             network.join_cluster(peers);
         }
@@ -462,6 +462,7 @@ impl Frontend {
         })
         .with_websockets(sockets.clone())
         .with_extension(Some(Arc::new(console)))
+        .with_extension(Some(Arc::new(admin::SchemaRegistryApi(broker.clone()))))
         .with_extension(worker.clone().map(|worker| worker as _));
         let http_port = ports.web.map(|listener| (listener, None));
         let https_port = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));
