@@ -30,6 +30,7 @@
 //! - To change how corruption of the embedded file is detected, start in `embedded::file` (mind the format version and
 //!   the golden files of the tests) and `embedded::checksums`.
 //! - To change how a backup copies the embedded store, start in `embedded::copying`.
+//! - To change what a process knows while the servers are away, start in `last_known`.
 //! - To add an fsync, name its sync point and add it to [`sync_points::ALL`].
 //! - To change certificates and credentials, start in `zookeeper::config`, `zookeeper::tunnel` and `etcd::config`.
 //! - To change the size limit of a ZooKeeper node, start in `zookeeper::sizes`.
@@ -50,6 +51,7 @@ mod embedded;
 mod etcd;
 #[doc(hidden)]
 pub mod fuzz;
+mod last_known;
 mod memory;
 mod on_demand;
 mod path;
@@ -65,6 +67,7 @@ pub use connect::{ConnectError, ConnectOptions, WatchScope, connect};
 pub use embedded::{
     CopyError, EmbeddedStore, Mode, OpenError, STORE_FILE, StoreCopy, StoreStats, Witness, sync_points,
 };
+pub use last_known::{LastKnownStore, REJOIN_TIME, Remember};
 pub use memory::MemoryStore;
 pub use path::{MAX_PATH_BYTES, parent_of};
 pub use security::BadConfig;
@@ -115,6 +118,22 @@ pub trait MetadataStore: Send + Sync {
 
     /// Returns whether a node exists at `path`.
     async fn exists(&self, path: &str) -> Result<bool, MetadataError>;
+
+    /// Like [`Self::get`], but a [`LastKnownStore`] may answer from memory if the servers do not answer. For
+    /// [`REJOIN_TIME`] after an outage, it also returns ephemeral nodes that have vanished.
+    async fn get_or_last_known(&self, path: &str) -> Result<Option<Node>, MetadataError> {
+        self.get(path).await
+    }
+
+    /// Is to [`Self::children`] what [`Self::get_or_last_known`] is to [`Self::get`].
+    async fn children_or_last_known(&self, path: &str) -> Result<Vec<String>, MetadataError> {
+        self.children(path).await
+    }
+
+    /// Tells within a fraction of a second whether the servers answer. Only a [`LastKnownStore`] ever denies it.
+    async fn is_answering(&self) -> bool {
+        true
+    }
 
     /// Watches the node `prefix` and its descendants (`/a` covers `/a` and `/a/b`, but not `/ab`) from now on. Events
     /// arrive in the order in which the changes took effect, each after a read would see the change. If changes were

@@ -123,9 +123,13 @@ impl Watchers {
         let mut state = self.state.lock();
         let fresh = QueueState { closed: state.closed, ..QueueState::default() };
         let queue = Arc::new(Queue { after, state: Mutex::new(fresh) });
-        state.sweep_in = state.sweep_in.checked_sub(1).unwrap_or_else(|| state.sweep());
-        state.queues.entry(prefix.to_owned()).or_default().push(Arc::downgrade(&queue));
+        state.add(prefix, &queue);
         Watch { queue }
+    }
+
+    /// Delivers events also to a watch that another store has started.
+    pub(crate) fn adopt(&self, prefix: &str, watch: &Watch) {
+        self.state.lock().add(prefix, &watch.queue);
     }
 
     /// Delivers events in the order given.
@@ -180,6 +184,11 @@ impl Watchers {
 }
 
 impl WatchersState {
+    fn add(&mut self, prefix: &str, queue: &Arc<Queue>) {
+        self.sweep_in = self.sweep_in.checked_sub(1).unwrap_or_else(|| self.sweep());
+        self.queues.entry(prefix.to_owned()).or_default().push(Arc::downgrade(queue));
+    }
+
     /// Forgets the watches that were dropped. Returns how many are left.
     fn sweep(&mut self) -> usize {
         self.queues.retain(|_, queues| {
