@@ -81,6 +81,11 @@ pub trait Bookies: Send + Sync {
     /// Records that the bookie was slow: a reader got its entries sooner from a bookie that it asked later.
     fn note_slow(&self, _bookie: &BookieId) {}
 
+    /// Whether the bookie is neither unreachable nor slow, as far as its connections have found.
+    fn is_responsive(&self, _bookie: &BookieId) -> bool {
+        true
+    }
+
     /// Whether readers should ask this bookie before unhealthy ones.
     fn is_healthy(&self, _bookie: &BookieId) -> bool {
         true

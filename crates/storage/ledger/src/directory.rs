@@ -193,7 +193,11 @@ impl Bookies for RegisteredBookies {
 
     fn is_healthy(&self, bookie: &BookieId) -> bool {
         let is_healthy = self.directory.state.lock().known.is_healthy(self.directory.began.elapsed(), bookie);
-        is_healthy && self.directory.remote.known(bookie).is_none_or(|known| known.is_responsive())
+        is_healthy && self.is_responsive(bookie)
+    }
+
+    fn is_responsive(&self, bookie: &BookieId) -> bool {
+        self.directory.remote.known(bookie).is_none_or(|known| known.is_responsive())
     }
 }
 
@@ -260,7 +264,7 @@ impl Directory {
         let DirectoryStores { ledgers, root, racks } = &self.stores;
         // A bookie that switches between writable and read-only is briefly in both lists, and is not chosen during that
         // time.
-        let writable = ledgers.children(&root.available()).await?;
+        let writable = ledgers.children_or_last_known(&root.available()).await?;
         let read_only = ledgers.children(&root.read_only()).await?;
         let bookies =
             |names: Vec<String>| names.into_iter().filter(|name| name != LedgersRoot::READ_ONLY).map(BookieId);

@@ -26,6 +26,8 @@ impl Ledgers {
     ///
     /// If the ledger cannot go on with the available bookies, the call waits for more, for at most
     /// [`LedgersConfig::bookie_wait`](crate::LedgersConfig).
+    ///
+    /// While the metadata store is away, a failed bookie that responds again returns to its position.
     pub async fn replace_bookies(&self, failed_slots: &FailedSlots) -> EnsembleChangeOutcome {
         let &FailedSlots { ledger, quorums, first_entry, ref groups, ref ensemble, ref positions, .. } = failed_slots;
         let mut avoided = failed_slots.avoided.clone();
@@ -33,18 +35,29 @@ impl Ledgers {
         if failed_slots.reason != ChangeReason::Slow {
             avoided.iter().for_each(|failed| self.bookies().note_failure(failed));
         }
-        let mut waited = Duration::ZERO;
+        let (mut waited, mut has_asked_store) = (Duration::ZERO, false);
         let (changed, replacements) = loop {
             let (changed, found) = self.find_replacements(failed_slots, &avoided).await;
             let is_vacant =
                 |position| positions.contains(&position) && found.iter().all(|new| new.position != position);
-            if !failed_slots.may_wait || quorums.can_do_without(is_vacant) {
+            let can_go_on = quorums.can_do_without(is_vacant);
+            if can_go_on && found.is_empty() {
                 break (changed, found);
             }
-            if self.can_narrow(groups.as_deref(), quorums) {
+            let may_wait = failed_slots.may_wait && !can_go_on;
+            let needs_new_ledger = may_wait && self.can_narrow(groups.as_deref(), quorums);
+            let is_decided = needs_new_ledger || !may_wait || waited >= self.bookie_wait();
+            // Another ensemble, another ledger and the end of this one must all be recorded.
+            if is_decided && !std::mem::replace(&mut has_asked_store, true) && !self.store().is_answering().await {
+                match Box::pin(self.go_on_without_store(failed_slots)).await {
+                    Some(returned) => return EnsembleChangeOutcome::Found(returned),
+                    None => continue,
+                }
+            }
+            if needs_new_ledger {
                 return EnsembleChangeOutcome::NeedsNewLedger;
             }
-            if waited >= self.bookie_wait() {
+            if is_decided {
                 break (changed, found);
             }
             if waited.is_zero() {
@@ -70,6 +83,45 @@ impl Ledgers {
                 tracing::warn!(%ledger, %error, "cannot record a replacement bookie in the ledger metadata");
                 EnsembleChangeOutcome::Found(Vec::new())
             }
+        }
+    }
+
+    /// Waits until the ledger can go on with the bookies that its metadata names, and returns those that are back.
+    /// Returns `None` if the store answers first.
+    ///
+    /// After a write with an unknown outcome, no bookie returns. The metadata may name its replacement, and recovery
+    /// would not find the entries that the old bookie has acknowledged.
+    async fn go_on_without_store(&self, failed_slots: &FailedSlots) -> Option<Vec<ReplacementBookie>> {
+        let &FailedSlots { ledger, quorums, ref ensemble, ref positions, may_return, .. } = failed_slots;
+        let may_return = may_return && !self.unsettled_ensembles.lock().contains(&ledger);
+        let bookies_suffice = async {
+            loop {
+                tokio::time::sleep(WAIT_INTERVAL).await;
+                let mut returned = Vec::new();
+                for &position in positions {
+                    let bookie = ensemble[position].clone();
+                    if may_return
+                        && self.bookies().is_responsive(&bookie)
+                        && let Ok(access) = self.access_to(ledger, &bookie).await
+                    {
+                        returned.push(ReplacementBookie { position, bookie, access });
+                    }
+                }
+                let is_vacant = |at| positions.contains(&at) && returned.iter().all(|back| back.position != at);
+                if quorums.can_do_without(is_vacant) || self.bookie_wait().is_zero() {
+                    return returned;
+                }
+            }
+        };
+        let store_answers = async {
+            while self.store().exists("/").await.is_err_and(|error| error.is_retryable()) {
+                tokio::time::sleep(WAIT_INTERVAL).await;
+            }
+        };
+        // Neither branch writes anything.
+        runtime::select! {
+            returned = bookies_suffice => Some(returned),
+            () = store_answers => None,
         }
     }
 
@@ -138,9 +190,11 @@ impl Ledgers {
             }
             // The metadata is written even if a bookie only returns to its own position. This invalidates any earlier
             // write with an unknown outcome that named another bookie.
+            self.unsettled_ensembles.lock().insert(ledger);
             match self.replace(ledger, &found, &metadata).await? {
                 MetadataUpdate::Applied => {
                     self.cache_layout(ledger, &metadata)?;
+                    self.unsettled_ensembles.lock().remove(&ledger);
                     return Ok(true);
                 }
                 MetadataUpdate::ReadAgain(error) => last_error = Some(error),

@@ -51,6 +51,8 @@ pub struct FailedSlots {
     pub(crate) reason: ChangeReason,
     /// Whether to wait if the ledger cannot go on with the replacements that are available.
     pub(crate) may_wait: bool,
+    /// Whether the failed bookies are worth another try once they respond.
+    pub(crate) may_return: bool,
 }
 
 /// The result of an attempt to replace failed bookies.
@@ -143,6 +145,8 @@ impl EnsembleSlots {
         let changes = if first_entry == change.first_entry { changes } else { 0 };
         self.changes = (change.first_entry, changes.saturating_add(u8::from(change.is_first_try)));
         let failed = change.positions.iter().map(|position| ensemble[*position].clone());
+        // A full disk gains space only when ledgers are closed and trimmed.
+        let may_return = changes < MAX_FRUITLESS_WAITS && change.reason != ChangeReason::ReadOnly;
         FailedSlots {
             ledger: self.ledger,
             quorums: self.quorums,
@@ -151,8 +155,8 @@ impl EnsembleSlots {
             positions: change.positions.clone(),
             avoided: if change.is_first_try { failed.collect() } else { BTreeSet::new() },
             reason: change.reason,
-            // A full disk gains space only when ledgers are closed and trimmed.
-            may_wait: self.waits && changes < MAX_FRUITLESS_WAITS && change.reason != ChangeReason::ReadOnly,
+            may_wait: self.waits && may_return,
+            may_return,
             ensemble,
         }
     }

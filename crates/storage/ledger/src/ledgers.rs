@@ -97,6 +97,10 @@ pub struct Ledgers {
     /// an unknown outcome.
     token_rng: Mutex<StdRng>,
     layouts: Mutex<HashMap<LedgerId, Arc<Layout>>>,
+    /// The ledgers whose metadata may name other bookies than their writer knows, after a write with an unknown outcome.
+    pub(crate) unsettled_ensembles: Mutex<BTreeSet<LedgerId>>,
+    /// The number of fenced writers, and the ledgers of the latest, so that a repeated report does not count.
+    fenced_writers: Mutex<(u64, BTreeSet<LedgerId>)>,
     /// Set by [`Self::stop_waiting`].
     is_stopping: AtomicBool,
     /// The latest counter from which this client has taken a ledger id.
@@ -185,6 +189,8 @@ impl Ledgers {
             config,
             token_rng: Mutex::new(rng),
             layouts: Mutex::default(),
+            unsettled_ensembles: Mutex::default(),
+            fenced_writers: Mutex::default(),
             is_stopping,
             id_counter: Mutex::default(),
             reserved_ids: Mutex::default(),
@@ -194,6 +200,21 @@ impl Ledgers {
     /// Ends all present and future waiting for bookies, so that a process that is stopping can close its ledgers.
     pub fn stop_waiting(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that another client has fenced a ledger that this one was writing.
+    pub fn note_fenced_writer(&self, ledger: LedgerId) {
+        let (count, ledgers) = &mut *self.fenced_writers.lock();
+        *count += u64::from(ledgers.insert(ledger));
+        if ledgers.len() > MAX_CACHED_LAYOUTS {
+            ledgers.pop_first();
+        }
+    }
+
+    /// Returns a number that rises with each [`Self::note_fenced_writer`]. Only a client that reaches the metadata store
+    /// can fence a ledger.
+    pub fn fenced_writers(&self) -> u64 {
+        self.fenced_writers.lock().0
     }
 
     pub(crate) fn bookie_wait(&self) -> Duration {
@@ -349,6 +370,7 @@ impl Ledgers {
             Err(source) => return Err(LedgerError::Metadata { doing: "delete", path, source }),
         }
         self.layouts.lock().remove(&ledger);
+        self.unsettled_ensembles.lock().remove(&ledger);
         for (id, bookie) in self.bookies.deletion_listeners() {
             if let Err(error) = bookie.forget(ledger).await {
                 // The bookie's garbage collection will still find that the ledger is no longer listed.

@@ -118,7 +118,8 @@ async fn access_to(ledgers: &Ledgers, ledger: LedgerId, id: &BookieId) -> Result
 }
 
 async fn fence_one(ledgers: &Ledgers, id: &BookieId, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError> {
-    access_to(ledgers, ledger, id).await?.fence(ledger, key).await
+    let fenced = if runtime::has_injected_bug("no fencing") { LedgerId(i64::MAX) } else { ledger };
+    access_to(ledgers, ledger, id).await?.fence(fenced, key).await
 }
 
 async fn read_one(

@@ -1,5 +1,5 @@
-//! Tests with scripted bookies that fail or hang while a ledger is written, recovered and read. Only the test of
-//! speculative reads uses a runtime.
+//! Tests with scripted bookies that fail or hang while a ledger is written, recovered and read. Only the tests of
+//! speculative reads and of outages use a runtime.
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 use std::collections::BTreeSet;
@@ -147,6 +147,30 @@ fn an_entry_that_needs_a_replacement_waits_for_it() {
     let handle = run(cluster.ledgers.open_recover(ledger)).unwrap();
     assert_eq!((handle.last_confirmed, cluster.read_all(ledger).as_str()), (EntryId(1), "ab"));
     assert_eq!(cluster.segments(ledger), "0:01 1:20", "entry 1 is on two bookies that live");
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_the_store_a_bookie_returns_unless_the_metadata_may_name_another() {
+    for (is_unsettled, segments, confirmed) in [(false, "0:01", 2), (true, "0:01 1:21", 1)] {
+        let cluster = cluster(3, (2, 2, 2));
+        let mut writing = cluster.begin();
+        let ledger = writing.writer.ledger();
+        cluster.add(&mut writing, b"a");
+        cluster.kill(0);
+        assert!(writing.add(b"b"));
+        writing.deliver_all();
+        let failed_slots = writing.failed_slots.take().unwrap();
+        if is_unsettled {
+            (0..32).for_each(|_| cluster.store.lose_answer_once("put", "/ledgers/00"));
+            cluster.ledgers.replace_bookies(&failed_slots).await;
+        }
+        cluster.store.inner.lose_session();
+        cluster.bookies[0].heal();
+        writing.apply_change(cluster.ledgers.replace_bookies(&failed_slots).await);
+        writing.deliver_all();
+        cluster.store.inner.regain_session();
+        assert_eq!((cluster.segments(ledger).as_str(), writing.confirmed.len()), (segments, confirmed));
+    }
 }
 
 #[test]

@@ -64,6 +64,7 @@ mod limits;
 mod log_throttle;
 mod managed_ledger;
 mod next_index;
+mod node_identity;
 mod offload;
 mod position;
 mod snapshot;
@@ -82,6 +83,7 @@ pub use managed_ledger::{
     StoredCursor, StoredManagedLedger, TrimKeeps, WriteState, node_created_ms,
 };
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
+pub use node_identity::{NodeIdentity, SessionKeys};
 pub use offload::deletions::{finish_deletions, has_deletions};
 pub use offload::{
     OffloadConfig, OffloadedLedger, StorageError, StorageErrorKind, StoreSettings, StoredObject, TieredStorage,

@@ -239,7 +239,7 @@ impl ManagedLedger {
     pub fn next_position(&self) -> Option<Position> {
         match &self.writing {
             _ if !self.terminating.is_empty() || self.closing.is_some() => None,
-            Writing::Open { roll: Roll::Ready(_), .. } => None,
+            Writing::Open { roll: Roll::Ready(_), .. } if self.holds_adds_for_switch() => None,
             Writing::Open { appender, .. } => {
                 Some(Position { ledger: appender.ledger(), entry: appender.next_entry() })
             }
@@ -359,7 +359,10 @@ impl ManagedLedger {
         let refused = match &self.writing {
             _ if !self.terminating.is_empty() => AddError::Terminated,
             _ if self.closing.is_some() => AddError::Closed,
-            Writing::Open { roll: Roll::Ready(_), .. } | Writing::Switching => return self.queued.push_back(entry),
+            Writing::Open { roll: Roll::Ready(_), .. } if self.holds_adds_for_switch() => {
+                return self.queued.push_back(entry);
+            }
+            Writing::Switching => return self.queued.push_back(entry),
             Writing::Open { .. } => return self.send(now, entry, out),
             Writing::Recovering { cause, .. } | Writing::Refusing { cause, .. } => {
                 AddError::Recovering((**cause).clone())
@@ -369,6 +372,12 @@ impl ManagedLedger {
             Writing::Fenced { reason } => AddError::Fenced { reason: reason.clone() },
         };
         out.push(Effect::AddFailed { token: entry.token, error: refused });
+    }
+
+    /// Whether adds wait for the next ledger, which is ready. They do not begin to wait behind another write of the
+    /// node, which can take as long as an outage of the metadata store.
+    fn holds_adds_for_switch(&self) -> bool {
+        self.info_put.is_none() || !self.queued.is_empty()
     }
 
     /// Sends an entry to the open ledger.

@@ -224,7 +224,12 @@ impl Task {
                 Outcome::CleanedUp
             }
             Work::CheckWritable { quorums } => Outcome::Writable(check_writable(context, quorums)),
-            Work::Recover { ledger, confirmed } => Outcome::Recovered(recover(context, ledger, confirmed).await),
+            Work::Recover { ledger, confirmed } => {
+                if confirmed.is_none() {
+                    context.ledgers.note_fenced_writer(ledger);
+                }
+                Outcome::Recovered(recover(context, ledger, confirmed).await)
+            }
             Work::Close { ledger, last, length } => Outcome::Closed(context.ledgers.close(ledger, last, length).await),
             Work::Put { close, path, value, expected } => {
                 Outcome::Put(close_and_put(context, close, &path, value, expected).await)

@@ -2,7 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
-use managed_ledger::{Ack, Effect, Effects, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor};
+use managed_ledger::{
+    Ack, Effect, Effects, Event, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, NodeIdentity,
+};
+use metadata::MetadataStore;
 
 use crate::fixture::{Driver, Fixture, NAME, block_on};
 
@@ -78,4 +81,46 @@ fn a_retried_write_does_not_adopt_the_next_owners_version() {
     driver.tick(&fixture, &mut stale);
     driver.settle(&mut fixture, &mut stale);
     assert!(is_fenced_without_success(&driver), "{:?}", driver.seen);
+}
+
+#[test]
+fn a_stale_owner_does_not_overwrite_a_later_topic_of_the_same_name_and_version() {
+    let mut fixture = Fixture::new(1, ManagedLedgerConfig::default());
+    let (mut stale, mut driver, mut out) = (fixture.open(), Driver::default(), Effects::new());
+    let path = format!("/managed-ledgers/{NAME}");
+    block_on(fixture.store.delete_recursive(&path)).unwrap();
+    fixture.advance_clock(1);
+    assert_eq!(fixture.open().version(), stale.version());
+    let stored = fixture.get(&path);
+
+    assert!(stale.change_properties(&[], 1, &mut out));
+    driver.take(&mut out);
+    let task = driver.tasks.pop().filter(|task| task.overwrites_node()).unwrap();
+    let result = block_on(task.run_unless_deleted(&fixture.context, NodeIdentity::of(&stale)));
+    stale.on_event(fixture.now, Event::Finished(result), &mut out);
+    driver.take(&mut out);
+    assert!(is_fenced_without_success(&driver), "{:?}", driver.seen);
+    assert_eq!(fixture.get(&path), stored);
+}
+
+#[test]
+fn a_rollover_holds_no_add_behind_an_unanswered_write_of_the_node() {
+    let config = ManagedLedgerConfig {
+        max_entries_per_ledger: 1,
+        min_rollover_time: std::time::Duration::ZERO,
+        ..ManagedLedgerConfig::default()
+    };
+    let mut fixture = Fixture::new(1, config);
+    let (mut ml, mut driver, mut unanswered) = (fixture.open(), Driver::default(), Effects::new());
+    assert!(ml.change_properties(&[], 9, &mut unanswered));
+    for token in 0..3 {
+        fixture.advance_clock(1);
+        driver.add(&fixture, &mut ml, token, 1);
+        driver.settle(&mut fixture, &mut ml);
+    }
+    let last = ml.last_confirmed();
+    assert_eq!(last.entry.0, 2);
+    driver.take(&mut unanswered);
+    driver.settle(&mut fixture, &mut ml);
+    assert!(ml.next_position().unwrap().ledger > last.ledger);
 }

@@ -1,7 +1,7 @@
 //! Elects one of the auto-recovery daemons as the auditor, which finds under-replicated ledgers. BookKeeper and Pulsar
 //! do that in different ways; see [`ElectionProtocol`].
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bookkeeper_proto::under_replication::{decode_holder, encode_holder};
@@ -56,12 +56,15 @@ pub struct Candidate {
     id: String,
     /// The path of this candidate's election node, once it is created.
     node_path: Option<String>,
+    /// The latest session in which the bookies have had time to register.
+    settled_generation: AtomicU64,
 }
 
 impl Candidate {
     /// Creates a candidate that runs `driver` while it is elected. `id` is the daemon's bookie id.
     pub fn new(driver: AuditorDriver, id: String) -> Candidate {
-        Candidate { driver, id, node_path: None }
+        let settled_generation = driver.catalog.store.session().current().generation.into();
+        Candidate { driver, id, node_path: None, settled_generation }
     }
 
     /// Takes part in the election and audits while elected, until `stop` is set. A lost session ends the audit
@@ -100,6 +103,12 @@ impl Candidate {
 
     async fn audit(&self) {
         info!(bookie = self.id, "this process was elected as the auditor");
+        // After an outage of the store, the bookies that register last would be taken for lost.
+        let generation = self.driver.catalog.store.session().current().generation;
+        if self.settled_generation.load(Ordering::Relaxed) != generation {
+            tokio::time::sleep(metadata::REJOIN_TIME).await;
+            self.settled_generation.store(generation, Ordering::Relaxed);
+        }
         if let Err(error) = self.driver.run().await {
             warn!(error = %ErrorChain(&error), "the auditor cannot start; retrying");
             tokio::time::sleep(RETRY_DELAY).await;

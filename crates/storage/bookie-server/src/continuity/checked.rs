@@ -103,8 +103,15 @@ impl CheckedStore {
             checked_generation: AtomicU64::new(UNCHECKED),
             is_refusal_logged: AtomicBool::new(false),
         };
-        store.check(&mut *store.role.lock().await).await?;
-        Ok(Arc::new(store))
+        loop {
+            let checked = store.check(&mut *store.role.lock().await).await;
+            match checked {
+                Err(ContinuityError::Metadata(MetadataError::SessionLost | MetadataError::OutcomeUnknown { .. })) => {
+                    sleep(CHECK_INTERVAL).await
+                }
+                checked => return checked.map(|()| Arc::new(store)),
+            }
+        }
     }
 
     fn is_checked(&self) -> bool {

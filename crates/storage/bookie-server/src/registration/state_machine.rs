@@ -182,6 +182,8 @@ impl Registration {
             RegistrationEvent::ModeRequested(mode) => self.wanted = mode,
             RegistrationEvent::Session(session) => {
                 if session.generation != self.session.generation || session.state == SessionState::Lost {
+                    // The node that is in the way from now on may be that of the lost session.
+                    self.occupied_since = None;
                     (self.writable, self.read_only) = (Node::Unknown, Node::Unknown);
                     self.retry_now();
                 }

@@ -45,7 +45,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 pub use self::config::{Protocol, RemoteConfig};
-pub(crate) use self::resolve::{AddressSource, Registration};
+pub(crate) use self::resolve::{AddressSource, Registration, resolve_or_last_known};
 pub use self::resolve::{ResolveError, resolve};
 pub use self::tls::{ClientTls, RemoteTlsFiles, TlsError};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bookkeeper_proto::service_info::ServiceInfoError;
 use bookkeeper_proto::{BookieId, LedgersRoot, ServiceInfo};
-use metadata::{MetadataError, MetadataStore};
+use metadata::{MetadataError, MetadataStore, Node};
 use tokio::time::timeout;
 
 /// How long a connection attempt waits for the metadata store to resolve the bookie's address.
@@ -32,10 +32,27 @@ pub async fn resolve(
     root: &LedgersRoot,
     bookie: &BookieId,
 ) -> Result<(String, u16), ResolveError> {
+    resolve_with(root, bookie, |path| async move { store.get(&path).await }).await
+}
+
+/// Like [`resolve`], but does not wait for a store that is away. Another bookie may have the address by now.
+pub(crate) async fn resolve_or_last_known(
+    store: &dyn MetadataStore,
+    root: &LedgersRoot,
+    bookie: &BookieId,
+) -> Result<(String, u16), ResolveError> {
+    resolve_with(root, bookie, |path| async move { store.get_or_last_known(&path).await }).await
+}
+
+async fn resolve_with<F: Future<Output = Result<Option<Node>, MetadataError>>>(
+    root: &LedgersRoot,
+    bookie: &BookieId,
+    read: impl Fn(String) -> F,
+) -> Result<(String, u16), ResolveError> {
     let mut value = bytes::Bytes::new();
     let mut path = root.writable_bookie(bookie);
     for registered_at in [root.writable_bookie(bookie), root.read_only_bookie(bookie)] {
-        let node = store.get(&registered_at).await;
+        let node = read(registered_at.clone()).await;
         let failed = |source| ResolveError::Metadata { path: registered_at.clone(), source };
         if let Some(node) = node.map_err(failed)? {
             (value, path) = (node.value, registered_at);
@@ -79,6 +96,9 @@ impl AddressSource {
             AddressSource::Fixed(address) => return Ok(address.clone()),
             AddressSource::Registered(registration) => registration,
         };
+        if *id_is_address && !store.is_answering().await {
+            return Ok(bookie.0.as_str().into());
+        }
         match timeout(RESOLVE_TIMEOUT, resolve(&**store, root, bookie)).await {
             Ok(Ok((host, port))) => Ok(format!("{host}:{port}").into()),
             Err(_) | Ok(Err(ResolveError::Metadata { .. })) if *id_is_address => Ok(bookie.0.as_str().into()),

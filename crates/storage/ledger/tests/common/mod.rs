@@ -149,6 +149,10 @@ impl MetadataStore for ScriptedStore {
         scripted!(self, "exists", path, self.inner.exists(path))
     }
 
+    async fn is_answering(&self) -> bool {
+        self.inner.exists("/").await.is_ok()
+    }
+
     fn watch(&self, prefix: &str) -> Watch {
         self.inner.watch(prefix)
     }

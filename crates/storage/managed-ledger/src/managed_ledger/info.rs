@@ -177,6 +177,7 @@ impl ManagedLedger {
     pub(super) fn trim(&mut self, now: Now, out: &mut Effects) {
         if self.info_put.is_some()
             || self.closing.is_some()
+            || !self.queued.is_empty()
             || !matches!(
                 self.writing,
                 Writing::Open { .. } | Writing::Refusing { .. } | Writing::Borrowing | Writing::Terminated
@@ -348,7 +349,7 @@ impl ManagedLedger {
         }
     }
 
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         opening::path_of(&self.name)
     }
 
@@ -397,6 +398,11 @@ impl ManagedLedger {
 
     pub(super) fn info_was_put(&mut self, now: Now, result: Result<Stat, PutError>, out: &mut Effects) {
         let Some(mut put) = self.info_put.take() else { return };
+        if let InfoChange::Trimmed { ledgers, .. } = &put.change
+            && runtime::has_injected_bug("a former owner trims")
+        {
+            out.extend(ledgers.iter().copied().map(delete_ledger));
+        }
         match result {
             Ok(stat) => {
                 self.info_version = stat.version;
