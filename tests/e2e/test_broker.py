@@ -201,14 +201,14 @@ def test_a_broker_that_stood_still_acknowledges_nothing_that_is_lost(brokers):
     flow.check(one.url)
 
 
-def test_a_broker_without_metadata_gives_its_topics_up_before_others_take_them(brokers):
+def test_a_broker_without_metadata_gives_its_topics_up_once_others_can_take_them(brokers):
     proxy = Proxy(brokers.server.port)
     one, two = owner_and_successor(brokers, "cut", store=f"zk:127.0.0.1:{proxy.port}")
     flow = Flow([one, two], "cut")
     flow.goes_on("the first receipts")
     proxy.whole.clear()
-    until(lambda: "other brokers may soon own its bundles" in one.log_text(), what="the end of the first owner's patience")
-    assert one.id in two.get("/admin/v2/brokers"), "its session is not over yet"
+    until(lambda: "while others reach it: closing all topics" in one.log_text(), what="the end of the first owner's patience")
+    assert one.id not in two.get("/admin/v2/brokers"), "its session is over"
     until(lambda: two.owner("cut") == two.url, what="the next owner")
     flow.goes_on("receipts of the next owner")
     proxy.whole.set()

@@ -23,6 +23,24 @@ impl Parse for Digest {
     }
 }
 
+/// What a broker does when its metadata session expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SessionExpiredPolicy {
+    Reconnect,
+    Shutdown,
+}
+
+impl Parse for SessionExpiredPolicy {
+    const EXPECTED: &'static str = "reconnect or shutdown";
+    fn parse(text: &str) -> Option<Self> {
+        match text {
+            "reconnect" => Some(Self::Reconnect),
+            "shutdown" => Some(Self::Shutdown),
+            _ => None,
+        }
+    }
+}
+
 /// A comma-separated list of names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names(pub Vec<String>);
@@ -43,6 +61,7 @@ keys! {
     "zookeeperServers" zookeeper_servers: String = "", "host:port,…", "ZooKeeper servers that hold the cluster's metadata. Legacy form of metadataStoreUrl.";
     "configurationMetadataStoreUrl" configuration_metadata_store_url: String = "", "url", "URL of the configuration store, which holds tenants, namespaces and clusters if several clusters share them. If empty, metadataStoreUrl is used.";
     "configurationStoreServers" configuration_store_servers: String = "", "host:port,…", "ZooKeeper servers of the configuration store. Legacy form of configurationMetadataStoreUrl.";
+    "zookeeperSessionExpiredPolicy" session_expired_policy: SessionExpiredPolicy = "reconnect", "", "What the broker does when its session with ZooKeeper or etcd expires. With reconnect it serves its loaded topics until it has a new session. With shutdown it closes them and exits with code 1.";
     "metadataStoreSessionTimeoutMillis" metadata_store_session_timeout_ms: AtLeastOne = "30000", "ms", "Metadata session timeout. If the metadata store has no contact with this broker for this long, its topics move to other brokers. The store's servers clamp the value to their own bounds.";
     "fastFailoverEnabled" fast_failover: bool = "true", "", "Take over the topics of a broker whose process has ended without waiting for its metadata session to expire. Such a broker refuses connections, and does not restore its registration when that is deleted.";
     "metadataStoreOperationTimeoutSeconds" metadata_store_operation_timeout_seconds: AtLeastOne = "30", "s", "Timeout for one read from or write to the metadata store.";

@@ -61,7 +61,7 @@ use tracing::warn;
 pub use authentication_keys::{AuthenticationKeys, ListenerAuthentication, OwnCredentialsError};
 pub use bookie_ignored::IgnoredKey;
 pub use bookie_keys::{Bookie, PolicyClass};
-pub use cluster_keys::{Cluster, Names};
+pub use cluster_keys::{Cluster, Names, SessionExpiredPolicy};
 pub use crate_settings::{broker_config, compaction_config, first_listener, limit, managed_ledger_config};
 pub use dynamic_keys::DYNAMIC_KEYS;
 pub use function_keys::{FunctionKeys, WorkerKeys};

@@ -16,6 +16,7 @@ use crate::bookie::{ClusterSettings, HttpPorts, log_ignored_keys, process_metric
 use crate::listeners;
 use crate::process::{self, AnyError, Log, ShutdownSignal};
 use crate::recovery_daemon::{self, BookieDecommissioner};
+use crate::starting_store::Starting;
 
 #[derive(Debug, Parser)]
 pub(crate) struct Args {
@@ -47,9 +48,13 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
     let settings = IdentitySettings { allow_loopback: true, ..cluster_settings.identity.clone() };
     let identity = settings.identity(&ThisMachine, keys.bookie_port)?;
     let store = metadata::connect(&cluster_settings.metadata.store, &cluster_settings.connect_options).await?;
+    let checking = Starting::default();
+    let store = checking.wrap(store);
     let cluster = cluster::join(&*store, &cluster_settings.root, cluster_settings.layout).await?;
     let checked = CheckedStore::for_client(store, cluster.root.clone()).await?;
-    let store: Arc<dyn metadata::MetadataStore> = checked.clone();
+    drop(checking);
+    let starting_up = Starting::default();
+    let store = starting_up.wrap(checked.clone());
     let config = recovery_daemon::settings(keys, &identity.id, &identity.host);
     let stats = Arc::new(Stats::default());
     let decommissioner = BookieDecommissioner {
@@ -59,6 +64,7 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
         remote: Ok(remote.clone()),
     };
     let daemon = recovery_daemon::start(&store, &cluster.root, remote, config, &stats).await?;
+    drop(starting_up);
     let metrics_stats = stats.clone();
     let pages = AutoRecoveryHttpContext {
         store: store.clone(),

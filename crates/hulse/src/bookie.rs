@@ -46,6 +46,7 @@ pub(crate) use self::web::{HttpPorts, process_metrics};
 use crate::machine::{Machine, RealMachine};
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
 use crate::recovery_daemon::BookieDecommissioner;
+use crate::starting_store::Starting;
 use crate::{listeners, recovery_daemon, recovery_report, tracer};
 
 #[derive(Debug, Parser)]
@@ -165,6 +166,8 @@ async fn serve(
     let web = web::HttpPorts::bind(keys)?;
     let identity = cluster_settings.identity.identity(&ThisMachine, address.port())?;
     let store = machine.connect_store(&cluster_settings.metadata.store, &cluster_settings.connect_options).await?;
+    let checking = Starting::default();
+    let store = checking.wrap(store);
     if matches!(cluster_settings.metadata.store, Address::Memory { .. }) {
         warn!("metadata is kept in memory only; this single-bookie cluster is lost when the process exits");
         cluster::initialize(&*store, &cluster_settings.root, &random::uuid().to_string()).await?;
@@ -197,7 +200,9 @@ async fn serve(
     }
     let options = cluster_settings.connect_options.clone();
     let checked = CheckedStore::for_bookie(store, mark, cluster_settings.metadata.store.clone(), options).await?;
-    let store: Arc<dyn MetadataStore> = checked.clone();
+    drop(checking);
+    let starting_up = Starting::default();
+    let store = starting_up.wrap(checked.clone());
     let health = Arc::new(Health::start(
         Arc::clone(&storage),
         HealthConfig {
@@ -224,8 +229,8 @@ async fn serve(
         session_timeout: cluster_settings.connect_options.session_timeout + Duration::from_secs(5),
     };
     let mut states = health.watch();
-    let registrar = Registrar::register(Arc::clone(&store), registration, states.borrow_and_update().mode()).await?;
-    let garbage = collect_garbage(keys, Arc::clone(&store), cluster.clone(), identity.id.clone(), Arc::clone(&storage));
+    let registrar = Registrar::register(checked.clone(), registration, states.borrow_and_update().mode()).await?;
+    let garbage = collect_garbage(keys, checked.clone(), cluster.clone(), identity.id.clone(), Arc::clone(&storage));
     let lifecycle = Arc::new(Lifecycle::default());
     let config = recovery_daemon::settings(keys, &identity.id, &identity.host);
     let decommissioner = BookieDecommissioner {
@@ -239,6 +244,7 @@ async fn serve(
         true => Some(recovery_daemon::start(&store, &cluster.root, remote.clone()?, config, &recovery_stats).await?),
         false => None,
     };
+    drop(starting_up);
     let metrics_stats = recovery.is_some().then_some(recovery_stats);
     let more_metrics = move || {
         let recovery = metrics_stats.iter().flat_map(|stats| recovery_daemon::families(stats));

@@ -5,6 +5,7 @@
 //! up the ledger client. The client-facing part is in the `frontend` module.
 
 mod bookies;
+mod outages;
 mod settings;
 mod stores;
 
@@ -32,6 +33,7 @@ use crate::machine::{Machine, RealMachine};
 use crate::offloading::{self, Offloading};
 use crate::outbound_tls;
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
+use crate::starting_store::Starting;
 
 #[derive(Debug, Parser)]
 #[command(after_help = "\
@@ -109,7 +111,8 @@ async fn serve(
     let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(machine), machine)?;
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
     let host = advertised_host(&keys.advertised_address, ports.address)?;
-    let stores = Stores::connect(&cluster_settings, keys, machine).await?;
+    let starting = Starting::default();
+    let stores = Stores::connect(&cluster_settings, keys, machine, &starting).await?;
     stores.check_cluster(&cluster_settings).await?;
 
     let bookies = bookies::connect(&stores, &cluster_settings, &host, serving, keys, tls_to_bookies, &budget).await?;
@@ -155,6 +158,7 @@ async fn serve(
         .concat(),
     };
     let running = Frontend::open(ports, deployment, serving, &budget, context, || {}, Vec::new).await?;
+    drop(starting);
     if keys.fast_failover {
         running.broker.owners().enable_fast_failover();
     }
@@ -167,7 +171,13 @@ async fn serve(
         running.announce(&format!("cluster   {} at {}", cluster_settings.cluster, cluster_settings.metadata));
     }
 
-    let result = shutdown.wait_unless(stores.checked.until_older()).await;
+    let (session, peers) = (stores.all.session(), running.peers.as_ref());
+    let outages = outages::follow(keys.session_expired_policy, session, &running.broker, peers, &bookies.ledgers);
+    // Either branch shuts the process down, so nothing is lost when the other one is dropped.
+    let result = runtime::select! {
+        result = shutdown.wait_unless(stores.checked.until_older()) => result,
+        expired = outages => Err(expired.into()),
+    };
     running.stop().await;
     load_manager.abort();
     stores.close().await;

@@ -140,6 +140,7 @@ pub(crate) struct Frontend {
     protocols: RunningListeners,
     /// `None` on a standalone.
     registration: Option<Registration>,
+    pub(crate) peers: Option<Peers>,
     /// The task that serves the HTTP ports.
     web: JoinHandle<()>,
     stop_web: oneshot::Sender<()>,
@@ -488,6 +489,7 @@ impl Frontend {
             broker,
             listeners,
             protocols,
+            peers: network.peers().cloned(),
             registration,
             web,
             stop_web,

@@ -72,6 +72,7 @@ mod shell;
 mod simulation;
 mod sql;
 mod standalone;
+mod starting_store;
 mod tls_ports;
 mod tracer;
 

@@ -17,6 +17,7 @@ mod faults;
 mod isolation;
 mod node;
 mod objects;
+mod outages;
 mod protocols;
 mod remains;
 mod store;
@@ -41,10 +42,15 @@ const PATIENCE: Duration = Duration::from_secs(240);
 /// The names of the features and faults of a history, or the rule that it violated.
 type Verdict = Result<BTreeSet<String>, String>;
 
+/// `bug` may begin with the name of a script of [`outages`] and a colon.
 async fn history(seed: u64, bug: &'static str) -> Verdict {
+    let (script, bug) = bug.split_once(':').unwrap_or(("", bug));
     runtime::simulation::inject_bug(bug);
     let mut random = SmallRng::seed_from_u64(seed);
     let cluster = in_time("starting the cluster", Cluster::start(&mut random)).await??;
+    if !script.is_empty() {
+        return Box::pin(outages::run(script, &cluster, &mut random)).await.map(|()| BTreeSet::new());
+    }
     let workloads = Workload::ALL.into_iter().filter(|workload| *workload == Workload::Pulsar || random.random());
     let workloads = Vec::from_iter(workloads);
     let opening = workloads.iter().map(|workload| Stream::open(&cluster, *workload));

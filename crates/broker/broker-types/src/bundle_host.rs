@@ -20,6 +20,9 @@ pub trait BundleHost: Send + Sync {
     /// The future completes when the topics are closed, or when the shard has stopped, which closes them too.
     fn close_bundle(&self, bundle: Bundle, tenure: u64) -> BackgroundFuture;
 
+    /// Closes those topics of `bundle` that another broker has opened or deleted since this one opened them.
+    fn check_bundle(&self, bundle: Bundle);
+
     /// Begins a new term of ownership, which closes the topics that were opened in earlier terms.
     fn begin_term(&self, term: u64);
 

@@ -209,10 +209,15 @@ impl Catalog {
         if topic.is_persistent() {
             return self.tenancy.managed_ledger_exists(topic).await;
         }
+        Ok(self.is_open(topic).await)
+    }
+
+    /// Returns whether the topic is open on this broker, or is being opened or closed.
+    pub(crate) async fn is_open(&self, topic: &TopicName) -> bool {
         let (reply, answer) = oneshot::channel();
         self.shards.of(topic).post(Command::IsOpen { topic: topic.clone(), reply });
         // A shard that has stopped has no topics.
-        Ok(answer.await.unwrap_or(false))
+        answer.await.unwrap_or(false)
     }
 
     /// Checks the name against the partitioned-topic metadata, to decide whether a topic may be opened under it.

@@ -125,6 +125,25 @@ impl Owners {
         self.failover.get_or_init(|| Failover::new(self.ownership.clone(), Box::new(TcpProber)));
     }
 
+    /// See [`OwnershipDriver::keep_bundles_without_session`].
+    pub fn keep_bundles_without_session(&self) {
+        self.ownership.keep_bundles_without_session();
+    }
+
+    /// See [`OwnershipDriver::give_up_until_reconnected`].
+    pub fn give_up_bundles_until_reconnected(&self) {
+        self.ownership.give_up_until_reconnected();
+    }
+
+    /// Fails if a topic of an owned bundle is not open, and cannot be opened without a metadata session.
+    pub(crate) async fn check_servable(&self, topic: &TopicName, namespace: &Namespace) -> Result<(), BrokerError> {
+        let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
+        if self.ownership.may_open_topics(&bundle) || self.catalog.is_open(topic).await {
+            return Ok(());
+        }
+        Err(not_ready(format!("{topic} cannot be loaded until this broker has its metadata session back")))
+    }
+
     /// Stops acquiring bundles. Returns false if that had happened before.
     pub(crate) fn begin_leaving(&self) -> bool {
         !self.is_leaving.swap(true, Ordering::Relaxed)
@@ -214,7 +233,15 @@ impl Owners {
                 return Ok(None);
             }
             ownership.wait_while_unloading(bundle).await;
-            if let Some(other) = with_metadata_timeout(self.live_owner(bundle)).await? {
+            let owner = async {
+                match choice {
+                    BrokerChoice::Undecided => {
+                        self.confirmed(bundle, ownership.last_known_other_owner(bundle).await?).await
+                    }
+                    BrokerChoice::ThisBroker => self.live_owner(bundle).await,
+                }
+            };
+            if let Some(other) = with_metadata_timeout(owner).await? {
                 if choice == BrokerChoice::ThisBroker {
                     self.prepare_for_handover(topic, namespace, bundle).await;
                 }
@@ -248,7 +275,15 @@ impl Owners {
 
     /// Returns the other broker that owns the bundle now. A bundle whose owner's process has ended is freed.
     pub(crate) async fn live_owner(&self, bundle: &Bundle) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
-        match (self.ownership.other_owner(bundle).await?, self.failover.get()) {
+        self.confirmed(bundle, self.ownership.other_owner(bundle).await?).await
+    }
+
+    async fn confirmed(
+        &self,
+        bundle: &Bundle,
+        owner: Option<Arc<NamespaceEphemeralData>>,
+    ) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
+        match (owner, self.failover.get()) {
             (Some(owner), Some(failover)) => failover.confirm_owner(bundle, owner).await,
             (owner, _) => Ok(owner),
         }
@@ -288,7 +323,7 @@ impl Owners {
         // A namespace that does not exist has no owner.
         let Some(namespace) = self.catalog.served_namespace(&topic.namespace()).await? else { return Ok(None) };
         let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
-        self.live_owner(&bundle).await
+        self.confirmed(&bundle, self.ownership.last_known_other_owner(&bundle).await?).await
     }
 
     /// Finds a bundle by its range. Fails if another broker owns the bundle.

@@ -127,6 +127,7 @@ impl TopicRouter {
             self.catalog.check_topic_limit(topic, &namespace).await?;
         }
         let policies = self.followed.load_effective_policies(topic, &namespace).await;
+        self.owners.check_servable(topic, &namespace).await?;
         Ok(OwnershipGrant { term, tenure, namespace, policies, create })
     }
 }

@@ -536,10 +536,11 @@ impl Broker {
         if let Some(metadata) = self.inner.tenancy.partitioned(topic).await? {
             return Ok(metadata.partitions);
         }
-        if self.inner.catalog.is_stored_or_open(topic).await? {
+        let (allowed, partitions) = self.inner.catalog.auto_creation(&namespace);
+        // The metadata store, which may be away, is asked only if its answer matters.
+        if allowed && auto_create && partitions.is_none() || self.inner.catalog.is_stored_or_open(topic).await? {
             return Ok(0);
         }
-        let (allowed, partitions) = self.inner.catalog.auto_creation(&namespace);
         match partitions {
             _ if !allowed || !auto_create => Err(topic_not_found(topic)),
             None => Ok(0),

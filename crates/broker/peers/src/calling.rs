@@ -78,6 +78,15 @@ impl Peers {
         })
     }
 
+    /// Asks one of the other brokers, and returns whether it finds this broker missing from the registry. A broker that
+    /// cannot reach the metadata store goes by the registry that it knew last.
+    pub async fn is_unknown_to_others(&self) -> bool {
+        let members = self.members().await.unwrap_or_default();
+        let Some(index) = (random::value::<u32>() as usize).checked_rem(members.len()) else { return false };
+        let answer = self.connect(&PULSAR, &members[index], &[]).await;
+        matches!(answer, Err(Problem::Refused(why)) if why == Problem::WrongKey.to_string())
+    }
+
     async fn open_at(&self, address: &str) -> Result<Option<Box<dyn Socket>>, Problem> {
         if !self.0.registry.is_registered() {
             return Ok(None);

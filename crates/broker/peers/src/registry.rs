@@ -99,9 +99,9 @@ impl Registry {
 
     async fn load(&self) -> Result<Arc<[Member]>, MetadataError> {
         let (nodes, pulsar_nodes) = (self.store.watch(ROOT), self.store.watch(PULSAR_ROOT));
-        let (serving, mut members) = (self.store.children(PULSAR_ROOT).await?, Vec::new());
-        for id in self.store.children(ROOT).await?.into_iter().filter(|id| *id != self.own_id) {
-            let Some(node) = self.store.get(&format!("{ROOT}/{id}")).await? else { continue };
+        let (serving, mut members) = (self.store.children_or_last_known(PULSAR_ROOT).await?, Vec::new());
+        for id in self.store.children_or_last_known(ROOT).await?.into_iter().filter(|id| *id != self.own_id) {
+            let Some(node) = self.store.get_or_last_known(&format!("{ROOT}/{id}")).await? else { continue };
             match Record::decode(&node.value) {
                 Some(record) => members.push(Member { is_serving: serving.contains(&id), id, record }),
                 None => debug!(broker = id, "the registration of a broker is malformed or of a later version"),

@@ -7,7 +7,7 @@
 //! Read [`Tenancy`] and [`OwnershipDriver`] first. Unit tests are next to the code; the rest is tested in the `broker`
 //! crate, through `broker::api`.
 //!
-//! **Invariant:** a broker gives up its topics before its metadata session can have expired.
+//! **Invariant:** a broker opens a topic only while its current metadata session holds the node of the topic's bundle.
 //!
 //! - To change the metadata of a new cluster, start in `init`.
 //! - To change how bundles are acquired, unloaded and released, start in `ownership`.
@@ -32,7 +32,7 @@ use std::sync::atomic::AtomicU64;
 
 use broker_types::{BrokerError, BrokerErrorKind, Namespace};
 use bytes::Bytes;
-use metadata::{Expected, MetadataError, MetadataStore};
+use metadata::{Expected, MetadataError, MetadataStore, Node};
 use parking_lot::{Mutex, RwLock};
 use policies::TenantInfo;
 use rustc_hash::FxHashMap;
@@ -90,7 +90,19 @@ impl Tenancy {
 
     /// Reads a node as JSON and returns its value with the node's version, or `None` if there is no such object.
     async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<Option<(T, i64)>, BrokerError> {
-        let Some(node) = self.store.get(path).await.map_err(|error| metadata_error(path, error))? else {
+        Self::decode(path, self.store.get(path).await)
+    }
+
+    /// Like [`Self::read`], for what loaded topics need during an outage of the store.
+    async fn read_or_last_known<T: DeserializeOwned>(&self, path: &str) -> Result<Option<(T, i64)>, BrokerError> {
+        Self::decode(path, self.store.get_or_last_known(path).await)
+    }
+
+    fn decode<T: DeserializeOwned>(
+        path: &str,
+        read: Result<Option<Node>, MetadataError>,
+    ) -> Result<Option<(T, i64)>, BrokerError> {
+        let Some(node) = read.map_err(|error| metadata_error(path, error))? else {
             return Ok(None);
         };
         // Parent nodes are created implicitly with an empty value. Such a node does not represent an object.

@@ -92,7 +92,9 @@ impl Tenancy {
     ) -> BoxFuture<'a, Result<Option<Arc<Namespace>>, BrokerError>> {
         Box::pin(async move {
             let epoch = self.cache_epoch.load(Ordering::Acquire);
-            let Some((policies, _)) = self.read::<Policies>(&policies_path(name)).await? else { return Ok(None) };
+            let Some((policies, _)) = self.read_or_last_known::<Policies>(&policies_path(name)).await? else {
+                return Ok(None);
+            };
             let (local, bundles) = self.local_policies(name, &policies).await?;
             let group = match group_of(&policies) {
                 Some(group) => self.group_limits(group).await?,
@@ -126,7 +128,7 @@ impl Tenancy {
     ) -> Result<(LocalPolicies, Bundles), BrokerError> {
         let path = local_policies_path(name);
         loop {
-            let found = self.read::<LocalPolicies>(&path).await?.map(|(local, _)| local);
+            let found = self.read_or_last_known::<LocalPolicies>(&path).await?.map(|(local, _)| local);
             let initial = policies.bundles.as_ref().filter(|data| !data.boundaries.is_empty());
             let data = found.as_ref().and_then(|local| local.bundles.as_ref()).or(initial);
             let bundles = data.map_or(Ok(Bundles::even(1)), Bundles::parse).map_err(|reason| {
@@ -318,7 +320,8 @@ impl Tenancy {
             return Ok(Some(info.clone()));
         }
         let epoch = self.cache_epoch.load(Ordering::Acquire);
-        let Some(info) = self.tenant(tenant).await?.map(Arc::new) else { return Ok(None) };
+        let found = self.read_or_last_known::<TenantInfo>(&format!("/admin/policies/{tenant}")).await?;
+        let Some(info) = found.map(|(info, _)| Arc::new(info)) else { return Ok(None) };
         let mut cache = self.cached_tenants.write();
         // An event that arrived in the meantime may have invalidated what was read above.
         if self.cache_epoch.load(Ordering::Acquire) == epoch {

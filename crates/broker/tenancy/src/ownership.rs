@@ -2,16 +2,16 @@
 //! opened only after this module has confirmed that the broker owns its bundle.
 //!
 //! [`Ownership`] is the state machine; [`OwnershipDriver`] talks to the metadata store and answers waiting requests.
-//! The node of a bundle is ephemeral: the broker that creates it first owns the bundle until its session ends. A broker
-//! that loses its session loses all bundles, and closes their topics before it owns anything again. [`transfer`] moves
+//! The node of a bundle is ephemeral: the broker that creates it first owns the bundle. A broker that loses its session
+//! either keeps its bundles and creates their nodes again ([`outage`]), or closes all topics, at the latest when the
+//! store has been silent for so long that other brokers may soon own them. [`transfer`] moves
 //! a bundle to a given broker, or away from one whose process has ended.
 //!
-//! A broker learns late that its session has ended: immediately if the store is reachable, and otherwise when the store
-//! has been silent for so long that other brokers may soon own its bundles. Until then, and for as long as the process
-//! was paused, it serves topics that may belong to another broker. This loses no data: a broker that opens a topic
+//! So a broker may serve topics that belong to another broker. This loses no data: a broker that opens a topic
 //! first fences its ledgers and changes the versions of its nodes, so no add and no metadata change of the old owner
 //! can succeed any more. A shard that was paused closes its topics before it does anything else.
 
+mod outage;
 mod transfer;
 
 use std::collections::BTreeMap;
@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, Bundle, BundleHost, Bundles, Listener, WebAddress};
 use bytes::Bytes;
-use futures_util::future::{Either, select};
-use metadata::{CreateMode, Event as Change, Expected, MetadataError, MetadataStore, SessionState, SessionWatch};
+use futures_util::future::{Either, join_all, select};
+use metadata::{CreateMode, Event as Change, Expected, MetadataError, MetadataStore, Node, SessionState, SessionWatch};
 use parking_lot::Mutex;
 use policies::LocalPolicies;
 use runtime::TaskKind;
@@ -36,6 +36,9 @@ use crate::namespaces::local_policies_path;
 
 /// Delay before another attempt to find out whether this broker still has the node of a bundle.
 const RECHECK_DELAY: Duration = Duration::from_millis(200);
+
+/// The number of bundles whose nodes are checked at once.
+const CONCURRENT_CHECKS: usize = 32;
 
 /// The value of a bundle's ownership node: the addresses of its owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +72,7 @@ impl NamespaceEphemeralData {
 /// The broker that owns a bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// This broker. `term` changes when the metadata session is lost, and `tenure` each time the bundle is acquired.
+    /// This broker. `term` changes when all bundles are given up, and `tenure` each time the bundle is acquired.
     /// Ownership granted in an earlier term, or in a tenure that ended with an unload, is void.
     Us { term: u64, tenure: u64 },
     /// Another broker.
@@ -82,13 +85,13 @@ pub(crate) type Waiter = oneshot::Sender<Result<Owner, BrokerError>>;
 /// Decides which bundles this broker owns. `W` is the handle for answering a request for the owner, and `D` the handle
 /// for reporting that an unload is done.
 ///
-/// A term is the period between two losses of the metadata session, and a tenure is one uninterrupted ownership of one
+/// A term is the period between two losses of all bundles, and a tenure is one uninterrupted ownership of one
 /// bundle. Both are numbered in increasing order.
 ///
-/// Invariant: a bundle is [`State::Owned`] only after its node was created by the current session, or found to belong
-/// to it.
+/// Invariant: a bundle is [`State::Owned`] only after its node was created in the current term, or found to belong
+/// to a session of that term.
 pub(crate) struct Ownership<W, D> {
-    /// The current term, which is the number of lost sessions.
+    /// The current term, which is the number of times that all bundles were given up.
     term: u64,
     /// The newest tenure, which is the number of times that any bundle was acquired.
     tenures: u64,
@@ -286,6 +289,10 @@ pub struct OwnershipDriver {
     transfers: Mutex<FxHashSet<Bundle>>,
     /// True while ownership is unknown because the metadata store has been unreachable for too long.
     is_store_unreachable: AtomicBool,
+    /// See [`Self::keep_bundles_without_session`].
+    keeps_bundles: AtomicBool,
+    /// The generation of the session in which each bundle's node was last acquired.
+    node_generations: Mutex<FxHashMap<Bundle, u64>>,
     /// The threads that serve topics, and close them when a bundle is given up.
     shards: Vec<Arc<dyn BundleHost>>,
 }
@@ -306,6 +313,8 @@ impl OwnershipDriver {
             own_name: own_addresses.name().to_owned(),
             transfers: Mutex::default(),
             is_store_unreachable: AtomicBool::new(false),
+            keeps_bundles: AtomicBool::new(false),
+            node_generations: Mutex::default(),
             shards,
         }
     }
@@ -316,7 +325,7 @@ impl OwnershipDriver {
         if let Some(owner) = self.state_machine.lock().owned(bundle) {
             return Ok(Some(owner));
         }
-        if self.is_store_unreachable.load(Ordering::Relaxed) {
+        if self.is_store_unreachable.load(Ordering::Relaxed) && !self.has_session() {
             // Fail immediately, so that clients try another broker.
             let message = "the metadata store cannot be reached from this broker";
             return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
@@ -376,6 +385,7 @@ impl OwnershipDriver {
         for closed in closing.collect::<Vec<_>>() {
             closed.await;
         }
+        self.node_generations.lock().remove(bundle);
         match self.delete_own(&bundle.owner_path()).await {
             Ok(()) => tracing::info!(bundle = %bundle, "bundle unloaded"),
             Err(error) => {
@@ -407,6 +417,10 @@ impl OwnershipDriver {
                     },
                     None => Some(watch.changed().await),
                 };
+                if self.keeps_bundles.load(Ordering::Relaxed) {
+                    self.is_store_unreachable.fetch_and(!self.has_session(), Ordering::Relaxed);
+                    continue;
+                }
                 self.is_store_unreachable.store(session_update.is_none(), Ordering::Relaxed);
                 match session_update {
                     Some(session) if session.generation != generation || session.state == SessionState::Lost => {
@@ -449,7 +463,7 @@ impl OwnershipDriver {
                         Either::Right((change, _)) => Some(change),
                     },
                 };
-                let maybe_lost = match change {
+                let mut maybe_lost: Vec<Bundle> = match change {
                     None => {
                         retry = None;
                         std::mem::take(&mut unchecked)
@@ -461,9 +475,11 @@ impl OwnershipDriver {
                         Vec::new()
                     }
                 };
-                for bundle in maybe_lost {
-                    if !unchecked.contains(&bundle) && !self.unload_if_node_lost(&bundle).await {
-                        unchecked.push(bundle);
+                maybe_lost.retain(|bundle| !unchecked.contains(bundle));
+                for bundles in maybe_lost.chunks(CONCURRENT_CHECKS) {
+                    let checked = join_all(bundles.iter().map(|bundle| self.unload_if_node_lost(bundle))).await;
+                    for (bundle, _) in bundles.iter().zip(checked).filter(|(_, is_checked)| !is_checked) {
+                        unchecked.push(bundle.clone());
                         retry.get_or_insert_with(|| Box::pin(sleep(RECHECK_DELAY)));
                     }
                 }
@@ -479,8 +495,13 @@ impl OwnershipDriver {
             Some(State::Acquiring { .. }) => return false,
             Some(State::Unloading { .. }) | None => return true,
         }
+        if !self.may_open_topics(bundle) {
+            return self.has_session() && self.acquire_again(bundle).await;
+        }
         match self.store.get(&bundle.owner_path()).await {
             Ok(Some(node)) if node.stat.mine => {}
+            // The node may have gone with the session.
+            Ok(_) if !self.has_session() || !self.may_open_topics(bundle) => return false,
             // This broker has released the bundle in the meantime.
             Ok(_) if self.state_machine.lock().owned(bundle).is_none() => return false,
             Ok(_) => {
@@ -499,13 +520,20 @@ impl OwnershipDriver {
     /// Returns the other broker that owns the bundle now. `None` means that it has no owner or that this broker owns
     /// it.
     pub async fn other_owner(&self, bundle: &Bundle) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
-        let path = bundle.owner_path();
-        match self.store.get(&path).await {
+        self.other_owner_in(bundle, self.store.get(&bundle.owner_path()).await)
+    }
+
+    fn other_owner_in(
+        &self,
+        bundle: &Bundle,
+        read: Result<Option<Node>, MetadataError>,
+    ) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
+        match read {
             Ok(Some(node)) if !node.stat.mine && node.value != self.own_node_value => {
                 parse_owner(bundle, &node.value).map(Some)
             }
             Ok(_) => Ok(None),
-            Err(error) => Err(crate::metadata_error(&path, error)),
+            Err(error) => Err(crate::metadata_error(&bundle.owner_path(), error)),
         }
     }
 
@@ -600,6 +628,7 @@ impl OwnershipDriver {
     /// A broker that has not yet seen a split finds the parent bundle unowned while other brokers own its parts. The
     /// new boundaries are stored before the parent is released, so checking them after creating the node detects this.
     async fn acquire(&self, bundle: &Bundle) -> Result<NodeOwner, BrokerError> {
+        let generation = self.store.session().current().generation;
         let node_owner = self.take_node(bundle).await?;
         if matches!(node_owner, NodeOwner::Us) && self.is_split(bundle).await? {
             // If the deletion fails, the node belongs to a bundle that is no longer requested, and disappears with the
@@ -609,6 +638,9 @@ impl OwnershipDriver {
                 BrokerErrorKind::ServiceNotReady,
                 format!("bundle `{bundle}` has been split"),
             ));
+        }
+        if matches!(node_owner, NodeOwner::Us) {
+            self.node_generations.lock().insert(bundle.clone(), generation);
         }
         Ok(node_owner)
     }

@@ -80,7 +80,7 @@ impl Tenancy {
 
     /// Returns the group's limiters, updated to the stored rates. A group that does not exist imposes no limits.
     pub(super) async fn group_limits(&self, group: &str) -> Result<SharedLimits, BrokerError> {
-        let (stored, version) = match self.read::<ResourceGroup>(&path(group)).await? {
+        let (stored, version) = match self.read_or_last_known::<ResourceGroup>(&path(group)).await? {
             Some((stored, version)) => (stored, version),
             None => (ResourceGroup::default(), -1),
         };

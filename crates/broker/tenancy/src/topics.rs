@@ -25,7 +25,8 @@ fn partitioned_path(topic: &TopicName) -> String {
 impl Tenancy {
     /// Returns the metadata of a partitioned topic, or `None` if the topic is not partitioned or is being deleted.
     pub async fn partitioned(&self, topic: &TopicName) -> Result<Option<PartitionedTopicMetadata>, BrokerError> {
-        Ok(self.partitioned_or_deleted(topic).await?.filter(|metadata| !metadata.deleted))
+        let found = self.read_or_last_known::<PartitionedTopicMetadata>(&partitioned_path(topic)).await?;
+        Ok(found.map(|(metadata, _)| metadata).filter(|metadata| !metadata.deleted))
     }
 
     /// Like [`Self::partitioned`], but includes a topic that is being deleted or whose deletion was interrupted.
@@ -148,7 +149,7 @@ impl Tenancy {
 
     async fn managed_ledger_node(&self, topic: &TopicName) -> Result<Option<Node>, BrokerError> {
         let path = format!("/managed-ledgers/{}", topic.managed_ledger_name());
-        let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
+        let node = self.store.get_or_last_known(&path).await.map_err(|error| metadata_error(&path, error))?;
         Ok(node.filter(|node| !node.value.is_empty()))
     }
 

@@ -148,6 +148,8 @@ pub enum Command {
         topics: MovingTopics,
         end: MoveEnd,
     },
+    /// See [`BundleHost::check_bundle`].
+    CheckBundle(Bundle),
     /// A new ownership term has begun. Topics opened in earlier terms are closed.
     NewTerm {
         term: u64,
@@ -590,6 +592,10 @@ impl BundleHost for Mailbox {
         self.post(Command::CloseBundle { bundle, tenure, reply });
         // A dropped sender means that the shard has stopped, and with that it has closed its topics.
         Box::pin(async move { closed.await.unwrap_or(()) })
+    }
+
+    fn check_bundle(&self, bundle: Bundle) {
+        self.post(Command::CheckBundle(bundle));
     }
 
     fn begin_term(&self, term: u64) {

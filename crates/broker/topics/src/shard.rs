@@ -11,6 +11,7 @@ mod commands;
 mod opening;
 mod rounds;
 mod runtime;
+mod sessions;
 mod topic_config;
 
 use std::cell::RefCell;
@@ -54,6 +55,11 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// The result of a task that the shard spawned.
 enum Completion {
+    /// The version of a topic's node, which was read after a lost session.
+    NodeRead {
+        topic: u64,
+        version: Result<Option<i64>, ()>,
+    },
     /// A task of a topic's managed ledger has finished.
     Finished {
         topic: u64,
@@ -203,6 +209,7 @@ struct Shard<G> {
     window: Window,
     /// The minimum remaining lifetime of the metadata session at the moment this process pauses.
     session_left_ms: u64,
+    session_keys: managed_ledger::SessionKeys,
     /// The current ownership term. Grants from earlier terms are invalid.
     term: u64,
     /// Released bundles, each with the last [`OwnershipGrant::tenure`] (period of ownership) that has ended.
@@ -227,6 +234,7 @@ impl<G: ShardRuntime> Shard<G> {
             runtime,
             out: Outboxes::new(index, env.outbound.clone()),
             traces: Recorder::new(Tracer::installed()),
+            session_keys: managed_ledger::SessionKeys::new(context.metadata.session()),
             env,
             context,
             adds: Adds { sink, bookie: None, ops: Vec::new() },
@@ -412,9 +420,15 @@ impl<G: ShardRuntime> Shard<G> {
                     Effect::Run(task) => {
                         let (context, completions) = (self.context.clone(), self.completions.clone());
                         let read_since_us = task.is_read().then_some(now.monotonic_us);
+                        let needs_check =
+                            task.overwrites_node() && self.session_keys.may_have_ended(key, self.next_key);
+                        let node = needs_check.then(|| topic.node_identity()).flatten();
                         // The task ends before the topic's close, which waits for it, or with the runtime.
                         self.runtime.spawn(TaskKind::Critical("storage operation"), async move {
-                            let result = task.run(&context).await;
+                            let result = match node {
+                                Some(node) => Box::pin(task.run_unless_deleted(&context, node)).await,
+                                None => task.run(&context).await,
+                            };
                             completions.push(Completion::Finished { topic: key, result, read_since_us });
                         });
                     }
@@ -618,6 +632,7 @@ impl<G: ShardRuntime> Shard<G> {
             Completion::AckLog { topic, subscription, event } => {
                 self.with_topic(topic, now, |topic, ctx| topic.on_ack_log_event(&subscription, event, ctx));
             }
+            Completion::NodeRead { topic, version } => self.node_was_read(topic, version, now),
             Completion::Timer { topic } => self.with_topic(topic, now, Topic::on_timer),
             Completion::Deleted { name, result, reply } => {
                 self.names.remove(&name);

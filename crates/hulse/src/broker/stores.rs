@@ -7,17 +7,20 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bookie_server::continuity::{CheckedStore, ContinuityError};
+use bookkeeper_proto::LedgersRoot;
 use broker::BrokerError;
 use bytes::Bytes;
 use hulse_config::Cluster as Keys;
 use metadata::{
-    Address, ConnectError, ConnectOptions, CreateMode, Created, Expected, MetadataError, MetadataStore, Node,
-    SessionWatch, Stat, Watch,
+    Address, ConnectError, ConnectOptions, CreateMode, Created, Expected, LastKnownStore, MetadataError, MetadataStore,
+    Node, SessionWatch, Stat, Watch,
 };
 use thiserror::Error;
 
+use super::outages::{COPY_WITH_ABSENCE, REMEMBERED};
 use super::settings::ClusterSettings;
 use crate::machine::Machine;
+use crate::starting_store::Starting;
 
 /// The broker's open metadata stores. Stores with the same address share one connection.
 pub(super) struct Stores {
@@ -58,6 +61,7 @@ impl Stores {
         cluster_settings: &ClusterSettings,
         keys: &Keys,
         machine: &dyn Machine,
+        starting: &Starting,
     ) -> Result<Stores, StoresError> {
         let options = ConnectOptions {
             session_timeout: Duration::from_millis(u64::from(keys.metadata_store_session_timeout_ms.0)),
@@ -93,16 +97,21 @@ impl Stores {
             let found = open.iter().find(|(known, _)| known == address);
             found.map(|(_, store)| store.clone()).expect("each of them was opened above")
         };
-        let checked = CheckedStore::for_client(of(&cluster_settings.bookkeeper.store), Default::default()).await?;
+        let (checking, root) = (Starting::default(), LedgersRoot::default());
+        let checked =
+            CheckedStore::for_client(checking.wrap(of(&cluster_settings.bookkeeper.store)), root.clone()).await?;
+        drop(checking);
         let of = |address: &Address| -> Arc<dyn MetadataStore> {
-            if *address == cluster_settings.bookkeeper.store { checked.clone() } else { of(address) }
+            starting.wrap(if *address == cluster_settings.bookkeeper.store { checked.clone() } else { of(address) })
         };
         let (local, configuration) = (of(&cluster_settings.metadata), of(&cluster_settings.configuration));
         let all = match cluster_settings.metadata == cluster_settings.configuration {
             true => local,
             false => Arc::new(SplitStore { local, configuration: configuration.clone() }),
         };
-        Ok(Stores { all, configuration, bookkeeper: checked.clone(), checked })
+        let bookkeeper =
+            LastKnownStore::start(of(&cluster_settings.bookkeeper.store), &[(&root.available(), COPY_WITH_ABSENCE)]);
+        Ok(Stores { all: LastKnownStore::start(all, REMEMBERED), configuration, bookkeeper, checked })
     }
 
     pub(super) async fn check_cluster(&self, cluster_settings: &ClusterSettings) -> Result<(), StoresError> {

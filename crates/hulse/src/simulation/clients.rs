@@ -64,6 +64,9 @@ pub(super) struct Stream<'a> {
     /// What the publisher knows of each message, by its number.
     fates: RefCell<Vec<Fate>>,
     is_published: Cell<bool>,
+    /// When each message was confirmed or given up, by its number.
+    finished_at: RefCell<Vec<Instant>>,
+    longest_pause: Cell<Duration>,
 }
 
 /// A consumer, with its name in violations.
@@ -90,6 +93,8 @@ impl<'a> Stream<'a> {
             consumers: Cell::default(),
             fates: RefCell::default(),
             is_published: Cell::new(false),
+            finished_at: RefCell::default(),
+            longest_pause: Cell::default(),
         };
         if workload == Workload::Pulsar {
             stream.subscribe(0, "compacted").await.close().await;
@@ -166,6 +171,15 @@ impl<'a> Stream<'a> {
         Ok(())
     }
 
+    /// Returns the longest wait for a confirmation, or from there to a delivery, that has ended since the last call.
+    pub(super) fn take_longest_pause(&self) -> Duration {
+        self.longest_pause.take()
+    }
+
+    fn note_pause(&self, began: Instant) {
+        self.longest_pause.set(self.longest_pause.get().max(began.elapsed()));
+    }
+
     fn topic(&self) -> String {
         format!("persistent://{NAMESPACE}/{}", self.name)
     }
@@ -195,7 +209,13 @@ impl<'a> Stream<'a> {
         while last_news.elapsed() < PATIENCE / 2 {
             let received = checked.receive().await.map_err(failed)?;
             for payload in &received {
-                seen.push(checker::number_of(&self.name, payload).map_err(failed)?);
+                let number = checker::number_of(&self.name, payload).map_err(failed)?;
+                if let Some(&finished) = self.finished_at.borrow().get(number)
+                    && self.workload != Workload::Delays
+                {
+                    self.note_pause(finished);
+                }
+                seen.push(number);
             }
             if !received.is_empty() || !self.is_published.get() {
                 last_news = Instant::now();
@@ -249,7 +269,10 @@ impl<'a> Stream<'a> {
             sleep(Duration::from_millis(random::value::<u64>() % 1000)).await;
             let (first, is_late) = (self.fates.borrow().len(), is_calm.get());
             let next = first + 1 + usize::from(random::value::<u8>() % 3);
+            let began = Instant::now();
             let fate = send((first..next).collect()).await?;
+            self.note_pause(began);
+            self.finished_at.borrow_mut().resize(next, Instant::now());
             tracing::debug!(topic = self.name, first, next, ?fate, "simulated publish");
             self.fates.borrow_mut().resize(next, fate);
             self.is_published.set(is_late && fate == Fate::Confirmed);
@@ -317,7 +340,7 @@ fn commits() -> bool {
     random::value::<u8>() >= 80
 }
 
-async fn retry<T, E: std::fmt::Debug, F: Future<Output = Result<T, E>>>(attempt: impl Fn() -> F) -> T {
+pub(super) async fn retry<T, E: std::fmt::Debug, F: Future<Output = Result<T, E>>>(attempt: impl Fn() -> F) -> T {
     loop {
         match attempt().await {
             Ok(opened) => return opened,

@@ -142,7 +142,7 @@ async fn crash(node: &Node, fault: Fault, seed: u64, downtime: Duration) {
     node.restart(disk);
 }
 
-async fn cut_from_store(node: &Node, time: Duration) {
+pub(super) async fn cut_from_store(node: &Node, time: Duration) {
     let machine = node.machine();
     let session = &machine.store.0;
     session.suspend_session(true);

@@ -220,7 +220,7 @@ impl VirtualHost {
     /// Returns a record, and what a write that replaces it must expect.
     async fn read(&self, name: &Name) -> Result<(Option<Record>, Expected), Exception> {
         let path = self.path_of(name);
-        let Some(node) = self.store.get(&path).await.map_err(store_failed)? else {
+        let Some(node) = self.store.get_or_last_known(&path).await.map_err(store_failed)? else {
             return Ok((None, Expected::Absent));
         };
         let unreadable = |why| Code::InternalError.because(format!("cannot read the metadata node {path}: {why}"));

@@ -37,6 +37,9 @@ const NEEDS_TOPIC_POLICIES: &str = "the topic needs a retention or compaction po
 /// The number of cached topics at which those that nobody holds are dropped.
 const MAX_CACHED: usize = 50_000;
 
+/// The most namespaces whose list of all topics is kept.
+const MAX_LISTINGS: usize = 64;
+
 /// An existing topic, as it was when it was read.
 #[derive(Debug)]
 pub(crate) struct Topic {
@@ -67,6 +70,8 @@ pub(crate) struct Catalog(Mutex<Cache>);
 struct Cache {
     by_name: HashMap<TopicName, Arc<Topic>>,
     by_id: HashMap<Uuid, Arc<Topic>>,
+    /// The latest list of all topics, by the namespace of its clients. It is used while the store is away.
+    listings: HashMap<NamespaceName, Arc<[TopicName]>>,
     /// Counts the changes of the store. What was read across a change is not cached.
     changes: u64,
     /// Dropping this ends the task that watches the store. The task starts with the first use.
@@ -98,6 +103,18 @@ impl Topic {
 impl Catalog {
     pub(crate) fn stop(&self) {
         self.0.lock().watcher = None;
+    }
+
+    pub(crate) fn last_listing(&self, namespace: &NamespaceName) -> Option<Arc<[TopicName]>> {
+        self.0.lock().listings.get(namespace).cloned()
+    }
+
+    pub(crate) fn keep_listing(&self, namespace: &NamespaceName, topics: &Arc<[TopicName]>) {
+        let listings = &mut self.0.lock().listings;
+        if listings.len() >= MAX_LISTINGS && !listings.contains_key(namespace) {
+            listings.clear();
+        }
+        listings.insert(namespace.clone(), Arc::clone(topics));
     }
 
     /// Drops a topic that has changed.
@@ -218,11 +235,11 @@ impl Shared {
             let uuid = random::uuid().to_string();
             return Ok(self.broker.init_partitioned_property(name, UUID_PROPERTY, &uuid).await?.as_ref().and_then(of));
         }
-        let ledger = self.store.get(&ledger_path(name)).await?;
+        let ledger = self.store.get_or_last_known(&ledger_path(name)).await?;
         let Some(ledger) = ledger.filter(|node| !node.value.is_empty()) else { return Ok(None) };
         let [id, old_id] = ids_of_ledger(name, &ledger);
         let has_old_id = id != old_id
-            && !self.store.exists(&record_path(id)).await?
+            && self.store.get_or_last_known(&record_path(id)).await?.is_none()
             && self.store.exists(&record_path(old_id)).await?;
         Ok(Some((if has_old_id { old_id } else { id }, 0)))
     }

@@ -153,8 +153,13 @@ impl Cx {
         Ok(std::iter::once(self.client.namespace.clone()).chain(others).collect())
     }
 
-    /// Returns the topics that the client gets when it asks for all topics.
-    pub(crate) async fn listed_topics(&self) -> Result<Vec<TopicName>, Refusal> {
+    /// Returns the topics of [`Self::listed_namespaces`] and the internal ones, whatever the client's permissions.
+    async fn listing(&self) -> Result<Arc<[TopicName]>, Refusal> {
+        if let Some(last) = self.shared.catalog.last_listing(&self.client.namespace)
+            && !self.shared.store.is_answering().await
+        {
+            return Ok(last);
+        }
         let mut topics = Vec::new();
         for namespace in self.listed_namespaces().await? {
             topics.extend(self.shared.topics_of(&namespace).await?);
@@ -165,10 +170,17 @@ impl Cx {
                 topics.push(internal);
             }
         }
+        let topics = topics.into();
+        self.shared.catalog.keep_listing(&self.client.namespace, &topics);
+        Ok(topics)
+    }
+
+    /// Returns the topics that the client gets when it asks for all topics.
+    pub(crate) async fn listed_topics(&self) -> Result<Vec<TopicName>, Refusal> {
         let mut visible = Vec::new();
-        for topic in topics {
-            if self.may(DESCRIBE, Resource::Topic(&topic)).await? {
-                visible.push(topic);
+        for topic in &*self.listing().await? {
+            if self.may(DESCRIBE, Resource::Topic(topic)).await? {
+                visible.push(topic.clone());
             }
         }
         Ok(visible)

@@ -52,7 +52,7 @@ impl Deletions {
     /// Registers a reader unless it is known, and reads its pending deletions.
     pub async fn follow(store: Arc<dyn MetadataStore>, reader: &str, of: DeletionsOf) -> Result<Self, BrokerError> {
         let path = format!("{}/{}", of.root(), encode_form(reader));
-        if !store.exists(&path).await.map_err(store_failed)? {
+        if store.get_or_last_known(&path).await.map_err(store_failed)?.is_none() {
             store.put(&path, Bytes::new(), Expected::Any).await.map_err(store_failed)?;
         }
         let (watch, (pending, changed)) = (store.watch(&path), Default::default());
@@ -78,7 +78,7 @@ impl Deletions {
             }
         }
         if self.must_list {
-            let listed = self.store.children(&self.path).await.map_err(store_failed)?;
+            let listed = self.store.children_or_last_known(&self.path).await.map_err(store_failed)?;
             self.changed.extend(listed.into_iter().filter(|name| !self.pending.contains_key(name)));
             self.must_list = false;
         }

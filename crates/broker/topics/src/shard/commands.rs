@@ -97,6 +97,7 @@ impl<G: ShardRuntime> Shard<G> {
                 }
             }
             Command::CloseBundle { bundle, tenure, reply } => self.close_bundle(bundle, tenure, reply, now),
+            Command::CheckBundle(bundle) => self.check_bundle(&bundle),
             Command::NewTerm { term } => {
                 self.term = self.term.max(term);
                 self.failed.clear();

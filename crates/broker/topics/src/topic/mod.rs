@@ -328,6 +328,17 @@ impl Topic {
         self.ledger.managed().map(ManagedLedger::version)
     }
 
+    pub(crate) fn node_identity(&self) -> Option<managed_ledger::NodeIdentity> {
+        self.ledger.managed().map(managed_ledger::NodeIdentity::of)
+    }
+
+    /// See [`ManagedLedger::fence_if_superseded`].
+    pub(crate) fn fence_if_superseded(&mut self, version: Option<i64>, ctx: &mut ShardContext<'_>) {
+        if let Some(ledger) = self.ledger.managed_mut() {
+            ledger.fence_if_superseded(version, ctx.effects);
+        }
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         matches!(self.state, State::Closed)
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
-use super::VirtualHost;
+use super::{VirtualHost, store_failed};
 use crate::exception::Exception;
 use crate::routing::Name;
 
@@ -104,7 +104,9 @@ impl VirtualHost {
         let mut orphans = self.queues();
         orphans.retain(|queue| self.is_clustered() && queue.spec.exclusive.is_some());
         if !orphans.is_empty() {
-            let brokers = self.broker().brokers().await?;
+            // After an outage of the store, this list also has the brokers that are about to register again.
+            let brokers = self.store.children_or_last_known("/loadbalance/brokers").await.map_err(store_failed)?;
+            let brokers = [brokers, self.broker().brokers().await?].concat();
             orphans
                 .retain(|queue| queue.spec.exclusive.as_ref().is_some_and(|holder| !brokers.contains(&holder.broker)));
         }

@@ -42,7 +42,16 @@ impl Plan {
         let faults = draw_faults(&mut stream(seed, "faults of brokers"), &moments, brokers, bookies);
         let cluster =
             ClusterPlan { seed, clients: brokers, bookies, conditions, steps: Vec::new(), faults, injected_bug: None };
-        Plan { cluster, shards: shape.random_range(1..=2), has_fast_failover, topics, steps, injected_bug: None }
+        let keeps_bundles = stream(seed, "session policy of brokers").random_bool(0.7);
+        Plan {
+            cluster,
+            shards: shape.random_range(1..=2),
+            has_fast_failover,
+            keeps_bundles,
+            topics,
+            steps,
+            injected_bug: None,
+        }
     }
 }
 

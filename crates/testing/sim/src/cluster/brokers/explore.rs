@@ -16,6 +16,7 @@ impl Coverage {
             &["topic moved to another broker", "writer hears that it is fenced"],
             &[
                 "session expired",
+                "bundle kept without a session",
                 "broker killed",
                 "bundle unloaded",
                 "published",

@@ -394,6 +394,11 @@ impl<'a> History<'a> {
                 self.sim.count("session expired");
                 slot.has_expired = true;
                 store.server().expire_session();
+                let kept = if self.plan.keeps_bundles { process.ownership.bundles() } else { Vec::new() };
+                for topic in (0..self.plan.topics.len()).filter(|topic| kept.contains(&bundle(*topic))) {
+                    self.sim.count("bundle kept without a session");
+                    self.model.ownership_revoked(topic);
+                }
             } else if silence >= SESSION_TIMEOUT / 3 && runs {
                 store.server().suspend_session(true);
             }

@@ -40,7 +40,7 @@ struct Topic {
     deduplicates: bool,
     /// The process that opened the topic last.
     server: Option<Incarnation>,
-    /// Whether ownership was revoked by force. The old owner may not know that yet, and may keep serving from memory.
+    /// Whether ownership was revoked by force or has expired. The old owner may keep serving from memory.
     may_have_stale_owner: bool,
     /// The message at each position, according to all receipts and deliveries.
     entries: BTreeMap<Position, Message>,

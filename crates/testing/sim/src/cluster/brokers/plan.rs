@@ -17,6 +17,8 @@ pub struct Plan {
     pub shards: usize,
     /// Whether brokers take the bundles of a broker that refuses connections before its session has expired.
     pub has_fast_failover: bool,
+    /// Whether brokers serve their open topics without a session (`zookeeperSessionExpiredPolicy=reconnect`).
+    pub keeps_bundles: bool,
     pub topics: Vec<TopicPlan>,
     pub steps: Vec<Step>,
     /// A deliberate bug that the history should detect.

@@ -132,6 +132,9 @@ impl Process {
             Arc::new(AuditedStore { store, session, process: incarnation, ports: ports.clone(), sim: sim.clone() });
         let ownership =
             Arc::new(OwnershipDriver::new(store, &us, shards.iter().map(|shard| shard.clone() as _).collect()));
+        if plan.keeps_bundles {
+            ownership.keep_bundles_without_session();
+        }
         let prober = Box::new(SimProber { broker: incarnation.0, ports: ports.clone(), sim: sim.clone() });
         ports.open(incarnation);
         let mut process = Process {

@@ -123,6 +123,7 @@ impl History<'_> {
             let opened = async {
                 let (term, tenure) = loop {
                     let other = match (ownership.owner(&bundle).await.map_err(|_| None)?, &failover) {
+                        (Owner::Us { .. }, _) if !ownership.may_open_topics(&bundle) => return Err(None),
                         (Owner::Us { term, tenure }, _) => break (term, tenure),
                         (Owner::Other(other), None) => Some(other),
                         (Owner::Other(other), Some(failover)) => {

@@ -1,0 +1,278 @@
+//! Scripted histories around lost metadata sessions. The seed draws the settings and the timing.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use client::{Client, ClientOptions, Consumer, ConsumerOptions, InitialPosition, Producer, ProducerOptions};
+use futures_util::future::{join_all, try_join_all};
+use metadata::{MetadataStore as _, REJOIN_TIME};
+use rand::Rng as _;
+use rand::rngs::SmallRng;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::clients::{Stream, Workload, retry};
+use super::cluster::{Cluster, Region};
+use super::faults::cut_from_store;
+use super::node::Node;
+use super::store::SESSION_TIMEOUT;
+use super::{checker, in_time, play};
+
+const SECOND: Duration = Duration::from_secs(1);
+const TOPIC: &str = "persistent://public/default/t";
+
+/// Plays the script with this name.
+pub(super) async fn run(script: &str, cluster: &Cluster, random: &mut SmallRng) -> Result<(), String> {
+    let home = &cluster.home;
+    match script {
+        "frozen store" => long_outage(cluster, random, cut_from_store).await,
+        "killed store" => long_outage(cluster, random, refuse_requests).await,
+        "two owners" => in_time(script, two_owners(home)).await?,
+        "former owner" => in_time(script, former_owner(home)).await?,
+        "cut off alone" => in_time(script, cut_off_alone(home)).await?,
+        "interrupted starts" => interrupted_starts(home, random).await,
+        other => panic!("there is no script `{other}`"),
+    }?;
+    cluster.check_processes()
+}
+
+/// Ends the session, and fails all requests for `time`.
+async fn refuse_requests(node: &Node, time: Duration) {
+    let machine = node.machine();
+    machine.store.0.suspend_session(true);
+    sleep(Duration::from_millis(10)).await;
+    machine.store.0.lose_session();
+    sleep(time).await;
+    machine.store.0.regain_session();
+}
+
+/// The store is away for 90 seconds, in which each bookie stalls once. The processes come back one by one.
+async fn long_outage(
+    cluster: &Cluster,
+    random: &mut SmallRng,
+    cut: impl AsyncFn(&Node, Duration),
+) -> Result<(), String> {
+    let opening = Workload::ALL.map(|workload| Stream::open(cluster, workload));
+    let (streams, is_calm) = (in_time("subscribing", try_join_all(opening)).await??, Cell::new(false));
+    let check_pauses = |phase: &str, limit: Duration| {
+        let pauses = streams.iter().map(Stream::take_longest_pause).zip(Workload::ALL);
+        let pauses = Vec::from_iter(pauses.filter(|(pause, _)| *pause >= limit));
+        if pauses.is_empty() { Ok(()) } else { Err(format!("clients paused {phase}: {pauses:?}")) }
+    };
+    let observe = async {
+        sleep(40 * SECOND).await;
+        check_pauses("without the store", SECOND)?;
+        for bookie in &cluster.home.bookies {
+            bookie.process().freeze();
+            sleep(2 * SECOND).await;
+            bookie.process().resume();
+            sleep(5 * SECOND).await;
+        }
+        check_pauses("for a stalled bookie", 3 * SECOND)?;
+        sleep(30 * SECOND + REJOIN_TIME).await;
+        check_pauses("when the store returned", SECOND)
+    };
+    let script = async {
+        sleep(15 * SECOND).await;
+        // A topic whose ledger is being closed at this very moment has to wait for the store.
+        let mut ledgers = cluster.home.store.watch("/ledgers/00");
+        while timeout(SECOND / 10, ledgers.next()).await.is_ok() {}
+        check_pauses("at the start", Duration::MAX)?;
+        let mut repairs = cluster.home.store.watch("/ledgers/underreplication/ledgers");
+        let cuts = cluster.home.nodes().map(|node| cut(node, SECOND.mul_f64(random.random_range(90.0..95.0))));
+        tokio::join!(join_all(cuts), observe).1?;
+        is_calm.set(true);
+        repairs.try_next().map_or(Ok(()), |event| Err(format!("a running bookie was taken for lost: {event:?}")))
+    };
+    tokio::try_join!(script, try_join_all(streams.iter().map(|stream| stream.run(&is_calm))))?;
+    try_join_all(streams.into_iter().map(Stream::audit)).await.map(drop)
+}
+
+/// A client that knows one broker.
+struct Pinned(Client);
+
+impl Pinned {
+    fn to(broker: &Node) -> Pinned {
+        Pinned(Client::new(format!("pulsar://{}:6650", broker.host).parse().unwrap(), ClientOptions::default()))
+    }
+
+    async fn producer(&self) -> Producer {
+        retry(|| self.0.producer(TOPIC, ProducerOptions::default())).await
+    }
+
+    async fn subscribe(&self, name: &str) -> Consumer {
+        let options = || ConsumerOptions { initial_position: InitialPosition::Earliest, ..ConsumerOptions::default() };
+        let topics = [TOPIC.to_owned()];
+        retry(|| self.0.subscribe(&topics, name, options())).await
+    }
+}
+
+async fn send(producer: &Producer, number: usize) -> Result<(), String> {
+    let message: client::OutgoingMessage = checker::payload(TOPIC, number).into();
+    let is_confirmed = matches!(timeout(5 * SECOND, producer.send(message)).await, Ok(Ok(_)));
+    is_confirmed.then_some(()).ok_or_else(|| format!("message {number} was not confirmed"))
+}
+
+/// Receives and acknowledges messages until each of these has come, in this order.
+async fn expect(consumer: &mut Consumer, numbers: impl IntoIterator<Item = usize>) -> Result<(), String> {
+    for number in numbers {
+        loop {
+            let Ok(Ok(message)) = timeout(30 * SECOND, consumer.receive()).await else {
+                return Err(format!("message {number} is lost"));
+            };
+            // A message whose acknowledgement fails is delivered again.
+            let _ = consumer.acknowledge(message.id());
+            if checker::number_of(TOPIC, &message.payload)? == number {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Creates the subscription `s`, and messages 0 to 2 in a ledger each. Returns their owner and another broker.
+async fn prepare(region: &Region) -> Result<(&Node, &Node), String> {
+    set_retention(region, 0).await;
+    let client = Pinned::to(&region.brokers[0]);
+    client.subscribe("s").await.close().await;
+    for number in 0..3 {
+        let producer = client.producer().await;
+        send(&producer, number).await?;
+        producer.close().await;
+        region.change("PUT", "persistent/public/default/t/unload", Value::Null).await;
+    }
+    let (_, stats) = region.admin("GET", "persistent/public/default/t/stats", &Value::Null).await.unwrap();
+    let owner = serde_json::from_slice::<Value>(&stats).unwrap()["ownerBroker"].take();
+    let at = region.brokers.iter().position(|broker| owner == format!("{}:8080", broker.host)).unwrap();
+    Ok((&region.brokers[at], &region.brokers[(at + 1) % region.brokers.len()]))
+}
+
+async fn set_retention(region: &Region, limit: i32) {
+    let policy = json!({"retentionTimeInMinutes": limit, "retentionSizeInMB": limit});
+    region.change("POST", "namespaces/public/default/retention", policy).await;
+}
+
+/// Takes the store and the other brokers from a broker, so that it cannot tell that the store is running.
+async fn isolate(region: &Region, broker: &Node) {
+    sleep(2 * SECOND).await;
+    let others = region.brokers.iter().filter(|other| other.host != broker.host);
+    others.for_each(|other| runtime::simulation::partition(broker.host, other.host));
+    broker.machine().store.0.lose_session();
+    sleep(2 * SESSION_TIMEOUT).await;
+}
+
+fn reconnect(broker: &Node) {
+    runtime::simulation::heal();
+    broker.machine().store.0.regain_session();
+}
+
+/// An owner without a session confirms messages until another broker has opened the topic, and none after that.
+async fn two_owners(region: &Region) -> Result<(), String> {
+    let (owner, other) = prepare(region).await?;
+    let (first, second) = (Pinned::to(owner), Pinned::to(other));
+    let old = first.producer().await;
+    isolate(region, owner).await;
+    send(&old, 3).await?;
+    send(&second.producer().await, 4).await?;
+    if send(&old, 5).await.is_ok() {
+        return Err("two owners have confirmed messages".to_owned());
+    }
+    reconnect(owner);
+    expect(&mut first.subscribe("s").await, 0..5).await
+}
+
+/// An owner without a session finds its ledgers consumed, while the next owner has to retain them. That one releases the
+/// bundle, so the first one gets it back with a topic that is outdated.
+async fn former_owner(region: &Region) -> Result<(), String> {
+    let (owner, other) = prepare(region).await?;
+    let (first, second) = (Pinned::to(owner), Pinned::to(other));
+    let mut consumer = first.subscribe("s").await;
+    expect(&mut consumer, [0]).await?;
+    isolate(region, owner).await;
+    expect(&mut consumer, 1..3).await?;
+    sleep(3 * SECOND).await;
+    set_retention(region, -1).await;
+    let producer = second.producer().await;
+    send(&producer, 3).await?;
+    producer.close().await;
+    region.change("PUT", "namespaces/public/default/unload", Value::Null).await;
+    reconnect(owner);
+    expect(&mut consumer, [3]).await?;
+    // The bookies would collect deleted ledgers in this time.
+    sleep(30 * SECOND).await;
+    expect(&mut second.subscribe("late").await, 1..4).await
+}
+
+/// The consumer of a broker that alone has lost the store moves to the next owner.
+async fn cut_off_alone(region: &Region) -> Result<(), String> {
+    let (owner, other) = prepare(region).await?;
+    let any = Pinned(Client::new(region.url("pulsar", 6650).parse().unwrap(), ClientOptions::default()));
+    let mut consumer = any.subscribe("s").await;
+    owner.machine().store.0.lose_session();
+    let second = Pinned::to(other);
+    send(&second.producer().await, 3).await?;
+    expect(&mut consumer, 0..4).await
+}
+
+/// A broker and a bookie lose one session after another while they start.
+async fn interrupted_starts(region: &Region, random: &mut SmallRng) -> Result<(), String> {
+    for node in [&region.bookies[0], &region.brokers[0]].repeat(6) {
+        let machine = node.machine();
+        node.process().kill();
+        machine.store.close().await;
+        sleep(SECOND).await;
+        node.restart(machine.disk.after_kill(random.random()));
+        for round in 1..20 {
+            sleep(Duration::from_millis(random.random_range(0..30 * round))).await;
+            refuse_requests(node, Duration::from_millis(random.random_range(0..150))).await;
+        }
+        sleep(3 * SECOND).await;
+        node.check()?;
+    }
+    for (list, id) in [("/ledgers/available", "127.0.2.1:3181"), ("/loadbalance/brokers", "127.0.1.1:8080")] {
+        if !region.store.exists(&format!("{list}/{id}")).await.unwrap() {
+            return Err(format!("{id} is not registered"));
+        }
+    }
+    Ok(())
+}
+
+fn check(script: &str, seeds: std::ops::Range<u64>) {
+    for seed in seeds {
+        let outcome = play(seed, &format!("{script}:"));
+        assert!(outcome.result.is_ok() && outcome.failures.is_empty(), "{script}, seed {seed}: {outcome:?}");
+    }
+}
+
+fn check_finds(script_and_bug: &str, symptom: &str) {
+    let is_found = |seed| format!("{:?}", play(seed, script_and_bug)).contains(symptom);
+    assert!((0..12).any(is_found), "`{script_and_bug}` was not found");
+}
+
+#[test]
+fn loaded_topics_go_on_in_all_protocols_without_the_store() {
+    check("frozen store", 0..2);
+    check("killed store", 2..4);
+}
+
+#[test]
+fn fencing_and_not_the_session_keeps_two_owners_from_confirming() {
+    check("two owners", 0..3);
+    check_finds("two owners:no fencing", "two owners have confirmed");
+}
+
+#[test]
+fn a_broker_without_a_session_deletes_nothing() {
+    check("former owner", 0..4);
+    check_finds("former owner:a former owner trims", "message 1 is lost");
+}
+
+#[test]
+fn a_broker_that_alone_is_cut_off_lets_its_clients_go() {
+    check("cut off alone", 0..2);
+}
+
+#[test]
+fn a_start_outlasts_lost_sessions() {
+    check("interrupted starts", 0..2);
+}

@@ -1,0 +1,155 @@
+"""Loaded topics go on in all five protocols while the metadata store is away. The simulation checks the pauses."""
+
+import collections
+import contextlib
+import signal
+import time
+
+import amqp_support as amqp
+import cluster
+import confluent_kafka
+import pulsar
+import pytest
+import rocketmq_support as rocketmq
+from hulse import free_port, until
+from kafka_support import client_options, consume
+from mqtt_support import Device
+
+SECONDS = 60
+WITHOUT_STORE = "metadata|session|zookeeper_client|cannot (create|write|register|delete)"
+
+
+def start_broker(running):
+    ports = {protocol: free_port() for protocol in ("kafka", "mqtt", "rocketmq")}
+    broker = running.broker(
+        (2, 2, 2),
+        kafkaListeners=f"PLAINTEXT://127.0.0.1:{ports['kafka']}",
+        mqttListeners=f"mqtt://127.0.0.1:{ports['mqtt']}",
+        rocketmqListeners=f"rocketmq://127.0.0.1:{ports['rocketmq']}",
+        mqttSessionLogPartitions=1,
+        offsetsTopicNumPartitions=1,
+        managedLedgerMaxEntriesPerLedger=20,
+        managedLedgerCursorMaxEntriesPerLedger=20,
+        managedLedgerMinLedgerRolloverTimeMinutes=0,
+        **amqp.listening(),
+    )
+    broker.ports = ports
+    return broker
+
+
+class Clients:
+    """Each protocol publishes through one broker and consumes through the other."""
+
+    def __init__(self, one, two, cleanup):
+        def closed(client):
+            return cleanup.enter_context(contextlib.closing(client))
+
+        self.sent, self.longest = 0, collections.Counter()
+        self.client = closed(pulsar.Client(one.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)))
+        self.consumer = self.client.subscribe("p", "s")
+        self.producer = self.client.create_producer("p")
+        first, second = (f"127.0.0.1:{broker.ports['kafka']}" for broker in (one, two))
+        self.writer = confluent_kafka.Producer(client_options(first, topic_metadata_refresh_interval_ms=500))
+        self.writer.list_topics("k", timeout=SECONDS)
+        options = client_options(second, group_id="g", auto_offset_reset="earliest", enable_auto_commit=False)
+        self.reader = closed(confluent_kafka.Consumer(options))
+        self.reader.subscribe(["k"])
+        self.sensor, self.display = (closed(Device(each.id).connect(each.ports["mqtt"])) for each in (one, two))
+        assert self.display.subscribe("m") == [1]
+        self.channel = amqp.confirming(closed(amqp.connect(one, heartbeat=0)))
+        self.channel.queue_declare("q", durable=True)
+        self.inbox = amqp.Inbox(closed(amqp.connect(two, heartbeat=0)).channel(), "q", auto_ack=True)
+        self.sender, self.puller = (closed(rocketmq.Client(broker.ports["rocketmq"])) for broker in (one, two))
+
+    def through_pulsar(self, body):
+        self.producer.send(body)
+        message = self.consumer.receive(SECONDS * 1000)
+        self.consumer.acknowledge(message)
+        return message.data()
+
+    def through_kafka(self, body):
+        assert self.reader.list_topics("k", timeout=SECONDS).topics["k"].partitions[0].leader >= 0
+        self.writer.produce("k", body)
+        assert self.writer.flush(SECONDS) == 0
+        (record,) = consume(self.reader, 1)
+        self.reader.commit(record, asynchronous=False)
+        return record.value()
+
+    def through_mqtt(self, body):
+        assert self.sensor.publish("m", body, retain=True) == 0
+        return self.display.take(1)[0].payload
+
+    def through_amqp(self, body):
+        self.channel.queue_declare("q", durable=True)
+        amqp.publish(self.channel, "q", body)
+        return self.inbox.wait(self.sent + 1)[-1]
+
+    def through_rocketmq(self, body):
+        self.sender.must(rocketmq.ROUTE, topic="R")
+        rocketmq.succeeded(self.sender.send("R", body))
+        (message,) = self.puller.receive("R", 1, self.sent)
+        self.puller.commit("R", self.sent + 1)
+        return message.body
+
+    def exchange(self):
+        body = b"%d" % self.sent
+        for protocol in ("pulsar", "kafka", "mqtt", "amqp", "rocketmq"):
+            began = time.monotonic()
+            assert getattr(self, f"through_{protocol}")(body) == body
+            self.longest[protocol] = max(self.longest[protocol], round(time.monotonic() - began, 2))
+        self.sent += 1
+
+    def go_on(self, condition, what):
+        self.longest.clear()
+        until(lambda: self.exchange() or condition(), SECONDS, what)
+        print(f"longest round trips until {what}: {dict(self.longest)}")
+
+
+@pytest.mark.parametrize("fault", ["frozen", "killed"])
+@pytest.mark.parametrize("store", [cluster.etcd, cluster.zookeeper])
+def test_loaded_topics_go_on_without_the_store(start_cluster, store, fault):
+    running = start_cluster(bookies=3, store=store)
+    brokers = [start_broker(running), start_broker(running)]
+    servers = [*brokers, *running.bookies]
+    for server in servers:
+        server.announce(WITHOUT_STORE)
+
+    def logged(text, where=brokers):
+        return [server.log_text().count(text) for server in where]
+
+    with contextlib.ExitStack() as cleanup:
+        clients = Clients(*brokers, cleanup)
+        clients.go_on(lambda: clients.sent >= 3, "the outage")
+        acquired = logged("bundle ownership acquired")
+        running.server.process.send_signal(signal.SIGSTOP if fault == "frozen" else signal.SIGKILL)
+        try:
+            clients.go_on(lambda: all(logged("metadata session lost", servers)), "the end of all sessions")
+            clients.producer = clients.client.create_producer("p")
+            clients.go_on(lambda: clients.sent > 25, "a rollover is due")
+        finally:
+            if fault == "frozen":
+                running.server.process.send_signal(signal.SIGCONT)
+            else:
+                running.server.stop()
+                running.server.start()
+
+        def is_back():
+            now = logged("bundle ownership acquired")
+            return all(count >= 2 * before for count, before in zip(now, acquired, strict=True))
+
+        clients.go_on(lambda: is_back() and sum(logged("ledger sealed")) >= 5, "the return of all bundles")
+        assert logged("bundle unloaded") == logged("closing all topics") == [0, 0]
+        clients.client.create_producer("new").send(b"x")
+    # The first broker stops while the second one is its client.
+    brokers[1].announce("connection lost")
+
+
+def test_the_policy_shutdown_ends_a_broker_whose_session_expires(start_cluster):
+    running = start_cluster()
+    broker = running.broker(zookeeperSessionExpiredPolicy="shutdown")
+    assert "reconnect or shutdown" in broker.refused(zookeeperSessionExpiredPolicy="never")
+    for server in (broker, *running.bookies):
+        server.announce(WITHOUT_STORE + "|without storing its final state")
+    running.server.stop()
+    assert broker.process.wait(SECONDS) == 1
+    assert "zookeeperSessionExpiredPolicy is `shutdown`" in broker.log_text()
