@@ -357,7 +357,7 @@ impl Frontend {
         let worker = worker.await?;
         let web_limits =
             if worker.is_some() { deployment.functions.with_uploads(ports.web_limits) } else { ports.web_limits };
-        offloading.start(storage.clone());
+        offloading.start();
         let at_start = keys.clone();
         let dynamic_keys = if is_standalone { DYNAMIC_KEYS } else { CLUSTER_DYNAMIC_KEYS.as_slice() };
         let configure = move |changes: &SettingOverrides| {
@@ -374,7 +374,7 @@ impl Frontend {
         let network = Network::new(broker.clone(), limits);
         if !is_standalone {
             let tls = ports.between_brokers.tls.clone();
-            let peers = Peers::new(broker.config(), storage.metadata.clone(), tls);
+            let peers = Peers::new(broker.config(), storage.metadata.clone(), tls, broker.peer_liveness());
             broker.set_dial(peers.dial());
             network.join_cluster(peers);
         }
@@ -463,6 +463,7 @@ impl Frontend {
         })
         .with_websockets(sockets.clone())
         .with_extension(Some(Arc::new(console)))
+        .with_extension(Some(Arc::new(admin::SchemaRegistryApi(broker.clone()))))
         .with_extension(worker.clone().map(|worker| worker as _));
         let http_port = ports.web.map(|listener| (listener, None));
         let https_port = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));

@@ -21,6 +21,7 @@ mod outages;
 mod protocols;
 mod remains;
 mod store;
+mod suspicion;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -44,6 +45,9 @@ type Verdict = Result<BTreeSet<String>, String>;
 
 /// `bug` may begin with the name of a script of [`outages`] and a colon.
 async fn history(seed: u64, bug: &'static str) -> Verdict {
+    if let Some(name) = bug.strip_prefix(suspicion::PREFIX) {
+        return Box::pin(suspicion::history(name)).await;
+    }
     let (script, bug) = bug.split_once(':').unwrap_or(("", bug));
     runtime::simulation::inject_bug(bug);
     let mut random = SmallRng::seed_from_u64(seed);
