@@ -62,6 +62,9 @@ impl Task {
             Ok(None) => MetadataError::NotFound { path: node.path },
             Err(error) => error,
         };
-        TaskResult { purpose: self.purpose, outcome: Outcome::Put(Err(PutError::Put(error))) }
+        let error = PutError::Put(error);
+        let outcome =
+            if self.purpose == Purpose::Info { Outcome::InfoPut(Err(error)) } else { Outcome::Put(Err(error)) };
+        TaskResult { purpose: self.purpose, outcome }
     }
 }
