@@ -134,7 +134,10 @@ async fn sweep_and_expire(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Opt
     let margin_ms = if vhost.is_clustered() { expires_ms / 4 } else { 0 };
     let end_ms = queue.used_ms.load(Relaxed).saturating_add(expires_ms).saturating_add(margin_ms);
     if end_ms <= now_ms() {
-        vhost.delete_queue(queue).await?;
+        match vhost.sees_all_consumers().await {
+            true => vhost.delete_queue(queue).await?,
+            false => queue.used_ms.store(now_ms(), Relaxed),
+        }
     }
     Ok(Some(swept?.map_or(end_ms, |due_ms| due_ms.min(end_ms))))
 }

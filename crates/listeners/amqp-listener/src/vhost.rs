@@ -39,6 +39,8 @@ pub(crate) struct VirtualHost {
     store: Arc<dyn MetadataStore>,
     /// See [`Self::catch_up_briefly`].
     is_store_slow: AtomicBool,
+    /// When this broker last changed a record, in Unix milliseconds.
+    changed_ms: AtomicU64,
     /// `None` on a standalone.
     peers: Option<Peers>,
     path: String,
@@ -80,6 +82,7 @@ impl VirtualHost {
             gateway: gateway.clone(),
             store: store.clone(),
             is_store_slow: AtomicBool::new(false),
+            changed_ms: AtomicU64::new(0),
             peers,
             path,
             topology: RwLock::default(),
@@ -103,6 +106,12 @@ impl VirtualHost {
 
     pub(crate) fn is_clustered(&self) -> bool {
         !self.broker().config().initializes_cluster
+    }
+
+    /// Whether a queue may be deleted for lack of consumers. A broker that is cut off from the metadata store does not
+    /// see those of the queue's next owner.
+    pub(crate) async fn sees_all_consumers(&self) -> bool {
+        self.store.is_answering().await
     }
 
     pub(crate) fn queue(&self, name: &str) -> Option<Arc<Queue>> {
@@ -216,6 +225,7 @@ impl VirtualHost {
                 Some(after) => self.store.put(&path, after, expected).await.map(drop),
                 None => self.store.delete(&path, expected).await,
             };
+            self.changed_ms.store(runtime::clock::unix_ms(), Relaxed);
             match written {
                 Ok(()) => break outcome,
                 Err(error) if error.is_bad_version() || error.is_not_found() => {}
@@ -234,7 +244,11 @@ impl VirtualHost {
     /// Returns a record, and what a write that replaces it must expect.
     async fn read(&self, name: &Name) -> Result<(Option<Record>, Expected), Exception> {
         let path = self.path_of(name);
-        let Some(node) = self.store.get_or_last_known(&path).await.map_err(store_failed)? else {
+        Self::decode(&path, self.store.get_or_last_known(&path).await.map_err(store_failed)?)
+    }
+
+    fn decode(path: &str, node: Option<metadata::Node>) -> Result<(Option<Record>, Expected), Exception> {
+        let Some(node) = node else {
             return Ok((None, Expected::Absent));
         };
         let unreadable = |why| Code::InternalError.because(format!("cannot read the metadata node {path}: {why}"));

@@ -35,6 +35,11 @@ impl VirtualHost {
     /// Returns when every broker of the cluster has the record as it is now.
     pub(crate) async fn announce(&self, name: &Name) -> Result<(), Exception> {
         let Some(peers) = &self.peers else { return Ok(()) };
+        // Clients repeat their declarations when they connect, which must work while the store is away.
+        let since_change_ms = runtime::clock::unix_ms().saturating_sub(self.changed_ms.load(Relaxed));
+        if Duration::from_millis(since_change_ms) > CALL_TIMEOUT && !self.store.is_answering().await {
+            return Ok(());
+        }
         let (path, deadline) = (self.path_of(name), Instant::now() + PATIENCE);
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
         loop {
@@ -74,7 +79,13 @@ pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<
     let (namespace, name) = record_at(&path).ok_or_else(malformed)?;
     // A virtual host that is opened later reads all its records.
     if shared.knows(&namespace) {
-        let reloaded = async { shared.vhost(namespace).await?.reload(&name).await };
+        let reloaded = async {
+            let vhost = shared.vhost(namespace).await?;
+            // The last known record may be older than the announcement.
+            let (path, _reloading) = (vhost.path_of(&name), vhost.reloading.lock().await);
+            let node = vhost.store.get(&path).await.map_err(store_failed)?;
+            vhost.install(&name, VirtualHost::decode(&path, node)?.0)
+        };
         reloaded.await.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.text))?;
     }
     Ok(Bytes::new())
