@@ -378,7 +378,7 @@ def test_a_renewed_credentials_file_is_read_again(configured, bucket, gate, tmp_
     monkeypatch.setenv("AWS_METADATA_ENDPOINT", gate.url)
     keyless = {key: value for key, value in bucket.settings(gate.port).items() if "Credential" not in key}
     topic = Topic(configured(**SETTINGS, **AT_ONCE, **keyless), "t")
-    topic.server.announce("tiered storage is unusable|cannot offload ledger")
+    topic.server.announce("tiered storage is unusable|cannot offload ledger|cannot list unfinished uploads")
     topic.fill(range(20), 100)
     until(lambda: topic.status()["status"] == "ERROR", what="the expired key to be refused")
     file.write_text(text.format("renewed"))
