@@ -74,6 +74,7 @@ mod shell;
 mod simulation;
 mod sql;
 mod standalone;
+mod starting_store;
 mod tls_ports;
 mod tracer;
 

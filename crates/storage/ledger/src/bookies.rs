@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bookkeeper_proto::BookieId;
+use runtime::Cutoff;
 
 use crate::placement::Groups;
 use crate::{BookieAccess, Quorums};
@@ -75,11 +76,24 @@ pub trait Bookies: Send + Sync {
     /// Too few bookies are writable.
     fn check_writable(&self, quorums: Quorums) -> Result<(), NotEnoughBookies>;
 
+    /// Returns when `count` writable bookies have answered a request, or fewer than that are registered.
+    async fn until_reachable(&self, _count: usize) {}
+
+    /// The switch that fails all requests to remote bookies.
+    fn cutoff(&self) -> Option<&Cutoff> {
+        None
+    }
+
     /// Records a request failure that suggests the bookie is unhealthy.
     fn note_failure(&self, _bookie: &BookieId) {}
 
     /// Records that the bookie was slow: a reader got its entries sooner from a bookie that it asked later.
     fn note_slow(&self, _bookie: &BookieId) {}
+
+    /// Whether the bookie is neither unreachable nor slow, as far as its connections have found.
+    fn is_responsive(&self, _bookie: &BookieId) -> bool {
+        true
+    }
 
     /// Whether readers should ask this bookie before unhealthy ones.
     fn is_healthy(&self, _bookie: &BookieId) -> bool {

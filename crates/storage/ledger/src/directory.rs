@@ -12,6 +12,7 @@
 mod connections;
 mod known;
 mod quarantine;
+mod reachability;
 #[cfg(test)]
 mod tests;
 
@@ -25,7 +26,7 @@ use bytes::Bytes;
 use metadata::{Event, MetadataError, MetadataStore, Watch};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use runtime::TaskKind;
+use runtime::{Cutoff, TaskKind};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -179,7 +180,19 @@ impl Bookies for RegisteredBookies {
         self.choose(quorums).map(drop)
     }
 
+    async fn until_reachable(&self, count: usize) {
+        self.directory.until_reachable(count).await;
+    }
+
+    fn cutoff(&self) -> Option<&Cutoff> {
+        Some(&self.directory.remote.config.cutoff)
+    }
+
     fn note_failure(&self, bookie: &BookieId) {
+        // Such failures are not the bookie's fault.
+        if self.cutoff().is_some_and(Cutoff::is_set) {
+            return;
+        }
         let now = self.directory.began.elapsed();
         let State { known, rng, .. } = &mut *self.directory.state.lock();
         if known.note_failure(now, bookie, rng) {
@@ -193,7 +206,11 @@ impl Bookies for RegisteredBookies {
 
     fn is_healthy(&self, bookie: &BookieId) -> bool {
         let is_healthy = self.directory.state.lock().known.is_healthy(self.directory.began.elapsed(), bookie);
-        is_healthy && self.directory.remote.known(bookie).is_none_or(|known| known.is_responsive())
+        is_healthy && self.is_responsive(bookie)
+    }
+
+    fn is_responsive(&self, bookie: &BookieId) -> bool {
+        self.directory.remote.known(bookie).is_none_or(|known| known.is_responsive())
     }
 }
 
@@ -260,7 +277,7 @@ impl Directory {
         let DirectoryStores { ledgers, root, racks } = &self.stores;
         // A bookie that switches between writable and read-only is briefly in both lists, and is not chosen during that
         // time.
-        let writable = ledgers.children(&root.available()).await?;
+        let writable = ledgers.children_or_last_known(&root.available()).await?;
         let read_only = ledgers.children(&root.read_only()).await?;
         let bookies =
             |names: Vec<String>| names.into_iter().filter(|name| name != LedgersRoot::READ_ONLY).map(BookieId);

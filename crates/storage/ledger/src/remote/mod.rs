@@ -45,7 +45,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 pub use self::config::{Protocol, RemoteConfig};
-pub(crate) use self::resolve::{AddressSource, Registration};
+pub(crate) use self::resolve::{AddressSource, Registration, resolve_or_last_known};
 pub use self::resolve::{ResolveError, resolve};
 pub use self::tls::{ClientTls, RemoteTlsFiles, TlsError};
 
@@ -130,6 +130,9 @@ impl RemoteBookie {
     /// Whether the bookie is neither unreachable nor slow, as far as is known. If it was unreachable, this also tries
     /// to connect to it in the background, so that a later call notices its return.
     pub fn is_responsive(&self) -> bool {
+        if self.config.cutoff.is_set() {
+            return false;
+        }
         if !self.health.is_unreachable() {
             return !self.health.is_slow();
         }
