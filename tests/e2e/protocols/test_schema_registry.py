@@ -136,7 +136,7 @@ def test_requests_get_confluents_answers(server):
         ("POST /subjects/a/versions", V2, {"id": 2}),
         ("POST /subjects/a/versions", '"int"', 40901),
         ("POST /subjects/a/versions", "{", 42201),
-        ("POST /subjects/a/versions", " " * (1 << 20) + V1, 42209),
+        ("POST /subjects/a/versions", {"schema": " " * 300_000, "schemaType": "PROTOBUF"}, 42209),
         ("POST /subjects/a/versions", {"schema": V1, "ruleSet": {"domainRules": [{}]}}, 42201),
         ("POST /subjects/x%2Fy%2Ft-value/versions", V1, 42208),
         ("POST /subjects/a", V2, {"subject": "a", "version": 2, "id": 2, "schema": V2}),
@@ -247,15 +247,16 @@ def test_references_and_ids_in_headers(server):
     outer = Schema(
         record({"name": "order", "type": "Order"}, name="Cart"), "AVRO", [SchemaReference("Order", "order", 1)]
     )
+    order = TEA | {"item": "green tea"}
     context = SerializationContext("t", MessageField.VALUE, [])
     value = AvroSerializer(schemas, outer, conf={"schema.id.serializer": header_schema_id_serializer})(
-        {"order": TEA}, context
+        {"order": order}, context
     )
     produce(server.producer(), "t", [value], headers=context.headers)
-    assert AvroDeserializer(registry(server))(value, context) == {"order": TEA}
+    assert AvroDeserializer(registry(server))(value, context) == {"order": order}
     note = {"name": "note", "type": "string", "default": "-"}
     reader = record(note, {"name": "order", "type": json.loads(V1)}, name="Cart")
-    assert received(subscribe(server, avro(reader))) == [{"note": "-", "order": TEA}]
+    assert received(subscribe(server, avro(reader))) == [{"note": "-", "order": order}]
     assert server.get(TOPIC_SCHEMA)["type"] == "AVRO"
 
 

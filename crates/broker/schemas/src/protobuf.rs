@@ -21,8 +21,9 @@ const BUILT_IN: &str = include_str!("protobuf/built_in.txt");
 /// The name of the file that is registered.
 const ROOT_FILE: &str = "default";
 
-/// The parser recurses for each level of brackets.
+/// The limits that keep the parser from overflowing its stack.
 const MAX_NESTING: usize = 32;
+const MAX_STRING_BYTES: usize = 4096;
 
 /// Maximum size of one file. A parsed declaration can take a hundred times its text.
 const MAX_FILE_BYTES: usize = 256 << 10;
@@ -170,41 +171,50 @@ fn built_in(name: &str) -> Option<FileDescriptorProto> {
 }
 
 fn parse_text(name: &str, text: &str) -> Result<FileDescriptorProto, Problem> {
-    check_nesting(text.as_bytes())?;
-    Ok(File::from_source(name, text).map_err(|error| format!("{error:?}"))?.into())
+    Ok(File::from_source(name, &bounded(text)?).map_err(|error| format!("{error:?}"))?.into())
 }
 
-/// Refuses brackets that are unbalanced or too deep, outside strings and comments.
-fn check_nesting(mut rest: &[u8]) -> Result<(), Problem> {
-    let (mut closers, mut quote) = (Vec::new(), None);
-    while !rest.is_empty() {
-        let mut size = 1;
-        match (quote, rest) {
-            (Some(_), [b'\n' | 0, ..] | [b'\\', b'\n' | 0, ..]) => return Err("a string does not end".into()),
-            (Some(_), [b'\\', _, ..]) => size = 2,
-            (Some(_), _) => quote = quote.filter(|quote| *quote != rest[0]),
-            (None, [b'"' | b'\'', ..]) => quote = Some(rest[0]),
-            (None, [b'#', ..]) => return Err("a comment begins with `//`, not with `#`".into()),
-            (None, [b'/', b'/', ..]) => size = rest.iter().take_while(|byte| **byte != b'\n').count(),
-            (None, [b'/', b'*', body @ ..]) => {
-                size = 4 + body.windows(2).position(|end| end == b"*/").ok_or("a comment does not end")?;
-                if rest[2..size].windows(2).any(|start| start == b"/*") {
-                    return Err("a comment contains `/*`".into());
-                }
+/// Returns the text without its comments, and refuses deep brackets and long tokens. The parser recurses for each
+/// bracket, and its lexer may do so for each character of a token.
+fn bounded(mut rest: &str) -> Result<String, Problem> {
+    let (mut out, mut closers) = (String::with_capacity(rest.len()), Vec::new());
+    while let Some(first) = rest.chars().next() {
+        let is_comment = rest.starts_with("//") || rest.starts_with("/*") || first == '#';
+        let size = match first {
+            _ if rest.starts_with("/*") => 4 + rest[2..].find("*/").ok_or("a comment does not end")?,
+            _ if is_comment => rest.find('\n').unwrap_or(rest.len()),
+            '"' | '\'' => string_size(rest.as_bytes())?,
+            _ => {
+                let word = rest.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_').count();
+                check_name_size(word).map(|()| word.max(first.len_utf8()))?
             }
+        };
+        match first {
             // In ASCII, each of these closes two places later.
-            (None, [b'{' | b'[' | b'<', ..]) => closers.push(rest[0] + 2),
-            (None, [b'}' | b']' | b'>', ..]) if closers.pop() != Some(rest[0]) => {
-                return Err("the brackets do not match".into());
-            }
+            '{' | '[' | '<' => closers.push(first as u8 + 2),
+            '}' | ']' | '>' if closers.pop() != Some(first as u8) => return Err("the brackets do not match".into()),
             _ => {}
         }
         if closers.len() > MAX_NESTING {
             return Err(Problem::TooLarge(format!("it is nested more than {MAX_NESTING} deep")));
         }
+        // Errors keep their lines and columns.
+        out.extend(rest[..size].chars().map(|one| if is_comment && one != '\n' { ' ' } else { one }));
         rest = &rest[size..];
     }
-    Ok(())
+    Ok(out)
+}
+
+/// Returns the size of the string with which `text` begins, including its quotes.
+fn string_size(text: &[u8]) -> Result<usize, Problem> {
+    let mut is_escaped = false;
+    let mut line = text[1..].iter().take(MAX_STRING_BYTES + 1).take_while(|byte| !matches!(byte, b'\n' | 0));
+    let end = line.position(|byte| {
+        let is_end = *byte == text[0] && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        is_end
+    });
+    Ok(2 + end.ok_or_else(|| format!("a string does not end within its line and {MAX_STRING_BYTES} bytes"))?)
 }
 
 /// Limits the depth of the options in a part of a descriptor, because the pool recurses when it interprets them.
@@ -213,7 +223,13 @@ fn check_options(part: &Value) -> Result<(), Problem> {
         Value::List(items) => items.iter().try_for_each(check_options),
         Value::Message(message) => message.fields().try_for_each(|(field, value)| match (field.name(), value) {
             ("name", Value::List(parts)) if parts.len() > MAX_NESTING => Err("an option's name is too long".into()),
-            ("aggregate_value", Value::String(text)) => check_nesting(text.as_bytes()),
+            ("aggregate_value", Value::String(text)) => {
+                if bounded(text)? == *text {
+                    Ok(())
+                } else {
+                    Err("an option has a comment".into())
+                }
+            }
             _ => check_options(value),
         }),
         _ => Ok(()),

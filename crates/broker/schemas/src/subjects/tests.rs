@@ -1,5 +1,6 @@
 use prost::Message as _;
 
+use super::definition::{Root, link_key};
 use super::*;
 use crate::avro::unify;
 
@@ -33,7 +34,7 @@ fn check_evolution(format: Format, complete: impl Fn(&str) -> String, cases: &[(
 #[test]
 fn avro_follows_the_specification() {
     let (one, two) = ("{'type':'enum','name':'E','symbols':['A']}", "{'type':'enum','name':'E','symbols':['A','B']}");
-    let cases = [
+    let cases: [(&str, &str, &str); _] = [
         ("'int'", "'long'", "backward"),
         (one, two, "backward"),
         (&format!("['null',{one}]"), &format!("['null',{two}]"), "backward"),
@@ -113,7 +114,10 @@ fn invalid_and_oversized_schemas_are_refused() {
         (Format::Protobuf, "import 'default';", "imports itself"),
         (Format::Protobuf, &"message M { // }\n".repeat(10_000), "nested more than"),
         (Format::Protobuf, &format!("option (a){} = 1;", ".a".repeat(10_000)), "name is too long"),
-        (Format::Protobuf, &format!("package {};", "p".repeat(600)), "the limit is 512"),
+        (Format::Protobuf, &format!("package {};", ["p"; 300].join(".")), "the limit is 512"),
+        (Format::Protobuf, &format!("option a = {};", "1".repeat(100_000)), "the limit is 512"),
+        (Format::Protobuf, &format!("option a = '{}';", "é".repeat(100_000)), "a string does not end"),
+        (Format::Protobuf, &format!("//{}\n/* /* */ message", "é".repeat(100_000)), "end of file"),
     ] {
         let why = schema(format, text).guid().unwrap_err().into_text();
         assert!(why.contains(expected), "{why}");
@@ -177,4 +181,26 @@ fn the_stored_index_has_its_golden_bytes() {
     index.set_mode("s", Some(Mode::Import), false).unwrap();
     assert_eq!(Index::decode(&golden[..]).as_ref(), Ok(&index));
     assert_eq!(index.encode_to_vec(), golden);
+}
+
+/// The index stores both hashes, so a change would make registered schemas look new.
+#[test]
+fn guids_and_link_keys_are_stable() {
+    let schemas = [
+        schema(Format::Avro, &record("{'name':'a','type':{'type':'int'}}")),
+        schema(Format::Json, "{'type':'object','properties':{'a':{'type':'integer'}}}"),
+        schema(Format::Protobuf, "syntax = 'proto3'; message M { int32 a = 1; }"),
+    ];
+    let hashes = schemas.map(|schema| {
+        let key = link_key(&schema.for_topic(&Root::At(vec![0])).unwrap().unwrap());
+        format!("{:032x} {key:016x}", u128::from_be_bytes(schema.guid().unwrap()))
+    });
+    assert_eq!(
+        hashes,
+        [
+            "c8e4704c08e73de6dc1d30a1851037f9 9875bda44ad6cdcd",
+            "a4bb4a80f4fc4ddd0b090a4fd16044ba c13c437f98fea69c",
+            "bedba78783ec8f836aa09ea9df11819e 6c79f09bed3ee874"
+        ]
+    );
 }
