@@ -140,6 +140,7 @@ pub(crate) struct Frontend {
     protocols: RunningListeners,
     /// `None` on a standalone.
     registration: Option<Registration>,
+    pub(crate) peers: Option<Peers>,
     /// The task that serves the HTTP ports.
     web: JoinHandle<()>,
     stop_web: oneshot::Sender<()>,
@@ -356,7 +357,7 @@ impl Frontend {
         let worker = worker.await?;
         let web_limits =
             if worker.is_some() { deployment.functions.with_uploads(ports.web_limits) } else { ports.web_limits };
-        offloading.start(storage.clone());
+        offloading.start();
         let at_start = keys.clone();
         let dynamic_keys = if is_standalone { DYNAMIC_KEYS } else { CLUSTER_DYNAMIC_KEYS.as_slice() };
         let configure = move |changes: &SettingOverrides| {
@@ -373,7 +374,7 @@ impl Frontend {
         let network = Network::new(broker.clone(), limits);
         if !is_standalone {
             let tls = ports.between_brokers.tls.clone();
-            let peers = Peers::new(broker.config(), storage.metadata.clone(), tls);
+            let peers = Peers::new(broker.config(), storage.metadata.clone(), tls, broker.peer_liveness());
             broker.set_dial(peers.dial());
             network.join_cluster(peers);
         }
@@ -489,6 +490,7 @@ impl Frontend {
             broker,
             listeners,
             protocols,
+            peers: network.peers().cloned(),
             registration,
             web,
             stop_web,

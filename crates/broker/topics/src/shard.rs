@@ -8,13 +8,15 @@
 
 mod adds;
 mod commands;
+mod load_queue;
 mod opening;
 mod rounds;
 mod runtime;
+mod sessions;
 mod topic_config;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::hash::Hash;
 use std::ops::Bound;
@@ -37,6 +39,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use traces::{Recorder, Tracer};
 
 use self::adds::Adds;
+use self::load_queue::LoadQueue;
 use self::opening::{FailedOpening, OpenedStorage};
 use self::rounds::{RoundOperation, Rounds};
 pub use self::runtime::{ShardRuntime, run_shard, start_shard};
@@ -54,6 +57,11 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// The result of a task that the shard spawned.
 enum Completion {
+    /// The version of a topic's node, which was read after a lost session.
+    NodeRead {
+        topic: u64,
+        version: Result<Option<i64>, ()>,
+    },
     /// A task of a topic's managed ledger has finished.
     Finished {
         topic: u64,
@@ -170,10 +178,7 @@ struct Shard<G> {
     names: BTreeMap<TopicName, TopicSlot>,
     /// Topics that failed to open. Requests get the cached error until the backoff has elapsed.
     failed: FxHashMap<TopicName, FailedOpening>,
-    /// Topics waiting to be opened because the limit of concurrent loads is reached.
-    queued: VecDeque<(TopicName, OwnershipGrant)>,
-    /// The number of topics being opened.
-    loading: usize,
+    loads: LoadQueue<OwnershipGrant>,
     out: Outboxes,
     traces: Recorder,
     next_key: u64,
@@ -203,6 +208,7 @@ struct Shard<G> {
     window: Window,
     /// The minimum remaining lifetime of the metadata session at the moment this process pauses.
     session_left_ms: u64,
+    session_keys: managed_ledger::SessionKeys,
     /// The current ownership term. Grants from earlier terms are invalid.
     term: u64,
     /// Released bundles, each with the last [`OwnershipGrant::tenure`] (period of ownership) that has ended.
@@ -227,6 +233,7 @@ impl<G: ShardRuntime> Shard<G> {
             runtime,
             out: Outboxes::new(index, env.outbound.clone()),
             traces: Recorder::new(Tracer::installed()),
+            session_keys: managed_ledger::SessionKeys::new(context.metadata.session()),
             env,
             context,
             adds: Adds { sink, bookie: None, ops: Vec::new() },
@@ -237,8 +244,7 @@ impl<G: ShardRuntime> Shard<G> {
             topics: FxHashMap::default(),
             names: BTreeMap::new(),
             failed: FxHashMap::default(),
-            queued: VecDeque::new(),
-            loading: 0,
+            loads: LoadQueue::new(shard_count),
             next_key: 0,
             dirty: Vec::new(),
             resumed_reading: FxHashSet::default(),
@@ -275,7 +281,7 @@ impl<G: ShardRuntime> Shard<G> {
                 if posted.as_mut().poll(cx).is_ready() || arrived.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(());
                 }
-                if !self.topics.is_empty() && alarm.as_mut().poll(cx).is_ready() {
+                if (!self.topics.is_empty() || self.loads.has_waiting()) && alarm.as_mut().poll(cx).is_ready() {
                     self.runtime.reset_sleep(alarm.as_mut(), TICK);
                     return Poll::Ready(());
                 }
@@ -412,9 +418,15 @@ impl<G: ShardRuntime> Shard<G> {
                     Effect::Run(task) => {
                         let (context, completions) = (self.context.clone(), self.completions.clone());
                         let read_since_us = task.is_read().then_some(now.monotonic_us);
+                        let needs_check =
+                            task.overwrites_node() && self.session_keys.may_have_ended(key, self.next_key);
+                        let node = needs_check.then(|| topic.node_identity()).flatten();
                         // The task ends before the topic's close, which waits for it, or with the runtime.
                         self.runtime.spawn(TaskKind::Critical("storage operation"), async move {
-                            let result = task.run(&context).await;
+                            let result = match node {
+                                Some(node) => Box::pin(task.run_unless_deleted(&context, node)).await,
+                                None => task.run(&context).await,
+                            };
                             completions.push(Completion::Finished { topic: key, result, read_since_us });
                         });
                     }
@@ -590,6 +602,7 @@ impl<G: ShardRuntime> Shard<G> {
             self.env.publish_latencies.roll();
         }
         self.begin_ticks();
+        self.load_queued(now);
         let interval = self.env.config.inactive_topics.map(|policy| policy.check_interval);
         if interval.is_some_and(|every| u128::from(now.monotonic_ms - self.inactive_checked_ms) >= every.as_millis()) {
             self.inactive_checked_ms = now.monotonic_ms;
@@ -607,7 +620,7 @@ impl<G: ShardRuntime> Shard<G> {
                 self.with_topic(topic, now, |topic, ctx| topic.on_event(Event::Finished(result), ctx));
             }
             Completion::Opened { key, name, grant, result } => {
-                self.loading -= 1;
+                self.loads.finish(key);
                 self.opened(key, name, grant, result, now);
                 self.load_queued(now);
             }
@@ -618,6 +631,7 @@ impl<G: ShardRuntime> Shard<G> {
             Completion::AckLog { topic, subscription, event } => {
                 self.with_topic(topic, now, |topic, ctx| topic.on_ack_log_event(&subscription, event, ctx));
             }
+            Completion::NodeRead { topic, version } => self.node_was_read(topic, version, now),
             Completion::Timer { topic } => self.with_topic(topic, now, Topic::on_timer),
             Completion::Deleted { name, result, reply } => {
                 self.names.remove(&name);

@@ -24,7 +24,7 @@ use metadata::{Expected, MetadataError, MetadataStore};
 use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
-use runtime::HashMap;
+use runtime::{Cutoff, HashMap};
 
 pub use self::replicas::Speculation;
 use crate::bookies::{Bookies, FixedBookies, NotEnoughBookies};
@@ -97,6 +97,10 @@ pub struct Ledgers {
     /// an unknown outcome.
     token_rng: Mutex<StdRng>,
     layouts: Mutex<HashMap<LedgerId, Arc<Layout>>>,
+    /// The ledgers whose metadata may name other bookies than their writer knows, after a write with an unknown outcome.
+    pub(crate) unsettled_ensembles: Mutex<BTreeSet<LedgerId>>,
+    /// The number of fenced writers, and the ledgers of the latest, so that a repeated report does not count.
+    fenced_writers: Mutex<(u64, BTreeSet<LedgerId>)>,
     /// Set by [`Self::stop_waiting`].
     is_stopping: AtomicBool,
     /// The latest counter from which this client has taken a ledger id.
@@ -185,6 +189,8 @@ impl Ledgers {
             config,
             token_rng: Mutex::new(rng),
             layouts: Mutex::default(),
+            unsettled_ensembles: Mutex::default(),
+            fenced_writers: Mutex::default(),
             is_stopping,
             id_counter: Mutex::default(),
             reserved_ids: Mutex::default(),
@@ -196,8 +202,41 @@ impl Ledgers {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
+    /// Records that another client has fenced a ledger that this one was writing.
+    pub fn note_fenced_writer(&self, ledger: LedgerId) {
+        let (count, ledgers) = &mut *self.fenced_writers.lock();
+        *count += u64::from(ledgers.insert(ledger));
+        if ledgers.len() > MAX_CACHED_LAYOUTS {
+            ledgers.pop_first();
+        }
+    }
+
+    /// Returns a number that rises with each [`Self::note_fenced_writer`]. Only a client that reaches the metadata store
+    /// can fence a ledger.
+    pub fn fenced_writers(&self) -> u64 {
+        self.fenced_writers.lock().0
+    }
+
+    /// Returns when enough bookies for the default ack quorum have answered a request, or too few are registered.
+    pub async fn until_bookies_answer(&self) {
+        self.bookies.until_reachable(self.config.quorums.ack()).await;
+    }
+
+    /// Fails all pending and new requests to remote bookies until `work` has ended. Must not be cancelled while this
+    /// client stays in use.
+    pub async fn without_bookies(&self, work: impl Future<Output = ()>) {
+        let cutoff = self.bookies.cutoff().cloned().unwrap_or_default();
+        cutoff.set(true);
+        work.await;
+        cutoff.set(false);
+    }
+
     pub(crate) fn bookie_wait(&self) -> Duration {
-        if self.is_stopping.load(Ordering::Relaxed) { Duration::ZERO } else { self.config.bookie_wait }
+        if self.is_stopping.load(Ordering::Relaxed) || self.bookies.cutoff().is_some_and(Cutoff::is_set) {
+            Duration::ZERO
+        } else {
+            self.config.bookie_wait
+        }
     }
 
     /// Creates a ledger with the key-value pairs `custom` as its custom metadata. No bookie is contacted.
@@ -268,26 +307,29 @@ impl Ledgers {
     /// [`LedgerError::Recovery`]: too few bookies answered to determine the end; the ledger is fenced but stays open.
     /// Retry later.
     pub async fn open_recover(&self, ledger: LedgerId) -> Result<LedgerHandle, LedgerError> {
-        let mut failed = None;
+        let (mut failed, mut written) = (None, None);
         for _ in 0..MAX_TRIES {
-            let found = self.metadata_of(ledger).await?;
+            let found = match written.take() {
+                Some(written) => written,
+                None => self.metadata_of(ledger).await?,
+            };
             let layout = self.cache_layout(ledger, &found.metadata)?;
-            let replaced = match found.metadata.state {
+            let metadata = match found.metadata.state {
                 LedgerState::Closed { last_entry, .. } => {
                     return Ok(LedgerHandle { ledger, metadata: found.metadata, last_confirmed: last_entry });
                 }
                 // This comes first, so that the writer can no longer change the ensemble that recovery is about to
                 // query.
-                LedgerState::Open => self.set_state(ledger, &found, LedgerState::InRecovery).await?,
+                LedgerState::Open => LedgerMetadata { state: LedgerState::InRecovery, ..found.metadata.clone() },
                 LedgerState::InRecovery => {
                     let end = recover::find_end(self, ledger, &layout, self.key()).await?;
                     let state = LedgerState::Closed { last_entry: end.last_entry, length: end.length };
-                    let closed = LedgerMetadata { state, segments: end.segments, ..found.metadata.clone() };
-                    self.replace(ledger, &found, &closed).await?
+                    LedgerMetadata { state, segments: end.segments, ..found.metadata.clone() }
                 }
             };
-            if let MetadataUpdate::ReadAgain(error) = replaced {
-                failed = Some(error);
+            match self.replace(ledger, &found, &metadata).await? {
+                MetadataUpdate::Applied => written = Some(Versioned { metadata, version: found.version + 1 }),
+                MetadataUpdate::ReadAgain(error) => failed = Some(error),
             }
         }
         Err(self.retries_exhausted(ledger, failed))
@@ -349,6 +391,7 @@ impl Ledgers {
             Err(source) => return Err(LedgerError::Metadata { doing: "delete", path, source }),
         }
         self.layouts.lock().remove(&ledger);
+        self.unsettled_ensembles.lock().remove(&ledger);
         for (id, bookie) in self.bookies.deletion_listeners() {
             if let Err(error) = bookie.forget(ledger).await {
                 // The bookie's garbage collection will still find that the ledger is no longer listed.

@@ -26,6 +26,7 @@ use crate::ledger_list::LedgerList;
 use crate::limits::rollover_is_due;
 use crate::log_throttle::LogThrottle;
 use crate::position::Position;
+use crate::stored_list::format::Head;
 use crate::task::{Outcome, Purpose, Recovered, Task, TaskResult, Work};
 
 mod closing;
@@ -41,6 +42,7 @@ pub(crate) mod shadow;
 mod stuck;
 
 pub use creation::node_created_ms;
+pub(crate) use info::InfoWork;
 pub use info::{RELEASED_BEFORE, TrimKeeps};
 pub use offloading::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
 pub(crate) use opening::stored_ledgers;
@@ -73,11 +75,15 @@ pub struct ManagedLedger {
     unknown: OnDemand<Vec<u8>>,
     /// Version of the metadata node, which the next compare-and-set expects.
     info_version: i64,
+    /// The head in that version of the node, if the list is paged; see [`stored_list`](crate::stored_list).
+    head: Option<Arc<Head>>,
     /// The compare-and-set of `ManagedLedgerInfo` that is in flight or waiting for a retry. There is at most one at a
     /// time.
     info_put: Option<Box<InfoPut>>,
     /// Explicit trim requests with their tokens, waiting until `info_put` is free.
     trim_requests: OnDemand<Vec<(TrimKeeps, u64)>>,
+    /// See [`ManagedLedger::keep_after`].
+    kept_after: Position,
     offloader: Option<Box<Offloader>>,
     shadow: Option<Box<Shadow>>,
 
@@ -239,7 +245,7 @@ impl ManagedLedger {
     pub fn next_position(&self) -> Option<Position> {
         match &self.writing {
             _ if !self.terminating.is_empty() || self.closing.is_some() => None,
-            Writing::Open { roll: Roll::Ready(_), .. } => None,
+            Writing::Open { roll: Roll::Ready(_), .. } if self.holds_adds_for_switch() => None,
             Writing::Open { appender, .. } => {
                 Some(Position { ledger: appender.ledger(), entry: appender.next_entry() })
             }
@@ -359,7 +365,10 @@ impl ManagedLedger {
         let refused = match &self.writing {
             _ if !self.terminating.is_empty() => AddError::Terminated,
             _ if self.closing.is_some() => AddError::Closed,
-            Writing::Open { roll: Roll::Ready(_), .. } | Writing::Switching => return self.queued.push_back(entry),
+            Writing::Open { roll: Roll::Ready(_), .. } if self.holds_adds_for_switch() => {
+                return self.queued.push_back(entry);
+            }
+            Writing::Switching => return self.queued.push_back(entry),
             Writing::Open { .. } => return self.send(now, entry, out),
             Writing::Recovering { cause, .. } | Writing::Refusing { cause, .. } => {
                 AddError::Recovering((**cause).clone())
@@ -369,6 +378,12 @@ impl ManagedLedger {
             Writing::Fenced { reason } => AddError::Fenced { reason: reason.clone() },
         };
         out.push(Effect::AddFailed { token: entry.token, error: refused });
+    }
+
+    /// Whether adds wait for the next ledger, which is ready. They do not begin to wait behind another write of the
+    /// node, which can take as long as an outage of the metadata store.
+    fn holds_adds_for_switch(&self) -> bool {
+        self.info_put.is_none() || !self.queued.is_empty()
     }
 
     /// Sends an entry to the open ledger.
@@ -555,7 +570,9 @@ impl ManagedLedger {
     fn roll_is_due(&self, now: Now, appender: &Appender, opened_ms: u64) -> bool {
         let Some(part) = self.ledger_list.get(appender.ledger()) else { return false };
         let age = Duration::from_millis(now.monotonic_ms.saturating_sub(opened_ms));
-        appender.is_stuck || rollover_is_due(&self.config, part.entries, part.bytes, age)
+        appender.is_stuck
+            || appender.has_many_fragments()
+            || rollover_is_due(&self.config, part.entries, part.bytes, age)
     }
 
     /// Starts all work that is possible now. Idempotent.
@@ -658,7 +675,7 @@ impl ManagedLedger {
                 }
             }
             (Purpose::Resume, Outcome::Writable(result)) => self.resume(now, result.is_ok(), out),
-            (Purpose::Info, Outcome::Put(result)) => self.info_was_put(now, result, out),
+            (Purpose::Info, Outcome::InfoPut(result)) => self.info_was_put(now, result, out),
             (Purpose::CloseLedger, Outcome::Closed(result)) => self.ledger_was_closed(result, out),
             (Purpose::Read { first }, Outcome::Read(Err(error))) if error.lost().is_some() => {
                 self.read_found_nothing(now, first, error, out);

@@ -27,6 +27,9 @@ const PAGE_KEYS: i64 = 1000;
 /// etcd's default for the largest request (`--max-request-bytes`).
 const DEFAULT_MAX_REQUEST_BYTES: usize = 1_572_864;
 
+/// An empty key. Writing it cancels the writes that have been sent and not yet applied.
+const BARRIER: &str = "/hulse-write-barrier";
+
 /// One store operation with its deadline.
 pub(super) struct Request<'a> {
     session: &'a EtcdSession,
@@ -177,23 +180,27 @@ impl<'a> Request<'a> {
     /// Creates a sequential node. The number is consumed before the node is added, so it is not reused even if the
     /// addition fails.
     async fn create_numbered(&self, prefix: &str, value: &Bytes, lease: i64) -> Result<Created, MetadataError> {
-        let parent = match prefix.strip_suffix('/') {
-            Some("") => "/",
-            Some(parent) => parent,
-            None => parent_of(prefix).unwrap_or("/"),
-        };
         loop {
-            let number = self.take_number(parent).await?;
-            let path = format!("{prefix}{number:010}");
-            let txn = when(vec![], vec![nested(self.add_txn(&path, value, lease))], vec![]);
-            let answer = self.write(Resend::Never, &txn).await.map_err(|fault| write_error(&path, value, fault))?;
-            match added(&path, inner(answer.responses.first()), lease, lease) {
+            let path = self.next_path(prefix).await?;
+            let result = self.add_with(Resend::Never, &path, value, lease).await;
+            match result.map_err(|fault| write_error(&path, value, fault))? {
                 Ok(stat) => return Ok(Created { path, stat }),
                 // The parent was deleted at some point, and its counter restarted at 0.
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Returns `prefix` with its parent's next sequence number.
+    pub(super) async fn next_path(&self, prefix: &str) -> Result<String, MetadataError> {
+        let parent = match prefix.strip_suffix('/') {
+            Some("") => "/",
+            Some(parent) => parent,
+            None => parent_of(prefix).unwrap_or("/"),
+        };
+        let number = self.take_number(parent).await?;
+        Ok(format!("{prefix}{number:010}"))
     }
 
     /// Takes the next sequence number of `parent` by increasing the version of its key. A missing parent is created.
@@ -222,8 +229,26 @@ impl<'a> Request<'a> {
 
     /// Adds a node that must not exist yet.
     async fn add(&self, path: &str, value: &Bytes, lease: i64) -> Result<Result<Stat, MetadataError>, RequestError> {
+        self.add_with(Resend::Conditional, path, value, lease).await
+    }
+
+    async fn add_with(
+        &self,
+        resend: Resend,
+        path: &str,
+        value: &Bytes,
+        lease: i64,
+    ) -> Result<Result<Stat, MetadataError>, RequestError> {
+        // Transactions that may add the same ancestor cannot share a batch, and usually no ancestor is missing.
+        if let Some(parent) = parent_of(path).filter(|_| self.session.batcher.is_busy()) {
+            let fits = vec![wire::version_is(path, 0), wire::exists(parent), wire::is_not_ephemeral(parent)];
+            let answer = self.write(resend, &when(fits, vec![wire::add(path, value, lease)], vec![])).await?;
+            if answer.succeeded {
+                return Ok(added(path, Some(&answer), lease, lease));
+            }
+        }
         let txn = when(vec![], vec![nested(self.add_txn(path, value, lease))], vec![]);
-        let answer = self.write(Resend::Conditional, &txn).await?;
+        let answer = self.write(resend, &txn).await?;
         Ok(added(path, inner(answer.responses.first()), lease, lease))
     }
 
@@ -328,7 +353,7 @@ impl<'a> Request<'a> {
     async fn read(&self, request: &RangeRequest) -> Result<RangeResponse, RequestError> {
         loop {
             let seen = self.session.revision();
-            match self.once(self.attempt_deadline(), self.session.etcd.range(request.clone())).await {
+            match self.once(self.attempt_deadline(), self.session.batcher.range(&self.session.etcd, request)).await {
                 Ok(answer) => {
                     self.session.check_revision(seen, answer.header).map_err(RequestError::Failed)?;
                     return Ok(answer);
@@ -373,9 +398,46 @@ impl<'a> Request<'a> {
         Err(RequestError::Unanswered(lost))
     }
 
+    /// Makes one attempt of a transaction. With several members, an attempt that is reported as unanswered before the
+    /// operation's deadline can no longer take effect.
     async fn txn(&self, deadline: Instant, txn: &TxnRequest) -> Result<TxnResponse, RequestError> {
+        if !self.session.etcd.members.are_several() {
+            return self.send(deadline, txn.clone()).await;
+        }
+        loop {
+            let seen = self.session.revision();
+            let guarded = when(vec![wire::is_unchanged_since(BARRIER, seen)], vec![nested(txn.clone())], vec![]);
+            match self.send(deadline, guarded).await {
+                // The response has brought a revision past the barrier.
+                Ok(answer) if !answer.succeeded => {}
+                Ok(answer) => {
+                    let answer = inner(answer.responses.first()).cloned();
+                    return answer.ok_or_else(|| RequestError::Failed(unexpected_response(BARRIER)));
+                }
+                Err(lost @ RequestError::Unanswered(_)) => {
+                    self.cancel_writes_sent_at(seen).await;
+                    return Err(lost);
+                }
+                Err(fault) => return Err(fault),
+            }
+        }
+    }
+
+    /// Makes the barrier newer than `revision`, retrying until there is a response or the deadline passes.
+    async fn cancel_writes_sent_at(&self, revision: i64) {
+        let raise = wire::add(BARRIER, &Bytes::new(), 0);
+        let txn = when(vec![wire::is_unchanged_since(BARRIER, revision)], vec![raise], vec![]);
+        while !self.is_past_deadline()
+            && let Err(RequestError::Unanswered(_) | RequestError::NotSent(_)) =
+                self.send(self.attempt_deadline(), txn.clone()).await
+        {
+            sleep(RETRY_AFTER).await;
+        }
+    }
+
+    async fn send(&self, deadline: Instant, txn: TxnRequest) -> Result<TxnResponse, RequestError> {
         let seen = self.session.revision();
-        let answer = self.once(deadline, self.session.etcd.txn(txn.clone())).await?;
+        let answer = self.once(deadline, self.session.batcher.txn(&self.session.etcd, &txn)).await?;
         let unknown = |_| MetadataError::OutcomeUnknown { reason: "the metadata store went back in time".into() };
         self.session.check_revision(seen, answer.header).map_err(unknown).map_err(RequestError::Failed)?;
         Ok(answer)
@@ -490,7 +552,9 @@ fn write_error(path: &str, value: &Bytes, fault: RequestError) -> MetadataError 
         RequestError::NotSent(reason) => MetadataError::Unreachable { reason },
         RequestError::Refused(status) if is_too_large(&status) => {
             let hint = "; raise `--max-request-bytes` of the etcd servers";
-            MetadataError::TooLarge { path: path.into(), size: value.len(), limit: DEFAULT_MAX_REQUEST_BYTES, hint }
+            // etcd does not tell its limit, which may be below the default.
+            let limit = DEFAULT_MAX_REQUEST_BYTES.min(value.len().saturating_sub(1));
+            MetadataError::TooLarge { path: path.into(), size: value.len(), limit, hint }
         }
         RequestError::Refused(status) => refused(path, &status),
     }
