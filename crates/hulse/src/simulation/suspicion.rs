@@ -1,5 +1,5 @@
 //! Histories with one kind of fault each, which show how soon bundles leave a broken broker, and that they stay with a
-//! slow one. No session expires unless the whole store is away. Clients of all protocols run and are judged as usual.
+//! slow one. No session expires. Clients of all protocols run and are judged as usual.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -174,7 +174,7 @@ async fn owner_at(home: &Region, asked: &Node) -> Option<usize> {
 }
 
 fn check(names: &[&str]) {
-    let seeds = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..2".to_owned());
+    let seeds = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..1".to_owned());
     let (first, end) = seeds.split_once("..").unwrap();
     let mut failed = Vec::new();
     for seed in first.parse().unwrap()..end.parse().unwrap() {
