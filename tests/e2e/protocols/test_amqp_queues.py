@@ -85,9 +85,9 @@ def test_a_purge_spares_unacknowledged_messages(peer, channel):
     assert drain(channel, name) == [b"0", b"2"]
 
 
-def test_only_the_prefetch_limits_what_is_unacknowledged(channel):
+def test_a_prefetch_limit_lifts_the_limit_of_unacknowledged_bytes(channel):
     name = declare(channel, dead_letter_exchange="amq.fanout")
-    publish(channel, name, *[bytes(500_000)] * 101)
+    publish(channel, name, *[bytes(400_000)] * 101)  # more than 32 MiB, less than half of the client memory
     channel.basic_qos(prefetch_count=100)
     assert (len(Inbox(channel, name).wait(100)), ready(channel, name)) == (100, 1)
     channel.queue_delete(name)

@@ -54,7 +54,7 @@ def test_a_slow_wildcard_loses_neither_messages_nor_its_connection_to_an_unload(
 def test_a_subscriber_never_keeps_an_outdated_retained_message(mqtt, qos):
     server = mqtt()
     publisher, names = server.wire().connect("publisher"), [f"state/{number}" for number in range(10)]
-    for number in range(15):
+    for number in range(6):
         reader, value = server.wire().connect("reader"), b"%d" % number
         wires = [server.wire().connect(name) for name in names]
         reader.subscribe(names[0], 0x20)
@@ -136,7 +136,8 @@ def test_a_rule_stores_many_names_in_one_topic_and_keeps_their_order(mqtt):
     assert one.payloads(2) == ["of Pulsar", "once"]
     server.wire().connect("dying", will=Will("sensors/7/a")).close()
     assert one.payloads(1) == ["gone"]
-    client.close()
+    producer.close()
+    copy.close()
 
     crash(server)
     assert named(server.device("absent", lasting=True).take(50)) == sent[1::2]

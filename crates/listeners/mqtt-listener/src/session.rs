@@ -402,7 +402,7 @@ impl Session {
         Ok((is_present, topics))
     }
 
-    /// Returns the topics of the filters with a wildcard, and with `includes_exact` also those of the others.
+    /// Returns the topics of the filters with a wildcard or a rule, and with `includes_exact` also those of the others.
     async fn find_topics(&mut self, includes_exact: bool) -> Result<Vec<NewTopic>, BrokerError> {
         let mut found = Vec::new();
         for Registered { subscription, interest } in self.subscriptions.values_mut() {
@@ -424,6 +424,8 @@ impl Session {
                     // The name's own topic may have a backlog from before its mapping rule.
                     known.into_iter().filter(|other| other.partitioned_topic() != topic).chain(current).collect()
                 }
+                // The rule may be newer than the filter.
+                Some(topic) if self.shared.settings.rules.is_target(&topic) => known,
                 Some(_) | None => continue,
             };
             let new = |topic| NewTopic { topic, subscription: Arc::clone(subscription), publisher: None };

@@ -93,7 +93,7 @@ impl Subscription {
         delayed.index.covers(position) || Some(position) < delayed.read_before && self.is_in_flight(position)
     }
 
-    pub(super) fn is_in_flight(&self, position: Position) -> bool {
+    fn is_in_flight(&self, position: Position) -> bool {
         self.consumers.holder(position).is_some()
             || self.replay.contains(position)
             || self.withheld.contains_key(&position)

@@ -140,6 +140,12 @@ impl Subscription {
         if has_priorities && request.kind == ReadKind::Next { self.limits.read_entries } else { request.entries }
     }
 
+    /// Whether an entry of the replay queue waits for the reader. A worker has had it from the previous owner, and it
+    /// must not overtake older ones. With delayed messages, the reader may never come to it.
+    pub(super) fn is_ahead_of_reader(&self, position: Position) -> bool {
+        self.queue.is_some() && self.delays.is_none() && position >= self.read_position
+    }
+
     pub(super) fn has_read_far_ahead(&self) -> bool {
         self.queue.as_ref().is_some_and(|queue| queue.priorities.is_full())
     }
@@ -147,8 +153,13 @@ impl Subscription {
     /// Returns true if an entry that was read is not to be sent now: a worker has it from the previous owner, or it
     /// must wait for higher priorities.
     pub(super) fn sets_aside(&mut self, kind: ReadKind, entry: &Deliverable) -> bool {
-        if kind == ReadKind::Next && self.is_in_flight(entry.position) {
-            return true;
+        if kind == ReadKind::Next {
+            if self.consumers.holder(entry.position).is_some() {
+                return true;
+            }
+            if let Some(replay) = self.replay.if_used() {
+                replay.remove(entry.position);
+            }
         }
         let Some(queue) = self.queue.as_mut().filter(|queue| queue.max_priority > 0) else { return false };
         if queue.chosen.remove(&entry.position) {

@@ -37,7 +37,8 @@ impl Subscription {
         if !may_read_on {
             self.choose_by_priority(entries);
         }
-        let Some(first) = self.replay.first().filter(|_| !self.failed_replay.is_backing_off) else {
+        let first = self.replay.first().filter(|first| !(may_read_on && self.is_ahead_of_reader(*first)));
+        let Some(first) = first.filter(|_| !self.failed_replay.is_backing_off) else {
             let next = ReadRequest { kind: ReadKind::Next, from: self.read_position, entries };
             return may_read_on.then_some(next);
         };

@@ -2,6 +2,7 @@
 //!
 //! Whatever can remove messages from a queue, or bring more into it, needs the permission to consume from it.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use amq_protocol::protocol::{exchange, queue};
@@ -104,12 +105,21 @@ impl Connection {
 
     async fn purge_queue(&mut self, number: u16, name: &ShortString) -> Result<u32, Exception> {
         let queue = self.readable_queue(number, name).await?;
-        let broker = self.vhost().broker();
-        let purge = || async {
-            let ready = queue.depth(broker).await?.ready();
+        let broker = self.vhost().broker().clone();
+        let mut purged = pin!(patiently(|| async {
+            let ready = queue.depth(&broker).await?.ready();
             broker.skip_all(&queue.topic, SUBSCRIPTION).await.map(|()| count(ready))
-        };
-        Ok(patiently(purge).await?)
+        }));
+        // A queue that has moved waits for its consumers, and some may be on this connection. Both branches are
+        // cancel-safe.
+        loop {
+            self.advance();
+            runtime::select! {
+                biased;
+                outcome = &mut purged => return Ok(outcome?),
+                () = self.links.outbox().ready() => {}
+            }
+        }
     }
 
     async fn declare_queue(&mut self, number: u16, declare: &queue::Declare) -> Result<queue::DeclareOk, Stop> {

@@ -94,7 +94,8 @@ impl VirtualHost {
 
     /// Records that an auto-delete queue has a consumer, so that it also goes if that consumer's broker does.
     pub(crate) async fn note_consumer(self: &Arc<Self>, queue: &Queue) -> Result<(), Exception> {
-        if !queue.spec.auto_delete || queue.spec.exclusive.is_some() || queue.was_consumed.load(Relaxed) {
+        let may_be_orphaned = self.is_clustered() && queue.spec.auto_delete && queue.spec.exclusive.is_none();
+        if !may_be_orphaned || queue.was_consumed.load(Relaxed) {
             return Ok(());
         }
         self.update(&Name::Queue(queue.name.clone()), |record| {
