@@ -42,7 +42,9 @@ class Region:
 
 def regions(start):
     a, b = Region(start, "a"), Region(start, "b")
-    links = geo.join([a.server, b.server], retention_policies={"retentionTimeInMinutes": -1, "retentionSizeInMB": -1})
+    retention = {"retentionTimeInMinutes": -1, "retentionSizeInMB": -1}
+    # Without deduplication, a crash would add copies to what the tests expect.
+    links = geo.join([a.server, b.server], retention_policies=retention, deduplicationEnabled=True)
     result(a.admin.create_topics([NewTopic(TOPIC, 1)]))
     a.send("abc")
     until(lambda: Wire(b.port).fetch(TOPIC, 0).end == 3, SECONDS)

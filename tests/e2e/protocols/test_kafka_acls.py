@@ -156,5 +156,5 @@ def test_another_region_needs_the_rights_of_a_replicator_and_of_a_member(guarded
         update = {"version": version, "tenant": None, "group": group, "commits": commits}
         return server.call("POST", "/admin/v2/persistent/public/default/t/kafkaGroupOffsets", update)[0]
 
-    assert [send("ann", "g"), send("east", "closed"), send("east", "g", 2), send("east", "g")] == [401, 401, 400, 200]
+    assert [send("ann", "g"), send("east", "closed"), send("east", "g", 2), send("east", "g")] == [401, 401, 412, 200]
     assert committed(server.admin(**plain("admin"))) == {("t", 0): 0}
