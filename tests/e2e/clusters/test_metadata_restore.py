@@ -65,6 +65,12 @@ def add_schema(broker, topic, fields):
     change(broker, "POST", f"schemas/public/default/{topic}/schema", {"type": "AVRO", "schema": json.dumps(definition)})
 
 
+def register(broker, kind):
+    """Returns the id that Kafka's clients get for a schema."""
+    _, text = broker.call("POST", f"/schema-registry/public/default/subjects/{kind}/versions", {"schema": f'"{kind}"'})
+    return json.loads(text)["id"]
+
+
 def compact(topic):
     change(topic.server, "PUT", f"{topic.path}/compaction")
     until(lambda: topic.server.get(f"{topic.path}/compaction")["status"] == "SUCCESS", what="the compaction")
@@ -122,6 +128,7 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
         cold.await_offloaded()
         compact(table)
         add_schema(broker, "typed", "a")
+        assert register(broker, "int") == 1
 
         assert "copied" in metadata("backup", "--metadata-store", running.store, backup)
 
@@ -140,6 +147,7 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
     change(broker, "POST", f"{old.path}/subscription/a%20new%20one/skip/22")
     change(broker, "POST", f"{old.path}/maxConsumers", 7)
     add_schema(broker, "typed", "ab")
+    assert register(broker, "long") == 2
     add_schema(broker, "typed-later", "c")
     schemas = {
         name: broker.get(f"/admin/v2/schemas/public/default/{name}/schemas") for name in ("typed", "typed-later")
@@ -195,6 +203,7 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
     with contextlib.closing(confluent_kafka.Consumer(client_options(kafka, group_id="g"))) as consumer:
         consumer.assign([confluent_kafka.TopicPartition("records", 0, 0)])
         assert [record.value() for record in consume(consumer, 3)] == [b"0", b"1", b"2"]
+    assert (register(broker, "int"), register(broker, "string")) == (1, 100_002)
     code, report = verify(broker)
     assert code == 0, report
 

@@ -30,6 +30,6 @@ mod storage;
 pub mod subjects;
 mod translation;
 
-pub use self::locators::{ledgers_of_locator, locator_of_entry};
+pub use self::locators::{ledgers_of_locator, locator_of_entry, skip_subject_ids};
 pub use self::registry::{SchemaRegistry, SchemaRules};
 pub use self::translation::Translator;

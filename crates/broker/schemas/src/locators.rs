@@ -1,4 +1,4 @@
-//! The node that lists a schema's ledgers, for the tools that check and restore metadata.
+//! The nodes of schemas and subjects, for the tools that check and restore metadata.
 
 use bookkeeper_proto::LedgerId;
 use bytes::Bytes;
@@ -6,6 +6,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use crate::formats::{IndexEntry, PositionInfo, SchemaEntry, SchemaInfo, SchemaLocator};
+use crate::subjects::Index;
 
 /// Returns the ledgers that the node of a schema names, or `None` if the value is no such node.
 pub fn ledgers_of_locator(value: &[u8]) -> Option<Vec<LedgerId>> {
@@ -25,4 +26,11 @@ pub fn locator_of_entry(ledger: LedgerId, entry: Bytes) -> Option<Bytes> {
     let info = IndexEntry { version, position: PositionInfo { ledger_id: ledger.0, entry_id: 0 }, hash };
     index.push(info.clone());
     Some(SchemaLocator { info, index }.encode_to_vec().into())
+}
+
+/// Returns the node of a namespace's subjects with the next `count` ids marked as used.
+pub fn skip_subject_ids(value: &[u8], count: i32) -> Option<Bytes> {
+    let mut index = Index::decode(value).ok().filter(|_| !value.is_empty())?;
+    index.last_id = index.last_id.checked_add(count)?;
+    Some(index.encode_to_vec().into())
 }

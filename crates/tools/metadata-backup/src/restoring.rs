@@ -17,6 +17,10 @@ use crate::{Backup, Error, Objects, Plan, Progress, Survey, for_each};
 /// a write, because no store can set them.
 const COUNTER_MARGIN: i64 = 1000;
 
+/// A recovered Kafka record must not be decoded with another schema that has got its id.
+const SCHEMA_ID_MARGIN: i32 = 100_000;
+const SUBJECTS: &str = "/schema-subjects";
+
 /// Without this node, brokers start Kafka's producer ids at a new random number.
 const PRODUCER_IDS: &str = "/kafka/producer-ids";
 const TRANSACTION_LOGS: &str = "/kafka/transaction-logs";
@@ -50,6 +54,10 @@ pub async fn restore(
         let high = (held.chain(objects.new.keys().copied()).fold(first_new, i64::max) >> 32) + 1;
         nodes.insert(format!("{}/HOB-{high:010}", IdCounter::long_parent(&LedgersRoot::default())), Bytes::new());
         nodes.remove(PRODUCER_IDS);
+        for (namespace, value) in below(&backup.nodes, SUBJECTS) {
+            let skipped = schemas::skip_subject_ids(value, SCHEMA_ID_MARGIN);
+            nodes.extend(skipped.map(|value| (format!("{SUBJECTS}/{namespace}"), value)));
+        }
         let accepted = make_current(&mut nodes, survey);
         for (path, margin) in [(&*accepted, 1), (TRANSACTION_LOGS, COUNTER_MARGIN)] {
             let target = backup.versions.get(path).unwrap_or(&0) + margin;
