@@ -70,11 +70,18 @@ impl StartingStore {
         (request().await, unknown)
     }
 
-    /// Finds out whether the conflict of a repeated write is with its own first attempt, which gave the node `version`.
-    async fn settle(&self, path: &str, value: &Bytes, version: i64, unknown: MetadataError) -> Answer<Stat> {
-        let is_own = |node: &Node| node.stat.version == version && (node.stat.mine || !node.stat.ephemeral);
-        let node = self.get(path).await.ok().flatten();
-        node.filter(|node| node.value == value && is_own(node)).map(|node| node.stat).ok_or(unknown)
+    /// Finds out whether the conflict of a repeated write is with its own first attempt.
+    async fn settle(&self, path: &str, value: &Bytes, expected: Expected, unknown: MetadataError) -> Answer<Stat> {
+        let Ok(Some(Node { value: found, stat })) = self.get(path).await else { return Err(unknown) };
+        let version = match expected {
+            Expected::Absent => 0,
+            Expected::Version(before) if stat.version - 1 == before => stat.version,
+            Expected::Version(_) | Expected::Any => return Err(unknown),
+        };
+        if found == value && stat.version == version && (stat.mine || !stat.ephemeral) {
+            return Ok(stat);
+        }
+        Err(MetadataError::BadVersion { path: path.to_owned(), expected, found: Some(stat.version) })
     }
 }
 
@@ -85,9 +92,8 @@ impl MetadataStore for StartingStore {
     }
 
     async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Answer<Stat> {
-        let version = if let Expected::Version(before) = expected { before.saturating_add(1) } else { 0 };
         match self.repeat(|| self.inner.put(path, value.clone(), expected)).await {
-            (Err(_), Some(unknown)) => self.settle(path, &value, version, unknown).await,
+            (Err(_), Some(unknown)) => self.settle(path, &value, expected, unknown).await,
             (answer, _) => answer,
         }
     }
@@ -95,7 +101,7 @@ impl MetadataStore for StartingStore {
     async fn create(&self, path: &str, value: Bytes, mode: CreateMode) -> Answer<Created> {
         match self.repeat(|| self.inner.create(path, value.clone(), mode)).await {
             (Err(_), Some(unknown)) => {
-                Ok(Created { path: path.to_owned(), stat: self.settle(path, &value, 0, unknown).await? })
+                Ok(Created { path: path.to_owned(), stat: self.settle(path, &value, Expected::Absent, unknown).await? })
             }
             (answer, _) => answer,
         }

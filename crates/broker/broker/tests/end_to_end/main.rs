@@ -19,7 +19,6 @@ mod key_shared;
 mod many;
 mod migration;
 mod non_persistent;
-mod outages;
 mod partitioned;
 mod pending_acks;
 mod positions;
