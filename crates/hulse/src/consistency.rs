@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bookie::{Bookie, BookieConfig, LogEnd};
-use bookkeeper_proto::{BookieError, EntryId, LedgerId, LedgerState};
+use bookkeeper_proto::{BookieError, EntryId, LedgerId, LedgerState, LedgersRoot};
 use bytes::Bytes;
 use disk::{Disk, OpenMode};
 use ledger::{LedgerError, Ledgers};
@@ -199,6 +199,7 @@ async fn check_log_is_there(
     match find_log(disk, root, metadata, ledgers).await {
         Err(error @ MismatchError::NoLog { .. }) if accepted.log => {
             warn!(%error, "continuing despite data loss, as requested");
+            record_lost_entries(metadata, ledgers).await?;
             // A new log is started, which has a new id.
             match metadata.delete(NODE, Expected::Any).await {
                 Err(error) if !error.is_not_found() => Err(error.into()),
@@ -207,6 +208,13 @@ async fn check_log_is_there(
         }
         result => result,
     }
+}
+
+/// Notes that all ledgers so far may have lost their last entries, so that no offset is given out twice.
+async fn record_lost_entries(metadata: &dyn MetadataStore, ledgers: &Ledgers) -> Result<(), MismatchError> {
+    let next = ledgers.allocate_id().await?;
+    metadata.put(&LedgersRoot::default().lost_before(), next.0.to_string().into(), Expected::Any).await?;
+    Ok(())
 }
 
 async fn find_log(
@@ -262,6 +270,7 @@ async fn check(
                 return Err(error);
             }
             warn!(%error, "continuing despite data loss, as requested");
+            record_lost_entries(metadata, ledgers).await?;
             record_log_end(found, metadata).await;
         }
     }

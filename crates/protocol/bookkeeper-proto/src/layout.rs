@@ -53,6 +53,12 @@ impl LedgersRoot {
         format!("{self}/cookies")
     }
 
+    /// The node with a ledger id, in decimal, that was allocated when a bookie last found that it had lost entries.
+    /// Earlier ledgers may have been longer than their bookies know. This is a Hulse extension.
+    pub fn lost_before(&self) -> String {
+        format!("{self}/underreplication/hulse-lost-before")
+    }
+
     /// The node that holds a bookie's [`Cookie`](crate::Cookie).
     pub fn cookie(&self, bookie: &BookieId) -> String {
         format!("{self}/cookies/{bookie}")

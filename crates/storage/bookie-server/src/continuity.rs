@@ -8,12 +8,14 @@
 //! | Node | Meaning |
 //! |---|---|
 //! | `marks/<bookie>` | The serial number of the bookie's mark. |
+//! | `progress/<bookie>` | How far the bookie's disks have come, to notice that they went back in time. |
 //! | `requests/<bookie>` | A process waits for this bookie's check. The bookie deletes the node if the check passes. |
 //! | `older` | A bookie found that the store went back in time. The value is its evidence. |
 //! | `accepted` | Rewritten whenever an operator accepts an older store. |
 
 mod checked;
 mod mark;
+mod progress;
 
 use std::path::PathBuf;
 use std::time::Duration;

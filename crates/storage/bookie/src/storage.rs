@@ -306,6 +306,11 @@ impl Storage {
         self.shared.reader(ledger)?.list_entries(ledger)
     }
 
+    /// The end of the log of each directory that has one.
+    pub fn log_ends(&self) -> Vec<crate::LogEnd> {
+        self.shared.folders.iter().filter_map(|folder| folder.reader.end()).collect()
+    }
+
     /// All ledgers that are not deleted, sorted.
     pub fn ledgers(&self) -> Vec<LedgerId> {
         self.shared.ledgers()

@@ -141,7 +141,8 @@ impl CheckedStore {
                 if is_asked {
                     delete_if_present(store, &request).await?;
                 }
-                mark.raise(store).await
+                mark.raise(store).await?;
+                Ok(mark.record_progress(store).await?)
             }
             Role::Client { accepted } => {
                 check_cluster(store, &self.cluster).await?;

@@ -12,6 +12,7 @@ use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use super::progress::Progress;
 use super::{ContinuityError, check_cluster, delete_if_present, node_path, read_text};
 use crate::cluster::Cluster;
 use crate::garbage::LocalLedgers;
@@ -33,6 +34,8 @@ pub struct Mark {
     ledger_count: Option<u64>,
     /// The cookie that the store had at startup, when it was compared with the directories.
     cookie: Option<String>,
+    /// What this process last wrote about its disks. `None` until it has compared them with the store.
+    progress: Option<Progress>,
 }
 
 /// The contents of the file, in JSON.
@@ -58,7 +61,8 @@ impl Mark {
         for path in &files {
             found.extend(read_file(path).map_err(|source| ContinuityError::File { path: path.clone(), source })?);
         }
-        let mut mark = Mark { cluster, bookie, storage, files, stored: None, ledger_count: None, cookie: None };
+        let mut mark =
+            Mark { cluster, bookie, storage, files, stored: None, ledger_count: None, cookie: None, progress: None };
         found.retain(|stored| stored.node == mark.path("marks"));
         mark.stored = found.into_iter().max_by_key(|stored| stored.serial);
         Ok(mark)
@@ -146,6 +150,7 @@ impl Mark {
 
     /// Raises the mark if ledgers have come or gone. The caller has just checked the store.
     pub(super) async fn raise(&mut self, store: &dyn MetadataStore) -> Result<(), ContinuityError> {
+        self.check_progress(store).await?;
         let ledger_count = Some(self.storage.stats().ledgers);
         if ledger_count == self.ledger_count {
             return Ok(());
@@ -171,6 +176,32 @@ impl Mark {
             }
         }
         Ok(())
+    }
+
+    /// Tells the brokers if the disks were behind their record at startup, so that no offset is given out twice.
+    async fn check_progress(&self, store: &dyn MetadataStore) -> Result<(), MetadataError> {
+        if self.progress.is_none()
+            && read_text(store, &self.path("progress")).await?.is_some_and(|text| self.disk_progress().is_behind(&text))
+            && let Some(next) = self.take_id(store).await?
+        {
+            store.put(&self.cluster.root.lost_before(), next.0.to_string().into(), Expected::Any).await?;
+            tracing::info!(before_ledger = %next, "the directories were replaced or restored, and may lack entries");
+        }
+        Ok(())
+    }
+
+    /// Records how far the disks have come, if that has changed. It must follow [`Self::raise`].
+    pub(super) async fn record_progress(&mut self, store: &dyn MetadataStore) -> Result<(), MetadataError> {
+        let now = self.disk_progress();
+        if self.progress.as_ref() != Some(&now) {
+            store.put(&self.path("progress"), now.encode().into(), Expected::Any).await?;
+            self.progress = Some(now);
+        }
+        Ok(())
+    }
+
+    fn disk_progress(&self) -> Progress {
+        Progress::new(self.stored.as_ref().map_or(0, |stored| stored.serial), &self.storage.log_ends())
     }
 
     fn highest_ledger(&self) -> Option<i64> {
