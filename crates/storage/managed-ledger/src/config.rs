@@ -26,6 +26,8 @@ pub struct ManagedLedgerConfig {
     /// Age at which a ledger is rolled over (`managedLedgerMaxLedgerRolloverTimeMinutes`, default 240). With zero, age
     /// alone never causes a rollover.
     pub max_rollover_time: Duration,
+    /// Limits at which a ledger is rolled over before the minimum age too. Specific to Hulse.
+    pub early_rollover: Option<EarlyRollover>,
     /// Retention of consumed ledgers: `defaultRetentionTimeInMinutes`, `defaultRetentionSizeInMB`.
     pub retention: Retention,
     /// Tiered storage.
@@ -80,6 +82,7 @@ impl Default for ManagedLedgerConfig {
             max_bytes_per_ledger: 2048 << 20,
             min_rollover_time: Duration::from_secs(10 * 60),
             max_rollover_time: Duration::from_secs(240 * 60),
+            early_rollover: None,
             retention: Retention::default(),
             offload: OffloadConfig::default(),
             lazy_cursor_interval: Duration::from_secs(1),
@@ -116,6 +119,13 @@ impl ManagedLedgerConfig {
 pub fn quorums_of_policy(ensemble: i32, write_quorum: i32, ack_quorum: i32) -> Option<Quorums> {
     let [ensemble, write, ack] = [ensemble, write_quorum, ack_quorum].map(|count| u32::try_from(count).unwrap_or(0));
     Quorums::new(ensemble, write, ack)
+}
+
+/// The size and the age at which the ledgers of one topic are rolled over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EarlyRollover {
+    pub bytes: u64,
+    pub age: Duration,
 }
 
 /// The retention policy for consumed ledgers. The default deletes them as soon as they are consumed.

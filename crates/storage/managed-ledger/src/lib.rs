@@ -71,7 +71,7 @@ mod source;
 mod task;
 
 pub use cache::CacheBudget;
-pub use config::{ManagedLedgerConfig, Retention, RetentionSize, RetentionTime, quorums_of_policy};
+pub use config::{EarlyRollover, ManagedLedgerConfig, Retention, RetentionSize, RetentionTime, quorums_of_policy};
 pub use cursor::{Ack, CursorStats, InitialPosition, NewCursor};
 pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
 pub use entry::Entry;
@@ -82,6 +82,7 @@ pub use managed_ledger::{
     StoredCursor, StoredManagedLedger, TrimKeeps, WriteState, node_created_ms,
 };
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
+pub use next_index::READ_BY_OFFSET;
 pub use offload::deletions::{finish_deletions, has_deletions};
 pub use offload::{
     OffloadConfig, OffloadedLedger, StorageError, StorageErrorKind, StoreSettings, StoredObject, TieredStorage,

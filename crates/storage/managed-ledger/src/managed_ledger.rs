@@ -31,6 +31,7 @@ use crate::task::{Outcome, Purpose, Recovered, Task, TaskResult, Work};
 mod closing;
 mod creation;
 mod cursors;
+mod early_rollover;
 mod info;
 mod offloading;
 mod opening;
@@ -555,7 +556,9 @@ impl ManagedLedger {
     fn roll_is_due(&self, now: Now, appender: &Appender, opened_ms: u64) -> bool {
         let Some(part) = self.ledger_list.get(appender.ledger()) else { return false };
         let age = Duration::from_millis(now.monotonic_ms.saturating_sub(opened_ms));
-        appender.is_stuck || rollover_is_due(&self.config, part.entries, part.bytes, age)
+        appender.is_stuck
+            || rollover_is_due(&self.config, part.entries, part.bytes, age)
+            || self.rolls_early(part.bytes, age)
     }
 
     /// Starts all work that is possible now. Idempotent.

@@ -3,13 +3,16 @@
 //! Readers use the index as an offset, so no value may be given out twice. If the last value cannot be read, the index
 //! continues at an upper bound of it and leaves a gap.
 
-use bookkeeper_proto::{EntryId, LedgerId};
+use bookkeeper_proto::{EntryId, LedgerId, LedgersRoot};
 use ledger::LedgerError;
 
 use crate::config::ManagedLedgerConfig;
 use crate::effect;
 use crate::ledger_list::LedgerList;
 use crate::task::{self, Context};
+
+/// Hulse's property that marks a log whose indexes readers may have stored as their offsets.
+pub const READ_BY_OFFSET: &str = "hulse.read-by-offset";
 
 /// More messages than one ledger ever holds: ten million a second for a whole day.
 const MAX_MESSAGES_PER_LEDGER: u64 = 1 << 40;
@@ -79,6 +82,20 @@ pub(crate) async fn after_unindexed(
         }
     }
     Ok(if is_taken_over { stored + MAX_MESSAGES_PER_LEDGER } else { stored })
+}
+
+/// Returns how many values to skip after the previous owner's last ledger. If one bookie alone confirmed its entries, and
+/// has since returned from an older copy of its disks, nothing shows how many values that ledger had used.
+pub(crate) async fn gap_after(context: &Context, name: &str, ledger: LedgerId) -> Result<u64, LedgerError> {
+    let path = LedgersRoot::default().lost_before();
+    let node = context.ledgers.store().get(&path).await;
+    let node = node.map_err(|source| LedgerError::Metadata { doing: "read", path, source })?;
+    let lost_before = node.and_then(|node| str::from_utf8(&node.value).ok()?.parse().ok()).map(LedgerId);
+    if lost_before <= Some(ledger) || context.ledgers.metadata(ledger).await?.is_some_and(|one| one.ack_quorum > 1) {
+        return Ok(0);
+    }
+    tracing::warn!(managed_ledger = name, %ledger, "a bookie may have lost the last entries; the offsets skip ahead, so that none is used twice");
+    Ok(MAX_MESSAGES_PER_LEDGER)
 }
 
 async fn index_after(context: &Context, ledger: LedgerId, entry: EntryId) -> Result<Option<u64>, LedgerError> {

@@ -19,7 +19,7 @@ use crate::effect::{self, ReadError};
 use crate::entry::Entry;
 use crate::formats::{FormatError, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
 use crate::ledger_list::LedgerSummary;
-use crate::next_index::{LedgerTail, after_unindexed};
+use crate::next_index::{LedgerTail, READ_BY_OFFSET, after_unindexed, gap_after};
 use crate::offload::deletions::{self, Deletion};
 use crate::offload::{StoreSettings, WRITTEN_BY};
 use crate::source::LedgerLocations;
@@ -249,6 +249,11 @@ impl ManagedLedger {
                 Box::pin(after).await.map_err(ledger_error)?
             }
             Some(_) | None => tail.continue_from(stored_index.unwrap_or(0), &config),
+        };
+        let has_readers = terminated.is_none() && info.properties.iter().any(|property| property.key == READ_BY_OFFSET);
+        let next_index = match newest.filter(|_| has_readers && tail.lost_entries == 0) {
+            Some(ledger) => next_index + Box::pin(gap_after(context, name, ledger)).await.map_err(ledger_error)?,
+            None => next_index,
         };
 
         let appender = match terminated {
