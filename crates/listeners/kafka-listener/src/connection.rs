@@ -21,6 +21,7 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tracing::{Instrument as _, debug, info, info_span, warn};
 
 use crate::listener::KafkaPort;
+use crate::records::OversizedRequest;
 use crate::sasl::{self, Admission};
 use crate::{Api, Areas, Body, Call, Client, ConnectionAreas, Cx, Reply, Shared, discovery};
 
@@ -65,6 +66,8 @@ pub(crate) struct Connection {
     started: VecDeque<Started>,
     /// A frame, without its size field, that waits for the requests before it.
     waiting: Option<Bytes>,
+    /// The request that is being skipped.
+    oversized: Option<Box<OversizedRequest>>,
     /// Whether the last request was a Produce, so that reading depends on the memory budget.
     is_producing: bool,
     is_established: bool,
@@ -176,6 +179,7 @@ impl Connection {
             },
             started: VecDeque::new(),
             waiting: None,
+            oversized: None,
             is_producing: false,
             is_established: false,
             opened: now,
@@ -324,10 +328,34 @@ impl Connection {
     }
 
     fn next_frame(&mut self) -> Result<Option<Bytes>, CloseReason> {
+        if self.oversized.is_some() {
+            return self.skip_oversized();
+        }
         // A stranger must not send large frames, because they use the memory that is reserved for messages.
         let max_bytes = if sasl::is_admitted(&self.state) { MAX_REQUEST_BYTES } else { SMALL_FRAME };
-        let mut frame = self.transport.next_frame(max_bytes).map_err(CloseReason::TooLarge)?;
+        let mut frame = match self.transport.next_frame(max_bytes) {
+            Err(FrameTooLarge { bytes, .. }) if bytes <= max_bytes => {
+                self.oversized = Some(Box::new(OversizedRequest::new(bytes - SIZE_FIELD)));
+                return self.skip_oversized();
+            }
+            frame => frame.map_err(CloseReason::TooLarge)?,
+        };
         frame.iter_mut().for_each(|frame| frame.advance(SIZE_FIELD));
+        Ok(frame)
+    }
+
+    /// Passes the input to the oversized request, and returns what is left of that when it has ended. Until then the
+    /// input begins with a size field of 0, so that the transport acquires no memory for what it takes for a frame.
+    #[cold]
+    fn skip_oversized(&mut self) -> Result<Option<Bytes>, CloseReason> {
+        let (Some(request), input) = (&mut self.oversized, self.transport.input()) else { return Ok(None) };
+        let mut rest = &input[SIZE_FIELD..];
+        let frame = request.feed(&mut rest).map_err(CloseReason::Other)?;
+        input.advance(input.len() - rest.len());
+        match frame {
+            Some(_) => (self.oversized, self.state.areas.records.is_oversized) = (None, true),
+            None => input.put_u32(0),
+        }
         Ok(frame)
     }
 

@@ -4,11 +4,13 @@ use bytes::Bytes;
 use kafka_protocol::messages::{self, ApiKey, RequestHeader};
 
 use crate::decode::decode;
+use crate::records::OversizedRequest;
 use crate::sasl::scram::{Challenged, ClientFirst, Credential, Hash};
 use crate::{names, sasl};
 
 /// Decodes a request without its size field.
 pub fn kafka_request(input: &[u8]) {
+    let _ = OversizedRequest::new(input.len()).feed(&mut &*input);
     let Some(&[key_high, key_low, version_high, version_low]) = input.first_chunk() else { return };
     let Ok(key) = ApiKey::try_from(i16::from_be_bytes([key_high, key_low])) else { return };
     let (version, mut bytes) = (i16::from_be_bytes([version_high, version_low]), Bytes::copy_from_slice(input));

@@ -18,6 +18,7 @@ mod cache;
 mod fetch;
 mod fetch_response;
 mod memory;
+mod oversized;
 mod partition;
 mod produce;
 mod producer_ids;
@@ -37,6 +38,7 @@ use crate::{Api, Area, ConnectionState, Sample, Settings, api};
 
 pub(crate) use self::background::in_background;
 pub(crate) use self::memory::Held;
+pub(crate) use self::oversized::OversizedRequest;
 pub(crate) use self::reading::{joined_batch, read_options};
 
 /// The state of this area that all connections share.
@@ -53,6 +55,8 @@ pub(crate) struct Records {
 pub(crate) struct RecordsConnection {
     producing: Option<Box<produce::Producing>>,
     fetching: Option<Box<fetch::Fetching>>,
+    /// The next Produce request is what an [`OversizedRequest`] has left.
+    pub(crate) is_oversized: bool,
     pub(crate) unread: memory::Unread,
 }
 

@@ -83,6 +83,7 @@ struct FailedStart {
 }
 
 pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
+    let is_oversized = std::mem::take(&mut state.areas.records.is_oversized);
     if call.version < FIRST_VERSION {
         return refuse_old_version(call, &body).unwrap_or_else(|close| close);
     }
@@ -96,6 +97,10 @@ pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Rep
     let broker = &state.shared.broker;
     let producing = state.areas.records.producing.get_or_insert_with(|| Box::new(Producing::new(broker.new_outbox())));
     producing.push(call, request, state.shared.settings.request_timeout);
+    if let Some(request) = producing.requests.back_mut().filter(|_| is_oversized) {
+        let failure = Failure::new(Code::MessageTooLarge, "the request is too large for the broker's memory limit");
+        request.parts.iter_mut().for_each(|part| part.stage = Stage::failed(failure.clone()));
+    }
     Reply::Poll(poll_oldest)
 }
 
