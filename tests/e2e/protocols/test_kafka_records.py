@@ -378,9 +378,9 @@ def test_a_compacted_topic_keeps_its_offsets_and_tombstones_delete(clients):
     assert len(wire.read_all(topic)) == 6
     clients.rest("PUT", path)
     until(lambda: clients.server.get(path)["status"] == "SUCCESS", what="the compaction")
-    assert wire.read_all(topic) == [(1, b"1"), (3, b"2")]
+    assert wire.read_all(topic) == [(1, b"1"), (3, b"2"), (5, None)]
     consumer = clients.consumer(topic)
-    assert [one.offset() for one in receive(consumer, 2)] == [1, 3]
+    assert [one.offset() for one in receive(consumer, 3)] == [1, 3, 5]
     send(producer, topic, b"3", key="d")
     assert receive(consumer, 1)[0].offset() == 6
 

@@ -40,6 +40,7 @@ pub use managed_ledger::audit::{LedgerCheck, OrphanLedger, ScannedObject};
 pub use managed_ledger::{OffloadStatus, Position, Scanned, node_created_ms};
 pub use packages::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
 pub use policies::avro::AvroJson;
+pub use policies::log as log_configs;
 pub use policies::offload::{self, Offload};
 pub use policies::{
     AUTH_POLICIES, AutoSubscriptionCreationOverride, AutoTopicCreationOverride, BacklogPolicy, BacklogQuota,

@@ -67,6 +67,7 @@ mod dynamic_settings;
 mod fetching;
 mod input_limits;
 mod load_manager;
+mod log_configs;
 mod migration;
 mod moves;
 mod namespace_deletion;

@@ -181,7 +181,10 @@ impl Broker {
         if !force {
             for partition in &partitions {
                 let stats = self.partition_stats(partition, StatsDetail::default()).await?;
-                if !stats.publishers.is_empty() || stats.subscriptions.values().any(|one| !one.consumers.is_empty()) {
+                if !stats.publishers.is_empty()
+                    || stats.offset_readers.is_some()
+                    || stats.subscriptions.values().any(|one| !one.consumers.is_empty())
+                {
                     let message = format!("Topic {partition} has active producers/subscriptions");
                     return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
                 }

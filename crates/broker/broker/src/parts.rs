@@ -85,7 +85,7 @@ impl Broker {
     }
 
     /// Returns the connections to other clusters.
-    pub fn replication(&self) -> &Replication {
+    pub fn replication(&self) -> &Arc<Replication> {
         &self.inner().replication
     }
 

@@ -3,7 +3,7 @@
 use bytes::{Buf as _, Bytes};
 use pulsar_proto::MessageId;
 
-use crate::{CompactionRules, FirstPass, NextPass, entry};
+use crate::{CompactionRules, FirstPass, KafkaRules, NextPass, entry};
 
 /// Compacts unvalidated entries. The input is both one entry of a compacted ledger and a list of topic entries, each
 /// prefixed with a one-byte length.
@@ -17,7 +17,9 @@ pub fn topic_compaction(input: &[u8]) {
     while let Ok(len) = rest.try_get_u8() {
         entries.push(rest.split_to(usize::from(len).min(rest.len())));
     }
-    let rules = CompactionRules { retain_keyless: entries.len() % 2 == 0, keys_per_pass: 3, max_batch_bytes: 1 << 16 };
+    let kafka = (entries.len() % 3 == 0).then_some(KafkaRules { tombstones_through: Some((1, 1)) });
+    let rules =
+        CompactionRules { kafka, retain_keyless: entries.len() % 2 == 0, keys_per_pass: 3, max_batch_bytes: 1 << 16 };
     let mut first = FirstPass::new(rules);
     let mut second = loop {
         for (entry, number) in entries.iter().zip(0..) {

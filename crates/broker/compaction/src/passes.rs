@@ -20,6 +20,16 @@ pub struct CompactionRules {
     pub keys_per_pass: usize,
     /// Batches larger than this after decompression are kept unchanged.
     pub max_batch_bytes: usize,
+    /// `None` selects Pulsar's rules.
+    pub kafka: Option<KafkaRules>,
+}
+
+/// Kafka's rules: keys are compared as the bytes that a Kafka consumer gets, only a null value is a tombstone, and
+/// tombstones stay for a while.
+#[derive(Debug, Clone, Copy)]
+pub struct KafkaRules {
+    /// The ledger id and entry id up to which tombstones are removed.
+    pub tombstones_through: Option<(i64, i64)>,
 }
 
 /// The worst-case memory per key in the first pass. It includes the old hash table, which still exists while the table
@@ -93,7 +103,7 @@ impl FirstPass {
             let key = Key::of(key);
             match kind {
                 _ if !subset.has(key) => {}
-                Kind::Value => drop(newest.insert(key, number)),
+                Kind::Value | Kind::RecentTombstone => drop(newest.insert(key, number)),
                 Kind::Tombstone => drop(newest.remove(&key)),
                 Kind::EarlierChunk => {}
             }
@@ -130,7 +140,12 @@ impl FirstPass {
             Some(subset) => {
                 NextPass::Again(FirstPass { walk: Walk::new(self.rules), subset, seen: Some(seen), ..self })
             }
-            None => NextPass::Second(SecondPass { walk: Walk::new(self.rules), retained: self.retained, seen }),
+            None => NextPass::Second(SecondPass {
+                walk: Walk::new(self.rules),
+                retained: self.retained,
+                seen,
+                first_tombstone: None,
+            }),
         })
     }
 }
@@ -141,6 +156,7 @@ pub struct SecondPass {
     walk: Walk,
     retained: MessageSet,
     seen: PassSummary,
+    first_tombstone: Option<MessageId>,
 }
 
 /// The result of a compaction.
@@ -157,9 +173,18 @@ impl SecondPass {
         let stays = &self.retained;
         let left = self.walk.next(at, block, |message| match message.kind {
             Kind::Value | Kind::EarlierChunk => stays.has(message.number),
-            Kind::Tombstone => false,
+            Kind::RecentTombstone if stays.has(message.number) => {
+                self.first_tombstone.get_or_insert(at);
+                true
+            }
+            Kind::Tombstone | Kind::RecentTombstone => false,
         })?;
         Ok(left.map(|block| entry::encode(&at, &block)))
+    }
+
+    /// The first entry so far with a tombstone that was kept because of [`KafkaRules::tombstones_through`].
+    pub fn first_tombstone(&self) -> Option<MessageId> {
+        self.first_tombstone
     }
 
     /// Ends the pass. The compacted ledger may replace its input only after this has succeeded.

@@ -1,5 +1,9 @@
 //! The traversal that both passes share: visits the messages of a topic in order, with their keys.
 
+use std::borrow::Cow;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
 use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::CompressionType;
@@ -16,8 +20,8 @@ use crate::passes::{CompactionError, CompactionRules};
 pub(crate) struct Key(pub(crate) [u64; 2]);
 
 impl Key {
-    pub(crate) fn of(text: &str) -> Self {
-        let hash = Sha256::digest(text);
+    pub(crate) fn of(key: impl AsRef<[u8]>) -> Self {
+        let hash = Sha256::digest(key);
         let half = |at: usize| u64::from_le_bytes(std::array::from_fn(|index| hash[at + index]));
         Key([half(0), half(8)])
     }
@@ -30,7 +34,7 @@ pub(crate) struct MessageNumber(pub(crate) u64);
 /// A message with a key.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeyedMessage<'a> {
-    pub(crate) key: &'a str,
+    pub(crate) key: &'a [u8],
     pub(crate) number: MessageNumber,
     pub(crate) kind: Kind,
 }
@@ -41,6 +45,8 @@ pub(crate) enum Kind {
     Value,
     /// Deletes its key, and is itself removed.
     Tombstone,
+    /// Deletes its key, and stays until readers have had time to see it.
+    RecentTombstone,
     /// A chunk other than the last. The last chunk counts as the value.
     EarlierChunk,
 }
@@ -135,7 +141,9 @@ impl Walk {
         let message_number = self.next_number();
         let payload_len = block.payload().map_err(|_| Opaque)?.len();
         let (number, kind) = match chunk(&metadata) {
-            None if is_tombstone(&metadata, payload_len) => (message_number, self.tombstone()),
+            None if self.is_tombstone(metadata.null_value, is_empty(&metadata, payload_len)) => {
+                (message_number, self.tombstone())
+            }
             None => (message_number, Kind::Value),
             Some(chunk) => match self.chunks.add(chunk, message_number) {
                 Some((message, true)) => (message, Kind::Value),
@@ -143,8 +151,8 @@ impl Walk {
                 None => return Ok(None),
             },
         };
-        let stays = match metadata.partition_key {
-            Some(key) => stays(KeyedMessage { key, number, kind }),
+        let stays = match self.key(metadata.partition_key, metadata.partition_key_b64_encoded, metadata.ordering_key) {
+            Some(key) => stays(KeyedMessage { key: &key, number, kind }),
             None => self.rules.retain_keyless,
         };
         self.removed += u64::from(!stays);
@@ -161,11 +169,12 @@ impl Walk {
         let (tombstone, CompactionRules { retain_keyless, max_batch_bytes, .. }) = (self.tombstone(), self.rules);
         let left = filter_batch(block, metadata, max_batch_bytes, |_, single| {
             let number = self.next_number();
-            let stays = match &single.partition_key {
+            let (text, ordering_key) = (single.partition_key.as_deref(), single.ordering_key.as_deref());
+            let stays = match self.key(text, single.partition_key_b64_encoded(), ordering_key) {
                 Some(key) => {
-                    let is_tombstone = single.null_value() || single.payload_size == 0;
+                    let is_tombstone = self.is_tombstone(single.null_value(), single.payload_size == 0);
                     let kind = if is_tombstone { tombstone } else { Kind::Value };
-                    stays(KeyedMessage { key, number, kind })
+                    stays(KeyedMessage { key: &key, number, kind })
                 }
                 None => retain_keyless,
             };
@@ -190,7 +199,25 @@ impl Walk {
 
     /// The kind of a message without a value. It counts as a value, and can so be kept, after an opaque entry.
     fn tombstone(&self) -> Kind {
-        if self.saw_opaque { Kind::Value } else { Kind::Tombstone }
+        let at = self.last.map(|last| (last.ledger_id, last.entry_id));
+        match self.rules.kafka {
+            _ if self.saw_opaque => Kind::Value,
+            Some(kafka) if at > kafka.tombstones_through => Kind::RecentTombstone,
+            Some(_) | None => Kind::Tombstone,
+        }
+    }
+
+    /// Not every Pulsar client marks a null value, so by Pulsar's rules an empty one counts too.
+    fn is_tombstone(&self, is_null: bool, is_empty: bool) -> bool {
+        is_null || is_empty && self.rules.kafka.is_none()
+    }
+
+    /// The key by which a message is compacted. `text` is its partition key.
+    fn key<'a>(&self, text: Option<&'a str>, is_base64: bool, ordering_key: Option<&'a [u8]>) -> Option<Cow<'a, [u8]>> {
+        let is_kafka = self.rules.kafka.is_some();
+        let binary = text.filter(|_| is_kafka && is_base64);
+        let decoded = binary.and_then(|text| STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok());
+        decoded.map(Cow::Owned).or(text.map(str::as_bytes).or(ordering_key.filter(|_| is_kafka)).map(Cow::Borrowed))
     }
 }
 
@@ -222,14 +249,13 @@ fn chunk<'a>(metadata: &MetadataPeek<'a>) -> Option<Chunk<'a>> {
     Some(Chunk { uuid: metadata.uuid?, id: metadata.chunk_id?, count })
 }
 
-/// Whether a non-batched message has no value. Not every client sets `null_value`.
-fn is_tombstone(metadata: &MetadataPeek<'_>, payload_len: usize) -> bool {
-    let is_empty = match metadata.compression {
+/// Whether a non-batched message has an empty value.
+fn is_empty(metadata: &MetadataPeek<'_>, payload_len: usize) -> bool {
+    match metadata.compression {
         // Compressing an empty payload yields bytes, so compressed messages use the uncompressed size.
         CompressionType::None => payload_len <= if metadata.encrypted { GCM_TAG_LEN } else { 0 },
         _ => metadata.uncompressed_size_bytes == 0,
-    };
-    metadata.null_value || is_empty
+    }
 }
 
 /// The bytes that encryption (AES-GCM in every client) adds to a payload.

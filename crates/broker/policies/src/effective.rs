@@ -4,12 +4,14 @@
 //! Code that enforces a policy reads it from here, and never merges the layers itself.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::log::LogRules;
 use crate::offload::Offload;
 use crate::placement::BookieAffinity;
 use crate::rates::{DispatchRate, PublishRate, SubscribeRate};
@@ -69,6 +71,8 @@ pub struct Effective {
     pub subscribe_rate: Option<SubscribeRate>,
     /// Number of uncompacted bytes that triggers a compaction. `None` means compaction on request only.
     pub compaction_threshold_bytes: Option<u64>,
+    /// Kafka's rules for retention and compaction. `None` unless Kafka clients use the topic.
+    pub log: Option<Arc<LogRules>>,
     /// The allowed subscription types, out of `Exclusive`, `Shared`, `Failover` and `Key_Shared`.
     pub subscription_types: Vec<String>,
     /// The schema compatibility strategy in Pulsar's spelling, such as `FULL`.
@@ -135,6 +139,7 @@ impl Default for Effective {
             replicator_dispatch_rate: None,
             subscribe_rate: None,
             compaction_threshold_bytes: None,
+            log: None,
             subscription_types: SUBSCRIPTION_TYPES.map(str::to_owned).to_vec(),
             schema_compatibility: "FULL".to_owned(),
             schema_validation_enforced: false,
@@ -249,6 +254,7 @@ impl Effective {
         all.dispatch_rate = dispatch(policies.dispatch_rate).or(all.dispatch_rate);
         all.subscription_dispatch_rate =
             dispatch(policies.subscription_dispatch_rate).or(all.subscription_dispatch_rate);
+        all.log = policies.log_configs().map(|configs| Arc::new(LogRules::new(configs))).or(all.log);
         let by_name = policies.subscription_policies.iter();
         all.subscription_dispatch_rates
             .extend(by_name.filter_map(|(name, policy)| Some((name.clone(), dispatch(policy.dispatch_rate)?))));

@@ -17,6 +17,7 @@ pub mod events;
 #[doc(hidden)]
 pub mod fuzz;
 mod grants;
+pub mod log;
 mod migration;
 pub mod offload;
 mod placement;

@@ -13,7 +13,7 @@ use ledger::LedgerError;
 use managed_ledger::{Context, Position};
 
 use self::compacted::{CompactedEntries, CompactedError, CompactedLedger, CountCompacted, Counted, ReadCompacted};
-use self::compacting::{CompactingError, CompactionJob};
+use self::compacting::{CompactingError, CompactionJob, CompactionResult};
 use self::delayed::{DelayTask, DelayTaskResult};
 
 /// Work that a topic asks its shard to run in the background.
@@ -42,25 +42,11 @@ pub(crate) enum BackgroundTask {
 pub(crate) enum BackgroundTaskResult {
     Delays(Box<DelayTaskResult>),
     LedgerIdAllocated(Result<LedgerId, LedgerError>),
-    /// The new compacted ledger and the number of messages removed.
-    Compacted(Result<(CompactedLedger, u64), CompactingError>),
-    Opened {
-        ledger: LedgerId,
-        result: Result<CompactedLedger, CompactedError>,
-    },
-    Read {
-        reader: u64,
-        from: Position,
-        result: Result<CompactedEntries, CompactedError>,
-    },
-    Counted {
-        task: Box<CountCompacted>,
-        result: Result<Vec<Counted>, CompactedError>,
-    },
-    Deleted {
-        ledger: LedgerId,
-        result: Result<(), LedgerError>,
-    },
+    Compacted(Result<Box<CompactionResult>, CompactingError>),
+    Opened { ledger: LedgerId, result: Result<CompactedLedger, CompactedError> },
+    Read { reader: u64, from: Position, result: Result<CompactedEntries, CompactedError> },
+    Counted { task: Box<CountCompacted>, result: Result<Vec<Counted>, CompactedError> },
+    Deleted { ledger: LedgerId, result: Result<(), LedgerError> },
 }
 
 impl BackgroundTask {
@@ -69,7 +55,7 @@ impl BackgroundTask {
         match self {
             BackgroundTask::Delays(task) => BackgroundTaskResult::Delays(Box::new(task.run(context).await)),
             BackgroundTask::AllocateLedgerId => BackgroundTaskResult::LedgerIdAllocated(ledgers.allocate_id().await),
-            BackgroundTask::Compact(job) => BackgroundTaskResult::Compacted(job.run(context).await),
+            BackgroundTask::Compact(job) => BackgroundTaskResult::Compacted(job.run(context).await.map(Box::new)),
             BackgroundTask::Open { ledger, mark_delete } => {
                 BackgroundTaskResult::Opened { ledger, result: compacted::open(ledgers, ledger, mark_delete).await }
             }

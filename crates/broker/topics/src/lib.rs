@@ -62,6 +62,7 @@ pub mod stats;
 mod ack_log;
 mod background_tasks;
 mod backoff;
+mod cleaning;
 mod closing;
 mod consuming;
 mod deleting;

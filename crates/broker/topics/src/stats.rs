@@ -41,6 +41,9 @@ pub struct TopicStats {
     /// statistics.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub msg_drop_rate: Option<f64>,
+    /// The connections that read a topic of Kafka clients by offset, if there are any. This is a Hulse extension.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offset_readers: Option<usize>,
     pub msg_rate_in: f64,
     pub msg_throughput_in: f64,
     pub msg_rate_out: f64,

@@ -1,5 +1,7 @@
 //! Converts a stored entry to the record batch that a Kafka consumer gets.
 
+use std::ops::Range;
+
 use base64::Engine as _;
 use bytes::Bytes;
 use pulsar_proto::TxnId;
@@ -51,11 +53,17 @@ pub fn producer_id_of(transaction: TxnId) -> i64 {
     ((1 << 62) | ((transaction.coordinator % (1 << 20)) << 42) | (transaction.sequence % (1 << 42))) as i64
 }
 
-/// Returns a batch without messages that moves a consumer past `last_offset`.
+/// Returns a batch that moves a consumer which has asked for `gap.start` towards `gap.end`, and gives it no record.
 ///
-/// It is a control batch, because sarama does not get past an empty one.
-pub fn cover(last_offset: u64) -> Bytes {
-    control_batch(last_offset, COVER_PRODUCER_ID, 0, COMMIT)
+/// Neither sarama nor kafka-go gets past an empty batch, and kafka-go delivers control records. So the batch has one
+/// control record before the gap, which every client skips. It must therefore be the first batch of an answer.
+pub fn cover(gap: Range<u64>) -> Bytes {
+    let first = gap.start.saturating_sub(1);
+    let offsets = OffsetRange { first, count: (gap.end - first).min(i32::MAX as u64) as u32 };
+    match gap.start {
+        0 => BatchWriter::new(offsets.header(), 0).finish(),
+        _ => control_batch(offsets.header(), COVER_PRODUCER_ID, 0, COMMIT),
+    }
 }
 
 /// Converts an entry, with or without its broker entry metadata.
@@ -77,7 +85,7 @@ pub fn to_batch(entry: &Bytes, offsets: OffsetRange, options: &ReadOptions) -> C
             _ => return Converted::Hidden,
         };
         let (offset, time) = (offsets.end() - 1, metadata.publish_time_ms());
-        return Converted::Batch(control_batch(offset, producer_id_of(transaction), time, kind));
+        return Converted::Batch(control_batch(Header::at(offset as i64), producer_id_of(transaction), time, kind));
     }
     if let Some((message, index)) = ChunkedMessage::of(&metadata) {
         return if index + 1 == message.count() { Converted::LastChunk(message) } else { Converted::Hidden };
@@ -133,9 +141,9 @@ const COMMIT: [u8; 4] = [0, 0, 0, 1];
 const UNDECODED: &[u8] = b"__pulsar_undecoded";
 const MALFORMED: &str = "malformed";
 
-fn control_batch(offset: u64, producer_id: i64, timestamp_ms: i64, key: [u8; 4]) -> Bytes {
+fn control_batch(offsets: Header, producer_id: i64, timestamp_ms: i64, key: [u8; 4]) -> Bytes {
     let producer = Some(Producer { id: producer_id, epoch: 0, sequence: -1 });
-    let header = Header { is_control: true, is_transactional: true, producer, ..Header::at(offset as i64) };
+    let header = Header { is_control: true, is_transactional: true, producer, ..offsets };
     let mut batch = BatchWriter::new(header, 20);
     // The value is version 0 and the coordinator's epoch.
     batch.record(0, timestamp_ms, Some(&key), Some(&[0; 6]));

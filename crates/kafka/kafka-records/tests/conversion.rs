@@ -103,11 +103,13 @@ fn compacted_out_messages_leave_gaps() {
 }
 
 #[test]
-fn markers_between_brokers_are_covered_by_a_control_batch() {
+fn markers_between_brokers_are_covered_without_a_record_at_their_offsets() {
     let marker = PayloadBlock::build(&MessageMetadata { marker_type: Some(10), ..metadata() }, b"snapshot");
     assert_eq!(to_batch(marker.bytes(), ONE, &READ), Converted::Hidden);
-    let (header, offsets, _) = read(&cover(100));
-    assert_eq!((header.is_control, offsets), (true, vec![100]));
+    let (header, offsets, _) = read(&cover(100..103));
+    assert_eq!((header.is_control, header.last_offset_delta, offsets), (true, 3, vec![99]));
+    let (header, offsets, _) = read(&cover(0..3));
+    assert_eq!((header.last_offset_delta, offsets), (2, vec![]));
 }
 
 #[test]

@@ -3,26 +3,28 @@
 //! A topic id is a hash of the topic's name and of something that changes when the topic is deleted and created again.
 //! For a partitioned topic that is the property `kafkaTopicUUID`, which is set at first use. For any other it is the
 //! creation time of its managed ledger. The node `/kafka/topics/<id>` leads back to the name and holds the configs, so
-//! a new topic never inherits those of an old one.
+//! a new topic never inherits those of an old one. The topic's policies hold the configs too. They lag behind the node on
+//! other brokers, and are ahead of it after a change in another region, so the newer revision counts.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
+use broker::api::log_configs::{ADOPTED, LogConfigs, has_cleanup_policy, retention_of};
 use broker::api::{
-    BrokerErrorKind, Deleted, DeletingNodes, Domain, InactiveTopicPolicies, NamespaceName, PartitionedTopicMetadata,
-    RetentionPolicies, TopicName, TopicsMode, is_system, node_created_ms,
+    BrokerErrorKind, Deleted, DeletingNodes, Domain, NamespaceName, PartitionedTopicMetadata, RetentionPolicies,
+    TopicName, TopicsMode, is_system, node_created_ms,
 };
 use metadata::{Event, Expected, MetadataStore, Node, Watch};
 use parking_lot::Mutex;
-use runtime::{HashMap, TaskKind, random};
+use runtime::{HashMap, TaskKind, clock, random};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 use uuid::Uuid;
 
-use crate::topic_config::{Configs, Storage, TopicConfig};
+use crate::topic_config::{Configs, TopicConfig};
 use crate::{Code, Refusal, Shared, names, stored};
 
 pub(crate) const RECORDS: &str = "/kafka/topics";
@@ -48,7 +50,7 @@ pub(crate) struct Topic {
     pub(crate) is_partitioned: bool,
     pub(crate) config: TopicConfig,
     /// The configs that have been set on the topic.
-    pub(crate) configs: Configs,
+    pub(crate) log: LogConfigs,
     is_stale: AtomicBool,
 }
 
@@ -56,7 +58,8 @@ pub(crate) struct Topic {
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Record {
     topic: String,
-    configs: Configs,
+    #[serde(flatten)]
+    log: LogConfigs,
 }
 
 /// The cache of topics.
@@ -92,6 +95,14 @@ impl Topic {
     /// Returns whether a coordinator writes this topic.
     pub(crate) fn is_internal(&self) -> bool {
         names::is_internal(&self.name)
+    }
+}
+
+impl Record {
+    /// Configs from before there were revisions count as newer than none.
+    fn into_configs(self) -> LogConfigs {
+        let least = if self.log.configs.is_empty() { 0 } else { ADOPTED };
+        LogConfigs { revision: self.log.revision.max(least), ..self.log }
     }
 }
 
@@ -191,15 +202,18 @@ impl Shared {
             }
             return Err(Refusal::new(Code::UnknownTopicOrPartition, format!("the topic {name} does not exist")));
         };
-        if let Some(cached) = cached.filter(|cached| cached.id == id && cached.partitions == partitions.max(1)) {
+        let in_effect = self.configs_in_effect(name).await?.unwrap_or_default();
+        let is_current =
+            |cached: &Arc<Topic>| (cached.id, cached.partitions) == (id, partitions.max(1)) && cached.log >= in_effect;
+        if let Some(cached) = cached.filter(is_current) {
             return Ok(cached);
         }
-        let configs = self.ensure_record(id, name, Configs::new()).await?;
-        let config = TopicConfig::new(&configs, self.broker.config().max_message_bytes);
+        let log = self.ensure_record(id, name, LogConfigs::default()).await?.max(in_effect);
+        let config = TopicConfig::new(&log.configs, self.broker.config().max_message_bytes);
         let (partitions, is_partitioned) = (partitions.max(1), partitions > 0);
         let mut cache = self.catalog.0.lock();
         let is_stale = AtomicBool::new(cache.changes != changes);
-        let topic = Arc::new(Topic { name: name.clone(), id, partitions, is_partitioned, config, configs, is_stale });
+        let topic = Arc::new(Topic { name: name.clone(), id, partitions, is_partitioned, config, log, is_stale });
         if !topic.is_stale() {
             cache.insert(&topic);
         }
@@ -236,14 +250,14 @@ impl Shared {
     }
 
     /// Creates the record of a topic unless it exists, and returns its configs.
-    async fn ensure_record(&self, id: Uuid, name: &TopicName, configs: Configs) -> Result<Configs, Refusal> {
-        let (path, new) = (record_path(id), Record { topic: name.to_string(), configs });
+    async fn ensure_record(&self, id: Uuid, name: &TopicName, log: LogConfigs) -> Result<LogConfigs, Refusal> {
+        let (path, new) = (record_path(id), Record { topic: name.to_string(), log });
         loop {
             if let (Some(record), _) = stored::read::<Record>(&*self.store, &path).await? {
-                return Ok(record.configs);
+                return Ok(record.into_configs());
             }
             match self.store.put(&path, stored::encode(&new), Expected::Absent).await {
-                Ok(_) => return Ok(new.configs),
+                Ok(_) => return Ok(new.log),
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(error.into()),
             }
@@ -285,10 +299,12 @@ impl Shared {
         configs: Configs,
     ) -> Result<Arc<Topic>, Refusal> {
         self.check_topic_missing(name).await?;
-        self.store_policies_of_new_topic(name, &configs).await?;
+        // A topic that is created without configs must not replace those that it has in another region.
+        let log = LogConfigs { revision: if configs.is_empty() { 0 } else { clock::unix_ms() }, configs };
+        self.store_policies_of_new_topic(name, &log).await?;
         let uuid = random::uuid().to_string();
         let id = topic_id(name, &uuid);
-        self.ensure_record(id, name, configs).await?;
+        self.ensure_record(id, name, log).await?;
         let properties = Some([(UUID_PROPERTY.to_owned(), uuid)].into());
         let metadata = PartitionedTopicMetadata { partitions, properties, ..PartitionedTopicMetadata::default() };
         let created = self.broker.create_partitioned_topic(name, metadata).await;
@@ -300,7 +316,9 @@ impl Shared {
             }
             (Ok(winner), _) => {
                 self.delete_record(id).await;
-                self.store_policies_of_new_topic(name, &winner.configs).await?;
+                let log = self.ensure_record(winner.id, name, LogConfigs::default()).await?;
+                self.store_policies_of_new_topic(name, &log).await?;
+                self.catalog.forget(name);
                 Err(already_exists(name))
             }
             (Err(missing), Err(error)) if missing.code == Code::UnknownTopicOrPartition => {
@@ -316,63 +334,73 @@ impl Shared {
         if self.broker.topic_exists(name).await? { Err(already_exists(name)) } else { Ok(()) }
     }
 
-    async fn store_policies_of_new_topic(&self, name: &TopicName, configs: &Configs) -> Result<(), Refusal> {
-        let storage = Storage::new(configs, &self.inherited_retention(name).await?);
-        if !self.broker.config().topic_policies && storage == Storage::default() {
-            warn!(topic = %name, "topic-level policies are disabled, so the topic may be deleted when it is inactive");
+    async fn store_policies_of_new_topic(&self, name: &TopicName, log: &LogConfigs) -> Result<(), Refusal> {
+        if self.broker.config().topic_policies {
+            return Ok(self.broker.reset_log_configs(name, log).await?);
+        }
+        if self.needed_policies(name, &log.configs).await? != (None, false) {
+            return Err(Refusal::new(Code::PolicyViolation, NEEDS_TOPIC_POLICIES));
+        }
+        warn!(topic = %name, "topic-level policies are disabled, so the topic may be deleted when it is inactive");
+        Ok(())
+    }
+
+    /// Returns the retention policy that stands for `configs`, and whether they ask for compaction.
+    async fn needed_policies(
+        &self,
+        name: &TopicName,
+        configs: &Configs,
+    ) -> Result<(Option<RetentionPolicies>, bool), Refusal> {
+        let inherited = self.broker.inherited_retention(name).await?;
+        Ok((retention_of(configs, &inherited), has_cleanup_policy(configs, "compact")))
+    }
+
+    /// Returns the configs among a topic's policies.
+    async fn configs_in_effect(&self, name: &TopicName) -> Result<Option<LogConfigs>, Refusal> {
+        Ok(self.broker.effective_policies(name).await?.log.as_ref().map(|rules| rules.source.clone()))
+    }
+
+    /// Puts Kafka's rules in effect for a topic that a client is about to write or read, however it was created.
+    pub(crate) async fn adopt(&self, topic: &Topic) -> Result<(), Refusal> {
+        if !self.broker.config().topic_policies || topic.is_internal() || is_system(&topic.name) {
             return Ok(());
         }
-        let stored = self.broker.topic_policy_store().change_topic_policies_here(name, |policies| {
-            policies.retention_policies = storage.retention;
-            policies.compaction_threshold = storage.compaction_threshold;
-            // The offsets of a partition would start again at 0.
-            policies.inactive_topic_policies =
-                Some(InactiveTopicPolicies { delete_while_inactive: false, ..InactiveTopicPolicies::default() });
-        });
-        stored.await.map_err(|error| match error.kind {
-            BrokerErrorKind::NotAllowed => Refusal::new(Code::PolicyViolation, NEEDS_TOPIC_POLICIES),
-            _ => error.into(),
-        })
+        let policies = self.broker.effective_policies(&topic.name).await?;
+        // While the policies cannot be read, the topic stays available and nothing is deleted.
+        if !policies.is_provisional && policies.log.as_ref().is_none_or(|rules| rules.source < topic.log) {
+            let stored = self.broker.update_log_configs(&topic.name, &topic.log).await;
+            stored.map_err(|error| Refusal::new(Code::NotLeaderOrFollower, error.message))?;
+            self.broker.replication().copy_log_configs(&topic.name).await;
+        }
+        Ok(())
     }
 
-    /// Returns the retention that a topic has without a policy of its own.
-    pub(crate) async fn inherited_retention(&self, name: &TopicName) -> Result<RetentionPolicies, Refusal> {
-        let inherited = self.broker.inherited_policies(name).await?.retention;
-        Ok(inherited.unwrap_or_else(|| self.settings.default_retention.clone()))
-    }
-
-    /// Changes the configs of a topic, and then the policies that follow from those that have changed. Policies that
-    /// were set through Pulsar's admin API stay in effect otherwise.
+    /// Changes the configs of a topic in all its clusters.
     pub(crate) async fn change_configs(
         &self,
         topic: &Topic,
         change: impl Fn(&mut Configs) -> Result<(), Refusal>,
     ) -> Result<(), Refusal> {
-        let (path, inherited) = (record_path(topic.id), self.inherited_retention(&topic.name).await?);
+        let (path, name) = (record_path(topic.id), &topic.name);
         loop {
             let (record, expected) = stored::read::<Record>(&*self.store, &path).await?;
-            let before = record.map(|record| record.configs).unwrap_or_default();
-            let mut configs = before.clone();
-            change(&mut configs)?;
-            // The policies come first: a request that is repeated after a failure must still find a difference.
-            let (old, new) = (Storage::new(&before, &inherited), Storage::new(&configs, &inherited));
-            let sets_retention =
-                |name: &String| name.starts_with("retention.") && before.get(name) != configs.get(name);
-            let is_retention_changed = old.retention != new.retention || configs.keys().any(sets_retention);
-            if is_retention_changed || old != new {
-                let changed = self.broker.topic_policy_store().change_topic_policies_here(&topic.name, |policies| {
-                    if is_retention_changed {
-                        policies.retention_policies = new.retention;
-                    }
-                    if old.compaction_threshold != new.compaction_threshold {
-                        policies.compaction_threshold = new.compaction_threshold;
-                    }
-                });
-                changed.await?;
+            let before = record.map(Record::into_configs).max(self.configs_in_effect(name).await?).unwrap_or_default();
+            let mut log =
+                LogConfigs { revision: clock::unix_ms().max(before.revision.saturating_add(1)), ..before.clone() };
+            change(&mut log.configs)?;
+            if self.broker.config().topic_policies {
+                // The policies change by the difference, so they must know the configs before the change.
+                self.broker.update_log_configs(name, &before).await?;
+                self.broker.update_log_configs(name, &log).await?;
+                self.broker.replication().copy_log_configs(name).await;
+            } else if self.needed_policies(name, &before.configs).await?
+                != self.needed_policies(name, &log.configs).await?
+            {
+                return Err(Refusal::new(Code::PolicyViolation, NEEDS_TOPIC_POLICIES));
             }
-            let record = Record { topic: topic.name.to_string(), configs };
-            let written = self.store.put(&path, stored::encode(&record), expected).await;
-            self.catalog.forget(&topic.name);
+            let written =
+                self.store.put(&path, stored::encode(&Record { topic: name.to_string(), log }), expected).await;
+            self.catalog.forget(name);
             match written {
                 Err(error) if error.is_bad_version() => {}
                 written => return Ok(written.map(drop)?),
@@ -488,7 +516,7 @@ mod tests {
     fn golden_record_and_id() {
         let golden = r#"{"version":1,"topic":"persistent://a/b/t","configs":{"cleanup.policy":"compact"}}"#;
         let configs = [("cleanup.policy".to_owned(), "compact".to_owned())].into();
-        let record = Record { topic: "persistent://a/b/t".to_owned(), configs };
+        let record = Record { topic: "persistent://a/b/t".to_owned(), log: LogConfigs { revision: 0, configs } };
         assert_eq!(stored::encode(&record), golden);
         assert_eq!(stored::decode::<Record>("", golden.as_bytes()).unwrap(), record);
         let id = topic_id(&record.topic.parse().unwrap(), "1");

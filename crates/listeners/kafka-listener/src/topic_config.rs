@@ -1,13 +1,11 @@
-//! Kafka's topic configs: which exist, which values they take, and the Pulsar policies that they become. No I/O.
+//! Kafka's topic configs: which exist, and which values they take. `policies::log` has what they mean for the log. No
+//! I/O.
 
-use std::collections::BTreeMap;
-
-use broker::api::RetentionPolicies;
+use broker::api::log_configs::has_cleanup_policy;
 
 use crate::{Code, Refusal};
 
-/// The configs that have been set on a topic, by name.
-pub(crate) type Configs = BTreeMap<String, String>;
+pub(crate) use broker::api::log_configs::Configs;
 
 pub(crate) const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(crate) const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
@@ -16,12 +14,6 @@ pub(crate) const RETENTION_BYTES: &str = "retention.bytes";
 pub(crate) const RETENTION_MS: &str = "retention.ms";
 const COMPRESSION_TYPE: &str = "compression.type";
 const TIMESTAMP_TYPE: &str = "message.timestamp.type";
-
-/// Kafka's default retention, which a topic gets if it inherits none.
-pub(crate) const DEFAULT_RETENTION_MINUTES: i64 = 7 * 24 * 60;
-
-/// The size of new messages at which a partition of a compacted topic is compacted.
-const COMPACTION_THRESHOLD_BYTES: i64 = 64 << 20;
 
 const MAX_VALUE_BYTES: usize = 4096;
 const LONG_MAX: &str = "9223372036854775807";
@@ -55,7 +47,7 @@ pub(crate) const fn define(name: &'static str, default: &'static str, kind: Kind
     Definition { name, default, kind }
 }
 
-/// The topic configs of Kafka 2.8 to 4.1. Those without a constant above describe Kafka's storage. They are stored and
+/// The topic configs of Kafka 2.8 to 4.1. Those that describe Kafka's files and replicas are only stored and
 /// returned, because Kafka Streams, Connect and MirrorMaker set them.
 pub(crate) const TOPIC_CONFIGS: &[Definition] = &[
     define(CLEANUP_POLICY, "delete", Kind::List(&["compact", "delete"])),
@@ -107,13 +99,6 @@ pub(crate) struct TopicConfig {
     pub(crate) compression: Option<&'static str>,
 }
 
-/// The topic-level policies that stand for a topic's configs. `None` leaves the inherited policy in effect.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Storage {
-    pub(crate) retention: Option<RetentionPolicies>,
-    pub(crate) compaction_threshold: Option<i64>,
-}
-
 impl TopicConfig {
     pub(crate) fn new(configs: &Configs, broker_max_message_bytes: usize) -> TopicConfig {
         let own_max = configs.get(MAX_MESSAGE_BYTES).and_then(|bytes| bytes.parse().ok());
@@ -123,35 +108,6 @@ impl TopicConfig {
             is_compacted: has_cleanup_policy(configs, "compact"),
             uses_log_append_time: configs.get(TIMESTAMP_TYPE).is_some_and(|kind| kind == "LogAppendTime"),
             compression: CODECS[1..].iter().copied().find(|known| codec.is_some_and(|codec| codec == known)),
-        }
-    }
-}
-
-impl Storage {
-    /// `inherited` is the retention of the namespace or the broker.
-    pub(crate) fn new(configs: &Configs, inherited: &RetentionPolicies) -> Storage {
-        // Pulsar has no limit between 0, which keeps nothing, and one unit, so limits are rounded up.
-        let limit = |name: &str, unit: u64| {
-            let value: i64 = configs.get(name)?.parse().ok()?;
-            let units = u64::try_from(value).map(|value| value.div_ceil(unit).max(1));
-            Some(units.ok().and_then(|units| i32::try_from(units).ok()).map_or(-1, i64::from))
-        };
-        let retention = |minutes, megabytes| {
-            Some(RetentionPolicies { retention_time_in_minutes: minutes, retention_size_in_mb: megabytes })
-        };
-        let (inherited_minutes, inherited_megabytes) = match keeps_messages(inherited) {
-            true => (inherited.retention_time_in_minutes, inherited.retention_size_in_mb),
-            false => (DEFAULT_RETENTION_MINUTES, -1),
-        };
-        Storage {
-            retention: match (limit(RETENTION_MS, 60_000), limit(RETENTION_BYTES, 1 << 20)) {
-                _ if !has_cleanup_policy(configs, "delete") => retention(-1, -1),
-                (None, None) if keeps_messages(inherited) => None,
-                (minutes, megabytes) => {
-                    retention(minutes.unwrap_or(inherited_minutes), megabytes.unwrap_or(inherited_megabytes))
-                }
-            },
-            compaction_threshold: has_cleanup_policy(configs, "compact").then_some(COMPACTION_THRESHOLD_BYTES),
         }
     }
 }
@@ -189,11 +145,6 @@ impl Kind {
     }
 }
 
-/// Returns whether a retention policy keeps messages that no subscription needs.
-pub(crate) fn keeps_messages(retention: &RetentionPolicies) -> bool {
-    retention.retention_time_in_minutes != 0 && retention.retention_size_in_mb != 0
-}
-
 /// Returns the items of a comma-separated list.
 pub(crate) fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty())
@@ -216,8 +167,23 @@ pub(crate) fn set(configs: &mut Configs, table: &[Definition], name: &str, value
     Ok(())
 }
 
-fn has_cleanup_policy(configs: &Configs, policy: &str) -> bool {
-    items(configs.get(CLEANUP_POLICY).map_or("delete", String::as_str)).any(|item| item == policy)
+/// Fails with INVALID_CONFIG if a change of a topic's configs asks for something that cannot be done.
+pub(crate) fn check_change(before: &Configs, after: &Configs, broker_max_message_bytes: usize) -> Result<(), Refusal> {
+    let number = |name: &str| after.get(name).and_then(|value| value.parse::<usize>().ok());
+    let is_changed = |name: &str| before.get(name) != after.get(name);
+    let [min_lag, max_lag] = ["min.compaction.lag.ms", "max.compaction.lag.ms"];
+    let message = if is_changed(MAX_MESSAGE_BYTES) && number(MAX_MESSAGE_BYTES) > Some(broker_max_message_bytes) {
+        format!(
+            "{MAX_MESSAGE_BYTES} may be at most {broker_max_message_bytes}: raise maxMessageSize on the brokers first"
+        )
+    } else if (is_changed(min_lag) || is_changed(max_lag))
+        && number(max_lag).is_some_and(|max| number(min_lag) > Some(max))
+    {
+        format!("{min_lag} must not be greater than {max_lag}")
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::new(Code::InvalidConfig, message))
 }
 
 #[cfg(test)]
@@ -230,28 +196,6 @@ mod tests {
             set(&mut configs, TOPIC_CONFIGS, name, Some(value))?;
         }
         Ok(configs)
-    }
-
-    #[test]
-    fn configs_become_retention_and_compaction() {
-        for (text, inherited, retention, is_compacted) in [
-            ("", (0, 0), Some((10_080, -1)), false),
-            ("", (60, 5), None, false),
-            ("retention.ms=60001", (0, 0), Some((2, -1)), false),
-            ("retention.ms=0", (0, 0), Some((1, -1)), false),
-            ("retention.ms=-1", (60, 5), Some((-1, 5)), false),
-            ("retention.ms=9223372036854775807", (0, 0), Some((-1, -1)), false),
-            ("retention.bytes=1", (0, 0), Some((10_080, 1)), false),
-            ("retention.bytes=-5 retention.ms=60000", (60, 5), Some((1, -1)), false),
-            ("cleanup.policy=compact retention.ms=60000", (60, 5), Some((-1, -1)), true),
-            ("cleanup.policy=compact,delete retention.ms=60000", (0, 0), Some((1, -1)), true),
-        ] {
-            let inherited =
-                RetentionPolicies { retention_time_in_minutes: inherited.0, retention_size_in_mb: inherited.1 };
-            let storage = Storage::new(&configs(text).unwrap(), &inherited);
-            let found = storage.retention.map(|set| (set.retention_time_in_minutes, set.retention_size_in_mb));
-            assert_eq!((found, storage.compaction_threshold.is_some()), (retention, is_compacted), "{text}");
-        }
     }
 
     #[test]

@@ -59,6 +59,9 @@ impl Replication {
             let remote = self.remote_cluster(&request.cluster, &request.topic).await?;
             let client = remote.client(&request.remote_topic, request.shard).await?;
             let not_created = self.match_remote_topic(request, &remote, &client).await?;
+            if let Some(rules) = self.log_rules(&request.topic).await? {
+                remote.send_log_configs(&request.remote_topic.partitioned_topic(), &rules.source).await?;
+            }
             (client, not_created)
         };
         let open = |schema: Option<Schema>| {
@@ -101,6 +104,11 @@ impl Replication {
             }
             (_, Some(0)) => return Err(format!("{topic} has {here} partitions here, but is not partitioned there")),
             (_, Some(there)) if index < there => return Ok(None),
+            (_, Some(_))
+                if self.config.replication.creates_remote_topics && self.log_rules(&request.topic).await?.is_some() =>
+            {
+                return remote.grow(&topic, here).await.map(|()| None);
+            }
             (_, Some(there)) => {
                 return Err(format!(
                     "{topic} has {here} partitions here, but only {there} there: use `topics update-partitioned-topic`"

@@ -4,6 +4,7 @@
 //! opens the topics that have something to replicate but no client.
 
 mod link;
+mod log_configs;
 mod remote;
 mod resume;
 mod shadows;

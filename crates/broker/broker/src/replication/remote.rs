@@ -204,6 +204,10 @@ impl Remote {
         Ok(self.clients.lock().entry((url, shard)).or_insert_with(|| Client::new(parsed, self.options.clone())).clone())
     }
 
+    pub(super) fn has_admin_url(&self) -> bool {
+        given(if self.options.tls.is_some() { &self.data.service_url_tls } else { &self.data.service_url }).is_some()
+    }
+
     /// Calls the admin API for a topic. The statuses in `accepted` count as success.
     pub(super) async fn call_topic(
         &self,

@@ -12,7 +12,7 @@ use pulsar_proto::proto::{CompressionType, EncryptionKeys, MessageMetadata, Sing
 use pulsar_proto::{MessageId, PayloadBlock};
 
 pub(crate) const RULES: CompactionRules =
-    CompactionRules { retain_keyless: false, keys_per_pass: 1000, max_batch_bytes: 1 << 20 };
+    CompactionRules { retain_keyless: false, keys_per_pass: 1000, max_batch_bytes: 1 << 20, kafka: None };
 
 /// A key and its value. An empty value is a tombstone.
 pub(crate) type Message = (Option<String>, String);

@@ -14,6 +14,7 @@ use pulsar_proto::{MessageId, TopicName};
 use transactions::Buffer;
 
 use super::compacted::{self, CompactedError, CompactedLedger};
+use crate::cleaning::{Head, OldestEntry, Plan, Tombstones};
 use crate::topic::{from_txn_position, to_txn_position};
 
 /// Limit on the bytes of one read, and on the bytes written but not yet acknowledged. A single larger entry is always
@@ -29,8 +30,10 @@ pub(crate) struct CompactionJob {
     pub ledger: LedgerId,
     /// The ledger of the previous compaction, if any.
     pub previous: Option<Arc<CompactedLedger>>,
-    /// The topic's entries after the previous compaction, one range per ledger.
+    /// The topic's entries to compact, one range per ledger. They take the place of those that `previous` has too.
     pub ranges: Vec<EntryRange>,
+    /// The entries after `end`. They are read only for the outcomes of transactions.
+    pub later_ranges: Vec<EntryRange>,
     pub locations: LedgerLocations,
     /// The position of the last entry to compact.
     pub end: Position,
@@ -40,6 +43,18 @@ pub(crate) struct CompactionJob {
     pub cancellation: CancellationToken,
     /// The outcomes of the transactions in `ranges`; `None` until a transactional entry is found.
     pub transactions: Option<Buffer>,
+    /// Set if the job is a [cleaning](crate::cleaning).
+    pub plan: Option<Plan>,
+    /// The offset before which entries are left out. With `None`, a cleaning starts the log at its first entry.
+    pub start: Option<u64>,
+}
+
+/// What a job has written.
+pub(crate) struct CompactionResult {
+    pub ledger: CompactedLedger,
+    pub removed_messages: u64,
+    /// The result of a cleaning, without its times.
+    pub head: Option<Head>,
 }
 
 /// An inclusive range of consecutive entries in one ledger.
@@ -98,9 +113,12 @@ pub(crate) enum CompactingError {
 }
 
 impl CompactionJob {
-    /// Returns the new, closed ledger and the number of messages removed. On error the new ledger is deleted.
-    pub(super) async fn run(mut self, context: &Context) -> Result<(CompactedLedger, u64), CompactingError> {
+    /// Writes and closes the new ledger. On error the new ledger is deleted.
+    pub(super) async fn run(mut self, context: &Context) -> Result<CompactionResult, CompactingError> {
         let ledgers = &*context.ledgers;
+        if let Some(plan) = self.plan {
+            self.expire(plan, context).await?;
+        }
         let mut first = FirstPass::new(self.rules);
         let second = 'passes: loop {
             let mut source = InputReader::new(&self, context);
@@ -127,9 +145,12 @@ impl CompactionJob {
             // The error from closing explains why entries were rejected.
             (Err(CompactingError::NotOpen(_)), Err(error)) => Err(error),
             (Err(error), _) | (_, Err(error)) => Err(error),
-            (Ok(summary), Ok(_)) => {
+            (Ok((Summary { removed_messages, .. }, head)), Ok(_)) => {
+                let head = self.plan.map(|_| head);
                 let opened = compacted::open(ledgers, self.ledger, self.end).await;
-                opened.map(|compacted| (compacted, summary.removed_messages)).map_err(CompactingError::Previous)
+                opened
+                    .map(|ledger| CompactionResult { ledger, removed_messages, head })
+                    .map_err(CompactingError::Previous)
             }
         };
         if result.is_err()
@@ -141,11 +162,43 @@ impl CompactionJob {
         result
     }
 
+    /// Moves `start` past the entries that retention removes.
+    async fn expire(&mut self, plan: Plan, context: &Context) -> Result<(), CompactingError> {
+        if let Some(through) = plan.expired_through {
+            // Only the last of these entries is read, for its offsets.
+            self.previous = None;
+            self.ranges.retain(|range| range.ledger >= through.ledger);
+            self.ranges
+                .iter_mut()
+                .filter(|range| range.ledger == through.ledger)
+                .for_each(|last| last.first = last.last);
+        }
+        let (mut source, mut start, mut passed_bytes) = (InputReader::new(self, context), self.start, 0);
+        'reading: while let Some(entries) = source.next().await? {
+            for entry in &entries {
+                let Some((indexes, stored_ms)) = entry.indexes().zip(stored_ms(entry)) else { continue };
+                passed_bytes += compaction::entry::encode(&self.id_of(entry.position), &entry.data).len() as u64;
+                let is_expired = Some(entry.position) <= plan.expired_through
+                    || stored_ms < plan.expired_before_ms
+                    || passed_bytes <= plan.excess_bytes;
+                if !is_expired || entry.position > plan.consumed {
+                    start.get_or_insert(indexes.start);
+                    break 'reading;
+                }
+                start = Some(indexes.end);
+            }
+        }
+        self.start = start;
+        Ok(())
+    }
+
     /// Finds the aborted transactions, and shortens the job to end before the first open transaction.
     async fn read_transactions(&mut self, context: &Context) -> Result<(), CompactingError> {
         let mut buffer = Buffer::default();
+        let ranges = [&self.ranges[..], &self.later_ranges].concat();
         // The previous compacted ledger has only committed messages and no markers, so it is skipped.
-        let mut source = InputReader { compacted: EntryId(i64::MAX), ..InputReader::new(self, context) };
+        let mut source =
+            InputReader { compacted: EntryId(i64::MAX), ranges: &ranges, ..InputReader::new(self, context) };
         while let Some(entries) = source.next().await? {
             for entry in entries.iter().filter(|entry| entry.facts.is_transactional) {
                 if let Some(role) = role_of(&entry.data) {
@@ -153,7 +206,7 @@ impl CompactionJob {
                 }
             }
         }
-        if let Some(open) = buffer.first_open().map(from_txn_position) {
+        if let Some(open) = buffer.first_open().map(from_txn_position).filter(|open| *open <= self.end) {
             self.end = Position { entry: open.entry.previous(), ..open };
             self.ranges.retain(|range| Position { ledger: range.ledger, entry: range.first } < open);
             if let Some(range) = self.ranges.last_mut().filter(|range| range.ledger == open.ledger) {
@@ -169,13 +222,17 @@ impl CompactionJob {
         mut second: SecondPass,
         output: &mut OpenLedger<'_>,
         context: &Context,
-    ) -> Result<Summary, CompactingError> {
+    ) -> Result<(Summary, Head), CompactingError> {
         let mut source = InputReader::new(self, context);
-        let mut unconfirmed_bytes = 0;
+        let (mut unconfirmed_bytes, mut oldest) = (0, None);
         while let Some(entries) = source.next().await? {
             for entry in &entries {
                 // The broker entry metadata is kept, because it has the offsets.
                 let Some(kept) = second.process(self.id_of(entry.position), &entry.data)? else { continue };
+                if oldest.is_none() && entry.indexes().is_some() {
+                    let (position, bytes) = (entry.position, kept.len() as u64);
+                    oldest = stored_ms(entry).map(|stored_ms| OldestEntry { position, stored_ms, bytes });
+                }
                 unconfirmed_bytes += kept.len();
                 output.add(kept)?;
                 while unconfirmed_bytes > IO_WINDOW_BYTES && output.pending() > 0 {
@@ -186,7 +243,9 @@ impl CompactionJob {
                 }
             }
         }
-        Ok(second.finish()?)
+        let first = second.first_tombstone().map(|first| Position::new(first.ledger_id, first.entry_id));
+        let tombstones = first.map(|first| Tombstones { first, through: self.end, since_ms: 0 });
+        Ok((second.finish()?, Head { start: self.start.unwrap_or(0), cleaned_ms: 0, oldest, tombstones }))
     }
 
     fn id_of(&self, position: Position) -> MessageId {
@@ -204,35 +263,51 @@ impl CompactionJob {
     }
 }
 
+fn stored_ms(entry: &Entry) -> Option<u64> {
+    entry.broker_metadata()?.broker_timestamp
+}
+
 /// Reads the input entries of a job in order. Each pass creates its own.
 struct InputReader<'a> {
     job: &'a CompactionJob,
     context: &'a Context,
     /// The next entry to read from the previous compacted ledger.
     compacted: EntryId,
-    /// The index into `job.ranges`; `next` is the next entry to read in that range.
+    ranges: &'a [EntryRange],
+    /// The index into `ranges`; `next` is the next entry to read in that range.
     range_index: usize,
     next: Option<EntryId>,
 }
 
 impl<'a> InputReader<'a> {
     fn new(job: &'a CompactionJob, context: &'a Context) -> Self {
-        Self { job, context, compacted: EntryId(0), range_index: 0, next: None }
+        Self { job, context, compacted: EntryId(0), ranges: &job.ranges, range_index: 0, next: None }
     }
 
-    /// Returns the next entries, or `None` at the end. The vector may be empty where entries are lost or aborted.
+    /// Returns the next entries, or `None` at the end. The vector may be empty where entries are left out.
     async fn next(&mut self) -> Result<Option<Vec<Entry>>, CompactingError> {
+        let mut entries = self.read().await?;
+        if let Some((entries, start)) = entries.as_mut().zip(self.job.start) {
+            entries.retain(|entry| entry.indexes().is_none_or(|indexes| indexes.end > start));
+        }
+        Ok(entries)
+    }
+
+    async fn read(&mut self) -> Result<Option<Vec<Entry>>, CompactingError> {
         if !self.job.cancellation.0.load(Ordering::Relaxed) {
             return Err(CompactingError::Cancelled);
         }
         if let Some(previous) = self.job.previous.as_ref().filter(|previous| self.compacted <= previous.last) {
             let read =
                 compacted::read(&self.context.ledgers, previous.ledger, self.compacted, previous.last, IO_WINDOW_BYTES);
-            let entries = read.await.map_err(CompactingError::Previous)?;
+            let mut entries = read.await.map_err(CompactingError::Previous)?;
             self.compacted.0 += entries.len() as i64;
+            if let Some(range) = self.ranges.first() {
+                entries.retain(|entry| entry.position < Position { ledger: range.ledger, entry: range.first });
+            }
             return Ok(Some(entries));
         }
-        let Some(&EntryRange { ledger, first, last }) = self.job.ranges.get(self.range_index) else { return Ok(None) };
+        let Some(&EntryRange { ledger, first, last }) = self.ranges.get(self.range_index) else { return Ok(None) };
         let at = self.next.unwrap_or(first);
         let mut entries = match self.job.locations.read(self.context, ledger, at, last, IO_WINDOW_BYTES).await {
             Ok(entries) => entries,

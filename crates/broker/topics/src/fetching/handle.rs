@@ -121,7 +121,8 @@ impl LogHandle {
     /// the topic is exceeded, it returns nothing and [`Self::poll_beyond`] is pending.
     ///
     /// A compacted topic is read from its compacted ledger if the fetch is at the log start or the log no longer has
-    /// the offset. Other readers stay in the log, where they also see tombstones.
+    /// the offset. Other readers stay in the log, where they also see tombstones. The head of a
+    /// cleaned topic has the tombstones, and replaces the log for all readers.
     pub async fn fetch(&mut self, fetch: Fetch) -> Result<Fetched, FetchError> {
         if self.log.shared.claim_refresh() {
             // The end of the log stays readable even if its start is not, as when tiered storage is down.
@@ -136,12 +137,16 @@ impl LogHandle {
             if fetch.offset >= limit || status.is_throttled {
                 return Ok(Fetched { entries: Vec::new(), next_offset: fetch.offset, offsets });
             }
-            let is_at_start = fetch.offset == offsets.start;
+            self.compacted.take_if(|place| status.head.is_some_and(|(ledger, _)| ledger != place.ledger.ledger));
             let known = self.known_place(fetch.offset);
+            let prefers_compacted = match status.head {
+                Some((_, end)) => known.is_none_or(|place| place.position <= end),
+                None => fetch.offset == offsets.start && !status.prefers_log,
+            };
             let place = match known {
-                Some(place) if !(is_at_start && status.is_compacted) => place,
+                Some(place) if !(prefers_compacted && status.is_compacted) => place,
                 // The future is boxed, so that it does not enlarge that of every fetch.
-                Some(_) | None => match Box::pin(self.locate(fetch, is_at_start)).await? {
+                Some(_) | None => match Box::pin(self.locate(fetch, prefers_compacted)).await? {
                     Located::Log(place) => place,
                     Located::Compacted(entries) => {
                         self.log.post(LogRequest::Count(Traffic::of(&entries, limit)));
@@ -233,7 +238,7 @@ impl LogHandle {
     }
 
     /// Reads the entries from the compacted ledger if they should come from there, and else searches the log.
-    async fn locate(&mut self, fetch: Fetch, is_at_start: bool) -> Result<Located, FetchError> {
+    async fn locate(&mut self, fetch: Fetch, prefers_compacted: bool) -> Result<Located, FetchError> {
         let offset = fetch.offset;
         if let Some(place) = &self.compacted
             && let Some(id) = place.entry_of(offset)
@@ -252,7 +257,7 @@ impl LogHandle {
             return self.search_log(&view.log, offset).await.map(Located::Log);
         };
         let has_finished = finished.as_ref().is_some_and(|place| place.ledger == ledger);
-        if !has_finished && (!is_in_log || is_at_start) {
+        if !has_finished && (!is_in_log || prefers_compacted) {
             let id = self.search(&ledger, |entry| entry.indexes().is_none_or(|indexes| indexes.end <= offset)).await?;
             // Entries without an index come first. They may hold the offset, unless they have been deleted.
             let around = self.read_compacted(&ledger, id.previous().max(EntryId(0)), id, usize::MAX).await?;

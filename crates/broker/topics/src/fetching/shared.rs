@@ -2,6 +2,7 @@
 
 use std::task::{Poll, Waker};
 
+use bookkeeper_proto::LedgerId;
 use managed_ledger::{FirstIndex, Position};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -13,10 +14,14 @@ use super::{FetchError, IsolationLevel, LogOffsets};
 pub(crate) struct LogStatus {
     /// The position before the first entry. It changes when the log is trimmed.
     pub first: Position,
-    /// The log start that was stored on request.
+    /// The log start that was stored on request or by a cleaning.
     pub stored_start: Option<u64>,
     /// A compacted ledger has the messages that were trimmed, so trimming does not move the log start.
     pub is_compacted: bool,
+    /// The compacted ledger of a [cleaned](crate::cleaning) topic, and the position up to which it replaces the log.
+    pub head: Option<(LedgerId, Position)>,
+    /// The topic has log configs, so what Pulsar's rules of compaction remove stays readable while the log has it.
+    pub prefers_log: bool,
     /// A dispatch rate limit is exceeded, so readers get nothing for now.
     pub is_throttled: bool,
     pub stable: u64,

@@ -9,6 +9,7 @@ use policies::Effective;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 
 use super::{Shard, ShardRuntime, TopicSlot, topics_of_namespace};
+use crate::cleaning::ledger_limits;
 use crate::topic::offload_config;
 
 impl<G: ShardRuntime> Shard<G> {
@@ -63,6 +64,7 @@ impl<G: ShardRuntime> Shard<G> {
             Some(policy) => Retention::from_policy(policy.retention_time_in_minutes, policy.retention_size_in_mb),
             None => general.retention,
         };
+        let (retention, early_rollover) = ledger_limits(policies, retention);
         let lazy_cursor_interval = match &policies.persistence {
             Some(policy) => ManagedLedgerConfig::interval_of_rate(policy.managed_ledger_max_mark_delete_rate),
             None => general.lazy_cursor_interval,
@@ -85,6 +87,7 @@ impl<G: ShardRuntime> Shard<G> {
             (config.retention, config.lazy_cursor_interval, config.quorums, &config.groups)
                 == (retention, lazy_cursor_interval, quorums, &groups)
                 && config.offload == offload
+                && config.early_rollover == early_rollover
         };
         if is_same(general) {
             return general.clone();
@@ -92,6 +95,7 @@ impl<G: ShardRuntime> Shard<G> {
         if !self.last_config.as_deref().is_some_and(is_same) {
             let config = ManagedLedgerConfig {
                 retention,
+                early_rollover,
                 lazy_cursor_interval,
                 quorums,
                 groups,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
-use managed_ledger::{Entry, Lost, Position, RELEASED_BEFORE, Read, ReadError, ReadLimit};
+use managed_ledger::{Entry, Lost, Position, READ_BY_OFFSET, RELEASED_BEFORE, Read, ReadError, ReadLimit};
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
@@ -22,9 +22,6 @@ use crate::mailbox::Reply;
 
 /// The managed ledger property with the offset before which messages are deleted. This is a Hulse extension.
 const LOG_START: &str = "hulse.log-start";
-
-/// The managed ledger property that marks a topic whose offsets readers may have stored. This is a Hulse extension.
-const READ_BY_OFFSET: &str = "hulse.read-by-offset";
 
 /// The most entries of one fetch.
 const MAX_ENTRIES: usize = 4096;
@@ -90,6 +87,11 @@ impl Topic {
     /// that have stored an offset would skip the messages before it.
     pub(super) fn must_keep_offsets(&self) -> bool {
         self.ledger.property(READ_BY_OFFSET).is_some()
+    }
+
+    /// The number of connections that read a topic with log configs by offset. They count as its consumers.
+    pub(super) fn offset_readers(&self) -> usize {
+        self.fetching.as_ref().filter(|_| self.policies.log.is_some()).map_or(0, |fetching| fetching.handles)
     }
 
     pub(crate) fn log_command(&mut self, reader: u64, command: LogCommand, ctx: &mut ShardContext<'_>) {
@@ -170,9 +172,12 @@ impl Topic {
         let is_throttled = self.are_fetches_throttled(ctx);
         let end = self.ledger.managed().map_or(0, |log| log.next_index());
         let transactions = &self.followers.transactions;
+        let (cleaned_start, head) = self.followers.compaction.head().unzip();
         LogStatus {
             first: self.ledger.start(),
-            stored_start: self.stored_log_start(),
+            stored_start: self.stored_log_start().max(cleaned_start.filter(|start| *start > 0)),
+            head,
+            prefers_log: self.policies.log.is_some(),
             is_compacted: self.followers.compaction.has_ledger(),
             is_throttled,
             stable: if transactions.is_at_end() {

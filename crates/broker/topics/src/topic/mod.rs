@@ -427,7 +427,8 @@ impl Topic {
             TopicRequest::Properties { reply } => drop(reply.send(Ok(self.properties()))),
             TopicRequest::ChangeProperties { changes, reply } => self.change_properties(changes, reply, ctx),
             TopicRequest::Delete { force, reply } => {
-                if !force && (!self.publishing.producers.is_empty() || !self.consuming.consumers.is_empty()) {
+                let is_read = !self.consuming.consumers.is_empty() || self.offset_readers() > 0;
+                if !force && (!self.publishing.producers.is_empty() || is_read) {
                     let message = format!("Topic {} has active producers/subscriptions", self.name);
                     return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message))));
                 }
@@ -561,6 +562,7 @@ impl Topic {
         self.store_epoch(ctx);
         self.drop_abandoned(ctx);
         self.store_properties(ctx);
+        self.store_keyed_subscription(ctx);
         self.tell_followers(ctx, Follower::tick);
         self.release_held_publishes(ctx);
         self.tick_fetching(ctx);

@@ -4,6 +4,7 @@
 //! its result.
 
 mod access;
+mod by_key;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -214,6 +214,7 @@ impl Topic {
         let offload = self.ledger.managed().map(ManagedLedger::offload_stats).unwrap_or_default();
         let mut stats = TopicStats {
             msg_drop_rate: self.ledger.managed().is_none().then_some(all_drops),
+            offset_readers: Some(self.offset_readers()).filter(|readers| *readers > 0),
             msg_rate_in: rates[0],
             msg_throughput_in: rates[1],
             msg_rate_out: rates[2],

@@ -10,13 +10,14 @@ mod table;
 use authorization::{Access, Permission, PolicyName};
 use axum::extract::State;
 use axum::http::StatusCode;
+use broker::api::log_configs::LogConfigs;
 use broker::api::{Scope, TopicName, TopicPolicies};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::Admin;
 use crate::path::{PolicyTopic, Subscription};
-use crate::permission_checks::{Endpoint, Routes, get};
+use crate::permission_checks::{Endpoint, Routes, get, post};
 use crate::policies::clusters::{add_removal_notices, check_replication};
 use crate::policies::{offload, values};
 use crate::reply::{self, Answer, Refusal};
@@ -24,12 +25,17 @@ use crate::request::{Body, QueryParams, flag};
 
 use self::table::{Policy, PolicyLocation, Unset, Verb};
 
+/// More than a Kafka client can set.
+const MAX_LOG_CONFIG_BYTES: usize = 160 << 10;
+
 /// Routes below `/persistent` and `/non-persistent`.
 pub(crate) fn routes() -> Routes {
     let mut router = Routes::new().merge(backlog::routes());
     for policy in table::POLICIES {
         router = router.route(&format!("/{{tenant}}/{{namespace}}/{{topic}}/{}", policy.path), endpoint(policy));
     }
+    let log_configs = post(Permission::TopicPolicy(PolicyName::All, Access::Write), update_log_configs);
+    router = router.route("/{tenant}/{namespace}/{topic}/logConfigs", log_configs);
     let permission = |access| Permission::TopicPolicy(PolicyName::Rate, access);
     let of_subscription = get(permission(Access::Read), rate_of_subscription)
         .post(permission(Access::Write), set_rate_of_subscription)
@@ -224,6 +230,18 @@ impl PolicyLocation {
             }
         }
     }
+}
+
+/// Takes the configs of a Kafka topic from another cluster. This is a Hulse extension.
+async fn update_log_configs(State(admin): State<Admin>, PolicyTopic(topic): PolicyTopic, body: Body) -> Answer {
+    // This sends the caller to the topic's owner, where changes do not overwrite each other.
+    own_policies(&admin, &topic, Scope::Local).await?;
+    let new: LogConfigs = serde_json::from_value(body.value().unwrap_or_default()).map_err(Refusal::malformed)?;
+    if new.configs.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > MAX_LOG_CONFIG_BYTES {
+        return Err(Refusal::precondition(format!("the configs may have at most {MAX_LOG_CONFIG_BYTES} bytes")));
+    }
+    admin.broker.update_log_configs(&topic, &new).await?;
+    reply::no_content()
 }
 
 async fn rate_of_subscription(

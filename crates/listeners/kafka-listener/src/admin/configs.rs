@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use authorization::{Access, Permission, PolicyName};
+use broker::api::log_configs::{DEFAULT_RETENTION_MINUTES, keeps_messages, retention_of};
 use broker::api::{Resource, RetentionPolicies, TopicName};
 use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
@@ -22,8 +23,8 @@ use serde::{Deserialize, Serialize};
 use super::topics::{check_not_internal, current_topic};
 use super::{invalid_request, outcome, remove_repeated, to_completion};
 use crate::topic_config::{
-    self, CLEANUP_POLICY, Configs, DEFAULT_RETENTION_MINUTES, Definition, Kind, MAX_MESSAGE_BYTES, MIN_INSYNC_REPLICAS,
-    RETENTION_BYTES, RETENTION_MS, Storage, TOPIC_CONFIGS, define, items, keeps_messages,
+    self, CLEANUP_POLICY, Configs, Definition, Kind, MAX_MESSAGE_BYTES, MIN_INSYNC_REPLICAS, RETENTION_BYTES,
+    RETENTION_MS, TOPIC_CONFIGS, define, items,
 };
 use crate::{Code, Cx, Refusal, stored, text};
 
@@ -155,7 +156,7 @@ async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec
             let topic = current_topic(cx, name).await?;
             let policies = cx.broker().effective_policies(&topic.name).await?;
             let retention = policies.retention.as_ref().unwrap_or(&cx.shared.settings.default_retention);
-            let mut described = of_topic(cx, &topic.name, &topic.configs, retention).await?;
+            let mut described = of_topic(cx, &topic.name, &topic.log.configs, retention).await?;
             if topic.is_internal() {
                 override_value(&mut described, CLEANUP_POLICY, "compact".to_owned());
             }
@@ -179,8 +180,8 @@ async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec
 
 /// Describes the configs that a topic will have once it has been created.
 pub(super) async fn of_new_topic(cx: &Cx, name: &TopicName, configs: &Configs) -> Result<Vec<Described>, Refusal> {
-    let inherited = cx.shared.inherited_retention(name).await?;
-    of_topic(cx, name, configs, &Storage::new(configs, &inherited).retention.unwrap_or(inherited)).await
+    let inherited = cx.broker().inherited_retention(name).await?;
+    of_topic(cx, name, configs, &retention_of(configs, &inherited).unwrap_or(inherited)).await
 }
 
 /// Describes the configs of a topic whose retention is `retention`. A config reads as it was written, unless Pulsar's
@@ -192,7 +193,7 @@ async fn of_topic(
     retention: &RetentionPolicies,
 ) -> Result<Vec<Described>, Refusal> {
     let mut described = with_defaults(TOPIC_CONFIGS, configs, SET_ON_TOPIC);
-    let written = Storage::new(configs, &cx.shared.inherited_retention(name).await?).retention;
+    let written = retention_of(configs, &cx.broker().inherited_retention(name).await?);
     let is_as_written = written.as_ref() == Some(retention);
     let is_compact_only = configs.get(CLEANUP_POLICY).is_some_and(|policy| items(policy).all(|item| item != "delete"));
     let (time_ms, size_bytes) = retention_limits(retention);
@@ -317,11 +318,15 @@ async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, valida
             let permission = Permission::TopicPolicy(PolicyName::All, Access::Write);
             cx.authorize(permission, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
             check_not_internal(&topic)?;
+            let (shared, max_message_bytes) = (Arc::clone(&cx.shared), cx.broker().config().max_message_bytes);
+            let change = move |configs: &mut Configs| {
+                let before = configs.clone();
+                changes.apply(configs, TOPIC_CONFIGS)?;
+                topic_config::check_change(&before, configs, max_message_bytes)
+            };
             if validates_only {
-                return changes.apply(&mut topic.configs.clone(), TOPIC_CONFIGS);
+                return change(&mut topic.log.configs.clone());
             }
-            let (shared, change) =
-                (Arc::clone(&cx.shared), move |configs: &mut Configs| changes.apply(configs, TOPIC_CONFIGS));
             to_completion(async move { shared.change_configs(&topic, change).await }).await
         }
         GROUP if name.is_empty() => Err(invalid_request("the group id must not be empty")),

@@ -75,6 +75,7 @@ async fn create_one(
     for config in &wanted.configs {
         topic_config::set(&mut configs, TOPIC_CONFIGS, &config.name, config.value.as_deref())?;
     }
+    topic_config::check_change(&Configs::new(), &configs, cx.broker().config().max_message_bytes)?;
     let described = configs::of_new_topic(cx, &name, &configs).await?;
     if !validates_only {
         let shared = Arc::clone(&cx.shared);
@@ -160,6 +161,7 @@ async fn grow(cx: &Cx, wanted: &CreatePartitionsTopic, validates_only: bool) -> 
     to_completion(async move {
         let grown = shared.broker.update_partitions(&topic.name, count, false).await;
         shared.catalog.forget(&topic.name);
+        shared.broker.replication().copy_log_configs(&topic.name).await;
         Ok(grown?)
     })
     .await

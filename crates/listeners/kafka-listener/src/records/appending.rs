@@ -221,6 +221,7 @@ impl Target {
             }
             Err(error) => return Err(Failure::with_leader(error.into(), cx, &name).await),
         };
+        cx.shared.adopt(&topic).await?;
         let records = &cx.shared.areas.records;
         Ok(Target {
             id,

@@ -455,7 +455,7 @@ impl Slot {
         self.memory.push(memory);
         if self.batches.is_empty() {
             self.batches = read.batches;
-        } else {
+        } else if !read.is_cover {
             self.batches.extend(read.batches);
         }
     }

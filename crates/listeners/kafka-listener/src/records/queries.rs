@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use authorization::{Permission, TopicOperation};
+use broker::api::log_configs::has_cleanup_policy;
 use broker::api::{FetchError, IsolationLevel, Resource};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -144,10 +145,14 @@ pub(super) async fn delete_records(cx: Cx, request: DeleteRecordsRequest) -> Del
 }
 
 async fn delete(cx: &Cx, name: &StrBytes, index: i32, offset: i64) -> Result<u64, Refusal> {
-    if cx.topic(name).await?.is_internal() {
+    let topic = cx.topic(name).await?;
+    if topic.is_internal() {
         return Err(Refusal::new(Code::InvalidTopicException, "the records of an internal topic cannot be deleted"));
     }
     let mut open = open(cx, name, index, TRIM).await?;
+    if topic.config.is_compacted && !has_cleanup_policy(&topic.log.configs, "delete") {
+        return Err(Refusal::new(Code::PolicyViolation, "the topic's cleanup.policy does not include delete"));
+    }
     let offsets = open.log.offsets().map_err(|error| open.refusal(&error))?;
     // Any other negative offset is out of range as a large one is.
     let offset = if offset == LATEST { offsets.end } else { offset as u64 };

@@ -38,6 +38,8 @@ pub(super) struct Read {
     pub(super) batches: Vec<Bytes>,
     pub(super) bytes: usize,
     pub(super) messages: u64,
+    /// The only batch is a [`cover`].
+    pub(super) is_cover: bool,
     /// Where the next read continues.
     pub(super) next_offset: u64,
 }
@@ -56,6 +58,7 @@ impl OpenLog {
             Ok(log) => log,
             Err(error) => return Err(Failure::with_leader(open_refusal(error.into()), cx, &name).await),
         };
+        cx.shared.adopt(&topic).await?;
         Ok(OpenLog::new(cx, log, cx.shared.areas.records.partitions.get(cx, &topic, name, key.index)))
     }
 
@@ -66,6 +69,23 @@ impl OpenLog {
 
     /// Reads about `fetch.max_bytes`, and at least one batch if the log has anything at or after the offset.
     pub(super) async fn read(&mut self, fetch: Fetch, options: ReadOptions) -> Result<Read, FetchError> {
+        let mut offset = fetch.offset;
+        let mut read = loop {
+            let read = self.read_once(Fetch { offset, ..fetch }, options).await?;
+            // Not every client gets past a cover at offset 0, so a read from there goes on to the first record.
+            if !read.batches.is_empty() || fetch.offset > 0 || read.next_offset == offset {
+                break read;
+            }
+            offset = read.next_offset;
+        };
+        if read.batches.is_empty() && read.next_offset > fetch.offset {
+            read.batches.push(cover(fetch.offset..read.next_offset));
+            (read.bytes, read.is_cover) = (read.batches[0].len(), true);
+        }
+        Ok(read)
+    }
+
+    async fn read_once(&mut self, fetch: Fetch, options: ReadOptions) -> Result<Read, FetchError> {
         let started = since_start();
         let fetched = self.log.fetch(fetch).await?;
         metrics::record_read(since_start() - started);
@@ -89,10 +109,6 @@ impl OpenLog {
                 keep(&self.partition, &entry, &batch, &options);
                 read.push(batch, &entry);
             }
-        }
-        if read.batches.is_empty() && read.next_offset > fetch.offset {
-            read.batches.push(cover(read.next_offset - 1));
-            read.bytes = read.batches[0].len();
         }
         Ok(read)
     }
@@ -155,7 +171,7 @@ impl Conversion {
 
     fn convert(self, partition: &Partition) -> (Read, Option<(FetchedEntry, ChunkedMessage)>) {
         let batches = Vec::with_capacity(self.entries.len());
-        let mut read = Read { batches, bytes: 0, messages: 0, next_offset: self.next_offset };
+        let mut read = Read { batches, bytes: 0, messages: 0, is_cover: false, next_offset: self.next_offset };
         // Aborted messages are left out, which spares the client from filtering them.
         for entry in self.entries.into_iter().filter(|entry| !entry.is_aborted) {
             let cached = partition.cache.lock().get(&CacheKey::of(&entry, self.options.reads_zstd));

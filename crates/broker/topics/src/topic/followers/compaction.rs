@@ -12,8 +12,10 @@
 //! 3. It is recorded as the compacted ledger, and its predecessor as obsolete.
 //! 4. Once that is durable, the cursor moves, which allows the topic to be trimmed.
 //!
-//! Truncating the topic makes the compacted ledger obsolete without a successor.
+//! Truncating the topic makes the compacted ledger obsolete without a successor. [`cleaned`] has what differs for the
+//! compacted topics of Kafka clients.
 
+mod cleaned;
 mod queries;
 mod reading;
 pub(in crate::topic) mod trimmed;
@@ -22,16 +24,18 @@ use std::sync::{Arc, LazyLock};
 
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log, is_system};
-use compaction::{BYTES_PER_KEY, CompactionRules};
+use compaction::{BYTES_PER_KEY, CompactionRules, KafkaRules};
 use ledger::ErrorChain;
 use managed_ledger::{Ack, CursorError, CursorId, Effect, InitialPosition, ManagedLedger, Now, Position};
 use small_collections::{OnDemand, StaticDefault};
 
+use self::cleaned::Cleaning;
 use super::{FollowedTopic, Follower, LastMessageQuery, Request, SystemCursor};
 use crate::background_tasks::compacted::{CompactedLedger, MAX_BATCH_BYTES};
-use crate::background_tasks::compacting::{CancelOnDrop, CompactionJob, EntryRange};
+use crate::background_tasks::compacting::{CancelOnDrop, CompactionJob, CompactionResult, EntryRange};
 use crate::background_tasks::{BackgroundTask, BackgroundTaskResult};
 use crate::backoff::Backoff;
+use crate::cleaning::Head;
 use crate::mailbox::{CompactionStatus, Reply};
 use crate::stats::{CompactedLedgerStats, CompactionStats, TopicInternalStats, TopicStats};
 use crate::topic::backlog_quota::bytes_after;
@@ -63,6 +67,7 @@ pub(in crate::topic) struct Compaction {
     /// A compaction has been requested and has not finished.
     is_requested: bool,
     latest: CompactedLedgerState,
+    cleaning: Cleaning,
     obsolete: Vec<ObsoleteLedger>,
     /// Last-message-id requests that wait for the compacted ledger to be opened.
     waiting_queries: Vec<LastMessageQuery>,
@@ -93,7 +98,7 @@ enum Step {
     /// The compaction job is writing the ledger.
     Writing(LedgerId, #[expect(dead_code, reason = "it is held only to cancel the job when dropped")] CancelOnDrop),
     /// The cursor is being updated to reference the new ledger.
-    Storing(CompactedLedger),
+    Storing(CompactedLedger, Option<Head>),
     /// The cursor is being updated to reference no ledger, for these truncations.
     Truncating(Position, Vec<Reply<()>>),
 }
@@ -125,6 +130,7 @@ impl Default for Compaction {
             step: Step::Idle,
             is_requested: false,
             latest: CompactedLedgerState::None,
+            cleaning: Cleaning::default(),
             obsolete: Vec::new(),
             waiting_queries: Vec::new(),
             waiting_counts: Vec::new(),
@@ -276,7 +282,12 @@ impl Compaction {
             CompactedLedger::NOT_STORED => (TRUNCATED.to_owned(), 1),
             ledger => (LEDGER.to_owned(), ledger.0),
         });
-        reference.into_iter().chain(obsolete).collect()
+        let head = match self.step {
+            Step::Storing(_, head) => head,
+            Step::Truncating(..) => None,
+            Step::Idle | Step::AllocatingId | Step::RecordingId(_) | Step::Writing(..) => self.cleaning.head,
+        };
+        reference.into_iter().chain(head.map(Head::to_property)).chain(obsolete).collect()
     }
 
     /// The last compacted position. Later entries exist only in the log.
@@ -302,6 +313,7 @@ impl Compaction {
 
     fn ended(&mut self, outcome: CompactionStatus, now: Now) {
         self.is_requested = false;
+        self.cleaning.plan = None;
         self.outcome = outcome;
         self.stats.last_compaction_duration_time_in_mills = now.unix_ms.saturating_sub(self.started_ms);
     }
@@ -310,7 +322,7 @@ impl Compaction {
     fn delete_obsolete(&mut self, tasks: &mut Vec<BackgroundTask>) {
         let being_written = match &self.step {
             Step::RecordingId(ledger) | Step::Writing(ledger, _) => Some(*ledger),
-            Step::Storing(compacted) => Some(compacted.ledger),
+            Step::Storing(compacted, _) => Some(compacted.ledger),
             Step::Idle | Step::AllocatingId | Step::Truncating(..) => None,
         };
         let latest = self.latest_ledger();
@@ -329,6 +341,7 @@ impl Compaction {
         if let Some(cursor) = self.cursor.id(topic.log)
             && let Some(stats) = topic.log.cursor_stats(cursor, 0)
         {
+            self.cleaning.head = stats.properties.iter().find_map(Head::from_property);
             for (name, ledger) in stats.properties {
                 let ledger = LedgerId(ledger);
                 if name == LEDGER {
@@ -383,6 +396,7 @@ impl Compaction {
     /// Finishes a truncation once the cursor durably references no ledger.
     fn truncated(&mut self, end: Position, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
         self.latest = CompactedLedgerState::Open(Arc::new(CompactedLedger::truncated(end)));
+        self.cleaning = Cleaning::default();
         for subscription in topic.consuming.subscriptions.values_mut() {
             if subscription.compacted.as_mut().is_some_and(|reader| reader.release()) {
                 subscription.reading = None;
@@ -443,8 +457,14 @@ impl Compaction {
                 self.failed(error, ctx.now);
             }
             (Some(_), CompactedLedgerState::None | CompactedLedgerState::Open(_)) if self.is_requested => {
-                if topic.log.managed().is_some_and(|log| ranges_after(log, self.end()).is_empty()) {
-                    // There are no new entries since the last compaction.
+                let has_work = if self.cleaning.plan.is_some() || self.is_cleaned(topic) {
+                    let on_request = || self.due_cleaning(|state| state.plan_on_request(), topic, ctx.now.unix_ms);
+                    self.cleaning.plan = self.cleaning.plan.or_else(on_request);
+                    self.cleaning.plan.is_some()
+                } else {
+                    topic.log.managed().is_none_or(|log| !ranges_after(log, self.end()).is_empty())
+                };
+                if !has_work {
                     return self.succeeded(ctx.now);
                 }
                 self.step = Step::AllocatingId;
@@ -468,7 +488,10 @@ impl Compaction {
         }
         match (std::mem::replace(&mut self.step, Step::Idle), result) {
             (Step::RecordingId(ledger), Ok(())) => self.write_compacted(ledger, topic, ctx),
-            (Step::Storing(compacted), Ok(())) => self.compacted(compacted, topic, ctx),
+            (Step::Storing(compacted, head), Ok(())) => {
+                self.cleaning.head = head;
+                self.compacted(compacted, topic, ctx);
+            }
             (Step::Truncating(end, replies), Ok(())) => {
                 self.truncated(end, topic, ctx);
                 replies.into_iter().for_each(|reply| drop(reply.send(Ok(()))));
@@ -477,7 +500,7 @@ impl Compaction {
                 self.step = step;
                 self.next_step(topic, ctx);
             }
-            (Step::Storing(_) | Step::Truncating(..), Err(_)) | (_, Err(CursorError::Exists { .. })) => {
+            (Step::Storing(..) | Step::Truncating(..), Err(_)) | (_, Err(CursorError::Exists { .. })) => {
                 // It is unknown which ledger the cursor references, or an attempt with an unknown outcome left a cursor
                 // behind. Reopening the topic finds out.
                 topic.ask(Request::Reopen);
@@ -492,6 +515,7 @@ impl Compaction {
     fn give_up(&mut self, error: &dyn std::error::Error, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
         let error = ErrorChain(error).to_string();
         tracing::warn!(topic = %topic.name, error, "cannot compact the topic; it is left unchanged");
+        self.cleaning.pause(ctx);
         self.failed(error, ctx.now);
         self.delete_obsolete(ctx.background_tasks);
         self.next_step(topic, ctx);
@@ -506,26 +530,37 @@ impl Compaction {
                 None
             }
         };
-        let begin = self.end();
+        let plan = self.cleaning.plan;
+        let (begin, end) =
+            plan.map_or((self.end(), topic.log.last_confirmed().max(self.end())), |plan| (plan.after, plan.end));
         let log = topic.log.managed().expect("only a persistent topic has the cursor that compaction needs");
-        let ranges = ranges_after(log, begin);
+        let (mut ranges, later_ranges) = (ranges_after(log, begin), ranges_after(log, end));
+        let locations = log.locations(ranges.iter().map(|range| range.ledger));
+        ranges.retain(|range| Position { ledger: range.ledger, entry: range.first } <= end);
+        ranges.iter_mut().filter(|range| range.ledger == end.ledger).for_each(|range| range.last = end.entry);
         let cancel_on_drop = CancelOnDrop::new();
         ctx.background_tasks.push(BackgroundTask::Compact(Box::new(CompactionJob {
             topic: topic.name.clone(),
             partition: topic.partition,
             ledger,
             previous,
-            locations: log.locations(ranges.iter().map(|range| range.ledger)),
+            locations,
             ranges,
-            end: topic.log.last_confirmed().max(begin),
+            later_ranges,
+            end,
             rules: CompactionRules {
                 retain_keyless: config.compaction.retain_keyless,
                 keys_per_pass: (config.compaction.memory_bytes / BYTES_PER_KEY).max(1),
                 max_batch_bytes: MAX_BATCH_BYTES,
+                kafka: plan.map(|plan| KafkaRules {
+                    tombstones_through: plan.tombstones_through.map(|last| (last.ledger.0, last.entry.0)),
+                }),
             },
             skips_lost_entries: log.config().skips_lost_entries,
             cancellation: cancel_on_drop.token(),
             transactions: None,
+            plan,
+            start: self.has_ledger().then(|| self.cleaning.head.unwrap_or_default().start),
         })));
         self.step = Step::Writing(ledger, cancel_on_drop);
     }
@@ -569,14 +604,19 @@ impl Compaction {
                 self.obsolete.push(ObsoleteLedger { ledger, held: None, is_deleting: false });
                 self.write_cursor(self.latest_ledger(), topic, ctx);
             }
-            (BackgroundTaskResult::Compacted(Ok((new, removed))), Step::Writing(ledger, _))
-                if new.ledger == *ledger =>
+            (BackgroundTaskResult::Compacted(Ok(result)), Step::Writing(ledger, _))
+                if result.ledger.ledger == *ledger =>
             {
+                let CompactionResult { ledger: new, removed_messages: removed, mut head } = *result;
+                head.iter_mut().for_each(|head| head.finish(self.cleaning.head, ctx.now.unix_ms));
+                if self.cleaning.plan.is_some_and(|plan| new.end < plan.end) {
+                    self.cleaning.pause(ctx);
+                }
                 self.obsolete.retain(|one| one.ledger != new.ledger);
                 self.retire_latest();
                 self.stats.last_compaction_removed_event_count = removed;
                 let ledger = new.ledger;
-                self.step = Step::Storing(new);
+                self.step = Step::Storing(new, head);
                 self.write_cursor(Some(ledger), topic, ctx);
             }
             (BackgroundTaskResult::LedgerIdAllocated(Err(error)), Step::AllocatingId) => {
@@ -654,6 +694,10 @@ impl Compaction {
             self.is_refreshing = true;
             self.count_for(CountedQuery::Refresh, topic, ctx);
         }
+        // If compaction was turned off before its first run, only cleanings move the cursor past what has expired.
+        if self.is_cleaned(topic) || topic.policies.log.is_some() && threshold(topic).is_none() && !self.has_ledger() {
+            return self.maintain_cleaned(topic, ctx);
+        }
         let interval_ms = ctx.env.config.compaction.check_interval.as_millis() as u64;
         if now_ms.saturating_sub(self.checked_ms) < interval_ms {
             return;
@@ -675,8 +719,9 @@ impl Compaction {
 
 /// The uncompacted bytes above which compaction starts; `None` if it runs only on request.
 fn threshold(topic: &FollowedTopic<'_>) -> Option<u64> {
-    // System topics are compacted whenever they have new entries.
-    let threshold = topic.policies.compaction_threshold_bytes.or(is_system(topic.name).then_some(0));
+    // System topics are compacted whenever they have new entries, and cleaned ones by their own rules.
+    let is_automatic = is_system(topic.name) || topic.policies.log.as_ref().is_some_and(|rules| rules.compacts);
+    let threshold = topic.policies.compaction_threshold_bytes.or(is_automatic.then_some(0));
     threshold.filter(|_| topic.log.managed().is_some() && !is_coordinator_log(topic.name))
 }
 

@@ -3,7 +3,7 @@
 //! [`producers`] makes the decision. Its state is a snapshot in the properties of the `hulse.idempotence` cursor, plus
 //! the entries after that cursor. The cursor is created before the first batch of an idempotent producer is stored, and
 //! deleted when all producers have expired. While the state is not known, such batches are *held*, and with them all
-//! later publishes of the same connection's producer.
+//! later publishes of the same connection's producer. Batches that wait to be split by key are held here too.
 
 mod producers;
 
@@ -50,6 +50,8 @@ struct State {
     snapshot: Position,
     /// When a snapshot was last considered, in monotonic milliseconds.
     checked_ms: u64,
+    /// A batch has been split by key since then, so the follower stays.
+    has_split: bool,
     backoff: Backoff,
     /// The held publishes in order, each with the key of its producer. The listeners bound their size.
     held: VecDeque<(u64, Publish)>,
@@ -179,6 +181,7 @@ impl Idempotence {
                 cursor: SystemCursor::new(CURSOR, TokenOwner::Idempotence),
                 snapshot: Position::EARLIEST,
                 checked_ms: ctx.now.monotonic_ms,
+                has_split: false,
                 backoff: Backoff::default(),
                 held: VecDeque::new(),
                 listing: Vec::new(),
@@ -255,7 +258,16 @@ impl State {
             if let (Some(sequence), Some(indexes)) = (metadata.as_ref().and_then(ProducerSequence::of), entry.indexes())
             {
                 let stored_ms = entry.broker_metadata().and_then(|metadata| metadata.broker_timestamp);
-                self.producers.replay(sequence, entry.facts.messages, indexes.start, stored_ms.unwrap_or(0));
+                // A piece of a batch stands for the batch up to its own end.
+                let after_first = metadata.and_then(|one| one.highest_sequence_id?.checked_sub(one.sequence_id));
+                let messages = after_first.and_then(|count| u32::try_from(count).ok()?.checked_add(1));
+                let messages = messages.unwrap_or(entry.facts.messages);
+                self.producers.replay(
+                    sequence,
+                    messages,
+                    indexes.end.saturating_sub(messages.into()),
+                    stored_ms.unwrap_or(0),
+                );
             }
         }
     }
@@ -278,7 +290,7 @@ impl State {
         }
         self.checked_ms = ctx.now.monotonic_ms;
         let has_expired = self.producers.expire(ctx.now.unix_ms);
-        if self.producers.is_empty() {
+        if !std::mem::take(&mut self.has_split) && self.producers.is_empty() {
             self.step = Step::Removing;
             self.cursor.delete(cursor, topic, ctx);
         } else if behind > 0 || has_expired {
@@ -292,7 +304,10 @@ impl Topic {
     /// Handles a publish from a listener.
     #[inline]
     pub(crate) fn on_publish(&mut self, key: u64, publish: Publish, ctx: &mut ShardContext<'_>) {
-        if self.followers.idempotence.is_tracking() || matches!(publish.sequencing, Sequencing::Idempotent(_)) {
+        if self.followers.idempotence.is_tracking()
+            || matches!(publish.sequencing, Sequencing::Idempotent(_))
+            || self.splits_by_key(&publish)
+        {
             self.publish_in_sequence(key, publish, ctx);
         } else {
             self.publish(key, publish, ctx);
@@ -312,6 +327,21 @@ impl Topic {
         }
     }
 
+    /// Publishes a batch in pieces, from its message `from` on. Returns false if no piece begins there.
+    #[cold]
+    fn publish_split(&mut self, key: u64, publish: &Publish, from: u32, ctx: &mut ShardContext<'_>) -> bool {
+        let mut pieces = self.pieces_of(publish, ctx);
+        let Some(first) = pieces.iter().position(|piece| piece.start == from) else { return false };
+        let sent = self.publish_pieces(key, publish, pieces.split_off(first), ctx);
+        if let (Sequencing::Idempotent(sequence), Some(state)) =
+            (publish.sequencing, &mut self.followers.idempotence.state)
+        {
+            sent.into_iter()
+                .for_each(|(token, messages)| state.producers.sent(token, sequence, messages, ctx.now.unix_ms));
+        }
+        true
+    }
+
     fn publish_in_sequence(&mut self, key: u64, publish: Publish, ctx: &mut ShardContext<'_>) {
         // A producer that is being closed gets no answers, not even for duplicates, because they would be out of order.
         let Some(producer) = self.publishing.producers.get(&key).filter(|_| self.takes_publishes()) else { return };
@@ -319,12 +349,30 @@ impl Topic {
         if !self.followers.idempotence.is_tracking() && self.ledger.managed().is_some() {
             self.follow(Followers::idempotence, ctx, Idempotence::start);
         }
+        let splits = self.splits_by_key(&publish);
+        let must_wait = splits && !self.has_room_for_pieces();
         let Some(state) = &mut self.followers.idempotence.state else { return self.publish(key, publish, ctx) };
-        if state.held.iter().any(|(other, _)| *other == key) {
+        state.has_split |= splits;
+        if must_wait || state.held.iter().any(|(other, _)| *other == key) {
             return state.held.push_back((key, publish));
         }
-        let Sequencing::Idempotent(sequence) = publish.sequencing else { return self.publish(key, publish, ctx) };
         let messages = publish.messages.max(1);
+        let split_from = match (publish.sequencing, &state.step) {
+            (Sequencing::Idempotent(sequence), Step::On) => {
+                let is_new = || state.producers.classify(sequence, messages) == Verdict::New;
+                state.producers.stored_part(sequence, messages).or((splits && is_new()).then_some(0))
+            }
+            (Sequencing::Idempotent(_), _) => None,
+            (Sequencing::ByName | Sequencing::Unchecked, _) => splits.then_some(0),
+        };
+        if split_from.is_some_and(|from| self.publish_split(key, &publish, from, ctx)) {
+            return;
+        }
+        let (Sequencing::Idempotent(sequence), Some(state)) =
+            (publish.sequencing, &mut self.followers.idempotence.state)
+        else {
+            return self.publish(key, publish, ctx);
+        };
         let refusal = |kind, why: String| Outgoing::SendError { producer_id, sequence_id, kind, message: why.into() };
         let ProducerSequence { producer, epoch, first } = sequence;
         let answer = match (&state.step, state.producers.classify(sequence, messages)) {

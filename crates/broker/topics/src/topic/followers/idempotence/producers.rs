@@ -89,7 +89,15 @@ impl Producers {
         }
     }
 
-    /// Records that a new batch is being written.
+    /// Returns how many messages of a batch are stored, if a failure has left only its first pieces.
+    pub(super) fn stored_part(&self, sequence: ProducerSequence, messages: u32) -> Option<u32> {
+        let producer = self.by_id.get(&sequence.producer).filter(|producer| producer.in_flight == 0)?;
+        let last = producer.batches.last().filter(|_| [producer.epoch, producer.next.0] == [sequence.epoch; 2])?;
+        (last.first == sequence.first && last.messages < messages).then_some(last.messages)
+    }
+
+    /// Records that a new batch is being written. A batch in pieces is recorded once for each, with the number of its
+    /// messages so far.
     pub(super) fn sent(&mut self, token: u64, sequence: ProducerSequence, messages: u32, now_ms: u64) {
         let producer = self.producer(sequence, now_ms);
         producer.next = (sequence.epoch, sequence_after(sequence.first, messages));
@@ -122,7 +130,7 @@ impl Producers {
     /// Records an entry that was read from the log. One that the state already covers changes nothing.
     pub(super) fn replay(&mut self, sequence: ProducerSequence, messages: u32, first_index: u64, stored_ms: u64) {
         let producer = self.producer(sequence, stored_ms);
-        if producer.batches.last().is_none_or(|last| last.first_index < first_index) {
+        if producer.batches.last().is_none_or(|last| (last.first_index, last.messages) < (first_index, messages)) {
             producer.push(sequence, messages, first_index, stored_ms);
             producer.next = (sequence.epoch, sequence_after(sequence.first, messages));
         }
@@ -206,6 +214,7 @@ impl Producer {
         if std::mem::replace(&mut self.epoch, sequence.epoch) != sequence.epoch {
             self.batches.clear();
         }
+        self.batches.pop_if(|earlier_pieces| earlier_pieces.first == sequence.first);
         if self.batches.len() == BATCHES {
             self.batches.remove(0);
         }
@@ -254,6 +263,26 @@ mod tests {
             ] {
                 assert_eq!(producers.classify(sequence, messages), expected, "{sequence:?} {messages}");
             }
+        }
+    }
+
+    #[test]
+    fn the_pieces_of_a_batch_count_as_one_and_continue_after_a_failure() {
+        let (mut live, mut replayed) = (with_batches([10]), with_batches([10]));
+        (1..=9).for_each(|end| live.sent(end.into(), at(1, 12), end, 1000));
+        for end in 1..=7 {
+            live.stored(end.into(), 199 + u64::from(end), 1000);
+            replayed.replay(at(1, 12), end, 200, 1000);
+        }
+        assert_eq!((live.stored_part(at(1, 12), 9), live.classify(at(1, 12), 9)), (None, Verdict::Undecided));
+        live.failed(8);
+        for mut producers in [Producers::restore(&live.snapshot()), live, replayed] {
+            assert_eq!(producers.stored_part(at(1, 12), 9), Some(7));
+            assert!(matches!(producers.classify(at(1, 21), 1), Verdict::OutOfOrder { .. }));
+            producers.sent(20, at(1, 12), 9, 1000);
+            producers.stored(20, 208, 1000);
+            let verdicts = [(10, 2), (12, 9), (21, 1)].map(|(first, count)| producers.classify(at(1, first), count));
+            assert_eq!(verdicts, [Verdict::Duplicate(100), Verdict::Duplicate(200), Verdict::New]);
         }
     }
 

@@ -1,0 +1,46 @@
+//! Stores the [log configs](policies::log) of a topic among its policies.
+
+use broker_types::BrokerError;
+use managed_ledger::{Retention, RetentionSize, RetentionTime};
+use policies::log::LogConfigs;
+use policies::{RetentionPolicies, Scope};
+use pulsar_proto::TopicName;
+
+use crate::serving::Broker;
+
+impl Broker {
+    /// Stores a topic's log configs in this cluster, unless it has newer ones. Any broker takes the change.
+    ///
+    /// # Errors
+    /// `NotAllowed` if topic-level policies are disabled; `ServiceNotReady` if they cannot be written now.
+    pub async fn update_log_configs(&self, topic: &TopicName, configs: &LogConfigs) -> Result<(), BrokerError> {
+        let (inherited, store) = (self.inherited_retention(topic).await?, self.topic_policy_store());
+        store.change_topic_policies_here(topic, |own| own.update_log_configs(configs, &inherited)).await
+    }
+
+    /// Like [`Self::update_log_configs`] for a topic that is about to be created. It replaces whatever is stored.
+    pub async fn reset_log_configs(&self, topic: &TopicName, configs: &LogConfigs) -> Result<(), BrokerError> {
+        let inherited = self.inherited_retention(topic).await?;
+        let reset = self.topic_policy_store().change_topic_policies_here(topic, |own| {
+            own.clear_log_configs();
+            own.update_log_configs(configs, &inherited);
+        });
+        reset.await
+    }
+
+    /// Returns the retention that a topic has without a local policy of its own.
+    pub async fn inherited_retention(&self, topic: &TopicName) -> Result<RetentionPolicies, BrokerError> {
+        let namespace = self.inner().catalog.namespace_of(topic).await?;
+        let policies = self.inner().followed.load_effective_policies(topic, &namespace).await;
+        let global = policies.topic_policies(topic, Scope::Global).and_then(|own| own.retention_policies.clone());
+        let Retention { time, size } = self.inner().storage.config.retention;
+        Ok(global.or(self.inherited_policies(topic).await?.retention).unwrap_or(RetentionPolicies {
+            retention_time_in_minutes: if let RetentionTime::For(time) = time {
+                time.as_secs() as i64 / 60
+            } else {
+                -1
+            },
+            retention_size_in_mb: if let RetentionSize::Bytes(bytes) = size { (bytes >> 20) as i64 } else { -1 },
+        }))
+    }
+}

@@ -1,0 +1,321 @@
+//! *Cleaning* is compaction by Kafka's rules, for topics with [`LogRules`]. This module decides when a topic is cleaned
+//! and what may go. No I/O.
+//!
+//! The compacted ledger of a cleaned topic is the *head* of its log: it replaces the ledgers that it covers, and
+//! retention applies to it too. The entries after it are *dirty*. A ledger plays the part of Kafka's segment, so the
+//! open one is cleaned only on request.
+
+use std::time::Duration;
+
+use managed_ledger::{EarlyRollover, LedgerStats, Position, Retention, RetentionSize, RetentionTime};
+use policies::Effective;
+use policies::log::{COMPACTION_THRESHOLD_BYTES, LogRules};
+
+/// The prefix of the compaction cursor's property for [`Head`]. The numbers follow in the name, and the value is the
+/// format version.
+const PROPERTY: &str = "hulse.cleaned:";
+const VERSION: i64 = 1;
+
+/// Each rollover writes to the metadata store, so smaller segments count as this large and this old.
+const MIN_SEGMENT_BYTES: u64 = 16 << 10;
+const MIN_SEGMENT_MS: u64 = 1000;
+
+/// A limit of retention or a compaction lag is divided into at most this many ledgers.
+const MAX_SEGMENTS: u64 = 32;
+
+/// This many cleanable ledgers are cleaned whatever their size, so that the list of ledgers stays short.
+const MAX_DIRTY_LEDGERS: usize = 256;
+
+/// A ledger is not cleaned for this long after its close, so that consumers that keep up see every message.
+const GRACE_MS: u64 = 2000;
+
+/// What the next cleaning must know about a head.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Head {
+    /// The log start.
+    pub start: u64,
+    /// When the head was written, in Unix milliseconds.
+    pub cleaned_ms: u64,
+    /// `None` if the head is empty.
+    pub oldest: Option<OldestEntry>,
+    pub tombstones: Option<Tombstones>,
+}
+
+/// The entry of a head that retention removes next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct OldestEntry {
+    pub position: Position,
+    pub stored_ms: u64,
+    pub bytes: u64,
+}
+
+/// The tombstones that are removed next. Later ones begin to wait when these are gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Tombstones {
+    pub first: Position,
+    pub through: Position,
+    /// Since this time, no reader can get a value that they delete.
+    pub since_ms: u64,
+}
+
+/// The facts that decide about a cleaning.
+pub(crate) struct LogState<'a> {
+    pub rules: &'a LogRules,
+    pub segment_bytes: u64,
+    pub retention: Retention,
+    pub ledgers: &'a [LedgerStats],
+    pub head: Head,
+    pub head_bytes: u64,
+    pub head_end: Position,
+    /// All durable subscriptions have acknowledged the entries up to here. No later one expires.
+    pub consumed: Position,
+    pub last: Position,
+    pub now_ms: u64,
+}
+
+/// What one cleaning does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Plan {
+    /// Whether the cleaning is worth doing without a request.
+    pub is_due: bool,
+    /// The entries of the log after `after` and up to `end` become part of the head.
+    pub after: Position,
+    pub end: Position,
+    /// The end of the last dirty ledger that has expired as a whole.
+    pub expired_through: Option<Position>,
+    pub expired_before_ms: u64,
+    /// The oldest entries expire as far as they fit into this size.
+    pub excess_bytes: u64,
+    pub consumed: Position,
+    /// The tombstones up to here are removed.
+    pub tombstones_through: Option<Position>,
+}
+
+/// Returns the size of the ledgers in which a topic is cleaned.
+pub(crate) fn segment_bytes(rules: &LogRules, policies: &Effective) -> u64 {
+    rules.segment_bytes.min(policies.compaction_threshold_bytes.unwrap_or(COMPACTION_THRESHOLD_BYTES))
+}
+
+/// Returns the retention of a topic without the rounding of its policy, and the rollover that its rules need.
+pub(crate) fn ledger_limits(policies: &Effective, rounded: Retention) -> (Retention, Option<EarlyRollover>) {
+    let Some(rules) = &policies.log else { return (rounded, None) };
+    let (time_ms, size) = policies.retention.as_ref().map_or((None, None), |policy| rules.exact_retention(policy));
+    let retention = Retention {
+        time: time_ms.map_or(rounded.time, |ms| RetentionTime::For(Duration::from_millis(ms))),
+        size: size.map_or(rounded.size, RetentionSize::Bytes),
+    };
+    let mut bytes = size.map_or(u64::MAX, |size| rules.segment_bytes.max(size / MAX_SEGMENTS));
+    let mut age_ms = time_ms.map_or(u64::MAX, |ms| rules.segment_ms.clamp(ms / MAX_SEGMENTS, ms));
+    if rules.compacts {
+        bytes = bytes.min(segment_bytes(rules, policies));
+        let segment_ms = rules.segment_ms.min(rules.max_compaction_lag_ms / 2);
+        age_ms = age_ms.min(segment_ms.max(rules.min_compaction_lag_ms / MAX_SEGMENTS));
+    }
+    let rollover =
+        EarlyRollover { bytes: bytes.max(MIN_SEGMENT_BYTES), age: Duration::from_millis(age_ms.max(MIN_SEGMENT_MS)) };
+    (retention, (bytes.min(age_ms) < u64::MAX).then_some(rollover))
+}
+
+impl LogState<'_> {
+    /// Plans a cleaning of the closed ledgers.
+    pub(crate) fn plan(&self) -> Plan {
+        let Self { rules, head, .. } = *self;
+        let dirty = || self.ledgers.iter().filter(|ledger| ledger.entries > 0 && end_of(ledger) > self.head_end);
+        let age_ms = |ledger: &LedgerStats| ledger.closed_ms.map(|closed_ms| self.since(closed_ms));
+
+        let lag_ms = rules.min_compaction_lag_ms.max(GRACE_MS);
+        let cleanable = || dirty().take_while(|ledger| rules.compacts && age_ms(ledger) >= Some(lag_ms));
+        let cleanable_bytes: u64 = cleanable().map(|ledger| ledger.bytes).sum();
+        let waited_ms = cleanable().next().and_then(age_ms);
+        let has_segment = cleanable_bytes >= self.segment_bytes.max(1) || waited_ms >= Some(rules.segment_ms);
+        let has_ratio = cleanable_bytes as f64 >= rules.min_dirty_ratio * (cleanable_bytes + self.head_bytes) as f64;
+        // The other half of the maximum lag may have passed in the open ledger.
+        let must_compact = has_segment && has_ratio
+            || waited_ms >= Some(rules.max_compaction_lag_ms / 2)
+            || cleanable().count() >= MAX_DIRTY_LEDGERS;
+
+        let time_ms = match self.retention.time {
+            RetentionTime::For(time) if rules.deletes => u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+            RetentionTime::For(_) | RetentionTime::Unlimited => u64::MAX,
+        };
+        let excess_bytes = match self.retention.size {
+            // Compaction comes first, because it may bring the topic below the limit.
+            RetentionSize::Bytes(limit) if rules.deletes && !must_compact => {
+                (self.head_bytes + dirty().map(|ledger| ledger.bytes).sum::<u64>()).saturating_sub(limit)
+            }
+            RetentionSize::Bytes(_) | RetentionSize::Unlimited => 0,
+        };
+        let mut passed_bytes = self.head_bytes;
+        let expired = dirty().take_while(|ledger| {
+            passed_bytes += ledger.bytes;
+            let is_excess = passed_bytes <= excess_bytes && age_ms(ledger) >= Some(GRACE_MS);
+            end_of(ledger) <= self.consumed && (is_excess || age_ms(ledger) > Some(time_ms))
+        });
+        let expired_through = expired.last().map(end_of);
+        // Each cleaning copies the whole head, so entries expire from it in portions.
+        let must_expire = head.oldest.filter(|oldest| oldest.position <= self.consumed).is_some_and(|oldest| {
+            self.since(oldest.stored_ms) > time_ms && self.since(head.cleaned_ms) >= time_ms / 8
+                || excess_bytes >= oldest.bytes.max(self.segment_bytes.clamp(self.head_bytes / 8, self.head_bytes))
+        });
+
+        // As in Kafka, the last entry always stays. Some clients wait for a record at the end of the log.
+        let before_last = Position { entry: self.last.entry.previous(), ..self.last };
+        let tombstones_through = head
+            .tombstones
+            .filter(|all| rules.compacts && all.first < self.last)
+            .filter(|all| self.since(all.since_ms) >= rules.delete_retention_ms)
+            .map(|all| all.through.min(before_last));
+        Plan {
+            is_due: must_compact || must_expire || expired_through.is_some() || tombstones_through.is_some(),
+            after: self.head_end,
+            end: cleanable().last().map(end_of).max(expired_through).unwrap_or(self.head_end),
+            expired_through,
+            expired_before_ms: self.now_ms.saturating_sub(time_ms),
+            excess_bytes: if expired_through.is_some() { 0 } else { excess_bytes.min(self.head_bytes) },
+            consumed: self.consumed,
+            tombstones_through,
+        }
+    }
+
+    /// Plans the cleaning that an operator has asked for. It includes the open ledger unless a lag forbids that.
+    pub(crate) fn plan_on_request(&self) -> Plan {
+        let (plan, takes_all) = (self.plan(), self.rules.compacts && self.rules.min_compaction_lag_ms == 0);
+        let end = if takes_all && !self.last.entry.is_none() { self.last.max(plan.end) } else { plan.end };
+        Plan { is_due: plan.is_due || end > plan.after, end, ..plan }
+    }
+
+    fn since(&self, time_ms: u64) -> u64 {
+        self.now_ms.saturating_sub(time_ms)
+    }
+}
+
+impl Head {
+    /// Sets the times of a head that has just been written. Tombstones that were waiting before keep their time.
+    pub(crate) fn finish(&mut self, previous: Option<Head>, now_ms: u64) {
+        self.cleaned_ms = now_ms;
+        if let Some(kept) = &mut self.tombstones {
+            *kept = match previous.and_then(|head| head.tombstones).filter(|old| kept.first <= old.through) {
+                Some(old) => Tombstones { first: kept.first, ..old },
+                None => Tombstones { since_ms: now_ms, ..*kept },
+            };
+        }
+    }
+
+    pub(crate) fn to_property(self) -> (String, i64) {
+        let oldest = self.oldest.map(|one| format!("{},{},{}", one.position, one.stored_ms, one.bytes));
+        let tombstones = self.tombstones.map(|all| format!("{},{},{}", all.first, all.through, all.since_ms));
+        let [oldest, tombstones] = [oldest, tombstones].map(Option::unwrap_or_default);
+        (format!("{PROPERTY}{},{};{oldest};{tombstones}", self.start, self.cleaned_ms), VERSION)
+    }
+
+    pub(crate) fn from_property((name, version): &(String, i64)) -> Option<Head> {
+        let mut parts = name.strip_prefix(PROPERTY).filter(|_| *version == VERSION)?.split(';');
+        let mut numbers = || -> Option<Vec<i64>> {
+            parts.next()?.split_terminator([',', ':']).map(|number| number.parse().ok()).collect()
+        };
+        let [start, cleaned_ms] = numbers()?[..] else { return None };
+        let oldest = numbers()?.first_chunk().map(|&[ledger, entry, stored_ms, bytes]| OldestEntry {
+            position: Position::new(ledger, entry),
+            stored_ms: stored_ms as u64,
+            bytes: bytes as u64,
+        });
+        let tombstones = numbers()?.first_chunk().map(|&[ledger, entry, last_ledger, last, since_ms]| Tombstones {
+            first: Position::new(ledger, entry),
+            through: Position::new(last_ledger, last),
+            since_ms: since_ms as u64,
+        });
+        Some(Head { start: start as u64, cleaned_ms: cleaned_ms as u64, oldest, tombstones })
+    }
+}
+
+fn end_of(ledger: &LedgerStats) -> Position {
+    Position::new(ledger.ledger.0, ledger.entries as i64 - 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use bookkeeper_proto::LedgerId;
+    use policies::log::LogConfigs;
+
+    use super::*;
+
+    const HEAD: Head = Head {
+        start: 4,
+        cleaned_ms: 50_000,
+        oldest: Some(OldestEntry { position: Position::new(1, 2), stored_ms: 10_000, bytes: 50 }),
+        tombstones: Some(Tombstones { first: Position::new(1, 5), through: Position::new(1, 9), since_ms: 40_000 }),
+    };
+
+    /// The time is 100 s. The head has 300 bytes. Ledgers 2 and 3 were closed at 60 s and 90 s, and 4 is open; each has
+    /// 100 bytes. Subscriptions have consumed the ledgers up to `consumed`.
+    fn check(text: &str, consumed: i64, expected: &str) {
+        let pairs = ["cleanup.policy=compact,delete"].into_iter().chain(text.split_whitespace());
+        let configs = pairs.filter_map(|pair| pair.split_once('=')).map(|(name, value)| (name.into(), value.into()));
+        let rules = LogRules::new(LogConfigs { revision: 0, configs: configs.collect() });
+        let limit = |name: &str| rules.source.configs.get(name).map_or(u64::MAX, |value| value.parse().unwrap());
+        let state = LogState {
+            rules: &rules,
+            segment_bytes: rules.segment_bytes,
+            retention: Retention {
+                time: RetentionTime::For(Duration::from_millis(limit("retention.ms"))),
+                size: RetentionSize::Bytes(limit("retention.bytes")),
+            },
+            ledgers: &[(2, Some(60_000)), (3, Some(90_000)), (4, None)].map(|(id, closed_ms)| LedgerStats {
+                ledger: LedgerId(id),
+                entries: 10,
+                bytes: 100,
+                closed_ms,
+            }),
+            head: HEAD,
+            head_bytes: 300,
+            head_end: Position::new(1, 9),
+            consumed: Position::new(consumed, 9),
+            last: Position::new(4, 9),
+            now_ms: 100_000,
+        };
+        let plan = state.plan();
+        let shown = [
+            Some(format!("to {}", plan.end)),
+            plan.expired_through.map(|end| format!("expired {end}")),
+            (plan.excess_bytes > 0).then(|| format!("excess {}", plan.excess_bytes)),
+            plan.tombstones_through.map(|end| format!("tombstones {end}")),
+        ];
+        let shown: Vec<_> = shown.into_iter().flatten().filter(|_| plan.is_due).collect();
+        assert_eq!(shown.join(", "), expected, "{text}");
+    }
+
+    #[test]
+    fn compaction_waits_for_a_segment_the_ratio_and_the_lag() {
+        check("min.cleanable.dirty.ratio=0", 9, "");
+        check("segment.bytes=200", 9, "");
+        check("segment.bytes=200 min.cleanable.dirty.ratio=0.4", 0, "to 3:9");
+        check("segment.ms=1 min.cleanable.dirty.ratio=0 min.compaction.lag.ms=10001", 9, "to 2:9");
+        check("segment.ms=1 min.cleanable.dirty.ratio=0 min.compaction.lag.ms=40001", 9, "");
+        check("max.compaction.lag.ms=80000", 9, "to 3:9");
+        check("delete.retention.ms=60001", 9, "");
+        check("delete.retention.ms=60000", 9, "to 3:9, tombstones 1:9");
+        check("cleanup.policy=delete max.compaction.lag.ms=1 delete.retention.ms=0", 9, "");
+    }
+
+    #[test]
+    fn retention_removes_only_what_is_consumed() {
+        check("retention.ms=90000", 9, "");
+        check("retention.ms=89999 cleanup.policy=delete", 9, "to 1:9");
+        check("retention.ms=1", 9, "to 3:9, expired 3:9");
+        check("retention.ms=1", 2, "to 3:9, expired 2:9");
+        check("retention.ms=1 retention.bytes=1", 0, "");
+        check("retention.ms=1 retention.bytes=1 cleanup.policy=compact", 9, "");
+        check("retention.bytes=500", 9, "");
+        check("retention.bytes=500 segment.bytes=100", 9, "to 3:9, excess 100");
+        check("retention.bytes=200 cleanup.policy=delete", 9, "to 2:9, expired 2:9");
+    }
+
+    #[test]
+    fn stored_form_is_stable() {
+        let golden = "hulse.cleaned:4,50000;1:2,10000,50;1:5,1:9,40000";
+        for (head, name) in [(HEAD, golden), (Head::default(), "hulse.cleaned:0,0;;")] {
+            assert_eq!(head.to_property(), (name.to_owned(), 1));
+            assert_eq!([1, 2].map(|version| Head::from_property(&(name.to_owned(), version))), [Some(head), None]);
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The follower's part of [cleaning](crate::cleaning): it starts the cleanings that are due, and frees the ledgers that
+//! the head replaces.
+
+use bookkeeper_proto::LedgerId;
+use managed_ledger::{Position, RELEASED_BEFORE};
+
+use super::{CompactedLedgerState, Compaction};
+use crate::cleaning::{Head, LogState, Plan, segment_bytes};
+use crate::subscription::Subscription;
+use crate::topic::ShardContext;
+use crate::topic::followers::{FollowedTopic, Request};
+
+/// The state of a topic that is cleaned.
+#[derive(Default)]
+pub(super) struct Cleaning {
+    /// Set if a cleaning wrote the latest compacted ledger.
+    pub head: Option<Head>,
+    /// The plan of the cleaning in progress.
+    pub plan: Option<Plan>,
+    /// No cleaning starts by itself before this monotonic time, in milliseconds.
+    paused_until_ms: u64,
+    /// The last ledger that this owner has released.
+    released: Option<LedgerId>,
+}
+
+impl Cleaning {
+    /// Waits after a cleaning that has failed or met an open transaction, because it is due again at once.
+    pub(super) fn pause(&mut self, ctx: &ShardContext<'_>) {
+        self.paused_until_ms = ctx.now.monotonic_ms + ctx.env.config.compaction.check_interval.as_millis() as u64;
+    }
+}
+
+impl Compaction {
+    /// The log start of a cleaned topic, and the ledger and the end of its head. While that ledger is not open, the head
+    /// counts as covering everything.
+    #[inline]
+    pub(in crate::topic) fn head(&self) -> Option<(u64, (LedgerId, Position))> {
+        let start = self.cleaning.head?.start;
+        let end =
+            if let CompactedLedgerState::Open(compacted) = &self.latest { compacted.end } else { Position::LATEST };
+        Some((start, (self.latest_ledger()?, end)))
+    }
+
+    /// Whether Kafka's rules apply. A head has the only copy of its messages, so Pulsar's rules never apply to one.
+    pub(super) fn is_cleaned(&self, topic: &FollowedTopic<'_>) -> bool {
+        self.cleaning.head.is_some() || topic.policies.log.as_ref().is_some_and(|rules| rules.compacts)
+    }
+
+    /// Returns the result of `plan` if there is something to do.
+    pub(super) fn due_cleaning(
+        &self,
+        plan: impl FnOnce(&LogState<'_>) -> Plan,
+        topic: &FollowedTopic<'_>,
+        now_ms: u64,
+    ) -> Option<Plan> {
+        let (rules, log) = (topic.policies.log.as_ref()?, topic.log.managed()?);
+        let (head_end, head_bytes) = match &self.latest {
+            CompactedLedgerState::Open(head) if self.cleaning.head.is_some() || !self.has_ledger() => {
+                (head.end, head.bytes)
+            }
+            // Pulsar's rules have dropped empty values and tombstones, so all that the log still has is dirty.
+            CompactedLedgerState::Open(_) | CompactedLedgerState::None => (Position::EARLIEST, 0),
+            CompactedLedgerState::Opening(_) | CompactedLedgerState::Unreadable { .. } => return None,
+        };
+        let consumed_by = |subscription: &Subscription| {
+            let has_trimmed_backlog = subscription.trimmed.as_ref().is_some_and(|trimmed| trimmed.is_pending());
+            topic.log.mark_delete(subscription.cursor).filter(|_| !has_trimmed_backlog).unwrap_or(Position::EARLIEST)
+        };
+        let durable = topic.consuming.subscriptions.values().filter(|subscription| subscription.durable);
+        let plan = plan(&LogState {
+            rules,
+            segment_bytes: segment_bytes(rules, topic.policies),
+            retention: log.config().retention,
+            ledgers: &log.stats().ledgers,
+            head: self.cleaning.head.unwrap_or_default(),
+            head_bytes,
+            head_end,
+            consumed: durable.map(|one| consumed_by(one)).min().unwrap_or(Position::LATEST),
+            last: log.last_confirmed(),
+            now_ms,
+        });
+        // The cursor cannot go back, so the new compacted ledger must cover all that the old one did.
+        let covers_old = log.entries_after(plan.end) <= log.entries_after(self.end());
+        (plan.is_due && covers_old).then_some(Plan { end: plan.end.max(self.end()), ..plan })
+    }
+
+    pub(super) fn maintain_cleaned(&mut self, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
+        if !topic.is_serving {
+            return;
+        }
+        self.release_ledgers(topic, ctx);
+        if self.cursor.id(topic.log).is_none() {
+            return self.next_step(topic, ctx);
+        }
+        if !self.is_requested && ctx.now.monotonic_ms >= self.cleaning.paused_until_ms {
+            self.cleaning.plan = self.due_cleaning(|state| state.plan(), topic, ctx.now.unix_ms);
+            if self.cleaning.plan.is_some() {
+                self.begin(topic, ctx);
+            }
+        }
+    }
+
+    /// Exempts the ledgers that the head covers from retention. Cursors still keep them, and that of compaction keeps a
+    /// ledger which is covered only in part.
+    fn release_ledgers(&mut self, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
+        let end = self.end();
+        let Some(log) = topic.log.managed_mut().filter(|log| self.cleaning.head.is_some() && log.start() < end) else {
+            return;
+        };
+        if log.next_position().is_some_and(|next| next.ledger == end.ledger) && !end.entry.is_none() {
+            log.request_rollover(ctx.effects);
+        }
+        if self.cleaning.released.replace(end.ledger) != Some(end.ledger) {
+            topic.ask(Request::SetProperty(RELEASED_BEFORE, Some((end.ledger.0 + 1).to_string())));
+        }
+    }
+}

@@ -1,0 +1,42 @@
+"""The configs and the partitions of a Kafka topic are the same in all its regions."""
+
+import geo
+from confluent_kafka import KafkaError
+from confluent_kafka.admin import NewPartitions
+from hulse import free_port, until
+from kafka_records_wire import batch
+from kafka_support import SECONDS, result
+from test_geo_replication import start
+from test_kafka_log import alter, config, restart
+from test_kafka_records import Clients, numbered
+
+assert start  # A fixture.
+
+SMALL_LEDGERS = {"managedLedgerMaxEntriesPerLedger": 5, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
+
+
+def test_configs_and_partitions_reach_the_other_region(start):
+    ports = {name: free_port() for name in "ab"}
+    listening = {name: f"PLAINTEXT://127.0.0.1:{port}" for name, port in ports.items()}
+    servers = [start(name, kafkaListeners=listening[name], kafkaNamespace="geo", **SMALL_LEDGERS) for name in "ab"]
+    geo.join(servers)
+    a, b = (Clients(server, [ports[server.name]]) for server in servers)
+    with a.cleanup, b.cleanup:
+        topic, wire = a.topic(retention_ms="604800001"), a.wire()
+        assert {wire.produce(topic, batch(value))[0] for value in numbered(55)} == {0}
+        until(lambda: geo.caught_up(a.server, f"{topic}-partition-0", "b"), what="the copies")
+        b.rest("POST", geo.path(topic) + "/trim")
+        assert b.wire().read_all(topic) == list(enumerate(numbered(55)))
+        assert config(b, topic, "retention.ms") == "604800001"
+
+        result(a.admin.create_partitions([NewPartitions(topic, 3)]))
+        until(lambda: b.server.get(geo.path(topic) + "/partitions")["partitions"] == 3, what="the partitions")
+        assert alter(b, topic, cleanup_policy="compact") == 0
+        until(lambda: config(a, topic, "cleanup.policy") == "compact", what="the change")
+        assert wire.produce(topic, batch(b"no key"))[0] == KafkaError.INVALID_RECORD
+
+        b.server.stop()
+        assert alter(a, topic, cleanup_policy="delete", retention_ms="7200000") == 0
+        restart(a).fetch(topic, 0)
+        b.server.start()
+        until(lambda: config(b, topic, "retention.ms") == "7200000", SECONDS, "the change that was missed")

@@ -1,0 +1,266 @@
+"""What a topic of Kafka clients keeps: retention, compaction, sizes, keys, and offsets after a loss."""
+
+import contextlib
+import os
+import shutil
+
+import pulsar
+import pytest
+from confluent_kafka import KafkaError
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
+from hulse import free_port, until
+from kafka.record.default_records import DefaultRecordBatchBuilder
+from kafka_records_wire import EARLIEST, LATEST, batch
+from kafka_support import SECONDS, error_code, kafka, result
+from test_kafka_records import TOPICS, Clients, clients, common, numbered, own, receive, send
+
+assert clients and common and kafka and own  # Fixtures.
+
+EAGER = {"cleanup_policy": "compact", "segment_ms": "100", "min_cleanable_dirty_ratio": "0"}
+
+
+def keyed(*records, producer=(-1, -1, -1), codec=0):
+    builder = DefaultRecordBatchBuilder(2, codec, False, *producer, 1 << 30)
+    for index, (key, value) in enumerate(records):
+        builder.append(index, 1, key, value, [])
+    return bytes(builder.build())
+
+
+def alter(clients, topic, **configs):
+    """Returns the error code."""
+    set_to = {"incremental_operation": AlterConfigOpType.SET}
+    changes = [ConfigEntry(name.replace("_", "."), value, **set_to) for name, value in configs.items()]
+    return error_code(
+        clients.admin.incremental_alter_configs([ConfigResource("topic", topic, incremental_configs=changes)])
+    )
+
+
+def config(clients, topic, name):
+    return result(clients.admin.describe_configs([ConfigResource("topic", topic)]))[name].value
+
+
+def compact(clients, topic):
+    path = f"{TOPICS}{topic}-partition-0/compaction"
+    until(lambda: clients.server.call("PUT", path)[0] == 204, what="the start of the compaction")
+    until(lambda: clients.server.get(path)["status"] == "SUCCESS", what="the compaction")
+
+
+def stored_bytes(clients, topic):
+    stats = clients.server.get(f"{TOPICS}{topic}-partition-0/internalStats")
+    return stats["totalSize"] + max(stats["compactedLedger"]["size"], 0)
+
+
+def log_start(wire, topic):
+    return wire.list_offset(topic, EARLIEST)[1]
+
+
+def restart(clients):
+    clients.server.kill9()
+    clients.server.start()
+    return clients.wire()
+
+
+def test_a_topic_of_pulsar_keeps_its_records_once_kafka_clients_use_it(own):
+    clients = own()
+    names, client, wire = ["read", "written", "limited", "listed"], clients.pulsar(), clients.wire()
+    for name in names:
+        with contextlib.closing(client.create_producer(name)) as producer:
+            producer.send(b"0")
+    limit = {"retentionTimeInMinutes": 5, "retentionSizeInMB": 7}
+    clients.rest("POST", f"{TOPICS}limited/retention", limit)
+    assert wire.read_all("read") == wire.read_all("limited") == [(0, b"0")]
+    assert (wire.produce("written", batch(b"1")), log_start(wire, "listed")) == ((0, 1), 0)
+    wire = restart(clients)
+    for name in names:
+        clients.rest("POST", f"{TOPICS}{name}/trim")
+    assert [log_start(wire, name) for name in names] == [0, 0, 0, 1]
+    assert clients.server.get(f"{TOPICS}limited/retention") == limit
+
+
+def test_a_topic_that_is_being_read_is_deleted_only_by_force(clients):
+    clients.rest("PUT", f"{TOPICS}whole")
+    topic, wire = clients.topic(), clients.wire()
+    paths = [f"{TOPICS}whole", f"{TOPICS}{topic}/partitions"]
+    assert [wire.fetch(name, 0).error for name in ("whole", topic)] == [0, 0]
+    assert [clients.server.call("DELETE", path)[0] for path in paths] == [412, 412]
+    clients.rest("DELETE", paths[0] + "?force=true")
+    wire.close()
+    until(lambda: clients.server.call("DELETE", paths[1])[0] == 204, what="the deletion")
+
+
+def test_only_null_deletes_and_tombstones_stay_for_their_time(own):
+    clients = own()
+    topic, wire = clients.topic(cleanup_policy="compact"), clients.wire()
+    # The second key is stored in Base64, as which it reads like the third.
+    wire.produce(topic, keyed((b"", b""), (b"\xff", b"binary"), (b"/w==", b"text"), (b"a", b"1"), (b"b", b"1")))
+    wire.produce(topic, keyed((b"a", None)))
+    wire.produce(topic, keyed((b"b", None)))
+    assert len(wire.read_all(topic)) == 7
+    compact(clients, topic)
+    live = [(0, b""), (1, b"binary"), (2, b"text")]
+    assert wire.read_all(topic, 3) == [(5, None), (6, None)]
+    assert wire.delete_records(topic, 1)[0] == KafkaError.POLICY_VIOLATION
+    wire = restart(clients)
+    assert wire.read_all(topic) == [*live, (5, None), (6, None)]
+    assert alter(clients, topic, delete_retention_ms="0") == 0
+    until(lambda: wire.read_all(topic) == [*live, (6, None)], what="all tombstones but the last record to go")
+    wire.produce(topic, keyed((b"c", b"1")))
+    until(lambda: wire.read_all(topic) == [*live, (7, b"1")], what="the last tombstone to go")
+
+
+def test_compaction_frees_the_space_and_keeps_its_lags(clients):
+    topic = clients.topic(cleanup_policy="compact", segment_bytes="200000", min_compaction_lag_ms="3600000")
+    wire = clients.wire()
+    for _ in range(40):
+        values = [os.urandom(1000) for _ in range(50)]
+        wire.produce(topic, keyed(*zip(numbered(50), values, strict=True)))
+    compact(clients, topic)
+    assert len(wire.read_all(topic)) == 2000
+    assert alter(clients, topic, max_compaction_lag_ms="1000") == KafkaError.INVALID_CONFIG
+    assert alter(clients, topic, min_compaction_lag_ms="0", max_compaction_lag_ms="1000") == 0
+    until(lambda: 50_000 < stored_bytes(clients, topic) < 60_000, what="the space")
+    assert (log_start(wire, topic), wire.read_all(topic, 1)) == (0, list(enumerate(values, 1950)))
+
+
+def test_what_pulsars_compaction_dropped_is_taken_from_the_log(clients):
+    topic, wire = clients.topic(), clients.wire()
+    wire.produce(topic, keyed((b"a", b"1"), (b"a", b""), (b"b", b"1")))
+    compact(clients, topic)
+    assert wire.read_all(topic) == [(0, b"1"), (1, b""), (2, b"1")]
+    assert alter(clients, topic, cleanup_policy="compact") == 0
+    compact(clients, topic)
+    assert wire.read_all(topic) == [(1, b""), (2, b"1")]
+
+
+def test_compaction_stops_at_an_open_transaction_and_drops_an_aborted_one(clients):
+    topic, wire = clients.topic(cleanup_policy="compact"), clients.wire()
+    wire.produce(topic, keyed((b"a", b"1"), (b"a", b"2")))
+    producer = clients.producer(transactional_id=topic)
+    producer.init_transactions(SECONDS)
+    producer.begin_transaction()
+    send(producer, topic, b"aborted", key="a")
+    compact(clients, topic)
+    assert wire.read_all(topic) == [(1, b"2"), (2, b"aborted")]
+    producer.abort_transaction(SECONDS)
+    compact(clients, topic)
+    assert wire.read_all(topic) == [(1, b"2")]
+    consumer = clients.consumer(topic, 2, enable_partition_eof=True)
+    end = consumer.poll(SECONDS)
+    assert (end.error().code(), end.offset()) == (KafkaError._PARTITION_EOF, 4)
+
+
+@pytest.mark.parametrize("policy", ["compact,delete", "delete"])
+def test_retention_removes_compacted_keys_but_not_the_backlog_of_a_subscription(clients, policy):
+    topic, wire = clients.topic(**EAGER), clients.wire()
+    wire.produce(topic, keyed(*((key, b"old") for key in numbered(50))))
+    clients.rest("PUT", f"{TOPICS}{topic}/subscription/s")
+    wire.produce(topic, keyed((b"a", b"1"), (b"a", b"2")))
+    compact(clients, topic)
+    assert alter(clients, topic, cleanup_policy=policy, retention_ms="1") == 0
+    until(lambda: log_start(wire, topic) == 50, what="the expiry")
+    assert wire.read_all(topic, 50) == [(51, b"2")]
+    wire.produce(topic, keyed((b"b", b"3")))
+    consumer = clients.pulsar().subscribe(topic, "s")
+    assert [consumer.receive(60_000).data() for _ in range(3)] == [b"1", b"2", b"3"]
+    consumer.unsubscribe()
+    until(lambda: (log_start(wire, topic), stored_bytes(clients, topic)) == (53, 0), what="the expiry of the rest")
+
+
+def test_retention_by_size_and_a_purge(clients):
+    topic, wire = clients.topic(retention_bytes="500000", segment_bytes="100000"), clients.wire()
+
+    def is_near_the_limit():
+        return wire.produce(topic, batch(bytes(50_000)))[1] > 60 and stored_bytes(clients, topic) < 800_000
+
+    until(is_near_the_limit, what="the trimming")
+    assert stored_bytes(clients, topic) >= 500_000
+    assert alter(clients, topic, retention_ms="1000") == 0
+    until(lambda: log_start(wire, topic) == wire.list_offset(topic, LATEST)[1], what="the purge")
+
+
+def test_a_request_beyond_the_memory_limit_is_answered(clients):
+    topic, wire = clients.topic(), clients.wire()
+    for records in (batch(b"a"), bytes(40_000_000), batch(b"b")):
+        wire.send_produce(topic, records)
+    assert [wire.produced() for _ in range(3)] == [(0, 0), (10, -1), (0, 1)]
+    assert send(clients.producer(message_max_bytes=20_000_000), topic, bytes(15_000_000)).code() == 10
+
+
+def test_a_message_size_is_accepted_only_if_it_works(clients, own):
+    large = NewTopic("large", 1, config={"max.message.bytes": "10485760"})
+    assert error_code(clients.admin.create_topics([large])) == KafkaError.INVALID_CONFIG
+    assert alter(clients, clients.topic(), max_message_bytes="10485760") == KafkaError.INVALID_CONFIG
+    clients, value = own(maxMessageSize=10485760), os.urandom(8_000_000)
+    result(clients.admin.create_topics([large]))
+    send(clients.producer(message_max_bytes=10485760), "large", value)
+    assert receive(clients.consumer("large"), 1)[0].value() == value
+
+
+def test_each_key_reaches_one_key_shared_consumer(own):
+    clients = own()
+    topic, wire, client, received = clients.topic(), clients.wire(), clients.pulsar(), {}
+
+    def subscribe(name, first, last):
+        def listener(consumer, message):
+            received.setdefault(message.partition_key(), []).append((name, int(message.data())))
+            consumer.acknowledge(message)
+
+        policy = pulsar.ConsumerKeySharedPolicy(pulsar.KeySharedMode.Sticky, sticky_ranges=[(first, last)])
+        options = {"key_shared_policy": policy, "message_listener": listener}
+        return client.subscribe(topic, "s", pulsar.ConsumerType.KeyShared, **options)
+
+    consumers = [subscribe("low", 0, 32767), subscribe("high", 32768, 65535)]
+    records = [(b"key%d" % (number % 20), b"%d" % number) for number in range(3000)]
+    first = keyed(*records[:30], producer=(wire.producer_id(), 0, 0), codec=1)
+    assert [wire.produce(topic, first) for _ in range(2)] == [(0, 0)] * 2
+    producer = clients.producer(batch_num_messages=701)
+    for key, value in records[30:]:
+        producer.produce(topic, value, key)
+    assert producer.flush(SECONDS) == 0
+    until(lambda: sum(map(len, list(received.values()))) == 3000, what="all messages")
+    owners = [received[f"key{key}"][0][0] for key in range(20)]
+    assert received == {f"key{key}": [(owners[key], one) for one in range(key, 3000, 20)] for key in range(20)}
+    assert set(owners) == {"low", "high"}
+
+    # Batches are split while the consumers are away too, and are still recognized.
+    path = f"{TOPICS}{topic}-partition-0"
+    until(lambda: "keyed-subscription" in clients.server.get(f"{path}/internal-info", True), what="the property")
+    for consumer in consumers:
+        consumer.close()
+    wire = restart(clients)
+    assert (wire.produce(topic, first), wire.read_all(topic)) == ((0, 0), list(enumerate(numbered(3000))))
+    assert wire.produce(topic, keyed((b"a", b"1"), (b"a", b"2"), (None, b"3"))) == (0, 3000)
+    assert clients.server.get(f"{path}/internalStats")["numberOfEntries"] == 3002
+
+
+def test_no_offset_is_used_twice_after_the_only_bookie_is_restored(start_cluster, tmp_path):
+    running, port = start_cluster(), free_port()
+    (bookie,), broker = running.bookies, running.broker(kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}")
+    for server in (bookie, broker):
+        server.announce(".")
+    clients = Clients(broker, [port])
+
+    def produce(values):
+        with contextlib.closing(clients.wire()) as wire:
+            until(lambda: wire.fetch(topic, 0).error == 0, SECONDS, "the topic")
+            return wire.produce(topic, batch(*values))
+
+    with clients.cleanup:
+        topic = clients.topic()
+        assert produce(numbered(10)) == (0, 0)
+        bookie.stop()
+        shutil.copytree(bookie.folder, tmp_path / "copy")
+        bookie.start()
+        assert produce(numbered(10, 10)) == (0, 10)
+        broker.kill9()
+        bookie.stop()
+        shutil.rmtree(bookie.folder)
+        shutil.move(tmp_path / "copy", bookie.folder)
+        bookie.start()
+        broker.start()
+        after_gap = 10 + 2**40
+        assert produce([b"new"]) == (0, after_gap)
+        assert clients.wire().read_all(topic, 20) == [(after_gap, b"new")]
+        assert "the offsets skip ahead" in broker.log_text()
+        clients.rest("PUT", f"{TOPICS}{topic}/unload")
+        assert produce([b"next"]) == (0, after_gap + 1)
