@@ -48,6 +48,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("balance", Script("balance"), "Check that three brokers even out a skewed load, and then leave it alone"),
         ("mixed-cluster", Script("mixed_cluster"), "Run one Java and two Hulse brokers under each kind of leader, and kill both kinds"),
         ("million", Script("million"), "Send a million messages through every subscription type and queue size"),
+        ("kafka-differential", Script("kafka_differential"), "Compare records, compaction and retention with Apache Kafka in seeded histories"),
         ("kafka-groups", Script("kafka_groups"), "Time a new Kafka group's first record, and mix both group protocols with Java members"),
         ("kafka-load", Script("kafka_load"), "Check Kafka clients at scale: a million messages to Pulsar and back, broker kills, CPU beside Kafka"),
         ("mqtt", Script("mqtt_load"), "Check MQTT at scale: QoS 1 and 2 under kills, 10 000 connections, and Paho's conformance tests"),

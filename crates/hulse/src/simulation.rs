@@ -25,7 +25,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -34,6 +34,7 @@ use tokio::time::timeout;
 use self::clients::{Stream, Workload};
 use self::cluster::Cluster;
 use self::isolation::play;
+use self::protocols::{Changelog, Protocol};
 
 /// How long a step may take once there are no more faults.
 const PATIENCE: Duration = Duration::from_secs(240);
@@ -49,14 +50,17 @@ async fn history(seed: u64, bug: &'static str) -> Verdict {
     let workloads = Vec::from_iter(workloads);
     let opening = workloads.iter().map(|workload| Stream::open(&cluster, *workload));
     let streams = in_time("subscribing", try_join_all(opening)).await??;
+    let changelog = workloads.contains(&Workload::Other(Protocol::Kafka)).then(|| Changelog::create(&cluster));
+    let changelog = in_time("creating the changelog", join_all(changelog)).await?;
 
     let is_calm = Cell::new(false);
     let faults = async { faults::inject(&cluster, &mut random).await.inspect(|_| is_calm.set(true)) };
-    let ran = tokio::try_join!(faults, try_join_all(streams.iter().map(|stream| stream.run(&is_calm))));
+    let cleaning = try_join_all(changelog.iter().map(|changelog| changelog.run(&is_calm)));
+    let ran = tokio::try_join!(faults, cleaning, try_join_all(streams.iter().map(|stream| stream.run(&is_calm))));
     if is_calm.get() {
         cluster.check_processes()?;
     }
-    let (mut happened, _) = ran?;
+    let (mut happened, ..) = ran?;
     try_join_all(streams.into_iter().map(Stream::audit)).await?;
     remains::delete_and_check(&cluster, &workloads).await?;
     cluster.check_processes()?;

@@ -91,6 +91,35 @@ def eventually(condition: Callable[[], object], what: str) -> None:
     until(attempt, seconds=JVM_SECONDS, what=what)
 
 
+@contextlib.contextmanager
+def apache_kafka(folder: pathlib.Path, more: dict[str, object]) -> Iterator[str]:
+    """Runs one node of Apache Kafka with further settings, and yields its address."""
+    source, controller = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
+    settings = properties(
+        folder / "kafka.properties",
+        {
+            "process.roles": "broker,controller",
+            "node.id": 1,
+            "controller.quorum.voters": f"1@{controller}",
+            "log.dirs": folder / "kafka",
+            "listeners": f"PLAINTEXT://{source},CONTROLLER://{controller}",
+            "advertised.listeners": f"PLAINTEXT://{source}",
+            "controller.listener.names": "CONTROLLER",
+            "offsets.topic.replication.factor": 1,
+            "offsets.topic.num.partitions": 1,
+            "transaction.state.log.replication.factor": 1,
+            "transaction.state.log.min.isr": 1,
+            "transaction.state.log.num.partitions": 1,
+        }
+        | more,
+    )
+    run(*java(), "kafka.tools.StorageTool", "format", "--cluster-id", "AAAAAAAAAAAAAAAAAAAAAg", "--config", settings)
+    with running(folder / "kafka.log", *java(), "kafka.Kafka", settings):
+        admin = confluent_kafka.admin.AdminClient(client_options(source))
+        eventually(lambda: admin.list_topics(timeout=2).brokers, "Kafka")
+        yield source
+
+
 def python_clients(server: KafkaServer, folder: pathlib.Path) -> None:
     run(
         sys.executable,
@@ -234,21 +263,6 @@ def streams(server: KafkaServer, folder: pathlib.Path) -> None:
 
 def mirror_maker(server: KafkaServer, folder: pathlib.Path) -> None:
     """MirrorMaker 2 copies a topic with its configs, and the offsets of a group, from Apache Kafka."""
-    source, controller = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
-    settings = properties(
-        folder / "kafka.properties",
-        {
-            "process.roles": "broker,controller",
-            "node.id": 1,
-            "controller.quorum.voters": f"1@{controller}",
-            "log.dirs": folder / "kafka",
-            "listeners": f"PLAINTEXT://{source},CONTROLLER://{controller}",
-            "advertised.listeners": f"PLAINTEXT://{source}",
-            "controller.listener.names": "CONTROLLER",
-            "offsets.topic.replication.factor": 1,
-            "offsets.topic.num.partitions": 1,
-        },
-    )
     factors = [
         "",
         "checkpoints.topic.",
@@ -258,29 +272,24 @@ def mirror_maker(server: KafkaServer, folder: pathlib.Path) -> None:
         "status.storage.",
         "config.storage.",
     ]
-    mirror = properties(
-        folder / "mirror.properties",
-        {f"{prefix}replication.factor": 1 for prefix in factors}
-        | {
-            "clusters": "kafka,hulse",
-            "kafka.bootstrap.servers": source,
-            "hulse.bootstrap.servers": server.bootstrap,
-            "kafka->hulse.enabled": "true",
-            "kafka->hulse.topics": "orders",
-            "kafka->hulse.sync.group.offsets.enabled": "true",
-            "sync.group.offsets.interval.seconds": 1,
-            "emit.checkpoints.interval.seconds": 1,
-            "refresh.groups.interval.seconds": 5,
-            "offset.lag.max": 0,
-            "offset.flush.interval.ms": 1000,
-            "plugin.discovery": "service_load",
-        },
-    )
-    run(*java(), "kafka.tools.StorageTool", "format", "--cluster-id", "AAAAAAAAAAAAAAAAAAAAAg", "--config", settings)
+    settings: dict[str, object] = {f"{prefix}replication.factor": 1 for prefix in factors}
+    settings |= {
+        "clusters": "kafka,hulse",
+        "hulse.bootstrap.servers": server.bootstrap,
+        "kafka->hulse.enabled": "true",
+        "kafka->hulse.topics": "orders",
+        "kafka->hulse.sync.group.offsets.enabled": "true",
+        "sync.group.offsets.interval.seconds": 1,
+        "emit.checkpoints.interval.seconds": 1,
+        "refresh.groups.interval.seconds": 5,
+        "offset.lag.max": 0,
+        "offset.flush.interval.ms": 1000,
+        "plugin.discovery": "service_load",
+    }
     values = [b"%d" % number for number in range(100)]
-    with running(folder / "kafka.log", *java(), "kafka.Kafka", settings):
+    with apache_kafka(folder, {}) as source:
+        mirror = properties(folder / "mirror.properties", settings | {"kafka.bootstrap.servers": source})
         admin = confluent_kafka.admin.AdminClient(client_options(source))
-        eventually(lambda: admin.list_topics(timeout=2).brokers, "Kafka")
         result(admin.create_topics([confluent_kafka.admin.NewTopic("orders", 1, config={"retention.ms": "7200000"})]))
         produce(confluent_kafka.Producer(client_options(source)), "orders", values)
         with contextlib.closing(confluent_kafka.Consumer(client_options(source, group_id="shop"))) as consumer:

@@ -198,7 +198,7 @@ impl Region {
     }
 
     /// Repeats a request until it succeeds, or until the answer says that an earlier attempt has.
-    async fn change(&self, method: &str, path: &str, body: Value) {
+    pub(super) async fn change(&self, method: &str, path: &str, body: Value) {
         let is_done = |(status, _)| matches!((method, status), (_, 200 | 204) | ("PUT", 409) | ("DELETE", 404));
         while !self.admin(method, path, &body).await.is_some_and(is_done) {
             sleep(Duration::from_secs(1)).await;

@@ -15,6 +15,7 @@ use runtime::net::TcpStream;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{sleep, timeout};
 
+pub(super) use self::kafka::changelog::Changelog;
 pub(super) use self::kafka::{TransactionalProducer, committed_offset};
 pub(super) use self::mqtt::retained_message;
 use super::cluster::Region;

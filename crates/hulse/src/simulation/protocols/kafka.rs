@@ -1,5 +1,7 @@
 //! An idempotent producer, a transactional one, and a consumer that continues at its group's committed offset.
 
+pub(super) mod changelog;
+
 use std::net::IpAddr;
 
 use async_trait::async_trait;
@@ -37,6 +39,8 @@ pub(super) struct Kafka {
     /// The producer's id and epoch.
     producer: Option<(i64, i16)>,
     sequence: i32,
+    /// The key of the next record. Without one it is the payload, so that compaction keeps every message.
+    key: Option<Bytes>,
     next_offset: i64,
     /// Commits are numbered in their metadata, so that the loss of one shows even if it has not moved the offset.
     sent_commits: u64,
@@ -54,6 +58,7 @@ impl Kafka {
             transactional_id: None,
             producer: None,
             sequence: 0,
+            key: None,
             next_offset: 0,
             sent_commits: 0,
             confirmed_commit: 0,
@@ -123,8 +128,7 @@ impl Client for Kafka {
             offset: 0,
             sequence: self.sequence,
             timestamp: clock::unix_ms() as i64,
-            // Compaction keeps every message.
-            key: Some(payload.clone()),
+            key: self.key.clone().or(Some(payload.clone())),
             value: Some(payload.clone()),
             headers: Default::default(),
         };

@@ -1,0 +1,100 @@
+//! A compacted topic without subscriptions, so that cleaning deletes its ledgers while the faults happen.
+
+use std::cell::Cell;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::FetchRequest;
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::fetch_response::PartitionData;
+use kafka_protocol::records::RecordBatchDecoder;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::{Kafka, PORT, call};
+use crate::simulation::cluster::{Cluster, NAMESPACE};
+use crate::simulation::protocols::{Attempt, Client as _, connect, expect, require, retry};
+use crate::simulation::{checker, in_time};
+
+const TOPIC: &str = "changelog";
+
+/// Records with even numbers have keys of their own, and the others share one.
+pub(crate) struct Changelog<'a>(&'a Cluster);
+
+impl<'a> Changelog<'a> {
+    pub(crate) async fn create(cluster: &'a Cluster) -> Self {
+        cluster.home.change("PUT", &format!("persistent/{NAMESPACE}/{TOPIC}/partitions"), json!(1)).await;
+        let changelog = Changelog(cluster);
+        changelog.configure(2, "compact").await;
+        changelog
+    }
+
+    /// Publishes until the faults are over. Every region must then have exactly the latest record of each key, and
+    /// nothing once retention applies.
+    pub(crate) async fn run(&self, is_calm: &Cell<bool>) -> Result<(), String> {
+        let (mut producer, mut sent) = (Kafka::new(TOPIC), 0);
+        while !is_calm.get() {
+            let payload = checker::payload(TOPIC, sent);
+            producer.key = (sent % 2 == 1).then_some(Bytes::from_static(b"odd"));
+            let publishing = retry(&self.0.home, async |broker| producer.publish(broker, &payload).await);
+            // While the faults last, this may take any time, so the same record is sent again.
+            match in_time("publishing to the changelog", publishing).await {
+                Err(_) if !is_calm.get() => continue,
+                published => published??,
+            }
+            sent += 1;
+            sleep(Duration::from_secs(1)).await;
+        }
+        let latest = (0..sent).filter(|number| number % 2 == 0 || number + 2 >= sent);
+        let latest: Vec<Bytes> = latest.map(|number| checker::payload(TOPIC, number)).collect();
+        for (index, region) in self.0.regions().enumerate() {
+            let compacted = retry(region, async |broker| {
+                let read = read_all(broker).await?;
+                // Copies may still be on their way to the other region.
+                let lost = latest.iter().find(|payload| index == 0 && !read.contains(payload));
+                require(lost.is_none(), format_args!("reading the changelog: {lost:?} is lost"))?;
+                expect(read == latest, read)
+            });
+            in_time("compacting the changelog", compacted).await??;
+        }
+        in_time("changing the changelog's configs", self.configure(3, "compact,delete")).await?;
+        let expired = retry(&self.0.home, async |broker| {
+            let answer = fetch(broker, sent as i64 - 1).await?;
+            expect(answer.error_code == ResponseError::OffsetOutOfRange.code(), answer)
+        });
+        in_time("expiring the changelog", expired).await?
+    }
+
+    async fn configure(&self, revision: u64, policy: &str) {
+        let configs = json!({"cleanup.policy": policy, "max.compaction.lag.ms": "10000", "retention.ms": "5000"});
+        for region in self.0.regions() {
+            let path = format!("persistent/{NAMESPACE}/{TOPIC}/logConfigs");
+            region.change("POST", &path, json!({"revision": revision, "configs": configs})).await;
+        }
+    }
+}
+
+async fn read_all(broker: IpAddr) -> Attempt<Vec<Bytes>> {
+    let (mut offset, mut values) = (0, Vec::new());
+    loop {
+        let answer = fetch(broker, offset).await?;
+        expect(answer.error_code == 0, &answer)?;
+        if offset == answer.high_watermark {
+            return Ok(values);
+        }
+        let batches = RecordBatchDecoder::decode_all(&mut answer.records.unwrap_or_default())?;
+        let records: Vec<_> = batches.into_iter().flat_map(|batch| batch.records).collect();
+        offset = records.last().filter(|last| last.offset >= offset).ok_or("the answer has no record")?.offset + 1;
+        values.extend(records.into_iter().filter_map(|record| record.value));
+    }
+}
+
+async fn fetch(broker: IpAddr, offset: i64) -> Attempt<PartitionData> {
+    let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
+    let topic = FetchTopic::default().with_topic(Kafka::new(TOPIC).topic).with_partitions(vec![partition]);
+    let request = FetchRequest::default().with_topics(vec![topic]);
+    let mut response = call(&mut connect(broker, PORT).await?, 11, request).await?;
+    Ok(response.responses.pop().and_then(|mut topic| topic.partitions.pop()).ok_or("the answer has no partition")?)
+}
