@@ -15,6 +15,7 @@ from typing import Any
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
+from hulse import until
 from kafka_clients import JVM_SECONDS, apache_kafka
 from kafka_support import SECONDS, KafkaServer, client_options, error_code, result
 
@@ -124,6 +125,9 @@ def play(pairs: list[tuple[Side, Side]]) -> None:
     compare("written", pairs, lambda _: True)
     # Kafka fixes the lifetime of a tombstone when it first keeps it, so the step without tombstones comes first.
     compact(b"first", {"delete.retention.ms": "1"})
+    # It removes them in a later cleaning, which needs another segment.
+    until(lambda: all(is_compacted(kafka.view()[2]) for kafka, _ in pairs), SECONDS, "Kafka's first cleaning")
+    compact(b"again", {})
     compare("without tombstones", pairs, lambda found: is_compacted(found) and None not in [one[2] for one in found])
     for side in sides:
         side.alter({"delete.retention.ms": "3600000"})
