@@ -51,6 +51,7 @@ pub use policies::{
 };
 pub use pulsar_proto::{Domain, NamespaceName, TopicName};
 pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader};
+pub use schemas::{Translator, subjects};
 pub use tenancy::{BookieInfo, BookieRacks};
 pub use tenant_budget::{Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget};
 pub use topics::{
@@ -64,6 +65,7 @@ pub use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, ProducerSequence, ProducerState,
     Sequencing,
 };
+pub use topics::{RESUMING_READER, Traffic, TrafficWatch, work_queue};
 pub use transactions::coordinator::{
     Caller as TransactionOwner, CoordinatorRefusal, DURATIONS_MS as TRANSACTION_DURATIONS_MS, Participant,
     Request as CoordinatorRequest,

@@ -28,6 +28,6 @@ impl ManagedLedger {
     }
 
     fn has_few_ledgers(&self) -> bool {
-        self.ledger_list.iter().count() < MAX_LEDGERS
+        self.ledger_list.iter().nth(MAX_LEDGERS - 1).is_none()
     }
 }
