@@ -66,6 +66,7 @@ mod limits;
 mod log_throttle;
 mod managed_ledger;
 mod next_index;
+mod node_identity;
 mod offload;
 mod position;
 mod snapshot;
@@ -87,6 +88,7 @@ pub use managed_ledger::{
 };
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
 pub use next_index::READ_BY_OFFSET;
+pub use node_identity::{NodeIdentity, SessionKeys};
 pub use offload::deletions::{finish_deletions, has_deletions};
 pub use offload::{
     OffloadConfig, OffloadedLedger, StorageError, StorageErrorKind, StoreSettings, StoredObject, TieredStorage,

@@ -5,11 +5,12 @@
 
 mod link;
 mod log_configs;
+mod offsets;
 mod remote;
 mod resume;
 mod shadows;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind};
 use http_client::{Method, StatusCode};
@@ -33,6 +34,7 @@ pub use self::shadows::parse_shadow_source;
 /// Connects the replicators of this broker's topics to other clusters and to shadow topics.
 pub struct Replication {
     remote_clusters: RemoteClusters,
+    offset_receiver: OnceLock<offsets::OffsetReceiver>,
     config: Arc<BrokerConfig>,
     tenancy: Arc<Tenancy>,
     ownership: Arc<OwnershipDriver>,
@@ -54,6 +56,7 @@ impl Replication {
     ) -> Arc<Self> {
         Arc::new(Self {
             remote_clusters: RemoteClusters::default(),
+            offset_receiver: OnceLock::new(),
             config: resources.config.clone(),
             tenancy: resources.tenancy.clone(),
             ownership: resources.ownership.clone(),
