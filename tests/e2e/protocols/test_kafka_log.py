@@ -178,6 +178,14 @@ def test_retention_by_size_and_a_purge(clients):
     until(lambda: log_start(wire, topic) == wire.list_offset(topic, LATEST)[1], what="the purge")
 
 
+def test_a_burst_does_not_end_up_in_one_ledger(clients):
+    topic, producer = clients.topic(retention_bytes=str(2 << 20), segment_bytes=str(1 << 20)), clients.producer()
+    for _ in range(3000):
+        producer.produce(topic, bytes(10_000))
+    assert producer.flush(SECONDS) == 0
+    until(lambda: stored_bytes(clients, topic) < 20_000_000, what="the trimming")
+
+
 def test_a_request_beyond_the_memory_limit_is_answered(clients):
     topic, wire = clients.topic(), clients.wire()
     for records in (batch(b"a"), bytes(40_000_000), batch(b"b")):

@@ -93,6 +93,9 @@ pub(crate) const TOPIC_CONFIGS: &[Definition] = &[
 pub(crate) struct TopicConfig {
     /// The largest record batch.
     pub(crate) max_message_bytes: usize,
+    /// The bytes that a connection may have in flight to one partition. All of them go into one ledger, which would
+    /// otherwise be much larger than a small `retention.bytes`.
+    pub(crate) window_bytes: Option<usize>,
     pub(crate) is_compacted: bool,
     pub(crate) uses_log_append_time: bool,
     /// `None` keeps the producer's codec.
@@ -101,10 +104,13 @@ pub(crate) struct TopicConfig {
 
 impl TopicConfig {
     pub(crate) fn new(configs: &Configs, broker_max_message_bytes: usize) -> TopicConfig {
-        let own_max = configs.get(MAX_MESSAGE_BYTES).and_then(|bytes| bytes.parse().ok());
+        let bytes = |name: &str| configs.get(name).and_then(|bytes| bytes.parse::<usize>().ok());
+        let own_max = bytes(MAX_MESSAGE_BYTES);
+        let window_bytes = bytes(RETENTION_BYTES).zip(bytes("segment.bytes")).map(|(all, one)| all.max(one) / 8);
         let codec = configs.get(COMPRESSION_TYPE);
         TopicConfig {
             max_message_bytes: broker_max_message_bytes.min(own_max.unwrap_or(usize::MAX)),
+            window_bytes,
             is_compacted: has_cleanup_policy(configs, "compact"),
             uses_log_append_time: configs.get(TIMESTAMP_TYPE).is_some_and(|kind| kind == "LogAppendTime"),
             compression: CODECS[1..].iter().copied().find(|known| codec.is_some_and(|codec| codec == known)),

@@ -264,6 +264,9 @@ impl LogHandle {
         let finished = self.compacted.take().filter(|place| place.entry_of(offset).is_some());
         let view = self.view().await?;
         let first = self.first_index(&view.log).await?;
+        // The topic has published its status with the view, and may have got log configs or a head just before.
+        let status = self.log.shared.status()?;
+        let prefers_compacted = status.head.is_some() || prefers_compacted && !status.prefers_log;
         let is_in_log = first.index <= offset;
         let Some(ledger) = view.compacted else {
             if !is_in_log {

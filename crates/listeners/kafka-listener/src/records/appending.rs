@@ -45,6 +45,8 @@ pub(super) struct Target {
     pub(super) shard: usize,
     /// The broker has closed the producer, and would not answer it any more.
     pub(super) is_closed: AtomicBool,
+    /// The bytes of the unanswered batches, if the topic has a window.
+    pub(super) sent_bytes: AtomicUsize,
     name: String,
     /// The sequence id of the next message that has none from an idempotent producer.
     next_sequence: AtomicU64,
@@ -230,6 +232,7 @@ impl Target {
             producer,
             partition: records.partitions.get(cx, &topic, name, key.index),
             is_closed: AtomicBool::new(false),
+            sent_bytes: AtomicUsize::new(0),
             name: created.name,
             next_sequence: AtomicU64::new(0),
             format: if topic.config.is_compacted { EntryFormat::Pulsar } else { records.entry_format },

@@ -173,7 +173,8 @@ impl Producing {
 
     /// Passes requests on, in order, until one has to wait.
     fn submit_requests(&mut self, state: &mut ConnectionState, cx: &mut Context<'_>) -> Result<(), Reply> {
-        while let Some(request) = self.requests.get_mut(self.submitted) {
+        while self.submitted < self.requests.len() && !self.is_window_full() {
+            let request = &mut self.requests[self.submitted];
             if let Some(preparing) = &mut self.preparing {
                 let Poll::Ready(parts) = preparing.as_mut().poll(cx) else { break };
                 self.preparing = None;
@@ -194,6 +195,13 @@ impl Producing {
             self.submit_next(state);
         }
         Ok(())
+    }
+
+    /// Whether the last request that was passed on has filled the window of one of its partitions.
+    fn is_window_full(&self) -> bool {
+        let Some(last) = self.requests.range(..self.submitted).next_back() else { return false };
+        let mut targets = last.parts.iter().filter_map(|part| part.target.as_ref());
+        targets.any(|one| one.topic.config.window_bytes.is_some_and(|window| one.sent_bytes.load(Relaxed) > window))
     }
 
     /// Keeps the producers that were opened for the request that is passed on next.
@@ -227,6 +235,9 @@ impl Producing {
                 (Stage::Ready(publish), Some(target)) => {
                     request.throttle = request.throttle.max(target.producer.send(publish).min(MAX_THROTTLE));
                     request.unanswered += 1;
+                    if target.topic.config.window_bytes.is_some() {
+                        target.sent_bytes.fetch_add(part.bytes, Relaxed);
+                    }
                     state.worked_on_shard(target.shard);
                     Stage::Sent
                 }
@@ -302,6 +313,9 @@ impl Producing {
         let part = request.parts.get_mut((ticket - request.first_ticket) as usize);
         let Some(part) = part.filter(|part| matches!(part.stage, Stage::Sent)) else { return };
         request.unanswered -= 1;
+        if let Some(target) = part.target.as_ref().filter(|target| target.topic.config.window_bytes.is_some()) {
+            target.sent_bytes.fetch_sub(part.bytes, Relaxed);
+        }
         part.stage = outcome;
         if let (Stage::Stored { .. }, Some(target), Some(header)) = (&part.stage, &part.target, &part.header) {
             target.partition.counters.bytes_in.fetch_add(part.bytes as u64, Relaxed);
