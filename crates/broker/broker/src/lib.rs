@@ -72,6 +72,7 @@ mod log_configs;
 mod migration;
 mod moves;
 mod namespace_deletion;
+mod orphans;
 mod owners;
 mod partitioned;
 mod parts;
