@@ -18,6 +18,7 @@ pub mod events;
 #[doc(hidden)]
 pub mod fuzz;
 mod grants;
+pub mod log;
 mod migration;
 pub mod offload;
 mod placement;
