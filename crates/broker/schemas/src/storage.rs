@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bookkeeper_proto::label::{Label, LedgerKind};
 use bookkeeper_proto::{EntryId, LedgerId};
 use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaLocation, SchemaType, SchemaVersion};
 use bytes::Bytes;
@@ -114,7 +115,8 @@ impl SchemaStorage {
 
     pub(super) async fn locate(&self, id: &str) -> Result<Option<VersionedLocator>, BrokerError> {
         let path = path_of(id);
-        let Some(node) = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))? else {
+        let Some(node) = self.store.get_or_last_known(&path).await.map_err(|error| metadata_error(&path, error))?
+        else {
             return Ok(None);
         };
         let locator = SchemaLocator::decode(node.value).map_err(|error| read_error(id, &error.to_string()))?;
@@ -246,6 +248,7 @@ impl SchemaStorage {
             let custom = custom.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
             let mut written = self.ledgers.write(custom).await.map_err(|error| failed(&error))?;
             let ledger = written.ledger();
+            let payload = [&written.label(Label::new(LedgerKind::Schema, id))[..], &payload].concat().into();
             let added = written.add(payload).map(drop).map_err(|error| failed(&error));
             let closed = written.close().await.map(drop).map_err(|error| failed(&error));
             match added.and(closed) {
@@ -259,7 +262,7 @@ impl SchemaStorage {
     }
 }
 
-fn path_of(id: &str) -> String {
+pub(super) fn path_of(id: &str) -> String {
     format!("/schemas/{id}")
 }
 

@@ -132,7 +132,7 @@ impl Cluster {
 
 impl Region {
     /// The brokers have the addresses `127.NETWORK.1.*`, and the bookies `127.NETWORK.2.*`.
-    async fn start(name: &'static str, network: u8, (brokers, bookies): (u8, u8), keys: &str) -> Region {
+    pub(super) async fn start(name: &'static str, network: u8, (brokers, bookies): (u8, u8), keys: &str) -> Region {
         let (store, objects) = (MemoryStore::with_clock(Arc::new(clock::unix_ms)), Objects::default());
         let machine = |disk| SimulatedMachine::new(&store, objects.clone(), disk);
         let initialize = format!(
@@ -198,7 +198,7 @@ impl Region {
     }
 
     /// Repeats a request until it succeeds, or until the answer says that an earlier attempt has.
-    async fn change(&self, method: &str, path: &str, body: Value) {
+    pub(super) async fn change(&self, method: &str, path: &str, body: Value) {
         let is_done = |(status, _)| matches!((method, status), (_, 200 | 204) | ("PUT", 409) | ("DELETE", 404));
         while !self.admin(method, path, &body).await.is_some_and(is_done) {
             sleep(Duration::from_secs(1)).await;

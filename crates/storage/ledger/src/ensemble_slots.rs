@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bookkeeper_proto::label::{Label, LabelKey};
 use bookkeeper_proto::{BookieId, EnsembleSlotId, EntryId, LedgerId};
 
 use crate::ledgers::Layout;
@@ -20,6 +21,7 @@ const MAX_FRUITLESS_WAITS: u8 = 8;
 pub struct EnsembleSlots {
     ledger: LedgerId,
     quorums: Quorums,
+    pub(crate) label_key: Option<Arc<LabelKey>>,
     /// The ledger's isolation groups. They are kept here so that an unsuccessful search for replacements, which every
     /// ledger repeats while a bookie is down, does not read the metadata store.
     groups: Option<Box<Groups>>,
@@ -51,6 +53,8 @@ pub struct FailedSlots {
     pub(crate) reason: ChangeReason,
     /// Whether to wait if the ledger cannot go on with the replacements that are available.
     pub(crate) may_wait: bool,
+    /// Whether the failed bookies are worth another try once they respond.
+    pub(crate) may_return: bool,
 }
 
 /// The result of an attempt to replace failed bookies.
@@ -86,6 +90,7 @@ impl EnsembleSlots {
         EnsembleSlots {
             ledger,
             quorums,
+            label_key: None,
             groups,
             ensemble: (0..ensemble.len() as u32).map(EnsembleSlotId).collect(),
             bookies_by_slot: ensemble,
@@ -131,6 +136,14 @@ impl EnsembleSlots {
         &self.ensemble
     }
 
+    /// Adds the ensemble and the quorums to a label, and encodes it for the first entry. Empty without a label key.
+    pub fn label(&self, label: Label) -> Vec<u8> {
+        let Some(key) = &self.label_key else { return Vec::new() };
+        let bookies = self.ensemble.iter().map(|slot| self.bookie(*slot).0.clone()).collect();
+        let (write_quorum, ack_quorum) = (self.quorums.write() as u32, self.quorums.ack() as u32);
+        key.encode(self.ledger, &Label { bookies, write_quorum, ack_quorum, ..label })
+    }
+
     /// Addresses an explicit LAC to all bookies of the current ensemble.
     pub fn lac_broadcast(&self, lac: ExplicitLac) -> LacBroadcast {
         LacBroadcast { lac, bookies: self.ensemble.iter().map(|slot| self.at(*slot).clone()).collect() }
@@ -143,6 +156,8 @@ impl EnsembleSlots {
         let changes = if first_entry == change.first_entry { changes } else { 0 };
         self.changes = (change.first_entry, changes.saturating_add(u8::from(change.is_first_try)));
         let failed = change.positions.iter().map(|position| ensemble[*position].clone());
+        // A full disk gains space only when ledgers are closed and trimmed.
+        let may_return = changes < MAX_FRUITLESS_WAITS && change.reason != ChangeReason::ReadOnly;
         FailedSlots {
             ledger: self.ledger,
             quorums: self.quorums,
@@ -151,8 +166,8 @@ impl EnsembleSlots {
             positions: change.positions.clone(),
             avoided: if change.is_first_try { failed.collect() } else { BTreeSet::new() },
             reason: change.reason,
-            // A full disk gains space only when ledgers are closed and trimmed.
-            may_wait: self.waits && changes < MAX_FRUITLESS_WAITS && change.reason != ChangeReason::ReadOnly,
+            may_wait: self.waits && may_return,
+            may_return,
             ensemble,
         }
     }

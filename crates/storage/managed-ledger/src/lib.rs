@@ -66,6 +66,7 @@ mod limits;
 mod log_throttle;
 mod managed_ledger;
 mod next_index;
+mod node_identity;
 mod offload;
 mod position;
 mod snapshot;
@@ -78,12 +79,15 @@ pub use cursor::{Ack, CursorStats, InitialPosition, NewCursor};
 pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
 pub use entry::Entry;
 pub use find::Scanned;
+pub use managed_ledger::creation::CREATED_MS;
+pub use managed_ledger::info::NEXT_INDEX;
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};
 pub use managed_ledger::{
     LedgerStats, ManagedLedger, OpenError, OpenOptions, RELEASED_BEFORE, Read, ReadCounts, ReadLimit, Stats,
     StoredCursor, StoredManagedLedger, TrimKeeps, WriteState, node_created_ms,
 };
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
+pub use node_identity::{NodeIdentity, SessionKeys};
 pub use offload::deletions::{finish_deletions, has_deletions};
 pub use offload::{
     OffloadConfig, OffloadedLedger, StorageError, StorageErrorKind, StoreSettings, StoredObject, TieredStorage,

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bookkeeper_proto::label::{Label, LabelPosition, LedgerKind};
 use bookkeeper_proto::{AddDone, BookieError, EntryId, LedgerId};
 use ledger::{EnsembleSlots, ErrorChain};
 use pulsar_proto::entry_metadata::EntryPrefix;
@@ -30,9 +31,9 @@ use crate::stored_list::format::Head;
 use crate::task::{Outcome, Purpose, Recovered, Task, TaskResult, Work};
 
 mod closing;
-mod creation;
+pub(crate) mod creation;
 mod cursors;
-mod info;
+pub(crate) mod info;
 mod offloading;
 mod opening;
 mod read_ahead;
@@ -82,6 +83,8 @@ pub struct ManagedLedger {
     info_put: Option<Box<InfoPut>>,
     /// Explicit trim requests with their tokens, waiting until `info_put` is free.
     trim_requests: OnDemand<Vec<(TrimKeeps, u64)>>,
+    /// See [`ManagedLedger::keep_after`].
+    kept_after: Position,
     offloader: Option<Box<Offloader>>,
     shadow: Option<Box<Shadow>>,
 
@@ -243,7 +246,7 @@ impl ManagedLedger {
     pub fn next_position(&self) -> Option<Position> {
         match &self.writing {
             _ if !self.terminating.is_empty() || self.closing.is_some() => None,
-            Writing::Open { roll: Roll::Ready(_), .. } => None,
+            Writing::Open { roll: Roll::Ready(_), .. } if self.holds_adds_for_switch() => None,
             Writing::Open { appender, .. } => {
                 Some(Position { ledger: appender.ledger(), entry: appender.next_entry() })
             }
@@ -363,7 +366,10 @@ impl ManagedLedger {
         let refused = match &self.writing {
             _ if !self.terminating.is_empty() => AddError::Terminated,
             _ if self.closing.is_some() => AddError::Closed,
-            Writing::Open { roll: Roll::Ready(_), .. } | Writing::Switching => return self.queued.push_back(entry),
+            Writing::Open { roll: Roll::Ready(_), .. } if self.holds_adds_for_switch() => {
+                return self.queued.push_back(entry);
+            }
+            Writing::Switching => return self.queued.push_back(entry),
             Writing::Open { .. } => return self.send(now, entry, out),
             Writing::Recovering { cause, .. } | Writing::Refusing { cause, .. } => {
                 AddError::Recovering((**cause).clone())
@@ -375,6 +381,12 @@ impl ManagedLedger {
         out.push(Effect::AddFailed { token: entry.token, error: refused });
     }
 
+    /// Whether adds wait for the next ledger, which is ready. They do not begin to wait behind another write of the
+    /// node, which can take as long as an outage of the metadata store.
+    fn holds_adds_for_switch(&self) -> bool {
+        self.info_put.is_none() || !self.queued.is_empty()
+    }
+
     /// Sends an entry to the open ledger.
     fn send(&mut self, now: Now, entry: NewEntry, out: &mut Effects) {
         let Writing::Open { appender, .. } = &mut self.writing else {
@@ -384,7 +396,14 @@ impl ManagedLedger {
         self.sent_index += u64::from(entry.messages);
         let prefix = EntryPrefix::new(now.unix_ms, self.sent_index - 1);
         let prefix = if self.config.adds_entry_metadata { prefix.as_bytes() } else { &[] };
-        let bytes = prefix.len() + entry.payload.len();
+        let mut bytes = prefix.len() + entry.payload.len();
+        // A transaction log has no prefix, and its entries are protobuf messages unless they begin with Pulsar's magic.
+        if appender.next_entry() == EntryId(0) && !(prefix.is_empty() && entry.payload.starts_with(&[0x0e])) {
+            let last = self.ledger_list.last();
+            let after = (!last.entry.is_none()).then(|| LabelPosition::new(last.ledger, last.entry));
+            let label = Label { created_ms: self.created_ms, after, ..Label::new(LedgerKind::Messages, &self.name) };
+            bytes += appender.set_label(label);
+        }
         let id = appender.append(prefix, entry.payload, entry.payload_crc, self.owner, out);
         self.adding.push_back(PendingAdd {
             token: entry.token,

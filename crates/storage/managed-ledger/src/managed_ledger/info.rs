@@ -9,7 +9,7 @@ use prost::Message;
 use super::creation::CREATED_MS;
 use super::offloading::run_offload;
 use super::*;
-use crate::config::Retention;
+use crate::config::{Retention, RetentionSize, RetentionTime};
 use crate::effect::CursorError;
 use crate::formats::{LedgerInfo, ManagedLedgerInfo, NestedPositionInfo, OffloadContext};
 use crate::ledger_list::LedgerSummary;
@@ -23,10 +23,13 @@ use crate::unknown::MANAGED_LEDGER_INFO;
 
 /// Hulse's property for the index of the next message at the time the node was written. It keeps the index from
 /// restarting when all entries are trimmed.
-pub(crate) const NEXT_INDEX: &str = "hulse.next-index";
+pub const NEXT_INDEX: &str = "hulse.next-index";
 
 /// Hulse's property for a ledger id. The retention policy does not keep the ledgers before it.
 pub const RELEASED_BEFORE: &str = "hulse.released-before-ledger";
+
+/// The most that [`ManagedLedger::keep_after`] keeps. No backlog quota limits a reader without a durable cursor.
+const KEPT_FOR_READERS: Retention = Retention { time: RetentionTime::Unlimited, size: RetentionSize::Bytes(1 << 30) };
 
 /// The most ledgers that one write trims. It bounds the deletions that start at once, and the delay of a rollover.
 const MAX_TRIMMED: usize = 1000;
@@ -204,11 +207,18 @@ impl ManagedLedger {
         self.trim(now, out);
     }
 
+    /// Keeps the entries after `position` from being trimmed, unless they are followed by more than 1 GiB or the topic
+    /// is truncated. It replaces the previous position, and is not stored.
+    pub fn keep_after(&mut self, position: Position) {
+        self.kept_after = position;
+    }
+
     /// Deletes the consumed ledgers that are outside the retention policy, or all consumed ledgers if a trim request
     /// asks for that.
     pub(super) fn trim(&mut self, now: Now, out: &mut Effects) {
         if self.info_put.is_some()
             || self.closing.is_some()
+            || !self.queued.is_empty()
             || !matches!(
                 self.writing,
                 Writing::Open { .. } | Writing::Refusing { .. } | Writing::Borrowing | Writing::Terminated
@@ -220,6 +230,10 @@ impl ManagedLedger {
         let retention = if is_truncated { Retention::default() } else { self.config.retention };
         let slowest = self.slowest_durable();
         let mut ledgers = trimmable(&self.ledger_list, slowest, retention, now.unix_ms);
+        if self.kept_after != Position::LATEST && !is_truncated && !ledgers.is_empty() {
+            let count = |slowest, retention| trimmable(&self.ledger_list, slowest, retention, now.unix_ms).len();
+            ledgers.truncate(count(Some(self.kept_after), Retention::default()).max(count(None, KEPT_FOR_READERS)));
+        }
         if let Some(kept) = self.property(RELEASED_BEFORE).and_then(|ledger| ledger.parse().ok()).map(LedgerId)
             && self.start().ledger < kept
         {
@@ -376,7 +390,7 @@ impl ManagedLedger {
         }
     }
 
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         path_of(&self.name)
     }
 
@@ -445,6 +459,11 @@ impl ManagedLedger {
 
     pub(super) fn info_was_put(&mut self, now: Now, result: Result<Written, PutError>, out: &mut Effects) {
         let Some(mut put) = self.info_put.take() else { return };
+        if let InfoChange::Trimmed { ledgers, .. } = &put.change
+            && runtime::has_injected_bug("a former owner trims")
+        {
+            out.extend(ledgers.iter().copied().map(delete_ledger));
+        }
         match result {
             Ok(Written { stat, head }) => {
                 (self.info_version, self.head) = (stat.version, head);
