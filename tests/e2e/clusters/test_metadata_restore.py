@@ -176,6 +176,11 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
     with without_metadata(running.bookies):
         plan = metadata(*restore)
         assert f"GONE      {trimmed.name}" in plan and "0 untraced, 0 lost\nnothing was changed" in plan, plan
+        # The former directory is not among the allowed ones, which does not mean that its ledgers were trimmed.
+        (tmp_path / "other").mkdir()
+        moved = metadata(*restore, "--set", f"fileSystemURI=file://{tmp_path}/other")
+        assert "UNCHECKED 1 offloaded ledgers are kept" in moved and "UNCHECKED" not in plan, moved
+        assert f"ledgers from {ledgers['cold'][0]} to" not in moved, moved
         metadata(*restore, "--yes")
         assert "not empty" in metadata(*restore, "--yes", code=1)
     for bookie in running.bookies:

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bookkeeper_proto::EntryId;
 use bookkeeper_proto::label::Label;
+use bookkeeper_proto::{EntryId, LedgerId};
 use managed_ledger::formats::{LedgerInfo, OffloadContext};
 use managed_ledger::{OffloadedLedger, StorageErrorKind, StoreSettings, TieredStorage};
 use policies::Offload;
@@ -19,6 +19,8 @@ use crate::{Backup, Error, Progress, for_each};
 pub struct Objects {
     /// The UUIDs of the backup's complete copies of which nothing is left.
     pub(crate) gone: BTreeSet<Option<u128>>,
+    /// For each store that cannot be read, the number of the backup's copies in it and the reason.
+    pub(crate) unchecked: Vec<(usize, String)>,
     /// The complete copies that the backup does not know as such, by ledger id.
     pub(crate) new: BTreeMap<i64, NewCopy>,
 }
@@ -47,24 +49,26 @@ impl Objects {
             let own = policies["offload_policies"].as_object().map(Offload::of_policies).unwrap_or_default();
             StoreSettings(defaults.overridden_by(&own).store)
         };
-        let (mut places, mut known) = (Vec::new(), BTreeSet::new());
+        let (mut places, mut known) =
+            (Vec::<(StoreSettings, Option<OffloadContext>)>::new(), BTreeMap::<usize, Vec<OffloadedLedger>>::new());
         let mut add = |place: (StoreSettings, Option<OffloadContext>)| {
-            if !places.contains(&place) {
+            let index = places.iter().position(|other| *other == place).unwrap_or(places.len());
+            if index == places.len() {
                 places.push(place);
             }
+            index
         };
         let namespaces = below(&backup.nodes, "/admin/policies").map(|(name, _)| name).chain([""]);
-        namespaces.map(settings_of).filter(StoreSettings::has_driver).for_each(|store| add((store, None)));
+        namespaces.map(settings_of).filter(StoreSettings::has_driver).for_each(|store| _ = add((store, None)));
         for name in backup.topics() {
             let store = settings_of(name.rsplitn(3, '/').last().unwrap_or_default());
-            let ledgers = backup.topic(name)?.unwrap_or_default().ledger_info.into_iter();
-            let copies = ledgers.filter_map(|info| info.offload_context);
-            for copy in copies.filter(|copy| copy.is_offloaded() && copy.names_objects()) {
-                known.insert(copy.uuid());
-                add((
-                    store.clone(),
-                    Some(OffloadContext { driver_metadata: copy.driver_metadata, ..Default::default() }),
-                ));
+            for info in backup.topic(name)?.unwrap_or_default().ledger_info {
+                let copy = info.offload_context.filter(|copy| copy.is_offloaded() && copy.names_objects());
+                let Some(copy) = copy else { continue };
+                let like = OffloadContext { driver_metadata: copy.driver_metadata.clone(), ..Default::default() };
+                let (ledger, context) = (LedgerId(info.ledger_id), copy.into());
+                let copy = OffloadedLedger { managed_ledger: name.into(), ledger, context, store: store.clone() };
+                known.entry(add((store.clone(), Some(like)))).or_default().push(copy);
             }
         }
         let mut copies = BTreeMap::new();
@@ -74,13 +78,29 @@ impl Objects {
                 copies.insert(context.uuid(), OffloadedLedger { managed_ledger: "".into(), ledger, context, store });
             }
         }
-        let gone = known.into_iter().filter(|uuid| copies.remove(uuid).is_none()).collect();
+        // A listing leaves out a former store that cannot be read, so it does not prove that a copy is gone.
+        let (mut gone, mut unchecked) = (BTreeSet::new(), Vec::new());
+        let if_gone = async |copy: OffloadedLedger| match storage.index(&copy).await {
+            Ok(_) => Ok(None),
+            Err(error) if error.kind == StorageErrorKind::Damaged => Ok(Some(copy.context.uuid())),
+            Err(error) => Err(failed(error)),
+        };
+        let named = BTreeSet::from_iter(known.values().flatten().map(|copy| copy.context.uuid()));
+        for mut unlisted in known.into_values() {
+            unlisted.retain(|copy| !copies.contains_key(&copy.context.uuid()));
+            let count = unlisted.len();
+            match for_each((progress, "looking for objects"), unlisted, &if_gone).await {
+                Err(Error::Objects(error)) => unchecked.push((count, error.to_string())),
+                found => gone.extend(found?.into_iter().flatten()),
+            }
+        }
+        copies.retain(|uuid, _| !named.contains(uuid));
         let read = async |copy| inspect(backup, storage, copy).await;
         let new = for_each((progress, "reading objects"), copies.into_values(), read).await?;
         let mut new = Vec::from_iter(new.into_iter().flatten());
         // In a shared bucket, another cluster may have used the same ledger id. The last copy of an id is kept.
         new.sort_by_key(|copy| copy.label.is_some());
-        Ok(Objects { gone, new: new.into_iter().map(|copy| (copy.info.ledger_id, copy)).collect() })
+        Ok(Objects { gone, unchecked, new: new.into_iter().map(|copy| (copy.info.ledger_id, copy)).collect() })
     }
 }
 

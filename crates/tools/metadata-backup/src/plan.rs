@@ -43,6 +43,7 @@ enum Note {
     Recover,
     Create,
     Gone,
+    Unchecked,
     Untraced,
     Lost,
 }
@@ -164,6 +165,10 @@ impl Planner<'_> {
                 );
                 self.note(Note::Untraced, text);
             }
+        }
+        for (count, reason) in &self.objects.unchecked {
+            let text = format!("{count} offloaded ledgers are kept, but their store was not searched: {reason}");
+            self.note(Note::Unchecked, text);
         }
         for bookie in &self.survey.left_out {
             self.note(
