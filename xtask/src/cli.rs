@@ -41,6 +41,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("schedules", Devtools, "Run random schedules of consumers, unloads and kills against the real server"),
         ("crash-test", Script("crash"), "Kill the server with kill -9 under load, repeatedly on the same data"),
         ("failover", Script("failover"), "Measure the pauses of publishes while brokers and bookies fail, restart and move bundles"),
+        ("soak", Script("soak"), "Run clients of all protocols on a cluster whose machines, network and metadata store fail at random"),
         ("transactions", Script("transactions"), "Test transactions with the Java client, Spring, Flink and Pulsar"),
         ("geo-replication", Script("geo_replication"), "Replicate between clusters under faults, and measure failover, CPU and throughput"),
         ("amqp", Script("amqp_load"), "Check AMQP at scale: confirmed messages through kills of the server, CPU beside RabbitMQ"),

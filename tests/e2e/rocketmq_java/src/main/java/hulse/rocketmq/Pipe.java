@@ -1,0 +1,31 @@
+package hulse.rocketmq;
+
+import java.util.Scanner;
+import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
+import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
+
+/** Sends each line of its input to the first queue of a topic, and prints the outcome and what it consumes. */
+public final class Pipe {
+    public static void main(String[] arguments) throws Exception {
+        var clients = new Clients(arguments[0], false, null, null);
+        var topic = arguments[1];
+        var producer = clients.producer();
+        producer.setSendMsgTimeout(3000);
+        producer.setMqClientApiTimeout(3000);
+        var consumer = clients.consumer("pipe", topic, "*");
+        consumer.registerMessageListener((MessageListenerOrderly) (messages, context) -> {
+            messages.forEach(message -> System.out.println("received " + Clients.body(message)));
+            return ConsumeOrderlyStatus.SUCCESS;
+        });
+        consumer.start();
+        for (var lines = new Scanner(System.in); lines.hasNextLine(); ) {
+            var message = Clients.message(topic, lines.nextLine());
+            try {
+                System.out.println("sent " + producer.send(message, (queues, m, a) -> queues.get(0), null).getSendStatus());
+            } catch (Exception error) {
+                System.out.println("sent " + error.toString().replace('\n', ' '));
+            }
+        }
+        System.exit(0);
+    }
+}

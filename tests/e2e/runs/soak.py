@@ -1,0 +1,171 @@
+"""Runs clients of all five protocols on three brokers, four bookies, a proxy and a metadata store of three members,
+under one fault after another. It prints the longest pause of each protocol's publishers for each fault. It fails if a
+confirmed message is lost, altered or reordered, if traffic does not resume, if a task panics, or if memory,
+descriptors, disk or metadata nodes grow in the second half. It needs the right to create network namespaces."""
+
+import argparse
+import concurrent.futures
+import contextlib
+import os
+import pathlib
+import random
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+
+import cluster
+import protocol_load
+from cluster_faults import FAULTS
+from ensembles import EtcdEnsemble, ZooKeeperEnsemble
+from hulse import until
+from namespaces import Network
+from proxies import Proxy
+
+STORES = {"etcd": EtcdEnsemble, "zookeeper": ZooKeeperEnsemble}
+
+# Sessions have their default length. Ledgers roll over and are collected as often as in days of ordinary use.
+BROKER = {
+    "metadataStoreSessionTimeoutMillis": 30_000,
+    "managedLedgerMaxEntriesPerLedger": 500,
+    "managedLedgerMinLedgerRolloverTimeMinutes": 0,
+    "managedLedgerCursorMaxEntriesPerLedger": 50,
+}
+BOOKIE = {
+    "zkTimeout": 30_000,
+    "autoRecoveryDaemonEnabled": "true",
+    "gcWaitTime": 20_000,
+    "minorCompactionInterval": 30,
+    "majorCompactionInterval": 60,
+}
+
+# How much higher the median of the last quarter may be than that of the third.
+MAX_GROWTH = 1.15
+# A shorter run is still filling its caches and its retention in the second half.
+MIN_MINUTES_FOR_GROWTH = 20
+
+
+class Soak:
+    def __init__(self, folder: pathlib.Path, options: argparse.Namespace, cleanup: contextlib.ExitStack) -> None:
+        self.random, self.outage_seconds = random.Random(options.seed), options.outage
+        self.threads = cleanup.enter_context(concurrent.futures.ThreadPoolExecutor())
+        # Closing the network ends the brokers and bookies.
+        self.network = cleanup.enter_context(contextlib.closing(Network("bookies", "broker0", "broker1", "broker2")))
+        bookie_host, *hosts = self.network.hosts.values()
+        self.store = STORES[options.store](folder / "store", f"{self.network.subnet}.1")
+        cleanup.callback(self.store.stop)
+        running = cluster.Cluster(folder, self.store.start(), [bookie_host] * 4, **BOOKIE)
+        self.bookies = running.bookies
+        self.brokers = [
+            running.broker((2, 2, 2), host, **BROKER, **protocol_load.listeners(host.address)) for host in hosts
+        ]
+        proxy = Proxy(folder / "proxy", settings={"metadataStoreUrl": self.store.store}).start()
+        cleanup.callback(proxy.kill9)
+        self.servers = [*self.brokers, *self.bookies, proxy]
+
+        addresses = [host.address for host in hosts]
+        rotations = list(enumerate(addresses[first:] + addresses[:first] for first in range(3)))
+        direct = "pulsar://" + ",".join(broker.url.removeprefix("pulsar://") for broker in self.brokers)
+        self.streams = {
+            "Pulsar through the proxy": [protocol_load.Pulsar(f"proxied-{n}", [proxy.url]) for n in range(4)],
+            "Pulsar": [protocol_load.Pulsar(f"direct-{n}", [direct]) for n in range(2)],
+            "Kafka": [protocol_load.Kafka(f"kafka-{n}", each) for n, each in rotations],
+            "MQTT": [protocol_load.Mqtt(f"mqtt-{n}", each) for n, each in rotations],
+            "AMQP": [protocol_load.Amqp(f"amqp-{n}", each) for n, each in rotations],
+            "RocketMQ": [protocol_load.RocketMq("rocketmq", addresses, folder)],
+        }
+        self.all_streams = [stream for streams in self.streams.values() for stream in streams]
+        for stream in self.all_streams:
+            cleanup.callback(stream.close)
+            stream.start()
+        self.wait_for_traffic()
+
+    def wait_for_traffic(self) -> None:
+        """Waits until every consumer has received a message that was sent after this call."""
+        for stream, sent in [(stream, stream.sent) for stream in self.all_streams]:
+            try:
+                until(lambda s=stream, sent=sent: s.seen and s.seen[-1] > sent, 180, f"traffic on {stream.topic}")
+            except AssertionError:
+                print(f"{stream.topic}: sent {stream.sent}, received {stream.seen[-1:]}, errors {stream.errors}")
+                raise
+
+    def logged(self, text: str) -> int:
+        return sum(server.log_text().count(text) for server in self.servers)
+
+    def play(self, name: str) -> None:
+        for stream in self.all_streams:
+            stream.longest_pause = 0.0
+        began, sessions = time.strftime("%X"), self.logged("metadata session lost")
+        figure = FAULTS[name](self)
+        # The recovery belongs to the fault.
+        time.sleep(10)
+        self.wait_for_traffic()
+        sessions = self.logged("metadata session lost") - sessions
+        pauses = (f"{kind} {max(each.longest_pause for each in streams):.1f}" for kind, streams in self.streams.items())
+        print(f"{began} {name}: {sessions} sessions lost", *filter(None, [figure]), sep="; ")
+        print("    longest pause in seconds:", ", ".join(pauses), flush=True)
+
+    def resources(self) -> dict[str, float]:
+        # `du` fails if a file is deleted under it, and still prints the total.
+        used = subprocess.run(["du", "-smc", *(bookie.folder for bookie in self.bookies)], capture_output=True)
+        return {
+            "memory in MB": sum(server.rss_mb() for server in self.servers),
+            "descriptors": sum(len(os.listdir(f"/proc/{server.process.pid}/fd")) for server in self.servers),
+            "disk in MB": int(used.stdout.split()[-2]),
+            "metadata nodes": self.store.nodes(),
+        }
+
+    def finish(self) -> list[str]:
+        for stream in self.all_streams:
+            stream.is_finishing.set()
+            stream.publisher.join(120)
+        with contextlib.suppress(AssertionError):
+            until(lambda: all(stream.confirmed.issubset(stream.seen) for stream in self.all_streams), 60)
+        for kind, streams in self.streams.items():
+            confirmed = sum(len(stream.confirmed) for stream in streams)
+            repeated = sum(len(stream.seen) - len(set(stream.seen)) for stream in streams)
+            errors = sum(stream.errors.total() for stream in streams)
+            print(f"{kind}: {confirmed} confirmed, {repeated} delivered again, {errors} errors at the clients")
+        failures = [violation for stream in self.all_streams for violation in stream.violations()]
+        return failures + [f"a log says `{text}`" for text in ("panicked", "a task failed") if self.logged(text)]
+
+
+def growth(samples: list[dict[str, float]]) -> list[str]:
+    half, last = len(samples) // 2, len(samples) * 3 // 4
+    failures = []
+    for name in samples[0]:
+        values = [sample[name] for sample in samples]
+        third, fourth = statistics.median(values[half:last]), statistics.median(values[last:])
+        print(f"{name}: {third:.0f} in the third quarter, {fourth:.0f} in the fourth")
+        failures += [f"{name} grew"] * (fourth > third * MAX_GROWTH)
+    return failures
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="cargo xtask soak", description=__doc__)
+    parser.add_argument("--store", choices=STORES, default="etcd")
+    parser.add_argument("--minutes", type=float, default=30, help="0 plays each fault once (default: %(default)s)")
+    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS), help="(default: all)")
+    parser.add_argument("--outage", type=float, default=90, help="seconds without the store (default: %(default)s)")
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="decides the faults")
+    options = parser.parse_args()
+    folder = pathlib.Path(tempfile.mkdtemp(prefix="hulse-soak-"))
+    print(f"seed {options.seed}; data and logs are in {folder}, and stay there if the run fails", flush=True)
+    with contextlib.ExitStack() as cleanup:
+        soak, samples = Soak(folder, options, cleanup), []
+        end, unplayed = time.monotonic() + options.minutes * 60, list(options.faults)
+        while unplayed or time.monotonic() < end:
+            soak.play(unplayed.pop(0) if unplayed else soak.random.choice(options.faults))
+            samples.append(soak.resources())
+            print("   ", ", ".join(f"{name} {value:.0f}" for name, value in samples[-1].items()), flush=True)
+        failures = soak.finish() + (growth(samples) if options.minutes >= MIN_MINUTES_FOR_GROWTH else [])
+    if failures:
+        sys.exit("\n".join(["FAILED", *failures]))
+    shutil.rmtree(folder)
+    print("passed")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,221 @@
+"""Numbered messages through the usual client of each protocol, judged by the rules of the simulation's checker."""
+
+import collections
+import contextlib
+import itertools
+import os
+import queue
+import subprocess
+import threading
+import time
+
+import amqp_support
+import confluent_kafka.admin
+import paho.mqtt.client as paho
+import pika
+import pulsar
+import rocketmq_support
+from kafka_support import client_options, result
+
+PORTS = {"kafka": 9092, "mqtt": 1883, "amqp": 5672, "rocketmq": 9876}
+MESSAGES_PER_SECOND = 20
+# The time after which an application gives a silent broker up.
+KEEP_ALIVE_SECONDS = 5
+
+
+def listeners(address: str) -> dict[str, str]:
+    """The settings that open the usual ports of a broker that has a host to itself."""
+    schemes = {"kafka": "PLAINTEXT"}
+    return {f"{name}Listeners": f"{schemes.get(name, name)}://{address}:{port}" for name, port in PORTS.items()}
+
+
+class Stream:
+    """One topic with one publisher and one consumer. After an error, each connects to the next of `addresses`.
+
+    A subclass has `publish`, which calls `send_all`, and `consume`, which sets `is_subscribed` and calls `received`.
+    """
+
+    def __init__(self, topic: str, addresses: list[str]) -> None:
+        self.topic, self.addresses = topic, addresses
+        self.sent, self.confirmed, self.seen, self.altered = 0, set(), [], []
+        self.errors = collections.Counter()
+        self.last_confirmed, self.longest_pause = time.monotonic(), 0.0
+        self.is_subscribed, self.is_finishing, self.is_closed = (threading.Event() for _ in range(3))
+
+    def start(self) -> None:
+        threading.Thread(target=self.repeat, args=(self.consume, self.is_closed), daemon=True).start()
+        assert self.is_subscribed.wait(120), self.errors
+        self.publisher = threading.Thread(target=self.repeat, args=(self.publish, self.is_finishing), daemon=True)
+        self.publisher.start()
+
+    def repeat(self, work, is_over: threading.Event) -> None:
+        addresses = itertools.cycle(self.addresses)
+        while not is_over.wait(0.2):
+            try:
+                work(next(addresses))
+            except Exception as error:
+                self.errors[f"{work.__name__}: {error!r:.160}"] += 1
+
+    def payload(self, number: int) -> bytes:
+        return f"{number} of {self.topic};".encode() * (1 + number % 64)
+
+    def send_all(self, send) -> None:
+        """`send` returns when its message is confirmed. If it raises, the message may or may not be stored."""
+        while not self.is_finishing.wait(1 / MESSAGES_PER_SECOND):
+            self.sent += 1
+            send(self.payload(self.sent))
+            self.confirmed.add(self.sent)
+            now = time.monotonic()
+            self.last_confirmed, self.longest_pause = now, max(self.longest_pause, now - self.last_confirmed)
+
+    def received(self, body: bytes) -> None:
+        number = body.partition(b" ")[0]
+        if number.isdigit() and int(number) <= self.sent and body == self.payload(int(number)):
+            self.seen.append(int(number))
+        else:
+            self.altered.append(body)
+
+    def violations(self) -> list[str]:
+        """Repeats are allowed, and so is any fate of a message that was not confirmed."""
+        order = [number for number in dict.fromkeys(self.seen.copy()) if number in self.confirmed]
+        found = {
+            "lost": sorted(self.confirmed.difference(order)),
+            "reordered": [later for earlier, later in itertools.pairwise(order) if later < earlier],
+            "never sent": self.altered,
+        }
+        return [f"{self.topic}: {len(each)} {what}, first {each[:5]}" for what, each in found.items() if each]
+
+    def close(self) -> None:
+        self.is_finishing.set()
+        self.is_closed.set()
+
+
+class Pulsar(Stream):
+    def client(self, url: str):
+        return contextlib.closing(pulsar.Client(url, logger=pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull)))
+
+    def publish(self, url: str) -> None:
+        with self.client(url) as client:
+            self.send_all(client.create_producer(self.topic, send_timeout_millis=0).send)
+
+    def consume(self, url: str) -> None:
+        with self.client(url) as client:
+            consumer = client.subscribe(self.topic, "s")
+            self.is_subscribed.set()
+            while not self.is_closed.is_set():
+                with contextlib.suppress(pulsar.Timeout):
+                    message = consumer.receive(500)
+                    self.received(message.data())
+                    consumer.acknowledge(message)
+
+
+class Kafka(Stream):
+    def options(self, **more) -> dict:
+        servers = ",".join(f"{address}:{PORTS['kafka']}" for address in self.addresses)
+        return client_options(servers, socket_timeout_ms=KEEP_ALIVE_SECONDS * 1000, **more) | {"log_level": 0}
+
+    def start(self) -> None:
+        admin = confluent_kafka.admin.AdminClient(self.options() | {"socket.timeout.ms": 60_000})
+        result(admin.create_topics([confluent_kafka.admin.NewTopic(self.topic, 1, config={"retention.ms": "300000"})]))
+        super().start()
+
+    def publish(self, _address: str) -> None:
+        producer, errors = confluent_kafka.Producer(self.options(enable_idempotence=True, linger_ms=0)), []
+
+        def send(body: bytes) -> None:
+            producer.produce(self.topic, body, on_delivery=lambda error, _: errors.append(error))
+            producer.flush()
+            assert (error := errors.pop()) is None, error
+
+        self.send_all(send)
+
+    def consume(self, _address: str) -> None:
+        options = self.options(group_id=self.topic, auto_offset_reset="earliest", session_timeout_ms=10_000)
+        with contextlib.closing(confluent_kafka.Consumer(options)) as consumer:
+            consumer.subscribe([self.topic])
+            self.is_subscribed.set()
+            while not self.is_closed.is_set():
+                if (message := consumer.poll(0.5)) is not None and not message.error():
+                    self.received(message.value())
+
+
+class Mqtt(Stream):
+    @contextlib.contextmanager
+    def client(self, address: str, name: str):
+        client = paho.Client(paho.CallbackAPIVersion.VERSION2, f"{self.topic}-{name}", clean_session=False)
+        client.on_message = lambda _client, _data, message: self.received(message.payload)
+        client.on_subscribe = lambda *_: self.is_subscribed.set()
+        client.connect(address, PORTS["mqtt"], KEEP_ALIVE_SECONDS)
+        with contextlib.closing(client.socket()):
+            self.serve(client, client.is_connected)
+            yield client
+
+    def serve(self, client: paho.Client, is_done) -> None:
+        while not is_done():
+            assert (code := client.loop(0.5)) == paho.MQTT_ERR_SUCCESS, code
+
+    def publish(self, address: str) -> None:
+        with self.client(address, "publisher") as client:
+            self.send_all(lambda body: self.serve(client, client.publish(self.topic, body, 1).is_published))
+
+    def consume(self, address: str) -> None:
+        with self.client(address, "consumer") as client:
+            # The session must keep the subscription.
+            if not self.is_subscribed.is_set():
+                client.subscribe(self.topic, 1)
+            self.serve(client, self.is_closed.is_set)
+
+
+class Amqp(Stream):
+    def connection(self, address: str):
+        return pika.BlockingConnection(pika.ConnectionParameters(address, heartbeat=KEEP_ALIVE_SECONDS))
+
+    def publish(self, address: str) -> None:
+        with self.connection(address) as connection:
+            channel = amqp_support.confirming(connection)
+            self.send_all(lambda body: amqp_support.publish(channel, self.topic, body))
+
+    def consume(self, address: str) -> None:
+        with self.connection(address) as connection:
+            channel = connection.channel()
+            if not self.is_subscribed.is_set():
+                channel.queue_declare(self.topic, durable=True)
+                self.is_subscribed.set()
+            # Without `exclusive`, the consumer of a broken connection could hold messages while later ones pass.
+            for method, _, body in channel.consume(self.topic, exclusive=True, inactivity_timeout=0.5):
+                if self.is_closed.is_set():
+                    return
+                if method:
+                    self.received(body)
+                    channel.basic_ack(method.delivery_tag)
+
+
+class RocketMq(Stream):
+    def __init__(self, topic: str, addresses: list[str], folder) -> None:
+        super().__init__(topic, addresses)
+        servers = ";".join(f"{address}:{PORTS['rocketmq']}" for address in addresses)
+        command = [*rocketmq_support.java(folder, servers, "Pipe"), servers, topic]
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self.outcomes = queue.Queue()
+
+    def publish(self, _address: str) -> None:
+        def send(body: bytes) -> None:
+            self.process.stdin.write(body + b"\n")
+            self.process.stdin.flush()
+            assert (outcome := self.outcomes.get()) == b"SEND_OK", outcome
+
+        self.send_all(send)
+
+    def consume(self, _address: str) -> None:
+        self.is_subscribed.set()
+        for line in self.process.stdout:
+            kind, _, rest = line.rstrip().partition(b" ")
+            if kind == b"sent":
+                self.outcomes.put(rest)
+            elif kind == b"received":
+                self.received(rest)
+
+    def close(self) -> None:
+        super().close()
+        self.process.kill()
+        self.process.wait()
