@@ -66,10 +66,12 @@ mod deletion;
 mod dynamic_settings;
 mod fetching;
 mod input_limits;
+mod liveness;
 mod load_manager;
 mod migration;
 mod moves;
 mod namespace_deletion;
+mod orphans;
 mod owners;
 mod partitioned;
 mod parts;
@@ -97,6 +99,7 @@ mod topic_policies;
 mod transactions;
 
 pub use self::dynamic_settings::{DynamicSettings, InvalidSetting, SettingOverrides};
+pub use self::liveness::PeerLiveness;
 pub use self::serving::Broker;
 pub use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics,

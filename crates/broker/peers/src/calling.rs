@@ -8,7 +8,7 @@ use bytes::Bytes;
 use client::{Dial, DialedSocket};
 use parking_lot::Mutex;
 use runtime::net::TcpStream;
-use runtime::{HashMap, random};
+use runtime::{Cutoff, HashMap, random};
 use tls::rustls::pki_types::ServerName;
 use tokio::time::{Instant, timeout};
 
@@ -78,6 +78,15 @@ impl Peers {
         })
     }
 
+    /// Asks one of the other brokers, and returns whether it finds this broker missing from the registry. A broker that
+    /// cannot reach the metadata store goes by the registry that it knew last.
+    pub async fn is_unknown_to_others(&self) -> bool {
+        let members = self.members().await.unwrap_or_default();
+        let Some(index) = (random::value::<u32>() as usize).checked_rem(members.len()) else { return false };
+        let answer = self.connect(&PULSAR, &members[index], &[]).await;
+        matches!(answer, Err(Problem::Refused(why)) if why == Problem::WrongKey.to_string())
+    }
+
     async fn open_at(&self, address: &str) -> Result<Option<Box<dyn Socket>>, Problem> {
         if !self.0.registry.is_registered() {
             return Ok(None);
@@ -95,9 +104,11 @@ impl Peers {
 
     async fn connect(&self, service: &Service, member: &Member, opening: &[u8]) -> Result<Box<dyn Socket>, Problem> {
         let port = member.port(service, self.0.tls.is_some())?;
+        let cutoff =
+            self.0.liveness.cutoff(&member.record.web_service_url, member.record.web_service_url_tls.as_deref());
         let connect = async {
             let failed = |error| Problem::Connect { address: port.address.clone(), error };
-            let mut socket = self.open_socket(port).await.map_err(failed)?;
+            let mut socket = self.open_socket(port, &cutoff).await.map_err(failed)?;
             self.0.identity.introduce(&mut *socket, service, &member.public_key(), random::value()).await?;
             Ok::<_, Problem>(socket)
         };
@@ -106,9 +117,10 @@ impl Peers {
         Ok(socket)
     }
 
-    async fn open_socket(&self, port: &PeerPort) -> io::Result<Box<dyn Socket>> {
-        let socket = TcpStream::connect(&port.address).await?;
+    async fn open_socket(&self, port: &PeerPort, cutoff: &Cutoff) -> io::Result<Box<dyn Socket>> {
+        let socket = cutoff.run(TcpStream::connect(&port.address)).await??;
         socket.set_nodelay(true)?;
+        let socket = cutoff.guard(socket);
         let Some(tls) = self.0.tls.as_ref().filter(|_| port.tls) else { return Ok(Box::new(socket)) };
         let host = port.address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
         let host = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;

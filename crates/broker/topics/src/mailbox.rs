@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bookkeeper_proto::{AddDone, AddSink, LedgerId};
@@ -32,6 +32,7 @@ use crate::producing::{DroppedPublish, NewProducer, ProducerOutcome, Publish};
 use crate::stats::{
     BufferStats, LogStats, MessageState, PendingAckStats, ShardInspector, StatsDetail, TopicInternalStats, TopicStats,
 };
+use crate::traffic::TrafficWatch;
 
 /// The channel on which a request is answered.
 pub type Reply<T> = oneshot::Sender<Result<T, BrokerError>>;
@@ -148,6 +149,8 @@ pub enum Command {
         topics: MovingTopics,
         end: MoveEnd,
     },
+    /// See [`BundleHost::check_bundle`].
+    CheckBundle(Bundle),
     /// A new ownership term has begun. Topics opened in earlier terms are closed.
     NewTerm {
         term: u64,
@@ -521,6 +524,8 @@ pub struct Mailbox {
     notify: Notify,
     /// See [`Mailbox::spare_time_used`].
     spare_us: AtomicU64,
+    /// Where the shard's topics report their traffic.
+    pub traffic_watch: OnceLock<Arc<TrafficWatch>>,
 }
 
 /// The posted commands, and whether the shard has stopped taking them.
@@ -590,6 +595,10 @@ impl BundleHost for Mailbox {
         self.post(Command::CloseBundle { bundle, tenure, reply });
         // A dropped sender means that the shard has stopped, and with that it has closed its topics.
         Box::pin(async move { closed.await.unwrap_or(()) })
+    }
+
+    fn check_bundle(&self, bundle: Bundle) {
+        self.post(Command::CheckBundle(bundle));
     }
 
     fn begin_term(&self, term: u64) {

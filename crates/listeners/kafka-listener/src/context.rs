@@ -60,7 +60,7 @@ impl Client {
         }
     }
 
-    fn namespaces(&self) -> Namespaces<'_> {
+    pub(crate) fn namespaces(&self) -> Namespaces<'_> {
         Namespaces { default: &self.namespace, metadata: &self.metadata_namespace }
     }
 }
@@ -77,6 +77,14 @@ impl Cx {
         resource: Resource<'_>,
         denied: Code,
     ) -> Result<(), Refusal> {
+        match self.permission_acl(permission, resource).await? {
+            Some(true) => return Ok(()),
+            Some(false) => {
+                self.log_denial(permission, resource);
+                return Err(Refusal::new(denied, "an ACL denies this operation"));
+            }
+            None => {}
+        }
         self.client.session.check(permission, resource, "do this").await.map_err(|error| match error.kind {
             BrokerErrorKind::Unauthorized => Refusal::new(denied, format!("the permission `{permission}` is required")),
             _ => error.into(),
@@ -85,6 +93,14 @@ impl Cx {
 
     /// Returns whether the client has the permission, for lists that leave out what it may not see.
     pub(crate) async fn may(&self, permission: Permission, resource: Resource<'_>) -> Result<bool, Refusal> {
+        match self.permission_acl(permission, resource).await? {
+            Some(is_allowed) => Ok(is_allowed),
+            None => self.is_granted(permission, resource).await,
+        }
+    }
+
+    /// Like [`Self::may`], without the ACLs that apply only to Kafka's protocol.
+    pub(crate) async fn is_granted(&self, permission: Permission, resource: Resource<'_>) -> Result<bool, Refusal> {
         match self.broker().authorize(&self.client.caller, permission, resource).await {
             Ok(()) => Ok(true),
             Err(AuthorizationError::Denied(_)) => Ok(false),
@@ -153,8 +169,13 @@ impl Cx {
         Ok(std::iter::once(self.client.namespace.clone()).chain(others).collect())
     }
 
-    /// Returns the topics that the client gets when it asks for all topics.
-    pub(crate) async fn listed_topics(&self) -> Result<Vec<TopicName>, Refusal> {
+    /// Returns the topics of [`Self::listed_namespaces`] and the internal ones, whatever the client's permissions.
+    async fn listing(&self) -> Result<Arc<[TopicName]>, Refusal> {
+        if let Some(last) = self.shared.catalog.last_listing(&self.client.namespace)
+            && !self.shared.store.is_answering().await
+        {
+            return Ok(last);
+        }
         let mut topics = Vec::new();
         for namespace in self.listed_namespaces().await? {
             topics.extend(self.shared.topics_of(&namespace).await?);
@@ -165,10 +186,17 @@ impl Cx {
                 topics.push(internal);
             }
         }
+        let topics = topics.into();
+        self.shared.catalog.keep_listing(&self.client.namespace, &topics);
+        Ok(topics)
+    }
+
+    /// Returns the topics that the client gets when it asks for all topics.
+    pub(crate) async fn listed_topics(&self) -> Result<Vec<TopicName>, Refusal> {
         let mut visible = Vec::new();
-        for topic in topics {
-            if self.may(DESCRIBE, Resource::Topic(&topic)).await? {
-                visible.push(topic);
+        for topic in &*self.listing().await? {
+            if self.may(DESCRIBE, Resource::Topic(topic)).await? {
+                visible.push(topic.clone());
             }
         }
         Ok(visible)

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use bookkeeper_proto::label::{Label, insert_label};
 use bookkeeper_proto::{AddDone, BookieError, DigestType, EntryId, EntryView, LedgerId};
 use bytes::Bytes;
 use ledger::{
     EnsembleChangeOutcome, EnsembleSlots, LedgerWriter, NewAdd, NewLedger, WriterEffect, WriterEffects, WriterEvent,
 };
+use pulsar_proto::entry_metadata::ENTRY_METADATA_MAGIC;
 
 use crate::effect::{Effect, Effects, Now};
 use crate::task::{Purpose, Task, Work};
@@ -14,11 +16,19 @@ use crate::task::{Purpose, Task, Work};
 /// Delay before another attempt to replace a failed bookie for which no replacement was found.
 const RETRY_MS: u64 = 10_000;
 
+/// Each ensemble change adds a fragment to the ledger's metadata node. After this many, the ledger is rolled over.
+const MAX_ENSEMBLE_CHANGES: u8 = 32;
+
 /// The writer of one open ledger together with its connections to the bookies of the ensemble.
 pub(crate) struct Appender {
     writer: LedgerWriter,
     ensemble: EnsembleSlots,
     digest: DigestType,
+    /// The encoded label, until the first entry takes it.
+    label: Box<[u8]>,
+    /// The bytes that precede the payload in a labelled first entry.
+    labelled_prefix_len: u32,
+    ensemble_changes: u8,
     /// When to look for replacement bookies again, in monotonic milliseconds.
     retry_at: u64,
     /// When to send the next explicit LAC, in monotonic milliseconds, if nothing is added until then.
@@ -55,7 +65,10 @@ impl Appender {
         Appender {
             writer,
             ensemble: slots,
+            ensemble_changes: 0,
             digest,
+            label: Box::default(),
+            labelled_prefix_len: 0,
             retry_at: 0,
             explicit_lac_at: 0,
             next_entry_at_last_check: EntryId(0),
@@ -86,6 +99,10 @@ impl Appender {
         self.writer.confirmed_length()
     }
 
+    pub(crate) fn has_many_fragments(&self) -> bool {
+        self.ensemble_changes >= MAX_ENSEMBLE_CHANGES && !self.last_confirmed().is_none()
+    }
+
     /// Returns whether the ensemble has more than one bookie.
     pub(crate) fn is_replicated(&self) -> bool {
         self.ensemble.ensemble().len() > 1
@@ -98,7 +115,27 @@ impl Appender {
 
     /// The payloads of the unconfirmed entries of a stuck ledger, in order.
     pub(crate) fn unconfirmed_payloads(&self) -> impl Iterator<Item = Bytes> {
-        self.writer.pending_payloads()
+        let mut skipped = if self.last_confirmed().is_none() { self.labelled_prefix_len as usize } else { 0 };
+        self.writer.pending_payloads().map(move |payload| payload.slice(std::mem::take(&mut skipped)..))
+    }
+
+    /// Sets the label of an empty ledger, and returns the bytes that it adds to the first entry. That entry must have
+    /// broker entry metadata as its prefix, or be a protobuf message.
+    pub(crate) fn set_label(&mut self, label: Label) -> usize {
+        self.label = self.ensemble.label(label).into();
+        self.label.len()
+    }
+
+    /// The label does not fit into a prefix, so this one entry of the ledger is copied.
+    #[cold]
+    fn append_labelled(&mut self, prefix: &[u8], payload: &[u8], owner: u64, out: &mut Effects) -> EntryId {
+        let label = std::mem::take(&mut self.label);
+        let prefix =
+            if prefix.is_empty() { label.into() } else { insert_label(&label, prefix, ENTRY_METADATA_MAGIC.len()) };
+        self.labelled_prefix_len = prefix.len() as u32;
+        let entry = [&prefix[..], payload].concat();
+        let crc = crc32c::crc32c(&entry);
+        self.append(&[], entry.into(), crc, owner, out)
     }
 
     /// Sends an entry. `owner` identifies the topic within its shard, and is returned in the bookies' responses. The
@@ -111,6 +148,9 @@ impl Appender {
         owner: u64,
         out: &mut Effects,
     ) -> EntryId {
+        if !self.label.is_empty() {
+            return self.append_labelled(prefix, &payload, owner, out);
+        }
         let (ledger, digest) = (self.writer.ledger(), self.digest);
         let mut out = EffectTranslator { ledger, digest, ensemble: &mut self.ensemble, out, confirmed: never_confirms };
         let add = NewAdd { prefix, payload, payload_crc, owner };
@@ -130,7 +170,13 @@ impl Appender {
     ) -> Result<(), BookieError> {
         let event = match answer {
             WriterResponse::Added(done) => done.into(),
-            WriterResponse::EnsembleChanged { change, .. } => self.ensemble.apply_change(change),
+            WriterResponse::EnsembleChanged { change, .. } => {
+                let before = self.ensemble.ensemble().to_vec();
+                let event = self.ensemble.apply_change(change);
+                let is_changed = before != self.ensemble.ensemble();
+                self.ensemble_changes = self.ensemble_changes.saturating_add(is_changed.into());
+                event
+            }
         };
         self.on_event(event, out, confirmed)
     }

@@ -28,6 +28,7 @@
 //! # Where to start
 //!
 //! - To change rollover or trimming, start in `limits`.
+//! - To change how the list of ledgers is stored, start in [`stored_list`]; `tests/long_lists.rs` tests it.
 //! - To change what a cursor stores, start in `acks`, `cursor_ledger` and `ack_groups`.
 //! - To change the formats shared with Java brokers, start in [`formats`] and [`unknown`]; `tests/handover.rs` tests
 //!   them.
@@ -46,6 +47,7 @@ pub mod audit;
 pub mod formats;
 #[doc(hidden)]
 pub mod fuzz;
+pub mod stored_list;
 pub mod unknown;
 
 mod ack_groups;
@@ -64,6 +66,7 @@ mod limits;
 mod log_throttle;
 mod managed_ledger;
 mod next_index;
+mod node_identity;
 mod offload;
 mod position;
 mod snapshot;
@@ -71,17 +74,20 @@ mod source;
 mod task;
 
 pub use cache::CacheBudget;
-pub use config::{ManagedLedgerConfig, Retention, RetentionSize, RetentionTime, quorums_of_policy};
+pub use config::{ListConfig, ManagedLedgerConfig, Retention, RetentionSize, RetentionTime, quorums_of_policy};
 pub use cursor::{Ack, CursorStats, InitialPosition, NewCursor};
 pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
 pub use entry::Entry;
 pub use find::Scanned;
+pub use managed_ledger::creation::CREATED_MS;
+pub use managed_ledger::info::NEXT_INDEX;
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};
 pub use managed_ledger::{
     LedgerStats, ManagedLedger, OpenError, OpenOptions, RELEASED_BEFORE, Read, ReadCounts, ReadLimit, Stats,
     StoredCursor, StoredManagedLedger, TrimKeeps, WriteState, node_created_ms,
 };
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
+pub use node_identity::{NodeIdentity, SessionKeys};
 pub use offload::deletions::{finish_deletions, has_deletions};
 pub use offload::{
     OffloadConfig, OffloadedLedger, StorageError, StorageErrorKind, StoreSettings, StoredObject, TieredStorage,

@@ -105,6 +105,15 @@ impl ObjectStorage {
         }))
     }
 
+    /// Reads the index of a copy. It is written after the data, so a copy that has one is complete.
+    ///
+    /// # Errors
+    /// [`StorageErrorKind::Damaged`] if it is missing or corrupt.
+    pub async fn index(&self, copy: &OffloadedLedger) -> Result<crate::format::Index, StorageError> {
+        let (store, names) = (self.0.store_of(copy)?, Names::of(copy)?);
+        self.0.thread.run(async move { store.read_index(&names.index).await }).await
+    }
+
     /// Returns the metrics of each managed ledger that has used tiered storage recently, sorted by name.
     #[must_use]
     pub fn metrics(&self) -> Vec<(Arc<str>, TopicMetrics)> {
@@ -134,7 +143,9 @@ impl Shared {
     fn moved(&self, settings: &StoreSettings, copy: &OffloadContext) -> Option<Moved> {
         let current = self.store(settings, None).or_else(|_| self.store(&self.config.own, None)).ok()?;
         let former = self.store(settings, Some(copy));
-        let is_same = former.as_ref().is_ok_and(|former| former.location.has_bucket_of(&current.location));
+        let is_same = former.as_ref().is_ok_and(|former| {
+            former.location.has_bucket_of(&current.location) && former.location.prefix == current.location.prefix
+        });
         (!is_same).then_some(Moved { current, former })
     }
 
@@ -413,8 +424,7 @@ impl TieredStorage for ObjectStorage {
     }
 
     async fn owner(&self, copy: OffloadedLedger) -> Result<Option<String>, StorageError> {
-        let (store, names) = (self.0.store_of(&copy)?, Names::of(&copy)?);
-        match self.0.thread.run(async move { store.read_index(&names.index).await }).await {
+        match self.index(&copy).await {
             Ok(index) => Ok(index.managed_ledger),
             Err(error) if error.kind == StorageErrorKind::Damaged => Ok(None),
             Err(error) => Err(error),

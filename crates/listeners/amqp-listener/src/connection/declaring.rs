@@ -2,6 +2,7 @@
 //!
 //! Whatever can remove messages from a queue, or bring more into it, needs the permission to consume from it.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use amq_protocol::protocol::{exchange, queue};
@@ -104,10 +105,21 @@ impl Connection {
 
     async fn purge_queue(&mut self, number: u16, name: &ShortString) -> Result<u32, Exception> {
         let queue = self.readable_queue(number, name).await?;
-        let broker = self.vhost().broker();
-        let message_count = count(queue.depth(broker).await?.ready());
-        patiently(|| broker.skip_all(&queue.topic, SUBSCRIPTION)).await?;
-        Ok(message_count)
+        let broker = self.vhost().broker().clone();
+        let mut purged = pin!(patiently(|| async {
+            let ready = queue.depth(&broker).await?.ready();
+            broker.skip_all(&queue.topic, SUBSCRIPTION).await.map(|()| count(ready))
+        }));
+        // A queue that has moved waits for its consumers, and some may be on this connection. Both branches are
+        // cancel-safe.
+        loop {
+            self.advance();
+            runtime::select! {
+                biased;
+                outcome = &mut purged => return Ok(outcome?),
+                () = self.links.outbox().ready() => {}
+            }
+        }
     }
 
     async fn declare_queue(&mut self, number: u16, declare: &queue::Declare) -> Result<queue::DeclareOk, Stop> {
@@ -174,6 +186,9 @@ impl Connection {
         if queue.spec.id == wanted.id && wanted.exclusive.is_some() {
             self.exclusive_queues.push(queue.clone());
         }
+        if queue.spec.id == wanted.id {
+            self.vhost().announce(&Name::Queue(name.to_owned())).await?;
+        }
         self.check_equivalent(queue.spec.difference(&wanted), &Name::Queue(name.to_owned()))?;
         Ok(queue)
     }
@@ -210,6 +225,7 @@ impl Connection {
             return Err(Code::PreconditionFailed.because(format!("{what} not empty")));
         }
         vhost.delete_queue(&queue).await?;
+        vhost.announce(&Name::Queue(queue.name.clone())).await?;
         Ok(count(ready))
     }
 
@@ -233,13 +249,7 @@ impl Connection {
         if declare.passive {
             return self.existing_exchange(name).await.map(drop);
         }
-        let wanted = ExchangeSpec {
-            kind: ExchangeKind::parse(declare.kind.as_str())?,
-            durable: declare.durable,
-            auto_delete: declare.auto_delete,
-            internal: declare.internal,
-            alternate_exchange: ExchangeSpec::parse_arguments(&declare.arguments)?,
-        };
+        let wanted = ExchangeSpec::parse(declare)?;
         let present = match unless_missing(self.existing_exchange(name).await)? {
             Some(present) => Some(present),
             None => {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use broker::api::{Fetch, FetchError, FetchedEntry, LogHandle, read_chunks};
+use broker::api::{Fetch, FetchError, FetchedEntry, LogHandle, is_system_log, read_chunks};
 use bytes::Bytes;
 use kafka_records::{ChunkedMessage, Converted, OffsetRange, ReadOptions, cover, join_chunks, to_batch};
 use pulsar_proto::PayloadBlock;
@@ -18,7 +18,9 @@ use tracing::warn;
 use super::cache::CacheKey;
 use super::in_background;
 use super::partition::{Failure, Partition, PartitionKey};
-use crate::{Code, Cx, Refusal, Shared, metrics};
+use super::prefixes::Prefixes;
+use crate::groups::OFFSETS_TOPIC;
+use crate::{Client, Code, Cx, Refusal, Shared, metrics};
 
 /// An entry, or a chunked message, may decompress to this many times `maxMessageSize`.
 const MAX_EXPANSION: usize = 8;
@@ -31,6 +33,8 @@ pub(super) struct OpenLog {
     pub(super) log: LogHandle,
     pub(super) partition: Arc<Partition>,
     pub(super) shard: usize,
+    /// The client, if the partition is one of `__consumer_offsets`.
+    monitor: Option<Arc<Client>>,
 }
 
 /// The batches that one read gave.
@@ -45,7 +49,7 @@ pub(super) struct Read {
 /// Returns how entries are converted for a consumer.
 pub(crate) fn read_options(shared: &Shared, reads_zstd: bool) -> ReadOptions {
     let limit_bytes = MAX_EXPANSION * shared.broker.config().max_message_bytes;
-    ReadOptions { codec: shared.areas.records.fetch_codec, reads_zstd, limit_bytes }
+    ReadOptions { codec: shared.areas.records.fetch_codec, reads_zstd, limit_bytes, value_prefix: None }
 }
 
 impl OpenLog {
@@ -61,7 +65,9 @@ impl OpenLog {
 
     pub(super) fn new(cx: &Cx, log: LogHandle, partition: Arc<Partition>) -> OpenLog {
         partition.readers.fetch_add(1, Relaxed);
-        OpenLog { shard: cx.broker().shard_with(log.mailbox()).unwrap_or_default(), log, partition }
+        let is_offsets = is_system_log(&partition.name) && partition.name.local_name().starts_with(OFFSETS_TOPIC);
+        let monitor = is_offsets.then(|| Arc::clone(&cx.client));
+        OpenLog { shard: cx.broker().shard_with(log.mailbox()).unwrap_or_default(), log, partition, monitor }
     }
 
     /// Reads about `fetch.max_bytes`, and at least one batch if the log has anything at or after the offset.
@@ -71,7 +77,8 @@ impl OpenLog {
         metrics::record_read(since_start() - started);
         let (mut entries, mut next_offset) = (fetched.entries, fetched.next_offset);
         let codec_bytes = limit_work(&mut entries, &mut next_offset, &options);
-        let conversion = Conversion { entries, next_offset, max_bytes: fetch.max_bytes, options };
+        let prefixes = Prefixes::of(&entries, &self.partition.translator).await?;
+        let conversion = Conversion { entries, prefixes, next_offset, max_bytes: fetch.max_bytes, options };
         let (mut read, last_chunk) = if codec_bytes <= INLINE_CODEC_BYTES {
             let _turn = self.partition.converting_on_shard.lock();
             conversion.run(&self.partition)
@@ -83,8 +90,14 @@ impl OpenLog {
             });
             converted.await.ok_or(FetchError::Moved)?
         };
+        if let Some(client) = self.monitor.clone() {
+            let rewrite = move || super::offsets_topic::rewrite(read, fetch.offset, &client, options.limit_bytes);
+            read = in_background(rewrite).await.ok_or(FetchError::Moved)?;
+        }
         if let Some((entry, message)) = last_chunk {
             read.next_offset = entry.next_offset();
+            let prefixes = Prefixes::of(std::slice::from_ref(&entry), &self.partition.translator).await?;
+            let options = prefixes.options(&entry, &options);
             if let Some(batch) = Box::pin(joined_batch(&mut self.log, &entry, &message, options)).await? {
                 keep(&self.partition, &entry, &batch, &options);
                 read.push(batch, &entry);
@@ -138,6 +151,7 @@ impl Read {
 /// The entries of a read that are to be converted.
 struct Conversion {
     entries: Vec<FetchedEntry>,
+    prefixes: Prefixes,
     next_offset: u64,
     max_bytes: usize,
     options: ReadOptions,
@@ -159,10 +173,12 @@ impl Conversion {
         // Aborted messages are left out, which spares the client from filtering them.
         for entry in self.entries.into_iter().filter(|entry| !entry.is_aborted) {
             let cached = partition.cache.lock().get(&CacheKey::of(&entry, self.options.reads_zstd));
-            let batch = match cached.ok_or_else(|| to_batch(&entry.payload, offsets_of(&entry), &self.options)) {
+            let options = self.prefixes.options(&entry, &self.options);
+            let cached = cached.filter(|_| options.value_prefix.is_none());
+            let batch = match cached.ok_or_else(|| to_batch(&entry.payload, offsets_of(&entry), &options)) {
                 Ok(batch) => batch,
                 Err(Converted::Batch(batch)) => {
-                    keep(partition, &entry, &batch, &self.options);
+                    keep(partition, &entry, &batch, &options);
                     batch
                 }
                 Err(Converted::Hidden) => continue,
@@ -183,6 +199,10 @@ impl Conversion {
 /// Counts a conversion and offers its result to the cache.
 fn keep(partition: &Partition, entry: &FetchedEntry, batch: &Bytes, options: &ReadOptions) {
     partition.counters.converted_out.fetch_add(entry.facts.messages.into(), Relaxed);
+    // A prefix comes and goes with the subject.
+    if options.value_prefix.is_some() {
+        return;
+    }
     let (key, readers) = (CacheKey::of(entry, options.reads_zstd), partition.readers.load(Relaxed));
     partition.cache.lock().insert(key, batch, readers, since_start());
 }
