@@ -656,6 +656,11 @@ impl ManagedLedger {
     fn finished(&mut self, now: Now, result: TaskResult, out: &mut Effects) {
         match (result.purpose, result.outcome) {
             (Purpose::NextLedger, Outcome::Created(created)) => self.next_ledger_created(now, created, out),
+            (Purpose::Recover, Outcome::Recovered(Err(ledger::LedgerError::NotFound { ledger })))
+                if matches!(self.writing, Writing::Recovering { .. }) =>
+            {
+                self.fence(format!("the open ledger {ledger} was deleted by another client"), out);
+            }
             (Purpose::Recover, Outcome::Recovered(recovered)) => {
                 if let Writing::Recovering { step: step @ Recovery::Finding, ledger, .. } = &mut self.writing {
                     *step = match recovered {

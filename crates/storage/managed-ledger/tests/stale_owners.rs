@@ -56,6 +56,26 @@ fn a_stale_owner_deletes_no_subscription() {
     assert_eq!(block_on(ManagedLedger::stored(&*fixture.store, NAME)).unwrap().unwrap().cursors.len(), 1);
 }
 
+#[test]
+fn a_stale_owner_whose_ledger_the_next_one_has_deleted_stops_trying() {
+    for is_sealing in [true, false] {
+        let mut fixture = Fixture::new(1, ManagedLedgerConfig::default());
+        let (mut stale, mut driver, mut out) = (fixture.open(), Driver::default(), Effects::new());
+        driver.add(&fixture, &mut stale, 1, 1);
+        driver.settle(&mut fixture, &mut stale);
+        let _next = fixture.open();
+        block_on(fixture.context.ledgers.delete(stale.last_confirmed().ledger)).unwrap();
+        if is_sealing {
+            stale.terminate(fixture.now, 2, &mut out);
+            driver.take(&mut out);
+        } else {
+            driver.add(&fixture, &mut stale, 2, 1);
+        }
+        driver.settle(&mut fixture, &mut stale);
+        assert!(is_fenced_without_success(&driver), "{:?}", driver.seen);
+    }
+}
+
 /// The owner points the cursor's node to a new ledger but does not get the answer. The next owner rewrites the node
 /// with the same value. The first owner's retry must not take that for its own write.
 #[test]

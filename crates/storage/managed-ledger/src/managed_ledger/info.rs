@@ -473,7 +473,10 @@ impl ManagedLedger {
             Err(PutError::Put(error)) if error.is_bad_version() || error.is_not_found() => {
                 self.fence(format!("metadata node {} was changed by another client", self.path()), out);
             }
-            Err(PutError::Close(error @ ledger::LedgerError::ClosedElsewhere { .. })) => {
+            // The next owner may already have trimmed the ledger that it recovered.
+            Err(PutError::Close(
+                error @ (ledger::LedgerError::ClosedElsewhere { .. } | ledger::LedgerError::NotFound { .. }),
+            )) => {
                 self.fence(format!("the open ledger was closed by another client ({error})"), out);
             }
             Err(PutError::Put(MetadataError::TooLarge { .. }))
