@@ -101,6 +101,10 @@ impl MetadataStore for StartingStore {
         }
     }
 
+    async fn take_sequence_number(&self, prefix: &str) -> Answer<String> {
+        self.repeat(|| self.inner.take_sequence_number(prefix)).await.0
+    }
+
     /// A deletion may depend on a lock of the session, or hit a later node of the same name, so it is not repeated.
     async fn delete(&self, path: &str, expected: Expected) -> Answer<()> {
         self.inner.delete(path, expected).await

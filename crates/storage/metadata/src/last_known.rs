@@ -320,6 +320,10 @@ impl MetadataStore for LastKnownStore {
         self.shared.written(path, |path| Event::Created { path }, self.shared.inner.create(path, value, mode).await)
     }
 
+    async fn take_sequence_number(&self, prefix: &str) -> Result<String, MetadataError> {
+        self.shared.inner.take_sequence_number(prefix).await
+    }
+
     async fn delete(&self, path: &str, expected: Expected) -> Result<(), MetadataError> {
         self.shared.written(path, |path| Event::Deleted { path }, self.shared.inner.delete(path, expected).await)
     }
