@@ -544,9 +544,15 @@ async fn compacted_ledgers(env: &TestEnv) -> Vec<i64> {
 struct CrashingStore {
     inner: MemoryStore,
     changes_left: AtomicI64,
+    /// If set, the next write of the topic's ledger list reports itself here and never ends.
+    stall: std::sync::OnceLock<tokio::sync::Notify>,
 }
 
 impl CrashingStore {
+    fn new(env: &TestEnv) -> Arc<Self> {
+        Arc::new(Self { inner: env.store.connect(), changes_left: AtomicI64::new(i64::MAX), stall: Default::default() })
+    }
+
     fn spend_changes(&self, changes: i64) -> Result<(), MetadataError> {
         if self.changes_left.fetch_sub(changes, Ordering::SeqCst) < changes.max(1) {
             self.changes_left.store(0, Ordering::SeqCst);
@@ -565,6 +571,10 @@ impl MetadataStore for CrashingStore {
 
     async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Result<Stat, MetadataError> {
         self.spend_changes(1)?;
+        if let Some(stall) = self.stall.get().filter(|_| path.rsplit('/').next() == TOPIC.rsplit('/').next()) {
+            stall.notify_one();
+            std::future::pending::<()>().await;
+        }
         self.inner.put(path, value, expected).await
     }
 
@@ -602,6 +612,38 @@ impl MetadataStore for CrashingStore {
     }
 }
 
+#[tokio::test]
+async fn consumers_that_start_during_a_trim_get_the_compacted_messages() {
+    // The ledger that stays is empty in the first case.
+    for (later, expected) in [("", "b=1 a=2 z=1"), ("c=1", "b=1 a=2 c=1 z=1")] {
+        let env = TestEnv::new();
+        let broker = env.start_with(config()).await;
+        let mut client = Client::new(&broker);
+        let producer = client.produce_to(TOPIC).await.unwrap();
+        compact(&broker).await;
+        send(&mut client, &producer, "a=1 b=1 a=2").await;
+        broker.shutdown().await;
+
+        let store = CrashingStore::new(&env);
+        let broker = env.start_with_store(config(), store.clone()).await;
+        let [mut client, mut reading, mut consuming] = [(); 3].map(|()| Client::new(&broker));
+        let producer = client.produce_to(TOPIC).await.unwrap();
+        send(&mut client, &producer, later).await;
+        let stall = store.stall.get_or_init(Default::default);
+        compact(&broker).await;
+        let trimming = eventually("a trim begins", async || broker.trim_topic(&topic(TOPIC)).await.err());
+        runtime::select! {
+            () = stall.notified() => {}
+            error = trimming => panic!("{error}"),
+        }
+        let _reader = read(&mut reading, Position::EARLIEST).await;
+        let _consumer = subscribe(&mut consuming, "s").await;
+        send(&mut client, &producer, "z=1").await;
+        assert_eq!(until(&mut reading, "z=1").await, expected);
+        assert_eq!(until(&mut consuming, "z=1").await, expected);
+    }
+}
+
 /// Kills the broker after each metadata change of a second compaction in turn: no message is lost and no ledger is
 /// leaked.
 #[tokio::test]
@@ -618,7 +660,7 @@ async fn killed_at_every_step() {
         send(&mut client, &producer, "b= c=2 d=1 c=3").await;
         broker.shutdown().await;
 
-        let crashing = Arc::new(CrashingStore { inner: env.store.connect(), changes_left: AtomicI64::new(i64::MAX) });
+        let crashing = CrashingStore::new(&env);
         let broker = env.start_with_store(config(), crashing.clone()).await;
         broker.topic_stats(&topic(TOPIC)).await.unwrap();
         crashing.changes_left.store(steps, Ordering::SeqCst);

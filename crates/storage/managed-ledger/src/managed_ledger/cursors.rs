@@ -82,10 +82,11 @@ impl ManagedLedger {
             out.push(Effect::CursorCreated { token, result: Err(error) });
             return;
         }
+        let earliest = self.earliest_mark_delete(new.durable);
         let mark_delete = match new.initial {
-            InitialPosition::Earliest => self.first_retained_position(),
+            InitialPosition::Earliest => earliest,
             InitialPosition::Latest => self.last_confirmed(),
-            InitialPosition::After(position) => position.clamp(self.first_retained_position(), self.last_confirmed()),
+            InitialPosition::After(position) => position.clamp(earliest, self.last_confirmed()),
         };
         self.last_cursor += 1;
         let id = CursorId(self.last_cursor);
@@ -297,7 +298,8 @@ impl ManagedLedger {
         token: Option<u64>,
         out: &mut Effects,
     ) {
-        let mark_delete = mark_delete.clamp(self.first_retained_position(), self.last_confirmed());
+        let is_durable = self.cursors.get(&id).is_some_and(|slot| slot.cursor.persistence.is_some());
+        let mark_delete = mark_delete.clamp(self.earliest_mark_delete(is_durable), self.last_confirmed());
         if !self.is_usable(id, None, token, out) {
             return;
         }
@@ -305,6 +307,12 @@ impl ManagedLedger {
             slot.cursor.reset(mark_delete, token, out);
         }
         self.cursor_changed(now, id, out);
+    }
+
+    /// A non-durable cursor passes trimmed ledgers only when they leave the list. Before that, their entries would count
+    /// as acknowledged, and a reader would skip their copies in the compacted ledger.
+    fn earliest_mark_delete(&self, is_durable: bool) -> Position {
+        if is_durable { self.first_retained_position() } else { self.ledger_list.start() }
     }
 
     /// Returns whether the cursor can be changed now. If not, the receipt for `token` is failed with the reason.

@@ -295,9 +295,9 @@ impl ManagedLedger {
         self.answer(tokens, &Err(error.clone()), out);
     }
 
-    /// Returns the position before the first entry that is not being trimmed. No cursor may be created at or reset to
-    /// an earlier position.
-    pub(super) fn first_retained_position(&self) -> Position {
+    /// Returns the position before the first entry that is not being trimmed. No durable cursor may be created at or
+    /// reset to an earlier position.
+    pub fn first_retained_position(&self) -> Position {
         let trimming = match self.info_put.as_deref() {
             Some(InfoPut { change: InfoChange::Trimmed { ledgers, .. }, .. }) => ledgers.as_slice(),
             _ => &[],

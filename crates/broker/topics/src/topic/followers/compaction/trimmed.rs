@@ -152,6 +152,13 @@ impl TrimmedBacklog {
     }
 }
 
+/// While all entries are being trimmed, a cursor is placed at the last one without having acknowledged it. For such a
+/// cursor this returns a position between that ledger and the next.
+fn after_trim(mark_delete: Position, log: &TopicLog) -> Position {
+    let is_at_start = log.managed().is_some_and(|log| log.first_retained_position() == mark_delete);
+    if is_at_start && !mark_delete.entry.is_none() { Position::new(mark_delete.ledger.0 + 1, -1) } else { mark_delete }
+}
+
 /// Whether a subscription can have a trimmed backlog.
 pub(in crate::topic) fn is_tracked(subscription: &Subscription, log: &TopicLog) -> bool {
     subscription.durable && log.cursor_named(CURSOR).is_some()
@@ -165,7 +172,7 @@ pub(in crate::topic) fn joined(subscription: &mut Subscription, log: &mut TopicL
     };
     let is_read = subscription.compacted.is_some();
     if let (None, Some(reader)) = (&subscription.trimmed, &subscription.compacted) {
-        subscription.trimmed.insert(Box::default()).restart(reader.begin(), mark_delete);
+        subscription.trimmed.insert(Box::default()).restart(reader.begin(), after_trim(mark_delete, log));
     }
     if let Some(backlog) = subscription.trimmed.as_mut().filter(|backlog| backlog.is_read != is_read) {
         backlog.is_read = is_read;
@@ -182,7 +189,7 @@ pub(in crate::topic) fn sought(
     ctx: &mut ShardContext<'_>,
 ) {
     let backlog = subscription.trimmed.get_or_insert_default();
-    backlog.restart(target, log.mark_delete(subscription.cursor).unwrap_or(Position::EARLIEST));
+    backlog.restart(target, after_trim(log.mark_delete(subscription.cursor).unwrap_or(Position::EARLIEST), log));
     backlog.store(subscription.cursor, token, log, ctx);
 }
 
