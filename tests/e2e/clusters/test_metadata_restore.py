@@ -248,16 +248,27 @@ def test_a_list_of_ledgers_that_outgrows_one_node(start_cluster, tmp_path, monke
     settings = (
         SETTINGS | SMALL_LEDGERS | {"managedLedgerMaxEntriesPerLedger": 1, "metadataStoreSessionTimeoutMillis": 30_000}
     )
+    # Offloaded ledgers take more space in the list.
+    (tmp_path / "cold").mkdir()
+    settings |= {
+        "managedLedgerOffloadDriver": "filesystem",
+        "fileSystemURI": f"file://{tmp_path}/cold",
+        "managedLedgerOffloadAutoTriggerSizeThresholdBytes": 0,
+    }
     topic, count = Topic(running.broker(**settings), "t"), 0
     while "is now paged" not in topic.server.log_text():
-        topic.publish(range(count, count := count + 100), 20, window=1)
+        topic.publish(range(count, count := count + 2), 20, window=1)
+        topic.await_offloaded()
     # The list changes while it is copied.
     with subprocess.Popen([BINARY, "metadata", "backup", "--metadata-store", running.store, backup]) as copying:
         while copying.poll() is None:
             topic.publish(range(count, count := count + 20), 20, window=1)
     lose_store(running, cluster.etcd)
     with without_metadata(running.bookies):
-        assert "0 untraced, 0 lost" in metadata("restore", "--metadata-store", running.store, backup, "--yes")
+        sets = [f"--set={key}={value}" for key, value in settings.items()]
+        assert "0 gone, 0 untraced, 0 lost" in metadata(
+            "restore", *sets, "--metadata-store", running.store, backup, "--yes"
+        )
     running.bookies[0].start()
     Topic(running.broker(**settings), "t").check(range(count), 20)
 
