@@ -68,6 +68,7 @@ mod fetching;
 mod input_limits;
 mod liveness;
 mod load_manager;
+mod log_configs;
 mod migration;
 mod moves;
 mod namespace_deletion;

@@ -33,6 +33,7 @@ use crate::task::{Outcome, Purpose, Recovered, Task, TaskResult, Work};
 mod closing;
 pub(crate) mod creation;
 mod cursors;
+mod early_rollover;
 pub(crate) mod info;
 mod offloading;
 mod opening;
@@ -581,6 +582,7 @@ impl ManagedLedger {
         appender.is_stuck
             || appender.has_many_fragments()
             || rollover_is_due(&self.config, part.entries, part.bytes, age)
+            || self.rolls_early(part.bytes, age)
     }
 
     /// Starts all work that is possible now. Idempotent.
