@@ -22,6 +22,7 @@ pub mod fuzz;
 mod json;
 mod json_schema;
 mod limits;
+mod locators;
 mod protobuf;
 mod registry;
 mod rules;
@@ -29,5 +30,6 @@ mod storage;
 pub mod subjects;
 mod translation;
 
+pub use self::locators::{ledgers_of_locator, locator_of_entry, skip_subject_ids};
 pub use self::registry::{SchemaRegistry, SchemaRules};
 pub use self::translation::Translator;

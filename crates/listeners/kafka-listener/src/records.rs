@@ -21,6 +21,7 @@ mod fetch_response;
 mod fetch_session;
 mod memory;
 mod offsets_topic;
+mod oversized;
 mod partition;
 mod prefixes;
 mod produce;
@@ -41,6 +42,7 @@ use crate::{Api, Area, ConnectionState, Sample, Settings, api};
 
 pub(crate) use self::background::in_background;
 pub(crate) use self::memory::Held;
+pub(crate) use self::oversized::OversizedRequest;
 pub(crate) use self::prefixes::Prefixes;
 pub(crate) use self::reading::{joined_batch, read_options};
 
@@ -58,6 +60,8 @@ pub(crate) struct Records {
 pub(crate) struct RecordsConnection {
     producing: Option<Box<produce::Producing>>,
     fetching: Option<Box<fetch::Fetching>>,
+    /// The next Produce request is what an [`OversizedRequest`] has left.
+    pub(crate) is_oversized: bool,
     pub(crate) unread: memory::Unread,
 }
 

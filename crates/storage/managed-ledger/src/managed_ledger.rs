@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bookkeeper_proto::label::{Label, LabelPosition, LedgerKind};
 use bookkeeper_proto::{AddDone, BookieError, EntryId, LedgerId};
 use ledger::{EnsembleSlots, ErrorChain};
 use pulsar_proto::entry_metadata::EntryPrefix;
@@ -30,9 +31,10 @@ use crate::stored_list::format::Head;
 use crate::task::{Outcome, Purpose, Recovered, Task, TaskResult, Work};
 
 mod closing;
-mod creation;
+pub(crate) mod creation;
 mod cursors;
-mod info;
+mod early_rollover;
+pub(crate) mod info;
 mod offloading;
 mod opening;
 mod read_ahead;
@@ -395,7 +397,14 @@ impl ManagedLedger {
         self.sent_index += u64::from(entry.messages);
         let prefix = EntryPrefix::new(now.unix_ms, self.sent_index - 1);
         let prefix = if self.config.adds_entry_metadata { prefix.as_bytes() } else { &[] };
-        let bytes = prefix.len() + entry.payload.len();
+        let mut bytes = prefix.len() + entry.payload.len();
+        // A transaction log has no prefix, and its entries are protobuf messages unless they begin with Pulsar's magic.
+        if appender.next_entry() == EntryId(0) && !(prefix.is_empty() && entry.payload.starts_with(&[0x0e])) {
+            let last = self.ledger_list.last();
+            let after = (!last.entry.is_none()).then(|| LabelPosition::new(last.ledger, last.entry));
+            let label = Label { created_ms: self.created_ms, after, ..Label::new(LedgerKind::Messages, &self.name) };
+            bytes += appender.set_label(label);
+        }
         let id = appender.append(prefix, entry.payload, entry.payload_crc, self.owner, out);
         self.adding.push_back(PendingAdd {
             token: entry.token,
@@ -573,6 +582,7 @@ impl ManagedLedger {
         appender.is_stuck
             || appender.has_many_fragments()
             || rollover_is_due(&self.config, part.entries, part.bytes, age)
+            || self.rolls_early(part.bytes, age)
     }
 
     /// Starts all work that is possible now. Idempotent.
@@ -648,6 +658,11 @@ impl ManagedLedger {
     fn finished(&mut self, now: Now, result: TaskResult, out: &mut Effects) {
         match (result.purpose, result.outcome) {
             (Purpose::NextLedger, Outcome::Created(created)) => self.next_ledger_created(now, created, out),
+            (Purpose::Recover, Outcome::Recovered(Err(ledger::LedgerError::NotFound { ledger })))
+                if matches!(self.writing, Writing::Recovering { .. }) =>
+            {
+                self.fence(format!("the open ledger {ledger} was deleted by another client"), out);
+            }
             (Purpose::Recover, Outcome::Recovered(recovered)) => {
                 if let Writing::Recovering { step: step @ Recovery::Finding, ledger, .. } = &mut self.writing {
                     *step = match recovered {

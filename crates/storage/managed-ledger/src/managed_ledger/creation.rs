@@ -9,7 +9,7 @@ use crate::formats::{KeyValue, ManagedLedgerInfo};
 use crate::stored_list::properties_of;
 
 /// Hulse's property for the creation time, in Unix milliseconds.
-pub(super) const CREATED_MS: &str = "hulse.created-ms";
+pub const CREATED_MS: &str = "hulse.created-ms";
 
 /// Returns when the managed ledger with this node was created, in Unix milliseconds, or 0 if that is unknown.
 #[must_use]
