@@ -9,7 +9,7 @@ import subprocess
 
 import pulsar
 import pytest
-from confluent_kafka import TopicPartition
+from confluent_kafka import ShareConsumer, TopicPartition
 from confluent_kafka.schema_registry import (
     Schema,
     SchemaReference,
@@ -305,6 +305,16 @@ def test_pulsars_records_get_their_ids_once_the_topic_has_a_subject(server):
     assert [AvroDeserializer(registry(server))(value, VALUE) for value in typed] == [TEA, large]
     assert plain == b"plain"
     assert ask(server, "GET /subjects/t-value/versions") == [1, 2]
+
+
+def test_share_groups_get_the_ids_too(server):
+    expected = AvroSerializer(registry(server), V1)(TEA, VALUE)
+    assert server.call("PUT", "/admin/v2/persistent/public/default/t/subscription/workers")[0] == 204
+    server.app.create_producer("t", schema=avro(V1)).send(TEA)
+    consumer = ShareConsumer(server.options(group_id="workers"))
+    consumer.subscribe(["t"])
+    assert until(lambda: [message.value() for message in consumer.poll(0.1)], SECONDS) == [expected]
+    consumer.close()
 
 
 def test_a_subject_obeys_its_topic_and_outlives_it(server):
