@@ -65,6 +65,7 @@ pub mod work_queue;
 mod ack_log;
 mod background_tasks;
 mod backoff;
+mod cleaning;
 mod closing;
 mod consuming;
 mod deleting;

@@ -23,7 +23,7 @@ use crate::unknown::MANAGED_LEDGER_INFO;
 
 /// Hulse's property for the index of the next message at the time the node was written. It keeps the index from
 /// restarting when all entries are trimmed.
-pub(crate) const NEXT_INDEX: &str = "hulse.next-index";
+pub const NEXT_INDEX: &str = "hulse.next-index";
 
 /// Hulse's property for a ledger id. The retention policy does not keep the ledgers before it.
 pub const RELEASED_BEFORE: &str = "hulse.released-before-ledger";
@@ -473,7 +473,10 @@ impl ManagedLedger {
             Err(PutError::Put(error)) if error.is_bad_version() || error.is_not_found() => {
                 self.fence(format!("metadata node {} was changed by another client", self.path()), out);
             }
-            Err(PutError::Close(error @ ledger::LedgerError::ClosedElsewhere { .. })) => {
+            // The next owner may already have trimmed the ledger that it recovered.
+            Err(PutError::Close(
+                error @ (ledger::LedgerError::ClosedElsewhere { .. } | ledger::LedgerError::NotFound { .. }),
+            )) => {
                 self.fence(format!("the open ledger was closed by another client ({error})"), out);
             }
             Err(PutError::Put(MetadataError::TooLarge { .. }))
