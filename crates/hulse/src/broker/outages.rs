@@ -25,6 +25,7 @@ pub(super) const REMEMBERED: &[(&str, Remember)] = &[
     ("/hulse/deletions-1", COPY),
     ("/kafka/topics", COPY),
     ("/kafka/group-configs", COPY_WITH_ABSENCE),
+    ("/schema-subjects", COPY_WITH_ABSENCE),
     ("/amqp", Remember { all: false, ..COPY }),
     ("/schemas", Remember { all: false, ..COPY_WITH_ABSENCE }),
     ("/managed-ledgers", Remember { all: false, absence: false, changes: false }),

@@ -52,6 +52,13 @@ pub(crate) struct ChangeWatch {
 
 struct Flag(AtomicBool);
 
+/// Whether a read may be answered from memory while the store is away.
+#[derive(Clone, Copy)]
+enum Freshness {
+    Current,
+    LastKnown,
+}
+
 /// An index that is being changed, with the texts that are not stored yet.
 pub(crate) struct Draft {
     pub(crate) namespace: NamespaceName,
@@ -99,19 +106,28 @@ impl Subjects {
         }
     }
 
-    /// Like [`Self::read`], but may miss the changes of which the store has not told this broker yet.
+    /// Like [`Self::read`], but may miss the changes of which the store has not told this broker yet. It also
+    /// answers while the store is away.
     pub(crate) async fn read_cached(&self, namespace: &NamespaceName) -> Result<Snapshot, BrokerError> {
         match self.cached(namespace) {
             Some(snapshot) => Ok(snapshot),
-            None => self.read(namespace).await,
+            None => self.load(namespace, Freshness::LastKnown).await,
         }
     }
 
     pub(crate) async fn read(&self, namespace: &NamespaceName) -> Result<Snapshot, BrokerError> {
+        self.load(namespace, Freshness::Current).await
+    }
+
+    async fn load(&self, namespace: &NamespaceName, freshness: Freshness) -> Result<Snapshot, BrokerError> {
         let path = index_path(namespace);
         let before = self.cached(namespace).map(|snapshot| snapshot.watch);
         let watch = before.unwrap_or_else(|| Arc::new(ChangeWatch::new(&*self.store, &path)));
-        let (encoded, expected) = match self.store.get(&path).await {
+        let node = match freshness {
+            Freshness::Current => self.store.get(&path).await,
+            Freshness::LastKnown => self.store.get_or_last_known(&path).await,
+        };
+        let (encoded, expected) = match node {
             Ok(Some(node)) => (node.value, Expected::Version(node.stat.version)),
             Err(error) if !error.is_invalid_path() => return Err(metadata_error(&path, error)),
             _ => (Bytes::new(), Expected::Absent),

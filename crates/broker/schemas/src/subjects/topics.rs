@@ -221,7 +221,11 @@ impl Subjects {
 
     async fn draft_of(&self, topic: &TopicName) -> Result<Draft, BrokerError> {
         let namespace = topic.namespace();
-        Ok(Draft::new(&namespace, &self.read(&namespace).await?.index))
+        let snapshot = match self.store.is_answering().await {
+            true => self.read(&namespace).await?,
+            false => self.read_cached(&namespace).await?,
+        };
+        Ok(Draft::new(&namespace, &snapshot.index))
     }
 }
 
