@@ -292,16 +292,17 @@ impl Ledgers {
     /// [`LedgerError::Exists`] if the id is in use. After an unknown outcome the ledger may exist now or appear later,
     /// so choose another id.
     pub async fn create_as(&self, ledger: LedgerId, custom: Vec<(String, Bytes)>) -> Result<NewLedger, LedgerError> {
-        self.create_with(ledger, self.config.digest, custom).await
+        self.create_with(ledger, None, self.config.digest, custom).await
     }
 
     pub(crate) async fn create_with(
         &self,
         ledger: LedgerId,
+        quorums: Option<Quorums>,
         digest: DigestType,
         custom: Vec<(String, Bytes)>,
     ) -> Result<NewLedger, LedgerError> {
-        let draft = self.draft(self.config.quorums, digest, custom).await?;
+        let draft = self.draft(quorums.unwrap_or(self.config.quorums), digest, custom).await?;
         match self.claim(ledger, &draft.metadata).await? {
             Claim::Ours => self.begin(ledger, draft),
             Claim::Theirs => Err(LedgerError::Exists { ledger }),

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use crate::{
     AddError, EnsembleSlots, FailedSlots, LacBroadcast, LedgerError, LedgerWriter, Ledgers, NewAdd, NewLedger, NotOpen,
-    WriterEffect, WriterEvent,
+    Quorums, WriterEffect, WriterEvent,
 };
 
 /// A new ledger that one task writes. This is the driver of a [`LedgerWriter`] for callers that write a ledger only
@@ -60,14 +60,15 @@ impl Ledgers {
     }
 
     /// Like [`write_as`](Self::write_as), with `digest` instead of the configured digest type, for readers that expect
-    /// it.
+    /// it. Without `quorums`, the configured ones apply.
     pub async fn write_with(
         &self,
         ledger: LedgerId,
+        quorums: Option<Quorums>,
         digest: DigestType,
         custom: Vec<(String, Bytes)>,
     ) -> Result<OpenLedger<'_>, LedgerError> {
-        Ok(OpenLedger::new(self, self.create_with(ledger, digest, custom).await?))
+        Ok(OpenLedger::new(self, self.create_with(ledger, quorums, digest, custom).await?))
     }
 }
 

@@ -180,7 +180,7 @@ fn a_caller_may_choose_the_digest() {
     let cluster = cluster();
     run(async {
         let custom = vec![("component".to_owned(), Bytes::from_static(b"test"))];
-        let mut written = cluster.ledgers.write_with(LedgerId(7), DigestType::Crc32, custom).await.unwrap();
+        let mut written = cluster.ledgers.write_with(LedgerId(7), None, DigestType::Crc32, custom).await.unwrap();
         written.add(Bytes::from_static(b"one")).unwrap();
         written.close().await.unwrap();
         let read = cluster.ledgers.read(LedgerId(7), EntryId(0), EntryId(0), 0).await.unwrap();

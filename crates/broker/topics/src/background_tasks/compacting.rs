@@ -8,7 +8,8 @@ use bookkeeper_proto::label::{Label, LabelPosition, LedgerKind, insert_label};
 use bookkeeper_proto::{DigestType, EntryId, LedgerId};
 use bytes::Bytes;
 use compaction::{CompactionError, CompactionRules, FirstPass, NextPass, SecondPass, Summary};
-use ledger::{LedgerError, NotOpen, OpenLedger, WriteError};
+use ledger::placement::Groups;
+use ledger::{LedgerError, NotOpen, OpenLedger, Quorums, WriteError};
 use managed_ledger::{Context, Entry, LedgerLocations, Position, ReadError};
 use pulsar_proto::transaction::{Role, role_of};
 use pulsar_proto::{MessageId, TopicName};
@@ -29,6 +30,9 @@ pub(crate) struct CompactionJob {
     pub partition: i32,
     /// The already allocated id of the ledger to write.
     pub ledger: LedgerId,
+    /// The quorums and the bookie groups of that ledger. `None` uses those of the process.
+    pub quorums: Option<Quorums>,
+    pub groups: Option<Groups>,
     /// The ledger of the previous compaction, if any.
     pub previous: Option<Arc<CompactedLedger>>,
     /// The topic's entries to compact, one range per ledger. They take the place of those that `previous` has too.
@@ -138,7 +142,7 @@ impl CompactionJob {
                 NextPass::Second(second) => break second,
             }
         };
-        let created = ledgers.write_with(self.ledger, DigestType::Crc32, self.custom_metadata()).await;
+        let created = ledgers.write_with(self.ledger, self.quorums, DigestType::Crc32, self.custom_metadata()).await;
         let mut output = created.map_err(CompactingError::Create)?;
         let copied = self.copy(second, &mut output, context).await;
         let closed = output.close().await.map_err(CompactingError::Write);
@@ -275,7 +279,8 @@ impl CompactionJob {
             ("pulsar/compactedTopic", Bytes::copy_from_slice(self.topic.as_str().as_bytes())),
             ("pulsar/compactedTo", self.id_of(self.end).to_bytes(0).into()),
         ];
-        fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+        let groups = self.groups.as_ref().map(Groups::to_custom_metadata);
+        fields.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(groups).collect()
     }
 }
 

@@ -543,6 +543,9 @@ impl Compaction {
             topic: topic.name.clone(),
             partition: topic.partition,
             ledger,
+            // A head has the only copy of its messages, so it is stored like the ledgers that it replaces.
+            quorums: plan.and(log.config().quorums),
+            groups: plan.and_then(|_| log.config().groups.clone()),
             previous,
             locations,
             ranges,
