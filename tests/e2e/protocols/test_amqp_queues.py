@@ -108,6 +108,13 @@ def test_higher_priorities_overtake_the_backlog(channel):
     assert inbox.wait(7) == [b"p9", b"p5", b"p4", b"p3", b"p1", b"0", b"1"]
 
 
+def test_one_priority_keeps_its_order_when_the_connection_fills(channel):
+    name = declare(channel, max_priority=5)
+    publish(channel, name, *[number.ljust(200_000) for number in numbers(100)])
+    assert [body.rstrip() for body in Inbox(channel, name).wait(100)] == numbers(100)
+    channel.queue_delete(name)
+
+
 def test_a_single_active_consumer_is_replaced_only_when_it_leaves(peer, channel):
     name = declare(channel, single_active_consumer=True)
     first, second, third = (Inbox(channel.connection.channel(), name) for _ in range(3))

@@ -49,6 +49,11 @@ impl WorkQueue {
         (self.max_priority, self.priorities, self.chosen) = Default::default();
     }
 
+    /// An entry stays chosen until it is sent, or later ones would overtake it when a connection has been full.
+    pub(super) fn sent(&mut self, position: Position) {
+        self.chosen.remove(&position);
+    }
+
     /// Returns the bits that a worker gets in addition to the redelivery count of an entry.
     pub(super) fn doubt(&self, position: Position) -> u32 {
         if position <= self.handover.delivered_through { MAYBE_DELIVERED } else { 0 }
@@ -162,7 +167,7 @@ impl Subscription {
             }
         }
         let Some(queue) = self.queue.as_mut().filter(|queue| queue.max_priority > 0) else { return false };
-        if queue.chosen.remove(&entry.position) {
+        if queue.chosen.contains(&entry.position) {
             return false;
         }
         queue.priorities.insert(queue.max_priority.min(priority_of(entry).unwrap_or(0)), entry.position);

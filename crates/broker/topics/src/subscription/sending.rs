@@ -119,6 +119,9 @@ impl Subscription {
         if let (Some(chunk), Some(Mode::Shared)) = (entry.chunk, &self.mode) {
             self.chunks.get_or_insert_default().sent(chunk, key);
         }
+        if let Some(queue) = &mut self.queue {
+            queue.sent(entry.position);
+        }
         self.skip(kind, entry.position);
         self.send(key, entry, None, now_ms, out);
         true
