@@ -338,6 +338,8 @@ def check_failover(brokers, options):
     owner = brokers[0].get("/lookup/v2/topic/persistent/public/__kafka/__consumer_offsets-partition-38")["brokerUrl"]
     (coordinator,), (survivor,) = ([one for one in brokers if (one.url == owner) is wanted] for wanted in (True, False))
     assert until(lambda: lag(coordinator, "my-group")) == 7
+    # The survivor may be reading the topic's policies from the coordinator.
+    survivor.announce("connection lost")
     coordinator.kill9()
 
     def commits():
