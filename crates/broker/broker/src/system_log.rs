@@ -153,6 +153,8 @@ impl Broker {
                         BrokerError::new(BrokerErrorKind::Metadata, message)
                     })?;
                     consumer.flow(messages);
+                    // Many long replays may share this thread with the heartbeats and the metadata session.
+                    tokio::task::yield_now().await;
                 }
                 Outgoing::CloseConsumer { .. } => return Err(closed(topic)),
                 _ => {}
