@@ -10,15 +10,16 @@ use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use broker::api::log_configs::{ADOPTED, LogConfigs, has_cleanup_policy, retention_of};
+use broker::api::log_configs::{ADOPTED, LogConfigs, has_cleanup_policy, keeps_messages, retention_of};
 use broker::api::{
     BrokerErrorKind, Deleted, DeletingNodes, Domain, NamespaceName, PartitionedTopicMetadata, RetentionPolicies,
     TopicName, TopicsMode, is_system, node_created_ms,
 };
 use metadata::{Event, Expected, MetadataStore, Node, Watch};
 use parking_lot::Mutex;
-use runtime::{HashMap, TaskKind, clock, random};
+use runtime::{HashMap, HashSet, TaskKind, clock, random};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
@@ -41,6 +42,9 @@ const MAX_CACHED: usize = 50_000;
 
 /// The most namespaces whose list of all topics is kept.
 const MAX_LISTINGS: usize = 64;
+
+/// The delay between attempts to store the policies of a topic that clients are already using.
+const ADOPT_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// An existing topic, as it was when it was read.
 #[derive(Debug)]
@@ -75,6 +79,8 @@ struct Cache {
     by_id: HashMap<Uuid, Arc<Topic>>,
     /// The latest list of all topics, by the namespace of its clients. It is used while the store is away.
     listings: HashMap<NamespaceName, Arc<[TopicName]>>,
+    /// The topics whose policies a background task is storing.
+    adopting: HashSet<Uuid>,
     /// Counts the changes of the store. What was read across a change is not cached.
     changes: u64,
     /// Dropping this ends the task that watches the store. The task starts with the first use.
@@ -378,17 +384,54 @@ impl Shared {
     }
 
     /// Puts Kafka's rules in effect for a topic that a client is about to write or read, however it was created.
-    pub(crate) async fn adopt(&self, topic: &Topic) -> Result<(), Refusal> {
+    pub(crate) async fn adopt(self: &Arc<Self>, topic: &Topic) -> Result<(), Refusal> {
         if !self.broker.config().topic_policies || topic.is_internal() || is_system(&topic.name) {
             return Ok(());
         }
         let policies = self.broker.effective_policies(&topic.name).await?;
-        // While the policies cannot be read, the topic stays available and nothing is deleted.
-        if !policies.is_provisional && policies.log.as_ref().is_none_or(|rules| rules.source < topic.log) {
-            let stored = self.broker.update_log_configs(&topic.name, &topic.log).await;
-            stored.map_err(|error| Refusal::new(Code::NotLeaderOrFollower, error.message))?;
-            self.broker.replication().copy_log_configs(&topic.name).await;
+        if policies.log.as_ref().is_some_and(|rules| rules.source >= topic.log) {
+            return Ok(());
         }
+        // While the policies cannot be read, nothing is deleted.
+        if !policies.is_provisional {
+            let storing = Box::pin(self.store_log_configs(topic));
+            // Only a topic that would drop its records is unavailable for as long as the policies cannot be written.
+            if !policies.retention.as_ref().is_some_and(keeps_messages) {
+                return storing.await;
+            }
+            if let Ok(Ok(())) = tokio::time::timeout(ADOPT_AGAIN_AFTER, storing).await {
+                return Ok(());
+            }
+        }
+        if self.catalog.0.lock().adopting.insert(topic.id) {
+            runtime::spawn(
+                TaskKind::Job("storing a Kafka topic's policies"),
+                Self::adopt_later(Arc::downgrade(self), topic.id),
+            );
+        }
+        Ok(())
+    }
+
+    /// Retries until the policies are stored or the topic is gone.
+    async fn adopt_later(shared: Weak<Self>, id: Uuid) {
+        loop {
+            tokio::time::sleep(ADOPT_AGAIN_AFTER).await;
+            let Some(shared) = shared.upgrade() else { return };
+            let is_done = match shared.topic_by_id(id).await {
+                Ok(topic) => shared.store_log_configs(&topic).await.is_ok(),
+                Err(refusal) => refusal.code == Code::UnknownTopicId,
+            };
+            if is_done {
+                shared.catalog.0.lock().adopting.remove(&id);
+                return;
+            }
+        }
+    }
+
+    async fn store_log_configs(&self, topic: &Topic) -> Result<(), Refusal> {
+        let stored = self.broker.update_log_configs(&topic.name, &topic.log).await;
+        stored.map_err(|error| Refusal::new(Code::NotLeaderOrFollower, error.message))?;
+        self.broker.replication().copy_log_configs(&topic.name).await;
         Ok(())
     }
 
