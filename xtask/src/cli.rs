@@ -111,7 +111,7 @@ pub(crate) fn help() -> String {
     for (group, rows) in GROUPS {
         let _ = writeln!(text, "\n{group}:");
         for (name, _, about) in rows {
-            let _ = writeln!(text, "  {name:<16}{about}");
+            let _ = writeln!(text, "  {name:<20}{about}");
         }
     }
     text + "\n`cargo xtask COMMAND --help` shows the options of a command.\n"

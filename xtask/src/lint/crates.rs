@@ -43,21 +43,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("managed-ledger", &["small-collections", "pulsar-proto", "bookkeeper-proto", "metadata", "ledger"]),
     ("tiered-storage", &["bookkeeper-proto", "ledger", "managed-ledger"]),
     ("policies", &["avro", "pulsar-proto"]),
-    (
-        "metadata-backup",
-        &[
-            "pulsar-proto",
-            "bookkeeper-proto",
-            "metadata",
-            "bookie-server",
-            "ledger",
-            "managed-ledger",
-            "tiered-storage",
-            "policies",
-            "broker-types",
-            "schemas",
-        ],
-    ),
     ("authorization", &["pulsar-proto", "policies"]),
     ("compaction", &["pulsar-proto"]),
     ("delayed-delivery", &["bookkeeper-proto", "managed-ledger"]),
@@ -235,6 +220,21 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("function-model", &["lenient-json", "pulsar-proto"]),
     ("function-scheduler", &[]),
     ("function-runtime", &["tls", "http-client", "metadata", "function-model"]),
+    (
+        "metadata-backup",
+        &[
+            "pulsar-proto",
+            "bookkeeper-proto",
+            "metadata",
+            "bookie-server",
+            "ledger",
+            "managed-ledger",
+            "tiered-storage",
+            "policies",
+            "broker-types",
+            "schemas",
+        ],
+    ),
     (
         "admin-cli",
         &[
