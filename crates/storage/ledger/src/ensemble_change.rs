@@ -4,13 +4,18 @@
 //! *segment* is a range of the ledger's entries that share one ensemble.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerState, Segment};
+use futures_util::future::{Either, select};
 
 use crate::ledgers::{MAX_TRIES, MetadataUpdate};
+use crate::mirrored::MirroredBookies;
 use crate::placement::Groups;
-use crate::{ChangeReason, EnsembleChangeOutcome, FailedSlots, LedgerError, Ledgers, Quorums, ReplacementBookie};
+use crate::{
+    BookieAccess, ChangeReason, EnsembleChangeOutcome, FailedSlots, LedgerError, Ledgers, Quorums, ReplacementBookie,
+};
 
 /// How often a ledger that waits for bookies looks for them. That involves no I/O.
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
@@ -29,7 +34,7 @@ impl Ledgers {
     ///
     /// While the metadata store is away, a failed bookie that responds again returns to its position.
     pub async fn replace_bookies(&self, failed_slots: &FailedSlots) -> EnsembleChangeOutcome {
-        let &FailedSlots { ledger, quorums, first_entry, ref groups, ref ensemble, ref positions, .. } = failed_slots;
+        let &FailedSlots { ledger, quorums, ref groups, ref ensemble, ref positions, .. } = failed_slots;
         let mut avoided = failed_slots.avoided.clone();
         // A brief delay is noticed by all ledgers of a bookie at once, and must not count as that many failures.
         if failed_slots.reason != ChangeReason::Slow {
@@ -71,7 +76,46 @@ impl Ledgers {
         if replacements.is_empty() {
             return EnsembleChangeOutcome::Found(replacements);
         }
-        match self.write_ensemble(ledger, first_entry, &changed).await {
+        self.record_replacements(failed_slots, &changed, replacements).await
+    }
+
+    /// Writes the ensemble `changed`, unless the store goes away meanwhile and the ledger can go on without it.
+    async fn record_replacements(
+        &self,
+        failed_slots: &FailedSlots,
+        changed: &[BookieId],
+        replacements: Vec<ReplacementBookie>,
+    ) -> EnsembleChangeOutcome {
+        let &FailedSlots { ledger, first_entry, ref ensemble, .. } = failed_slots;
+        let named = Vec::from_iter(replacements.iter().map(|new| (new.position, new.bookie.clone())));
+        self.unsettled_ensembles.lock().entry(ledger).or_default().extend(named);
+        let write = async {
+            loop {
+                let written = self.write_ensemble(ledger, first_entry, changed).await;
+                if written.is_ok() || self.bookie_wait().is_zero() || self.store().is_answering().await {
+                    return written;
+                }
+                tokio::time::sleep(WAIT_INTERVAL).await;
+            }
+        };
+        let outage = async {
+            // A client that never waits may have no runtime.
+            while !self.bookie_wait().is_zero() {
+                tokio::time::sleep(WAIT_INTERVAL).await;
+                if !self.store().is_answering().await
+                    && let Some(returned) = self.go_on_without_store(failed_slots).await
+                {
+                    return returned;
+                }
+            }
+            std::future::pending().await
+        };
+        // A write that is dropped may still take effect, which `unsettled_ensembles` accounts for.
+        let written = match select(Box::pin(write), Box::pin(outage)).await {
+            Either::Left((written, _)) => written,
+            Either::Right((returned, _)) => return EnsembleChangeOutcome::Found(returned),
+        };
+        match written {
             Ok(true) => {
                 for ReplacementBookie { position, bookie, .. } in &replacements {
                     tracing::info!(%ledger, from = %first_entry, failed = %ensemble[*position], successor = %bookie, "bookie replaced");
@@ -88,22 +132,15 @@ impl Ledgers {
 
     /// Waits until the ledger can go on with the bookies that its metadata names, and returns those that are back.
     /// Returns `None` if the store answers first.
-    ///
-    /// After a write with an unknown outcome, no bookie returns. The metadata may name its replacement, and recovery
-    /// would not find the entries that the old bookie has acknowledged.
     async fn go_on_without_store(&self, failed_slots: &FailedSlots) -> Option<Vec<ReplacementBookie>> {
         let &FailedSlots { ledger, quorums, ref ensemble, ref positions, may_return, .. } = failed_slots;
-        let may_return = may_return && !self.unsettled_ensembles.lock().contains(&ledger);
         let bookies_suffice = async {
             loop {
                 tokio::time::sleep(WAIT_INTERVAL).await;
                 let mut returned = Vec::new();
                 for &position in positions {
                     let bookie = ensemble[position].clone();
-                    if may_return
-                        && self.bookies().is_responsive(&bookie)
-                        && let Ok(access) = self.access_to(ledger, &bookie).await
-                    {
+                    if may_return && let Some(access) = self.access_on_return(ledger, position, &bookie).await {
                         returned.push(ReplacementBookie { position, bookie, access });
                     }
                 }
@@ -123,6 +160,26 @@ impl Ledgers {
             returned = bookies_suffice => Some(returned),
             () = store_answers => None,
         }
+    }
+
+    /// Returns access to all bookies that the metadata may name at the position of `failed`, if all of them respond.
+    async fn access_on_return(
+        &self,
+        ledger: LedgerId,
+        position: usize,
+        failed: &BookieId,
+    ) -> Option<Arc<dyn BookieAccess>> {
+        let mut named = self.unsettled_ensembles.lock().get(&ledger).cloned().unwrap_or_default();
+        named.retain(|(at, _)| *at == position);
+        named.insert((position, failed.clone()));
+        let mut all = Vec::new();
+        for (_, bookie) in named {
+            if !self.bookies().is_responsive(&bookie) {
+                return None;
+            }
+            all.push(self.access_to(ledger, &bookie).await.ok()?);
+        }
+        if all.len() == 1 { all.pop() } else { Some(Arc::new(MirroredBookies(all))) }
     }
 
     /// Chooses a replacement for as many failed positions as possible. Returns the resulting ensemble with them.
@@ -190,7 +247,6 @@ impl Ledgers {
             }
             // The metadata is written even if a bookie only returns to its own position. This invalidates any earlier
             // write with an unknown outcome that named another bookie.
-            self.unsettled_ensembles.lock().insert(ledger);
             match self.replace(ledger, &found, &metadata).await? {
                 MetadataUpdate::Applied => {
                     self.cache_layout(ledger, &metadata)?;

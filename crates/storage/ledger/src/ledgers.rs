@@ -100,8 +100,10 @@ pub struct Ledgers {
     /// an unknown outcome.
     token_rng: Mutex<StdRng>,
     layouts: Mutex<HashMap<LedgerId, Arc<Layout>>>,
-    /// The ledgers whose metadata may name other bookies than their writer knows, after a write with an unknown outcome.
-    pub(crate) unsettled_ensembles: Mutex<BTreeSet<LedgerId>>,
+    /// The replacements, with their positions, that a ledger's metadata may name after writes with an unknown outcome.
+    pub(crate) unsettled_ensembles: Mutex<HashMap<LedgerId, BTreeSet<(usize, BookieId)>>>,
+    /// Set by [`Self::allow_overlap`].
+    may_overlap: AtomicBool,
     /// The number of fenced writers, and the ledgers of the latest, so that a repeated report does not count.
     fenced_writers: Mutex<(u64, BTreeSet<LedgerId>)>,
     /// Set by [`Self::stop_waiting`].
@@ -194,6 +196,7 @@ impl Ledgers {
             token_rng: Mutex::new(rng),
             layouts: Mutex::default(),
             unsettled_ensembles: Mutex::default(),
+            may_overlap: AtomicBool::new(false),
             fenced_writers: Mutex::default(),
             is_stopping,
             id_counter: Mutex::default(),
@@ -211,6 +214,16 @@ impl Ledgers {
     /// Ends all present and future waiting for bookies, so that a process that is stopping can close its ledgers.
     pub fn stop_waiting(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Says whether every client that may take over a log of this one recovers two open ledgers at its end.
+    pub fn allow_overlap(&self, is_allowed: bool) {
+        self.may_overlap.store(is_allowed, Ordering::Relaxed);
+    }
+
+    /// Returns whether a log may use its next ledger before the current one is closed. At first it may not.
+    pub fn may_overlap(&self) -> bool {
+        self.may_overlap.load(Ordering::Relaxed)
     }
 
     /// Records that another client has fenced a ledger that this one was writing.

@@ -45,6 +45,7 @@ mod explicit_lac;
 mod initialize;
 mod ledgers;
 mod list;
+mod mirrored;
 mod open_ledger;
 pub mod placement;
 mod recover;

@@ -11,6 +11,7 @@ use bookkeeper_proto::ledger_path::ledger_path;
 use bookkeeper_proto::{
     AddOp, BookieError, BookieId, EnsembleSlotId, EntryBuf, EntryId, LedgerId, LedgerMetadata, LedgerState, MasterKey,
 };
+use futures_util::FutureExt as _;
 use ledger::{
     BookieAccess, Bookies, FixedBookies, Ledgers, LedgersConfig, NotEnoughBookies, Quorums, Speculation, WriterEvent,
     initialize,
@@ -150,8 +151,13 @@ fn an_entry_that_needs_a_replacement_waits_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_the_store_a_bookie_returns_unless_the_metadata_may_name_another() {
-    for (is_unsettled, segments, confirmed) in [(false, "0:01", 2), (true, "0:01 1:21", 1)] {
+async fn without_the_store_a_bookie_returns_together_with_those_that_the_metadata_may_name() {
+    for (is_unsettled, dead, segments, confirmed) in [
+        (false, Some(2), "0:01", 2),
+        (true, None, "0:01 1:21", 2),
+        (true, Some(2), "0:01 1:21", 1),
+        (true, Some(0), "0:01 1:21", 1),
+    ] {
         let cluster = cluster(3, (2, 2, 2));
         let mut writing = cluster.begin();
         let ledger = writing.writer.ledger();
@@ -166,10 +172,39 @@ async fn without_the_store_a_bookie_returns_unless_the_metadata_may_name_another
         }
         cluster.store.inner.lose_session();
         cluster.bookies[0].heal();
+        dead.into_iter().for_each(|bookie| cluster.kill(bookie));
         writing.apply_change(cluster.ledgers.replace_bookies(&failed_slots).await);
         writing.deliver_all();
         cluster.store.inner.regain_session();
         assert_eq!((cluster.segments(ledger).as_str(), writing.confirmed.len()), (segments, confirmed));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_ledger_goes_on_if_the_store_leaves_at_any_step_of_an_ensemble_change() {
+    for polls in 1..4 {
+        let Cluster { bookies, .. } = cluster(3, (2, 2, 2));
+        let (store, quorums) = (ScriptedStore::pausing(), Quorums::new(2, 2, 2).unwrap());
+        let config = LedgersConfig { quorums, bookie_wait: Duration::from_secs(30), ..LedgersConfig::default() };
+        let cluster = Cluster { ledgers: client(&store, &bookies, config, 1), store, bookies };
+        let mut writing = cluster.begin();
+        cluster.kill(0);
+        assert!(writing.add(b"a"));
+        writing.deliver_all();
+        let failed_slots = writing.failed_slots.take().unwrap();
+        cluster.store.lose_answer_once("put", "/ledgers/00");
+        let mut change = std::pin::pin!(cluster.ledgers.replace_bookies(&failed_slots));
+        (0..polls).for_each(|_| assert!(change.as_mut().now_or_never().is_none()));
+        cluster.store.inner.lose_session();
+        cluster.bookies[0].heal();
+        writing.apply_change(change.await);
+        writing.deliver_all();
+        assert_eq!(writing.confirmed.len(), 1);
+
+        cluster.store.inner.regain_session();
+        let ledger = writing.writer.ledger();
+        assert_eq!(cluster.segments(ledger), if polls == 3 { "0:21" } else { "0:01" });
+        assert_eq!(cluster.ledgers.open_recover(ledger).await.unwrap().last_confirmed, EntryId(0));
     }
 }
 
