@@ -274,6 +274,22 @@ impl Client {
         Err(failed)
     }
 
+    /// Sends a request to any broker of the service URL. If that is not ready or does not answer, the next request goes
+    /// to the next one.
+    pub(crate) async fn ask_any_broker<T, F: Future<Output = Result<T, RequestError>>>(
+        &self,
+        ask: impl FnOnce(Target, Connection) -> F,
+    ) -> Result<T, RequestError> {
+        let (target, connection) = self.any_broker().await?;
+        let hosts = self.inner.url.hosts();
+        let asked = hosts.iter().rposition(|host| *host == target.physical).unwrap_or(0);
+        let answer = ask(target, connection).await;
+        if answer.as_ref().is_err_and(RequestError::is_transient) {
+            self.inner.next_host.store((asked + 1) % hosts.len(), Ordering::Relaxed);
+        }
+        answer
+    }
+
     /// Returns the first pooled connection to `target`. Lookups use it because they need no connection of their own.
     pub(crate) async fn lookup_connection(&self, target: &Target) -> Result<Connection, ConnectError> {
         self.connection_at(target, 0).await

@@ -55,7 +55,15 @@ const MAX_REDIRECTS: u32 = 20;
 impl Client {
     /// Returns a connection to the broker that owns `topic`, which is a partition or a non-partitioned topic.
     pub(crate) async fn owner(&self, topic: &str) -> Result<Connection, RequestError> {
-        let (mut asked, mut connection) = self.any_broker().await?;
+        self.ask_any_broker(|asked, connection| self.follow_lookup(topic, asked, connection)).await
+    }
+
+    async fn follow_lookup(
+        &self,
+        topic: &str,
+        mut asked: Target,
+        mut connection: Connection,
+    ) -> Result<Connection, RequestError> {
         let mut authoritative = false;
         for _ in 0..=MAX_REDIRECTS {
             let answer = connection
@@ -103,33 +111,37 @@ impl Client {
     }
 
     async fn ask_partitions(&self, request: CommandPartitionedTopicMetadata) -> Result<u32, RequestError> {
-        let (_, connection) = self.any_broker().await?;
         let ask = |request_id| CommandPartitionedTopicMetadata { request_id, ..request };
-        match connection.request(ask).await? {
-            Command::PartitionMetadataResponse(answer) if answer.response() == Metadata::Success => {
-                Ok(answer.partitions())
+        self.ask_any_broker(|_, connection| async move {
+            match connection.request(ask).await? {
+                Command::PartitionMetadataResponse(answer) if answer.response() == Metadata::Success => {
+                    Ok(answer.partitions())
+                }
+                Command::PartitionMetadataResponse(answer) => {
+                    Err(RequestError::Refused { code: answer.error(), message: answer.message().to_owned() })
+                }
+                _ => Err(connection.unexpected()),
             }
-            Command::PartitionMetadataResponse(answer) => {
-                Err(RequestError::Refused { code: answer.error(), message: answer.message().to_owned() })
-            }
-            _ => Err(connection.unexpected()),
-        }
+        })
+        .await
     }
 
     /// Lists the topics of a namespace, with each partition listed separately.
     pub(crate) async fn topics(&self, namespace: &str, domain: Domain) -> Result<Vec<String>, RequestError> {
         let mode = if domain == Domain::Persistent { Mode::Persistent } else { Mode::NonPersistent };
-        let (_, connection) = self.any_broker().await?;
         let ask = |request_id| CommandGetTopicsOfNamespace {
             request_id,
             namespace: namespace.to_owned(),
             mode: Some(mode as i32),
             ..Default::default()
         };
-        match connection.request(ask).await? {
-            Command::GetTopicsOfNamespaceResponse(answer) => Ok(answer.topics),
-            _ => Err(connection.unexpected()),
-        }
+        self.ask_any_broker(|_, connection| async move {
+            match connection.request(ask).await? {
+                Command::GetTopicsOfNamespaceResponse(answer) => Ok(answer.topics),
+                _ => Err(connection.unexpected()),
+            }
+        })
+        .await
     }
 }
 

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use thiserror::Error;
 
 use crate::client::Client;
+use crate::connection::Connection;
 use crate::error::{OpenError, RequestError};
 use crate::message::Message;
 
@@ -223,9 +224,8 @@ impl Client {
     /// # Errors
     /// [`OpenError`] if the name is invalid or the request fails.
     pub async fn schema(&self, topic: &str, version: Option<i64>) -> Result<Option<Schema>, OpenError> {
-        let name = TopicName::parse(topic)?.partitioned_topic();
-        let attempt = || async {
-            let (_, connection) = self.any_broker().await?;
+        let name = &TopicName::parse(topic)?.partitioned_topic();
+        let attempt = move |_, connection: Connection| async move {
             let schema_version = version.map(|version| Bytes::copy_from_slice(&version.to_be_bytes()));
             let ask = |request_id| CommandGetSchema { request_id, topic: name.to_string(), schema_version };
             let Command::GetSchemaResponse(answer) = connection.request(ask).await? else {
@@ -237,7 +237,7 @@ impl Client {
                 Some(code) => Err(RequestError::Refused { code, message: answer.error_message().to_owned() }),
             }
         };
-        self.retry("get the schema of", topic, attempt).await
+        self.retry("get the schema of", topic, || self.ask_any_broker(attempt)).await
     }
 }
 
