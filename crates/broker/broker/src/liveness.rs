@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use ledger::Ledgers;
 use load_balancer::LoadReport;
 use metadata::{Event, MetadataStore};
 use parking_lot::Mutex;
@@ -46,6 +47,8 @@ struct Watched {
 pub(crate) struct PeerMonitor<'a> {
     pub(crate) liveness: &'a PeerLiveness,
     pub(crate) failover: &'a Failover,
+    /// Is told whether all brokers are Hulse's.
+    pub(crate) ledgers: &'a Ledgers,
     pub(crate) load_manager: &'a LoadManager,
     pub(crate) store: &'a dyn MetadataStore,
 }
@@ -111,8 +114,10 @@ impl PeerMonitor<'_> {
                 sleep(INTERVAL).await;
                 continue;
             };
+            let brokers = reports.len();
             // A Java broker may pause for seconds to collect garbage, so it is left to its session.
             reports.retain(|report| report.broker_version_string.as_ref().is_some_and(|it| it.starts_with("hulse")));
+            self.ledgers.allow_overlap(reports.len() == brokers);
             registered.send_replace(reports);
             loop {
                 match changes.next().await {

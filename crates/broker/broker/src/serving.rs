@@ -339,6 +339,7 @@ impl Broker {
             let monitor = PeerMonitor {
                 liveness: &inner.peers.liveness,
                 failover: &failover,
+                ledgers: &inner.storage.ledgers,
                 load_manager: &inner.load_manager,
                 store: &*inner.storage.metadata,
             };

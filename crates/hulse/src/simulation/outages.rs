@@ -74,9 +74,8 @@ async fn long_outage(
     };
     let script = async {
         sleep(15 * SECOND).await;
-        // A topic whose ledger is being closed at this very moment has to wait for the store.
-        let mut ledgers = cluster.home.store.watch("/ledgers/00");
-        while timeout(SECOND / 10, ledgers.next()).await.is_ok() {}
+        // The outage begins in the middle of a rollover, if the settings lead to any.
+        let _ = timeout(5 * SECOND, cluster.home.store.watch("/ledgers/00").next()).await;
         check_pauses("at the start", Duration::MAX)?;
         let mut repairs = cluster.home.store.watch("/ledgers/underreplication/ledgers");
         let cuts = cluster.home.nodes().map(|node| cut(node, SECOND.mul_f64(random.random_range(90.0..95.0))));
@@ -88,7 +87,7 @@ async fn long_outage(
     try_join_all(streams.into_iter().map(Stream::audit)).await.map(drop)
 }
 
-/// A client that knows one broker.
+/// A client that knows only some brokers.
 struct Pinned(Client);
 
 impl Pinned {
@@ -206,10 +205,11 @@ async fn former_owner(region: &Region) -> Result<(), String> {
 /// The consumer of a broker that alone has lost the store moves to the next owner.
 async fn cut_off_alone(region: &Region) -> Result<(), String> {
     let (owner, other) = prepare(region).await?;
-    let client = Pinned::to(other);
+    let url = format!("pulsar://{}:6650,{}:6650", owner.host, other.host);
+    let client = Pinned(Client::new(url.parse().unwrap(), ClientOptions::default()));
     let mut consumer = client.subscribe("s").await;
     owner.machine().store.0.lose_session();
-    send(&client.producer().await, 3).await?;
+    send(&Pinned::to(other).producer().await, 3).await?;
     expect(&mut consumer, 0..4).await
 }
 

@@ -39,6 +39,8 @@ pub(crate) struct Appender {
     confirmed_at_last_tick: EntryId,
     /// Whether the ledger lacks bookies and its adds are to be repeated in a new one. It confirms nothing meanwhile.
     pub(crate) is_stuck: bool,
+    /// The value of [`ledger::Ledgers::may_overlap`] when the ledger was created.
+    pub(crate) may_overlap: bool,
 }
 
 /// A response that a ledger's writer is waiting for.
@@ -74,6 +76,7 @@ impl Appender {
             next_entry_at_last_check: EntryId(0),
             confirmed_at_last_tick: EntryId::NONE,
             is_stuck: false,
+            may_overlap: false,
         }
     }
 

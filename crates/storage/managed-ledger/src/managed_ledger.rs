@@ -6,7 +6,7 @@
 //!
 //! This file has the state and the write path. The submodules are `opening` (loading and recovery), `info`
 //! (compare-and-set of the metadata node, and trimming), `reading`, `searching`, `cursors`, `stuck` (leaving
-//! a ledger that lacks bookies), `offloading`, `shadow` and `closing`.
+//! a ledger that lacks bookies), `overlap` (rollover without waiting), `offloading`, `shadow` and `closing`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -37,6 +37,7 @@ mod early_rollover;
 pub(crate) mod info;
 mod offloading;
 mod opening;
+mod overlap;
 mod read_ahead;
 mod reading;
 mod searching;
@@ -90,6 +91,8 @@ pub struct ManagedLedger {
     shadow: Option<Box<Shadow>>,
 
     writing: Writing,
+    /// A next ledger that the node may list although it has taken no adds; see [`overlap`].
+    listed_ahead: Option<LedgerId>,
     /// When the managed ledger was created, in Unix milliseconds.
     created_ms: u64,
     /// When the newest ledger was created, in Unix milliseconds.
@@ -502,7 +505,7 @@ impl ManagedLedger {
         let step = if failed_empty { Recovery::RetryAt(now.monotonic_ms + RETRY_MS) } else { Recovery::Finding };
         let recovering = Writing::Recovering { ledger, confirmed, step, cause: Box::new(cause.clone()) };
         let unused_ledger = match std::mem::replace(&mut self.writing, recovering) {
-            Writing::Open { roll: Roll::Ready(next), .. } => Some(next.ledger()),
+            Writing::Open { roll: Roll::Ready(next), .. } if self.listed_ahead.is_none() => Some(next.ledger()),
             _ => None,
         };
         out.extend(unused_ledger.map(delete_ledger));
@@ -579,10 +582,11 @@ impl ManagedLedger {
     fn roll_is_due(&self, now: Now, appender: &Appender, opened_ms: u64) -> bool {
         let Some(part) = self.ledger_list.get(appender.ledger()) else { return false };
         let age = Duration::from_millis(now.monotonic_ms.saturating_sub(opened_ms));
-        appender.is_stuck
-            || appender.has_many_fragments()
+        let is_full = appender.has_many_fragments()
             || rollover_is_due(&self.config, part.entries, part.bytes, age)
-            || self.rolls_early(part.bytes, age)
+            || self.rolls_early(part.bytes, age);
+        // Rollovers without a gap between them would leave no turn for other writes of the node.
+        appender.is_stuck || is_full && !self.is_sealing()
     }
 
     /// Starts all work that is possible now. Idempotent.
@@ -619,9 +623,7 @@ impl ManagedLedger {
                     *roll = Roll::NotDue;
                 }
             }
-            Writing::Open { roll: Roll::Ready(_), .. } if self.adding.is_empty() && self.info_put.is_none() => {
-                self.switch(now, out);
-            }
+            Writing::Open { roll: Roll::Ready(_), .. } if self.info_put.is_none() => self.advance_rollover(now, out),
             Writing::Refusing { check_at, .. } if check_at.is_some_and(|at| at <= now.monotonic_ms) => {
                 *check_at = None;
                 run(out, Purpose::Resume, Work::CheckWritable { quorums: self.config.quorums });

@@ -278,7 +278,9 @@ pub(crate) async fn create_ledger(
     custom: Vec<(String, Bytes)>,
 ) -> Result<Box<Appender>, LedgerError> {
     let quorums = quorums.unwrap_or(context.ledgers.quorums());
-    Ok(Box::new(Appender::new(context.ledgers.create_after(previous, quorums, custom).await?, context.digest)))
+    let mut appender = Appender::new(context.ledgers.create_after(previous, quorums, custom).await?, context.digest);
+    appender.may_overlap = context.ledgers.may_overlap();
+    Ok(Box::new(appender))
 }
 
 /// Closes a ledger and determines its last entry and the next message index.

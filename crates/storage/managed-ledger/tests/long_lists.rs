@@ -124,6 +124,9 @@ fn a_list_has_the_form_of_pulsar_while_the_store_accepts_that() {
     assert_eq!(node_created_ms(&block_on(topic.fixture.store.get(NODE)).unwrap().unwrap()), topic.ml.created_ms());
     assert_eq!(topic.add(1200), 1200);
     topic.check_stored();
+    topic.fixture.context.ledgers.allow_overlap(true);
+    assert_eq!(topic.add(200), 200);
+    topic.check_stored();
 
     for (limit, expected) in [(usize::MAX, false), (1000, true), (400, true)] {
         *topic.fixture.store.max_value_bytes.lock() = limit;

@@ -7,6 +7,7 @@ mod hostile;
 mod long_lists;
 mod model;
 mod offloading;
+mod overlap;
 mod scenarios;
 mod seeks;
 mod stale_owners;

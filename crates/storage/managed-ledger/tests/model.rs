@@ -251,6 +251,7 @@ fn play(seed: u64) -> Model {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut fixture =
         Fixture::new(seed, ManagedLedgerConfig { repeats_cursor_state: seed.is_multiple_of(2), ..config() });
+    fixture.context.ledgers.allow_overlap(seed >= 150);
     let mut model = Model {
         added: BTreeMap::new(),
         messages: BTreeMap::new(),
@@ -373,7 +374,7 @@ fn play(seed: u64) -> Model {
 #[test]
 fn random_histories() {
     let (mut interrupted, mut receipts, mut ledgers) = (0, 0, 0);
-    for seed in 0..150 {
+    for seed in 0..300 {
         let played = std::panic::catch_unwind(|| play(seed));
         let model = played.unwrap_or_else(|_| panic!("seed {seed}"));
         interrupted += model.interrupted;

@@ -99,6 +99,14 @@ enum InfoChange {
         /// Whether the switch ends a recovery rather than an ordinary rollover.
         recovered: bool,
     },
+    /// The next ledger is listed, and may take adds.
+    ListedAhead,
+    /// Ledger `sealed` is closed. Adds already go to `next`.
+    Sealed {
+        sealed: LedgerId,
+        entries: u64,
+        next: LedgerId,
+    },
     /// These ledgers are no longer listed and can be deleted.
     Trimmed {
         ledgers: Vec<LedgerId>,
@@ -136,17 +144,23 @@ impl InfoChange {
 impl ManagedLedger {
     /// Closes the drained open ledger and continues in the next one.
     pub(super) fn switch(&mut self, now: Now, out: &mut Effects) {
-        self.assert_drained();
-        let Writing::Open { appender, roll: Roll::Ready(next), .. } =
-            std::mem::replace(&mut self.writing, Writing::Switching)
-        else {
-            unreachable!("the caller checked that the next ledger is ready");
-        };
-        let sealed = appender.ledger();
-        let close = (sealed, appender.last_confirmed(), appender.length());
-        let part =
-            LedgerSummary { closed_ms: Some(now.unix_ms), ..self.ledger_list.get(sealed).cloned().unwrap_or_default() };
-        self.put_switched(sealed, part, next, Some(close), out);
+        let (full, summary, next) = self.leave_ledger(now);
+        let close = (full.ledger(), full.last_confirmed(), full.length());
+        self.put_switched(full.ledger(), summary, next, Some(close), out);
+    }
+
+    /// Starts the node write that lists `next` as a second open ledger.
+    pub(super) fn put_listed_ahead(&mut self, next: LedgerId, out: &mut Effects) {
+        self.listed_ahead = Some(next);
+        self.start_put(vec![(next, Some(LedgerSummary::default()))], None, InfoChange::ListedAhead, out);
+    }
+
+    /// Starts closing the first of two open ledgers.
+    pub(super) fn put_sealed(&mut self, full: &Appender, summary: LedgerSummary, next: LedgerId, out: &mut Effects) {
+        let (sealed, entries) = (full.ledger(), summary.entries);
+        let changes = vec![(sealed, Some(summary)), (next, Some(LedgerSummary::default()))];
+        let close = (sealed, full.last_confirmed(), full.length());
+        self.start_put(changes, Some(close), InfoChange::Sealed { sealed, entries, next }, out);
     }
 
     /// Records the result of recovery and the next ledger in the node.
@@ -186,7 +200,9 @@ impl ManagedLedger {
             summary.entries
         );
         let kept = (summary.entries > 0).then(|| summary.clone());
-        let changes = vec![(sealed, kept), (next.ledger(), Some(LedgerSummary::default()))];
+        let mut changes = vec![(sealed, kept), (next.ledger(), Some(LedgerSummary::default()))];
+        self.listed_ahead.take_if(|listed| *listed == next.ledger());
+        changes.extend(self.listed_ahead.map(|unused| (unused, None)));
         self.start_put(changes, close, InfoChange::Switched { sealed, summary, next, recovered }, out);
     }
 
@@ -219,6 +235,7 @@ impl ManagedLedger {
         if self.info_put.is_some()
             || self.closing.is_some()
             || !self.queued.is_empty()
+            || self.listed_ahead.is_some()
             || !matches!(
                 self.writing,
                 Writing::Open { .. } | Writing::Refusing { .. } | Writing::Borrowing | Writing::Terminated
@@ -286,6 +303,8 @@ impl ManagedLedger {
             Some(InfoChange::Properties { token, .. }) => tokens.push(token),
             Some(
                 InfoChange::Switched { .. }
+                | InfoChange::ListedAhead
+                | InfoChange::Sealed { .. }
                 | InfoChange::Terminated { .. }
                 | InfoChange::Offloaded { .. }
                 | InfoChange::OwnProperty,
@@ -341,7 +360,7 @@ impl ManagedLedger {
         Ok(store.get(&path_of(name)).await?.map(|node| node.stat.version))
     }
 
-    /// Whether the node may be written now without delaying a rollover.
+    /// Whether the node may be written now without delaying adds.
     pub(super) fn may_change_node(&self) -> bool {
         let ready = matches!(
             self.writing,
@@ -350,7 +369,13 @@ impl ManagedLedger {
                 | Writing::Borrowing
                 | Writing::Terminated
         );
-        ready && self.info_put.is_none() && self.closing.is_none()
+        let is_early =
+            matches!(&self.writing, Writing::Open { roll: Roll::Creating, appender, .. } if appender.may_overlap);
+        (ready || is_early) && self.info_put.is_none() && self.closing.is_none()
+    }
+
+    pub(super) fn is_sealing(&self) -> bool {
+        matches!(self.info_put.as_deref(), Some(InfoPut { change: InfoChange::Sealed { .. }, .. }))
     }
 
     pub(super) fn is_putting_termination(&self) -> bool {
@@ -429,7 +454,10 @@ impl ManagedLedger {
             self::change(&mut info.properties, changes);
             needed_bytes = (size(&info) > before.max(HEAD_ROOM_BYTES)).then(|| size(&info) + HEAD_ROOM_BYTES);
         }
-        let value = self.value_of(&info);
+        let mut value = self.value_of(&info);
+        if matches!(change, InfoChange::ListedAhead) {
+            value = [&value[..], overlap::MARKER].concat().into();
+        }
         let content =
             if is_whole { Content::Whole { value, before: None } } else { Content::Changes { value, removed } };
         let put = self.list_put(content, Expected::Version(self.info_version));
@@ -501,11 +529,16 @@ impl ManagedLedger {
         }
         match then {
             InfoChange::Offloaded { .. } => self.offload_context_was_put(),
-            InfoChange::OwnProperty => {}
+            InfoChange::OwnProperty | InfoChange::ListedAhead => {}
+            InfoChange::Sealed { sealed, entries, next } => {
+                tracing::info!(managed_ledger = %self.name, ledger = %sealed, entries, %next, "ledger sealed");
+                self.trim(now, out);
+            }
             InfoChange::Switched { sealed, summary, next, recovered } => {
                 let before = self.last_confirmed();
                 let empty = summary.entries == 0;
                 replace(&mut self.ledger_list, sealed, &summary);
+                out.extend(self.listed_ahead.take().map(delete_ledger));
                 if empty {
                     out.push(delete_ledger(sealed));
                 }

@@ -179,7 +179,7 @@ impl ManagedLedger {
         // Users can set this property too, and must not be able to make the index overflow.
         let last_in_pulsar = number(PULSAR_LAST_INDEX).filter(|index| *index < 1 << 60);
         // These properties are regenerated whenever the node is written.
-        info.properties.retain(|property| property.key != NEXT_INDEX && property.key != CREATED_MS);
+        info.properties.retain(|property| ![NEXT_INDEX, CREATED_MS, overlap::OVERLAP].contains(&&*property.key));
         let terminated = info.terminated_position.map(|at| Position::new(at.ledger_id, at.entry_id));
         let mut ledger_list = LedgerList::default();
         let mut empty = Vec::new();
@@ -272,6 +272,7 @@ impl ManagedLedger {
             info_version: 0,
             head,
             info_put: None,
+            listed_ahead: None,
             trim_requests: OnDemand::default(),
             kept_after: Position::LATEST,
             offloader: None,

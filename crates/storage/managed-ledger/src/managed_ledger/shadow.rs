@@ -253,6 +253,10 @@ impl ManagedLedger {
         }
         self.failed_recoveries.succeeded();
         shadow.borrow(&mut self.ledger_list, shadow.announced);
+        // The source writes to its next ledger before it has recorded the end of the previous one.
+        if shadow.of_source.iter().rev().nth(1).is_some_and(|previous| previous.entries.is_none()) {
+            shadow.read_at = shadow.read_at.min(now.monotonic_ms + RETRY_MS / 2);
+        }
         let announced = shadow.announced.to_string();
         self.cache.drop_before(self.ledger_list.start());
         self.cursors.values_mut().for_each(|slot| slot.cursor.acks.normalize(&self.ledger_list));

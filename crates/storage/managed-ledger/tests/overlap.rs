@@ -1,0 +1,68 @@
+//! The rollover that lists the next ledger before it seals the current one.
+
+use std::time::Duration;
+
+use managed_ledger::{Effect, ManagedLedger, ManagedLedgerConfig, Retention, RetentionSize, RetentionTime};
+
+use crate::fixture::{Driver, Fixture, NAME, block_on};
+
+/// Fills a ledger with two entries, and runs this many of the rollover's tasks: creating, listing and sealing.
+fn after_steps(steps: usize) -> (Fixture, ManagedLedger, Driver) {
+    let config = ManagedLedgerConfig {
+        max_entries_per_ledger: 2,
+        min_rollover_time: Duration::ZERO,
+        retention: Retention { time: RetentionTime::Unlimited, size: RetentionSize::Unlimited },
+        ..ManagedLedgerConfig::default()
+    };
+    let fixture = Fixture::new(1, config);
+    fixture.context.ledgers.allow_overlap(true);
+    let (mut ml, mut driver) = (fixture.open(), Driver::default());
+    (0..2).for_each(|token| assert!(is_confirmed(&fixture, &mut ml, &mut driver, token)));
+    (0..steps).for_each(|_| driver.run_task(&fixture, &mut ml, 0));
+    (fixture, ml, driver)
+}
+
+fn is_confirmed(fixture: &Fixture, ml: &mut ManagedLedger, driver: &mut Driver, token: u64) -> bool {
+    driver.add(fixture, ml, token, 1);
+    driver.deliver(fixture, ml, usize::MAX);
+    driver.seen.drain(..).any(|effect| matches!(effect, Effect::Added { .. }))
+}
+
+#[test]
+fn adds_go_on_at_every_step_until_the_next_owner_recovers_them() {
+    for (steps, is_answer_lost) in [(0, false), (1, false), (1, true), (2, false), (2, true), (3, false)] {
+        let (fixture, mut ml, mut driver) = after_steps(steps);
+        if is_answer_lost {
+            *fixture.store.loses_answers.lock() = true;
+            driver.run_task(&fixture, &mut ml, 0);
+            *fixture.store.loses_answers.lock() = false;
+        }
+        (2..9).for_each(|token| assert!(is_confirmed(&fixture, &mut ml, &mut driver, token), "{steps}"));
+        let next = fixture.open();
+        assert_eq!((next.stats().entries, next.next_index(), next.last_confirmed()), (9, 9, ml.last_confirmed()));
+        assert_eq!(next.properties().count(), 0);
+        assert!(!is_confirmed(&fixture, &mut ml, &mut driver, 9), "{steps}");
+    }
+}
+
+#[test]
+fn only_a_node_with_two_open_ledgers_has_the_marker() {
+    let golden = b"\x1a\x11\x0a\x0fhulse.overlap-1";
+    let has_marker = |steps| after_steps(steps).0.get(&format!("/managed-ledgers/{NAME}")).ends_with(golden);
+    assert_eq!([1, 2, 3].map(has_marker), [false, true, false]);
+}
+
+#[test]
+fn after_a_failed_write_the_unused_ledger_exists_as_long_as_it_is_listed() {
+    for steps in 1..=5 {
+        let (mut fixture, mut ml, mut driver) = after_steps(1);
+        driver.add(&fixture, &mut ml, 2, 1);
+        driver.fail_one(&fixture, &mut ml, false);
+        (0..steps).for_each(|_| driver.run_task(&fixture, &mut ml, 0));
+        if steps == 5 {
+            driver.settle(&mut fixture, &mut ml);
+            assert_eq!(block_on(fixture.context.ledgers.list()).unwrap().len(), 2);
+        }
+        assert_eq!(fixture.open().stats().entries, 2);
+    }
+}
