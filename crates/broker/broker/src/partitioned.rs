@@ -107,7 +107,7 @@ impl Broker {
         let properties = self.partitioned_metadata(topic).await?.and_then(|metadata| metadata.properties);
         let source = properties.and_then(|properties| TopicName::parse(properties.get(SHADOW_SOURCE)?).ok());
         // Partitions of a non-persistent topic are created by their first client.
-        let partitions = self.partition_names(topic, if topic.is_persistent() { count } else { 0 })?;
+        let mut partitions = self.partition_names(topic, if topic.is_persistent() { count } else { 0 })?;
         let (tenancy, source) = (&self.inner().tenancy, source.as_ref());
         let store = |partition: TopicName| async move {
             match source.zip(partition.partition_index()) {
@@ -117,6 +117,13 @@ impl Broker {
         };
         for some in partitions.chunks(CONCURRENT_WRITES) {
             try_join_all(some.iter().cloned().map(store)).await?;
+        }
+        // A deletion that has begun meanwhile may have passed a partition before it got its node.
+        let current = tenancy.partitioned_or_deleted(topic).await?.filter(|metadata| !metadata.deleted);
+        let kept = current.map_or(0, |metadata| metadata.partitions as usize).min(partitions.len());
+        for partition in partitions.split_off(kept) {
+            let source = source.zip(partition.partition_index()).map(|(source, index)| source.partition(index));
+            tenancy.delete_partition_placeholder(&partition, source.as_ref()).await?;
         }
         Ok(partitions)
     }
@@ -217,7 +224,7 @@ impl Broker {
                     tenancy.undelete_partitioned(topic).await?;
                     return Err(error);
                 }
-                Err(_) => tenancy.delete_partition_placeholder(partition).await?,
+                Err(_) => tenancy.delete_partition_placeholder(partition, None).await?,
                 Ok(()) => {}
             }
         }

@@ -39,6 +39,19 @@ pub enum ForwardedRequest {
     Expire { name: String, older_than_seconds: u64 },
 }
 
+impl ForwardedRequest {
+    /// Returns the error for a request that was sent and not answered. One that discards messages is not repeated,
+    /// because it would also discard those that were published since it took effect.
+    pub fn unanswered(&self, cause: String) -> BrokerError {
+        if matches!(self, Self::Delete { .. } | Self::DeleteSubscription { .. } | Self::SkipAll { .. } | Self::Truncate)
+        {
+            let message = format!("{cause}; the operation may have taken effect, so check before you repeat it");
+            return BrokerError::new(BrokerErrorKind::Unknown, message);
+        }
+        not_ready(cause)
+    }
+}
+
 /// Client for the other brokers of the cluster. In each method `url` is the admin REST URL of the broker to ask.
 #[async_trait]
 pub trait PeerBrokers: Send + Sync {

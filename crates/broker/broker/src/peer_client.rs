@@ -81,7 +81,7 @@ impl PeerClient {
             .map_err(|error| not_ready(format!("cannot call the broker at {}: {error}", broker.url)))?
     }
 
-    /// Performs an operation that may be repeated at the topic's owner, also if that changes meanwhile: with `here` if
+    /// Performs an operation at the topic's owner, also if that changes meanwhile: with `here` if
     /// it is this broker, and otherwise by forwarding `request`.
     pub(crate) async fn at_owner<T: DeserializeOwned, F: Future<Output = Result<T, BrokerError>>>(
         &self,
@@ -104,7 +104,12 @@ impl PeerClient {
             return here;
         };
         let url = peer_url(&**peers, &there.url, there.url_tls.as_deref())?;
-        let answer = self.unless_gone(there, peers.send(url, topic, &request())).await?;
+        let (request, cutoff) = (request(), self.liveness.cutoff(&there.url, there.url_tls.as_deref()));
+        let silent = || format!("the broker at {url} does not answer");
+        if cutoff.is_set() {
+            return Err(not_ready(silent()));
+        }
+        let answer = cutoff.run(peers.send(url, topic, &request)).await.map_err(|_| request.unanswered(silent()))??;
         serde_json::from_value(answer).map_err(|error| {
             let message = format!("cannot parse the response of the broker at {url} about {topic}: {error}");
             BrokerError::new(BrokerErrorKind::Unknown, message)

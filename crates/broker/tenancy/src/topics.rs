@@ -125,11 +125,16 @@ impl Tenancy {
         }
     }
 
-    /// Deletes a partition's placeholder node, unless its managed ledger has been created.
-    pub async fn delete_partition_placeholder(&self, partition: &TopicName) -> Result<(), BrokerError> {
+    /// Deletes a partition's placeholder node, unless its managed ledger has been created. A shadow's has a `source`.
+    pub async fn delete_partition_placeholder(
+        &self,
+        partition: &TopicName,
+        source: Option<&TopicName>,
+    ) -> Result<(), BrokerError> {
         let path = format!("/managed-ledgers/{}", partition.managed_ledger_name());
         let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
-        let Some(node) = node.filter(|node| node.value.is_empty()) else { return Ok(()) };
+        let placeholder = source.map(|source| managed_ledger::new_shadow_node(source.as_str())).unwrap_or_default();
+        let Some(node) = node.filter(|node| node.value == placeholder) else { return Ok(()) };
         match self.store.delete(&path, Expected::Version(node.stat.version)).await {
             Err(error) if !error.is_not_found() && !error.is_bad_version() => Err(metadata_error(&path, error)),
             _ => Ok(()),

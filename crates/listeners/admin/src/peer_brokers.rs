@@ -11,7 +11,7 @@ use broker::balancing::SplitAlgorithm;
 use broker::stats::StatsDetail;
 use broker::{BrokerError, BrokerErrorKind as Kind};
 use bytes::Bytes;
-use http_client::{HttpResponse, escaped};
+use http_client::{HttpResponse, RequestError, escaped};
 use serde_json::{Value, json};
 
 /// Timeout and maximum response size of a request to another broker. The largest response is the statistics of a topic
@@ -37,7 +37,8 @@ impl PeerBrokers for HttpPeerBrokers {
         let (method, rest, body) = request(forwarded);
         let (root, namespace) = (root(&topic.namespace()), topic.namespace_str());
         let path = format!("{root}/{}/{namespace}/{}{rest}", topic.domain(), escaped(topic.local_name()));
-        self.call(url, method, &path, body).await
+        let address = format!("{}{path}", url.trim_end_matches('/'));
+        parse(url, self.exchange_or(url, method, &address, &body, |cause| forwarded.unanswered(cause)).await?)
     }
 
     async fn take_bundle(&self, url: &str, topic: &TopicName) -> Result<(), BrokerError> {
@@ -215,6 +216,18 @@ impl HttpPeerBrokers {
         address: &str,
         body: &Value,
     ) -> Result<HttpResponse, BrokerError> {
+        self.exchange_or(url, method, address, body, |cause| BrokerError::new(Kind::ServiceNotReady, cause)).await
+    }
+
+    /// `unanswered` makes the error for a request that may have arrived.
+    async fn exchange_or(
+        &self,
+        url: &str,
+        method: Method,
+        address: &str,
+        body: &Value,
+        unanswered: impl FnOnce(String) -> BrokerError,
+    ) -> Result<HttpResponse, BrokerError> {
         let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
         let mut request = http_client::Request { method, body, ..http_client::Request::get(address) };
         request.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -229,10 +242,13 @@ impl HttpPeerBrokers {
         }
         let answer = http_client::send(request, LIMITS, self.options.tls.as_ref()).await;
         answer.map_err(|error| {
-            BrokerError::new(
-                Kind::ServiceNotReady,
-                format!("the request to the broker at {url} failed: {}", root_cause(&error)),
-            )
+            let cause = format!("the request to the broker at {url} failed: {}", root_cause(&error));
+            match error {
+                RequestError::Timeout { .. } | RequestError::TooLarge { .. } | RequestError::Http { .. } => {
+                    unanswered(cause)
+                }
+                _ => BrokerError::new(Kind::ServiceNotReady, cause),
+            }
         })
     }
 }
