@@ -134,8 +134,6 @@ def test_all_brokers_are_reached_and_nothing_else(on_etcd, proxied):
 def test_redirects_are_followed_by_the_proxy_and_limits_hold(proxied):
     (entrance, address), (other, owner) = listen(), listen()
     urls = {"brokerServiceURL": f"pulsar://{address}", "brokerWebServiceURL": f"http://{address}"}
-    # The scripted brokers answer no heartbeats.
-    urls["brokerProxyHeartbeatEnabled"] = "false"
     proxy = proxied(**urls, maxConcurrentLookupRequests=1, maxConcurrentInboundConnections=1, httpProxyTimeout=50)
     asker = connect(proxy)
     first = welcome(entrance)

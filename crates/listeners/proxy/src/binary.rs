@@ -215,7 +215,14 @@ impl AdmittedClient {
             broker.send(connect.into()).await?;
             broker.receive().await
         });
-        match answer.await.unwrap_or_else(|late| Err(late.into())) {
+        let answer = answer.await.unwrap_or_else(|late| Err(late.into()));
+        match &answer {
+            Ok(Command::Connected(connected)) => brokers.note_kind(&address, connected.is_hulse()),
+            // Only Pulsar has methods with several steps.
+            Ok(Command::AuthChallenge(_)) => brokers.note_kind(&address, false),
+            Ok(_) | Err(_) => {}
+        }
+        match answer {
             Ok(response @ Command::Connected(_)) => Ok((broker, response)),
             // Without proxy authentication, a multi-step authentication runs directly between client and broker.
             Ok(challenge @ Command::AuthChallenge(_)) if self.identity.is_none() => Ok((broker, challenge)),

@@ -213,7 +213,7 @@ impl Brokers {
                 return Err(ConnectError::NotAllowed(address.clone()));
             }
             let socket = match &self.liveness {
-                Some(liveness) => liveness.connect(&addresses).await.map_err(failed)?,
+                Some(liveness) => liveness.connect(address, &addresses).await.map_err(failed)?,
                 None => {
                     let socket = TcpStream::connect(&addresses[..]).await.map_err(failed)?;
                     socket.set_nodelay(true).map_err(failed)?;
@@ -226,6 +226,13 @@ impl Brokers {
         };
         let connected = timeout(self.connect_timeout, Box::pin(connecting)).await;
         connected.unwrap_or_else(|_| Err(failed(io::ErrorKind::TimedOut.into())))
+    }
+
+    /// Records what a broker has said about itself in a handshake.
+    pub(crate) fn note_kind(&self, broker: &BrokerAddress, is_hulse: bool) {
+        if let Some(liveness) = &self.liveness {
+            liveness.note_kind(broker, is_hulse);
+        }
     }
 
     /// Returns when the next broker stops answering.

@@ -50,6 +50,7 @@ impl Connection {
     pub(super) fn complete_handshake(&mut self) {
         let Some(peer) = self.session.peer() else { return };
         let connected = proto::CommandConnected {
+            is_hulse: Some(true),
             server_version: self.shared.config.server_version.clone(),
             protocol_version: Some(peer.protocol_version),
             max_message_size: i32::try_from(self.shared.broker.config().max_message_bytes).ok(),

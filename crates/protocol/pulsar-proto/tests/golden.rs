@@ -44,6 +44,7 @@ fn simple_commands() {
     );
     check_command(
         CommandConnected {
+            is_hulse: None,
             server_version: "Pulsar Server4.0.1".to_owned(),
             protocol_version: Some(21),
             max_message_size: Some(5 * 1024 * 1024),
