@@ -75,6 +75,9 @@ pub(crate) struct Restore {
     /// Do not search tiered storage, and give up the ledgers that have moved there since the backup
     #[arg(long)]
     without_tiered_storage: bool,
+    /// Take the ledgers of an offload store that has no objects at all for trimmed
+    #[arg(long)]
+    trust_empty_storage: bool,
     /// Do not add the subscription `hulse-restored`, which keeps recovered messages from being trimmed
     #[arg(long)]
     no_hold: bool,
@@ -182,7 +185,8 @@ async fn restore(store: &Store, args: &Restore, values: &Values, progress: Progr
             let keys = OffloadKeys::parse(values)?;
             let storage =
                 ObjectStorage::new(tiered_storage::Config { memory_bytes: READ_BYTES, ..offloading::config(&keys)? });
-            objects = Objects::search(&backup, &storage, &keys.settings().without_credentials(), progress).await?;
+            let defaults = keys.settings().without_credentials();
+            objects = Objects::search(&backup, &storage, &defaults, args.trust_empty_storage, progress).await?;
         }
         survey = ask_bookies((&backup, &objects), log.as_ref(), args, values, progress).await?;
     }

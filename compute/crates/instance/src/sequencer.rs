@@ -79,10 +79,10 @@ impl<D: Ord + Copy, O> Sequencer<D, O> {
         (ledger_id, entry_id): (i64, i64),
         next_sequence_id: impl Fn(D) -> u64,
     ) -> Result<Vec<Numbered<D, O>>, SequenceError> {
-        if !(0..1 << (63 - ENTRY_BITS - PART_BITS)).contains(&ledger_id) || !(0..1 << ENTRY_BITS).contains(&entry_id) {
+        let Some(ledger) = ledger_number(ledger_id).filter(|_| (0..1 << ENTRY_BITS).contains(&entry_id)) else {
             return Err(SequenceError::Position(ledger_id, entry_id));
-        }
-        let first = ((ledger_id << ENTRY_BITS | entry_id) << PART_BITS) as u64;
+        };
+        let first = ((ledger << ENTRY_BITS | entry_id) << PART_BITS) as u64;
         let mut numbered = Vec::new();
         for (destination, parts) in std::mem::replace(self, Self::new()).groups {
             let next = next_sequence_id(destination);
@@ -95,6 +95,16 @@ impl<D: Ord + Copy, O> Sequencer<D, O> {
             }));
         }
         Ok(numbered)
+    }
+}
+
+/// Maps ledger ids to 31 bits and keeps their order. Each restore of the metadata raises the upper half of new ids, and
+/// starts with 2 only if the ids from 2^30 on are unused. Eight restores share those.
+fn ledger_number(ledger_id: i64) -> Option<i64> {
+    match (ledger_id >> 32, ledger_id & 0xffff_ffff) {
+        (0, low) if low < 1 << 31 => Some(low),
+        (high @ 2..10, low) if low < 1 << 27 => Some((1 << 30) + ((high - 2) << 27) + low),
+        _ => None,
     }
 }
 
@@ -118,6 +128,9 @@ mod tests {
         };
         assert_eq!(check((3, 2), 0), Ok("a300000080[1, 3]a300000081[4]b300000080[2]".to_owned()));
         assert_eq!(check((3, 2), 0x3_0000_0081), Ok("a300000081[4]".to_owned()));
+        assert_eq!(check(((2 << 32) + 3, 2), 0x4000_0003_0000_0081), Ok("a4000000300000081[4]".to_owned()));
+        assert_eq!(check(((9 << 32) + 3, 2), 0x7800_0003_0000_0081), Ok("a7800000300000081[4]".to_owned()));
+        assert_eq!(check((1 << 32, 0), 0), Err(SequenceError::Position(1 << 32, 0)));
         assert_eq!(check((-1, -1), 0), Err(SequenceError::Position(-1, -1)));
         assert_eq!(check((1 << 31, 0), 0), Err(SequenceError::Position(1 << 31, 0)));
     }

@@ -14,6 +14,8 @@ use tiered_storage::format::ENTRY_HEADER_BYTES;
 use crate::backup::below;
 use crate::{Backup, Error, Progress, for_each};
 
+const EMPTY: &str = "it is empty. Mount it, or add --trust-empty-storage if all its ledgers were trimmed";
+
 /// How tiered storage differs from a backup. The default is that it does not.
 #[derive(Default)]
 pub struct Objects {
@@ -37,10 +39,13 @@ pub(crate) struct NewCopy {
 
 impl Objects {
     /// Lists the stores that the brokers' settings, the namespaces' policies and the backup's ledgers name.
+    ///
+    /// A store without any object may be a directory that is not mounted, so it proves nothing unless `trusts_empty` is set.
     pub async fn search(
         backup: &Backup,
         storage: &ObjectStorage,
         defaults: &Offload,
+        trusts_empty: bool,
         progress: Progress<'_>,
     ) -> Result<Objects, Error> {
         let settings_of = |namespace: &str| {
@@ -71,9 +76,11 @@ impl Objects {
                 known.entry(add((store.clone(), Some(like)))).or_default().push(copy);
             }
         }
-        let mut copies = BTreeMap::new();
+        let (mut copies, mut is_empty) = (BTreeMap::new(), Vec::new());
         for (store, like) in places {
-            for object in storage.list(&store, like.as_ref()).await.map_err(failed)? {
+            let objects = storage.list(&store, like.as_ref()).await.map_err(failed)?;
+            is_empty.push(objects.is_empty());
+            for object in objects {
                 let (ledger, context, store) = (object.ledger, object.context, store.clone());
                 copies.insert(context.uuid(), OffloadedLedger { managed_ledger: "".into(), ledger, context, store });
             }
@@ -86,11 +93,12 @@ impl Objects {
             Err(error) => Err(failed(error)),
         };
         let named = BTreeSet::from_iter(known.values().flatten().map(|copy| copy.context.uuid()));
-        for mut unlisted in known.into_values() {
+        for (place, mut unlisted) in known {
             unlisted.retain(|copy| !copies.contains_key(&copy.context.uuid()));
             let count = unlisted.len();
             match for_each((progress, "looking for objects"), unlisted, &if_gone).await {
                 Err(Error::Objects(error)) => unchecked.push((count, error.to_string())),
+                Ok(_) if count > 0 && is_empty[place] && !trusts_empty => unchecked.push((count, EMPTY.to_owned())),
                 found => gone.extend(found?.into_iter().flatten()),
             }
         }

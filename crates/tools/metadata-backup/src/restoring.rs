@@ -51,7 +51,10 @@ pub async fn restore(
     }
     if let Some(first_new) = backup.first_new_ledger {
         let held = survey.bookies.values().filter_map(|(_, ledgers)| ledgers.last()).map(|ledger| ledger.0);
-        let high = (held.chain(objects.new.keys().copied()).fold(first_new, i64::max) >> 32) + 1;
+        let highest = held.chain(objects.new.keys().copied()).fold(first_new, i64::max);
+        // Counter 1 follows a first counter that was used up. Skipping it tells effectively-once functions that the ids
+        // from 2^30 on were never issued, so that they can number the new ledgers with those.
+        let high = if highest < 1 << 29 { 2 } else { (highest >> 32) + 1 };
         nodes.insert(format!("{}/HOB-{high:010}", IdCounter::long_parent(&LedgersRoot::default())), Bytes::new());
         nodes.remove(PRODUCER_IDS);
         for (namespace, value) in below(&backup.nodes, SUBJECTS) {

@@ -21,6 +21,9 @@ use crate::ensembles::{self, Replicas};
 use crate::plan::COMPACTION_CURSOR;
 use crate::{Backup, Error, Objects, Progress, for_each};
 
+/// This many ledgers before the first new one may belong to topics that were being created. Their labels tell.
+const IDS_IN_FLIGHT: i64 = 4096;
+
 /// A bookie that can say what it holds.
 #[async_trait]
 pub trait Inventory: BookieAccess {
@@ -187,7 +190,9 @@ impl Survey {
     fn is_unchanged(&self, backup: &Backup, ledger: LedgerId, known: &LedgerMetadata) -> bool {
         let LedgerState::Closed { last_entry, .. } = known.state else { return false };
         let holds = |bookie| self.bookies.get(bookie).is_some_and(|(_, ledgers)| ledgers.contains(&ledger));
-        let is_read = backup.is_new(ledger.0) || known.custom_text("pulsar/cursor") == Some(COMPACTION_CURSOR);
+        let margin = if label_of(known).is_some() { IDS_IN_FLIGHT } else { 0 };
+        let is_read = backup.is_new(ledger.0.saturating_add(margin))
+            || known.custom_text("pulsar/cursor") == Some(COMPACTION_CURSOR);
         last_entry.is_none() || (!is_read && members(known).all(holds))
     }
 

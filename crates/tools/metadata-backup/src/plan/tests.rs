@@ -8,6 +8,7 @@ use prost::Message;
 use super::*;
 use crate::survey::Found;
 
+const TAKEN_MS: u64 = 1_000_000;
 const NAME: &str = "t/n/persistent/a";
 const PATH: &str = "/managed-ledgers/t/n/persistent/a";
 
@@ -28,7 +29,11 @@ fn plan(held: Vec<(i64, Option<Label>)>) -> Plan {
         terminated_position: None,
     };
     let nodes = [(PATH.into(), info.encode_to_vec().into())].into();
-    let backup = Backup { first_new_ledger: Some(10), nodes, ..Backup::default() };
+    plan_from(nodes, held)
+}
+
+fn plan_from(nodes: Nodes, held: Vec<(i64, Option<Label>)>) -> Plan {
+    let backup = Backup { taken_ms: TAKEN_MS, first_new_ledger: Some(10), nodes, ..Backup::default() };
     let metadata = LedgerMetadata::decode(b"BookieMetadataFormatVersion\t1\n1\n1\n50\n0\tb:1\n4\tCLOSED").unwrap();
     let mut survey = Survey::default();
     for (ledger, label) in held {
@@ -56,6 +61,24 @@ fn a_topic_gets_the_ledgers_that_follow_its_own() {
         assert_eq!(listed_in(&plan), [vec![1, 2], listed].concat(), "{case}");
         assert_eq!(with_metadata, [vec![1, 2], kept].concat(), "{case}");
         assert_eq!(Vec::from_iter(plan.notes.iter().map(|(note, _)| *note)), notes, "{case}");
+    }
+}
+
+#[test]
+fn a_topic_without_listed_ledgers_gets_its_own_and_none_of_a_deleted_one() {
+    let (deleted, created) = (TAKEN_MS - 2, TAKEN_MS - 1);
+    for (case, has_metadata, held, expected) in [
+        ("deleted", false, vec![(9, messages(deleted, 0))], vec![]),
+        ("an old orphan", true, vec![(9, messages(1, 0))], vec![]),
+        ("being created", true, vec![(8, messages(deleted, 0)), (9, messages(created, 0))], vec![9]),
+        ("created slowly", false, vec![(9, messages(created, 0)), (10, messages(created, 9))], vec![9, 10]),
+    ] {
+        for has_placeholder in [false, true] {
+            let paths = [has_placeholder.then(|| PATH.to_owned()), has_metadata.then(|| ledger_path(LedgerId(9)))];
+            let plan = plan_from(paths.into_iter().flatten().map(|path| (path, "".into())).collect(), held.clone());
+            let listed = plan.nodes.contains_key(PATH).then(|| listed_in(&plan));
+            assert_eq!(listed, (has_placeholder || !expected.is_empty()).then(|| expected.clone()), "{case}");
+        }
     }
 }
 

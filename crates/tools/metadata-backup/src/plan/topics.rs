@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bookkeeper_proto::LedgerState;
-use bookkeeper_proto::label::LedgerKind;
+use bookkeeper_proto::label::{Label, LedgerKind};
+use bookkeeper_proto::ledger_path::ledger_path;
+use bookkeeper_proto::{LedgerId, LedgerState};
 use broker_types::Bundles;
 use managed_ledger::formats::{KeyValue, LedgerInfo, ManagedLedgerInfo};
 use managed_ledger::unknown::MANAGED_LEDGER_INFO;
@@ -17,11 +18,14 @@ use super::{Labels, Note, Planner};
 use crate::Error;
 use crate::backup::{CLUSTERS, TOPICS, below};
 
+/// More than the creation of a topic takes, with the difference between two clocks. Older unlisted ledgers are orphans.
+const CREATION_MS: u64 = 600_000;
+
 /// What has become of a topic since the backup.
 pub(super) struct History {
     pub topic: TopicName,
     pub path: String,
-    /// See [`Label::created_ms`](bookkeeper_proto::label::Label::created_ms).
+    /// See [`Label::created_ms`].
     pub created_ms: u64,
     /// The last ledger of an earlier topic with this name, if one was deleted after the backup.
     pub replaced_after: Option<i64>,
@@ -41,11 +45,11 @@ impl Planner<'_> {
     pub(super) fn topic(&mut self, name: &str, labels: &Labels<'_>) -> Result<(), Error> {
         let (path, stored) = (format!("{TOPICS}/{name}"), self.backup.topic(name)?);
         let topic = TopicName::from_managed_ledger_name(name).map_err(|_| Error::Node(path.clone()))?;
-        // Bookies keep the ledgers of a topic for a while after its deletion.
-        if stored.is_none() && (is_heartbeat(&topic) || !labels.keys().any(|ledger| self.backup.is_new(*ledger))) {
+        let mut info = stored.clone().unwrap_or_default();
+        let labels = &self.without_deleted(&info, labels);
+        if stored.is_none() && (is_heartbeat(&topic) || labels.is_empty()) {
             return Ok(());
         }
-        let mut info = stored.clone().unwrap_or_default();
         let mut history = History {
             topic: topic.clone(),
             path: path.clone(),
@@ -66,6 +70,24 @@ impl Planner<'_> {
             self.create_parents(&topic)?;
         }
         self.cursors(&history, labels)
+    }
+
+    /// Leaves out the ledgers of a topic with this name that was deleted before the backup, which bookies keep for a
+    /// while. If the backup lists ledgers, their higher ids do that.
+    fn without_deleted<'l>(&self, info: &ManagedLedgerInfo, labels: &Labels<'l>) -> Labels<'l> {
+        let mut labels = labels.clone();
+        if info.ledger_info.is_empty() {
+            // A topic takes the id of its first ledger before it writes its node, so the backup may begin in between.
+            let was_being_created = |ledger: i64, label: &Label| {
+                label.created_ms.saturating_add(CREATION_MS) >= self.backup.taken_ms
+                    && self.backup.nodes.contains_key(&ledger_path(LedgerId(ledger)))
+            };
+            let live = labels.iter().filter(|(id, label)| self.backup.is_new(**id) || was_being_created(**id, label));
+            let times = live.map(|(_, label)| label.created_ms).chain([number(info, CREATED_MS)]);
+            let times = BTreeSet::from_iter(times.filter(|ms| *ms > 0));
+            labels.retain(|ledger, label| self.backup.is_new(*ledger) || times.contains(&label.created_ms));
+        }
+        labels
     }
 
     /// Appends the ledgers that follow those of the backup.
