@@ -45,6 +45,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 mod address;
+mod batching;
 pub mod conformance;
 mod connect;
 mod embedded;

@@ -17,6 +17,7 @@
 //! and sequential creations are not sent twice, because the retry could act on what other clients did in between. Nor
 //! are values that exceed the default packet limit of the servers ([`sizes`]).
 
+mod batching;
 pub(crate) mod config;
 mod connector;
 mod requests;

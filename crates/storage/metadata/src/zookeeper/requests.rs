@@ -10,8 +10,10 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, timeout_at};
 use zookeeper_client::{Client, CreateMode as ZkMode, Error as ZkError, Stat as ZkStat};
 
+use super::batching::after_sync;
 use super::session::ZooKeeperSession;
 use super::sizes::SizeLimits;
+use crate::batching::Counted;
 use crate::remote::InFlight;
 use crate::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of};
 
@@ -30,6 +32,7 @@ pub(super) struct Request<'a> {
     is_large: bool,
     value_bytes: usize,
     _permit: InFlight<'a>,
+    _counted: Counted<'a>,
 }
 
 /// Why a ZooKeeper request failed.
@@ -52,12 +55,14 @@ impl<'a> Request<'a> {
             is_large: SizeLimits::exceeds_default_limit(bytes),
             value_bytes: bytes,
             _permit: session.in_flight.acquire(bytes, deadline).await?,
+            _counted: session.batcher.count(),
         })
     }
 
     pub(super) async fn get(self, path: &str) -> Result<Option<Node>, MetadataError> {
+        let batcher = &self.session.batcher;
         let read =
-            self.read(path, |client: Client| async move { Ok((client.get_data(path).await?, client.session_id().0)) });
+            self.repeat(|client: Client| async move { Ok((batcher.get(&client, path).await?, client.session_id().0)) });
         match read.await {
             Ok(((value, stat), session)) => Ok(Some(Node { value: value.into(), stat: convert(&stat, session) })),
             Err(RequestError::Refused(ZkError::NoNode)) => Ok(None),
@@ -78,7 +83,7 @@ impl<'a> Request<'a> {
     }
 
     async fn list(&self, path: &str) -> Result<Vec<String>, RequestError> {
-        match self.read(path, |client: Client| async move { client.list_children(path).await }).await {
+        match self.repeat(|client: Client| async move { self.session.batcher.list(&client, path).await }).await {
             Ok(mut names) => {
                 names.sort_unstable();
                 Ok(names)
@@ -144,8 +149,9 @@ impl<'a> Request<'a> {
             Expected::Version(version) if (0..=i64::from(i32::MAX)).contains(&version) => Some(version as i32),
             Expected::Absent | Expected::Version(_) => return Err(self.mismatch_of_existing(path, expected).await),
         };
-        let may_resend = version.is_some();
-        match self.write(may_resend, |client: Client| async move { client.delete(path, version).await }).await {
+        let (may_resend, batcher) = (version.is_some(), &self.session.batcher);
+        match self.write(may_resend, |client: Client| async move { batcher.delete(&client, path, version).await }).await
+        {
             Ok(()) => {
                 self.session.attempts.forget(path);
                 Ok(())
@@ -196,7 +202,11 @@ impl<'a> Request<'a> {
     /// Overwrites a node.
     async fn set(&self, path: &str, value: &Bytes, version: Option<i32>) -> Result<Stat, RequestError> {
         let set = |client: Client| async move {
-            client.set_data(path, value, version).await.map(|stat| convert(&stat, client.session_id().0))
+            self.session
+                .batcher
+                .set(&client, path, value, version)
+                .await
+                .map(|stat| convert(&stat, client.session_id().0))
         };
         self.write(version.is_some(), set).await
     }
@@ -227,7 +237,17 @@ impl<'a> Request<'a> {
     async fn add_once(&self, path: &str, value: &Bytes, mode: ZkMode) -> Result<(String, Stat), RequestError> {
         let sequential = matches!(mode, ZkMode::PersistentSequential | ZkMode::EphemeralSequential);
         let create = |client: Client| async move {
-            let (stat, sequence) = client.create(path, value, &self.session.connector.new_node(mode)).await?;
+            let (batcher, options) = (&self.session.batcher, self.session.connector.new_node(mode));
+            if let Some(path) = batcher.create(&client, path, value, options.clone()).await? {
+                // The creation has succeeded even if its time can no longer be read.
+                let created_ms = batcher.get(&client, &path).await.map_or(0, |(_, stat)| convert(&stat, 0).created_ms);
+                let ephemeral = matches!(mode, ZkMode::Ephemeral | ZkMode::EphemeralSequential);
+                return Ok((
+                    path,
+                    Stat { version: 0, created_ms, modified_ms: created_ms, ephemeral, mine: ephemeral },
+                ));
+            }
+            let (stat, sequence) = client.create(path, value, &options).await?;
             let path = if sequential { format!("{path}{sequence}") } else { path.to_owned() };
             Ok((path, convert(&stat, client.session_id().0)))
         };
@@ -295,16 +315,9 @@ impl<'a> Request<'a> {
         read: impl Fn(Client) -> F,
     ) -> Result<T, RequestError> {
         self.repeat(|client: Client| {
-            // Both requests are sent at once, and the server answers them in this order.
+            // The future sends nothing until it is polled.
             let answer = read(client.clone());
-            async move {
-                let caught_up = client.sync(path);
-                let (synced, answer) = tokio::join!(caught_up, answer);
-                match synced {
-                    Err(error) if is_unanswered(&error) => Err(error),
-                    _ => answer,
-                }
-            }
+            async move { after_sync(&client, path, || answer).await }
         })
         .await
     }

@@ -14,6 +14,7 @@ use zookeeper_client::{
     WatchedEvent,
 };
 
+use super::batching::Batcher;
 use super::connector::Connector;
 use super::sizes::SizeLimits;
 use crate::on_demand::OnDemand;
@@ -44,6 +45,7 @@ pub(super) struct ZooKeeperSession {
     /// The attempts to create ephemeral nodes, used to settle the outcome after a lost response.
     pub(super) attempts: Attempts,
     pub(super) in_flight: InFlightLimit,
+    pub(super) batcher: Batcher,
     pub(super) sizes: SizeLimits,
     /// The watches if the whole tree is watched. Otherwise they are in `on_demand`.
     watchers: Watchers,
@@ -87,6 +89,7 @@ impl ZooKeeperSession {
             session: SessionCell::new(1),
             attempts: Attempts::default(),
             in_flight: InFlightLimit::new("zookeeper"),
+            batcher: Batcher::new(),
             watchers: Watchers::default(),
             on_demand: (options.watch_scope == WatchScope::OnDemand).then(OnDemand::new),
             live: Mutex::new(None),

@@ -30,7 +30,7 @@ const STEP: usize = 1 << 20;
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// Values up to this size are never suspected of exceeding the limit of the servers.
-const SMALL_VALUE_BYTES: usize = 4096;
+pub(super) const SMALL_VALUE_BYTES: usize = 4096;
 
 const SERVER_HINT: &str = "; the ZooKeeper servers close the connection on larger values: raise their `jute.maxbuffer` (Pulsar uses 10485760)";
 

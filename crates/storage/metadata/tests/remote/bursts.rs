@@ -1,4 +1,4 @@
-//! Hundreds of concurrent requests, which the etcd backend combines into transactions, behave like single ones.
+//! Hundreds of concurrent requests, which the backends combine into batches, behave like single ones.
 
 use std::collections::BTreeSet;
 
