@@ -67,6 +67,17 @@ impl Acks {
                 && self.acked.get(&position.ledger).is_some_and(|set| set.contains(position.entry.0))
     }
 
+    /// Whether all entries of a ledger of this length are acknowledged.
+    pub(crate) fn covers(&self, ledger: LedgerId, entries: u64) -> bool {
+        Position::new(ledger.0, entries as i64 - 1) <= self.mark_delete
+            || self.acked.get(&ledger).is_some_and(|set| set.next_absent(0) >= entries as i64)
+    }
+
+    /// Returns the last ledger in which a whole entry may be acknowledged.
+    pub(crate) fn last_ledger(&self) -> LedgerId {
+        self.acked.last_key_value().map_or(self.mark_delete.ledger, |(ledger, _)| *ledger)
+    }
+
     /// Returns the bitmap of acknowledged entries for the aligned group of 64 entries that contains `position`.
     pub(crate) fn word(&self, position: Position) -> u64 {
         let first = Position::new(position.ledger.0, position.entry.0 & !63);
@@ -279,6 +290,9 @@ impl Acks {
     /// entries that no longer exist.
     pub(crate) fn normalize(&mut self, ledger_list: &LedgerList) {
         self.move_to(ledger_list.start(), &mut Changes::default());
+        let in_gaps = self.acked.extract_if(.., |ledger, _| ledger_list.is_trimmed(*ledger));
+        self.acked_entries -= in_gaps.map(|(_, set)| set.len()).sum::<u64>();
+        self.partial.retain(|position, _| !ledger_list.is_trimmed(position.ledger));
         self.advance(ledger_list, &mut Changes::default());
         let partial = std::mem::take(&mut self.partial);
         self.partial = partial.into_iter().filter(|(position, _)| !self.contains(*position)).collect();

@@ -162,6 +162,11 @@ impl LedgerList {
         self.get(position.ledger).is_some_and(|part| (0..part.entries as i64).contains(&position.entry.0))
     }
 
+    /// Whether a ledger is missing although later ones are listed.
+    pub(crate) fn is_trimmed(&self, ledger: LedgerId) -> bool {
+        self.find(ledger).is_err_and(|index| index < self.ledgers.len())
+    }
+
     /// Counts the entries after `after`, up to and including `through`.
     pub(crate) fn count(&self, after: Position, through: Position) -> u64 {
         if through <= after {

@@ -38,11 +38,7 @@ pub(crate) fn trimmable(
             ledger < mark_delete.ledger
                 || ledger == mark_delete.ledger && mark_delete.entry.0 + 1 >= part.entries as i64
         });
-        let expired = match retention.time {
-            RetentionTime::Unlimited => false,
-            RetentionTime::For(time) if time.is_zero() => true,
-            RetentionTime::For(time) => u128::from(unix_ms.saturating_sub(closed_ms)) > time.as_millis(),
-        };
+        let expired = has_expired(retention, closed_ms, unix_ms);
         let over_quota = match retention.size {
             RetentionSize::Unlimited => false,
             RetentionSize::Bytes(quota) => *total - (chosen_bytes + part.bytes) >= quota,
@@ -54,6 +50,14 @@ pub(crate) fn trimmable(
         chosen.push(ledger);
     }
     chosen
+}
+
+/// Whether a ledger that was closed at `closed_ms` is older than the retention time.
+pub(crate) fn has_expired(retention: Retention, closed_ms: u64, unix_ms: u64) -> bool {
+    match retention.time {
+        RetentionTime::Unlimited => false,
+        RetentionTime::For(time) => time.is_zero() || u128::from(unix_ms.saturating_sub(closed_ms)) > time.as_millis(),
+    }
 }
 
 #[cfg(test)]

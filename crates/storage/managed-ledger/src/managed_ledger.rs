@@ -34,6 +34,7 @@ mod closing;
 pub(crate) mod creation;
 mod cursors;
 mod early_rollover;
+mod gaps;
 pub(crate) mod info;
 mod offloading;
 mod opening;
@@ -86,6 +87,8 @@ pub struct ManagedLedger {
     trim_requests: OnDemand<Vec<(TrimKeeps, u64)>>,
     /// See [`ManagedLedger::keep_after`].
     kept_after: Position,
+    /// See [`ManagedLedger::allow_gaps`].
+    allows_gaps: bool,
     offloader: Option<Box<Offloader>>,
     shadow: Option<Box<Shadow>>,
 

@@ -53,6 +53,9 @@ impl Topic {
             self.ack_done(token, Ok(()), ctx);
         }
         for queue in self.consuming.subscriptions.values_mut().filter_map(|one| one.queue.as_mut()) {
+            if let Some(ledger) = self.ledger.managed_mut() {
+                ledger.allow_gaps();
+            }
             self.dirty |= queue.deadline_ms <= now_ms && std::mem::take(&mut queue.handover.awaited) > 0;
         }
     }

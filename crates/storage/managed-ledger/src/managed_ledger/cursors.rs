@@ -346,7 +346,8 @@ impl ManagedLedger {
     /// Returns [`ManagedLedger::is_acked`] as a bitmap for the aligned group of 64 entries that contains `position`.
     #[must_use]
     pub fn acked_word(&self, id: CursorId, position: Position) -> u64 {
-        self.cursors.get(&id).map_or(u64::MAX, |slot| slot.cursor.acks.word(position))
+        let slot = self.cursors.get(&id).filter(|_| !self.ledger_list.is_trimmed(position.ledger));
+        slot.map_or(u64::MAX, |slot| slot.cursor.acks.word(position))
     }
 
     /// Returns the bit set of the unacknowledged messages of a partly acknowledged batch.

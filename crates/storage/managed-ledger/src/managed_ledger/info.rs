@@ -240,12 +240,15 @@ impl ManagedLedger {
             let consumed = trimmable(&self.ledger_list, slowest, Retention::default(), now.unix_ms);
             ledgers.extend(consumed.into_iter().skip(ledgers.len()).take_while(|ledger| *ledger < kept));
         }
+        if let (Some(newest), Some(slowest)) = (ledgers.last(), slowest) {
+            assert!(*newest <= slowest.ledger, "ledger {newest} is trimmed while a durable cursor is at {slowest}");
+        }
+        if let Some(slowest) = slowest.filter(|_| self.allows_gaps) {
+            ledgers.extend(self.trimmable_after(slowest, retention, now.unix_ms));
+        }
         ledgers.retain(|ledger| !self.borrows(*ledger));
         if self.config.required_cursor.is_some_and(|name| self.cursor_named(name).is_none()) {
             ledgers.clear();
-        }
-        if let (Some(newest), Some(slowest)) = (ledgers.last(), slowest) {
-            assert!(*newest <= slowest.ledger, "ledger {newest} is trimmed while a durable cursor is at {slowest}");
         }
         if self.cancel_upload_of(&ledgers) {
             return;

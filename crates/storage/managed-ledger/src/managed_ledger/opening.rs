@@ -274,6 +274,7 @@ impl ManagedLedger {
             info_put: None,
             trim_requests: OnDemand::default(),
             kept_after: Position::LATEST,
+            allows_gaps: false,
             offloader: None,
             writing: if shadow.is_some() { Writing::Borrowing } else { Writing::Terminated },
             shadow,

@@ -1,6 +1,6 @@
 //! The copy-on-write B-tree of a paged list. A change rewrites only the pages from its ledgers up to the head.
 //!
-//! Pages are split but never merged, because ledgers leave a list only at its ends.
+//! Pages are split but never merged, because nearly all ledgers leave a list at its ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
