@@ -155,6 +155,9 @@ pub struct SubscriptionStats {
     /// Hulse extension: the position of an unreadable entry at which dispatch has stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unreadable_position: Option<String>,
+    /// Hulse extension: a work queue has moved, and some of its consumers may not be listed yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub consumers_returning: bool,
     pub consumers: Vec<ConsumerStats>,
     pub is_durable: bool,
     pub is_replicated: bool,

@@ -16,6 +16,9 @@ pub const PRIORITY: &str = "__priority";
 /// Set in the redelivery count of an entry that a client may have had more often than the count says.
 pub const MAYBE_DELIVERED: u32 = 1 << 30;
 
+/// The key that the owner adds to a consumer's metadata after [`Notice::Cancelled`].
+pub const CANCELLED: &str = "hulse.queue.cancelled";
+
 /// The keys in a consumer's metadata.
 const ROLE: &str = "hulse.queue";
 const MAX_PRIORITY: &str = "hulse.queue.max-priority";
@@ -56,7 +59,8 @@ impl Worker {
         metadata
     }
 
-    pub(crate) fn of(metadata: &BTreeMap<String, String>) -> Option<Worker> {
+    /// Returns `None` for a consumer that is not a worker.
+    pub fn of(metadata: &BTreeMap<String, String>) -> Option<Worker> {
         Some(Worker {
             is_sweeper: metadata.get(ROLE)? == "sweeper",
             max_priority: metadata.get(MAX_PRIORITY).and_then(|text| text.parse().ok()).unwrap_or(0),

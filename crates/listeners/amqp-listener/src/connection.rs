@@ -309,6 +309,20 @@ impl Connection {
         Err(Code::InternalError.because("a topic does not answer").into())
     }
 
+    /// Awaits what may itself wait for this connection's consumers to return to a queue that has moved.
+    async fn while_serving<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = Box::pin(work);
+        loop {
+            self.advance();
+            // Both branches are cancel-safe.
+            runtime::select! {
+                biased;
+                outcome = &mut work => return outcome,
+                () = self.links.outbox().ready() => {}
+            }
+        }
+    }
+
     /// Returns when everything that the client has sent so far has taken effect.
     async fn flush(&mut self) -> Result<(), Stop> {
         self.await_topics(|connection| connection.links.unconfirmed() == 0).await

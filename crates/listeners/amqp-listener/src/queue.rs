@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use broker::api::work_queue::{PRIORITY, Worker};
+use broker::api::work_queue::{CANCELLED, PRIORITY, Worker};
 use broker::api::{Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, TopicName, is_system};
-use broker::stats::{ConsumerStats, StatsDetail};
+use broker::stats::{ConsumerStats, StatsDetail, SubscriptionStats, TopicStats};
 use gateway::{Message, Property, now_ms};
 use parking_lot::Mutex;
 use pulsar_proto::topic_name::encode_form;
@@ -63,6 +63,8 @@ pub(crate) struct Depth {
     /// How many messages those consumers are waiting for.
     pub(crate) permits: u64,
     pub(crate) has_exclusive_consumer: bool,
+    /// The queue has just moved, and may have more consumers and unacknowledged messages.
+    is_provisional: bool,
 }
 
 impl Queue {
@@ -90,31 +92,39 @@ impl Queue {
         self.sweeper.wake();
     }
 
-    /// Asks the topic's owner.
+    /// Asks the topic's owner. Only the consumers that clients have started and not cancelled are listed.
     ///
     /// # Errors
     /// `TopicNotFound` or `SubscriptionNotFound` if an operator has deleted one of them.
-    pub(crate) async fn depth(&self, broker: &Broker) -> Result<Depth, BrokerError> {
+    pub(crate) async fn stats(&self, broker: &Broker) -> Result<(TopicStats, SubscriptionStats), BrokerError> {
         let detail = StatsDetail { publishers: false, consumers: true, backlog_size: false, earliest_time: false };
-        let stats = patiently(|| broker.topic_stats_with(&self.topic, detail)).await?;
-        let Some(subscription) = stats.subscriptions.get(SUBSCRIPTION) else {
+        let mut stats = patiently(|| broker.topic_stats_with(&self.topic, detail)).await?;
+        let Some(mut subscription) = stats.subscriptions.remove(SUBSCRIPTION) else {
             let message = format!("{} has no subscription {SUBSCRIPTION}: declare the queue again", self.topic);
             return Err(BrokerError::new(BrokerErrorKind::SubscriptionNotFound, message));
         };
         let cancelled = self.cancelled.lock();
-        let has_purpose = |consumer: &ConsumerStats, one| consumer.metadata.get(PURPOSE).is_some_and(|its| its == one);
-        let mut consumers = subscription.consumers.iter().filter(|consumer| {
+        subscription.consumers.retain(|consumer| {
             !has_purpose(consumer, GET)
                 && !has_purpose(consumer, SWEEP)
+                && !consumer.metadata.contains_key(CANCELLED)
                 && !cancelled.contains_key(&consumer.consumer_name)
         });
-        Ok(Depth {
-            backlog: subscription.msg_backlog_no_delayed,
-            unacked: subscription.unacked_messages,
-            consumers: consumers.clone().count(),
-            permits: consumers.clone().map(permits_of).sum(),
-            has_exclusive_consumer: consumers.any(|consumer| has_purpose(consumer, CONSUME_EXCLUSIVELY)),
-        })
+        Ok((stats, subscription))
+    }
+
+    pub(crate) async fn depth(&self, broker: &Broker) -> Result<Depth, BrokerError> {
+        Ok(Depth::of(&self.stats(broker).await?.1))
+    }
+
+    /// Like [`Self::depth`], but waits for the consumers of a queue that has moved. Its owner limits that wait.
+    pub(crate) async fn settled_depth(&self, broker: &Broker) -> Result<Depth, BrokerError> {
+        loop {
+            match self.depth(broker).await? {
+                depth if depth.is_provisional => sleep(Duration::from_millis(50)).await,
+                depth => return Ok(depth),
+            }
+        }
     }
 
     /// Returns the metadata of a consumer that starts now.
@@ -171,9 +181,29 @@ impl Queue {
 }
 
 impl Depth {
+    pub(crate) fn of(subscription: &SubscriptionStats) -> Depth {
+        let consumers = &subscription.consumers;
+        Depth {
+            backlog: subscription.msg_backlog_no_delayed,
+            unacked: subscription.unacked_messages,
+            consumers: consumers.len(),
+            permits: consumers.iter().map(permits_of).sum(),
+            has_exclusive_consumer: consumers.iter().any(|consumer| has_purpose(consumer, CONSUME_EXCLUSIVELY)),
+            is_provisional: subscription.consumers_returning,
+        }
+    }
+
+    pub(crate) fn is_unused(&self) -> bool {
+        self.consumers == 0 && !self.is_provisional
+    }
+
     pub(crate) fn ready(&self) -> u64 {
         self.backlog.saturating_sub(self.unacked)
     }
+}
+
+pub(crate) fn has_purpose(consumer: &ConsumerStats, purpose: &str) -> bool {
+    consumer.metadata.get(PURPOSE).is_some_and(|its| its == purpose)
 }
 
 fn permits_of(consumer: &ConsumerStats) -> u64 {

@@ -127,7 +127,7 @@ async fn sweep_and_expire(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Opt
     }
     let swept = sweep(vhost, queue).await;
     let Some(expires_ms) = queue.spec.arguments.expires_ms else { return swept };
-    if queue.depth(vhost.broker()).await?.consumers > 0 {
+    if !queue.depth(vhost.broker()).await?.is_unused() {
         queue.used_ms.store(now_ms(), Relaxed);
     }
     // Other brokers announce a use only if a quarter of the time has passed since they last did.

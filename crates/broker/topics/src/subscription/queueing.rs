@@ -1,6 +1,7 @@
 //! The dispatch rules of a [work queue](crate::work_queue): which entries may be repeats, who holds entries after a
 //! move, whose turn it is, and priorities.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use managed_ledger::Position;
@@ -11,7 +12,8 @@ use pulsar_proto::proto::MessageMetadata;
 use super::consumer::Pending;
 use super::priorities::Priorities;
 use super::{Consumer, Deliverable, Mode, ReadKind, ReadRequest, Subscription};
-use crate::work_queue::{MAYBE_DELIVERED, Notice, PRIORITY};
+use crate::mailbox::Reply;
+use crate::work_queue::{CANCELLED, MAYBE_DELIVERED, Notice, PRIORITY};
 
 /// The state of a subscription that has had a [`Worker`](crate::work_queue::Worker).
 pub(crate) struct WorkQueue {
@@ -20,6 +22,8 @@ pub(crate) struct WorkQueue {
     pub deadline_ms: u64,
     /// Whether the cursor says that this owner delivers messages, which voids the handover that it has found there.
     pub is_recorded: bool,
+    /// The purges that wait until it is known which entries are held.
+    pub purges: Vec<Reply<()>>,
     max_priority: u8,
     priorities: Priorities,
     /// The entries in the replay queue that come from `priorities`.
@@ -33,16 +37,25 @@ pub(crate) struct Handover {
     pub delivered_through: Position,
     /// Nothing is sent until this many workers have said what they hold.
     pub awaited: usize,
+    /// The number of workers that have not returned, whether or not they are awaited. After a crash it is unknown.
+    pub absent: Option<usize>,
+    /// The number of messages that the awaited workers held.
+    pub held: u64,
 }
 
 impl Handover {
-    pub(crate) const NOTHING: Handover = Handover { delivered_through: Position::EARLIEST, awaited: 0 };
+    pub(crate) const NOTHING: Handover =
+        Handover { delivered_through: Position::EARLIEST, awaited: 0, absent: Some(0), held: 0 };
+
+    /// What the next owner finds after a crash.
+    pub(crate) const UNKNOWN: Handover =
+        Handover { delivered_through: Position::LATEST, absent: None, ..Self::NOTHING };
 }
 
 impl WorkQueue {
     pub(crate) fn new(handover: Handover, deadline_ms: u64) -> Box<WorkQueue> {
-        let (priorities, chosen) = Default::default();
-        Box::new(WorkQueue { handover, deadline_ms, is_recorded: false, max_priority: 0, priorities, chosen })
+        let (purges, priorities, chosen) = Default::default();
+        Box::new(WorkQueue { handover, deadline_ms, is_recorded: false, purges, max_priority: 0, priorities, chosen })
     }
 
     pub(super) fn rewind(&mut self) {
@@ -65,15 +78,45 @@ impl Subscription {
         self.queue.as_ref().is_some_and(|queue| queue.handover.awaited > 0)
     }
 
+    /// Whether consumers of the previous owner may still return.
+    pub(crate) fn misses_workers(&self) -> bool {
+        self.queue.as_ref().is_some_and(|queue| queue.handover.absent != Some(0))
+    }
+
+    /// Whether workers may hold entries without this owner's knowledge.
+    pub(crate) fn has_unknown_holders(&self) -> bool {
+        self.awaits_workers() || self.queue.as_ref().is_some_and(|queue| queue.handover.absent.is_none())
+    }
+
+    /// Returns the number of unacknowledged messages, including those of the workers that are awaited.
+    pub(crate) fn unacked_anywhere(&self) -> u64 {
+        let waiting = self.queue.as_ref().filter(|_| self.awaits_workers());
+        self.unacked().max(waiting.map_or(0, |queue| queue.handover.held))
+    }
+
+    /// Returns the `most` highest redelivery counts.
+    pub(crate) fn highest_returns(&self, most: usize) -> Vec<(Position, u32)> {
+        let mut all = Vec::from_iter(self.redeliveries.iter().map(|(position, count)| (*position, *count)));
+        all.sort_unstable_by_key(|(position, count)| (Reverse(*count), *position));
+        all.truncate(most);
+        all
+    }
+
+    pub(crate) fn restore_returns(&mut self, counts: impl Iterator<Item = (Position, u32)>) {
+        self.redeliveries.extend(counts);
+    }
+
     /// Returns what the next owner must know if the topic closes now.
     pub(crate) fn handover(&self) -> Option<Handover> {
-        let Handover { delivered_through, awaited } = self.queue.as_ref()?.handover;
+        let Handover { delivered_through, awaited, absent, .. } = self.queue.as_ref()?.handover;
         let delivered = self.consumers.pending().chain(self.redeliveries.keys().copied());
         let workers = || self.consumers.iter().filter(|one| one.worker.is_some_and(|worker| !worker.is_sweeper));
         let must_wait = awaited > 0 || workers().any(|one| one.pending_entries > 0 || one.is_standby);
         Some(Handover {
             delivered_through: delivered.fold(delivered_through, Position::max),
-            awaited: if must_wait { awaited + workers().count() } else { 0 },
+            awaited: if must_wait { awaited.max(absent.unwrap_or(0)) + workers().count() } else { 0 },
+            absent: absent.map(|absent| absent + workers().count()),
+            held: self.unacked_anywhere(),
         })
     }
 
@@ -89,6 +132,7 @@ impl Subscription {
         match notice {
             Notice::Holding => {
                 queue.handover.awaited = queue.handover.awaited.saturating_sub(1);
+                queue.handover.absent = queue.handover.absent.map(|absent| absent.saturating_sub(1));
                 for &position in positions {
                     let has_room = self.consumers.unacked() < self.limits.unacked_per_subscription;
                     if has_room && is_open(position) && self.consumers.holder(position).is_none() {
@@ -105,7 +149,10 @@ impl Subscription {
                 self.unblock(key);
             }
             Notice::Cancelled => {
-                self.consumers.change(key, |consumer| consumer.permits = 0);
+                self.consumers.change(key, |consumer| {
+                    consumer.permits = 0;
+                    consumer.metadata.insert(CANCELLED.to_owned(), "true".to_owned());
+                });
                 self.end_turn(key);
             }
         }

@@ -241,7 +241,7 @@ impl Topic {
     /// Acknowledges the whole backlog, other than what the consumers of a work queue hold.
     pub(super) fn skip_all(&mut self, name: &Arc<str>, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         let subscription = self.consuming.subscriptions.get(name);
-        if subscription.is_some_and(|one| one.queue.is_some() && (one.unacked() > 0 || one.awaits_workers())) {
+        if subscription.is_some_and(|one| one.queue.is_some() && (one.unacked() > 0 || one.has_unknown_holders())) {
             return self.purge(name, reply, ctx);
         }
         let may_have_trimmed =

@@ -15,8 +15,17 @@ use crate::mailbox::Reply;
 use crate::subscription::{Handover, WorkQueue};
 use crate::work_queue::Worker;
 
-/// The names of the properties, which begin with their version.
-const PROPERTIES: [&str; 3] = ["hulse.queue-1.ledger", "hulse.queue-1.entry", "hulse.queue-1.awaited"];
+/// The start of the names of all properties, with their version.
+const PREFIX: &str = "hulse.queue-1.";
+
+/// The rest of the names of a handover's properties. The last two may be missing.
+const FIELDS: [&str; 5] = ["ledger", "entry", "awaited", "absent", "held"];
+
+/// The start of the name of a redelivery count. `LEDGER.ENTRY` follows.
+const RETURNS: &str = "hulse.queue-1.returns.";
+
+/// The most redelivery counts that are passed on. Each takes about 40 bytes of the cursor's node.
+const MAX_RETURNS: usize = 1000;
 
 /// For how long a new owner waits for workers. They normally return within half a second.
 const RETURN_MS: u64 = 5000;
@@ -28,7 +37,11 @@ impl Topic {
     /// To be called when the topic has been opened.
     pub(super) fn take_over_queues(&mut self, now_ms: u64) {
         for subscription in self.consuming.subscriptions.values_mut() {
-            subscription.queue = decode(&properties(&self.ledger, subscription.cursor)).map(|mut handover| {
+            let cursor = subscription.cursor;
+            let stored = properties(&self.ledger, cursor);
+            let is_open = |(position, _): &(Position, u32)| !self.ledger.is_acked(cursor, *position);
+            subscription.restore_returns(stored.iter().filter_map(decode_returns).filter(is_open));
+            subscription.queue = decode(&stored).map(|mut handover| {
                 handover.delivered_through = handover.delivered_through.min(self.ledger.last_confirmed());
                 WorkQueue::new(handover, now_ms + RETURN_MS)
             });
@@ -37,9 +50,13 @@ impl Topic {
 
     /// To be called before the consumers are disconnected from a topic that closes.
     pub(super) fn hand_over_queues(&mut self, ctx: &mut ShardContext<'_>) {
-        for subscription in self.consuming.subscriptions.values() {
+        for subscription in self.consuming.subscriptions.values_mut() {
             if let Some(handover) = subscription.handover() {
-                store(&mut self.ledger, subscription.cursor, handover, None, ctx);
+                let encoded = encode(handover, &subscription.highest_returns(MAX_RETURNS));
+                store(&mut self.ledger, subscription.cursor, encoded, None, ctx);
+            }
+            for reply in subscription.queue.iter_mut().flat_map(|queue| queue.purges.drain(..)) {
+                drop(reply.send(refused(BrokerErrorKind::ServiceNotReady, "the queue is moving: try again")));
             }
         }
     }
@@ -52,11 +69,20 @@ impl Topic {
         for token in Vec::from_iter(overdue.map(|(token, _)| *token)) {
             self.ack_done(token, Ok(()), ctx);
         }
-        for queue in self.consuming.subscriptions.values_mut().filter_map(|one| one.queue.as_mut()) {
+        let mut purges = Vec::new();
+        for (name, subscription) in self.consuming.subscriptions.iter_mut() {
+            let Some(queue) = &mut subscription.queue else { continue };
             if let Some(ledger) = self.ledger.managed_mut() {
                 ledger.allow_gaps();
             }
-            self.dirty |= queue.deadline_ms <= now_ms && std::mem::take(&mut queue.handover.awaited) > 0;
+            if queue.deadline_ms <= now_ms {
+                self.dirty |= std::mem::take(&mut queue.handover.awaited) > 0;
+                queue.handover.absent = Some(0);
+            }
+            purges.extend(queue.purges.drain(..).map(|reply| (name.clone(), reply)));
+        }
+        for (name, reply) in purges.into_iter().filter(|(_, reply)| !reply.is_closed()) {
+            self.skip_all(&name, reply, ctx);
         }
     }
 
@@ -77,7 +103,7 @@ impl Topic {
     ) {
         let deadline_ms = ctx.now.monotonic_ms + RECORD_MS;
         let token = self.token(PendingOperation::RecordQueue { deadline_ms, request, reply });
-        store(&mut self.ledger, cursor, Handover { delivered_through: Position::LATEST, awaited: 0 }, Some(token), ctx);
+        store(&mut self.ledger, cursor, encode(Handover::UNKNOWN, &[]), Some(token), ctx);
     }
 
     pub(super) fn on_queue_recorded(
@@ -92,12 +118,13 @@ impl Topic {
         self.subscribe(request, reply, ctx);
     }
 
-    /// Acknowledges the entries that no consumer holds.
+    /// Acknowledges the entries that no consumer holds, as soon as those are known.
     pub(super) fn purge(&mut self, name: &Arc<str>, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
-        if subscription.awaits_workers() {
-            let why = "the queue has moved, and its consumers have not returned yet: try again";
-            return drop(reply.send(refused(BrokerErrorKind::ServiceNotReady, why)));
+        if subscription.has_unknown_holders()
+            && let Some(queue) = &mut subscription.queue
+        {
+            return queue.purges.push(reply);
         }
         let (cursor, mut after) = (subscription.cursor, Position::EARLIEST);
         for before in subscription.forget_unheld().into_iter().chain([Position::LATEST]) {
@@ -128,23 +155,46 @@ fn properties(log: &TopicLog, cursor: CursorId) -> Vec<(String, i64)> {
     log.cursor_stats(cursor, 0).map(|stats| stats.properties).unwrap_or_default()
 }
 
-fn store(log: &mut TopicLog, cursor: CursorId, handover: Handover, token: Option<u64>, ctx: &mut ShardContext<'_>) {
+fn store(
+    log: &mut TopicLog,
+    cursor: CursorId,
+    encoded: Vec<(String, i64)>,
+    token: Option<u64>,
+    ctx: &mut ShardContext<'_>,
+) {
     let mut all = properties(log, cursor);
-    all.retain(|(name, _)| !PROPERTIES.contains(&name.as_str()));
-    all.extend(encode(handover));
+    all.retain(|(name, _)| !name.starts_with(PREFIX));
+    all.extend(encoded);
     if let Some(ledger) = log.managed_mut() {
         ledger.set_cursor_properties(ctx.now, cursor, all, token, ctx.effects);
     }
 }
 
-fn encode(Handover { delivered_through: last, awaited }: Handover) -> impl Iterator<Item = (String, i64)> {
-    PROPERTIES.into_iter().map(str::to_owned).zip([last.ledger.0, last.entry.0, awaited as i64])
+fn encode(handover: Handover, returns: &[(Position, u32)]) -> Vec<(String, i64)> {
+    let Handover { delivered_through: last, awaited, absent, held } = handover;
+    let always = [last.ledger.0, last.entry.0, awaited as i64].map(Some);
+    let values = always.into_iter().chain([absent.map(|count| count as i64), (held > 0).then_some(held as i64)]);
+    let fields = FIELDS.into_iter().zip(values).filter_map(|(name, value)| Some((format!("{PREFIX}{name}"), value?)));
+    let counts =
+        returns.iter().map(|(at, count)| (format!("{RETURNS}{}.{}", at.ledger.0, at.entry.0), i64::from(*count)));
+    fields.chain(counts).collect()
 }
 
 fn decode(properties: &[(String, i64)]) -> Option<Handover> {
-    let [ledger, entry, awaited] =
-        PROPERTIES.map(|wanted| properties.iter().find(|(name, _)| name == wanted).map(|(_, number)| *number));
-    Some(Handover { delivered_through: Position::new(ledger?, entry?), awaited: awaited?.try_into().ok()? })
+    let [ledger, entry, awaited, absent, held] = FIELDS.map(|wanted| {
+        properties.iter().find(|(name, _)| name.strip_prefix(PREFIX) == Some(wanted)).map(|(_, number)| *number)
+    });
+    Some(Handover {
+        delivered_through: Position::new(ledger?, entry?),
+        awaited: awaited?.try_into().ok()?,
+        absent: absent.and_then(|count| count.try_into().ok()),
+        held: held.unwrap_or(0).try_into().ok()?,
+    })
+}
+
+fn decode_returns((name, count): &(String, i64)) -> Option<(Position, u32)> {
+    let (ledger, entry) = name.strip_prefix(RETURNS)?.split_once('.')?;
+    Some((Position::new(ledger.parse().ok()?, entry.parse().ok()?), u32::try_from(*count).ok()?))
 }
 
 #[cfg(test)]
@@ -155,8 +205,14 @@ mod tests {
     fn a_handover_of_version_1_is_read_and_written() {
         let golden = [("hulse.queue-1.ledger", 3), ("hulse.queue-1.entry", 4), ("hulse.queue-1.awaited", 2)];
         let golden = golden.map(|(name, number)| (name.to_owned(), number));
-        let handover = Handover { delivered_through: Position::new(3, 4), awaited: 2 };
+        let handover = Handover { delivered_through: Position::new(3, 4), awaited: 2, ..Handover::UNKNOWN };
         assert_eq!((decode(&golden), decode(&golden[1..])), (Some(handover), None));
-        assert_eq!(Vec::from_iter(encode(handover)), golden);
+        assert_eq!(encode(handover, &[]), golden);
+
+        let optional = [("hulse.queue-1.absent", 5), ("hulse.queue-1.held", 6), ("hulse.queue-1.returns.3.1", 7)];
+        let golden = [golden, optional.map(|(name, number)| (name.to_owned(), number))].concat();
+        let (handover, returns) = (Handover { absent: Some(5), held: 6, ..handover }, (Position::new(3, 1), 7));
+        assert_eq!((decode(&golden), decode_returns(&golden[5])), (Some(handover), Some(returns)));
+        assert_eq!(encode(handover, &[returns]), golden);
     }
 }

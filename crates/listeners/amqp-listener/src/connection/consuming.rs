@@ -363,13 +363,13 @@ impl Connection {
         }
     }
 
-    async fn delete_if_unused(&self, queue: &Queue) -> Result<(), Exception> {
-        let vhost = self.vhost();
+    async fn delete_if_unused(&mut self, queue: &Queue) -> Result<(), Exception> {
+        let vhost = self.vhost().clone();
         vhost.touch(queue).await?;
         if !queue.spec.auto_delete || queue.is_deleted() {
             return Ok(());
         }
-        match queue.depth(vhost.broker()).await.map_err(Exception::from) {
+        match self.while_serving(queue.settled_depth(vhost.broker())).await.map_err(Exception::from) {
             Ok(depth) if depth.consumers > 0 => Ok(()),
             Err(error) if error.code != Code::NotFound => Err(error),
             Ok(_) | Err(_) => vhost.delete_queue(queue).await,

@@ -2,7 +2,6 @@
 //!
 //! Whatever can remove messages from a queue, or bring more into it, needs the permission to consume from it.
 
-use std::pin::pin;
 use std::sync::Arc;
 
 use amq_protocol::protocol::{exchange, queue};
@@ -106,20 +105,12 @@ impl Connection {
     async fn purge_queue(&mut self, number: u16, name: &ShortString) -> Result<u32, Exception> {
         let queue = self.readable_queue(number, name).await?;
         let broker = self.vhost().broker().clone();
-        let mut purged = pin!(patiently(|| async {
-            let ready = queue.depth(&broker).await?.ready();
+        sweeping::bring_up_to_date(self.vhost(), &queue).await;
+        let purged = patiently(|| async {
+            let ready = queue.settled_depth(&broker).await?.ready();
             broker.skip_all(&queue.topic, SUBSCRIPTION).await.map(|()| count(ready))
-        }));
-        // A queue that has moved waits for its consumers, and some may be on this connection. Both branches are
-        // cancel-safe.
-        loop {
-            self.advance();
-            runtime::select! {
-                biased;
-                outcome = &mut purged => return Ok(outcome?),
-                () = self.links.outbox().ready() => {}
-            }
-        }
+        });
+        Ok(self.while_serving(purged).await?)
     }
 
     async fn declare_queue(&mut self, number: u16, declare: &queue::Declare) -> Result<queue::DeclareOk, Stop> {
@@ -212,9 +203,13 @@ impl Connection {
 
     async fn delete_queue(&mut self, number: u16, delete: &queue::Delete) -> Result<u32, Exception> {
         let Some(queue) = unless_missing(self.readable_queue(number, &delete.queue).await)? else { return Ok(0) };
-        let vhost = self.vhost();
-        sweeping::bring_up_to_date(vhost, &queue).await;
-        let depth = unless_missing(queue.depth(vhost.broker()).await.map_err(Exception::from))?;
+        let vhost = self.vhost().clone();
+        sweeping::bring_up_to_date(&vhost, &queue).await;
+        let depth = match delete.if_unused {
+            true => self.while_serving(queue.settled_depth(vhost.broker())).await,
+            false => queue.depth(vhost.broker()).await,
+        };
+        let depth = unless_missing(depth.map_err(Exception::from))?;
         let (ready, consumers) = depth.map_or((0, 0), |depth| (depth.ready(), depth.consumers));
         let what = vhost.describe(&Name::Queue(queue.name.clone()));
         if delete.if_unused && consumers > 0 {

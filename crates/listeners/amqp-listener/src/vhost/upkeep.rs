@@ -150,7 +150,7 @@ impl VirtualHost {
 
     async fn is_here_without_consumers(&self, queue: &Queue) -> bool {
         sweeping::is_local(self, queue).await
-            && queue.depth(self.broker()).await.is_ok_and(|depth| depth.consumers == 0)
+            && queue.depth(self.broker()).await.is_ok_and(|depth| depth.is_unused())
             && self.sees_all_consumers().await
     }
 }
