@@ -55,6 +55,10 @@ impl TopicRouter {
         self.peers.stop_retrying();
     }
 
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
+    }
+
     /// Sends a request to the shard of a topic that this broker owns, opening the topic if necessary.
     pub(crate) async fn ask_topic<T>(
         &self,

@@ -390,6 +390,11 @@ impl Broker {
         self.inner.replication.close_own_cluster().await;
     }
 
+    /// Whether [`Self::close_clients`] has given up the topics, so that the ports are about to close.
+    pub fn is_closing_clients(&self) -> bool {
+        self.inner.router.has_stopped()
+    }
+
     /// Stops accepting work, closes all topics, persists cursors, seals ledgers and stops the shards.
     ///
     /// The time is bounded by `brokerShutdownTimeoutMs`; topics that are not closed by then are recovered at the next

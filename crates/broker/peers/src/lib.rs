@@ -134,6 +134,16 @@ impl Peers {
         Ok(members.iter().filter(|one| one.is_serving && one.offer(service).is_some()).map(Member::as_owner).collect())
     }
 
+    /// Like [`Self::offering`], but includes the brokers that are stopping.
+    pub async fn running(&self, service: &Service) -> Result<Vec<Owner>, metadata::MetadataError> {
+        let is_dead = |Member { record, is_serving, .. }: &Member| {
+            !*is_serving
+                && self.0.liveness.cutoff(&record.web_service_url, record.web_service_url_tls.as_deref()).is_set()
+        };
+        let members = self.members().await?;
+        Ok(members.iter().filter(|one| one.offer(service).is_some() && !is_dead(one)).map(Member::as_owner).collect())
+    }
+
     fn offered_version(&self, service: &str) -> Option<u32> {
         self.0.own.lock().services.get(service).map(|offered| offered.version)
     }

@@ -9,8 +9,8 @@ mod upkeep;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use amq_protocol::types::FieldTable;
 use broker::api::{Broker, Deleted, DeletingNodes, Domain, NamespaceName, TopicName};
@@ -21,6 +21,7 @@ use peers::Peers;
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::{HashMap, TaskKind};
 
+use self::announcing::Lease;
 pub(crate) use self::announcing::{ANNOUNCEMENTS, on_announcement};
 use crate::exception::{Code, Exception};
 use crate::queue::{self, Queue};
@@ -37,8 +38,7 @@ pub(crate) struct VirtualHost {
     pub(crate) namespace: NamespaceName,
     pub(crate) gateway: Gateway,
     store: Arc<dyn MetadataStore>,
-    /// See [`Self::catch_up_briefly`].
-    is_store_slow: AtomicBool,
+    lease: Lease,
     /// When this broker last changed a record, in Unix milliseconds.
     changed_ms: AtomicU64,
     /// `None` on a standalone.
@@ -81,7 +81,7 @@ impl VirtualHost {
             namespace,
             gateway: gateway.clone(),
             store: store.clone(),
-            is_store_slow: AtomicBool::new(false),
+            lease: Lease::default(),
             changed_ms: AtomicU64::new(0),
             peers,
             path,

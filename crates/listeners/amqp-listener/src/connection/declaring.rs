@@ -220,7 +220,6 @@ impl Connection {
             return Err(Code::PreconditionFailed.because(format!("{what} not empty")));
         }
         vhost.delete_queue(&queue).await?;
-        vhost.announce(&Name::Queue(queue.name.clone())).await?;
         Ok(count(ready))
     }
 

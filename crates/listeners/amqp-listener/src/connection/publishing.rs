@@ -8,6 +8,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use broker::api::{Access, BrokerError, BrokerErrorKind, TopicName};
 use bytes::{Bytes, BytesMut};
 use gateway::{ConsumerId, Message, ProducerId, ProducerOptions, now_ms};
+use network::Closed;
 use tokio::time::Instant;
 
 use super::channels::{Mode, precondition};
@@ -262,6 +263,15 @@ impl Connection {
             let number = self.channel(channel).confirms.add(1);
             self.store(&topic, None, &message, Purpose::Publish { channel, number });
             return Ok(());
+        }
+        if self.vhost().is_clustered() && !content.exchange.is_empty() {
+            // Other brokers can no longer announce their bindings here.
+            if self.vhost().broker().is_closing_clients() {
+                return Err(Closed::Stopping.into());
+            }
+            if !self.vhost().has_lease() {
+                Box::pin(self.vhost().catch_up_briefly()).await;
+            }
         }
         let keys = routing_keys(&content.routing_key, &headers);
         let mut queues = self.vhost().route(&content.exchange, &keys, &headers);

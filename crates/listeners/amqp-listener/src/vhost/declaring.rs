@@ -108,7 +108,9 @@ impl VirtualHost {
     /// Deletes a queue with its messages and bindings, unless it has gone already.
     pub(crate) async fn delete_queue(self: &Arc<Self>, queue: &Queue) -> Result<(), Exception> {
         if self.begin_deletion(queue).await? {
-            Box::pin(self.finish_deletion(&queue.name)).await?;
+            // A broker that has not heard of the deletion would refuse the publishes that also reach this queue.
+            let announced = self.announce(&Name::Queue(queue.name.clone())).await;
+            return Box::pin(self.finish_deletion(&queue.name)).await.and(announced);
         }
         Ok(())
     }
@@ -199,6 +201,7 @@ impl VirtualHost {
             self.remove_bindings(&destination, |binding| binding.source == name).await?;
         }
         let record = self.update(&Name::Exchange(name.to_owned()), |record| Ok(record.take())).await?;
+        self.announce(&Name::Exchange(name.to_owned())).await?;
         Ok(record.map(|record| record.bindings).unwrap_or_default())
     }
 
