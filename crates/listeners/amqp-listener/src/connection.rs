@@ -10,6 +10,7 @@ mod delivering;
 mod handshake;
 mod memory;
 mod publishing;
+mod rereading;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -106,6 +107,8 @@ struct Connection {
     abandoned: Vec<Arc<Queue>>,
     exclusive_queues: Vec<Arc<Queue>>,
     seen_deletions: u64,
+    /// No consumer timeout ends before this time, in Unix milliseconds.
+    next_timeout_ms: u64,
     /// Numbers consumers and dead letters.
     next_number: u64,
 
@@ -202,6 +205,7 @@ impl Connection {
             abandoned: Vec::new(),
             exclusive_queues: Vec::new(),
             seen_deletions: 0,
+            next_timeout_ms: u64::MAX,
             next_number: 0,
             unconfirmed_bytes: 0,
             unread_bytes: 0,

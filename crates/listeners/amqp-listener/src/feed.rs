@@ -197,6 +197,11 @@ impl Feed {
         self.out
     }
 
+    /// Whether a message that is out is neither a part of a batch nor joined from chunks.
+    pub(crate) fn is_one_entry(&self, id: MessageId) -> bool {
+        self.held.get(&id.position).is_some_and(|held| held.unsettled.is_none() && held.chunks.is_empty())
+    }
+
     pub(crate) fn next(&mut self) -> Option<Item> {
         if let Some((id, message)) = self.requeued.pop_first() {
             self.out += 1;

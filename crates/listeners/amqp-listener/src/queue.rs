@@ -164,7 +164,7 @@ impl Queue {
 
     /// Whether a message that clients have returned so many times is delivered no more.
     pub(crate) fn exceeds_delivery_limit(&self, returns: u32) -> bool {
-        self.spec.arguments.delivery_limit.is_some_and(|limit| u64::from(returns) > limit)
+        self.spec.arguments.effective_delivery_limit().is_some_and(|limit| u64::from(returns) > limit)
     }
 
     pub(crate) fn note_cancelled(&self, consumer: &str) {

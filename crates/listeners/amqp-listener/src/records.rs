@@ -15,6 +15,9 @@ use crate::exception::{Code, Exception};
 
 const VERSION: u32 = 1;
 
+/// The delivery limit of a quorum queue that is declared without one, as in RabbitMQ 4.
+const DEFAULT_DELIVERY_LIMIT: u64 = 20;
+
 /// A stored queue or exchange.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Record {
@@ -81,6 +84,9 @@ pub(crate) struct QueueArguments {
     pub(crate) consumer_timeout_ms: Option<u64>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) single_active_consumer: bool,
+    /// Whether [`DEFAULT_DELIVERY_LIMIT`] applies. The quorum queues of earlier releases stay without a limit.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_default_limit: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,7 +205,12 @@ impl QueueArguments {
         if parsed.max_length_bytes.is_some() && parsed.overflow != Overflow::DropHead {
             return Err(invalid("x-max-length-bytes", "it is supported only with the overflow drop-head"));
         }
+        parsed.has_default_limit = parsed.quorum && !table.contains_key("x-delivery-limit");
         Ok(parsed)
+    }
+
+    pub(crate) fn effective_delivery_limit(&self) -> Option<u64> {
+        self.delivery_limit.or(self.has_default_limit.then_some(DEFAULT_DELIVERY_LIMIT))
     }
 
     /// Whether messages or the queue itself may have to go although no client asks for it.
@@ -332,8 +343,7 @@ mod tests {
     fn records_of_version_1_are_read_and_written() {
         let queue = r#"{"version":1,"queue":{"id":18446744073709551615,"durable":true,"autoDelete":false,"exclusive":{"broker":"b:8080","connection":7},"createdTopic":true,"role":"app","arguments":{"messageTtlMs":5,"expiresMs":null,"maxLength":3,"maxLengthBytes":null,"overflow":"reject-publish","deadLetterExchange":"","deadLetterRoutingKey":"dead","quorum":false}},"bindings":[{"source":"x","key":"a.*","arguments":"AAAAAwFhVg=="}],"deleting":true}"#;
         let exchange = r#"{"version":1,"exchange":{"type":"topic","durable":true,"autoDelete":false,"internal":false,"alternateExchange":"other"},"bindings":[]}"#;
-        let optional =
-            r#""quorum":false,"maxPriority":5,"deliveryLimit":2,"consumerTimeoutMs":9,"singleActiveConsumer":true"#;
+        let optional = r#""quorum":false,"maxPriority":5,"deliveryLimit":2,"consumerTimeoutMs":9,"singleActiveConsumer":true,"hasDefaultLimit":true"#;
         let full_queue = queue.replace(r#""quorum":false"#, optional).replace("deleting", "consumed");
         let delayed = exchange.replace(r#""other""#, r#""other","delayed":true"#);
         for stored in [queue, exchange, &full_queue, &delayed] {

@@ -215,6 +215,8 @@ impl Connection {
         let Mode::Transactional(transaction) = &mut channel.mode else { return };
         let Transaction { publishes, settlements, .. } = std::mem::take(transaction);
         channel.unacked.extend(settlements.into_iter().map(|(tag, unacked, _)| (tag, unacked)));
+        // The last look for consumer timeouts has not seen these deliveries.
+        self.next_timeout_ms = 0;
         self.memory.unbuffer(publishes.iter().map(Prepared::bytes).sum());
     }
 

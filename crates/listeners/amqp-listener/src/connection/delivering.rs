@@ -7,12 +7,14 @@ use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{AMQPValue, ShortString};
 use broker::api::work_queue::Notice;
 use broker::api::{Ack, AckIds, BrokerError, OutgoingMessage, Redeliver, unpinned};
+use bytes::Bytes;
 use gateway::{ConsumerId, Message, now_ms};
 use network::OUTPUT_HIGH_WATERMARK;
 
 use super::Connection;
 use super::channels::Mode;
 use super::memory::MAX_KEPT_BYTES;
+use super::publishing::Origin;
 use crate::codec::{self, short};
 use crate::content::Content;
 use crate::dead_letters::Reason;
@@ -56,6 +58,8 @@ pub(super) struct Unacked {
     id: MessageId,
     /// The message, if a dead letter or a requeue may need it.
     kept: Option<Box<Message>>,
+    /// Whether it is kept without its body.
+    lacks_body: bool,
     /// Whether it counts against the channel's prefetch limit. What `basic.get` returns does not.
     is_prefetched: bool,
     /// Whether one more return would exceed the queue's delivery limit.
@@ -211,7 +215,7 @@ impl Connection {
             } else {
                 return Some(item);
             };
-            let source = Some((id, item.id));
+            let source = Some(Origin { consumer: id, id: item.id, lacks_body: false });
             if !self.dead_letter(consumer.channel, &consumer.queue, item.message, reason, source) {
                 consumer.feed.settle(item.id);
             }
@@ -223,7 +227,7 @@ impl Connection {
         &mut self,
         id: ConsumerId,
         consumer: &mut Consumer,
-        item: Item,
+        mut item: Item,
         no_ack: bool,
         method: impl FnOnce(u64, bool, ShortString, ShortString) -> Method,
     ) {
@@ -250,6 +254,14 @@ impl Connection {
             return consumer.feed.settle(item.id);
         }
         let is_needed = item.is_batched || queue.spec.arguments.dead_letter_exchange.is_some();
+        let lacks_body = is_needed
+            && self.memory.is_too_short_for(item.message.body.len())
+            && (matches!(consumer.role, Role::Consuming { prefetch: 1.., .. })
+                || self.channel(number).shared_prefetch > 0)
+            && consumer.feed.is_one_entry(item.id);
+        if lacks_body {
+            item.message.body = Bytes::new();
+        }
         let kept = is_needed.then(|| Box::new(copied(item.message)));
         self.memory.kept_bytes += kept.as_deref().map_or(0, size_of_message);
         let is_prefetched = matches!(consumer.role, Role::Consuming { .. });
@@ -257,16 +269,23 @@ impl Connection {
         channel.prefetched += u32::from(is_prefetched);
         let is_last_attempt = queue.exceeds_delivery_limit(item.returns + 1);
         let deadline_ms = queue.spec.arguments.consumer_timeout_ms.map(|timeout| now_ms().saturating_add(timeout));
-        let unacked = Unacked { consumer: id, id: item.id, kept, is_prefetched, is_last_attempt, deadline_ms };
+        let unacked =
+            Unacked { consumer: id, id: item.id, kept, lacks_body, is_prefetched, is_last_attempt, deadline_ms };
         channel.unacked.insert(tag, unacked);
+        self.next_timeout_ms = self.next_timeout_ms.min(deadline_ms.unwrap_or(u64::MAX));
     }
 
     /// Closes the channels that have held a message for longer than its queue allows.
     pub(super) fn enforce_consumer_timeouts(&mut self) {
         let now = now_ms();
-        let is_overdue = |unacked: &Unacked| unacked.deadline_ms.is_some_and(|deadline| deadline <= now);
-        let late = self.channels.iter().filter(|(_, channel)| channel.unacked.values().any(is_overdue));
-        for number in Vec::from_iter(late.map(|(number, _)| *number)) {
+        if now < self.next_timeout_ms {
+            return;
+        }
+        let earliest = Vec::from_iter(self.channels.iter().filter_map(|(number, channel)| {
+            Some((*number, channel.unacked.values().filter_map(|unacked| unacked.deadline_ms).min()?))
+        }));
+        self.next_timeout_ms = earliest.iter().map(|(_, deadline)| *deadline).min().unwrap_or(u64::MAX);
+        for (number, _) in earliest.into_iter().filter(|(_, deadline)| *deadline <= now) {
             let text = format!("delivery acknowledgement on channel {number} timed out: see x-consumer-timeout");
             self.fail_channel(number, Code::PreconditionFailed.because(text));
         }
@@ -329,7 +348,7 @@ impl Connection {
     }
 
     pub(super) fn settle(&mut self, number: u16, unacked: Unacked, fate: Fate) {
-        let Unacked { consumer: id, id: message_id, kept, is_prefetched, .. } = unacked;
+        let Unacked { consumer: id, id: message_id, kept, lacks_body, is_prefetched, .. } = unacked;
         self.memory.kept_bytes -= kept.as_deref().map_or(0, size_of_message);
         let channel = self.channel(number);
         let was_full = channel.shared_prefetch > 0 && channel.prefetched >= u32::from(channel.shared_prefetch);
@@ -343,7 +362,13 @@ impl Connection {
             (Fate::Requeued, kept) => consumer.feed.requeue(message_id, kept.map(|kept| *kept)),
             (Fate::Dead(reason), Some(kept)) if !consumer.queue.is_deleted() => {
                 let queue = consumer.queue.clone();
-                if !self.dead_letter(number, &queue, *kept, reason, Some((id, message_id))) {
+                if !self.dead_letter(
+                    number,
+                    &queue,
+                    *kept,
+                    reason,
+                    Some(Origin { consumer: id, id: message_id, lacks_body }),
+                ) {
                     self.wake(id).into_iter().for_each(|consumer| consumer.feed.settle(message_id));
                 }
             }

@@ -23,6 +23,9 @@ const MAX_BUFFERED_BYTES: usize = 32 << 20;
 /// A consumer without a prefetch limit pauses when its connection keeps this much for dead-lettering and requeueing.
 pub(super) const MAX_KEPT_BYTES: usize = 32 << 20;
 
+/// A smaller body is always kept, because the rest of its message takes nearly as much.
+const MIN_REREAD_BYTES: usize = 1024;
+
 /// `basic.get` cannot pause, so it is refused if the connection keeps this much and the tenant has nothing left.
 const KEPT_BYTES_OF_GETS: usize = 1 << 20;
 
@@ -68,6 +71,11 @@ impl Memory {
     /// Returns how many messages of this size a consumer may ask for ahead of their delivery.
     pub(super) fn window(&self, message_bytes: usize) -> u32 {
         ((self.deliveries.room() / 8).max(OWN_BYTES) / message_bytes.max(1)).clamp(1, WINDOW as usize) as u32
+    }
+
+    /// Whether a body of this size had better be read again than kept, because deliveries would soon pause.
+    pub(super) fn is_too_short_for(&self, body_bytes: usize) -> bool {
+        body_bytes >= MIN_REREAD_BYTES && self.kept_bytes + body_bytes > MAX_KEPT_BYTES.min(self.deliveries.room() / 2)
     }
 
     /// Returns whether a `basic.get` may add to the messages that are kept.

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::channels::{Mode, precondition};
 use super::consuming::{REPLY_TO, reply_topic};
+use super::rereading::StoredBody;
 use super::{Connection, MAX_UNCONFIRMED_BYTES, PUBLISH, Stop};
 use crate::codec::{self, short};
 use crate::confirms::Confirm;
@@ -89,10 +90,20 @@ pub(super) struct Dying {
     source: Option<(ConsumerId, MessageId, Message)>,
 }
 
-/// A dead letter that waits for the check of the queues that its producer has chosen.
+/// The delivery that a dead letter replaces.
+#[derive(Clone, Copy)]
+pub(super) struct Origin {
+    pub(super) consumer: ConsumerId,
+    pub(super) id: MessageId,
+    /// Whether the body must be read from the queue.
+    pub(super) lacks_body: bool,
+}
+
+/// A dead letter that waits for its body, or for the check of the queues that its producer has chosen.
 pub(super) struct Unchecked {
     number: u64,
-    steering: Steering,
+    steering: Option<Steering>,
+    body: Option<StoredBody>,
     message: Message,
     targets: Vec<Arc<Queue>>,
 }
@@ -354,7 +365,7 @@ impl Connection {
         queue: &Queue,
         message: Message,
         reason: Reason,
-        source: Option<(ConsumerId, MessageId)>,
+        source: Option<Origin>,
     ) -> bool {
         let now = now_ms();
         let Some(letter) = DeadLetter::of(&message, &queue.name, &queue.spec.arguments, reason, now) else {
@@ -368,11 +379,15 @@ impl Connection {
         }
         let stored = letter.content.to_message(&letter.headers, now).expect("a dead letter has no expiration");
         let number = self.new_number();
-        let source = source.map(|(consumer, id)| (consumer, id, message));
+        let position = source.filter(|origin| origin.lacks_body).map(|origin| origin.id.position);
+        let body = position.map(|position| StoredBody { topic: queue.topic.clone(), position });
+        let source = source.map(|origin| (origin.consumer, origin.id, message));
         self.dying.insert(number, Dying { channel, unanswered: targets.len(), failure: None, source });
         match Steering::of(self.vhost(), queue, &letter) {
-            Some(steering) => self.unchecked.push_back(Unchecked { number, steering, message: stored, targets }),
-            None => self.fan_out(stored, targets, Purpose::DeadLetter { number }),
+            None if body.is_none() && self.unchecked.is_empty() => {
+                self.fan_out(stored, targets, Purpose::DeadLetter { number })
+            }
+            steering => self.unchecked.push_back(Unchecked { number, steering, body, message: stored, targets }),
         }
         true
     }
@@ -381,10 +396,23 @@ impl Connection {
     pub(super) async fn check_dead_letters(&mut self) {
         let vhost = self.vhost().clone();
         while let Some(first) = self.unchecked.front() {
-            let outcome = first.steering.check(&vhost).await;
+            // Bodies are read only as fast as they are stored. The next confirmation leads here again.
+            if !self.fanouts.is_empty() {
+                return;
+            }
+            let body = async {
+                if let Some(steering) = &first.steering {
+                    steering.check(&vhost).await?;
+                }
+                match &first.body {
+                    Some(stored) => stored.read(&vhost.gateway, self.links.session().clone()).await,
+                    None => Ok(first.message.body.clone()),
+                }
+            };
+            let outcome: Result<Bytes, BrokerError> = body.await;
             let Some(Unchecked { number, message, targets, .. }) = self.unchecked.pop_front() else { break };
             match outcome {
-                Ok(()) => self.fan_out(message, targets, Purpose::DeadLetter { number }),
+                Ok(body) => self.fan_out(Message { body, ..message }, targets, Purpose::DeadLetter { number }),
                 Err(error) => targets.iter().for_each(|_| self.on_dead_letter_answered(number, Some(error.clone()))),
             }
         }
