@@ -94,6 +94,7 @@ keys! {
     "ropAclEnable" requires_authentication: bool = "false", "", "Refuse to start unless authenticationEnabled is true. That key alone decides whether RocketMQ clients must authenticate.";
     "ropMaxDelayTime" max_delay_ms: i64 = "3456000000", "ms", "Longest delay that a RocketMQ producer may ask for by time.";
     "ropTransactionEnable" transactions: bool = "true", "", "Accept the transactional messages of RocketMQ producers.";
+    "rocketmqStandbyRouteEnabled" has_standby_routes: bool = "true", "", "In a cluster, also give producers the address of a second broker, so that their sends go on when one dies. Disable it if a client can reach only the broker that it has as its name server.";
     "brokerName" broker_name: String = "rocketmq-broker", "name", "The name of the one RocketMQ broker that the cluster appears as. It must be the same on all brokers.";
     "autoCreateTopicEnable" creates_topics: bool = "true", "", "Create a topic that a RocketMQ client asks for, provided that its namespace allows auto-creation.";
     "defaultTopicQueueNums" default_queues: AtLeastOne = "5", "partitions", "Number of partitions of a topic that is created for a RocketMQ client.";
@@ -157,16 +158,19 @@ impl Listener for RocketMq {
     }
 
     async fn serve(&self, ports: Vec<Bound>, services: &Services<'_>, audit: AuditLog) -> Result<Served, AnyError> {
-        let endpoint = |Bound { wanted, address, port }| {
+        let endpoint = |(index, Bound { wanted, address, port }): (usize, Bound)| {
             let internal = match &*wanted.host {
                 _ if address.ip().is_unspecified() => format!("{}:{}", services.host, address.port()),
                 ipv6 if ipv6.contains(':') => address.to_string(),
                 given => format!("{given}:{}", address.port()),
             };
             let mapped = self.keys.mapped_address(&wanted, services.serving)?;
-            Ok(Endpoint { port, advertised: mapped.unwrap_or_else(|| internal.clone()), internal })
+            let listener = self.keys.port_map.0.iter().find(|(number, _)| *number == wanted.port);
+            let scheme = if wanted.has_tls { "rocketmq+ssl" } else { "rocketmq" };
+            let audience = listener.map_or(format!("{scheme}:{index}"), |(_, name)| format!("{scheme}:{name}"));
+            Ok(Endpoint { port, audience, advertised: mapped.unwrap_or_else(|| internal.clone()), internal })
         };
-        let endpoints = ports.into_iter().map(endpoint).collect::<Result<Vec<_>, Unsuitable>>()?;
+        let endpoints = ports.into_iter().enumerate().map(endpoint).collect::<Result<Vec<_>, Unsuitable>>()?;
         let addresses = endpoints.iter().map(|endpoint| endpoint.advertised.clone()).collect();
         let settings = Settings {
             authenticator: services.authenticator.cloned(),
@@ -200,6 +204,7 @@ impl RocketMqKeys {
             namespace: self.tenant.with(&self.namespace),
             metadata_namespace: self.metadata_tenant.with(&self.metadata_namespace.0),
             broker_name: self.broker_name.clone(),
+            has_standby_routes: self.has_standby_routes,
             creates_topics: self.creates_topics,
             default_queues: self.default_queues.0,
             default_retention: RetentionPolicies {

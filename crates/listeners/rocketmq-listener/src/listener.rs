@@ -6,7 +6,7 @@ use std::sync::Arc;
 use broker::api::{Broker, BrokerError, BrokerErrorKind, NamespaceName, Policies, TenantInfo};
 use gateway::Gateway;
 use network::{Listener, Network, Port, Protocol, SizePrefixed, Transport};
-use peers::{Offer, PeerPort};
+use peers::{Address, Offer, PeerPort};
 use runtime::TaskKind;
 use telemetry::Sample;
 use tokio::sync::watch;
@@ -22,6 +22,8 @@ use crate::{Settings, schedule, transactions};
 /// A bound port, with the address that its clients are given in routes.
 pub struct Endpoint {
     pub port: Port,
+    /// A name that is equal for the ports of all brokers that the same clients can use.
+    pub audience: String,
     /// `host:port`.
     pub advertised: String,
     /// The `host:port` at which other brokers reach it.
@@ -61,6 +63,7 @@ pub(crate) struct Shared {
 pub(crate) struct RocketMqPort {
     pub(crate) shared: Arc<Shared>,
     pub(crate) advertised: String,
+    pub(crate) audience: String,
 }
 
 impl RocketMqListener {
@@ -89,12 +92,23 @@ impl RocketMqListener {
             transactions,
         });
         let for_brokers = |one: &Endpoint| PeerPort { address: one.internal.clone(), tls: one.port.tls.is_some() };
-        let offer = Offer { ports: endpoints.iter().map(for_brokers).collect(), ..Offer::default() };
+        let for_clients = |one: &Endpoint| {
+            let (host, port) = one.advertised.rsplit_once(':')?;
+            let address = Address { host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().ok()? };
+            Some((one.audience.clone(), address))
+        };
+        let advertised = endpoints.iter().filter_map(for_clients).collect();
+        let offer = Offer { ports: endpoints.iter().map(for_brokers).collect(), advertised };
         // Routes are never relayed.
-        let relayed = Arc::new(RocketMqPort { shared: Arc::clone(&shared), advertised: String::new() });
+        let relayed =
+            Arc::new(RocketMqPort { shared: Arc::clone(&shared), advertised: String::new(), audience: String::new() });
         let relay = move |opening| Connection::run_relayed(Arc::clone(&relayed), opening);
-        let serve = |Endpoint { port, advertised, .. }| {
-            Listener::serve(network, Arc::new(RocketMqPort { shared: Arc::clone(&shared), advertised }), vec![port])
+        let serve = |Endpoint { port, advertised, audience, .. }| {
+            Listener::serve(
+                network,
+                Arc::new(RocketMqPort { shared: Arc::clone(&shared), advertised, audience }),
+                vec![port],
+            )
         };
         let mut listeners = endpoints.into_iter().map(serve).collect::<io::Result<Vec<_>>>()?;
         listeners.extend(Listener::serve_streams(network, &RELAYS, offer, relay));

@@ -6,6 +6,7 @@ use authorization::{Permission, TopicOperation};
 use broker::api::{
     BrokerErrorKind, InactiveTopicPolicies, PartitionedTopicMetadata, Resource, RetentionPolicies, TopicName,
 };
+use peers::{Address, Member};
 use runtime::HashMap;
 use serde_json::json;
 use tracing::{info, warn};
@@ -14,6 +15,7 @@ use crate::client::Client;
 use crate::listener::Shared;
 use crate::names::{self, MAX_QUEUES};
 use crate::refusal::Refusal;
+use crate::relays::RELAYS;
 use crate::wire::{Command, code};
 
 /// What a new topic keeps if its namespace keeps nothing: RocketMQ's default of 72 hours.
@@ -21,6 +23,7 @@ const RETENTION: RetentionPolicies = RetentionPolicies { retention_time_in_minut
 
 /// The queues of a route may be read and written.
 pub(crate) const READ_AND_WRITE: u32 = 6;
+const WRITE_ONLY: u32 = 2;
 
 /// An existing topic.
 #[derive(Clone)]
@@ -55,28 +58,46 @@ impl KnownTopics {
 }
 
 /// Answers with one broker, at the address of this port, that has all queues.
+///
+/// Clients ask for a route only every 30 seconds, but repeat a failed send at a broker of another name. So a *standby*
+/// has the same queues once more, for writing. A hash modulo the doubled number of queues selects the same partition.
 pub(crate) async fn route(client: &Client, request: &Command) -> Result<Command, Refusal> {
     let name = request.text("topic")?;
     if names::is_system_topic(name) {
         return Err(Refusal::new(code::TOPIC_NOT_EXIST, format!("there is no route for the system topic {name}")));
     }
     let queues = client.current_topic(name, IfMissing::Create).await?.queues();
-    let broker = &client.shared.settings.broker_name;
-    Ok(Command::success().with_json(&json!({
-        "brokerDatas": [{
-            "brokerAddrs": { "0": client.origin.port.advertised },
+    let (broker, cluster) = (&client.shared.settings.broker_name, &client.shared.broker.config().cluster);
+    let own = (broker.clone(), client.origin.port.advertised.clone(), READ_AND_WRITE);
+    let standby = standby_address(client).await.map(|address| (format!("{broker}-standby"), address, WRITE_ONLY));
+    let (mut broker_datas, mut queue_datas) = (Vec::new(), Vec::new());
+    for (broker, address, perm) in [own].into_iter().chain(standby) {
+        broker_datas.push(json!({ "brokerAddrs": { "0": address }, "brokerName": broker, "cluster": cluster }));
+        queue_datas.push(json!({
             "brokerName": broker,
-            "cluster": client.shared.broker.config().cluster,
-        }],
-        "filterServerTable": {},
-        "queueDatas": [{
-            "brokerName": broker,
-            "perm": READ_AND_WRITE,
-            "readQueueNums": queues,
+            "perm": perm,
+            "readQueueNums": if perm == WRITE_ONLY { 0 } else { queues },
             "writeQueueNums": queues,
             "topicSysFlag": 0,
-        }],
-    })))
+        }));
+    }
+    let route = json!({ "brokerDatas": broker_datas, "filterServerTable": {}, "queueDatas": queue_datas });
+    Ok(Command::success().with_json(&route))
+}
+
+/// Returns the address of the next broker in the order of their ids, or this broker's if it is alone: the number of
+/// queues must not change when a broker leaves, because some producers divide their keys by it.
+async fn standby_address(client: &Client) -> Option<String> {
+    let (shared, port) = (&client.shared, &client.origin.port);
+    let peers = shared.network.peers().filter(|_| shared.settings.has_standby_routes)?;
+    let address_of = |member: &Member| {
+        let Address { host, port } = member.offer(&RELAYS)?.advertised.get(&port.audience)?;
+        Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+    };
+    let (members, own_id) = (peers.members().await.unwrap_or_default(), &shared.broker.config().broker_id);
+    let serving = members.iter().filter(|member| member.is_serving);
+    let next = serving.filter_map(|member| Some((member.id < *own_id, &member.id, address_of(member)?))).min();
+    Some(next.map_or_else(|| port.advertised.clone(), |(_, _, address)| address))
 }
 
 impl Client {

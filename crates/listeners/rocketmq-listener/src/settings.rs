@@ -16,6 +16,8 @@ pub struct Settings {
     pub metadata_namespace: NamespaceName,
     /// The name of the one RocketMQ broker that the cluster appears as.
     pub broker_name: String,
+    /// Whether routes name a second broker, through which producers can send when theirs has died.
+    pub has_standby_routes: bool,
     /// Whether a missing topic is created if its namespace allows auto-creation.
     pub creates_topics: bool,
     /// The number of partitions of such a topic.
