@@ -77,7 +77,7 @@ keys! {
     /// The keys of the AMQP listener.
     AmqpKeys;
     "amqpListeners" listeners: AmqpPorts = "", "addresses", "Comma-separated ports for AMQP 0.9.1, such as amqp://0.0.0.0:5672, or amqp+ssl:// for TLS. If empty, there is none.";
-    "amqpTenant" tenant: NamePart = "public", "name", "The tenant whose namespaces are AMQP's virtual hosts. The virtual host / is its namespace default.";
+    "amqpTenant" tenant: NamePart = "public", "name", "The tenant of the AMQP virtual hosts that are not named TENANT/NAMESPACE. The virtual host / is its namespace default.";
     "amqpMaxNoOfChannels" max_channels: Channels = "2047", "channels", "Maximum number of channels of an AMQP connection.";
     "amqpMaxFrameSize" max_frame: FrameSize = "131072", "bytes", "Maximum size of an AMQP frame. A larger message takes several frames.";
     "amqpHeartBeat" heartbeat: HeartbeatSeconds = "60000", "ms", "The heartbeat interval that AMQP clients are offered. A client that is silent for twice the interval that it has chosen is disconnected. 0 offers none.";

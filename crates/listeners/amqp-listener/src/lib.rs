@@ -28,6 +28,7 @@
 //! | TTL and length limits; `x-death` | `sweeping`; `dead_letters` |
 //! | which queues the keys of a dead letter may name | `steering` |
 
+mod admission;
 mod codec;
 mod confirms;
 mod connection;

@@ -22,7 +22,7 @@ use tracing::warn;
 use crate::codec::Frames;
 use crate::connection;
 use crate::exception::Exception;
-use crate::vhost::{ANNOUNCEMENTS, ROOT, VirtualHost, on_announcement};
+use crate::vhost::{ANNOUNCEMENTS, ROOT, VirtualHost, on_announcement, store_failed};
 
 /// How long the listener waits before it tries again to read the stored virtual hosts.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The settings of the AMQP listener.
 #[derive(Clone)]
 pub struct Settings {
-    /// The tenant whose namespaces are the virtual hosts.
+    /// The tenant whose namespaces are virtual hosts without its name.
     pub tenant: String,
     /// `None` if authentication is disabled.
     pub authenticator: Option<Authenticator>,
@@ -137,11 +137,15 @@ impl Shared {
         self.vhosts.lock().contains_key(namespace)
     }
 
+    /// Returns the namespaces in which something has been declared.
+    pub(crate) async fn stored_vhosts(&self) -> Result<Vec<NamespaceName>, Exception> {
+        let stored = self.store.children(ROOT).await.map_err(store_failed)?;
+        Ok(stored.iter().filter_map(|node| NamespaceName::parse(&decode_form(node)?).ok()).collect())
+    }
+
     async fn open_stored_vhosts(&self) -> Result<(), String> {
-        let stored = self.store.children(ROOT).await.map_err(|error| error.to_string())?;
-        let namespaces = stored.iter().filter_map(|node| NamespaceName::parse(&decode_form(node)?).ok());
         let mut outcome = Ok(());
-        for namespace in namespaces.filter(|namespace| namespace.tenant() == self.settings.tenant) {
+        for namespace in self.stored_vhosts().await.map_err(|error| error.text)? {
             outcome = outcome.and(self.vhost(namespace).await.map(drop).map_err(|error| error.text));
         }
         outcome

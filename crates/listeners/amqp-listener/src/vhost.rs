@@ -351,6 +351,6 @@ fn name_of(node: &str) -> Option<Name> {
     }
 }
 
-fn store_failed(error: MetadataError) -> Exception {
+pub(crate) fn store_failed(error: MetadataError) -> Exception {
     Code::InternalError.because(error.to_string())
 }

@@ -5,8 +5,6 @@ use std::sync::Arc;
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::connection::{AMQPMethod as Method, OpenOk, Start, StartOk, Tune, TuneOk};
 use amq_protocol::types::{AMQPValue, FieldTable};
-use authorization::{Permission, TopicOperation};
-use broker::api::{AUTH_POLICIES, AuthorizationError, Domain, NamespaceName, Resource, TopicName};
 use bytes::BufMut;
 use gateway::{Credentials, Principal};
 use network::{Intake, SMALL_FRAME, Transport};
@@ -63,7 +61,9 @@ pub(super) async fn negotiate(shared: &Shared, transport: &mut Transport<Frames>
     let Method::TuneOk(wish) = receive(transport).await? else { return Err(expected("tune-ok")) };
     let tuning = agree(&offer, wish)?;
     let Method::Open(open) = receive(transport).await? else { return Err(expected("open")) };
-    let namespace = admit(shared, &principal, open.virtual_host.as_str()).await?;
+    let name = open.virtual_host.as_str();
+    let refused = || Code::NotAllowed.because(format!("vhost '{name}' does not exist, or access to it is refused"));
+    let namespace = shared.admit(&principal.caller, name).await?.ok_or_else(refused)?;
     let vhost = shared.vhost(namespace).await?;
     send(transport, Method::OpenOk(OpenOk {}));
     let text = |name| client.inner().get(name).and_then(as_text).unwrap_or_default();
@@ -131,32 +131,6 @@ fn agree(offer: &Tune, wish: TuneOk) -> Result<TuneOk, Exception> {
         return Err(Code::NotAllowed.because(text));
     }
     Ok(TuneOk { channel_max, frame_max, heartbeat: wish.heartbeat })
-}
-
-/// Returns the namespace of a virtual host, if it exists and the client may produce or consume anywhere in it.
-async fn admit(shared: &Shared, principal: &Principal, vhost: &str) -> Result<NamespaceName, Exception> {
-    let refused = || Code::NotAllowed.because(format!("vhost '{vhost}' does not exist, or access to it is refused"));
-    let local = if vhost == "/" { "default" } else { vhost.strip_prefix('/').unwrap_or(vhost) };
-    let namespace = NamespaceName::parse(&format!("{}/{local}", shared.settings.tenant)).ok();
-    let namespace = namespace.filter(|_| !local.contains('/') && !local.starts_with("__")).ok_or_else(refused)?;
-    let broker = shared.gateway.broker();
-    let policies = broker.namespace(&namespace).await?.filter(|policies| !policies.deleted).ok_or_else(refused)?;
-    // A topic without grants of its own stands for the whole namespace.
-    let any = TopicName::of(Domain::Persistent, &namespace, "__amqp_vhost__").ok();
-    let granted = policies.rest.get(AUTH_POLICIES).and_then(|grants| grants.get("destination_auth")?.as_object());
-    let granted =
-        granted.into_iter().flat_map(|by_topic| by_topic.keys()).filter_map(|name| TopicName::parse(name).ok());
-    for topic in any.into_iter().chain(granted) {
-        match broker
-            .authorize(&principal.caller, Permission::Topic(TopicOperation::Lookup), Resource::Topic(&topic))
-            .await
-        {
-            Ok(()) => return Ok(namespace),
-            Err(AuthorizationError::Denied(_)) => {}
-            Err(AuthorizationError::Undecided(error)) => return Err(error.into()),
-        }
-    }
-    Err(refused())
 }
 
 fn has_capability(client: &FieldTable, name: &str) -> bool {

@@ -1,0 +1,59 @@
+//! The names of virtual hosts, and who may enter one.
+
+use authorization::{Caller, Permission, TopicOperation};
+use broker::api::{AUTH_POLICIES, AuthorizationError, BrokerError, Domain, NamespaceName, Resource, TopicName};
+
+use crate::listener::Shared;
+
+/// The tenant of the broker's own namespaces.
+const SYSTEM_TENANT: &str = "pulsar";
+
+impl Shared {
+    /// Returns the namespace that `/`, `NAMESPACE` or `TENANT/NAMESPACE` stands for. It need not exist.
+    pub(crate) fn namespace_of(&self, vhost: &str) -> Option<NamespaceName> {
+        let name = if vhost == "/" { "default" } else { vhost.strip_prefix('/').unwrap_or(vhost) };
+        let (tenant, local) = name.split_once('/').unwrap_or((self.settings.tenant.as_str(), name));
+        let is_system = local.starts_with("__") || tenant == SYSTEM_TENANT && tenant != self.settings.tenant;
+        NamespaceName::parse(&format!("{tenant}/{local}")).ok().filter(|_| !is_system && !local.contains('/'))
+    }
+
+    /// Returns the shortest name of a virtual host.
+    pub(crate) fn name_of<'a>(&self, namespace: &'a NamespaceName) -> &'a str {
+        match namespace.local_name() {
+            _ if namespace.tenant() != self.settings.tenant => namespace.as_str(),
+            "default" => "/",
+            local => local,
+        }
+    }
+
+    /// Returns the namespace of a virtual host, if it exists and the caller may produce or consume anywhere in it.
+    pub(crate) async fn admit(&self, caller: &Caller, vhost: &str) -> Result<Option<NamespaceName>, BrokerError> {
+        let Some(namespace) = self.namespace_of(vhost) else { return Ok(None) };
+        let policies = self.gateway.broker().namespace(&namespace).await?;
+        let Some(policies) = policies.filter(|policies| !policies.deleted) else { return Ok(None) };
+        // A topic without grants of its own stands for the whole namespace.
+        let mut topics = Vec::from_iter(TopicName::of(Domain::Persistent, &namespace, "__amqp_vhost__"));
+        let granted = policies.rest.get(AUTH_POLICIES).and_then(|grants| grants.get("destination_auth")?.as_object());
+        topics.extend(granted.into_iter().flatten().filter_map(|(name, _)| TopicName::parse(name).ok()));
+        for topic in &topics {
+            if self.may_see(caller, topic).await? {
+                return Ok(Some(namespace));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether the caller may produce to a topic or consume from it.
+    pub(crate) async fn may_see(&self, caller: &Caller, topic: &TopicName) -> Result<bool, BrokerError> {
+        match self
+            .gateway
+            .broker()
+            .authorize(caller, Permission::Topic(TopicOperation::Lookup), Resource::Topic(topic))
+            .await
+        {
+            Ok(()) => Ok(true),
+            Err(AuthorizationError::Denied(_)) => Ok(false),
+            Err(AuthorizationError::Undecided(error)) => Err(error),
+        }
+    }
+}
