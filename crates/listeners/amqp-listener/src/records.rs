@@ -153,6 +153,16 @@ impl Record {
     }
 }
 
+impl Binding {
+    /// Integers are compared by their values, because clients and imports choose different widths.
+    pub(crate) fn is_same(&self, other: &Binding) -> bool {
+        let (ours, theirs) = (self.arguments.inner(), other.arguments.inner());
+        let is_equal = |a: &AMQPValue, b: &AMQPValue| a == b || as_integer(a).is_some_and(|a| Some(a) == as_integer(b));
+        (&self.source, &self.key, ours.len()) == (&other.source, &other.key, theirs.len())
+            && ours.iter().zip(theirs).all(|(a, b)| a.0 == b.0 && is_equal(a.1, b.1))
+    }
+}
+
 impl QueueArguments {
     /// Ignores unknown names, as RabbitMQ does, and its hints about how it stores and replicates a queue.
     pub(crate) fn parse(table: &FieldTable) -> Result<QueueArguments, Exception> {

@@ -9,6 +9,7 @@ use amq_protocol::types::{FieldTable, ShortString};
 use authorization::{Permission, TopicOperation};
 use broker::api::{Access, Resource, TopicName};
 use network::AuditedChange;
+use pulsar_proto::topic_name::encode_form;
 use runtime::random;
 
 use super::channels::unexpected_method;
@@ -31,18 +32,28 @@ impl Connection {
         self.flush().await?;
         let (answer, nowait) = match method {
             Method::Declare(declare) => {
-                (Method::DeclareOk(self.declare_queue(number, &declare).await?), declare.nowait)
+                // Clients repeat their declarations all the time, and an exclusive queue is a part of its connection.
+                let is_routine = declare.exclusive || self.vhost().queue(declare.queue.as_str()).is_some();
+                let mut audit = self.audit("queue.declare", &Name::Queue(declare.queue.to_string()));
+                let declared = self.declare_queue(number, &declare).await;
+                if let Ok(answer) = &declared
+                    && declare.queue.is_empty()
+                {
+                    audit.path.push_str(answer.queue.as_str());
+                }
+                let audit = audit.unless(declare.passive || is_routine && declared.is_ok());
+                (Method::DeclareOk(audit.end(declared)?), declare.nowait)
             }
             Method::Bind(queue::Bind { queue: name, exchange, routing_key, nowait, arguments }) => {
-                let queue = self.readable_queue(number, &name).await?;
-                let key = if name.is_empty() && routing_key.is_empty() { short(&queue.name) } else { routing_key };
-                self.bind(&Name::Queue(queue.name.clone()), binding(exchange, key, arguments)?).await?;
+                let queue = self.queue_name(number, &name)?;
+                let key = if name.is_empty() && routing_key.is_empty() { short(&queue) } else { routing_key };
+                self.bind("queue.bind", &Name::Queue(queue), binding(exchange, key, arguments)?).await?;
                 (Method::BindOk(queue::BindOk {}), nowait)
             }
             Method::Unbind(queue::Unbind { queue, exchange, routing_key, arguments }) => {
                 let binding = binding(exchange, routing_key, arguments)?;
-                if let Some(queue) = unless_missing(self.readable_queue(number, &queue).await)? {
-                    self.vhost().unbind(&Name::Queue(queue.name.clone()), &binding).await?;
+                if let Ok(queue) = self.queue_name(number, &queue) {
+                    self.unbind("queue.unbind", &Name::Queue(queue), binding).await?;
                 }
                 (Method::UnbindOk(queue::UnbindOk {}), false)
             }
@@ -68,24 +79,25 @@ impl Connection {
         use exchange::AMQPMethod as Method;
         let (answer, nowait) = match method {
             Method::Declare(declare) => {
-                self.declare_exchange(&declare).await?;
+                let is_routine = self.vhost().exchange(declare.exchange.as_str()).is_some();
+                let audit = self.audit("exchange.declare", &Name::Exchange(declare.exchange.to_string()));
+                let declared = self.declare_exchange(&declare).await;
+                audit.unless(declare.passive || is_routine && declared.is_ok()).end(declared)?;
                 (Method::DeclareOk(exchange::DeclareOk {}), declare.nowait)
             }
             Method::Delete(delete) => {
-                let path = format!("exchanges/{}/{}", self.vhost().namespace, delete.exchange);
-                self.audit("exchange.delete", path).end(self.delete_exchange(&delete).await)?;
+                let audit = self.audit("exchange.delete", &Name::Exchange(delete.exchange.to_string()));
+                audit.end(self.delete_exchange(&delete).await)?;
                 (Method::DeleteOk(exchange::DeleteOk {}), delete.nowait)
             }
             Method::Bind(exchange::Bind { destination, source, routing_key, nowait, arguments }) => {
-                let destination = self.writable_exchange(destination).await?;
-                self.bind(&destination, binding(source, routing_key, arguments)?).await?;
+                let binding = binding(source, routing_key, arguments)?;
+                self.bind("exchange.bind", &Name::Exchange(destination.into()), binding).await?;
                 (Method::BindOk(exchange::BindOk {}), nowait)
             }
             Method::Unbind(exchange::Unbind { destination, source, routing_key, nowait, arguments }) => {
-                let (destination, binding) =
-                    (self.writable_exchange(destination).await?, binding(source, routing_key, arguments)?);
-                self.may_read_exchange(&binding.source).await?;
-                self.vhost().unbind(&destination, &binding).await?;
+                let binding = binding(source, routing_key, arguments)?;
+                self.unbind("exchange.unbind", &Name::Exchange(destination.into()), binding).await?;
                 (Method::UnbindOk(exchange::UnbindOk {}), nowait)
             }
             _ => return Err(unexpected_method()),
@@ -93,13 +105,23 @@ impl Connection {
         Ok((!nowait).then_some(answer))
     }
 
-    fn audit(&self, method: &'static str, path: String) -> AuditedChange {
+    fn audit(&self, method: &'static str, name: &Name) -> AuditedChange {
+        let path = match name {
+            Name::Queue(name) => format!("queues/{}/{name}", self.vhost().namespace),
+            Name::Exchange(name) => format!("exchanges/{}/{name}", self.vhost().namespace),
+        };
         self.shared.settings.audit.begin(&self.terms.principal.caller, method, path)
     }
 
     fn audit_queue(&mut self, method: &'static str, number: u16, name: &ShortString) -> AuditedChange {
         let name = self.queue_name(number, name).unwrap_or_default();
-        self.audit(method, format!("queues/{}/{name}", self.vhost().namespace))
+        self.audit(method, &Name::Queue(name))
+    }
+
+    fn audit_binding(&self, method: &'static str, destination: &Name, binding: &Binding) -> AuditedChange {
+        let mut audit = self.audit(method, destination);
+        audit.path += &format!("?source={}&key={}", encode_form(&binding.source), encode_form(&binding.key));
+        audit
     }
 
     async fn purge_queue(&mut self, number: u16, name: &ShortString) -> Result<u32, Exception> {
@@ -113,7 +135,7 @@ impl Connection {
         Ok(self.while_serving(purged).await?)
     }
 
-    async fn declare_queue(&mut self, number: u16, declare: &queue::Declare) -> Result<queue::DeclareOk, Stop> {
+    async fn declare_queue(&mut self, number: u16, declare: &queue::Declare) -> Result<queue::DeclareOk, Exception> {
         let vhost = self.vhost().clone();
         // Servers of remote calls ask this way whether they can reply.
         if declare.queue.as_str() == REPLY_TO || reply_topic(&vhost.namespace, declare.queue.as_str()).is_some() {
@@ -134,7 +156,7 @@ impl Connection {
         sweeping::bring_up_to_date(&vhost, &queue).await;
         let depth = match unless_missing(queue.depth(vhost.broker()).await.map_err(Exception::from))? {
             Some(depth) => depth,
-            None if declare.passive || queue.is_deleted() => return Err(vhost.not_found(&Name::Queue(name)).into()),
+            None if declare.passive || queue.is_deleted() => return Err(vhost.not_found(&Name::Queue(name))),
             // An operator has deleted the topic or the subscription.
             None => {
                 vhost.create_subscription(&queue.topic).await?;
@@ -259,12 +281,31 @@ impl Connection {
         self.check_equivalent(present.and_then(|present| present.difference(&wanted)), &Name::Exchange(name.to_owned()))
     }
 
-    async fn bind(&self, destination: &Name, binding: Binding) -> Result<(), Exception> {
-        self.may_read_exchange(&binding.source).await?;
-        if self.existing_exchange(&binding.source).await?.kind == ExchangeKind::Headers {
-            check_match(&binding.arguments)?;
-        }
-        self.vhost().bind(destination, &binding).await
+    async fn bind(&self, method: &'static str, destination: &Name, binding: Binding) -> Result<(), Exception> {
+        let audit = self.audit_binding(method, destination, &binding);
+        let is_new = async {
+            self.may_change_bindings(destination).await?;
+            self.may_read_exchange(&binding.source).await?;
+            if self.existing_exchange(&binding.source).await?.kind == ExchangeKind::Headers {
+                check_match(&binding.arguments)?;
+            }
+            self.vhost().bind(destination, &binding).await
+        };
+        let is_new: Result<bool, Exception> = is_new.await;
+        audit.unless(is_new == Ok(false)).end(is_new).map(drop)
+    }
+
+    async fn unbind(&self, method: &'static str, destination: &Name, binding: Binding) -> Result<(), Exception> {
+        let unbound = async {
+            if unless_missing(self.may_change_bindings(destination).await)?.is_none() {
+                return Ok(());
+            }
+            if matches!(destination, Name::Exchange(_)) {
+                self.may_read_exchange(&binding.source).await?;
+            }
+            self.vhost().unbind(destination, &binding).await
+        };
+        self.audit_binding(method, destination, &binding).end(unbound.await)
     }
 
     /// Returns a queue from which this client may consume.
@@ -299,10 +340,17 @@ impl Connection {
         vhost.exchange(name).ok_or_else(|| vhost.not_found(&Name::Exchange(name.to_owned())))
     }
 
-    async fn writable_exchange(&self, name: ShortString) -> Result<Name, Exception> {
-        check_not_default(name.as_str())?;
-        self.may_write(self.vhost().topic_of_exchange(name.as_str())?).await?;
-        Ok(Name::Exchange(name.into()))
+    async fn may_change_bindings(&self, destination: &Name) -> Result<(), Exception> {
+        match destination {
+            Name::Queue(name) => {
+                self.may_read(topic_of(&self.vhost().namespace, name)?).await?;
+                self.existing_queue(name).await.map(drop)
+            }
+            Name::Exchange(name) => {
+                check_not_default(name)?;
+                self.may_write(self.vhost().topic_of_exchange(name)?).await
+            }
+        }
     }
 
     /// Requires the permission to produce or to consume.

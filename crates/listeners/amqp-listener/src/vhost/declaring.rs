@@ -172,24 +172,24 @@ impl VirtualHost {
         self.delete_unused_exchanges(bindings).await
     }
 
-    pub(crate) async fn bind(self: &Arc<Self>, destination: &Name, binding: &Binding) -> Result<(), Exception> {
-        self.update(destination, |record| {
+    /// Returns whether the binding is new.
+    pub(crate) async fn bind(self: &Arc<Self>, destination: &Name, binding: &Binding) -> Result<bool, Exception> {
+        let add = |record: &mut Option<Record>| -> Result<bool, Exception> {
             if let (None, Name::Exchange(name)) = (&record, destination) {
                 *record = ExchangeSpec::built_in(name).cloned().map(Declared::Exchange).map(Record::new);
             }
             let record = record.as_mut().filter(|record| !record.is_deleting);
             let bindings = &mut record.ok_or_else(|| self.not_found(destination))?.bindings;
-            if !bindings.contains(binding) {
-                bindings.push(binding.clone());
-            }
-            Ok(())
-        })
-        .await?;
-        self.announce(destination).await
+            let is_new = !bindings.iter().any(|other| other.is_same(binding));
+            bindings.extend(is_new.then(|| binding.clone()));
+            Ok(is_new)
+        };
+        let is_new = self.update(destination, add).await?;
+        self.announce(destination).await.map(|()| is_new)
     }
 
     pub(crate) async fn unbind(self: &Arc<Self>, destination: &Name, binding: &Binding) -> Result<(), Exception> {
-        let removed = self.remove_bindings(destination, |other| other == binding).await?;
+        let removed = self.remove_bindings(destination, |other| other.is_same(binding)).await?;
         self.delete_unused_exchanges(removed).await?;
         self.announce(destination).await
     }
