@@ -393,8 +393,10 @@ impl Frontend {
             authenticator: pulsar_authentication.as_ref().map(|pulsar| &pulsar.authenticator),
             to_brokers: &ports.between_brokers,
             origins: &origins,
+            web_apis: Default::default(),
         };
         let protocols = ports.protocols.serve(&services).await?;
+        let web_apis = services.web_apis.take();
         let protocol_samples = protocols.samples_source();
         let pulsar_config = PulsarListenerConfig {
             text_limits: ports.text_limits,
@@ -465,6 +467,7 @@ impl Frontend {
         .with_extension(Some(Arc::new(console)))
         .with_extension(Some(Arc::new(admin::SchemaRegistryApi(broker.clone()))))
         .with_extension(worker.clone().map(|worker| worker as _));
+        let admin = web_apis.into_iter().map(Some).fold(admin, Admin::with_extension);
         let http_port = ports.web.map(|listener| (listener, None));
         let https_port = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));
         let advertised = keys.advertised_listeners.by_name.values();

@@ -105,6 +105,8 @@ pub(crate) struct Services<'a> {
     pub(crate) to_brokers: &'a ClientOptions,
     /// The web pages that may use a loopback port.
     pub(crate) origins: &'a OriginCheck,
+    /// Collects what the listeners add to the broker's HTTP ports.
+    pub(crate) web_apis: std::cell::RefCell<Vec<Arc<dyn admin::Extension>>>,
 }
 
 /// The running listener of one protocol.

@@ -206,6 +206,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "amqp-listener",
         &[
+            "admin",
+            "lenient-json",
             "telemetry",
             "pulsar-proto",
             "metadata",

@@ -18,7 +18,7 @@ use crate::process::AnyError;
 const IGNORED: &[(&[&str], &str)] = &[
     (&["amqpMetadata"], "AMQP's queues, exchanges and bindings are kept in the metadata store"),
     (&["amqpMultiBundleEnable"], "the namespace of an AMQP virtual host may always have any number of bundles"),
-    (&["amqpAdminPort"], "AMQP's queues are topics: use the admin REST API and the console"),
+    (&["amqpAdminPort"], "RabbitMQ's management API is served on webServicePort"),
     (
         &["amqpExchange", "amqpExplicitFlushAfterMessages", "amqpConnectionCloseTimeout", "amqpBatchSize"],
         "the key tunes a part of AMQP-on-Pulsar that Hulse does not have",
@@ -126,6 +126,7 @@ impl Listener for Amqp {
             heartbeat_seconds: self.keys.heartbeat.0,
         };
         let listener = AmqpListener::serve(services.network, services.storage.metadata.clone(), settings, ports)?;
+        services.web_apis.borrow_mut().push(listener.management_api());
         Ok(Served { addresses, samples: Arc::new(listener.samples_source()), stop: Box::pin(listener.stop()) })
     }
 }

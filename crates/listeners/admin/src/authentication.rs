@@ -67,7 +67,8 @@ impl Authentication {
         }
         let mut refused = None;
         let certificate_alone = certificate.map(|_| RawCredentials { method: "tls", data: Cow::Borrowed(&[]) });
-        for RawCredentials { method, data } in credentials.into_iter().chain(certificate_alone) {
+        let token = credentials.as_ref().and_then(token_as_password);
+        for RawCredentials { method, data } in token.into_iter().chain(credentials).chain(certificate_alone) {
             match authenticator
                 .authenticate_credentials(PresentedCredentials { method, data: &data, certificate })
                 .await
@@ -108,6 +109,15 @@ fn credentials_in(headers: &HeaderMap) -> Option<RawCredentials<'_>> {
         "basic" => Some(RawCredentials { method: "basic", data: Cow::Owned(STANDARD.decode(rest.trim()).ok()?) }),
         _ => None,
     }
+}
+
+/// Tools such as KEDA know only basic authentication, so the password may be `token:JWT`, or a JWT alone.
+fn token_as_password<'a>(given: &RawCredentials<'a>) -> Option<RawCredentials<'a>> {
+    let (_, password) = str::from_utf8(&given.data).ok().filter(|_| given.method == "basic")?.split_once(':')?;
+    // The header of a JWT is a JSON object in Base64.
+    let is_jwt = password.starts_with("ey") && password.matches('.').count() == 2;
+    let token = password.strip_prefix("token:").or(is_jwt.then_some(password))?;
+    Some(RawCredentials { method: "token", data: Cow::Owned(token.as_bytes().to_vec()) })
 }
 
 /// Middleware that responds with 401 to unauthenticated requests if authentication is enabled.

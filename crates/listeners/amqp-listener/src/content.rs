@@ -179,7 +179,7 @@ fn plain_value(value: &AMQPValue) -> Bytes {
     }
 }
 
-fn json(value: &AMQPValue) -> Value {
+pub(crate) fn json(value: &AMQPValue) -> Value {
     match value {
         AMQPValue::Boolean(value) => (*value).into(),
         AMQPValue::Float(number) => (*number).into(),

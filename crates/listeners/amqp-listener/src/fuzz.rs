@@ -7,13 +7,16 @@ use network::Framing;
 use crate::codec::{self, Frame, Frames};
 use crate::content::Content;
 use crate::dead_letters::{DeadLetter, Reason};
+use crate::definitions::Definitions;
 use crate::properties::{Field, Properties};
 use crate::records::{QueueArguments, Record};
 
-/// Reads the input as a client's frames, as the native data of a stored message, and as a stored record.
+/// Reads the input as a client's frames, as the native data of a stored message, as a stored record, and as a
+/// definitions file.
 pub fn amqp_frames(input: &[u8]) {
     let mut rest = Bytes::copy_from_slice(input);
     convert(rest.clone());
+    let _ = Definitions::parse(input, None);
     if let Ok(record) = Record::decode(input) {
         assert_eq!(Record::decode(&record.encode()).map(|again| again.encode()), Ok(record.encode()));
     }
@@ -39,9 +42,16 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let declare = b"\x01\0\x01\0\0\0\x14\0\x32\0\x0a\0\0\x01q\x02\0\0\0\x07\x01aI\0\0\0\x07\xce";
     let properties = b"\xa1\x00\x03t/p\0\0\0\x12\x07x-deathA\0\0\0\x05F\0\0\0\0\x03500";
     let record = br#"{"version":1,"exchange":{"type":"topic","durable":true,"autoDelete":false,"internal":false},"bindings":[{"source":"x","key":"k","arguments":"AAAAAwFhVg=="}]}"#;
+    let definitions = br#"{"queues":[{"vhost":"/","name":"q","arguments":{"x-max-length":1}}],"policies":[{"vhost":"/","name":"p","pattern":"^q","definition":{"message-ttl":5}}],"bindings":[{"vhost":"/","source":"amq.topic","destination":"q","destination_type":"queue"}]}"#;
     let mut message = BytesMut::from(&publish[..]);
     codec::put_header(&mut message, 1, 0, properties);
-    vec![message.into(), declare.to_vec(), [b"\x01\x01x\x01k", &properties[..]].concat(), record.to_vec()]
+    vec![
+        message.into(),
+        declare.to_vec(),
+        [b"\x01\x01x\x01k", &properties[..]].concat(),
+        record.to_vec(),
+        definitions.to_vec(),
+    ]
 }
 
 fn convert(native: Bytes) {

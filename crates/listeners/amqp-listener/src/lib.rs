@@ -27,6 +27,8 @@
 //! | what a connection does when memory is short | `connection::memory` |
 //! | TTL and length limits; `x-death` | `sweeping`; `dead_letters` |
 //! | which queues the keys of a dead letter may name | `steering` |
+//! | the names of virtual hosts | `admission` |
+//! | RabbitMQ's management API; its definitions file | `management`; `definitions` |
 
 mod admission;
 mod codec;
@@ -34,11 +36,13 @@ mod confirms;
 mod connection;
 mod content;
 mod dead_letters;
+mod definitions;
 mod exception;
 mod feed;
 #[doc(hidden)]
 pub mod fuzz;
 mod listener;
+mod management;
 mod properties;
 mod queue;
 mod records;

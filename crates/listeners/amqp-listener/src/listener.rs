@@ -22,6 +22,7 @@ use tracing::warn;
 use crate::codec::Frames;
 use crate::connection;
 use crate::exception::Exception;
+use crate::management::Management;
 use crate::vhost::{ANNOUNCEMENTS, ROOT, VirtualHost, on_announcement, store_failed};
 
 /// How long the listener waits before it tries again to read the stored virtual hosts.
@@ -93,6 +94,11 @@ impl AmqpListener {
         let answer = move |path| on_announcement(callee.clone(), path);
         let for_brokers = Listener::serve_calls(network, &ANNOUNCEMENTS, Offer::default(), answer);
         Ok(AmqpListener { listener: Listener::serve(network, shared.clone(), ports)?, for_brokers, shared })
+    }
+
+    /// Returns RabbitMQ's management API, for the broker's HTTP ports.
+    pub fn management_api(&self) -> Arc<dyn admin::Extension> {
+        Arc::new(Management(self.shared.clone()))
     }
 
     /// Returns a function that reads the metrics.

@@ -31,6 +31,12 @@ pub(crate) const CONSUME_EXCLUSIVELY: &str = "consume-exclusively";
 pub(crate) const GET: &str = "get";
 pub(crate) const SWEEP: &str = "sweep";
 
+/// The keys in a consumer's metadata that only the management API reads.
+pub(crate) const PEER: &str = "amqp.peer";
+pub(crate) const CHANNEL: &str = "amqp.channel";
+pub(crate) const PREFETCH: &str = "amqp.prefetch";
+pub(crate) const NO_ACK: &str = "amqp.no-ack";
+
 /// For how long another broker may still list a consumer that has been closed here.
 const CLOSING_MS: u64 = 5000;
 

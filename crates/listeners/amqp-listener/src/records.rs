@@ -55,6 +55,9 @@ pub(crate) struct QueueSpec {
     /// The role that declared the queue, with whose permissions its limits are enforced.
     pub(crate) role: Option<String>,
     pub(crate) arguments: QueueArguments,
+    /// What clients declare, if an imported policy has changed `arguments`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) before_policy: Option<Box<QueueArguments>>,
 }
 
 /// A connection, anywhere in the cluster.
@@ -110,6 +113,9 @@ pub(crate) struct ExchangeSpec {
     /// It was declared as `x-delayed-message`. Every exchange observes the header `x-delay`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) delayed: bool,
+    /// The alternate exchange comes from an imported policy, so clients declare none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_policy: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -231,9 +237,13 @@ impl QueueArguments {
 }
 
 impl QueueSpec {
+    pub(crate) fn declared_arguments(&self) -> &QueueArguments {
+        self.before_policy.as_deref().unwrap_or(&self.arguments)
+    }
+
     /// Returns the name of something in which a second declaration differs.
     pub(crate) fn difference(&self, other: &QueueSpec) -> Option<&'static str> {
-        let (ours, theirs) = (&self.arguments, &other.arguments);
+        let (ours, theirs) = (self.declared_arguments(), other.declared_arguments());
         first_difference([
             ("durable", self.durable != other.durable && self.exclusive.is_none()),
             ("auto_delete", self.auto_delete != other.auto_delete),
@@ -255,6 +265,10 @@ impl QueueSpec {
 impl ExchangeSpec {
     /// Returns the exchange of this name that every virtual host has, other than the default exchange.
     pub(crate) fn built_in(name: &str) -> Option<&'static ExchangeSpec> {
+        Self::all_built_in().iter().find(|(known, _)| *known == name).map(|(_, spec)| spec)
+    }
+
+    pub(crate) fn all_built_in() -> &'static [(&'static str, ExchangeSpec)] {
         const fn of(kind: ExchangeKind) -> ExchangeSpec {
             ExchangeSpec {
                 kind,
@@ -263,6 +277,7 @@ impl ExchangeSpec {
                 internal: false,
                 alternate_exchange: None,
                 delayed: false,
+                has_policy: false,
             }
         }
         static ALL: [(&str, ExchangeSpec); 5] = [
@@ -272,7 +287,11 @@ impl ExchangeSpec {
             ("amq.headers", of(ExchangeKind::Headers)),
             ("amq.match", of(ExchangeKind::Headers)),
         ];
-        ALL.iter().find(|(known, _)| *known == name).map(|(_, spec)| spec)
+        &ALL
+    }
+
+    pub(crate) fn declared_alternate(&self) -> Option<&str> {
+        self.alternate_exchange.as_deref().filter(|_| !self.has_policy)
     }
 
     pub(crate) fn parse(declare: &exchange::Declare) -> Result<ExchangeSpec, Exception> {
@@ -288,6 +307,7 @@ impl ExchangeSpec {
             internal: declare.internal,
             alternate_exchange: text("alternate-exchange")?,
             delayed,
+            has_policy: false,
         })
     }
 
@@ -298,7 +318,7 @@ impl ExchangeSpec {
             ("durable", self.durable != other.durable),
             ("auto_delete", self.auto_delete != other.auto_delete),
             ("internal", self.internal != other.internal),
-            ("alternate-exchange", self.alternate_exchange != other.alternate_exchange),
+            ("alternate-exchange", self.declared_alternate() != other.declared_alternate()),
         ])
     }
 }
@@ -355,8 +375,10 @@ mod tests {
         let exchange = r#"{"version":1,"exchange":{"type":"topic","durable":true,"autoDelete":false,"internal":false,"alternateExchange":"other"},"bindings":[]}"#;
         let optional = r#""quorum":false,"maxPriority":5,"deliveryLimit":2,"consumerTimeoutMs":9,"singleActiveConsumer":true,"hasDefaultLimit":true"#;
         let full_queue = queue.replace(r#""quorum":false"#, optional).replace("deleting", "consumed");
-        let delayed = exchange.replace(r#""other""#, r#""other","delayed":true"#);
-        for stored in [queue, exchange, &full_queue, &delayed] {
+        let delayed = exchange.replace(r#""other""#, r#""other","delayed":true,"hasPolicy":true"#);
+        let arguments = &queue[queue.find(r#"{"messageTtlMs"#).unwrap()..queue.find(r#"},"bindings"#).unwrap()];
+        let imported = queue.replace(arguments, &format!(r#"{arguments},"beforePolicy":{arguments}"#));
+        for stored in [queue, exchange, &full_queue, &delayed, &imported] {
             assert_eq!(Record::decode(stored.as_bytes()).unwrap().encode(), stored);
             assert!(Record::decode(stored.replacen('1', "2", 1).as_bytes()).is_err());
         }

@@ -54,6 +54,16 @@ impl Routes {
         }
     }
 
+    /// Returns the bindings that lead to `destination`.
+    pub(crate) fn bindings_to(&self, destination: &Name) -> Vec<Binding> {
+        let mut bindings = Vec::new();
+        for (source, key) in BTreeSet::from_iter(self.to.get(destination).into_iter().flatten()) {
+            let all = self.from[source][key][destination].iter().cloned();
+            bindings.extend(all.map(|arguments| Binding { source: source.clone(), key: key.clone(), arguments }));
+        }
+        bindings
+    }
+
     /// Returns what is bound to an exchange.
     pub(crate) fn destinations(&self, source: &str) -> BTreeSet<Name> {
         self.from.get(source).into_iter().flat_map(BTreeMap::values).flat_map(BTreeMap::keys).cloned().collect()

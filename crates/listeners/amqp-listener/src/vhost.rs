@@ -126,6 +126,16 @@ impl VirtualHost {
         self.topology.read().routes.exchange(name).cloned()
     }
 
+    /// Returns the names of all exchanges other than the default one.
+    pub(crate) fn exchange_names(&self) -> BTreeSet<String> {
+        let built_in = ExchangeSpec::all_built_in().iter().map(|(name, _)| (*name).to_owned());
+        self.topology.read().routes.exchanges.keys().cloned().chain(built_in).collect()
+    }
+
+    pub(crate) fn bindings_to(&self, destination: &Name) -> Vec<Binding> {
+        self.topology.read().routes.bindings_to(destination)
+    }
+
     /// Returns the numbers of queues and of declared exchanges.
     pub(crate) fn counts(&self) -> (usize, usize) {
         let topology = self.topology.read();

@@ -125,7 +125,7 @@ async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> 
                 "WebSocket forwarding is disabled on this proxy (webSocketServiceEnabled)",
             );
         }
-        Some("admin" | "lookup" | "schema-registry" | "topics" | "ws") => {}
+        Some("admin" | "api" | "lookup" | "schema-registry" | "topics" | "ws") => {}
         _ => return refuse(StatusCode::NOT_FOUND, "there is no such page"),
     }
     let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| is_socket);

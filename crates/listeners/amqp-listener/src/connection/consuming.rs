@@ -1,5 +1,6 @@
 //! The life of consumers: `basic.consume`, `basic.cancel`, `basic.get`, and the consumer of direct replies.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::content::Content;
 use crate::exception::{Code, Exception};
 use crate::feed::Feed;
 use crate::listener::max_unpacked_bytes;
-use crate::queue::{CONSUME, CONSUME_EXCLUSIVELY, GET, Queue, SUBSCRIPTION};
+use crate::queue::{CHANNEL, CONSUME, CONSUME_EXCLUSIVELY, GET, NO_ACK, PEER, PREFETCH, Queue, SUBSCRIPTION};
 use crate::records::{invalid, refuse_stream_argument};
 use crate::routing::Name;
 use crate::sweeping;
@@ -92,7 +93,15 @@ impl Connection {
             self.flush().await?;
             sweeping::bring_up_to_date(self.vhost(), &queue).await;
             let purpose = if exclusive { CONSUME_EXCLUSIVELY } else { CONSUME };
-            let (id, mut consumer) = self.join(number, &queue, purpose, tag.as_str(), priority_level).await?;
+            let shown = [
+                (PEER, self.transport.remote().to_string()),
+                (CHANNEL, number.to_string()),
+                (PREFETCH, self.channel(number).consumer_prefetch.to_string()),
+                (NO_ACK, no_ack.to_string()),
+            ];
+            let mut metadata = queue.consumer_metadata(purpose);
+            metadata.extend(shown.map(|(key, value)| (key.to_owned(), value)));
+            let (id, mut consumer) = self.join(number, &queue, metadata, tag.as_str(), priority_level).await?;
             // Each consumer looks after it has joined, so of two that exclude each other at least one sees the other.
             match queue.depth(self.vhost().broker()).await {
                 Ok(depth) if !depth.has_exclusive_consumer || depth.consumers == 1 => {}
@@ -166,7 +175,7 @@ impl Connection {
             let id = match self.getter(number, queue) {
                 Some(id) => id,
                 None if may_have => {
-                    let (id, consumer) = self.join(number, queue, GET, "get", 0).await?;
+                    let (id, consumer) = self.join(number, queue, queue.consumer_metadata(GET), "get", 0).await?;
                     self.add_consumer(id, consumer);
                     id
                 }
@@ -242,7 +251,7 @@ impl Connection {
         &mut self,
         channel: u16,
         queue: &Arc<Queue>,
-        purpose: &str,
+        metadata: BTreeMap<String, String>,
         tag: &str,
         priority_level: i32,
     ) -> Result<(ConsumerId, Box<Consumer>), Stop> {
@@ -254,7 +263,7 @@ impl Connection {
             name: name.clone(),
             priority_level,
             force_topic_creation: false,
-            metadata: queue.consumer_metadata(purpose),
+            metadata,
             ..new_consumer(queue.topic.clone(), SUBSCRIPTION, self.links.outbox())
         };
         let id = self.subscribe(request).await?;

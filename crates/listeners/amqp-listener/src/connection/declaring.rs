@@ -184,6 +184,7 @@ impl Connection {
             created_topic: false,
             role: self.terms.principal.role.as_deref().map(str::to_owned),
             arguments: QueueArguments::parse(&declare.arguments)?,
+            before_policy: None,
         };
         let queue = match unless_missing(self.existing_queue(name).await)? {
             Some(queue) => queue,

@@ -1,0 +1,339 @@
+//! Reads RabbitMQ's definitions file. No I/O.
+//!
+//! There are no policies here, so those of the file become arguments of the queues and exchanges that they match.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use amq_protocol::protocol::exchange::Declare;
+use amq_protocol::types::{AMQPValue, FieldTable};
+use regex::bytes::{Regex, RegexBuilder};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use crate::codec::{self, short, text_value};
+use crate::exception::{Code, Exception};
+use crate::records::{Binding, ExchangeSpec, QueueArguments, QueueSpec};
+use crate::routing::Name;
+
+/// The sections that are not imported, each with what replaces it.
+const SKIPPED: [(&str, &str); 4] = [
+    ("users", "give the applications tokens or passwords of the broker"),
+    ("permissions", "use `hulse admin namespaces grant-permission`"),
+    ("topic_permissions", "grant permissions on exchanges and queues"),
+    ("parameters", "there are no shovels, federation, limits of vhosts or operator policies"),
+];
+
+/// The keys of a policy that are limits. Of a limit and the queue's own argument, the lower one holds.
+const LIMITS: [&str; 6] =
+    ["message-ttl", "expires", "max-length", "max-length-bytes", "delivery-limit", "consumer-timeout"];
+
+/// The other keys of a policy that change how a queue delivers. The queue's own argument takes precedence.
+const SETTINGS: [&str; 3] = ["dead-letter-exchange", "dead-letter-routing-key", "overflow"];
+
+const ALTERNATE: &str = "alternate-exchange";
+
+/// The most memory of one compiled pattern, and the most policies of a file, which are all compiled at once.
+const MAX_PATTERN_BYTES: usize = 128 << 10;
+const MAX_POLICIES: usize = 500;
+
+/// The most problems that an error lists.
+const MAX_PROBLEMS: usize = 20;
+
+type Object = Map<String, Value>;
+
+#[derive(Default)]
+pub(crate) struct Definitions {
+    pub(crate) vhosts: BTreeMap<String, Declarations>,
+    /// What the file has, and the import leaves out.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// The contents of one virtual host. The queues have no id and no role yet.
+#[derive(Default)]
+pub(crate) struct Declarations {
+    pub(crate) exchanges: BTreeMap<String, ExchangeSpec>,
+    pub(crate) queues: BTreeMap<String, QueueSpec>,
+    pub(crate) bindings: Vec<(Name, Binding)>,
+    policies: Vec<(Matcher, Policy)>,
+}
+
+/// A queue or an exchange in the file.
+#[derive(Deserialize)]
+struct Entity {
+    name: String,
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    durable: Option<bool>,
+    auto_delete: Option<bool>,
+    internal: Option<bool>,
+    #[serde(default)]
+    arguments: Value,
+}
+
+#[derive(Deserialize)]
+struct Route {
+    source: String,
+    destination: String,
+    destination_type: String,
+    routing_key: Option<String>,
+    #[serde(default)]
+    arguments: Value,
+}
+
+#[derive(Deserialize)]
+struct Policy {
+    name: String,
+    pattern: String,
+    #[serde(rename = "apply-to")]
+    apply_to: Option<String>,
+    priority: Option<i64>,
+    definition: Object,
+}
+
+/// The pattern of a policy. The library has no look-ahead, so the common `^(?!EXCLUDED)REST` is two patterns.
+struct Matcher {
+    wanted: Regex,
+    excluded: Option<Regex>,
+}
+
+impl Definitions {
+    /// With `target`, the file must describe one virtual host, and gives its contents to that one.
+    pub(crate) fn parse(file: &[u8], target: Option<&str>) -> Result<Definitions, Exception> {
+        let parsed = lenient_json::parse(text_of(file)?.as_bytes());
+        let parsed = parsed.map_err(|error| invalid(format!("the body is not JSON: {error}")))?;
+        let sections = ["vhosts", "policies", "exchanges", "queues", "bindings"];
+        let mut file = match parsed {
+            Value::Object(file) if sections.iter().any(|section| file.contains_key(*section)) => file,
+            _ => return Err(invalid(format!("expected an object with some of {}", sections.join(", ")))),
+        };
+        let (mut all, mut problems, mut sources) = (Definitions::default(), Vec::new(), BTreeSet::new());
+        for section in sections {
+            let items = match file.remove(section).unwrap_or_default() {
+                Value::Array(items) if section == "policies" && items.len() > MAX_POLICIES => {
+                    return Err(invalid(format!("split the file: it has more than {MAX_POLICIES} policies")));
+                }
+                Value::Array(items) => items,
+                Value::Null => continue,
+                _ => return Err(invalid(format!("{section} must be a list"))),
+            };
+            for (index, item) in items.into_iter().enumerate() {
+                let name = item["name"].as_str().map(|name| format!(" '{name:.255}'")).unwrap_or_default();
+                let own = item[if section == "vhosts" { "name" } else { "vhost" }].as_str().map(str::to_owned);
+                sources.extend(own.clone().filter(|_| section != "vhosts"));
+                let vhost = target.or(own.as_deref());
+                let vhost = vhost.ok_or_else(|| invalid("it names no vhost: post the file to /api/definitions/VHOST"));
+                let problem = vhost.and_then(|vhost| all.add(section, vhost, item)).err();
+                problems.extend(problem.map(|problem| format!("{section}[{index}]{name}: {}", problem.text)));
+                if problems.len() >= MAX_PROBLEMS {
+                    break;
+                }
+            }
+        }
+        if target.is_some() && sources.len() > 1 {
+            return Err(invalid("the file describes several vhosts: post it to /api/definitions"));
+        }
+        if !problems.is_empty() {
+            return Err(invalid(format!("nothing was imported: {}", problems.join("; "))));
+        }
+        for (section, instead) in SKIPPED {
+            if file.get(section).and_then(Value::as_array).is_some_and(|items| !items.is_empty()) {
+                all.warnings.push(format!("{section} are not imported: {instead}"));
+            }
+        }
+        all.vhosts.values_mut().for_each(|vhost| vhost.policies.clear());
+        Ok(all)
+    }
+
+    fn add(&mut self, section: &str, name: &str, item: Value) -> Result<(), Exception> {
+        let vhost = self.vhosts.entry(name.to_owned()).or_default();
+        match section {
+            "vhosts"
+                if item["default_queue_type"] == "quorum" || item["metadata"]["default_queue_type"] == "quorum" =>
+            {
+                self.warnings
+                    .push(format!("vhost '{name}' has no default queue type: clients must declare x-queue-type"));
+            }
+            "policies" => {
+                let policy: Policy = typed(item)?;
+                let is_applied = |key: &str| LIMITS.contains(&key) || SETTINGS.contains(&key) || key == ALTERNATE;
+                let ignored =
+                    Vec::from_iter(policy.definition.keys().map(String::as_str).filter(|key| !is_applied(key)));
+                let without =
+                    if ignored.is_empty() { String::new() } else { format!(", without {}", ignored.join(", ")) };
+                self.warnings.push(format!("policy '{}' applies only to what this file creates{without}", policy.name));
+                vhost.policies.push((Matcher::new(&policy.pattern)?, policy));
+            }
+            "exchanges" => vhost.add_exchange(typed(item)?)?,
+            "queues" => vhost.add_queue(typed(item)?)?,
+            "bindings" => vhost.add_binding(typed(item)?)?,
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl Declarations {
+    fn add_exchange(&mut self, entity: Entity) -> Result<(), Exception> {
+        // RabbitMQ's own exchanges are in some files.
+        if entity.name.is_empty() || entity.name.starts_with("amq.") {
+            return Ok(());
+        }
+        let mut arguments = object(entity.arguments)?;
+        let by_policy = self.policy(&entity.name, &["exchanges"]).and_then(|policy| policy.get(ALTERNATE));
+        let by_policy = by_policy.filter(|_| !arguments.contains_key(ALTERNATE));
+        arguments.extend(by_policy.map(|alternate| (ALTERNATE.to_owned(), alternate.clone())));
+        let declare = Declare {
+            kind: short(&entity.kind.ok_or_else(|| invalid("it has no type"))?),
+            durable: entity.durable.unwrap_or(true),
+            auto_delete: entity.auto_delete.unwrap_or(false),
+            internal: entity.internal.unwrap_or(false),
+            arguments: table_of(&arguments),
+            ..Declare::default()
+        };
+        let spec = ExchangeSpec { has_policy: by_policy.is_some(), ..ExchangeSpec::parse(&declare)? };
+        insert_once(&mut self.exchanges, entity.name, spec)
+    }
+
+    fn add_queue(&mut self, entity: Entity) -> Result<(), Exception> {
+        let mut arguments = object(entity.arguments)?;
+        // Some releases of RabbitMQ export this for a queue that was declared without a type.
+        arguments.retain(|name, value| name != "x-queue-type" || value.as_str() != Some("undefined"));
+        if let Some(kind) = entity.kind {
+            arguments.entry("x-queue-type").or_insert(kind.into());
+        }
+        let declared = QueueArguments::parse(&table_of(&arguments))?;
+        let kinds = ["queues", if declared.quorum { "quorum_queues" } else { "classic_queues" }];
+        for (key, value) in self.policy(&entity.name, &kinds).into_iter().flatten() {
+            let is_limit = LIMITS.contains(&key.as_str()) && (declared.quorum || key != "delivery-limit");
+            if is_limit || SETTINGS.contains(&key.as_str()) {
+                let own = arguments.entry(format!("x-{key}")).or_insert(value.clone());
+                // A negative limit is none.
+                if is_limit && value.as_u64().unwrap_or(u64::MAX) < own.as_u64().unwrap_or(u64::MAX) {
+                    own.clone_from(value);
+                }
+            }
+        }
+        let arguments = QueueArguments::parse(&table_of(&arguments))?;
+        let spec = QueueSpec {
+            durable: entity.durable.unwrap_or(true),
+            auto_delete: entity.auto_delete.unwrap_or(false),
+            before_policy: (arguments != declared).then(|| Box::new(declared)),
+            arguments,
+            ..QueueSpec::default()
+        };
+        insert_once(&mut self.queues, entity.name, spec)
+    }
+
+    fn add_binding(&mut self, route: Route) -> Result<(), Exception> {
+        let destination = match route.destination_type.as_str() {
+            "queue" => Name::Queue(route.destination),
+            "exchange" => Name::Exchange(route.destination),
+            _ => return Err(invalid("destination_type must be queue or exchange")),
+        };
+        let (key, arguments) = (route.routing_key.unwrap_or_default(), table_of(&object(route.arguments)?));
+        if key.len() > 255 || !codec::is_table(&codec::encode_table(&arguments)) {
+            return Err(invalid("its routing key has more than 255 bytes, or its arguments nest too deeply"));
+        }
+        // Every queue is bound to the default exchange.
+        if !route.source.is_empty() {
+            self.bindings.push((destination, Binding { source: route.source, key, arguments }));
+        }
+        Ok(())
+    }
+
+    /// Of the policies that match, only the one with the highest priority applies.
+    fn policy(&self, name: &str, kinds: &[&str]) -> Option<&Object> {
+        let matching = self.policies.iter().filter(|(matcher, policy)| {
+            policy.apply_to.as_deref().is_none_or(|kind| kind == "all" || kinds.contains(&kind))
+                && matcher.matches(name)
+        });
+        matching.max_by_key(|(_, policy)| policy.priority.unwrap_or(0)).map(|(_, policy)| &policy.definition)
+    }
+}
+
+impl Matcher {
+    fn new(text: &str) -> Result<Matcher, Exception> {
+        let split = text.strip_prefix("^(?!").and_then(|rest| rest.split_once(')'));
+        Ok(match split.filter(|(excluded, rest)| !excluded.contains('(') && !rest.contains('|')) {
+            Some((excluded, rest)) => {
+                Matcher { wanted: pattern(&format!("^{rest}"))?, excluded: Some(pattern(&format!("^(?:{excluded})"))?) }
+            }
+            None => Matcher { wanted: pattern(text)?, excluded: None },
+        })
+    }
+
+    fn matches(&self, name: &str) -> bool {
+        self.wanted.is_match(name.as_bytes())
+            && !self.excluded.iter().any(|excluded| excluded.is_match(name.as_bytes()))
+    }
+}
+
+/// Compiles a client's regular expression. That can take milliseconds.
+pub(crate) fn pattern(text: &str) -> Result<Regex, Exception> {
+    if text.len() > 4096 {
+        return Err(invalid("a pattern has at most 4096 bytes"));
+    }
+    let compiled =
+        RegexBuilder::new(text).unicode(false).size_limit(MAX_PATTERN_BYTES).dfa_size_limit(MAX_PATTERN_BYTES).build();
+    compiled.map_err(|error| invalid(format!("expected a pattern in RE2's syntax: {error}")))
+}
+
+/// Windows writes a byte order mark, and its PowerShell redirects output as UTF-16.
+fn text_of(file: &[u8]) -> Result<String, Exception> {
+    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+        char::decode_utf16(rest.as_chunks::<2>().0.iter().copied().map(unit)).collect::<Result<String, _>>().ok()
+    };
+    let text = match file {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
+    };
+    text.ok_or_else(|| invalid("the file is not Unicode: save it as UTF-8"))
+}
+
+fn insert_once<T: PartialEq>(all: &mut BTreeMap<String, T>, name: String, spec: T) -> Result<(), Exception> {
+    if !(1..=255).contains(&name.len()) {
+        return Err(invalid("a name has 1 to 255 bytes"));
+    }
+    if all.get(&name).is_some_and(|earlier| *earlier != spec) {
+        return Err(invalid("it is defined twice, in different ways"));
+    }
+    all.insert(name, spec);
+    Ok(())
+}
+
+fn typed<T: DeserializeOwned>(item: Value) -> Result<T, Exception> {
+    lenient_json::from_value(item).map_err(|error| invalid(error.to_string()))
+}
+
+/// Erlang writes an empty object as an empty list.
+fn object(arguments: Value) -> Result<Object, Exception> {
+    match arguments {
+        Value::Object(fields) => Ok(fields),
+        empty if empty.is_null() || empty.as_array().is_some_and(Vec::is_empty) => Ok(Object::new()),
+        _ => Err(invalid("its arguments must be an object")),
+    }
+}
+
+fn table_of(fields: &Object) -> FieldTable {
+    BTreeMap::from_iter(fields.iter().map(|(name, value)| (short(name), value_of(value)))).into()
+}
+
+fn value_of(value: &Value) -> AMQPValue {
+    match value {
+        Value::Null => AMQPValue::Void,
+        Value::Bool(value) => AMQPValue::Boolean(*value),
+        Value::Number(number) => match number.as_i64() {
+            Some(integer) => AMQPValue::LongLongInt(integer),
+            None => AMQPValue::Double(number.as_f64().unwrap_or_default()),
+        },
+        Value::String(text) => text_value(text.as_str()),
+        Value::Array(values) => AMQPValue::FieldArray(Vec::from_iter(values.iter().map(value_of)).into()),
+        Value::Object(fields) => AMQPValue::FieldTable(table_of(fields)),
+    }
+}
+
+fn invalid(why: impl Into<String>) -> Exception {
+    Code::PreconditionFailed.because(why)
+}

@@ -1,0 +1,153 @@
+//! Applies a definitions file. It is checked as a whole first. Nothing that exists is changed, so an import that has
+//! been interrupted can be repeated.
+
+use std::collections::BTreeSet;
+
+use authorization::{Permission, TenantOperation};
+use broker::api::{BrokerErrorKind, NO_TENANT, NamespaceName, Purpose, Resource};
+use bytes::Bytes;
+use runtime::random;
+use serde::Serialize;
+use serde_json::json;
+use tracing::info;
+
+use super::{Call, bad_request, off_shard};
+use crate::definitions::{Declarations, Definitions};
+use crate::exception::{Code, Exception};
+use crate::queue::topic_of;
+use crate::records::{ExchangeKind, ExchangeSpec, QueueSpec};
+use crate::routing::{Name, check_match};
+
+/// The memory of one value of the file, while it is parsed and afterwards.
+const VALUE_BYTES: usize = 128;
+
+/// A line is logged after every so many queues.
+const PROGRESS_INTERVAL: usize = 500;
+
+/// The answer: how many objects have been created, and what has been left out.
+#[derive(Default, Serialize)]
+struct Report {
+    vhosts: usize,
+    exchanges: usize,
+    queues: usize,
+    bindings: usize,
+    warnings: Vec<String>,
+}
+
+impl Call {
+    /// With `target`, everything goes into that virtual host.
+    pub(super) async fn import(&self, target: Option<&str>, file: Bytes) -> Result<String, Exception> {
+        // Without a target, the names of the file are those of the default tenant.
+        self.administered(target.unwrap_or("/")).await?;
+        let memory = self.shared.gateway.broker().memory().account(NO_TENANT, Purpose::Requests);
+        let target = target.map(str::to_owned);
+        let (_charge, Definitions { vhosts, warnings }) = off_shard(move || {
+            let charge = memory.try_charge(file.len() + VALUE_BYTES * lenient_json::count_values(&file));
+            let charge = charge.map_err(|why| Code::InternalError.because(format!("split the file: {why}")))?;
+            Ok((charge, Definitions::parse(&file, target.as_deref())?))
+        })
+        .await?;
+        let (mut checked, mut taken) = (Vec::new(), BTreeSet::new());
+        for (name, declarations) in &vhosts {
+            let namespace = self.administered(name).await?;
+            if !taken.insert(namespace.clone()) {
+                return Err(bad_request(format!(
+                    "vhost '{name}' and another one would both be {namespace}: rename one"
+                )));
+            }
+            self.check(&namespace, declarations).await?;
+            checked.push((namespace, declarations));
+        }
+        let mut report = Report { warnings, ..Report::default() };
+        for (namespace, declarations) in checked {
+            let applied = self.apply(&namespace, declarations, &mut report).await;
+            applied.map_err(|Exception { code, text }| {
+                code.because(format!("the import has stopped in {namespace}, and can be repeated: {text}"))
+            })?;
+        }
+        Ok(json!(report).to_string())
+    }
+
+    /// Returns the namespace of a virtual host whose tenant the caller administers.
+    async fn administered(&self, vhost: &str) -> Result<NamespaceName, Exception> {
+        let why = || format!("vhost '{vhost}' cannot be a namespace: rename it to letters, digits and the signs -_.=:");
+        let namespace = self.shared.namespace_of(vhost).ok_or_else(|| bad_request(why()))?;
+        let (broker, tenant) = (self.shared.gateway.broker(), namespace.tenant());
+        let permission = Permission::Tenant(TenantOperation::CreateNamespace);
+        broker.session(self.caller.clone()).check(permission, Resource::Tenant(tenant), "import definitions").await?;
+        if broker.tenant(tenant).await?.is_none() {
+            return Err(bad_request(format!("vhost '{vhost}' needs the tenant {tenant}: create it first")));
+        }
+        Ok(namespace)
+    }
+
+    async fn check(&self, namespace: &NamespaceName, file: &Declarations) -> Result<(), Exception> {
+        file.queues
+            .keys()
+            .try_for_each(|name| topic_of(namespace, name).map(drop))
+            .map_err(|why| bad_request(why.text))?;
+        let present = match self.shared.gateway.broker().namespace(namespace).await? {
+            Some(_) => Some(self.shared.vhost(namespace.clone()).await?),
+            None => None,
+        };
+        let kind_of = |name: &str| {
+            let known = present.as_ref().and_then(|vhost| vhost.exchange(name));
+            known.as_ref().or(file.exchanges.get(name)).or(ExchangeSpec::built_in(name)).map(|spec| spec.kind)
+        };
+        let has_queue =
+            |name: &str| file.queues.contains_key(name) || present.iter().any(|it| it.queue(name).is_some());
+        let missing =
+            |name: &str| bad_request(format!("a binding in {namespace} names '{name}', which is not defined"));
+        for (destination, binding) in &file.bindings {
+            match (kind_of(&binding.source), destination) {
+                (None, _) => return Err(missing(&binding.source)),
+                (_, Name::Queue(name)) if !has_queue(name) => return Err(missing(name)),
+                (_, Name::Exchange(name)) if kind_of(name).is_none() => return Err(missing(name)),
+                (Some(ExchangeKind::Headers), _) => check_match(&binding.arguments)?,
+                (Some(_), _) => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn apply(
+        &self,
+        namespace: &NamespaceName,
+        file: &Declarations,
+        report: &mut Report,
+    ) -> Result<(), Exception> {
+        let broker = self.shared.gateway.broker();
+        if broker.namespace(namespace).await?.is_none() {
+            match broker.create_namespace(namespace, None).await {
+                Err(error) if error.kind != BrokerErrorKind::AlreadyExists => return Err(error.into()),
+                created => report.vhosts += usize::from(created.is_ok()),
+            }
+        }
+        let vhost = self.shared.vhost(namespace.clone()).await?;
+        let kept =
+            |name: Name, what: &str| format!("{} exists with another {what}, and is unchanged", vhost.describe(&name));
+        for (name, wanted) in &file.exchanges {
+            report.exchanges += usize::from(vhost.exchange(name).is_none());
+            let other = vhost.declare_exchange(name, wanted).await?.filter(|present| present != wanted);
+            let difference = other.map(|present| present.difference(wanted).unwrap_or("policy"));
+            report.warnings.extend(difference.map(|what| kept(Name::Exchange(name.clone()), what)));
+        }
+        let role = self.caller.original_principal().or(self.caller.role()).map(str::to_owned);
+        for (done, (name, wanted)) in file.queues.iter().enumerate() {
+            if done.is_multiple_of(PROGRESS_INTERVAL) {
+                info!(%namespace, done, queues = file.queues.len(), "importing AMQP definitions");
+            }
+            let wanted = QueueSpec { id: random::value(), role: role.clone(), ..wanted.clone() };
+            let queue = vhost.declare_queue(name, &wanted).await?;
+            vhost.announce(&Name::Queue(name.clone())).await?;
+            report.queues += usize::from(queue.spec.id == wanted.id);
+            let difference =
+                queue.spec.difference(&wanted).or((queue.spec.arguments != wanted.arguments).then_some("policy"));
+            report.warnings.extend(difference.map(|what| kept(Name::Queue(name.clone()), what)));
+        }
+        for (destination, binding) in &file.bindings {
+            report.bindings += usize::from(vhost.bind(destination, binding).await?);
+        }
+        Ok(())
+    }
+}
