@@ -3,19 +3,20 @@
 kills        A paho publisher and a paho subscriber, at QoS 1 and then at QoS 2, while the server is killed repeatedly.
 connections  Many connections, each with its own topic: memory per connection, and CPU time per QoS 1 message beside
              unbatched Pulsar messages and mosquitto. The same rate is then sent over one connection.
+retained     Many retained names without a rule, and ten subscribers to `#`, within --memory-limit 256M.
+names        Very many names with a mapping rule, and one subscriber: the server's peak memory.
+mapped       Many connections with a mapping rule: CPU time per QoS 1 message beside mosquitto.
 conformance  Paho's conformance tests, from a checkout of github.com/eclipse-paho/paho.mqtt.testing (--paho).
 """
 
 import argparse
 import collections
 import contextlib
-import getpass
 import os
 import pathlib
 import re
 import resource
 import selectors
-import shutil
 import socket
 import struct
 import subprocess
@@ -26,12 +27,14 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import wire
-from hulse import Server, free_port, until
-from mqtt_support import HOST, PUBACK, Device, Wire, listener, publish_packet
+from hulse import Server, until
+from mqtt_support import PUBACK, Device, Wire, listener, mosquitto, publish_packet
 
 STUCK_SECONDS = 120
 MAX_KB_PER_CONNECTION = 20
 MAX_CPU_RATIO = 2
+MAX_SUBSCRIBER_SECONDS = 2
+RULE = "devices/#=devices"
 
 # What mosquitto 2.0.11 passes.
 CONFORMANCE = {"client_test5.py": 22, "client_test.py": 8}
@@ -53,9 +56,9 @@ def report(line: str, is_met: bool) -> bool:
 
 
 @contextlib.contextmanager
-def running(folder: pathlib.Path, **settings: object) -> Iterator[tuple[Server, int]]:
+def running(folder: pathlib.Path, *arguments: str, **settings: object) -> Iterator[tuple[Server, int]]:
     port, address = listener()
-    server = Server(folder, settings={"mqttListeners": address, **settings}).start()
+    server = Server(folder, *arguments, settings={"mqttListeners": address, **settings}).start()
     try:
         yield server, port
     finally:
@@ -183,28 +186,12 @@ def measure(pid: int, port: int, protocol: str, connections: int, options: argpa
     return kb, cpu_us
 
 
-def measure_mosquitto(connections: int, options: argparse.Namespace, folder: pathlib.Path) -> None:
-    program = shutil.which("mosquitto", path=os.environ["PATH"] + ":/usr/sbin")
-    if not program:
-        print("  mosquitto is not installed: run `apt-get install mosquitto`")
-        return
-    port, settings = free_port(), folder / "mosquitto.conf"
-    settings.write_text(f"listener {port} {HOST}\nallow_anonymous true\nlog_dest none\nuser {getpass.getuser()}\n")
-    with subprocess.Popen([program, "-c", settings]) as process:
-        try:
-            until(lambda: is_listening(port), what="mosquitto")
-            measure(process.pid, port, "mosquitto", connections, options)
-        finally:
-            process.terminate()
-
-
-def is_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex((HOST, port)) == 0
+def measure_mosquitto(connections: int, options: argparse.Namespace, folder: pathlib.Path) -> float:
+    with mosquitto(folder) as (pid, port):
+        return measure(pid, port, "mosquitto", connections, options)[1]
 
 
 def connections(options: argparse.Namespace, folder: pathlib.Path) -> bool:
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     results = []
     for count in (options.connections, 1):
         with running(folder / f"mqtt{count}") as (server, port):
@@ -218,6 +205,67 @@ def connections(options: argparse.Namespace, folder: pathlib.Path) -> bool:
         results.append(report(f"  MQTT takes {ratio:.2f} times the CPU time of Pulsar", ratio <= MAX_CPU_RATIO))
     print("  mosquitto stores nothing, and Hulse answers after fsync.")
     return all(results)
+
+
+def peak_mb(pid: int) -> int:
+    return int(re.findall(r"VmHWM:\s*(\d+)", pathlib.Path(f"/proc/{pid}/status").read_text())[0]) >> 10
+
+
+def publish_names(port: int, count: int, retain: bool) -> None:
+    """Sends one message to each of so many names, over one connection."""
+    publisher, started = Wire(port).connect("publisher"), time.monotonic()
+    for first in range(0, count, 500):
+        numbers = range(first, min(first + 500, count))
+        publisher.send(
+            b"".join(publish_packet(f"devices/{n}", b"21.5", 1, n % 500 + 1, retain=retain) for n in numbers)
+        )
+        assert all(len(publisher.expect(PUBACK)) == 2 for _ in numbers), "a publish has failed"
+    publisher.close()
+    print(f"  {count} names were published in {time.monotonic() - started:.1f} s", flush=True)
+
+
+def count_names(subscriber: Wire, messages: int) -> int:
+    return len({subscriber.delivery().topic for _ in range(messages)})
+
+
+def retained(options: argparse.Namespace, folder: pathlib.Path) -> bool:
+    results = []
+    with running(folder, "--memory-limit", "256M") as (server, port):
+        pid, subscribers = server.process.pid, []
+        publish_names(port, options.retained, retain=True)
+        print(f"  that took {cpu_seconds(pid):.1f} s of CPU and {peak_mb(pid)} MB", flush=True)
+        for kind, connect in (("clean", Wire.connect), ("persistent", Wire.resume)):
+            seconds = []
+            for number in range(10):
+                before_s = cpu_seconds(pid)
+                subscribers.append(subscriber := connect(Wire(port), f"{kind}-{number}"))
+                assert subscriber.subscribe("#", 0) == 0
+                assert count_names(subscriber, options.retained) == options.retained
+                seconds.append(cpu_seconds(pid) - before_s)
+            line = f"  ten {kind} subscribers: at most {max(seconds):.2f} s of CPU each, peak {peak_mb(pid)} MB"
+            results.append(report(line, max(seconds) <= MAX_SUBSCRIBER_SECONDS and peak_mb(pid) <= 256))
+        publish_names(port, active := options.retained // 20, retain=True)
+        assert all(count_names(subscriber, active) == active for subscriber in subscribers)
+        results.append(report(f"  all subscribers got those: peak {peak_mb(pid)} MB", peak_mb(pid) <= 256))
+    return all(results)
+
+
+def names(options: argparse.Namespace, folder: pathlib.Path) -> bool:
+    with running(folder, "--memory-limit", "512M", mqttTopicMappings=RULE) as (server, port):
+        assert (subscriber := Wire(port).connect("subscriber")).subscribe("#", 0) == 0
+        with ThreadPoolExecutor(1) as pool:
+            received = pool.submit(count_names, subscriber, options.names)
+            publish_names(port, options.names, retain=False)
+        mb, seconds = peak_mb(server.process.pid), cpu_seconds(server.process.pid)
+    line = f"  {received.result()} names were received: {seconds:.1f} s of CPU, peak {mb} MB"
+    return report(line, received.result() == options.names and mb <= 512)
+
+
+def mapped(options: argparse.Namespace, folder: pathlib.Path) -> bool:
+    with running(folder, mqttTopicMappings=RULE) as (server, port):
+        _, mqtt_us = measure(server.process.pid, port, "mqtt", options.connections, options)
+    ratio = mqtt_us / measure_mosquitto(options.connections, options, folder)
+    return report(f"  Hulse takes {ratio:.2f} times the CPU time of mosquitto", ratio <= MAX_CPU_RATIO)
 
 
 def conformance(options: argparse.Namespace, folder: pathlib.Path) -> bool:
@@ -242,7 +290,7 @@ def conformance(options: argparse.Namespace, folder: pathlib.Path) -> bool:
     return all(results)
 
 
-CASES = {"kills": kills, "connections": connections, "conformance": conformance}
+CASES = {case.__name__: case for case in (kills, connections, retained, names, mapped, conformance)}
 
 
 def main() -> None:
@@ -251,13 +299,16 @@ def main() -> None:
     option("--cases", nargs="+", choices=CASES, help="by default all, and conformance only with --paho")
     option("--messages", type=int, default=100_000, help="of kills, at each QoS")
     option("--kills", type=int, default=10, help="of kills, at each QoS")
-    option("--connections", type=int, default=10_000, help="of connections")
-    option("--rate", type=int, default=10_000, help="messages per second of connections")
-    option("--seconds", type=int, default=20, help="of each measurement of connections")
-    option("--size", type=int, default=100, help="bytes of a message of connections")
+    option("--connections", type=int, default=10_000, help="of connections and mapped")
+    option("--rate", type=int, default=10_000, help="messages per second of connections and mapped")
+    option("--seconds", type=int, default=20, help="of each measurement of connections and mapped")
+    option("--size", type=int, default=100, help="bytes of a message of connections and mapped")
+    option("--retained", type=int, default=20_000, help="names of retained")
+    option("--names", type=int, default=1_000_000, help="of names")
     option("--paho", type=pathlib.Path, help="the checkout for conformance")
     option("--keep", type=pathlib.Path, help="a new directory in which data and logs are kept")
     options = parser.parse_args()
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     results = []
     with tempfile.TemporaryDirectory() as temporary:
         for case in options.cases or [case for case in CASES if case != "conformance" or options.paho]:

@@ -1,9 +1,15 @@
 """Clients for the tests of MQTT: paho with a queue of what it gets, and a socket for what no library would send."""
 
+import contextlib
 import dataclasses
+import getpass
+import os
+import pathlib
 import queue
+import shutil
 import socket
 import struct
+import subprocess
 import urllib.parse
 from collections.abc import Iterator
 from typing import Any
@@ -27,6 +33,27 @@ def listener() -> tuple[int, str]:
     """A free port, and the value of mqttListeners for it."""
     port = free_port()
     return port, f"mqtt://{HOST}:{port}"
+
+
+@contextlib.contextmanager
+def mosquitto(folder: pathlib.Path, *lines: str) -> Iterator[tuple[int, int]]:
+    """Runs mosquitto with more lines of configuration, and yields its process id and its port."""
+    program = shutil.which("mosquitto", path=os.environ["PATH"] + ":/usr/sbin")
+    assert program, "mosquitto is not installed: run `apt-get install mosquitto`"
+    port, settings = free_port(), folder / "mosquitto.conf"
+    common = [f"listener {port} {HOST}", "allow_anonymous true", "log_dest none", f"user {getpass.getuser()}"]
+    settings.write_text("\n".join([*common, *lines, ""]))
+
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex((HOST, port)) == 0
+
+    with subprocess.Popen([program, "-c", settings]) as process:
+        try:
+            until(is_listening, what="mosquitto")
+            yield process.pid, port
+        finally:
+            process.terminate()
 
 
 def admin_path(name: str) -> str:
