@@ -108,6 +108,12 @@ impl Session {
         decision
     }
 
+    /// Whether the caller has every permission, as other brokers do. Nothing is logged if it has not.
+    pub async fn is_superuser(&self) -> bool {
+        let Principal { broker, caller, is_checked } = &*self.0;
+        !is_checked || broker.authorize(caller, Permission::SuperUser, Resource::Cluster).await.is_ok()
+    }
+
     /// Checks now every permission that the access requires. It fails like [`Self::check`].
     pub async fn authorize(&self, access: &Access) -> Result<(), BrokerError> {
         let [produce, consume, subscribe] =

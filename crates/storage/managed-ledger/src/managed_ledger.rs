@@ -20,7 +20,7 @@ use small_collections::{OnDemand, SmallMap};
 
 use crate::appender::{Appender, WriterResponse};
 use crate::cache::{CacheBudget, EntryCache};
-use crate::config::ManagedLedgerConfig;
+use crate::config::{ManagedLedgerConfig, Retention};
 use crate::effect::{AddError, CursorError, CursorId, Effect, Effects, Event, NewEntry, Now};
 use crate::formats::KeyValue;
 use crate::ledger_list::LedgerList;
@@ -85,7 +85,7 @@ pub struct ManagedLedger {
     /// Explicit trim requests with their tokens, waiting until `info_put` is free.
     trim_requests: OnDemand<Vec<(TrimKeeps, u64)>>,
     /// See [`ManagedLedger::keep_after`].
-    kept_after: Position,
+    kept_after: Option<Box<(Position, Retention)>>,
     offloader: Option<Box<Offloader>>,
     shadow: Option<Box<Shadow>>,
 

@@ -3,7 +3,10 @@
 //! Their subscriptions are not stored, so they vanish while the topic moves. The topic therefore remembers that it has
 //! had such readers, and trims only what they had all passed a while ago. A new owner trims nothing for that long.
 
-use managed_ledger::Position;
+use std::time::Duration;
+
+use managed_ledger::{Position, Retention, RetentionSize, RetentionTime};
+use policies::Effective;
 use tokio::sync::oneshot;
 
 use super::{ShardContext, Topic, Window};
@@ -15,6 +18,9 @@ const PROPERTY: &str = "hulse.resuming-readers";
 
 /// A reader has at least this long to return.
 const WINDOW_MS: u64 = 30_000;
+
+/// The most that is kept for the readers, whatever the backlog quota allows.
+const MAX_KEPT_BYTES: u64 = 1 << 30;
 
 /// The traffic of a topic without producers has ended after this long without an entry.
 const QUIET_MS: u64 = 5000;
@@ -100,8 +106,16 @@ impl Topic {
     fn keep_for_reader(&mut self, mark_delete: Position, now_ms: u64) {
         let Some(ledger) = self.ledger.managed_mut() else { return };
         let readers = self.resuming_readers.get_or_insert_with(|| Box::new(ResumingReaders::new(now_ms)));
-        ledger.keep_after(readers.observe(mark_delete, now_ms));
+        ledger.keep_after(readers.observe(mark_delete, now_ms), limit_of(&self.policies));
     }
+}
+
+/// The readers get no more than the backlog quotas and the TTL allow a durable subscription.
+fn limit_of(policies: &Effective) -> Retention {
+    let bytes = u64::try_from(policies.backlog_size.limit_bytes).unwrap_or(u64::MAX).min(MAX_KEPT_BYTES);
+    let age_s = u64::try_from(policies.backlog_age.limit_seconds).ok().filter(|seconds| *seconds > 0);
+    let age = age_s.map(Duration::from_secs).into_iter().chain(policies.message_ttl).min();
+    Retention { time: age.map_or(RetentionTime::Unlimited, RetentionTime::For), size: RetentionSize::Bytes(bytes) }
 }
 
 #[cfg(test)]

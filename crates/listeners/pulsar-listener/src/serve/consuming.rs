@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckId, AckIds, AckRequest, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, NewConsumer, Redeliver,
-    SeekTo, SubscriptionType, TxnId,
+    Ack, AckId, AckIds, AckRequest, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, NewConsumer,
+    RESUMING_READER, Redeliver, SeekTo, SubscriptionType, TxnId,
 };
 use pulsar_proto::proto::base_command::Type;
 use pulsar_proto::proto::command_ack::AckType;
@@ -65,7 +65,7 @@ impl Connection {
         };
         let translator = reads_records.then(|| self.shared.broker.topic_schemas().translator(&topic));
         self.consumers.set_translator(consumer_id, translator);
-        let new = NewConsumer {
+        let mut new = NewConsumer {
             topic,
             sub_type,
             consumer_id,
@@ -94,6 +94,10 @@ impl Connection {
         let attempt = self.consumers.begin(consumer_id);
         let session = self.broker_session.clone();
         self.start(async move {
+            // Only another broker may have a topic keep entries for a reader.
+            if new.metadata.contains_key(RESUMING_READER) && !session.is_superuser().await {
+                new.metadata.remove(RESUMING_READER);
+            }
             let result = session.subscribe(new).await;
             RequestOutcome::ConsumerOpened { consumer_id, request_id, attempt, result }
         });

@@ -9,7 +9,7 @@ use prost::Message;
 use super::creation::CREATED_MS;
 use super::offloading::run_offload;
 use super::*;
-use crate::config::{Retention, RetentionSize, RetentionTime};
+use crate::config::Retention;
 use crate::effect::CursorError;
 use crate::formats::{LedgerInfo, ManagedLedgerInfo, NestedPositionInfo, OffloadContext};
 use crate::ledger_list::LedgerSummary;
@@ -27,9 +27,6 @@ pub const NEXT_INDEX: &str = "hulse.next-index";
 
 /// Hulse's property for a ledger id. The retention policy does not keep the ledgers before it.
 pub const RELEASED_BEFORE: &str = "hulse.released-before-ledger";
-
-/// The most that [`ManagedLedger::keep_after`] keeps. No backlog quota limits a reader without a durable cursor.
-const KEPT_FOR_READERS: Retention = Retention { time: RetentionTime::Unlimited, size: RetentionSize::Bytes(1 << 30) };
 
 /// The most ledgers that one write trims. It bounds the deletions that start at once, and the delay of a rollover.
 const MAX_TRIMMED: usize = 1000;
@@ -207,10 +204,10 @@ impl ManagedLedger {
         self.trim(now, out);
     }
 
-    /// Keeps the entries after `position` from being trimmed, unless they are followed by more than 1 GiB or the topic
-    /// is truncated. It replaces the previous position, and is not stored.
-    pub fn keep_after(&mut self, position: Position) {
-        self.kept_after = position;
+    /// Keeps the entries after `position` from being trimmed, as far as `limit` would retain them, unless the topic is
+    /// truncated. It replaces the previous position, and is not stored.
+    pub fn keep_after(&mut self, position: Position, limit: Retention) {
+        self.kept_after = (position != Position::LATEST).then(|| Box::new((position, limit)));
     }
 
     /// Deletes the consumed ledgers that are outside the retention policy, or all consumed ledgers if a trim request
@@ -230,9 +227,12 @@ impl ManagedLedger {
         let retention = if is_truncated { Retention::default() } else { self.config.retention };
         let slowest = self.slowest_durable();
         let mut ledgers = trimmable(&self.ledger_list, slowest, retention, now.unix_ms);
-        if self.kept_after != Position::LATEST && !is_truncated && !ledgers.is_empty() {
+        if let Some(&(position, limit)) = self.kept_after.as_deref()
+            && !is_truncated
+            && !ledgers.is_empty()
+        {
             let count = |slowest, retention| trimmable(&self.ledger_list, slowest, retention, now.unix_ms).len();
-            ledgers.truncate(count(Some(self.kept_after), Retention::default()).max(count(None, KEPT_FOR_READERS)));
+            ledgers.truncate(count(Some(position), Retention::default()).max(count(None, limit)));
         }
         if let Some(kept) = self.property(RELEASED_BEFORE).and_then(|ledger| ledger.parse().ok()).map(LedgerId)
             && self.start().ledger < kept

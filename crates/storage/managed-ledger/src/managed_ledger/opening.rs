@@ -273,7 +273,7 @@ impl ManagedLedger {
             head,
             info_put: None,
             trim_requests: OnDemand::default(),
-            kept_after: Position::LATEST,
+            kept_after: None,
             offloader: None,
             writing: if shadow.is_some() { Writing::Borrowing } else { Writing::Terminated },
             shadow,
