@@ -315,16 +315,18 @@ pub(crate) async fn write(
     Ok(())
 }
 
-/// Returns this broker, and the others as far as they are known.
-pub(crate) async fn all_brokers(shared: &Shared) -> Vec<Host> {
-    let Some(peers) = &shared.peers else { return vec![None] };
-    let others = timeout(REGISTRY_TIMEOUT, peers.offering(&CALLS)).await.ok().and_then(Result::ok);
-    others.into_iter().flatten().map(Some).chain([None]).collect()
+/// Returns all brokers that serve MQTT, with this one.
+pub(crate) async fn all_brokers(shared: &Shared) -> Result<Vec<Host>, BrokerError> {
+    let Some(peers) = &shared.peers else { return Ok(vec![None]) };
+    let others =
+        peers.offering(&CALLS).await.map_err(|error| unavailable(format!("cannot list the brokers: {error}")))?;
+    Ok(others.into_iter().map(Some).chain([None]).collect())
 }
 
 /// Sends a request to all brokers, and ignores their answers and failures.
 async fn broadcast(shared: &Arc<Shared>, request: &Request) {
-    let brokers = all_brokers(shared).await;
+    let listed = timeout(REGISTRY_TIMEOUT, all_brokers(shared)).await;
+    let brokers = listed.ok().and_then(Result::ok).unwrap_or_else(|| vec![None]);
     let calls: Vec<_> = brokers.iter().map(|broker| ask_broker(shared, broker, request)).collect();
     let _ = timeout(BROADCAST_TIMEOUT, join_all(calls)).await;
 }

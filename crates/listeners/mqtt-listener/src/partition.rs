@@ -192,7 +192,7 @@ impl StateMachine for Machine {
         let (of_retained, of_sessions) = deleting::follow(shared, topic).await?;
         let (round, deleted) = Round::begin(&of_sessions);
         let has_deletions = !deleted.namespaces.is_empty();
-        let remote = RemoteSessions::find(shared, index_of(topic), &mut contents, last, has_deletions).await;
+        let remote = RemoteSessions::find(shared, index_of(topic), &mut contents, last, has_deletions).await?;
         let mut retained = Retained::new(shared.broker.session_memory().clone());
         for (scope, path, entry) in contents.retained {
             retained.set(&scope, &path, Some(entry), None);

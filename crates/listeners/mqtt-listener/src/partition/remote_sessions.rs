@@ -54,8 +54,9 @@ impl RemoteSessions {
         contents: &mut Contents,
         records: HashMap<Bytes, Bytes>,
         has_deletions: bool,
-    ) -> RemoteSessions {
-        let (mut found, hosts) = (RemoteSessions::default(), calls::all_brokers(shared).await);
+    ) -> Result<RemoteSessions, BrokerError> {
+        // Without the list, the wills of connected clients would be published.
+        let (mut found, hosts) = (RemoteSessions::default(), calls::all_brokers(shared).await?);
         let request = ListHosted { partition, is_first: true, ..ListHosted::default() };
         let lists = join_all(hosts.iter().map(|host| list(shared, host, request.clone()))).await;
         for (host, listed) in hosts.into_iter().zip(lists) {
@@ -77,7 +78,7 @@ impl RemoteSessions {
                 remote.records.insert(Bytes::copy_from_slice(&key), value);
             }
         }
-        found
+        Ok(found)
     }
 }
 
