@@ -34,7 +34,6 @@ use crate::appending::Incoming;
 use crate::flights::{Effect, Event};
 use crate::handshake::{self, Arrival, CLOSE_TIMEOUT, Packets};
 use crate::listener::Shared;
-use crate::routing::Destination;
 use crate::session::{Notice, Session, start_since};
 use crate::topic_index::NewTopic;
 
@@ -104,7 +103,6 @@ enum Request {
 
 /// The outcome of a [`Request::Running`].
 enum Done {
-    Routed(String, Result<Destination, BrokerError>),
     ReplyChecked(String, Result<(), BrokerError>),
     Prepared { id: u16, start: InitialPosition, filters: Vec<Result<Prepared, Reason>> },
     Unsubscribed { id: u16, filters: Vec<String>, deleted: Result<(), BrokerError> },
@@ -421,6 +419,7 @@ impl Connection {
     }
 
     fn read_packets(&mut self, session: &mut Session) -> Result<(), Violation> {
+        self.publish_queued(session)?;
         while self.ending.as_ref().is_none_or(|ending| ending.handles_input) {
             let packet = match self.parked.take() {
                 Some(packet) => *packet,
@@ -437,16 +436,16 @@ impl Connection {
                 break;
             }
             self.handle(session, packet)?;
-            if self.parked.is_some() {
-                break;
-            }
         }
         Ok(())
     }
 
     fn must_wait(&self, packet: &Packet, session: &Session) -> bool {
         match packet {
-            Packet::PubAck(_) | Packet::PubRec(_) | Packet::PubRel(_) | Packet::PubComp(_) | Packet::PingReq => false,
+            Packet::PubAck(_) | Packet::PubRec(_) | Packet::PubComp(_) | Packet::PingReq => false,
+            Packet::PubRel(Ack { id, .. }) => self.publishing.is_queued(*id),
+            Packet::Publish(_) => self.request.is_some() || self.publishing.is_queue_full(),
+            _ if self.publishing.has_queued() => true,
             // A change of the filters applies to exactly the client's later messages.
             Packet::Subscribe { .. } | Packet::Unsubscribe { .. } => {
                 self.request.is_some() || !self.publishing.is_idle(session) || !self.feeds.is_settled()
@@ -516,7 +515,6 @@ impl Connection {
 
     fn on_done(&mut self, session: &mut Session, done: Done) {
         match done {
-            Done::Routed(name, found) => self.publishing.on_routed(name, found),
             Done::ReplyChecked(name, verdict) => self.publishing.on_reply_checked(name, verdict),
             Done::Prepared { id, start, filters } => self.on_prepared(session, id, start, filters),
             Done::Unsubscribed { id, filters, deleted: Ok(()) } => self.on_unsubscribed(session, id, &filters),
@@ -635,12 +633,16 @@ impl Connection {
         }
         if !handles_input {
             (ending.handles_input, ending.reads_left, self.parked) = (false, 0, None);
+            self.publishing.drop_queued();
         }
     }
 
     fn is_drained(&self, ending: &Ending, session: &Session) -> bool {
-        let has_input =
-            ending.handles_input && (ending.reads_left > 0 || self.parked.is_some() || self.request.is_some());
+        let has_input = ending.handles_input
+            && (ending.reads_left > 0
+                || self.parked.is_some()
+                || self.request.is_some()
+                || self.publishing.has_queued());
         let is_idle = !has_input && self.publishing.is_idle(session) && session.flights.is_caught_up();
         is_idle || ending.cause == Cause::Unavailable || ending.deadline <= Instant::now()
     }

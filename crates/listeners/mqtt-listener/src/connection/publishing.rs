@@ -2,6 +2,9 @@
 //!
 //! A message is stored in its topic, then retained if it asks for that, and then acknowledged. PUBACKs keep the order of
 //! the packets. QoS 2 goes through the session's flights instead.
+//!
+//! Messages are queued while the route of one is being found. The connection goes on reading, and finds the routes of
+//! the later ones at the same time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,11 +12,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use broker::api::{Access, BrokerError};
+use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use gateway::{Links, ProducerId, ProducerOptions};
 use mqtt_proto::{Ack, Id, Packet, Publish, QoS, Reason, Version, Violation};
 use network::Lease;
-use runtime::HashMap;
+use runtime::{HashMap, HashSet};
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -32,6 +37,9 @@ use crate::session::{NO_ROOM, Session};
 const MAX_PENDING: usize = 1000;
 const MAX_PENDING_BYTES: usize = 8 << 20;
 
+/// Reading also pauses while this many messages are queued.
+const MAX_QUEUED: usize = 256;
+
 /// A connection that publishes to more topics closes the producers that are not busy.
 const MAX_ROUTES: usize = 4096;
 
@@ -45,8 +53,8 @@ const NOT_RETAINED: &str = "the message is stored but not retained: the namespac
 pub(super) struct Publishing {
     /// By the name that [`route_of`] returns.
     routes: HashMap<String, Box<Route>>,
-    /// Why the parked packet has no route.
-    unroutable: Option<BrokerError>,
+    /// `None` while no message is queued.
+    queue: Option<Box<Queue>>,
     /// The last response topic, and whether the client may use it.
     reply: Option<Box<(String, Result<(), BrokerError>)>>,
     aliases: HashMap<u16, String>,
@@ -66,6 +74,22 @@ pub(super) struct Publishing {
 }
 
 type RetainOutcome = Result<Vec<Reason>, BrokerError>;
+
+#[derive(Default)]
+struct Queue {
+    messages: VecDeque<Queued>,
+    bytes: usize,
+    /// The names of the routes in `lookups`.
+    names: HashSet<String>,
+    lookups: FuturesUnordered<BoxFuture<'static, (String, Result<Destination, BrokerError>)>>,
+}
+
+struct Queued {
+    publish: Publish,
+    /// Why it has no route.
+    unroutable: Option<BrokerError>,
+    _memory: Lease,
+}
 
 struct Route {
     destination: Destination,
@@ -126,10 +150,26 @@ impl From<&BrokerError> for Failure {
 
 impl Publishing {
     pub(super) fn has_published(&self) -> bool {
-        !self.routes.is_empty()
+        !self.routes.is_empty() || self.has_queued()
     }
 
-    /// Whether every message that was read has been answered.
+    pub(super) fn has_queued(&self) -> bool {
+        self.queue.is_some()
+    }
+
+    pub(super) fn is_queued(&self, id: u16) -> bool {
+        self.queue.iter().flat_map(|queue| &queue.messages).any(|queued| queued.publish.id == id)
+    }
+
+    pub(super) fn is_queue_full(&self) -> bool {
+        self.queue.as_ref().is_some_and(|queue| queue.messages.len() >= MAX_QUEUED || queue.bytes >= MAX_PENDING_BYTES)
+    }
+
+    pub(super) fn drop_queued(&mut self) {
+        self.queue = None;
+    }
+
+    /// Whether every message that has left the queue has been answered.
     pub(super) fn is_idle(&self, session: &Session) -> bool {
         self.pending.is_empty() && (session.flights.unanswered() == 0 || self.has_failed)
     }
@@ -164,11 +204,31 @@ impl Publishing {
         self.reply = None;
     }
 
-    pub(super) fn on_routed(&mut self, name: String, found: Result<Destination, BrokerError>) {
-        let destination = match found {
-            Ok(destination) => destination,
-            Err(error) => return self.unroutable = Some(error),
-        };
+    fn has_route(&self, name: &str) -> bool {
+        self.routes.get(name).is_some_and(|route| !route.is_outdated)
+    }
+
+    /// Returns whether a lookup has ended.
+    fn poll_routes(&mut self, settings: &Settings, cx: &mut Context<'_>) -> bool {
+        let mut has_news = false;
+        while let Some(queue) = &mut self.queue
+            && let Poll::Ready(Some((name, found))) = queue.lookups.poll_next_unpin(cx)
+        {
+            has_news = true;
+            queue.names.remove(&name);
+            match found {
+                Ok(destination) => self.on_routed(name, destination),
+                Err(error) => {
+                    let waiting =
+                        queue.messages.iter_mut().filter(|one| route_of(settings, &one.publish.topic).0 == name);
+                    waiting.for_each(|queued| queued.unroutable = Some(error.clone()));
+                }
+            }
+        }
+        has_news
+    }
+
+    fn on_routed(&mut self, name: String, destination: Destination) {
         let mut producers = self.routes.remove(&name).map(|old| old.producers).unwrap_or_default();
         producers.reserve_exact(destination.topics.len().saturating_sub(producers.len()));
         producers.resize(destination.topics.len().max(producers.len()), None);
@@ -209,15 +269,54 @@ impl Route {
 
 impl Connection {
     pub(super) fn on_publish(&mut self, session: &mut Session, mut publish: Publish) -> Result<(), Violation> {
-        self.check(session, &publish)?;
         self.publishing.resolve_alias(&mut publish)?;
-        let refusal = match self.prepare(&publish) {
-            Poll::Ready(verdict) => verdict.and_then(|()| self.check_share(session, &publish)).err(),
-            Poll::Pending => {
-                self.parked = Some(Box::new(Packet::Publish(publish)));
-                return Ok(());
-            }
-        };
+        if !self.publishing.has_queued()
+            && let Poll::Ready(verdict) = self.prepare(&publish)
+        {
+            return self.publish(session, publish, verdict);
+        }
+        // Finding a route may create its topic.
+        if self.check_content(&publish).is_ok() {
+            self.find_route(&publish.topic);
+        }
+        let (bytes, queue) = (publish.encoded_len(self.client.version), self.publishing.queue.get_or_insert_default());
+        queue.bytes += bytes;
+        queue.messages.push_back(Queued { publish, unroutable: None, _memory: self.transport.network().lease(bytes) });
+        Ok(())
+    }
+
+    /// Publishes the queued messages up to the first that must still wait.
+    pub(super) fn publish_queued(&mut self, session: &mut Session) -> Result<(), Violation> {
+        while self.request.is_none()
+            && let Some(queue) = &mut self.publishing.queue
+        {
+            let Some(queued) = queue.messages.pop_front() else {
+                self.publishing.queue = None;
+                break;
+            };
+            let verdict = match &queued.unroutable {
+                Some(error) => Poll::Ready(Err(Failure::from(error))),
+                None => self.prepare(&queued.publish),
+            };
+            let queue = self.publishing.queue.get_or_insert_default();
+            let Poll::Ready(verdict) = verdict else {
+                queue.messages.push_front(queued);
+                break;
+            };
+            queue.bytes -= queued.publish.encoded_len(self.client.version);
+            self.publish(session, queued.publish, verdict)?;
+        }
+        Ok(())
+    }
+
+    fn publish(
+        &mut self,
+        session: &mut Session,
+        mut publish: Publish,
+        verdict: Result<(), Failure>,
+    ) -> Result<(), Violation> {
+        self.check(session, &publish)?;
+        let refusal = verdict.and_then(|()| self.check_share(session, &publish)).err();
         let (id, qos, retain, bytes) = (publish.id, publish.qos, publish.retain, publish.payload.len());
         self.shared.counters.received.count(bytes);
         let publishing = &mut self.publishing;
@@ -307,10 +406,10 @@ impl Connection {
         self.publishing.appending = Some(Box::pin(append));
     }
 
-    /// Drives the retaining and appending of messages, and returns whether either has ended.
+    /// Drives the routing, retaining and appending of messages, and returns whether one of them has ended.
     pub(super) fn poll_publishing(&mut self, session: &mut Session, cx: &mut Context<'_>) -> bool {
-        let mut has_news = false;
         let publishing = &mut self.publishing;
+        let mut has_news = publishing.poll_routes(&self.shared.settings, cx);
         if publishing.retaining.is_none() && !publishing.to_retain.is_empty() {
             let (numbers, shared) = (std::mem::take(&mut publishing.to_retain), Arc::clone(&self.shared));
             let copy = |number: &u64| {
@@ -378,22 +477,25 @@ impl Connection {
         Ok(())
     }
 
-    /// Ready with whether the message may be published. Otherwise it has started the request that finds out.
-    fn prepare(&mut self, publish: &Publish) -> Poll<Result<(), Failure>> {
-        if let Some(error) = self.publishing.unroutable.take() {
-            return Poll::Ready(Err(Failure::from(&error)));
-        }
+    fn check_content(&self, publish: &Publish) -> Result<(), Failure> {
         if !has_stated_format(&publish.properties, &publish.payload) {
             let why = "the payload is not UTF-8".to_owned();
-            return Poll::Ready(Err(Failure { reason: Reason::INVALID_PAYLOAD_FORMAT, why }));
+            return Err(Failure { reason: Reason::INVALID_PAYLOAD_FORMAT, why });
         }
         let (rights, scope) = (&self.client.rights, &self.shared.settings.scope);
         let reply = publish.properties.text(Id::ResponseTopic);
         if !rights.may_write(&publish.topic, scope) || reply.is_some_and(|name| !rights.may_use(name, scope)) {
             let why = "the ACL does not allow the topic or the response topic".to_owned();
-            return Poll::Ready(Err(Failure { reason: Reason::NOT_AUTHORIZED, why }));
+            return Err(Failure { reason: Reason::NOT_AUTHORIZED, why });
         }
-        let reply = reply.filter(|_| self.shared.broker.is_authorization_enabled());
+        Ok(())
+    }
+
+    /// Ready with whether the message may be published. Otherwise it has started what finds out.
+    fn prepare(&mut self, publish: &Publish) -> Poll<Result<(), Failure>> {
+        self.check_content(publish)?;
+        let reply =
+            publish.properties.text(Id::ResponseTopic).filter(|_| self.shared.broker.is_authorization_enabled());
         match (reply, self.publishing.reply.as_deref()) {
             (None, _) => {}
             (Some(name), Some((checked, verdict))) if checked == name => {
@@ -408,19 +510,31 @@ impl Connection {
                 return Poll::Pending;
             }
         }
-        let (name, _) = route_of(&self.shared.settings, &publish.topic);
-        if self.publishing.routes.get(name).is_some_and(|route| !route.is_outdated) {
-            return Poll::Ready(Ok(()));
+        if self.find_route(&publish.topic) { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    /// Returns whether a name has a route. Otherwise it is being found, and the caller must queue its message.
+    fn find_route(&mut self, name: &str) -> bool {
+        let (settings, publishing) = (&self.shared.settings, &mut self.publishing);
+        let (name, _) = route_of(settings, name);
+        if publishing.has_route(name) {
+            return true;
         }
-        if self.publishing.routes.len() >= MAX_ROUTES {
-            self.publishing.routes.retain(|_, route| !route.close(&mut self.links));
+        let queue = publishing.queue.get_or_insert_default();
+        if !queue.names.insert(name.to_owned()) {
+            return false;
+        }
+        if publishing.routes.len() >= MAX_ROUTES {
+            let needed: HashSet<&str> =
+                queue.messages.iter().map(|one| route_of(settings, &one.publish.topic).0).collect();
+            publishing.routes.retain(|name, route| needed.contains(name.as_str()) || !route.close(&mut self.links));
         }
         let (shared, session, name) = (Arc::clone(&self.shared), self.links.session().clone(), name.to_owned());
-        self.run(async move {
+        queue.lookups.push(Box::pin(async move {
             let found = Destination::find(&shared, &session, &name).await;
-            Done::Routed(name, found)
-        });
-        Poll::Pending
+            (name, found)
+        }));
+        false
     }
 
     /// Returns whether an acknowledgement can tell the client of a failure. If it expects one that cannot, the
