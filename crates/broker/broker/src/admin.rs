@@ -238,6 +238,20 @@ impl Broker {
         }
     }
 
+    /// Creates a persistent [disposable topic](topics::DISPOSABLE_TOPIC) on any broker, without opening it. It does
+    /// nothing if the topic exists, or if its first producer would not create it.
+    pub async fn create_disposable_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        let catalog = &self.inner().catalog;
+        let namespace = catalog.namespace_of(topic).await?;
+        if catalog.auto_creation(&namespace) == (true, None)
+            && catalog.check_topic_limit(topic, &namespace).await.is_ok()
+        {
+            let properties = BTreeMap::from([(topics::DISPOSABLE_TOPIC.to_owned(), "1".to_owned())]);
+            self.inner().tenancy.create_stored(topic, properties).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn check_topic_name_unused(&self, topic: &TopicName) -> Result<(), BrokerError> {
         if self.topic_exists(topic).await? {
             return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));

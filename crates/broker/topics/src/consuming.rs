@@ -19,6 +19,13 @@ use crate::producing::Peer;
 /// topic keeps what it has not acknowledged, also while it moves.
 pub const RESUMING_READER: &str = "hulse.resuming";
 
+/// A key in the metadata of a consumer that subscribes from the first message when its topic is created again. While it
+/// has no backlog, it does not keep a [`DISPOSABLE_TOPIC`] from being deleted as inactive.
+pub const PASSIVE_CONSUMER: &str = "hulse.passive";
+
+/// The property of a topic that exists only because a message was sent to its name. Its value is the version, 1.
+pub const DISPOSABLE_TOPIC: &str = "hulse.disposable";
+
 /// Pulsar's subscription types, which decide how messages are distributed among consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SubscriptionType {

@@ -82,9 +82,9 @@ mod traffic;
 
 pub use self::closing::Closer;
 pub use self::consuming::{
-    Ack, AckId, AckIds, AckRequest, ConsumerHandle, ConsumerSnapshot, Expiry, HashRange, InitialPosition,
-    KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, RESUMING_READER, Redeliver, SeekTo, SubscriptionStart,
-    SubscriptionType, TransactionalAck,
+    Ack, AckId, AckIds, AckRequest, ConsumerHandle, ConsumerSnapshot, DISPOSABLE_TOPIC, Expiry, HashRange,
+    InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, PASSIVE_CONSUMER, RESUMING_READER,
+    Redeliver, SeekTo, SubscriptionStart, SubscriptionType, TransactionalAck,
 };
 pub use self::deleting::ClosedTopic;
 pub use self::fetching::{

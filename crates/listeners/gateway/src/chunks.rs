@@ -60,6 +60,11 @@ impl<T> Reassembly<T> {
         Self::default()
     }
 
+    /// Whether no message is incomplete.
+    pub fn is_empty(&self) -> bool {
+        self.incomplete.is_empty()
+    }
+
     /// Adds a chunk. After the last one, it returns the message and the handles of its entries, in order. A message
     /// above `limit_bytes` is returned undecoded, as by [`join_chunks`].
     ///

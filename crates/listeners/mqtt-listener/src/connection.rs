@@ -296,6 +296,7 @@ impl Connection {
                 LinkEvent::ConsumerFailed { consumer, error } => self.on_consumer_failed(session, consumer, &error),
             }
         }
+        self.take_fanned(session);
         self.answer_publishes();
         self.open_feeds(session);
         self.advance_request(session);
@@ -331,7 +332,7 @@ impl Connection {
             self.on_done(session, done);
             has_news = true;
         }
-        has_news |= self.poll_publishing(session, cx) | self.poll_retained(session, cx);
+        has_news |= self.poll_publishing(session, cx) | self.poll_retained(session, cx) | self.feeds.poll_joined(cx);
         while session.successor.is_none()
             && let Poll::Ready(notice) = session.inbox.poll_recv(cx)
         {
@@ -347,7 +348,6 @@ impl Connection {
                         self.add_feed(topic, current, InitialPosition::Earliest, publisher);
                     }
                 }
-                Some(Notice::Traffic(report)) => self.on_traffic(session, report.0, report.1),
                 Some(Notice::Deleted(deleted)) => {
                     let filters = session.filters_in(&deleted);
                     filters.iter().for_each(|filter| drop(self.remove_filter(session, filter)));

@@ -1,6 +1,6 @@
 //! MQTT 3.1, 3.1.1 and 5 on the broker's topics.
 //!
-//! An MQTT topic is a Pulsar topic, and a session has a Pulsar subscription on each topic that its filters match. All
+//! An MQTT topic is a Pulsar topic, and a session reads each topic that its filters match through a subscription. All
 //! other state is in a partitioned system log: filters, wills, unfinished QoS 2 exchanges and retained messages. The
 //! owner of a session's partition runs the session, and any other broker relays the client's connection to it.
 //!
@@ -27,6 +27,7 @@
 //! | when a shared subscription ends | `groups` |
 //! | how connections outlast a move of their partition | `partition::hosting`, `partition::remote_sessions` |
 //! | how wildcards find new topics | `topic_index` |
+//! | how wildcards share the reading of a topic | `fan_out` |
 //! | what goes with a deleted topic or namespace | `partition::deleting` |
 //! | the stored format | `records` |
 //! | what brokers ask each other | `calls` |
@@ -37,6 +38,7 @@ mod acl;
 mod appending;
 mod calls;
 mod connection;
+mod fan_out;
 mod flights;
 #[doc(hidden)]
 pub mod fuzz;

@@ -93,6 +93,11 @@ pub(crate) fn path_of(topic: &TopicName) -> Option<String> {
     (topic::is_valid_name(&path) && path.len() <= MAX_PATH_BYTES && !is_system(topic)).then(|| path.into_owned())
 }
 
+/// Whether a topic's path has several levels. Clients of other protocols rarely have such topics.
+pub(crate) fn has_levels(topic: &TopicName) -> bool {
+    topic.local_name().contains("%2F")
+}
+
 impl Filter {
     pub(crate) fn parse(text: String, default: &Scope) -> Result<Filter, Reason> {
         let (group, rest) = match text.strip_prefix("$share/") {

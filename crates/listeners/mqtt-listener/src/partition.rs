@@ -12,7 +12,7 @@ use std::time::Duration;
 use broker::api::{BrokerError, BrokerErrorKind, Deletions, LogRecord, TopicName};
 use broker::coordinator::{Coordinators, Input, Log, Replay, StateMachine, Tenure};
 use bytes::Bytes;
-use futures_util::future::{LocalBoxFuture, join, join_all};
+use futures_util::future::{LocalBoxFuture, join, join_all, join3};
 use gateway::now_ms;
 use mqtt_proto::{Reason, Violation};
 use parking_lot::Mutex;
@@ -25,6 +25,7 @@ use self::deleting::Round;
 pub(crate) use self::hosting::Presence;
 use self::hosting::{Connected, Former};
 use self::remote_sessions::RemoteSessions;
+use crate::calls::{self, LeaveGroup, Request};
 use crate::groups::Members;
 use crate::handshake::Arrival;
 use crate::listener::Shared;
@@ -37,6 +38,9 @@ use crate::session::{Handle, Notice, Session};
 /// How often partitions without an owner are looked for, and how often expired messages are.
 const SUPERVISION_INTERVAL: Duration = Duration::from_secs(1);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How often each broker asks whether all partitions are open, and how long it waits for the answers.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// All partitions of the log.
 pub(crate) struct Partitions(Box<[Slot]>);
@@ -136,7 +140,16 @@ pub(crate) async fn supervise(shared: Arc<Shared>) {
             tokio::time::sleep(SUPERVISION_INTERVAL).await;
         }
     };
-    let ((), ()) = join(opening, expiring).await;
+    // The sessions of a closed partition cannot subscribe to new topics, so those must keep their messages.
+    let probing = async {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let probes: Vec<_> =
+                shared.partitions.elsewhere().into_iter().map(|slot| slot.is_open_anywhere(&shared)).collect();
+            shared.index.set_sessions_late(join_all(probes).await.contains(&false));
+        }
+    };
+    let ((), (), ()) = join3(opening, expiring, probing).await;
 }
 
 pub(crate) fn index_of(log: &TopicName) -> u32 {
@@ -146,6 +159,12 @@ pub(crate) fn index_of(log: &TopicName) -> u32 {
 impl Slot {
     pub(crate) fn here(&self) -> Option<Arc<Partition>> {
         self.open.lock().as_ref().filter(|partition| !partition.is_closed()).cloned()
+    }
+
+    /// Asks for the members of a group without a name, which changes nothing.
+    async fn is_open_anywhere(&self, shared: &Arc<Shared>) -> bool {
+        let request = Request::LeaveGroup(LeaveGroup { partition: index_of(&self.topic), ..LeaveGroup::default() });
+        matches!(tokio::time::timeout(PROBE_INTERVAL, calls::ask_owner(shared, &self.topic, &request)).await, Ok(Ok(_)))
     }
 
     async fn open_if_owned(&self, shared: &Arc<Shared>) {

@@ -9,7 +9,7 @@ use pulsar_proto::hash::java_string_hash;
 
 use crate::calls;
 use crate::listener::Shared;
-use crate::names::Scope;
+use crate::names::{Scope, has_levels};
 
 /// Where the messages with one topic name go.
 pub(crate) struct Destination {
@@ -32,6 +32,9 @@ impl Destination {
             }
         }
         if !new.is_empty() {
+            if has_levels(&topic) && new[0] == topic {
+                shared.broker.create_disposable_topic(&topic).await?;
+            }
             calls::announce(shared, new).await;
         }
         Ok(Destination { scope, path: path.to_owned(), topics })

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 
-use broker::api::{Access, BrokerError, BrokerErrorKind, InitialPosition, NO_TENANT, TopicName, Traffic};
+use broker::api::{Access, BrokerError, BrokerErrorKind, InitialPosition, NO_TENANT, TopicName};
 use futures_util::{StreamExt as _, stream};
 use gateway::now_ms;
 use mqtt_proto::{Id, Publish, Reason, Version, Violation};
@@ -24,6 +24,7 @@ use self::share::Share;
 use crate::appending::Incoming;
 use crate::calls;
 use crate::connection::{Cause, Connection, Served};
+use crate::fan_out::Member;
 use crate::flights::{Effect, Event, Flights};
 use crate::groups;
 use crate::handshake::{Arrival, refuse};
@@ -32,7 +33,8 @@ use crate::names::{Filter, Subscription};
 use crate::partition::{DeletedNamespaces, Partition};
 use crate::records::{Header, SessionKey, StoredSession, Will};
 use crate::refusal::{is_transient, reason_of, unavailable};
-use crate::topic_index::{Interest, NewTopic, Watched};
+use crate::rules::overlap;
+use crate::topic_index::{Interest, NewTopic, Waiting, Watched};
 
 /// The number of topics on which a session opens or deletes its subscription at once.
 pub(crate) const CONCURRENT_TOPICS: usize = 32;
@@ -71,8 +73,6 @@ pub(crate) struct Handle(mpsc::UnboundedSender<Notice>);
 pub(crate) enum Notice {
     Arrival(Box<Arrival>),
     NewTopic(Box<NewTopic>),
-    /// What a topic of a lazy filter has reported.
-    Traffic(Box<(NewTopic, Traffic)>),
     Deleted(Arc<DeletedNamespaces>),
     /// This broker no longer owns the session's partition. A connection goes on.
     Closed,
@@ -189,17 +189,25 @@ impl Session {
         self.subscriptions.len()
     }
 
-    /// Adds or replaces a subscription, and records that. A new one must have been charged.
+    /// Adds or replaces a subscription, and records that. A new one must have been charged. With a `member`, a
+    /// new one is fanned.
     pub(crate) fn subscribe(
         &mut self,
         subscription: Subscription,
         namespace: Option<Arc<Watched>>,
-        start: InitialPosition,
+        member: Option<(Arc<Member>, Waiting)>,
     ) -> Arc<Subscription> {
         let subscription = Arc::new(subscription);
         let is_stored = self.is_persistent() || subscription.filter.group.is_some();
-        let may_be_lazy = !is_stored && subscription.filter.has_wildcard() && matches!(start, InitialPosition::Latest);
-        let interest = namespace.map(|of| of.register(Arc::clone(&subscription), self.handle.clone(), may_be_lazy));
+        // A new registration would miss what is on its way to the old one.
+        let old = self.subscriptions.get_mut(subscription.filter.text()).and_then(|old| old.interest.take());
+        let interest = old.or_else(|| {
+            let (namespace, subscription, handle) = (namespace?, Arc::clone(&subscription), self.handle.clone());
+            Some(match member {
+                Some(member) => namespace.register_fanned(&self.shared, subscription, handle, member),
+                None => namespace.register(subscription, handle),
+            })
+        });
         self.insert(Arc::clone(&subscription), interest);
         if is_stored {
             if !self.is_logged {
@@ -251,12 +259,19 @@ impl Session {
         self.journal.hold(deleted);
     }
 
-    /// Whether a filter has consumers only on the topics that get messages.
-    pub(crate) fn is_lazy(&self, filter: &str) -> bool {
-        self.subscriptions
-            .get(filter)
-            .and_then(|registered| registered.interest.as_ref())
-            .is_some_and(|one| one.is_lazy)
+    /// Whether a filter gets its messages from a fan-out.
+    pub(crate) fn is_fanned(&self, filter: &str) -> bool {
+        let interest = self.subscriptions.get(filter).and_then(|registered| registered.interest.as_ref());
+        interest.is_some_and(|interest| interest.is_fanned)
+    }
+
+    /// Whether a new filter should be fanned. One without a wildcard follows a fanned filter with the same name, because
+    /// a consumer of its own would start after the entries that are still on their way through the fan-out.
+    pub(crate) fn would_fan(&self, filter: &Filter) -> bool {
+        let covers = |other: &Filter| {
+            other.scope == filter.scope && overlap(other.path(), filter.path()) && self.is_fanned(other.text())
+        };
+        !self.is_persistent() && filter.group.is_none() && (filter.has_wildcard() || self.filters().any(covers))
     }
 
     /// Returns the existing topics that a filter matches.
@@ -410,7 +425,7 @@ impl Session {
             if interest.is_none() {
                 let namespace = watch(&self.shared, filter).await?;
                 *interest =
-                    namespace.map(|namespace| namespace.register(Arc::clone(subscription), self.handle.clone(), false));
+                    namespace.map(|namespace| namespace.register(Arc::clone(subscription), self.handle.clone()));
             }
             let known = interest.as_ref().map(Interest::topics).unwrap_or_default();
             let topics = match self.shared.settings.rules.topic(&filter.scope, filter.path()) {

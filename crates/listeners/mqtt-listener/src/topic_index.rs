@@ -3,9 +3,9 @@
 //! A namespace is watched while a session of this broker has a filter in it. A topic without a subscription does not
 //! keep its messages, so an MQTT publisher also *announces* a new topic, and waits until the sessions have subscribed.
 //!
-//! A *lazy* filter is told of the traffic of its topics instead, and has consumers only on those that get messages.
-//! That needs a standalone and a session that ends with its connection: no crash then loses a report and spares its
-//! recipient.
+//! The topics of a *fanned* filter are told to the [fan-out](crate::fan_out) of its role instead, except the targets of
+//! mapping rules. On a standalone they are told only when they get a message: no crash can lose that report and spare
+//! its recipient.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -18,11 +18,13 @@ use broker::api::{
 };
 use mqtt_proto::topic;
 use parking_lot::Mutex;
-use runtime::{HashMap, TaskKind};
+use runtime::{HashMap, HashSet, TaskKind};
 use tokio::sync::{OnceCell, mpsc};
 use tokio::task::AbortHandle;
 use tracing::warn;
 
+use crate::fan_out::{Command, FanOut, Member};
+use crate::listener::Shared;
 use crate::names::{self, Subscription};
 use crate::rules::Rules;
 use crate::session::{Handle, Notice};
@@ -35,20 +37,24 @@ const WATCH_RETRY_DELAY: Duration = Duration::from_secs(10);
 pub(crate) struct TopicIndex {
     rules: Rules,
     namespaces: Arc<Mutex<HashMap<NamespaceName, Weak<Watched>>>>,
-    /// `None` in a cluster.
-    traffic: Option<Arc<TrafficWatch>>,
+    traffic: Arc<TrafficWatch>,
+    /// Whether `traffic` reports all topics, which it does not in a cluster.
+    sees_all_traffic: bool,
 }
 
 /// A namespace that is watched.
 pub(crate) struct Watched {
     task: OnceCell<AbortHandle>,
-    traffic: Option<Arc<TrafficWatch>>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
     rules: Rules,
+    /// `None` in a cluster.
+    traffic: Option<Arc<TrafficWatch>>,
+    /// The fan-out of each role that has a fanned filter.
+    fan_outs: HashMap<Option<Arc<str>>, Arc<FanOut>>,
     /// The topic or the partitions of each path.
     topics: BTreeMap<String, Vec<TopicName>>,
     /// The filters by their literal prefix, and then by a number.
@@ -59,8 +65,8 @@ struct State {
 struct Recipient {
     subscription: Arc<Subscription>,
     session: Handle,
-    /// The epoch that a lazy filter has begun.
-    epoch: Option<u64>,
+    /// Set for a fanned filter.
+    fanned: Option<(Arc<FanOut>, Arc<Member>)>,
 }
 
 /// The registration of a filter. Dropping it ends the notices.
@@ -68,7 +74,7 @@ pub(crate) struct Interest {
     namespace: Arc<Watched>,
     subscription: Arc<Subscription>,
     number: u64,
-    pub(crate) is_lazy: bool,
+    pub(crate) is_fanned: bool,
 }
 
 /// A new topic that a session's filter matches.
@@ -78,22 +84,42 @@ pub(crate) struct NewTopic {
     pub(crate) publisher: Option<Waiting>,
 }
 
-/// A publisher waits until this is dropped.
+/// A publisher or a subscriber waits until this is dropped.
 #[derive(Clone)]
 pub(crate) struct Waiting {
     _sender: mpsc::Sender<()>,
 }
 
+impl Waiting {
+    /// The channel closes when all clones are dropped.
+    pub(crate) fn new() -> (Waiting, mpsc::Receiver<()>) {
+        let (_sender, all_dropped) = mpsc::channel(1);
+        (Waiting { _sender }, all_dropped)
+    }
+}
+
 impl TopicIndex {
     pub(crate) fn new(broker: &Broker, rules: Rules) -> TopicIndex {
-        let mut index = TopicIndex { rules, namespaces: Arc::default(), traffic: None };
-        let namespaces = Arc::clone(&index.namespaces);
-        let watch = Arc::new(TrafficWatch::new(move |topic, traffic| {
-            let watched = namespaces.lock().get(&topic.namespace()).and_then(Weak::upgrade);
+        let namespaces = Arc::<Mutex<HashMap<NamespaceName, Weak<Watched>>>>::default();
+        let reported = Arc::clone(&namespaces);
+        let report = move |topic: &TopicName, traffic: Traffic| {
+            let watched = reported.lock().get(&topic.namespace()).and_then(Weak::upgrade);
             watched.is_some_and(|watched| watched.state.lock().report(topic, traffic))
-        }));
-        index.traffic = (broker.config().initializes_cluster && broker.watch_traffic(&watch)).then_some(watch);
-        index
+        };
+        let traffic = Arc::new(TrafficWatch::new(report, names::has_levels));
+        let sees_all_traffic = broker.watch_traffic(&traffic) && broker.config().initializes_cluster;
+        TopicIndex { rules, namespaces, traffic, sees_all_traffic }
+    }
+
+    /// Tells the topics of this broker whether some sessions are unavailable.
+    pub(crate) fn set_sessions_late(&self, are_late: bool) {
+        self.traffic.set_readers_late(are_late);
+    }
+
+    /// Whether a topic is listed. If it is not, its filters will be told when it is created.
+    pub(crate) fn lists(&self, topic: &TopicName) -> bool {
+        let watched = self.namespaces.lock().get(&topic.namespace()).and_then(Weak::upgrade);
+        watched.zip(names::path_of(topic)).is_some_and(|(watched, path)| watched.state.lock().lists(topic, &path))
     }
 
     /// Returns a namespace once its topics are known.
@@ -101,8 +127,9 @@ impl TopicIndex {
         let watched = {
             let mut namespaces = self.namespaces.lock();
             namespaces.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
-                let state = Mutex::new(State { rules: self.rules.clone(), ..State::default() });
-                let watched = Arc::new(Watched { task: OnceCell::new(), traffic: self.traffic.clone(), state });
+                let traffic = self.sees_all_traffic.then(|| Arc::clone(&self.traffic));
+                let state = Mutex::new(State { rules: self.rules.clone(), traffic, ..State::default() });
+                let watched = Arc::new(Watched { task: OnceCell::new(), state });
                 namespaces.retain(|_, watched| watched.strong_count() > 0);
                 namespaces.insert(namespace.clone(), Arc::downgrade(&watched));
                 watched
@@ -122,8 +149,7 @@ impl TopicIndex {
 
     /// Returns when the sessions of this broker have subscribed to these topics, which need not exist yet.
     pub(crate) async fn announce(&self, topics: Vec<TopicName>) {
-        let (sender, mut all_dropped) = mpsc::channel(1);
-        let publisher = Waiting { _sender: sender };
+        let (publisher, mut all_dropped) = Waiting::new();
         for topic in topics.into_iter().filter(TopicName::is_persistent) {
             let watched = self.namespaces.lock().get(&topic.namespace()).and_then(Weak::upgrade);
             if let Some(watched) = watched {
@@ -166,21 +192,54 @@ fn parsed<'a>(names: impl Iterator<Item = &'a str>) -> impl Iterator<Item = Topi
 }
 
 impl Watched {
-    pub(crate) fn register(
+    pub(crate) fn register(self: Arc<Self>, subscription: Arc<Subscription>, session: Handle) -> Interest {
+        let recipient = Recipient { subscription: Arc::clone(&subscription), session, fanned: None };
+        let number = self.state.lock().insert(recipient);
+        Interest { namespace: self, subscription, number, is_fanned: false }
+    }
+
+    /// The filter gets every message that is published after `subscriber` has been dropped.
+    pub(crate) fn register_fanned(
         self: Arc<Self>,
+        shared: &Arc<Shared>,
         subscription: Arc<Subscription>,
         session: Handle,
-        may_be_lazy: bool,
+        (member, subscriber): (Arc<Member>, Waiting),
     ) -> Interest {
         let mut state = self.state.lock();
-        // A topic that sees the new epoch waits for the lock, and so finds the filter.
-        let epoch = self.traffic.as_ref().filter(|_| may_be_lazy).map(|watch| watch.begin_epoch());
-        let recipient = Recipient { subscription: Arc::clone(&subscription), session, epoch };
-        state.last_number += 1;
-        let (number, prefix) = (state.last_number, topic::literal_prefix(subscription.filter.path()));
-        state.filters.entry(prefix.to_owned()).or_default().insert(number, recipient);
+        let start = || Arc::new(FanOut::start(shared, Arc::downgrade(&self), member.role.clone()));
+        let fan_out = Arc::clone(state.fan_outs.entry(member.role.clone()).or_insert_with(start));
+        match &state.traffic {
+            // A topic that sees the new epoch waits for the lock, and so finds the filter.
+            Some(watch) => watch.begin_epoch(),
+            None => fan_out.send(Command::Joined(state.named_by(subscription.filter.path()), subscriber)),
+        }
+        let number = state.insert(Recipient {
+            subscription: Arc::clone(&subscription),
+            session,
+            fanned: Some((fan_out, member)),
+        });
         drop(state);
-        Interest { namespace: self, subscription, number, is_lazy: epoch.is_some() }
+        Interest { namespace: self, subscription, number, is_fanned: true }
+    }
+
+    /// Returns the fanned filters of a role that match a path, of those that were registered up to `last_number`.
+    pub(crate) fn members(
+        &self,
+        role: Option<&str>,
+        path: &str,
+        last_number: u64,
+    ) -> Vec<(Arc<Member>, Arc<Subscription>)> {
+        let (state, mut found) = (self.state.lock(), Vec::new());
+        state.for_each_matching(path, |number, Recipient { subscription, fanned, .. }| {
+            if let Some((_, member)) = fanned
+                && number <= last_number
+                && member.role.as_deref() == role
+            {
+                found.push((Arc::clone(member), Arc::clone(subscription)));
+            }
+        });
+        found
     }
 
     async fn list(&self, broker: &Broker, namespace: &NamespaceName) -> Result<TopicWatcher, BrokerError> {
@@ -201,44 +260,73 @@ impl Drop for Watched {
 }
 
 impl State {
+    fn insert(&mut self, recipient: Recipient) -> u64 {
+        self.last_number += 1;
+        let prefix = topic::literal_prefix(recipient.subscription.filter.path()).to_owned();
+        self.filters.entry(prefix).or_default().insert(self.last_number, recipient);
+        self.last_number
+    }
+
+    fn lists(&self, topic: &TopicName, path: &str) -> bool {
+        self.topics.get(path).is_some_and(|known| known.contains(topic))
+    }
+
     fn add(&mut self, topic: TopicName, publisher: Option<&Waiting>) {
         let Some(path) = names::path_of(&topic) else { return };
-        let is_known = self.topics.get(&path).is_some_and(|known| known.contains(&topic));
+        let is_known = self.lists(&topic, &path);
         // A publisher also waits for sessions that have been told already.
         if is_known && publisher.is_none() {
             return;
         }
-        for Recipient { subscription, session, .. } in self.recipients(&topic, &path, |epoch| epoch.is_none()) {
+        let tell = |Recipient { subscription, session, .. }: &Recipient| {
             let (topic, subscription) = (topic.clone(), Arc::clone(subscription));
             session.send(Notice::NewTopic(Box::new(NewTopic { topic, subscription, publisher: publisher.cloned() })));
+        };
+        if self.rules.is_target(&topic) {
+            let all = self.filters.values().flat_map(BTreeMap::values);
+            all.filter(|one| self.rules.reads(one.subscription.filter.path(), &topic)).for_each(tell);
+        } else {
+            self.for_each_matching(&path, |_, recipient| match &recipient.fanned {
+                None => tell(recipient),
+                Some(_) if self.traffic.is_some() => {}
+                Some((fan_out, _)) => fan_out.send(Command::Created(topic.clone(), publisher.cloned())),
+            });
         }
         if !is_known {
             self.topics.entry(path).or_insert_with(|| Vec::with_capacity(1)).push(topic);
         }
     }
 
-    /// Tells the lazy filters, and returns whether there are any.
+    /// Tells the fan-outs that have a filter for the topic, and returns whether there are any.
     fn report(&self, topic: &TopicName, traffic: Traffic) -> bool {
-        let Some(path) = names::path_of(topic) else { return false };
-        let told = if let Traffic::Began { reported_epoch, .. } = traffic { reported_epoch } else { 0 };
-        let recipients = self.recipients(topic, &path, |epoch| epoch > Some(told));
-        for Recipient { subscription, session, .. } in &recipients {
-            let new = NewTopic { topic: topic.clone(), subscription: Arc::clone(subscription), publisher: None };
-            session.send(Notice::Traffic(Box::new((new, traffic))));
-        }
-        !recipients.is_empty()
+        let Some(path) = names::path_of(topic).filter(|_| !self.rules.is_target(topic)) else { return false };
+        let mut told = HashSet::default();
+        self.for_each_matching(&path, |_, recipient| {
+            if let Some((fan_out, member)) = &recipient.fanned
+                && told.insert(member.role.clone())
+            {
+                fan_out.send(Command::Reported { topic: topic.clone(), traffic, last_number: self.last_number });
+            }
+        });
+        !told.is_empty()
     }
 
-    /// Returns the filters that read a topic, of those whose epoch `is_meant`.
-    fn recipients(&self, topic: &TopicName, path: &str, is_meant: impl Fn(Option<u64>) -> bool) -> Vec<&Recipient> {
-        let candidates: Vec<_> = match self.rules.is_target(topic) {
-            true => self.filters.values().collect(),
-            false => topic::prefixes(path).filter_map(|prefix| self.filters.get(prefix)).collect(),
-        };
-        let candidates = candidates.into_iter().flat_map(BTreeMap::values);
-        candidates
-            .filter(|one| is_meant(one.epoch) && self.rules.reads(one.subscription.filter.path(), topic))
-            .collect()
+    fn for_each_matching(&self, path: &str, mut visit: impl FnMut(u64, &Recipient)) {
+        for (number, recipient) in topic::prefixes(path).filter_map(|prefix| self.filters.get(prefix)).flatten() {
+            if names::matches(recipient.subscription.filter.path(), path) {
+                visit(*number, recipient);
+            }
+        }
+    }
+
+    /// Returns the topics whose own path a filter matches, without the targets of mapping rules.
+    fn named_by(&self, filter: &str) -> Vec<TopicName> {
+        let prefix = topic::literal_prefix(filter);
+        let end = if topic::has_wildcard(filter) { Bound::Unbounded } else { Bound::Included(filter) };
+        let candidates = self.topics.range::<str, _>((Bound::Included(prefix), end));
+        let candidates = candidates.take_while(|(path, _)| path.starts_with(prefix));
+        let named = candidates.filter(|(path, _)| names::matches(filter, path)).flat_map(|(_, topics)| topics);
+        named.filter(|topic| !self.rules.is_target(topic)).cloned().collect()
     }
 
     fn remove(&mut self, topic: &TopicName) {
@@ -252,17 +340,13 @@ impl State {
 }
 
 impl Interest {
-    /// Returns the topics and partitions that the filter matches now.
+    /// Returns the topics and partitions on which the filter needs a consumer of its session now.
     pub(crate) fn topics(&self) -> Vec<TopicName> {
-        let (state, filter) = (self.namespace.state.lock(), self.subscription.filter.path());
-        let prefix = topic::literal_prefix(filter);
-        let end = if topic::has_wildcard(filter) { Bound::Unbounded } else { Bound::Included(filter) };
-        let candidates = state.topics.range::<str, _>((Bound::Included(prefix), end));
-        let candidates = candidates.take_while(|(path, _)| path.starts_with(prefix));
-        let named = candidates.filter(|(path, _)| names::matches(filter, path)).map(|(_, topics)| topics);
-        let targets = state.rules.targets_of(&self.subscription.filter).filter(|path| !names::matches(filter, path));
-        let mapped = BTreeSet::from_iter(targets).into_iter().filter_map(|path| state.topics.get(&path));
-        named.chain(mapped).flatten().cloned().collect()
+        let (state, filter) = (self.namespace.state.lock(), &self.subscription.filter);
+        let mut topics = if self.is_fanned { Vec::new() } else { state.named_by(filter.path()) };
+        let targets = BTreeSet::from_iter(state.rules.targets_of(filter));
+        topics.extend(targets.iter().filter_map(|path| state.topics.get(path)).flatten().cloned());
+        topics
     }
 }
 
@@ -270,9 +354,16 @@ impl Drop for Interest {
     fn drop(&mut self) {
         let (mut state, prefix) = (self.namespace.state.lock(), topic::literal_prefix(self.subscription.filter.path()));
         let Some(filters) = state.filters.get_mut(prefix) else { return };
-        filters.remove(&self.number);
+        let removed = filters.remove(&self.number);
         if filters.is_empty() {
             state.filters.remove(prefix);
+        }
+        if let Some((fan_out, member)) = removed.and_then(|recipient| recipient.fanned) {
+            // Only the map and the filters hold it, and they do so under the lock.
+            match Arc::strong_count(&fan_out) {
+                2 => drop(state.fan_outs.remove(&member.role)),
+                _ => fan_out.send(Command::Left),
+            }
         }
     }
 }

@@ -14,12 +14,13 @@ use tokio::sync::oneshot;
 
 use super::followers::Follower;
 use super::{ShardContext, State, Topic};
+use crate::consuming::{DISPOSABLE_TOPIC, PASSIVE_CONSUMER};
 
 /// Since when a topic has been unused and inactive, in monotonic milliseconds; `None` if it is not.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Idleness {
     unused_since_ms: Option<u64>,
-    inactive_since_ms: Option<u64>,
+    pub(super) inactive_since_ms: Option<u64>,
 }
 
 /// The number of further ticks until a topic counts as idle.
@@ -55,7 +56,7 @@ impl Topic {
         let since = |since: Option<u64>, holds: bool| holds.then(|| since.unwrap_or(now_ms));
         let is_unused = self.is_unused();
         let policy = self.inactivity(ctx);
-        let is_inactive = is_unused && policy.is_some_and(|policy| self.is_without_readers(policy.mode));
+        let is_inactive = policy.is_some_and(|policy| self.is_inactive(policy.mode, ctx));
         self.maintenance.idleness = Idleness {
             unused_since_ms: since(self.maintenance.idleness.unused_since_ms, is_unused),
             inactive_since_ms: since(self.maintenance.idleness.inactive_since_ms, is_inactive),
@@ -78,9 +79,33 @@ impl Topic {
 
     /// Whether no client is connected and no operation is in flight.
     fn is_unused(&self) -> bool {
+        self.consuming.consumers.is_empty() && self.is_at_rest()
+    }
+
+    fn is_inactive(&self, mode: InactiveMode, ctx: &ShardContext<'_>) -> bool {
+        let is_unread = || match self.consuming.consumers.is_empty() {
+            true => self.is_without_readers(mode),
+            false => self.has_only_passive_consumers(),
+        };
+        self.is_at_rest() && is_unread() && !self.awaits_readers(ctx)
+    }
+
+    /// A topic that knows idempotent producers stays, because its consumers would get a repeated message twice.
+    fn has_only_passive_consumers(&self) -> bool {
+        self.ledger.property(DISPOSABLE_TOPIC).is_some()
+            && !self.followers.idempotence.is_tracking()
+            && self.consuming.subscriptions.values().all(|subscription| {
+                let consumers = subscription.consumers();
+                !consumers.is_empty()
+                    && consumers.iter().all(|consumer| consumer.metadata.contains_key(PASSIVE_CONSUMER))
+            })
+            && self.is_without_readers(InactiveMode::CaughtUp)
+    }
+
+    /// Whether no producer is connected and no operation is in flight.
+    fn is_at_rest(&self) -> bool {
         matches!(self.state, State::Open)
             && self.publishing.producers.is_empty()
-            && self.consuming.consumers.is_empty()
             && self.publishing.pending.is_empty()
             && self.consuming.creating.is_empty()
             && self.waiting.is_empty()
@@ -136,11 +161,7 @@ impl Topic {
     pub(crate) fn delete_if_inactive(&mut self, ctx: &mut ShardContext<'_>) {
         let Some(policy) = self.inactivity(ctx) else { return };
         // A client may have connected since the last tick.
-        if is_system(&self.name)
-            || self.must_keep_offsets()
-            || !self.is_unused()
-            || !self.is_without_readers(policy.mode)
-        {
+        if is_system(&self.name) || self.must_keep_offsets() || !self.is_inactive(policy.mode, ctx) {
             return;
         }
         let Some(since_ms) = self.maintenance.idleness.inactive_since_ms else { return };

@@ -289,7 +289,7 @@ impl Topic {
                 topic.add_subscription(name.into(), cursor, true, properties, ctx);
             }
         }
-        topic.expect_resuming_readers(ctx.now.monotonic_ms);
+        topic.expect_resuming_readers(ctx);
         topic.take_over_queues(ctx.now.monotonic_ms);
         topic.tell_followers(ctx, Follower::open);
         topic

@@ -56,10 +56,17 @@ impl ResumingReaders {
 
 impl Topic {
     /// To be called when the topic has been opened.
-    pub(super) fn expect_resuming_readers(&mut self, now_ms: u64) {
-        if self.ledger.property(PROPERTY).is_some() {
-            self.keep_for_reader(Position::EARLIEST, now_ms);
+    pub(super) fn expect_resuming_readers(&mut self, ctx: &ShardContext<'_>) {
+        let watch = ctx.env.mailbox.traffic_watch.get();
+        if self.ledger.property(PROPERTY).is_some() || watch.is_some_and(|watch| (watch.expects_readers)(&self.name)) {
+            self.keep_for_reader(Position::EARLIEST, ctx.now.monotonic_ms);
         }
+    }
+
+    /// Whether readers may want the topic that cannot subscribe at the moment.
+    pub(super) fn awaits_readers(&self, ctx: &ShardContext<'_>) -> bool {
+        let watch = ctx.env.mailbox.traffic_watch.get();
+        watch.is_some_and(|watch| watch.are_readers_late() && (watch.expects_readers)(&self.name))
     }
 
     pub(super) fn resuming_reader_joined(&mut self, mark_delete: Position, ctx: &mut ShardContext<'_>) {
@@ -76,6 +83,7 @@ impl Topic {
                 !one.durable && one.consumers().iter().any(|reader| reader.metadata.contains_key(RESUMING_READER))
             });
             let slowest = resuming.filter_map(|one| self.ledger.mark_delete(one.cursor)).min();
+            let slowest = if self.awaits_readers(ctx) { Some(Position::EARLIEST) } else { slowest };
             self.keep_for_reader(slowest.unwrap_or(Position::LATEST), ctx.now.monotonic_ms);
             self.report_if_quiet(ctx);
         }
@@ -83,8 +91,8 @@ impl Topic {
 
     #[cold]
     pub(super) fn report_entry(&mut self, watch: &TrafficWatch, first: Position, ctx: &mut ShardContext<'_>) {
-        let reported_epoch = std::mem::replace(&mut self.reported_epoch, watch.epoch());
-        if self.ledger.managed().is_some() && (watch.report)(&self.name, Traffic::Began { first, reported_epoch }) {
+        self.reported_epoch = watch.epoch();
+        if self.ledger.managed().is_some() && (watch.report)(&self.name, Traffic::Began { first }) {
             self.resuming_reader_joined(self.ledger.preceding(first), ctx);
         }
     }

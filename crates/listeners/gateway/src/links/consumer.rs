@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use broker::api::{
     Ack, AckRequest, BrokerError, BrokerErrorKind, Consumer, InitialPosition, KeySharedPolicy, NewConsumer, Outbox,
-    OutgoingMessage, Peer, Position, RESUMING_READER, Redeliver, SubscriptionType, TopicName,
+    OutgoingMessage, PASSIVE_CONSUMER, Peer, Position, RESUMING_READER, Redeliver, SubscriptionType, TopicName,
 };
 use runtime::TaskKind;
 use tokio::time::Instant;
@@ -136,6 +136,15 @@ impl<T> Links<T> {
                 // A topic that was deleted stays deleted, but a non-persistent one exists only while it is open.
                 link.request.force_topic_creation &= !link.request.topic.is_persistent();
                 link.request.start_rollback = None;
+                // The topic may be deleted and created again before the next opening.
+                let request = &mut link.request;
+                if request.durable
+                    && request.initial_position == InitialPosition::Latest
+                    && request.metadata.contains_key(PASSIVE_CONSUMER)
+                {
+                    request.initial_position =
+                        InitialPosition::LatestUnlessCreated { from_ms: now_ms(), until_ms: u64::MAX };
+                }
                 let is_again = std::mem::replace(&mut link.was_open, true);
                 self.events.push_back(LinkEvent::Subscribed { consumer, is_again });
             }

@@ -79,6 +79,21 @@ impl Delivering {
         self.retained.retain(|(subscription, _)| subscription.filter.text() != filter);
     }
 
+    /// Queues an entry of a fan-out, whose weight has been charged to the outbox.
+    pub(super) fn push_fanned(&mut self, feed: Feed, position: Position, entry: Bytes, weight: usize) {
+        let entry = OutgoingMessage {
+            consumer_id: 0,
+            position,
+            first_index: None,
+            partition: -1,
+            redelivery_count: 0,
+            ack_set: None,
+            consumer_epoch: None,
+            entry,
+        };
+        self.entries.push_back((feed, entry, weight));
+    }
+
     /// Copies the waiting entries out of the blocks that they share with others.
     pub(super) fn unpin(&mut self) {
         self.entries.iter_mut().for_each(|(_, entry, _)| entry.entry = unpinned(std::mem::take(&mut entry.entry)));
@@ -275,7 +290,8 @@ impl Connection {
         if let Some(ended) = self.delivering.current.take_if(|current| current.messages.peek().is_none()) {
             self.transport.release_when_written(ended.weight);
             self.return_permits(&ended.feed, ended.permits);
-            self.apply(session, Event::EntryEnd { feed: ended.feed, position: ended.position });
+            self.apply(session, Event::EntryEnd { feed: ended.feed.clone(), position: ended.position });
+            self.release_if_caught_up(session, ended.feed);
         }
     }
 

@@ -1,27 +1,32 @@
 //! The consumers of a connection: one for each topic that its own filters match, and one for each topic and group of its
-//! shared ones.
+//! shared ones. A feed that only fanned filters match has no consumer unless its client has fallen behind, and exists
+//! only while it has entries.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::task::Context;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckId, AckIds, BrokerError, BrokerErrorKind, InitialPosition, NewConsumer, Position, SubscriptionType,
-    TopicName, Traffic,
+    Ack, AckId, AckIds, BrokerError, BrokerErrorKind, InitialPosition, NewConsumer, PASSIVE_CONSUMER, Position,
+    SubscriptionType, TopicName,
 };
+use bytes::Bytes;
 use gateway::{ConsumerId, Reassembly, new_consumer};
 use mqtt_proto::Reason;
 use runtime::{HashMap, random};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::{Connection, Request};
+use crate::fan_out::{Item, Member, News};
 use crate::flights::{Event, Feed};
 use crate::groups;
-use crate::names::{Subscription, path_of};
+use crate::names::{Subscription, has_levels, path_of};
 use crate::refusal::{filter_reason_of, is_transient};
 use crate::session::{CONCURRENT_TOPICS, Session};
-use crate::topic_index::{NewTopic, Waiting};
+use crate::topic_index::Waiting;
 
 /// The permits of a connection are divided among its consumers, each of which gets at least the second number.
 const PERMITS: usize = 1000;
@@ -30,7 +35,15 @@ const MIN_PERMITS: usize = 8;
 /// A member of a shared subscription takes no more messages in advance, so that the others get their share.
 const SHARED_PERMITS: u32 = 16;
 
+/// A client has fallen behind when its connection holds this many bytes.
+const MAX_FANNED_BYTES: usize = 512 << 10;
+
+/// The memory of a consumer. Entries that take less are queued even then.
+const CONSUMER_BYTES: usize = 4 << 10;
+
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+const REVOKED: &str = "the permission to consume a topic was revoked";
 
 #[derive(Default)]
 pub(super) struct Feeds {
@@ -42,6 +55,12 @@ pub(super) struct Feeds {
     /// The feeds that have failed, and when they are opened again.
     failed: Vec<Feed>,
     retry_at: Option<Instant>,
+    /// A topic was announced whose feed seemed open. That may have been the feed of its deleted predecessor.
+    is_in_doubt: bool,
+    /// Set once the connection has had a fanned filter.
+    member: Option<(Arc<Member>, mpsc::Receiver<Item>)>,
+    /// Each closes when a fan-out is ready for a new filter.
+    joining: Vec<mpsc::Receiver<()>>,
 }
 
 /// The consumer of one feed.
@@ -53,8 +72,14 @@ pub(super) struct Reader {
     pub(super) subscriptions: Vec<Arc<Subscription>>,
     state: State,
     start: InitialPosition,
-    /// The first entry that the topic has reported to a lazy filter. It replaces `start`.
+    /// The first entry that was not taken from the fan-out. It replaces `start`.
     start_at: Option<Position>,
+    /// The last entry that the fan-out has sent, whether or not it was taken.
+    last_fanned: Option<Position>,
+    /// The consumer lets an inactive topic be deleted.
+    is_passive: bool,
+    /// Opening the consumer must not create the topic again.
+    has_existed: bool,
     pub(super) last_entry: Option<Position>,
     has_failed: bool,
     publishers: Vec<Waiting>,
@@ -71,6 +96,8 @@ pub(super) struct Reader {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
+    /// The entries come from a fan-out.
+    Fanned,
     Closed,
     Opening(ConsumerId),
     Open(ConsumerId),
@@ -83,11 +110,18 @@ impl Feeds {
 
     /// Whether every feed has been tried.
     pub(super) fn is_settled(&self) -> bool {
-        self.queued.is_empty() && self.opening == 0
+        self.queued.is_empty() && self.opening == 0 && self.joining.is_empty()
     }
 
     pub(super) fn are_all_open(&self) -> bool {
-        self.is_settled() && self.failed.is_empty()
+        self.is_settled() && self.failed.is_empty() && !self.is_in_doubt
+    }
+
+    /// Returns whether a fan-out has become ready for a new filter.
+    pub(super) fn poll_joined(&mut self, cx: &mut Context<'_>) -> bool {
+        let before = self.joining.len();
+        self.joining.retain_mut(|joined| joined.poll_recv(cx).is_pending());
+        self.joining.len() < before
     }
 
     pub(super) fn retry_at(&self) -> Option<Instant> {
@@ -110,6 +144,40 @@ impl Feeds {
     }
 }
 
+impl Reader {
+    fn new(path: String, is_mapped: bool) -> Box<Reader> {
+        Box::new(Reader {
+            path,
+            is_mapped,
+            subscriptions: Vec::with_capacity(1),
+            state: State::Fanned,
+            start: InitialPosition::Earliest,
+            start_at: None,
+            last_fanned: None,
+            is_passive: false,
+            has_existed: false,
+            last_entry: None,
+            has_failed: false,
+            publishers: Vec::new(),
+            permits: 0,
+            used_permits: 0,
+            waiting_entries: 0,
+            common_position: None,
+            chunks: Reassembly::new(),
+            chunked: Vec::new(),
+        })
+    }
+
+    fn add(&mut self, subscription: &Arc<Subscription>) {
+        self.subscriptions.retain(|other| other.filter.text() != subscription.filter.text());
+        self.subscriptions.push(Arc::clone(subscription));
+    }
+
+    fn has_only_wildcards(&self) -> bool {
+        self.subscriptions.iter().all(|subscription| subscription.filter.has_wildcard())
+    }
+}
+
 impl Connection {
     /// Adds a topic that a subscription matches. `start` applies if the topic has no Pulsar subscription for it.
     pub(super) fn add_feed(
@@ -126,77 +194,88 @@ impl Connection {
             return;
         }
         let feed = Feed { group: rules.group_of(filter, &topic), topic };
-        let reader = self.feeds.readers.entry(feed).or_insert_with_key(|feed| {
-            self.feeds.queued.push_back(feed.clone());
-            Box::new(Reader {
-                path,
-                is_mapped: rules.is_target(&feed.topic),
-                subscriptions: Vec::with_capacity(1),
-                state: State::Closed,
-                start,
-                start_at: None,
-                last_entry: None,
-                has_failed: false,
-                publishers: Vec::new(),
-                permits: 0,
-                used_permits: 0,
-                waiting_entries: 0,
-                common_position: None,
-                chunks: Reassembly::new(),
-                chunked: Vec::new(),
-            })
-        });
-        reader.subscriptions.retain(|other| other.filter.text() != subscription.filter.text());
-        reader.subscriptions.push(Arc::clone(subscription));
-        reader.publishers.extend(publisher.filter(|_| !matches!(reader.state, State::Open(_)) && !reader.has_failed));
+        let reader =
+            self.feeds.readers.entry(feed.clone()).or_insert_with(|| Reader::new(path, rules.is_target(&feed.topic)));
+        reader.add(subscription);
+        match reader.state {
+            State::Fanned => {
+                (reader.state, reader.start, reader.start_at) =
+                    (State::Closed, start, reader.last_entry.map(|last| last.next_entry()));
+                self.feeds.queued.push_back(feed);
+            }
+            State::Open(_) => return self.feeds.is_in_doubt |= reader.is_passive && start == InitialPosition::Earliest,
+            State::Closed | State::Opening(_) => {}
+        }
+        reader.publishers.extend(publisher.filter(|_| !reader.has_failed));
     }
 
-    /// Adds a new lazy filter to the feeds that it reads, because their entries may overtake the report of them.
+    /// Returns what a new fanned filter is registered with. The feeds are not settled until the fan-out is ready.
+    pub(super) fn join_fan_out(&mut self) -> (Arc<Member>, Waiting) {
+        let new = || Member::new(self.client.principal.role.clone(), Arc::clone(self.transport.outbox()));
+        let (subscriber, joined) = Waiting::new();
+        self.feeds.joining.push(joined);
+        (Arc::clone(&self.feeds.member.get_or_insert_with(new).0), subscriber)
+    }
+
+    /// Adds a new fanned filter to the feeds that it reads, because their entries may overtake those of the fan-out.
     pub(super) fn add_to_open_feeds(&mut self, subscription: &Arc<Subscription>) {
         let (filter, rules) = (&subscription.filter, &self.shared.settings.rules);
-        let own = self.feeds.readers.keys().filter(|feed| feed.group.is_none()).map(|feed| &feed.topic);
-        let in_scope =
-            own.filter(|topic| topic.is_persistent() && topic.namespace_str() == filter.scope.namespace.as_str());
-        for topic in Vec::from_iter(in_scope.filter(|topic| rules.reads(filter.path(), topic)).cloned()) {
-            self.add_feed(topic, subscription, InitialPosition::Latest, None);
+        for (Feed { topic, group }, reader) in &mut self.feeds.readers {
+            let is_in_scope = topic.is_persistent() && topic.namespace_str() == filter.scope.namespace.as_str();
+            if group.is_none() && is_in_scope && rules.reads(filter.path(), topic) {
+                reader.add(subscription);
+            }
         }
     }
 
-    /// Opens or closes the feed of a lazy filter.
-    pub(super) fn on_traffic(&mut self, session: &mut Session, of: NewTopic, traffic: Traffic) {
-        let (feed, text) = (Feed { topic: of.topic, group: None }, of.subscription.filter.text());
-        let Some(current) = session.subscription(text) else { return };
-        match (traffic, self.feeds.readers.get(&feed)) {
-            (Traffic::Began { .. }, Some(reader))
-                if reader.subscriptions.iter().any(|one| one.filter.text() == text) => {}
-            (Traffic::Began { first, .. }, _) => {
-                self.add_feed(feed.topic.clone(), current, InitialPosition::Latest, None);
-                self.start_feed_at(feed, first);
-            }
-            (Traffic::Ended { last }, Some(reader)) => {
-                let is_lazy = reader.subscriptions.iter().all(|one| session.is_lazy(one.filter.text()));
-                if is_lazy && reader.last_entry == Some(last) && reader.waiting_entries == 0 {
-                    self.remove_feeds(session, vec![feed]);
+    /// Takes what the fan-outs have sent.
+    pub(super) fn take_fanned(&mut self, session: &mut Session) {
+        // What comes meanwhile wakes the connection again.
+        for _ in 0..self.feeds.member.as_ref().map_or(0, |(_, items)| items.len()) {
+            let Some((news, filters)) = self.feeds.member.as_mut().and_then(|(_, items)| items.try_recv().ok()) else {
+                return;
+            };
+            match news {
+                News::Entry { topic, position, entry, weight } => {
+                    let feed = Feed { topic, group: None };
+                    for current in filters.iter().filter_map(|one| session.subscription(one.filter.text())) {
+                        let new = || Reader::new(path_of(&feed.topic).unwrap_or_default(), false);
+                        self.feeds.readers.entry(feed.clone()).or_insert_with(new).add(current);
+                    }
+                    self.on_fanned_entry(session, feed, position, entry, weight);
                 }
+                News::Revoked => self.refuse(Reason::NOT_AUTHORIZED, REVOKED),
             }
-            (Traffic::Ended { .. }, None) => {}
         }
     }
 
-    /// A later filter may have opened the feed just after this entry, and it is then opened again.
-    fn start_feed_at(&mut self, feed: Feed, first: Position) {
+    fn on_fanned_entry(&mut self, session: &mut Session, feed: Feed, position: Position, entry: Bytes, weight: usize) {
         let Some(reader) = self.feeds.readers.get_mut(&feed) else { return };
-        if reader.start_at.is_some() || reader.last_entry.is_some() || !matches!(reader.start, InitialPosition::Latest)
-        {
-            return;
-        }
-        reader.start_at = Some(first);
-        if let State::Opening(consumer) | State::Open(consumer) = reader.state {
-            self.feeds.opening -= usize::from(reader.state == State::Opening(consumer));
-            reader.state = State::Closed;
-            self.feeds.by_consumer.remove(&consumer);
-            self.links.close_consumer(consumer);
+        let (outbox, feed_bytes) = (self.transport.outbox(), (reader.waiting_entries as usize + 1) * weight);
+        let is_behind = outbox.bytes() > MAX_FANNED_BYTES && feed_bytes > CONSUMER_BYTES;
+        reader.last_fanned = Some(position);
+        if reader.state != State::Fanned {
+            self.release_if_caught_up(session, feed);
+        } else if is_behind || outbox.holds_contended_memory() {
+            (reader.state, reader.start_at, reader.has_existed) = (State::Closed, Some(position), true);
             self.feeds.queued.push_back(feed);
+        } else {
+            outbox.charge(weight);
+            (reader.last_entry, reader.waiting_entries) = (Some(position), reader.waiting_entries + 1);
+            self.delivering.push_fanned(feed, position, entry, weight);
+        }
+    }
+
+    /// Removes a feed if the next entry of the fan-out is the next that the client needs.
+    pub(super) fn release_if_caught_up(&mut self, session: &mut Session, feed: Feed) {
+        if self.feeds.member.is_some()
+            && let Some(reader) = self.feeds.readers.get(&feed)
+            && reader.waiting_entries == 0
+            && reader.last_fanned.is_some_and(|last| reader.last_entry == Some(last))
+            && reader.chunks.is_empty()
+            && reader.subscriptions.iter().all(|one| session.is_fanned(one.filter.text()))
+        {
+            self.remove_feeds(session, vec![feed]);
         }
     }
 
@@ -218,12 +297,15 @@ impl Connection {
                     SubscriptionType::Exclusive,
                 ),
             };
+            reader.is_passive = feed.group.is_none() && reader.has_only_wildcards() && has_levels(&feed.topic);
             let consumer = self.links.subscribe(NewConsumer {
                 sub_type,
                 name: self.client.id.to_string(),
                 durable: is_durable(&feed, session),
                 initial_position: reader.start,
                 start_at: reader.start_at,
+                force_topic_creation: !reader.has_existed || !reader.has_only_wildcards(),
+                metadata: reader.is_passive.then(|| (PASSIVE_CONSUMER.to_owned(), String::new())).into_iter().collect(),
                 subscription_properties: groups::properties(feed.group.as_ref()),
                 ..new_consumer(feed.topic.clone(), name, self.transport.outbox())
             });
@@ -257,14 +339,21 @@ impl Connection {
         let (has_failed, subscriptions) =
             (std::mem::replace(&mut reader.has_failed, true), reader.subscriptions.clone());
         reader.publishers = Vec::new();
+        // The topic may have been created again meanwhile. No notice of that follows while it is listed.
+        let may_return = reader.is_passive
+            && error.kind == BrokerErrorKind::TopicNotFound
+            && (self.shared.index.lists(&feed.topic) || !reader.has_only_wildcards());
+        if may_return {
+            (reader.start, reader.start_at, reader.has_existed) = (InitialPosition::Earliest, None, true);
+        }
         self.feeds.by_consumer.remove(&consumer);
         self.feeds.opening -= usize::from(!was_open);
         let (client_id, topic) = (&*self.client.id, &feed.topic);
         if was_open && error.kind == BrokerErrorKind::TopicNotFound && !topic.is_persistent() {
             // It was unloaded, and exists again only when somebody opens it.
             self.feeds.queued.push_back(feed);
-        } else if is_transient(error) || error.kind == BrokerErrorKind::ConsumerBusy {
-            if !has_failed {
+        } else if may_return || is_transient(error) || error.kind == BrokerErrorKind::ConsumerBusy {
+            if !has_failed && !may_return {
                 info!(client_id, %topic, %error, "cannot subscribe for an MQTT client, will try again");
             }
             self.feeds.failed.push(feed);
@@ -274,7 +363,7 @@ impl Connection {
             self.remove_feeds(session, vec![feed]);
         }
         if was_open && error.kind == BrokerErrorKind::Unauthorized {
-            self.refuse(Reason::NOT_AUTHORIZED, "the permission to consume a topic was revoked");
+            self.refuse(Reason::NOT_AUTHORIZED, REVOKED);
         }
         for subscription in subscriptions {
             if let Some(Request::Opening(subscribing)) = &mut self.request

@@ -116,8 +116,10 @@ impl Connection {
                 return Err(Reason::QUOTA_EXCEEDED);
             }
             subscription.since_ms = since_ms.unwrap_or(subscription.since_ms);
-            let subscription = session.subscribe(subscription, namespace, start);
-            if session.is_lazy(subscription.filter.text()) {
+            let is_fanned = start == InitialPosition::Latest && session.would_fan(&subscription.filter);
+            let member = is_fanned.then(|| self.join_fan_out());
+            let subscription = session.subscribe(subscription, namespace, member);
+            if session.is_fanned(subscription.filter.text()) {
                 self.add_to_open_feeds(&subscription);
             }
             Ok(Accepted { subscription, is_new: since_ms.is_none(), topics })
@@ -159,7 +161,7 @@ impl Connection {
             match self.request.take() {
                 Some(Request::Recording(mut subscribing)) if session.journal.is_idle() => {
                     for Accepted { subscription, topics, .. } in subscribing.filters.iter_mut().flatten() {
-                        if subscription.filter.has_wildcard() && !session.is_lazy(subscription.filter.text()) {
+                        if subscription.filter.has_wildcard() || session.is_fanned(subscription.filter.text()) {
                             *topics = session.topics_of(subscription.filter.text());
                         }
                         for topic in std::mem::take(topics) {

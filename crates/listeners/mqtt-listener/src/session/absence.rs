@@ -102,7 +102,6 @@ impl Session {
                             queued.push_back((*new, InitialPosition::Earliest));
                         }
                     }
-                    Notice::Traffic(_) => {}
                     Notice::Deleted(deleted) => {
                         self.forget(&deleted);
                         queued.retain(|(new, _)| !deleted.contains(&new.topic.namespace()));
