@@ -9,8 +9,8 @@ mod upkeep;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use amq_protocol::types::FieldTable;
 use broker::api::{Broker, Deleted, DeletingNodes, Domain, NamespaceName, TopicName};
@@ -21,6 +21,7 @@ use peers::Peers;
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::{HashMap, TaskKind};
 
+use self::announcing::Lease;
 pub(crate) use self::announcing::{ANNOUNCEMENTS, on_announcement};
 use crate::exception::{Code, Exception};
 use crate::queue::{self, Queue};
@@ -37,8 +38,7 @@ pub(crate) struct VirtualHost {
     pub(crate) namespace: NamespaceName,
     pub(crate) gateway: Gateway,
     store: Arc<dyn MetadataStore>,
-    /// See [`Self::catch_up_briefly`].
-    is_store_slow: AtomicBool,
+    lease: Lease,
     /// When this broker last changed a record, in Unix milliseconds.
     changed_ms: AtomicU64,
     /// `None` on a standalone.
@@ -81,7 +81,7 @@ impl VirtualHost {
             namespace,
             gateway: gateway.clone(),
             store: store.clone(),
-            is_store_slow: AtomicBool::new(false),
+            lease: Lease::default(),
             changed_ms: AtomicU64::new(0),
             peers,
             path,
@@ -124,6 +124,16 @@ impl VirtualHost {
 
     pub(crate) fn exchange(&self, name: &str) -> Option<ExchangeSpec> {
         self.topology.read().routes.exchange(name).cloned()
+    }
+
+    /// Returns the names of all exchanges other than the default one.
+    pub(crate) fn exchange_names(&self) -> BTreeSet<String> {
+        let built_in = ExchangeSpec::all_built_in().iter().map(|(name, _)| (*name).to_owned());
+        self.topology.read().routes.exchanges.keys().cloned().chain(built_in).collect()
+    }
+
+    pub(crate) fn bindings_to(&self, destination: &Name) -> Vec<Binding> {
+        self.topology.read().routes.bindings_to(destination)
     }
 
     /// Returns the numbers of queues and of declared exchanges.
@@ -351,6 +361,6 @@ fn name_of(node: &str) -> Option<Name> {
     }
 }
 
-fn store_failed(error: MetadataError) -> Exception {
+pub(crate) fn store_failed(error: MetadataError) -> Exception {
     Code::InternalError.because(error.to_string())
 }

@@ -275,6 +275,7 @@ impl ManagedLedger {
             listed_ahead: None,
             trim_requests: OnDemand::default(),
             kept_after: Position::LATEST,
+            allows_gaps: false,
             offloader: None,
             writing: if shadow.is_some() { Writing::Borrowing } else { Writing::Terminated },
             shadow,
