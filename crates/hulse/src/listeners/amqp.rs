@@ -18,7 +18,7 @@ use crate::process::AnyError;
 const IGNORED: &[(&[&str], &str)] = &[
     (&["amqpMetadata"], "AMQP's queues, exchanges and bindings are kept in the metadata store"),
     (&["amqpMultiBundleEnable"], "the namespace of an AMQP virtual host may always have any number of bundles"),
-    (&["amqpAdminPort"], "AMQP's queues are topics: use the admin REST API and the console"),
+    (&["amqpAdminPort"], "RabbitMQ's management API is served on webServicePort"),
     (
         &["amqpExchange", "amqpExplicitFlushAfterMessages", "amqpConnectionCloseTimeout", "amqpBatchSize"],
         "the key tunes a part of AMQP-on-Pulsar that Hulse does not have",
@@ -77,7 +77,7 @@ keys! {
     /// The keys of the AMQP listener.
     AmqpKeys;
     "amqpListeners" listeners: AmqpPorts = "", "addresses", "Comma-separated ports for AMQP 0.9.1, such as amqp://0.0.0.0:5672, or amqp+ssl:// for TLS. If empty, there is none.";
-    "amqpTenant" tenant: NamePart = "public", "name", "The tenant whose namespaces are AMQP's virtual hosts. The virtual host / is its namespace default.";
+    "amqpTenant" tenant: NamePart = "public", "name", "The tenant of the AMQP virtual hosts that are not named TENANT/NAMESPACE. The virtual host / is its namespace default.";
     "amqpMaxNoOfChannels" max_channels: Channels = "2047", "channels", "Maximum number of channels of an AMQP connection.";
     "amqpMaxFrameSize" max_frame: FrameSize = "131072", "bytes", "Maximum size of an AMQP frame. A larger message takes several frames.";
     "amqpHeartBeat" heartbeat: HeartbeatSeconds = "60000", "ms", "The heartbeat interval that AMQP clients are offered. A client that is silent for twice the interval that it has chosen is disconnected. 0 offers none.";
@@ -126,6 +126,7 @@ impl Listener for Amqp {
             heartbeat_seconds: self.keys.heartbeat.0,
         };
         let listener = AmqpListener::serve(services.network, services.storage.metadata.clone(), settings, ports)?;
+        services.web_apis.borrow_mut().push(listener.management_api());
         Ok(Served { addresses, samples: Arc::new(listener.samples_source()), stop: Box::pin(listener.stop()) })
     }
 }
