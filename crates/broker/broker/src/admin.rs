@@ -246,7 +246,8 @@ impl Broker {
         if catalog.auto_creation(&namespace) == (true, None)
             && catalog.check_topic_limit(topic, &namespace).await.is_ok()
         {
-            let properties = BTreeMap::from([(topics::DISPOSABLE_TOPIC.to_owned(), "1".to_owned())]);
+            let created = (managed_ledger::CREATED_MS.to_owned(), runtime::clock::unix_ms().to_string());
+            let properties = BTreeMap::from([(topics::DISPOSABLE_TOPIC.to_owned(), "1".to_owned()), created]);
             self.inner().tenancy.create_stored(topic, properties).await?;
         }
         Ok(())
