@@ -46,6 +46,9 @@ const MAX_ALIASES: u16 = 64;
 /// Reading pauses after this many packets whose answers the client does not read.
 const MAX_UNREAD_ANSWERS: u32 = 65_536;
 
+/// A publisher that was silent for this long counts as quiet when its thread is chosen.
+const PAUSE: Duration = Duration::from_millis(100);
+
 /// How often buffers and unused producers are freed.
 const TICK: Duration = Duration::from_secs(30);
 
@@ -405,7 +408,10 @@ impl Connection {
         let was_paused = self.transport.is_paused();
         let read = self.transport.poll_read(intake, cx);
         if matches!(read, Poll::Ready(Ok(()))) || (was_paused && !self.transport.is_paused()) {
-            self.last_heard = Instant::now();
+            let before = std::mem::replace(&mut self.last_heard, Instant::now());
+            if intake == Intake::Publishes && self.last_heard - before >= PAUSE && self.feeds.is_unused() {
+                self.transport.note_pause();
+            }
         }
         if matches!(read, Poll::Ready(Err(_))) {
             self.end(Cause::Lost);

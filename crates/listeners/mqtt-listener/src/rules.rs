@@ -40,6 +40,10 @@ impl Rules {
         if self.0.is_empty() {
             return None;
         }
+        // This spares the usual name a copy of its scope, whose reference count all threads share.
+        if !name.contains(':') {
+            return Some((self.of_path(default, name).filter(|_| names::is_within_limits(name))?, name));
+        }
         let (scope, path) = default.split(name)?;
         Some((self.of_path(&scope, path)?, path))
     }

@@ -17,6 +17,8 @@ const LOAD_WINDOW: Duration = Duration::from_millis(50);
 /// A thread takes on another connection only below this load, as a fraction of its time. The two thresholds are far
 /// enough apart for an incoming connection that doubles the load.
 const ACCEPT_BELOW_LOAD: f64 = 0.35;
+/// A quiet connection adds next to nothing, so any number of them move in below this load.
+const ACCEPT_QUIET_BELOW_LOAD: f64 = 0.6;
 /// Above this load, a connection that has moved to the thread returns home.
 const RETURN_HOME_ABOVE_LOAD: f64 = 0.8;
 
@@ -56,11 +58,13 @@ pub(crate) struct ShardAffinity {
     iterations: u32,
     /// Limits a connection to leaving home once per keepalive interval. Each move restarts that interval.
     has_left_home: bool,
+    /// Whether the next check follows a pause of the connection.
+    is_quiet: bool,
 }
 
 impl ShardAffinity {
     pub(crate) fn new(home: usize) -> Self {
-        Self { home, shard: home, iterations: 0, has_left_home: false }
+        Self { home, shard: home, iterations: 0, has_left_home: false, is_quiet: false }
     }
 
     /// The shard whose thread currently serves the connection.
@@ -76,6 +80,10 @@ impl ShardAffinity {
         self.iterations == 0
     }
 
+    pub(crate) fn note_pause(&mut self) {
+        (self.iterations, self.is_quiet) = (CHECK_EVERY_ITERATIONS - 1, true);
+    }
+
     /// Allows the connection to leave home again. Call it once per keepalive interval.
     pub(crate) fn tick(&mut self) {
         self.has_left_home = false;
@@ -84,14 +92,16 @@ impl ShardAffinity {
     /// Returns the shard that the connection moves to, or `None` if it stays. `topics` is the shard that owns all of
     /// the connection's topics, if there is one, with its load.
     pub(crate) fn choose(&mut self, topics: Option<(usize, &mut ShardLoad)>) -> Option<usize> {
-        let is_away = self.shard != self.home;
+        let (is_away, is_quiet) = (self.shard != self.home, std::mem::take(&mut self.is_quiet));
         self.shard = match topics {
             Some((shard, load)) if is_away && shard == self.shard && load.utilization <= RETURN_HOME_ABOVE_LOAD => {
                 return None;
             }
             _ if is_away => self.home,
             Some((shard, load)) if shard != self.home && !self.has_left_home => {
-                load.try_accept_connection().then_some(shard)?
+                let has_room =
+                    if is_quiet { load.utilization < ACCEPT_QUIET_BELOW_LOAD } else { load.try_accept_connection() };
+                has_room.then_some(shard)?
             }
             Some(_) | None => return None,
         };
@@ -118,6 +128,7 @@ mod tests {
                     moves.extend(affinity.choose(Some((shard.parse().unwrap(), &mut load))));
                 }
                 None if step == "t" => affinity.tick(),
+                None if step == "p" => affinity.note_pause(),
                 None => moves.extend(affinity.choose(None)),
             }
         }
@@ -130,6 +141,7 @@ mod tests {
         check("1:30 1:75 t 1:5", &[1]);
         check("1:30 1:85 1:5", &[1, 0]);
         check("1:30 1:85 t 1:5", &[1, 0, 1]);
+        check("p 1:65 1:50 p 1:50 p 1:85", &[1, 0]);
         check("1:30 *", &[1, 0]);
         check("1:30 2:5 t 2:5", &[1, 0, 2]);
     }

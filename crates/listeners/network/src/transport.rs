@@ -200,6 +200,12 @@ impl<F: Framing> Transport<F> {
         self.network.choose_shard(&mut self.affinity, shard_of_topics())
     }
 
+    /// Has [`Self::better_shard`] check at once, because input has come after a pause. Otherwise a fleet of connections
+    /// that each send little would take hours to reach the threads of their topics.
+    pub fn note_pause(&mut self) {
+        self.affinity.note_pause();
+    }
+
     /// Registers the socket with the thread to which the connection has moved.
     pub fn arrive(&mut self) {
         self.listener.counters.moved();

@@ -108,6 +108,10 @@ impl Feeds {
         self.readers.is_empty()
     }
 
+    pub(super) fn is_unused(&self) -> bool {
+        self.is_empty() && self.member.is_none()
+    }
+
     /// Whether every feed has been tried.
     pub(super) fn is_settled(&self) -> bool {
         self.queued.is_empty() && self.opening == 0 && self.joining.is_empty()
