@@ -26,7 +26,8 @@ impl ManagedLedger {
         self.ledger_list
             .starting_with(self.ledger_list.following(slowest).ledger)
             .skip(1)
-            .take_while(|(ledger, part)| *ledger <= end && *ledger < self.kept_after.ledger && is_released(part))
+            .take_while(|(ledger, part)| *ledger <= end && is_released(part))
+            .take_while(|(ledger, _)| self.kept_after.as_deref().is_none_or(|(kept, _)| *ledger < kept.ledger))
             .filter(|(ledger, part)| all_acks().all(|acks| acks.covers(*ledger, part.entries)))
             .map(|(ledger, _)| ledger)
             .collect()

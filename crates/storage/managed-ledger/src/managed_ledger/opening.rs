@@ -274,7 +274,7 @@ impl ManagedLedger {
             info_put: None,
             listed_ahead: None,
             trim_requests: OnDemand::default(),
-            kept_after: Position::LATEST,
+            kept_after: None,
             allows_gaps: false,
             offloader: None,
             writing: if shadow.is_some() { Writing::Borrowing } else { Writing::Terminated },
