@@ -33,6 +33,11 @@ pub trait BookieAccess: Send + Sync {
         self.add_all(ops, sink);
     }
 
+    /// Whether the bookie is in another process.
+    fn is_remote(&self) -> bool {
+        false
+    }
+
     /// Whether the bookie currently refuses adds, for example because a disk is full. This is only a hint: an add may
     /// still fail or succeed.
     fn is_read_only(&self) -> bool {
@@ -82,7 +87,7 @@ pub trait BookieAccess: Send + Sync {
 
     /// Stores an explicit LAC for readers in other processes. The LAC is durable on return.
     ///
-    /// Only remote bookies have such readers; others return [`BookieError::BadRequest`].
+    /// A bookie without such readers may return [`BookieError::BadRequest`].
     async fn write_lac(&self, lac: ExplicitLac) -> Result<(), BookieError> {
         Err(BookieError::BadRequest { ledger: lac.ledger, detail: "this bookie does not store explicit LACs".into() })
     }

@@ -79,6 +79,16 @@ pub trait Bookies: Send + Sync {
     /// Returns when `count` writable bookies have answered a request, or fewer than that are registered.
     async fn until_reachable(&self, _count: usize) {}
 
+    /// The bookie that shares this process, in a cluster whose other bookies are remote.
+    fn local(&self) -> Option<&BookieId> {
+        None
+    }
+
+    /// Whether the [local](Self::local) bookie is the only one of the cluster, counting those that are down.
+    fn is_alone(&self) -> bool {
+        false
+    }
+
     /// The switch that fails all requests to remote bookies.
     fn cutoff(&self) -> Option<&Cutoff> {
         None

@@ -11,6 +11,7 @@
 
 mod connections;
 mod known;
+mod local;
 mod quarantine;
 mod reachability;
 #[cfg(test)]
@@ -34,6 +35,7 @@ use tracing::{Instrument as _, debug, info, info_span, warn};
 
 pub use self::connections::RemoteBookies;
 pub use self::known::{DirectoryConfig, Listing};
+pub use self::local::LocalBookie;
 pub use self::quarantine::QuarantineConfig;
 
 use self::known::{KnownBookies, PlacementRequest};
@@ -67,6 +69,7 @@ pub struct RegisteredBookies {
 struct Directory {
     stores: DirectoryStores,
     remote: RemoteBookies,
+    local: Option<LocalBookie>,
     /// The origin of the times that are passed to [`KnownBookies`].
     began: Instant,
     state: Mutex<State>,
@@ -79,6 +82,8 @@ struct State {
     racks: Option<Bytes>,
     /// Whether the most recently chosen ensemble adhered to the placement policy, kept so that only changes are logged.
     adheres: bool,
+    /// See [`Bookies::is_alone`]. Once it is false, it stays so.
+    is_alone: bool,
 }
 
 impl RegisteredBookies {
@@ -98,10 +103,23 @@ impl RegisteredBookies {
         let registrations = stores.ledgers.watch(&stores.root.available());
         let racks = stores.racks.watch(RACKS_PATH);
         let remote = RemoteBookies::new(stores.ledgers.clone(), stores.root.clone(), remote, runtime.clone());
-        let state = State { known: KnownBookies::new(config), rng, racks: None, adheres: true };
-        let directory = Arc::new(Directory { stores, remote, began: Instant::now(), state: Mutex::new(state) });
+        let local = config.local.clone();
+        let state =
+            State { known: KnownBookies::new(config), rng, racks: None, adheres: true, is_alone: local.is_some() };
+        let directory = Arc::new(Directory { stores, remote, local, began: Instant::now(), state: Mutex::new(state) });
         directory.refresh().await?;
-        let following = directory.clone().follow(registrations, racks).instrument(info_span!("bookie directory"));
+        let following = {
+            let directory = directory.clone();
+            // The comparison never ends, and only reads.
+            async move {
+                runtime::select! {
+                    biased;
+                    () = directory.clone().follow(registrations, racks) => {}
+                    () = directory.compare_disks() => {}
+                }
+            }
+        };
+        let following = following.instrument(info_span!("bookie directory"));
         Ok(RegisteredBookies {
             directory,
             watch_task: runtime::spawn_on(runtime, TaskKind::Critical("list of bookies"), following),
@@ -123,7 +141,18 @@ impl Drop for RegisteredBookies {
 #[async_trait]
 impl Bookies for RegisteredBookies {
     async fn reach(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
-        self.directory.remote.access_to(bookie).await
+        match &self.directory.local {
+            Some(local) if local.id == *bookie => Some(local.access.clone()),
+            _ => self.directory.remote.access_to(bookie).await,
+        }
+    }
+
+    fn local(&self) -> Option<&BookieId> {
+        self.directory.local.as_ref().map(|local| &local.id)
+    }
+
+    fn is_alone(&self) -> bool {
+        self.directory.state.lock().is_alone
     }
 
     fn choose(&self, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies> {
@@ -283,6 +312,11 @@ impl Directory {
             |names: Vec<String>| names.into_iter().filter(|name| name != LedgersRoot::READ_ONLY).map(BookieId);
         let listing = Listing { writable: bookies(writable).collect(), read_only: bookies(read_only).collect() };
         self.update_listing(listing);
+        // A bookie writes its cookie before it registers, and keeps it while it is down.
+        let was_alone = self.state.lock().is_alone;
+        if was_alone && ledgers.children(&root.cookies()).await?.len() > 1 {
+            self.state.lock().is_alone = false;
+        }
         let value = racks.get(RACKS_PATH).await?.map(|node| node.value).unwrap_or_default();
         self.update_racks(value);
         Ok(())

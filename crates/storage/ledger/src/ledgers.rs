@@ -5,6 +5,7 @@
 
 mod following;
 mod ids;
+pub(crate) mod narrowing;
 mod reading;
 mod repairing;
 mod replicas;
@@ -28,6 +29,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use runtime::{Cutoff, HashMap};
 
+use self::narrowing::{Narrowing, set_wanted_replicas};
 pub use self::repairing::{OnDamage, ReplicaCheck};
 pub use self::replicas::Speculation;
 use crate::bookies::{Bookies, FixedBookies, NotEnoughBookies};
@@ -55,6 +57,7 @@ pub struct LedgersConfig {
     pub bookie_wait: Duration,
     /// If too few bookies are available for a new ledger, give it a smaller ensemble, down to its write quorum.
     pub opportunistic_striping: bool,
+    pub narrowing: Narrowing,
     /// Send all reads of a ledger to the same bookie as long as it answers, so that its read-ahead is effective.
     /// Applies only to ledgers in which every bookie holds all entries.
     pub sticky_reads: bool,
@@ -85,6 +88,7 @@ impl Default for LedgersConfig {
             delays_ensemble_changes: false,
             bookie_wait: Duration::ZERO,
             opportunistic_striping: false,
+            narrowing: Narrowing::Never,
             sticky_reads: false,
             speculation: None,
         }
@@ -456,6 +460,11 @@ impl Ledgers {
         self.config.quorums
     }
 
+    /// Whether one of the cluster's bookies shares this process.
+    pub fn has_local_bookie(&self) -> bool {
+        self.bookies.local().is_some()
+    }
+
     /// The store of the ledgers' metadata, in which the bookies register.
     pub fn store(&self) -> &Arc<dyn MetadataStore> {
         &self.store
@@ -471,12 +480,14 @@ impl Ledgers {
         self.config.opportunistic_striping && !has_bookies(quorums) && quorums.narrower().any(has_bookies)
     }
 
-    /// Returns the quorums for a new ledger: `wanted`, unless opportunistic striping has to reduce the ensemble.
+    /// Returns the quorums for a new ledger: `wanted`, unless opportunistic striping or narrowing has to reduce them.
     fn available_quorums(&self, groups: Option<&Groups>, wanted: Quorums) -> Quorums {
-        if !self.config.opportunistic_striping {
+        let LedgersConfig { opportunistic_striping, narrowing, .. } = self.config;
+        if !opportunistic_striping && narrowing == Narrowing::Never {
             return wanted;
         }
-        let all = || std::iter::once(wanted).chain(wanted.narrower());
+        let is_alone = wanted == self.config.quorums && self.bookies.is_alone();
+        let all = || std::iter::once(wanted).chain(wanted.narrower()).chain(narrowing.below(wanted, is_alone));
         let healthy = all().find(|quorums| self.bookies.choose_healthy(groups, *quorums).is_ok());
         healthy.or_else(|| all().find(|quorums| self.bookies.choose_in(groups, *quorums).is_ok())).unwrap_or(wanted)
     }
@@ -489,9 +500,9 @@ impl Ledgers {
         custom: Vec<(String, Bytes)>,
     ) -> Result<LedgerDraft, LedgerError> {
         let groups = Groups::of(&custom);
-        let quorums = self.available_quorums(groups.as_ref(), quorums);
+        let (wanted, quorums) = (quorums, self.available_quorums(groups.as_ref(), quorums));
         let ensemble = self.choose_ensemble(quorums, groups).await?;
-        let metadata = LedgerMetadata {
+        let mut metadata = LedgerMetadata {
             ensemble_size: quorums.ensemble() as u32,
             write_quorum: quorums.write() as u32,
             ack_quorum: quorums.ack() as u32,
@@ -506,6 +517,7 @@ impl Ledgers {
             custom,
             creator_token: Some(self.token_rng.lock().random_range(0..=i64::MAX)),
         };
+        set_wanted_replicas(&mut metadata, wanted.write());
         Ok(LedgerDraft { quorums, ensemble, metadata })
     }
 
@@ -521,7 +533,8 @@ impl Ledgers {
             true if self.config.delays_ensemble_changes => OnFailure::ReplaceWhenNeeded,
             true => OnFailure::Replace,
         };
-        let writer = LedgerWriter::new(ledger, quorums, on_failure, layout.digester.clone(), self.key());
+        let mut writer = LedgerWriter::new(ledger, quorums, on_failure, layout.digester.clone(), self.key());
+        writer.confirms_own_copy = self.has_local_bookie();
         let mut slots = EnsembleSlots::new(ledger, &layout, ensemble, self.bookies.clone());
         slots.label_key = self.label_key.clone();
         Ok(NewLedger { writer, slots })

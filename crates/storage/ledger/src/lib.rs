@@ -31,6 +31,7 @@
 //! - How a corrupt replica is found and repaired: `ledgers::repairing`.
 //! - Which bookies a ledger gets (racks, regions, zones, isolation groups): `placement`.
 //! - Which bookies are known or quarantined, and how their addresses are resolved: `directory`.
+//! - The bookie in a node's own process: `directory::local`; quorums that follow the cluster's size: `ledgers::narrowing`.
 //! - When a bookie counts as slow or unreachable: `remote::health`.
 //! - Request matching, timeouts and reconnecting: `remote::pending` and `remote::channel`.
 
@@ -61,6 +62,7 @@ pub use ensemble_slots::{EnsembleChangeOutcome, EnsembleSlots, FailedSlots, Repl
 pub use error::LedgerError;
 pub use explicit_lac::{ExplicitLac, LacBroadcast};
 pub use initialize::{initialize, label_key};
+pub use ledgers::narrowing::{Narrowing, set_wanted_replicas, wanted_replicas};
 pub use ledgers::{LedgerHandle, Ledgers, LedgersConfig, NewLedger, OnDamage, ReplicaCheck, Speculation, Verify};
 pub use open_ledger::{OpenLedger, WriteError};
 pub use recovery::{Recovery, RecoveryEffect, RecoveryError, RecoveryEvent};

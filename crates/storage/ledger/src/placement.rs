@@ -86,6 +86,25 @@ impl Placement<'_> {
         self.fill(&Ring::new(vec![None; size], self.quorums.write()), &openings, self.candidates.to_vec(), rng)
     }
 
+    /// Puts `preferred` into a new ensemble if it is a healthy candidate. It takes the place of the member that is nearest
+    /// to it, so the ensemble covers as many racks and regions as before.
+    pub(crate) fn prefer(&self, preferred: &BookieId, ensemble: &mut [BookieId]) {
+        let find = |bookie: &BookieId| self.candidates.iter().find(|candidate| candidate.bookie == bookie);
+        let Some(own) = find(preferred).filter(|own| !own.is_quarantined && self.policy.admits(own.location)) else {
+            return;
+        };
+        let site = self.policy.site(own.location);
+        let distance = |member: &&mut BookieId| {
+            let other = find(member).map(|other| self.policy.site(other.location));
+            (**member != *preferred, other.map(|other| (other.region != site.region, other != site)))
+        };
+        if !self.excluded.contains(preferred)
+            && let Some(nearest) = ensemble.iter_mut().min_by_key(distance)
+        {
+            *nearest = preferred.clone();
+        }
+    }
+
     /// Chooses a replacement bookie for `position`, preferably in the rack of the bookie that it replaces. `ensemble`
     /// lists the current bookies with their last known locations.
     ///

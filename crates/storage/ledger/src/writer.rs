@@ -94,6 +94,9 @@ pub struct LedgerWriter {
     digester: Digester,
     quorums: Quorums,
     on_failure: OnFailure,
+    /// Whether a confirmed entry has a buffer of its own. A slice of a local bookie's commit would keep the entries of
+    /// other brokers in memory, which no cache counts.
+    pub(crate) confirms_own_copy: bool,
     state: State,
     members: Members,
     /// The most recent bookie error, or the error that ended the writer.
@@ -290,6 +293,7 @@ impl LedgerWriter {
             digester,
             quorums,
             on_failure,
+            confirms_own_copy: false,
             state: State::Open,
             members: Members::new(quorums),
             cause: None,
@@ -391,7 +395,7 @@ impl LedgerWriter {
         let payload_len = add.payload.len();
         let bytes = EntryBuf::new(&header, &self.digester, add.prefix, add.payload, add.payload_crc);
         // Each remote bookie would otherwise make its own copy.
-        let bytes = if self.quorums.write() > 1 { bytes.into_contiguous() } else { bytes };
+        let bytes = if self.quorums.write() > 1 || self.confirms_own_copy { bytes.into_contiguous() } else { bytes };
         if self.pending.is_empty() {
             // There may be many ledgers, and most never have more than one add in flight.
             self.pending.reserve_exact(1);
@@ -404,7 +408,7 @@ impl LedgerWriter {
             payload_len,
             length_after: self.sent_length,
             owner: add.owner,
-            stored: Bytes::new(),
+            stored: if self.confirms_own_copy { bytes.payload().clone() } else { Bytes::new() },
         });
 
         let (ledger, key, owner) = (self.ledger, self.key, add.owner);

@@ -7,8 +7,8 @@ use bookkeeper_proto::BookieId;
 use rand::Rng;
 use runtime::HashMap;
 
-use super::QuarantineConfig;
 use super::quarantine::Quarantine;
+use super::{LocalBookie, QuarantineConfig};
 use crate::placement::{Candidate, Groups, Location, Placed, Placement, Policy, RackMap, Racks};
 use crate::{NotEnoughBookies, Quorums};
 
@@ -23,6 +23,7 @@ pub struct DirectoryConfig {
     pub quarantine: Option<QuarantineConfig>,
     /// The host name or address under which this process may be listed in the rack configuration.
     pub own_host: Option<String>,
+    pub local: Option<LocalBookie>,
     /// `bookkeeperClientIsolationGroups`: ledgers are placed only on bookies of these groups. Empty means no
     /// restriction.
     pub groups: BTreeSet<String>,
@@ -37,6 +38,7 @@ impl Default for DirectoryConfig {
             policy: Policy::default(),
             quarantine: Some(QuarantineConfig::default()),
             own_host: None,
+            local: None,
             groups: BTreeSet::new(),
             secondary_groups: BTreeSet::new(),
         }
@@ -75,6 +77,8 @@ pub(super) struct PlacementRequest<'a> {
 /// caller chooses.
 pub(super) struct KnownBookies {
     config: DirectoryConfig,
+    /// Whether new ensembles include the local bookie.
+    pub(super) prefers_local: bool,
     listing: Listing,
     racks: Racks,
     quarantine: Quarantine,
@@ -87,6 +91,7 @@ impl KnownBookies {
         let quarantine = Quarantine::new(config.quarantine);
         KnownBookies {
             config,
+            prefers_local: true,
             listing: Listing::default(),
             racks: Racks::default(),
             quarantine,
@@ -145,7 +150,13 @@ impl KnownBookies {
         request: PlacementRequest<'_>,
         rng: &mut impl Rng,
     ) -> Result<Placed, NotEnoughBookies> {
-        self.place(now, request, |placement| placement.new_ensemble(rng))
+        self.place(now, request, |placement| {
+            let mut placed = placement.new_ensemble(rng)?;
+            if let Some(local) = self.config.local.as_ref().filter(|_| self.prefers_local) {
+                placement.prefer(&local.id, &mut placed.bookies);
+            }
+            Ok(placed)
+        })
     }
 
     pub(super) fn replace(

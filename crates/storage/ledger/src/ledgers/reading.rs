@@ -119,12 +119,14 @@ impl Ledgers {
         }
     }
 
-    /// Returns the ensemble positions in the order in which to read from them, healthy bookies first.
+    /// Returns the ensemble positions in the order in which to read from them, healthy bookies first, and among
+    /// them the local one.
     fn order(&self, layout: &Layout, segment: &Segment, first: EntryId) -> Vec<usize> {
         let is_sticky = self.config.sticky_reads && !layout.is_striped();
         let begin = if is_sticky { layout.sticky_read_position.load(Ordering::Relaxed) } else { first.0 };
         let mut order: Vec<usize> = layout.quorums.write_set(EntryId(begin)).collect();
-        order.sort_by_key(|position| !self.bookies.is_healthy(&segment.bookies[*position]));
+        let rank = |bookie: &BookieId| (!self.bookies.is_healthy(bookie), self.bookies.local() != Some(bookie));
+        order.sort_by_key(|position| rank(&segment.bookies[*position]));
         order
     }
 

@@ -354,6 +354,10 @@ impl BookieAccess for RemoteBookie {
         }
     }
 
+    fn is_remote(&self) -> bool {
+        true
+    }
+
     fn is_slow(&self) -> bool {
         self.health.is_slow()
     }
