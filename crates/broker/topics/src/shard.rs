@@ -236,7 +236,7 @@ impl<G: ShardRuntime> Shard<G> {
             session_keys: managed_ledger::SessionKeys::new(context.metadata.session()),
             env,
             context,
-            adds: Adds { sink, bookie: None, ops: Vec::new() },
+            adds: Adds::new(sink),
             rounds: Rounds::default(),
             last_config: None,
             max_unused_topics,
@@ -313,9 +313,9 @@ impl<G: ShardRuntime> Shard<G> {
                 self.command(command, now);
             }
             was_idle = has_waited && self.has_nothing_else_to_do();
-            if was_idle && !self.adds.ops.is_empty() {
+            if was_idle && !self.adds.is_empty() {
                 let began_us = self.runtime.now().monotonic_us;
-                self.adds.send_while_idle();
+                self.adds.send_while_idle().await;
                 mailbox.use_spare_time(self.runtime.now().monotonic_us - began_us);
             } else {
                 self.adds.send();
