@@ -15,7 +15,8 @@
 //! - A registered bookie is never considered lost, and no bookie is considered lost while none is registered.
 //! - A ledger's metadata names a bookie only after that bookie holds its entries durably.
 //! - An under-replication marker is removed only when nothing is missing.
-//! - A writer is fenced only if its ledger's current ensemble has contained a lost bookie for the whole grace period.
+//! - A writer is fenced only if its ledger's current ensemble has contained a lost bookie for the whole grace period,
+//!   names a node that is being removed, or is a single bookie in a cluster that has grown.
 //!
 //! # Where to start a change
 //!
@@ -23,6 +24,7 @@
 //! - The periodic checks of all ledgers: `auditor::checks` and `replicas`.
 //! - Which fragments of a ledger are missing: `fragments`; which bookies receive the copies: `replica_placement`.
 //! - Which ledger a worker tries next: `worker::candidates`; how long a ledger waits: `worker::deferrals`.
+//! - How a ledger gains or loses replicas when nodes join or leave: `widening` and `worker::resize`.
 //! - How large a batch of copies is, and when it is written: `worker::throttle`.
 //! - Markers and settings in the metadata store: `nodes`; ledger locks: `locks`. Their encoding is in
 //!   `bookkeeper_proto::under_replication`.
@@ -41,6 +43,7 @@ pub mod nodes;
 pub mod replica_placement;
 pub mod replicas;
 pub mod stats;
+mod widening;
 pub mod worker;
 
 pub use auditor::{Auditor, AuditorConfig, AuditorDriver, Candidate};
@@ -52,4 +55,5 @@ pub use inspect::inspect;
 pub use locks::Locks;
 pub use nodes::{NodeError, UnderReplication};
 pub use stats::Stats;
+pub use widening::Widener;
 pub use worker::{Deferrals, RepairError, Repairer, Worker, WorkerConfig};

@@ -7,6 +7,7 @@ mod candidates;
 mod copy;
 mod deferrals;
 mod repair;
+mod resize;
 mod throttle;
 
 use std::sync::Arc;

@@ -68,10 +68,20 @@ impl Copier<'_> {
         target: &BookieId,
         throttle: &mut ReplicationThrottle,
     ) -> Result<usize, CopyError> {
+        self.copy_entries(fragment, entries_at(self.metadata, fragment), target, throttle).await
+    }
+
+    /// Like [`Self::copy`], for any ascending entries of the fragment's segment.
+    pub(super) async fn copy_entries(
+        &self,
+        fragment: Fragment,
+        mut entries: impl Iterator<Item = EntryId> + Clone,
+        target: &BookieId,
+        throttle: &mut ReplicationThrottle,
+    ) -> Result<usize, CopyError> {
         let verifier = Verifier::new(self.ledger, self.metadata);
         let unreachable = || CopyError::Unreachable { bookie: target.clone() };
         let access = self.bookies.reach(target).await.ok_or_else(unreachable)?;
-        let mut entries = entries_at(self.metadata, fragment);
         let mut copied = 0;
         let mut views = self.read_next(&verifier, (fragment, target), &mut entries, batch_bytes(0)).await?;
         while !views.is_empty() {
@@ -118,7 +128,8 @@ impl Copier<'_> {
             return Ok(views);
         }
         // Without striping, every bookie holds all entries of its segment consecutively.
-        let last = entries.clone().take(self.batch_size).last().unwrap_or(first);
+        let run = entries.clone().take(self.batch_size).zip(first.0..).take_while(|(entry, id)| entry.0 == *id).count();
+        let last = EntryId(first.0 + run as i64 - 1);
         let views = self.read(verifier, at, first, last, if first == last { ENTRY_BYTES } else { max_bytes }).await?;
         entries.take(views.len()).for_each(drop);
         Ok(views)

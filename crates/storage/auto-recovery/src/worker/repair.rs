@@ -35,18 +35,18 @@ const MAX_TRIES: usize = 32;
 
 /// Repairs ledgers of one cluster, one after the other.
 pub struct Repairer {
-    catalog: Catalog,
-    bookies: Arc<dyn Bookies>,
-    stats: Arc<Stats>,
-    policy: Policy,
+    pub(super) catalog: Catalog,
+    pub(super) bookies: Arc<dyn Bookies>,
+    pub(super) stats: Arc<Stats>,
+    pub(super) policy: Policy,
     repairs_placement: bool,
-    batch_size: usize,
-    throttle: ReplicationThrottle,
-    rng: StdRng,
+    pub(super) batch_size: usize,
+    pub(super) throttle: ReplicationThrottle,
+    pub(super) rng: StdRng,
     /// The time origin of the rate limit.
-    began: Instant,
+    pub(super) began: Instant,
     /// Bookies whose replicas must be moved to other bookies.
-    leaving: Vec<BookieId>,
+    pub(super) leaving: Vec<BookieId>,
 }
 
 /// The result of repairing a ledger.
@@ -312,7 +312,7 @@ impl Repairer {
     }
 
     /// Closes an open ledger by recovery after its writer's grace period.
-    async fn recover(
+    pub(super) async fn recover(
         &self,
         ledger: LedgerId,
         found: &VersionedMetadata,
@@ -341,7 +341,7 @@ impl Repairer {
         };
         let ledgers = Ledgers::new(self.catalog.store.clone(), reached, config, random::generator());
         let handle = ledgers.open_recover(ledger).await.map_err(RepairError::Recover)?;
-        info!(%ledger, last_entry = %handle.last_confirmed, "recovered an open ledger whose writer did not replace lost bookies");
+        info!(%ledger, last_entry = %handle.last_confirmed, "closed an open ledger whose replicas must change");
         Ok(())
     }
 
