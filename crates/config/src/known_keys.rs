@@ -57,7 +57,7 @@ impl KnownKeys {
 impl ProcessKind {
     /// Returns whether the process serves protocols other than Pulsar's.
     pub fn has_listeners(self) -> bool {
-        matches!(self, ProcessKind::Standalone | ProcessKind::Broker)
+        matches!(self, ProcessKind::Standalone | ProcessKind::Broker | ProcessKind::Node)
     }
 }
 

@@ -41,6 +41,7 @@ mod known_keys;
 mod limit_keys;
 mod load_balancer_keys;
 pub mod memory;
+mod node_defaults;
 mod offload_keys;
 mod proxy_keys;
 mod pulsar_keys;
@@ -86,9 +87,14 @@ pub enum ProcessKind {
     /// A bookie, auto-recovery or the bookie shell
     Bookie,
     Proxy,
+    /// A broker and a bookie in one process
+    Node,
 }
 
 impl ProcessKind {
+    /// The processes that have tables of keys. A node uses those of a broker and of a bookie.
+    pub const WITH_OWN_KEYS: &[ProcessKind] = &[Self::Standalone, Self::Broker, Self::Bookie, Self::Proxy];
+
     /// Returns the name of the process as it is written on the command line.
     pub fn name(self) -> &'static str {
         match self {
@@ -96,6 +102,7 @@ impl ProcessKind {
             ProcessKind::Broker => "broker",
             ProcessKind::Bookie => "bookie",
             ProcessKind::Proxy => "proxy",
+            ProcessKind::Node => "node",
         }
     }
 
@@ -117,6 +124,10 @@ impl ProcessKind {
             ProcessKind::Broker => [Cluster::rows(), LoadBalancerKeys::rows(), BookieTls::rows(), &serving].concat(),
             ProcessKind::Bookie => [Bookie::rows(), TracingKeys::rows()].concat(),
             ProcessKind::Proxy => proxy_keys::rows().collect(),
+            ProcessKind::Node => {
+                let of_bookie = Self::Bookie.rows().into_iter().filter(|row| !Self::Broker.uses_key(row[0]));
+                Self::Broker.rows().into_iter().chain(of_bookie).collect()
+            }
         }
     }
 
@@ -124,7 +135,7 @@ impl ProcessKind {
     fn env_prefixes(self) -> &'static [&'static str] {
         match self {
             ProcessKind::Standalone | ProcessKind::Broker | ProcessKind::Proxy => &["PULSAR_PREFIX_"],
-            ProcessKind::Bookie => &["PULSAR_PREFIX_", "BK_"],
+            ProcessKind::Bookie | ProcessKind::Node => &["PULSAR_PREFIX_", "BK_"],
         }
     }
 
@@ -139,6 +150,7 @@ impl ProcessKind {
             }
             ProcessKind::Bookie => Bookie::is_known(key) || TracingKeys::is_known(key),
             ProcessKind::Proxy => proxy_keys::rows().any(|row| row[0] == key),
+            ProcessKind::Node => Self::Broker.uses_key(key) || Self::Bookie.uses_key(key),
         }
     }
 }
@@ -314,6 +326,9 @@ impl Values {
             values.by_key.iter().map(|(key, value)| (key.clone(), value.text.clone())).collect();
         let value_of = |name: &str| environment.get(name).or_else(|| texts.get(name)).map(String::as_str);
         values.by_key.values_mut().for_each(|value| value.substitute_variables(value_of));
+        if process == ProcessKind::Node {
+            node_defaults::NODE_DEFAULTS.iter().for_each(|(key, text)| values.set_default(key, text));
+        }
         values.check_security_keys()?;
         authorization::check(&values)?;
         Ok(values)
@@ -371,7 +386,10 @@ impl Values {
                 OffloadKeys::parse(self)?,
                 FunctionKeys::parse(self)?,
             )),
-            ProcessKind::Broker => {
+            ProcessKind::Broker | ProcessKind::Node => {
+                if self.process == ProcessKind::Node {
+                    Bookie::parse(self)?;
+                }
                 drop((
                     ServingKeys::parse(self)?,
                     Cluster::parse(self)?,

@@ -1,6 +1,5 @@
 //! The output of `hulse config`: the effective values, warnings about them, and the description of a key.
 
-use clap::ValueEnum as _;
 use thiserror::Error;
 
 use super::table::text_of;
@@ -89,7 +88,7 @@ impl KnownKeys {
     /// Describes what a key means to each kind of process.
     pub fn explain(&self, key: &str) -> Result<String, UnknownKey> {
         let mut meanings: Vec<(Vec<&str>, String)> = Vec::new();
-        for process in ProcessKind::value_variants() {
+        for process in ProcessKind::WITH_OWN_KEYS {
             let Some([_, default, unit, meaning]) = self.rows(*process).into_iter().find(|row| row[0] == key) else {
                 continue;
             };
@@ -120,7 +119,7 @@ impl KnownKeys {
 
     fn no_effect_reason(&self, key: &str) -> String {
         let others: Vec<&str> =
-            ProcessKind::value_variants().iter().filter(|of| self.is_used(**of, key)).map(|of| of.name()).collect();
+            ProcessKind::WITH_OWN_KEYS.iter().filter(|of| self.is_used(**of, key)).map(|of| of.name()).collect();
         if !others.is_empty() {
             return format!("it is used only by `hulse {}`", others.join("`, `hulse "));
         }
@@ -210,9 +209,9 @@ mod tests {
 
     #[test]
     fn each_process_lists_the_keys_that_it_uses() {
-        let all: Vec<&str> = ProcessKind::value_variants().iter().flat_map(|of| of.rows()).map(|row| row[0]).collect();
+        let all: Vec<&str> = ProcessKind::WITH_OWN_KEYS.iter().flat_map(|of| of.rows()).map(|row| row[0]).collect();
         let file = pulsar_keys::file(0);
-        for of in ProcessKind::value_variants() {
+        for of in ProcessKind::WITH_OWN_KEYS {
             let rows = of.rows();
             for key in file.lines().filter_map(|line| line.split('=').next()).chain(all.iter().copied()) {
                 let listed = rows.iter().filter(|row| row[0] == key).count();

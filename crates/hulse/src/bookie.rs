@@ -13,7 +13,7 @@ mod settings;
 mod web;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,20 +27,22 @@ use bookie_server::cookies;
 use bookie_server::garbage::{Collector, GarbageConfig, GarbageTask, Intervals};
 use bookie_server::health::{Health, HealthConfig, State};
 use bookie_server::http::{self, BookieHttpContext, Lifecycle};
-use bookie_server::identity::ThisMachine;
+use bookie_server::identity::{Identity, ThisMachine};
 use bookie_server::registration::{Registrar, RegistrationConfig};
 use bookie_server::wire::{Server, WireStats};
 use bookkeeper_proto::service_info::{BOOKIE_RPC, Endpoint};
 use bookkeeper_proto::{BookieId, ServiceInfo};
 use clap::Parser;
+use hulse_config::memory::ByteSize;
 use hulse_config::{Bookie as Keys, IgnoredKey, ProcessKind, TracingKeys, Values};
-use metadata::{Address, MetadataStore};
+use metadata::{Address, Expected, MetadataStore};
 use runtime::net::ReservedPort;
 use runtime::random;
 use thiserror::Error;
 use tracing::{info, warn};
 
 use self::folders::{Folders, Tiers};
+pub(crate) use self::folders::{cookie, folder, has_cookie};
 use self::settings::Budget;
 pub(crate) use self::settings::{ClusterSettings, remote_config};
 pub(crate) use self::web::{HttpPorts, process_metrics};
@@ -64,6 +66,15 @@ pub(crate) struct Args {
     sets: Vec<String>,
     #[command(flatten)]
     limit: MemoryLimit,
+    #[command(flatten)]
+    repairs: Repairs,
+    #[command(flatten)]
+    log: Log,
+}
+
+// The options for a start after a loss. A doc comment would replace the description of the command.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Repairs {
     /// Start even if entries in the log are missing or corrupt; entries that cannot be found are then reported as
     /// nonexistent
     #[arg(long)]
@@ -83,9 +94,33 @@ pub(crate) struct Args {
     /// Serve the stored entries read-only, without contacting the metadata store, so that `hulse metadata restore` can
     /// see them
     #[arg(long, conflicts_with = "accept_older_store")]
-    without_metadata: bool,
-    #[command(flatten)]
-    log: Log,
+    pub(crate) without_metadata: bool,
+}
+
+/// What a bookie starts from.
+pub(crate) struct Setup<'a> {
+    pub(crate) keys: &'a Keys,
+    pub(crate) repairs: &'a Repairs,
+    pub(crate) memory: ByteSize,
+    /// `None` on a node, whose broker starts the tracer.
+    pub(crate) tracing: Option<&'a TracingKeys>,
+    pub(crate) node: Option<InNode>,
+}
+
+/// What the bookie of a node takes from the broker's settings.
+#[derive(Clone, Copy)]
+pub(crate) struct InNode {
+    pub(crate) address: IpAddr,
+    /// The size of the adds that the broker may have in progress.
+    pub(crate) publish_bytes: usize,
+}
+
+/// A bookie that is registered and serves its port.
+pub(crate) struct Running {
+    pub(crate) id: BookieId,
+    pub(crate) store: Arc<dyn MetadataStore>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) health: Arc<Health>,
 }
 
 /// The reason why the process could not start.
@@ -117,12 +152,20 @@ pub(crate) fn configure(
     let values = Values::read(listeners::known_keys(), ProcessKind::Bookie, args.conf.as_deref(), &args.sets)?;
     let keys = Keys::parse(&values)?;
     let tracing = TracingKeys::parse(&values)?;
-    Ok(async move |shutdown| {
+    Ok(async move |shutdown: ShutdownSignal| {
         log_ignored_keys(&values);
-        if args.without_metadata {
-            return serve_without_metadata(args, &keys, machine, shutdown).await;
+        let setup = Setup {
+            keys: &keys,
+            repairs: &args.repairs,
+            memory: args.limit.size(),
+            tracing: Some(&tracing),
+            node: None,
+        };
+        if args.repairs.without_metadata {
+            return serve_without_metadata(&setup, machine, shutdown).await;
         }
-        serve(args, &keys, &tracing, machine, shutdown).await
+        let serving = async |_| shutdown.wait_unless(std::future::pending::<AnyError>()).await;
+        serve(&setup, machine, async |_, _| Ok(()), serving).await
     })
 }
 
@@ -156,19 +199,20 @@ pub(crate) fn log_ignored_keys(values: &Values) {
     }
 }
 
-async fn serve(
-    args: &Args,
-    keys: &Keys,
-    tracing: &TracingKeys,
+/// Runs a bookie for as long as `serving` takes. `prepare` is called before the store and the directories are looked at.
+pub(crate) async fn serve(
+    setup: &Setup<'_>,
     machine: &dyn Machine,
-    shutdown: ShutdownSignal,
+    prepare: impl AsyncFnOnce(&Arc<dyn MetadataStore>, &Identity) -> Result<(), AnyError>,
+    serving: impl AsyncFnOnce(Running) -> Result<(), AnyError>,
 ) -> Result<(), AnyError> {
+    let &Setup { keys, repairs, tracing, .. } = setup;
     let cluster_settings = ClusterSettings::from_keys(keys)?;
     let remote = remote_config(keys).map_err(|error| cli_tools::chain(&error));
     if keys.auto_recovery_daemon_enabled {
         remote.as_ref().map_err(String::clone)?;
     }
-    let reserved = bind(keys, &cluster_settings)?;
+    let reserved = bind(setup, &cluster_settings)?;
     let address = reserved.address;
     // Bind the ports before opening the storage, so that a port conflict fails before a lengthy log recovery.
     let web = web::HttpPorts::bind(keys)?;
@@ -180,10 +224,11 @@ async fn serve(
         warn!("metadata is kept in memory only; this single-bookie cluster is lost when the process exits");
         cluster::initialize(&*store, &cluster_settings.root, &random::uuid().to_string()).await?;
     }
+    prepare(&store, &identity).await?;
     let cluster = cluster::join(&*store, &cluster_settings.root, cluster_settings.layout).await?;
 
-    let mut folders = Folders::open(keys, machine, args.without_lost_folders || args.accept_lost_folders)?;
-    let cookie = folders.cookie(keys, &identity.id, cluster.instance_id.clone());
+    let mut folders = Folders::open(keys, machine, repairs.without_lost_folders || repairs.accept_lost_folders)?;
+    let cookie = cookie(keys, &identity.id, cluster.instance_id.clone());
     let (settings, port) = (cluster_settings.identity.clone(), address.port());
     let other_ids = async move {
         let asking = runtime::blocking("looking up the bookie's names", move || settings.other_ids(&ThisMachine, port));
@@ -197,13 +242,13 @@ async fn serve(
     info!(bookie = %identity.id, cluster = cluster.instance_id.as_deref().unwrap_or("none"), ?decision, "cookies checked");
 
     let instance_id = cluster.instance_id.clone().unwrap_or_default();
-    let export =
-        tracer::start(tracing, traces::Node { broker: None, bookie: Some(identity.id.to_string()), instance_id });
-    let budget = Budget::divide(args.limit.size());
+    let traced = traces::Node { broker: None, bookie: Some(identity.id.to_string()), instance_id };
+    let export = tracing.map(|keys| tracer::start(keys, traced));
+    let budget = Budget::divide(setup.memory);
     let tiers = folders.tiers(keys, machine)?;
-    let storage = open_storage(args, keys, &folders, tiers, &budget).await?;
+    let storage = open_storage(setup, &folders, tiers, &budget).await?;
     let mut mark = Mark::open(cluster.clone(), identity.id.clone(), Arc::clone(&storage), &folders.paths())?;
-    if args.accept_older_store {
+    if repairs.accept_older_store {
         mark.accept_older(&*store).await?;
     }
     let options = cluster_settings.connect_options.clone();
@@ -236,6 +281,12 @@ async fn serve(
         // The metadata store expires a session up to two ticks late, and this restart may have taken only milliseconds.
         session_timeout: cluster_settings.connect_options.session_timeout + Duration::from_secs(5),
     };
+    // This process has the directories and the address, so a registration is that of its dead predecessor. Waiting for
+    // it to expire would keep the broker away too.
+    if setup.node.is_some() && keys.bookie_id.is_empty() {
+        // After a failure, the registrar waits.
+        let _ = store.delete(&cluster.root.writable_bookie(&identity.id), Expected::Any).await;
+    }
     let mut states = health.watch();
     let registrar = Registrar::register(checked.clone(), registration, states.borrow_and_update().mode()).await?;
     let garbage = collect_garbage(keys, checked.clone(), cluster.clone(), identity.id.clone(), Arc::clone(&storage));
@@ -260,6 +311,8 @@ async fn serve(
     };
     let peers = Arc::new(peers::RemotePeers { store: Arc::clone(&store), root: cluster.root.clone(), remote });
     let self_repair = self_repair::start(&storage, identity.id.clone(), peers.clone());
+    let running =
+        Running { id: identity.id.clone(), store: store.clone(), storage: storage.clone(), health: health.clone() };
     let pages = BookieHttpContext {
         bookie: identity.id.clone(),
         removal: Arc::new(decommissioner),
@@ -272,7 +325,7 @@ async fn serve(
         status: registrar.watch(),
         lifecycle: Arc::clone(&lifecycle),
         wire: wire_stats,
-        settings: [&keys.runtime[..], &tracing.runtime].concat().into(),
+        settings: [&keys.runtime[..], tracing.map_or(&[][..], |keys| &keys.runtime[..])].concat().into(),
         folders: folders.paths().into(),
         more_metrics: Arc::new(more_metrics),
     };
@@ -283,7 +336,7 @@ async fn serve(
     )?;
     lifecycle.is_ready.store(true, Ordering::Relaxed);
 
-    if machine.has_output() {
+    if machine.has_output() && setup.node.is_none() {
         cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
         cli_tools::print_line(&format!("  bookie    {} at {}:{}", identity.id, identity.host, address.port()));
         cli_tools::print_line(&format!("  metadata  {}", cluster_settings.metadata));
@@ -294,10 +347,7 @@ async fn serve(
 
     // Each branch shuts the process down, so nothing is lost when the others are dropped.
     let failure: Option<AnyError> = runtime::select! {
-        signal = shutdown.wait() => {
-            info!(signal, "stopping the server");
-            None
-        }
+        result = serving(running) => result.err(),
         reason = track_health(&mut states, &registrar) => Some(ReadOnlyDisabledError { reason }.into()),
         older = checked.until_older() => Some(older.into()),
     };
@@ -316,27 +366,29 @@ async fn serve(
     web.stop().await;
     drop(pages);
     storage.close();
-    export.stop().await;
+    if let Some(export) = export {
+        export.stop().await;
+    }
     info!("server stopped");
     failure.map_or(Ok(()), Err)
 }
 
 /// Runs only the storage and the port, so nothing is registered or collected.
-async fn serve_without_metadata(
-    args: &Args,
-    keys: &Keys,
+pub(crate) async fn serve_without_metadata(
+    setup: &Setup<'_>,
     machine: &dyn Machine,
     shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
-    let reserved = bind(keys, &ClusterSettings::from_keys(keys)?)?;
-    let mut folders = Folders::open(keys, machine, args.without_lost_folders || args.accept_lost_folders)?;
+    let &Setup { keys, repairs, .. } = setup;
+    let reserved = bind(setup, &ClusterSettings::from_keys(keys)?)?;
+    let mut folders = Folders::open(keys, machine, repairs.without_lost_folders || repairs.accept_lost_folders)?;
     // A restore would take the ledgers of a disk that is not mounted for deleted.
     if let Some(folder) = folders.all.iter().find(|folder| !folder.cookie_file().exists()) {
         return Err(format!("`{}` has no cookie: mount this bookie's disk there", folder.configured).into());
     }
-    let budget = Budget::divide(args.limit.size());
+    let budget = Budget::divide(setup.memory);
     let tiers = folders.tiers(keys, machine)?;
-    let storage = open_storage(args, keys, &folders, tiers, &budget).await?;
+    let storage = open_storage(setup, &folders, tiers, &budget).await?;
     storage.set_read_only(true);
     let (config, served) = (settings::wire(keys, reserved.address, &budget)?, Arc::clone(&storage));
     let space = Arc::new(bookie_server::wire::Folders(folders.paths()));
@@ -390,15 +442,14 @@ const OTHER_IDS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Binds the port without listening on it. Until the bookie serves, connections are refused, so clients try another
 /// bookie at once.
-fn bind(keys: &Keys, cluster_settings: &ClusterSettings) -> Result<ReservedPort, AnyError> {
-    let listening = cluster_settings.identity.listening_address(&ThisMachine)?;
-    let address = SocketAddr::new(listening.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into()), keys.bookie_port);
+fn bind(setup: &Setup<'_>, cluster_settings: &ClusterSettings) -> Result<ReservedPort, AnyError> {
+    let listening = cluster_settings.identity.listening_address(&ThisMachine)?.or(setup.node.map(|node| node.address));
+    let address = SocketAddr::new(listening.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into()), setup.keys.bookie_port);
     Ok(ReservedPort::bind(address).map_err(|source| StartError::Listen { key: "bookiePort", address, source })?)
 }
 
 async fn open_storage(
-    args: &Args,
-    keys: &Keys,
+    &Setup { keys, repairs, node, .. }: &Setup<'_>,
     folders: &Folders,
     tiers: Tiers,
     budget: &Budget,
@@ -410,10 +461,12 @@ async fn open_storage(
         read_ahead_bytes: budget.read_ahead,
         // Queued adds are slices of received requests, so the wire server's budget applies back-pressure before this
         // limit does.
-        queue_bytes: budget.requests + keys.netty_max_frame_size_bytes.0 as usize,
+        queue_bytes: budget.requests
+            + node.map_or(0, |node| node.publish_bytes)
+            + keys.netty_max_frame_size_bytes.0 as usize,
         allow_inline_commits: keys.commit_on_io_threads,
         prefill: keys.prefill_segments,
-        accept_corruption: args.accept_log_loss,
+        accept_corruption: repairs.accept_log_loss,
         compaction: settings::compaction(keys, budget, tiers.on_separate_disks),
         on_commit: Some(tracer::on_commit),
         ..bookie::BookieConfig::default()
@@ -431,7 +484,7 @@ async fn open_storage(
         bytes_per_second: keys.local_scrub_bytes_per_second.0.into(),
         first_after: bookie::ScrubConfig::default().first_after.min(Duration::from_secs(seconds)),
     });
-    let config = StorageConfig { log, disk_use, scrub, accept_lost_folders: args.accept_lost_folders };
+    let config = StorageConfig { log, disk_use, scrub, accept_lost_folders: repairs.accept_lost_folders };
     let logs = folders.logs.clone();
     // Recovery after a crash can take long. It runs on a blocking thread so that shutdown signals are still handled.
     let opening = runtime::blocking("opening the storage", move || Storage::open_on(&config, logs, tiers.disks));

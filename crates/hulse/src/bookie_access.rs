@@ -2,18 +2,28 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::vec::Drain;
 
 use async_trait::async_trait;
-use bookie::{Bookie, Request};
+use bookie::{Bookie, BookieReader, Priority, Request, Storage};
 use bookkeeper_proto::wire::Availability;
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryId, Fenced, LedgerId, MasterKey};
 use bytes::Bytes;
-use ledger::BookieAccess;
+use ledger::{BookieAccess, ExplicitLac};
 use tokio::sync::{Semaphore, oneshot};
 
+/// The one log of a standalone server, or all those of a node.
+pub(crate) trait Logs: Send + Sync + 'static {
+    fn post(&self, request: Request);
+    fn add_all(&self, ops: Drain<'_, AddOp>, sink: &Arc<dyn AddSink>);
+    fn add_all_maybe_inline(&self, ops: Drain<'_, AddOp>, sink: &Arc<dyn AddSink>);
+    fn is_read_only(&self) -> bool;
+    fn reader_of(&self, ledger: LedgerId) -> Result<BookieReader, BookieError>;
+}
+
 /// A bookie in this process.
-pub(crate) struct InProcess {
-    bookie: Arc<Bookie>,
+pub(crate) struct InProcess<L> {
+    bookie: Arc<L>,
     /// Limits the memory of the reads in progress. One permit is one KiB.
     reads: Arc<Semaphore>,
     /// The total number of permits in `reads`.
@@ -21,10 +31,10 @@ pub(crate) struct InProcess {
     max_message_bytes: usize,
 }
 
-impl InProcess {
+impl<L: Logs> InProcess<L> {
     /// `read_bytes` limits the total size of the disk reads in progress. A read returns at least one entry, so each
     /// read counts for at least `max_message_bytes`.
-    pub(crate) fn new(bookie: Arc<Bookie>, read_bytes: usize, max_message_bytes: usize) -> Self {
+    pub(crate) fn new(bookie: Arc<L>, read_bytes: usize, max_message_bytes: usize) -> Self {
         let reads_kib = kib(read_bytes);
         Self { bookie, reads: Arc::new(Semaphore::new(reads_kib as usize)), reads_kib, max_message_bytes }
     }
@@ -48,12 +58,14 @@ impl InProcess {
         &self,
         ledger: LedgerId,
         max_bytes: usize,
-        read: impl FnOnce(&Bookie) -> Result<T, BookieError> + Send + 'static,
+        read: impl FnOnce(&BookieReader) -> Result<T, BookieError> + Send + 'static,
     ) -> Result<T, BookieError> {
         let bookie = Arc::clone(&self.bookie);
         let share = kib(max_bytes.max(self.max_message_bytes)).min(self.reads_kib);
         let _share = self.reads.acquire_many(share).await;
-        runtime::blocking("reading entries", move || read(&bookie)).await.unwrap_or(Err(BookieError::Gone { ledger }))
+        runtime::blocking("reading entries", move || read(&bookie.reader_of(ledger)?))
+            .await
+            .unwrap_or(Err(BookieError::Gone { ledger }))
     }
 }
 
@@ -62,16 +74,16 @@ fn kib(bytes: usize) -> u32 {
 }
 
 #[async_trait]
-impl BookieAccess for InProcess {
+impl<L: Logs> BookieAccess for InProcess<L> {
     fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>) {
-        self.bookie.add(op, sink);
+        self.bookie.post(Request::Add { priority: Priority::of(&op), op, sink: sink.clone() });
     }
 
-    fn add_all(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+    fn add_all(&self, ops: Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
         self.bookie.add_all(ops, sink);
     }
 
-    fn add_all_when_idle(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+    fn add_all_when_idle(&self, ops: Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
         self.bookie.add_all_maybe_inline(ops, sink);
     }
 
@@ -91,11 +103,16 @@ impl BookieAccess for InProcess {
 
     async fn fence(&self, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError> {
         self.submit(ledger, |done| Request::Fence { ledger, key, done }).await?;
-        self.read_blocking(ledger, 0, move |bookie| bookie.reader().fenced(ledger)).await
+        self.read_blocking(ledger, 0, move |bookie| bookie.fenced(ledger)).await
     }
 
     async fn read_lac(&self, ledger: LedgerId) -> Result<EntryId, BookieError> {
         self.read_blocking(ledger, 0, move |bookie| bookie.read_lac(ledger).map(|lac| lac.last_add_confirmed)).await
+    }
+
+    async fn write_lac(&self, lac: ExplicitLac) -> Result<(), BookieError> {
+        let ExplicitLac { ledger, key, body: blob, .. } = lac;
+        self.submit(ledger, |done| Request::WriteLac { ledger, key, blob, done }).await
     }
 
     async fn forget(&self, ledger: LedgerId) -> Result<(), BookieError> {
@@ -104,7 +121,7 @@ impl BookieAccess for InProcess {
 }
 
 #[async_trait]
-impl metadata_backup::Inventory for InProcess {
+impl metadata_backup::Inventory for InProcess<Bookie> {
     async fn ledgers(&self) -> Result<BTreeSet<LedgerId>, BookieError> {
         Ok(self.bookie.ledgers().into_iter().collect())
     }
@@ -112,5 +129,49 @@ impl metadata_backup::Inventory for InProcess {
     async fn entries(&self, ledger: LedgerId) -> Result<Availability, BookieError> {
         let runs = self.read_blocking(ledger, 0, move |bookie| bookie.list_entries(ledger)).await?;
         Ok(Availability::of_runs(runs.into_iter().map(|run| (run.first, run.last))))
+    }
+}
+
+impl Logs for Bookie {
+    fn post(&self, request: Request) {
+        Bookie::post(self, request);
+    }
+
+    fn add_all(&self, ops: Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+        Bookie::add_all(self, ops, sink);
+    }
+
+    fn add_all_maybe_inline(&self, ops: Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+        Bookie::add_all_maybe_inline(self, ops, sink);
+    }
+
+    fn is_read_only(&self) -> bool {
+        Bookie::is_read_only(self)
+    }
+
+    fn reader_of(&self, _: LedgerId) -> Result<BookieReader, BookieError> {
+        Ok(self.reader())
+    }
+}
+
+impl Logs for Storage {
+    fn post(&self, request: Request) {
+        Storage::post(self, request);
+    }
+
+    fn add_all(&self, ops: Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+        Storage::add_all(self, ops, sink);
+    }
+
+    fn add_all_maybe_inline(&self, ops: Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+        Storage::add_all_maybe_inline(self, ops, sink);
+    }
+
+    fn is_read_only(&self) -> bool {
+        Storage::is_read_only(self)
+    }
+
+    fn reader_of(&self, ledger: LedgerId) -> Result<BookieReader, BookieError> {
+        Storage::reader_of(self, ledger)
     }
 }

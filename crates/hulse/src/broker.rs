@@ -14,16 +14,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin::Sample;
 use bookie_server::identity::{IdentityError, IdentitySettings, ThisMachine};
+use broker::api::ClusterData;
 use clap::Parser;
+use hulse_config::memory::{Budget, ByteSize};
 use hulse_config::{
     BookieTls, Cluster, Host, LoadBalancerKeys, OffloadKeys, ProcessKind, ServingKeys, TracingKeys, Values,
 };
+use ledger::Narrowing;
+use ledger::directory::LocalBookie;
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
+use metadata::Expected;
 use runtime::TaskKind;
 use tracing::info;
 
-use self::settings::ClusterSettings;
+pub(crate) use self::settings::ClusterSettings;
 use self::stores::Stores;
 use crate::frontend::{self, Deployment, Frontend, PortConfig, Ports};
 use crate::functions::FunctionsConfig;
@@ -63,6 +69,64 @@ pub(crate) struct Args {
     log: Log,
 }
 
+/// The parsed keys of a broker.
+pub(crate) struct Config {
+    pub(crate) serving: ServingKeys,
+    pub(crate) keys: Cluster,
+    port_config: PortConfig,
+    bookie_tls: BookieTls,
+    offload_keys: OffloadKeys,
+    load_balancer: LoadBalancerKeys,
+    functions: FunctionsConfig,
+    tracing: TracingKeys,
+}
+
+/// What the broker of a node has in addition.
+pub(crate) struct InNode {
+    pub(crate) cluster: String,
+    pub(crate) bookie: LocalBookie,
+    pub(crate) narrowing: Narrowing,
+    /// One more line of the ready message.
+    pub(crate) banner: String,
+    pub(crate) samples: Arc<dyn Fn() -> Vec<Sample> + Send + Sync>,
+}
+
+impl Config {
+    pub(crate) fn parse(values: &Values, functions: FunctionsConfig) -> Result<Config, AnyError> {
+        Ok(Config {
+            serving: ServingKeys::parse(values)?,
+            keys: Cluster::parse(values)?,
+            port_config: PortConfig::parse(values)?,
+            bookie_tls: BookieTls::parse(values)?,
+            offload_keys: OffloadKeys::parse(values)?,
+            load_balancer: LoadBalancerKeys::parse(values)?,
+            functions,
+            tracing: TracingKeys::parse(values)?,
+        })
+    }
+
+    /// Runs the checks with which [`serve`] begins, and releases the ports again.
+    pub(crate) fn try_ports(&self) -> Result<(), AnyError> {
+        outbound_tls::to_bookies(&self.bookie_tls)?;
+        offloading::config(&self.offload_keys)?;
+        Ports::bind(self.keys.bind_address.0, &self.serving, &self.port_config)?;
+        Ok(())
+    }
+
+    /// Returns the URLs of a cluster that is reached through this broker.
+    pub(crate) fn urls(&self, host: &str) -> ClusterData {
+        let (ports, serving) = (&self.port_config.common, &self.serving);
+        let url = |scheme: &str, port: Option<u16>| port.map(|port| format!("{scheme}://{host}:{port}"));
+        ClusterData {
+            service_url: url("http", ports.has_plaintext_web_port.then_some(serving.web_service_port)),
+            service_url_tls: url("https", ports.limits.web_service_port_tls.0),
+            broker_service_url: url("pulsar", ports.has_plaintext_port.then_some(serving.broker_service_port)),
+            broker_service_url_tls: url("pulsar+ssl", ports.tls.broker_service_port_tls.0),
+            ..ClusterData::default()
+        }
+    }
+}
+
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let serve = configure(&args, &RealMachine)?;
@@ -78,14 +142,10 @@ pub(crate) fn configure(
     let mut values = Values::read(listeners::known_keys(), ProcessKind::Broker, args.conf.as_deref(), &args.sets)?;
     let functions =
         FunctionsConfig::read(&mut values, args.functions_worker_conf.as_deref(), args.conf.as_deref(), None)?;
-    let (serving, keys, port_config) =
-        (ServingKeys::parse(&values)?, Cluster::parse(&values)?, PortConfig::parse(&values)?);
-    let bookie_tls = BookieTls::parse(&values)?;
-    let feature_keys =
-        (OffloadKeys::parse(&values)?, LoadBalancerKeys::parse(&values)?, functions, TracingKeys::parse(&values)?);
+    let config = Config::parse(&values, functions)?;
     Ok(async move |shutdown| {
         values.warn_about_unused_keys();
-        serve(args, &serving, &keys, (&port_config, &bookie_tls), &feature_keys, machine, shutdown).await
+        serve(&config, (args.limit.budget(machine), args.limit.size()), None, machine, shutdown).await
     })
 }
 
@@ -97,25 +157,25 @@ pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     frontend::check(&ServingKeys::parse(values)?, &PortConfig::parse(values)?)
 }
 
-async fn serve(
-    args: &Args,
-    serving: &ServingKeys,
-    keys: &Cluster,
-    (port_config, bookie_tls): (&PortConfig, &BookieTls),
-    (offload_keys, load_balancer, functions, tracing): &(OffloadKeys, LoadBalancerKeys, FunctionsConfig, TracingKeys),
+pub(crate) async fn serve(
+    config: &Config,
+    (budget, memory_limit): (Budget, ByteSize),
+    node: Option<InNode>,
     machine: &dyn Machine,
     shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
-    let cluster_settings = ClusterSettings::from_keys(keys)?;
+    let Config { serving, keys, port_config, bookie_tls, offload_keys, load_balancer, functions, tracing } = config;
+    let node = node.as_ref();
+    let cluster_settings = ClusterSettings::named(node.map_or(&keys.cluster_name, |node| &node.cluster), keys)?;
     let tls_to_bookies = outbound_tls::to_bookies(bookie_tls)?;
-    let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(machine), machine)?;
+    let (offloading, budget) = Offloading::new(offload_keys, budget, machine)?;
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
     let host = advertised_host(&keys.advertised_address, ports.address)?;
     let starting = Starting::default();
     let stores = Stores::connect(&cluster_settings, keys, machine, &starting).await?;
     stores.check_cluster(&cluster_settings).await?;
 
-    let bookies = bookies::connect(&stores, &cluster_settings, &host, serving, keys, tls_to_bookies, &budget).await?;
+    let bookies = bookies::connect(&stores, &cluster_settings, &host, config, node, tls_to_bookies, &budget).await?;
     let cache = CacheBudget::new(budget.entry_cache as u64).with_read_budget(budget.read_cache as u64);
     let explicit_lac_interval = match keys.explicit_lac_interval_ms {
         0 => None,
@@ -133,7 +193,7 @@ async fn serve(
         cache: Arc::new(cache.without_blocks()),
         tiered: Some(offloading.storage()),
     };
-    let deployment = Deployment {
+    let mut deployment = Deployment {
         cluster: cluster_settings.cluster.clone(),
         host,
         is_standalone: false,
@@ -147,6 +207,7 @@ async fn serve(
         metadata_url: cluster_settings.metadata.to_string(),
         configuration_url: cluster_settings.configuration.to_string(),
         bookies: Vec::new(),
+        own_bookie: node.map(|node| node.bookie.id.0.clone()),
         runtime: [
             &serving.runtime[..],
             &port_config.runtime(),
@@ -157,17 +218,29 @@ async fn serve(
         ]
         .concat(),
     };
-    let running = Frontend::open(ports, deployment, serving, &budget, context, || {}, Vec::new).await?;
+    if let Some((_, name)) = deployment.runtime.iter_mut().find(|(key, _)| *key == "clusterName") {
+        name.clone_from(&cluster_settings.cluster);
+    }
+    let of_node = node.map(|node| node.samples.clone());
+    let samples = move || of_node.as_ref().map_or_else(Vec::new, |samples| samples());
+    let running = Frontend::open(ports, deployment, serving, &budget, context, || {}, samples).await?;
+    if let Some(node) = node {
+        let (path, id) = (format!("{}/{}", broker::NODE_BROKERS, node.bookie.id), &running.broker.config().broker_id);
+        if let Err(error) = stores.bookkeeper.put(&path, id.clone().into(), Expected::Any).await {
+            info!(%error, "cannot record this node's broker; topics will not prefer it for having their data");
+        }
+    }
     drop(starting);
     let failover = keys.fast_failover.then(|| running.broker.enable_fast_failover());
     let failover = failover.map(|watching| runtime::spawn(TaskKind::Critical("fast failover"), watching));
-    let (memory_limit, probe) = (args.limit.size().0, machine.usage_probe());
+    let (memory_limit, probe) = (memory_limit.0, machine.usage_probe());
     let load_manager = runtime::spawn(
         TaskKind::Critical("load manager"),
         running.broker.clone().manage_load(move || probe(memory_limit)),
     );
     if machine.has_output() {
-        running.announce(&format!("cluster   {} at {}", cluster_settings.cluster, cluster_settings.metadata));
+        let of_node = node.map_or_else(String::new, |node| format!("\n  {}", node.banner));
+        running.announce(&format!("cluster   {} at {}{of_node}", cluster_settings.cluster, cluster_settings.metadata));
     }
 
     let (session, peers) = (stores.all.session(), running.peers.as_ref());
@@ -182,12 +255,14 @@ async fn serve(
     failover.inspect(|task| task.abort());
     stores.close().await;
     bookies.close();
-    info!("server stopped");
+    if node.is_none() {
+        info!("server stopped");
+    }
     result
 }
 
 /// Returns the host that is advertised to clients and other brokers.
-fn advertised_host(configured: &Host, bind: IpAddr) -> Result<String, IdentityError> {
+pub(crate) fn advertised_host(configured: &Host, bind: IpAddr) -> Result<String, IdentityError> {
     if let Some(host) = configured.before_port() {
         return Ok(host);
     }

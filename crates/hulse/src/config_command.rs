@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use hulse_config::{ProcessKind, Values};
 
 use crate::process::AnyError;
-use crate::{bookie, broker, listeners, proxy, standalone};
+use crate::{bookie, broker, listeners, node, proxy, standalone};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -51,12 +51,13 @@ pub(crate) fn run(command: Command) -> Result<(), AnyError> {
             values.effective_lines(all).join("\n")
         }
         Command::Check { given, strict } => {
-            let values = given.read()?;
+            let mut values = given.read()?;
             match given.process {
                 ProcessKind::Standalone => standalone::check(&values)?,
                 ProcessKind::Broker => broker::check(&values)?,
                 ProcessKind::Bookie => bookie::check(&values)?,
                 ProcessKind::Proxy => proxy::check(&values)?,
+                ProcessKind::Node => node::check(&mut values)?,
             }
             if strict && !values.warnings().is_empty() {
                 return Err("--strict allows no warnings".into());

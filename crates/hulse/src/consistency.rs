@@ -29,7 +29,7 @@ use crate::process::now_ms;
 use crate::recovery_report;
 
 /// The metadata node that records the end of the log: log id, newest segment and last commit, in decimal.
-const NODE: &str = "/hulse/log";
+pub(crate) const NODE: &str = "/hulse/log";
 
 /// The subdirectory of the data directory that holds the metadata store.
 pub(crate) const STORE_FOLDER: &str = "metadata";

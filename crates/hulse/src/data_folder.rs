@@ -13,8 +13,10 @@ use thiserror::Error;
 const FORMAT_FILE: &str = "FORMAT";
 /// First words of [`FORMAT_FILE`]; the number that follows is the version of the layout.
 const FORMAT_NAME: &str = "hulse data folder";
-/// The newest layout this version writes and reads.
+/// The layout of a standalone server's directory, and of each directory of a bookie.
 const FORMAT_VERSION: u32 = 1;
+/// The layout of a node's directory, which has that of its bookie inside. It is the newest that this version reads.
+const NODE_VERSION: u32 = 2;
 /// The name of [`FORMAT_FILE`] while a backup is being written to the directory. An incomplete backup must not look
 /// like a data directory.
 const UNFINISHED_FILE: &str = "UNFINISHED-COPY";
@@ -37,15 +39,22 @@ pub(crate) enum DataFolderError {
     )]
     Unfinished { root: PathBuf },
     #[error(
-        "`{}` is corrupt: restore it from a backup (it must contain the line `{FORMAT_NAME} {FORMAT_VERSION}`), or choose an empty directory",
+        "`{}` is corrupt: restore it from a backup (it must contain the line `{FORMAT_NAME} {FORMAT_VERSION}`, with {NODE_VERSION} on a node), or choose an empty directory",
         file.display()
     )]
     BadFormat { file: PathBuf },
     #[error(
-        "the data directory {} has format version {found}, but this version of hulse reads up to {FORMAT_VERSION}; run the newer hulse that wrote it",
+        "the data directory {} has format version {found}, but this version of hulse reads up to {NODE_VERSION}; run the newer hulse that wrote it",
         root.display()
     )]
     Newer { root: PathBuf, found: u32 },
+    #[error("{} belongs to a node of a cluster: start it with `hulse node`", root.display())]
+    OfNode { root: PathBuf },
+    #[error(
+        "{} belongs to a standalone server: make it the first node with `hulse node grow`, or choose an empty directory",
+        root.display()
+    )]
+    OfStandalone { root: PathBuf },
     #[error("cannot use the data directory {}", root.display())]
     Io { root: PathBuf, source: io::Error },
 }
@@ -62,8 +71,32 @@ pub(crate) fn open(root: &Path, wipe: bool) -> Result<Arc<RealDisk>, DataFolderE
     if wipe {
         remove_all(root).map_err(io)?;
     }
-    write_format(root).map_err(io)?;
+    if !root.join(FORMAT_FILE).exists() {
+        write_format(root, FORMAT_VERSION).map_err(io)?;
+    }
     Ok(Arc::new(disk))
+}
+
+/// Checks that the directory is a node's, or makes an empty one that. The node's bookie takes the lock.
+pub(crate) fn claim_for_node(root: &Path) -> Result<(), DataFolderError> {
+    match is_of_node(root)? {
+        true => Ok(()),
+        false if root.join(FORMAT_FILE).exists() => Err(DataFolderError::OfStandalone { root: root.to_owned() }),
+        false => give_to_node(root),
+    }
+}
+
+pub(crate) fn is_of_node(root: &Path) -> Result<bool, DataFolderError> {
+    match check_format(root) {
+        Err(DataFolderError::OfNode { .. }) => Ok(true),
+        other => other.map(|()| false),
+    }
+}
+
+/// Durably marks the directory as a node's, which no standalone server of any version opens.
+pub(crate) fn give_to_node(root: &Path) -> Result<(), DataFolderError> {
+    let written = disk::create_private_folder(root).and_then(|()| write_format(root, NODE_VERSION));
+    written.map_err(|source| DataFolderError::Io { root: root.to_owned(), source })
 }
 
 /// Checks that the directory is a data directory that this version supports, or that it can become one.
@@ -74,6 +107,7 @@ pub(crate) fn check_format(root: &Path) -> Result<(), DataFolderError> {
             let text = String::from_utf8_lossy(&bytes);
             let version = text.strip_prefix(FORMAT_NAME).and_then(|rest| rest.trim().parse().ok());
             match version {
+                Some(NODE_VERSION) => Err(DataFolderError::OfNode { root: root.to_owned() }),
                 Some(found) if found > FORMAT_VERSION => Err(DataFolderError::Newer { root: root.to_owned(), found }),
                 Some(1..) => Ok(()),
                 Some(0) | None => Err(DataFolderError::BadFormat { file: root.join(FORMAT_FILE) }),
@@ -99,15 +133,12 @@ pub(crate) fn check_format(root: &Path) -> Result<(), DataFolderError> {
     }
 }
 
-/// Writes the format file atomically, before any data is stored in the directory.
-fn write_format(root: &Path) -> io::Result<()> {
+/// Writes the format file atomically.
+fn write_format(root: &Path, version: u32) -> io::Result<()> {
     let path = root.join(FORMAT_FILE);
-    if path.exists() {
-        return Ok(());
-    }
     let new = root.join(format!("{FORMAT_FILE}.new"));
     let mut file = disk::create_private_file(&new)?;
-    writeln!(file, "{FORMAT_NAME} {FORMAT_VERSION}")?;
+    writeln!(file, "{FORMAT_NAME} {version}")?;
     file.sync_all()?;
     fs::rename(&new, &path)?;
     File::open(root)?.sync_all()

@@ -48,7 +48,7 @@ const PULSAR_VERSION: &str = "4.0.1";
 /// The configuration of all ports of a broker.
 pub(crate) struct PortConfig {
     /// The ports for Pulsar's protocol and HTTP, and what the other protocols share with them.
-    common: ListenerConfig,
+    pub(crate) common: ListenerConfig,
     protocols: Listeners,
 }
 
@@ -126,6 +126,8 @@ pub(crate) struct Deployment {
     pub(crate) configuration_url: String,
     /// The bookies that the admin API lists. If empty, it lists the registered ones.
     pub(crate) bookies: Vec<String>,
+    /// The bookie in this process.
+    pub(crate) own_bookie: Option<String>,
     /// Every supported configuration key with its effective value.
     pub(crate) runtime: Vec<(&'static str, String)>,
 }
@@ -318,9 +320,13 @@ impl Frontend {
             hulse_config::first_listener(keys)?.cloned().unwrap_or_default();
         let (cluster, broker_id) =
             (deployment.cluster, own_web.map_or_else(|| host.clone(), |(_, own)| own.to_owned()));
-        let export =
-            tracer::start_for_broker(&deployment.tracing, &broker_id, deployment.bookies.first(), &*storage.metadata)
-                .await?;
+        let export = tracer::start_for_broker(
+            &deployment.tracing,
+            &broker_id,
+            deployment.own_bookie.as_ref(),
+            &*storage.metadata,
+        )
+        .await?;
         let service_url_tls = broker_service_url_tls.or(tls_url);
         // Without a plaintext port, the TLS address is used for everything.
         let service_url = broker_service_url.or(plaintext_url).or_else(|| service_url_tls.clone()).unwrap_or_default();

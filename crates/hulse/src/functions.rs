@@ -51,6 +51,8 @@ pub(crate) struct FunctionsConfig {
     keys: FunctionKeys,
     /// The data directory of a standalone server.
     data_dir: Option<PathBuf>,
+    /// The data directory of a node.
+    node_dir: Option<PathBuf>,
     /// The files of the server that no function may read.
     hidden: Vec<PathBuf>,
     closed_ports: BTreeSet<u16>,
@@ -106,6 +108,7 @@ impl FunctionsConfig {
             closed_ports: closed_ports(&keys, values, paths[2].is_some())?,
             keys,
             data_dir: paths[2].map(Path::to_owned),
+            node_dir: None,
             hidden: paths
                 .into_iter()
                 .flatten()
@@ -121,6 +124,19 @@ impl FunctionsConfig {
             has_body_limit: given("httpMaxRequestSize")
                 .is_some_and(|text| text.parse::<i64>().is_ok_and(|bytes| bytes > 0)),
         })
+    }
+
+    /// Keeps functions away from the files and ports of a node's bookie.
+    pub(crate) fn on_node(mut self, data_dir: &Path, bookie: &hulse_config::Bookie) -> Self {
+        let folders = [&bookie.journal_directory, &bookie.journal_directories, &bookie.ledger_directories];
+        let paths = folders.into_iter().flat_map(|folders| &folders.0);
+        let paths = paths.chain([&bookie.tls_key_store, &bookie.client_key_store, &bookie.http_server_identity]);
+        self.hidden.extend(paths.filter(|path| !path.is_empty()).map(PathBuf::from).chain([data_dir.to_owned()]));
+        if self.keys.closed_ports.0.is_empty() {
+            self.closed_ports.insert(bookie.bookie_port);
+            self.closed_ports.extend(bookie.http_server_enabled.then_some(bookie.http_server_port));
+        }
+        Self { node_dir: Some(data_dir.to_owned()), ..self }
     }
 
     /// Each key with its effective value.
@@ -141,8 +157,10 @@ impl FunctionsConfig {
         let is_standalone = self.data_dir.is_some();
         // The anonymous role may be a tenant's admin, now or later.
         let is_guarded = host.authentication.is_some() && !self.has_anonymous_role;
-        if !self.keys.is_enabled.0.unwrap_or(is_standalone && (host.is_loopback || is_guarded)) {
-            if is_standalone && self.has_had_functions(&*store).await? {
+        // Nodes go on with the functions of the standalone server that they have grown from, under the same conditions.
+        let is_expected = is_standalone || self.node_dir.is_some() && self.has_had_functions(&*store).await?;
+        if !self.keys.is_enabled.0.unwrap_or(is_expected && (host.is_loopback || is_guarded)) {
+            if is_expected && self.has_had_functions(&*store).await? {
                 match self.keys.is_enabled.0 {
                     Some(_) => {
                         info!("stored functions and connectors do not run, because functionsWorkerEnabled=false")
@@ -230,7 +248,7 @@ impl FunctionsConfig {
             );
         }
         let path = |text: &str| (!text.is_empty()).then(|| PathBuf::from(text));
-        let default_directory = match &self.data_dir {
+        let default_directory = match self.data_dir.as_ref().or(self.node_dir.as_ref()) {
             Some(data_dir) => data_dir.join("functions"),
             None => Path::new("download/pulsar_functions").join(function_model::safe_file_name(&own.worker_id)),
         };

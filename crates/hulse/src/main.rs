@@ -13,7 +13,7 @@
 //!
 //! # Where to change what
 //!
-//! - Startup and shutdown order of a process: [`standalone`], [`broker`], [`bookie`], [`proxy`], [`autorecovery`].
+//! - Startup and shutdown order of a process: [`standalone`], [`node`], [`broker`], [`bookie`], [`proxy`], [`autorecovery`].
 //! - Ports and listeners that standalone and broker share: [`frontend`]; their certificates: [`tls_ports`]; TLS to
 //!   bookies and other brokers: [`outbound_tls`].
 //! - The keys, ports and start of Kafka, MQTT, AMQP and RocketMQ: [`listeners`].
@@ -60,6 +60,7 @@ mod listeners;
 mod logging;
 mod machine;
 mod metadata_command;
+mod node;
 mod offloading;
 mod origins;
 mod outbound_tls;
@@ -80,7 +81,7 @@ mod tracer;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand, ValueEnum as _};
+use clap::{Parser, Subcommand};
 
 /// Apache Pulsar and Apache BookKeeper in one small, fast binary.
 #[derive(Debug, Parser)]
@@ -94,6 +95,8 @@ struct Cli {
 enum Command {
     /// Run a complete single-node service: broker, storage and metadata in this process
     Standalone(standalone::Args),
+    /// Run a node of a cluster: broker, storage and auto-recovery in this process, with ZooKeeper or etcd for metadata
+    Node(node::Args),
     /// Take a consistent backup of a standalone service's data, even while it runs
     Backup(backup::Args),
     /// Back up the metadata of a cluster, or restore it and recover what was written since
@@ -160,6 +163,7 @@ fn main() -> ExitCode {
     let words = cli_tools::long_options(cli_tools::expand_program_name(process_list::take_arguments()));
     match Cli::parse_from(&words).command {
         Command::Standalone(args) => exit_code(standalone::run(args)),
+        Command::Node(args) => exit_code(node::run(args)),
         Command::Backup(args) => {
             logging::start_for_tool();
             exit_code(backup::run(&args))
@@ -214,7 +218,7 @@ fn main() -> ExitCode {
             exit_code(config_command::run(command))
         }
         Command::Keys => {
-            for (at, kind) in hulse_config::ProcessKind::value_variants().iter().enumerate() {
+            for (at, kind) in hulse_config::ProcessKind::WITH_OWN_KEYS.iter().enumerate() {
                 let (process, rows) = (kind.name(), listeners::known_keys().rows(*kind));
                 let gap = if at == 0 { "" } else { "\n" };
                 if !cli_tools::print_line(&format!(

@@ -89,13 +89,7 @@ struct Store {
 pub(crate) fn run(command: &Command) -> Result<(), AnyError> {
     let (Command::Backup(common) | Command::Restore(Restore { common, .. })) = command;
     let values = Values::read(listeners::known_keys(), ProcessKind::Broker, common.conf.as_deref(), &common.sets)?;
-    let shown = Cell::new(clock::now());
-    let progress = |step: &str, done, total| {
-        if clock::now() - shown.get() >= PROGRESS_INTERVAL {
-            shown.set(clock::now());
-            cli_tools::print_error(&format!("{step}: {done} of {total}"));
-        }
-    };
+    let progress = throttled(cli_tools::print_error);
     if let (Command::Backup(_), Some(root)) = (command, &common.data_dir)
         && !root.join(consistency::store_file()).exists()
     {
@@ -113,6 +107,17 @@ pub(crate) fn run(command: &Command) -> Result<(), AnyError> {
         }
         result
     })
+}
+
+/// Returns a [`Progress`] that passes a line to `show` every few seconds.
+pub(crate) fn throttled(show: fn(&str)) -> impl Fn(&str, usize, usize) {
+    let shown = Cell::new(clock::now());
+    move |step, done, total| {
+        if clock::now() - shown.get() >= PROGRESS_INTERVAL {
+            shown.set(clock::now());
+            show(&format!("{step}: {done} of {total}"));
+        }
+    }
 }
 
 impl Store {
@@ -159,7 +164,7 @@ async fn back_up(store: &Store, file: &Path, progress: Progress<'_>) -> Result<(
 }
 
 /// Only the owner may read the file, because the metadata has keys and credentials.
-fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
+pub(crate) fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let unfinished = path.with_added_extension("unfinished");
     let mut file = disk::create_private_file(&unfinished)?;

@@ -54,10 +54,24 @@ pub(crate) fn sums(lists: impl Iterator<Item = Vec<Sample>>) -> Vec<Sample> {
 /// Returns a function that reads the metrics of the bookie in this process. The fsync latency and the disk usage have
 /// BookKeeper's names, so that the same alerts cover them.
 pub(crate) fn embedded_bookie(bookie: Arc<Bookie>, disk: Arc<RealDisk>) -> impl Fn() -> Vec<Sample> + Send + Sync {
+    storage(move || {
+        let space = disk.total_bytes().and_then(|total| Ok(DiskSpace { total, usable: disk.available_bytes()? }));
+        (bookie.stats(), bookie.reader().commit_stats(), space.ok())
+    })
+}
+
+/// Returns the same metrics for the bookie of a node. Latency and disk usage are those of its first directory.
+pub(crate) fn node_storage(bookie: Arc<bookie::Storage>) -> impl Fn() -> Vec<Sample> + Send + Sync {
+    storage(move || (bookie.stats(), bookie.folders().swap_remove(0).commits, bookie.state().folders[0].space))
+}
+
+fn storage(
+    read: impl Fn() -> (bookie::Stats, bookie::CommitStats, Option<DiskSpace>) + Send + Sync,
+) -> impl Fn() -> Vec<Sample> + Send + Sync {
     let window = Window::default();
     move || {
-        let mut all = log(&bookie.stats());
-        let syncs = bookie.reader().commit_stats().sync_us;
+        let (stats, commits, space) = read();
+        let (mut all, syncs) = (log(&stats), commits.sync_us);
         let recent = syncs.since(&window.earlier(since_start(), &syncs));
         let (name, success) = ("bookie_journal_JOURNAL_SYNC", || ("success", "true".to_owned()));
         all.extend([0.5, 0.99, 0.999, 1.0].map(|share| {
@@ -67,8 +81,8 @@ pub(crate) fn embedded_bookie(bookie: Arc<Bookie>, disk: Arc<RealDisk>) -> impl 
         let part = |name, value| Sample { name, kind: "", labels: vec![success()], value };
         all.push(part("bookie_journal_JOURNAL_SYNC_count", syncs.count() as f64));
         all.push(part("bookie_journal_JOURNAL_SYNC_sum", syncs.sum() as f64 / 1000.0));
-        if let (Ok(total), Ok(usable)) = (disk.total_bytes(), disk.available_bytes()) {
-            let value = DiskSpace { total, usable }.used_share() * 100.0;
+        if let Some(space) = space {
+            let value = space.used_share() * 100.0;
             all.push(Sample { value, ..Sample::gauge("bookie_ledger_dir_data_usage", 0) });
         }
         all

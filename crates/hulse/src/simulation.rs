@@ -16,6 +16,7 @@ mod cluster;
 mod faults;
 mod isolation;
 mod node;
+mod node_clusters;
 mod objects;
 mod outages;
 mod protocols;
@@ -48,6 +49,9 @@ type Verdict = Result<BTreeSet<String>, String>;
 async fn history(seed: u64, bug: &'static str) -> Verdict {
     if let Some(name) = bug.strip_prefix(suspicion::PREFIX) {
         return Box::pin(suspicion::history(name)).await;
+    }
+    if bug == node_clusters::NAME {
+        return Box::pin(node_clusters::history(seed)).await;
     }
     let (script, bug) = bug.split_once(':').unwrap_or(("", bug));
     runtime::simulation::inject_bug(bug);

@@ -126,6 +126,7 @@ async fn serve(
         configuration_url: metadata_url.clone(),
         metadata_url,
         bookies: vec![BOOKIE.to_owned()],
+        own_bookie: Some(BOOKIE.to_owned()),
         runtime: [&serving.runtime[..], &port_config.runtime(), &offload_keys.runtime, &keys.runtime].concat(),
     };
     let log_samples = samples::embedded_bookie(Arc::clone(&storage.bookie), Arc::clone(&storage.disk));

@@ -101,6 +101,7 @@ mod transactions;
 
 pub use self::dynamic_settings::{DynamicSettings, InvalidSetting, SettingOverrides};
 pub use self::liveness::PeerLiveness;
+pub use self::load_manager::locality::NODE_BROKERS;
 pub use self::serving::Broker;
 pub use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics,

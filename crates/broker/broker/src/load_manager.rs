@@ -7,6 +7,7 @@
 mod choosing;
 mod explaining;
 mod leading;
+pub(crate) mod locality;
 mod reporting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,7 @@ pub struct LoadManager {
     view: OnceLock<Box<LoadView>>,
     config: Arc<BrokerConfig>,
     settings: Arc<Settings>,
+    storage: managed_ledger::Context,
     tenancy: Arc<Tenancy>,
     ownership: Arc<OwnershipDriver>,
     registration: Arc<Registration>,
@@ -103,6 +105,7 @@ impl LoadManager {
             view: OnceLock::new(),
             config: resources.config.clone(),
             settings: resources.settings.clone(),
+            storage: resources.storage.clone(),
             tenancy: resources.tenancy.clone(),
             ownership: resources.ownership.clone(),
             registration: resources.registration.clone(),

@@ -83,8 +83,7 @@ impl Folders {
                 check_disks(key, folders)?;
             }
             for configured in folders {
-                let home = Path::new(configured).join(HOME_FOLDER);
-                let folder = Folder { configured: configured.clone(), home, ignored: data_folder::HOUSEKEEPING_FILES };
+                let folder = folder(configured);
                 let is_log = key == "journalDirectories";
                 let taken = locked.lock(machine, configured);
                 if is_log && without_lost && (taken.is_err() || !folder.cookie_file().exists()) {
@@ -135,18 +134,28 @@ impl Folders {
     pub(super) fn paths(&self) -> Vec<PathBuf> {
         self.all.iter().map(|folder| folder.home.clone()).collect()
     }
+}
 
-    /// Builds the cookie that the configuration describes.
-    pub(super) fn cookie(&self, keys: &Keys, bookie: &BookieId, instance_id: Option<String>) -> Cookie {
-        let index = &keys.index_directories.0;
-        Cookie {
-            bookie: bookie.clone(),
-            journal_folders: journals(keys).to_vec(),
-            ledger_folders: keys.ledger_directories.0.clone(),
-            index_folders: (!index.is_empty()).then(|| index.clone()),
-            instance_id,
-        }
+/// Builds the cookie that the configuration describes.
+pub(crate) fn cookie(keys: &Keys, bookie: &BookieId, instance_id: Option<String>) -> Cookie {
+    let index = &keys.index_directories.0;
+    Cookie {
+        bookie: bookie.clone(),
+        journal_folders: journals(keys).to_vec(),
+        ledger_folders: keys.ledger_directories.0.clone(),
+        index_folders: (!index.is_empty()).then(|| index.clone()),
+        instance_id,
     }
+}
+
+pub(crate) fn folder(configured: &str) -> Folder {
+    let home = Path::new(configured).join(HOME_FOLDER);
+    Folder { configured: configured.to_owned(), home, ignored: data_folder::HOUSEKEEPING_FILES }
+}
+
+/// Whether a bookie has ever started in one of the journal directories.
+pub(crate) fn has_cookie(keys: &Keys) -> bool {
+    journals(keys).iter().any(|configured| folder(configured).cookie_file().exists())
 }
 
 fn check_names(key: &'static str, folders: &[String]) -> Result<(), FoldersError> {

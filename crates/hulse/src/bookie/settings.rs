@@ -111,8 +111,10 @@ pub(super) fn wire(keys: &Keys, address: SocketAddr, budget: &Budget) -> Result<
 /// Builds the settings for connections to other bookies. They use TLS if this bookie offers it, because all bookies of
 /// a cluster share one configuration.
 pub(crate) fn remote_config(keys: &Keys) -> Result<RemoteConfig, SettingsError> {
+    let max_frame_bytes = RemoteConfig::default().max_frame_bytes.max(keys.netty_max_frame_size_bytes.0 as usize);
+    let plaintext = RemoteConfig { max_frame_bytes, ..RemoteConfig::default() };
     if !uses_tls(keys)? {
-        return Ok(RemoteConfig::default());
+        return Ok(plaintext);
     }
     let first = |keys: [&str; 2]| keys.into_iter().find_map(non_empty).map(PathBuf::from);
     let trusted = first([&keys.client_trust_store, &keys.tls_trust_store]);
@@ -122,7 +124,7 @@ pub(crate) fn remote_config(keys: &Keys) -> Result<RemoteConfig, SettingsError> 
             .map(PathBuf::from)
             .zip(first([&keys.client_key_store, &keys.tls_key_store])),
     };
-    Ok(RemoteConfig { tls: Some(files.open()?), ..RemoteConfig::default() })
+    Ok(RemoteConfig { tls: Some(files.open()?), ..plaintext })
 }
 
 fn uses_tls(keys: &Keys) -> Result<bool, SettingsError> {

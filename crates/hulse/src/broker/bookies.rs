@@ -6,11 +6,11 @@ use std::time::Duration;
 use bookie_server::cluster::{self, JoinError, LayoutMode};
 use bookkeeper_proto::LedgersRoot;
 use hulse_config::memory::Budget;
-use hulse_config::{AtLeastOne, Cluster as Keys, ServingKeys};
+use hulse_config::{AtLeastOne, Cluster as Keys};
 use ledger::directory::{DirectoryConfig, DirectoryStores, QuarantineConfig, RegisteredBookies};
 use ledger::placement::{Minimum, Policy};
 use ledger::remote::{Protocol, RemoteConfig};
-use ledger::{Ledgers, LedgersConfig, Speculation, Verify};
+use ledger::{Ledgers, LedgersConfig, Narrowing, Speculation, Verify};
 use metadata::MetadataError;
 use runtime::{TaskKind, Thread, random};
 use thiserror::Error;
@@ -20,6 +20,7 @@ use tracing::warn;
 
 use super::settings::ClusterSettings;
 use super::stores::Stores;
+use super::{Config, InNode};
 
 /// The allowance for the headers that an add request carries in addition to the message.
 const HEADERS_BYTES: usize = 10 << 10;
@@ -48,8 +49,8 @@ pub(super) async fn connect(
     stores: &Stores,
     cluster_settings: &ClusterSettings,
     host: &str,
-    serving: &ServingKeys,
-    keys: &Keys,
+    Config { serving, keys, .. }: &Config,
+    node: Option<&InNode>,
     tls: Option<ClientTls>,
     budget: &Budget,
 ) -> Result<Bookies, BookiesError> {
@@ -77,13 +78,14 @@ pub(super) async fn connect(
         delays_ensemble_changes: keys.delays_ensemble_changes,
         bookie_wait: timeout,
         opportunistic_striping: keys.opportunistic_striping,
+        narrowing: node.map_or(Narrowing::Never, |node| node.narrowing),
         sticky_reads: keys.sticky_reads,
         speculation: speculation(keys),
     };
     let listed = stores.bookkeeper.children(&root.available()).await?;
     let (writable, needed) =
         (listed.iter().filter(|name| *name != LedgersRoot::READ_ONLY).count(), cluster_settings.quorums.ensemble());
-    if writable < needed {
+    if writable < needed && node.is_none() {
         warn!(
             writable,
             needed,
@@ -92,7 +94,7 @@ pub(super) async fn connect(
     }
     let stores = DirectoryStores { ledgers: stores.bookkeeper.clone(), root, racks: stores.all.clone() };
     let rng = random::generator;
-    let directory = directory(keys, host);
+    let directory = directory(keys, host, node);
     let bookies = RegisteredBookies::follow(stores.clone(), directory, remote, rng(), thread.thread.handle()).await?;
     let key = ledger::label_key(&*stores.racks, &random::uuid().to_string()).await;
     let key = key.map_err(|error| BookiesError::LabelKey(Box::new(error)))?;
@@ -116,7 +118,7 @@ fn speculation(keys: &Keys) -> Option<Speculation> {
 }
 
 /// Builds the settings for choosing bookies: placement policy, quarantine and isolation groups.
-fn directory(keys: &Keys, own_host: &str) -> DirectoryConfig {
+fn directory(keys: &Keys, own_host: &str, node: Option<&InNode>) -> DirectoryConfig {
     let seconds = |number: AtLeastOne| Duration::from_secs(u64::from(number.0));
     let racks = Minimum { count: keys.min_racks.0 as usize, is_enforced: keys.enforces_min_racks };
     DirectoryConfig {
@@ -132,6 +134,7 @@ fn directory(keys: &Keys, own_host: &str) -> DirectoryConfig {
             ratio: keys.quarantine_ratio.0,
         }),
         own_host: Some(own_host.to_owned()),
+        local: node.map(|node| node.bookie.clone()),
         groups: keys.groups.0.iter().cloned().collect(),
         secondary_groups: keys.secondary_groups.0.iter().cloned().collect(),
     }

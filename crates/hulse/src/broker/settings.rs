@@ -8,19 +8,19 @@ use thiserror::Error;
 
 /// The cluster's name, the addresses of its metadata stores, and the default quorums of its ledgers.
 #[derive(Debug)]
-pub(super) struct ClusterSettings {
-    pub(super) cluster: String,
-    pub(super) metadata: Address,
+pub(crate) struct ClusterSettings {
+    pub(crate) cluster: String,
+    pub(crate) metadata: Address,
     /// The configuration store, which several clusters may share. The same as `metadata` if none is configured.
-    pub(super) configuration: Address,
+    pub(crate) configuration: Address,
     /// The store for bookie registrations and ledger metadata. The same as `metadata` if none is configured.
-    pub(super) bookkeeper: ServiceUri,
-    pub(super) quorums: Quorums,
+    pub(crate) bookkeeper: ServiceUri,
+    pub(crate) quorums: Quorums,
 }
 
 /// A missing key or an invalid combination of keys.
 #[derive(Debug, Error)]
-pub(super) enum SettingsError {
+pub(crate) enum SettingsError {
     #[error("clusterName is not set: set it to the name that was given to `hulse initialize-cluster-metadata`")]
     NoCluster,
     #[error(
@@ -48,8 +48,13 @@ pub(super) enum SettingsError {
 }
 
 impl ClusterSettings {
-    pub(super) fn from_keys(keys: &Keys) -> Result<ClusterSettings, SettingsError> {
-        if keys.cluster_name.is_empty() {
+    pub(crate) fn from_keys(keys: &Keys) -> Result<ClusterSettings, SettingsError> {
+        Self::named(&keys.cluster_name, keys)
+    }
+
+    /// Like [`Self::from_keys`], for a node, which learns the cluster's name from the store.
+    pub(crate) fn named(name: &str, keys: &Keys) -> Result<ClusterSettings, SettingsError> {
+        if name.is_empty() {
             return Err(SettingsError::NoCluster);
         }
         let metadata =
@@ -76,7 +81,7 @@ impl ClusterSettings {
             _ => {}
         }
         Ok(ClusterSettings {
-            cluster: keys.cluster_name.clone(),
+            cluster: name.to_owned(),
             configuration: configuration.unwrap_or_else(|| metadata.clone()),
             metadata,
             bookkeeper,

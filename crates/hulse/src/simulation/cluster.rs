@@ -24,7 +24,7 @@ pub(super) const TENANT: &str = "acme";
 pub(super) const NAMESPACE: &str = "acme/shop";
 
 // The tracer is one for the whole program, and scrubbing blocks its thread, so both are off.
-const BROKER_KEYS: &str = "metadataStoreUrl=zk:never-dialled.invalid:2181 tracingEnabled=false
+pub(super) const BROKER_KEYS: &str = "metadataStoreUrl=zk:never-dialled.invalid:2181 tracingEnabled=false
     transactionCoordinatorEnabled=true forceDeleteNamespaceAllowed=true managedLedgerMinLedgerRolloverTimeMinutes=0
     brokerServiceCompactionMonitorIntervalInSeconds=5 mqttSessionLogPartitions=2 offsetsTopicNumPartitions=2
     kafkaTxnLogTopicNumPartitions=2 amqpTenant=acme kafkaListeners=PLAINTEXT://HOST:9092 mqttListeners=mqtt://HOST:1883
@@ -61,12 +61,12 @@ pub(super) struct Cluster {
 
 /// What Pulsar calls a cluster. It has stores of its own.
 pub(super) struct Region {
-    name: &'static str,
+    pub(super) name: &'static str,
     pub(super) brokers: Vec<Node>,
     pub(super) bookies: Vec<Node>,
     pub(super) store: MemoryStore,
     pub(super) objects: Objects,
-    _cookies: TempDir,
+    pub(super) _cookies: TempDir,
 }
 
 impl Cluster {

@@ -43,6 +43,7 @@ pub(super) async fn inject(cluster: &Cluster, random: &mut SmallRng) -> Result<B
     let (home, end) = (&cluster.home, Instant::now() + FAULTS_TIME);
     let mut groups = vec![Vec::from_iter(&home.brokers), Vec::from_iter(&home.bookies)];
     groups.extend(cluster.remote.iter().map(|remote| remote.nodes().collect()));
+    groups.retain(|nodes| !nodes.is_empty());
     let (of_nodes, of_bundles, of_objects) = tokio::join!(
         join_all(groups.iter().map(|nodes| disturb(cluster, nodes, SmallRng::from_rng(random), end))),
         change_bundles(home, SmallRng::from_rng(random), end),

@@ -100,6 +100,7 @@ pub(super) async fn run(
         Command::InitializeClusterMetadata(args) => cluster_init::initialize(args, machine).await,
         Command::Bookie(args) => crate::bookie::configure(&args, machine)?(shutdown).await,
         Command::Broker(args) => crate::broker::configure(&args, machine)?(shutdown).await,
+        Command::Node(args) => crate::node::configure(&args, machine)?(shutdown).await,
         other => panic!("{other:?} is not simulated"),
     }
 }

@@ -87,7 +87,7 @@ pub enum Priority {
 
 impl Priority {
     /// Recovery adds have high priority, as BookKeeper's client sends them.
-    pub(crate) fn of(op: &AddOp) -> Priority {
+    pub fn of(op: &AddOp) -> Priority {
         if op.recovery { Priority::High } else { Priority::Normal }
     }
 }

@@ -185,6 +185,23 @@ impl Storage {
         self.post_all(requests);
     }
 
+    /// See [`Bookie::add_all_maybe_inline`]. Only a storage with one directory commits on the caller's thread.
+    pub fn add_all_maybe_inline(&self, ops: impl IntoIterator<Item = AddOp>, sink: &Arc<dyn AddSink>) {
+        if self.shared.is_single_folder() {
+            self.shared.folders[0].bookie.add_all_maybe_inline(ops, sink);
+        } else {
+            self.add_all(ops, sink);
+        }
+    }
+
+    /// Returns the reader of the directory that holds a ledger.
+    ///
+    /// # Errors
+    /// No directory has the ledger, or it may have been in a lost one.
+    pub fn reader_of(&self, ledger: LedgerId) -> Result<BookieReader, BookieError> {
+        self.shared.reader(ledger).cloned()
+    }
+
     /// Posts any request; see [`Bookie::post`].
     pub fn post(&self, request: Request) {
         self.post_all([request]);

@@ -17,6 +17,7 @@ mod backup;
 mod ensembles;
 #[doc(hidden)]
 pub mod fuzz;
+mod moving;
 mod objects;
 mod plan;
 mod restoring;
@@ -26,6 +27,7 @@ use bookkeeper_proto::{BookieError, BookieId};
 use futures_util::{StreamExt, stream};
 
 pub use self::backup::Backup;
+pub use self::moving::{MOVING, is_being_filled, move_into, rename_bookie};
 pub use self::objects::Objects;
 pub use self::plan::{Plan, PlanOptions};
 pub use self::restoring::{check_target, restore};

@@ -62,6 +62,10 @@ struct Planner<'a> {
 }
 
 impl Plan {
+    pub(crate) fn unchanged(nodes: Nodes) -> Plan {
+        Plan { nodes, notes: Vec::new(), held_topics: 0 }
+    }
+
     /// Reconciles a backup with what is stored.
     pub fn new(backup: &Backup, survey: &Survey, objects: &Objects, options: &PlanOptions) -> Result<Plan, Error> {
         let (ledgers, nodes): (Nodes, Nodes) =

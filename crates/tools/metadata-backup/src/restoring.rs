@@ -23,7 +23,7 @@ const SUBJECTS: &str = "/schema-subjects";
 
 /// Without this node, brokers start Kafka's producer ids at a new random number.
 const PRODUCER_IDS: &str = "/kafka/producer-ids";
-const TRANSACTION_LOGS: &str = "/kafka/transaction-logs";
+pub(crate) const TRANSACTION_LOGS: &str = "/kafka/transaction-logs";
 
 /// Checks that the store is empty, or has only what an interrupted restore has left. Returns the roots of that.
 pub async fn check_target(store: &dyn MetadataStore) -> Result<Vec<String>, Error> {
@@ -98,7 +98,7 @@ fn make_current(nodes: &mut Nodes, survey: &Survey) -> String {
     node_path(&cluster, "accepted")
 }
 
-async fn count_to(
+pub(crate) async fn count_to(
     target: i64,
     progress: Progress<'_>,
     step: impl AsyncFn() -> Result<i64, Error>,

@@ -20,6 +20,9 @@ use crate::peer_brokers::LeaderAnswer;
 /// How long a lookup waits for the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a choice waits to learn which brokers store the topic.
+const LOCALITY_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How long lookups go past a broker that did not answer.
 const AVOID_FOR: Duration = Duration::from_secs(10);
 
@@ -39,26 +42,37 @@ impl LoadManager {
         if with_metadata_timeout(self.tenancy.address_of_owner(&bundle)).await?.is_some() {
             return Ok(None);
         }
-        self.choose_for(&bundle, &[], Some(asked)).await?.ok_or_else(|| not_ready(NONE_ALLOWED.to_owned())).map(Some)
+        self.choose_for(&bundle, &[], Some((asked, topic)))
+            .await?
+            .ok_or_else(|| not_ready(NONE_ALLOWED.to_owned()))
+            .map(Some)
     }
 
     /// Chooses a registered broker for a bundle without asking the leader, and returns its id. Each answer counts as
     /// load of that broker, so that a series of calls spreads the bundles. `None` means that no broker is allowed.
+    /// `lookup` is the broker that a client has asked, and the topic. A broker that stores that topic is preferred.
     pub(crate) async fn choose_for(
         &self,
         bundle: &Bundle,
         excluded: &[String],
-        asked: Option<&str>,
+        lookup: Option<(&str, &TopicName)>,
     ) -> Result<Option<String>, BrokerError> {
+        let (asked, topic) = lookup.unzip();
         let Ok(name) = NamespaceName::parse(bundle.namespace()) else { return Ok(None) };
         let view = with_metadata_timeout(self.read_reports()).await?;
         let namespace = with_metadata_timeout(self.tenancy.namespace(&name)).await?;
         let group = namespace.and_then(|namespace| namespace.local.anti_affinity_group());
         let (isolation, brokers, settings) =
             (self.placement.isolation().await?, view.addresses(), self.settings.current());
-        let allowed = self.placement.best_brokers(&name, group.as_deref(), &isolation, &brokers, excluded).await?;
+        let mut allowed = self.placement.best_brokers(&name, group.as_deref(), &isolation, &brokers, excluded).await?;
         if let Some(asked) = asked.filter(|asked| !settings.load_balancing.is_enabled && allowed.contains(asked)) {
             return Ok(Some(asked.to_owned()));
+        }
+        if let Some(topic) = topic
+            && let Ok(Some(near)) = timeout(LOCALITY_TIMEOUT, self.brokers_with_data(topic, brokers.len())).await
+            && near.iter().any(|id| allowed.contains(&id.as_str()))
+        {
+            allowed.retain(|id| near.iter().any(|other| other == id));
         }
         let request = PlacementRequest { bundle: &bundle.to_string(), allowed: &allowed, asked };
         let placement = view.balancer.lock().place(request, &settings.load_balancing, view.now());

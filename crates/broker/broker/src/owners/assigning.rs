@@ -54,7 +54,7 @@ impl Owners {
         let (mut refused, mut reason) = (Vec::new(), NONE_ALLOWED.to_owned());
         loop {
             if proposed.is_none() && refused.len() < MAX_REFUSALS {
-                proposed = self.load_manager.choose_for(bundle, &refused, Some(own_id)).await?;
+                proposed = self.load_manager.choose_for(bundle, &refused, Some((own_id, topic))).await?;
             }
             let Some(id) = proposed.take() else {
                 // This broker is no candidate while its registration is missing.

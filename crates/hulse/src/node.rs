@@ -1,0 +1,259 @@
+//! `hulse node`: a broker, a bookie and auto-recovery in one process, with one data directory.
+//!
+//! The bookie starts first and stops last, and the broker runs in between. [`settings`] derives the keys of both from one
+//! configuration, [`joining`] finds or initializes the cluster, [`growth`] turns a standalone server into the first node,
+//! [`removal`] drains a node, and [`status`] reports on the replicas.
+
+mod growth;
+mod joining;
+mod removal;
+mod settings;
+mod status;
+
+use std::cell::OnceCell;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use admin::Sample;
+use auto_recovery::{Catalog, Locks, Repairer, UnderReplication, Widener};
+use bookie_server::identity::Identity;
+use bookkeeper_proto::{BookieId, LedgersRoot};
+use clap::{Parser, Subcommand};
+use hulse_config::{Bookie as BookieKeys, ProcessKind, Values};
+use ledger::directory::{LocalBookie, RemoteBookies};
+use metadata::MetadataStore;
+use runtime::{TaskKind, random};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use self::settings::Settings;
+pub(crate) use self::settings::check;
+use crate::bookie_access::InProcess;
+use crate::logging::{self, Console};
+use crate::machine::{Machine, RealMachine};
+use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
+use crate::{bookie, broker, data_folder, listeners, recovery_daemon, samples};
+
+/// How long a starting node copies ledgers before it serves. In a new cluster that is enough for all of them, so none has
+/// a single replica once the second node is ready.
+const FIRST_PASS_WAIT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Parser)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "\
+This on each of three machines is a whole cluster, which survives the loss of one of them:
+
+  hulse node --data-dir /var/lib/hulse/node --set metadataStoreUrl=etcd:http://etcd:2379
+
+Nodes on one machine need their own brokerServicePort, webServicePort and bookiePort."
+)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Directory for all persistent data; created if it is missing
+    #[arg(long, value_name = "DIR", default_value = "data/node")]
+    data_dir: PathBuf,
+    #[command(flatten)]
+    sources: Sources,
+    /// Configuration of the functions worker (functionsWorkerEnabled), in the format of functions_worker.yml
+    #[arg(long, value_name = "FILE")]
+    functions_worker_conf: Option<PathBuf>,
+    #[command(flatten)]
+    limit: MemoryLimit,
+    #[command(flatten)]
+    repairs: bookie::Repairs,
+    #[command(flatten)]
+    log: Log,
+}
+
+#[derive(Debug, clap::Args)]
+struct Sources {
+    /// Configuration file with the keys of broker.conf and bookkeeper.conf (`hulse keys` lists the supported keys)
+    #[arg(short, long, value_name = "FILE")]
+    conf: Option<PathBuf>,
+    /// Set a configuration key, overriding the file and the environment; may be repeated
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    sets: Vec<String>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Move the metadata of a stopped standalone server into an empty store, so that its directory becomes the first node
+    Grow {
+        /// The data directory of the standalone server
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+        #[command(flatten)]
+        sources: Sources,
+    },
+    /// List the nodes, and count the ledgers that lack replicas
+    Status {
+        /// Show the progress until no ledger lacks a replica
+        #[arg(long)]
+        wait: bool,
+        #[command(flatten)]
+        sources: Sources,
+    },
+    /// Move the ledgers and topics of a node to the others, stop it, and remove it from the cluster
+    Remove {
+        /// The id of the node's bookie, as `hulse node status` shows it
+        #[arg(value_name = "HOST:PORT", value_parser = BookieId::parse)]
+        node: BookieId,
+        /// Remove a running node even if the others are too few to keep all replicas
+        #[arg(long)]
+        accept_fewer_replicas: bool,
+        #[command(flatten)]
+        sources: Sources,
+    },
+}
+
+impl Sources {
+    fn read(&self) -> Result<Values, AnyError> {
+        Ok(Values::read(listeners::known_keys(), ProcessKind::Node, self.conf.as_deref(), &self.sets)?)
+    }
+}
+
+/// Runs a subcommand, or the node until SIGTERM or SIGINT.
+pub(crate) fn run(args: Args) -> Result<(), AnyError> {
+    if let Some(command) = &args.command {
+        logging::start_for_tool();
+        return process::block_on(administer(command));
+    }
+    let serve = configure(&args, &RealMachine)?;
+    args.log.start_with(Console::Served);
+    process::start_and_serve(serve)
+}
+
+async fn administer(command: &Command) -> Result<(), AnyError> {
+    let (Command::Grow { sources, .. } | Command::Status { sources, .. } | Command::Remove { sources, .. }) = command;
+    let mut values = sources.read()?;
+    let has_one_store = settings::derive_bookie_keys(&mut values)?;
+    let keys = BookieKeys::parse(&values)?;
+    let cluster = bookie::ClusterSettings::from_keys(&keys)?;
+    let store = metadata::connect(&cluster.metadata.store, &cluster.connect_options).await?;
+    let working = async {
+        match command {
+            Command::Grow { .. } if !has_one_store => Err(AnyError::from(growth::GrowthError::SeveralStores)),
+            Command::Grow { data_dir, .. } => growth::grow(data_dir, &values, &store).await,
+            Command::Status { wait: false, .. } => status::print(&catalog(&store)).await,
+            Command::Status { wait: true, .. } => status::wait(&catalog(&store)).await,
+            Command::Remove { node, accept_fewer_replicas, .. } => {
+                removal::remove(&store, &keys, node, *accept_fewer_replicas).await
+            }
+        }
+    };
+    // Each command can be interrupted anywhere.
+    let result = runtime::select! {
+        result = Box::pin(working) => result,
+        signal = process::stop_signal() => Err(format!("stopped by {}: run the command again", signal?).into()),
+    };
+    store.close().await;
+    result
+}
+
+/// Reads the configuration, and returns the function that runs the node.
+pub(crate) fn configure(
+    args: &Args,
+    machine: &dyn Machine,
+) -> Result<impl AsyncFnOnce(ShutdownSignal) -> Result<(), AnyError>, AnyError> {
+    let mut values = args.sources.read()?;
+    let settings = Settings::new(&mut values, args, machine)?;
+    Ok(async move |shutdown| {
+        values.warn_about_unused_keys();
+        Box::pin(serve(args, &settings, machine, shutdown)).await
+    })
+}
+
+async fn serve(
+    args: &Args,
+    settings: &Settings,
+    machine: &dyn Machine,
+    shutdown: ShutdownSignal,
+) -> Result<(), AnyError> {
+    let setup = bookie::Setup {
+        keys: &settings.bookie,
+        repairs: &args.repairs,
+        memory: settings.bookie_memory,
+        tracing: None,
+        node: Some(bookie::InNode {
+            address: settings.broker.keys.bind_address.0,
+            publish_bytes: settings.budget.publish_buffer,
+        }),
+    };
+    if args.repairs.without_metadata {
+        return bookie::serve_without_metadata(&setup, machine, shutdown).await;
+    }
+    // A bookie that has started once counts for the quorums, so what would stop the broker must be found before.
+    settings.broker.try_ports()?;
+    data_folder::claim_for_node(&args.data_dir)?;
+    let cluster = OnceCell::new();
+    let prepare = async |store: &Arc<dyn MetadataStore>, identity: &Identity| {
+        growth::adopt(&args.data_dir, settings, store, &identity.id).await?;
+        let name = joining::join(settings, store, &identity.id).await?;
+        cluster.get_or_init(|| name);
+        Ok(())
+    };
+    let serving = async |running: bookie::Running| {
+        let cluster = cluster.get().cloned().expect("the bookie has prepared the store");
+        Box::pin(serve_broker(settings, cluster, running, machine, shutdown)).await
+    };
+    bookie::serve(&setup, machine, prepare, serving).await
+}
+
+async fn serve_broker(
+    settings: &Settings,
+    cluster: String,
+    bookie::Running { id, store, storage, health }: bookie::Running,
+    machine: &dyn Machine,
+    shutdown: ShutdownSignal,
+) -> Result<(), AnyError> {
+    let ((repairer, locks), narrow_ledgers) =
+        (repair_tools(&store, &settings.bookie, &id)?, Arc::<AtomicU64>::default());
+    let widener = Widener { catalog: catalog(&store), repairer, locks, narrow_ledgers: narrow_ledgers.clone() };
+    let (first_pass, has_passed) = oneshot::channel();
+    let widening = runtime::spawn(TaskKind::Critical("adding replicas"), widener.run(first_pass));
+    // The pass goes on in the background.
+    let _ = tokio::time::timeout(FIRST_PASS_WAIT, has_passed).await;
+    let following = removal::follow(store.clone(), id.clone(), health);
+    let draining = runtime::spawn(TaskKind::Critical("requests to leave"), following);
+
+    let max_message_bytes = settings.broker.serving.max_message_size.0 as usize;
+    let access = Arc::new(InProcess::new(storage.clone(), settings.budget.reads, max_message_bytes));
+    let of_storage = samples::node_storage(storage);
+    let samples = move || {
+        let mut all = of_storage();
+        all.push(Sample::gauge("hulse_ledgers_awaiting_replicas", narrow_ledgers.load(Ordering::Relaxed)));
+        all
+    };
+    let node = broker::InNode {
+        cluster,
+        banner: joining::banner(&*store, &id).await,
+        bookie: LocalBookie { id, access },
+        narrowing: settings.narrowing,
+        samples: Arc::new(samples),
+    };
+    let result =
+        broker::serve(&settings.broker, (settings.budget, settings.memory), Some(node), machine, shutdown).await;
+    widening.abort();
+    draining.abort();
+    result
+}
+
+fn catalog(store: &Arc<dyn MetadataStore>) -> Catalog {
+    Catalog { store: store.clone(), root: LedgersRoot::default() }
+}
+
+/// Returns what copies ledgers with the settings of auto-recovery, and the locks for it.
+fn repair_tools(
+    store: &Arc<dyn MetadataStore>,
+    keys: &BookieKeys,
+    id: &BookieId,
+) -> Result<(Repairer, Locks), AnyError> {
+    let (config, root) = (recovery_daemon::settings(keys, id, &id.0).worker, LedgersRoot::default());
+    let locks = Locks::new(UnderReplication::new(store.clone(), &root), config.holder.clone(), random::value());
+    let bookies = RemoteBookies::new(store.clone(), root, bookie::remote_config(keys)?, Handle::current());
+    Ok((Repairer::new(catalog(store), Arc::new(bookies), &config, Arc::default()), locks))
+}

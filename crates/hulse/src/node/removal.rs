@@ -1,0 +1,190 @@
+//! `hulse node remove`, and the node's side of it.
+//!
+//! The command asks the node to take no more entries, copies its ledgers, asks it to stop, and deletes its cookie. Its
+//! requests are ephemeral, so the node goes back to work if the command is interrupted.
+//!
+//! **Invariant:** the cookie is deleted only while the node is down and no ledger names it.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use auto_recovery::fragments::Presence;
+use auto_recovery::{Catalog, Decommission, Locks, Repairer, UnderReplication};
+use bookie_server::cluster::{self, LayoutMode};
+use bookie_server::continuity::node_path;
+use bookie_server::health::Health;
+use bookkeeper_proto::BookieId;
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use hulse_config::Bookie as BookieKeys;
+use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
+use runtime::clock;
+use thiserror::Error;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::metadata_command::throttled;
+use crate::process::{self, AnyError};
+
+/// Has the children `drain-<bookie>` and `stop-<bookie>`.
+const REQUESTS: &str = "/hulse/nodes-1/requests";
+/// Exists while a removal runs. Two at once could each count on the other's node.
+const LOCK: &str = "/hulse/nodes-1/removal";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long a step may make no progress.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Error)]
+enum RemovalError {
+    #[error("the cluster has no node {0}: `hulse node status` lists them")]
+    Unknown(BookieId),
+    #[error("at least two other nodes must be up and writable: add a node first")]
+    TooFew,
+    #[error(
+        "ledgers have {replicas} replicas, and only {others} other nodes are up: add a node first, or pass --accept-fewer-replicas"
+    )]
+    FewerReplicas { replicas: usize, others: usize },
+    #[error("{0} does not react: stop it, and run the command again")]
+    NoReaction(BookieId),
+    #[error("{0} has started again, or ledgers still need it: run the command again")]
+    StillNeeded(BookieId),
+    #[error("cannot move {count} ledgers, so the node stays in the cluster; ledger {ledger}")]
+    Stuck { count: usize, ledger: i64, source: Box<auto_recovery::RepairError> },
+}
+
+/// Carries out the requests to this node, until the store is closed.
+pub(super) async fn follow(store: Arc<dyn MetadataStore>, id: BookieId, health: Arc<Health>) {
+    let (mut changes, mut is_draining) = (store.watch(REQUESTS), false);
+    loop {
+        let Ok(requests) = store.children(REQUESTS).await else {
+            sleep(POLL_INTERVAL).await;
+            continue;
+        };
+        if requests.contains(&format!("drain-{id}")) != is_draining {
+            is_draining = !is_draining;
+            match health.request_read_only(is_draining) {
+                Ok(()) => info!(is_draining, "the removal of this node has begun or was interrupted"),
+                Err(error) => warn!(%error, "cannot follow `hulse node remove`"),
+            }
+        }
+        if requests.contains(&format!("stop-{id}")) {
+            info!("this node is drained, and leaves the cluster");
+            return process::ask_to_stop();
+        }
+        if changes.next().await.is_none() {
+            return;
+        }
+    }
+}
+
+pub(super) async fn remove(
+    store: &Arc<dyn MetadataStore>,
+    keys: &BookieKeys,
+    id: &BookieId,
+    accepts_fewer: bool,
+) -> Result<(), AnyError> {
+    let catalog = super::catalog(store);
+    let cluster = cluster::join(&**store, &catalog.root, LayoutMode::NotMaintained).await?;
+    hold(&**store, LOCK).await?;
+    check(&catalog, id, accepts_fewer).await?;
+    let (repairer, mut locks) = super::repair_tools(store, keys, id)?;
+    let mut repairer = repairer.without(vec![id.clone()]);
+    // The second round finds what a broker with an old list of bookies has placed there during the first.
+    for (request, step, awaited) in [("drain", "draining", Presence::ReadOnly), ("stop", "stopping", Presence::Gone)] {
+        cli_tools::print_error(&format!("{step} {id}"));
+        hold(&**store, &format!("{REQUESTS}/{request}-{id}")).await?;
+        let began = clock::now();
+        while ![awaited, Presence::Gone].contains(&catalog.registered().await?.presence(id)) {
+            if clock::now() - began > PATIENCE {
+                return Err(RemovalError::NoReaction(id.clone()).into());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        move_ledgers(&catalog, id, &mut repairer, &mut locks).await?;
+    }
+    let nodes = UnderReplication::new(store.clone(), &catalog.root);
+    let survey = Decommission { catalog, nodes, bookie: id.clone(), poll_interval: POLL_INTERVAL }.survey().await?;
+    if survey.is_running || survey.ledgers_named > 0 {
+        return Err(RemovalError::StillNeeded(id.clone()).into());
+    }
+    // A new node at the same address must not be taken for one whose disk went back in time.
+    let progress = node_path(&cluster, &format!("progress/{id}"));
+    for path in [progress, format!("{}/{id}", broker::NODE_BROKERS), cluster.root.cookie(id)] {
+        match store.delete(&path, Expected::Any).await {
+            Err(error) if !error.is_not_found() => return Err(error.into()),
+            _ => {}
+        }
+    }
+    cli_tools::print_line(&format!("removed {id}; its data directory may be deleted"));
+    Ok(())
+}
+
+/// Creates an ephemeral node, as soon as no other session has it.
+async fn hold(store: &dyn MetadataStore, path: &str) -> Result<(), MetadataError> {
+    if store.exists(path).await? {
+        cli_tools::print_error("waiting for another removal to end");
+    }
+    loop {
+        match store.create(path, Bytes::new(), CreateMode::Ephemeral).await {
+            Err(error) if error.is_bad_version() => sleep(POLL_INTERVAL).await,
+            result => return result.map(drop),
+        }
+    }
+}
+
+async fn check(catalog: &Catalog, id: &BookieId, accepts_fewer: bool) -> Result<(), AnyError> {
+    if !catalog.store.exists(&catalog.root.cookie(id)).await? {
+        return Err(RemovalError::Unknown(id.clone()).into());
+    }
+    let registered = catalog.registered().await?;
+    let others = registered.writable.iter().filter(|other| *other != id).count();
+    if others < 2 {
+        return Err(RemovalError::TooFew.into());
+    }
+    // The replicas of a node that is down are missing already.
+    if accepts_fewer || registered.presence(id) == Presence::Gone {
+        return Ok(());
+    }
+    let mut ledgers = pin!(catalog.all().await?);
+    while let Some((_, metadata)) = ledgers.try_next().await? {
+        let replicas = ledger::wanted_replicas(&metadata);
+        if replicas > others {
+            return Err(RemovalError::FewerReplicas { replicas, others }.into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns when no ledger names the bookie.
+async fn move_ledgers(
+    catalog: &Catalog,
+    id: &BookieId,
+    repairer: &mut Repairer,
+    locks: &mut Locks,
+) -> Result<(), AnyError> {
+    let (progress, mut advanced) = (throttled(cli_tools::print_error), clock::now());
+    while let Some(ledgers) = catalog.index().await?.remove(id) {
+        let (mut done, mut failed) = (0, None);
+        for &ledger in &ledgers {
+            // Auto-recovery keeps the lock of a ledger for which it has no spare bookie, and that one is moved without.
+            locks.claim(ledger).await?;
+            match repairer.resize(ledger).await {
+                Ok(_) => (done, advanced) = (done + 1, clock::now()),
+                Err(error) => failed = Some((ledger.0, Box::new(error))),
+            }
+            locks.release(ledger).await?;
+            progress("moving ledgers", done, ledgers.len());
+        }
+        match failed {
+            Some((ledger, source)) if clock::now() - advanced > PATIENCE => {
+                return Err(RemovalError::Stuck { count: ledgers.len() - done, ledger, source }.into());
+            }
+            Some(_) => sleep(5 * POLL_INTERVAL).await,
+            None => {}
+        }
+    }
+    Ok(())
+}
