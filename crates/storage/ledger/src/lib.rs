@@ -46,6 +46,7 @@ mod explicit_lac;
 mod initialize;
 mod ledgers;
 mod list;
+mod mirrored;
 mod open_ledger;
 pub mod placement;
 mod recover;
