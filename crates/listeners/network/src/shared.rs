@@ -13,6 +13,7 @@ use crate::accept_throttle::{AcceptCost, AcceptThrottle};
 use crate::admission::{Admission, ConnectionLimits, HalfOpenLimit};
 use crate::brokers::Brokers;
 use crate::budget::PublishBudget;
+use crate::inspection::Inspectors;
 use crate::shard_affinity::{ShardAffinity, ShardLoad};
 
 /// The memory budget, the limit on half-open connections and the shard threads of all listeners. Cheap to clone.
@@ -26,6 +27,7 @@ struct Inner {
     half_open: HalfOpenLimit,
     /// Empty on a standalone.
     brokers: OnceLock<Brokers>,
+    inspectors: Inspectors,
     /// The number of open connections of all listeners.
     connections: AtomicUsize,
     /// Counts the connections that were assigned to a shard thread.
@@ -51,6 +53,7 @@ impl Network {
             limits,
             half_open: HalfOpenLimit::new(limits.half_open),
             brokers: OnceLock::new(),
+            inspectors: Inspectors::default(),
             connections: AtomicUsize::new(0),
             assigned: AtomicUsize::new(0),
             loads: (0..broker.shards()).map(|_| Mutex::default()).collect(),
@@ -62,6 +65,10 @@ impl Network {
     #[inline]
     pub fn broker(&self) -> &Broker {
         &self.0.broker
+    }
+
+    pub(crate) fn inspectors(&self) -> &Inspectors {
+        &self.0.inspectors
     }
 
     /// Makes the ports accept other brokers. Call it once, before any listener starts.
