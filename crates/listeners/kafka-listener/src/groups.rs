@@ -12,7 +12,9 @@ mod deleted_topics;
 mod lag;
 mod machine;
 mod offsets;
+pub(crate) mod progress;
 mod replication;
+pub(crate) mod views;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,6 +52,9 @@ pub(crate) struct Groups {
     /// The members and commits that were refused because of a limit, by tenant.
     refusals: Mutex<HashMap<String, u64>>,
     searches: replication::Searches,
+    known_times: progress::KnownTimes,
+    /// When a scrape next looks for coordinators that do not run, in the time since the start.
+    next_resume: Mutex<std::time::Duration>,
 }
 
 impl Area for Groups {

@@ -26,6 +26,7 @@
 //! | client quotas | `quotas` |
 //! | how offsets follow a replicated topic | `groups::replication` |
 //! | requests of admin clients | `admin` |
+//! | what operators see and reset | `inspection`, `groups::views`, `groups::lag` |
 //! | the audit records of their changes | `audit` |
 //! | consumer groups, their offsets and who may use them | `groups`; the decisions are in `kafka-groups` |
 //! | which error code a broker error becomes | `refusal` |
@@ -41,6 +42,7 @@ mod discovery;
 #[doc(hidden)]
 pub mod fuzz;
 mod groups;
+mod inspection;
 mod internal_topics;
 mod listener;
 mod metrics;
@@ -91,6 +93,7 @@ area::areas! {
 /// The state that all connections of all Kafka ports share.
 pub(crate) struct Shared {
     pub(crate) broker: Broker,
+    pub(crate) network: network::Network,
     pub(crate) store: Arc<dyn MetadataStore>,
     pub(crate) settings: Settings,
     pub(crate) areas: Areas,

@@ -59,8 +59,18 @@ impl KafkaListener {
         let (areas, offered) = Areas::new(&settings);
         let (requests, catalog) = (Requests::new(&offered), Catalog::default());
         let large_requests = Arc::new(Semaphore::new(broker.config().max_publish_buffer_bytes / 4));
-        let shared =
-            Arc::new(Shared { broker, store, settings, areas, offered, catalog, nodes, requests, large_requests });
+        let shared = Arc::new(Shared {
+            broker,
+            network: network.clone(),
+            store,
+            settings,
+            areas,
+            offered,
+            catalog,
+            nodes,
+            requests,
+            large_requests,
+        });
         let serve = |Endpoint { name, port, accepts_certificates, .. }| {
             let protocol = KafkaPort { shared: Arc::clone(&shared), name: name.into(), accepts_certificates };
             Listener::serve(network, Arc::new(protocol), vec![port])
@@ -77,6 +87,7 @@ impl KafkaListener {
         };
         let for_brokers = Listener::serve_calls(network, &SERVICE, offer, answer);
         let listeners = endpoints.into_iter().map(serve).collect::<io::Result<_>>()?;
+        network.add_inspector(crate::inspection::INSPECTOR, &shared);
         Areas::start(&shared);
         Ok(KafkaListener { shared, listeners, for_brokers })
     }
@@ -89,6 +100,7 @@ impl KafkaListener {
             let mut samples = Vec::new();
             metrics::connections(&ports.iter().map(|stats| stats()).collect::<Vec<ListenerStats>>(), &mut samples);
             shared.requests.samples(&shared.offered, &mut samples);
+            crate::groups::views::resume_for_metrics(&shared);
             shared.areas.samples(&mut samples);
             samples.sort_by_key(|sample| sample.name);
             samples

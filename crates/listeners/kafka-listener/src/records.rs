@@ -27,6 +27,7 @@ mod prefixes;
 mod produce;
 mod producer_ids;
 mod queries;
+mod readers;
 mod reading;
 mod time_search;
 mod transactional;
@@ -44,6 +45,7 @@ pub(crate) use self::background::in_background;
 pub(crate) use self::memory::Held;
 pub(crate) use self::oversized::OversizedRequest;
 pub(crate) use self::prefixes::Prefixes;
+pub(crate) use self::readers::list_readers;
 pub(crate) use self::reading::{joined_batch, read_options};
 
 /// The state of this area that all connections share.

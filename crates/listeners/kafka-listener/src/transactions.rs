@@ -11,6 +11,7 @@ mod calls;
 mod machine;
 mod participants;
 mod requests;
+mod views;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -32,6 +33,7 @@ use crate::{Api, Area, Code, Cx, FindCoordinator, Refusal, Settings, Shared, api
 
 pub(crate) use self::participants::{transaction_of, verify_offsets};
 pub(crate) use self::requests::init_producer;
+pub(crate) use self::views::list_open;
 
 const LOG: &str = "__transaction_state";
 
@@ -206,15 +208,8 @@ async fn supervise(shared: Weak<Shared>) {
 
 /// Starts the coordinators of the logs that are served here. Returns whether any log exists.
 async fn resume(shared: &Arc<Shared>) -> Result<bool, BrokerError> {
-    let default = &shared.settings.metadata_namespace;
-    let mut namespaces = vec![default.clone()];
-    if shared.settings.has_metadata_per_tenant {
-        let others = shared.broker.tenants().await?.into_iter().filter(|tenant| tenant != default.tenant());
-        namespaces
-            .extend(others.filter_map(|one| NamespaceName::parse(&format!("{one}/{}", default.local_name())).ok()));
-    }
     let (mut has_log, mut failure) = (false, None);
-    for namespace in namespaces {
+    for namespace in shared.metadata_namespaces().await? {
         match own_logs(shared, &namespace).await {
             Ok(logs) => {
                 has_log |= logs.is_some();

@@ -1,6 +1,5 @@
 //! ListGroups, DescribeGroups and DeleteGroups.
 
-use broker::api::{BrokerErrorKind, TopicName, TopicsMode};
 use futures_util::future::join_all;
 use kafka_groups::{Answer, Call, ClassicMemberDescription, Description, GroupError, Listing, Request};
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
@@ -14,7 +13,7 @@ use kafka_protocol::protocol::StrBytes;
 use policies::acls::{Kind, Operation};
 use runtime::HashSet;
 
-use super::{Group, error_code, mismatch, offsets_topic, unavailable};
+use super::{Group, error_code, mismatch};
 use crate::rights::Admission;
 use crate::{Code, Cx, Refusal, text};
 
@@ -64,13 +63,7 @@ pub(super) async fn list(cx: Cx, request: ListGroupsRequest) -> ListGroupsRespon
 async fn list_groups(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
     cx.check_metadata_tenant(Code::GroupAuthorizationFailed).await?;
     let (namespace, groups) = (&cx.client.metadata_namespace, &cx.shared.areas.groups);
-    let topic = offsets_topic(namespace)?;
-    let stored = match cx.broker().topics(namespace, TopicsMode::Persistent, true).await {
-        Err(error) if error.kind == BrokerErrorKind::NotFound => Vec::new(),
-        stored => stored.map_err(unavailable)?,
-    };
-    let is_log = |name: &TopicName| name.is_partition() && name.partitioned_topic() == topic;
-    let logs: Vec<TopicName> = stored.iter().filter_map(|name| TopicName::parse(name).ok()).filter(is_log).collect();
+    let logs = super::views::stored_logs(&cx.shared, namespace).await?;
     let tenures: Vec<_> = logs.iter().map(|log| groups.coordinator(&cx.shared, log)).collect();
     let asked: Vec<_> = tenures.iter().map(|tenure| super::ask(tenure, Request::List)).collect();
     let answers = join_all(asked).await;

@@ -76,6 +76,7 @@ pub(super) struct Partition {
     pub(super) converting_in_background: Mutex<()>,
     /// The connections that fetch from the partition.
     pub(super) readers: AtomicUsize,
+    pub(super) clients: super::readers::Readers,
     /// The size of the last read, which is the estimate for the next.
     pub(super) read_bytes: AtomicUsize,
     pub(super) spans: Mutex<Spans>,
@@ -186,12 +187,21 @@ impl Partitions {
             converting_on_shard: Mutex::default(),
             converting_in_background: Mutex::default(),
             readers: AtomicUsize::new(0),
+            clients: Default::default(),
             read_bytes: AtomicUsize::new(FIRST_READ_BYTES),
             spans: Mutex::default(),
             has_warned: AtomicBool::new(false),
         });
         by_name.insert(name, (Arc::clone(&partition), now));
         partition
+    }
+
+    /// Returns the partitions of a topic, or the one with this name.
+    pub(super) fn of_topic(&self, topic: &TopicName) -> Vec<Arc<Partition>> {
+        let is_part =
+            |name: &TopicName| name.as_str().starts_with(topic.as_str()) && name.partitioned_topic() == *topic;
+        let all = self.by_name.lock();
+        all.iter().filter(|(name, _)| *name == topic || is_part(name)).map(|(_, (one, _))| Arc::clone(one)).collect()
     }
 
     /// The account of batches that have been read and are not yet part of an answer.

@@ -35,6 +35,7 @@ pub(super) struct OpenLog {
     pub(super) shard: usize,
     /// The client, if the partition is one of `__consumer_offsets`.
     monitor: Option<Arc<Client>>,
+    _listed: Arc<super::readers::Reader>,
 }
 
 /// The batches that one read gave.
@@ -70,7 +71,8 @@ impl OpenLog {
         partition.readers.fetch_add(1, Relaxed);
         let is_offsets = is_system_log(&partition.name) && partition.name.local_name().starts_with(OFFSETS_TOPIC);
         let monitor = is_offsets.then(|| Arc::clone(&cx.client));
-        OpenLog { shard: cx.broker().shard_with(log.mailbox()).unwrap_or_default(), log, partition, monitor }
+        let _listed = partition.clients.add(cx);
+        OpenLog { _listed, shard: cx.broker().shard_with(log.mailbox()).unwrap_or_default(), log, partition, monitor }
     }
 
     /// Reads about `fetch.max_bytes`, and at least one batch if the log has anything at or after the offset.
