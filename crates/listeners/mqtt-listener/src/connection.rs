@@ -362,6 +362,14 @@ impl Connection {
                 }
                 Some(Notice::Closed) => {}
                 Some(Notice::Dismissed(cause)) => self.end(cause),
+                Some(Notice::Order(order)) => {
+                    let (version, address) = (self.client.version, self.client.principal.caller.address());
+                    let attached =
+                        crate::session::view::Attached { version, address, topics: self.links.producer_topics() };
+                    if let Some(cause) = session.obey(order, Some(attached)) {
+                        self.end(cause);
+                    }
+                }
                 None => {
                     self.end(Cause::Unavailable);
                     break;

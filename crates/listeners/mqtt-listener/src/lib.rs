@@ -28,6 +28,7 @@
 //! | how connections outlast a move of their partition | `partition::hosting`, `partition::remote_sessions` |
 //! | how wildcards find new topics | `topic_index` |
 //! | what goes with a deleted topic or namespace | `partition::deleting` |
+//! | what operators see and end | `inspection`, `session::view` |
 //! | the stored format | `records` |
 //! | what brokers ask each other | `calls` |
 
@@ -42,6 +43,7 @@ mod flights;
 pub mod fuzz;
 mod groups;
 mod handshake;
+mod inspection;
 mod listener;
 mod mapping;
 mod names;

@@ -147,6 +147,7 @@ impl MqttListener {
         let answer = move |request| calls::serve(Arc::clone(&for_calls), request);
         listeners.extend(Listener::serve_streams(network, &calls::SESSIONS, offer.clone(), relay));
         listeners.extend(Listener::serve_calls(network, &calls::CALLS, offer, answer));
+        network.add_inspector(crate::inspection::INSPECTOR, &shared);
         let supervised = Arc::clone(&shared);
         let supervise = runtime::restarting(move || partition::supervise(Arc::clone(&supervised)));
         let supervisor = runtime::spawn(TaskKind::Duty("MQTT partitions"), supervise);

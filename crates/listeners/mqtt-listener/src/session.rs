@@ -4,6 +4,7 @@
 mod absence;
 mod journal;
 mod share;
+pub(crate) mod view;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,6 +79,7 @@ pub(crate) enum Notice {
     Closed,
     /// The connection must end, because the new owner of the partition runs the session.
     Dismissed(Cause),
+    Order(view::Order),
 }
 
 struct Registered {

@@ -148,6 +148,11 @@ impl<T> Links<T> {
         bytes
     }
 
+    /// Returns the topic or partition of each producer that is open.
+    pub fn producer_topics(&self) -> Vec<&TopicName> {
+        self.producers.values().filter(|link| matches!(link.state, State::Open(_))).map(|link| &link.topic).collect()
+    }
+
     /// Closes a producer unless it has unanswered publishes, and returns whether it is closed.
     pub fn close_producer(&mut self, producer: ProducerId) -> bool {
         let is_idle = self.producers.get(&producer).is_none_or(|link| link.queue.is_empty());

@@ -109,6 +109,16 @@ impl Slot {
         let _ = ended.await;
     }
 
+    /// Returns the sessions of this partition that run on this broker, as its owner or as their host.
+    pub(crate) fn sessions(&self) -> Vec<(SessionKey, Handle)> {
+        let mut all = Vec::new();
+        self.for_each_hosted(|_, session| all.push((session.key.clone(), session.handle.clone())));
+        if let Some(partition) = self.here() {
+            all.extend(partition.sessions.lock().iter().map(|(key, handle)| (key.clone(), handle.clone())));
+        }
+        all
+    }
+
     pub(super) fn end_expired_leases(&self) {
         self.former.lock().retain(|Former { partition, lease_end }| {
             let (connected, has_expired) = (partition.connected.lock(), *lease_end <= Instant::now());

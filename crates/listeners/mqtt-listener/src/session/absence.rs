@@ -109,6 +109,7 @@ impl Session {
                         will = will.filter(|_| self.will_due_ms().is_some());
                     }
                     Notice::Closed | Notice::Dismissed(_) => return None,
+                    Notice::Order(order) => _ = self.obey(order, None),
                 },
                 Some(published) = OptionFuture::from(will.as_mut()) => {
                     will = None;

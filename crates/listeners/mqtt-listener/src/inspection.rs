@@ -1,0 +1,199 @@
+//! Answers operators: lists and ends the sessions on this broker, and reads and removes retained messages.
+//!
+//! A session is open to super-users, and to a role that administers every tenant that the session uses.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use authorization::Permission;
+use broker::api::{AuthorizationError, BrokerError, BrokerErrorKind, NamespaceName, Resource};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use gateway::{Message, Property, now_ms};
+use mqtt_proto::topic;
+use network::{Inspector, Question, json_answer};
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::calls::{self, RetainedMessage};
+use crate::listener::Shared;
+use crate::mapping::expiry_of;
+use crate::names::Scope;
+use crate::records::SessionKey;
+use crate::retained::message_of;
+use crate::session::view::{Order, View};
+use crate::session::{Handle, Notice};
+
+pub(crate) const INSPECTOR: &str = "mqtt";
+
+/// How many sessions are asked at once, and for how long. One that is being resumed does not answer meanwhile.
+const CONCURRENT_SESSIONS: usize = 128;
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// How often an order looks whether it has been carried out. The caller limits the time.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The tenants that an operator administers.
+enum Reach {
+    All,
+    Tenants(BTreeSet<String>),
+}
+
+impl Inspector for Shared {
+    fn answer(self: Arc<Self>, question: Question) -> BoxFuture<'static, Result<Bytes, BrokerError>> {
+        Box::pin(async move {
+            match question.verb.as_str() {
+                "sessions" => json_answer(&list_sessions(&self, &question).await?),
+                "disconnect" | "delete-session" => json_answer(&end_sessions(&self, &question).await?),
+                "retained" => json_answer(&list_retained(&self, &question).await?),
+                "retained-message" | "delete-retained" => json_answer(&one_retained(&self, &question).await?),
+                _ => Err(question.unknown()),
+            }
+        })
+    }
+}
+
+impl Reach {
+    async fn of(shared: &Shared, question: &Question) -> Result<Reach, BrokerError> {
+        let is_granted = |decision: Result<(), AuthorizationError>| match decision {
+            Err(AuthorizationError::Undecided(error)) => Err(error),
+            decided => Ok(decided.is_ok()),
+        };
+        let (broker, caller, mut tenants) = (&shared.broker, question.caller(), BTreeSet::new());
+        if is_granted(broker.authorize(&caller, Permission::SuperUser, Resource::Cluster).await)? {
+            return Ok(Reach::All);
+        }
+        for tenant in broker.tenants().await? {
+            if is_granted(broker.authorize(&caller, Permission::TenantAdmin, Resource::Tenant(&tenant)).await)? {
+                tenants.insert(tenant);
+            }
+        }
+        Ok(Reach::Tenants(tenants))
+    }
+
+    fn covers(&self, view: &View) -> bool {
+        match self {
+            Reach::All => true,
+            Reach::Tenants(own) => !view.tenants.is_empty() && view.tenants.is_subset(own),
+        }
+    }
+
+    /// Returns the sessions on this broker that are worth asking.
+    fn candidates(&self, shared: &Shared) -> Vec<(SessionKey, Handle)> {
+        match self {
+            Reach::Tenants(own) if own.is_empty() => Vec::new(),
+            Reach::All | Reach::Tenants(_) => shared.partitions.all().iter().flat_map(|slot| slot.sessions()).collect(),
+        }
+    }
+}
+
+fn describe(session: &Handle) -> oneshot::Receiver<View> {
+    let (reply, view) = oneshot::channel();
+    session.send(Notice::Order(Order::Describe(reply)));
+    view
+}
+
+/// Returns sessions in the order of their client ids.
+async fn list_sessions(shared: &Shared, question: &Question) -> Result<Vec<View>, BrokerError> {
+    let (reach, limit) = (Reach::of(shared, question).await?, question.limit()?);
+    let (text, mut sessions) = (question.text("filter").unwrap_or_default().to_lowercase(), reach.candidates(shared));
+    let sorting = runtime::blocking("list of MQTT sessions", move || {
+        sessions.retain(|(key, _)| key.client_id.to_lowercase().contains(&text));
+        sessions.sort_unstable_by(|(one, _), (other, _)| one.client_id.cmp(&other.client_id));
+        sessions
+    });
+    let sessions = sorting.await.map_err(|_| BrokerError::stopping())?;
+    let (connected, mut views) = (question.text("connected").map(|text| text == "true"), Vec::new());
+    for some in sessions.chunks(CONCURRENT_SESSIONS) {
+        let (asked, deadline) = (Vec::from_iter(some.iter().map(|(_, one)| describe(one))), Instant::now() + PATIENCE);
+        for view in asked {
+            let view = timeout_at(deadline, view).await.ok().and_then(Result::ok);
+            views.extend(
+                view.filter(|view| reach.covers(view) && connected.is_none_or(|wanted| wanted == view.connected)),
+            );
+            if views.len() > limit {
+                return Ok(views);
+            }
+        }
+    }
+    Ok(views)
+}
+
+/// Ends the connection or the whole session of a client, and returns what it was when that is done.
+async fn end_sessions(shared: &Shared, question: &Question) -> Result<Option<View>, BrokerError> {
+    let wanted =
+        SessionKey { role: question.text("role").map(Arc::from), client_id: question.required("clientId")?.into() };
+    let (reach, keeps_session) = (Reach::of(shared, question).await?, question.verb == "disconnect");
+    let found = reach.candidates(shared).into_iter().find(|(key, _)| *key == wanted);
+    let Some((_, session)) = found else { return Ok(None) };
+    let Some(view) = describe(&session).await.ok().filter(|view| reach.covers(view)) else { return Ok(None) };
+    let order = if keeps_session { Order::Disconnect(view.connection) } else { Order::Delete(view.connection) };
+    session.send(Notice::Order(order));
+    while describe(&session)
+        .await
+        .is_ok_and(|now| now.connection == view.connection && (now.connected || !keeps_session))
+    {
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(Some(view))
+}
+
+/// Returns the scope of the namespace in the question, if the operator administers its tenant.
+async fn scope_of(shared: &Shared, question: &Question) -> Result<Scope, BrokerError> {
+    let name = format!("{}/{}", question.required("tenant")?, question.required("namespace")?);
+    let namespace = NamespaceName::parse(&name).map_err(|_| Question::invalid("namespace", "a valid name"))?;
+    let session = shared.broker.session(question.caller());
+    session.check(Permission::TenantAdmin, Resource::Tenant(namespace.tenant()), "manage retained messages").await?;
+    Ok(Scope { domain: shared.settings.scope.domain, namespace })
+}
+
+/// Returns the retained messages that an MQTT filter matches, without their content.
+async fn list_retained(shared: &Arc<Shared>, question: &Question) -> Result<Value, BrokerError> {
+    let (scope, limit) = (scope_of(shared, question).await?, question.limit()?);
+    let filter = question.text("filter").unwrap_or("#");
+    if !topic::is_valid_filter(filter) {
+        return Err(Question::invalid("filter", "an MQTT filter such as plant/+/temperature or plant/#"));
+    }
+    let (mut items, mut next) = (Vec::new(), Some(String::new()));
+    while let Some(after) = next.filter(|_| items.len() <= limit) {
+        let page = calls::scan(shared, &scope, filter, after).await?;
+        items.extend(page.messages.iter().filter_map(|one| Some(retained_view(shared, &scope, one)?.0)));
+        next = page.next;
+    }
+    let has_more = items.len() > limit;
+    items.truncate(limit);
+    Ok(json!({ "items": items, "more": has_more }))
+}
+
+/// Returns a retained message with its content, or removes it.
+async fn one_retained(shared: &Arc<Shared>, question: &Question) -> Result<Value, BrokerError> {
+    let (scope, path) = (scope_of(shared, question).await?, question.required("name")?);
+    if !topic::is_valid_name(path) {
+        return Err(Question::invalid("name", "an MQTT topic name without wildcards"));
+    }
+    let page = calls::scan(shared, &scope, path, String::new()).await?;
+    let missing = || BrokerError::new(BrokerErrorKind::NotFound, format!("`{path:.300}` has no retained message"));
+    let (mut view, message) =
+        page.messages.first().and_then(|one| retained_view(shared, &scope, one)).ok_or_else(missing)?;
+    if question.verb == "delete-retained" {
+        calls::retain(shared, vec![(scope, RetainedMessage { path: path.to_owned(), entry: Bytes::new() })]).await?;
+    } else {
+        view["base64"] = json!(str::from_utf8(&message.body).is_err());
+        view["value"] = json!(Property::new("", message.body).text());
+    }
+    Ok(view)
+}
+
+fn retained_view(shared: &Shared, scope: &Scope, retained: &RetainedMessage) -> Option<(Value, Message)> {
+    let message = message_of(&retained.entry).filter(|message| expiry_of(message).is_none_or(|ms| ms > now_ms()))?;
+    let view = json!({
+        "name": retained.path,
+        "topic": shared.settings.rules.topic(scope, &retained.path).map(|topic| topic.to_string()),
+        "bytes": message.body.len(),
+        "publishedAt": message.publish_time_ms,
+        "expiresAt": expiry_of(&message),
+    });
+    Some((view, message))
+}
