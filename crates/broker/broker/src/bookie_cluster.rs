@@ -73,6 +73,17 @@ impl BookieCluster {
         Err(not_found())
     }
 
+    /// Returns the quorums of a new ledger, unless a policy says otherwise.
+    pub fn default_persistence(&self) -> policies::PersistencePolicies {
+        let quorums = self.storage.ledgers.quorums();
+        policies::PersistencePolicies {
+            bookkeeper_ensemble: quorums.ensemble() as i32,
+            bookkeeper_write_quorum: quorums.write() as i32,
+            bookkeeper_ack_quorum: quorums.ack() as i32,
+            ..Default::default()
+        }
+    }
+
     /// Returns the number of bookies that a new ledger needs, unless a policy says otherwise.
     pub fn default_ensemble_size(&self) -> usize {
         self.storage.ledgers.quorums().ensemble()

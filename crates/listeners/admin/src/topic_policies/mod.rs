@@ -151,7 +151,9 @@ async fn read(
     let inherits = policy.path != offload::PATH || admin.settings().has_tiered_storage;
     match (policy.applied, policy.unset) {
         (Some(applied), _) if query.applied() && inherits => {
-            reply::json(applied(&admin.broker.inherited_policies(&topic).await?))
+            let mut inherited = admin.broker.inherited_policies(&topic).await?;
+            inherited.persistence.get_or_insert_with(|| admin.broker.bookie_cluster().default_persistence());
+            reply::json(applied(&inherited))
         }
         (_, Unset::Nothing) => reply::empty_ok(),
         (_, Unset::NoContent) => reply::no_content(),
