@@ -54,6 +54,8 @@ pub(crate) struct Args {
     /// Set a configuration key, overriding the file and the environment; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
+    #[command(flatten)]
+    protocols: listeners::ProtocolSwitches,
     /// Configuration of the functions worker (functionsWorkerEnabled), in the format of functions_worker.yml
     #[arg(long, value_name = "FILE")]
     functions_worker_conf: Option<PathBuf>,
@@ -75,7 +77,7 @@ pub(crate) fn configure(
     args: &Args,
     machine: &dyn Machine,
 ) -> Result<impl AsyncFnOnce(ShutdownSignal) -> Result<(), AnyError>, AnyError> {
-    let mut values = Values::read(listeners::known_keys(), ProcessKind::Broker, args.conf.as_deref(), &args.sets)?;
+    let mut values = args.protocols.read(ProcessKind::Broker, args.conf.as_deref(), &args.sets)?;
     let functions =
         FunctionsConfig::read(&mut values, args.functions_worker_conf.as_deref(), args.conf.as_deref(), None)?;
     let (serving, keys, port_config) =

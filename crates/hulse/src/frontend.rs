@@ -140,6 +140,10 @@ pub(crate) struct Frontend {
     protocols: RunningListeners,
     /// `None` on a standalone.
     registration: Option<Registration>,
+    /// Answers the consoles of the other brokers.
+    inspections: Option<network::Listener>,
+    /// The lines of the ready message for the ports of `bindAddresses`.
+    more_ports: Vec<String>,
     pub(crate) peers: Option<Peers>,
     /// The task that serves the HTTP ports.
     web: JoinHandle<()>,
@@ -415,6 +419,7 @@ impl Frontend {
             )?);
         }
         listeners.extend(PulsarListener::serve_brokers(&network, pulsar_config));
+        let inspections = network.serve_inspections();
         let registration = match network.peers() {
             Some(peers) => Some(peers.register().await),
             None => None,
@@ -423,14 +428,16 @@ impl Frontend {
         let sockets =
             web_sockets.then(|| sockets(keys, &budget, &broker, listeners[0].local_port(), options)).transpose()?;
         let listener_stats: Vec<_> = listeners.iter().map(PulsarListener::stats_source).collect();
-        let console = Console::new(web_console::Settings {
+        let console = web_console::Settings {
             sql: SqlService::new(&keys.sql_service_url, &keys.sql_service_trusted)?,
             is_read_only: keys.console_read_only,
             is_local_only: admin_authentication.is_none() && !deployment.is_console_open,
             token_issuing,
             are_payloads_hidden: keys.console_hide_payloads,
             masked_fields: keys.console_masked_fields.clone(),
-        });
+            protocols: protocols.names(),
+        };
+        let console = Console::new(console, &network);
         let settings = Settings {
             authentication: admin_authentication,
             broker_client: ports.between_brokers,
@@ -462,7 +469,7 @@ impl Frontend {
                 .collect()
         })
         .with_websockets(sockets.clone())
-        .with_extension(Some(Arc::new(console)))
+        .with_extension(Some(console))
         .with_extension(Some(Arc::new(admin::SchemaRegistryApi(broker.clone()))))
         .with_extension(worker.clone().map(|worker| worker as _));
         let http_port = ports.web.map(|listener| (listener, None));
@@ -492,6 +499,13 @@ impl Frontend {
             protocols,
             peers: network.peers().cloned(),
             registration,
+            inspections,
+            more_ports: keys
+                .bind_addresses
+                .0
+                .iter()
+                .map(|port| format!("  listener  {} ({})", port.address, port.listener))
+                .collect(),
             web,
             stop_web,
             export,
@@ -508,7 +522,14 @@ impl Frontend {
         let secured = config.service_url_tls.as_ref().filter(|secured| *secured != url);
         let secured = secured.map_or_else(String::new, |secured| format!("\n            {secured}"));
         cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
-        cli_tools::print_line(&format!("  clients   {url}{secured}\n  REST      {web}\n  {more}"));
+        cli_tools::print_line(&format!("  clients   {url}{secured}\n  REST      {web}"));
+        if let Some(secured) = config.web_service_url_tls.as_ref().filter(|secured| *secured != web) {
+            cli_tools::print_line(&format!("            {secured}"));
+        }
+        cli_tools::print_line(&format!("  console   {web}/console/\n  {more}"));
+        for line in &self.more_ports {
+            cli_tools::print_line(line);
+        }
         self.protocols.announce();
         if let Some(address) = self.unauthenticated_address {
             cli_tools::print_line(&format!("  WARNING   {address} is OPEN: {UNAUTHENTICATED_WARNING}"));
@@ -528,7 +549,9 @@ impl Frontend {
     /// Shuts down gracefully: clients get the outcome of their pending messages before their connections close, and
     /// then the topics are closed. The caller closes the metadata store and the bookies.
     pub(crate) async fn stop(self) {
-        let Frontend { broker, listeners, protocols, registration, web, stop_web, sockets, worker, .. } = self;
+        let Frontend {
+            broker, listeners, protocols, registration, inspections, web, stop_web, sockets, worker, ..
+        } = self;
         if let Some(worker) = worker {
             worker.stop().await;
         }
@@ -542,6 +565,9 @@ impl Frontend {
                 listener.stop().await;
             }
             protocols.stop().await;
+            if let Some(inspections) = inspections {
+                inspections.stop().await;
+            }
             if let Some(registration) = registration {
                 registration.withdraw().await;
             }

@@ -8,6 +8,7 @@ mod kafka;
 mod mqtt;
 mod ports;
 mod rocketmq;
+mod switches;
 mod values;
 
 use std::net::IpAddr;
@@ -26,6 +27,7 @@ use thiserror::Error;
 use tls::ServerTls;
 
 use self::ports::{Bound, ListenError};
+pub(crate) use self::switches::ProtocolSwitches;
 use crate::process::AnyError;
 use crate::tls_ports::{self, TlsPortError};
 
@@ -248,6 +250,10 @@ impl BoundListeners {
 }
 
 impl RunningListeners {
+    pub(crate) fn names(&self) -> Vec<&'static str> {
+        self.0.iter().map(|(name, _)| *name).collect()
+    }
+
     /// Prints the listeners' lines of the ready message.
     pub(crate) fn announce(&self) {
         for (protocol, served) in &self.0 {

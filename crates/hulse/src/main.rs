@@ -82,7 +82,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum as _};
 
-/// Apache Pulsar and Apache BookKeeper in one small, fast binary.
+/// Apache Pulsar and Apache BookKeeper in one small, fast binary, which also serves Kafka, MQTT, AMQP and RocketMQ clients.
 #[derive(Debug, Parser)]
 #[command(name = "hulse", version = version(), arg_required_else_help = true)]
 struct Cli {

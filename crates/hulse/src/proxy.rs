@@ -88,6 +88,9 @@ async fn serve(
         let socket = frontend::listen(keys.bind_address.0, port, key)?;
         let name = if protocol == Protocol::Binary { "clients" } else { "REST" };
         ready += &format!("\n  {name:9} {}://{}", protocol.scheme(tls.is_some()), socket.local_addr()?);
+        if protocol == Protocol::Web {
+            ready += &format!("\n  console   {}://{}/console/", protocol.scheme(tls.is_some()), socket.local_addr()?);
+        }
         listeners.push((protocol, Listener::new(socket, tls, &origins)?));
     }
     if settings.authentication.is_none() && !keys.bind_address.0.is_loopback() {
@@ -146,6 +149,7 @@ impl ProxyConfig {
             web_sockets: keys.web_sockets,
             status_file: (!keys.status_file_path.is_empty()).then(|| PathBuf::from(&keys.status_file_path)),
             has_metrics: keys.has_metrics,
+            resume_sessions: web_console::resume_sessions,
             process_samples: samples::process,
         };
         let [plaintext_port, plaintext_web_port] = keys.plaintext_ports(values);

@@ -48,6 +48,8 @@ pub(crate) struct Args {
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
     #[command(flatten)]
+    protocols: listeners::ProtocolSwitches,
+    #[command(flatten)]
     limit: MemoryLimit,
     /// Delete all existing data in the data directory before starting
     #[arg(long)]
@@ -78,7 +80,7 @@ struct MetadataStopped {
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     args.original.check()?;
     let sets: Vec<String> = args.original.settings().into_iter().chain(args.sets.iter().cloned()).collect();
-    let mut values = Values::read(listeners::known_keys(), ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
+    let mut values = args.protocols.read(ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
     let functions =
         FunctionsConfig::read(&mut values, args.original.worker_file(), args.conf.as_deref(), Some(&args.data_dir))?;
     let (serving, keys, port_config) =

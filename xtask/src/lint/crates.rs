@@ -133,7 +133,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "websocket",
         ],
     ),
-    ("web-console", &["tls", "http-client", "http-server", "authentication", "authorization", "broker", "admin"]),
     (
         "proxy",
         &[
@@ -172,6 +171,23 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "gateway",
         &["rate-limit", "pulsar-proto", "client", "authentication", "authorization", "broker", "kafka-records"],
+    ),
+    (
+        "web-console",
+        &[
+            "avro",
+            "lenient-json",
+            "pulsar-proto",
+            "tls",
+            "http-client",
+            "http-server",
+            "authentication",
+            "authorization",
+            "broker",
+            "network",
+            "gateway",
+            "admin",
+        ],
     ),
     ("mqtt-proto", &[]),
     (

@@ -171,11 +171,20 @@ impl Brokers {
 
     /// Connects to any broker, in round-robin order. Unreachable brokers are skipped.
     pub(crate) async fn connect_any(&self, protocol: Protocol) -> Result<(BrokerAddress, Stream), ConnectError> {
+        self.connect_from(protocol, self.round_robin.fetch_add(1, Ordering::Relaxed)).await
+    }
+
+    /// Like [`Self::connect_any`]. The same `turn` leads to the same broker while the brokers stay the same.
+    pub(crate) async fn connect_from(
+        &self,
+        protocol: Protocol,
+        turn: usize,
+    ) -> Result<(BrokerAddress, Stream), ConnectError> {
         if self.entry_points(protocol).is_empty() {
             self.read_again().await;
         }
         let addresses = self.entry_points(protocol);
-        let first = self.round_robin.fetch_add(1, Ordering::Relaxed) % addresses.len().max(1);
+        let first = turn % addresses.len().max(1);
         let mut failure = ConnectError::NoBrokers;
         for candidate in addresses[first..].iter().chain(&addresses[..first]) {
             match self.connect(&Broker { address: candidate.clone(), checks_allow_lists: false }).await {

@@ -87,6 +87,8 @@ pub struct Settings {
     pub status_file: Option<PathBuf>,
     /// Whether the proxy serves `/metrics`.
     pub has_metrics: bool,
+    /// Adds the middleware that replaces a session of the web console by its token.
+    pub resume_sessions: fn(axum::Router) -> axum::Router,
     /// Returns the operating system's metrics of this process, for `/metrics`.
     pub process_samples: fn() -> Vec<telemetry::Sample>,
 }

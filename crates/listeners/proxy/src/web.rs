@@ -31,6 +31,9 @@ use crate::{Authentication, BrokerAddress, Protocol, Shared};
 const ORIGINAL_PRINCIPAL: &str = "x-original-principal";
 const METHOD: &str = "x-pulsar-auth-method-name";
 
+/// The header that every request of the web console has.
+const CONSOLE: &str = "x-hulse-csrf";
+
 /// The hop-by-hop headers, which apply to one connection and are not forwarded.
 const HOP_BY_HOP: [&str; 9] = [
     "connection",
@@ -68,12 +71,13 @@ struct ForwardedRequest {
 }
 
 pub(crate) fn router(shared: Arc<Shared>) -> Router {
-    Router::new().fallback(move |request: Request| async move {
+    let resume_sessions = shared.settings.resume_sessions;
+    resume_sessions(Router::new().fallback(move |request: Request| async move {
         handle(&shared, request).await.unwrap_or_else(|Refusal(status, reason)| {
             let body = json!({ "reason": reason }).to_string();
             (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
         })
-    })
+    }))
 }
 
 async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> {
@@ -90,12 +94,18 @@ async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> 
     }
     let is_metrics = matches!(path, "/metrics" | "/metrics/");
     let mut headers = end_to_end(&head.headers);
-    let expires = match settings.authentication.as_ref().filter(|one| one.guards_metrics || !is_metrics) {
+    // The console's files have no data, and show the form for signing in.
+    let is_file = matches!(head.method, Method::GET | Method::HEAD) && is_console_file(path);
+    if is_file {
+        headers.remove(ORIGINAL_PRINCIPAL);
+    }
+    let expires = match settings.authentication.as_ref().filter(|one| !is_file && (one.guards_metrics || !is_metrics)) {
         Some(authentication) => authenticate(authentication, &head, &mut headers).await?,
         None => None,
     };
     let is_socket = path.starts_with("/ws/");
     match path.split('/').nth(1) {
+        _ if is_file => {}
         _ if is_metrics && settings.has_metrics => {
             return Ok(shared.counters.page(&(settings.process_samples)()).into_response());
         }
@@ -155,6 +165,13 @@ async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> 
         None => *answer.headers_mut() = end_to_end(answer.headers()),
     }
     Ok(answer.map(|body| stream_body(body, settings.http_timeout)))
+}
+
+/// No path passes that a broker could resolve to another one, as Pulsar's web server does with `..` and escapes.
+fn is_console_file(path: &str) -> bool {
+    let is_plain =
+        path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/.-".contains(&byte)) && !path.contains("..");
+    is_plain && (matches!(path, "/" | "/console") || path.starts_with("/console/"))
 }
 
 /// Refuses clients that are not superusers. Only brokers know the superusers, so the proxy checks that the client may
@@ -227,7 +244,11 @@ fn path_of(uri: &Uri) -> String {
 
 async fn forward(shared: &Shared, mut request: ForwardedRequest) -> Result<Response<Incoming>, Refusal> {
     let brokers = &shared.brokers;
-    let (mut address, mut stream) = brokers.connect_any(Protocol::Web).await?;
+    let (mut address, mut stream) = match request.headers.contains_key(CONSOLE) || is_console_file(&request.path) {
+        // The pages compute rates from successive answers, and must not mix the files of two releases.
+        true => brokers.connect_from(Protocol::Web, 0).await?,
+        false => brokers.connect_any(Protocol::Web).await?,
+    };
     for _ in 0..MAX_REDIRECTS {
         let answer = request.send(&address, stream).await.map_err(|error| {
             let reason = format!("broker {address} did not respond, but may have executed the request: {error}");

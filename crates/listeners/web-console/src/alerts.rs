@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use admin::reply::{self, Answer, Refusal};
 use admin::{Admin, HttpPeerBrokers, Routes, get, in_time};
-use authorization::Permission;
+use authorization::{Caller, Permission};
+use axum::Extension;
 use axum::extract::State;
 use broker::BrokerError;
 use broker::api::{PeerBrokers as _, peer_url};
 use futures_util::future::join_all;
+use network::Question;
 use runtime::clock::unix_ms;
 use serde::Serialize;
 use tokio::sync::Mutex;
@@ -50,21 +52,29 @@ struct Report {
     figures: BTreeMap<String, Figures>,
 }
 
-async fn alerts(State(admin): State<Admin>) -> Answer {
+async fn alerts(State(admin): State<Admin>, Extension(caller): Extension<Caller>) -> Answer {
     let mut last = Console::of(&admin).alerts.0.lock().await;
     if let Some((_, report)) = last.as_ref().filter(|(made_at, _)| made_at.elapsed() < SHARED_FOR) {
         return reply::json(report);
     }
     let earlier = last.as_ref().map(|(made_at, report)| (made_at.elapsed(), &report.figures));
-    let report = Report::collect(&admin, earlier.filter(|(age, _)| *age <= LONGEST_RATE_PERIOD)).await?;
+    let report = Report::collect(&admin, &caller, earlier.filter(|(age, _)| *age <= LONGEST_RATE_PERIOD)).await?;
     reply::json(&last.insert((Instant::now(), report)).1)
 }
 
 impl Report {
     /// `earlier` has the age and the bookies' figures of the last report.
-    async fn collect(admin: &Admin, earlier: Option<(Duration, &BTreeMap<String, Figures>)>) -> Result<Self, Refusal> {
+    async fn collect(
+        admin: &Admin,
+        caller: &Caller,
+        earlier: Option<(Duration, &BTreeMap<String, Figures>)>,
+    ) -> Result<Self, Refusal> {
         let broker = &admin.broker;
-        let (of_topics, own_health, others, states, figures, lacking) = tokio::join!(
+        let (console, question) = (Console::of(admin), Question::new("kafka", "groups", caller));
+        let (has_kafka, question) =
+            (console.settings.protocols.contains(&"Kafka"), question.with("limit", Question::MAX_LIMIT));
+        let (groups, of_topics, own_health, others, states, figures, lacking) = tokio::join!(
+            console.network.inspect_all::<Vec<serde_json::Value>>(&question, SHARED_FOR),
             topic_list::alerts(admin, unix_ms().saturating_sub(SHARED_FOR.as_millis() as u64)),
             in_time(broker.check_metadata()),
             ping_other_brokers(admin),
@@ -73,9 +83,13 @@ impl Report {
             in_time(bookie_figures::under_replicated_ledgers(admin)),
         );
         let (mut report, own) = (Self { alerts: of_topics?, ..Self::default() }, &broker.config().broker_id);
-        let publishes = broker.stats_collector().publishes().await.recent;
-        report.alerts.judge_publishes(own, &publishes, broker.config().stats_window);
-
+        groups.given.iter().flatten().for_each(|row| report.alerts.judge_group(row));
+        if has_kafka {
+            let missing = groups.failed.into_iter();
+            report
+                .unanswered
+                .extend(missing.map(|(broker, error)| (format!("The Kafka lag at {broker}"), error.message)));
+        }
         report.brokers = report.answered("The list of brokers", others).unwrap_or_default();
         for (id, problem) in &report.brokers {
             report.alerts.judge(&rules::SERVER_DOWN, problem.is_some().into(), &[("broker", id)]);

@@ -42,6 +42,9 @@ async fn settings(State(admin): State<Admin>) -> Answer {
     let settings = &Console::of(&admin).settings;
     reply::json(json!({
         "readOnly": settings.is_read_only,
+        "protocols": settings.protocols,
+        "broker": admin.broker.config().broker_id,
+        "persistence": admin.broker.bookie_cluster().default_persistence(),
         "sql": settings.sql.is_some(),
         "hidesPayloads": settings.are_payloads_hidden,
         "maskedFields": settings.masked_fields,

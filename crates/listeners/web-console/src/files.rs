@@ -63,6 +63,9 @@ impl Compressed {
 /// Middleware that answers requests for the console's files and passes on all others.
 pub(crate) async fn serve_files(State(admin): State<Admin>, request: Request, next: Next) -> Response {
     let is_read = request.method() == Method::GET || request.method() == Method::HEAD;
+    if is_read && request.uri().path() == "/" {
+        return (StatusCode::FOUND, [(header::LOCATION, "/console/")]).into_response();
+    }
     let Some(index) = file_at(request.uri().path()).filter(|_| is_read) else {
         return next.run(request).await;
     };

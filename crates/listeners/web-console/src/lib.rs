@@ -10,7 +10,8 @@
 //! # Invariants
 //!
 //! - Only the files are served without authentication, and they contain no data.
-//! - Every route declares the permission that it requires, and `admin` checks it.
+//! - Every route declares the permission that it requires, and `admin` checks it. An open route that spans tenants
+//!   leaves out what the caller may not see.
 //! - While no page is open, the console has no task and collects nothing but the newest log lines.
 //!
 //! | To change | start in |
@@ -18,6 +19,8 @@
 //! | a page | `assets/app.js`; a new file must be listed in `files` |
 //! | signing in | `session` |
 //! | the read-only mode, and hidden payloads | `restrictions` |
+//! | the routes for the clients of Kafka and MQTT | `protocols` |
+//! | searching a topic, and dead letters | `messages` |
 //! | an alert | `alerts::rules` |
 //! | the statements of the query page | `sql` |
 //! | the log lines and audit records that are kept | `recent_log` |
@@ -30,6 +33,8 @@ mod figures;
 mod files;
 #[doc(hidden)]
 pub mod fuzz;
+mod messages;
+mod protocols;
 mod recent_log;
 mod restrictions;
 mod session;
@@ -39,18 +44,32 @@ mod tests;
 mod tokens;
 mod topic_list;
 
+use std::sync::Arc;
+
 use admin::reply::Refusal;
 use admin::{Admin, Extension, Routes};
 use axum::extract::Request;
 use axum::{Router, middleware};
+use broker::BrokerError;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use gateway::Gateway;
+use network::{Inspector, Network, Question, json_answer};
 
+use self::messages::{dead_letters, search};
 pub use self::recent_log::keep_log_line;
 pub use self::sql::{SqlService, SqlServiceError};
 pub use self::tokens::{CannotIssueTokens, TokenIssuing};
 
+const INSPECTOR: &str = "console";
+
 /// The web console of one broker. Mount it with [`Admin::with_extension`].
 pub struct Console {
     settings: Settings,
+    network: Network,
+    gateway: Gateway,
+    search_turns: search::Turns,
+    replay_turns: search::Turns,
     topic_snapshots: topic_list::SharedSnapshots,
     alerts: alerts::SharedReport,
 }
@@ -70,15 +89,47 @@ pub struct Settings {
     pub are_payloads_hidden: bool,
     /// The names whose values the pages mask, separated by commas (`consoleMaskedFields`).
     pub masked_fields: String,
+    /// The names of the protocols beside Pulsar's that have a port.
+    pub protocols: Vec<&'static str>,
+}
+
+/// Replaces the session of a request by its token. A proxy needs this before it authenticates the request.
+pub fn resume_sessions(router: Router) -> Router {
+    router.layer(middleware::from_fn(session::resume))
 }
 
 impl Console {
-    pub fn new(settings: Settings) -> Self {
-        Self { settings, topic_snapshots: Default::default(), alerts: Default::default() }
+    pub fn new(settings: Settings, network: &Network) -> Arc<Self> {
+        let console = Arc::new(Self {
+            settings,
+            network: network.clone(),
+            gateway: Gateway::new(network.broker().clone()),
+            search_turns: Default::default(),
+            replay_turns: Default::default(),
+            topic_snapshots: Default::default(),
+            alerts: Default::default(),
+        });
+        network.add_inspector(INSPECTOR, &console);
+        console
     }
 
     fn of(admin: &Admin) -> &Self {
         admin.extension().expect("the console's handlers run only in a listener that has mounted it")
+    }
+}
+
+impl Inspector for Console {
+    fn answer(self: Arc<Self>, question: Question) -> BoxFuture<'static, Result<Bytes, BrokerError>> {
+        Box::pin(async move {
+            let (gateway, question) = (&self.gateway, &question);
+            json_answer(&match question.verb.as_str() {
+                "search" => search::step(gateway.broker(), &self.search_turns, question).await?,
+                "dead-letters" => dead_letters::list(gateway, &self.search_turns, question).await?,
+                "replay" => dead_letters::replay(gateway, &self.replay_turns, question).await?,
+                topic_list::VERB => return topic_list::answer(&self, question).await,
+                _ => return Err(question.unknown()),
+            })
+        })
     }
 }
 
@@ -87,6 +138,8 @@ impl Extension for Console {
         Routes::new()
             .nest("/admin/v2/topic-list", topic_list::routes())
             .nest(sql::ROOT, sql::routes())
+            .nest("/admin/v2", protocols::routes())
+            .nest("/admin/v2/persistent/{tenant}/{namespace}/{topic}", messages::routes())
             .merge(figures::routes())
             .merge(session::routes())
             .merge(bookie_figures::routes())
@@ -97,9 +150,7 @@ impl Extension for Console {
 
     fn before_authentication(&self, admin: &Admin, router: Router) -> Router {
         // The layer that is added last sees a request first.
-        router
-            .layer(middleware::from_fn(session::resume))
-            .layer(middleware::from_fn_with_state(admin.clone(), files::serve_files))
+        resume_sessions(router).layer(middleware::from_fn_with_state(admin.clone(), files::serve_files))
     }
 
     fn after_authentication(&self, admin: &Admin, router: Router) -> Router {

@@ -8,10 +8,11 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use admin::reply::{self, Answer, Refusal};
-use admin::{Routes, VIEWS_TARGET, get};
+use admin::{Admin, Routes, VIEWS_TARGET, get};
 use authorization::Permission;
-use axum::extract::Query;
+use axum::extract::{Query, State};
 use axum::http::StatusCode;
+use broker::{BrokerError, BrokerErrorKind};
 use runtime::clock::unix_ms;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -40,10 +41,15 @@ pub fn keep_log_line(level: Level, target: &str, fields: &[(&str, String)]) {
 }
 
 pub(crate) fn routes() -> Routes {
+    let of = |ring: &'static Mutex<Ring>| {
+        get(Permission::SuperUser, move |State(admin): State<Admin>, Query(query): Query<LineQuery>| {
+            lines(admin, ring, query)
+        })
+    };
     Routes::new()
-        .route("/admin/v2/logs", get(Permission::SuperUser, logs))
-        .route("/admin/v2/audit", get(Permission::SuperUser, audit))
-        .route("/admin/v2/audit/messages", get(Permission::SuperUser, views))
+        .route("/admin/v2/logs", of(&LOG))
+        .route("/admin/v2/audit", of(&AUDIT))
+        .route("/admin/v2/audit/messages", of(&VIEWS))
 }
 
 /// Encoded lines, oldest first. They share one buffer, so that they hold on to no other pages of the heap.
@@ -90,19 +96,19 @@ struct LineQuery {
     role: Option<String>,
     /// The `next` of the previous page.
     before: Option<u64>,
+    /// The id of the broker to which the request is redirected, unless that is this one.
+    broker: Option<String>,
     limit: Option<usize>,
 }
 
-async fn logs(Query(query): Query<LineQuery>) -> Answer {
-    reply::confidential_json(page(&LOG, &query)?)
-}
-
-async fn audit(Query(query): Query<LineQuery>) -> Answer {
-    reply::confidential_json(page(&AUDIT, &query)?)
-}
-
-async fn views(Query(query): Query<LineQuery>) -> Answer {
-    reply::confidential_json(page(&VIEWS, &query)?)
+async fn lines(admin: Admin, ring: &'static Mutex<Ring>, query: LineQuery) -> Answer {
+    if let Some(wanted) = query.broker.as_ref().filter(|id| **id != admin.broker.config().broker_id) {
+        let others = admin.broker.load_manager().other_brokers().await?;
+        let mut elsewhere = BrokerError::new(BrokerErrorKind::NotFound, "no broker has this id");
+        elsewhere.redirect_to = others.into_iter().find(|(id, _)| id == wanted).map(|(_, address)| address.into());
+        return Err(elsewhere.into());
+    }
+    reply::confidential_json(page(ring, &query)?)
 }
 
 /// Returns the newest lines that match, newest first.

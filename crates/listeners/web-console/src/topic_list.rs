@@ -1,28 +1,36 @@
 //! A filtered, sorted and paged list of topics with their main figures. Pulsar does not have this endpoint.
 //!
-//! The figures are those of the topics that this broker has loaded. Listing never loads a topic.
+//! The figures are those of the topics that this broker, or any broker, has loaded. Listing never loads a topic.
 
 mod snapshots;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use admin::reply::{self, Answer, Refusal};
 use admin::{Admin, Routes, get, in_time, namespace_in_path};
-use authorization::{NamespaceOperation, Permission};
+use authorization::{Caller, NamespaceOperation, Permission};
+use axum::Extension;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use broker::BrokerError;
-use broker::api::{Domain, NamespaceName, TopicBatch, TopicName, TopicsMode, is_system};
+use broker::api::{AuthorizationError, Domain, NamespaceName, Resource, TopicBatch, TopicName, TopicsMode, is_system};
 use broker::stats::TopicSummary;
+use broker::{BrokerError, BrokerErrorKind};
+use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use network::{Question, json_answer};
 use runtime::{HashMap, clock};
 use serde::{Deserialize, Serialize};
 
 use self::snapshots::{Snapshot, Snapshots};
-use crate::Console;
 use crate::alerts::OpenAlerts;
+use crate::{Console, INSPECTOR};
+
+/// The question for a broker's [`Figures`], and the time for its answer.
+pub(crate) const VERB: &str = "topics";
+const PATIENCE: Duration = Duration::from_secs(3);
 
 const MAX_PAGE: usize = 100;
 
@@ -38,6 +46,8 @@ const BATCHES_IN_FLIGHT: usize = 8;
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .route("/", get(Permission::SuperUser, loaded))
+        .route("/all", get(Permission::Open, all))
+        .route("/namespaces", get(Permission::Open, namespaces))
         .route("/{tenant}/{namespace}", get(Permission::Namespace(NamespaceOperation::GetTopics), of_namespace))
 }
 
@@ -53,9 +63,14 @@ struct LoadedTopics {
     unix_ms: u64,
     topics: Vec<(TopicName, TopicSummary)>,
     alerts: OpenAlerts,
+    /// Why the figures of a broker are missing, by its address.
+    unanswered: BTreeMap<String, String>,
 }
 
-/// All topics of a namespace, loaded or not.
+/// What a broker tells the others: its loaded topics, and its alerts.
+type Figures = (Vec<(String, TopicSummary)>, OpenAlerts);
+
+/// All topics of some namespaces, loaded or not.
 struct NamespaceTopics {
     loaded: Arc<LoadedTopics>,
     /// The number of topics, with each partition as one.
@@ -81,6 +96,8 @@ struct Page<'a> {
     totals: TopicSummary,
     next: Option<String>,
     time: u64,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    unanswered: BTreeMap<String, String>,
 }
 
 #[derive(Serialize)]
@@ -120,18 +137,68 @@ struct PageQuery {
     time: Option<u64>,
     /// Whether each row of the page names its owners.
     owners: bool,
+    /// Whether the figures are those of all brokers.
+    cluster: bool,
 }
 
-/// Returns the alerts of the loaded topics, from figures that were read at `accepted_ms` or later if that is cheap.
+/// Returns the alerts of all brokers, from figures that were read at `accepted_ms` or later if that is cheap.
 pub(crate) async fn alerts(admin: &Admin, accepted_ms: u64) -> Result<OpenAlerts, Refusal> {
-    Ok(LoadedTopics::get(admin, Some(accepted_ms)).await?.alerts.clone())
+    Ok(LoadedTopics::of_cluster(Console::of(admin), Some(accepted_ms)).await?.alerts.clone())
+}
+
+/// Returns this broker's [`Figures`], unless it is the one that asks.
+pub(crate) async fn answer(console: &Console, question: &Question) -> Result<Bytes, BrokerError> {
+    if question.required("asker")? == console.network.broker().config().broker_id {
+        return json_answer(&());
+    }
+    let own = LoadedTopics::of_broker(console, None).await?;
+    let encoding = runtime::blocking("topic figures", move || {
+        json_answer(&(Vec::from_iter(own.topics.iter().map(|(name, figures)| (name.as_str(), figures))), &own.alerts))
+    });
+    encoding.await.map_err(|_| BrokerError::stopping())?
+}
+
+async fn namespaces(State(admin): State<Admin>, Extension(caller): Extension<Caller>) -> Answer {
+    let visible = visible_namespaces(&admin, &caller).await?;
+    reply::json(Vec::from_iter(visible.iter().map(NamespaceName::as_str)))
+}
+
+/// Lists all topics that the caller may list, with the figures of all brokers.
+async fn all(
+    State(admin): State<Admin>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<PageQuery>,
+) -> Answer {
+    of_namespaces(&admin, &visible_namespaces(&admin, &caller).await?, &PageQuery { cluster: true, ..query }).await
+}
+
+/// Returns the namespaces whose topics the caller may list, without those of the coordinators.
+async fn visible_namespaces(admin: &Admin, caller: &Caller) -> Result<Vec<NamespaceName>, BrokerError> {
+    let (permission, mut visible) = (Permission::Namespace(NamespaceOperation::GetTopics), Vec::new());
+    for tenant in admin.broker.tenants().await? {
+        let names = match admin.broker.namespaces(&tenant).await {
+            Err(error) if error.kind == BrokerErrorKind::NotFound => continue,
+            names => names?,
+        };
+        for name in names {
+            let Some(name) = NamespaceName::parse(&name).ok().filter(|one| !one.local_name().starts_with("__")) else {
+                continue;
+            };
+            match admin.broker.authorize(caller, permission, Resource::Namespace(&name)).await {
+                Ok(()) => visible.push(name),
+                Err(AuthorizationError::Denied(_)) => {}
+                Err(AuthorizationError::Undecided(error)) => return Err(error),
+            }
+        }
+    }
+    Ok(visible)
 }
 
 /// Lists the topics and partitions that this broker has loaded.
 async fn loaded(State(admin): State<Admin>, Query(query): Query<PageQuery>) -> Answer {
-    let loaded = LoadedTopics::get(&admin, query.time).await?;
+    let loaded = LoadedTopics::get(&admin, &query).await?;
     let rows = loaded.topics.iter().map(|(topic, figures)| Row { name: topic.as_str(), partitioned: false, figures });
-    let page = page(rows, loaded.unix_ms, &query)?;
+    let page = Page { unanswered: loaded.unanswered.clone(), ..page(rows, loaded.unix_ms, &query)? };
     respond(&admin, page, &query).await
 }
 
@@ -141,17 +208,21 @@ async fn of_namespace(
     Path((tenant, namespace)): Path<(String, String)>,
     Query(query): Query<PageQuery>,
 ) -> Answer {
-    let namespace = namespace_in_path(&tenant, &namespace)?;
-    let collect = NamespaceTopics::collect(&admin, &namespace, query.time);
-    let topics = Console::of(&admin).topic_snapshots.namespaces.get(namespace.as_str(), query.time, collect).await?;
+    of_namespaces(&admin, &[namespace_in_path(&tenant, &namespace)?], &query).await
+}
+
+async fn of_namespaces(admin: &Admin, namespaces: &[NamespaceName], query: &PageQuery) -> Answer {
+    let name = format!("{} {}", query.cluster, Vec::from_iter(namespaces.iter().map(NamespaceName::as_str)).join(" "));
+    let collect = NamespaceTopics::collect(admin, namespaces, query);
+    let topics = Console::of(admin).topic_snapshots.namespaces.get(&name, query.time, collect).await?;
     let not_loaded = TopicSummary::default();
     let plain = topics.plain.iter().map(|(name, index)| {
         let figures = index.map_or(&not_loaded, |index| &topics.loaded.topics[index].1);
         Row { name: name.as_str(), partitioned: false, figures }
     });
     let partitioned = topics.partitioned.iter().map(|(name, figures)| Row { name, partitioned: true, figures });
-    let page = page(plain.chain(partitioned), topics.unix_ms(), &query)?;
-    respond(&admin, page, &query).await
+    let page = page(plain.chain(partitioned), topics.unix_ms(), query)?;
+    respond(admin, Page { unanswered: topics.loaded.unanswered.clone(), ..page }, query).await
 }
 
 async fn respond(admin: &Admin, mut page: Page<'_>, query: &PageQuery) -> Answer {
@@ -182,12 +253,44 @@ async fn add_owners(admin: &Admin, rows: &mut [ShownRow<'_>]) -> Result<(), Brok
 }
 
 impl LoadedTopics {
-    async fn get(admin: &Admin, accepted_ms: Option<u64>) -> Result<Arc<Self>, Refusal> {
+    async fn get(admin: &Admin, query: &PageQuery) -> Result<Arc<Self>, BrokerError> {
+        let console = Console::of(admin);
+        if query.cluster {
+            Self::of_cluster(console, query.time).await
+        } else {
+            Self::of_broker(console, query.time).await
+        }
+    }
+
+    async fn of_cluster(console: &Console, accepted_ms: Option<u64>) -> Result<Arc<Self>, BrokerError> {
+        let network = &console.network;
+        if network.peers().is_none() {
+            return Self::of_broker(console, accepted_ms).await;
+        }
         let collect = async {
-            let (unix_ms, batches) = (clock::unix_ms(), admin.broker.stats_collector().open_topics().await);
+            let own = Self::of_broker(console, accepted_ms).await?;
+            let question =
+                Question::new(INSPECTOR, VERB, &Caller::default()).with("asker", &network.broker().config().broker_id);
+            let others = network.inspect_all::<Figures>(&question, PATIENCE).await;
+            let (mut topics, mut alerts) = (own.topics.clone(), own.alerts.clone());
+            for (more, open) in others.given {
+                topics.extend(
+                    more.into_iter().filter_map(|(name, figures)| Some((TopicName::parse(&name).ok()?, figures))),
+                );
+                alerts.merge(open);
+            }
+            let unanswered = others.failed.into_iter().map(|(broker, error)| (broker, error.message)).collect();
+            Ok(Self { unix_ms: own.unix_ms, topics, alerts, unanswered })
+        };
+        console.topic_snapshots.loaded.get("cluster", accepted_ms, collect).await
+    }
+
+    async fn of_broker(console: &Console, accepted_ms: Option<u64>) -> Result<Arc<Self>, BrokerError> {
+        let broker = console.network.broker();
+        let collect = async {
+            let (unix_ms, batches) = (clock::unix_ms(), broker.stats_collector().open_topics().await);
             let mut topics = Vec::with_capacity(batches.iter().map(|batch| batch.count()).sum());
-            let asking =
-                stream::iter(interleaved(batches)).map(|batch| admin.broker.stats_collector().summaries_of(batch));
+            let asking = stream::iter(interleaved(batches)).map(|batch| broker.stats_collector().summaries_of(batch));
             let mut answers = asking.buffer_unordered(BATCHES_IN_FLIGHT);
             let mut alerts = OpenAlerts::default();
             while let Some(batch) = answers.next().await {
@@ -196,9 +299,11 @@ impl LoadedTopics {
                     topics.push((topic, summary));
                 }
             }
-            Ok(Self { unix_ms, topics, alerts })
+            let publishes = broker.stats_collector().publishes().await.recent;
+            alerts.judge_publishes(&broker.config().broker_id, &publishes, broker.config().stats_window);
+            Ok(Self { unix_ms, topics, alerts, unanswered: BTreeMap::new() })
         };
-        Console::of(admin).topic_snapshots.loaded.get("", accepted_ms, collect).await
+        console.topic_snapshots.loaded.get("", accepted_ms, collect).await
     }
 }
 
@@ -213,20 +318,36 @@ impl Snapshot for LoadedTopics {
 }
 
 impl NamespaceTopics {
-    async fn collect(admin: &Admin, namespace: &NamespaceName, accepted_ms: Option<u64>) -> Result<Self, Refusal> {
-        let mut names = admin.broker.unsorted_topics(namespace, TopicsMode::All).await?;
+    async fn collect(admin: &Admin, namespaces: &[NamespaceName], query: &PageQuery) -> Result<Self, Refusal> {
+        let (mut names, mut bases) = (Vec::new(), Vec::new());
+        for namespace in namespaces {
+            match admin.broker.unsorted_topics(namespace, TopicsMode::All).await {
+                // One of many may have been deleted since it was listed.
+                Err(error) if error.kind == BrokerErrorKind::NotFound && namespaces.len() > 1 => continue,
+                topics => names.extend(topics?),
+            }
+            for domain in [Domain::Persistent, Domain::NonPersistent] {
+                bases.extend(admin.broker.partitioned_topics(domain, namespace).await?);
+            }
+        }
         names.retain(|topic| !is_system(topic));
-        let mut bases = admin.broker.partitioned_topics(Domain::Persistent, namespace).await?;
-        bases.extend(admin.broker.partitioned_topics(Domain::NonPersistent, namespace).await?);
         bases.retain(|name| TopicName::parse(name).is_ok_and(|topic| !is_internal(&topic)));
-        let loaded = LoadedTopics::get(admin, accepted_ms).await?;
+        let loaded = LoadedTopics::get(admin, query).await?;
+        let listed = BTreeSet::from_iter(namespaces.iter().map(NamespaceName::as_str));
 
         let mut indexes = HashMap::with_capacity_and_hasher(names.len().min(loaded.topics.len()), Default::default());
         for (index, (topic, _)) in loaded.topics.iter().enumerate() {
-            if topic.namespace_str() == namespace.as_str() {
+            if listed.contains(topic.namespace_str()) {
                 indexes.insert(topic.as_str(), index);
             }
         }
+        // Only its owner lists a non-persistent topic.
+        let known: BTreeSet<&str> = names.iter().filter(|name| !name.is_persistent()).map(TopicName::as_str).collect();
+        let others = indexes.values().map(|index: &usize| &loaded.topics[*index].0);
+        let others =
+            Vec::from_iter(others.filter(|name| !name.is_persistent() && !known.contains(name.as_str())).cloned());
+        drop(known);
+        names.extend(others);
         let mut partitioned: BTreeMap<_, _> = bases.into_iter().map(|name| (name, TopicSummary::default())).collect();
         let (count, mut plain) = (names.len(), Vec::with_capacity(names.len()));
         for name in names {
@@ -302,7 +423,7 @@ fn page<'a>(rows: impl Iterator<Item = Row<'a>>, unix_ms: u64, query: &PageQuery
     rest.sort_unstable_by(|a, b| order(key(a), key(b)));
     let next = rest.last().filter(|_| has_more).map(key).map(|(value, name)| format!("{value} {name}"));
     let topics = rest.into_iter().map(|row| ShownRow { row, owners: None }).collect();
-    Ok(Page { topics, count, totals, next, time: unix_ms })
+    Ok(Page { topics, count, totals, next, time: unix_ms, unanswered: BTreeMap::new() })
 }
 
 /// Like `str::to_lowercase`, without an allocation for each ASCII name.

@@ -1,13 +1,13 @@
 //! The main figures of a topic, which are cheap enough to collect for every topic of a broker at once.
 
 use managed_ledger::Now;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::Topic;
 
 /// The main figures of one topic, or the sum of several. The serialized field names are a public interface.
-#[derive(Clone, Copy, Debug, Default, Serialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub struct TopicSummary {
     /// The number of loaded topics or partitions that these figures cover.
     pub loaded: u64,

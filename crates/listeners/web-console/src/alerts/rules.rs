@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broker::stats::{PublishCounts, TopicMetrics};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// A rule lists its worst cases, and only counts the others.
 const MAX_CASES: usize = 5;
@@ -37,6 +37,8 @@ rules! {
     PUBLISH_P99 "HulsePublishLatencyP99High" 0.05, 0.2;
     PUBLISH_P95 "HulsePublishLatencyP95High" 0.02, 0.1;
     BACKLOG "HulseBacklogHigh" 5000.0, 100_000.0;
+    KAFKA_LAG "HulseKafkaLagHigh" 5000.0, 100_000.0;
+    KAFKA_STALL "HulseKafkaGroupStalled" 300.0, NEVER;
     BACKLOG_SIZE "HulseBacklogSizeHigh" 5.0 * GIB, 20.0 * GIB;
     TIME_QUOTA "HulseBacklogNearTimeQuota" 0.5, 0.8;
     SIZE_QUOTA "HulseBacklogNearSizeQuota" 0.5, 0.8;
@@ -56,23 +58,23 @@ rules! {
 }
 
 /// The open alerts by the name of their rule. Its size does not depend on the number of topics.
-#[derive(Clone, Default, Serialize)]
-pub(crate) struct OpenAlerts(BTreeMap<&'static str, Cases>);
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct OpenAlerts(BTreeMap<String, Cases>);
 
-#[derive(Clone, Default, Serialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Cases {
     count: u64,
     /// The highest value is first.
     worst: Vec<Case>,
 }
 
-#[derive(Clone, Serialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Case {
-    severity: &'static str,
+    severity: String,
     value: f64,
     /// What the alert is about, such as `topic` and `subscription`.
     #[serde(flatten)]
-    labels: BTreeMap<&'static str, String>,
+    labels: BTreeMap<String, String>,
 }
 
 impl OpenAlerts {
@@ -83,7 +85,7 @@ impl OpenAlerts {
             _ if value > rule.warning => "warning",
             _ => return,
         };
-        let cases = self.0.entry(rule.name).or_default();
+        let cases = self.0.entry(rule.name.to_owned()).or_default();
         cases.count += 1;
         // Equal values are ordered by name, so that the list does not change with the order of the topics.
         let labels_sorted = || labels.iter().copied().collect::<BTreeMap<_, _>>().into_values();
@@ -92,9 +94,32 @@ impl OpenAlerts {
         };
         let rank = cases.worst.partition_point(is_before);
         if rank < MAX_CASES {
-            let labels = labels.iter().map(|(label, name)| (*label, (*name).to_owned())).collect();
-            cases.worst.insert(rank, Case { severity, value, labels });
+            let labels = labels.iter().map(|(label, name)| ((*label).to_owned(), (*name).to_owned())).collect();
+            cases.worst.insert(rank, Case { severity: severity.to_owned(), value, labels });
             cases.worst.truncate(MAX_CASES);
+        }
+    }
+
+    /// Adds the alerts of another broker.
+    pub(crate) fn merge(&mut self, other: OpenAlerts) {
+        for (name, Cases { count, worst }) in other.0 {
+            let cases = self.0.entry(name).or_default();
+            cases.count += count;
+            cases.worst.extend(worst);
+            cases
+                .worst
+                .sort_by(|one, other| other.value.total_cmp(&one.value).then_with(|| one.labels.cmp(&other.labels)));
+            cases.worst.truncate(MAX_CASES);
+        }
+    }
+
+    /// Judges a row of the list of Kafka groups.
+    pub(super) fn judge_group(&mut self, row: &serde_json::Value) {
+        let labels =
+            ["tenant", "group", "topic", "stall"].map(|label| (label, row[label].as_str().unwrap_or_default()));
+        self.judge(&KAFKA_LAG, row["lag"].as_f64().unwrap_or(0.0), &labels);
+        if row["stall"].is_string() {
+            self.judge(&KAFKA_STALL, row["lagSeconds"].as_f64().unwrap_or(0.0), &labels);
         }
     }
 
@@ -123,7 +148,7 @@ impl OpenAlerts {
     }
 
     /// Judges the publishes of one period. Each threshold is the bound of a bucket, so the buckets decide exactly.
-    pub(super) fn judge_publishes(&mut self, broker: &str, publishes: &PublishCounts, period: Duration) {
+    pub(crate) fn judge_publishes(&mut self, broker: &str, publishes: &PublishCounts, period: Duration) {
         if has_enough_samples(publishes.counts.iter().sum::<u64>() as f64 / period.as_secs_f64()) {
             for (rule, part) in [(PUBLISH_P99, 0.99), (PUBLISH_P95, 0.95)] {
                 self.judge(&rule, publishes.quantile(part).unwrap_or(0) as f64 / 1e6, &[("broker", broker)]);

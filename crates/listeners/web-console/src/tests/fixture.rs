@@ -55,8 +55,9 @@ pub(super) fn with_brokers<const COUNT: usize>(
                 cache: Arc::new(CacheBudget::new(16 << 20)),
                 tiered: None,
             };
-            let admin = Admin::new(Broker::start(config, context).await.unwrap(), of_admin.clone(), Vec::new)
-                .with_extension(Some(Arc::new(Console::new(settings.clone()))));
+            let broker = Broker::start(config, context).await.unwrap();
+            let console = Console::new(settings.clone(), &network::Network::new(broker.clone(), Default::default()));
+            let admin = Admin::new(broker, of_admin.clone(), Vec::new).with_extension(Some(console));
             let listeners = vec![Listener { socket: socket.into(), tls: None, origins: Default::default() }];
             tokio::spawn(admin::serve(listeners, Limits::default(), admin.clone(), std::future::pending()));
             fixtures.push(Fixture { admin });

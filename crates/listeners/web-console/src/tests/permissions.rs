@@ -14,15 +14,18 @@ fn every_route_is_allowed_only_with_its_permission_and_a_role_can_ask_which() {
     with_brokers::<1>(config, Default::default(), Settings::default(), async |[fixture]| {
         let grant = r#"POST /admin/v2/namespaces/public/default/permissions/consumer ["consume"]"#;
         assert_eq!(fixture.request(grant, Some("root")).await.0, 204);
-        let declared = Console::new(Settings::default()).routes().declared();
+        let declared = Console::of(&fixture.admin).routes().declared();
         assert!(declared.len() > 10, "{} routes", declared.len());
         for RouteDeclaration { method, path, permission, .. } in declared {
             let allowed: &[&str] = match permission {
                 Permission::Open => &["nobody", "consumer", "root"],
-                Permission::Namespace(_) => &["consumer", "root"],
+                Permission::Namespace(_) | Permission::Topic(_) => &["consumer", "root"],
                 _ => &["root"],
             };
-            let path = path.replace("{tenant}/{namespace}", "public/default").replace("{role}", "other");
+            let path = path
+                .replace("{tenant}/{namespace}", "public/default")
+                .replace("{role}", "other")
+                .replace("{topic}", "t");
             for role in [None, Some("nobody"), Some("consumer"), Some("root")] {
                 let is_allowed = role.is_some_and(|role| allowed.contains(&role));
                 let (status, body) = fixture.request(&format!("{method} {path}"), role).await;
