@@ -28,6 +28,7 @@ mod local_run;
 mod message;
 mod print;
 mod request;
+mod scanning;
 mod server;
 mod special;
 mod table;

@@ -15,7 +15,7 @@ use crate::message;
 use crate::print::{self, Format, line};
 use crate::request::Request;
 use crate::server::{Server, is_missing};
-use crate::values;
+use crate::{scanning, values};
 
 /// The context of a special verb: its arguments, the server and the output.
 pub(crate) struct VerbContext<'a, S> {
@@ -41,6 +41,9 @@ pub(crate) async fn run<S: Server>(name: &str, context: &mut VerbContext<'_, S>)
         "delete-topics" => context.delete_topics().await,
         "create-partitioned-topic" => context.create_partitioned_topic().await,
         "peek" => context.peek().await,
+        "search" => scanning::list(context, scanning::SEARCH).await,
+        "dead-letters" => scanning::list(context, scanning::DEAD_LETTERS).await,
+        "replay" => scanning::replay(context).await,
         "terminate" => context.terminate().await,
         "partitioned-terminate" => context.partitioned_terminate().await,
         "compaction-status" => context.status("compaction", "Compaction", "compacting").await,

@@ -35,12 +35,13 @@ use crate::values::Kind;
 const SHARED: &str = include_str!("verbs/shared.txt");
 
 /// The verb tables, in the order in which the help lists their groups.
-const GROUPS: [&str; 5] = [
+const GROUPS: [&str; 6] = [
     include_str!("verbs/topics.txt"),
     include_str!("verbs/topic_policies.txt"),
     include_str!("verbs/namespaces.txt"),
     include_str!("verbs/cluster.txt"),
     include_str!("verbs/compute.txt"),
+    include_str!("verbs/protocols.txt"),
 ];
 
 /// A group of verbs (subcommands), such as `topics`.

@@ -159,6 +159,8 @@ fn every_verb_is_compared() {
     // Those of connectors do in `tests/e2e/connectors/test_connector_api.py`.
     missing
         .retain(|verb| !matches!(verb.split_once(' '), Some(("sinks" | "sources", "create" | "update" | "localrun"))));
+    // Pulsar does not have these groups. They run in `tests/e2e/console/test_console_protocols.py`.
+    missing.retain(|verb| !matches!(verb.split_once(' '), Some(("messages" | "kafka" | "mqtt" | "amqp", _))));
     assert_eq!(missing, ["topics offload", "brokers load", "schemas extract"]);
 }
 
