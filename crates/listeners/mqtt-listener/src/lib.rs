@@ -29,6 +29,7 @@
 //! | how wildcards find new topics | `topic_index` |
 //! | how wildcards share the reading of a topic | `fan_out` |
 //! | what goes with a deleted topic or namespace | `partition::deleting` |
+//! | what operators see and end | `inspection`, `session::view` |
 //! | the stored format | `records` |
 //! | what brokers ask each other | `calls` |
 
@@ -44,6 +45,7 @@ mod flights;
 pub mod fuzz;
 mod groups;
 mod handshake;
+mod inspection;
 mod listener;
 mod mapping;
 mod names;
