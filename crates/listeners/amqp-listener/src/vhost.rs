@@ -25,7 +25,7 @@ use self::announcing::Lease;
 pub(crate) use self::announcing::{ANNOUNCEMENTS, on_announcement};
 use crate::exception::{Code, Exception};
 use crate::queue::{self, Queue};
-use crate::records::{Declared, ExchangeSpec, Record};
+use crate::records::{Binding, Declared, ExchangeSpec, Record};
 use crate::routing::{Name, Routes};
 use crate::sweeping;
 
