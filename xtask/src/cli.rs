@@ -45,6 +45,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("mass-failover", Script("mass_failover"), "Kill a broker of a cluster with 20 000 topics, and measure the time until all are served again"),
         ("transactions", Script("transactions"), "Test transactions with the Java client, Spring, Flink and Pulsar"),
         ("geo-replication", Script("geo_replication"), "Replicate between clusters under faults, and measure failover, CPU and throughput"),
+        ("amqp-differential", Script("amqp_differential"), "Compare seeded operations with RabbitMQ while bundles move"),
         ("amqp", Script("amqp_load"), "Check AMQP at scale: confirmed messages through kills of the server, CPU beside RabbitMQ"),
         ("kafka-clients", Script("kafka_clients"), "Run Kafka's Java and Go clients, its tools, Connect, Streams and MirrorMaker"),
         ("balance", Script("balance"), "Check that three brokers even out a skewed load, and then leave it alone"),

@@ -1,0 +1,267 @@
+"""Plays seeded operations on RabbitMQ and on two brokers of Hulse whose bundles move, and compares what clients see.
+
+Set HULSE_RABBITMQ to the path of `rabbitmq-server`. Hulse may flag more messages as redelivered; those are counted.
+"""
+
+import argparse
+import collections
+import contextlib
+import pathlib
+import random
+import tempfile
+from typing import Any
+
+import pika
+import rabbitmq
+from amqp_support import confirming, connect, listening, serve
+from harness import running_cluster
+from hulse import until
+
+QUEUES = ["a", "b", "c"]
+EXCHANGES = ["direct", "fanout", "topic", "headers"]
+KEYS = ["", "x", "x.y", "y.x.z"]
+PATTERNS = [*KEYS, "#", "*", "x.#", "*.x.*"]
+ARGUMENTS: list[dict[str, Any]] = [
+    {},
+    {"x-max-priority": 3},
+    {"x-single-active-consumer": True},
+    {"x-max-length": 3},
+    {"x-max-length": 3, "x-overflow": "reject-publish"},
+    {"x-max-length": 3, "x-overflow": "reject-publish-dlx"},
+    {"x-queue-type": "quorum"},
+    {"x-queue-type": "quorum", "x-delivery-limit": 1},
+]
+WEIGHTS = {"publish": 36, "get": 12, "settle": 24, "consume": 5, "cancel": 3, "close": 3, "purge": 2, "bind": 8}
+WEIGHTS |= {"unbind": 2, "declare": 4, "delete": 1, "replace_exchange": 1}
+
+
+class Side:
+    """The clients of one server. Both sides draw the same numbers for as long as they agree."""
+
+    def __init__(self, servers: list[Any], seed: int) -> None:
+        self.random, self.prefix = random.Random(seed), f"s{seed}-"
+        self.connections = [connect(server, heartbeat=0) for server in servers]
+        self.channels: dict[str, Any] = {}
+        self.queues: dict[str, dict[str, Any]] = {}
+        self.bindings: list[tuple[str, str, str, dict[str, Any]]] = []
+        self.consumers: dict[str, list[str]] = collections.defaultdict(list)
+        self.held: dict[str, list[int]] = collections.defaultdict(list)
+        self.got: dict[str, list[Any]] = collections.defaultdict(list)
+        self.flags: dict[str, list[bool]] = collections.defaultdict(list)
+        self.count = 0
+        for kind in EXCHANGES:
+            self.declare_exchange(kind)
+        for queue in QUEUES:
+            self.channel("admin").queue_declare(f"{self.prefix}dead-{queue}", durable=True)
+            self.subscribe(f"dead-{queue}", auto_ack=True)
+            self.declare(queue)
+            self.bind(queue)
+
+    def channel(self, name: str) -> Any:
+        """Each queue has a channel for its workers. Declarations and publishes go to different brokers."""
+        if name not in self.channels or not self.channels[name].is_open:
+            self.channels[name] = confirming(self.connections[name in ("publisher", "b")])
+            self.held[name], self.consumers[name] = [], []
+        return self.channels[name]
+
+    def note(self, queue: str, method: Any, properties: Any, body: bytes, is_held: bool) -> None:
+        headers = properties.headers or {}
+        for death in headers.get("x-death", []):
+            del death["time"]
+        tag = getattr(method, "consumer_tag", None)
+        self.got[queue].append((body, tag, method.exchange, method.routing_key, properties.priority, headers))
+        self.flags[queue].append(method.redelivered)
+        self.held[queue] += [method.delivery_tag] * is_held
+
+    def subscribe(self, queue: str, auto_ack: bool) -> None:
+        self.count += 1
+        tag = self.channel(queue).basic_consume(
+            self.prefix + queue,
+            lambda _, method, properties, body: self.note(queue, method, properties, body, not auto_ack),
+            auto_ack,
+            consumer_tag=f"c{self.count}",
+        )
+        self.consumers[queue].append(tag)
+
+    def declare_exchange(self, kind: str) -> None:
+        alternate = {"alternate-exchange": self.prefix + "fanout"} if self.random.random() < 0.3 else {}
+        self.channel("admin").exchange_declare(self.prefix + kind, kind, durable=True, arguments=alternate)
+
+    def step(self) -> tuple[str, str, Any]:
+        """Returns the operation, its queue and its outcome."""
+        (name,), queue = self.random.choices(list(WEIGHTS), list(WEIGHTS.values())), self.random.choice(QUEUES)
+        try:
+            return name, queue, getattr(self, name)(queue)
+        except pika.exceptions.ChannelClosedByBroker as closed:
+            return name, queue, f"closed with {closed.reply_code}"
+        except (pika.exceptions.NackError, pika.exceptions.UnroutableError) as refused:
+            return name, queue, type(refused).__name__
+
+    def declare(self, queue: str) -> Any:
+        own = self.random.choice(ARGUMENTS)
+        dead = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": f"{self.prefix}dead-{queue}"}
+        self.channel("admin").queue_declare(self.prefix + queue, durable=True, arguments=own | dead)
+        return self.queues.setdefault(queue, own)
+
+    def delete(self, queue: str) -> Any:
+        # RabbitMQ's quorum queues take no conditions.
+        condition = self.random.choice([{}, {"if_unused": True}, {"if_empty": True}])
+        condition = {} if "x-queue-type" in self.queues.get(queue, {}) else condition
+        count = self.channel("admin").queue_delete(self.prefix + queue, **condition).method.message_count
+        self.queues.pop(queue, None)
+        self.close(queue)
+        return count
+
+    def replace_exchange(self, _: str) -> None:
+        kind = self.random.choice(EXCHANGES)
+        self.channel("admin").exchange_delete(self.prefix + kind, if_unused=self.random.random() < 0.5)
+        self.declare_exchange(kind)
+
+    def bind(self, queue: str) -> Any:
+        source, destination = self.random.choice(EXCHANGES), self.random.choice([queue] * 12 + EXCHANGES)
+        match = {"x-match": self.random.choice(["all", "any"])} | self.headers() if source == "headers" else {}
+        self.bindings.append((destination, source, self.random.choice(PATTERNS), match))
+        return self.change_binding("bind", *self.bindings[-1])
+
+    def unbind(self, _: str) -> Any:
+        return self.change_binding("unbind", *self.random.choice(self.bindings))
+
+    def change_binding(self, verb: str, destination: str, source: str, key: str, match: dict[str, Any]) -> Any:
+        method = getattr(self.channel("admin"), f"{'queue' if destination in QUEUES else 'exchange'}_{verb}")
+        method(self.prefix + destination, self.prefix + source, key, match)
+        return destination, source, key, match
+
+    def headers(self) -> dict[str, Any]:
+        return {name: self.random.choice([1, "1"]) for name in "hk" if self.random.random() < 0.6}
+
+    def publish(self, queue: str) -> Any:
+        self.count += 1
+        kind = self.random.choice(["", "", "", *EXCHANGES])
+        route = (self.prefix + kind, self.random.choice(KEYS)) if kind else ("", self.prefix + queue)
+        # Above 4, RabbitMQ's quorum queues have a second priority.
+        priority = self.random.choice([None, 1, 2, 4])
+        properties = pika.BasicProperties(delivery_mode=2, priority=priority, headers=self.headers())
+        self.channel("publisher").basic_publish(*route, b"%d" % self.count, properties, mandatory=True)
+        return self.count, route
+
+    def get(self, queue: str) -> Any:
+        auto_ack = self.random.random() < 0.2
+        method, properties, body = self.channel(queue).basic_get(self.prefix + queue, auto_ack)
+        if method:
+            self.note(queue, method, properties, body, not auto_ack)
+        return method and (body, method.message_count)
+
+    def settle(self, queue: str) -> Any:
+        channel, fate = self.channel(queue), self.random.choice(["ack", "ack all", "requeue", "requeue", "reject"])
+        if not self.held[queue]:
+            return None
+        tag = self.random.choice(self.held[queue])
+        if fate.startswith("ack"):
+            channel.basic_ack(tag, multiple=fate == "ack all")
+        else:
+            channel.basic_nack(tag, requeue=fate == "requeue")
+        self.held[queue] = [one for one in self.held[queue] if one > tag or (one < tag and fate != "ack all")]
+        return fate, tag
+
+    def consume(self, queue: str) -> None:
+        # Which of several active consumers gets a message depends on timing.
+        self.channel(queue).basic_qos(prefetch_count=self.random.randint(1, 3))
+        if not self.consumers[queue] or "x-single-active-consumer" in self.queues.get(queue, {}):
+            self.subscribe(queue, auto_ack=False)
+
+    def cancel(self, queue: str) -> None:
+        channel = self.channel(queue)
+        if self.consumers[queue]:
+            channel.basic_cancel(self.consumers[queue].pop(0))
+
+    def close(self, queue: str) -> None:
+        channel = self.channel(queue)
+        for tag in reversed(self.consumers[queue]):
+            channel.basic_cancel(tag)
+        channel.close()
+
+    def purge(self, queue: str) -> Any:
+        return self.channel("admin").queue_purge(self.prefix + queue).method.message_count
+
+    def view(self) -> dict[str, Any]:
+        """The lengths, the consumers and the deliveries of all queues."""
+        found: dict[str, Any] = {}
+        for queue in self.queues:
+            method = self.channel(queue).queue_declare(self.prefix + queue, passive=True).method
+            found[f"length and consumers of {queue}"] = method.message_count, method.consumer_count
+        serve(self.channel("admin"))
+        serve(self.channel("publisher"))
+        return found | {queue: list(got) for queue, got in self.got.items()}
+
+
+def move(brokers: list[Any], topic: str) -> None:
+    """Moves the bundle of a topic to the other broker."""
+    owner, other = sorted(brokers, key=lambda broker: broker.url != brokers[0].owner(topic))
+    bundle = owner.get(f"/lookup/v2/topic/persistent/public/default/{topic}/bundle", raw=True).strip('"')
+    path = f"/admin/v2/namespaces/public/default/{bundle}/unload?destinationBroker={other.web.split('//')[1]}"
+    assert (answer := owner.call("PUT", path))[0] == 204, answer
+
+
+def play(peer: Side, hulse: Side, brokers: list[Any], steps: int, totals: collections.Counter[str]) -> None:
+    moves = random.Random(hulse.prefix)
+    history: list[Any] = [dict(hulse.queues)]
+
+    def differences() -> dict[str, Any]:
+        theirs, ours = peer.view(), hulse.view()
+        return {key: (theirs.get(key), ours.get(key)) for key in theirs | ours if theirs.get(key) != ours.get(key)}
+
+    for _ in range(steps):
+        if moves.random() < 0.1:
+            move(brokers, hulse.prefix + moves.choice(QUEUES))
+            history.append("move")
+            totals["moves"] += 1
+        ours, theirs = hulse.step(), peer.step()
+        history.append(theirs)
+        assert ours == theirs, f"Hulse has {ours} after {history}"
+        # The sides also agree before an operation has taken effect on either, so they must agree twice.
+        with contextlib.suppress(AssertionError, TimeoutError):
+            until(lambda: not differences() and not differences(), 20)
+        assert not (found := differences()), f"RabbitMQ and Hulse have {found} after {history}"
+        for queue in peer.got:
+            flags = list(zip(peer.flags[queue], hulse.flags[queue], strict=True))
+            assert (True, False) not in flags, f"a repeat in {queue} is not flagged after {history}"
+            totals.update({"deliveries": len(flags), "flagged only by Hulse": flags.count((False, True))})
+        for side in (peer, hulse):
+            side.got.clear()
+            side.flags.clear()
+        totals["operations"] += 1
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("seeds", nargs="?", default="0..8", help="the range of seeds; the default is 0..8")
+    parser.add_argument("--steps", type=int, default=120, help="operations for each seed")
+    options = parser.parse_args()
+    if not rabbitmq.PROGRAM:
+        parser.error("set HULSE_RABBITMQ to the path of rabbitmq-server")
+    totals: collections.Counter[str] = collections.Counter()
+    with contextlib.ExitStack() as cleanup:
+        folder = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="hulse-amqp-")))
+        peer = cleanup.enter_context(rabbitmq.running(folder))
+        running = cleanup.enter_context(running_cluster(folder / "hulse"))
+        brokers = [running.broker(**listening()) for _ in range(2)]
+        for seed in range(*map(int, options.seeds.split(".."))):
+            sides = Side([peer, peer], seed), Side(brokers, seed)
+            try:
+                play(*sides, brokers, options.steps, totals)
+                print(f"seed {seed}: equal", flush=True)
+            except AssertionError as difference:
+                print(f"seed {seed}: {difference}", flush=True)
+                totals["seeds that differ"] += 1
+            for side in sides:
+                for queue in QUEUES:
+                    side.channel("admin").queue_delete(side.prefix + queue)
+                    side.channel("admin").queue_delete(f"{side.prefix}dead-{queue}")
+                for connection in side.connections:
+                    connection.close()
+        print(", ".join(f"{count} {what}" for what, count in totals.items()))
+    raise SystemExit(totals["seeds that differ"] > 0)
+
+
+if __name__ == "__main__":
+    main()
