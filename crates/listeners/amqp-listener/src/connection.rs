@@ -48,6 +48,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a stopping broker waits for the outcome of publishes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a close waits for consumers to rejoin a queue that has moved, and to pass on their acknowledgements.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How long a method waits for a topic. Links give up sooner, so this is reached only if a topic hangs.
 const METHOD_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -461,12 +464,27 @@ impl Connection {
         };
         // The client is told nothing about what is still unconfirmed.
         let _ = timeout(if is_stopping { STOP_TIMEOUT } else { METHOD_TIMEOUT }, drained).await;
+        if !is_stopping {
+            self.await_rejoining(|_| true).await;
+        }
         numbers.into_iter().for_each(|number| self.release_channel(number));
         // A stopping broker deletes its exclusive queues when it starts again, or the other brokers do.
         if !is_stopping {
             self.delete_own_queues().await;
         }
         say_goodbye(&mut self.transport, stop, self.method).await;
+    }
+
+    /// Waits until the consumers of some channels are in their subscriptions.
+    async fn await_rejoining(&mut self, is_closing: impl Fn(u16) -> bool) {
+        let rejoined = async {
+            while self.consumers.iter().any(|(id, one)| is_closing(one.channel) && self.links.is_opening(*id)) {
+                self.links.outbox().ready().await;
+                self.advance();
+            }
+        };
+        // Otherwise their last messages are delivered again.
+        let _ = timeout(REJOIN_TIMEOUT, rejoined).await;
     }
 
     async fn delete_own_queues(&mut self) {

@@ -132,7 +132,13 @@ impl Feed {
         (self.permits, self.is_shedding) = (0, false);
         // The chunks come again, and must not be taken for repetitions, which are acknowledged.
         self.chunks = Reassembly::new();
-        self.held.iter().flat_map(|(position, held)| held.chunks.iter().chain([position])).copied().collect()
+        let held = self.held.iter().flat_map(|(position, held)| held.chunks.iter().chain([position]));
+        held.chain(&self.effects.returns).copied().collect()
+    }
+
+    /// Takes back the [`Effects::returns`] that cannot be sent while the topic moves, so that its next owner counts them.
+    pub(crate) fn postpone(&mut self, returns: Vec<Position>) {
+        self.effects.returns = returns;
     }
 
     pub(crate) fn on_entry(&mut self, entry: OutgoingMessage, weight: usize) {

@@ -267,6 +267,7 @@ impl Connection {
                 && connection.dying.values().all(|dying| dying.channel != number)
         })
         .await?;
+        self.await_rejoining(|other| other == number).await;
         self.release_channel(number);
         self.delete_abandoned_queues().await;
         Ok(())

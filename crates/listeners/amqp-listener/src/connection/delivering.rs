@@ -138,7 +138,11 @@ impl Connection {
                 Turn::Interrupted { was_served: true } => served.push(id),
             }
             let is_awaited = self.commit.as_ref().is_some_and(|commit| commit.awaited.contains_key(&id));
-            if matches!(consumer.role, Role::Cancelled) && consumer.feed.out() == 0 && !is_awaited {
+            if matches!(consumer.role, Role::Cancelled)
+                && consumer.feed.out() == 0
+                && !is_awaited
+                && !self.links.is_opening(id)
+            {
                 self.channel(consumer.channel).consumers.retain(|other| *other != id);
                 self.retire(id, consumer);
             } else {
@@ -305,7 +309,10 @@ impl Connection {
             self.links.ack(id, Ack::ByIndex(AckIds::Many(acks)), request_id);
         }
         if !returns.is_empty() {
-            self.links.redeliver(id, Redeliver::Some(returns));
+            match self.links.is_opening(id) {
+                true => consumer.feed.postpone(returns),
+                false => self.links.redeliver(id, Redeliver::Some(returns)),
+            }
         }
         if !unseen.is_empty() {
             self.links.redeliver(id, Notice::Unseen.about(unseen));

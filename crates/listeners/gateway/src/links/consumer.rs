@@ -107,6 +107,11 @@ impl<T> Links<T> {
         }
     }
 
+    /// Whether a consumer waits for its topic. Closing it now would drop its latest acknowledgements.
+    pub fn is_opening(&self, consumer: ConsumerId) -> bool {
+        self.consumers.get(&consumer).is_some_and(|link| matches!(link.state, State::Opening { .. }))
+    }
+
     /// Closes a consumer without waiting. No further event of it follows.
     pub fn close_consumer(&mut self, consumer: ConsumerId) {
         self.consumers.remove(&consumer);
