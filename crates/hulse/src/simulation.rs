@@ -53,6 +53,9 @@ async fn history(seed: u64, bug: &'static str) -> Verdict {
     if bug == node_clusters::NAME {
         return Box::pin(node_clusters::history(seed)).await;
     }
+    if bug == protocols::queue_moves::NAME {
+        return Box::pin(protocols::queue_moves::history()).await;
+    }
     let (script, bug) = bug.split_once(':').unwrap_or(("", bug));
     runtime::simulation::inject_bug(bug);
     let mut random = SmallRng::seed_from_u64(seed);

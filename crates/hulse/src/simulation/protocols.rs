@@ -4,6 +4,7 @@
 mod amqp;
 mod kafka;
 mod mqtt;
+pub(super) mod queue_moves;
 mod rocketmq;
 
 use std::net::{IpAddr, SocketAddr};

@@ -21,7 +21,7 @@ impl Amqp {
     }
 
     /// Opens a channel and declares the queue.
-    async fn open(&self, broker: IpAddr) -> Attempt<TcpStream> {
+    pub(super) async fn open(&self, broker: IpAddr) -> Attempt<TcpStream> {
         let mut socket = connect(broker, 5672).await?;
         let login = [long(b""), short("PLAIN"), long(b"\0guest\0guest"), short("en_US")].concat();
         let tune_ok = method(0, [10, 31], &[0, 1, 0, 2, 0, 0, 0, 0]);
@@ -77,31 +77,31 @@ impl Client for Amqp {
     }
 }
 
-async fn call(socket: &mut TcpStream, request: &[u8], [class, method]: [u8; 2]) -> Attempt<()> {
+pub(super) async fn call(socket: &mut TcpStream, request: &[u8], [class, method]: [u8; 2]) -> Attempt<()> {
     socket.write_all(request).await?;
     let answer = read_frame(socket).await?;
     expect(answer.starts_with(&[0, class, 0, method]), answer)
 }
 
-async fn read_frame(socket: &mut TcpStream) -> Attempt<Bytes> {
+pub(super) async fn read_frame(socket: &mut TcpStream) -> Attempt<Bytes> {
     socket.read_u8().await?;
     read_rest(socket).await
 }
 
 /// Reads a frame after its type, and returns its body.
-async fn read_rest(socket: &mut TcpStream) -> Attempt<Bytes> {
+pub(super) async fn read_rest(socket: &mut TcpStream) -> Attempt<Bytes> {
     let (_channel, body, _end) = (socket.read_u16().await?, read_long(socket).await?, socket.read_u8().await?);
     Ok(body)
 }
 
-fn method(channel: u8, [class, method]: [u8; 2], arguments: &[u8]) -> Vec<u8> {
+pub(super) fn method(channel: u8, [class, method]: [u8; 2], arguments: &[u8]) -> Vec<u8> {
     frame(1, channel, &[&[0, class, 0, method][..], arguments].concat())
 }
 
-fn frame(kind: u8, channel: u8, body: &[u8]) -> Vec<u8> {
+pub(super) fn frame(kind: u8, channel: u8, body: &[u8]) -> Vec<u8> {
     [vec![kind, 0, channel], long(body), vec![0xce]].concat()
 }
 
-fn short(text: &str) -> Vec<u8> {
+pub(super) fn short(text: &str) -> Vec<u8> {
     [&[u8::try_from(text.len()).unwrap()], text.as_bytes()].concat()
 }

@@ -82,7 +82,7 @@ impl Client for RocketMq {
 }
 
 /// Returns the header and the body of the response.
-async fn call(socket: &mut TcpStream, code: u8, fields: Value, body: &[u8]) -> Attempt<(Value, Bytes)> {
+pub(super) async fn call(socket: &mut TcpStream, code: u8, fields: Value, body: &[u8]) -> Attempt<(Value, Bytes)> {
     let header = json!({"code": code, "extFields": fields});
     socket.write_all(&long(&[&long(header.to_string().as_bytes()), body].concat())).await?;
     let mut response = read_long(socket).await?;
