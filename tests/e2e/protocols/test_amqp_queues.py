@@ -86,11 +86,17 @@ def test_a_purge_spares_unacknowledged_messages(peer, channel):
 
 
 def test_a_prefetch_limit_lifts_the_limit_of_unacknowledged_bytes(channel):
-    name = declare(channel, dead_letter_exchange="amq.fanout")
-    publish(channel, name, *[bytes(400_000)] * 101)  # more than 32 MiB, less than half of the client memory
+    dead, sent = declare(channel), [number.ljust(500_000) for number in numbers(101)]
+    name = declare(channel, dead_letter_exchange="", dead_letter_routing_key=dead)
+    publish(channel, name, *sent)
     channel.basic_qos(prefetch_count=100)
     assert (len(Inbox(channel, name).wait(100)), ready(channel, name)) == (100, 1)
+    # The bodies of the later messages are read again.
+    channel.basic_ack(40, multiple=True)
+    channel.basic_nack(100, multiple=True, requeue=False)
+    assert list(map(hash, Inbox(channel, dead, auto_ack=True).wait(60))) == list(map(hash, sent[40:100]))
     channel.queue_delete(name)
+    channel.queue_delete(dead)
 
 
 def test_higher_priorities_overtake_the_backlog(channel):
@@ -147,6 +153,32 @@ def test_a_message_dies_at_its_delivery_limit(channel, is_nacked):
     inbox = Inbox(channel, dead)
     assert inbox.wait(1) == [b"poison"]
     assert inbox.got[0][1].headers["x-first-death-reason"] == "delivery_limit"
+
+
+@pytest.mark.parametrize(("arguments", "deliveries"), [({}, 21), ({"delivery_limit": -1}, 25)])
+def test_a_quorum_queue_counts_deliveries_through_moves_up_to_its_default_limit(peer, channel, arguments, deliveries):
+    name = declare(channel, queue_type="quorum", **arguments)
+    publish(channel, name, b"poison")
+    inbox = Inbox(channel, name)
+    for tag in range(1, deliveries):
+        inbox.wait(tag)
+        if tag % 6 == 0:
+            unload(peer, name)
+        channel.basic_nack(tag)
+    inbox.wait(deliveries)
+    assert [(one[1].headers or {}).get("x-delivery-count", 0) for one in inbox.got] == list(range(deliveries))
+    channel.basic_nack(deliveries)
+    publish(channel, name, b"next")
+    assert inbox.wait(deliveries + 1)[deliveries] == (b"poison" if arguments else b"next")
+
+
+def test_an_auto_delete_queue_stays_for_a_consumer_that_is_rejoining_it(peer, channel):
+    name = channel.queue_declare("", durable=True, auto_delete=True).method.queue
+    leaving, staying = Inbox(channel, name), Inbox(channel, name)
+    unload(peer, name)
+    channel.basic_cancel(leaving.tag)
+    publish(channel, name, b"m")
+    assert staying.wait(1) == [b"m"]
 
 
 @pytest.mark.parametrize(("seed", "levels"), [(1, 0), (2, 0), (3, 3), (4, 3)])

@@ -74,13 +74,17 @@ def test_the_changes_of_kafka_admin_clients_are_recorded(guarded):
     assert records(server, "Kafka", "&result=denied") == [denied]
 
 
-def test_the_deletions_and_purges_of_amqp_clients_are_recorded(guarded):
+def test_the_changes_of_amqp_clients_are_recorded(guarded):
     server = guarded(**amqp_support.listening())
     assert server.call("POST", "/admin/v2/namespaces/public/default/permissions/joe", ["produce"])[0] == 204
     with amqp_support.connect(server, token("admin")) as admin, amqp_support.connect(server, token("joe")) as joe:
         channel = amqp_support.confirming(admin)
-        channel.exchange_declare("x")
-        channel.queue_declare("q", durable=True)
+        for _ in range(2):
+            channel.exchange_declare("x")
+            channel.queue_declare("q", durable=True)
+            channel.queue_bind("q", "x", "k")
+        with amqp_support.closed_with(403):
+            joe.channel().queue_unbind("q", "x", "k")
         amqp_support.publish(channel, "q", b"m")
         with amqp_support.closed_with(403):
             joe.channel().queue_purge("q")
@@ -93,6 +97,10 @@ def test_the_deletions_and_purges_of_amqp_clients_are_recorded(guarded):
 
     queue = "queues/public/default/q"
     assert records(server, "AMQP") == [
+        ("admin", "exchange.declare", "exchanges/public/default/x", 200),
+        ("admin", "queue.declare", queue, 200),
+        ("admin", "queue.bind", f"{queue}?source=x&key=k", 200),
+        ("joe", "queue.unbind", f"{queue}?source=x&key=k", 403),
         ("joe", "queue.purge", queue, 403),
         ("admin", "queue.delete", queue, 400),
         ("admin", "queue.purge", queue, 200),

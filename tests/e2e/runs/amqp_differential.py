@@ -9,13 +9,13 @@ import contextlib
 import pathlib
 import random
 import tempfile
+import time
 from typing import Any
 
 import pika
 import rabbitmq
 from amqp_support import confirming, connect, listening, serve
 from harness import running_cluster
-from hulse import until
 
 QUEUES = ["a", "b", "c"]
 EXCHANGES = ["direct", "fanout", "topic", "headers"]
@@ -188,7 +188,9 @@ class Side:
         found: dict[str, Any] = {}
         for queue in self.queues:
             method = self.channel(queue).queue_declare(self.prefix + queue, passive=True).method
-            found[f"length and consumers of {queue}"] = method.message_count, method.consumer_count
+            # RabbitMQ's quorum queues also count the cancelled consumers and the gets that hold messages.
+            consumers = None if "x-queue-type" in self.queues[queue] else method.consumer_count
+            found[f"length and consumers of {queue}"] = method.message_count, consumers
         serve(self.channel("admin"))
         serve(self.channel("publisher"))
         return found | {queue: list(got) for queue, got in self.got.items()}
@@ -215,13 +217,16 @@ def play(peer: Side, hulse: Side, brokers: list[Any], steps: int, totals: collec
             move(brokers, hulse.prefix + moves.choice(QUEUES))
             history.append("move")
             totals["moves"] += 1
-        ours, theirs = hulse.step(), peer.step()
+        began, ours = time.monotonic(), hulse.step()
+        if (seconds := time.monotonic() - began) > 3:
+            print(f"{ours} took {seconds:.1f} s after {history[-4:]}", flush=True)
+        theirs = peer.step()
         history.append(theirs)
         assert ours == theirs, f"Hulse has {ours} after {history}"
         # The sides also agree before an operation has taken effect on either, so they must agree twice.
-        with contextlib.suppress(AssertionError, TimeoutError):
-            until(lambda: not differences() and not differences(), 20)
-        assert not (found := differences()), f"RabbitMQ and Hulse have {found} after {history}"
+        deadline = time.monotonic() + 15
+        while found := differences() or differences():
+            assert time.monotonic() < deadline, f"RabbitMQ and Hulse have {found} after {history}"
         for queue in peer.got:
             flags = list(zip(peer.flags[queue], hulse.flags[queue], strict=True))
             assert (True, False) not in flags, f"a repeat in {queue} is not flagged after {history}"

@@ -101,7 +101,13 @@ async fn jobs_stay_with_workers(home: &Region) -> Attempt<Duration> {
         began.elapsed()
     };
     let purge = method(1, [50, 30], &[vec![0, 0], short("jobs"), vec![0]].concat());
-    let (pause, purged) = tokio::join!(sending, call(&mut client.0, &purge, [50, 31]));
+    // One worker comes to the new owner later than the purge.
+    let stall = async {
+        home.brokers[2].process().freeze();
+        sleep(2 * SECOND).await;
+        home.brokers[2].process().resume();
+    };
+    let ((), pause, purged) = tokio::join!(stall, sending, call(&mut client.0, &purge, [50, 31]));
     purged?;
     expect(pause <= 3 * SECOND, ("pause of RocketMQ", pause))?;
 

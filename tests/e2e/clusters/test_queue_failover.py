@@ -1,0 +1,69 @@
+"""Clients of AMQP and RocketMQ when a broker dies. With `-s`, the tests print their figures."""
+
+import signal
+import subprocess
+import time
+
+import languages
+import rocketmq_support as rocketmq
+from amqp_support import Inbox, confirming, connect, drain, listening, publish, ready
+from hulse import free_port, until
+
+
+def test_a_rocketmq_producer_goes_on_without_a_new_route(start_cluster, tmp_path):
+    languages.need("mvn")
+    running, ports = start_cluster(), [free_port(), free_port()]
+    first, second = (running.broker(rocketmqListeners=f"rocketmq://127.0.0.1:{port}") for port in ports)
+    second.announce("")
+    route = rocketmq.Client(ports[0])
+    until(lambda: b":%d" % ports[1] in route.must(rocketmq.ROUTE, topic="T").body)
+    command = rocketmq.java(tmp_path, f"127.0.0.1:{ports[0]}", "Failover")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as producer:
+
+        def send(body):
+            print(body, file=producer.stdin, flush=True)
+            return int(producer.stdout.readline())
+
+        send("before")
+        first.kill9()
+        print(f"20 messages in a row are stored {send('after')} ms after the crash")
+    reader = rocketmq.Client(ports[1])
+    assert sum(reader.end_of("T", queue) for queue in range(5)) >= 40
+
+
+def test_a_purge_after_a_crash_spares_what_a_worker_holds(start_cluster):
+    running = start_cluster()
+    # The first broker owns the queues.
+    owner = running.broker(**listening())
+    channel = confirming(connect(owner))
+    channel.queue_declare("dead", durable=True)
+    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    channel.queue_declare("q", durable=True, arguments=arguments)
+    other = running.broker(**listening())
+    other.announce("")
+    sent = [bytes([number]) * 3_000_000 for number in range(12)]
+    publish(channel, "q", *sent, b"waiting")
+    worker, admin = connect(other).channel(), confirming(connect(other))
+    worker.basic_qos(prefetch_count=12)
+    inbox = Inbox(worker, "q")
+    inbox.wait(12)
+    worker.basic_cancel(inbox.tag)
+    until(lambda: channel.queue_declare("q", passive=True).method.consumer_count == 0)
+    # This body is read again from the other broker.
+    worker.basic_reject(12, requeue=False)
+    assert Inbox(admin, "dead").wait(1) == sent[11:]
+    worker.tx_select()
+    worker.basic_ack(9, multiple=True)
+    worker.tx_commit()
+
+    owner.process.send_signal(signal.SIGSTOP)
+    began = time.monotonic()
+    try:
+        admin.queue_bind("q", "amq.direct", "k")
+    finally:
+        owner.kill9()
+    print(f"a bind waits {time.monotonic() - began:.1f} s for a silent broker")
+    assert admin.queue_purge("q").method.message_count == 1
+    worker.close()
+    until(lambda: ready(admin, "q") == 2)
+    assert drain(admin, "q") == sent[9:11]

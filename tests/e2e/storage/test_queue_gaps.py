@@ -1,0 +1,60 @@
+"""A message that a consumer of a queue holds does not keep the acknowledged ledgers after it."""
+
+import contextlib
+
+import confluent_kafka
+import pulsar
+from amqp_support import Inbox, confirming, connect, drain, listening, publish, ready
+from hulse import free_port, until
+from kafka_support import client_options, consume
+
+TOPIC = "/admin/v2/persistent/public/default/q"
+RETENTION = "/admin/v2/namespaces/public/default/retention"
+
+
+def test_only_what_no_subscription_and_no_retention_keeps_is_freed(configured):
+    kafka = f"127.0.0.1:{free_port()}"
+    server = configured(kafkaListeners=f"PLAINTEXT://{kafka}", **listening())
+    channel = confirming(connect(server))
+    channel.queue_declare("q", durable=True)
+    assert server.call("PUT", f"{TOPIC}/subscription/other")[0] == 204
+    assert server.call("POST", RETENTION, {"retentionTimeInMinutes": 60, "retentionSizeInMB": -1})[0] == 204
+    for first in range(0, 16, 2):
+        assert server.call("PUT", f"{TOPIC}/unload")[0] == 204
+        publish(channel, "q", b"%d" % first, b"%d" % (first + 1))
+
+    def stored():
+        assert server.call("POST", f"{TOPIC}/trim")[0] == 200
+        return server.get(f"{TOPIC}/internalStats")["numberOfEntries"]
+
+    def backlog():
+        return server.get(f"{TOPIC}/stats")["subscriptions"]["defaultSubscription"]["msgBacklog"]
+
+    worker = channel.connection.channel()
+    worker.tx_select()
+    Inbox(worker, "q").wait(16)
+    for number in set(range(16)) - {1, 8}:
+        worker.basic_ack(number + 1)
+    worker.tx_commit()
+    assert server.call("POST", f"{TOPIC}/subscription/other/skip/5")[0] == 204
+    assert stored() == 16
+    assert server.call("DELETE", RETENTION)[0] == 204
+    until(lambda: stored() < 16)
+    assert (stored(), backlog()) == (14, 2)
+    assert server.call("DELETE", f"{TOPIC}/subscription/other")[0] == 204
+    assert (stored(), backlog()) == (6, 2)
+
+    server.kill9()
+    server.start()
+    left = [0, 1, 8, 9, 14, 15]
+    with contextlib.closing(pulsar.Client(server.url)) as client:
+        reader = client.create_reader("q", pulsar.MessageId.earliest)
+        assert [int(reader.read_next(60_000).data()) for _ in left] == left
+    with contextlib.closing(confluent_kafka.Consumer(client_options(kafka, group_id="g"))) as consumer:
+        for offset, expected in ((0, left), (4, left[2:]), (10, left[4:])):
+            consumer.assign([confluent_kafka.TopicPartition("q", 0, offset)])
+            got = consume(consumer, len(expected))
+            assert [one.offset() for one in got] == [int(one.value()) for one in got] == expected
+    channel = connect(server).channel()
+    assert (ready(channel, "q"), drain(channel, "q")) == (2, [b"1", b"8"])
+    until(lambda: backlog() == 0)
