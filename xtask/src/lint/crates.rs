@@ -147,7 +147,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "metadata",
         ],
     ),
-    ("kafka-records", &["pulsar-proto"]),
+    ("kafka-records", &["checksum", "pulsar-proto"]),
     ("kafka-groups", &[]),
     ("kafka-transactions", &[]),
     (

@@ -140,7 +140,7 @@ impl Header {
         out.put_i16(producer.epoch);
         out.put_i32(producer.sequence);
         out.put_u32(self.count);
-        let checksum = crc32c::crc32c(&batch[CHECKED_FROM..]);
+        let checksum = checksum::of_payload(&batch[CHECKED_FROM..]);
         batch[MAGIC_AT + 1..CHECKED_FROM].copy_from_slice(&checksum.to_be_bytes());
     }
 }
@@ -159,7 +159,7 @@ impl<'a> Batch<'a> {
         let whole = bytes.split_at_checked(len).filter(|_| len >= HEADER_BYTES);
         let (batch, rest) = whole.ok_or(BatchError::Truncated)?;
         let mut fields = &batch[MAGIC_AT + 1..];
-        let (expected, computed) = (fields.get_u32(), crc32c::crc32c(fields));
+        let (expected, computed) = (fields.get_u32(), checksum::of_payload(fields));
         if expected != computed {
             return Err(BatchError::Checksum { expected, computed });
         }

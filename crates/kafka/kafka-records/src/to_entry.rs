@@ -184,7 +184,7 @@ fn start_block(
 }
 
 fn finish_block(mut block: Vec<u8>) -> PayloadBlock {
-    let checksum = crc32c::crc32c(&block[CHECKSUM_BYTES..]);
+    let checksum = checksum::of_payload(&block[CHECKSUM_BYTES..]);
     block[CHECKSUM_MAGIC.len()..CHECKSUM_BYTES].copy_from_slice(&checksum.to_be_bytes());
     PayloadBlock::parse(buffers::freeze(block)).expect("the block has its checksum")
 }

@@ -10,7 +10,7 @@ fn patched(batch: &[u8], at: usize, bytes: &[u8]) -> Vec<u8> {
     let mut batch = batch.to_vec();
     batch.resize(batch.len().max(at + bytes.len()), 0);
     batch[at..at + bytes.len()].copy_from_slice(bytes);
-    let (size, checksum) = (batch.len() as u32 - 12, crc32c::crc32c(&batch[21..]));
+    let (size, checksum) = (batch.len() as u32 - 12, checksum::of_payload(&batch[21..]));
     batch[8..12].copy_from_slice(&size.to_be_bytes());
     batch[17..21].copy_from_slice(&checksum.to_be_bytes());
     batch
