@@ -255,6 +255,9 @@ impl Effective {
         all.subscription_dispatch_rate =
             dispatch(policies.subscription_dispatch_rate).or(all.subscription_dispatch_rate);
         all.log = policies.log_configs().map(|configs| Arc::new(LogRules::new(configs))).or(all.log);
+        if let Some(rules) = &all.log {
+            all.retention = policies.retention_of_log(&rules.source.configs, self.retention.clone());
+        }
         let by_name = policies.subscription_policies.iter();
         all.subscription_dispatch_rates
             .extend(by_name.filter_map(|(name, policy)| Some((name.clone(), dispatch(policy.dispatch_rate)?))));

@@ -20,6 +20,11 @@ pub const COMPACTION_THRESHOLD_BYTES: u64 = 64 << 20;
 /// The highest revision of configs that no request has set: those of a topic that was in use before it had log configs.
 pub const ADOPTED: u64 = 1;
 
+/// The name of a second empty entry of `subscriptionPolicies`. It says that the topic's retention time is Kafka's
+/// default, which gives way to a retention that the topic inherits later.
+pub const DEFAULT_RETENTION_MARK: &str = "hulse.default-retention.v1";
+
+const KEEPS_NOTHING: RetentionPolicies = RetentionPolicies { retention_time_in_minutes: 0, retention_size_in_mb: 0 };
 const NAME_PREFIX: &str = "hulse.log-configs.v1:";
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -96,7 +101,9 @@ impl TopicPolicies {
             return;
         }
         if old.is_none() {
-            self.retention_policies = self.retention_policies.take().or(retention_of(&Configs::new(), inherited));
+            if self.retention_policies.is_none() {
+                self.set_retention(&Configs::new(), inherited);
+            }
             // The offsets of a partition would start again at 0.
             let never = InactiveTopicPolicies { delete_while_inactive: false, ..InactiveTopicPolicies::default() };
             self.inactive_topic_policies.get_or_insert(never);
@@ -106,7 +113,7 @@ impl TopicPolicies {
             let is_set = |name| after.get(name).is_some_and(|value| before.get(name) != Some(value));
             let retention = retention_of(after, inherited);
             if retention != retention_of(before, inherited) || is_set(RETENTION_MS.0) || is_set(RETENTION_BYTES.0) {
-                self.retention_policies = retention;
+                self.set_retention(after, inherited);
             }
             let compacts = has_cleanup_policy(after, "compact");
             if compacts != has_cleanup_policy(before, "compact") {
@@ -120,8 +127,33 @@ impl TopicPolicies {
 
     /// Removes the log configs and the policies that stand for them.
     pub fn clear_log_configs(&mut self) {
-        self.subscription_policies.retain(|name, _| !name.starts_with(NAME_PREFIX));
+        self.subscription_policies.retain(|name, _| !name.starts_with(NAME_PREFIX) && name != DEFAULT_RETENTION_MARK);
         (self.retention_policies, self.compaction_threshold, self.inactive_topic_policies) = (None, None, None);
+    }
+
+    /// Returns the retention of a topic with log configs. `None` stands for that of the broker.
+    pub(crate) fn retention_of_log(
+        &self,
+        configs: &Configs,
+        inherited: Option<RetentionPolicies>,
+    ) -> Option<RetentionPolicies> {
+        // A broker that does not know the mark leaves it when it changes the policy.
+        let is_default = self.subscription_policies.contains_key(DEFAULT_RETENTION_MARK)
+            && self.retention_policies == retention_of(configs, &KEEPS_NOTHING);
+        match (&self.retention_policies, inherited) {
+            (Some(_), Some(inherited)) if is_default => retention_of(configs, &inherited).or(Some(inherited)),
+            (None, Some(inherited)) => retention_of(&Configs::new(), &inherited).or(Some(inherited)),
+            (own, _) => own.clone(),
+        }
+    }
+
+    fn set_retention(&mut self, configs: &Configs, inherited: &RetentionPolicies) {
+        self.retention_policies = retention_of(configs, inherited);
+        self.subscription_policies.remove(DEFAULT_RETENTION_MARK);
+        if !keeps_messages(inherited) && has_cleanup_policy(configs, "delete") && !configs.contains_key(RETENTION_MS.0)
+        {
+            self.subscription_policies.insert(DEFAULT_RETENTION_MARK.to_owned(), SubscriptionPolicies::default());
+        }
     }
 }
 
@@ -194,6 +226,14 @@ mod tests {
             let found = (own.retention_policies, own.compaction_threshold.is_some());
             assert_eq!(found, (retention.map(policy), is_compacted), "{text}");
         }
+    }
+
+    #[test]
+    fn the_mark_of_the_default_retention_is_stable() {
+        let mut own = TopicPolicies::default();
+        own.update_log_configs(&configs(0, ""), &KEEPS_NOTHING);
+        let golden = ["hulse.default-retention.v1", r#"hulse.log-configs.v1:{"configs":{}}"#];
+        assert_eq!(own.subscription_policies.keys().collect::<Vec<_>>(), golden);
     }
 
     #[test]

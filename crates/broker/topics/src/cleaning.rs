@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use managed_ledger::{EarlyRollover, LedgerStats, Position, Retention, RetentionSize, RetentionTime};
 use policies::Effective;
-use policies::log::{COMPACTION_THRESHOLD_BYTES, LogRules};
+use policies::log::{COMPACTION_THRESHOLD_BYTES, DEFAULT_RETENTION_MINUTES, LogRules};
 
 /// The prefix of the compaction cursor's property for [`Head`]. The numbers follow in the name, and the value is the
 /// format version.
@@ -99,6 +99,10 @@ pub(crate) fn segment_bytes(rules: &LogRules, policies: &Effective) -> u64 {
 /// Returns the retention of a topic without the rounding of its policy, and the rollover that its rules need.
 pub(crate) fn ledger_limits(policies: &Effective, rounded: Retention) -> (Retention, Option<EarlyRollover>) {
     let Some(rules) = &policies.log else { return (rounded, None) };
+    // The policy that the topic inherited may have been removed since its first use.
+    let keeps_nothing = rounded.time == RetentionTime::For(Duration::ZERO) || rounded.size == RetentionSize::Bytes(0);
+    let is_default = policies.retention.is_none() && keeps_nothing;
+    let rounded = if is_default { Retention::from_policy(DEFAULT_RETENTION_MINUTES, -1) } else { rounded };
     let (time_ms, size) = policies.retention.as_ref().map_or((None, None), |policy| rules.exact_retention(policy));
     let retention = Retention {
         time: time_ms.map_or(rounded.time, |ms| RetentionTime::For(Duration::from_millis(ms))),

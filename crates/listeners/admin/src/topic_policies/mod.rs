@@ -10,7 +10,7 @@ mod table;
 use authorization::{Access, Permission, PolicyName};
 use axum::extract::State;
 use axum::http::StatusCode;
-use broker::api::log_configs::LogConfigs;
+use broker::api::log_configs::{DEFAULT_RETENTION_MARK, LogConfigs};
 use broker::api::{Scope, TopicName, TopicPolicies};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -217,6 +217,11 @@ impl PolicyLocation {
     }
 
     fn put(self, fields: &mut Map<String, Value>, value: Option<Value>) {
+        if let (PolicyLocation::Field("retentionPolicies"), Some(Value::Object(entries))) =
+            (self, fields.get_mut("subscriptionPolicies"))
+        {
+            entries.remove(DEFAULT_RETENTION_MARK);
+        }
         let mut put = |name: &str, value: Option<Value>| match value {
             Some(value) => drop(fields.insert(name.to_owned(), value)),
             None => drop(fields.remove(name)),

@@ -165,7 +165,9 @@ async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec
             }
             let topic = cx.shared.current_topic(&name).await?;
             let policies = cx.broker().effective_policies(&topic.name).await?;
-            let retention = policies.retention.as_ref().unwrap_or(&cx.shared.settings.default_retention);
+            let of_broker = &cx.shared.settings.default_retention;
+            let default = policies.log.as_ref().and_then(|_| retention_of(&Configs::new(), of_broker));
+            let retention = policies.retention.as_ref().or(default.as_ref()).unwrap_or(of_broker);
             let mut described = of_topic(cx, &topic.name, &topic.log.configs, retention).await?;
             if topic.is_internal() {
                 override_value(&mut described, CLEANUP_POLICY, "compact".to_owned());
