@@ -17,6 +17,8 @@ pub enum BatchError {
     Compression { codec: Codec, reason: String },
     #[error("the records take more than {limit_bytes} bytes when they are decompressed: send smaller batches")]
     TooLarge { limit_bytes: usize },
+    #[error("record {index} has the timestamp {timestamp_ms}, but the topic accepts only {first_ms} to {last_ms} now")]
+    Timestamp { index: u32, timestamp_ms: i64, first_ms: i64, last_ms: i64 },
     #[error("invalid record batch: {0}")]
     Header(&'static str),
     #[error("invalid record {index} of the batch: {reason}")]

@@ -54,6 +54,8 @@ pub struct EntryOptions<'a> {
     pub codec: Option<Codec>,
     /// Kafka readers get the publish time instead of the producer's timestamps.
     pub has_append_time: bool,
+    /// The first and the last timestamp that a record may have. One without a timestamp is always accepted.
+    pub timestamps_ms: Option<(i64, i64)>,
     /// Every record needs a key. The entry is then always a Pulsar batch, because compaction reads no other.
     pub is_compacted: bool,
     /// The limit for the decompressed records, and for their uncompressed Pulsar form.
@@ -70,6 +72,12 @@ pub fn to_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<Payload
         let record = record?;
         if let Some(reason) = refusal(&record, index, options) {
             return Err(BatchError::Record { index, reason });
+        }
+        if let Some((first_ms, last_ms)) = options.timestamps_ms
+            && record.timestamp_ms != -1
+            && !(first_ms..=last_ms).contains(&record.timestamp_ms)
+        {
+            return Err(BatchError::Timestamp { index, timestamp_ms: record.timestamp_ms, first_ms, last_ms });
         }
         (first_key, all_have_keys) = (first_key.or(record.key), all_have_keys && record.key.is_some());
         put_single_metadata(&record, &mut size);

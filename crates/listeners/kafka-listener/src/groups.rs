@@ -186,7 +186,7 @@ struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    /// For a request of a member.
+    /// Finds the group for a request of a member, which needs the Read operation on it.
     async fn find(cx: &'a Cx, id: &'a str) -> Result<Self, Refusal> {
         Self::find_for(cx, id, Operation::Read).await
     }

@@ -91,7 +91,7 @@ struct Record {
 #[derive(Default)]
 struct Table {
     rates: BTreeMap<Entity, BTreeMap<Direction, u64>>,
-    /// By the clients that share them.
+    /// The rate limits in use. The entity of each names the clients that share it.
     limits: BTreeMap<(Entity, Direction), Quota>,
     /// The number of limits at which the unused ones are dropped.
     prune_at: usize,

@@ -98,6 +98,8 @@ pub(crate) struct TopicConfig {
     pub(crate) window_bytes: Option<usize>,
     pub(crate) is_compacted: bool,
     pub(crate) uses_log_append_time: bool,
+    /// How far a record's timestamp may be behind the broker's clock, and ahead of it.
+    pub(crate) timestamp_limits_ms: Option<[i64; 2]>,
     /// `None` keeps the producer's codec.
     pub(crate) compression: Option<&'static str>,
 }
@@ -108,11 +110,17 @@ impl TopicConfig {
         let own_max = bytes(MAX_MESSAGE_BYTES);
         let window_bytes = bytes(RETENTION_BYTES).zip(bytes("segment.bytes")).map(|(all, one)| all.max(one) / 8);
         let codec = configs.get(COMPRESSION_TYPE);
+        let uses_log_append_time = configs.get(TIMESTAMP_TYPE).is_some_and(|kind| kind == "LogAppendTime");
+        let limit_ms = |side: &str| {
+            configs.get(&format!("message.timestamp.{side}.max.ms"))?.parse::<i64>().ok().filter(|ms| *ms < i64::MAX)
+        };
+        let limits_ms = ["before", "after"].map(|side| limit_ms(side).or(limit_ms("difference")).unwrap_or(i64::MAX));
         TopicConfig {
             max_message_bytes: broker_max_message_bytes.min(own_max.unwrap_or(usize::MAX)),
             window_bytes,
             is_compacted: has_cleanup_policy(configs, "compact"),
-            uses_log_append_time: configs.get(TIMESTAMP_TYPE).is_some_and(|kind| kind == "LogAppendTime"),
+            uses_log_append_time,
+            timestamp_limits_ms: (limits_ms != [i64::MAX; 2] && !uses_log_append_time).then_some(limits_ms),
             compression: CODECS[1..].iter().copied().find(|known| codec.is_some_and(|codec| codec == known)),
         }
     }

@@ -139,6 +139,9 @@ impl Part {
             format: target.format,
             codec: target.codec,
             has_append_time: config.uses_log_append_time,
+            timestamps_ms: config
+                .timestamp_limits_ms
+                .map(|[before, after]| ((now_ms as i64).saturating_sub(before), (now_ms as i64).saturating_add(after))),
             is_compacted: config.is_compacted,
             limit_bytes,
         };
@@ -324,6 +327,7 @@ fn batch_refusal(error: &BatchError) -> Refusal {
         BatchError::Truncated | BatchError::Checksum { .. } => Code::CorruptMessage,
         BatchError::UnknownCodec(_) => Code::UnsupportedCompressionType,
         BatchError::TooLarge { .. } => Code::MessageTooLarge,
+        BatchError::Timestamp { .. } => Code::InvalidTimestamp,
         // Clients retry CORRUPT_MESSAGE, but these batches arrived as they were sent.
         BatchError::Magic(_) | BatchError::Compression { .. } | BatchError::Header(_) | BatchError::Record { .. } => {
             Code::InvalidRecord
