@@ -135,6 +135,14 @@ impl Producer {
         }
     }
 
+    /// Lifts the size limit for a listener that has its own, and that never publishes with `Sequencing::ByName`. The
+    /// topic stores an uncompressed batch above `maxMessageSize` in pieces, and refuses any other such block.
+    #[must_use]
+    pub fn with_large_batches(mut self) -> Self {
+        self.max_block_bytes = usize::MAX;
+        self
+    }
+
     /// Validates a block that a client has sent. The checksum is verified here, in the only pass over the payload.
     #[inline]
     pub fn validate(&self, header: PublishHeader, block: PayloadBlock) -> Result<ValidPublish, PublishRefusal> {

@@ -25,6 +25,8 @@ pub(crate) struct Metadata<'a> {
     pub(crate) is_kafka_format: bool,
     pub(crate) has_append_time: bool,
     has_null_key: bool,
+    /// The timestamp of a chunked record, if it is not positive.
+    kafka_timestamp_ms: Option<i64>,
 }
 
 /// One message of an entry.
@@ -49,7 +51,14 @@ pub(crate) struct Properties<'a> {
 impl<'a> Metadata<'a> {
     pub(crate) fn parse(encoded: &'a [u8]) -> Option<Metadata<'a>> {
         let peek = MetadataPeek::parse(encoded).ok()?;
-        let mut all = Metadata { encoded, peek, is_kafka_format: false, has_append_time: false, has_null_key: false };
+        let mut all = Metadata {
+            encoded,
+            peek,
+            is_kafka_format: false,
+            has_append_time: false,
+            has_null_key: false,
+            kafka_timestamp_ms: None,
+        };
         let mut fields = Reader::new(encoded);
         while let Some(field) = fields.next_field().ok()? {
             match field.number {
@@ -58,6 +67,7 @@ impl<'a> Metadata<'a> {
                     all.is_kafka_format |= property == KAFKA_FORMAT;
                     all.has_append_time |= property == APPEND_TIME && peek.is_batch();
                 }
+                single::KAFKA_TIMESTAMP => all.kafka_timestamp_ms = field.varint().ok().map(unzigzag),
                 entry::NULL_KEY => all.has_null_key = field.varint().ok()? != 0,
                 _ => {}
             }
@@ -83,7 +93,7 @@ impl<'a> Metadata<'a> {
             key: peek.partition_key.map(str::as_bytes).or(peek.ordering_key).filter(|_| !self.has_null_key),
             is_key_base64: peek.partition_key.is_some() && peek.partition_key_b64_encoded,
             value: (!peek.null_value).then_some(payload),
-            timestamp_ms: peek.event_time_ms.and_then(event_time),
+            timestamp_ms: peek.event_time_ms.and_then(event_time).or(self.kafka_timestamp_ms),
             properties: Properties { fields: Some((Reader::new(self.encoded), entry::PROPERTY)) },
             is_compacted_out: false,
         }

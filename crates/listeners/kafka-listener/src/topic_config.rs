@@ -93,6 +93,8 @@ pub(crate) const TOPIC_CONFIGS: &[Definition] = &[
 pub(crate) struct TopicConfig {
     /// The largest record batch.
     pub(crate) max_message_bytes: usize,
+    /// The size of the largest entry, if batches may be larger. The topic stores those in pieces.
+    pub(crate) split_above_bytes: Option<usize>,
     /// The bytes that a connection may have in flight to one partition. All of them go into one ledger, which would
     /// otherwise be much larger than a small `retention.bytes`.
     pub(crate) window_bytes: Option<usize>,
@@ -116,7 +118,8 @@ impl TopicConfig {
         };
         let limits_ms = ["before", "after"].map(|side| limit_ms(side).or(limit_ms("difference")).unwrap_or(i64::MAX));
         TopicConfig {
-            max_message_bytes: broker_max_message_bytes.min(own_max.unwrap_or(usize::MAX)),
+            max_message_bytes: own_max.unwrap_or(broker_max_message_bytes),
+            split_above_bytes: (own_max > Some(broker_max_message_bytes)).then_some(broker_max_message_bytes),
             window_bytes,
             is_compacted: has_cleanup_policy(configs, "compact"),
             uses_log_append_time,
@@ -182,22 +185,14 @@ pub(crate) fn set(configs: &mut Configs, table: &[Definition], name: &str, value
 }
 
 /// Fails with INVALID_CONFIG if a change of a topic's configs asks for something that cannot be done.
-pub(crate) fn check_change(before: &Configs, after: &Configs, broker_max_message_bytes: usize) -> Result<(), Refusal> {
+pub(crate) fn check_change(before: &Configs, after: &Configs) -> Result<(), Refusal> {
     let number = |name: &str| after.get(name).and_then(|value| value.parse::<usize>().ok());
     let is_changed = |name: &str| before.get(name) != after.get(name);
     let [min_lag, max_lag] = ["min.compaction.lag.ms", "max.compaction.lag.ms"];
-    let message = if is_changed(MAX_MESSAGE_BYTES) && number(MAX_MESSAGE_BYTES) > Some(broker_max_message_bytes) {
-        format!(
-            "{MAX_MESSAGE_BYTES} may be at most {broker_max_message_bytes}: raise maxMessageSize on the brokers first"
-        )
-    } else if (is_changed(min_lag) || is_changed(max_lag))
-        && number(max_lag).is_some_and(|max| number(min_lag) > Some(max))
-    {
-        format!("{min_lag} must not be greater than {max_lag}")
-    } else {
-        return Ok(());
-    };
-    Err(Refusal::new(Code::InvalidConfig, message))
+    if (is_changed(min_lag) || is_changed(max_lag)) && number(max_lag).is_some_and(|max| number(min_lag) > Some(max)) {
+        return Err(Refusal::new(Code::InvalidConfig, format!("{min_lag} must not be greater than {max_lag}")));
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -223,10 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_of_the_broker_caps_that_of_a_topic() {
+    fn the_limit_of_a_topic_replaces_that_of_the_broker() {
         let config = |text| TopicConfig::new(&configs(text).unwrap(), 100);
         assert_eq!(config("max.message.bytes=50").max_message_bytes, 50);
-        assert_eq!(config("max.message.bytes=500").max_message_bytes, 100);
+        assert_eq!(config("max.message.bytes=500").max_message_bytes, 500);
         assert_eq!(config("compression.type=producer").compression, None);
         assert_eq!(config("compression.type=lz4").compression, Some("lz4"));
     }

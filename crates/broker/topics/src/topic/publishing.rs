@@ -5,6 +5,7 @@
 
 mod access;
 mod by_key;
+mod by_size;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -333,11 +333,11 @@ async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, valida
             let permission = Permission::TopicPolicy(PolicyName::All, Access::Write);
             cx.authorize(permission, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
             check_not_internal(&topic)?;
-            let (shared, max_message_bytes) = (Arc::clone(&cx.shared), cx.broker().config().max_message_bytes);
+            let shared = Arc::clone(&cx.shared);
             let change = move |configs: &mut Configs| {
                 let before = configs.clone();
                 changes.apply(configs, TOPIC_CONFIGS)?;
-                topic_config::check_change(&before, configs, max_message_bytes)
+                topic_config::check_change(&before, configs)
             };
             if validates_only {
                 return change(&mut topic.log.configs.clone());

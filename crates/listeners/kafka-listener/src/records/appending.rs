@@ -146,7 +146,15 @@ impl Part {
             limit_bytes,
         };
         let converting_since = (target.format == EntryFormat::Pulsar).then(since_start);
-        let block = match to_entry(&Batch { header, body }, &options) {
+        let batch = Batch { header, body };
+        let converted = to_entry(&batch, &options).and_then(|block| {
+            let is_split = config.split_above_bytes.is_some_and(|max| block.bytes().len() > max);
+            let is_plain = target.format == EntryFormat::Pulsar && target.codec.unwrap_or(header.codec) == Codec::None;
+            // The topic splits only Pulsar batches, and must not spend its thread on decompressing a large one.
+            let plain = EntryOptions { format: EntryFormat::Pulsar, codec: Some(Codec::None), ..options };
+            if is_split && !is_plain { to_entry(&batch, &plain) } else { Ok(block) }
+        });
+        let block = match converted {
             Ok(block) => block,
             Err(error @ BatchError::TooLarge { .. }) => return Err(error),
             Err(error) => {
@@ -227,6 +235,7 @@ impl Target {
             Err(error) => return Err(Failure::with_leader(error.into(), cx, &name).await),
         };
         cx.shared.adopt(&topic).await?;
+        let producer = if topic.config.split_above_bytes.is_some() { producer.with_large_batches() } else { producer };
         let records = &cx.shared.areas.records;
         Ok(Target {
             id,

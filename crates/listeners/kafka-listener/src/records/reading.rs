@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use broker::api::{Fetch, FetchError, FetchedEntry, LogHandle, is_system_log, read_chunks};
+use broker::api::{Fetch, FetchError, FetchedEntry, LogHandle, is_system_log, read_chunks, search_from};
 use bytes::Bytes;
 use kafka_records::{ChunkedMessage, Converted, OffsetRange, ReadOptions, cover, join_chunks, to_batch};
 use pulsar_proto::PayloadBlock;
@@ -27,6 +27,9 @@ const MAX_EXPANSION: usize = 8;
 
 /// Entries that decompress to more than this together are converted in the background.
 const INLINE_CODEC_BYTES: usize = 128 << 10;
+
+/// A batch that is larger than `maxMessageSize` is stored in fewer entries than this.
+const MAX_PIECES: usize = 32;
 
 /// A partition that is open for reading.
 pub(super) struct OpenLog {
@@ -124,6 +127,33 @@ impl OpenLog {
             }
         }
         Ok(read)
+    }
+
+    /// Returns where the log must start for the records from `offset` on to stay readable. That is earlier if the batch
+    /// before it has chunks of such a record.
+    pub(super) async fn first_needed(&mut self, offset: u64) -> Result<u64, FetchError> {
+        let (mut needed, mut end, mut batch, mut completed) = (offset, offset, None, Vec::new());
+        for _ in 0..MAX_PIECES {
+            let Some(before) = end.checked_sub(1) else { break };
+            let entry = match search_from(&mut self.log, before).await {
+                Err(FetchError::OutOfRange(_) | FetchError::Unindexed(_)) => None,
+                fetched => fetched?.entries.into_iter().next().filter(|entry| entry.first_offset < end),
+            };
+            let block = entry.as_ref().and_then(|entry| PayloadBlock::parse(entry.payload.clone()).ok());
+            let metadata = block.as_ref().and_then(|block| MetadataPeek::parse(block.metadata().ok()?).ok());
+            let (Some(entry), Some(metadata)) = (entry, metadata) else { break };
+            let own = (metadata.producer_name.to_owned(), metadata.sequence_id);
+            if *batch.get_or_insert_with(|| own.clone()) != own {
+                break;
+            }
+            end = entry.first_offset;
+            if metadata.chunk_id.map(|id| id.saturating_add(1)) >= metadata.num_chunks_from_msg {
+                completed.push(metadata.highest_sequence_id);
+            } else if !completed.contains(&metadata.highest_sequence_id) {
+                needed = end;
+            }
+        }
+        Ok(needed)
     }
 
     /// Returns what a client is told about a failed read.

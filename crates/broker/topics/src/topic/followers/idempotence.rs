@@ -50,7 +50,7 @@ struct State {
     snapshot: Position,
     /// When a snapshot was last considered, in monotonic milliseconds.
     checked_ms: u64,
-    /// A batch has been split by key since then, so the follower stays.
+    /// A batch has been split since then, so the follower stays.
     has_split: bool,
     backoff: Backoff,
     /// The held publishes in order, each with the key of its producer. The listeners bound their size.
@@ -255,6 +255,9 @@ impl State {
         for entry in entries {
             let block = PayloadBlock::parse(entry.payload()).ok();
             let metadata = block.as_ref().and_then(|block| MetadataPeek::parse(block.metadata().ok()?).ok());
+            // A chunked message is stored only with its last chunk.
+            let metadata =
+                metadata.filter(|one| one.chunk_id.map(|id| id.saturating_add(1)) >= one.num_chunks_from_msg);
             if let (Some(sequence), Some(indexes)) = (metadata.as_ref().and_then(ProducerSequence::of), entry.indexes())
             {
                 let stored_ms = entry.broker_metadata().and_then(|metadata| metadata.broker_timestamp);
@@ -307,6 +310,7 @@ impl Topic {
         if self.followers.idempotence.is_tracking()
             || matches!(publish.sequencing, Sequencing::Idempotent(_))
             || self.splits_by_key(&publish)
+            || Self::splits_by_size(&publish, ctx)
         {
             self.publish_in_sequence(key, publish, ctx);
         } else {
@@ -331,8 +335,11 @@ impl Topic {
     #[cold]
     fn publish_split(&mut self, key: u64, publish: &Publish, from: u32, ctx: &mut ShardContext<'_>) -> bool {
         let mut pieces = self.pieces_of(publish, ctx);
-        let Some(first) = pieces.iter().position(|piece| piece.start == from) else { return false };
-        let sent = self.publish_pieces(key, publish, pieces.split_off(first), ctx);
+        if pieces.iter().all(|piece| piece.start != from) {
+            return false;
+        }
+        pieces.retain(|piece| piece.start >= from);
+        let sent = self.publish_pieces(key, publish, pieces, ctx);
         if let (Sequencing::Idempotent(sequence), Some(state)) =
             (publish.sequencing, &mut self.followers.idempotence.state)
         {
@@ -349,9 +356,10 @@ impl Topic {
         if !self.followers.idempotence.is_tracking() && self.ledger.managed().is_some() {
             self.follow(Followers::idempotence, ctx, Idempotence::start);
         }
-        let splits = self.splits_by_key(&publish);
-        let must_wait = splits && !self.has_room_for_pieces();
-        let Some(state) = &mut self.followers.idempotence.state else { return self.publish(key, publish, ctx) };
+        let splits_by_key = self.splits_by_key(&publish);
+        let must_wait = splits_by_key && !self.has_room_for_pieces();
+        let splits = splits_by_key || Self::splits_by_size(&publish, ctx);
+        let Some(state) = &mut self.followers.idempotence.state else { return self.publish_whole(key, publish, ctx) };
         state.has_split |= splits;
         if must_wait || state.held.iter().any(|(other, _)| *other == key) {
             return state.held.push_back((key, publish));
@@ -371,7 +379,7 @@ impl Topic {
         let (Sequencing::Idempotent(sequence), Some(state)) =
             (publish.sequencing, &mut self.followers.idempotence.state)
         else {
-            return self.publish(key, publish, ctx);
+            return self.publish_whole(key, publish, ctx);
         };
         let refusal = |kind, why: String| Outgoing::SendError { producer_id, sequence_id, kind, message: why.into() };
         let ProducerSequence { producer, epoch, first } = sequence;
@@ -385,7 +393,7 @@ impl Topic {
             (Step::Failed(why), _) => refusal(BrokerErrorKind::Persistence, why.clone()),
             (Step::On, Verdict::New) => {
                 let before = self.publishing.last_token();
-                self.publish(key, publish, ctx);
+                self.publish_whole(key, publish, ctx);
                 if let Some(token) = self.publishing.last_token().filter(|token| Some(*token) != before)
                     && let Some(state) = &mut self.followers.idempotence.state
                 {

@@ -13,7 +13,7 @@ use pulsar_proto::compression::decompress;
 use pulsar_proto::proto::MessageMetadata;
 use tokio::sync::oneshot;
 
-use super::PendingPublish;
+use super::{PendingPublish, by_size};
 use crate::idempotence::Sequencing;
 use crate::producing::Publish;
 use crate::topic::followers::Followers;
@@ -33,12 +33,18 @@ const MAX_PENDING_ENTRIES: usize = 1024;
 /// No producer has this key, so nobody is answered.
 const NO_PRODUCER: u64 = 0;
 
-/// The messages `start..end` of a batch.
+/// The messages `start..end` of a batch. The range of a chunk is empty, unless it is the last of its message.
 pub(in crate::topic) struct Piece {
     pub start: u32,
     end: u32,
     block: Bytes,
     crc: u32,
+}
+
+impl Piece {
+    pub(super) fn new(start: u32, end: u32, block: PayloadBlock) -> Option<Piece> {
+        Some(Piece { start, end, crc: block.verify().ok()?, block: block.into_bytes() })
+    }
 }
 
 impl Topic {
@@ -75,8 +81,17 @@ impl Topic {
     pub(in crate::topic) fn pieces_of(&self, publish: &Publish, ctx: &ShardContext<'_>) -> Vec<Piece> {
         let is_allowed = self.policies.max_message_bytes.is_none_or(|max| publish.payload.len() <= max as usize);
         let max_bytes = ctx.env.config.max_message_bytes;
-        let pieces = (is_allowed && publish.messages <= MAX_MESSAGES).then(|| split(publish, max_bytes)).flatten();
-        pieces.filter(|all| all.len() > 1 && all.iter().all(|one| one.block.len() <= max_bytes)).unwrap_or_default()
+        let pieces = match is_allowed {
+            true if Self::splits_by_size(publish, ctx) => by_size::split(publish, max_bytes),
+            true if publish.messages <= MAX_MESSAGES => split(publish, max_bytes),
+            true | false => None,
+        };
+        pieces
+            .filter(|all| {
+                (all.len() > 1 || Self::splits_by_size(publish, ctx))
+                    && all.iter().all(|one| one.block.len() <= max_bytes)
+            })
+            .unwrap_or_default()
     }
 
     /// Hands pieces to the managed ledger. Returns for each its token, and the number of the batch's messages up to its
@@ -112,9 +127,9 @@ impl Topic {
                 since_us: ctx.now.monotonic_us,
             });
             self.traces.publishing(token, &block, &self.ledger, ctx);
-            let entry = NewEntry { payload: block, payload_crc: crc, messages: end - start, token };
+            let entry = NewEntry { payload: block, payload_crc: crc, messages: (end - start).max(1), token };
             self.ledger.add(ctx.now, entry, ctx.effects);
-            sent.push((token, end));
+            sent.extend((end > start).then_some((token, end)));
         }
         sent
     }
@@ -141,7 +156,7 @@ fn split(publish: &Publish, max_bytes: usize) -> Option<Vec<Piece>> {
         metadata.num_messages_in_batch = Some(run.len() as i32);
         metadata.highest_sequence_id = Some(metadata.sequence_id.saturating_add(u64::from(end) - 1));
         let block = PayloadBlock::build(&metadata, &batch[from..to]);
-        pieces.push(Piece { start, end, crc: block.verify().ok()?, block: block.into_bytes() });
+        pieces.push(Piece::new(start, end, block)?);
         (start, from) = (end, to);
     }
     Some(pieces)
