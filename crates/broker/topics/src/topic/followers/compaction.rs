@@ -420,6 +420,7 @@ impl Compaction {
         if self.is_requested {
             return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "Compaction already in progress"));
         }
+        self.check_compactable(topic)?;
         self.begin(topic, ctx);
         Ok(())
     }
@@ -697,8 +698,9 @@ impl Compaction {
             self.is_refreshing = true;
             self.count_for(CountedQuery::Refresh, topic, ctx);
         }
-        // If compaction was turned off before its first run, only cleanings move the cursor past what has expired.
-        if self.is_cleaned(topic) || topic.policies.log.is_some() && threshold(topic).is_none() && !self.has_ledger() {
+        // If compaction was turned off, only cleanings move the cursor past what has expired.
+        let has_pulsar_ledger = self.has_ledger() && self.cleaning.head.is_none();
+        if self.is_cleaned(topic) || topic.policies.log.is_some() && threshold(topic).is_none() && !has_pulsar_ledger {
             return self.maintain_cleaned(topic, ctx);
         }
         let interval_ms = ctx.env.config.compaction.check_interval.as_millis() as u64;

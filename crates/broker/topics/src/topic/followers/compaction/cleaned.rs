@@ -2,6 +2,7 @@
 //! the head replaces.
 
 use bookkeeper_proto::LedgerId;
+use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::{Position, RELEASED_BEFORE};
 
 use super::{CompactedLedgerState, Compaction};
@@ -41,9 +42,25 @@ impl Compaction {
         Some((start, (self.latest_ledger()?, end)))
     }
 
-    /// Whether Kafka's rules apply. A head has the only copy of its messages, so Pulsar's rules never apply to one.
+    /// Whether Kafka's rules apply. A head has the only copy of its messages, so Pulsar's rules apply again only
+    /// when they have all expired and the ledgers that it replaces are gone.
     pub(super) fn is_cleaned(&self, topic: &FollowedTopic<'_>) -> bool {
-        self.cleaning.head.is_some() || topic.policies.log.as_ref().is_some_and(|rules| rules.compacts)
+        let compacts = topic.policies.log.as_ref().map(|rules| rules.compacts);
+        let has_expired = matches!(&self.latest, CompactedLedgerState::Open(head) if head.last.is_none() && topic.log.start() >= head.end);
+        compacts == Some(true) || self.cleaning.head.is_some() && !(compacts == Some(false) && has_expired)
+    }
+
+    /// Fails if a compaction would remove records that Kafka consumers must still get.
+    pub(super) fn check_compactable(&self, topic: &FollowedTopic<'_>) -> Result<(), BrokerError> {
+        if !self.is_cleaned(topic) || topic.policies.log.as_ref().is_none_or(|rules| rules.compacts) {
+            return Ok(());
+        }
+        let message = format!(
+            "topic {} has records that Kafka's rules have compacted: add compact to its cleanup.policy, or wait until \
+             they have expired",
+            topic.name
+        );
+        Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message))
     }
 
     /// Returns the result of `plan` if there is something to do.
