@@ -20,7 +20,7 @@ pub(super) mod transactions;
 use std::sync::Arc;
 
 use bookkeeper_proto::LedgerId;
-use managed_ledger::{Effect, Entry, Position};
+use managed_ledger::{Effect, Entry, Position, ReadLimit};
 use policies::Effective;
 use pulsar_proto::TopicName;
 use small_collections::OnDemand;
@@ -128,6 +128,8 @@ pub(super) enum Request {
     Admit(Vec<PendingJoin>),
     /// Retry a query that had to wait for the follower.
     LastMessageId(LastMessageQuery),
+    /// Read the head of a cleaned topic for a replicator.
+    ReadHead { reader: u64, from: Position, limit: ReadLimit },
     /// Answer a request for statistics.
     Stats(StatsQuery),
     /// Acknowledge cumulatively on behalf of an operator.
@@ -327,6 +329,7 @@ impl Topic {
             // Nobody waits for the result of a close or of a change of properties.
             match request {
                 Request::Reopen => self.close(oneshot::channel().0, ctx),
+                Request::ReadHead { reader, from, limit } => self.read_head(reader, from, limit, ctx),
                 Request::Admit(waiting) => {
                     for joining in waiting.into_iter().filter(|joining| !joining.is_abandoned()) {
                         joining.resume(self, ctx);

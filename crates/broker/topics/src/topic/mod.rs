@@ -536,6 +536,12 @@ impl Topic {
     pub(crate) fn on_background_task(&mut self, done: BackgroundTaskResult, ctx: &mut ShardContext<'_>) {
         match done {
             BackgroundTaskResult::Delays(done) => self.delay_done(*done, ctx),
+            BackgroundTaskResult::Read { reader, result, .. } if TokenOwner::of(reader) == TokenOwner::Replication => {
+                let result = result.map(|read| read.entries).map_err(|error| ledger::ErrorChain(&error).to_string());
+                self.follow(Followers::replication, ctx, |one, topic, ctx| {
+                    one.on_head_read(reader, result, topic, ctx)
+                });
+            }
             done => self.follow(Followers::compaction, ctx, |follower, topic, ctx| follower.on_task(done, topic, ctx)),
         }
         // The compacted ledger may have been opened or replaced.

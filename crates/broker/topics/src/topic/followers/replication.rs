@@ -6,6 +6,7 @@
 //! has that topic's name in place of a cluster's.
 
 mod forwarding;
+mod head;
 pub(in crate::topic) mod shadows;
 mod subscriptions;
 
@@ -14,14 +15,14 @@ use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, is_system, iso};
 use ledger::ErrorChain;
-use managed_ledger::{Ack, CursorError, CursorId, Effect, InitialPosition, NewCursor, Now, Position};
+use managed_ledger::{Ack, CursorError, CursorId, Effect, Entry, InitialPosition, NewCursor, Now, Position};
 use policies::events::CHANGE_EVENTS;
 use pulsar_proto::TopicName;
 use replication::shadow;
 
 use self::forwarding::Forwarder;
 use self::subscriptions::Markers;
-use super::{FollowedTopic, Follower, Request};
+use super::{FollowedTopic, Follower, Request, compaction};
 use crate::backoff::Backoff;
 use crate::consuming::Expiry;
 use crate::fetching::LogReplication;
@@ -175,6 +176,21 @@ impl Replication {
             }
         };
         state.skip(cursor, through, reply, topic, ctx);
+    }
+
+    /// Takes the result of [`Request::ReadHead`].
+    pub(in crate::topic) fn on_head_read(
+        &mut self,
+        reader: u64,
+        result: Result<Vec<Entry>, String>,
+        topic: &mut FollowedTopic<'_>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        let Some(state) = &mut self.state else { return };
+        if let Some(forwarder) = state.running_mut().find(|forwarder| forwarder.reader() == reader) {
+            forwarder.on_head_read(result, topic, ctx);
+        }
+        *topic.dirty = true;
     }
 
     /// The statistics of each cluster that the topic sends to or receives from.
@@ -490,11 +506,17 @@ impl Stage {
         match self {
             Stage::Creating { token: None, .. } if !is_wanted => return false,
             Stage::Creating { after, token: token @ None, backoff, .. } if backoff.is_due(now_ms) => {
+                let may_have_head = *after == Position::EARLIEST
+                    && !shadow::is_shadow(cluster)
+                    && !is_system(topic.name)
+                    && topic.log.cursor_named(compaction::CURSOR).is_some();
+                let mut properties = vec![(EPOCH.to_owned(), epoch as i64)];
+                properties.extend(may_have_head.then(|| head::property(Position::EARLIEST)));
                 let new = NewCursor {
                     name: replication::cursor_name(cluster),
                     initial: InitialPosition::After(*after),
                     durable: true,
-                    properties: vec![(EPOCH.to_owned(), epoch as i64)],
+                    properties,
                     cursor_properties: Vec::new(),
                 };
                 let token = *token.insert(topic.tokens.next(TokenOwner::Replication));
@@ -536,11 +558,18 @@ fn wanted(topic: &FollowedTopic<'_>, ctx: &ShardContext<'_>) -> Vec<String> {
 }
 
 pub(in crate::topic) fn progress(log: &TopicLog) -> LogReplication {
-    let behind = cursors(log).into_iter().filter(|(cursor, _)| log.backlog_entries(*cursor) > 0);
+    let first_unsent = |cursor: CursorId| match head::copied(cursor, log) {
+        Some(copied) => Some(copied.next_entry()),
+        None if log.backlog_entries(cursor) > 0 => log.nth_unacked(cursor, 1),
+        None => None,
+    };
     LogReplication {
         epoch: stored_epoch(log),
         end: (log.managed().map_or(0, |log| log.next_index()), log.last_confirmed()),
-        unsent: behind.filter_map(|(cursor, cluster)| Some((cluster, log.nth_unacked(cursor, 1)?))).collect(),
+        unsent: cursors(log)
+            .into_iter()
+            .filter_map(|(cursor, cluster)| Some((cluster, first_unsent(cursor)?)))
+            .collect(),
     }
 }
 

@@ -10,6 +10,7 @@ use pulsar_proto::TopicName;
 use rate_limit::{Limit, SenderThrottle};
 use replication::{Effect, Event, Offer, Replicator, Route, Window, shadow};
 
+use super::head;
 use crate::backoff::Backoff;
 use crate::links::{Link, LinkCommand, LinkTarget, Room};
 use crate::stats::ReplicatorStats;
@@ -50,6 +51,8 @@ pub(super) struct Forwarder {
     /// When the last link was opened, in Unix milliseconds.
     connected_ms: Option<u64>,
     source: Source,
+    /// While the [`head`] is being copied, the position after which the log is read instead.
+    head_end: Option<Position>,
     /// The reader id in the log.
     reader: u64,
     /// What holds the replicator back in this cluster.
@@ -103,9 +106,11 @@ impl Forwarder {
         let route = Route { local: config.cluster.clone(), remote: cluster.to_owned(), epoch };
         let window = Window { entries: config.replication.window_entries, bytes: config.replication.window_bytes };
         let mark_delete = cursor.and_then(|cursor| topic.log.mark_delete(cursor)).unwrap_or(Position::EARLIEST);
+        let copied = cursor.and_then(|cursor| head::copied(cursor, topic.log)).filter(|copied| *copied < mark_delete);
         let mut forwarder = Box::new(Self {
             cluster: cluster.to_owned(),
-            machine: Replicator::new(route, window, mark_delete),
+            machine: Replicator::new(route, window, copied.unwrap_or(mark_delete)),
+            head_end: copied.map(|_| mark_delete),
             effects: Vec::new(),
             events: Vec::new(),
             link: None,
@@ -141,8 +146,9 @@ impl Forwarder {
         }
     }
 
+    /// A head that is being copied counts as one entry.
     pub(super) fn backlog(&self, log: &TopicLog) -> u64 {
-        self.cursor().map_or(0, |cursor| log.backlog_entries(cursor))
+        self.cursor().map_or(0, |cursor| log.backlog_entries(cursor)) + u64::from(self.head_end.is_some())
     }
 
     pub(super) fn has_backlog(&self) -> bool {
@@ -282,6 +288,31 @@ impl Forwarder {
         self.obstacle = Some(Obstacle::Unreadable(format!("cannot read entry {at}: {}", ErrorChain(&error))));
     }
 
+    pub(super) fn on_head_read(
+        &mut self,
+        result: Result<Vec<Entry>, String>,
+        topic: &mut FollowedTopic<'_>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        let Source::Persistent { reading, backoff, .. } = &mut self.source else { return };
+        let is_wanted = reading.take() == self.machine.next_read().map(|(from, _)| from) && topic.is_serving;
+        let Some(end) = self.head_end.filter(|_| is_wanted) else { return };
+        match result {
+            Ok(mut entries) => {
+                *backoff = Backoff::default();
+                entries.retain(|entry| entry.position <= end);
+                if entries.is_empty() {
+                    self.machine.skip(end);
+                }
+                self.offer_all(&entries, topic, ctx);
+            }
+            Err(why) => {
+                backoff.failed(ctx.now.monotonic_ms);
+                self.obstacle = Some(Obstacle::Unreadable(format!("cannot read the compacted ledger: {why}")));
+            }
+        }
+    }
+
     fn read(&mut self, cursor: CursorId, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
         while let Source::Persistent { reading: None, backoff, .. } = &self.source
             && backoff.is_due(ctx.now.monotonic_ms)
@@ -295,6 +326,17 @@ impl Forwarder {
                 return;
             };
             let Some(limit) = self.read_limit(window, topic, ctx) else { return };
+            if Some(from) <= self.head_end {
+                // No cache has these entries, so they are read only when they can be sent.
+                if let Some(until) = self.throttle.as_ref().and_then(|(_, one)| one.throttled_until(ctx.time())) {
+                    self.obstacle = Some(Obstacle::RateLimit);
+                    topic.ask(Request::Timer(until.as_millis() as u64 + 1));
+                } else if let Source::Persistent { reading, .. } = &mut self.source {
+                    *reading = Some(from);
+                    topic.ask(Request::ReadHead { reader: self.reader, from, limit });
+                }
+                return;
+            }
             match topic.log.read(self.reader, topic.log.next_unacked(cursor, from), limit, ctx.effects) {
                 Read::Ready(entries) if self.offer_all(&entries, topic, ctx) => {}
                 Read::Ready(_) if self.obstacle.is_none() => {}
@@ -403,7 +445,12 @@ impl Forwarder {
     ) -> Offer {
         let is_acked = self.cursor().is_some_and(|cursor| topic.log.is_acked(cursor, entry.position));
         let throttled_until = self.throttle.as_ref().and_then(|(_, throttle)| throttle.throttled_until(ctx.time()));
-        self.obstacle = match (if is_acked { Visibility::Aborted } else { topic.visibility(entry) }, throttled_until) {
+        let visibility = match is_acked {
+            _ if Some(entry.position) <= self.head_end => Visibility::Committed,
+            true => Visibility::Aborted,
+            false => topic.visibility(entry),
+        };
+        self.obstacle = match (visibility, throttled_until) {
             (Visibility::Aborted, _) => {
                 self.machine.skip(entry.position);
                 return Offer::Skipped;
@@ -446,7 +493,7 @@ impl Forwarder {
                             None => replication::producer_name(&ctx.env.config.cluster, &self.cluster),
                         },
                         remote_topic: shadow.unwrap_or_else(|| topic.name.clone()),
-                        may_create: has_backlog || self.connected_ms.is_none(),
+                        may_create: has_backlog || self.head_end.is_some() || self.connected_ms.is_none(),
                     };
                     self.link = Some(Link::open(topic.key, topic.name, target, ctx.env));
                 }
@@ -463,6 +510,13 @@ impl Forwarder {
                         continue;
                     }
                     self.traced.stored(position, &self.cluster, ctx);
+                    if let Some(end) = self.head_end {
+                        self.head_end = (position < end).then_some(end);
+                        head::store(self.head_end.map(|_| position), cursor, topic.log, ctx);
+                        if position <= end {
+                            continue;
+                        }
+                    }
                     let ack = Ack::Cumulative { position, remaining: Vec::new() };
                     topic.log.ack(ctx.now, cursor, &ack, None, ctx.effects);
                 }
