@@ -537,7 +537,7 @@ impl Topic {
         match done {
             BackgroundTaskResult::Delays(done) => self.delay_done(*done, ctx),
             BackgroundTaskResult::Read { reader, result, .. } if TokenOwner::of(reader) == TokenOwner::Replication => {
-                let result = result.map(|read| read.entries).map_err(|error| ledger::ErrorChain(&error).to_string());
+                let result = result.map(|read| read.entries).map_err(|error| ErrorChain(&error).to_string());
                 self.follow(Followers::replication, ctx, |one, topic, ctx| {
                     one.on_head_read(reader, result, topic, ctx)
                 });
