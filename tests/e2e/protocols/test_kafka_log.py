@@ -9,21 +9,13 @@ import pytest
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 from hulse import free_port, until
-from kafka.record.default_records import DefaultRecordBatchBuilder
-from kafka_records_wire import EARLIEST, LATEST, batch
+from kafka_records_wire import EARLIEST, LATEST, batch, keyed
 from kafka_support import SECONDS, error_code, kafka, result
 from test_kafka_records import TOPICS, Clients, clients, common, numbered, own, receive, send
 
 assert clients and common and kafka and own  # Fixtures.
 
 EAGER = {"cleanup_policy": "compact", "segment_ms": "100", "min_cleanable_dirty_ratio": "0"}
-
-
-def keyed(*records, producer=(-1, -1, -1), codec=0):
-    builder = DefaultRecordBatchBuilder(2, codec, False, *producer, 1 << 30)
-    for index, (key, value) in enumerate(records):
-        builder.append(index, 1, key, value, [])
-    return bytes(builder.build())
 
 
 def alter(clients, topic, **configs):

@@ -19,6 +19,16 @@ def batch(*values: bytes, producer: tuple[int, int, int] = (-1, -1, -1), codec: 
     return bytes(builder.build())
 
 
+def keyed(
+    *records: tuple[bytes | None, bytes | None], producer: tuple[int, int, int] = (-1, -1, -1), codec: int = 0
+) -> bytes:
+    """Like `batch`, for pairs of a key and a value."""
+    builder = DefaultRecordBatchBuilder(2, codec, False, *producer, 1 << 30)
+    for index, (key, value) in enumerate(records):
+        builder.append(index, 1, key, value, [])
+    return bytes(builder.build())
+
+
 def string(text: str) -> bytes:
     return struct.pack(">h", len(text)) + text.encode()
 

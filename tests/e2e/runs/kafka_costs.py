@@ -1,0 +1,212 @@
+"""Measures what Kafka clients cost a standalone in disk, memory, network and CPU, and exits with 1 on a miss."""
+
+import argparse
+import contextlib
+import os
+import pathlib
+import statistics
+import struct
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from confluent_kafka import ConsumerGroupTopicPartitions
+from hulse import BINARY, until
+from kafka import KafkaConsumer, TopicPartition
+from kafka_groups_wire import commit_from_outside
+from kafka_load import report
+from kafka_records_wire import Wire, batch, keyed
+from kafka_support import SECONDS, KafkaServer, result
+
+PARTITION = "/admin/v2/persistent/public/default/t-partition-0"
+MB = 1 << 20
+# Where a batch has its size, and the offset delta of its last record.
+BATCH_HEAD = struct.Struct(">qi11xi")
+
+
+@contextlib.contextmanager
+def standalone(*arguments: str, binary: str = BINARY) -> Iterator[KafkaServer]:
+    with tempfile.TemporaryDirectory(prefix="hulse-kafka-") as folder:
+        server = KafkaServer(pathlib.Path(folder) / "data", *arguments)
+        server.binary = binary
+        try:
+            server.start()
+            yield server
+        finally:
+            server.stop()
+
+
+def process_of(server: Any) -> pathlib.Path:
+    return pathlib.Path(f"/proc/{server.process.pid}")
+
+
+def cpu_seconds(server: KafkaServer) -> float:
+    fields = (process_of(server) / "stat").read_text().split()
+    return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+
+
+def peak_mb(server: KafkaServer) -> int:
+    return int((process_of(server) / "status").read_text().split("VmHWM:")[1].split()[0]) >> 10
+
+
+def send_all(server: KafkaServer, batches: Iterable[bytes]) -> None:
+    """Keeps five requests in flight, as Kafka's producer does."""
+    with contextlib.closing(Wire(server.kafka_port)) as wire:
+        for one in batches:
+            wire.send_produce("t", one)
+            assert len(wire.awaited) < 5 or wire.produced()[0] == 0
+        while wire.awaited:
+            assert wire.produced()[0] == 0
+
+
+def read_to(server: KafkaServer, end: int) -> None:
+    """Reads only the headers of the batches, so that the client keeps up with the server."""
+    with contextlib.closing(Wire(server.kafka_port)) as wire:
+        offset = 0
+        while offset < end:
+            wire.send_fetch("t", [offset], wait_ms=500)
+            data = wire.input.read(struct.unpack(">i", wire.input.read(4))[0])
+            layout = ">23xh32x"
+            assert struct.unpack_from(layout, data) == (0,)
+            at = struct.calcsize(layout)
+            while at < len(data):
+                first, size, last_delta = BATCH_HEAD.unpack_from(data, at)
+                offset, at = first + last_delta + 1, at + 12 + size
+
+
+def updates(keys: int, value: bytes, per_batch: int) -> list[bytes]:
+    firsts = range(0, keys, per_batch)
+    return [keyed(*((b"key%d" % key, value) for key in range(first, first + per_batch))) for first in firsts]
+
+
+def disk(options: argparse.Namespace) -> bool:
+    """Updates 10 000 keys at 20 MB/s, with the default settings."""
+    batches, samples = updates(10_000, os.urandom(1000), 100), []
+    with standalone() as server:
+        server.create_topic("t", config={"cleanup.policy": "compact"})
+        for _ in range(options.disk_mb // 10):
+            due = time.monotonic() + 0.5
+            send_all(server, batches)
+            # A file may be recycled while it is listed.
+            with contextlib.suppress(FileNotFoundError):
+                samples.append(sum(file.stat().st_blocks for file in pathlib.Path(server.folder).rglob("*")) * 512 // MB)
+            time.sleep(max(due - time.monotonic(), 0))
+    peaks = [max(samples[len(samples) * part // 4 : len(samples) * (part + 1) // 4]) for part in range(4)]
+    line = f"{options.disk_mb} MB of updates: the data directory had at most {peaks} MB in the four quarters"
+    return report(line, peaks[3] - peaks[1] < options.disk_mb / 8)
+
+
+def keys(options: argparse.Namespace) -> bool:
+    """Compacts a number of keys, and ten times as many. The default number fills the memory for one pass."""
+    return all([compact_keys(options.keys), compact_keys(10 * options.keys)])
+
+
+def compact_keys(count: int) -> bool:
+    limit_mb = 128
+    with standalone("--memory-limit", f"{limit_mb}MB") as server:
+        server.create_topic("t", config={"cleanup.policy": "compact"})
+        send_all(server, 2 * updates(count, b"value", 1000))
+        until(lambda: server.call("PUT", f"{PARTITION}/compaction")[0] == 204, 600, "the start of the compaction")
+        until(lambda: server.get(f"{PARTITION}/compaction")["status"] == "SUCCESS", 600, "the compaction")
+        left = server.get(f"{PARTITION}/internalStats")["compactedLedger"]["entries"] * 1000
+        line = f"{count} keys written twice: {left} records are left, peak {peak_mb(server)} MB of {limit_mb} MB"
+        return report(line, left == count and peak_mb(server) <= limit_mb)
+
+
+def idle_partitions(options: argparse.Namespace) -> bool:
+    """Counts the bytes that a consumer exchanges for one record. Unlike librdkafka, kafka-python has fetch sessions."""
+    with standalone() as server:
+        server.create_topic("t", options.partitions + 1)
+        consumer = KafkaConsumer(bootstrap_servers=server.bootstrap)
+        partitions = [TopicPartition("t", index) for index in range(options.partitions + 1)]
+        consumer.assign(partitions)
+        for partition in partitions:
+            consumer.seek(partition, 0)
+
+        def total_after(records: int) -> float:
+            for _ in range(records):
+                send_all(server, [batch(bytes(100))])
+                until(lambda: consumer.poll(1000), SECONDS, "the record")
+            lines = server.get("/metrics/", True).splitlines()
+            return sum(float(one.split("} ")[1].split()[0]) for one in lines if one.startswith("kop_server_NETWORK"))
+
+        with contextlib.closing(consumer):
+            before = total_after(10)
+            each = (total_after(30) - before) / 30
+    line = f"beside {options.partitions} idle partitions, producing and fetching 100 bytes takes {each:.0f} bytes"
+    return report(line, each < 1000)
+
+
+def groups(options: argparse.Namespace) -> bool:
+    """Commits 100 offsets for each of many groups, and loads them all after kill -9."""
+    with standalone() as server:
+        server.create_topic("t", 100)
+
+        def commit(first: int) -> None:
+            with contextlib.closing(Wire(server.kafka_port)) as wire:
+                for group in range(first, options.groups, 16):
+                    assert commit_from_outside(wire, f"g{group}", "t", [group] * 100) == 0
+
+        with ThreadPoolExecutor(16) as threads:
+            list(threads.map(commit, range(16)))
+        server.kill9()
+        began = time.monotonic()
+        server.start()
+        admin = server.admin()
+        until(lambda: len(admin.list_consumer_groups().result().valid) == options.groups, 600, "the groups")
+        seconds, last = time.monotonic() - began, options.groups - 1
+        found = result(admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(f"g{last}")])).topic_partitions
+        line = f"{options.groups} groups loaded in {seconds:.1f} s, {cpu_seconds(server)} s of CPU, {peak_mb(server)} MB"
+        return report(line, [one.offset for one in found] == [last] * 100 and seconds < SECONDS)
+
+
+def cpu_per_record(binary: str, records: int) -> tuple[float, float]:
+    """Returns the microseconds for a record of 1 KB at full load with a consumer, and for reading it after a restart."""
+    with standalone(binary=binary) as server, ThreadPoolExecutor(1) as threads:
+        server.create_topic("t")
+        before, reader = cpu_seconds(server), threads.submit(read_to, server, records)
+        send_all(server, [batch(*[os.urandom(1024)] * 100)] * (records // 100))
+        reader.result()
+        full = cpu_seconds(server) - before
+        server.stop()
+        server.start()
+        before = cpu_seconds(server)
+        read_to(server, records)
+        return full * 1e6 / records, (cpu_seconds(server) - before) * 1e6 / records
+
+
+def cpu(options: argparse.Namespace) -> bool:
+    binaries = [BINARY, *filter(None, [options.baseline])]
+    rounds = [[cpu_per_record(binary, options.records) for binary in binaries] for _ in range(options.rounds)]
+    results = []
+    for index, case in enumerate(["full load", "reading a backlog"]):
+        own, baseline = (statistics.median(one[side][index] for one in rounds) for side in (0, -1))
+        compared = f", {own / baseline:.2f} of the baseline's {baseline:.2f} µs" if options.baseline else ""
+        results.append(report(f"{case}: {own:.2f} µs per record{compared}", own <= baseline))
+    return all(results)
+
+
+CASES = {"disk": disk, "keys": keys, "idle-partitions": idle_partitions, "groups": groups, "cpu": cpu}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    option = parser.add_argument
+    option("--cases", nargs="+", choices=CASES, default=list(CASES))
+    option("--disk-mb", type=int, default=1600, help="the size of all updates of the case disk")
+    option("--keys", type=int, default=60_000, help="a multiple of 1000")
+    option("--partitions", type=int, default=2000, help="the number of idle partitions")
+    option("--groups", type=int, default=20_000)
+    option("--records", type=int, default=600_000, help="the records of one round of the case cpu; a multiple of 100")
+    option("--rounds", type=int, default=3)
+    option("--baseline", help="another binary, whose CPU time must not be exceeded")
+    options = parser.parse_args()
+    results = [CASES[case](options) for case in options.cases]
+    sys.exit(0 if all(results) else 1)
+
+
+if __name__ == "__main__":
+    main()
