@@ -4,11 +4,11 @@ import geo
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import NewPartitions
 from hulse import free_port, until
-from kafka_records_wire import batch
+from kafka_records_wire import batch, keyed
 from kafka_support import SECONDS, result
 from test_geo_replication import start
 from test_kafka_log import alter, config, restart
-from test_kafka_records import Clients, numbered
+from test_kafka_records import Clients, numbered, send
 
 assert start  # A fixture.
 
@@ -40,3 +40,36 @@ def test_configs_and_partitions_reach_the_other_region(start):
         restart(a).fetch(topic, 0)
         b.server.start()
         until(lambda: config(b, topic, "retention.ms") == "7200000", SECONDS, "the change that was missed")
+
+
+def test_a_region_that_is_added_later_gets_the_compacted_records(start):
+    ports = {name: free_port() for name in "ab"}
+    keys = {"kafkaNamespace": "geo", "replicationStartAt": "earliest", "maxMessageSize": 100_000}
+    servers = [start(name, kafkaListeners=f"PLAINTEXT://127.0.0.1:{ports[name]}", **keys) for name in "ab"]
+    geo.join(servers)
+    a, b = (Clients(server, [ports[server.name]]) for server in servers)
+    with a.cleanup, b.cleanup:
+        a.rest("POST", f"{geo.NAMESPACE}/replication", ["a"])
+        topic, wire = a.topic(cleanup_policy="compact", max_message_bytes="300000"), a.wire()
+        partition, large = f"{topic}-partition-0", bytes(150_000)
+        producer = a.producer(transactional_id=topic)
+        producer.init_transactions(SECONDS)
+        producer.begin_transaction()
+        send(producer, topic, large, key="large")
+        producer.commit_transaction(SECONDS)
+        for value in numbered(30):
+            wire.produce(topic, keyed((value, b"old"), (value, value)))
+        a.rest("PUT", geo.path(partition) + "/compaction")
+        until(lambda: a.server.get(geo.path(partition) + "/internalStats")["totalSize"] == 0, SECONDS, "the trimming")
+        wire.produce(topic, keyed((b"last", b"30")))
+
+        # The copy is slow at first, so that the broker stops in the middle of it.
+        rate = {"dispatchThrottlingRateInMsg": 20, "dispatchThrottlingRateInByte": -1, "ratePeriodInSecond": 3600}
+        a.rest("POST", f"{geo.NAMESPACE}/replicatorDispatchRate", rate)
+        a.rest("POST", f"{geo.NAMESPACE}/replication", ["a", "b"])
+        until(lambda: geo.replicator(a.server, partition, "b").get("msgOutCount", 0) >= 20, SECONDS, "the first copies")
+        a.server.stop()
+        a.server.start()
+        a.rest("DELETE", f"{geo.NAMESPACE}/replicatorDispatchRate")
+        until(lambda: geo.caught_up(a.server, partition, "b"), SECONDS, "the copies")
+        assert [value for _, value in b.wire().read_all(topic)] == [large, *numbered(31)]

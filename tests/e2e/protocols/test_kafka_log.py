@@ -3,11 +3,12 @@
 import contextlib
 import os
 import shutil
+import time
 
 import pulsar
 import pytest
 from confluent_kafka import KafkaError
-from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from hulse import free_port, until
 from kafka_records_wire import EARLIEST, LATEST, batch, keyed
 from kafka_support import SECONDS, error_code, kafka, result
@@ -69,6 +70,42 @@ def test_a_topic_of_pulsar_keeps_its_records_once_kafka_clients_use_it(own):
     assert clients.server.get(f"{TOPICS}limited/retention") == limit
 
 
+def days(count):
+    return {"retentionTimeInMinutes": count * 24 * 60, "retentionSizeInMB": -1}
+
+
+def test_the_default_retention_follows_the_namespace(own):
+    clients, path = own(), "/admin/v2/namespaces/public/default/retention"
+    topics = [clients.topic(), clients.topic(retention_bytes="9000000"), clients.topic(), clients.topic(retention_ms="604800000")]
+    clients.rest("POST", f"{TOPICS}{topics[2]}/retention", days(7))
+    clients.rest("POST", path, days(30))
+
+    def retained_days():
+        return [int(config(clients, topic, "retention.ms")) / 86_400_000 for topic in topics]
+
+    until(lambda: retained_days() == [30, 30, 7, 7], what="the longer retention")
+    topics.append(clients.topic())
+    clients.wire().produce(topics[-1], batch(b"a"))
+    clients.rest("DELETE", path)
+    until(lambda: retained_days() == [7] * 5, what="the default")
+    wire = restart(clients)
+    clients.rest("POST", f"{TOPICS}{topics[-1]}/trim")
+    assert wire.read_all(topics[-1]) == [(0, b"a")]
+
+
+def test_a_topic_is_served_while_its_policies_cannot_be_stored_and_gets_them_later(own):
+    clients = own()
+    clients.topic()
+    clients.rest("POST", "/admin/v2/namespaces/public/default/retention", days(1))
+    clients.rest("PUT", f"{TOPICS}t")
+    path, exclusive = f"{TOPICS}t/inactiveTopicPolicies", pulsar.ProducerAccessMode.ExclusiveWithFencing
+    with contextlib.closing(clients.pulsar().create_producer("__change_events", access_mode=exclusive)):
+        assert clients.wire().produce("t", batch(b"a")) == (0, 0)
+        assert not clients.server.call("GET", path)[1]
+    until(lambda: clients.server.call("GET", path)[1], what="the policies")
+    assert clients.server.get(path)["deleteWhileInactive"] is False
+
+
 def test_a_topic_that_is_being_read_is_deleted_only_by_force(clients):
     clients.rest("PUT", f"{TOPICS}whole")
     topic, wire = clients.topic(), clients.wire()
@@ -122,6 +159,23 @@ def test_what_pulsars_compaction_dropped_is_taken_from_the_log(clients):
     assert alter(clients, topic, cleanup_policy="compact") == 0
     compact(clients, topic)
     assert wire.read_all(topic) == [(1, b""), (2, b"1")]
+
+
+def test_pulsars_compaction_runs_again_when_the_compacted_records_have_expired(clients):
+    topic, wire = clients.topic(**EAGER), clients.wire()
+    wire.produce(topic, keyed((b"a", b"0")))
+    compact(clients, topic)
+    assert alter(clients, topic, cleanup_policy="delete") == 0
+    until(lambda: clients.server.call("PUT", f"{TOPICS}{topic}-partition-0/compaction")[0] == 412, what="the refusal")
+    assert alter(clients, topic, retention_ms="1") == 0
+    until(lambda: stored_bytes(clients, topic) == 0, what="the expiry")
+    assert alter(clients, topic, retention_ms="-1") == 0
+    wire.produce(topic, keyed((b"a", b"1")))
+    wire.produce(topic, keyed((b"a", b"2")))
+    compact(clients, topic)
+    reader = clients.pulsar().create_reader(f"{topic}-partition-0", pulsar.MessageId.earliest, is_read_compacted=True)
+    assert reader.read_next(60_000).data() == b"2"
+    assert (log_start(wire, topic), wire.read_all(topic, 1)) == (1, [(1, b"1"), (2, b"2")])
 
 
 def test_compaction_stops_at_an_open_transaction_and_drops_an_aborted_one(clients):
@@ -186,14 +240,59 @@ def test_a_request_beyond_the_memory_limit_is_answered(clients):
     assert send(clients.producer(message_max_bytes=20_000_000), topic, bytes(15_000_000)).code() == 10
 
 
-def test_a_message_size_is_accepted_only_if_it_works(clients, own):
-    large = NewTopic("large", 1, config={"max.message.bytes": "10485760"})
-    assert error_code(clients.admin.create_topics([large])) == KafkaError.INVALID_CONFIG
-    assert alter(clients, clients.topic(), max_message_bytes="10485760") == KafkaError.INVALID_CONFIG
-    clients, value = own(maxMessageSize=10485760), os.urandom(8_000_000)
-    result(clients.admin.create_topics([large]))
-    send(clients.producer(message_max_bytes=10485760), "large", value)
-    assert receive(clients.consumer("large"), 1)[0].value() == value
+@pytest.mark.parametrize("codec", ["none", "lz4"])
+def test_a_topic_takes_records_above_the_size_limit_of_the_broker(clients, codec):
+    topic, value = clients.topic(max_message_bytes="10485760"), os.urandom(8_000_000)
+    producer = clients.producer(message_max_bytes=20_000_000, compression_type=codec)
+    headers = [("a", b"\xff"), ("b", None)]
+    offset = send(producer, topic, value, key=b"\xfe", headers=headers, timestamp=5).offset()
+    (one,) = receive(clients.consumer(topic), 1)
+    assert (one.offset(), one.key(), one.headers(), one.timestamp()[1]) == (offset, b"\xfe", headers, 5)
+    assert [one.value(), clients.pulsar_read(topic, 1)[0].data()].count(value) == 2
+    assert send(producer, topic, os.urandom(11_000_000)).code() == KafkaError.MSG_SIZE_TOO_LARGE
+
+
+def test_a_large_batch_keeps_its_offsets_through_a_crash_a_deletion_and_compaction(own):
+    clients = own(maxMessageSize=100_000)
+    topic, wire = clients.topic(max_message_bytes="400000", cleanup_policy="compact,delete"), clients.wire()
+    values = [os.urandom(size) for size in (1, 110_000, 60_000, 60_000, 2, 120_000)]
+    records = keyed(*zip(numbered(6), values, strict=True), producer=(wire.producer_id(), 0, 0))
+    # The first chunks of the two large records take the offsets 0 and 1.
+    expected = list(enumerate(values, 2))
+    assert wire.produce(topic, records) == (0, 2)
+    wire = restart(clients)
+    assert (wire.produce(topic, records), wire.read_all(topic)) == ((0, 2), expected)
+    assert [one.data() for one in clients.pulsar_read(topic, 6)] == values
+    assert wire.produce(topic, keyed((bytes(150_000), b"value")))[0] == KafkaError.MSG_SIZE_TOO_LARGE
+    assert wire.produce(topic, keyed((b"1", b"new"))) == (0, 8)
+    compact(clients, topic)
+    assert wire.read_all(topic) == [expected[0], *expected[2:], (8, b"new")]
+    assert (wire.delete_records(topic, 7), wire.read_all(topic, 7)) == ((0, 1), [expected[5], (8, b"new")])
+    assert wire.delete_records(topic, 8) == (0, 8)
+
+    topic = clients.topic(max_message_bytes="400000")
+    assert wire.produce(topic, batch(values[1], time_ms=0)) == (0, 1)
+    assert wire.list_offset(topic, 0) == (0, 1, 0)
+    producer = clients.producer(transactional_id=topic)
+    producer.init_transactions(SECONDS)
+    for value, end in ((values[1], producer.abort_transaction), (values[5], producer.commit_transaction)):
+        producer.begin_transaction()
+        send(producer, topic, value)
+        end(SECONDS)
+    assert wire.read_all(topic, 2, isolation=1) == [(6, values[5])]
+
+
+def test_the_limits_for_timestamps(clients):
+    wire, now_ms, hour_ms, invalid = clients.wire(), int(time.time() * 1000), 3_600_000, KafkaError.INVALID_TIMESTAMP
+    for side, kind, expected in (
+        ("before", "CreateTime", [invalid, 0, 0, 0]),
+        ("after", "CreateTime", [0, 0, invalid, 0]),
+        ("difference", "CreateTime", [invalid, 0, invalid, 0]),
+        ("difference", "LogAppendTime", [0, 0, 0, 0]),
+    ):
+        topic = clients.topic(message_timestamp_type=kind, **{f"message_timestamp_{side}_max_ms": str(hour_ms)})
+        times = [now_ms - 2 * hour_ms, now_ms, now_ms + 2 * hour_ms, -1]
+        assert [wire.produce(topic, batch(b"a", time_ms=one))[0] for one in times] == expected, (side, kind)
 
 
 def test_each_key_reaches_one_key_shared_consumer(own):

@@ -136,12 +136,15 @@ impl OpenLog {
         for _ in 0..MAX_PIECES {
             let Some(before) = end.checked_sub(1) else { break };
             let entry = match search_from(&mut self.log, before).await {
-                Err(FetchError::OutOfRange(_) | FetchError::Unindexed(_)) => None,
+                Err(FetchError::OutOfRange(_) | FetchError::Unindexed(_)) => break,
                 fetched => fetched?.entries.into_iter().next().filter(|entry| entry.first_offset < end),
             };
-            let block = entry.as_ref().and_then(|entry| PayloadBlock::parse(entry.payload.clone()).ok());
+            // Compaction may have removed a piece.
+            end = before;
+            let Some(entry) = entry else { continue };
+            let block = PayloadBlock::parse(entry.payload.clone()).ok();
             let metadata = block.as_ref().and_then(|block| MetadataPeek::parse(block.metadata().ok()?).ok());
-            let (Some(entry), Some(metadata)) = (entry, metadata) else { break };
+            let Some(metadata) = metadata else { break };
             let own = (metadata.producer_name.to_owned(), metadata.sequence_id);
             if *batch.get_or_insert_with(|| own.clone()) != own {
                 break;
