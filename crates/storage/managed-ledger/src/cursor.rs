@@ -8,22 +8,25 @@
 //! a snapshot except the last still refer to the previous snapshot, so a crash in between loses nothing.
 //!
 //! A new cursor ledger takes effect in this order: it is created, a full snapshot in it becomes durable, and
-//! `ManagedCursorInfo` is pointed to it by compare-and-set. Only then are the acknowledgements that it covers confirmed
-//! and the old ledger deleted.
+//! `ManagedCursorInfo` is pointed to it by compare-and-set. Only then is the old ledger deleted. Until then, an
+//! acknowledgement is confirmed only if both ledgers have it; see [`Installation`].
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
 use prost::Message;
 
+use self::installation::Installation;
 use crate::acks::{Acks, Changes, partial_info, range_info};
 use crate::appender::{Appender, WriterResponse};
 use crate::config::ManagedLedgerConfig;
-use crate::cursor_ledger::{CursorLedger, EntryExtras, InFlight, Progress, State};
+use crate::cursor_ledger::{CursorLedger, EntryExtras, Progress, State};
 use crate::effect::{CursorError, Effect, Effects, Now};
 use crate::formats::{LongProperty, ManagedCursorInfo, StringProperty};
 use crate::ledger_list::LedgerList;
 use crate::position::Position;
 use crate::unknown::MANAGED_CURSOR_INFO;
+
+mod installation;
 
 /// An acknowledgement from a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -151,9 +154,9 @@ enum Next {
     Created(Box<CursorLedger>),
     /// The first snapshot is being written to the new ledger.
     Snapshotting(Box<CursorLedger>),
-    /// The node is being changed to refer to the new ledger. Nothing else is tried until that is settled, because the
-    /// node may refer to it already. `retry_at` is set after a failed attempt.
-    Installing { ledger: Box<CursorLedger>, info: Bytes, retry_at: Option<u64> },
+    /// The node is being changed to refer to the new ledger. Until that is settled, the node may refer
+    /// to either. `retry_at` is set after a failed attempt.
+    Installing { next: Box<Installation>, info: Bytes, retry_at: Option<u64> },
     /// A step failed, and a new ledger is created at this time (monotonic milliseconds).
     RetryAt(u64),
     /// No ledger can be created, so the whole state is written to the node, which completes the receipts in `tokens`.
@@ -328,9 +331,9 @@ impl Cursor {
                 store.last_write_ms = now.monotonic_ms;
                 Next::Snapshotting(ledger)
             }
-            Next::Installing { ledger, info, retry_at: Some(at) } if at <= now.monotonic_ms => {
+            Next::Installing { next, info, retry_at: Some(at) } if at <= now.monotonic_ms => {
                 work.push(CursorWork::PutInfo(info.clone()));
-                Next::Installing { ledger, info, retry_at: None }
+                Next::Installing { next, info, retry_at: None }
             }
             Next::InNode { info, tokens, retry_at: Some(at) } if at <= now.monotonic_ms => {
                 work.push(CursorWork::PutInfo(info.clone()));
@@ -351,6 +354,8 @@ impl Cursor {
             store.reset = None;
             store.needs_snapshot = false;
             store.last_write_ms = now.monotonic_ms;
+        } else if matches!(store.next, Next::Installing { .. }) {
+            self.write_to_both(now, owner, config, out);
         }
     }
 
@@ -424,12 +429,13 @@ impl Cursor {
         let Some(store) = &self.persistence else { return false };
         let next = match &store.next {
             Next::Snapshotting(next) => Some(next),
+            Next::Installing { next, .. } if !next.has_failed => Some(&next.ledger),
             _ => None,
         };
         store.current.iter().chain(next).any(|cursor_ledger| cursor_ledger.appender.ledger() == ledger)
     }
 
-    /// Handles a response for the current cursor ledger, or for the next one while its first snapshot is being written.
+    /// Handles a response for the current cursor ledger, or for the next one.
     pub(crate) fn on_response(
         &mut self,
         now: Now,
@@ -450,16 +456,29 @@ impl Cursor {
                         ..store.info_of(self.acks.mark_delete(), now)
                     };
                     let info = store.value_of(&info);
-                    let Next::Snapshotting(mut next) = std::mem::replace(&mut store.next, Next::NotNeeded) else {
+                    let Next::Snapshotting(next) = std::mem::replace(&mut store.next, Next::NotNeeded) else {
                         return;
                     };
-                    // The receipts are confirmed only once the node refers to this ledger.
-                    next.in_flight = Some(InFlight { last: EntryId::NONE, tokens });
-                    store.next = Next::Installing { ledger: next, info: info.clone(), retry_at: None };
+                    let next = Installation::new(next, tokens);
+                    store.next = Next::Installing { next, info: info.clone(), retry_at: None };
                     work.push(CursorWork::PutInfo(info));
                 }
                 Progress::Failed(tokens) => {
                     self.retry(now, tokens, Some(ledger), work);
+                }
+            }
+            return;
+        }
+        if let Next::Installing { next, .. } = &mut store.next
+            && next.ledger.appender.ledger() == ledger
+        {
+            match next.ledger.on_answer(answer, out) {
+                Progress::Pending => {}
+                Progress::Durable(tokens) => next.receipts.extend(tokens),
+                Progress::Failed(tokens) => {
+                    next.has_failed = true;
+                    self.waiting.splice(0..0, tokens);
+                    self.changes.mark_delete = true;
                 }
             }
             return;
@@ -487,16 +506,17 @@ impl Cursor {
     pub(crate) fn info_put(&mut self, now: Now, version: Option<i64>, out: &mut Effects, work: &mut Vec<CursorWork>) {
         let Some(store) = &mut self.persistence else { return };
         match (std::mem::replace(&mut store.next, Next::NotNeeded), version) {
-            (Next::Installing { ledger: mut next, .. }, Some(version)) => {
+            (Next::Installing { next, .. }, Some(version)) => {
                 store.info_version = version;
-                let old = store.ledger_in_node.replace(next.appender.ledger());
+                let old = store.ledger_in_node.replace(next.ledger.appender.ledger());
                 work.extend(old.map(CursorWork::DeleteLedger));
-                confirm(next.in_flight.take().map(|flight| flight.tokens).unwrap_or_default(), out);
-                store.current = Some(next);
+                let Installation { ledger, receipts, has_failed, .. } = *next;
+                confirm(receipts, out);
+                store.current = (!has_failed).then_some(ledger);
                 store.next_covers_reset = false;
             }
-            (Next::Installing { ledger, info, .. }, None) => {
-                store.next = Next::Installing { ledger, info, retry_at: Some(now.monotonic_ms + RETRY_MS) };
+            (Next::Installing { next, info, .. }, None) => {
+                store.next = Next::Installing { next, info, retry_at: Some(now.monotonic_ms + RETRY_MS) };
             }
             (Next::InNode { info, tokens, .. }, None) => {
                 store.next = Next::InNode { info, tokens, retry_at: Some(now.monotonic_ms + RETRY_MS) };
@@ -550,10 +570,11 @@ impl Cursor {
             }
         };
         match std::mem::replace(&mut store.next, Next::NotNeeded) {
-            Next::Installing { ledger, .. } => {
+            Next::Installing { next, .. } => {
                 let info = store.info_of(self.acks.mark_delete(), now);
-                let info = store.value_of(&ManagedCursorInfo { cursors_ledger_id: ledger.appender.ledger().0, ..info });
-                store.next = Next::Installing { ledger, info, retry_at: Some(now.monotonic_ms) };
+                let info =
+                    store.value_of(&ManagedCursorInfo { cursors_ledger_id: next.ledger.appender.ledger().0, ..info });
+                store.next = Next::Installing { next, info, retry_at: Some(now.monotonic_ms) };
             }
             Next::InNode { tokens, .. } => self.retry(now, tokens, None, &mut Vec::new()),
             Next::Closing { .. } => (self.changes.mark_delete, store.needs_snapshot) = (true, true),
@@ -644,7 +665,11 @@ impl Cursor {
                 tokens.append(held);
             }
             let next = match &mut store.next {
-                Next::Created(ledger) | Next::Snapshotting(ledger) | Next::Installing { ledger, .. } => Some(ledger),
+                Next::Created(ledger) | Next::Snapshotting(ledger) => Some(ledger),
+                Next::Installing { next, .. } => {
+                    tokens.append(&mut next.receipts);
+                    Some(&mut next.ledger)
+                }
                 _ => None,
             };
             let flights = store.current.iter_mut().chain(next).filter_map(|ledger| ledger.in_flight.take());
@@ -658,9 +683,8 @@ impl Cursor {
     pub(crate) fn ledgers(&self) -> Vec<LedgerId> {
         let Some(store) = &self.persistence else { return Vec::new() };
         let next = match &store.next {
-            Next::Created(ledger) | Next::Snapshotting(ledger) | Next::Installing { ledger, .. } => {
-                Some(ledger.appender.ledger())
-            }
+            Next::Created(ledger) | Next::Snapshotting(ledger) => Some(ledger.appender.ledger()),
+            Next::Installing { next, .. } => Some(next.ledger.appender.ledger()),
             _ => None,
         };
         store.ledger_in_node.into_iter().chain(next).collect()

@@ -51,7 +51,6 @@ fn config() -> ManagedLedgerConfig {
     ManagedLedgerConfig {
         max_entries_per_ledger: 7,
         min_rollover_time: Duration::ZERO,
-        max_entries_per_cursor_ledger: 12,
         max_ranges_in_metadata: 3,
         max_ranges_per_cursor_entry: 2,
         read_bytes: 200,
@@ -249,9 +248,13 @@ fn reopen(model: &mut Model, fixture: &mut Fixture) -> (ManagedLedger, Driver) {
 
 fn play(seed: u64) -> Model {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut fixture =
-        Fixture::new(seed, ManagedLedgerConfig { repeats_cursor_state: seed.is_multiple_of(2), ..config() });
-    fixture.context.ledgers.allow_overlap(seed >= 150);
+    let overlaps = seed >= 150;
+    let max_entries_per_cursor_ledger = if overlaps { 2 } else { 12 };
+    let mut fixture = Fixture::new(
+        seed,
+        ManagedLedgerConfig { repeats_cursor_state: seed.is_multiple_of(2), max_entries_per_cursor_ledger, ..config() },
+    );
+    fixture.context.ledgers.allow_overlap(overlaps);
     let mut model = Model {
         added: BTreeMap::new(),
         messages: BTreeMap::new(),

@@ -1,8 +1,11 @@
-//! The rollover that lists the next ledger before it seals the current one.
+//! The rollovers of topics and cursors that do not wait for the metadata store.
 
 use std::time::Duration;
 
-use managed_ledger::{Effect, ManagedLedger, ManagedLedgerConfig, Retention, RetentionSize, RetentionTime};
+use managed_ledger::{
+    Ack, Effect, Effects, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, Position, Retention,
+    RetentionSize, RetentionTime,
+};
 
 use crate::fixture::{Driver, Fixture, NAME, block_on};
 
@@ -64,5 +67,51 @@ fn after_a_failed_write_the_unused_ledger_exists_as_long_as_it_is_listed() {
             assert_eq!(block_on(fixture.context.ledgers.list()).unwrap().len(), 2);
         }
         assert_eq!(fixture.open().stats().entries, 2);
+    }
+}
+
+#[test]
+fn receipts_go_on_whichever_ledger_the_node_of_a_cursor_names() {
+    for is_written in [false, true] {
+        let config = ManagedLedgerConfig {
+            max_entries_per_cursor_ledger: 1,
+            max_ranges_per_cursor_entry: 2,
+            ..ManagedLedgerConfig::default()
+        };
+        let mut fixture = Fixture::new(1, config);
+        fixture.context.ledgers.allow_overlap(true);
+        let (mut ml, mut driver, mut out) = (fixture.open(), Driver::default(), Effects::new());
+        let (name, initial) = ("s".to_owned(), InitialPosition::Earliest);
+        let new = NewCursor { name, initial, durable: true, properties: vec![], cursor_properties: vec![] };
+        ml.create_cursor(fixture.now, new, 0, &mut out);
+        driver.take(&mut out);
+        (0..30).for_each(|token| driver.add(&fixture, &mut ml, token, 1));
+        driver.settle(&mut fixture, &mut ml);
+        let cursor = ml.cursor_named("s").unwrap();
+        for step in 0..=10 {
+            if step == 10 {
+                *fixture.store.loses_answers.lock() = false;
+                let next = fixture.open();
+                assert_eq!(next.backlog_entries(next.cursor_named("s").unwrap()), 20);
+            }
+            let position = Position::new(ml.last_confirmed().ledger.0, 2 * step + 1);
+            ml.ack(fixture.now, cursor, &Ack::Individual { position, remaining: vec![] }, Some(7), &mut out);
+            driver.take(&mut out);
+            // The first ledger is installed, the second is created, and the write that names it gets no answer.
+            match step {
+                0 => driver.settle(&mut fixture, &mut ml),
+                4 => driver.run_task(&fixture, &mut ml, 0),
+                6 if is_written => {
+                    *fixture.store.loses_answers.lock() = true;
+                    driver.run_task(&fixture, &mut ml, 0);
+                }
+                _ => {}
+            }
+            while !driver.appends.is_empty() {
+                driver.deliver(&fixture, &mut ml, 1);
+            }
+            let is_receipt = |effect| matches!(effect, Effect::AckDone { token: 7, result: Ok(()) });
+            assert_eq!(driver.seen.drain(..).any(is_receipt), step < 10, "{step}");
+        }
     }
 }
