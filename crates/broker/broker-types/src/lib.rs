@@ -36,6 +36,10 @@ pub use self::schema::{Schema, SchemaCompatibility, SchemaLocation, SchemaType, 
 pub use self::system_topics::{is_coordinator, is_coordinator_log, is_pending_ack_log, is_system, is_system_log};
 pub use self::time_text::{iso, iso_opt, parse_iso};
 
+/// The subscription with which a restore of the metadata keeps recovered messages, for the subscriptions and retention
+/// policies that were lost.
+pub const HOLDING_CURSOR: &str = "hulse-restored";
+
 /// The prefix of the producer name of messages published over REST. Deduplication ignores these messages: each request
 /// is a producer of its own, and would evict the state of producers that reconnect or alter that of a producer with the
 /// same name.

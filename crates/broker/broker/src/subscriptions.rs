@@ -159,6 +159,11 @@ impl Broker {
         missing.filter(|_| !has_deleted).map_or(Ok(()), Err)
     }
 
+    /// Returns whether the topic keeps messages for subscriptions that a restore of the metadata could not recover.
+    pub async fn holds_restored_messages(&self, topic: &TopicName) -> Result<bool, BrokerError> {
+        Ok(self.subscriptions(topic).await?.iter().any(|name| name == broker_types::HOLDING_CURSOR))
+    }
+
     /// Acknowledges the whole backlog of a subscription.
     pub async fn skip_all(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
         for part in self.inner().catalog.partitions_or_self(topic).await? {

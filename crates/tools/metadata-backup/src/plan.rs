@@ -10,14 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bookkeeper_proto::LedgerId;
 use bookkeeper_proto::label::{Label, LedgerKind};
 use bookkeeper_proto::ledger_path::{ledger_path, parse_ledger_path};
+use broker_types::HOLDING_CURSOR;
 
 use crate::backup::{Nodes, below};
 use crate::{Backup, Error, Objects, Survey};
 
 pub(crate) const COMPACTION_CURSOR: &str = "__compaction";
-
-/// The subscription that keeps recovered messages for the subscriptions and retention policies that were lost.
-const HOLDING_CURSOR: &str = "hulse-restored";
 
 /// What the operator has chosen.
 #[derive(Clone, Debug, Default)]

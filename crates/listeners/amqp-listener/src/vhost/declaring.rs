@@ -66,7 +66,12 @@ impl VirtualHost {
             Err(error) if error.kind == BrokerErrorKind::TopicNotFound => true,
             Err(error) => return Err(error.into()),
         };
-        let start = if is_new { Position::EARLIEST } else { Position::LATEST };
+        let is_own = is_new
+            || match patiently(|| broker.holds_restored_messages(topic)).await {
+                Err(error) if error.kind == BrokerErrorKind::TopicNotFound => false,
+                holds => holds?,
+            };
+        let start = if is_own { Position::EARLIEST } else { Position::LATEST };
         match patiently(|| broker.create_subscription(topic, SUBSCRIPTION, start)).await {
             Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Err(Code::AccessRefused
                 .because(format!("{topic} does not exist, and its namespace does not create topics automatically"))),
