@@ -1,9 +1,13 @@
 """An admin operation with several steps completes while bundles move, and can be repeated after an interruption."""
 
 import concurrent.futures
+import contextlib
 import itertools
+import select
+import socket
 import threading
 
+import cluster
 from hulse import until
 
 NAMESPACE = "/admin/v2/namespaces/public/moving"
@@ -53,6 +57,40 @@ def test_operations_on_partitions_complete_while_their_bundle_moves(start_cluste
         finally:
             is_done.set()
     assert moving.result() > 0
+
+
+class DelayingProxy(cluster.Proxy):
+    """Holds back the request that contains `text` until `released` is set."""
+
+    def __init__(self, port, text):
+        self.text, self.reached, self.released = text, threading.Event(), threading.Event()
+        super().__init__(port)
+
+    def carry(self, near):
+        with contextlib.suppress(OSError), near, socket.create_connection(("127.0.0.1", self.target)) as far:
+            while data := (source := select.select([near, far], [], [])[0][0]).recv(1 << 16):
+                if source is near and self.text in data:
+                    self.reached.set()
+                    self.released.wait(60)
+                (far if source is near else near).sendall(data)
+
+
+def test_a_repeated_creation_leaves_nothing_of_a_topic_that_is_deleted_meanwhile(start_cluster):
+    running, path = start_cluster(), f"{TOPICS}/t/partitions"
+    owner = running.broker(metadataStoreSessionTimeoutMillis=600_000)
+    assert owner.call("PUT", NAMESPACE, {"bundles": {"numBundles": 1}})[0] == 204
+    assert owner.call("PUT", path, 1)[0] == 204
+    proxy = DelayingProxy(running.server.port, b"t-partition-0")
+    late = running.broker(store=f"etcd:http://127.0.0.1:{proxy.port}", metadataStoreSessionTimeoutMillis=600_000)
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        creation = pool.submit(late.call, "PUT", path, 1)
+        assert proxy.reached.wait(60)
+        assert owner.call("DELETE", path)[0] == 204
+        # With its name taken, the creation cannot start afresh.
+        assert owner.call("PUT", f"{TOPICS}/t")[0] == 204
+        proxy.released.set()
+        assert creation.result()[0] == 409
+    assert owner.get(TOPICS) == ["persistent://public/moving/t"]
 
 
 def test_a_repeated_operation_completes_an_interrupted_one(server):

@@ -5,6 +5,7 @@ import json
 import shutil
 import subprocess
 
+import amqp_support as amqp
 import cluster
 import confluent_kafka
 import pulsar
@@ -181,6 +182,11 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
         moved = metadata(*restore, "--set", f"fileSystemURI=file://{tmp_path}/other")
         assert "UNCHECKED 1 offloaded ledgers are kept" in moved and "UNCHECKED" not in plan, moved
         assert f"ledgers from {ledgers['cold'][0]} to" not in moved, moved
+        (tmp_path / "cold").rename(tmp_path / "unmounted")
+        (tmp_path / "cold").mkdir()
+        assert "UNCHECKED 1 offloaded ledgers are kept" in metadata(*restore)
+        assert f"ledgers from {ledgers['cold'][0]} to" in metadata(*restore, "--trust-empty-storage")
+        (tmp_path / "unmounted").rename(tmp_path / "cold")
         metadata(*restore, "--yes")
         assert "not empty" in metadata(*restore, "--yes", code=1)
     for bookie in running.bookies:
@@ -190,6 +196,7 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
     with connect(broker) as client:
         [fresh] = publish(client, "fresh", [0])
         assert fresh > max(max(ids) for ids in ledgers.values())
+        assert fresh >> 32 == 2, "effectively-once functions rely on this counter"
         change(broker, "DELETE", "persistent/public/default/fresh")
         await_collection(running.bookies, fresh)
         # A producer with the name of one from before the restore would lose its messages to deduplication.
@@ -245,6 +252,28 @@ def test_bookies_that_failed_and_joined_after_the_backup(start_cluster, tmp_path
     broker.announce(failed.id)
     with connect(broker) as client:
         assert read(client, "t") == texts("t", range(35))
+
+
+def test_a_queue_that_is_declared_again_has_its_recovered_messages(start_cluster, tmp_path):
+    running, backup = start_cluster(zkTimeout=30_000), tmp_path / "backup"
+
+    @contextlib.contextmanager
+    def declared():
+        broker = running.broker(metadataStoreSessionTimeoutMillis=30_000, **amqp.listening())
+        with contextlib.closing(amqp.connect(broker)) as connection:
+            channel = amqp.confirming(connection)
+            channel.queue_declare("q", durable=True)
+            yield channel
+
+    metadata("backup", "--metadata-store", running.store, backup)
+    with declared() as channel:
+        amqp.publish(channel, "q", b"confirmed")
+    lose_store(running, cluster.etcd)
+    with without_metadata(running.bookies):
+        metadata("restore", "--metadata-store", running.store, backup, "--yes")
+    running.bookies[0].start()
+    with declared() as channel:
+        assert channel.basic_get("q")[2] == b"confirmed"
 
 
 def test_a_list_of_ledgers_that_outgrows_one_node(start_cluster, tmp_path, monkeypatch):

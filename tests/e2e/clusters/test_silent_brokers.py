@@ -7,9 +7,12 @@ import signal
 import cluster
 import languages
 import pytest
+from cluster_faults import frozen as freezing
 from hulse import until
 from namespaces import Network
 from steady_load import PythonLoad
+from test_proxy import connect, listen, welcome
+from wire import CONNECTED, PONG, field
 
 PATIENT = {"metadataStoreSessionTimeoutMillis": 600_000, "bookkeeperClientTimeoutInSeconds": 600}
 NAMESPACE = "/admin/v2/namespaces/public/silent"
@@ -44,6 +47,35 @@ def test_clients_behind_the_proxy_leave_a_frozen_broker(start_cluster, proxied, 
         move = f"{NAMESPACE}/0x00000000_0xffffffff/unload?destinationBroker={frozen.id}"
         until(lambda: other.call("PUT", move)[0] == 204, what="the move back")
         flow.lap()
+
+
+def test_the_proxy_keeps_the_clients_of_a_java_broker_that_pauses(server, proxied):
+    (listener, java), hulse = listen(), server.url.removeprefix("pulsar://")
+    proxy = proxied(brokerServiceURL=f"pulsar://{java},{hulse}", brokerWebServiceURL=server.web)
+    with listener, contextlib.closing(connect(proxy, field(6, java))) as client:
+        paused = welcome(listener)
+        assert client.read()[0] == CONNECTED
+        # The silence of a Hulse broker begins later, and serves as the clock.
+        witness = connect(proxy, field(6, hulse))
+        assert witness.read()[0] == CONNECTED
+        with freezing(server.process), pytest.raises(ConnectionError):
+            witness.read()
+        paused.command(PONG, b"")
+        assert client.read()[0] == PONG
+
+
+def test_a_truncation_that_a_frozen_broker_may_have_done_is_not_repeated(start_cluster):
+    running, topic = start_cluster(), "/admin/v2/persistent/public/silent/t"
+    owner, other = running.broker(**PATIENT), running.broker(**PATIENT)
+    other.announce("may have taken effect")
+    assert owner.call("PUT", NAMESPACE, {"bundles": {"numBundles": 1}})[0] == 204
+    assert owner.get(f"{LOOKUP}?authoritative=true")["brokerUrl"] == owner.url
+    assert owner.call("PUT", f"{topic}/partitions", 1)[0] == 204
+    owner.process.send_signal(signal.SIGSTOP)
+    status, text = other.call("DELETE", f"{topic}/truncate")
+    owner.kill9()
+    assert status == 500 and "may have taken effect" in text, text
+    assert other.call("DELETE", f"{topic}/truncate")[0] == 204
 
 
 def test_a_broker_without_bookies_hands_its_bundles_over(tmp_path):

@@ -1,8 +1,10 @@
 """Loaded topics go on in all five protocols while the metadata store is away. The simulation checks the pauses."""
 
 import collections
+import concurrent.futures
 import contextlib
 import signal
+import threading
 import time
 
 import amqp_support as amqp
@@ -11,9 +13,12 @@ import confluent_kafka
 import pulsar
 import pytest
 import rocketmq_support as rocketmq
+from cluster_faults import frozen
 from hulse import free_port, until
 from kafka_support import client_options, consume
 from mqtt_support import Device
+from offloading import SETTINGS, Topic, payload, send
+from wire import SEND_RECEIPT
 
 SECONDS = 60
 WITHOUT_STORE = "metadata|session|zookeeper_client|cannot (create|write|register|delete)"
@@ -120,6 +125,8 @@ def test_loaded_topics_go_on_without_the_store(start_cluster, store, fault):
     with contextlib.ExitStack() as cleanup:
         clients = Clients(*brokers, cleanup)
         clients.go_on(lambda: clients.sent >= 3, "the outage")
+        stored = "/admin/v2/persistent/public/default/m/internal-info"
+        until(lambda: brokers[0].get(stored)["properties"].get("hulse.resuming-readers") == "1", what="the property")
         acquired = logged("bundle ownership acquired")
         running.server.process.send_signal(signal.SIGSTOP if fault == "frozen" else signal.SIGKILL)
         try:
@@ -142,6 +149,45 @@ def test_loaded_topics_go_on_without_the_store(start_cluster, store, fault):
         clients.client.create_producer("new").send(b"x")
     # The first broker stops while the second one is its client.
     brokers[1].announce("connection lost")
+
+
+@pytest.mark.parametrize("store", [cluster.etcd, cluster.zookeeper])
+def test_outages_and_a_crash_in_the_middle_of_rollovers(start_cluster, store):
+    running = start_cluster(store=store, zkTimeout=30_000)
+    settings = SETTINGS | {"managedLedgerMaxEntriesPerLedger": 1, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
+    broker = running.broker(**settings, metadataStoreSessionTimeoutMillis=30_000)
+    for server in (broker, *running.bookies):
+        server.announce(WITHOUT_STORE)
+    sent, is_done = dict.fromkeys("abcd", 0), threading.Event()
+
+    def publish(name):
+        longest = 0
+        with contextlib.closing(Topic(broker, name).producer()) as connection:
+            while not is_done.wait(0.002):
+                began = time.monotonic()
+                send(connection, payload(sent[name], 20), sent[name])
+                assert connection.read()[0] == SEND_RECEIPT
+                sent[name], longest = sent[name] + 1, max(longest, time.monotonic() - began)
+        return longest
+
+    def go_on():
+        before = dict(sent)
+        until(lambda: all(sent[name] > before[name] + 20 for name in sent), SECONDS, "receipts on all topics")
+
+    with concurrent.futures.ThreadPoolExecutor() as pool, contextlib.ExitStack() as cleanup:
+        cleanup.callback(is_done.set)
+        pauses = pool.map(publish, sent)
+        for is_last in [False] * 5 + [True]:
+            go_on()
+            with frozen(running.server.process):
+                go_on()
+                if is_last:
+                    is_done.set()
+                    print(f"longest pause: {max(pauses):.2f} s")
+                    broker.kill9()
+    broker.start()
+    for name, count in sent.items():
+        Topic(broker, name).check(range(count), 20)
 
 
 def test_the_policy_shutdown_ends_a_broker_whose_session_expires(start_cluster):
