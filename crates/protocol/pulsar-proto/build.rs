@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-const BOXED: [&str; 18] = [
+const BOXED: [&str; 19] = [
     ".pulsar.proto.CommandSend.message_id",
     ".pulsar.proto.BaseCommand.command.connect",
     ".pulsar.proto.BaseCommand.command.connected",
@@ -41,6 +41,7 @@ const BOXED: [&str; 18] = [
     ".pulsar.proto.BaseCommand.command.end_txn_on_partition",
     ".pulsar.proto.BaseCommand.command.end_txn_on_subscription",
     ".pulsar.proto.BaseCommand.command.get_topics_of_namespace",
+    ".pulsar.proto.BaseCommand.command.scalable_topic_update",
 ];
 
 /// Generates the source of the `SHAPES` table, with one `MessageShape` for each message of the file.
@@ -54,7 +55,7 @@ fn required_fields(set: &FileDescriptorSet) -> String {
                 required.push(field.number());
             }
             match field.r#type() {
-                Type::Enum => enums.push((field.number(), enum_values(set, field.type_name()))),
+                Type::Enum => enums.push((field.number(), field.name(), enum_values(set, field.type_name()))),
                 Type::Message => {
                     let name = field.type_name().trim_start_matches(".pulsar.proto.");
                     let index = messages.iter().position(|message| message.name() == name);
@@ -63,11 +64,13 @@ fn required_fields(set: &FileDescriptorSet) -> String {
                 _ => {}
             }
         }
-        let enums: Vec<String> = enums.iter().map(|(field, values)| format!("({field}, &{values:?})")).collect();
+        let enums: Vec<String> =
+            enums.iter().map(|(field, name, values)| format!("({field}, {name:?}, &{values:?})")).collect();
         writeln!(
             table,
-            "MessageShape {{ name: {:?}, required: &{required:?}, enums: &[{}], nested: &{nested:?} }},",
+            "MessageShape {{ name: {:?}, request_id: {:?}, required: &{required:?}, enums: &[{}], nested: &{nested:?} }},",
             message.name(),
+message.field.iter().find(|field| field.name() == "request_id").map(|field| field.number()),
             enums.join(", "),
         )
         .expect("writing to a string cannot fail");

@@ -28,10 +28,12 @@ pub enum SchemaType {
     LocalTime = 18,
     LocalDateTime = 19,
     ProtobufNative = 20,
+    /// The definitions are in a registry outside the cluster.
+    External = 22,
 }
 
 /// Every schema type a topic can have, with its name in the REST API, ordered by number.
-const TYPES: [(SchemaType, &str); 21] = [
+const TYPES: [(SchemaType, &str); 22] = [
     (SchemaType::None, "NONE"),
     (SchemaType::String, "STRING"),
     (SchemaType::Json, "JSON"),
@@ -53,12 +55,23 @@ const TYPES: [(SchemaType, &str); 21] = [
     (SchemaType::LocalTime, "LOCAL_TIME"),
     (SchemaType::LocalDateTime, "LOCAL_DATE_TIME"),
     (SchemaType::ProtobufNative, "PROTOBUF_NATIVE"),
+    (SchemaType::External, "EXTERNAL"),
 ];
 
 impl SchemaType {
     /// Converts a protocol number. Returns `None` for a type that no topic can have (AUTO_CONSUME clients send 21).
     pub fn from_wire(number: i32) -> Option<Self> {
-        TYPES.get(usize::try_from(number).ok()?).map(|(kind, _)| *kind)
+        TYPES.iter().map(|(kind, _)| *kind).find(|kind| kind.wire() == number)
+    }
+
+    /// Converts the number in a schema's ledger.
+    pub fn from_stored(number: i32) -> Option<Self> {
+        TYPES.iter().map(|(kind, _)| *kind).find(|kind| kind.stored() == number)
+    }
+
+    /// The type's number in a schema's ledger. These count from 1 and leave no gap for AUTO_CONSUME.
+    pub fn stored(self) -> i32 {
+        if self == Self::External { self.wire() } else { self.wire() + 1 }
     }
 
     /// The type's number in the binary protocol.
@@ -76,7 +89,7 @@ impl SchemaType {
 
     /// The type's name in the REST API.
     pub fn name(self) -> &'static str {
-        TYPES[self as usize].1
+        TYPES[self.stored() as usize - 1].1
     }
 }
 

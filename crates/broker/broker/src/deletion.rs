@@ -133,12 +133,16 @@ impl Broker {
     }
 
     /// A non-persistent topic shares its schema with the persistent one of its name, whose messages still need it.
+    /// So does a classic topic with a scalable one.
     pub(crate) async fn delete_own_schema(&self, topic: &TopicName) -> Result<(), BrokerError> {
         if !topic.is_persistent()
             && let Ok(stored) = TopicName::of(Domain::Persistent, &topic.namespace(), topic.local_name())
             && (self.inner().catalog.is_stored_or_open(&stored).await?
                 || self.partitioned_metadata(&stored).await?.is_some())
         {
+            return Ok(());
+        }
+        if self.inner().tenancy.is_scalable(topic).await? {
             return Ok(());
         }
         self.inner().topic_schemas.delete_schema(topic, true).await.map(drop)

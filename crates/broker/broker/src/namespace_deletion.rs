@@ -24,6 +24,7 @@ impl Broker {
 
     /// Like [`Self::delete_namespace`], but also deletes all topics, even those that are in use.
     pub async fn delete_namespace_with_topics(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        self.inner().tenancy.check_no_scalable_topic(namespace).await?;
         // Topics are deleted while their policies can still be read. Clients may create some again until the mark.
         self.delete_topics(namespace, |topic| !is_system(topic)).await?;
         self.mark_and_delete(namespace, self.check_no_legacy_topic(namespace)).await
@@ -38,6 +39,7 @@ impl Broker {
         self.mark_deleted(namespace, true).await?;
         let cleared = async {
             check.await?;
+            self.inner().tenancy.check_no_scalable_topic(namespace).await?;
             self.delete_topics(namespace, |_| true).await?;
             self.give_up_bundles(namespace).await?;
             self.inner().topic_schemas.delete_all(namespace).await?;

@@ -24,6 +24,15 @@ impl Broker {
         self.inner().settings.check_partitions(partitions)
     }
 
+    /// Fails with `NotAllowed` if a Pulsar 5 broker has made a scalable topic of this name.
+    pub async fn check_not_scalable(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        if self.inner().tenancy.is_scalable(topic).await? {
+            let message = format!("{topic} has the name of a scalable topic, which Hulse does not serve");
+            return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
+        }
+        Ok(())
+    }
+
     /// Returns the names of a topic's `count` partitions. Fails with `PreconditionFailed` if there are too many to go
     /// through.
     pub fn partition_names(&self, topic: &TopicName, count: u32) -> Result<Vec<TopicName>, BrokerError> {

@@ -57,7 +57,7 @@ impl EventPublisher {
     pub(crate) async fn publish_event(
         &self,
         topic: &TopicName,
-        avro: &'static str,
+        avro: &str,
         event: Event,
     ) -> Result<Position, BrokerError> {
         match self.owners.owner(topic).await? {
@@ -69,7 +69,7 @@ impl EventPublisher {
     fn publish_remotely<'a>(
         &'a self,
         topic: &'a TopicName,
-        avro: &'static str,
+        avro: &'a str,
         event: Event,
         owner: &'a NamespaceEphemeralData,
     ) -> BoxFuture<'a, Result<Position, BrokerError>> {
@@ -85,7 +85,7 @@ impl EventPublisher {
                 batching: None,
                 schema: Some(proto::Schema {
                     name: topic.local_name().to_owned(),
-                    schema_data: Bytes::from_static(avro.as_bytes()).to_vec().into(),
+                    schema_data: Bytes::copy_from_slice(avro.as_bytes()),
                     r#type: proto::schema::Type::Avro as i32,
                     properties: events::SCHEMA_PROPERTIES
                         .map(|(key, value)| proto::KeyValue { key: key.to_owned(), value: value.to_owned() })
@@ -110,12 +110,7 @@ impl EventPublisher {
         })
     }
 
-    async fn publish_locally(
-        &self,
-        topic: &TopicName,
-        avro: &'static str,
-        event: Event,
-    ) -> Result<Position, BrokerError> {
+    async fn publish_locally(&self, topic: &TopicName, avro: &str, event: Event) -> Result<Position, BrokerError> {
         let outbox = self.shards.new_outbox();
         let request = NewProducer { schema: Some(schema(avro)), ..shared_producer(topic.clone(), outbox.clone()) };
         let (producer, created) = self.clients.create_producer(request).await?;
@@ -165,9 +160,9 @@ impl EventPublisher {
 }
 
 /// Builds the schema in the form in which Pulsar's brokers register it for their system topics.
-fn schema(avro: &'static str) -> Schema {
+fn schema(avro: &str) -> Schema {
     let properties = events::SCHEMA_PROPERTIES.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    Schema { kind: SchemaType::Avro, data: Bytes::from_static(avro.as_bytes()), properties }
+    Schema { kind: SchemaType::Avro, data: Bytes::copy_from_slice(avro.as_bytes()), properties }
 }
 
 pub(crate) fn position(id: MessageId) -> Position {

@@ -237,6 +237,9 @@ impl Effective {
         set_limit(&mut all.max_message_bytes, policies.max_message_size);
         all.retention = policies.retention_policies.clone().or(all.retention);
         set_seconds(&mut all.message_ttl, policies.message_ttl_in_seconds);
+        if let Some(Ok(minutes)) = policies.subscription_expiration_time_in_minutes.map(u64::try_from) {
+            all.subscription_expiration = (minutes > 0).then(|| Duration::from_secs(minutes * 60));
+        }
         set(&mut all.backlog_size, policies.back_log_quota_map.destination_storage);
         set(&mut all.backlog_age, policies.back_log_quota_map.message_age);
         set(&mut all.inactive_topics, policies.inactive_topic_policies);

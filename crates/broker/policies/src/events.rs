@@ -31,6 +31,18 @@ pub fn schema() -> &'static Schema {
     &SCHEMA
 }
 
+/// Returns the schema of the events, byte for byte as Pulsar 5.0 registers it.
+pub fn schema_text_5() -> String {
+    let added = [
+        ("managedLedgerOffloadReadThreads", "managedLedgerOffloadRegion"),
+        ("subscriptionExpirationTimeInMinutes", "subscriptionPolicies"),
+    ];
+    added.iter().fold(SCHEMA_TEXT.to_owned(), |text, (name, next)| {
+        let next = format!(r#"{{"name":"{next}""#);
+        text.replace(&next, &format!(r#"{{"name":"{name}","type":["null","int"],"default":null}},{next}"#))
+    })
+}
+
 /// The key prefix of global policies since Pulsar 4.0.6. Earlier versions used the same key as for local policies, so
 /// compaction kept only the later of the two.
 const GLOBAL_KEY_PREFIX: &str = "__G__";
@@ -83,6 +95,21 @@ impl Event {
         });
         let prefix = if policies.is_global() { GLOBAL_KEY_PREFIX } else { "" };
         Ok(Self { key: format!("{prefix}{topic}"), value: Some(schema.encode(&event)?), replicate_to })
+    }
+
+    /// Counts the members that [`Self::set`] has left out of this event, because `schema` has no field for them.
+    pub fn lost_members(&self, policies: &TopicPolicies, schema: &Schema) -> usize {
+        fn lost(wanted: &Value, kept: &Value) -> usize {
+            let inside: usize = match wanted {
+                Value::Null => return 0,
+                Value::Object(members) => members.iter().map(|(name, member)| lost(member, &kept[name])).sum(),
+                Value::Array(items) => items.iter().enumerate().map(|(index, item)| lost(item, &kept[index])).sum(),
+                _ => 0,
+            };
+            inside + usize::from(kept.is_null())
+        }
+        let event = schema.decode(self.value.as_deref().unwrap_or_default()).unwrap_or_default();
+        lost(&json!(policies), &event["topicPoliciesEvent"]["policies"])
     }
 
     /// Builds the tombstone that removes a topic's local policies.
@@ -222,10 +249,12 @@ mod tests {
         0002000000000000000002d00f00000000000000000000000200020002027402066f6e65";
 
     #[test]
-    fn the_schema_is_that_of_brokers_of_version_4_0() {
+    fn the_schemas_are_those_of_pulsar_4_0_and_5_0() {
         assert_eq!(SCHEMA_TEXT.len(), 9217);
         let digest = hex(&Sha256::digest(SCHEMA_TEXT));
         assert_eq!(digest, "af67ec87115de71f3c556a74a8103fb1c89c1b27b17c53764b01ce5b094d47c2");
+        let digest = hex(&Sha256::digest(schema_text_5()));
+        assert_eq!(digest, "e73699f28b77c79f12cd5daac72d1f56ad8a03140ad0536197c16975b710dac1");
     }
 
     #[test]

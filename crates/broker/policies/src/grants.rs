@@ -23,6 +23,9 @@ pub struct Grants {
     /// The roles that may use a subscription, by subscription name. If none is listed, every role may.
     #[serde(deserialize_with = "or_nothing")]
     pub subscription_auth_roles: BTreeMap<String, Vec<String>>,
+    /// The fields that this version does not know.
+    #[serde(flatten)]
+    pub rest: serde_json::Map<String, serde_json::Value>,
     /// True if the sibling field `subscription_auth_mode` requires subscription names to start with the role that uses
     /// them.
     #[serde(skip)]

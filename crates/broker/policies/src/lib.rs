@@ -44,4 +44,4 @@ pub use stored::{
     PersistencePolicies, Policies, RetentionPolicies, TenantInfo,
 };
 pub use topic::{EntryFilters, Scope, SubscriptionPolicies, TopicPolicies};
-pub use unknown::Unknown;
+pub use unknown::{Unknown, with_unknown_members};

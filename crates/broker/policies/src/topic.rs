@@ -65,6 +65,8 @@ pub struct TopicPolicies {
     #[serde(rename = "messageTTLInSeconds", skip_serializing_if = "Option::is_none")]
     pub message_ttl_in_seconds: Option<i32>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub subscription_expiration_time_in_minutes: Option<i32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub max_producer_per_topic: Option<i32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_consumer_per_topic: Option<i32>,

@@ -3,7 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+
+/// Returns `changed` as JSON, with the members of its `stored` form that the type does not know.
+pub fn with_unknown_members<T: Serialize + DeserializeOwned>(changed: &T, stored: &Value) -> Value {
+    let (known, mut written) = (json!(T::deserialize(stored).ok()), json!(changed));
+    if let (Value::Object(stored), Value::Object(known), Value::Object(written)) = (stored, &known, &mut written) {
+        Unknown::between(stored, known).fill(written);
+    }
+    written
+}
 
 /// The members of an object, at any depth, that its type does not read and write.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -1,7 +1,11 @@
 //! Pulsar's storage formats (proto2) for the nodes below `/schemas` and for schema ledgers.
 
+use bookkeeper_proto::unknown::{PAIR, Shape};
 use bytes::Bytes;
 use prost::Message;
+
+/// The known fields of [`SchemaLocator`].
+pub(super) const LOCATOR: Shape = Shape { last: 2, inner: &[(2, Shape { last: 3, inner: &[(2, PAIR)] })] };
 
 /// The value of the node `/schemas/<tenant>/<namespace>/<topic>`.
 #[derive(Clone, PartialEq, Message)]
@@ -53,7 +57,7 @@ pub(super) struct SchemaInfo {
     pub schema_id: String,
     #[prost(string, required, tag = "2")]
     pub user: String,
-    /// The schema type: its number in the wire protocol plus one.
+    /// See [`SchemaType::stored`](broker_types::SchemaType::stored).
     #[prost(int32, required, tag = "3")]
     pub kind: i32,
     #[prost(bytes = "bytes", required, tag = "4")]

@@ -40,6 +40,7 @@ pub(super) fn validate(schema: &Schema) -> Result<(), String> {
                 }
             })
         }),
+        SchemaType::External => Ok(()),
         // The Python client sends non-empty data for this type.
         SchemaType::String => Ok(()),
         kind if schema.data.is_empty() || kind == SchemaType::None => Ok(()),
@@ -98,7 +99,7 @@ pub(super) fn check(
         let (exists, kind) = (before.kind.name(), new.kind.name());
         return Err(format!("Incompatible schema: exists schema type {exists}, new schema type {kind}"));
     }
-    if before.data == new.data {
+    if before.data == new.data || new.kind == SchemaType::External {
         return Ok(());
     }
     let unreadable = |problem: Problem| {

@@ -15,7 +15,7 @@ use prost::Message;
 use runtime::HashMap;
 use tenancy::metadata_error;
 
-use super::formats::{IndexEntry, KeyValuePair, PositionInfo, SchemaEntry, SchemaInfo, SchemaLocator};
+use super::formats::{IndexEntry, KeyValuePair, LOCATOR, PositionInfo, SchemaEntry, SchemaInfo, SchemaLocator};
 
 /// Size limit of the schema cache in bytes. A ledger's contents never change, so cached entries never become stale.
 const MAX_CACHED_BYTES: usize = 16 << 20;
@@ -74,6 +74,8 @@ pub(super) struct Stored {
 pub(super) struct VersionedLocator {
     locator: SchemaLocator,
     node_version: i64,
+    /// The fields that a newer broker has written.
+    unknown: Vec<u8>,
 }
 
 impl VersionedLocator {
@@ -119,8 +121,12 @@ impl SchemaStorage {
         else {
             return Ok(None);
         };
-        let locator = SchemaLocator::decode(node.value).map_err(|error| read_error(id, &error.to_string()))?;
-        Ok(Some(VersionedLocator { locator, node_version: node.stat.version }))
+        let locator = SchemaLocator::decode(node.value.clone()).map_err(|error| read_error(id, &error.to_string()))?;
+        Ok(Some(VersionedLocator {
+            locator,
+            node_version: node.stat.version,
+            unknown: LOCATOR.unknown_fields(&node.value),
+        }))
     }
 
     /// Reads the version that is stored at a location.
@@ -141,7 +147,8 @@ impl SchemaStorage {
             let decoded = SchemaEntry::decode(payload).and_then(|entry| SchemaInfo::decode(entry.schema_data));
             let info = decoded.map_err(|error| read_error(id, &error.to_string()))?;
             let schema = Schema {
-                kind: SchemaType::from_wire(info.kind - 1).ok_or_else(|| read_error(id, "unknown type"))?,
+                kind: SchemaType::from_stored(info.kind)
+                    .ok_or_else(|| read_error(id, &format!("unknown type {}", info.kind)))?,
                 // Copy the data, so that it does not keep the buffer of a whole commit or read alive.
                 data: Bytes::copy_from_slice(&info.schema),
                 properties: info.props.into_iter().map(|pair| (pair.key, pair.value)).collect(),
@@ -169,7 +176,7 @@ impl SchemaStorage {
         let info = SchemaInfo {
             schema_id: id.to_owned(),
             user: String::new(),
-            kind: kind.wire() + 1,
+            kind: kind.stored(),
             // Copy the data, so that a slice of it does not keep a connection's whole buffer alive.
             schema: Bytes::copy_from_slice(data),
             timestamp: new.registered_ms,
@@ -191,7 +198,8 @@ impl SchemaStorage {
         let added = IndexEntry { version, position: PositionInfo { ledger_id: ledger.0, entry_id: 0 }, hash };
         let mut index = found.map_or_else(Vec::new, |found| found.locator.index.clone());
         index.push(added.clone());
-        let value = SchemaLocator { info: added, index }.encode_to_vec().into();
+        let unknown = found.map_or(&[][..], |found| &found.unknown[..]);
+        let value = LOCATOR.with_unknown(SchemaLocator { info: added, index }.encode_to_vec(), unknown).into();
         let expected = found.map_or(Expected::Absent, |found| Expected::Version(found.node_version));
         let path = path_of(id);
         match self.store.put(&path, value, expected).await {

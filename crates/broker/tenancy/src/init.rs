@@ -214,7 +214,7 @@ impl Tenancy {
             if !change(&mut found) {
                 return Ok(());
             }
-            match self.store.put(path, encode(&found), Expected::Version(version)).await {
+            match self.store.put(path, self.rewritten(path, found).await?, Expected::Version(version)).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(metadata_error(path, error)),

@@ -23,6 +23,7 @@ mod placement;
 mod racks;
 mod resource_groups;
 mod resource_quotas;
+mod scalable;
 mod settings;
 mod stored_info;
 mod topics;
@@ -119,6 +120,14 @@ impl Tenancy {
     async fn write<T: Serialize>(&self, path: &str, value: &T, expected: Expected) -> Result<(), BrokerError> {
         let value = encode(value);
         self.store.put(path, value, expected).await.map(drop).map_err(|error| metadata_error(path, error))
+    }
+
+    /// Encodes the new value of a node, and keeps the members that only a newer broker knows.
+    async fn rewritten<T: Serialize + DeserializeOwned>(&self, path: &str, value: T) -> Result<Bytes, BrokerError> {
+        let (stored, _) = self.read::<serde_json::Value>(path).await?.unwrap_or_default();
+        let merged = policies::with_unknown_members(&value, &stored);
+        // Only the type writes its members in Pulsar's order.
+        Ok(if merged == serde_json::json!(value) { encode(&value) } else { encode(&merged) })
     }
 
     /// Creates an object whose node may already exist as an empty parent. Returns false if the object already exists.

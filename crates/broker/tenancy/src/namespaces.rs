@@ -166,7 +166,8 @@ impl Tenancy {
         loop {
             let (mut local, version) = self.read(&path).await?.ok_or_else(|| not_found("namespace", name.as_str()))?;
             change(&mut local)?;
-            let written = self.store.put(&path, super::encode(&local), Expected::Version(version)).await;
+            let written =
+                self.store.put(&path, self.rewritten(&path, local.clone()).await?, Expected::Version(version)).await;
             self.invalidate_namespace(name);
             match written {
                 Err(error) if error.is_bad_version() => {}

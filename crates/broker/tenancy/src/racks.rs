@@ -6,7 +6,7 @@ use broker_types::BrokerError;
 use metadata::Expected;
 use serde::{Deserialize, Serialize};
 
-use crate::{Tenancy, encode, metadata_error};
+use crate::{Tenancy, metadata_error};
 
 /// Path of the rack assignments, in the brokers' metadata store.
 const PATH: &str = "/bookies";
@@ -50,7 +50,7 @@ impl Tenancy {
                 }
                 continue;
             };
-            match self.store.put(PATH, encode(&racks), Expected::Version(version)).await {
+            match self.store.put(PATH, self.rewritten(PATH, racks).await?, Expected::Version(version)).await {
                 Ok(_) => return Ok(was_assigned),
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(metadata_error(PATH, error)),

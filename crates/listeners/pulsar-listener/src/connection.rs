@@ -367,8 +367,14 @@ impl Connection {
             {
                 return Err(self.reject_authentication(&AuthenticationFailure::TooLarge));
             }
-            let Some(frame) = self.decoder.decode(self.transport.input())? else { break };
-            self.serve_command(frame)?;
+            match self.decoder.decode(self.transport.input()) {
+                Ok(Some(frame)) => self.serve_command(frame)?,
+                Ok(None) => break,
+                Err(error) => {
+                    self.refuse_frame(error)?;
+                    self.decoder.skip(self.transport.input());
+                }
+            }
             self.transport.finish_frame();
         }
         self.stalled = !self.may_serve();

@@ -22,7 +22,15 @@ pub(super) fn required_permission(command: Type) -> Option<Permission> {
         | Type::GetLastMessageId
         | Type::ConsumerStats
         | Type::WatchTopicListClose => Permission::Open,
-        Type::Lookup | Type::PartitionedMetadata => Permission::Topic(TopicOperation::Lookup),
+        // These are refused or have no effect.
+        Type::ScalableTopicClose
+        | Type::ScalableTopicSubscribe
+        | Type::ScalableTopicUnsubscribe
+        | Type::WatchScalableTopics
+        | Type::WatchScalableTopicsClose => Permission::Open,
+        Type::Lookup | Type::PartitionedMetadata | Type::ScalableTopicLookup => {
+            Permission::Topic(TopicOperation::Lookup)
+        }
         Type::Producer => Permission::Topic(TopicOperation::Produce),
         Type::Subscribe => Permission::Topic(TopicOperation::Consume),
         // Pulsar requires no permission here, and so reveals the schema of a topic to any client.
@@ -62,6 +70,9 @@ pub(super) fn required_permission(command: Type) -> Option<Permission> {
         | Type::TcClientConnectResponse
         | Type::WatchTopicListSuccess
         | Type::WatchTopicUpdate
+        | Type::ScalableTopicUpdate
+        | Type::ScalableTopicSubscribeResponse
+        | Type::WatchScalableTopicsUpdate
         | Type::TopicMigrated => return None,
     })
 }

@@ -7,6 +7,7 @@ mod consuming;
 mod coordinators;
 mod lookup;
 mod publishing;
+mod scalable;
 mod schemas;
 mod transactions;
 
@@ -14,13 +15,14 @@ use std::collections::BTreeMap;
 
 use broker::api::MAX_BATCH_MESSAGES;
 use pulsar_proto::proto::base_command::Type;
-use pulsar_proto::proto::{self, KeyValue};
-use pulsar_proto::{Command, Frame, PayloadBlock};
+use pulsar_proto::proto::{self, KeyValue, ServerError};
+use pulsar_proto::{Command, DecodeError, Frame, FrameError, NO_REQUEST, PayloadBlock};
 use runtime::clock;
 
 use super::close_reason::CloseReason;
 use super::connection::Connection;
 use super::permission_checks::required_permission;
+use super::replies;
 use super::session::{Received, Verdict};
 
 impl Connection {
@@ -47,6 +49,21 @@ impl Connection {
         Ok(())
     }
 
+    /// Tells a newer client what this version does not know. The connection goes on if the client can tell which
+    /// request has failed.
+    #[cold]
+    pub(super) fn refuse_frame(&mut self, error: FrameError) -> Result<(), CloseReason> {
+        let request_id = match error {
+            _ if self.session.peer().is_none() || self.session.is_unauthenticated() => return Err(error.into()),
+            FrameError::Command(DecodeError::UnknownValue { request_id, .. }) => request_id,
+            FrameError::Command(DecodeError::Unknown { .. }) => None,
+            _ => return Err(error.into()),
+        };
+        let message = format!("{error}: this version of Hulse does not support it");
+        self.answer(replies::error(request_id.unwrap_or(NO_REQUEST), ServerError::NotAllowedError, message));
+        request_id.map(drop).ok_or_else(|| error.into())
+    }
+
     pub(super) fn complete_handshake(&mut self) {
         let Some(peer) = self.session.peer() else { return };
         let connected = proto::CommandConnected {
@@ -57,6 +74,8 @@ impl Connection {
             feature_flags: Some(proto::FeatureFlags {
                 supports_topic_watchers: Some(self.shared.broker.config().max_topics_pattern_chars.is_some()),
                 supports_get_partitioned_metadata_without_auto_creation: Some(true),
+                supports_topic_watcher_reconcile: Some(true),
+                supports_scalable_topics: Some(true),
                 ..Default::default()
             }),
         };
@@ -117,6 +136,12 @@ impl Connection {
             Command::WatchTopicList(request) => return self.watch_topic_list(request),
             Command::WatchTopicListClose(request) => self.close_topic_watcher(request),
 
+            Command::ScalableTopicLookup(request) => self.look_up_segments(request, permission),
+            Command::ScalableTopicSubscribe(request) => self.answer(scalable::no_assignment(request.request_id)),
+            Command::WatchScalableTopics(request) => self.answer(scalable::no_watch(request.watch_id)),
+            Command::ScalableTopicUnsubscribe(request) => self.answer(replies::success(request.request_id)),
+            Command::ScalableTopicClose(_) | Command::WatchScalableTopicsClose(_) => {}
+
             Command::TcClientConnectRequest(request) => self.connect_coordinator(request),
             Command::NewTxn(request) => self.begin_transaction(request),
             Command::AddPartitionToTxn(request) => self.add_topics_to_transaction(request),
@@ -157,6 +182,9 @@ impl Connection {
             | Command::TcClientConnectResponse(_)
             | Command::WatchTopicListSuccess(_)
             | Command::WatchTopicUpdate(_)
+            | Command::ScalableTopicUpdate(_)
+            | Command::ScalableTopicSubscribeResponse(_)
+            | Command::WatchScalableTopicsUpdate(_)
             | Command::TopicMigrated(_) => return Err(CloseReason::NotForBroker(kind)),
         }
         Ok(())

@@ -7,12 +7,15 @@
 use bytes::Bytes;
 use prost::Message;
 
+use crate::unknown::{PAIR, Shape};
 use crate::{BookieId, DigestType, EntryId, ledger_metadata_text};
 
 const VERSION_KEY: &str = "BookieMetadataFormatVersion";
 
 /// The last entry id with which version 1 denotes a ledger in recovery.
 const V1_IN_RECOVERY: i64 = -102;
+
+const KNOWN_FIELDS: Shape = Shape { last: 12, inner: &[(11, PAIR)] };
 
 /// A ledger's quorums, ensembles and state.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -79,9 +82,26 @@ impl LedgerMetadata {
 
     /// Encodes version 3, byte for byte as BookKeeper writes it.
     pub fn encode(&self) -> Bytes {
+        self.encode_with(&[])
+    }
+
+    /// Like [`Self::encode`], with the [`Self::unknown_fields`] of the node that is replaced.
+    pub fn encode_with(&self, unknown: &[u8]) -> Bytes {
         let mut bytes = format!("{VERSION_KEY}\t3\n").into_bytes();
-        LedgerMetadataFormat::from(self).encode_length_delimited(&mut bytes).expect("a vector grows as needed");
+        let message = KNOWN_FIELDS.with_unknown(LedgerMetadataFormat::from(self).encode_to_vec(), unknown);
+        prost::encoding::encode_varint(message.len() as u64, &mut bytes);
+        bytes.extend_from_slice(&message);
         bytes.into()
+    }
+
+    /// Returns the fields of a node that only a newer BookKeeper knows.
+    pub fn unknown_fields(node: &[u8]) -> Vec<u8> {
+        let message = || {
+            let mut body = node.strip_prefix(VERSION_KEY.as_bytes())?.strip_prefix(b"\t3\n")?;
+            let len = prost::decode_length_delimiter(&mut body).ok()?;
+            body.get(..len)
+        };
+        KNOWN_FIELDS.unknown_fields(message().unwrap_or_default())
     }
 
     /// Decodes versions 1, 2 and 3. The result satisfies the invariants documented on the fields.

@@ -30,6 +30,7 @@ pub mod ledger_path;
 pub mod op;
 pub mod service_info;
 pub mod under_replication;
+pub mod unknown;
 pub mod wire;
 
 mod digest;

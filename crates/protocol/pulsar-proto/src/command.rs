@@ -11,7 +11,7 @@ use crate::wire::{self, Reader, WireError};
 /// number.
 pub use crate::proto::base_command::Command;
 
-/// An error from decoding a command. The listener closes the connection on any of these.
+/// An error from decoding a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("unknown command {type_number}")]
@@ -20,7 +20,9 @@ pub enum DecodeError {
     NoType,
     #[error("command {command:?} without its sub-message")]
     NoSubMessage { command: Type },
-    /// A required field is missing. An unknown enum value counts as absent, so it also causes this error.
+    /// An enum has a value of a later version, and the command cannot do without it.
+    #[error("unknown value {value} of {message}.{field}")]
+    UnknownValue { message: &'static str, field: &'static str, value: i32, request_id: Option<u64> },
     #[error("{message} without the required field {field}")]
     NoField { message: &'static str, field: u32 },
     #[error("{message} is nested too deeply")]
@@ -170,4 +172,13 @@ commands! {
     WatchTopicUpdate(CommandWatchTopicUpdate), WatchTopicUpdate;
     WatchTopicListClose(CommandWatchTopicListClose), WatchTopicListClose;
     TopicMigrated(CommandTopicMigrated), TopicMigrated;
+    ScalableTopicLookup(CommandScalableTopicLookup), ScalableTopicLookup;
+    ScalableTopicUpdate(CommandScalableTopicUpdate), ScalableTopicUpdate;
+    ScalableTopicClose(CommandScalableTopicClose), ScalableTopicClose;
+    ScalableTopicSubscribe(CommandScalableTopicSubscribe), ScalableTopicSubscribe;
+    ScalableTopicSubscribeResponse(CommandScalableTopicSubscribeResponse), ScalableTopicSubscribeResponse;
+    WatchScalableTopics(CommandWatchScalableTopics), WatchScalableTopics;
+    WatchScalableTopicsUpdate(CommandWatchScalableTopicsUpdate), WatchScalableTopicsUpdate;
+    WatchScalableTopicsClose(CommandWatchScalableTopicsClose), WatchScalableTopicsClose;
+    ScalableTopicUnsubscribe(CommandScalableTopicUnsubscribe), ScalableTopicUnsubscribe;
 }

@@ -41,8 +41,8 @@ pub struct Frame {
     pub payload: Option<PayloadBlock>,
 }
 
-/// An error from decoding a frame. The start of the next frame cannot be found, so the caller must close the
-/// connection.
+/// An error from decoding a frame. Unless only its command is at fault, the start of the next frame cannot be found,
+/// and the caller must close the connection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     #[error("frame of {total_bytes} bytes is larger than the limit of {limit_bytes}")]
@@ -110,6 +110,13 @@ impl FrameDecoder {
             }
         };
         Ok(Some(Frame { command, payload }))
+    }
+
+    /// Removes the frame for which [`Self::decode`] has returned [`FrameError::Command`].
+    pub fn skip(&self, buffer: &mut BytesMut) {
+        if let Ok(Some(total)) = self.total(buffer) {
+            buffer.advance(buffer.len().min(SIZE_LEN + total));
+        }
     }
 
     fn total(&self, buffer: &[u8]) -> Result<Option<usize>, FrameError> {

@@ -45,6 +45,8 @@ pub enum NameError {
     Topic { name: String },
     #[error("cannot parse topic `{name}`: domain must be `persistent` or `non-persistent`")]
     Domain { name: String },
+    #[error("`{name}` names a scalable topic, which Hulse does not serve: use a persistent:// topic")]
+    Scalable { name: String },
     #[error("cannot parse namespace `{name}`: expected `tenant/namespace`")]
     Namespace { name: String },
     #[error("cannot parse `{name}`: `{part}` must be of letters, digits and `-=:._`, and not empty")]
@@ -88,7 +90,10 @@ impl TopicName {
     /// Parses a full or short topic name. A bare `name` is in `public/default`, and both short forms are persistent.
     pub fn parse(name: &str) -> Result<Self, NameError> {
         if let Some((domain, rest)) = name.split_once("://") {
-            let domain = domain.parse().map_err(|_| NameError::Domain { name: name.to_owned() })?;
+            let domain = domain.parse().map_err(|_| match domain {
+                "topic" | "segment" => NameError::Scalable { name: name.to_owned() },
+                _ => NameError::Domain { name: name.to_owned() },
+            })?;
             let parts: Vec<&str> = rest.splitn(4, '/').collect();
             return match *parts {
                 [tenant, namespace, local] => Self::of_parts(name, domain, tenant, None, namespace, local),

@@ -161,7 +161,7 @@ fn hostile_commands() {
         ("080a520408011001", "Ack"),
         ("080a520408011002", "CommandAck without the required field 2"),
         // SUBSCRIBE to topic "t" with subscription "s": first with an unknown subscription type, then with a valid one.
-        ("0804220c0a0174120173180920012801", "CommandSubscribe without the required field 3"),
+        ("0804220c0a0174120173180920012801", "unknown value 9 of CommandSubscribe.subType"),
         ("0804220c0a0174120173180120012801", "Subscribe"),
         ("08043001", "command Subscribe without its sub-message"),
         ("0804220e0a01741201731801200128014a00", "MessageIdData without the required field 1"),

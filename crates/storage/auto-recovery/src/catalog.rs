@@ -44,6 +44,7 @@ pub struct VersionedMetadata {
     pub path: String,
     pub metadata: LedgerMetadata,
     pub version: i64,
+    unknown: Vec<u8>,
 }
 
 /// The registered bookies.
@@ -98,7 +99,12 @@ impl Catalog {
         for path in self.root.possible_paths(ledger) {
             let Some(node) = self.store.get(&path).await.map_err(failed("read", &path))? else { continue };
             return match LedgerMetadata::decode(&node.value) {
-                Ok(metadata) => Ok(Some(VersionedMetadata { path, metadata, version: node.stat.version })),
+                Ok(metadata) => Ok(Some(VersionedMetadata {
+                    path,
+                    metadata,
+                    version: node.stat.version,
+                    unknown: LedgerMetadata::unknown_fields(&node.value),
+                })),
                 Err(source) => Err(CatalogError::BadMetadata { path, source }),
             };
         }
@@ -108,7 +114,8 @@ impl Catalog {
     /// Replaces the metadata by compare-and-set. Returns `false` if it has changed or the outcome is unknown; the
     /// caller must then read it again.
     pub async fn replace(&self, found: &VersionedMetadata, metadata: &LedgerMetadata) -> Result<bool, CatalogError> {
-        match self.store.put(&found.path, metadata.encode(), Expected::Version(found.version)).await {
+        match self.store.put(&found.path, metadata.encode_with(&found.unknown), Expected::Version(found.version)).await
+        {
             Ok(_) => Ok(true),
             Err(error) if error.is_bad_version() || error.is_not_found() || error.is_outcome_unknown() => Ok(false),
             Err(error) => Err(failed("replace", &found.path)(error)),

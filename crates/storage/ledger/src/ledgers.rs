@@ -145,6 +145,7 @@ pub(crate) struct Layout {
 pub(crate) struct Versioned {
     pub(crate) metadata: LedgerMetadata,
     version: i64,
+    unknown: Vec<u8>,
 }
 
 /// A ledger that is about to be created.
@@ -353,7 +354,9 @@ impl Ledgers {
                 }
             };
             match self.replace(ledger, &found, &metadata).await? {
-                MetadataUpdate::Applied => written = Some(Versioned { metadata, version: found.version + 1 }),
+                MetadataUpdate::Applied => {
+                    written = Some(Versioned { metadata, version: found.version + 1, unknown: found.unknown })
+                }
                 MetadataUpdate::ReadAgain(error) => failed = Some(error),
             }
         }
@@ -597,7 +600,11 @@ impl Ledgers {
             Err(source) => return Err(LedgerError::Metadata { doing: "read", path, source }),
         };
         match LedgerMetadata::decode(&node.value) {
-            Ok(metadata) => Ok(Versioned { metadata, version: node.stat.version }),
+            Ok(metadata) => Ok(Versioned {
+                metadata,
+                version: node.stat.version,
+                unknown: LedgerMetadata::unknown_fields(&node.value),
+            }),
             Err(source) => Err(LedgerError::BadMetadata { path, source }),
         }
     }
@@ -620,7 +627,7 @@ impl Ledgers {
         metadata: &LedgerMetadata,
     ) -> Result<MetadataUpdate, LedgerError> {
         let path = ledger_path(ledger);
-        match self.store.put(&path, metadata.encode(), Expected::Version(found.version)).await {
+        match self.store.put(&path, metadata.encode_with(&found.unknown), Expected::Version(found.version)).await {
             Ok(_) => Ok(MetadataUpdate::Applied),
             Err(error) if error.is_bad_version() || error.is_outcome_unknown() => Ok(MetadataUpdate::ReadAgain(error)),
             Err(source) => Err(LedgerError::Metadata { doing: "replace", path, source }),

@@ -1,27 +1,11 @@
-//! Preserves protobuf fields that a newer broker wrote and this version does not know, byte for byte, when a message is
-//! rewritten.
-//!
-//! The elements of a repeated field are identified by their field 1, which is the id or the name in all of them.
+//! The fields of the managed ledger's formats that this version knows. All others are preserved when a node is rewritten.
 
-use std::collections::BTreeMap;
+pub(crate) use bookkeeper_proto::unknown::{Fields, put_message};
+use bookkeeper_proto::unknown::{PAIR, Shape};
 
-use prost::encoding::{DecodeContext, WireType, decode_key, encode_key, encode_varint, skip_field};
-
-/// Describes which fields of a protobuf message this version knows.
+/// The known fields of a message that may be stored as a compressed node.
 #[derive(Debug)]
-pub struct Shape {
-    /// The known fields are numbered from 1 to this.
-    last: u32,
-    /// The known fields that are nested messages and persist when the enclosing message is rewritten, with their
-    /// shapes.
-    inner: &'static [(u32, Shape)],
-}
-
-/// The field number of Hulse's own fields; see [`formats`](crate::formats).
-const HULSE_FIELD: u32 = 48101;
-
-/// A message with two plain fields, such as a property or a position.
-const PAIR: Shape = Shape { last: 2, inner: &[] };
+pub struct NodeShape(Shape);
 
 /// The known fields of `OffloadDriverMetadata`.
 const DRIVER: Shape = Shape { last: 2, inner: &[(2, PAIR)] };
@@ -34,118 +18,35 @@ const OFFLOAD_CONTEXT: Shape = Shape { last: 7, inner: &[(6, DRIVER), (7, SEGMEN
 const LEDGER_INFO: Shape = Shape { last: 5, inner: &[(5, OFFLOAD_CONTEXT)] };
 
 /// The known fields of `ManagedLedgerInfo`.
-pub const MANAGED_LEDGER_INFO: Shape = Shape { last: 3, inner: &[(1, LEDGER_INFO), (2, PAIR), (3, PAIR)] };
+pub const MANAGED_LEDGER_INFO: NodeShape =
+    NodeShape(Shape { last: 3, inner: &[(1, LEDGER_INFO), (2, PAIR), (3, PAIR)] });
 
 /// The known fields of `ManagedCursorInfo`.
-pub const MANAGED_CURSOR_INFO: Shape = Shape { last: 8, inner: &[(5, PAIR), (8, PAIR)] };
+pub const MANAGED_CURSOR_INFO: NodeShape = NodeShape(Shape { last: 8, inner: &[(5, PAIR), (8, PAIR)] });
 
 /// The known fields of `PositionInfo`.
-pub const POSITION_INFO: Shape = Shape { last: 6, inner: &[(4, PAIR)] };
+pub const POSITION_INFO: NodeShape = NodeShape(Shape { last: 6, inner: &[(4, PAIR)] });
 
-impl Shape {
-    fn knows(&self, tag: u32) -> bool {
-        tag <= self.last || tag == HULSE_FIELD || tag == bookkeeper_proto::label::LABEL_FIELD
-    }
-
-    fn inner(&self, tag: u32) -> Option<&Shape> {
-        self.inner.iter().find(|(of, _)| *of == tag).map(|(_, shape)| shape)
-    }
-
-    /// Extracts the unknown fields of a decodable message, which may be a compressed node. A nested message that has
-    /// unknown fields is included with those fields and its id. The result is usually empty.
+impl NodeShape {
+    /// See [`Shape::unknown_fields`].
     #[must_use]
-    pub fn unknown(&self, message: &[u8]) -> Vec<u8> {
-        self.unknown_fields(&crate::formats::uncompressed(message).unwrap_or_default())
+    pub fn unknown(&self, node: &[u8]) -> Vec<u8> {
+        self.0.unknown_fields(&crate::formats::uncompressed(node).unwrap_or_default())
     }
 
-    fn unknown_fields(&self, message: &[u8]) -> Vec<u8> {
-        let mut unknown = Vec::new();
-        for field in Fields(message) {
-            if !self.knows(field.tag) {
-                unknown.extend_from_slice(field.raw);
-            } else if let Some(inner) = self.inner(field.tag) {
-                let found = inner.unknown_fields(field.value);
-                if !found.is_empty() {
-                    put_message(field.tag, &[field.id(), &found], &mut unknown);
-                }
-            }
-        }
-        unknown
-    }
-
-    /// Inserts the fields that [`Shape::unknown`] extracted into a newly encoded message. The unknown fields of nested
-    /// messages that no longer exist are dropped.
+    /// See [`Shape::with_unknown`].
     #[must_use]
     pub fn with_unknown(&self, written: Vec<u8>, unknown: &[u8]) -> Vec<u8> {
-        if unknown.is_empty() {
-            return written;
-        }
-        let (known, unknown): (Vec<_>, Vec<_>) = Fields(unknown).partition(|field| self.knows(field.tag));
-        let mut known: BTreeMap<_, _> = known.into_iter().map(|field| ((field.tag, field.id()), field.value)).collect();
-        let mut whole = Vec::with_capacity(written.len() * 2);
-        for field in Fields(&written) {
-            // Each is inserted once, so that repeated ids cannot multiply it.
-            match self.inner(field.tag).zip(known.remove(&(field.tag, field.id()))) {
-                Some((inner, found)) => {
-                    let value = inner.with_unknown(field.value.to_vec(), &found[field.id().len()..]);
-                    put_message(field.tag, &[&value], &mut whole);
-                }
-                None => whole.extend_from_slice(field.raw),
-            }
-        }
-        unknown.iter().for_each(|field| whole.extend_from_slice(field.raw));
-        whole
-    }
-}
-
-pub(crate) fn put_message(tag: u32, parts: &[&[u8]], out: &mut Vec<u8>) {
-    encode_key(tag, WireType::LengthDelimited, out);
-    encode_varint(parts.iter().map(|part| part.len() as u64).sum(), out);
-    parts.iter().for_each(|part| out.extend_from_slice(part));
-}
-
-/// Iterates over the fields of a decodable message in order.
-pub(crate) struct Fields<'a>(pub &'a [u8]);
-
-/// One encoded protobuf field.
-pub(crate) struct Field<'a> {
-    pub tag: u32,
-    /// The encoded field, including its key.
-    pub raw: &'a [u8],
-    /// The content of a length-delimited field (message, string or bytes). Empty for other wire types.
-    pub value: &'a [u8],
-}
-
-impl<'a> Field<'a> {
-    /// Returns the encoded field 1 of the nested message, which identifies it within a repeated field.
-    fn id(&self) -> &'a [u8] {
-        Fields(self.value).next().filter(|field| field.tag == 1).map_or(&[], |field| field.raw)
-    }
-}
-
-impl<'a> Iterator for Fields<'a> {
-    type Item = Field<'a>;
-
-    fn next(&mut self) -> Option<Field<'a>> {
-        let all = self.0;
-        let (tag, wire_type) = decode_key(&mut self.0).ok()?;
-        let mut value = self.0;
-        skip_field(wire_type, tag, &mut self.0, DecodeContext::default()).ok()?;
-        let raw = &all[..all.len() - self.0.len()];
-        if wire_type == WireType::LengthDelimited {
-            let len = prost::encoding::decode_varint(&mut value).ok()? as usize;
-            value = &value[..len];
-        } else {
-            value = &[];
-        }
-        Some(Field { tag, raw, value })
+        self.0.with_unknown(written, unknown)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bookkeeper_proto::unknown::HULSE_FIELD;
     use proptest::prelude::*;
     use prost::Message;
+    use prost::encoding::{DecodeContext, WireType, encode_key};
 
     use super::*;
     use crate::formats::*;
@@ -167,7 +68,7 @@ mod tests {
     #[test]
     fn shapes_are_those_of_the_messages() {
         for (name, shape, knows) in [
-            ("ManagedLedgerInfo", &MANAGED_LEDGER_INFO, knows::<ManagedLedgerInfo> as fn(u32) -> bool),
+            ("ManagedLedgerInfo", &MANAGED_LEDGER_INFO.0, knows::<ManagedLedgerInfo> as fn(u32) -> bool),
             ("LedgerInfo", &LEDGER_INFO, knows::<LedgerInfo>),
             ("OffloadContext", &OFFLOAD_CONTEXT, knows::<OffloadContext>),
             ("OffloadSegment", &SEGMENT, knows::<OffloadSegment>),
@@ -176,8 +77,8 @@ mod tests {
             ("NestedPositionInfo", &PAIR, knows::<NestedPositionInfo>),
             ("LongProperty", &PAIR, knows::<LongProperty>),
             ("StringProperty", &PAIR, knows::<StringProperty>),
-            ("ManagedCursorInfo", &MANAGED_CURSOR_INFO, knows::<ManagedCursorInfo>),
-            ("PositionInfo", &POSITION_INFO, knows::<PositionInfo>),
+            ("ManagedCursorInfo", &MANAGED_CURSOR_INFO.0, knows::<ManagedCursorInfo>),
+            ("PositionInfo", &POSITION_INFO.0, knows::<PositionInfo>),
         ] {
             for tag in 1..40 {
                 assert_eq!(shape.knows(tag), knows(tag), "field {tag} of {name}");

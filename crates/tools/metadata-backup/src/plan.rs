@@ -154,7 +154,10 @@ impl Planner<'_> {
                 );
             }
             if self.kept.contains(ledger) {
-                self.plan.nodes.insert(ledger_path(LedgerId(*ledger)), found.metadata.encode());
+                let path = ledger_path(LedgerId(*ledger));
+                let unknown =
+                    self.backup.nodes.get(&path).map(|old| bookkeeper_proto::LedgerMetadata::unknown_fields(old));
+                self.plan.nodes.insert(path, found.metadata.encode_with(&unknown.unwrap_or_default()));
             }
         }
         for (ledger, copy) in &self.objects.new {

@@ -1,4 +1,4 @@
-//! Policy events as messages: decoding them from entries.
+//! Policy events as messages: choosing their schema, and decoding them from entries.
 //!
 //! An event holds all topic-level policies of one topic, and is stored in the `__change_events` topic of its namespace.
 
@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
-use policies::avro;
-use policies::events;
+use policies::events::{self, Event};
+use policies::{TopicPolicies, avro};
 use prost::Message as _;
 use pulsar_proto::TopicName;
 use pulsar_proto::batch::BatchReader;
@@ -36,6 +36,36 @@ fn corrupt_entry(error: impl std::fmt::Display) -> BrokerError {
 }
 
 impl TopicPolicyStore {
+    /// Returns the event that sets these policies, and the text of its schema.
+    ///
+    /// That is Pulsar 4.0's if it holds them. Otherwise it is the one that keeps most, among Pulsar 5.0's and those that
+    /// other brokers have registered, so that a policy which only a newer broker knows is written back.
+    pub(super) async fn encode_event(
+        &self,
+        topic: &TopicName,
+        policies: &TopicPolicies,
+    ) -> Result<(Event, String), BrokerError> {
+        let encode = |schema: &avro::Schema, text: String| {
+            Event::set(topic, policies, &self.config.cluster, schema)
+                .map(|event| (event.lost_members(policies, schema), event, text))
+        };
+        let mut best = encode(events::schema(), events::SCHEMA_TEXT.to_owned());
+        if !matches!(best, Ok((0, ..))) {
+            let registered = self.topic_schemas.schemas(&super::change_events_topic(&topic.namespace())?).await?;
+            let texts = registered.iter().rev().map(|stored| String::from_utf8_lossy(&stored.schema.data).into_owned());
+            for text in texts.chain([events::schema_text_5()]) {
+                if let Ok(schema) = avro::Schema::parse(text.as_bytes())
+                    && let Ok(other) = encode(&schema, text)
+                    && best.as_ref().ok().is_none_or(|(lost, ..)| other.0 < *lost)
+                {
+                    best = Ok(other);
+                }
+            }
+        }
+        best.map(|(_, event, text)| (event, text))
+            .map_err(|error| BrokerError::new(BrokerErrorKind::InvalidArgument, ledger::ErrorChain(&error).to_string()))
+    }
+
     /// Returns the events of an entry, or none if the entry is corrupt or was not written by a broker.
     pub(super) fn events_in(&self, topic: &TopicName, entry: Bytes) -> Vec<StoredEvent> {
         self.messages_in(entry).unwrap_or_else(|error| {

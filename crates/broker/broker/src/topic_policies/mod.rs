@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, is_system};
-use policies::events::{CHANGE_EVENTS, Event};
+use policies::events::{CHANGE_EVENTS, Event, SCHEMA_TEXT};
 use policies::{Scope, TopicPolicies};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use runtime::TaskKind;
@@ -216,11 +216,8 @@ impl TopicPolicyStore {
         let mut changed = own.clone();
         change(&mut changed)?;
         if changed != own {
-            let event =
-                Event::set(topic, &changed, &self.config.cluster, policies::events::schema()).map_err(|error| {
-                    BrokerError::new(BrokerErrorKind::InvalidArgument, ledger::ErrorChain(&error).to_string())
-                })?;
-            self.write_event(&topic.namespace(), event, followed).await?;
+            let (event, schema) = self.encode_event(topic, &changed).await?;
+            self.write_event(&topic.namespace(), event, &schema, followed).await?;
             // The first event of a namespace is loaded by the initial read, which notifies open topics slightly later.
             // Notify this one now.
             self.push_topic_policies(&topic.partitioned_topic(), followed);
@@ -242,7 +239,7 @@ impl TopicPolicyStore {
         let _write_guard = followed.write_lock.lock().await;
         let (name, cluster) = (topic.namespace(), &self.config.cluster);
         if followed.effective.topic_policies(topic, Scope::Local).is_some() {
-            self.write_event(&name, Event::remove_local(topic, cluster), &followed).await?;
+            self.write_event(&name, Event::remove_local(topic, cluster), SCHEMA_TEXT, &followed).await?;
         }
         if followed
             .effective
@@ -252,7 +249,7 @@ impl TopicPolicyStore {
             let none = TopicPolicies::of(Scope::Global);
             let event = Event::set(topic, &none, cluster, policies::events::schema());
             let event = event.map_err(|error| BrokerError::new(BrokerErrorKind::Unknown, error.to_string()))?;
-            self.write_event(&name, event, &followed).await?;
+            self.write_event(&name, event, SCHEMA_TEXT, &followed).await?;
         }
         Ok(())
     }
@@ -283,11 +280,12 @@ impl TopicPolicyStore {
         &self,
         name: &NamespaceName,
         event: Event,
+        schema: &str,
         followed: &FollowedNamespace,
     ) -> Result<(), BrokerError> {
         debug_assert!(followed.write_lock.try_lock().is_err(), "the policies of {name} are written without the lock");
         let topic = change_events_topic(name)?;
-        let position = self.events.publish_event(&topic, policies::events::SCHEMA_TEXT, event).await?;
+        let position = self.events.publish_event(&topic, schema, event).await?;
         let mut progress = followed.progress.subscribe();
         let read = progress.wait_for(|now| matches!(now, Progress::ReadTo(read_to) if *read_to >= position));
         match tokio::time::timeout(READ_BACK_TIMEOUT, read).await {

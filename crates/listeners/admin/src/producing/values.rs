@@ -115,6 +115,7 @@ impl ValueEncoder {
             Type::Protobuf
             | Type::ProtobufNative
             | Type::KeyValue
+            | Type::External
             | Type::Instant
             | Type::LocalDate
             | Type::LocalTime

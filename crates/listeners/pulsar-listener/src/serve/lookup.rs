@@ -152,9 +152,8 @@ impl Connection {
         };
         let refusal = match self.may_evaluate(&request.topics_pattern) {
             Err(reason) => Some((ServerError::NotAllowedError, reason)),
-            Ok(()) if self.watchers.contains_key(&watcher_id) => {
-                Some((ServerError::ServiceNotReady, "Watcher id is already present on the connection".to_owned()))
-            }
+            // The client reconciles its list. The new watcher replaces the old one.
+            Ok(()) if self.watchers.contains_key(&watcher_id) => None,
             Ok(()) if self.watchers.len() >= MAX_WATCHERS => Some((
                 ServerError::TooManyRequests,
                 format!("the connection already has the maximum of {MAX_WATCHERS} watchers"),
@@ -268,7 +267,7 @@ impl Connection {
 /// Maximum number of topic list watchers per connection. Each one holds the names of its topics in memory.
 const MAX_WATCHERS: usize = 1000;
 
-const TOO_MANY_LOOKUPS: &str = "Failed due to too many pending lookup requests";
+pub(super) const TOO_MANY_LOOKUPS: &str = "Failed due to too many pending lookup requests";
 
 /// Compiles a client's pattern. Pulsar reports an invalid one as an unknown error.
 fn compile(pattern: &str) -> Result<TopicPattern, BrokerError> {

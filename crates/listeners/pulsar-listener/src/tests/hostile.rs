@@ -204,7 +204,7 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
         ("empty command", Connected, framed(b""), "closed"),
         ("not a command", Connected, framed(b"\xff\xff\xff\xff"), "closed"),
         // ---- commands
-        ("unknown command", Connected, framed(&[0x08, 100]), "closed"),
+        ("unknown command", Connected, framed(&[0x08, 100]), "Error:NotAllowedError closed"),
         ("unused number", Connected, framed(&[0x08, 45]), "closed"),
         ("command of a later version", Connected, framed(&[0x08, 70]), "closed"),
         ("FLOW without its sub-message", Connected, framed(&[0x08, 11]), "closed"),
@@ -361,7 +361,7 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
                 sub_type: 9,
                 ..Default::default()
             }),
-            "closed",
+            "Error:NotAllowedError open",
         ),
         (
             "large consumer metadata",
@@ -475,7 +475,12 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
             "Error:IncompatibleSchema open",
         ),
         ("producer of bytes", Connected, encoded(with_schema(none)), "ProducerSuccess open"),
-        ("producer with a schema of a later version", Connected, encoded(with_schema(1000)), "closed"),
+        (
+            "producer with a schema of a later version",
+            Connected,
+            encoded(with_schema(1000)),
+            "Error:NotAllowedError open",
+        ),
         ("producer for all schemas", Connected, encoded(with_schema(any)), "Error:IncompatibleSchema open"),
         (
             "consumer with a schema of an unused topic",

@@ -89,6 +89,7 @@ fn sample(kind: Type, topic: &str) -> Command {
         Type::PartitionedMetadata => {
             proto::CommandPartitionedTopicMetadata { topic, request_id: 1, ..Default::default() }.into()
         }
+        Type::ScalableTopicLookup => proto::CommandScalableTopicLookup { topic, ..Default::default() }.into(),
         Type::Producer => producer(1, &topic),
         Type::Subscribe => subscribe(1, &topic),
         Type::GetSchema => Command::GetSchema(proto::CommandGetSchema { topic, request_id: 1, ..Default::default() }),
@@ -122,6 +123,7 @@ fn sample(kind: Type, topic: &str) -> Command {
 fn refusal(answer: &Command) -> Option<String> {
     let (error, message) = match answer {
         Command::Error(error) => (Some(error.error), Some(error.message.clone())),
+        Command::ScalableTopicUpdate(response) => (response.error, response.message.clone()),
         Command::LookupTopicResponse(response) => (response.error, response.message.clone()),
         Command::PartitionMetadataResponse(response) => (response.error, response.message.clone()),
         Command::GetSchemaResponse(response) => (response.error_code, response.error_message.clone()),
