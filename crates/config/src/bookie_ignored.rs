@@ -66,12 +66,7 @@ const TABLE: &[(&str, &str, IgnoredKey)] = &[
         IgnoredKey::Unsupported("sanity checks are not exported as metrics; request /api/v1/bookie/sanity instead"),
     ),
     ("tlsProvider", "", IgnoredKey::NotNeeded("Hulse has one built-in TLS implementation")),
-    (
-        "tlsTrustStoreType",
-        "",
-        IgnoredKey::NotNeeded("tlsKeyStoreType applies to all TLS files, including the trust store"),
-    ),
-    ("tlsTrustStorePasswordPath", "", IgnoredKey::NotNeeded("the trust store is a PEM file, which has no password")),
+    ("tlsTrustStoreType", "", IgnoredKey::NotNeeded("the format of a trust store is recognized by its contents")),
     ("ledgerStorageClass", "", IgnoredKey::NotNeeded("Hulse has one built-in ledger storage implementation")),
     ("registrationManagerClass", "", IgnoredKey::NotNeeded(METADATA)),
     ("metastoreImplClass", "", IgnoredKey::NotNeeded(METADATA)),

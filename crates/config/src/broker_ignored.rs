@@ -34,8 +34,8 @@ const REASONS: &[(&[&str], &str)] = &[
         "SASL (Kerberos) and Athenz authentication are not supported; clients authenticate with a JWT, a password, mTLS or OpenID Connect",
     ),
     (
-        &["haproxy", "xforwarded"],
-        "the PROXY protocol and X-Forwarded-For are not supported: a client's address is always the peer address of its connection",
+        &["xforwarded"],
+        "X-Forwarded-For is not read: a load balancer can name the client with webServiceHaProxyProtocolEnabled",
     ),
     (&["brokerentrymetadatainterceptors"], "the broker always adds its timestamp and an index to every entry"),
     (

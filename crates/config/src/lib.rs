@@ -74,7 +74,7 @@ pub use proxy_keys::Proxy;
 pub use report::UnknownKey;
 pub use secrets::is_secret;
 pub use table::{AtLeastOne, Host, format_table};
-pub use tls_keys::{BookieTls, BrokerClientTls, ListenerConfig, OptionalBool, Tls};
+pub use tls_keys::{BookieTls, BrokerClientTls, ListenerConfig, OptionalBool, StoreType, Tls};
 pub use tracing_keys::TracingKeys;
 
 /// The kind of process that a configuration is for.

@@ -34,6 +34,8 @@ keys! {
     "httpMaxRequestSize" max_http_body_bytes: i64 = "-1", "bytes", "Maximum size of the body of an HTTP request. -1 or 0 means 1 MiB.";
     "httpRequestsLimitEnabled" limits_http_requests: bool = "false", "", "Enable the HTTP rate limit: requests above httpRequestsMaxPerSecond get status 429, including health checks and metrics.";
     "httpRequestsMaxPerSecond" max_http_requests: f64 = "100.0", "1/s", "Rate limit for the HTTP requests of all clients together, if httpRequestsLimitEnabled is true. 0 means no limit.";
+    "haProxyProtocolEnabled" proxy_protocol: bool = "false", "", "Take a client's address from the PROXY protocol header (version 1 or 2) that a load balancer sends, on the ports of all binary protocols. The header is optional and is not authenticated.";
+    "webServiceHaProxyProtocolEnabled" web_proxy_protocol: bool = "false", "", "Like haProxyProtocolEnabled, for the HTTP and HTTPS ports.";
     "brokerMaxNameSize" max_name_bytes: AtLeastOne = "32768", "bytes", "Maximum length of a producer, consumer, topic or subscription name that a client may send. Not in Pulsar.";
     "brokerMaxPropertiesSize" max_properties_bytes: u32 = "524288", "bytes", "Maximum size of the properties of a producer, and of the subscription properties that a consumer sends. Not in Pulsar.";
     "maxConsumerMetadataSize" max_consumer_metadata_bytes: u32 = "1024", "bytes", "Maximum size of the properties (metadata) of a consumer.";
@@ -64,6 +66,7 @@ impl ClientLimits {
             header_bytes: self.max_http_header_bytes.0 as usize,
             body_bytes: usize::try_from(self.max_http_body_bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(BODY_BYTES),
             uploads: &[],
+            proxy_protocol: self.web_proxy_protocol,
             requests_per_second: Some(self.max_http_requests).filter(|rate| self.limits_http_requests && *rate > 0.0),
         }
     }

@@ -17,7 +17,7 @@ keys! {
     "zookeeperServers" zookeeper_servers: String = "", "host:port,…", "ZooKeeper servers in which the brokers register. Legacy form of metadataStoreUrl.";
     "metadataStoreSessionTimeoutMillis" session_timeout_ms: AtLeastOne = "30000", "ms", "Timeout of the proxy's session with the metadata store.";
     "metadataStoreConfigPath" metadata_store_config_path: String = "", "file", "File with the TLS certificates and credentials for the metadata store: YAML for etcd, client properties for ZooKeeper.";
-    "tlsEnabledWithBroker" tls_with_brokers: OptionalBool = "", "", "If true, the proxy connects to brokers over TLS only.";
+    "tlsEnabledWithBroker" tls_with_brokers: OptionalBool = "", "", "If true, the proxy connects to brokers over TLS only. If empty, it does so if it has a TLS URL of the brokers and no brokerServiceURL.";
     "brokerProxyAllowedHostNames" allowed_hosts: Hosts = "*", "names", "Comma-separated host names of the brokers to which the proxy may connect clients. `*` matches any text.";
     "brokerProxyAllowedIPAddresses" allowed_networks: Networks = "*", "addresses", "Comma-separated IP addresses of the brokers to which the proxy may connect clients, checked after DNS resolution: `10.0.0.5`, `10.0.0.0/8` or `10.1.*.*`.";
     "brokerProxyAllowedTargetPorts" allowed_ports: PortRanges = "*", "ports", "Broker ports to which the proxy may connect clients: `6650,6651` or `6650-6660`.";

@@ -1,4 +1,4 @@
-//! The configuration keys of Pulsar's brokers and proxies (4.0.1), BookKeeper's bookies (4.17.1) and their bundled
+//! The configuration keys of Pulsar's brokers (4.0.1 and 5.0.1) and proxies (4.0.1), BookKeeper's bookies (4.17.1) and their bundled
 //! components.
 
 use std::sync::LazyLock;

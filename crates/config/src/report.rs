@@ -196,7 +196,7 @@ mod tests {
             ("loadBalancerSheddingEnabled", Ok("can be changed at runtime")),
             ("loadBalancerTransferEnabled", Ok("has no effect: the key belongs to")),
             ("dbStorage_rocksDB_numLevels", Ok("there is no RocksDB")),
-            ("tlsEnabledWithKeyStore", Ok("prevents startup if set: key stores")),
+            ("jsseProvider", Ok("prevents startup if set: Java security providers")),
             ("bookiePrt", Err("unknown key bookiePrt; did you mean bookiePort?")),
         ] {
             match (KnownKeys::default().explain(key).map_err(|error| error.to_string()), expected) {

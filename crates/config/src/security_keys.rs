@@ -18,10 +18,7 @@ struct SecurityKeyGroup {
 const NO_ACCESS_CONTROL: &str = "access would not be restricted";
 const NO_ENCRYPTION: &str = "traffic would not be encrypted, because this process does not support this TLS key";
 const NO_BOOKIE_AUTHENTICATION: &str = "this process would not authenticate to bookies that require authentication";
-const KEY_STORES: &str = "key stores in JKS or PKCS12 format are not supported; convert yours to PEM with `keytool -importkeystore -srckeystore STORE.jks -destkeystore \
-                          STORE.p12 -deststoretype PKCS12` (skip this for PKCS12) and `openssl pkcs12 -in STORE.p12 -nodes -out \
-                          STORE.pem`, then set tlsCertificateFilePath, tlsKeyFilePath and tlsTrustCertsFilePath, or the matching \
-                          brokerClient keys";
+const KEY_STORES: &str = "a bookie enables key stores with tlsKeyStoreType, and reads their passwords from files";
 const DEFAULT_SSL_FACTORY: &str = "org.apache.pulsar.common.util.DefaultPulsarSslFactory";
 
 const TABLE: &[SecurityKeyGroup] = &[
@@ -136,6 +133,16 @@ const TABLE: &[SecurityKeyGroup] = &[
         ],
     },
     SecurityKeyGroup {
+        why: "Java security providers cannot be loaded, and Hulse's cryptography is not certified for FIPS",
+        switch: None,
+        keys: &[
+            ("jsseProvider", ""),
+            ("jcaProvider", ""),
+            ("brokerClientJsseProvider", ""),
+            ("brokerClientJcaProvider", ""),
+        ],
+    },
+    SecurityKeyGroup {
         why: "only brokers check whether messages are encrypted",
         switch: None,
         keys: &[("encryptionRequireOnProducer", "false")],
@@ -156,12 +163,17 @@ const TABLE: &[SecurityKeyGroup] = &[
         keys: &[("permittedStartupUsers", "")],
     },
     SecurityKeyGroup {
-        why: "Java SSL factory classes cannot be loaded; certificates and keys are read from PEM files",
+        why: "Java SSL factory classes cannot be loaded; certificates and keys are read from files",
         switch: None,
-        keys: &[("sslFactoryPlugin", DEFAULT_SSL_FACTORY), ("brokerClientSslFactoryPlugin", DEFAULT_SSL_FACTORY)],
+        keys: &[
+            ("sslFactoryPlugin", DEFAULT_SSL_FACTORY),
+            ("brokerClientSslFactoryPlugin", DEFAULT_SSL_FACTORY),
+            ("tlsFactoryClassName", "default"),
+            ("brokerClientTlsFactoryClassName", "default"),
+        ],
     },
     SecurityKeyGroup {
-        why: "encrypted private keys are not supported; decrypt the key file",
+        why: "only a bookie reads this file; set tlsKeyStorePassword",
         switch: None,
         keys: &[("tlsKeyStorePasswordPath", "")],
     },

@@ -71,6 +71,7 @@ pub(crate) struct Ports {
     origins: admin::OriginCheck,
     /// The limit on binary-protocol connections that have not completed their handshake. `None` means no limit.
     max_half_open: Option<usize>,
+    has_proxy_protocol: bool,
     /// The size limits for the names and properties that clients send.
     text_limits: pulsar_listener::TextLimits,
     authentication: ListenerAuthentication,
@@ -232,6 +233,7 @@ impl Ports {
             web_limits: listener_config.limits.http_limits(max_files),
             origins: crate::origins::for_clients(listener_config),
             max_half_open: listener_config.limits.half_open(max_files),
+            has_proxy_protocol: listener_config.limits.proxy_protocol,
             text_limits: listener_config.limits.text_limits(),
         };
         for port in &keys.bind_addresses.0 {
@@ -372,6 +374,9 @@ impl Frontend {
             half_open: ports.max_half_open,
         };
         let network = Network::new(broker.clone(), limits);
+        if ports.has_proxy_protocol {
+            network.accept_proxy_protocol();
+        }
         if !is_standalone {
             let tls = ports.between_brokers.tls.clone();
             let peers = Peers::new(broker.config(), storage.metadata.clone(), tls, broker.peer_liveness());

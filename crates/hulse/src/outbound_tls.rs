@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use client::{ClientOptions, Credentials};
-use hulse_config::{BookieTls, BrokerClientTls, limit};
+use hulse_config::{BookieTls, BrokerClientTls, StoreType, limit};
 use thiserror::Error;
 use tls::{ClientSettings, ClientTls, Identity, ProtocolSettings, TlsError};
 
@@ -14,10 +14,6 @@ use tls::{ClientSettings, ClientTls, Identity, ProtocolSettings, TlsError};
 pub(crate) enum OutboundTlsError {
     #[error("{key} is set, but {switch} is not set: set it to true or to false to enable or disable TLS")]
     SwitchNotSet { key: &'static str, switch: &'static str },
-    #[error(
-        "{key}={given} is not supported: expected PEM; convert a PKCS12 key store with `openssl pkcs12 -in STORE.p12 -nodes -out FILE.pem`, and a JKS key store first with `keytool -importkeystore -srckeystore STORE.jks -destkeystore STORE.p12 -deststoretype PKCS12`"
-    )]
-    NotPem { key: &'static str, given: String },
     #[error("TLS to bookies needs the CA certificates that verify them: set bookkeeperTLSTrustCertsFilePath (PEM)")]
     NoTrustedCertificates,
     #[error("{set} is set, but not {missing}: a client certificate and its private key must be set together")]
@@ -44,22 +40,18 @@ pub(crate) fn to_bookies(keys: &BookieTls) -> Result<Option<ClientTls>, Outbound
     {
         return Ok(None);
     }
-    for (key, given) in [
-        ("bookkeeperTLSKeyFileType", &keys.key_type),
-        ("bookkeeperTLSTrustCertTypes", &keys.trusted_type),
-        ("bookkeeper_clientKeyStoreType", &keys.factory_key_type),
-    ] {
-        if given != "PEM" {
-            return Err(OutboundTlsError::NotPem { key, given: given.clone() });
-        }
-    }
+    let failed = |source| OutboundTlsError::Tls { whom: "bookies", source };
+    tls::read_store_password(key.1, &keys.key_password_file).map_err(failed)?;
+    tls::read_store_password(trusted.1, &keys.trusted_password_file).map_err(failed)?;
+    let is_store = [keys.key_type, keys.factory_key_type].contains(&StoreType::KeyStore);
+    let certificates = if is_store { key } else { certificates };
     let settings = ClientSettings {
         trusted: Some(file(trusted).ok_or(OutboundTlsError::NoTrustedCertificates)?),
         identity: identity(certificates, key)?,
         refresh: limit(keys.refresh_seconds).map(|seconds| Duration::from_secs(u64::from(seconds))),
         ..ClientSettings::default()
     };
-    Ok(Some(ClientTls::new(settings).map_err(|source| OutboundTlsError::Tls { whom: "bookies", source })?))
+    Ok(Some(ClientTls::new(settings).map_err(failed)?))
 }
 
 /// Builds the options for HTTP and binary-protocol connections to other brokers. `credentials` authenticate this broker
@@ -83,6 +75,8 @@ pub(crate) fn to_brokers_with_switch(
             None => Ok(ClientOptions { credentials, ..ClientOptions::default() }),
         };
     }
+    tls::set_store_password(&keys.key_store, &keys.key_store_password);
+    tls::set_store_password(&keys.trust_store, &keys.trust_store_password);
     let failed = |source| OutboundTlsError::Tls { whom: "other brokers", source };
     let settings = ClientSettings {
         trusted: file(trusted),
@@ -145,7 +139,7 @@ mod tests {
             (trusted, Err("set it to true or to false")),
             (on, Err("bookkeeperTLSTrustCertsFilePath (PEM)")),
             (&*format!("{on} {trusted}"), Err("`/none/ca.pem`")),
-            (&*format!("{on} {trusted} bookkeeperTLSKeyFileType=JKS"), Err("openssl pkcs12")),
+            (&*format!("{on} {trusted} bookkeeperTLSKeyStorePasswordPath=/none/p"), Err("`/none/p`")),
             (&*format!("{on} {trusted} bookkeeperTLSKeyFilePath=/k"), Err("not bookkeeperTLSCertificateFilePath")),
             (&*format!("{class} bookkeeper_clientTrustStore=/none/b.pem"), Err("`/none/b.pem`")),
         ] {

@@ -12,7 +12,7 @@ use metadata::{Address, ConnectOptions};
 use proxy::{Allowed, Authentication, BrokerAddress, Listener, Protocol, Settings};
 use thiserror::Error;
 use tls::ServerTls;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use crate::process::{self, AnyError, Log, ShutdownSignal};
 use crate::{frontend, listeners, outbound_tls, samples, tls_ports};
@@ -41,8 +41,6 @@ enum SettingsError {
     NoBrokers { key: &'static str, scheme: &'static str },
     #[error("{key} is invalid: expected {scheme}://HOST:PORT[,HOST:PORT…]")]
     Url { key: &'static str, scheme: &'static str },
-    #[error("{key} is set, but tlsEnabledWithBroker is not set: set it to true or to false to enable or disable TLS")]
-    SwitchNotSet { key: &'static str },
     #[error("metadataStoreUrl is an in-memory store, where no broker registers: expected zk: or etcd:")]
     InMemoryStore,
     #[error("{key} needs TLS, but there is no TLS port: set servicePortTls or webServicePortTls, or remove {key}")]
@@ -94,7 +92,7 @@ async fn serve(
         ready += "\n  WARNING   anyone who can reach this address can reach the brokers: set authenticationEnabled=true on the proxy or the brokers";
     }
     let store = match store {
-        Some((address, options)) => Some(metadata::connect(&address, &options).await?),
+        Some((address, options)) => Some(metadata::connect_server(&address, &options).await?),
         None => None,
     };
     let proxy = proxy::Proxy::start(settings, store.clone(), listeners)?;
@@ -112,7 +110,8 @@ async fn serve(
 
 impl ProxyConfig {
     fn from_values(values: &Values) -> Result<ProxyConfig, AnyError> {
-        let (keys, listener_config) = (Keys::parse(values)?, ListenerConfig::parse(values)?);
+        let (mut keys, listener_config) = (Keys::parse(values)?, ListenerConfig::parse(values)?);
+        keys.tls_with_brokers.0 = keys.tls_with_brokers.0.or_else(|| implied_tls(&keys));
         let store = store(&keys)?;
         let own_credentials = Credentials::from_plugin(
             &listener_config.authentication.keys.own_plugin,
@@ -141,6 +140,7 @@ impl ProxyConfig {
                 per_address: count(keys.max_connections_per_ip),
                 idle: listener_config.limits.half_open(max_files),
             },
+            proxy_protocol: listener_config.limits.proxy_protocol,
             web_limits: listener_config.limits.http_limits(max_files),
             max_lookups: keys.max_lookups.0 as usize,
             web_sockets: keys.web_sockets,
@@ -160,6 +160,18 @@ impl ProxyConfig {
             ports.into_iter().filter_map(|(protocol, key, port, tls)| Some((protocol, key, port?, tls))).collect();
         Ok(ProxyConfig { keys, settings, origins: crate::origins::for_clients(&listener_config), store, ports })
     }
+}
+
+/// Returns what the URLs of the brokers say in place of `tlsEnabledWithBroker`. Given both kinds, Pulsar uses plaintext.
+fn implied_tls(keys: &Keys) -> Option<bool> {
+    if keys.broker_url_tls.is_empty() && keys.broker_web_url_tls.is_empty() {
+        return None;
+    }
+    let has_plaintext = !keys.broker_url.is_empty();
+    if has_plaintext {
+        warn!("connections to brokers are not encrypted: set tlsEnabledWithBroker=true to use their TLS URLs");
+    }
+    Some(!has_plaintext)
 }
 
 fn milliseconds(count: AtLeastOne) -> Duration {
@@ -194,7 +206,6 @@ fn brokers(keys: &Keys, protocol: Protocol, has_store: bool) -> Result<Vec<Broke
     };
     let ((key, url), is_tls) = match keys.tls_with_brokers.0 {
         Some(true) => (tls, true),
-        None if !tls.1.is_empty() => return Err(SettingsError::SwitchNotSet { key: tls.0 }),
         Some(false) | None => (plaintext, false),
     };
     let scheme = protocol.scheme(is_tls);
@@ -256,7 +267,7 @@ mod tests {
         for (sets, expected) in [
             ("brokerServiceURL=", "set brokerServiceURL=pulsar://HOST:PORT, or metadataStoreUrl"),
             ("brokerServiceURL=http://b", "brokerServiceURL is invalid: expected pulsar://"),
-            ("brokerServiceURLTLS=pulsar+ssl://b", "tlsEnabledWithBroker is not set"),
+            ("brokerServiceURL= brokerServiceURLTLS=pulsar+ssl://b", "set brokerWebServiceURLTLS=https://"),
             ("brokerClientTrustCertsFilePath=/ca", "tlsEnabledWithBroker is not set"),
             ("tlsEnabledWithBroker=true", "set brokerServiceURLTLS=pulsar+ssl://"),
             ("brokerClientTlsEnabled=true", "cannot start with brokerClientTlsEnabled"),

@@ -12,6 +12,8 @@ use tls::{ClientAuth, Identity, ProtocolSettings, ServerSettings, ServerTls, Tls
 pub(crate) enum TlsPortError {
     #[error("TLS needs {key}: set it to a PEM file")]
     NoFile { key: &'static str },
+    #[error("tlsEnabledWithKeyStore needs tlsKeyStore: set it to a JKS or PKCS12 file")]
+    NoKeyStore,
     #[error(
         "{key} needs TLS, but there is no TLS port: set brokerServicePortTls (usually 6651) or webServicePortTls (usually 8443), or remove {key}"
     )]
@@ -26,6 +28,11 @@ pub(crate) enum TlsPortError {
 
 /// Loads the certificates and builds the TLS settings for a server's ports.
 pub(crate) fn server_tls(keys: &Keys) -> Result<ServerTls, TlsPortError> {
+    if keys.has_stores.0 == Some(true) && keys.tls_key_file_path.is_empty() {
+        return Err(TlsPortError::NoKeyStore);
+    }
+    tls::set_store_password(&keys.key_store, &keys.key_store_password);
+    tls::set_store_password(&keys.trust_store, &keys.trust_store_password);
     let needed = |key, path: &str| match path {
         "" => Err(TlsPortError::NoFile { key }),
         path => Ok(PathBuf::from(path)),
@@ -64,6 +71,7 @@ pub(crate) fn check_tls_port_exists(keys: &Keys, has_port: bool) -> Result<(), T
 pub(crate) fn key_requiring_tls(keys: &Keys) -> Option<&'static str> {
     let keys_requiring_tls = [
         ("tlsEnabled", keys.tls_enabled),
+        ("tlsEnabledWithKeyStore", keys.has_stores.0 == Some(true)),
         ("tlsRequireTrustedClientCertOnConnect", keys.tls_require_client_certificate),
         ("tlsCertificateFilePath", !keys.tls_certificate_file_path.is_empty()),
         ("tlsKeyFilePath", !keys.tls_key_file_path.is_empty()),

@@ -20,9 +20,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("checksum", &[]),
     ("small-collections", &[]),
     ("connection-limit", &[]),
+    ("proxy-protocol", &["connection-limit"]),
     ("rate-limit", &[]),
     ("tenant-budget", &[]),
-    ("http-server", &["tls", "connection-limit", "rate-limit"]),
+    ("http-server", &["proxy-protocol", "tls", "connection-limit", "rate-limit"]),
     ("pulsar-proto", &["checksum"]),
     ("http-client", &["tls"]),
     ("traces", &["tls", "pulsar-proto", "http-client"]),
@@ -100,7 +101,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("peers", &["tls", "pulsar-proto", "metadata", "broker", "client"]),
-    ("network", &["tls", "connection-limit", "rate-limit", "authorization", "broker", "peers"]),
+    ("network", &["proxy-protocol", "tls", "connection-limit", "rate-limit", "authorization", "broker", "peers"]),
     (
         "pulsar-listener",
         &[
@@ -137,6 +138,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "proxy",
         &[
+            "proxy-protocol",
             "tls",
             "connection-limit",
             "rate-limit",

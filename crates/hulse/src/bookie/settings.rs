@@ -10,6 +10,7 @@ use bookie_server::identity::IdentitySettings;
 use bookie_server::wire::{TlsConfig, WireConfig};
 use bookkeeper_proto::{LedgerManager, LedgersRoot};
 use hulse_config::Bookie as Keys;
+use hulse_config::StoreType;
 use hulse_config::memory::ByteSize;
 use ledger::remote::{RemoteConfig, RemoteTlsFiles, TlsError};
 use metadata::{Address, AddressError, ConnectOptions, ServiceUri};
@@ -47,8 +48,8 @@ pub(crate) enum SettingsError {
     Root { root: String },
     #[error("bookiePort=0 needs allowEphemeralPorts=true and a bookieId, because the port changes with every start")]
     EphemeralPort,
-    #[error("tlsKeyStoreType={given} is not supported: the key, certificates and trust store must all be PEM files")]
-    KeyStoreType { given: String },
+    #[error("cannot read the password of a key store")]
+    StorePassword(#[source] TlsError),
     #[error("{key} is not set, but tlsProviderFactoryClass enables TLS")]
     NoTlsFile { key: &'static str },
     #[error("cannot set up TLS for connections to other bookies")]
@@ -118,17 +119,25 @@ pub(crate) fn remote_config(keys: &Keys) -> Result<RemoteConfig, SettingsError> 
     let trusted = first([&keys.client_trust_store, &keys.tls_trust_store]);
     let files = RemoteTlsFiles {
         trusted: trusted.ok_or(SettingsError::NoTlsFile { key: "tlsTrustStore" })?,
-        identity: non_empty(&keys.tls_certificate_path)
-            .map(PathBuf::from)
-            .zip(first([&keys.client_key_store, &keys.tls_key_store])),
+        identity: first([&keys.client_key_store, &keys.tls_key_store]).and_then(|key| match keys.tls_key_store_type {
+            StoreType::Pem => Some((non_empty(&keys.tls_certificate_path)?.into(), key)),
+            StoreType::KeyStore => Some((key.clone(), key)),
+        }),
     };
     Ok(RemoteConfig { tls: Some(files.open()?), ..RemoteConfig::default() })
 }
 
+/// Returns whether TLS is enabled, and if so reads the passwords of the key stores.
 fn uses_tls(keys: &Keys) -> Result<bool, SettingsError> {
     let uses_tls = !keys.tls_provider_factory_class.is_empty();
-    if uses_tls && keys.tls_key_store_type != "PEM" {
-        return Err(SettingsError::KeyStoreType { given: keys.tls_key_store_type.clone() });
+    let stores = [
+        (&keys.tls_key_store, &keys.tls_key_password_file),
+        (&keys.tls_trust_store, &keys.tls_trust_password_file),
+        (&keys.client_key_store, &keys.client_key_password_file),
+        (&keys.client_trust_store, &keys.client_trust_password_file),
+    ];
+    for (store, password_file) in stores.into_iter().filter(|_| uses_tls) {
+        tls::read_store_password(store, password_file).map_err(SettingsError::StorePassword)?;
     }
     Ok(uses_tls)
 }
@@ -146,7 +155,10 @@ pub(super) fn tls(keys: &Keys) -> Result<Option<TlsConfig>, SettingsError> {
         path => Ok(PathBuf::from(path)),
     };
     Ok(Some(TlsConfig {
-        certificates: needed("tlsCertificatePath", &keys.tls_certificate_path)?,
+        certificates: match keys.tls_key_store_type {
+            StoreType::Pem => needed("tlsCertificatePath", &keys.tls_certificate_path)?,
+            StoreType::KeyStore => needed("tlsKeyStore", &keys.tls_key_store)?,
+        },
         key: needed("tlsKeyStore", &keys.tls_key_store)?,
         trusted: non_empty(&keys.tls_trust_store).map(PathBuf::from),
         require_client_certificate: keys.tls_client_authentication,
@@ -284,7 +296,7 @@ mod tests {
         let class = "tlsProviderFactoryClass=org.apache.bookkeeper.tls.TLSContextFactory";
         let (pem, certificate, key) = ("tlsKeyStoreType=PEM", "tlsCertificatePath=c.pem", "tlsKeyStore=k.pem");
         assert_eq!(tls(&[certificate, key]), Ok(None));
-        assert!(tls(&[class, certificate, key]).unwrap_err().contains("tlsKeyStoreType=JKS"));
+        assert_eq!(tls(&[class, "tlsKeyStore=k.jks"]).unwrap().unwrap().certificates, PathBuf::from("k.jks"));
         assert!(tls(&[class, pem, certificate]).unwrap_err().contains("tlsKeyStore is not set"));
         let config = tls(&[class, pem, certificate, key]).unwrap().unwrap();
         assert_eq!((config.certificates, config.trusted, config.refresh), ("c.pem".into(), None, None));
@@ -301,7 +313,7 @@ mod tests {
             ("tlsProviderFactoryClass=org.apache.bookkeeper.tls.TLSContextFactory", "tlsKeyStoreType=PEM");
         assert!(remote(&["tlsTrustStore=/none/ca.pem"]).unwrap().tls.is_none());
         assert!(remote(&[class, pem]).unwrap_err().contains("tlsTrustStore is not set"));
-        assert!(remote(&[class, "tlsTrustStore=/none/ca.pem"]).unwrap_err().contains("tlsKeyStoreType=JKS"));
+        assert!(remote(&[class, "tlsTrustStorePasswordPath=/none/p"]).unwrap_err().contains("`/none/p`"));
         for (sets, expected) in [
             (&[class, pem, "tlsTrustStore=/none/ca.pem"][..], "/none/ca.pem"),
             (&[class, pem, "tlsTrustStore=/none/ca.pem", "clientTrustStore=/none/others.pem"], "/none/others.pem"),

@@ -111,6 +111,8 @@ fn tls(keys: &Keys) -> Result<ServerTls, WebError> {
     if keys.http_server_identity.is_empty() {
         return Err(WebError::NoFile);
     }
+    tls::set_store_password(&keys.http_server_identity, &keys.http_key_password);
+    tls::set_store_password(&keys.http_server_trusted, &keys.http_trust_password);
     let file = PathBuf::from(&keys.http_server_identity);
     let trusted = (!keys.http_server_trusted.is_empty()).then(|| PathBuf::from(&keys.http_server_trusted));
     Ok(ServerTls::new(ServerSettings {

@@ -27,6 +27,7 @@ pub(super) const REMEMBERED: &[(&str, Remember)] = &[
     ("/kafka/group-configs", COPY_WITH_ABSENCE),
     ("/schema-subjects", COPY_WITH_ABSENCE),
     ("/amqp", Remember { all: false, ..COPY }),
+    ("/topics", Remember { all: false, ..COPY_WITH_ABSENCE }),
     ("/schemas", Remember { all: false, ..COPY_WITH_ABSENCE }),
     ("/managed-ledgers", Remember { all: false, absence: false, changes: false }),
 ];

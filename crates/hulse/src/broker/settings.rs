@@ -57,7 +57,10 @@ impl ClusterSettings {
                 .ok_or(SettingsError::NoMetadata)?;
         let configuration = address(
             ("configurationMetadataStoreUrl", &keys.configuration_metadata_store_url),
-            ("configurationStoreServers", &keys.configuration_store_servers),
+            match keys.configuration_store_servers.as_str() {
+                "" => ("globalZookeeperServers", keys.global_zookeeper_servers.as_str()),
+                servers => ("configurationStoreServers", servers),
+            },
         )?;
         let bookkeeper = match keys.bookkeeper_metadata_service_uri.as_str() {
             "" => format!("metadata-store:{metadata}"),
@@ -114,6 +117,7 @@ mod tests {
         };
         check("metadataStoreUrl=zk:a:1/x", "zk:a:1/x", "zk:a:1/x", "zk:a:1/x");
         check("zookeeperServers=a,b:1", "zk:a:2181,b:1", "zk:a:2181,b:1", "zk:a:2181,b:1");
+        check("zookeeperServers=a:1 globalZookeeperServers=g:1", "zk:a:1", "zk:g:1", "zk:a:1");
         let other = "metadataStoreUrl=etcd:http://e:1 configurationMetadataStoreUrl=zk:c:1 bookkeeperMetadataServiceUri=zk://b:1/ledgers";
         check(other, "etcd:http://e:1", "zk:c:1", "zk:b:1");
     }

@@ -242,8 +242,9 @@ struct Acceptor<P> {
 
 async fn accept<P: Protocol>(listener: TcpListener, acceptor: Acceptor<P>) {
     let queue = Arc::new(Semaphore::new(MAX_QUEUED));
+    let mut incoming = acceptor.state.network.incoming();
     while let Ok(queue_permit) = Arc::clone(&queue).acquire_owned().await {
-        match listener.accept().await {
+        match incoming.accept(&listener).await {
             Ok((stream, remote)) => {
                 if let Err(error) = acceptor.hand_over(stream, remote, queue_permit) {
                     debug!(%remote, %error, "connection lost before it was served");

@@ -1,7 +1,7 @@
 //! The state that all listeners of a process share.
 
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 
 use broker::api::Broker;
@@ -24,6 +24,7 @@ struct Inner {
     budget: PublishBudget,
     limits: ConnectionLimits,
     half_open: HalfOpenLimit,
+    has_proxy_protocol: AtomicBool,
     /// Empty on a standalone.
     brokers: OnceLock<Brokers>,
     /// The number of open connections of all listeners.
@@ -50,6 +51,7 @@ impl Network {
             budget: PublishBudget::new(Some(broker.config().max_publish_buffer_bytes), largest_frame(&broker)),
             limits,
             half_open: HalfOpenLimit::new(limits.half_open),
+            has_proxy_protocol: AtomicBool::new(false),
             brokers: OnceLock::new(),
             connections: AtomicUsize::new(0),
             assigned: AtomicUsize::new(0),
@@ -62,6 +64,15 @@ impl Network {
     #[inline]
     pub fn broker(&self) -> &Broker {
         &self.0.broker
+    }
+
+    /// Lets connections name their clients with the PROXY protocol. Call it before any listener starts.
+    pub fn accept_proxy_protocol(&self) {
+        self.0.has_proxy_protocol.store(true, Relaxed);
+    }
+
+    pub(crate) fn incoming(&self) -> proxy_protocol::Acceptor {
+        proxy_protocol::Acceptor::new(self.0.has_proxy_protocol.load(Relaxed), self.0.limits.half_open)
     }
 
     /// Makes the ports accept other brokers. Call it once, before any listener starts.

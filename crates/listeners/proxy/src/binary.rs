@@ -64,8 +64,9 @@ impl From<ConnectError> for Refusal {
 pub(crate) async fn accept(listener: Listener, shared: Arc<Shared>, runtimes: Vec<Handle>) {
     let mut connections = JoinSet::new();
     let mut turn = 0;
+    let mut incoming = proxy_protocol::Acceptor::new(shared.settings.proxy_protocol, shared.settings.connections.idle);
     loop {
-        let accepted = listener.socket.accept().await.and_then(|(socket, peer)| Ok((socket.detach()?, peer)));
+        let accepted = incoming.accept(&listener.socket).await.and_then(|(socket, peer)| Ok((socket.detach()?, peer)));
         while connections.try_join_next().is_some() {}
         let (socket, peer) = match accepted {
             Ok(accepted) => accepted,

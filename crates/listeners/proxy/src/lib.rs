@@ -78,6 +78,8 @@ pub struct Settings {
     /// The number of threads for binary-protocol connections. `None` means one per core.
     pub threads: Option<usize>,
     pub connections: ConnectionLimits,
+    /// Whether a binary-protocol connection may name its client with the PROXY protocol.
+    pub proxy_protocol: bool,
     pub web_limits: http_server::Limits,
     /// The maximum number of pending lookups of all clients together.
     pub max_lookups: usize,

@@ -14,6 +14,8 @@ pub enum TlsError {
     TooLarge { path: PathBuf, limit: u64 },
     #[error("cannot read `{}` as PEM", .path.display())]
     Pem { path: PathBuf, source: pem::Error },
+    #[error("cannot use the key store `{}`", .path.display())]
+    KeyStore { path: PathBuf, source: crate::KeyStoreError },
     #[error("no certificate in `{}`: expected PEM, `-----BEGIN CERTIFICATE-----`", .path.display())]
     NoCertificate { path: PathBuf },
     #[error("no private key in `{}`: expected PEM, `-----BEGIN PRIVATE KEY-----`", .path.display())]

@@ -1,4 +1,4 @@
-//! Loads certificates and keys from PEM files.
+//! Loads certificates and keys from PEM files and key stores.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -12,12 +12,13 @@ use rustls::sign::CertifiedKey;
 use rustls::{InconsistentKeys, RootCertStore};
 
 use crate::TlsError;
+use crate::key_store::{KeyStore, KeyStoreError};
 use crate::x509_v1::is_version_1;
 
 /// The maximum size of a PEM file. For comparison, a system's whole CA bundle has about a quarter of a megabyte.
 const LARGEST_FILE: u64 = 16 * 1024 * 1024;
 
-/// A certificate and its private key: two PEM files, which may be the same file.
+/// A certificate and its private key: two PEM files, which may be the same file, or twice the same key store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// The certificate, followed by its intermediate CA certificates.
@@ -29,7 +30,7 @@ pub struct Identity {
 impl Identity {
     /// Loads the key and the certificate and checks that they match.
     pub(crate) fn load(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, TlsError> {
-        let chain = certificates(&self.certificates)?;
+        let chain = certificates(&self.certificates, |store| store.chain)?;
         let path = || self.key.clone();
         let key = provider
             .key_provider
@@ -51,16 +52,20 @@ impl Identity {
 
 /// Loads the trusted certificates from a PEM file. Returns them as CAs, and as they are.
 pub(crate) fn authorities(path: &Path) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), TlsError> {
-    let (mut roots, certificates) = (RootCertStore::empty(), certificates(path)?);
+    let (mut roots, certificates) = (RootCertStore::empty(), certificates(path, |store| store.trusted)?);
     for certificate in certificates.iter().cloned() {
         roots.add(certificate).map_err(|source| TlsError::UnusableAuthority { path: path.to_owned(), source })?;
     }
     Ok((roots, certificates))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn certificates(path: &Path, of_store: fn(KeyStore) -> Vec<Vec<u8>>) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let text = read(path)?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
+    let found: Result<Vec<_>, _> = match KeyStore::of_file(path, &text)?.map(of_store) {
+        Some(none) if none.is_empty() => return Err(no_key_in_store(path)),
+        Some(some) => Ok(some.into_iter().map(CertificateDer::from).collect()),
+        None => CertificateDer::pem_slice_iter(&text).collect(),
+    };
     match found.map_err(|source| TlsError::Pem { path: path.to_owned(), source })? {
         none if none.is_empty() => Err(TlsError::NoCertificate { path: path.to_owned() }),
         some => Ok(some),
@@ -69,6 +74,9 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let text = read(path)?;
+    if let Some(store) = KeyStore::of_file(path, &text)? {
+        return store.key.map(|key| PrivateKeyDer::Pkcs8(key.into())).ok_or_else(|| no_key_in_store(path));
+    }
     let has = |marker: &[u8]| text.windows(marker.len()).any(|window| window == marker);
     // The second marker is the one that OpenSSL used before PKCS#8.
     if has(b"BEGIN ENCRYPTED PRIVATE KEY") || has(b"Proc-Type: 4,ENCRYPTED") {
@@ -80,7 +88,11 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     })
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+fn no_key_in_store(path: &Path) -> TlsError {
+    TlsError::KeyStore { path: path.to_owned(), source: KeyStoreError::NoKey }
+}
+
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut text = Vec::new();
     let read = File::open(path).and_then(|file| file.take(LARGEST_FILE + 1).read_to_end(&mut text));
     match read {

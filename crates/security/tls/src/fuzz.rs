@@ -31,6 +31,19 @@ pub fn sample_certificate() -> Vec<u8> {
     from_pem(include_bytes!("../tests/version-1/app")).to_vec()
 }
 
+/// The key and certificate of `tests/version-1/app`, as `keytool` 17 and OpenSSL 3 store them with the password `secret`.
+pub const SAMPLE_STORES: [&[u8]; 2] =
+    [include_bytes!("../tests/key-stores/app.jks"), include_bytes!("../tests/key-stores/app.p12")];
+
+/// Opens a key store, also without the password, with which no checksum keeps the input from the parser.
+pub fn key_store(input: &[u8]) {
+    let [opened, _] = ["secret", ""].map(|password| crate::key_store::KeyStore::parse(input, password, 100));
+    if SAMPLE_STORES.contains(&input) {
+        let store = opened.ok().flatten().expect("the samples open");
+        assert!(store.key.is_some() && store.chain.len() == 2 && store.trusted == [sample_certificate()]);
+    }
+}
+
 fn verifier() -> Version1Verifier {
     let mut authorities = RootCertStore::empty();
     authorities.add(from_pem(include_bytes!("../tests/version-1/ca"))).expect("the sample CA is valid");

@@ -10,7 +10,7 @@
 //! # Where to change what
 //!
 //! - TLS versions and cipher suites: `protocol_settings`.
-//! - Loading PEM files: `files`; reloading them: `reload`.
+//! - Loading PEM files: `files`; JKS and PKCS12: `key_store`; reloading them: `reload`.
 //! - Certificate verification: `server` and `client`; its relaxed forms: `trust`; X.509 version 1 certificates:
 //!   `x509_v1`; self-signed certificates: `pinned`.
 //! - Reading the fields of certificates: `x509`.
@@ -22,6 +22,7 @@ mod error;
 mod files;
 #[doc(hidden)]
 pub mod fuzz;
+mod key_store;
 mod large_reads;
 mod pinned;
 mod protocol_settings;
@@ -34,6 +35,7 @@ mod x509_v1;
 pub use self::client::{ClientSettings, ClientTls};
 pub use self::error::TlsError;
 pub use self::files::Identity;
+pub use self::key_store::{KeyStoreError, read_store_password, set_store_password};
 pub use self::large_reads::LargeReads;
 pub use self::protocol_settings::ProtocolSettings;
 pub use self::server::{ClientAuth, ServerSettings, ServerTls};

@@ -65,6 +65,8 @@ pub enum ConnectError {
     TooOld { service: &'static str, oldest: &'static str },
     #[error(transparent)]
     Config(#[from] BadConfig),
+    #[error(transparent)]
+    Migrated(#[from] crate::Migrated),
     /// The configuration asks for a security feature that would have no effect.
     #[error("{0}")]
     Unprotected(&'static str),
@@ -89,10 +91,33 @@ pub enum ConnectError {
 /// run on it. The store's methods may be called from any such runtime. The session ends when the last handle is
 /// dropped.
 pub async fn connect(address: &Address, options: &ConnectOptions) -> Result<Arc<dyn MetadataStore>, ConnectError> {
+    connect_as(User::Tool, address, options).await
+}
+
+/// Like [`connect`], for a process that goes on using the store. It holds up Pulsar's migration of the store to Oxia.
+pub async fn connect_server(
+    address: &Address,
+    options: &ConnectOptions,
+) -> Result<Arc<dyn MetadataStore>, ConnectError> {
+    connect_as(User::Server, address, options).await
+}
+
+/// The kind of process that uses a store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum User {
+    Tool,
+    Server,
+}
+
+async fn connect_as(
+    user: User,
+    address: &Address,
+    options: &ConnectOptions,
+) -> Result<Arc<dyn MetadataStore>, ConnectError> {
     match address {
         Address::Memory { name } => Ok(Arc::new(memory(name))),
         Address::ZooKeeper { servers, chroot } => {
-            Ok(Arc::new(ZooKeeperStore::connect(servers, chroot.as_deref(), options).await?))
+            Ok(Arc::new(ZooKeeperStore::connect(servers, chroot.as_deref(), options, user).await?))
         }
         Address::Etcd { .. } if options.private_nodes => Err(ConnectError::Unprotected(
             "zkEnableSecurity protects nothing on etcd: remove the setting, and configure an etcd user with a role instead",

@@ -5,7 +5,8 @@
 //! recursive watches, sessions) and its backends: [`MemoryStore`] for tests, [`EmbeddedStore`] (one file on the local
 //! disk) for `standalone`, and ZooKeeper and etcd for clusters. The trait offers only what every backend can guarantee.
 //!
-//! The crate never interprets the value of a node, and must not depend on the crates that define ledgers, topics or
+//! The crate interprets no node but the state of Pulsar's migration to Oxia,
+//! and must not depend on the crates that define ledgers, topics or
 //! brokers.
 //!
 //! Read [`MetadataStore`], [`MetadataError`] and [`Event`] first; [`connect`] opens a store by its [`Address`]. Then
@@ -64,7 +65,7 @@ mod watch;
 mod zookeeper;
 
 pub use address::{Address, AddressError, DEFAULT_LEDGERS_ROOT, LedgerManager, ServiceUri};
-pub use connect::{ConnectError, ConnectOptions, WatchScope, connect};
+pub use connect::{ConnectError, ConnectOptions, WatchScope, connect, connect_server};
 pub use embedded::{
     CopyError, EmbeddedStore, Mode, OpenError, STORE_FILE, StoreCopy, StoreStats, Witness, sync_points,
 };
@@ -74,6 +75,7 @@ pub use path::{MAX_PATH_BYTES, parent_of};
 pub use security::BadConfig;
 pub use session::{Session, SessionState, SessionWatch};
 pub use watch::{Event, WATCH_QUEUE_EVENTS, Watch};
+pub use zookeeper::migration::{MIGRATION_STATE, Migrated};
 
 /// Maximum size of a node's value. On ZooKeeper, [`ConnectOptions::max_packet_bytes`] and the servers' own limit apply
 /// instead. By default ZooKeeper servers accept 1 MiB and etcd servers 1.5 MiB, so portable callers stay well below

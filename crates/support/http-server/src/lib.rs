@@ -71,6 +71,8 @@ pub struct Limits {
     pub uploads: &'static [(&'static str, usize)],
     /// The rate limit for all clients together; further requests get 429. `None` means no limit.
     pub requests_per_second: Option<f64>,
+    /// Whether a connection may name its client with the PROXY protocol.
+    pub proxy_protocol: bool,
 }
 
 impl Default for Limits {
@@ -82,6 +84,7 @@ impl Default for Limits {
             body_bytes: 1 << 20,
             uploads: &[],
             requests_per_second: None,
+            proxy_protocol: false,
         }
     }
 }
@@ -206,12 +209,13 @@ where
 {
     // Dropping this future aborts the connection tasks.
     let mut connections = JoinSet::new();
+    let mut incoming = proxy_protocol::Acceptor::new(shared.limits.proxy_protocol, shared.limits.connections);
     loop {
         // Shutdown has priority. Dropping `accept` loses no connection: it stays in the listen queue.
         let accepted = runtime::select! {
             biased;
             _ = stopped.wait_for(|stop| *stop) => break,
-            accepted = listener.socket.accept() => accepted,
+            accepted = incoming.accept(&listener.socket) => accepted,
         };
         while connections.try_join_next().is_some() {}
         match accepted {
@@ -247,6 +251,6 @@ where
         }
     }
     // Close the listener now, so that no client waits in its queue for a response that never comes.
-    drop(listener);
+    drop((listener, incoming));
     while connections.join_next().await.is_some() {}
 }

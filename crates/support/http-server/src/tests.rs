@@ -49,6 +49,7 @@ const SMALL: Limits = Limits {
     body_bytes: 100_000,
     uploads: &[],
     requests_per_second: None,
+    proxy_protocol: false,
 };
 
 impl TestServer {

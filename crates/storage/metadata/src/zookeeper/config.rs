@@ -30,8 +30,6 @@ struct Jaas {
 /// The properties that have not been consumed yet.
 struct Keys(BTreeMap<String, String>);
 
-const MAKE_PEM: &str = "key stores are not supported, only PEM files that are not encrypted. Convert the store with `keytool -importkeystore -srckeystore STORE.jks -destkeystore STORE.p12 -deststoretype PKCS12` (unless it is PKCS12 already) and `openssl pkcs12 -in STORE.p12 -nodes -out STORE.pem`";
-
 impl Config {
     pub(super) fn read(path: &Path) -> Result<Config, BadConfig> {
         let (config, jaas) = security::read(path, parse)?;
@@ -114,19 +112,17 @@ impl Keys {
         })
     }
 
-    /// Takes the settings of Java's `trustStore` or `keyStore` and returns the path of its file, which must be
-    /// unencrypted PEM.
+    /// Takes the settings of Java's `trustStore` or `keyStore` and returns the path of its file.
     fn store(&mut self, name: &str) -> Result<Option<PathBuf>, String> {
         let [location, kind, password] =
             ["location", "type", "password"].map(|part| self.take(&format!("zookeeper.ssl.{name}.{part}")));
-        let is_pem = match (kind, &location) {
-            (Some(kind), _) => kind.eq_ignore_ascii_case("PEM"),
-            (None, Some(path)) => ![".jks", ".p12", ".bcfks"].iter().any(|ending| path.ends_with(ending)),
-            (None, None) => true,
-        };
-        if !is_pem || password.is_some() {
-            return Err(format!("zookeeper.ssl.{name}: {MAKE_PEM}"));
+        if kind.is_some_and(|kind| !["PEM", "JKS", "PKCS12"].contains(&kind.to_uppercase().as_str())) {
+            return Err(format!("zookeeper.ssl.{name}.type is not supported: expected PEM, JKS or PKCS12"));
         }
+        let file = location.as_deref().unwrap_or_default();
+        tls::set_store_password(file, &password.unwrap_or_default());
+        let password_file = self.take(&format!("zookeeper.ssl.{name}.passwordPath")).unwrap_or_default();
+        tls::read_store_password(file, &password_file).map_err(|error| error.to_string())?;
         Ok(location.map(PathBuf::from))
     }
 }
@@ -206,9 +202,9 @@ mod tests {
             ("client.secure=yes", Err("neither true nor false")),
             ("client.secured=true", Err("security setting zookeeper.client.secured is not supported")),
             ("client.secure=true ssl.crl=true", Err("security setting zookeeper.ssl.crl is not supported")),
-            ("client.secure=true ssl.keyStore.location=/k.jks", Err("keytool")),
-            ("client.secure=true ssl.trustStore.type=PKCS12", Err("keytool")),
-            ("client.secure=true ssl.keyStore.password=hush", Err("not encrypted")),
+            ("client.secure=true ssl.keyStore.location=/k.jks", Ok(true)),
+            ("client.secure=true ssl.trustStore.type=BCFKS", Err("PEM, JKS or PKCS12")),
+            ("client.secure=true ssl.keyStore.passwordPath=/none", Err("cannot read `/none`")),
             ("client.secure=true ssl.protocol=TLSv1", Err("TLSv1.3")),
             ("digest=hush", Err("USER:PASSWORD")),
             ("sasl.client=true", Err("needs java.security.auth.login.config")),

@@ -19,6 +19,7 @@
 
 pub(crate) mod config;
 mod connector;
+pub(crate) mod migration;
 mod requests;
 mod session;
 mod sizes;
@@ -33,6 +34,7 @@ use tokio::task::JoinHandle;
 
 use self::requests::Request;
 use self::session::ZooKeeperSession;
+use crate::connect::User;
 use crate::{
     ConnectError, ConnectOptions, CreateMode, Created, Expected, MetadataError, MetadataStore, Node, SessionWatch,
     Stat, Watch, path,
@@ -50,9 +52,20 @@ impl ZooKeeperStore {
         servers: &[String],
         chroot: Option<&str>,
         options: &ConnectOptions,
+        user: User,
     ) -> Result<ZooKeeperStore, ConnectError> {
         let session = Arc::new(ZooKeeperSession::connect(servers, chroot, options).await?);
-        let task = runtime::spawn(TaskKind::Critical("ZooKeeper session"), session.clone().maintain());
+        let kept = session.clone();
+        let task = runtime::spawn(TaskKind::Duty("ZooKeeper session"), async move {
+            // Either branch ends the store, and the end of the task ends a server.
+            let migrated = runtime::select! {
+                biased;
+                migrated = kept.clone().maintain() => migrated,
+                migrated = migration::hold_up(&kept), if user == User::Server => migrated,
+            };
+            tracing::error!("{migrated}");
+            kept.end();
+        });
         Ok(ZooKeeperStore { session, task })
     }
 }

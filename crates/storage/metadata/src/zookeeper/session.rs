@@ -15,6 +15,7 @@ use zookeeper_client::{
 };
 
 use super::connector::Connector;
+use super::migration::{MIGRATION_STATE, Migrated, is_preparing};
 use super::sizes::SizeLimits;
 use crate::on_demand::OnDemand;
 use crate::remote::{Attempts, BACKOFF, InFlightLimit, NoSession, first_session, log_interruption};
@@ -107,7 +108,7 @@ impl ZooKeeperSession {
                 error => NoSession::Temporary(error.to_string()),
             })
         };
-        let first = first_session(&zk_session.servers, options.connect_deadline, open).await?;
+        let first = first_session(&zk_session.servers, options.connect_deadline, open).await??;
         let session = zk_session.session.get();
         zk_session.session.set(Session { timeout: first.client.session_timeout(), ..session });
         *zk_session.live.lock() = Some(first);
@@ -115,26 +116,36 @@ impl ZooKeeperSession {
     }
 
     /// Makes one attempt to get a session.
-    async fn open(&self) -> Result<LiveSession, ZkError> {
+    async fn open(&self) -> Result<Result<LiveSession, Migrated>, ZkError> {
         let mut client = self.connector.session(self.session_timeout).await?;
         if let Some(chroot) = &self.chroot {
             client.mkdir(chroot, &self.connector.new_node(CreateMode::Persistent)).await?;
             client = client.chroot(chroot.clone()).expect("the path of the chroot was checked");
         }
         let events = client.watch(self.session_watch_path(), AddWatchMode::PersistentRecursive).await?;
-        Ok(LiveSession { client, events, reconnected: false, task_waker: None })
+        let state = match client.get_data(MIGRATION_STATE).await {
+            Ok((state, _)) => state,
+            // A node that this client may not read belongs to another cluster.
+            Err(ZkError::NoNode | ZkError::NoAuth) => Vec::new(),
+            Err(error) => return Err(error),
+        };
+        Ok(is_preparing(&state).map(|_| LiveSession { client, events, reconnected: false, task_waker: None }))
     }
 
     fn session_watch_path(&self) -> &'static str {
         if self.on_demand.is_some() { QUIET_PATH } else { "/" }
     }
 
-    /// Background task that runs for the lifetime of the store.
-    pub(super) async fn maintain(self: Arc<Self>) {
+    /// Background task that runs for the lifetime of the store, unless a new session finds it migrated.
+    pub(super) async fn maintain(self: Arc<Self>) -> Migrated {
         loop {
             match poll_fn(|cx| self.follow(cx)).await {
                 NextAction::RestoreWatch(client) => self.watch_again(&client).await,
-                NextAction::ReplaceSession => self.replace().await,
+                NextAction::ReplaceSession => {
+                    if let Err(migrated) = self.replace().await {
+                        return migrated;
+                    }
+                }
             }
         }
     }
@@ -164,7 +175,7 @@ impl ZooKeeperSession {
     }
 
     /// Reports the session as lost, and retries until it has a new one.
-    async fn replace(&self) {
+    async fn replace(&self) -> Result<(), Migrated> {
         tracing::warn!(servers = self.servers, "metadata session lost");
         self.attempts.clear();
         self.sizes.forget();
@@ -172,14 +183,14 @@ impl ZooKeeperSession {
         let mut backoff = BACKOFF;
         let live = loop {
             match self.open().await {
-                Ok(live) => break live,
+                Ok(live) => break live?,
                 Err(error) => tracing::debug!(servers = self.servers, %error, "no new metadata session yet"),
             }
             backoff.wait().await;
         };
         let mut current = self.live.lock();
         if self.closed.load(Ordering::Acquire) {
-            return;
+            return Ok(());
         }
         let timeout = live.client.session_timeout();
         *current = Some(live);
@@ -189,6 +200,7 @@ impl ZooKeeperSession {
         self.watchers.publish(&[Event::Resync]);
         drop(current);
         tracing::info!(servers = self.servers, "new metadata session");
+        Ok(())
     }
 
     /// Publishes events as they arrive, until the watch must be restored or the session replaced.
