@@ -8,6 +8,7 @@ mod kafka;
 mod mqtt;
 mod ports;
 mod rocketmq;
+mod switches;
 mod values;
 
 use std::net::IpAddr;
@@ -26,6 +27,7 @@ use thiserror::Error;
 use tls::ServerTls;
 
 use self::ports::{Bound, ListenError};
+pub(crate) use self::switches::ProtocolSwitches;
 use crate::process::AnyError;
 use crate::tls_ports::{self, TlsPortError};
 
@@ -105,6 +107,8 @@ pub(crate) struct Services<'a> {
     pub(crate) to_brokers: &'a ClientOptions,
     /// The web pages that may use a loopback port.
     pub(crate) origins: &'a OriginCheck,
+    /// Collects what the listeners add to the broker's HTTP ports.
+    pub(crate) web_apis: std::cell::RefCell<Vec<Arc<dyn admin::Extension>>>,
 }
 
 /// The running listener of one protocol.
@@ -248,6 +252,10 @@ impl BoundListeners {
 }
 
 impl RunningListeners {
+    pub(crate) fn names(&self) -> Vec<&'static str> {
+        self.0.iter().map(|(name, _)| *name).collect()
+    }
+
     /// Prints the listeners' lines of the ready message.
     pub(crate) fn announce(&self) {
         for (protocol, served) in &self.0 {

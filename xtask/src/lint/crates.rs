@@ -134,7 +134,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "websocket",
         ],
     ),
-    ("web-console", &["tls", "http-client", "http-server", "authentication", "authorization", "broker", "admin"]),
     (
         "proxy",
         &[
@@ -149,7 +148,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "metadata",
         ],
     ),
-    ("kafka-records", &["pulsar-proto"]),
+    ("kafka-records", &["checksum", "pulsar-proto"]),
     ("kafka-groups", &[]),
     ("kafka-transactions", &[]),
     (
@@ -174,6 +173,23 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "gateway",
         &["rate-limit", "pulsar-proto", "client", "authentication", "authorization", "broker", "kafka-records"],
+    ),
+    (
+        "web-console",
+        &[
+            "avro",
+            "lenient-json",
+            "pulsar-proto",
+            "tls",
+            "http-client",
+            "http-server",
+            "authentication",
+            "authorization",
+            "broker",
+            "network",
+            "gateway",
+            "admin",
+        ],
     ),
     ("mqtt-proto", &[]),
     (
@@ -208,6 +224,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "amqp-listener",
         &[
+            "admin",
+            "lenient-json",
             "telemetry",
             "pulsar-proto",
             "metadata",

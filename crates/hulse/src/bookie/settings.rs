@@ -112,8 +112,10 @@ pub(super) fn wire(keys: &Keys, address: SocketAddr, budget: &Budget) -> Result<
 /// Builds the settings for connections to other bookies. They use TLS if this bookie offers it, because all bookies of
 /// a cluster share one configuration.
 pub(crate) fn remote_config(keys: &Keys) -> Result<RemoteConfig, SettingsError> {
+    let max_frame_bytes = RemoteConfig::default().max_frame_bytes.max(keys.netty_max_frame_size_bytes.0 as usize);
+    let plaintext = RemoteConfig { max_frame_bytes, ..RemoteConfig::default() };
     if !uses_tls(keys)? {
-        return Ok(RemoteConfig::default());
+        return Ok(plaintext);
     }
     let first = |keys: [&str; 2]| keys.into_iter().find_map(non_empty).map(PathBuf::from);
     let trusted = first([&keys.client_trust_store, &keys.tls_trust_store]);
@@ -124,7 +126,7 @@ pub(crate) fn remote_config(keys: &Keys) -> Result<RemoteConfig, SettingsError> 
             StoreType::KeyStore => Some((key.clone(), key)),
         }),
     };
-    Ok(RemoteConfig { tls: Some(files.open()?), ..RemoteConfig::default() })
+    Ok(RemoteConfig { tls: Some(files.open()?), ..plaintext })
 }
 
 /// Returns whether TLS is enabled, and if so reads the passwords of the key stores.

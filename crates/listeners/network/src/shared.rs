@@ -13,6 +13,7 @@ use crate::accept_throttle::{AcceptCost, AcceptThrottle};
 use crate::admission::{Admission, ConnectionLimits, HalfOpenLimit};
 use crate::brokers::Brokers;
 use crate::budget::PublishBudget;
+use crate::inspection::Inspectors;
 use crate::shard_affinity::{ShardAffinity, ShardLoad};
 
 /// The memory budget, the limit on half-open connections and the shard threads of all listeners. Cheap to clone.
@@ -27,6 +28,7 @@ struct Inner {
     has_proxy_protocol: AtomicBool,
     /// Empty on a standalone.
     brokers: OnceLock<Brokers>,
+    inspectors: Inspectors,
     /// The number of open connections of all listeners.
     connections: AtomicUsize,
     /// Counts the connections that were assigned to a shard thread.
@@ -53,6 +55,7 @@ impl Network {
             half_open: HalfOpenLimit::new(limits.half_open),
             has_proxy_protocol: AtomicBool::new(false),
             brokers: OnceLock::new(),
+            inspectors: Inspectors::default(),
             connections: AtomicUsize::new(0),
             assigned: AtomicUsize::new(0),
             loads: (0..broker.shards()).map(|_| Mutex::default()).collect(),
@@ -73,6 +76,10 @@ impl Network {
 
     pub(crate) fn incoming(&self) -> proxy_protocol::Acceptor {
         proxy_protocol::Acceptor::new(self.0.has_proxy_protocol.load(Relaxed), self.0.limits.half_open)
+    }
+
+    pub(crate) fn inspectors(&self) -> &Inspectors {
+        &self.0.inspectors
     }
 
     /// Makes the ports accept other brokers. Call it once, before any listener starts.

@@ -10,7 +10,7 @@ mod table;
 use authorization::{Access, Permission, PolicyName};
 use axum::extract::State;
 use axum::http::StatusCode;
-use broker::api::log_configs::LogConfigs;
+use broker::api::log_configs::{DEFAULT_RETENTION_MARK, LogConfigs};
 use broker::api::{Scope, TopicName, TopicPolicies};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -151,7 +151,9 @@ async fn read(
     let inherits = policy.path != offload::PATH || admin.settings().has_tiered_storage;
     match (policy.applied, policy.unset) {
         (Some(applied), _) if query.applied() && inherits => {
-            reply::json(applied(&admin.broker.inherited_policies(&topic).await?))
+            let mut inherited = admin.broker.inherited_policies(&topic).await?;
+            inherited.persistence.get_or_insert_with(|| admin.broker.bookie_cluster().default_persistence());
+            reply::json(applied(&inherited))
         }
         (_, Unset::Nothing) => reply::empty_ok(),
         (_, Unset::NoContent) => reply::no_content(),
@@ -217,6 +219,11 @@ impl PolicyLocation {
     }
 
     fn put(self, fields: &mut Map<String, Value>, value: Option<Value>) {
+        if let (PolicyLocation::Field("retentionPolicies"), Some(Value::Object(entries))) =
+            (self, fields.get_mut("subscriptionPolicies"))
+        {
+            entries.remove(DEFAULT_RETENTION_MARK);
+        }
         let mut put = |name: &str, value: Option<Value>| match value {
             Some(value) => drop(fields.insert(name.to_owned(), value)),
             None => drop(fields.remove(name)),
