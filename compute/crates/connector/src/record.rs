@@ -10,7 +10,7 @@ use client::Message;
 use client::schema::{self, Codec, Schema, SchemaType};
 use serde_json::{Map, Value};
 use values::change::{self, Change, Table};
-use values::{Column, Type, avro};
+use values::{Column, Type, avro, confluent, protobuf};
 
 use crate::json::{self, parse};
 
@@ -66,6 +66,7 @@ enum Decoder {
     },
     /// With the schema, if that gives numbers a logical type.
     Json(Option<avro::Schema>),
+    Protobuf(protobuf::MessageDescriptor),
     Primitive(Codec),
 }
 
@@ -82,7 +83,7 @@ impl Record {
     pub(crate) fn new(message: Message, layout: &Layout) -> Self {
         let mut key = Datum::key_of(&message);
         let mut value = Datum::new((!message.is_null).then(|| message.payload.clone()), layout.value.clone());
-        let mut defect = None;
+        let mut defect = confluent::check_translated(&message.payload, &message.properties).err().map(String::from);
         match &layout.key {
             None => {}
             Some(format) if !layout.is_inline => key.format = format.clone(),
@@ -110,6 +111,11 @@ impl Record {
 
     pub fn property(&self, name: &str) -> Option<&str> {
         self.message.properties.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns whether the key was written with a schema, so that it may have fields.
+    pub fn has_typed_key(&self) -> bool {
+        self.is_key_value || self.property(confluent::ORIGINAL_KEY).is_some()
     }
 
     /// Returns the table of the change event that the record is, or that a function has made it of.
@@ -213,6 +219,16 @@ impl Datum {
         }
     }
 
+    /// Returns whether this is null or, as for compaction, empty. An empty Protobuf message is one of defaults.
+    pub fn is_tombstone(&self) -> bool {
+        self.bytes.as_ref().is_none_or(|bytes| bytes.is_empty() && self.kind() != SchemaType::ProtobufNative)
+    }
+
+    /// Returns whether the encoding has types that JSON lacks, such as bytes.
+    pub fn is_binary_record(&self) -> bool {
+        matches!(self.kind(), SchemaType::Avro | SchemaType::ProtobufNative)
+    }
+
     /// Returns the fields that the schema declares, which are none unless it is that of a record.
     pub fn columns(&self) -> &[Column] {
         match &self.format {
@@ -312,13 +328,17 @@ impl Format {
         }
         let is_record = matches!(kind, SchemaType::Avro | SchemaType::Json);
         let parsed = is_record.then(|| avro::Schema::parse(definition)).flatten();
-        let columns = parsed.as_ref().map(avro::Schema::columns).unwrap_or_default();
+        let mut columns = parsed.as_ref().map(avro::Schema::columns).unwrap_or_default();
         let decoder = match kind {
             SchemaType::Avro => {
                 let logical = parsed.ok_or("cannot use the record's schema: it is not valid Avro, or is too large")?;
                 Decoder::Avro { plain: logical.clone().without_logical_types(), logical }
             }
             SchemaType::Json => Decoder::Json(parsed.filter(avro::Schema::has_logical_numbers)),
+            SchemaType::ProtobufNative if let Some(message) = protobuf::native_descriptor(definition) => {
+                columns = protobuf::columns(&message);
+                Decoder::Protobuf(message)
+            }
             _ => {
                 let schema = Schema { schema_data: Bytes::copy_from_slice(definition), ..schema::of(kind, "") };
                 Decoder::Primitive(
@@ -334,6 +354,7 @@ impl Typed {
     fn value<'a>(&'a self, bytes: &'a [u8]) -> Result<values::Value<'a>, String> {
         let primitive = match (&self.decoder, self.kind) {
             (Decoder::Avro { logical, .. }, _) => return logical.decode(bytes).map_err(undecodable),
+            (Decoder::Protobuf(message), _) => return protobuf::decode(message, bytes).map_err(undecodable),
             (Decoder::Json(schema), _) => {
                 let mut value = values::json::parse(bytes)?;
                 if let Some(schema) = schema {
@@ -357,6 +378,7 @@ impl Typed {
         match &self.decoder {
             Decoder::Avro { plain, .. } => plain.decode(bytes).and_then(json::of_avro).map_err(undecodable),
             Decoder::Json(_) => parse(bytes),
+            Decoder::Protobuf(_) => parse(self.value(bytes)?.to_json(values::Times::Text).as_bytes()),
             Decoder::Primitive(codec) => codec.decode(None, Some(bytes)).map_err(undecodable),
         }
     }

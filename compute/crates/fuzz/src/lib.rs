@@ -60,6 +60,7 @@ pub fn targets() -> Vec<Target> {
             "{a, \"b\",NULL}\nFM9,990.09", "2026-03-29 02:30:00.5+05:30\nEurope/Berlin", "-1 day +02:03:04\nYYYY", "\\x00ff"),
         target!(values::avro, format!("{RECORD}\n{AVRO}"), format!("{RECORD}\n{JSON}")),
         target!(values::change_event, events[..3].join("\n"), events[4..7].join("\n")),
+        target!(values::protobuf_values, hex("0a07 0a0161 1202 2001"), hex("0801 1002"), hex("2207 0a0152 1202 2809")),
         target!(values::texts,
             "decimal(5,2)\n-1.50", "instant(6)\n-0043-03-15T01:02:03.5Z", "duration(2)\n-838:59:59.01", "int(32)[]\n{1,NULL}"),
         target!(web_connectors::clickhouse_values,

@@ -8,7 +8,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::schema::Decoder;
 use client::{
     Acknowledged, Client, Consumer, DeadLetterPolicy, DeadLetters, Message, MessageId, OpenError, ReceiveError,
     SeekTarget, SendError,
@@ -19,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use crate::context::{Context, Handler, Limits, Record};
+use crate::decoding::JsonDecoder;
 use crate::error::{Fatal, chain};
 use crate::flow::{Attempt, Effect, Flow, Guarantee, Input, Sent};
 use crate::outputs::{OutputError, Outputs};
@@ -59,8 +59,9 @@ struct Instance<H> {
     consumer: Consumer,
     outputs: Outputs,
     dead_letters: DeadLetters,
-    decoder: Decoder,
+    decoder: JsonDecoder,
     decoded_inputs: DecodedInputs,
+    has_typed_inputs: bool,
     /// The topic of the latest input, and whether its messages are decoded.
     latest_topic: (Arc<str>, bool),
     /// The messages of the entry that is being received.
@@ -80,6 +81,7 @@ impl<H: Handler> Instance<H> {
         handler.context().log_topic = process.log_topic(&client).await?;
         let outputs = Outputs::open(&client, start, &settings).await?;
         let subscription = details.subscription();
+        let has_typed_inputs = settings.consumer.schema.is_some();
         let consumer = client.subscribe_all(settings.inputs, &subscription, settings.consumer).await?;
         if settings.skips_to_latest {
             consumer.seek(SeekTarget::Latest).await.map_err(Fatal::Seek)?;
@@ -96,9 +98,10 @@ impl<H: Handler> Instance<H> {
             consumer,
             outputs,
             dead_letters: DeadLetters::new(client.clone(), &subscription, policy),
-            decoder: Decoder::new(client.clone()),
+            decoder: JsonDecoder::new(&client),
             client,
             decoded_inputs: settings.decoded_inputs,
+            has_typed_inputs,
             latest_topic: (Arc::default(), false),
             entry: Vec::new(),
             stats,
@@ -242,13 +245,15 @@ impl<H: Handler> Instance<H> {
         if *self.latest_topic.0 != *message.topic() {
             self.latest_topic = (message.topic().into(), self.decoded_inputs.contains(message.topic()));
         }
-        let decoded = if self.latest_topic.1 { self.decoder.decode(message).await } else { Ok(None) };
+        let decoded = match values::confluent::check_translated(&message.payload, &message.properties) {
+            Err(cause) if self.has_typed_inputs => Err(cause.to_owned()),
+            _ if self.latest_topic.1 => self.decoder.decode(message).await,
+            _ => Ok(None),
+        };
         let payload = match decoded {
-            Ok(Some(value)) if !value.is_null() => Some(value.to_string().into()),
-            Ok(_) => (!message.is_null).then(|| message.payload.clone()),
-            Err(error) => {
-                let reason =
-                    format!("cannot decode message {} of {}: {}", message.id(), message.topic(), chain(&error));
+            Ok(json) => json.or_else(|| (!message.is_null).then(|| message.payload.clone())),
+            Err(cause) => {
+                let reason = format!("cannot decode message {} of {}: {cause}", message.id(), message.topic());
                 self.system_exception(&reason);
                 return false;
             }

@@ -17,6 +17,7 @@
 
 mod context;
 mod control;
+mod decoding;
 mod driver;
 mod error;
 mod flow;

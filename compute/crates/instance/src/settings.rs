@@ -73,10 +73,11 @@ impl Settings {
                 .map(|(name, value)| (name.to_owned(), value.to_owned()));
 
         let mut inputs = Topics { discovery_interval: DISCOVERY_INTERVAL, ..Topics::default() };
-        let mut decoded_inputs = DecodedInputs::default();
+        let (mut decoded_inputs, mut has_typed_inputs) = (DecodedInputs::default(), false);
         for (topic, spec) in &source.input_specs {
             let kind = schema_type(&spec.schema_type, &spec.serde_class_name)?;
             let is_decoded = !matches!(kind, SchemaType::None | SchemaType::String | SchemaType::Json);
+            has_typed_inputs |= is_decoded || kind == SchemaType::Json;
             if spec.is_regex_pattern {
                 let pattern = TopicPattern::parse(topic).map_err(|error| Fatal::Other(error.to_string()))?;
                 decoded_inputs.patterns.extend(is_decoded.then(|| pattern.clone()));
@@ -129,6 +130,7 @@ impl Settings {
             // Sequence ids belong to whole entries, so those are redelivered whole.
             batch_index_ack: guarantee != Guarantee::EffectivelyOnce,
             redelivery_delay: rules.retry_delay,
+            schema: has_typed_inputs.then(client::schema::auto_consume),
             properties: properties.to_vec(),
             ..defaults
         };

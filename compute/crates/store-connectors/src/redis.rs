@@ -109,6 +109,10 @@ fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
 
 #[async_trait(?Send)]
 impl Sink for Redis {
+    fn copies_bytes(&self) -> bool {
+        true
+    }
+
     fn batching(&self) -> Batching {
         Batching { ..self.batching }
     }

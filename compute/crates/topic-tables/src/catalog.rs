@@ -15,6 +15,7 @@ use datafusion::catalog::{CatalogProvider, SchemaProvider, TableProvider};
 use datafusion::common::Result;
 use datafusion::logical_expr::TableType;
 use parking_lot::Mutex;
+use pulsar_proto::topic_name::{decode_form, encode_form};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 
 use crate::decode::Layout;
@@ -28,6 +29,8 @@ pub(crate) const PG_CATALOG: &str = "pg_catalog";
 
 /// What follows a topic's name in the name of its compacted view.
 const LATEST_SUFFIX: &str = "$latest";
+/// What follows it in the name of the view of its change events. `$` and the name of a table may follow in turn.
+const CHANGES_SUFFIX: &str = "$changes";
 
 /// The topics that one user can reach.
 pub(crate) struct Topics {
@@ -123,7 +126,7 @@ impl Topics {
             return Ok(Vec::new());
         }
         let topics = self.client.topics_of(namespace).await?;
-        Ok(topics.iter().filter_map(|topic| Some(TopicName::parse(topic).ok()?.local_name().to_owned())).collect())
+        Ok(topics.iter().filter_map(|topic| Some(table_name(&TopicName::parse(topic).ok()?))).collect())
     }
 
     /// Returns why a table of the current statement was not found.
@@ -136,7 +139,7 @@ impl Topics {
         let mut names = self.names_in(namespace).await.unwrap_or_default();
         // The name may be that of a view, or the full name of a topic.
         let topic = name.strip_suffix(LATEST_SUFFIX).unwrap_or(name);
-        let topic = topic.rsplit('/').next().unwrap_or(topic);
+        let topic = topic.split_once(&format!("{namespace}/")).map_or(topic, |(_, local)| local);
         let mut wanted = topic.to_owned();
         if names.is_empty() && self.list().await.is_ok() {
             // The namespace may be what is mistyped.
@@ -164,22 +167,41 @@ impl Topics {
 
     async fn look_up(&self, namespace: &str, name: &str) -> Lookup {
         let (name, view) = name.strip_suffix(LATEST_SUFFIX).map_or((name, View::All), |name| (name, View::Latest));
-        let topic =
-            NamespaceName::parse(namespace).and_then(|namespace| TopicName::of(Domain::Persistent, &namespace, name));
-        let Ok(topic) = topic else { return Ok(None) };
-        if self.client.existing_partitions(topic.as_str()).await?.is_none() {
-            return Ok(None);
-        }
-        let schema = self.client.schema(topic.as_str(), None).await?;
-        let columns = Arc::new(Columns::new(Layout::new(schema.as_ref())));
-        Ok(Some(Arc::new(TopicTable {
-            client: self.client.clone(),
-            topic,
-            view,
-            columns,
-            time_margin: self.time_margin,
-        })))
+        let (name, only) = match name.split_once(CHANGES_SUFFIX).filter(|_| view == View::All) {
+            Some((name, rest)) if rest.is_empty() || rest.starts_with('$') => (name, rest.get(1..)),
+            _ => return Ok(self.topic_table(namespace, name, view).await?.map(Arc::new)),
+        };
+        let Some(mut table) = self.topic_table(namespace, name, view).await? else { return Ok(None) };
+        table.columns = Arc::new(table.change_columns(only).await?);
+        Ok(Some(Arc::new(table)))
     }
+
+    /// Finds the topic that has this name for Pulsar's clients, or else for MQTT's.
+    async fn topic_table(&self, namespace: &str, name: &str, view: View) -> Result<Option<TopicTable>, QueryError> {
+        let Ok(namespace) = NamespaceName::parse(namespace) else { return Ok(None) };
+        let encoded = Some(topic_of_mqtt(name)).filter(|encoded| encoded != name);
+        for name in [name.to_owned()].into_iter().chain(encoded) {
+            if let Ok(topic) = TopicName::of(Domain::Persistent, &namespace, &name)
+                && self.client.existing_partitions(topic.as_str()).await?.is_some()
+            {
+                let schema = self.client.schema(topic.as_str(), None).await?;
+                let (client, columns) = (self.client.clone(), Arc::new(Columns::new(Layout::new(schema.as_ref()))));
+                return Ok(Some(TopicTable { client, topic, view, columns, time_margin: self.time_margin }));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn topic_of_mqtt(name: &str) -> String {
+    encode_form(name).replace("-partition-", "%2Dpartition%2D")
+}
+
+/// A topic is listed under MQTT's name if that has a slash, so that it cannot be the name of another topic.
+fn table_name(topic: &TopicName) -> String {
+    let local = topic.local_name();
+    let of_mqtt = decode_form(local).filter(|name| name.contains('/') && topic_of_mqtt(name) == local);
+    of_mqtt.as_deref().unwrap_or(local).to_owned()
 }
 
 impl fmt::Debug for Topics {

@@ -13,7 +13,7 @@ use datafusion::arrow::error::ArrowError;
 use pulsar_proto::{MessageId, TopicName};
 use serde_json::Value;
 
-use crate::decode::{Column, Corrupt, Decoder, Effort, Kind, Layout, Records, Scalar};
+use crate::decode::{ChangeDecoder, Column, Corrupt, Decoder, Effort, Kind, Layout, Records, Scalar};
 
 pub(crate) const PARTITION: &str = "__partition__";
 pub(crate) const PUBLISH_TIME: &str = "__publish_time__";
@@ -62,6 +62,7 @@ pub(crate) struct Columns {
     pub(crate) layout: Layout,
     pub(crate) schema: SchemaRef,
     special: &'static [(&'static str, Kind, Special)],
+    changes: Option<ChangeDecoder>,
 }
 
 /// Builds batches with the projected columns from the messages of one partition.
@@ -69,6 +70,7 @@ pub(crate) struct Rows {
     schema: SchemaRef,
     /// `None` if the query needs nothing that is decoded.
     records: Option<Records>,
+    changes: Option<ChangeDecoder>,
     sources: Vec<Source>,
     partition: TopicName,
     rows: usize,
@@ -93,7 +95,12 @@ impl Columns {
         });
         let others = special.iter().map(|(name, kind, _)| Field::new(*name, kind.data_type(), true));
         let schema = Arc::new(Schema::new(own.chain(others).collect::<Vec<_>>()));
-        Columns { layout, schema, special }
+        Columns { layout, schema, special, changes: None }
+    }
+
+    pub(crate) fn of_changes(changes: ChangeDecoder) -> Self {
+        let columns = Self::new(Layout::of_changes(&changes));
+        Columns { changes: Some(changes), ..columns }
     }
 
     pub(crate) fn rows(&self, projection: &[usize], partition: TopicName) -> Result<Rows, ArrowError> {
@@ -107,7 +114,8 @@ impl Columns {
         let needs_all = sources.iter().any(|source| matches!(source, Source::Special(Special::Error, _)));
         let needs_any = needs_all || projection.iter().any(|index| *index < own);
         let records = needs_any.then(|| self.layout.records(|index| needs_all || projection.contains(&index)));
-        Ok(Rows { schema: Arc::new(self.schema.project(projection)?), records, sources, partition, rows: 0, bytes: 0 })
+        let (schema, changes) = (Arc::new(self.schema.project(projection)?), self.changes.clone());
+        Ok(Rows { schema, records, changes, sources, partition, rows: 0, bytes: 0 })
     }
 }
 
@@ -126,10 +134,16 @@ impl Rows {
     }
 
     pub(crate) fn push(&mut self, message: &Message, decoder: Result<&Decoder, Corrupt>) {
+        if self.changes.as_mut().is_some_and(|changes| changes.tables.skips(message)) {
+            return;
+        }
         let mut effort = Effort::new(size(message));
         let mut corrupt = None;
         if let Some(records) = &mut self.records {
             corrupt = match decoder.and_then(|decoder| readable(message).map(|()| decoder)) {
+                Ok(_) if let Some(changes) = &mut self.changes => {
+                    records.push_change(changes, message, &mut effort).err()
+                }
                 Ok(decoder) => {
                     let key = if decoder.needs_key() { key_bytes(message) } else { None };
                     records.push(decoder, key.as_deref(), payload(message), &mut effort).err()
@@ -212,6 +226,7 @@ pub(crate) fn size(message: &Message) -> usize {
 }
 
 fn readable(message: &Message) -> Result<(), Corrupt> {
+    values::confluent::check_translated(&message.payload, &message.properties)?;
     if message.encryption().is_some() { Err("the message is encrypted") } else { Ok(()) }
 }
 

@@ -21,7 +21,7 @@ use datafusion::physical_plan::streaming::{PartitionStream, StreamingTableExec};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pulsar_proto::TopicName;
 
-use crate::decode::{Decoder, Layout};
+use crate::decode::{ChangeDecoder, Decoder, EventTables, Layout};
 use crate::error::{ErrorKind, QueryError};
 use crate::pushdown::Matching;
 use crate::query::Progress;
@@ -31,6 +31,9 @@ use crate::rows::{self, Columns, PARTITION, PUBLISH_TIME, Rows};
 const BUFFER_BYTES: usize = 2 << 20;
 /// The number of schema versions beyond which a reader forgets all its decoders.
 const MAX_DECODERS: usize = 64;
+
+/// How far back the newest change event is looked for, before the whole topic is read.
+const RECENT_SECONDS: [u64; 3] = [10, 1_000, 100_000];
 
 /// Which messages of a topic a table has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -146,6 +149,42 @@ impl TableProvider for TopicTable {
 }
 
 impl TopicTable {
+    /// Returns the columns of the newest change event, which must be of the table `only` if that is given.
+    pub(crate) async fn change_columns(&self, only: Option<&str>) -> Result<Columns, QueryError> {
+        let (mut tables, mut messages, mut newest) = (EventTables::new(only), Vec::new(), (0, None));
+        let now_ms = chrono::Utc::now().timestamp_millis().cast_unsigned();
+        let starts = RECENT_SECONDS.map(|seconds| now_ms.checked_sub(1000 * seconds));
+        for published_from_ms in starts.into_iter().chain([None]) {
+            for partition in self.partitions().await? {
+                let mut scan = self.open(&partition, published_from_ms).await?;
+                loop {
+                    match scan.next_entry(&mut messages).await {
+                        Ok(false) => break,
+                        Ok(true) | Err(ScanError::Receive(ReceiveError::Unreadable { .. })) => {}
+                        Err(error) => return Err(error.into()),
+                    }
+                    if let Some(last) = messages.iter().rfind(|one| !tables.skips(one) && tables.of(one).is_some())
+                        && last.publish_time_ms() >= newest.0
+                    {
+                        newest = (last.publish_time_ms(), tables.of(last));
+                    }
+                }
+            }
+            if let Some(newest) = newest.1.take() {
+                return Ok(Columns::of_changes(ChangeDecoder { tables, newest }));
+            }
+        }
+        let of = only.map(|table| format!(" of the table {table}")).unwrap_or_default();
+        let message = format!("{} has no change event{of} with the property hulse.types", self.topic);
+        Err(QueryError::new(ErrorKind::Other, message))
+    }
+
+    async fn open(&self, partition: &TopicName, published_from_ms: Option<u64>) -> Result<Scan, QueryError> {
+        let (name, read_compacted) = ("hulse-sql".to_owned(), self.view == View::Latest);
+        let options = ScanOptions { name, published_from_ms, read_compacted, buffer_bytes: BUFFER_BYTES };
+        Ok(self.client.scan(partition.as_str(), options).await?)
+    }
+
     /// Asks each time, because a prepared statement may be older than some partitions.
     async fn partitions(&self) -> Result<Vec<TopicName>, QueryError> {
         match self.client.existing_partitions(self.topic.as_str()).await? {
@@ -174,13 +213,7 @@ impl PartitionStream for Share {
 impl PartitionReader {
     async fn open(request: Arc<Request>, partition: TopicName, context: Arc<TaskContext>) -> Result<Self> {
         let table = &request.table;
-        let options = ScanOptions {
-            name: "hulse-sql".to_owned(),
-            published_from_ms: (request.from_ms > 0).then_some(request.from_ms.cast_unsigned()),
-            read_compacted: table.view == View::Latest,
-            buffer_bytes: BUFFER_BYTES,
-        };
-        let scan = table.client.scan(partition.as_str(), options).await.map_err(QueryError::from)?;
+        let scan = table.open(&partition, (request.from_ms > 0).then_some(request.from_ms.cast_unsigned())).await?;
         let config = context.session_config();
         let mut reader = PartitionReader {
             progress: config.get_extension().expect("each query sets its progress"),

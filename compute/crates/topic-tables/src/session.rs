@@ -260,6 +260,7 @@ impl Session {
             self.translate(&mut translated, parameters)?;
             let mut plan = self.plan_allowed(translated).await?;
             plan.logical = postgres::with_exact_subqueries(postgres::with_float_unions(plan.logical)?)?;
+            plan.logical = postgres::with_intervals_sorted_by_length(plan.logical)?;
             if self.has_descriptive_names {
                 // They are those of the terminal, if DataFusion's dialect has the statement.
                 let mut state = self.state.clone();
@@ -511,7 +512,7 @@ fn column_names(plan: &LogicalPlan) -> Vec<String> {
 
 /// Parses `COPY` and `RESET` with PostgreSQL's grammar, and all else with DataFusion's, which extends it.
 fn parse_remote(sql: &str) -> Result<Vec<Statement>, DataFusionError> {
-    let mut outer = DFParserBuilder::new(sql).with_dialect(&PostgreSqlDialect {}).build()?;
+    let mut outer = DFParserBuilder::new(postgres::tokens(sql)?).with_dialect(&PostgreSqlDialect {}).build()?;
     let mut statements = Vec::new();
     loop {
         while outer.parser.consume_token(&Token::SemiColon) {}

@@ -25,6 +25,15 @@ pub fn change_event(input: &[u8]) {
     }
 }
 
+/// The input is read as messages of some well-known types, which have maps, lists, enums and times.
+pub fn protobuf_values(input: &[u8]) {
+    let pool = prost_reflect::DescriptorPool::global();
+    for name in ["Struct", "Timestamp", "FileDescriptorProto"] {
+        let message = pool.get_message_by_name(&format!("google.protobuf.{name}")).expect("the library has it");
+        crate::protobuf::decode(&message, input).iter().for_each(convert);
+    }
+}
+
 /// The input is the name of a type, and the text of a value.
 pub fn texts(input: &[u8]) {
     let [name, text] = lines(input).map(String::from_utf8_lossy);

@@ -1,17 +1,19 @@
 //! The model of values that sources, sinks and SQL share, and the decoders that give such values. No I/O.
 //!
-//! It must not know any target or query engine. Read [`Value`] and [`Type`] first. [`avro`], [`json`] and [`change`]
-//! decode records. The tests are beside the code.
+//! It must not know any target or query engine. Read [`Value`] and [`Type`] first. [`avro`], [`json`], [`protobuf`]
+//! and [`change`] decode records. The tests are beside the code.
 //!
 //! **Invariant:** no conversion rounds. One that would lose a digit returns `None` or an error.
 
 pub mod avro;
 pub mod change;
+pub mod confluent;
 pub mod decimal;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod hex;
 pub mod json;
+pub mod protobuf;
 pub mod time;
 mod types;
 mod value;

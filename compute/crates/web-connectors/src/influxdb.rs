@@ -148,7 +148,7 @@ impl Sink for InfluxDb {
         let topics: BTreeSet<&str> = records.iter().map(|record| record.message.topic()).collect();
         let shifts: BTreeMap<&str, i64> = topics.into_iter().map(|topic| (topic, shift(topic))).collect();
         let (body, rejected) = crate::lines(records, |record, body| {
-            let key = record.is_key_value.then(|| row(&record.key).ok()).flatten();
+            let key = record.has_typed_key().then(|| row(&record.key).ok()).flatten();
             let line = self.mapping.line(
                 &row(&record.value)?,
                 key.as_ref(),

@@ -75,6 +75,7 @@ pub(crate) async fn serve(process: &Process, client: Client, parts: Parts) -> Re
     // Entries are acknowledged whole.
     options.batch_index_ack = false;
     options.receiver_queue_bytes = Some(RECEIVER_QUEUE_BYTES);
+    options.schema = (transform.is_some() || !sink.copies_bytes()).then(client::schema::auto_consume);
     let is_ordered = options.subscription_type != SubscriptionType::Shared;
     let consumer = client.subscribe_all(settings.inputs, &subscription, options).await?;
     if settings.skips_to_latest {

@@ -27,6 +27,11 @@ pub trait Sink {
         Reads::Bytes
     }
 
+    /// Returns whether the target gets the bytes as they were published, with the schema ids of Confluent's serializers.
+    fn copies_bytes(&self) -> bool {
+        false
+    }
+
     /// Replaces the connection. It is called before the first write, and after each [`Error::Unavailable`] or timeout.
     async fn connect(&mut self) -> Result<(), Error> {
         Ok(())

@@ -5,9 +5,9 @@ use std::borrow::Cow;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use connector::Datum;
 use connector::values::time::{DAY_NANOS, time_text, unit_nanos};
 use connector::values::{Civil, Times, Type, Value, decimal, hex};
-use connector::{Datum, SchemaType};
 
 use super::Dialect;
 
@@ -65,6 +65,7 @@ pub(super) struct Conversion {
 pub(super) enum Format {
     /// Bytes are Base64 text.
     Json,
+    /// Protobuf counts as this too.
     Avro,
     /// A time is never taken as the number that has encoded it.
     Change,
@@ -72,7 +73,7 @@ pub(super) enum Format {
 
 impl Format {
     pub(super) fn of(datum: &Datum) -> Format {
-        if datum.kind() == SchemaType::Avro { Format::Avro } else { Format::Json }
+        if datum.is_binary_record() { Format::Avro } else { Format::Json }
     }
 }
 

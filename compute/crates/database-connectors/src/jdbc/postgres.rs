@@ -259,7 +259,7 @@ fn statement(layout: &Layout, row: &Row<'_>) -> Option<(String, Vec<usize>)> {
     };
     let (input, cast) = (input(layout, &columns), |column| cast(layout, column));
     let values = layout.list(&columns, ", ", |_, column| cast(column));
-    let matches = layout.list(&layout.key, " AND ", |name, column| format!("t.{name} = r.{}", cast(column)));
+    let matches = same_key(layout);
     let insert = || {
         let names = layout.list(&columns, ", ", |name, _| name.into());
         format!("INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE SELECT {values} FROM {input}")
@@ -292,7 +292,7 @@ fn other_identities(layout: &Layout, row: &Row<'_>) -> Option<(String, Vec<usize
         return None;
     }
     let columns = [layout.key.as_slice(), &fixed].concat();
-    let matches = layout.list(&layout.key, " AND ", |name, column| format!("t.{name} = r.{}", cast(layout, column)));
+    let matches = same_key(layout);
     let differs =
         layout.list(&fixed, " OR ", |name, column| format!("t.{name} IS DISTINCT FROM r.{}", cast(layout, column)));
     let (table, input) = (&layout.table.quoted, input(layout, &columns));
@@ -304,6 +304,11 @@ fn input(layout: &Layout, columns: &[usize]) -> String {
     let arrays = (1..=columns.len()).map(|number| format!("${number}")).collect::<Vec<_>>().join(", ");
     let aliases = layout.list(columns, ", ", |_, column| format!("c{column}"));
     format!("unnest({arrays}) WITH ORDINALITY AS r({aliases}, n)")
+}
+
+/// Returns the condition that the rows `t` and `r` have the same key.
+fn same_key(layout: &Layout) -> String {
+    layout.list(&layout.key, " AND ", |name, column| format!("t.{name} = r.{}", cast(layout, column)))
 }
 
 fn cast(layout: &Layout, column: usize) -> String {

@@ -83,11 +83,6 @@ pub(super) struct Row<'a> {
     pub unchanged: Vec<usize>,
 }
 
-/// An empty payload counts as a null value, as it does for topic compaction.
-pub(super) fn is_tombstone(value: &Datum) -> bool {
-    value.bytes().is_none_or(|bytes| bytes.is_empty())
-}
-
 /// Why a [`Action::Patch`] is rejected.
 pub(super) const NO_ROW_TO_PATCH: &str = "the change lacks its unchanged large values, and the table lacks the row \
     or has NULL for them: unless a later change explains that, copy the row, or give the source's table REPLICA IDENTITY FULL";

@@ -3,7 +3,7 @@
 use connector::{Record, Rejection};
 
 use super::cell::Format;
-use super::row::{Layout, Mapping, Row, is_tombstone};
+use super::row::{Layout, Mapping, Row};
 
 /// The rows of some records.
 pub(super) struct Rows<'a> {
@@ -87,8 +87,8 @@ impl<'a> Rows<'a> {
             }
             return Ok(first);
         }
-        let fields = (!is_tombstone(&record.value)).then(|| record.row()).transpose()?;
-        let key = (record.is_key_value || fields.is_none()).then_some(&record.key);
+        let fields = (!record.value.is_tombstone()).then(|| record.row()).transpose()?;
+        let key = (record.has_typed_key() || fields.is_none()).then_some(&record.key);
         let value = fields.as_ref().map(|fields| (Format::of(&record.value), fields));
         self.layout.row(self.mapping, key, value, record.property("ACTION")).map(Some)
     }

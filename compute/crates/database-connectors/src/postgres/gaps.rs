@@ -12,6 +12,8 @@ use super::{PostgresSource, quote};
 #[derive(Default)]
 pub(super) struct Seen {
     unlogged: String,
+    /// A checksum of `pg_inherits`. The partitions are listed only when it has changed.
+    inheritance: Vec<[String; 2]>,
     /// The id of each partition with that of the transaction that attached it. `None` before the first check.
     partitions: Option<HashSet<(String, String)>>,
 }
@@ -32,6 +34,13 @@ impl PostgresSource {
         }
         seen.unlogged = unlogged;
 
+        let checksum =
+            "SELECT count(*), coalesce(sum(hashtext(i.inhrelid || ' ' || i.xmin || ' ' || relpersistence::text)), 0)
+                        FROM pg_inherits i JOIN pg_class c ON c.oid = inhrelid";
+        let inheritance = connection.texts(checksum).await?;
+        if inheritance == seen.inheritance {
+            return Ok(());
+        }
         let query = format!(
             "SELECT c.oid, i.xmin, nspname, relname, age(i.xmin) BETWEEN 0 AND age(catalog_xmin)
              FROM pg_inherits i JOIN pg_class c ON c.oid = inhrelid JOIN pg_namespace n ON n.oid = relnamespace
@@ -50,7 +59,7 @@ impl PostgresSource {
             }
             partitions.insert(partition);
         }
-        seen.partitions = Some(partitions);
+        (seen.inheritance, seen.partitions) = (inheritance, Some(partitions));
         Ok(())
     }
 

@@ -25,6 +25,8 @@ const PUBLICATION_INTERVAL: Duration = Duration::from_secs(10);
 const QUIET: Duration = Duration::from_secs(10);
 const SILENCE: Duration = Duration::from_secs(300);
 
+const KEY_HOLDER: &str = "the row that has taken a deferrable key";
+
 struct Stream<'a> {
     source: &'a PostgresSource,
     output: &'a Output,
@@ -188,14 +190,8 @@ impl Stream<'_> {
                 let mut holder = None;
                 if let Some(before) = vacated {
                     let connection = reopened(&mut self.catalogue, self.source).await?;
-                    match key_holder(connection, self.source, described, &before.fields, begun).await {
-                        Ok(row) => holder = row,
-                        Err(error) => {
-                            self.catalogue = None;
-                            reopened(&mut self.catalogue, self.source).await?;
-                            self.output.warn(&format!("cannot read the row that has taken a deferrable key: {error}"));
-                        }
-                    }
+                    let read = key_holder(connection, self.source, described, &before.fields, begun).await;
+                    holder = row_or_warning(read, KEY_HOLDER, &mut self.catalogue, self.source, self.output).await?;
                 }
                 let before = before.map(|before| former_row(described, before)).transpose()?;
                 let mut after = after.map(|fields| described.values(fields.into_iter())).transpose()?;
@@ -210,25 +206,13 @@ impl Stream<'_> {
                     && described.table.changes_key(before, after)
                 {
                     let connection = reopened(&mut self.catalogue, self.source).await?;
-                    present = unchanged_fields(connection, &described.relation, &fields, begun).await;
-                    match &present {
-                        Ok(Some(row)) => {
-                            let fields = connection::fields(row)?
-                                .into_iter()
-                                .map(|field| field.map_or(Field::Null, Field::Text));
-                            let pairs = after.iter_mut().zip(described.values(fields).unwrap_or_default());
-                            pairs
-                                .filter(|(new, _)| **new == Value::Unchanged)
-                                .for_each(|(new, present)| *new = present);
-                        }
-                        // A later change has deleted the row or moved it again.
-                        Ok(None) => {}
-                        Err(error) => {
-                            self.catalogue = None;
-                            reopened(&mut self.catalogue, self.source).await?;
-                            self.output
-                                .warn(&format!("cannot read the large values of a row whose key has changed: {error}"));
-                        }
+                    let read = unchanged_fields(connection, &described.relation, &fields, begun).await;
+                    let what = "the large values of a row whose key has changed";
+                    present = row_or_warning(read, what, &mut self.catalogue, self.source, self.output).await?;
+                    // A later change may have deleted the row or moved it again.
+                    if let Some(row) = &present {
+                        let pairs = after.iter_mut().zip(described.values(present_fields(row)?).unwrap_or_default());
+                        pairs.filter(|(new, _)| **new == Value::Unchanged).for_each(|(new, present)| *new = present);
                     }
                 }
                 let change = match (before.as_deref(), after.as_deref()) {
@@ -240,14 +224,10 @@ impl Stream<'_> {
                 let ends_transaction = begun.ends_transaction && holder.is_none();
                 self.publisher.publish(&described.table, change, Origin { ends_transaction, ..origin(at) }).await?;
                 if let Some(row) = holder {
-                    let fields =
-                        connection::fields(&row)?.into_iter().map(|field| field.map_or(Field::Null, Field::Text));
                     // The type of a column may have changed since this transaction.
-                    match described.values(fields).map_err(Error::from) {
+                    match described.values(present_fields(&row)?).map_err(Error::from) {
                         Ok(row) => self.publisher.publish(&described.table, Change::Create(&row), origin(at)).await?,
-                        Err(error) => {
-                            self.output.warn(&format!("cannot read the row that has taken a deferrable key: {error}"));
-                        }
+                        Err(error) => self.output.warn(&format!("cannot read {KEY_HOLDER}: {error}")),
                     }
                 }
             }
@@ -276,6 +256,25 @@ async fn reopened<'c>(kept: &'c mut Option<Connection>, source: &PostgresSource)
         return Ok(kept.insert(open));
     }
     Ok(kept.insert(Connection::open(&source.endpoint, Mode::Queries).await?))
+}
+
+/// Turns a failed read into a warning, unless the server cannot be reached at all.
+async fn row_or_warning(
+    read: Result<Option<Bytes>, Error>,
+    what: &str,
+    catalogue: &mut Option<Connection>,
+    source: &PostgresSource,
+    output: &Output,
+) -> Result<Option<Bytes>, Error> {
+    let Err(error) = read else { return read };
+    *catalogue = None;
+    reopened(catalogue, source).await?;
+    output.warn(&format!("cannot read {what}: {error}"));
+    Ok(None)
+}
+
+fn present_fields(row: &[u8]) -> Result<impl ExactSizeIterator<Item = Field<'_>>, Error> {
+    Ok(connection::fields(row)?.into_iter().map(|field| field.map_or(Field::Null, Field::Text)))
 }
 
 /// Whether a row gives up a key that another row may have taken earlier in the transaction, as in `SET id = id + 1`.

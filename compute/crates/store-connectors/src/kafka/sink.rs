@@ -80,6 +80,10 @@ fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
 
 #[async_trait(?Send)]
 impl Sink for KafkaSink {
+    fn copies_bytes(&self) -> bool {
+        true
+    }
+
     fn batching(&self) -> Batching {
         Batching { max_delay: self.linger, ..Batching::default() }
     }

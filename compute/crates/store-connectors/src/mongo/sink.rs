@@ -267,7 +267,7 @@ fn identified(
 ) -> Result<(Bson, Document), String> {
     let key = key.map(key_id).transpose()?;
     let mut fields = match value.kind() {
-        SchemaType::Avro => typed::document(&value.row()?, Times::Numbers)?,
+        SchemaType::Avro | SchemaType::ProtobufNative => typed::document(&value.row()?, Times::Numbers)?,
         _ => match typed::extended(Value::from(value.object()?.clone()))? {
             Bson::Document(fields) => fields,
             _ => return Err(OPERATOR.to_owned()),

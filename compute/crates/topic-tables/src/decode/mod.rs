@@ -2,6 +2,7 @@
 
 mod avro;
 mod avro_schema;
+mod change;
 mod column;
 mod json;
 #[cfg(test)]
@@ -20,6 +21,7 @@ use prost_reflect::MessageDescriptor;
 use values::avro::Schema as AvroSchema;
 
 use self::avro::AvroDecoder;
+pub(crate) use self::change::{ChangeDecoder, EventTables};
 pub(crate) use self::column::{Column, Corrupt, Effort, Kind, Scalar, UTC, per_second};
 
 /// The maximum nesting of values, in which a union counts as a level.
@@ -101,6 +103,10 @@ impl Layout {
         Layout { key: Some(part("key", key)), value: part("value", value), is_separated }
     }
 
+    pub(crate) fn of_changes(changes: &ChangeDecoder) -> Self {
+        Layout { key: None, value: Part { format: Format::Json(None), kind: changes.kind() }, is_separated: false }
+    }
+
     /// Returns whether the payload is just bytes.
     pub(crate) fn is_bytes(&self) -> bool {
         self.key.is_none() && self.value.kind == Kind::Bytes
@@ -145,7 +151,7 @@ impl Part {
                 Some(Part { kind: schema.as_ref().map_or(Kind::Json, avro_schema::kind), format: Format::Json(schema) })
             }
             SchemaType::Protobuf => parsing_info.and_then(protobuf::flat_descriptor).map(protobuf),
-            SchemaType::ProtobufNative => protobuf::native_descriptor(definition).map(protobuf),
+            SchemaType::ProtobufNative => values::protobuf::native_descriptor(definition).map(protobuf),
             _ => Some(Part { format: Format::Primitive(of), kind: primitive_kind(of) }),
         };
         part.unwrap_or_else(Part::bytes)
@@ -265,6 +271,21 @@ impl Records {
         effort: &mut Effort,
     ) -> Result<(), Corrupt> {
         let pushed = self.try_push(decoder, key, payload, effort);
+        self.end_row(pushed)
+    }
+
+    /// Like [`push`](Self::push), for the records of [`Layout::of_changes`].
+    pub(crate) fn push_change(
+        &mut self,
+        decoder: &mut ChangeDecoder,
+        message: &client::Message,
+        effort: &mut Effort,
+    ) -> Result<(), Corrupt> {
+        let pushed = decoder.decode(message, &mut self.value, effort);
+        self.end_row(pushed)
+    }
+
+    fn end_row(&mut self, pushed: Result<(), Corrupt>) -> Result<(), Corrupt> {
         match pushed {
             Ok(()) => self.rows += 1,
             Err(_) => self.push_nulls(),

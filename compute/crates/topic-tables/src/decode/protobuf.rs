@@ -3,32 +3,17 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use datafusion::arrow::datatypes::TimeUnit;
-use prost_reflect::prost::Message as _;
 use prost_reflect::prost_types::field_descriptor_proto::{Label, Type};
-use prost_reflect::prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
+use prost_reflect::prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto};
 use prost_reflect::{
     DescriptorPool, DynamicMessage, FieldDescriptor, Kind as FieldKind, MapKey, MessageDescriptor, ReflectMessage as _,
     Value,
 };
 use serde_json::Value as Json;
+use values::protobuf::TIMESTAMP;
 
 use super::column::{Column, Corrupt, Effort, Kind, Scalar};
 use super::{MAX_DEPTH, MAX_TYPES};
-
-const TIMESTAMP: &str = "google.protobuf.Timestamp";
-
-/// Reads the definition of a `PROTOBUF_NATIVE` schema.
-pub(super) fn native_descriptor(definition: &[u8]) -> Option<MessageDescriptor> {
-    let json: Json = serde_json::from_slice(definition).ok()?;
-    let files = STANDARD.decode(json["fileDescriptorSet"].as_str()?).ok()?;
-    // The library panics on an unknown syntax, such as `editions`, and trusts other parts of a descriptor too.
-    let is_known = |file: &FileDescriptorProto| matches!(file.syntax.as_deref(), None | Some("proto2" | "proto3"));
-    if !FileDescriptorSet::decode(files.as_slice()).ok()?.file.iter().all(is_known) {
-        return None;
-    }
-    let pool = std::panic::catch_unwind(|| DescriptorPool::decode(files.as_slice())).ok()?.ok()?;
-    pool.get_message_by_name(json["rootMessageTypeName"].as_str()?)
-}
 
 /// Reads the property `__PARSING_INFO__` of a `PROTOBUF` schema. It has only the fields of the outer message, so
 /// nested messages stay bytes, and enums stay numbers.

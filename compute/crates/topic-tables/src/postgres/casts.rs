@@ -15,6 +15,7 @@ use datafusion::arrow::datatypes::{
 };
 use datafusion::common::{Result, exec_datafusion_err};
 
+use super::intervals::interval_in_words;
 use super::kernel::each;
 use super::output::to_text;
 use super::zone::{DAY_MICROS, SECOND_MICROS, Zone};
@@ -113,6 +114,10 @@ fn parse(texts: &StringArray, to: &DataType, zone: &Zone) -> Result<ArrayRef> {
             let texts: ArrayRef = Arc::new(each::<_, _, StringArray>(texts, |text| Ok(interval_in_words(text)))?);
             convert(&strict(&texts, &INTERVAL)?, to, zone)?
         }
+        // Arrow would cut the digits beyond microseconds.
+        &TIME if texts.iter().flatten().any(|text| text.contains('.')) => {
+            from_micros(each(texts, |text| Ok((string_to_time_nanoseconds(text.trim())? + 500) / 1000))?, &TIME)?
+        }
         DataType::List(_) => {
             let mut lists = ListBuilder::new(StringBuilder::new());
             for text in texts {
@@ -154,22 +159,6 @@ fn timestamp(text: &str, zone: Option<&Zone>) -> Option<i64> {
         name => Zone::parse_in_expression(name).ok()?.instant(local).ok()?,
     };
     Some(if zone.is_some() { instant } else { local })
-}
-
-/// Gives each number of an interval its unit, which Arrow needs.
-pub(super) fn interval_in_words(text: &str) -> String {
-    let mut words = Vec::new();
-    for word in text.split_whitespace() {
-        let (sign, digits) = word.strip_prefix('-').map_or(("", word.trim_start_matches('+')), |digits| ("-", digits));
-        if word.contains(':') {
-            let parts = digits.splitn(3, ':').zip(["hours", "minutes", "seconds"]);
-            words.extend(parts.map(|(count, unit)| format!("{sign}{count} {unit}")));
-        } else {
-            words.push(format!("{sign}{digits}"));
-        }
-    }
-    let text = words.join(" ");
-    if text.ends_with(|letter: char| letter.is_ascii_digit()) { text + " seconds" } else { text }
 }
 
 fn bytes(text: &str) -> Option<Vec<u8>> {

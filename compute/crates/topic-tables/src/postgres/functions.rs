@@ -3,20 +3,22 @@
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use datafusion::arrow::array::{AsArray as _, ListBuilder, StringArray, StringBuilder};
+use datafusion::arrow::array::{AsArray as _, BooleanArray, ListBuilder, StringArray, StringBuilder};
 use datafusion::arrow::compute::kernels::length::length;
 use datafusion::arrow::datatypes::DataType::{
-    self, Binary, Date32, Decimal128, Duration, Float64, Int32, Int64, Interval, List, Time32, Time64, Timestamp, Utf8,
+    self, Binary, Date32, Decimal128, Duration, Float64, Int32, Int64, Interval, Time32, Time64, Timestamp, Utf8,
 };
 use datafusion::arrow::datatypes::{Int64Type, IntervalMonthDayNanoType, TimeUnit};
 use datafusion::common::{Result, ScalarValue, plan_datafusion_err, plan_err};
 use datafusion::functions::expr_fn as built_in;
 use datafusion::functions_aggregate::count::count_udaf;
+use datafusion::functions_aggregate::first_last::first_value_udaf;
 use datafusion::functions_aggregate::sum::sum_udaf;
 use datafusion::functions_nested::expr_fn as arrays;
 use datafusion::logical_expr::{AggregateUDF, Expr, Operator, cast, lit, when};
 use datafusion_postgres::datafusion_pg_catalog::pg_catalog::quote_ident_udf::create_quote_ident_udf;
 use regex::Regex;
+use serde_json::Value as Json;
 
 use super::arithmetic::{age, floats};
 use super::casts::{DURATION, INTERVAL, TIME, TIMESTAMP, convert, from_micros, micros, strict, timestamptz};
@@ -30,11 +32,12 @@ use crate::text::is_text;
 /// DataFusion's functions that have a rule here.
 #[rustfmt::skip]
 pub(super) const ADAPTED: &[&str] = &[
-    "acos", "array_length", "array_position", "asin", "avg", "cardinality", "coalesce", "concat", "concat_ws",
-    "date_bin", "date_part", "date_trunc", "dense_rank", "encode", "exp", "greatest", "lag", "lead", "least", "length",
-    "ln", "log", "log10", "make_date", "mean", "ntile", "nullif", "percentile_cont", "pow", "power", "quote_ident",
-    "rank", "regexp_match", "regexp_replace", "round", "row_number", "sum", "to_char", "to_date", "to_hex",
-    "to_timestamp", "trunc",
+    "acos", "acosh", "array_agg", "array_dims", "array_length", "array_ndims", "array_position", "array_remove",
+    "array_to_string", "asin", "avg", "cardinality", "coalesce", "concat", "concat_ws", "date_bin",
+    "date_part", "date_trunc", "dense_rank", "encode", "exp", "greatest", "lag", "lead", "least", "length", "ln", "log",
+    "log10", "make_date", "max", "mean", "min", "nth_value", "ntile", "nullif", "percentile_cont", "pow", "power",
+    "quote_ident", "rank", "regexp_count", "regexp_instr", "regexp_like", "regexp_match", "regexp_replace", "round",
+    "row_number", "string_agg", "sum", "to_char", "to_date", "to_hex", "to_timestamp", "trunc",
 ];
 
 /// The functions that exist only here.
@@ -80,6 +83,7 @@ impl Scope<'_> {
             }
             ("acos", [x]) => floats("acos", vec![to(x, &Float64)?], |x, _| x.acos()),
             ("asin", [x]) => floats("asin", vec![to(x, &Float64)?], |x, _| x.asin()),
+            ("acosh", [x]) => floats("acosh", vec![to(x, &Float64)?], |x, _| x.acosh()),
             ("exp", [x]) => floats("exp", vec![to(x, &Float64)?], |x, _| x.exp()),
             ("ln", [x]) => floats("ln", vec![to(x, &Float64)?], |x, _| x.ln()),
             ("log" | "log10", [x]) => floats("log10", vec![to(x, &Float64)?], |x, _| x.log10()),
@@ -140,6 +144,27 @@ impl Scope<'_> {
                 return Ok(None);
             }
             ("regexp_match", [text, pattern]) if let Some(pattern) = constant(pattern) => groups(take(text), pattern)?,
+            ("regexp_match", [text, pattern, flags])
+                if let (Some(pattern), Some("i")) = (constant(pattern), constant(flags)) =>
+            {
+                groups(take(text), &format!("(?i){pattern}"))?
+            }
+            ("regexp_like" | "regexp_count" | "regexp_instr", [_, pattern, rest @ ..]) => {
+                if !rest.iter().filter_map(constant).any(|flags| flags.contains('m')) {
+                    *pattern = regex(pattern);
+                }
+                return Ok(None);
+            }
+            ("?", [json, key]) => {
+                kernel("has_key", vec![to(json, &Utf8)?, to(key, &Utf8)?], DataType::Boolean, |arrays| {
+                    let (texts, keys) = (strict(&arrays[0], &Utf8)?, strict(&arrays[1], &Utf8)?);
+                    let found: BooleanArray =
+                        pairwise(texts.as_string::<i32>(), keys.as_string::<i32>(), |json, key| {
+                            Ok(has_key(json, key))
+                        })?;
+                    Ok(Arc::new(found))
+                })
+            }
             ("similar_to", [pattern]) => map_text(name, take(pattern), |pattern| Ok(similar_to(pattern))),
             ("substring", [text, pattern]) if is_text(&types[1]) => {
                 arrays::array_element(built_in::regexp_match(take(text), regex(pattern), None), lit(1_i64))
@@ -172,49 +197,7 @@ impl Scope<'_> {
         }))
     }
 
-    fn array_function(&self, name: &str, arguments: &mut [Expr], types: &[DataType]) -> Result<Option<Expr>> {
-        let to = |argument: &mut Expr, to: &DataType| self.cast(take(argument), to);
-        Ok(Some(match (name, &mut *arguments) {
-            ("||", [array, more]) if constant(more).is_some_and(|text| text.starts_with('{')) => {
-                arrays::array_concat(vec![take(array), to(more, &types[0])?])
-            }
-            ("series_bound", [bound]) => match &types[0] {
-                Timestamp(_, None) => cast(take(bound), Timestamp(TimeUnit::Nanosecond, None)),
-                Timestamp(..) | Date32 => {
-                    cast(to(bound, &timestamptz())?, Timestamp(TimeUnit::Nanosecond, Some(self.zone.name().into())))
-                }
-                Utf8 => to(bound, &INTERVAL)?,
-                Int32 => cast(take(bound), Int64),
-                _ => take(bound),
-            },
-            ("array_of", [array, _]) if matches!(array, Expr::Literal(..) | Expr::Placeholder(_)) => {
-                let item = if types[1].is_null() || is_text(&types[1]) { Utf8 } else { types[1].clone() };
-                if let List(_) = types[0] { take(array) } else { to(array, &DataType::new_list(item, true))? }
-            }
-            ("array_of", [array, _]) => take(array),
-            // DataFusion counts a negative index from the end.
-            ("subscript", [_, index]) if matches!(types[0], List(_)) && types[1].is_integer() => {
-                *index = built_in::greatest(vec![take(index), lit(0_i64)]);
-                return Ok(None);
-            }
-            ("subscript", [_, first, last, _]) if matches!(types[0], List(_)) => {
-                *first = built_in::greatest(vec![take(first), lit(1_i64)]);
-                *last = built_in::greatest(vec![take(last), lit(0_i64)]);
-                return Ok(None);
-            }
-            ("array_length", all @ [_, _]) => {
-                let length = datafusion::functions_nested::length::array_length_udf().call(all.to_vec());
-                built_in::nullif(cast(length, Int32), lit(0))
-            }
-            ("cardinality", [array]) => cast(arrays::cardinality(take(array)), Int32),
-            ("array_position", [array, item]) => {
-                cast(arrays::array_position(take(array), take(item), lit(1_i64)), Int32)
-            }
-            _ => return self.time_function(name, arguments, types),
-        }))
-    }
-
-    fn time_function(&self, name: &str, arguments: &mut [Expr], types: &[DataType]) -> Result<Option<Expr>> {
+    pub(super) fn time_function(&self, name: &str, arguments: &mut [Expr], types: &[DataType]) -> Result<Option<Expr>> {
         let to = |argument: &mut Expr, to: &DataType| self.cast(take(argument), to);
         let within = |zone: &str| Zone::parse_in_expression(zone).map(|zone| Scope { schema: self.schema, zone });
         let is_strftime = |pattern: &Expr| constant(pattern).is_some_and(|pattern| pattern.contains('%'));
@@ -222,7 +205,13 @@ impl Scope<'_> {
         Ok(Some(match (name, arguments) {
             ("date", [time]) => to(time, &Date32)?,
             ("make_date", [year, month, day]) => {
-                built_in::make_date(to(year, &Int32)?, to(month, &Int32)?, to(day, &Int32)?)
+                // The year before 1 is -1 for PostgreSQL, and 0 for Arrow.
+                let mut year = floats("make_date", vec![to(year, &Int32)?], |year, _| match year {
+                    0.0 => f64::NAN,
+                    ..0.0 => year + 1.0,
+                    _ => year,
+                });
+                built_in::make_date(to(&mut year, &Int32)?, to(month, &Int32)?, to(day, &Int32)?)
             }
             ("age", [end, start]) => age(to(end, &TIMESTAMP)?, to(start, &TIMESTAMP)?),
             ("age", [start]) => age(self.cast(built_in::now(), &Date32)?, to(start, &TIMESTAMP)?),
@@ -347,6 +336,31 @@ impl Scope<'_> {
                     return self.binary(sum, Operator::Divide, with_function(call, count_udaf()));
                 }
             }
+            ("min" | "max", [value]) if self.type_of(value).is_ok_and(|of| of == INTERVAL) => {
+                let by_length = self.cast(value.clone(), &DURATION)?.sort(name == "min", false);
+                if let Expr::AggregateFunction(aggregate) = &mut call {
+                    aggregate.func = first_value_udaf();
+                    (aggregate.params.order_by, aggregate.params.distinct) = (vec![by_length], false);
+                }
+            }
+            // PostgreSQL finds the distinct values by sorting them.
+            ("array_agg" | "string_agg", [value, ..])
+                if self.type_of(value).is_ok_and(|of| name == "array_agg" || is_text(&of)) =>
+            {
+                let ascending = value.clone().sort(true, false);
+                if let Expr::AggregateFunction(aggregate) = &mut call
+                    && aggregate.params.distinct
+                    && aggregate.params.order_by.is_empty()
+                {
+                    aggregate.params.order_by.push(ascending);
+                }
+            }
+            ("lag" | "lead", [_, Expr::Literal(offset, _), ..]) if offset.is_null() => {
+                return plan_err!("the offset of {name} must not be NULL");
+            }
+            ("nth_value", [_, Expr::Literal(ScalarValue::Int64(Some(..=0)), _)]) => {
+                return plan_err!("the position of nth_value must be greater than zero");
+            }
             ("lag" | "lead", [value, _, default]) => self.unify(&mut [value, default])?,
             ("percentile_cont", all) => {
                 for argument in all {
@@ -390,6 +404,15 @@ fn with_function(mut call: Expr, function: Arc<AggregateUDF>) -> Expr {
         _ => {}
     }
     call
+}
+
+/// Returns whether a text is a name in a JSON object, a string in an array, or the value itself.
+fn has_key(json: &str, key: &str) -> bool {
+    match serde_json::from_str(json).unwrap_or(Json::Null) {
+        Json::Object(members) => members.contains_key(key),
+        Json::Array(items) => items.iter().any(|item| item.as_str() == Some(key)),
+        other => other.as_str() == Some(key),
+    }
 }
 
 /// Returns the groups of the first match. DataFusion would leave out those that have not matched.

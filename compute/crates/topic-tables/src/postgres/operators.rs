@@ -266,7 +266,15 @@ impl Scope<'_> {
                 false => self.numbers(left, operator, right, types),
             };
         }
-        if operator == Operator::StringConcat {
+        if matches!(operator, Operator::BitwiseShiftLeft | Operator::BitwiseShiftRight) {
+            narrow(&mut left);
+            if let of @ (Int32 | Int64) = self.type_of(&left)? {
+                right = self.cast(right, &of)?;
+            }
+        } else if operator == Operator::StringConcat {
+            if self.type_of(&left)?.is_binary() || self.type_of(&right)?.is_binary() {
+                self.unify(&mut [&mut left, &mut right])?;
+            }
             for operand in [&mut left, &mut right] {
                 let of = self.type_of(operand)?;
                 if !of.is_binary() && !matches!(of, List(_)) {

@@ -22,6 +22,7 @@ pub fn to_text(array: &ArrayRef, zone: &Zone) -> Result<StringArray> {
         DataType::Float32 => each(array.as_primitive::<Float32Type>(), |number| Ok(float(number, 6))),
         DataType::Float64 => each(array.as_primitive::<Float64Type>(), |number| Ok(float(number, 15))),
         &NUMERIC => each(&text::to_text(array)?, |digits| Ok(without_zeros(digits))),
+        DataType::Date32 => each(&micros(array)?, |time| Ok(timestamp(time, "")?.replace(" 00:00:00", ""))),
         DataType::Timestamp(_, None) => each(&micros(array)?, |time| timestamp(time, "")),
         DataType::Timestamp(..) => {
             each(&micros(array)?, |time| timestamp(zone.local(time)?, &offset(zone.offset(time)?)))

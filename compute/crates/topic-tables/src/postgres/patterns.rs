@@ -149,7 +149,8 @@ pub(super) fn like(pattern: &str, escape: Option<char>) -> String {
 
 /// Translates a regular expression. In PostgreSQL, a dot also matches a line end, and `\y` is the edge of a word.
 pub(super) fn regex(pattern: &str) -> String {
-    let edges = |part: &str| part.replace(r"\y", r"\b").replace(r"\m", r"\<").replace(r"\M", r"\>");
+    let edges =
+        |part: &str| part.replace(r"\b", r"\x08").replace(r"\y", r"\b").replace(r"\m", r"\<").replace(r"\M", r"\>");
     let flags = if pattern.contains('.') { "(?s)" } else { "" };
     flags.to_owned() + &pattern.split(r"\\").map(edges).collect::<Vec<_>>().join(r"\\")
 }

@@ -6,18 +6,20 @@ use datafusion::arrow::datatypes::DataType as ArrowType;
 use datafusion::common::{DataFusionError, Result, not_impl_err};
 use datafusion::sql::sqlparser::ast::{
     BinaryOperator as Op, CastKind, CharacterLength, DataType, ExactNumberInfo, Expr, FunctionArg, FunctionArgExpr,
-    FunctionArguments, Ident, LimitClause, OrderByExpr, OrderByKind, Query, SelectItem, SetExpr, SetOperator,
+    FunctionArguments, Ident, LimitClause, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, SetOperator,
     SetQuantifier, Statement, TableAlias, TableAliasColumnDef, TableFactor, TableWithJoins, UnaryOperator, Value,
     VisitMut as _, VisitorMut, visit_expressions_mut,
 };
 use datafusion::sql::sqlparser::dialect::PostgreSqlDialect;
-use datafusion::sql::sqlparser::parser::Parser;
+use datafusion::sql::sqlparser::parser::{Parser, ParserError};
+use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
 
-use super::casts::{elements, interval_in_words};
+use super::casts::elements;
 use super::functions::{ADAPTED, ADDED};
+use super::intervals::{interval_in_words, whole_count};
 use super::names::{self, Naming, folded, unqualified};
-use super::using;
 use super::zone::Zone;
+use super::{using, windows};
 
 /// The start of a marker operator, which no statement can contain. The name of a rule follows, and the right operand is
 /// the time zone.
@@ -50,7 +52,8 @@ impl<'a> Translator<'a> {
             self.names_value |= column_name(expr).is_some_and(|name| name == "value");
             ControlFlow::Continue(())
         });
-        statement.visit(&mut self).break_value().map_or(Ok(()), Err)
+        statement.visit(&mut self).break_value().map_or(Ok(()), Err)?;
+        windows::refuse_remaining(statement)
     }
 
     fn mark(&self, rule: &str, expr: Expr) -> Expr {
@@ -122,6 +125,9 @@ impl<'a> Translator<'a> {
     fn table(&self, table: &mut TableFactor) -> Result<()> {
         match table {
             TableFactor::Table { sample: Some(_), .. } => return not_impl_err!("TABLESAMPLE is not supported"),
+            TableFactor::Table { with_ordinality: true, .. } => {
+                return not_impl_err!("WITH ORDINALITY is not supported: use row_number()");
+            }
             TableFactor::Table { name, alias, args: Some(arguments), .. }
                 if ["generate_series", "range"].contains(&&*unqualified(name)) =>
             {
@@ -201,6 +207,13 @@ impl<'a> Translator<'a> {
                 }
                 expr
             }
+            Expr::Interval(interval) => {
+                let written = text_of(&interval.value).zip(interval.leading_field.as_ref());
+                if let Some(count) = written.and_then(|(text, field)| whole_count(text, field)) {
+                    *interval.value = quoted(&count);
+                }
+                expr
+            }
             Expr::TypedString(constant) => {
                 self.cast(Expr::Value(constant.value.clone()), constant.data_type.clone())?
             }
@@ -254,6 +267,16 @@ impl<'a> Translator<'a> {
             }
             Expr::IsNull(row) if let Some(fields) = fields_of(row) => all_of(fields, Expr::IsNull),
             Expr::IsNotNull(row) if let Some(fields) = fields_of(row) => all_of(fields, Expr::IsNotNull),
+            Expr::InList { expr: row, list, negated } if fields_of(row).is_some() && !list.is_empty() => {
+                let differs = |item: &mut Expr| self.operator(Expr::clone(row), Op::NotEq, take(item));
+                let is_absent = all_of(list.iter_mut().map(differs).collect::<Result<_>>()?, Expr::Nested);
+                template(if *negated { "_0" } else { "NOT _0" }, vec![is_absent])?
+            }
+            Expr::Between { expr: row, negated, low, high } if fields_of(row).is_some() => {
+                let above = self.operator(Expr::clone(row), Op::GtEq, take(low))?;
+                let is_within = binary(above, Op::And, self.operator(take(row), Op::LtEq, take(high))?);
+                template(if *negated { "NOT _0" } else { "_0" }, vec![is_within])?
+            }
             // DataFusion would also count the rows that the join has filled with NULL.
             Expr::Function(call) if self.has_outer_join && takes_whole_rows(&call.args) => {
                 return not_impl_err!("{call} is not supported with an outer join: name a column of the join's key");
@@ -265,7 +288,6 @@ impl<'a> Translator<'a> {
                     "current_catalog" => "current_database",
                     "current_date" => return self.cast(function("now", Vec::new())?, DataType::Date),
                     "localtimestamp" if is_bare => return self.expression(template("now()::timestamp", Vec::new())?),
-                    "array_remove" => "array_remove_all",
                     "array_replace" => "array_replace_all",
                     "every" => "bool_and",
                     "variance" => "var_samp",
@@ -326,21 +348,26 @@ impl<'a> Translator<'a> {
 
     fn operator(&self, left: Expr, operator: Op, right: Expr) -> Result<Expr> {
         Ok(match operator {
-            Op::Eq | Op::NotEq | Op::Lt | Op::LtEq | Op::Gt | Op::GtEq => match (left, right) {
-                (Expr::Tuple(left), Expr::Tuple(right)) if left.len() == right.len() => {
-                    self.compare_rows(&left, &operator, &right)
-                }
-                (left, right) => self.mark("", binary(left, operator, right)),
+            Op::Eq | Op::NotEq | Op::Lt | Op::LtEq | Op::Gt | Op::GtEq => match (fields_of(&left), fields_of(&right)) {
+                (Some(left), Some(right)) if left.len() == right.len() => self.compare_rows(&left, &operator, &right),
+                _ => self.mark("", binary(left, operator, right)),
             },
-            Op::Plus | Op::Minus | Op::Multiply | Op::Divide | Op::Modulo => {
-                self.mark("", binary(left, operator, right))
-            }
+            Op::Plus
+            | Op::Minus
+            | Op::Multiply
+            | Op::Divide
+            | Op::Modulo
+            | Op::PGBitwiseShiftLeft
+            | Op::PGBitwiseShiftRight => self.mark("", binary(left, operator, right)),
             Op::StringConcat => self.mark("||", binary(left, operator, right)),
             Op::PGRegexMatch | Op::PGRegexIMatch | Op::PGRegexNotMatch | Op::PGRegexNotIMatch => {
                 binary(left, operator, self.call("regex", vec![right])?)
             }
             Op::PGExp => self.call("power", vec![left, right])?,
-            Op::PGOverlap => function("array_has_any", vec![left, right])?,
+            Op::PGOverlap => self.call("&&", vec![left, right])?,
+            Op::AtArrow => self.call("@>", vec![left, right])?,
+            Op::ArrowAt => self.call("@>", vec![right, left])?,
+            Op::Question if is_json(&left) => self.call("?", vec![json_text(left), right])?,
             Op::Question => {
                 let json = json_text(left);
                 template("CASE WHEN _0 IS NOT NULL THEN json_contains(_1, _2) END", vec![json.clone(), json, right])?
@@ -381,6 +408,11 @@ impl VisitorMut for Translator<'_> {
         flow(self.query(query))
     }
 
+    fn post_visit_select(&mut self, select: &mut Select) -> ControlFlow<Self::Break> {
+        windows::write_out(select);
+        ControlFlow::Continue(())
+    }
+
     fn post_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<Self::Break> {
         flow(self.expression(take(expr)).map(|translated| *expr = translated))
     }
@@ -388,6 +420,23 @@ impl VisitorMut for Translator<'_> {
     fn post_visit_table_factor(&mut self, table: &mut TableFactor) -> ControlFlow<Self::Break> {
         flow(self.table(table))
     }
+}
+
+/// Splits a text into tokens, with `IS NULL` for `ISNULL`, which the parser would take for an alias.
+pub(crate) fn tokens(sql: &str) -> Result<Vec<TokenWithSpan>> {
+    let is = |token: &Token, name: &str| matches!(token, Token::Word(word) if word.quote_style.is_none() && word.value.eq_ignore_ascii_case(name));
+    let (mut tokens, mut expects_name) = (Vec::new(), true);
+    for one in Tokenizer::new(&PostgreSqlDialect {}, sql).tokenize_with_location().map_err(ParserError::from)? {
+        let is_operator = !expects_name && is(&one.token, "isnull");
+        if !matches!(one.token, Token::Whitespace(_)) {
+            expects_name = one.token == Token::Period || is(&one.token, "as");
+        }
+        match is_operator {
+            true => tokens.extend(["IS", "NULL"].map(|word| TokenWithSpan::new(Token::make_keyword(word), one.span))),
+            false => tokens.push(one),
+        }
+    }
+    Ok(tokens)
 }
 
 /// The parser lets the last operand of `IS DISTINCT FROM` extend over `AND` and `OR`, and that of `-` over `^`. This

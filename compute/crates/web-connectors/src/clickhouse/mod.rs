@@ -179,7 +179,7 @@ impl Sink for ClickHouse {
                 }
                 Action::Delete { .. } => return Err(format!("a delete needs the column `{IS_DELETED} UInt8`")),
             };
-            let key = record.is_key_value.then(|| record.key.row().ok()).flatten();
+            let key = record.has_typed_key().then(|| record.key.row().ok()).flatten();
             append_row(&columns, &row, key.as_ref(), Times::Numbers, body)
         });
         if body.is_empty() {

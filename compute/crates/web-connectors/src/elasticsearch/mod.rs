@@ -333,12 +333,12 @@ impl Elasticsearch {
         action: Action<'a>,
         mut fit_times: impl FnMut(&mut Value<'_>),
     ) -> Result<Option<Operation<'a>>, String> {
-        let mut convert = || self.documents.convert(&record.key, &record.value, record.is_key_value, &mut fit_times);
+        let mut convert = || self.documents.convert(&record.key, &record.value, record.has_typed_key(), &mut fit_times);
         let script = |row: &str| format!(r#""script":{{{SET_FIELDS},"params":{{"row":{row}}}}}"#);
         Ok(Some(match action {
             Action::Skip => return Ok(None),
-            Action::Store if is_null(record) && self.on_null == OnNull::Ignore => return Ok(None),
-            Action::Store if is_null(record) => {
+            Action::Store if record.value.is_tombstone() && self.on_null == OnNull::Ignore => return Ok(None),
+            Action::Store if record.value.is_tombstone() => {
                 let id = self.documents.key_id(&record.key, record.is_key_value)?.ok_or("a null value has no key")?;
                 ("delete", Some(id), None)
             }
@@ -373,7 +373,8 @@ impl Elasticsearch {
         let mut bulk = Bulk::default();
         for (index, record) in records.iter().enumerate() {
             let action = self.changes.action(record);
-            if self.on_null == OnNull::DeadLetter && is_null(record) && matches!(action, Ok(Action::Store)) {
+            if self.on_null == OnNull::DeadLetter && record.value.is_tombstone() && matches!(action, Ok(Action::Store))
+            {
                 bulk.nulls.push(Rejection { index, reason: "the value is null: see `nullValueAction`".to_owned() });
                 continue;
             }
@@ -529,11 +530,6 @@ impl Sink for Elasticsearch {
         }
         Ok(nulls)
     }
-}
-
-/// Compaction, too, takes an empty payload for a deletion.
-fn is_null(record: &Record) -> bool {
-    record.value.bytes().is_none_or(|bytes| bytes.is_empty())
 }
 
 /// Returns whether a 429 is a reason to halve the batch, or to give up a document that alone exceeds the server's limit.

@@ -111,6 +111,10 @@ impl Entry {
 
 #[async_trait(?Send)]
 impl Sink for KinesisSink {
+    fn copies_bytes(&self) -> bool {
+        true
+    }
+
     fn batching(&self) -> Batching {
         Batching { max_records: MAX_RECORDS, timeout: Duration::from_secs(300), ..Batching::default() }
     }
