@@ -48,7 +48,7 @@ const PULSAR_VERSION: &str = "4.0.1";
 /// The configuration of all ports of a broker.
 pub(crate) struct PortConfig {
     /// The ports for Pulsar's protocol and HTTP, and what the other protocols share with them.
-    common: ListenerConfig,
+    pub(crate) common: ListenerConfig,
     protocols: Listeners,
 }
 
@@ -126,6 +126,8 @@ pub(crate) struct Deployment {
     pub(crate) configuration_url: String,
     /// The bookies that the admin API lists. If empty, it lists the registered ones.
     pub(crate) bookies: Vec<String>,
+    /// The bookie in this process.
+    pub(crate) own_bookie: Option<String>,
     /// Every supported configuration key with its effective value.
     pub(crate) runtime: Vec<(&'static str, String)>,
 }
@@ -140,6 +142,10 @@ pub(crate) struct Frontend {
     protocols: RunningListeners,
     /// `None` on a standalone.
     registration: Option<Registration>,
+    /// Answers the consoles of the other brokers.
+    inspections: Option<network::Listener>,
+    /// The lines of the ready message for the ports of `bindAddresses`.
+    more_ports: Vec<String>,
     pub(crate) peers: Option<Peers>,
     /// The task that serves the HTTP ports.
     web: JoinHandle<()>,
@@ -318,9 +324,13 @@ impl Frontend {
             hulse_config::first_listener(keys)?.cloned().unwrap_or_default();
         let (cluster, broker_id) =
             (deployment.cluster, own_web.map_or_else(|| host.clone(), |(_, own)| own.to_owned()));
-        let export =
-            tracer::start_for_broker(&deployment.tracing, &broker_id, deployment.bookies.first(), &*storage.metadata)
-                .await?;
+        let export = tracer::start_for_broker(
+            &deployment.tracing,
+            &broker_id,
+            deployment.own_bookie.as_ref(),
+            &*storage.metadata,
+        )
+        .await?;
         let service_url_tls = broker_service_url_tls.or(tls_url);
         // Without a plaintext port, the TLS address is used for everything.
         let service_url = broker_service_url.or(plaintext_url).or_else(|| service_url_tls.clone()).unwrap_or_default();
@@ -393,8 +403,10 @@ impl Frontend {
             authenticator: pulsar_authentication.as_ref().map(|pulsar| &pulsar.authenticator),
             to_brokers: &ports.between_brokers,
             origins: &origins,
+            web_apis: Default::default(),
         };
         let protocols = ports.protocols.serve(&services).await?;
+        let web_apis = services.web_apis.take();
         let protocol_samples = protocols.samples_source();
         let pulsar_config = PulsarListenerConfig {
             text_limits: ports.text_limits,
@@ -415,6 +427,7 @@ impl Frontend {
             )?);
         }
         listeners.extend(PulsarListener::serve_brokers(&network, pulsar_config));
+        let inspections = network.serve_inspections();
         let registration = match network.peers() {
             Some(peers) => Some(peers.register().await),
             None => None,
@@ -423,14 +436,16 @@ impl Frontend {
         let sockets =
             web_sockets.then(|| sockets(keys, &budget, &broker, listeners[0].local_port(), options)).transpose()?;
         let listener_stats: Vec<_> = listeners.iter().map(PulsarListener::stats_source).collect();
-        let console = Console::new(web_console::Settings {
+        let console = web_console::Settings {
             sql: SqlService::new(&keys.sql_service_url, &keys.sql_service_trusted)?,
             is_read_only: keys.console_read_only,
             is_local_only: admin_authentication.is_none() && !deployment.is_console_open,
             token_issuing,
             are_payloads_hidden: keys.console_hide_payloads,
             masked_fields: keys.console_masked_fields.clone(),
-        });
+            protocols: protocols.names(),
+        };
+        let console = Console::new(console, &network);
         let settings = Settings {
             authentication: admin_authentication,
             broker_client: ports.between_brokers,
@@ -462,9 +477,10 @@ impl Frontend {
                 .collect()
         })
         .with_websockets(sockets.clone())
-        .with_extension(Some(Arc::new(console)))
+        .with_extension(Some(console))
         .with_extension(Some(Arc::new(admin::SchemaRegistryApi(broker.clone()))))
         .with_extension(worker.clone().map(|worker| worker as _));
+        let admin = web_apis.into_iter().map(Some).fold(admin, Admin::with_extension);
         let http_port = ports.web.map(|listener| (listener, None));
         let https_port = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));
         let advertised = keys.advertised_listeners.by_name.values();
@@ -492,6 +508,13 @@ impl Frontend {
             protocols,
             peers: network.peers().cloned(),
             registration,
+            inspections,
+            more_ports: keys
+                .bind_addresses
+                .0
+                .iter()
+                .map(|port| format!("  listener  {} ({})", port.address, port.listener))
+                .collect(),
             web,
             stop_web,
             export,
@@ -508,7 +531,14 @@ impl Frontend {
         let secured = config.service_url_tls.as_ref().filter(|secured| *secured != url);
         let secured = secured.map_or_else(String::new, |secured| format!("\n            {secured}"));
         cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
-        cli_tools::print_line(&format!("  clients   {url}{secured}\n  REST      {web}\n  {more}"));
+        cli_tools::print_line(&format!("  clients   {url}{secured}\n  REST      {web}"));
+        if let Some(secured) = config.web_service_url_tls.as_ref().filter(|secured| *secured != web) {
+            cli_tools::print_line(&format!("            {secured}"));
+        }
+        cli_tools::print_line(&format!("  console   {web}/console/\n  {more}"));
+        for line in &self.more_ports {
+            cli_tools::print_line(line);
+        }
         self.protocols.announce();
         if let Some(address) = self.unauthenticated_address {
             cli_tools::print_line(&format!("  WARNING   {address} is OPEN: {UNAUTHENTICATED_WARNING}"));
@@ -528,7 +558,9 @@ impl Frontend {
     /// Shuts down gracefully: clients get the outcome of their pending messages before their connections close, and
     /// then the topics are closed. The caller closes the metadata store and the bookies.
     pub(crate) async fn stop(self) {
-        let Frontend { broker, listeners, protocols, registration, web, stop_web, sockets, worker, .. } = self;
+        let Frontend {
+            broker, listeners, protocols, registration, inspections, web, stop_web, sockets, worker, ..
+        } = self;
         if let Some(worker) = worker {
             worker.stop().await;
         }
@@ -542,6 +574,9 @@ impl Frontend {
                 listener.stop().await;
             }
             protocols.stop().await;
+            if let Some(inspections) = inspections {
+                inspections.stop().await;
+            }
             if let Some(registration) = registration {
                 registration.withdraw().await;
             }

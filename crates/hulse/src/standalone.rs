@@ -48,6 +48,8 @@ pub(crate) struct Args {
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
     #[command(flatten)]
+    protocols: listeners::ProtocolSwitches,
+    #[command(flatten)]
     limit: MemoryLimit,
     /// Delete all existing data in the data directory before starting
     #[arg(long)]
@@ -78,7 +80,7 @@ struct MetadataStopped {
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     args.original.check()?;
     let sets: Vec<String> = args.original.settings().into_iter().chain(args.sets.iter().cloned()).collect();
-    let mut values = Values::read(listeners::known_keys(), ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
+    let mut values = args.protocols.read(ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
     let functions =
         FunctionsConfig::read(&mut values, args.original.worker_file(), args.conf.as_deref(), Some(&args.data_dir))?;
     let (serving, keys, port_config) =
@@ -126,6 +128,7 @@ async fn serve(
         configuration_url: metadata_url.clone(),
         metadata_url,
         bookies: vec![BOOKIE.to_owned()],
+        own_bookie: Some(BOOKIE.to_owned()),
         runtime: [&serving.runtime[..], &port_config.runtime(), &offload_keys.runtime, &keys.runtime].concat(),
     };
     let log_samples = samples::embedded_bookie(Arc::clone(&storage.bookie), Arc::clone(&storage.disk));

@@ -339,6 +339,7 @@ impl Broker {
             let monitor = PeerMonitor {
                 liveness: &inner.peers.liveness,
                 failover: &failover,
+                ledgers: &inner.storage.ledgers,
                 load_manager: &inner.load_manager,
                 store: &*inner.storage.metadata,
             };
@@ -388,6 +389,11 @@ impl Broker {
             let _ = gone.await;
         }
         self.inner.replication.close_own_cluster().await;
+    }
+
+    /// Whether [`Self::close_clients`] has given up the topics, so that the ports are about to close.
+    pub fn is_closing_clients(&self) -> bool {
+        self.inner.router.has_stopped()
     }
 
     /// Stops accepting work, closes all topics, persists cursors, seals ledgers and stops the shards.

@@ -15,6 +15,9 @@ use crate::exception::{Code, Exception};
 
 const VERSION: u32 = 1;
 
+/// The delivery limit of a quorum queue that is declared without one, as in RabbitMQ 4.
+const DEFAULT_DELIVERY_LIMIT: u64 = 20;
+
 /// A stored queue or exchange.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Record {
@@ -52,6 +55,9 @@ pub(crate) struct QueueSpec {
     /// The role that declared the queue, with whose permissions its limits are enforced.
     pub(crate) role: Option<String>,
     pub(crate) arguments: QueueArguments,
+    /// What clients declare, if an imported policy has changed `arguments`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) before_policy: Option<Box<QueueArguments>>,
 }
 
 /// A connection, anywhere in the cluster.
@@ -81,6 +87,9 @@ pub(crate) struct QueueArguments {
     pub(crate) consumer_timeout_ms: Option<u64>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) single_active_consumer: bool,
+    /// Whether [`DEFAULT_DELIVERY_LIMIT`] applies. The quorum queues of earlier releases stay without a limit.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_default_limit: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +113,9 @@ pub(crate) struct ExchangeSpec {
     /// It was declared as `x-delayed-message`. Every exchange observes the header `x-delay`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) delayed: bool,
+    /// The alternate exchange comes from an imported policy, so clients declare none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_policy: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,6 +156,16 @@ impl Record {
 
     pub(crate) fn queue(&self) -> Option<&QueueSpec> {
         if let Declared::Queue(spec) = &self.declared { Some(spec) } else { None }
+    }
+}
+
+impl Binding {
+    /// Integers are compared by their values, because clients and imports choose different widths.
+    pub(crate) fn is_same(&self, other: &Binding) -> bool {
+        let (ours, theirs) = (self.arguments.inner(), other.arguments.inner());
+        let is_equal = |a: &AMQPValue, b: &AMQPValue| a == b || as_integer(a).is_some_and(|a| Some(a) == as_integer(b));
+        (&self.source, &self.key, ours.len()) == (&other.source, &other.key, theirs.len())
+            && ours.iter().zip(theirs).all(|(a, b)| a.0 == b.0 && is_equal(a.1, b.1))
     }
 }
 
@@ -199,7 +221,12 @@ impl QueueArguments {
         if parsed.max_length_bytes.is_some() && parsed.overflow != Overflow::DropHead {
             return Err(invalid("x-max-length-bytes", "it is supported only with the overflow drop-head"));
         }
+        parsed.has_default_limit = parsed.quorum && !table.contains_key("x-delivery-limit");
         Ok(parsed)
+    }
+
+    pub(crate) fn effective_delivery_limit(&self) -> Option<u64> {
+        self.delivery_limit.or(self.has_default_limit.then_some(DEFAULT_DELIVERY_LIMIT))
     }
 
     /// Whether messages or the queue itself may have to go although no client asks for it.
@@ -210,9 +237,13 @@ impl QueueArguments {
 }
 
 impl QueueSpec {
+    pub(crate) fn declared_arguments(&self) -> &QueueArguments {
+        self.before_policy.as_deref().unwrap_or(&self.arguments)
+    }
+
     /// Returns the name of something in which a second declaration differs.
     pub(crate) fn difference(&self, other: &QueueSpec) -> Option<&'static str> {
-        let (ours, theirs) = (&self.arguments, &other.arguments);
+        let (ours, theirs) = (self.declared_arguments(), other.declared_arguments());
         first_difference([
             ("durable", self.durable != other.durable && self.exclusive.is_none()),
             ("auto_delete", self.auto_delete != other.auto_delete),
@@ -234,6 +265,10 @@ impl QueueSpec {
 impl ExchangeSpec {
     /// Returns the exchange of this name that every virtual host has, other than the default exchange.
     pub(crate) fn built_in(name: &str) -> Option<&'static ExchangeSpec> {
+        Self::all_built_in().iter().find(|(known, _)| *known == name).map(|(_, spec)| spec)
+    }
+
+    pub(crate) fn all_built_in() -> &'static [(&'static str, ExchangeSpec)] {
         const fn of(kind: ExchangeKind) -> ExchangeSpec {
             ExchangeSpec {
                 kind,
@@ -242,6 +277,7 @@ impl ExchangeSpec {
                 internal: false,
                 alternate_exchange: None,
                 delayed: false,
+                has_policy: false,
             }
         }
         static ALL: [(&str, ExchangeSpec); 5] = [
@@ -251,7 +287,11 @@ impl ExchangeSpec {
             ("amq.headers", of(ExchangeKind::Headers)),
             ("amq.match", of(ExchangeKind::Headers)),
         ];
-        ALL.iter().find(|(known, _)| *known == name).map(|(_, spec)| spec)
+        &ALL
+    }
+
+    pub(crate) fn declared_alternate(&self) -> Option<&str> {
+        self.alternate_exchange.as_deref().filter(|_| !self.has_policy)
     }
 
     pub(crate) fn parse(declare: &exchange::Declare) -> Result<ExchangeSpec, Exception> {
@@ -267,6 +307,7 @@ impl ExchangeSpec {
             internal: declare.internal,
             alternate_exchange: text("alternate-exchange")?,
             delayed,
+            has_policy: false,
         })
     }
 
@@ -277,7 +318,7 @@ impl ExchangeSpec {
             ("durable", self.durable != other.durable),
             ("auto_delete", self.auto_delete != other.auto_delete),
             ("internal", self.internal != other.internal),
-            ("alternate-exchange", self.alternate_exchange != other.alternate_exchange),
+            ("alternate-exchange", self.declared_alternate() != other.declared_alternate()),
         ])
     }
 }
@@ -332,11 +373,12 @@ mod tests {
     fn records_of_version_1_are_read_and_written() {
         let queue = r#"{"version":1,"queue":{"id":18446744073709551615,"durable":true,"autoDelete":false,"exclusive":{"broker":"b:8080","connection":7},"createdTopic":true,"role":"app","arguments":{"messageTtlMs":5,"expiresMs":null,"maxLength":3,"maxLengthBytes":null,"overflow":"reject-publish","deadLetterExchange":"","deadLetterRoutingKey":"dead","quorum":false}},"bindings":[{"source":"x","key":"a.*","arguments":"AAAAAwFhVg=="}],"deleting":true}"#;
         let exchange = r#"{"version":1,"exchange":{"type":"topic","durable":true,"autoDelete":false,"internal":false,"alternateExchange":"other"},"bindings":[]}"#;
-        let optional =
-            r#""quorum":false,"maxPriority":5,"deliveryLimit":2,"consumerTimeoutMs":9,"singleActiveConsumer":true"#;
+        let optional = r#""quorum":false,"maxPriority":5,"deliveryLimit":2,"consumerTimeoutMs":9,"singleActiveConsumer":true,"hasDefaultLimit":true"#;
         let full_queue = queue.replace(r#""quorum":false"#, optional).replace("deleting", "consumed");
-        let delayed = exchange.replace(r#""other""#, r#""other","delayed":true"#);
-        for stored in [queue, exchange, &full_queue, &delayed] {
+        let delayed = exchange.replace(r#""other""#, r#""other","delayed":true,"hasPolicy":true"#);
+        let arguments = &queue[queue.find(r#"{"messageTtlMs"#).unwrap()..queue.find(r#"},"bindings"#).unwrap()];
+        let imported = queue.replace(arguments, &format!(r#"{arguments},"beforePolicy":{arguments}"#));
+        for stored in [queue, exchange, &full_queue, &delayed, &imported] {
             assert_eq!(Record::decode(stored.as_bytes()).unwrap().encode(), stored);
             assert!(Record::decode(stored.replacen('1', "2", 1).as_bytes()).is_err());
         }

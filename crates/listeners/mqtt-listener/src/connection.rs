@@ -34,7 +34,6 @@ use crate::appending::Incoming;
 use crate::flights::{Effect, Event};
 use crate::handshake::{self, Arrival, CLOSE_TIMEOUT, Packets};
 use crate::listener::Shared;
-use crate::routing::Destination;
 use crate::session::{Notice, Session, start_since};
 use crate::topic_index::NewTopic;
 
@@ -46,6 +45,9 @@ const MAX_ALIASES: u16 = 64;
 
 /// Reading pauses after this many packets whose answers the client does not read.
 const MAX_UNREAD_ANSWERS: u32 = 65_536;
+
+/// A publisher that was silent for this long counts as quiet when its thread is chosen.
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// How often buffers and unused producers are freed.
 const TICK: Duration = Duration::from_secs(30);
@@ -104,7 +106,6 @@ enum Request {
 
 /// The outcome of a [`Request::Running`].
 enum Done {
-    Routed(String, Result<Destination, BrokerError>),
     ReplyChecked(String, Result<(), BrokerError>),
     Prepared { id: u16, start: InitialPosition, filters: Vec<Result<Prepared, Reason>> },
     Unsubscribed { id: u16, filters: Vec<String>, deleted: Result<(), BrokerError> },
@@ -298,6 +299,7 @@ impl Connection {
                 LinkEvent::ConsumerFailed { consumer, error } => self.on_consumer_failed(session, consumer, &error),
             }
         }
+        self.take_fanned(session);
         self.answer_publishes();
         self.open_feeds(session);
         self.advance_request(session);
@@ -333,7 +335,7 @@ impl Connection {
             self.on_done(session, done);
             has_news = true;
         }
-        has_news |= self.poll_publishing(session, cx) | self.poll_retained(session, cx);
+        has_news |= self.poll_publishing(session, cx) | self.poll_retained(session, cx) | self.feeds.poll_joined(cx);
         while session.successor.is_none()
             && let Poll::Ready(notice) = session.inbox.poll_recv(cx)
         {
@@ -349,7 +351,6 @@ impl Connection {
                         self.add_feed(topic, current, InitialPosition::Earliest, publisher);
                     }
                 }
-                Some(Notice::Traffic(report)) => self.on_traffic(session, report.0, report.1),
                 Some(Notice::Deleted(deleted)) => {
                     let filters = session.filters_in(&deleted);
                     filters.iter().for_each(|filter| drop(self.remove_filter(session, filter)));
@@ -362,6 +363,14 @@ impl Connection {
                 }
                 Some(Notice::Closed) => {}
                 Some(Notice::Dismissed(cause)) => self.end(cause),
+                Some(Notice::Order(order)) => {
+                    let (version, address) = (self.client.version, self.client.principal.caller.address());
+                    let attached =
+                        crate::session::view::Attached { version, address, topics: self.links.producer_topics() };
+                    if let Some(cause) = session.obey(order, Some(attached)) {
+                        self.end(cause);
+                    }
+                }
                 None => {
                     self.end(Cause::Unavailable);
                     break;
@@ -407,7 +416,10 @@ impl Connection {
         let was_paused = self.transport.is_paused();
         let read = self.transport.poll_read(intake, cx);
         if matches!(read, Poll::Ready(Ok(()))) || (was_paused && !self.transport.is_paused()) {
-            self.last_heard = Instant::now();
+            let before = std::mem::replace(&mut self.last_heard, Instant::now());
+            if intake == Intake::Publishes && self.last_heard - before >= PAUSE && self.feeds.is_unused() {
+                self.transport.note_pause();
+            }
         }
         if matches!(read, Poll::Ready(Err(_))) {
             self.end(Cause::Lost);
@@ -421,6 +433,7 @@ impl Connection {
     }
 
     fn read_packets(&mut self, session: &mut Session) -> Result<(), Violation> {
+        self.publish_queued(session)?;
         while self.ending.as_ref().is_none_or(|ending| ending.handles_input) {
             let packet = match self.parked.take() {
                 Some(packet) => *packet,
@@ -437,16 +450,16 @@ impl Connection {
                 break;
             }
             self.handle(session, packet)?;
-            if self.parked.is_some() {
-                break;
-            }
         }
         Ok(())
     }
 
     fn must_wait(&self, packet: &Packet, session: &Session) -> bool {
         match packet {
-            Packet::PubAck(_) | Packet::PubRec(_) | Packet::PubRel(_) | Packet::PubComp(_) | Packet::PingReq => false,
+            Packet::PubAck(_) | Packet::PubRec(_) | Packet::PubComp(_) | Packet::PingReq => false,
+            Packet::PubRel(Ack { id, .. }) => self.publishing.is_queued(*id),
+            Packet::Publish(_) => self.request.is_some() || self.publishing.is_queue_full(),
+            _ if self.publishing.has_queued() => true,
             // A change of the filters applies to exactly the client's later messages.
             Packet::Subscribe { .. } | Packet::Unsubscribe { .. } => {
                 self.request.is_some() || !self.publishing.is_idle(session) || !self.feeds.is_settled()
@@ -516,7 +529,6 @@ impl Connection {
 
     fn on_done(&mut self, session: &mut Session, done: Done) {
         match done {
-            Done::Routed(name, found) => self.publishing.on_routed(name, found),
             Done::ReplyChecked(name, verdict) => self.publishing.on_reply_checked(name, verdict),
             Done::Prepared { id, start, filters } => self.on_prepared(session, id, start, filters),
             Done::Unsubscribed { id, filters, deleted: Ok(()) } => self.on_unsubscribed(session, id, &filters),
@@ -635,12 +647,16 @@ impl Connection {
         }
         if !handles_input {
             (ending.handles_input, ending.reads_left, self.parked) = (false, 0, None);
+            self.publishing.drop_queued();
         }
     }
 
     fn is_drained(&self, ending: &Ending, session: &Session) -> bool {
-        let has_input =
-            ending.handles_input && (ending.reads_left > 0 || self.parked.is_some() || self.request.is_some());
+        let has_input = ending.handles_input
+            && (ending.reads_left > 0
+                || self.parked.is_some()
+                || self.request.is_some()
+                || self.publishing.has_queued());
         let is_idle = !has_input && self.publishing.is_idle(session) && session.flights.is_caught_up();
         is_idle || ending.cause == Cause::Unavailable || ending.deadline <= Instant::now()
     }

@@ -5,6 +5,7 @@
 
 mod following;
 mod ids;
+pub(crate) mod narrowing;
 mod reading;
 mod repairing;
 mod replicas;
@@ -28,6 +29,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use runtime::{Cutoff, HashMap};
 
+use self::narrowing::{Narrowing, set_wanted_replicas};
 pub use self::repairing::{OnDamage, ReplicaCheck};
 pub use self::replicas::Speculation;
 use crate::bookies::{Bookies, FixedBookies, NotEnoughBookies};
@@ -55,6 +57,7 @@ pub struct LedgersConfig {
     pub bookie_wait: Duration,
     /// If too few bookies are available for a new ledger, give it a smaller ensemble, down to its write quorum.
     pub opportunistic_striping: bool,
+    pub narrowing: Narrowing,
     /// Send all reads of a ledger to the same bookie as long as it answers, so that its read-ahead is effective.
     /// Applies only to ledgers in which every bookie holds all entries.
     pub sticky_reads: bool,
@@ -85,6 +88,7 @@ impl Default for LedgersConfig {
             delays_ensemble_changes: false,
             bookie_wait: Duration::ZERO,
             opportunistic_striping: false,
+            narrowing: Narrowing::Never,
             sticky_reads: false,
             speculation: None,
         }
@@ -100,8 +104,10 @@ pub struct Ledgers {
     /// an unknown outcome.
     token_rng: Mutex<StdRng>,
     layouts: Mutex<HashMap<LedgerId, Arc<Layout>>>,
-    /// The ledgers whose metadata may name other bookies than their writer knows, after a write with an unknown outcome.
-    pub(crate) unsettled_ensembles: Mutex<BTreeSet<LedgerId>>,
+    /// The replacements, with their positions, that a ledger's metadata may name after writes with an unknown outcome.
+    pub(crate) unsettled_ensembles: Mutex<HashMap<LedgerId, BTreeSet<(usize, BookieId)>>>,
+    /// Set by [`Self::allow_overlap`].
+    may_overlap: AtomicBool,
     /// The number of fenced writers, and the ledgers of the latest, so that a repeated report does not count.
     fenced_writers: Mutex<(u64, BTreeSet<LedgerId>)>,
     /// Set by [`Self::stop_waiting`].
@@ -194,6 +200,7 @@ impl Ledgers {
             token_rng: Mutex::new(rng),
             layouts: Mutex::default(),
             unsettled_ensembles: Mutex::default(),
+            may_overlap: AtomicBool::new(false),
             fenced_writers: Mutex::default(),
             is_stopping,
             id_counter: Mutex::default(),
@@ -211,6 +218,16 @@ impl Ledgers {
     /// Ends all present and future waiting for bookies, so that a process that is stopping can close its ledgers.
     pub fn stop_waiting(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Says whether every client that may take over a log of this one recovers two open ledgers at its end.
+    pub fn allow_overlap(&self, is_allowed: bool) {
+        self.may_overlap.store(is_allowed, Ordering::Relaxed);
+    }
+
+    /// Returns whether a log may use its next ledger before the current one is closed. At first it may not.
+    pub fn may_overlap(&self) -> bool {
+        self.may_overlap.load(Ordering::Relaxed)
     }
 
     /// Records that another client has fenced a ledger that this one was writing.
@@ -456,6 +473,11 @@ impl Ledgers {
         self.config.quorums
     }
 
+    /// Whether one of the cluster's bookies shares this process.
+    pub fn has_local_bookie(&self) -> bool {
+        self.bookies.local().is_some()
+    }
+
     /// The store of the ledgers' metadata, in which the bookies register.
     pub fn store(&self) -> &Arc<dyn MetadataStore> {
         &self.store
@@ -471,12 +493,14 @@ impl Ledgers {
         self.config.opportunistic_striping && !has_bookies(quorums) && quorums.narrower().any(has_bookies)
     }
 
-    /// Returns the quorums for a new ledger: `wanted`, unless opportunistic striping has to reduce the ensemble.
+    /// Returns the quorums for a new ledger: `wanted`, unless opportunistic striping or narrowing has to reduce them.
     fn available_quorums(&self, groups: Option<&Groups>, wanted: Quorums) -> Quorums {
-        if !self.config.opportunistic_striping {
+        let LedgersConfig { opportunistic_striping, narrowing, .. } = self.config;
+        if !opportunistic_striping && narrowing == Narrowing::Never {
             return wanted;
         }
-        let all = || std::iter::once(wanted).chain(wanted.narrower());
+        let is_alone = wanted == self.config.quorums && self.bookies.is_alone();
+        let all = || std::iter::once(wanted).chain(wanted.narrower()).chain(narrowing.below(wanted, is_alone));
         let healthy = all().find(|quorums| self.bookies.choose_healthy(groups, *quorums).is_ok());
         healthy.or_else(|| all().find(|quorums| self.bookies.choose_in(groups, *quorums).is_ok())).unwrap_or(wanted)
     }
@@ -489,9 +513,9 @@ impl Ledgers {
         custom: Vec<(String, Bytes)>,
     ) -> Result<LedgerDraft, LedgerError> {
         let groups = Groups::of(&custom);
-        let quorums = self.available_quorums(groups.as_ref(), quorums);
+        let (wanted, quorums) = (quorums, self.available_quorums(groups.as_ref(), quorums));
         let ensemble = self.choose_ensemble(quorums, groups).await?;
-        let metadata = LedgerMetadata {
+        let mut metadata = LedgerMetadata {
             ensemble_size: quorums.ensemble() as u32,
             write_quorum: quorums.write() as u32,
             ack_quorum: quorums.ack() as u32,
@@ -506,6 +530,7 @@ impl Ledgers {
             custom,
             creator_token: Some(self.token_rng.lock().random_range(0..=i64::MAX)),
         };
+        set_wanted_replicas(&mut metadata, wanted.write());
         Ok(LedgerDraft { quorums, ensemble, metadata })
     }
 
@@ -521,7 +546,8 @@ impl Ledgers {
             true if self.config.delays_ensemble_changes => OnFailure::ReplaceWhenNeeded,
             true => OnFailure::Replace,
         };
-        let writer = LedgerWriter::new(ledger, quorums, on_failure, layout.digester.clone(), self.key());
+        let mut writer = LedgerWriter::new(ledger, quorums, on_failure, layout.digester.clone(), self.key());
+        writer.confirms_own_copy = self.has_local_bookie();
         let mut slots = EnsembleSlots::new(ledger, &layout, ensemble, self.bookies.clone());
         slots.label_key = self.label_key.clone();
         Ok(NewLedger { writer, slots })

@@ -3,7 +3,10 @@
 //! Their subscriptions are not stored, so they vanish while the topic moves. The topic therefore remembers that it has
 //! had such readers, and trims only what they had all passed a while ago. A new owner trims nothing for that long.
 
-use managed_ledger::Position;
+use std::time::Duration;
+
+use managed_ledger::{Position, Retention, RetentionSize, RetentionTime};
+use policies::Effective;
 use tokio::sync::oneshot;
 
 use super::{ShardContext, Topic, Window};
@@ -15,6 +18,9 @@ const PROPERTY: &str = "hulse.resuming-readers";
 
 /// A reader has at least this long to return.
 const WINDOW_MS: u64 = 30_000;
+
+/// The most that is kept for the readers, whatever the backlog quota allows.
+const MAX_KEPT_BYTES: u64 = 1 << 30;
 
 /// The traffic of a topic without producers has ended after this long without an entry.
 const QUIET_MS: u64 = 5000;
@@ -50,10 +56,17 @@ impl ResumingReaders {
 
 impl Topic {
     /// To be called when the topic has been opened.
-    pub(super) fn expect_resuming_readers(&mut self, now_ms: u64) {
-        if self.ledger.property(PROPERTY).is_some() {
-            self.keep_for_reader(Position::EARLIEST, now_ms);
+    pub(super) fn expect_resuming_readers(&mut self, ctx: &ShardContext<'_>) {
+        let watch = ctx.env.mailbox.traffic_watch.get();
+        if self.ledger.property(PROPERTY).is_some() || watch.is_some_and(|watch| (watch.expects_readers)(&self.name)) {
+            self.keep_for_reader(Position::EARLIEST, ctx.now.monotonic_ms);
         }
+    }
+
+    /// Whether readers may want the topic that cannot subscribe at the moment.
+    pub(super) fn awaits_readers(&self, ctx: &ShardContext<'_>) -> bool {
+        let watch = ctx.env.mailbox.traffic_watch.get();
+        watch.is_some_and(|watch| watch.are_readers_late() && (watch.expects_readers)(&self.name))
     }
 
     pub(super) fn resuming_reader_joined(&mut self, mark_delete: Position, ctx: &mut ShardContext<'_>) {
@@ -70,6 +83,7 @@ impl Topic {
                 !one.durable && one.consumers().iter().any(|reader| reader.metadata.contains_key(RESUMING_READER))
             });
             let slowest = resuming.filter_map(|one| self.ledger.mark_delete(one.cursor)).min();
+            let slowest = if self.awaits_readers(ctx) { Some(Position::EARLIEST) } else { slowest };
             self.keep_for_reader(slowest.unwrap_or(Position::LATEST), ctx.now.monotonic_ms);
             self.report_if_quiet(ctx);
         }
@@ -77,8 +91,8 @@ impl Topic {
 
     #[cold]
     pub(super) fn report_entry(&mut self, watch: &TrafficWatch, first: Position, ctx: &mut ShardContext<'_>) {
-        let reported_epoch = std::mem::replace(&mut self.reported_epoch, watch.epoch());
-        if self.ledger.managed().is_some() && (watch.report)(&self.name, Traffic::Began { first, reported_epoch }) {
+        self.reported_epoch = watch.epoch();
+        if self.ledger.managed().is_some() && (watch.report)(&self.name, Traffic::Began { first }) {
             self.resuming_reader_joined(self.ledger.preceding(first), ctx);
         }
     }
@@ -100,8 +114,16 @@ impl Topic {
     fn keep_for_reader(&mut self, mark_delete: Position, now_ms: u64) {
         let Some(ledger) = self.ledger.managed_mut() else { return };
         let readers = self.resuming_readers.get_or_insert_with(|| Box::new(ResumingReaders::new(now_ms)));
-        ledger.keep_after(readers.observe(mark_delete, now_ms));
+        ledger.keep_after(readers.observe(mark_delete, now_ms), limit_of(&self.policies));
     }
+}
+
+/// The readers get no more than the backlog quotas and the TTL allow a durable subscription.
+fn limit_of(policies: &Effective) -> Retention {
+    let bytes = u64::try_from(policies.backlog_size.limit_bytes).unwrap_or(u64::MAX).min(MAX_KEPT_BYTES);
+    let age_s = u64::try_from(policies.backlog_age.limit_seconds).ok().filter(|seconds| *seconds > 0);
+    let age = age_s.map(Duration::from_secs).into_iter().chain(policies.message_ttl).min();
+    Retention { time: age.map_or(RetentionTime::Unlimited, RetentionTime::For), size: RetentionSize::Bytes(bytes) }
 }
 
 #[cfg(test)]

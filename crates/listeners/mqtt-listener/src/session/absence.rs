@@ -102,13 +102,13 @@ impl Session {
                             queued.push_back((*new, InitialPosition::Earliest));
                         }
                     }
-                    Notice::Traffic(_) => {}
                     Notice::Deleted(deleted) => {
                         self.forget(&deleted);
                         queued.retain(|(new, _)| !deleted.contains(&new.topic.namespace()));
                         will = will.filter(|_| self.will_due_ms().is_some());
                     }
                     Notice::Closed | Notice::Dismissed(_) => return None,
+                    Notice::Order(order) => _ = self.obey(order, None),
                 },
                 Some(published) = OptionFuture::from(will.as_mut()) => {
                     will = None;

@@ -9,7 +9,7 @@ use prost::Message;
 use super::creation::CREATED_MS;
 use super::offloading::run_offload;
 use super::*;
-use crate::config::{Retention, RetentionSize, RetentionTime};
+use crate::config::Retention;
 use crate::effect::CursorError;
 use crate::formats::{LedgerInfo, ManagedLedgerInfo, NestedPositionInfo, OffloadContext};
 use crate::ledger_list::LedgerSummary;
@@ -27,9 +27,6 @@ pub const NEXT_INDEX: &str = "hulse.next-index";
 
 /// Hulse's property for a ledger id. The retention policy does not keep the ledgers before it.
 pub const RELEASED_BEFORE: &str = "hulse.released-before-ledger";
-
-/// The most that [`ManagedLedger::keep_after`] keeps. No backlog quota limits a reader without a durable cursor.
-const KEPT_FOR_READERS: Retention = Retention { time: RetentionTime::Unlimited, size: RetentionSize::Bytes(1 << 30) };
 
 /// The most ledgers that one write trims. It bounds the deletions that start at once, and the delay of a rollover.
 const MAX_TRIMMED: usize = 1000;
@@ -99,6 +96,14 @@ enum InfoChange {
         /// Whether the switch ends a recovery rather than an ordinary rollover.
         recovered: bool,
     },
+    /// The next ledger is listed, and may take adds.
+    ListedAhead,
+    /// Ledger `sealed` is closed. Adds already go to `next`.
+    Sealed {
+        sealed: LedgerId,
+        entries: u64,
+        next: LedgerId,
+    },
     /// These ledgers are no longer listed and can be deleted.
     Trimmed {
         ledgers: Vec<LedgerId>,
@@ -136,17 +141,23 @@ impl InfoChange {
 impl ManagedLedger {
     /// Closes the drained open ledger and continues in the next one.
     pub(super) fn switch(&mut self, now: Now, out: &mut Effects) {
-        self.assert_drained();
-        let Writing::Open { appender, roll: Roll::Ready(next), .. } =
-            std::mem::replace(&mut self.writing, Writing::Switching)
-        else {
-            unreachable!("the caller checked that the next ledger is ready");
-        };
-        let sealed = appender.ledger();
-        let close = (sealed, appender.last_confirmed(), appender.length());
-        let part =
-            LedgerSummary { closed_ms: Some(now.unix_ms), ..self.ledger_list.get(sealed).cloned().unwrap_or_default() };
-        self.put_switched(sealed, part, next, Some(close), out);
+        let (full, summary, next) = self.leave_ledger(now);
+        let close = (full.ledger(), full.last_confirmed(), full.length());
+        self.put_switched(full.ledger(), summary, next, Some(close), out);
+    }
+
+    /// Starts the node write that lists `next` as a second open ledger.
+    pub(super) fn put_listed_ahead(&mut self, next: LedgerId, out: &mut Effects) {
+        self.listed_ahead = Some(next);
+        self.start_put(vec![(next, Some(LedgerSummary::default()))], None, InfoChange::ListedAhead, out);
+    }
+
+    /// Starts closing the first of two open ledgers.
+    pub(super) fn put_sealed(&mut self, full: &Appender, summary: LedgerSummary, next: LedgerId, out: &mut Effects) {
+        let (sealed, entries) = (full.ledger(), summary.entries);
+        let changes = vec![(sealed, Some(summary)), (next, Some(LedgerSummary::default()))];
+        let close = (sealed, full.last_confirmed(), full.length());
+        self.start_put(changes, Some(close), InfoChange::Sealed { sealed, entries, next }, out);
     }
 
     /// Records the result of recovery and the next ledger in the node.
@@ -186,7 +197,9 @@ impl ManagedLedger {
             summary.entries
         );
         let kept = (summary.entries > 0).then(|| summary.clone());
-        let changes = vec![(sealed, kept), (next.ledger(), Some(LedgerSummary::default()))];
+        let mut changes = vec![(sealed, kept), (next.ledger(), Some(LedgerSummary::default()))];
+        self.listed_ahead.take_if(|listed| *listed == next.ledger());
+        changes.extend(self.listed_ahead.map(|unused| (unused, None)));
         self.start_put(changes, close, InfoChange::Switched { sealed, summary, next, recovered }, out);
     }
 
@@ -207,10 +220,10 @@ impl ManagedLedger {
         self.trim(now, out);
     }
 
-    /// Keeps the entries after `position` from being trimmed, unless they are followed by more than 1 GiB or the topic
-    /// is truncated. It replaces the previous position, and is not stored.
-    pub fn keep_after(&mut self, position: Position) {
-        self.kept_after = position;
+    /// Keeps the entries after `position` from being trimmed, as far as `limit` would retain them, unless the topic is
+    /// truncated. It replaces the previous position, and is not stored.
+    pub fn keep_after(&mut self, position: Position, limit: Retention) {
+        self.kept_after = (position != Position::LATEST).then(|| Box::new((position, limit)));
     }
 
     /// Deletes the consumed ledgers that are outside the retention policy, or all consumed ledgers if a trim request
@@ -219,6 +232,7 @@ impl ManagedLedger {
         if self.info_put.is_some()
             || self.closing.is_some()
             || !self.queued.is_empty()
+            || self.listed_ahead.is_some()
             || !matches!(
                 self.writing,
                 Writing::Open { .. } | Writing::Refusing { .. } | Writing::Borrowing | Writing::Terminated
@@ -230,9 +244,12 @@ impl ManagedLedger {
         let retention = if is_truncated { Retention::default() } else { self.config.retention };
         let slowest = self.slowest_durable();
         let mut ledgers = trimmable(&self.ledger_list, slowest, retention, now.unix_ms);
-        if self.kept_after != Position::LATEST && !is_truncated && !ledgers.is_empty() {
+        if let Some(&(position, limit)) = self.kept_after.as_deref()
+            && !is_truncated
+            && !ledgers.is_empty()
+        {
             let count = |slowest, retention| trimmable(&self.ledger_list, slowest, retention, now.unix_ms).len();
-            ledgers.truncate(count(Some(self.kept_after), Retention::default()).max(count(None, KEPT_FOR_READERS)));
+            ledgers.truncate(count(Some(position), Retention::default()).max(count(None, limit)));
         }
         if let Some(kept) = self.property(RELEASED_BEFORE).and_then(|ledger| ledger.parse().ok()).map(LedgerId)
             && self.start().ledger < kept
@@ -240,12 +257,15 @@ impl ManagedLedger {
             let consumed = trimmable(&self.ledger_list, slowest, Retention::default(), now.unix_ms);
             ledgers.extend(consumed.into_iter().skip(ledgers.len()).take_while(|ledger| *ledger < kept));
         }
+        if let (Some(newest), Some(slowest)) = (ledgers.last(), slowest) {
+            assert!(*newest <= slowest.ledger, "ledger {newest} is trimmed while a durable cursor is at {slowest}");
+        }
+        if let Some(slowest) = slowest.filter(|_| self.allows_gaps) {
+            ledgers.extend(self.trimmable_after(slowest, retention, now.unix_ms));
+        }
         ledgers.retain(|ledger| !self.borrows(*ledger));
         if self.config.required_cursor.is_some_and(|name| self.cursor_named(name).is_none()) {
             ledgers.clear();
-        }
-        if let (Some(newest), Some(slowest)) = (ledgers.last(), slowest) {
-            assert!(*newest <= slowest.ledger, "ledger {newest} is trimmed while a durable cursor is at {slowest}");
         }
         if self.cancel_upload_of(&ledgers) {
             return;
@@ -286,6 +306,8 @@ impl ManagedLedger {
             Some(InfoChange::Properties { token, .. }) => tokens.push(token),
             Some(
                 InfoChange::Switched { .. }
+                | InfoChange::ListedAhead
+                | InfoChange::Sealed { .. }
                 | InfoChange::Terminated { .. }
                 | InfoChange::Offloaded { .. }
                 | InfoChange::OwnProperty,
@@ -341,7 +363,7 @@ impl ManagedLedger {
         Ok(store.get(&path_of(name)).await?.map(|node| node.stat.version))
     }
 
-    /// Whether the node may be written now without delaying a rollover.
+    /// Whether the node may be written now without delaying adds.
     pub(super) fn may_change_node(&self) -> bool {
         let ready = matches!(
             self.writing,
@@ -350,7 +372,13 @@ impl ManagedLedger {
                 | Writing::Borrowing
                 | Writing::Terminated
         );
-        ready && self.info_put.is_none() && self.closing.is_none()
+        let is_early =
+            matches!(&self.writing, Writing::Open { roll: Roll::Creating, appender, .. } if appender.may_overlap);
+        (ready || is_early) && self.info_put.is_none() && self.closing.is_none()
+    }
+
+    pub(super) fn is_sealing(&self) -> bool {
+        matches!(self.info_put.as_deref(), Some(InfoPut { change: InfoChange::Sealed { .. }, .. }))
     }
 
     pub(super) fn is_putting_termination(&self) -> bool {
@@ -429,7 +457,10 @@ impl ManagedLedger {
             self::change(&mut info.properties, changes);
             needed_bytes = (size(&info) > before.max(HEAD_ROOM_BYTES)).then(|| size(&info) + HEAD_ROOM_BYTES);
         }
-        let value = self.value_of(&info);
+        let mut value = self.value_of(&info);
+        if matches!(change, InfoChange::ListedAhead) {
+            value = [&value[..], overlap::MARKER].concat().into();
+        }
         let content =
             if is_whole { Content::Whole { value, before: None } } else { Content::Changes { value, removed } };
         let put = self.list_put(content, Expected::Version(self.info_version));
@@ -501,11 +532,16 @@ impl ManagedLedger {
         }
         match then {
             InfoChange::Offloaded { .. } => self.offload_context_was_put(),
-            InfoChange::OwnProperty => {}
+            InfoChange::OwnProperty | InfoChange::ListedAhead => {}
+            InfoChange::Sealed { sealed, entries, next } => {
+                tracing::info!(managed_ledger = %self.name, ledger = %sealed, entries, %next, "ledger sealed");
+                self.trim(now, out);
+            }
             InfoChange::Switched { sealed, summary, next, recovered } => {
                 let before = self.last_confirmed();
                 let empty = summary.entries == 0;
                 replace(&mut self.ledger_list, sealed, &summary);
+                out.extend(self.listed_ahead.take().map(delete_ledger));
                 if empty {
                     out.push(delete_ledger(sealed));
                 }
