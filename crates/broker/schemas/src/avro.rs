@@ -10,6 +10,7 @@ mod resolution;
 mod rewriting;
 #[cfg(test)]
 mod tests;
+mod to_json;
 mod to_json_schema;
 
 use std::fmt;

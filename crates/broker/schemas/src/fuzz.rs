@@ -10,14 +10,15 @@ use bytes::Bytes;
 use prost::Message;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::batch::BatchBuilder;
-use pulsar_proto::proto::MessageMetadata;
+use pulsar_proto::proto::{MessageMetadata, SingleMessageMetadata};
 
 use crate::formats::{SchemaEntry, SchemaInfo, SchemaLocator};
 use crate::limits::Work;
 use crate::rules::{check, identity, validate};
 use crate::subjects::definition::{Resolved, Root, convert};
 use crate::subjects::{Definition, Format, Index};
-use crate::translation::entry::{Ids, Target, Unpacked};
+use crate::translation::entry::{Ids, Plan, Target, Unpacked};
+use crate::translation::keys::KeySchema;
 
 /// Separates the two definitions in an input of [`schema_rules`]. It cannot occur in JSON.
 pub const SEPARATOR: u8 = 0xff;
@@ -70,21 +71,28 @@ pub fn schema_subjects(input: &[u8]) {
         return;
     }
     let _ = versions[1].follows(&versions[0], Full, &mut Work::for_check());
+    let keys =
+        (1..).zip(&versions).filter_map(|(id, one)| Some((id, std::sync::Arc::new(KeySchema::new(one)?)))).collect();
     let of_topic = versions.map(|version| version.for_topic(&Root::Preferably(String::new())).ok().flatten());
     of_topic.iter().flatten().for_each(|schema| drop(convert(schema)));
 
     let mut batch = BatchBuilder::new();
-    parts.for_each(|value| batch.push(Default::default(), value));
+    for value in parts {
+        let (partition_key, partition_key_b64_encoded) = (Some(BASE64_STANDARD.encode(value)), Some(true));
+        batch.push(SingleMessageMetadata { partition_key, partition_key_b64_encoded, ..Default::default() }, value);
+    }
     let metadata = MessageMetadata { num_messages_in_batch: Some(batch.count() as i32), ..Default::default() };
     let unpack = |entry| Unpacked::new(entry, 1 << 20).expect("the batch is well-formed");
     let before = unpack(PayloadBlock::build(&metadata, &batch.finish()).into_bytes());
     let ids = Ids { formats: [(1, format), (2, format)].into(), by_guid: Default::default(), last_id: 3 };
-    let targets = before.survey(&ids).written.into_iter().map(|written| Target {
+    let targets = before.survey(&ids, &ids).written.into_iter().map(|written| Target {
         version: written.id.into(),
         schema: of_topic[written.id as usize - 1].clone(),
         written,
     });
-    assert_eq!(unpack(before.rewrite(&ids, targets.collect())).messages().count(), before.messages().count());
+    let foreign = before.foreign(&ids, &Vec::from_iter(of_topic.iter().flatten().map(|schema| schema.data.clone())));
+    let after = before.rewrite(&ids, &ids, Plan { targets: targets.collect(), keys, foreign });
+    assert_eq!(unpack(after).messages().count(), before.messages().count());
 }
 
 fn check_against_itself(schema: &Schema) {

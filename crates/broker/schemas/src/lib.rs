@@ -21,6 +21,7 @@ mod formats;
 pub mod fuzz;
 mod json;
 mod json_schema;
+mod json_text;
 mod limits;
 mod locators;
 mod protobuf;

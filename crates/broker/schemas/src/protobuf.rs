@@ -3,6 +3,7 @@
 
 mod evolution;
 mod printing;
+mod to_json;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

@@ -23,8 +23,8 @@ pub use self::definition::{Definition, Format};
 use self::index::StoredSchema;
 pub use self::index::{Imported, Index, Mode, Reference, Removal, Version, Visible};
 use self::store::{Cache, Draft};
-pub(crate) use self::topics::subject_of;
 pub use self::topics::topic_of;
+pub(crate) use self::topics::{if_possible, subject_of};
 use crate::limits::{MAX_IMPORTS, MAX_RESOLVED_BYTES, Problem, Work};
 use crate::{SchemaRegistry, SchemaRules, rules};
 
@@ -253,7 +253,7 @@ impl Subjects {
         Ok(Definition { format: schema.format(), text, references: schema.references.clone() })
     }
 
-    async fn resolved(&self, draft: &Draft, id: i32) -> Result<Resolved, SubjectError> {
+    pub(crate) async fn resolved(&self, draft: &Draft, id: i32) -> Result<Resolved, SubjectError> {
         self.resolve(draft, self.stored(draft, id).await?).await
     }
 

@@ -2,29 +2,35 @@
 //!
 //! Confluent's serializers put a schema id before each value, whereas Pulsar's clients put a schema version into the
 //! metadata of a batch. Entries are stored as they were sent, and are translated on their way to a consumer, and only if
-//! their topic has a subject. `entry` rewrites the bytes, and this module finds the ids and versions.
+//! their topic has a subject. On any other topic with an Avro schema, a value with an id is only made undecodable. `entry`
+//! rewrites the bytes, and this module finds the ids and versions.
 
 pub(crate) mod entry;
+pub(crate) mod keys;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use broker_types::BrokerError;
+use broker_types::{BrokerError, SchemaType};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use metadata::Expected;
 use parking_lot::Mutex;
 use pulsar_proto::TopicName;
 
-use self::entry::{Ids, Target, Unpacked, Written};
+use self::entry::{Ids, Plan, Target, Unpacked, Written};
+use self::keys::KeySchema;
 use crate::subjects::store::{ChangeWatch, Snapshot};
-use crate::subjects::{Format, Subjects, Visible, subject_of};
+use crate::subjects::{Format, Subjects, Visible, if_possible, subject_of};
 
 /// An entry that is larger when decompressed is translated on another thread.
 const INLINE_BYTES: usize = 128 << 10;
 
 /// The size of each of a translator's caches. Producers choose their keys.
 const MAX_CACHED: usize = 256;
+
+/// The most schemas of keys, and Avro schemas of the topic, that a translator keeps.
+const MAX_SCHEMAS: usize = 8;
 
 /// Translates the entries of one topic.
 pub struct Translator {
@@ -41,6 +47,10 @@ struct Known {
     /// `None` if the topic has no subject.
     schema_watch: Option<ChangeWatch>,
     ids: Ids,
+    key_ids: Ids,
+    /// The newest Avro versions of the topic's schema. They are read for the first entry without a version.
+    avro: OnceLock<(ChangeWatch, Vec<Bytes>)>,
+    keys: Mutex<BTreeMap<i32, Option<Arc<KeySchema>>>>,
     /// The identifiers for which the index was read again in vain.
     missing: Mutex<BTreeSet<Vec<u8>>>,
     versions: Mutex<BTreeMap<Written, Option<i64>>>,
@@ -59,7 +69,9 @@ impl Translator {
 
     /// Returns whether [`Self::for_pulsar`] may change an entry.
     pub fn concerns_pulsar(&self, entry: &Bytes) -> bool {
-        !self.has_no_subject() && entry::untyped_bytes(entry).is_some()
+        let is_unconcerned =
+            self.known.lock().as_ref().is_some_and(|known| known.changes_nothing() && known.is_current());
+        !is_unconcerned && entry::untyped_bytes(entry).is_some()
     }
 
     /// Returns an entry for a Pulsar consumer with a schema: without the prefixes of its values, and with a version.
@@ -88,7 +100,7 @@ impl Translator {
                     async move { this.subjects.prefix(&this.topic, version).await },
                 );
             let prefix = Bytes::from(task.await.map_err(|_| BrokerError::stopping())??.unwrap_or_default());
-            remember(&known.prefixes, version, prefix.clone());
+            remember(&known.prefixes, MAX_CACHED, version, prefix.clone());
             Ok(prefix)
         })
     }
@@ -96,7 +108,8 @@ impl Translator {
     async fn translate(&self, entry: &Bytes) -> Result<Option<Bytes>, BrokerError> {
         let Some(size) = entry::untyped_bytes(entry) else { return Ok(None) };
         let mut known = self.known().await?;
-        if known.schema_watch.is_none() {
+        self.avro(&known).await?;
+        if known.changes_nothing() {
             return Ok(None);
         }
         let (entry, max_bytes) = (entry.clone(), self.max_message_bytes);
@@ -104,7 +117,7 @@ impl Translator {
         let unpacked = Arc::new(unpacked);
         let survey = |known: &Arc<Known>| {
             let (unpacked, known) = (unpacked.clone(), known.clone());
-            self.run(size, move || unpacked.survey(&known.ids))
+            self.run(size, move || unpacked.survey(&known.ids, &known.key_ids))
         };
         let mut found = survey(&known).await?;
         let is_news = {
@@ -113,15 +126,25 @@ impl Translator {
         };
         if is_news {
             // Another broker may have registered the schema a moment ago.
-            let snapshot = self.subjects.read(&self.topic.namespace()).await?;
+            let snapshot = self.subjects.read_unless_away(&self.topic.namespace()).await?;
             if snapshot.expected != known.index_version {
                 known = self.learn(&snapshot);
                 found = survey(&known).await?;
             }
             known.missing.lock().extend(found.unknown.iter().cloned());
         }
-        if !found.has_typed {
+        let mut foreign = BTreeSet::new();
+        if !found.unknown.is_empty() {
+            let (avro, unpacked, known) = (self.avro(&known).await?.to_vec(), unpacked.clone(), known.clone());
+            let bytes = avro.iter().map(|schema| size + schema.len()).sum::<usize>().max(size);
+            foreign = self.run(bytes, move || unpacked.foreign(&known.ids, &avro)).await?;
+        }
+        if !found.has_typed && foreign.is_empty() {
             return Ok(None);
+        }
+        let mut keys = BTreeMap::new();
+        for Written { id, .. } in found.keys {
+            keys.extend(self.key_schema(&known, id).await?.map(|schema| (id, schema)));
         }
         let (is_mixed, mut targets) = (found.written.len() > 1, Vec::new());
         for written in found.written {
@@ -132,7 +155,33 @@ impl Translator {
             }
             targets.push(Target { written, version, schema: schema.map(|version| version.schema) });
         }
-        self.run(if is_mixed { usize::MAX } else { size }, move || Some(unpacked.rewrite(&known.ids, targets))).await
+        let rewrite = move || Some(unpacked.rewrite(&known.ids, &known.key_ids, Plan { targets, keys, foreign }));
+        self.run(if is_mixed { usize::MAX } else { size }, rewrite).await
+    }
+
+    async fn avro<'a>(&self, known: &'a Known) -> Result<&'a [Bytes], BrokerError> {
+        if let Some((_, avro)) = known.avro.get() {
+            return Ok(avro);
+        }
+        let watch = self.watch_schema();
+        let all = if_possible(Box::pin(self.subjects.topic_schemas(&self.topic)).await.map_err(Into::into))?;
+        let avro = all.into_iter().flatten().rev().filter(|schema| schema.kind == SchemaType::Avro);
+        Ok(&known.avro.get_or_init(|| (watch, avro.take(MAX_SCHEMAS).map(|schema| schema.data).collect())).1)
+    }
+
+    async fn key_schema(&self, known: &Known, id: i32) -> Result<Option<Arc<KeySchema>>, BrokerError> {
+        if let Some(schema) = known.keys.lock().get(&id) {
+            return Ok(schema.clone());
+        }
+        let draft = Box::pin(self.subjects.draft_of(&self.topic)).await?;
+        let resolved = if_possible(Box::pin(self.subjects.resolved(&draft, id)).await)?;
+        let schema = self.subjects.compute(move || KeySchema::new(&resolved?).map(Arc::new)).await?;
+        remember(&known.keys, MAX_SCHEMAS, id, schema.clone());
+        Ok(schema)
+    }
+
+    fn watch_schema(&self) -> ChangeWatch {
+        ChangeWatch::new(&*self.subjects.store, &crate::storage::path_of(&self.topic.schema_id()))
     }
 
     async fn version(&self, known: &Known, written: &Written) -> Result<Option<i64>, BrokerError> {
@@ -140,7 +189,7 @@ impl Translator {
             return Ok(*version);
         }
         let version = Box::pin(self.subjects.topic_version(&self.topic, written.id, written.indexes.clone())).await?;
-        remember(&known.versions, written.clone(), version);
+        remember(&known.versions, MAX_CACHED, written.clone(), version);
         Ok(version)
     }
 
@@ -165,18 +214,24 @@ impl Translator {
 
     fn learn(&self, snapshot: &Snapshot) -> Arc<Known> {
         let index = &snapshot.index;
-        let versions = index.versions(&subject_of(&self.topic), Visible::All).unwrap_or_default();
-        let schemas = versions.iter().filter_map(|version| index.schemas.get_key_value(&version.id));
-        let watch = || ChangeWatch::new(&*self.subjects.store, &crate::storage::path_of(&self.topic.schema_id()));
-        let known = Arc::new(Known {
-            index_version: snapshot.expected,
-            index_watch: snapshot.watch.clone(),
-            schema_watch: (!versions.is_empty()).then(watch),
-            ids: Ids {
+        let ids_of = |subject: &str| {
+            let versions = index.versions(subject, Visible::All).unwrap_or_default();
+            let schemas = versions.iter().filter_map(|version| index.schemas.get_key_value(&version.id));
+            Ids {
                 formats: schemas.clone().map(|(id, schema)| (*id, schema.format())).collect(),
                 by_guid: schemas.map(|(id, schema)| (schema.guid.clone(), *id)).collect(),
                 last_id: index.last_id,
-            },
+            }
+        };
+        let ids = ids_of(&subject_of(&self.topic));
+        let known = Arc::new(Known {
+            index_version: snapshot.expected,
+            index_watch: snapshot.watch.clone(),
+            schema_watch: (!ids.formats.is_empty()).then(|| self.watch_schema()),
+            ids,
+            key_ids: ids_of(&format!("{}-key", self.topic.local_name())),
+            avro: OnceLock::new(),
+            keys: Mutex::default(),
             missing: Mutex::default(),
             versions: Mutex::default(),
             prefixes: Mutex::default(),
@@ -188,13 +243,20 @@ impl Translator {
 
 impl Known {
     fn is_current(&self) -> bool {
-        !self.index_watch.has_changed() && !self.schema_watch.as_ref().is_some_and(ChangeWatch::has_changed)
+        let schema_watch = self.schema_watch.as_ref().or(self.avro.get().map(|(watch, _)| watch));
+        !self.index_watch.has_changed() && !schema_watch.is_some_and(ChangeWatch::has_changed)
+    }
+
+    fn changes_nothing(&self) -> bool {
+        self.schema_watch.is_none()
+            && self.key_ids.formats.is_empty()
+            && self.avro.get().is_some_and(|(_, avro)| avro.is_empty())
     }
 }
 
-fn remember<K: Ord, V>(cache: &Mutex<BTreeMap<K, V>>, key: K, value: V) {
+fn remember<K: Ord, V>(cache: &Mutex<BTreeMap<K, V>>, capacity: usize, key: K, value: V) {
     let mut cache = cache.lock();
-    if cache.len() == MAX_CACHED {
+    if cache.len() == capacity {
         cache.clear();
     }
     cache.insert(key, value);

@@ -42,7 +42,7 @@ export class Reader {
 }
 
 /** A number if that is exact, and otherwise its digits. @param {bigint} value */
-const exact = (value) => (Number.isSafeInteger(Number(value)) ? Number(value) : String(value));
+export const exact = (value) => (Number.isSafeInteger(Number(value)) ? Number(value) : String(value));
 
 /** @param {Uint8Array} bytes */
 export const hex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join(" ");

@@ -2,8 +2,8 @@
 
 import { Reader, hex, readAvro } from "./avro.js";
 import { MASK, hasMasks, isJson, maskText } from "./mask.js";
+import { protobufFields, readProtobuf, utf8 } from "./protobuf.js";
 
-/** @typedef {import("./api.js").Json} Json */
 /**
  * @typedef {object} Message
  * @property {string} id `ledger:entry`, followed by `#index` in a batch.
@@ -17,9 +17,6 @@ import { MASK, hasMasks, isJson, maskText } from "./mask.js";
 
 const MAX_CHARACTERS = 16_384;
 const MAX_HEX_BYTES = 1024;
-
-/** @param {Uint8Array} bytes */
-const utf8 = (bytes) => new TextDecoder().decode(bytes);
 
 /** @param {string} base64 */
 export function bytesOf(base64) {
@@ -57,20 +54,6 @@ export function messagesOf(entry, payload) {
   }
 }
 
-/** The values of each field of a protobuf message that has only integers and strings. @param {Uint8Array} bytes */
-function protobufFields(bytes) {
-  /** @type {Map<number, Json[]>} */
-  const fields = new Map();
-  for (const reader = new Reader(bytes); !reader.isAtEnd; ) {
-    const tag = Number(reader.varint());
-    if ((tag & 7) !== 0 && (tag & 7) !== 2) throw new Error("unexpected wire type");
-    const values = fields.get(tag >> 3) ?? [];
-    values.push((tag & 7) === 0 ? reader.varint() : reader.take(Number(reader.varint())));
-    fields.set(tag >> 3, values);
-  }
-  return fields;
-}
-
 /** @type {Record<string, (reader: Reader) => unknown>} */
 const PRIMITIVES = {
   BOOLEAN: (reader) => reader.take(1)[0] !== 0,
@@ -101,6 +84,10 @@ export function decode(payload, schema) {
   let remark = "";
   try {
     if (schema?.type === "AVRO") return cut("Avro", JSON.stringify(readAvro(JSON.parse(schema.data), payload)));
+    if (schema?.type === "PROTOBUF_NATIVE") {
+      const { fileDescriptorSet, rootMessageTypeName } = JSON.parse(schema.data);
+      return cut("Protobuf", JSON.stringify(readProtobuf(bytesOf(fileDescriptorSet), rootMessageTypeName, payload)));
+    }
     if (schema && Object.hasOwn(PRIMITIVES, schema.type)) return cut(schema.type, String(PRIMITIVES[schema.type](new Reader(payload))));
   } catch (error) {
     remark = ` (not decoded as ${schema?.type}: ${error instanceof Error ? error.message : error})`;

@@ -222,7 +222,7 @@ fn primitive(to: Primitive, from: Primitive, input: &mut &[u8], out: &mut Vec<u8
     Some(())
 }
 
-fn take_size(input: &mut &[u8]) -> Option<usize> {
+pub(super) fn take_size(input: &mut &[u8]) -> Option<usize> {
     take_long(input)?.try_into().ok()
 }
 

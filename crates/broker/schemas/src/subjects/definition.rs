@@ -143,7 +143,7 @@ impl Resolved {
         }
     }
 
-    fn avro(&self) -> Result<String, Problem> {
+    pub(crate) fn avro(&self) -> Result<String, Problem> {
         // A schema that defines several types may be imported under each of their names.
         let mut seen = runtime::HashSet::default();
         let imports = self.imports.iter().filter(|(_, text)| seen.insert(text));

@@ -115,6 +115,11 @@ impl Subjects {
         }
     }
 
+    /// Like [`Self::read`], but does not wait for a store that is away.
+    pub(crate) async fn read_unless_away(&self, namespace: &NamespaceName) -> Result<Snapshot, BrokerError> {
+        if self.store.is_answering().await { self.read(namespace).await } else { self.read_cached(namespace).await }
+    }
+
     pub(crate) async fn read(&self, namespace: &NamespaceName) -> Result<Snapshot, BrokerError> {
         self.load(namespace, Freshness::Current).await
     }

@@ -215,17 +215,13 @@ impl Subjects {
         Ok(message.ok_or(SubjectError::NoSchema)?.path().iter().skip(1).step_by(2).map(|at| i64::from(*at)).collect())
     }
 
-    async fn topic_schemas(&self, topic: &TopicName) -> Result<Vec<Schema>, BrokerError> {
+    pub(crate) async fn topic_schemas(&self, topic: &TopicName) -> Result<Vec<Schema>, BrokerError> {
         Ok(self.schemas.versions(&topic.schema_id()).await?.into_iter().map(|version| version.schema).collect())
     }
 
-    async fn draft_of(&self, topic: &TopicName) -> Result<Draft, BrokerError> {
+    pub(crate) async fn draft_of(&self, topic: &TopicName) -> Result<Draft, BrokerError> {
         let namespace = topic.namespace();
-        let snapshot = match self.store.is_answering().await {
-            true => self.read(&namespace).await?,
-            false => self.read_cached(&namespace).await?,
-        };
-        Ok(Draft::new(&namespace, &snapshot.index))
+        Ok(Draft::new(&namespace, &self.read_unless_away(&namespace).await?.index))
     }
 }
 
@@ -234,7 +230,7 @@ fn root_like(schema: Option<&Schema>) -> Root {
 }
 
 /// Keeps only the errors after which a retry may succeed.
-fn if_possible<T>(result: Result<T, SubjectError>) -> Result<Option<T>, BrokerError> {
+pub(crate) fn if_possible<T>(result: Result<T, SubjectError>) -> Result<Option<T>, BrokerError> {
     use broker_types::BrokerErrorKind::{IncompatibleSchema, InvalidSchema, NotAllowed};
     match result {
         Err(SubjectError::Broker(error)) if !matches!(error.kind, IncompatibleSchema | InvalidSchema | NotAllowed) => {

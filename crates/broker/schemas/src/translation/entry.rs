@@ -1,6 +1,6 @@
 //! Rewrites an entry with the values of Confluent's serializers into one that Pulsar's schemas read. No I/O.
 //!
-//! | Bytes before a value, or in its header `__value_schema_id` | |
+//! | Bytes before a key or a value, or in the header `__key_schema_id` or `__value_schema_id` | |
 //! |--|--|
 //! | `00` and a big-endian id, or `01` and a GUID | the schema |
 //! | a count and as many indexes, all zigzag varints; `00` stands for the one index 0 | only with Protobuf: the message type |
@@ -8,6 +8,7 @@
 //! **Invariant:** the entry keeps all its messages in their order, so that acknowledgements mean the same.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -20,13 +21,21 @@ use pulsar_proto::compression::{compress, decompress};
 use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::{CompressionType, KeyValue, MessageMetadata, SingleMessageMetadata};
 
-use crate::avro::{take_long, unify};
+use super::keys::KeySchema;
+use crate::avro::{Avro, take_long, unify};
+use crate::json::Json;
 use crate::subjects::Format;
 use crate::subjects::definition::native;
 
 /// The properties in which the Kafka listener stores the header, and its encoding unless it is UTF-8.
-const HEADER: &str = "__value_schema_id";
-const HEADER_ENCODING: &str = "__kafka_encoding.__value_schema_id";
+const VALUE_HEADER: [&str; 2] = ["__value_schema_id", "__kafka_encoding.__value_schema_id"];
+const KEY_HEADER: [&str; 2] = ["__key_schema_id", "__kafka_encoding.__key_schema_id"];
+
+/// The property that has the bytes of a decoded key, in Base64.
+const ORIGINAL_KEY: &str = "__original_key";
+
+/// On a topic without a subject, only these count as the ids of another registry.
+const LIKELY_IDS: std::ops::Range<i32> = 1..1 << 24;
 
 /// A value that cannot be translated moves into this property, in Base64. Its place is taken by an unfinished varint,
 /// which no format decodes, whereas Avro reads a prefix as zeros.
@@ -62,7 +71,8 @@ pub(crate) struct Written {
 #[derive(Default)]
 pub(crate) struct Survey {
     pub(crate) written: BTreeSet<Written>,
-    /// The ids and GUIDs that the subject lacks.
+    pub(crate) keys: BTreeSet<Written>,
+    /// The ids and GUIDs that the subjects lack.
     pub(crate) unknown: BTreeSet<Vec<u8>>,
     pub(crate) has_typed: bool,
 }
@@ -75,6 +85,15 @@ pub(crate) struct Target {
     pub(crate) schema: Option<Schema>,
 }
 
+/// All that was looked up to rewrite one entry.
+pub(crate) struct Plan {
+    pub(crate) targets: Vec<Target>,
+    /// The schemas of the keys, by their ids.
+    pub(crate) keys: BTreeMap<i32, Arc<KeySchema>>,
+    /// The result of [`Unpacked::foreign`].
+    pub(crate) foreign: BTreeSet<usize>,
+}
+
 /// A decompressed entry whose messages can all be read.
 pub(crate) struct Unpacked {
     block: PayloadBlock,
@@ -84,11 +103,13 @@ pub(crate) struct Unpacked {
 }
 
 enum Value {
-    /// It names no schema of the namespace, and stays as it is.
+    /// It names no schema, and stays as it is.
     Plain,
     Typed(Written, Bytes),
-    /// It names a schema of another subject, or a deleted one.
-    Foreign,
+    /// It begins like an id or a GUID that the subject lacks, but so may a plain Avro value.
+    Unknown(Vec<u8>),
+    /// Its message indexes are invalid, or its header names a schema of another subject.
+    Unusable,
 }
 
 /// Returns the decompressed size of an entry that has whole, readable messages and no schema version.
@@ -110,15 +131,28 @@ impl Ids {
         self.formats.get(&id).copied()
     }
 
-    /// Calls `on_unknown` with an id or GUID that the subject lacks.
-    fn classify(&self, metadata: &SingleMessageMetadata, value: &Bytes, on_unknown: impl FnOnce(&[u8])) -> Value {
-        let property = |name| metadata.properties.iter().rfind(|one| one.key == name).map(|one| &one.value);
-        let header = property(HEADER).map(|text| match property(HEADER_ENCODING) {
+    fn classify(&self, metadata: &SingleMessageMetadata, value: &Bytes) -> Value {
+        if metadata.null_value() { Value::Plain } else { self.read_prefix(metadata, VALUE_HEADER, value) }
+    }
+
+    /// Returns the bytes of the key, and what they say. The ids must be those of the subject for keys.
+    fn classify_key(&self, metadata: &SingleMessageMetadata) -> Option<(Value, Bytes)> {
+        let text = metadata.partition_key.as_ref().filter(|_| !self.formats.is_empty())?;
+        let key = Bytes::from(match metadata.partition_key_b64_encoded() {
+            true => BASE64_STANDARD.decode(text).ok()?,
+            false => text.clone().into_bytes(),
+        });
+        Some((self.read_prefix(metadata, KEY_HEADER, &key), key))
+    }
+
+    fn read_prefix(&self, metadata: &SingleMessageMetadata, [header, encoding]: [&str; 2], value: &Bytes) -> Value {
+        let property = |name: &str| metadata.properties.iter().rfind(|one| one.key == name).map(|one| &one.value);
+        let header = property(header).map(|text| match property(encoding) {
             Some(encoding) if encoding == "base64" => BASE64_STANDARD.decode(text).unwrap_or_default(),
             _ => text.clone().into_bytes(),
         });
         let (name, id, mut rest) = match header.as_deref().unwrap_or(value) {
-            _ if metadata.null_value() || metadata.compacted_out() => return Value::Plain,
+            _ if metadata.compacted_out() => return Value::Plain,
             [0, rest @ ..] if let Some((id, rest)) = rest.split_first_chunk() => {
                 (&id[..], i32::from_be_bytes(*id), rest)
             }
@@ -130,13 +164,14 @@ impl Ids {
         let indexes = match self.format(id) {
             Some(Format::Protobuf) => take_indexes(&mut rest),
             Some(Format::Avro | Format::Json) => Some(Vec::new()),
-            None => {
-                on_unknown(name);
-                return if (1..=self.last_id).contains(&id) { Value::Foreign } else { Value::Plain };
+            None if self.formats.is_empty() && header.is_none() && !LIKELY_IDS.contains(&id) => return Value::Plain,
+            None if !self.formats.is_empty() && header.is_some() && (1..=self.last_id).contains(&id) => {
+                return Value::Unusable;
             }
+            None => return Value::Unknown(name.to_vec()),
         };
         let start = if header.is_some() { 0 } else { value.len() - rest.len() };
-        indexes.map_or(Value::Foreign, |indexes| Value::Typed(Written { id, indexes }, value.slice(start..)))
+        indexes.map_or(Value::Unusable, |indexes| Value::Typed(Written { id, indexes }, value.slice(start..)))
     }
 }
 
@@ -159,22 +194,43 @@ impl Unpacked {
         Some(Self { block, metadata, payload, max_bytes }).filter(|unpacked| unpacked.messages().count() == count)
     }
 
-    pub(crate) fn survey(&self, ids: &Ids) -> Survey {
+    pub(crate) fn survey(&self, ids: &Ids, key_ids: &Ids) -> Survey {
         let mut survey = Survey::default();
         for (metadata, value) in self.messages() {
-            let unknown = &mut survey.unknown;
-            let value = ids.classify(&metadata, &value, |name| {
-                unknown.extend((unknown.len() < MAX_WRITTEN).then(|| name.to_vec()))
-            });
-            survey.has_typed |= !matches!(value, Value::Plain);
-            if let (Value::Typed(written, _), ..MAX_WRITTEN) = (value, survey.written.len()) {
-                survey.written.insert(written);
+            let key = key_ids.classify_key(&metadata).map_or(Value::Plain, |(key, _)| key);
+            for (part, all) in [(ids.classify(&metadata, &value), &mut survey.written), (key, &mut survey.keys)] {
+                survey.has_typed |= matches!(part, Value::Typed(..) | Value::Unusable);
+                match part {
+                    Value::Typed(written, _) if all.len() < MAX_WRITTEN => all.extend([written]),
+                    Value::Unknown(name) if survey.unknown.len() < MAX_WRITTEN => survey.unknown.extend([name]),
+                    _ => {}
+                }
             }
         }
         survey
     }
 
-    pub(crate) fn rewrite(&self, ids: &Ids, mut targets: Vec<Target>) -> Bytes {
+    /// Returns the indexes of the values that name an unknown schema, and that none of the topic's Avro schemas reads
+    /// exactly as they are. Clients ignore what follows a value, so they would read the prefix as zeros.
+    pub(crate) fn foreign(&self, ids: &Ids, avro: &[Bytes]) -> BTreeSet<usize> {
+        let trees: Vec<_> = avro.iter().filter_map(|text| Json::parse(text).ok()).collect();
+        let schemas: Vec<_> = trees.iter().filter_map(|tree| Avro::parse(tree).ok()).collect();
+        let is_foreign = |metadata: &SingleMessageMetadata, value: &Bytes| match ids.classify(metadata, value) {
+            // JSON and Protobuf never begin like a prefix, and can be read whatever a header says.
+            Value::Unknown(_) if schemas.is_empty() => !ids.formats.is_empty() && matches!(value.first(), Some(0 | 1)),
+            Value::Unknown(_) => schemas.iter().all(|schema| schema.to_json(value).is_none()),
+            _ => false,
+        };
+        self.messages()
+            .zip(0..)
+            .filter(|((metadata, value), _)| is_foreign(metadata, value))
+            .map(|(_, at)| at)
+            .collect()
+    }
+
+    pub(crate) fn rewrite(&self, ids: &Ids, key_ids: &Ids, Plan { mut targets, keys, foreign }: Plan) -> Bytes {
+        let decoders: BTreeMap<_, _> = keys.iter().map(|(id, schema)| (*id, schema.decoder())).collect();
+        let mut key_bytes = 0;
         targets.sort_by_key(|target| std::cmp::Reverse(target.version));
         // Only values of the newest version's format and message type can share a version with it.
         let family = |target: &Target| {
@@ -189,15 +245,27 @@ impl Unpacked {
             None => (0, None),
         };
         let (mut metadata, mut batch, mut payload) = (self.metadata.clone(), BatchBuilder::new(), None);
-        for (mut single, value) in self.messages() {
-            let translated = match ids.classify(&single, &value, |_| ()) {
-                Value::Plain => Some(value.clone()),
+        for (index, (mut single, value)) in self.messages().enumerate() {
+            if let Some((Value::Typed(written, bare), key)) = key_ids.classify_key(&single)
+                && let Some(text) = decoders.get(&written.id).and_then(|decode| decode(&written.indexes, &bare))
+            {
+                key_bytes += text.len();
+                if key_bytes > MAX_EXPANSION * self.max_bytes {
+                    return self.without_schema();
+                }
+                (single.partition_key, single.partition_key_b64_encoded) = (Some(text), Some(false));
+                single.properties.retain(|one| !KEY_HEADER.contains(&one.key.as_str()));
+                single.properties.push(KeyValue { key: ORIGINAL_KEY.to_owned(), value: BASE64_STANDARD.encode(key) });
+            }
+            let translated = match ids.classify(&single, &value) {
+                _ if foreign.contains(&index) => None,
+                Value::Plain | Value::Unknown(_) => Some(value.clone()),
                 Value::Typed(written, bare) if let Some(at) = place(&written) => match &mut converted {
                     Some(values) => values.next().flatten().map(Bytes::from),
                     None => (at == chosen || ids.format(written.id) != Some(Format::Avro)).then_some(bare),
                 }
-                .inspect(|_| single.properties.retain(|one| one.key != HEADER && one.key != HEADER_ENCODING)),
-                Value::Typed(..) | Value::Foreign => None,
+                .inspect(|_| single.properties.retain(|one| !VALUE_HEADER.contains(&one.key.as_str()))),
+                Value::Typed(..) | Value::Unusable => None,
             };
             let translated = translated.unwrap_or_else(|| {
                 single
@@ -218,9 +286,9 @@ impl Unpacked {
     fn unify_avro(&self, ids: &Ids, targets: &[Target]) -> Option<(usize, Vec<Option<Vec<u8>>>)> {
         let schemas = targets.iter().map(|target| target.schema.as_ref().filter(|one| one.kind == SchemaType::Avro));
         let schemas: Vec<_> = schemas.map(|schema| Some(&schema?.data[..])).collect::<Option<_>>()?;
-        let values = self.messages().filter_map(|(metadata, value)| match ids.classify(&metadata, &value, |_| ()) {
+        let values = self.messages().filter_map(|(metadata, value)| match ids.classify(&metadata, &value) {
             Value::Typed(written, bare) => Some((targets.iter().position(|target| target.written == written)?, bare)),
-            Value::Plain | Value::Foreign => None,
+            Value::Plain | Value::Unknown(_) | Value::Unusable => None,
         });
         let values: Vec<_> = values.collect();
         unify(&schemas, &Vec::from_iter(values.iter().map(|(schema, value)| (*schema, &value[..]))))
@@ -238,6 +306,11 @@ impl Unpacked {
                 return entry;
             }
         }
+        self.without_schema()
+    }
+
+    /// Returns the stored entry with a version that no client can decode.
+    fn without_schema(&self) -> Bytes {
         let schema_version = Some(NO_VERSION.to_be_bytes().to_vec().into());
         let metadata = MessageMetadata { schema_version, ..self.metadata.clone() };
         PayloadBlock::build(&metadata, &self.block.payload().unwrap_or_default()).into_bytes()

@@ -104,8 +104,8 @@ function* entriesBackwards(ledgers, [newestLedger, newestEntry], [oldestLedger, 
   }
 }
 
-/** The broker moves a value that it cannot translate into a property. @param {string} name @param {string} value */
-const maskProperty = (name, value) => (name === "__untranslated_value" && hasMasks() ? MASK : maskField(name, value));
+/** The broker keeps the bytes of Kafka records in these properties. @param {string} name @param {string} value */
+const maskProperty = (name, value) => (["__untranslated_value", "__original_key"].includes(name) && hasMasks() ? MASK : maskField(name, value));
 
 /** Returns a function that reads entries by their positions, from `last` backwards until there are `limit` messages. Each
  * is decoded with the schema version that it was written with. @param {Topic} topic */
