@@ -256,7 +256,8 @@ def test_localrun(configured, tmp_path):
     environment = os.environ | {"PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
     client = pulsar.Client(server.url)
     results = client.subscribe("out", "s")
-    with subprocess.Popen([BINARY, "admin", "functions", "localrun", *arguments], env=environment) as running:
+    command = [BINARY, "admin", "--admin-url", server.web, "functions", "localrun", *arguments]
+    with subprocess.Popen(command, env=environment) as running:
         try:
             until(
                 lambda: (

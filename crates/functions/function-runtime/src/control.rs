@@ -11,6 +11,8 @@
 //! | runner | `stats` | see [`Stats`]; sent a few times a second while they change |
 //! | runner | `state` | `id`, `key`, `op` (`get`, `put` with `value`, `delete`, `increment` with `amount`) |
 //! | worker | `state` | `id`, and `value` or `error`; in the order of the requests |
+//! | runner | `sizeLimit` | `topic` |
+//! | worker | `sizeLimit` | `bytes`, which is 0 for no limit, and null if it cannot be read |
 //!
 //! Values are in Base64. A runner exits when the socket closes, and finishes its work and exits on SIGTERM.
 
@@ -25,15 +27,17 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::memo::Memo;
 use crate::runtimes::{Layout, secrets};
 use crate::status::{History, Stats, shortened};
-use crate::{Authentication, FunctionState, InstanceSpec};
+use crate::{Authentication, FunctionState, InstanceSpec, SizeLimitRequest};
 
 const MAX_LINE_BYTES: u64 = 1 << 20;
 const STATE_DEADLINE: Duration = Duration::from_secs(10);
+const SIZE_LIMIT_DEADLINE: Duration = Duration::from_secs(5);
 /// A pause after each report, so that a runner that floods the socket cannot occupy the worker.
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -52,6 +56,9 @@ pub(crate) enum Message {
         #[serde(flatten)]
         operation: Operation,
     },
+    SizeLimit {
+        topic: String,
+    },
     #[serde(other)]
     Unknown,
 }
@@ -69,6 +76,7 @@ pub(crate) enum Operation {
 pub(crate) struct Session<'a> {
     pub history: &'a Mutex<History>,
     pub state: Option<FunctionState>,
+    pub size_limits: &'a mpsc::Sender<SizeLimitRequest>,
     /// The reason that the runner gave for its exit.
     pub failure: &'a Mutex<Option<String>>,
 }
@@ -92,7 +100,6 @@ pub(crate) fn start_message(spec: &InstanceSpec, layout: &Layout, cluster: &str)
         "transformPackage": spec.code.transform.as_ref().map(|_| layout.transform().display().to_string()),
         "secrets": secrets(&spec.details),
         "memo": Memo::is_needed(&spec.details).then(|| layout.memo().display().to_string()),
-        "maxOutputBytes": spec.max_output_bytes,
         "broker": {
             "serviceUrl": broker.service_url,
             "webServiceUrl": broker.web_service_url,
@@ -129,6 +136,10 @@ impl Session<'_> {
                     tokio::task::yield_now().await;
                     continue;
                 }
+                Message::SizeLimit { topic } => {
+                    let answer = json!({"type": "sizeLimit", "bytes": self.size_limit(topic).await});
+                    let _ = socket.write_all(format!("{answer}\n").as_bytes()).await;
+                }
                 Message::Ready => self.history.lock().status.running = true,
                 Message::Failed { error } => *self.failure.lock() = Some(shortened(error)),
                 Message::Stats(stats) => self.history.lock().record(crate::now(), stats),
@@ -137,6 +148,15 @@ impl Session<'_> {
             sleep(PAUSE * (1 + line.len() as u32 / (16 << 10))).await;
         }
         Ok(())
+    }
+
+    async fn size_limit(&self, topic: String) -> Option<u64> {
+        let (answer, bytes) = oneshot::channel();
+        let ask = async {
+            self.size_limits.send(SizeLimitRequest { topic, answer }).await.ok()?;
+            bytes.await.ok()
+        };
+        timeout(SIZE_LIMIT_DEADLINE, ask).await.ok()?
     }
 
     async fn access_state(&self, key: &str, operation: Operation) -> Result<Option<Bytes>, String> {
@@ -183,7 +203,8 @@ mod tests {
     async fn play(lines: &str) -> (Result<(), String>, String, History) {
         let (history, failure) = (Mutex::new(History::new(crate::now())), Mutex::new(None));
         let state = StateStore::new(Arc::new(metadata::MemoryStore::new()), 1024).of("t", "n", "f");
-        let session = Session { history: &history, state: Some(state), failure: &failure };
+        let (size_limits, _) = mpsc::channel(1);
+        let session = Session { history: &history, state: Some(state), size_limits: &size_limits, failure: &failure };
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         let runner = async {
             let _ = theirs.write_all(lines.as_bytes()).await;

@@ -45,7 +45,8 @@ pub use crate::runtimes::native::{NativeConnector, NativeKey, native_connectors}
 pub use crate::runtimes::needs::Needs;
 pub use crate::runtimes::{CheckError, companion_program};
 pub use crate::settings::{
-    Authentication, BrokerAccess, Code, InstanceSpec, Isolation, PythonIndexes, Settings, UnknownIsolation,
+    Authentication, BrokerAccess, Code, InstanceSpec, Isolation, PythonIndexes, Settings, SizeLimitRequest,
+    UnknownIsolation,
 };
 pub use crate::state::{DEFAULT_STATE_BYTES, FunctionState, StateError, StateStore};
 pub use crate::status::{Counters, Exception, InstanceStatus, Summary};

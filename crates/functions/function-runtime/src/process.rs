@@ -148,7 +148,7 @@ async fn serve(
     let (spec, failure) = (&shared.spec, Mutex::new(None));
     let state = supervisor.state.as_ref();
     let state = state.map(|state| state.of(&spec.details.tenant, &spec.details.namespace, &spec.details.name));
-    let session = Session { history: &shared.history, state, failure: &failure };
+    let session = Session { history: &shared.history, state, size_limits: &spec.size_limits, failure: &failure };
     let has_runner = matches!(protocol, Protocol::Control { .. });
     let mut conversation = pin!(async {
         match protocol {

@@ -65,8 +65,23 @@ pub struct InstanceSpec {
     pub version: u64,
     pub code: Code,
     pub broker: BrokerAccess,
-    /// The `maxMessageSize` of the output topic, if it is known to have one.
-    pub max_output_bytes: Option<u64>,
+    /// Takes the runner's requests for the limits of its topics.
+    pub size_limits: tokio::sync::mpsc::Sender<SizeLimitRequest>,
+}
+
+/// A request for the `maxMessageSize` of a topic. Dropping it means that the limit cannot be read now.
+///
+/// The Python client does not report that a broker has refused a message: it reconnects and sends it again for ever,
+/// with all later ones. So the runner must know the limit, which only a tenant admin may read.
+pub struct SizeLimitRequest {
+    pub topic: String,
+    /// Takes the limit in bytes, or 0 if the topic has none of its own.
+    pub answer: tokio::sync::oneshot::Sender<u64>,
+}
+
+impl SizeLimitRequest {
+    /// What follows the topic in the paths of the admin API. The first policy that is set counts.
+    pub const POLICIES: [&'static str; 2] = ["/maxMessageSize", "/maxMessageSize?isGlobal=true"];
 }
 
 /// The local files with the code. They are copied at each start, so they must stay until the instance has stopped.

@@ -6,11 +6,13 @@ use std::time::Duration;
 use authorization::FunctionScope;
 use function_model::proto::SubscriptionPosition;
 use function_model::{Counts, ExceptionInformation, InstanceMetrics, InstanceStatus, Kind, safe_file_name};
-use function_runtime::{Authentication, BrokerAccess, Counters, Exception, Instance, InstanceSpec, Needs};
+use function_runtime::{
+    Authentication, BrokerAccess, Counters, Exception, Instance, InstanceSpec, Needs, SizeLimitRequest,
+};
 use http_client::StatusCode;
 use parking_lot::Mutex;
 use runtime::Backoff;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::credentials::TOKEN_LIFETIME;
@@ -93,12 +95,12 @@ impl Slot {
         }
     }
 
-    /// Returns when the instance must be stopped and started again.
     async fn start_and_renew(&self, worker: &Worker, code: &Code, id: u32) {
         loop {
             let mut backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(30));
-            let (scope, output_limit) = loop {
-                match self.start(worker, code, id).await {
+            let (size_limits, requests) = mpsc::channel(1);
+            let (scope, has_token) = loop {
+                match self.start(worker, code, id, size_limits.clone()).await {
                     Ok(started) => break started,
                     Err(refusal) => self.set_error(&code.function, id, refusal),
                 }
@@ -108,11 +110,7 @@ impl Slot {
             let refusal = runtime::select! {
                 biased;
                 refusal = self.renew(worker, &code.function, &scope) => refusal,
-                () = worker.output_limit_changed(&code.function.details, output_limit) => {
-                    let function = &code.function.name;
-                    tracing::info!(%function, instance = id, "the output's maxMessageSize has changed; restarting");
-                    return;
-                }
+                never = worker.answer_size_limits(requests, has_token.then_some(&scope)) => match never {},
             };
             self.set_error(&code.function, id, refusal);
             let instance = self.instance.lock().take();
@@ -156,8 +154,14 @@ impl Slot {
         }
     }
 
-    /// Returns what the token of the instance is good for, and the limit of its output topic that it was told.
-    async fn start(&self, worker: &Worker, code: &Code, id: u32) -> Result<(FunctionScope, Option<u64>), Refusal> {
+    /// Returns what the token of the instance is good for, and whether it has one.
+    async fn start(
+        &self,
+        worker: &Worker,
+        code: &Code,
+        id: u32,
+        size_limits: mpsc::Sender<SizeLimitRequest>,
+    ) -> Result<(FunctionScope, bool), Refusal> {
         let Function { details, stored, .. } = &*code.function;
         let scope = rights::scope(details, &Needs::of(details).await.map_err(Refusal::failed)?)?;
         worker.require_creator(&code.function, &scope).await?;
@@ -173,8 +177,7 @@ impl Slot {
         }
         let authentication = worker.instance_token(&scope).await?.map_or(Authentication::None, Authentication::Token);
         let named = [&location.original_file_name, &location.package_path].into_iter().find(|name| !name.is_empty());
-        // A limit that cannot be read now is found by a later check.
-        let max_output_bytes = worker.output_limit(details).await.unwrap_or_default();
+        let has_token = matches!(authentication, Authentication::Token(_));
         let mut details = details.clone();
         if has_pattern(&details) {
             details.source.get_or_insert_default().set_subscription_position(SubscriptionPosition::Earliest);
@@ -185,11 +188,11 @@ impl Slot {
             version: stored.version,
             code: function_runtime::Code { file_name: safe_file_name(named.map_or("", String::as_str)), ..files },
             broker: BrokerAccess { authentication, ..worker.settings.instance_access.clone() },
-            max_output_bytes,
+            size_limits,
         };
         *self.instance.lock() = Some(worker.supervisor.start(spec));
         self.error.lock().clear();
-        Ok((scope, max_output_bytes))
+        Ok((scope, has_token))
     }
 
     pub(crate) fn report(&self) -> (InstanceStatus, InstanceMetrics) {

@@ -48,7 +48,7 @@ impl FunctionScope {
         is_listed(&self.consume, topic) || is_matched(&self.patterns, topic)
     }
 
-    fn produces(&self, topic: &TopicName) -> bool {
+    pub fn produces(&self, topic: &TopicName) -> bool {
         is_listed(&self.produce, topic) || is_listed(&self.state, topic) || is_matched(&self.produce_patterns, topic)
     }
 

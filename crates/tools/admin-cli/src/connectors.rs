@@ -53,7 +53,7 @@ pub(crate) async fn run<S: Server>(kind: Kind, verb: &str, context: &mut VerbCon
     let (method, said) = match verb {
         "create" => ("POST", "Created successfully"),
         "update" => ("PUT", "Updated successfully"),
-        _ => return run_here(context.invocation, kind, config).await,
+        _ => return run_here(context.invocation, kind, config, context.server).await,
     };
     send_definition(context, method, kind, &name, json!(config), config.archive.as_deref()).await?;
     print::sentence(context.out, said, context.format);
@@ -86,7 +86,12 @@ fn config(invocation: &Invocation, kind: Kind) -> Result<(FunctionName, Connecto
 }
 
 /// A type always means the native connector here, because there is no directory of connectors.
-async fn run_here(invocation: &Invocation, kind: Kind, mut config: ConnectorConfig) -> Result<(), Failure> {
+async fn run_here(
+    invocation: &Invocation,
+    kind: Kind,
+    mut config: ConnectorConfig,
+    server: &mut impl Server,
+) -> Result<(), Failure> {
     let mut code = Code::default();
     if config.builtin(kind).is_some() {
         config.class_name = None;
@@ -103,7 +108,7 @@ async fn run_here(invocation: &Invocation, kind: Kind, mut config: ConnectorConf
             config.transform_function_class_name.take().or(definition.function_class);
         code.transform = Some(transform);
     }
-    local_run::run(invocation, config.to_details(kind).map_err(usage)?, code).await
+    local_run::run(invocation, config.to_details(kind).map_err(usage)?, code, server).await
 }
 
 async fn list_builtins<S: Server>(kind: Kind, context: &mut VerbContext<'_, S>) -> Result<(), Failure> {

@@ -111,7 +111,7 @@ pub(crate) async fn run<S: Server>(name: &str, context: &mut VerbContext<'_, S>)
     let said = match name {
         "create" => define(context, "POST").await.map(|()| "Created successfully".to_owned())?,
         "update" => define(context, "PUT").await.map(|()| "Updated successfully".to_owned())?,
-        "localrun" => return run_here(invocation).await,
+        "localrun" => return run_here(invocation, context.server).await,
         "trigger" => {
             let data = match invocation.text("trigger-file") {
                 "" => ("data", text("trigger-value")),
@@ -221,11 +221,11 @@ async fn send_form<S: Server>(
     Ok(String::from_utf8_lossy(&reply.body).into_owned())
 }
 
-async fn run_here(invocation: &Invocation) -> Result<(), Failure> {
+async fn run_here(invocation: &Invocation, server: &mut impl Server) -> Result<(), Failure> {
     let (_, config) = config(invocation)?;
     let (runtime, file) = config.package().ok_or_else(|| usage("give the function's code with --jar, --py or --go"))?;
     let package = local_run::file(file)?;
     let details = config.to_details(Language::of(runtime, &read(&package.to_string_lossy())?)).map_err(usage)?;
     let code = Code { package: Some(package), file_name: safe_file_name(file), transform: None };
-    local_run::run(invocation, details, code).await
+    local_run::run(invocation, details, code, server).await
 }

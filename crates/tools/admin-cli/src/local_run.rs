@@ -1,19 +1,26 @@
 //! `localrun`: runs the instances of a function or connector as children of this process, without isolation.
 
+use std::convert::Infallible;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use client::{Client, ClientConf, ConsumerOptions, InitialPosition, OpenError, ServiceUrl, SubscriptionType};
 use function_model::proto::FunctionDetails;
-use function_runtime::{Authentication, BrokerAccess, Code, InstanceSpec, Isolation, Settings, StateStore, Supervisor};
+use function_runtime::{
+    Authentication, BrokerAccess, Code, InstanceSpec, Isolation, Settings, SizeLimitRequest, StateStore, Supervisor,
+};
+use pulsar_proto::TopicName;
 use pulsar_proto::proto::ServerError;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
 
 use crate::command_line::Invocation;
 use crate::failure::Failure;
 use crate::functions::usage;
+use crate::request::Request;
+use crate::server::Server;
 
 /// The name that the worker gives this subscription.
 const DEAD_LETTER_SUBSCRIPTION: &str = "dead-letters";
@@ -26,7 +33,12 @@ pub(crate) fn file(given: &str) -> Result<PathBuf, Failure> {
 }
 
 /// Returns after SIGINT or SIGTERM.
-pub(crate) async fn run(invocation: &Invocation, details: FunctionDetails, code: Code) -> Result<(), Failure> {
+pub(crate) async fn run(
+    invocation: &Invocation,
+    details: FunctionDetails,
+    code: Code,
+    server: &mut impl Server,
+) -> Result<(), Failure> {
     let directory =
         std::env::temp_dir().join(format!("hulse-localrun-{}-{}", std::process::id(), crate::server::now_ms()));
     fs::create_dir(&directory).map_err(Failure::Start)?;
@@ -38,19 +50,53 @@ pub(crate) async fn run(invocation: &Invocation, details: FunctionDetails, code:
     };
     let state =
         StateStore::new(std::sync::Arc::new(metadata::MemoryStore::new()), function_runtime::DEFAULT_STATE_BYTES);
-    let spec = InstanceSpec {
-        details,
-        instance_id: 0,
-        version: 0,
-        code,
-        broker: broker_access(invocation),
-        max_output_bytes: None,
-    };
+    let (size_limits, requests) = mpsc::channel(1);
+    let spec =
+        InstanceSpec { details, instance_id: 0, version: 0, code, broker: broker_access(invocation), size_limits };
     let offset = invocation.values.get("instance-id-offset").and_then(Value::as_i64).unwrap_or_default() as i32;
-    let done = supervise(&Supervisor::new(settings, Some(state)), spec, offset).await;
+    let supervisor = Supervisor::new(settings, Some(state));
+    // When the instances have stopped, nobody waits for an answer.
+    let done = tokio::select! {
+        done = supervise(&supervisor, spec, offset) => done,
+        never = answer_size_limits(requests, server) => match never {},
+    };
     // Only copies are left in it.
     let _ = fs::remove_dir_all(directory);
     done
+}
+
+async fn answer_size_limits(mut requests: mpsc::Receiver<SizeLimitRequest>, server: &mut impl Server) -> Infallible {
+    let mut has_warned = false;
+    while let Some(SizeLimitRequest { topic, answer }) = requests.recv().await {
+        match size_limit(&topic, server).await {
+            // The runner may have ended.
+            Ok(bytes) => _ = answer.send(bytes),
+            Err(_) if has_warned => {}
+            Err(error) => {
+                has_warned = true;
+                cli_tools::print_error(&format!(
+                    "cannot read the maxMessageSize of {topic}, so a larger message would block the function; \
+                     check --admin-url: {error}"
+                ));
+            }
+        }
+    }
+    std::future::pending().await
+}
+
+async fn size_limit(topic: &str, server: &mut impl Server) -> Result<u64, Failure> {
+    let path = TopicName::parse(topic).map_err(usage)?.partitioned_topic().rest_path();
+    for policy in SizeLimitRequest::POLICIES {
+        let answer = match server.request(Request::get(format!("/admin/v2/{path}{policy}"))).await {
+            // The topic does not exist yet, or topic policies are switched off.
+            Err(Failure::Refused { status, .. }) if matches!(status.as_u16(), 404 | 405) => break,
+            answer => answer?,
+        };
+        if let Some(bytes) = answer.json()?.as_u64() {
+            return Ok(bytes);
+        }
+    }
+    Ok(0)
 }
 
 fn broker_access(invocation: &Invocation) -> BrokerAccess {

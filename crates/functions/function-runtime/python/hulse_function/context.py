@@ -13,14 +13,26 @@ import pulsar
 from . import codecs
 from .control import Control, StateError
 from .outputs import Pending, Redeliveries
+from .size_limits import SizeLimit, SizeLimits
 from .stats import Stats
 
 
 class Context(pulsar.Context):  # type: ignore[misc]
     def __init__(
-        self, control: Control, stats: Stats, client: Any, producer_options: dict[str, Any], redeliveries: Redeliveries
+        self,
+        control: Control,
+        stats: Stats,
+        client: Any,
+        producer_options: dict[str, Any],
+        *,
+        redeliveries: Redeliveries,
+        limits: SizeLimits,
     ) -> None:
-        self._redeliveries = redeliveries
+        self._redeliveries, self._limits = redeliveries, limits
+        # The topics that have a limit, each with the options of its producer.
+        self._limited: dict[str, tuple[SizeLimit, dict[str, Any]]] = {}
+        self._sending_limited = threading.Lock()
+        self._in_callback: set[int] = set()
         self._control, self._stats, self._client, self._options = control, stats, client, producer_options
         self._start, self._details = control.start, control.start["details"]
         self._config: dict[str, Any] = json.loads(self._details.get("userConfig") or "{}")
@@ -123,14 +135,21 @@ class Context(pulsar.Context):  # type: ignore[misc]
                 pending.is_too_big |= result == pulsar.Result.MessageTooBig
             try:
                 if callback is not None:
+                    self._in_callback.add(threading.get_ident())
                     callback(result, message_id)
             except Exception as error:
                 self._stats.user_exception(error)
+            self._in_callback.discard(threading.get_ident())
             pending.finish(result == pulsar.Result.Ok)
 
         pending.add()
         try:
-            producer.send_async(data, sent, **options)
+            # A callback runs on the client's thread, which cannot wait for a batch.
+            if topic_name in self._limited and threading.get_ident() not in self._in_callback:
+                with self._sending_limited:
+                    self._send_within_limit(topic_name, data, sent, options)
+            else:
+                producer.send_async(data, sent, **options)
         except BaseException:
             pending.finish(True)
             raise
@@ -139,8 +158,25 @@ class Context(pulsar.Context):  # type: ignore[misc]
         with self._opening:
             if topic not in self.producers:
                 compression = {} if compression_type is None else {"compression_type": compression_type}
-                self.producers[topic] = self._client.create_producer(topic, **{**self._options, **compression})
+                options = {**self._options, **compression}
+                producer = self.producers[topic] = self._client.create_producer(topic, **options)
+                if limit := self._limits.watch(topic, lambda: [producer]):
+                    self._limited[topic] = limit, options
             return self.producers[topic]
+
+    def _send_within_limit(
+        self, topic: str, data: bytes, sent: Callable[[Any, Any], None], options: dict[str, Any]
+    ) -> None:
+        producer, (limit, producer_options) = self.producers[topic], self._limited[topic]
+        # A batch repeats the keys of its first message.
+        keys = sum(2 * len(str(options.get(name, "")).encode()) for name in ("partition_key", "ordering_key"))
+        if limit.admits(len(data) + keys, options["properties"], [producer]):
+            producer.send_async(data, sent, **options)
+        else:
+            stored = limit.try_to_send(
+                topic, producer_options, lambda alone, done: alone.send_async(data, done, **options)
+            )
+            sent(pulsar.Result.MessageTooBig if stored is None else pulsar.Result.Ok, stored)
 
     def ack(self, msgid: Any, topic: str) -> None:
         self._consumer(topic).acknowledge(msgid)

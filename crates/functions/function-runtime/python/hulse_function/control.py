@@ -52,18 +52,25 @@ class Control:
         if not isinstance(amount, int) or not -(1 << 63) <= amount < 1 << 63:
             raise StateError("the amount of an increment must be an int of 64 bits")
         encoded = base64.b64encode(value).decode()
-        with self._asking:
-            self.send({"type": "state", "id": 0, "op": op, "key": key, "value": encoded, "amount": int(amount)})
-            answer = self._answers.get()
+        answer = self._ask({"type": "state", "id": 0, "op": op, "key": key, "value": encoded, "amount": int(amount)})
         if "error" in answer:
             raise StateError(answer["error"])
         return None if answer["value"] is None else base64.b64decode(answer["value"])
+
+    def size_limit(self, topic: str) -> int | None:
+        """Returns the `maxMessageSize` of a topic: 0 if it has none, and None if it cannot be read."""
+        return self._ask({"type": "sizeLimit", "topic": topic}).get("bytes")
+
+    def _ask(self, request: dict[str, Any]) -> dict[str, Any]:
+        with self._asking:
+            self.send(request)
+            return self._answers.get()
 
     def _read(self) -> None:
         try:
             for line in self._lines:
                 message = json.loads(line)
-                if message["type"] == "state":
+                if message["type"] in ("state", "sizeLimit"):
                     self._answers.put(message)
         finally:
             os._exit(1)

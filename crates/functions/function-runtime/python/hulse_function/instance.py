@@ -29,7 +29,8 @@ from .context import Context
 from .control import Control
 from .crashes import Crashes
 from .loading import SetupError, load_function
-from .outputs import Deduplicated, LogTopic, Pending, PrintToLog, Redeliveries, SizeLimit, producer_options
+from .outputs import Deduplicated, LogTopic, Pending, PrintToLog, Redeliveries, producer_options
+from .size_limits import SizeLimit, SizeLimits
 from .stats import Stats
 
 OK = pulsar.Result.Ok
@@ -110,19 +111,20 @@ class Instance:
         labels = {"application": "pulsar-function", "id": self._name, "instance_hostname": socket.gethostname()}
         labels["instance_id"] = str(start["instanceId"])
         self._producer_options = options = producer_options(sink.get("producerSpec", {}), labels)
-        self._context = Context(control, stats, client, options, self._redeliveries)
+        limits = SizeLimits(control.size_limit, functools.partial(connect, start["broker"]), self._fail)
+        self._context = Context(control, stats, client, options, redeliveries=self._redeliveries, limits=limits)
         self._producers: list[Any] = []
         self._dead_letters: Any = None
         self._deduplicated: Deduplicated | None = None
         self._output_options = options = {**options, "schema": self._codec.schema}
         self._size_limit: SizeLimit | None = None
-        if start["maxOutputBytes"]:
-            self._size_limit = SizeLimit(start["maxOutputBytes"], functools.partial(connect, start["broker"]))
         with opening(self._output):
             if self._output and self._guarantee == "EFFECTIVELY_ONCE":
                 self._deduplicated = Deduplicated(client, self._output, self._name, options)
+                self._size_limit = limits.watch(self._output, self._deduplicated.producers)
             elif self._output:
                 self._producers.append(client.create_producer(self._output, **options))
+                self._size_limit = limits.watch(self._output, lambda: self._producers[:1])
         if details.get("logTopic"):
             with opening(details["logTopic"]):
                 handler = LogTopic(client, details["logTopic"], self._name, start["instanceId"])
@@ -272,8 +274,9 @@ class Instance:
             else:
                 producer = self._producers[0]
             output = output.build()
-            if self._size_limit and not self._size_limit.admits(output, self._producers):
-                if not self._send_large(self._size_limit, producer, output):
+            limit = self._size_limit
+            if limit and not limit.admits(len(output.data()), output.properties(), self._producers):
+                if not self._send_large(limit, producer, output):
                     return False
                 output = None
             else:
@@ -297,12 +300,10 @@ class Instance:
         if self._deduplicated:
             topic, name = producer.topic(), producer.producer_name()
             self._deduplicated.close()
-        if limit.try_to_send(topic, name, self._output_options, output):
+        options = {**self._output_options, "producer_name": name}
+        if limit.try_to_send(topic, options, lambda alone, sent: alone._producer.send_async(output, sent)) is not None:
             return True
-        self._stats.system_exception(
-            f"cannot publish to {self._output}: the result has {len(output.data())} bytes before compression, "
-            f"and the topic's maxMessageSize is {limit.max_bytes}"
-        )
+        self._stats.system_exception(f"cannot publish to {self._output}: {limit.explain(len(output.data()))}")
         return False
 
     def _sent(self, source: Input, message: Any, pending: Pending | None, result: Any, _: Any) -> None:

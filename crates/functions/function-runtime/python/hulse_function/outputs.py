@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import collections
-import contextlib
 import io
 import logging
-import queue
 import threading
 import time
 import zlib
@@ -143,6 +141,10 @@ class Deduplicated:
                 time.sleep(0.2)
         return producers[partition], sequence
 
+    def producers(self) -> list[Any]:
+        """Any thread may call this."""
+        return [one for _, _, producers in list(self._open.values()) for one in list(producers.values())]
+
     def close_idle(self) -> None:
         """Releases the names of inputs that may have moved to another instance."""
         if (now := time.monotonic()) >= self._check_at:
@@ -158,57 +160,6 @@ class Deduplicated:
         for producer in self._open.pop(source)[2].values():
             producer.flush()
             producer.close()
-
-
-class SizeLimit:
-    """Keeps messages above the `maxMessageSize` of the output topic from its producer.
-
-    The client answers a broker's refusal by reconnecting, and sends that message and all later ones again for ever.
-    """
-
-    # Upper bounds for the metadata of a batch, of each of its messages, and of each property.
-    BATCH_BYTES, MESSAGE_BYTES, PROPERTY_BYTES = 1024, 256, 16
-    TRIAL_SECONDS = 5
-
-    def __init__(self, max_bytes: int, connect: Callable[[], Any]) -> None:
-        self.max_bytes, self._connect = max_bytes, connect
-        # Compression can add to the size.
-        self._room = self._capacity = max_bytes * 4 // 5 - self.BATCH_BYTES
-        self._client: Any = None
-
-    def admits(self, output: Any, producers: list[Any]) -> bool:
-        """Returns whether `output` is certain to fit, and ends the batch before it if that is necessary."""
-        size = len(output.data()) + self.MESSAGE_BYTES
-        size += sum(len((name + value).encode()) + self.PROPERTY_BYTES for name, value in output.properties().items())
-        if size > self._room:
-            self._room = self._capacity
-            for producer in producers:
-                producer.flush()
-        self._room -= size
-        return size <= self._capacity
-
-    def try_to_send(self, topic: str, name: str | None, options: dict[str, Any], output: Any) -> bool:
-        """Sends `output` on a connection of its own, and returns whether it was stored in time.
-
-        Only the broker can tell whether it fits once it is compressed.
-        """
-        self._client = self._client or self._connect()
-        try:
-            producer = self._client.create_producer(topic, name, **{**options, "batching_enabled": False})
-        except pulsar.PulsarException as error:
-            logging.warning("cannot open a producer for a large result on %s: %s", topic, error)
-            return False
-        results: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        producer._producer.send_async(output, lambda result, _: results.put(result))
-        # The client's own timeout never expires, because each reconnection starts it again.
-        with contextlib.suppress(queue.Empty):
-            if results.get(timeout=self.TRIAL_SECONDS) == pulsar.Result.Ok:
-                producer.close()
-                return True
-        # The producer may be reconnecting, and only this is certain to release its name.
-        self._client.shutdown()
-        self._client = None
-        return False
 
 
 class LogTopic(logging.Handler):

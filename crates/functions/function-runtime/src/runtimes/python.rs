@@ -18,7 +18,7 @@ macro_rules! sources {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("../../python/hulse_function/", $name)))),*] };
 }
 
-const RUNNER: [(&str, &str); 11] = sources!(
+const RUNNER: [(&str, &str); 12] = sources!(
     "__init__.py",
     "__main__.py",
     "codecs.py",
@@ -29,6 +29,7 @@ const RUNNER: [(&str, &str); 11] = sources!(
     "loading.py",
     "outputs.py",
     "packages.py",
+    "size_limits.py",
     "stats.py"
 );
 const INSPECT: &str = include_str!("../../python/inspect_interpreter.py");
