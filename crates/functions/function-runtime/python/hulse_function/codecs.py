@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import dataclasses
 import inspect
@@ -9,6 +10,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+import _pulsar
 import pulsar
 
 from .loading import SetupError, load
@@ -24,6 +26,32 @@ class Codec:
     # It takes the client's internal message, because a schema may need the writer's version.
     decode: Callable[[Any], Any]
     encode: Callable[[Any], bytes]
+
+
+class ProtobufSchema(pulsar.schema.Schema):  # type: ignore[misc]
+    """The schema type `PROTOBUF_NATIVE` for a generated message class. The client lacks it."""
+
+    TYPE = 20
+
+    def __init__(self, message_class: Any) -> None:
+        root, found = message_class.DESCRIPTOR, load("google.protobuf.descriptor_pb2.FileDescriptorSet", "Protobuf")()
+        files = [root.file]
+        for file in files:
+            file.CopyToProto(found.file.add())
+            files.extend([other for other in file.dependencies if other not in files])
+        definition = {
+            "fileDescriptorSet": base64.b64encode(found.SerializeToString()).decode(),
+            "rootMessageTypeName": root.full_name,
+            "rootFileDescriptorName": root.file.name,
+        }
+        super().__init__(message_class, _pulsar.SchemaType(self.TYPE), definition, "PROTOBUF_NATIVE")
+
+    def encode(self, obj: Any) -> bytes:
+        self._validate_object_type(obj)
+        return bytes(obj.SerializeToString())
+
+    def decode(self, data: bytes) -> Any:
+        return self._record_cls.FromString(data)
 
 
 def decode_identity(message: Any) -> Any:
@@ -74,15 +102,17 @@ def choose(schema_type: str, serde: str, type_class: str, properties: dict[str, 
     kind = schema_type.lower()
     if not kind:
         return of_serde(serde)
-    if kind in ("json", "avro"):
+    if kind in ("json", "avro", "protobuf_native"):
         if not type_class:
             raise SetupError(f"the {side} schema {kind} needs a Record class; name it with --{side}-type-class-name")
-        schema_class = pulsar.schema.JsonSchema if kind == "json" else pulsar.schema.AvroSchema
+        schema_class = {"json": pulsar.schema.JsonSchema, "avro": pulsar.schema.AvroSchema}.get(kind, ProtobufSchema)
         schema = schema_class(load(type_class, f"{side}TypeClassName"))
     elif kind in ("string", "bytes", "none"):
         schema = pulsar.schema.StringSchema() if kind == "string" else pulsar.schema.BytesSchema()
     elif "." in schema_type:
         schema = custom_schema(load(schema_type, f"the {side} schema type"), type_class, properties, side)
     else:
-        raise SetupError(f"Python has no schema {schema_type}; use json, avro, string, bytes or a MODULE.CLASS")
+        raise SetupError(
+            f"Python has no schema {schema_type}; use json, avro, protobuf_native, string, bytes or a MODULE.CLASS"
+        )
     return Codec(schema, getattr(schema, "decode_message", lambda m: schema.decode(m.data())), schema.encode)
