@@ -6,12 +6,15 @@ import json
 import struct
 import uuid
 
+import psycopg
 import pulsar.schema
 import pytest
 from connector_suite import Instance
 from connector_targets_database import Mariadb, Postgres
 from database_support import ALL, bench, databases, db, on  # noqa: F401
+from hulse import until
 from round_trip import RoundTrip
+from sql_support import SqlServer
 from test_connector_change_data import MAXWELL, Changes
 from test_connector_databases import reasons, record
 
@@ -212,3 +215,34 @@ def test_an_unchanged_large_value_of_a_renamed_column_is_a_dead_letter(bench, db
     bench.instances[0].until(lambda: db.sql("SELECT n FROM items WHERE id = 2") == [(1,)], "the small value")
     bench.instances[0].until(lambda: bench.backlog("db.public.t") == 0, "an empty backlog")
     assert ["has NULL" in reason for reason in reasons(bench)] == [True]
+
+
+@on(Postgres)
+@pytest.mark.parametrize("envelope", [{}, MAXWELL], ids=["debezium", "maxwell"])
+def test_sql_reads_change_events_with_their_types(bench, db, envelope, tmp_path):
+    db.sql(
+        """CREATE TABLE t (id int PRIMARY KEY, price numeric(38, 18), day date, clock time, at timestamptz,
+           plain timestamp(3), raw bytea, tags int[], ratio float8, paid bool, large text)""",
+        "ALTER TABLE t ALTER large SET STORAGE EXTERNAL",
+        """INSERT INTO t VALUES (1, -12345678901234567890.123456789012345678, '1969-12-31', '12:30:15.000001',
+           '2026-01-31 08:00:00.000001+02', '1900-01-01 00:00:00.5', 'a', '{1,NULL}', 0.1, true, repeat('x', 4096))""",
+    )
+    (row,), topic = db.sql("SELECT * FROM t"), "in" if envelope else "db.public.t"
+    consumer = bench.listen(topic, "kept")
+    bench.source(envelope | {"table.include.list": "public.t"}, name="source", sink={"topic": "in"})
+    consumer.receive(120_000)
+    db.sql("ALTER TABLE t ADD n int", "UPDATE t SET n = 7", "DELETE FROM t")
+    with SqlServer(bench.server, tmp_path / "sql") as port, port.connect() as sql:
+
+        def rows(columns, view="$changes"):
+            return sql.execute(f'SELECT {columns} FROM "{topic}{view}" ORDER BY __operation__').fetchall()
+
+        until(lambda: ("delete",) in rows("__operation__"), 120)
+        assert rows("id, n, __operation__, __unchanged__, __error__", "$changes$public.t") == [
+            (1, None, "delete", [], None),
+            (1, None, "insert", [], None),
+            (1, 7, "update", ["large"], None),
+        ]
+        assert [one[: len(row)] for one in rows("*")[1:]] == [row, (*row[:-1], None)]
+        with pytest.raises(psycopg.Error, match="no change event of the table u"):
+            rows("id", "$changes$u")

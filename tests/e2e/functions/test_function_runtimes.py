@@ -135,9 +135,28 @@ def with_limited_output(worker, **config):
     body = 'return {"random": os.urandom(200_000), "text": "x" * 200_000}.get(value, value)'
     function = python(worker(), body, **config)
     first = function.running()["pid"]
-    assert function.server.call("POST", f"{support.TOPICS}/f-out/maxMessageSize", 5000)[0] in (200, 204)
+    limit(function.server, "f-out")
+    assert function.server.call("POST", f"{function.path}/restart")[0] in (200, 204)
     function.status_when(lambda status: status["running"] and status["pid"] != first, "the restart")
     return function
+
+
+def limit(server, topic):
+    assert server.call("POST", f"{support.TOPICS}/{topic}/maxMessageSize", 5000)[0] in (200, 204)
+
+
+@pytest.mark.parametrize("way", ["return {}", "context.publish('f-out', {})"])
+def test_a_limit_that_is_set_later_does_not_block_the_function(worker, way):
+    body = way.format('{"random": os.urandom(200_000), "text": "x" * 200_000}.get(value, value)')
+    function = python(worker(), body, retainOrdering=True, maxMessageRetries=0, deadLetterTopic="dead")
+    letters = function.subscribe("dead")
+    function.running()
+    function.send(["a"])
+    assert function.drain() == ["a"]
+    limit(function.server, "f-out")
+    function.send(["random", "text", "b"])
+    assert function.receive(1, letters) == ["random"]
+    assert function.drain()[-2:] == ["x" * 200_000, "b"]
 
 
 def test_a_result_above_the_limit_of_its_topic_becomes_a_dead_letter(worker):

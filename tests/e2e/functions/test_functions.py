@@ -252,10 +252,11 @@ def test_the_worker_is_off_or_refuses_browsers_where_it_has_no_authentication(co
 def test_localrun(configured, tmp_path):
     server = configured("-nfw")
     arguments = [*Functions(server, tmp_path).up("--subs-position", "Earliest", "--broker-service-url", server.url)[1:]]
-    arguments += ["--max-message-retries", "1", "--dead-letter-topic", "dead"]
+    arguments += ["--max-message-retries", "0", "--dead-letter-topic", "dead"]
     environment = os.environ | {"PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
     client = pulsar.Client(server.url)
-    results = client.subscribe("out", "s")
+    results, letters = client.subscribe("out", "s"), "/admin/v2/persistent/public/default/dead/stats"
+    assert server.call("POST", "/admin/v2/persistent/public/default/out/maxMessageSize", 5000)[0] in (200, 204)
     command = [BINARY, "admin", "--admin-url", server.web, "functions", "localrun", *arguments]
     with subprocess.Popen(command, env=environment) as running:
         try:
@@ -269,6 +270,8 @@ def test_localrun(configured, tmp_path):
             client.create_producer("in").send(b"hi")
             assert results.receive(60_000).data() == b"HI"
             assert server.get("/admin/v2/persistent/public/default/dead/subscriptions") == ["dead-letters"]
+            client.create_producer("in").send(b"z" + os.urandom(50_000).hex().encode())
+            until(lambda: server.get(letters)["msgInCounter"] == 1, 120)
         finally:
             running.terminate()
             client.close()

@@ -2,6 +2,8 @@
 
 import base64
 import concurrent.futures
+import datetime
+import decimal
 import http.client
 import itertools
 import json
@@ -239,6 +241,55 @@ def test_a_batch_with_several_schemas_is_read_correctly_or_fails(server):
     assert base64.b64decode(entry["metadata"]["base64-schema-version"]) == (1).to_bytes(8)
     assert b"\x02-\x54\x06tea" in base64.b64decode(entry["payload"])
     assert "base64-schema-version" not in server.get(page)["entries"][0]["metadata"]
+
+
+@pytest.mark.parametrize("has_subject", [False, True])
+def test_an_id_that_was_never_imported_is_not_read_as_zeros(server, has_subject):
+    schema = record(ID, {"name": "n", "type": "long"}, {"name": "m", "type": "long"}, ITEM)
+    consumer = subscribe(server, avro(schema))
+    if has_subject:
+        assert ask(server, "POST /subjects/t-value/adopt") == [1]
+    # The second value is plain Avro that only begins like an id.
+    foreign = b"\0\0\0\0\x63\x54\x02\x02\x06tea"
+    produce(server.producer(), "t", [foreign, b"\0\0\0\x06tea"])
+    first = consumer.receive(SECONDS * 1000)
+    assert base64.b64decode(first.properties()["__untranslated_value"]) == foreign
+    with pytest.raises((EOFError, IndexError)):
+        first.value()
+    assert received(consumer) == [{"id": 0, "n": 0, "m": 0, "item": "tea"}]
+
+
+def test_keys_reach_typed_consumers_as_text(server):
+    def logical(of, name, **more):
+        return {"type": of, "logicalType": name, **more}
+
+    at = datetime.datetime(1969, 12, 31, 23, 59, 50, 1, datetime.UTC)
+    cases = [
+        ("string", 'a"ü', 'a"ü'),
+        ("long", -300, "-300"),
+        (json.loads(V1), TEA, '{"id":42,"item":"tea"}'),
+        (logical("bytes", "decimal", precision=5, scale=2), decimal.Decimal("-0.05"), "-0.05"),
+        (logical("long", "timestamp-micros"), at, "1969-12-31T23:59:50.000001Z"),
+        (logical("int", "date"), at.date(), "1969-12-31"),
+        (logical("int", "time-millis"), datetime.time(10), "10:00:00"),
+        (
+            {"type": "map", "values": {"type": "array", "items": ["null", "bytes"]}},
+            {"a": [None, b"\xff"]},
+            '{"a":[null,"/w=="]}',
+        ),
+    ]
+    ask(server, "PUT /config/t-key", {"compatibility": "NONE"})
+    value, producer = AvroSerializer(registry(server), V1)(TEA, VALUE), server.producer()
+    consumer = subscribe(server, avro(V1))
+    for conf, (schema, key, expected) in zip(
+        itertools.cycle([{}, {"schema.id.serializer": header_schema_id_serializer}]), cases
+    ):
+        context = SerializationContext("t", MessageField.KEY, [])
+        sent = AvroSerializer(registry(server), json.dumps(schema), conf=conf)(key, context)
+        produce(producer, "t", [value], key=sent, headers=context.headers)
+        message = consumer.receive(SECONDS * 1000)
+        assert (message.partition_key(), message.value()) == (expected, TEA)
+        assert message.properties() == {"__original_key": base64.b64encode(sent).decode()}
 
 
 def test_references_and_ids_in_headers(server):

@@ -149,6 +149,10 @@ def test_joins_and_subqueries_are_answered(port, reference):
     assert compare(port, reference, "UTC", cases("corners.txt", "Joins")) == []
 
 
+def test_rare_forms_are_answered(port, reference):
+    assert compare(port, reference, "UTC", cases("corners.txt", "Rare")) == []
+
+
 def test_the_time_zone_follows_the_login_and_transactions(port, reference, monkeypatch):
     steps = """SET TIME ZONE 'Asia/Tokyo'; BEGIN; SET LOCAL TIME ZONE -5; SAVEPOINT a; SET timezone = 'UTC';
         ROLLBACK TO a; COMMIT; BEGIN; SET TIME ZONE 'Europe/Oslo'; ROLLBACK"""

@@ -1,0 +1,131 @@
+"""Sinks, functions and SQL decode the keys and values of Confluent's serializers."""
+
+import json
+
+import pytest
+import runtimes_support
+from confluent_kafka import TopicPartition
+from confluent_kafka.schema_registry import SchemaRegistryClient
+from confluent_kafka.schema_registry.avro import AvroSerializer
+from confluent_kafka.schema_registry.json_schema import JSONSerializer
+from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
+from confluent_kafka.serialization import SerializationContext
+from connector_suite import Instance
+from connector_targets_database import Postgres
+from database_support import bench, databases, db, on
+from google.protobuf import descriptor_pb2, message_factory
+from kafka_support import consume, kafka, produce
+from sql_support import record, shell
+from test_connector_databases import reasons
+from wasm_support import PASS_THROUGH, path_with_hulse_io
+
+assert all((bench, databases, db, kafka))  # Fixtures.
+
+FORMATS = ["avro", "json", "protobuf"]
+TEA, EMPTY = {"item": "tea", "n": -42}, {"item": "", "n": 0}
+UNKNOWN = b"\0\0\0\0\x63\x06tea\x54"
+
+
+@pytest.fixture
+def server(kafka, monkeypatch):
+    monkeypatch.setenv("PATH", path_with_hulse_io())
+    return kafka(**runtimes_support.SETTINGS)
+
+
+def serialized(server, kind, topic, part, fields):
+    registry = SchemaRegistryClient({"url": f"{server.web}/schema-registry/public/default"})
+    context = SerializationContext(topic, part)
+
+    def types(text, number):
+        return {name: text if isinstance(value, str) else number for name, value in fields.items()}
+
+    if kind == "avro":
+        return AvroSerializer(registry, json.dumps(record(**types("string", "long"))))(fields, context)
+    if kind == "json":
+        properties = types({"type": "string"}, {"type": "integer"})
+        schema = {"title": "R", "type": "object", "properties": properties, "required": list(fields)}
+        return JSONSerializer(json.dumps(schema), registry)(fields, context)
+    file = descriptor_pb2.FileDescriptorProto(name="r.proto", syntax="proto3", message_type=[{"name": "R"}])
+    for number, (name, of) in enumerate(types("TYPE_STRING", "TYPE_SINT64").items(), 1):
+        file.message_type[0].field.add(name=name, number=number, type=of, label="LABEL_OPTIONAL")
+    message = message_factory.GetMessages([file])["R"]
+    return ProtobufSerializer(message, registry)(message(**fields), context)
+
+
+def write(server, kind, topic, *rows):
+    """A row is an id and a value, which is serialized if it is a dictionary. Returns the bytes of the last one."""
+    producer = server.producer()
+    for number, fields in rows:
+        key = serialized(server, kind, topic, "key", {"id": number})
+        value = serialized(server, kind, topic, "value", fields) if isinstance(fields, dict) else fields
+        produce(producer, topic, [value], key=key)
+    return key, value
+
+
+@on(Postgres)
+@pytest.mark.parametrize("kind", FORMATS)
+def test_a_table_follows_keys_values_and_tombstones(server, bench, db, kind):
+    db.sql("CREATE TABLE items (id bigint PRIMARY KEY)")
+    assert server.call("PUT", "/admin/v2/persistent/public/default/in")[0] == 204
+    bench.sink({"insertMode": "UPSERT", "nullValueAction": "DELETE", "autoEvolve": True})
+    write(server, kind, "in", (100, TEA), (2, TEA), (2, None), (0, EMPTY), (4, UNKNOWN))
+    bench.settle()
+    assert db.sql("SELECT id, item, n FROM items ORDER BY id") == [(0, "", 0), (100, "tea", -42)]
+    assert ["import the id" in reason for reason in reasons(bench)] == [True]
+
+
+def test_the_kafka_sink_keeps_the_schema_ids(server, tmp_path):
+    sent = write(server, "avro", "in", (100, TEA))
+    server.create_topic("copy")
+    sink = Instance(server, "sink", "kafka", {"bootstrapServers": server.bootstrap, "topic": "copy"}, tmp_path)
+    consumer = server.consumer("g")
+    try:
+        consumer.assign([TopicPartition("copy", 0, 0)])
+        assert [(one.key(), one.value()) for one in consume(consumer, 1)] == [sent]
+    finally:
+        consumer.close()
+        sink.kill()
+
+
+def test_sql(server):
+    for kind in FORMATS:
+        write(server, kind, kind, (100, TEA), (0, EMPTY), (4, UNKNOWN))
+    columns = "json_get_int(__key__, 'id') AS id, item, n + 1 AS m, __error__ LIKE '%import the id%' AS e"
+    done = shell(server, "--format=csv", "-e", ";".join(f'SELECT {columns} FROM "{t}" ORDER BY 1' for t in FORMATS))
+    assert done.stdout.replace(b'""', b"") == b"id,item,m,e\n0,,1,\n4,,,true\n100,tea,-41,\n" * 3, done.stderr
+
+
+PYTHON = """
+import json, pulsar
+from pulsar.schema import Long, Record, String
+class R(Record):
+    item = String(required=True)
+    n = Long(required=True)
+class F(pulsar.Function):
+    def process(self, value, context):
+        return json.dumps({"item": value.item, "n": value.n} | json.loads(context.get_message_key()))
+"""
+
+PROTOBUF = """
+from google.protobuf import descriptor_pb2, message_factory
+fields = [{"name": "item", "number": 1, "type": "TYPE_STRING"}, {"name": "n", "number": 2, "type": "TYPE_SINT64"}]
+types = [{"name": "R", "field": fields}]
+R = message_factory.GetMessages([descriptor_pb2.FileDescriptorProto(name="r", syntax="proto3", message_type=types)])["R"]
+"""
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+def test_typed_functions(server, kind):
+    write(server, kind, "in", (4, UNKNOWN), (100, TEA))
+    of = "protobuf_native" if kind == "protobuf" else kind
+    config = {"inputs": [], "inputSpecs": {"in": {"schemaType": of}}}
+    client = runtimes_support.quiet_client(server)
+    try:
+        wasm = runtimes_support.Function(server, client, "w", "w.wasm", PASS_THROUGH, **config)
+        config |= {"className": "p.F", "inputTypeClassName": "p.R"}
+        code = PYTHON + (PROTOBUF if kind == "protobuf" else "")
+        python = runtimes_support.Function(server, client, "p", "p.py", code, **config)
+        assert json.loads(*wasm.receive(1)) == TEA
+        assert json.loads(*python.receive(1)) == TEA | {"id": 100}
+    finally:
+        client.close()
