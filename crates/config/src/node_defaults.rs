@@ -2,13 +2,11 @@
 
 use super::{Source, Values};
 
-pub(super) const NODE_DEFAULTS: [(&str, &str); 10] = [
+pub(super) const NODE_DEFAULTS: [(&str, &str); 9] = [
     ("managedLedgerDefaultEnsembleSize", "3"),
     ("managedLedgerDefaultWriteQuorum", "3"),
     ("bookkeeper_opportunisticStriping", "true"),
     ("autoRecoveryDaemonEnabled", "true"),
-    // A small cluster often has no bookie to copy to, and the node that returns should not wait long for the locks.
-    ("lockReleaseOfFailedLedgerGracePeriod", "30000"),
     ("gcWaitTime", "60000"),
     // The broker has 8080.
     ("httpServerPort", "8000"),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bookkeeper_proto::{LedgerId, LedgerState};
+use bookkeeper_proto::{LedgerId, LedgerMetadata, LedgerState};
 use futures_util::{StreamExt as _, stream};
 use ledger::{ErrorChain, wanted_replicas};
 use tokio::sync::oneshot;
@@ -69,6 +69,11 @@ impl Widener {
             }
         }
         for (left, (ledger, _)) in due.into_iter().enumerate().rev() {
+            // Another process may have been faster.
+            if self.catalog.find(ledger).await?.is_none_or(|found| !is_narrow(&found.metadata)) {
+                self.narrow_ledgers.fetch_sub(1, Ordering::Relaxed);
+                continue;
+            }
             if !settings.is_enabled().await? {
                 break;
             }
@@ -113,7 +118,7 @@ impl Widener {
                 Err(error) => return Err(error),
             };
             let is_open = !matches!(metadata.state, LedgerState::Closed { .. });
-            if wanted_replicas(&metadata) == metadata.write_quorum as usize {
+            if !is_narrow(&metadata) {
                 known.push(ledger);
             } else if !is_open || metadata.write_quorum == 1 {
                 narrow += 1;
@@ -127,4 +132,8 @@ impl Widener {
         self.narrow_ledgers.store(narrow, Ordering::Relaxed);
         Ok(due)
     }
+}
+
+fn is_narrow(metadata: &LedgerMetadata) -> bool {
+    wanted_replicas(metadata) > metadata.write_quorum as usize
 }

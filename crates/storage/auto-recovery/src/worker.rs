@@ -16,7 +16,7 @@ use std::time::Duration;
 use bookkeeper_proto::LedgerId;
 use ledger::ErrorChain;
 use ledger::placement::Policy;
-use metadata::MetadataStore;
+use metadata::{Event, MetadataStore};
 use rand::Rng;
 use runtime::random;
 use tokio::sync::watch;
@@ -98,6 +98,7 @@ impl Worker {
     /// locks are released.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut events = self.store.watch(self.nodes.paths().as_str());
+        let mut registrations = self.store.watch(&self.repairer.catalog.root.available());
         let mut rescan = tokio::time::interval_at(Instant::now() + RESCAN_INTERVAL, RESCAN_INTERVAL);
         rescan.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -120,6 +121,9 @@ impl Worker {
                     Some(event) => self.candidates.on_watch_event(&event),
                     // The store is closed.
                     None => return,
+                },
+                Some(event) = registrations.next() => if matches!(event, Event::Created { .. }) {
+                    self.deferrals.end_backoffs(self.began.elapsed());
                 },
                 _ = rescan.tick() => self.candidates.request_listing(),
                 () = tokio::time::sleep(time) => {}

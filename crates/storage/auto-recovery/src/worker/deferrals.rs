@@ -93,6 +93,12 @@ impl Deferrals {
         }
     }
 
+    /// Ends the backoff of all failed ledgers, because a bookie has registered that may be their target or their source.
+    pub fn end_backoffs(&mut self, now: Now) {
+        self.waiting.values_mut().filter(|(_, wait)| *wait == Wait::AfterFailure).for_each(|(at, _)| *at = now);
+        self.failures.clear();
+    }
+
     /// Removes and returns a ledger whose wait is over.
     pub fn due(&mut self, now: Now) -> Option<Due> {
         let first = self.waiting.iter().find(|(_, (at, _))| *at <= now);
