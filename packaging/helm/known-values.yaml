@@ -24,6 +24,6 @@ top:
   metadata: { store, url, movedFrom, configPath, replicas, images: { etcd, zookeeper }, storage: *storage,
     memory, cpu, resources: *resources, nodeSelector, tolerations, affinity }
 
-# Each of bookie, autorecovery, broker and proxy.
+# Each of node, bookie, autorecovery, broker and proxy.
 component: { replicas, config, secrets, env, storage: *storage,
   memory, cpu, resources: *resources, nodeSelector, tolerations, affinity }

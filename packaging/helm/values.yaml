@@ -1,6 +1,8 @@
 # standalone: one server with a persistent volume.
+# nodes: servers that are each a broker and a bookie, proxies and a metadata store. It uses the values of mode cluster,
+#   with `node` in place of `broker`, `bookie` and `autorecovery`.
 # cluster: brokers, bookies, auto-recovery, proxies and a metadata store.
-# The data of one mode cannot be used in the other.
+# The data of one mode cannot be used in another.
 mode: standalone
 
 image:
@@ -123,6 +125,17 @@ metadata:
     className: ""
   memory: 512Mi
   cpu: 250m
+
+node:
+  # Before you lower this, run `hulse node remove` for the last pod.
+  replicas: 3
+  # Keys of broker.conf and bookkeeper.conf.
+  config: {}
+  storage:
+    size: 100Gi
+    className: ""
+  memory: 1Gi
+  cpu: "1"
 
 bookie:
   # Lower this by one at a time, and decommission the bookie that went before you go on.

@@ -1,4 +1,9 @@
-{{/* The templates of `mode: cluster`. They take `root` and `component`, the name of a section of the values. */}}
+{{/* The templates of the modes `cluster` and `nodes`. They take `root` and `component`, the name of a section of the values. */}}
+
+{{/* The component that serves topics. Takes the root. */}}
+{{- define "hulse.server" -}}
+{{ eq .Values.mode "nodes" | ternary "node" "broker" }}
+{{- end -}}
 
 {{- define "hulse.selector" -}}
 app.kubernetes.io/instance: {{ quote .root.Release.Name }}
@@ -60,7 +65,7 @@ spec:
       {{- include "hulse.selector" . | nindent 6 }}
 {{- end -}}
 
-{{/* Admits the pods of the release, and anyone to the port `metrics`. */}}
+{{/* Admits the pods of the release, and anyone to the ports whose names are in `open`, by default `metrics`. */}}
 {{- define "hulse.networkPolicy" -}}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -77,7 +82,9 @@ spec:
             matchLabels:
               app.kubernetes.io/instance: {{ quote .root.Release.Name }}
     - ports:
-        - port: metrics
+        {{- range .open | default (list "metrics") }}
+        - port: {{ . }}
+        {{- end }}
 {{- end -}}
 
 {{/* Where the pods run. By default they prefer different nodes. */}}
@@ -162,7 +169,10 @@ spec:
           args:
             - {{ .component }}
             - --conf=/etc/hulse/{{ .component }}.conf
-            {{- if has .component (list "broker" "bookie") }}
+            {{- if eq .component "node" }}
+            - --data-dir=/data/node
+            {{- end }}
+            {{- if has .component (list "node" "broker" "bookie") }}
             - --memory-limit={{ include "hulse.memoryLimit" $values }}
             {{- end }}
           env:

@@ -5,7 +5,7 @@
 {{- $values := .root.Values -}}
 {{- /* Unknown values come first, because they explain why a Secret is not named. */ -}}
 {{- $_ := include "hulse.ignoredValues" .root -}}
-{{- $isBroker := has .component (list "standalone" "broker") -}}
+{{- $isBroker := has .component (list "standalone" "node" "broker") -}}
 {{- if ($values.tls).enabled }}
 {{ include "hulse.tlsKeys" . }}
 {{- end }}
@@ -24,7 +24,7 @@
 {{- $secrets := $values.secrets | default list -}}
 {{- if ne .component "standalone" }}{{ $secrets = concat $secrets ((get $values .component).secrets | default list) }}{{ end -}}
 {{- if ($values.tls).enabled }}{{ $secrets = append $secrets $values.tls.secret }}{{ end -}}
-{{- if and ($values.authentication).enabled (has .component (list "standalone" "broker")) -}}
+{{- if and ($values.authentication).enabled (has .component (list "standalone" "node" "broker")) -}}
 {{- $secrets = append $secrets $values.authentication.secret -}}
 {{- end -}}
 {{ uniq $secrets | toJson }}
@@ -50,14 +50,15 @@ brokerClientAuthenticationParameters: {{ print $files "/broker.token" | quote }}
 {{- $certificate := print $files "/tls.crt" | quote -}}
 {{- $key := print $files "/tls.key" | quote -}}
 {{- $authority := print $files "/ca.crt" | quote -}}
-{{- if eq .component "bookie" }}
+{{- if has .component (list "node" "bookie") }}
 tlsProviderFactoryClass: org.apache.bookkeeper.tls.TLSContextFactory
 tlsKeyStoreType: PEM
 tlsCertificatePath: {{ $certificate }}
 tlsKeyStore: {{ $key }}
 clientTrustStore: {{ $authority }}
 onlySecureClientsAllowed: true
-{{- else }}
+{{- end }}
+{{- if ne .component "bookie" }}
 {{- $port := eq .component "proxy" | ternary "servicePort" "brokerServicePort" }}
 {{ $port }}: ""
 {{ $port }}Tls: 6651
@@ -69,7 +70,7 @@ tlsKeyFilePath: {{ $key }}
 {{- if eq .component "proxy" }}
 tlsEnabledWithBroker: true
 brokerClientTrustCertsFilePath: {{ $authority }}
-{{- else if eq .component "broker" }}
+{{- else if has .component (list "node" "broker") }}
 brokerClientTlsEnabled: true
 brokerClientTrustCertsFilePath: {{ $authority }}
 bookkeeperTLSClientAuthentication: true
@@ -105,7 +106,7 @@ amqpListeners: amqp{{ $ssl }}://0.0.0.0:{{ $hasTls | ternary 5671 5672 }}
 rocketmqListeners: rocketmq{{ $ssl }}://0.0.0.0:{{ $hasTls | ternary 9877 9876 }}{{ if $protocols.externalDomain }},rocketmq{{ $ssl }}://0.0.0.0:9878
 rocketmqListenerPortMap: "9878:rocketmq"
 {{- /* Pulsar's clients are given the first of these. */}}
-{{- $pulsar := get (.root.Values.broker.config | default dict) ($hasTls | ternary "brokerServicePortTls" "brokerServicePort") | default ($hasTls | ternary 6651 6650) }}
+{{- $pulsar := get ((get .root.Values .component).config | default dict) ($hasTls | ternary "brokerServicePortTls" "brokerServicePort") | default ($hasTls | ternary 6651 6650) }}
 advertisedListeners: {{ printf "internal:pulsar%s://%s:%d,rocketmq:pulsar%s://%s:9878" $ssl $internal (int $pulsar) $ssl $external | quote }}
 {{- end }}
 {{- end }}

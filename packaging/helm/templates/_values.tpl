@@ -7,16 +7,17 @@ It fails if one of them concerns security, because the servers would be less pro
 {{- $known := $names.top -}}
 {{- $configs := dict "config" (.Values.config | default dict) -}}
 {{- $ignored := dict -}}
-{{- range list "bookie" "autorecovery" "broker" "proxy" -}}
+{{- $used := get (dict "cluster" "bookie autorecovery broker proxy" "nodes" "node proxy") (toString .Values.mode) | splitList " " -}}
+{{- range list "node" "bookie" "autorecovery" "broker" "proxy" -}}
   {{- $_ := set $known . $names.component -}}
   {{- $section := get $.Values . | default dict -}}
-  {{- if eq $.Values.mode "cluster" -}}
+  {{- if has . $used -}}
     {{- $_ := set $configs (print . ".config") ($section.config | default dict) -}}
-  {{- else if has . (list "broker" "proxy") -}}
-    {{- /* A standalone server does not read these. */ -}}
+  {{- else if or (ne $.Values.mode "standalone") (has . (list "node" "broker" "proxy")) -}}
+    {{- /* This mode does not read these. The bookies have one key by default. */ -}}
     {{- $name := . -}}
     {{- range $key, $value := $section.config -}}
-      {{- if not (hasKey $configs.config $key) }}{{ $_ := set $ignored (print $name ".config." $key) $value }}{{ end -}}
+      {{- if not (or (hasKey $configs.config $key) (eq $key "lostBookieRecoveryDelay")) }}{{ $_ := set $ignored (print $name ".config." $key) $value }}{{ end -}}
     {{- end -}}
     {{- with $section.env }}{{ $_ := set $ignored (print $name ".env") . }}{{ end -}}
   {{- end -}}
@@ -46,7 +47,7 @@ It fails if one of them concerns security, because the servers would be less pro
   {{- if and (regexMatch $security (print $path " " $keysInValue)) (not $isOff) }}{{ $refused = append $refused $path }}{{ end -}}
 {{- end -}}
 {{- with $refused -}}
-  {{- fail (printf "these values concern security, and would have no effect in mode %s: %s. Remove them. This chart has the switches `authentication` and `tls`, and takes other keys, without PULSAR_PREFIX_, in %s; see its values.yaml" $.Values.mode (join ", " .) (eq $.Values.mode "cluster" | ternary "`broker.config`, `bookie.config` and `proxy.config`" "`config`")) -}}
+  {{- fail (printf "these values concern security, and would have no effect in mode %s: %s. Remove them. This chart has the switches `authentication` and `tls`, and takes other keys, without PULSAR_PREFIX_, in %s; see its values.yaml" $.Values.mode (join ", " .) (eq $.Values.mode "cluster" | ternary "`broker.config`, `bookie.config` and `proxy.config`" (eq $.Values.mode "nodes" | ternary "`node.config` and `proxy.config`" "`config`"))) -}}
 {{- end -}}
 {{ keys $ignored | sortAlpha | join ", " }}
 {{- end -}}

@@ -1,12 +1,16 @@
-{{- if eq .Values.mode "cluster" }}
+{{- if ne .Values.mode "standalone" }}
+{{- $server := include "hulse.server" . }}
+{{- $hasNodes := eq $server "node" }}
 {{- if .Values.config }}
-{{- fail "`config` is for mode standalone: use broker.config, bookie.config and proxy.config" }}
+{{- fail "`config` is for mode standalone: use broker.config, bookie.config and proxy.config, or node.config in mode nodes" }}
 {{- end }}
 {{- $clusterName := .Values.clusterName | default .Release.Name }}
 {{- $url := include "hulse.metadataUrl" . }}
 
 {{- /* The keys of each component: the chart's, and then the user's. */}}
 {{- $broker := dict "clusterName" $clusterName "metadataStoreUrl" $url }}
+{{- /* The first node that starts must not confirm a message alone. */}}
+{{- if and $hasNodes (gt (int (.Values.node).replicas) 1) }}{{ $_ := set $broker "managedLedgerDefaultAckQuorum" 2 }}{{ end }}
 {{- $proxy := dict "metadataStoreUrl" $url }}
 {{- $bookie := dict
   "metadataServiceUri" (print "metadata-store:" $url)
@@ -14,12 +18,12 @@
   "ledgerDirectories" "/data/bookie"
   "statsProviderClass" "org.apache.bookkeeper.stats.prometheus.PrometheusMetricsProvider"
 }}
-{{- range $component, $config := dict "broker" $broker "proxy" $proxy "bookie" $bookie }}
+{{- range $component, $config := dict $server $broker "proxy" $proxy "bookie" $bookie }}
 {{- range $key, $value := include "hulse.switchedKeys" (dict "root" $ "component" $component) | fromYaml }}{{ $_ := set $config $key $value }}{{ end }}
 {{- end }}
 {{- $autorecovery := deepCopy $bookie }}
 {{- range list
-  (list $broker .Values.broker.config)
+  (list $broker (get .Values $server).config)
   (list $proxy .Values.proxy.config)
   (list $bookie .Values.bookie.config)
   (list $autorecovery .Values.bookie.config)
@@ -31,7 +35,7 @@
 {{- end }}
 
 {{- $ensemble := int ($broker.managedLedgerDefaultEnsembleSize | default 2) }}
-{{- if lt (int .Values.bookie.replicas) $ensemble }}
+{{- if and (not $hasNodes) (lt (int .Values.bookie.replicas) $ensemble) }}
 {{- fail (printf "a ledger needs %d bookies: raise bookie.replicas, or lower managedLedgerDefaultEnsembleSize and the quorums in broker.config" $ensemble) }}
 {{- end }}
 
@@ -50,18 +54,23 @@
 {{- with get $broker $key }}{{ $initialize = append $initialize (print $option "=" .) }}{{ end }}
 {{- end }}
 
-{{ include "hulse.clientService" (dict "root" . "ports" $clientPorts "selector" (include "hulse.selector" (dict "root" . "component" ($hasProxy | ternary "proxy" "broker")))) }}
+{{ include "hulse.clientService" (dict "root" . "ports" $clientPorts "selector" (include "hulse.selector" (dict "root" . "component" ($hasProxy | ternary "proxy" $server)))) }}
 
-{{- range $component, $config := dict "broker" $broker "proxy" $proxy }}
-{{- if or $hasProxy (eq $component "broker") }}
-{{- $ports := eq $component "broker" | ternary $brokerPorts $proxyPorts }}
+{{- range $component, $config := dict $server $broker "proxy" $proxy }}
+{{- if or $hasProxy (eq $component $server) }}
+{{- $ports := eq $component $server | ternary $brokerPorts $proxyPorts }}
 {{- $probes := include "hulse.webProbes" (dict "config" $config "ports" $ports) }}
 ---
 {{ include "hulse.component" (dict "root" $ "initialize" $initialize "component" $component "config" $config "ports" $ports "probes" $probes) }}
 {{- end }}
 {{- end }}
 
-{{- range $component, $config := dict "bookie" $bookie "autorecovery" $autorecovery }}
+{{- if and $hasNodes .Values.networkPolicy }}
+---
+{{ include "hulse.networkPolicy" (dict "root" . "component" "node" "open" (keys $brokerPorts | sortAlpha)) }}
+{{- end }}
+
+{{- range $component, $config := $hasNodes | ternary dict (dict "bookie" $bookie "autorecovery" $autorecovery) }}
 {{- /* The metrics are served once a bookie is registered. The admin API has no authentication and is off by default. */}}
 {{- $ports := dict "metrics" ($config.prometheusStatsHttpPort | default 8000) }}
 {{- $check := "httpGet: { path: /metrics, port: metrics }" }}

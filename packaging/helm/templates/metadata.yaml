@@ -1,4 +1,4 @@
-{{- if and (eq .Values.mode "cluster") (not .Values.metadata.url) }}
+{{- if and (ne .Values.mode "standalone") (not .Values.metadata.url) }}
 {{- $values := .Values.metadata }}
 {{- if not (has $values.store (list "etcd" "zookeeper")) }}
 {{- fail (printf "metadata.store is `%v`: expected etcd or zookeeper" $values.store) }}

@@ -1,9 +1,9 @@
 {{- $monitoring := .Values.monitoring }}
 {{- if $monitoring.podMonitor }}
-{{- $isCluster := eq .Values.mode "cluster" }}
+{{- $isCluster := ne .Values.mode "standalone" }}
 {{- $cluster := .Values.config.clusterName | default "standalone" }}
 {{- if $isCluster }}
-{{- $cluster = .Values.broker.config.clusterName | default .Values.clusterName | default .Release.Name }}
+{{- $cluster = (get .Values (include "hulse.server" .)).config.clusterName | default .Values.clusterName | default .Release.Name }}
 {{- end }}
 {{- /* Bookies do not know the name of their cluster, and the name of a pod outlasts its address. */}}
 {{- $relabelings := list
@@ -16,7 +16,7 @@
 {{- $web = merge (dict "port" "https" "scheme" "https" "tlsConfig" $trust) $web }}
 {{- end }}
 {{- $endpoints := list (merge (deepCopy $monitoring.webEndpoint) $web) }}
-{{- if $isCluster }}
+{{- if eq .Values.mode "cluster" }}
 {{- $endpoints = append $endpoints (merge (deepCopy $monitoring.bookieEndpoint) (dict "port" "metrics" "path" "/metrics")) }}
 {{- end }}
 ---

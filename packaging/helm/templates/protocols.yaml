@@ -1,8 +1,9 @@
 {{- /* The proxy carries only Pulsar's protocols, so the others have Services that lead to the brokers. */}}
-{{- if eq .Values.mode "cluster" }}
-{{- $self := dict "root" . "component" "broker" }}
+{{- if ne .Values.mode "standalone" }}
+{{- $server := include "hulse.server" . }}
+{{- $self := dict "root" . "component" $server }}
 {{- $config := include "hulse.switchedKeys" $self | fromYaml }}
-{{- range $key, $value := .Values.broker.config }}{{ $_ := set $config $key $value }}{{ end }}
+{{- range $key, $value := (get .Values $server).config }}{{ $_ := set $config $key $value }}{{ end }}
 {{- $ports := include "hulse.protocolPorts" $config | fromYaml }}
 {{- $service := (.Values.protocols).service | default dict }}
 {{- $domain := (.Values.protocols).externalDomain }}
@@ -10,7 +11,7 @@
 {{- $names := list $shared }}
 {{- /* Clients of Kafka and RocketMQ are sent on to a particular broker. */}}
 {{- if $domain }}
-{{- range until (int .Values.broker.replicas) }}{{ $names = append $names (printf "%s-broker-%d" $.Release.Name .) }}{{ end }}
+{{- range until (int (get .Values $server).replicas) }}{{ $names = append $names (printf "%s-%s-%d" $.Release.Name $server .) }}{{ end }}
 {{- end }}
 {{- range $name := empty $ports | ternary list $names }}
 {{- $annotations := deepCopy ($service.annotations | default dict) }}

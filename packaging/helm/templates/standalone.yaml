@@ -1,5 +1,5 @@
-{{- if not (has .Values.mode (list "standalone" "cluster")) }}
-{{- fail (printf "mode is `%v`: expected standalone or cluster" .Values.mode) }}
+{{- if not (has .Values.mode (list "standalone" "nodes" "cluster")) }}
+{{- fail (printf "mode is `%v`: expected standalone or cluster, or nodes" .Values.mode) }}
 {{- end }}
 {{- if eq .Values.mode "standalone" }}
 {{- $self := dict "root" . "component" "standalone" }}

@@ -3,6 +3,7 @@
 {{- $name := .Release.Name }}
 {{- $installed := dict
   "standalone" (lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" "standalone.conf" "")
+  "nodes" (lookup "v1" "ConfigMap" .Release.Namespace (print $name "-node") | dig "data" "node.conf" "")
   "cluster" (lookup "v1" "ConfigMap" .Release.Namespace (print $name "-broker") | dig "data" "broker.conf" "")
 }}
 {{- range $mode, $config := $installed }}
@@ -11,9 +12,9 @@
 {{- end }}
 {{- end }}
 
-{{- if and $installed.cluster (eq .Values.mode "cluster") }}
-{{- $old := regexFind "(?m)^metadataStoreUrl=.*" $installed.cluster | trimPrefix "metadataStoreUrl=" }}
-{{- $new := (.Values.broker.config).metadataStoreUrl | default (include "hulse.metadataUrl" .) }}
+{{- if and (get $installed .Values.mode) (ne .Values.mode "standalone") }}
+{{- $old := regexFind "(?m)^metadataStoreUrl=.*" (get $installed .Values.mode) | trimPrefix "metadataStoreUrl=" }}
+{{- $new := ((get .Values (include "hulse.server" .)).config).metadataStoreUrl | default (include "hulse.metadataUrl" .) }}
 {{- $isSame := false }}
 {{- if contains (print $name "-metadata-0." $name "-metadata.") $old }}
   {{- /* The URL of the chart's store names its kind and all its members. With metadata.url, Helm would delete it. */}}

@@ -15,10 +15,10 @@ from hulse import PORTS, free_port
 
 
 @contextlib.contextmanager
-def running(folder, ports):
+def running(folder, ports, shape=("--brokers=1", "--bookies=2")):
     """Yields the script's process, and the process ids of the servers by name."""
     options = [f"--{name}={port}" for name, port in zip(["port", "web-port", "first-port"], ports, strict=True)]
-    options += [f"--dir={folder}", "--brokers=1", "--bookies=2"]
+    options += [f"--dir={folder}", *shape]
     command = [sys.executable, "tests/e2e/runs/local_cluster.py", *options]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as script:
         try:
@@ -61,3 +61,13 @@ def test_a_local_cluster_keeps_its_data_and_restarts_a_killed_server(tmp_path):
         client = pulsar.Client(url)
         assert client.subscribe("t", "s").receive(60_000).data() == b"kept"
         client.close()
+
+
+def test_a_local_cluster_of_nodes(tmp_path):
+    if not shutil.which("etcd"):
+        languages.missing("etcd")
+    ports = [free_port(), free_port(), PORTS.stop + PORTS.start % 8 * 20]
+    with running(tmp_path, ports, ["--nodes=2"]) as (_, pids):
+        assert list(pids) == ["etcd", "node-1", "node-2", "proxy"]
+        with contextlib.closing(pulsar.Client(f"pulsar://127.0.0.1:{ports[0]}")) as client:
+            client.create_producer("t").send(b"stored")

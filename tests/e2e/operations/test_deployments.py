@@ -146,6 +146,9 @@ def test_the_chart_refuses_security_values_that_would_have_no_effect(tmp_path):
         ("cluster", "authentication.enable", "true"),
         ("cluster", "broker.config.PULSAR_PREFIX_authenticationEnabled", "true"),
         ("standalone", "broker.config.authenticationEnabled", "true"),
+        ("nodes", "broker.config.authenticationEnabled", "true"),
+        ("nodes", "bookie.config.tlsClientAuthentication", "true"),
+        ("cluster", "node.config.authenticationEnabled", "true"),
         ("standalone", "service.loadBalancerSourceRanges[0]", "192.0.2.0/24"),
     ]:
         with pytest.raises(ValueError, match=f"concern security.*: {re.escape(path.split('[')[0])}\\. Remove"):
@@ -178,24 +181,25 @@ def test_listeners_in_the_keys_get_service_ports(tmp_path):
     assert {port["port"] for port in resources["Service", "demo"]["spec"]["ports"]} == {6650, 8080, 1884, 19092, 5672}
 
 
-@pytest.mark.parametrize("mode", ["standalone", "cluster"])
-def test_the_switches_secure_every_protocol(tmp_path, mode):
-    authority, is_cluster = Authority(tmp_path / "certificates"), mode == "cluster"
+@pytest.mark.parametrize(("mode", "role"), [("standalone", "standalone"), ("cluster", "broker"), ("nodes", "node")])
+def test_the_switches_secure_every_protocol(tmp_path, mode, role):
+    authority, is_cluster = Authority(tmp_path / "certificates"), mode != "standalone"
     trusted = authority.certificate("authority")
     files = dict(zip(["tls.crt", "tls.key", "ca.crt"], [*authority.sign("server"), trusted], strict=True))
     key = tmp_path / "signing.key"
     hulse("tokens", "create-secret-key", "--base64", "--output", key)
-    token, stranger = (hulse("tokens", "create", "--secret-key", key, "--subject", role) for role in ("admin", "joe"))
+    token, stranger = (hulse("tokens", "create", "--secret-key", key, "--subject", user) for user in ("admin", "joe"))
     secrets = {
         "hulse-tls": {name: pathlib.Path(path).read_text() for name, path in files.items()},
         "hulse-jwt": {"secret.key": key.read_text(), "broker.token": token + "\n"},
     }
     protocols = dict.fromkeys(["kafka", "mqtt", "amqp", "rocketmq"], True) | {"externalDomain": "test" * is_cluster}
-    values = {"mode": mode, "protocols": protocols, "metadata": {"replicas": 1}, "broker": {"replicas": 2}}
+    values = {"mode": mode, "protocols": protocols, "metadata": {"replicas": 1}}
+    values |= {"broker": {"replicas": 2}, "node": {"replicas": 2}}
     resources = render_chart(tmp_path, values, "-f", PACKAGING / "helm/values-production.yaml")
     containers = pods(resources, secrets)
     with_key = {container.command[1] for container in containers if "/secrets/hulse-jwt/secret.key" in container.files}
-    assert with_key == {"broker" if is_cluster else "standalone"}
+    assert with_key == {role}
     assert [port["port"] for port in resources["Service", "demo"]["spec"]["ports"]] == (
         [8443, 6651] if is_cluster else [5671, 8443, 9093, 8883, 6651, 9877]
     )
@@ -209,7 +213,7 @@ def test_the_switches_secure_every_protocol(tmp_path, mode):
                 hulse("admin", *admin, *credentials, "tenants", "list")
 
         service = "demo-protocols.apps.svc" if is_cluster else "demo.apps.svc"
-        brokers = ["demo-broker-0.test", "demo-broker-1.test"] if is_cluster else [service]
+        brokers = [f"demo-{role}-0.test", f"demo-{role}-1.test"] if is_cluster else [service]
         publish_mqtt(running.address(service, 8883), token, trusted)
         publish_amqp(f"amqps://token:{token}@{running.address(service, 5671)}", trusted)
         for kafka, rocketmq in [(9093, 9877), (9094, 9878)][: 1 + is_cluster]:
@@ -237,3 +241,17 @@ def test_the_compose_file_runs_a_cluster(tmp_path, more):
         else:
             exchange(url)
         assert running.complaints_about_keys() == []
+
+
+def test_the_compose_file_of_nodes_runs_a_cluster(tmp_path):
+    with Deployment(tmp_path, compose_services("-f", PACKAGING / "cluster/nodes.yaml")) as running:
+        exchange(f"pulsar://{running.start().address('proxy', 6650)}")
+        assert running.complaints_about_keys() == []
+
+
+def test_only_the_pods_of_the_release_reach_the_bookie_of_a_node(tmp_path):
+    resources = render_chart(tmp_path, {"mode": "nodes"})
+    assert {name for kind, name in resources if kind == "StatefulSet"} == {"demo-metadata", "demo-node"}
+    _, anyone = resources["NetworkPolicy", "demo-node"]["spec"]["ingress"]
+    assert anyone == {"ports": [{"port": "http"}, {"port": "pulsar"}]}
+    assert "annotations" not in resources["Service", "demo"]["metadata"]

@@ -1,4 +1,5 @@
 """Starts a cluster on this machine: a metadata store, bookies, auto-recovery, brokers and a proxy.
+With --nodes, each server is a broker and a bookie.
 
 Everything listens on 127.0.0.1 only. Ctrl+C stops the cluster, and the next start with the same options finds its data
 again. A server that you kill stays down until you press Enter.
@@ -91,6 +92,7 @@ def parse_options() -> argparse.Namespace:
         prog="cargo xtask cluster", description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter
     )
     option = parser.add_argument
+    option("--nodes", type=int, help="number of nodes, instead of brokers, bookies and auto-recovery")
     option("--brokers", type=int, default=3, help="number of brokers")
     option("--bookies", type=int, default=3, help="number of bookies")
     option("--metadata", choices=["etcd", "zookeeper"], default="etcd", help="metadata store")
@@ -103,6 +105,10 @@ def parse_options() -> argparse.Namespace:
     options = parser.parse_args()
     if options.brokers < 1 or options.bookies < 1:
         parser.error("a cluster needs at least one broker and one bookie")
+    if options.nodes is not None and (options.nodes < 1 or (options.brokers, options.bookies) != (3, 3)):
+        parser.error("--nodes must be at least 1, and replaces --brokers and --bookies")
+    if (options.dir / ("bookie-1" if options.nodes else "node-1")).exists():
+        parser.error(f"{options.dir} holds a cluster {'without' if options.nodes else 'with'} --nodes: choose a --dir")
     options.dir = options.dir.absolute()
     return options
 
@@ -173,11 +179,20 @@ def servers(options: argparse.Namespace, url: str, ports: Iterator[int]) -> list
             keys |= {f"managedLedgerDefault{name}": 1 for name in ("EnsembleSize", "WriteQuorum", "AckQuorum")}
         return frontend(name, port, web_port, keys, options.broker_set)
 
+    def whole_node(name: str) -> Node:
+        port, web_port = next(ports), next(ports)
+        keys: dict[str, object] = {"brokerServicePort": port, "bookiePort": next(ports)}
+        server = frontend(name, port, web_port, keys, options.broker_set + options.bookie_set)
+        server.command.append(f"--data-dir={options.dir / name}")
+        return server
+
+    proxy = frontend("proxy", options.port, options.web_port, {"servicePort": options.port}, [])
+    if options.nodes:
+        return [[whole_node(f"node-{number + 1}") for number in range(options.nodes)], [proxy]]
     # A bookie's port is part of its identity, so the bookies get theirs first, whatever the number of brokers.
     bookies = [storage_node(f"bookie-{number + 1}") for number in range(options.bookies)]
     recovery = storage_node("autorecovery")
     brokers = [broker(f"broker-{number + 1}") for number in range(options.brokers)]
-    proxy = frontend("proxy", options.port, options.web_port, {"servicePort": options.port}, [])
     return [bookies, [recovery], brokers, [proxy]]
 
 

@@ -29,6 +29,7 @@ BOOKIE_PORTS = {"bookiePort": 3181, "prometheusStatsHttpPort": 8000}
 DEFAULT_PORTS = {
     "standalone": {"brokerServicePort": 6650, "webServicePort": 8080},
     "broker": {"brokerServicePort": 6650, "webServicePort": 8080},
+    "node": {"brokerServicePort": 6650, "webServicePort": 8080, "bookiePort": 3181},
     "proxy": {"servicePort": 6650, "webServicePort": 8080},
     "bookie": BOOKIE_PORTS,
     "autorecovery": BOOKIE_PORTS,
@@ -218,7 +219,7 @@ class Deployment:
             keys |= LOOPBACK_BOOKIE if role in ("bookie", "autorecovery") else {}
             variables = IMAGE_VARIABLES | {f"PULSAR_PREFIX_{key}": str(keys[key]) for key in keys} | variables
             # Other containers must be told a name that leads to this one.
-            if role in ("broker", "bookie"):
+            if role in ("node", "broker", "bookie"):
                 assert variables["PULSAR_PREFIX_advertisedAddress"] in container.hosts
             if variables["PULSAR_PREFIX_advertisedAddress"] in container.hosts:
                 variables["PULSAR_PREFIX_advertisedAddress"] = "127.0.0.1"

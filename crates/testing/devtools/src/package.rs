@@ -123,7 +123,15 @@ fn archive(programs: &[Program], pages: &[manual::Page]) -> Result<Vec<u8>, Fail
     for path in ["LICENSE", "README.md", "CHANGELOG.md"] {
         files.copy(path, Path::new(path), 0o644)?;
     }
-    for name in ["standalone.conf", "broker.conf", "bookkeeper.conf", "proxy.conf", "compose.yaml", "hulse.service"] {
+    for name in [
+        "standalone.conf",
+        "node.conf",
+        "broker.conf",
+        "bookkeeper.conf",
+        "proxy.conf",
+        "compose.yaml",
+        "hulse.service",
+    ] {
         files.copy(name, &Path::new("packaging").join(name), 0o644)?;
     }
     for (name, text) in pages {

@@ -17,7 +17,9 @@ pub(super) fn package(programs: &[Program], pages: &[Page]) -> Result<Vec<u8>, F
     for name in PULSAR_TOOL_NAMES {
         files.link(&format!("usr/bin/{name}"), "hulse")?;
     }
-    for name in ["hulse.service", "hulse-broker.service", "hulse-bookie.service", "hulse-proxy.service"] {
+    for name in
+        ["hulse.service", "hulse-node.service", "hulse-broker.service", "hulse-bookie.service", "hulse-proxy.service"]
+    {
         files.copy(&format!("usr/lib/systemd/system/{name}"), &packaging.join(name), 0o644)?;
     }
     files.folder("usr/share/doc/", 0o755, 0)?;
@@ -30,7 +32,7 @@ pub(super) fn package(programs: &[Program], pages: &[Page]) -> Result<Vec<u8>, F
     }
     files.folder("etc/", 0o755, 0)?;
     files.folder("etc/hulse/", 0o755, 0)?;
-    for name in ["standalone.conf", "broker.conf", "bookkeeper.conf", "proxy.conf"] {
+    for name in ["standalone.conf", "node.conf", "broker.conf", "bookkeeper.conf", "proxy.conf"] {
         files.copy(&format!("etc/hulse/{name}"), &packaging.join(name), 0o644)?;
     }
 
