@@ -32,7 +32,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("test", Action::Test, "Run everything that must pass: lints, Rust tests, end-to-end tests, kill -9"),
         ("lint", Action::Lint, "Check formatting, clippy, crate dependencies, licences, documents and Python"),
         ("end-to-end", Action::EndToEnd, "Test the server with the official clients: [--release] [FILE[::TEST]...] [pytest options]"),
-        ("cluster", Script("local_cluster"), "Start brokers, bookies, auto-recovery and a proxy on this machine, over etcd or ZooKeeper"),
+        ("cluster", Script("local_cluster"), "Start brokers and bookies, or nodes, and a proxy on this machine, over etcd or ZooKeeper"),
     ]),
     ("Long correctness runs", &[
         ("fuzz", Action::Fuzz, "Run the fuzz targets of the parsers"),
@@ -42,6 +42,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("crash-test", Script("crash"), "Kill the server with kill -9 under load, repeatedly on the same data"),
         ("failover", Script("failover"), "Measure the pauses of publishes while brokers and bookies fail, restart and move bundles"),
         ("soak", Script("soak"), "Run clients of all protocols on a cluster whose machines, network and metadata store fail at random"),
+        ("node-cost", Script("node_cost"), "Compare the CPU time of three nodes with that of a broker and three bookies; also 500 producers with Key_Shared"),
         ("mass-failover", Script("mass_failover"), "Kill a broker of a cluster with 20 000 topics, and measure the time until all are served again"),
         ("transactions", Script("transactions"), "Test transactions with the Java client, Spring, Flink and Pulsar"),
         ("geo-replication", Script("geo_replication"), "Replicate between clusters under faults, and measure failover, CPU and throughput"),

@@ -58,6 +58,8 @@ pub(crate) struct Args {
     data_dir: PathBuf,
     #[command(flatten)]
     sources: Sources,
+    #[command(flatten)]
+    protocols: listeners::ProtocolSwitches,
     /// Configuration of the functions worker (functionsWorkerEnabled), in the format of functions_worker.yml
     #[arg(long, value_name = "FILE")]
     functions_worker_conf: Option<PathBuf>,
@@ -110,12 +112,6 @@ enum Command {
     },
 }
 
-impl Sources {
-    fn read(&self) -> Result<Values, AnyError> {
-        Ok(Values::read(listeners::known_keys(), ProcessKind::Node, self.conf.as_deref(), &self.sets)?)
-    }
-}
-
 /// Runs a subcommand, or the node until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     if let Some(command) = &args.command {
@@ -129,7 +125,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
 
 async fn administer(command: &Command) -> Result<(), AnyError> {
     let (Command::Grow { sources, .. } | Command::Status { sources, .. } | Command::Remove { sources, .. }) = command;
-    let mut values = sources.read()?;
+    let mut values = Values::read(listeners::known_keys(), ProcessKind::Node, sources.conf.as_deref(), &sources.sets)?;
     let has_one_store = settings::derive_bookie_keys(&mut values)?;
     let keys = BookieKeys::parse(&values)?;
     let cluster = bookie::ClusterSettings::from_keys(&keys)?;
@@ -159,7 +155,7 @@ pub(crate) fn configure(
     args: &Args,
     machine: &dyn Machine,
 ) -> Result<impl AsyncFnOnce(ShutdownSignal) -> Result<(), AnyError>, AnyError> {
-    let mut values = args.sources.read()?;
+    let mut values = args.protocols.read(ProcessKind::Node, args.sources.conf.as_deref(), &args.sources.sets)?;
     let settings = Settings::new(&mut values, args, machine)?;
     Ok(async move |shutdown| {
         values.warn_about_unused_keys();

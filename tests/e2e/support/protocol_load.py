@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import itertools
+import logging
 import os
 import queue
 import subprocess
@@ -15,12 +16,16 @@ import paho.mqtt.client as paho
 import pika
 import pulsar
 import rocketmq_support
+from hulse import until
 from kafka_support import client_options, result
 
 PORTS = {"kafka": 9092, "mqtt": 1883, "amqp": 5672, "rocketmq": 9876}
 MESSAGES_PER_SECOND = 20
 # The time after which an application gives a silent broker up.
 KEEP_ALIVE_SECONDS = 5
+
+# A stream counts its errors itself.
+logging.getLogger("pika").setLevel(logging.CRITICAL)
 
 
 def listeners(address: str) -> dict[str, str]:
@@ -219,3 +224,32 @@ class RocketMq(Stream):
         super().close()
         self.process.kill()
         self.process.wait()
+
+
+def wait_for_traffic(streams: list[Stream]) -> None:
+    """Waits until every consumer has received a message that was sent after this call."""
+    for stream, sent in [(stream, stream.sent) for stream in streams]:
+        try:
+            until(lambda s=stream, sent=sent: s.seen and s.seen[-1] > sent, 180, f"traffic on {stream.topic}")
+        except AssertionError:
+            print(f"{stream.topic}: sent {stream.sent}, received {stream.seen[-1:]}, errors {stream.errors}")
+            raise
+
+
+@contextlib.contextmanager
+def judged(streams: list[Stream]):
+    """Runs the streams, and fails at the end unless every confirmed message has arrived in order."""
+    with contextlib.ExitStack() as cleanup:
+        for stream in streams:
+            cleanup.callback(stream.close)
+        for stream in streams:
+            stream.start()
+        wait_for_traffic(streams)
+        yield
+        wait_for_traffic(streams)
+        for stream in streams:
+            stream.is_finishing.set()
+            stream.publisher.join(120)
+        with contextlib.suppress(AssertionError):
+            until(lambda: not any(stream.violations() for stream in streams), 60)
+        assert not (found := [line for stream in streams for line in stream.violations()]), found

@@ -1,0 +1,185 @@
+"""`hulse node`: forming a cluster, the local replica, failures under load, and the removal of a node."""
+
+import contextlib
+import re
+import shutil
+import signal
+import subprocess
+
+import cluster
+import protocol_load
+import pulsar
+import pytest
+from hulse import BINARY, until
+from nodes import AFTER_A_FAULT, refusal, running_nodes
+from proxies import Proxy
+from runtimes_support import quiet_client
+
+FEW_PARTITIONS = {"mqttSessionLogPartitions": 2, "offsetsTopicNumPartitions": 2, "transactionCoordinatorEnabled": False}
+# Without the end of a backoff at the return of a node, this one would outlast the tests.
+QUICK = {"openLedgerRereplicationGracePeriod": 1000, "rwRereplicateBackoffMs": 300_000}
+
+
+def shell(nodes, *words):
+    command = [BINARY, "shell", "--set", f"metadataServiceUri=metadata-store:{nodes.server.store}", *words]
+    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
+
+
+def write(node, topic):
+    """Leaves a backlog of five messages, and returns the id of its ledger."""
+    with contextlib.closing(quiet_client(node)) as client:
+        client.subscribe(topic, "s").close()
+        producer = client.create_producer(topic, send_timeout_millis=120_000)
+        return [producer.send(b"%d" % number) for number in range(5)][-1].ledger_id()
+
+
+def check_backlog(node, topic):
+    with contextlib.closing(quiet_client(node)) as client:
+        reader = client.create_reader(topic, pulsar.MessageId.earliest)
+        assert [int(reader.read_next(120_000).data()) for _ in range(5)] == list(range(5))
+
+
+def quorums(nodes, ledger):
+    return "/".join(re.findall(r"(?:ensemble|Quorum)Size=(\d)", shell(nodes, "ledgermetadata", "-l", str(ledger))))
+
+
+def holders(nodes, ledger):
+    text = shell(nodes, "ledgermetadata", "-l", str(ledger))
+    return [node for node in nodes.all if node.id in text]
+
+
+def owner(nodes, asked, topic):
+    url = asked.get(f"/lookup/v2/topic/persistent/public/default/{topic}")["brokerUrl"]
+    return next(node for node in nodes.all if node.url == url)
+
+
+def unload(node, topic):
+    subprocess.run([BINARY, "admin", "--admin-url", node.web, "topics", "unload", topic], check=True, timeout=120)
+
+
+@pytest.mark.parametrize("store", [cluster.etcd, cluster.zookeeper])
+def test_three_nodes_form_a_cluster_and_go_on_without_one(tmp_path, store):
+    with running_nodes(tmp_path, store) as nodes:
+        first, second, third = nodes.start(3)
+        assert len(first.get("/admin/v2/brokers/hulse")) == 3
+        assert "3 of 3 nodes are up; 0 of" in nodes.run("status", "--wait")
+        assert quorums(nodes, write(first, "whole")) == "3/3/2"
+        assert [line for node in nodes.all for line in node.unannounced()] == []
+
+        nodes.announce(AFTER_A_FAULT)
+        third.stop()
+        narrow = write(first, "narrow")
+        assert quorums(nodes, narrow) == "2/2/2"
+        unload(first, "narrow")
+        # One node confirms nothing alone, also after a restart.
+        second.stop()
+        first.kill9()
+        first.start(wait=False)
+        until(lambda: first.log_text().count("messaging service is ready") == 2, 120)
+        status, reason = first.call("PUT", "/admin/v2/persistent/public/default/alone")
+        assert status >= 500 and "bookies are needed" in reason, reason
+
+        second.start()
+        third.start()
+        until(lambda: quorums(nodes, narrow) == "3/3/2", 120)
+        check_backlog(third, "narrow")
+        check_backlog(third, "whole")
+
+
+def test_a_node_refuses_a_start_that_could_lose_data(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        (node,) = nodes.start(1, clusterName="mine")
+        assert quorums(nodes, write(node, "t")) == "1/1/1"
+        assert "nothing is replicated" in node.log_text()
+        other = nodes.add()
+        assert "is named `mine`" in refusal(other.command(clusterName="other"))
+        assert "cannot listen" in refusal(other.command(bindAddress=node.host.address, webServicePort=node.web_port))
+        assert "at least 128MB" in refusal([*other.command(), "--memory-limit=64MB"])
+        # A second member would have raised the ack quorum.
+        assert "1 of 1 nodes" in nodes.run("status")
+        assert "at least two other nodes" in refusal(nodes.command("remove", node.id))
+        assert "has no node" in refusal(nodes.command("remove", other.id))
+        node.stop()
+        with running_nodes(tmp_path / "elsewhere") as empty:
+            assert "store is empty" in refusal(node.command(metadataStoreUrl=empty.server.store))
+            assert "holds no cluster" in refusal(empty.command("status"))
+
+
+def test_topics_are_served_where_their_data_is(tmp_path):
+    two = {"managedLedgerDefaultEnsembleSize": 2, "managedLedgerDefaultWriteQuorum": 2}
+    with running_nodes(tmp_path) as nodes:
+        first, *_ = nodes.start(4, **two, **FEW_PARTITIONS, lostBookieRecoveryDelay=600)
+        nodes.run("status", "--wait")
+        homes = {topic: holders(nodes, write(first, topic)) for topic in "abcd"}
+        assert all(owner(nodes, first, topic) in home for topic, home in homes.items())
+        for topic, home in homes.items():
+            (remote,) = set(home) - {owner(nodes, first, topic)}
+            unload(first, topic)
+            before = remote.metric("hulse_log_reads_total")
+            check_backlog(first, topic)
+            assert remote.metric("hulse_log_reads_total") == before
+
+        nodes.announce(AFTER_A_FAULT)
+        victim = owner(nodes, first, "a")
+        victim.kill9()
+        stranger = next(node for node in nodes.all if node not in homes["a"])
+        check_backlog(stranger, "a")
+        assert {victim, owner(nodes, stranger, "a")} == set(homes["a"])
+
+
+def test_no_protocol_loses_a_message_when_a_node_is_killed_or_frozen(tmp_path):
+    """With `-s`, it prints the longest pause of each publisher."""
+    with running_nodes(tmp_path) as nodes, contextlib.ExitStack() as cleanup:
+        nodes.start(3, "--kafka", "--mqtt", "--amqp", "--rocketmq", **FEW_PARTITIONS)
+        nodes.run("status", "--wait")
+        nodes.announce(AFTER_A_FAULT)
+        proxy = Proxy(tmp_path / "proxy", settings={"metadataStoreUrl": nodes.server.store}).start()
+        cleanup.callback(proxy.kill9)
+        addresses = [node.host.address for node in nodes.all]
+        streams = [
+            protocol_load.Pulsar("pulsar", [proxy.url]),
+            protocol_load.Kafka("kafka", addresses),
+            protocol_load.Mqtt("mqtt", addresses),
+            protocol_load.Amqp("amqp", addresses),
+            protocol_load.RocketMq("rocketmq", addresses, tmp_path),
+        ]
+        cleanup.enter_context(protocol_load.judged(streams))
+        for fault, victim in [*((signal.SIGKILL, node) for node in nodes.all), (signal.SIGSTOP, None)]:
+            victim = victim or owner(nodes, nodes.all[0], "pulsar")
+            for stream in streams:
+                stream.longest_pause = 0.0
+            victim.process.send_signal(fault)
+            protocol_load.wait_for_traffic(streams)
+            print(fault.name, *(f"{stream.topic} {stream.longest_pause:.1f} s" for stream in streams), sep=", ")
+            if fault == signal.SIGKILL:
+                victim.process.wait()
+                victim.start()
+            else:
+                victim.process.send_signal(signal.SIGCONT)
+            protocol_load.wait_for_traffic(streams)
+
+
+def test_a_node_is_drained_and_a_lost_disk_is_replaced(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        first, second, third = nodes.start(3, **FEW_PARTITIONS, **QUICK)
+        nodes.run("status", "--wait")
+        ledger = write(first, "t")
+        assert "--accept-fewer-replicas" in refusal(nodes.command("remove", first.id))
+        (fourth,) = nodes.start(1, **FEW_PARTITIONS, **QUICK)
+        nodes.announce(AFTER_A_FAULT)
+        with protocol_load.judged([protocol_load.Pulsar(f"live-{number}", [third.url]) for number in range(3)]):
+            nodes.run("remove", first.id)
+            assert first.process.wait(120) == 0
+            assert holders(nodes, ledger) == [second, third, fourth]
+            assert "knows no such bookie" in refusal(first.command())
+
+            second.kill9()
+            shutil.rmtree(second.folder)
+            assert f"hulse node remove {second.id}" in refusal(second.command())
+            until(lambda: "2 of 3 nodes" in nodes.run("status"), 120)
+            nodes.run("remove", second.id)
+            assert quorums(nodes, ledger) == "2/2/2"
+            second.start()
+            assert "3 of 3 nodes" in nodes.run("status", "--wait")
+        assert holders(nodes, ledger) == [second, third, fourth]
+        check_backlog(second, "t")
