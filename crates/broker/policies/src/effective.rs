@@ -237,6 +237,9 @@ impl Effective {
         set_limit(&mut all.max_message_bytes, policies.max_message_size);
         all.retention = policies.retention_policies.clone().or(all.retention);
         set_seconds(&mut all.message_ttl, policies.message_ttl_in_seconds);
+        if let Some(Ok(minutes)) = policies.subscription_expiration_time_in_minutes.map(u64::try_from) {
+            all.subscription_expiration = (minutes > 0).then(|| Duration::from_secs(minutes * 60));
+        }
         set(&mut all.backlog_size, policies.back_log_quota_map.destination_storage);
         set(&mut all.backlog_age, policies.back_log_quota_map.message_age);
         set(&mut all.inactive_topics, policies.inactive_topic_policies);
@@ -255,6 +258,9 @@ impl Effective {
         all.subscription_dispatch_rate =
             dispatch(policies.subscription_dispatch_rate).or(all.subscription_dispatch_rate);
         all.log = policies.log_configs().map(|configs| Arc::new(LogRules::new(configs))).or(all.log);
+        if let Some(rules) = &all.log {
+            all.retention = policies.retention_of_log(&rules.source.configs, self.retention.clone());
+        }
         let by_name = policies.subscription_policies.iter();
         all.subscription_dispatch_rates
             .extend(by_name.filter_map(|(name, policy)| Some((name.clone(), dispatch(policy.dispatch_rate)?))));
