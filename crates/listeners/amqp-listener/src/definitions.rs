@@ -34,7 +34,7 @@ const SETTINGS: [&str; 3] = ["dead-letter-exchange", "dead-letter-routing-key", 
 const ALTERNATE: &str = "alternate-exchange";
 
 /// The most memory of one compiled pattern, and the most policies of a file, which are all compiled at once.
-const MAX_PATTERN_BYTES: usize = 128 << 10;
+const MAX_PATTERN_BYTES: usize = 32 << 10;
 const MAX_POLICIES: usize = 500;
 
 /// The most problems that an error lists.
