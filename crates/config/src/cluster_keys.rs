@@ -98,6 +98,7 @@ keys! {
     "reppMinimumRegionsForDurability" durable_regions: u32 = "0", "regions", "Synchronous replication: with 2 or more, a message is confirmed only when bookies in that many regions have it, and writes fail otherwise. It needs bookkeeperClientRegionawarePolicyEnabled. With 0 or 1, replicas are spread over two regions if possible.";
     "bookkeeperClientMinNumRacksPerWriteQuorum" min_racks: AtLeastOne = "2", "racks", "Number of racks over which the replicas of an entry are spread, if possible.";
     "bookkeeperClientEnforceMinNumRacksPerWriteQuorum" enforces_min_racks: bool = "false", "", "Fail writes rather than place an entry in fewer racks than bookkeeperClientMinNumRacksPerWriteQuorum.";
+    "bookkeeperDiskWeightBasedPlacementEnabled" weighs_disks: bool = "false", "", "Choose bookies for ledgers in proportion to their free disk space, up to three times the median. Racks and regions come first.";
     "bookkeeperClientIsolationGroups" groups: Names = "", "names", "Comma-separated bookie groups to which ledgers are restricted. If empty, any bookie may be used.";
     "bookkeeperClientSecondaryIsolationGroups" secondary_groups: Names = "", "names", "Comma-separated bookie groups that are used when bookkeeperClientIsolationGroups has too few bookies.";
     "bookkeeperClientHealthCheckEnabled" avoids_failing_bookies: bool = "true", "", "Quarantine bookies that fail often. A quarantined bookie gets no new entries for a time.";

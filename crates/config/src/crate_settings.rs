@@ -54,6 +54,12 @@ pub fn broker_config(keys: &ServingKeys, budget: &Budget) -> BrokerConfig {
             .evaluate_topics_patterns
             .then_some(keys.subscription_pattern_max_length as usize),
         inactive_topics: inactive_topics(keys),
+        closes_inactive_topics: keys.close_inactive_topics,
+        deletes_inactive_partitioned_topics: keys.delete_inactive_partitioned,
+        max_unacked_messages_per_broker: limit(keys.max_unacked_messages_per_broker)
+            .filter(|_| keys.unacked_share_when_blocked > 0.0),
+        unacked_share_when_blocked: keys.unacked_share_when_blocked,
+        precise_flow_control: keys.precise_flow_control,
         allow_auto_subscription_creation: keys.allow_auto_subscription_creation,
         max_unacked_messages_per_consumer: limit(keys.max_unacked_messages_per_consumer),
         max_unacked_messages_per_subscription: limit(keys.max_unacked_messages_per_subscription),
@@ -190,7 +196,7 @@ fn rates(keys: &ServingKeys) -> RatesConfig {
 fn inactive_topics(keys: &ServingKeys) -> Option<InactiveTopics> {
     let check_interval = keys.delete_inactive_topics_frequency_seconds.0;
     let after = keys.delete_inactive_topics_after_seconds.0.unwrap_or(check_interval);
-    keys.delete_inactive_topics.then(|| InactiveTopics {
+    (keys.delete_inactive_topics || keys.close_inactive_topics).then(|| InactiveTopics {
         mode: match keys.delete_inactive_topics_mode {
             InactiveTopicMode::NoSubscriptions => InactiveMode::WithoutSubscriptions,
             InactiveTopicMode::SubscriptionsCaughtUp => InactiveMode::CaughtUp,

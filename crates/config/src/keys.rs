@@ -234,6 +234,8 @@ keys! {
     "allowAutoSubscriptionCreation" allow_auto_subscription_creation: bool = "true", "", "Create subscriptions automatically on first use.";
     "brokerDeleteInactiveTopicsEnabled" delete_inactive_topics: bool = "true", "", "Delete inactive topics: those that no client uses and that hold no data to be retained.";
     "brokerDeleteInactiveTopicsFrequencySeconds" delete_inactive_topics_frequency_seconds: AtLeastOne = "60", "s", "Interval between checks for inactive topics to delete.";
+    "brokerDeleteInactivePartitionedTopicMetadataEnabled" delete_inactive_partitioned: bool = "false", "", "Delete a persistent partitioned topic, with its schema and policies, when its last partition has been deleted for inactivity.";
+    "brokerCloseInactiveTopicsEnabled" close_inactive_topics: bool = "false", "", "Close inactive topics and keep their data. No topic is then deleted for inactivity, whatever the policies say.";
     "brokerDeleteInactiveTopicsMode" delete_inactive_topics_mode: InactiveTopicMode = "delete_when_no_subscriptions", "", "Condition under which a topic without producers and consumers counts as inactive: it has no subscriptions (delete_when_no_subscriptions), or no subscription has a backlog (delete_when_subscriptions_caught_up).";
     "brokerDeleteInactiveTopicsMaxInactiveDurationSeconds" delete_inactive_topics_after_seconds: Optional = "", "s", "Time for which a topic must be inactive before it is deleted. If empty, brokerDeleteInactiveTopicsFrequencySeconds is used.";
     "defaultNumberOfNamespaceBundles" default_number_of_namespace_bundles: AtLeastOne = "4", "bundles", "Number of bundles of a new namespace, unless the request that creates it specifies one.";
@@ -305,6 +307,12 @@ keys! {
     "exposeConsumerLevelMetricsInPrometheus" expose_consumer_level_metrics: bool = "false", "", "Export Prometheus metrics for each consumer at /metrics, in addition to the topic-level metrics.";
     "exposeBundlesMetricsInPrometheus" expose_bundles_metrics: bool = "false", "", "Export Prometheus metrics with the load of each bundle at /metrics.";
     "exposeProducerLevelMetricsInPrometheus" expose_producer_level_metrics: bool = "false", "", "Export Prometheus metrics for each producer at /metrics, in addition to the topic-level metrics.";
+    "exposeManagedLedgerMetricsInPrometheus" expose_ledger_metrics: bool = "true", "", "Export Prometheus metrics of the managed ledgers of each namespace at /metrics.";
+    "exposeManagedCursorMetricsInPrometheus" expose_cursor_metrics: bool = "false", "", "Export the number of acknowledged ranges of each subscription's cursor at /metrics.";
+    "splitTopicAndPartitionLabelInPrometheus" split_partition_label: bool = "false", "", "At /metrics, move the index of a partition from the label topic to the label partition, which is -1 for other topics.";
+    "exposeCustomTopicMetricLabelsEnabled" expose_property_labels: bool = "false", "", "Add the topic properties of allowedTopicPropertyKeysForMetrics to a topic's metrics as labels.";
+    "allowedTopicPropertyKeysForMetrics" property_labels: super::Names = "", "names", "Comma-separated topic properties that become labels, unless the namespace has a list of its own.";
+    "allowAclChangesOnNonExistentTopics" grants_on_missing_topics: bool = "false", "", "Allow permissions to be granted on topics that do not exist yet.";
     "exposePublisherStats" expose_publisher_stats: bool = "true", "", "Include a topic's producers in its statistics.";
     "topicLevelPoliciesEnabled" topic_level_policies_enabled: bool = "true", "", "Allow topics to have their own policies in addition to those of their namespace.";
     "schemaCompatibilityStrategy" schema_compatibility_strategy: SchemaStrategy = "FULL", "", "Compatibility strategy that a new schema version must satisfy, unless the namespace sets its own.";
@@ -314,6 +322,9 @@ keys! {
     "maxActiveTransactionsPerCoordinator" max_active_transactions: u32 = "0", "transactions", "Maximum number of open transactions per transaction coordinator. 0 means no limit.";
     "acknowledgmentAtBatchIndexLevelEnabled" batch_index_acks: bool = "false", "", "Track the acknowledgements of individual messages within a batch.";
     "maxUnackedMessagesPerConsumer" max_unacked_messages_per_consumer: u32 = "50000", "messages", "Maximum number of unacknowledged messages of a consumer on a shared subscription. Above it, the consumer gets no messages until it acknowledges some. 0 means no limit.";
+    "maxUnackedMessagesPerBroker" max_unacked_messages_per_broker: u32 = "0", "messages", "Number of unacknowledged messages of all shared subscriptions at which the broker blocks those that have many, until it is down to half. It is checked once a second. 0 means no limit.";
+    "maxUnackedMessagesPerSubscriptionOnBrokerBlocked" unacked_share_when_blocked: f64 = "0.16", "share", "Share of maxUnackedMessagesPerBroker above which a subscription is blocked once the broker has reached that limit.";
+    "preciseDispatcherFlowControl" precise_flow_control: bool = "false", "", "Divide the permits of consumers by their average batch size to decide how many entries are read. No batch is sent without a permit either way.";
     "maxUnackedMessagesPerSubscription" max_unacked_messages_per_subscription: u32 = "200000", "messages", "Maximum number of unacknowledged messages of a shared subscription. Above it, its consumers get no messages until they acknowledge some. 0 means no limit.";
     "dispatcherMaxReadBatchSize" dispatcher_max_read_batch_size: AtLeastOne = "100", "entries", "Maximum number of entries in one read for a subscription.";
     "dispatcherMaxReadSizeBytes" dispatcher_max_read_size_bytes: AtLeastOne = "5242880", "bytes", "Maximum number of bytes in one read for a subscription.";

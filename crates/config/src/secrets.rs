@@ -19,6 +19,7 @@ const SECRET_MARKERS: &[&str] = &[
 
 /// Keys that contain such a substring but whose values are not secret: file paths, class names, numbers and rules.
 const HARMLESS: &[&str] = &[
+    "allowedTopicPropertyKeysForMetrics",
     "bookkeeperClientAuthenticationParametersName",
     "bookkeeperTLSKeyFilePath",
     "bookkeeperTLSKeyFileType",

@@ -175,6 +175,12 @@ pub struct BrokerConfig {
     pub max_unacked_messages_per_consumer: Option<u32>,
     /// `maxUnackedMessagesPerSubscription`; `None`: unlimited.
     pub max_unacked_messages_per_subscription: Option<u32>,
+    /// `maxUnackedMessagesPerBroker`
+    pub max_unacked_messages_per_broker: Option<u32>,
+    /// `maxUnackedMessagesPerSubscriptionOnBrokerBlocked`
+    pub unacked_share_when_blocked: f64,
+    /// `preciseDispatcherFlowControl`
+    pub precise_flow_control: bool,
     /// `transactionCoordinatorEnabled`; `None`: clients find no coordinators.
     pub transactions: Option<TransactionsConfig>,
     /// `acknowledgmentAtBatchIndexLevelEnabled`
@@ -229,6 +235,10 @@ pub struct BrokerConfig {
     pub max_partitions_per_topic: Option<u32>,
     /// `brokerDeleteInactiveTopicsEnabled`; `None`: topics are never deleted automatically.
     pub inactive_topics: Option<InactiveTopics>,
+    /// `brokerCloseInactiveTopicsEnabled`
+    pub closes_inactive_topics: bool,
+    /// `brokerDeleteInactivePartitionedTopicMetadataEnabled`
+    pub deletes_inactive_partitioned_topics: bool,
     /// Hulse extension: the maximum number of unused topics kept open, summed over all shards. Beyond it the least
     /// recently used are closed.
     pub max_unused_topics: usize,
@@ -372,6 +382,9 @@ impl Default for BrokerConfig {
             max_consumers_per_subscription: None,
             max_unacked_messages_per_consumer: Some(50_000),
             max_unacked_messages_per_subscription: Some(200_000),
+            max_unacked_messages_per_broker: None,
+            unacked_share_when_blocked: 0.16,
+            precise_flow_control: false,
             transactions: None,
             ack_at_batch_index_level: false,
             dispatcher_max_read_entries: 100,
@@ -395,6 +408,8 @@ impl Default for BrokerConfig {
             max_concurrent_lookups: 50_000,
             max_partitions_per_topic: None,
             inactive_topics: Some(InactiveTopics::default()),
+            closes_inactive_topics: false,
+            deletes_inactive_partitioned_topics: false,
             max_unused_topics: 4096,
             max_topics_pattern_chars: Some(50),
             max_topics_per_namespace: None,

@@ -34,6 +34,15 @@ pub enum TopicsMode {
 }
 
 impl Broker {
+    /// Returns the state of Pulsar's latest migration of the metadata to Oxia, as JSON.
+    pub async fn metadata_migration(&self) -> Result<serde_json::Value, BrokerError> {
+        let path = metadata::MIGRATION_STATE;
+        let node =
+            self.inner().storage.metadata.get(path).await.map_err(|error| tenancy::metadata_error(path, error))?;
+        let state = node.and_then(|node| serde_json::from_slice(&node.value).ok());
+        Ok(state.unwrap_or_else(|| serde_json::json!({"phase": "NOT_STARTED"})))
+    }
+
     pub async fn clusters(&self) -> Result<Vec<String>, BrokerError> {
         self.inner().tenancy.clusters().await
     }

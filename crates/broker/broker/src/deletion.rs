@@ -101,9 +101,51 @@ impl Broker {
             let Ok(Ok(closed)) = closed.await else { return };
             if let Err(error) = broker.delete_closed(&topic, closed, Deleted::InactiveTopic(&topic)).await {
                 tracing::info!(%topic, %error, "cannot delete the inactive topic: it stays");
+            } else if let Err(error) = broker.delete_if_without_partitions(&topic).await {
+                tracing::info!(%topic, %error, "cannot delete the partitioned topic of the inactive partition");
             }
         };
         stream::poll_fn(|cx| queue.poll_recv(cx)).for_each_concurrent(CONCURRENT_DELETIONS, delete).await;
+    }
+
+    /// Deletes the partitioned topic of a deleted partition, if the settings ask for it and no other partition is left.
+    ///
+    /// Against the rule of this module, the name goes first: a partition that a client creates meanwhile must keep its
+    /// schema and its retention.
+    async fn delete_if_without_partitions(&self, partition: &TopicName) -> Result<(), BrokerError> {
+        if !self.config().deletes_inactive_partitioned_topics || !partition.is_partition() || !partition.is_persistent()
+        {
+            return Ok(());
+        }
+        let (topic, tenancy) = (partition.partitioned_topic(), &self.inner().tenancy);
+        let Some(metadata) = tenancy.partitioned(&topic).await? else { return Ok(()) };
+        let mut names = self.partition_names(&topic, metadata.partitions)?;
+        if self.is_any_stored(&names).await? {
+            return Ok(());
+        }
+        tenancy.delete_partitioned(&topic).await?;
+        if !matches!(self.is_any_stored(&names).await, Ok(false)) {
+            return tenancy.create_partitioned(&topic, &metadata).await.map(drop);
+        }
+        for partition in &names {
+            tenancy.delete_partition_placeholder(partition).await?;
+        }
+        names.push(topic.clone());
+        if !self.is_any_stored(&names).await? && tenancy.partitioned(&topic).await?.is_none() {
+            self.delete_feature_state(Deleted::InactiveTopic(&topic)).await?;
+            self.delete_own_schema(&topic).await?;
+            self.drop_topic_policies_or_warn(&topic).await;
+        }
+        Ok(())
+    }
+
+    async fn is_any_stored(&self, topics: &[TopicName]) -> Result<bool, BrokerError> {
+        for topic in topics {
+            if self.inner().tenancy.managed_ledger_exists(topic).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn delete_closed(

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log};
 use bytes::Bytes;
+use managed_ledger::Position;
 use pulsar_proto::TopicName;
 use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, Sequencing, SubscriptionRequest,
@@ -43,6 +44,27 @@ impl Session {
 }
 
 impl Broker {
+    /// Returns the position of the entry that holds the message with this index, or of the first one after it that is
+    /// still stored. Returns `None` if there is neither.
+    pub async fn position_of_index(&self, topic: &TopicName, index: u64) -> Result<Option<Position>, BrokerError> {
+        let opened = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::OpenLog { reply }).await?;
+        let mut log = opened.into_handle(self.inner().storage.clone()).uncounted();
+        let failed = |error: FetchError| match error {
+            FetchError::Unindexed(_) => BrokerError::new(BrokerErrorKind::PreconditionFailed, error.to_string()),
+            _ => BrokerError::new(BrokerErrorKind::ServiceNotReady, error.to_string()),
+        };
+        let mut offset = index.max(log.earliest().await.map_err(failed)?);
+        let end = log.offsets().map_err(failed)?.end;
+        while offset < end {
+            let fetched = search_from(&mut log, offset).await.map_err(failed)?;
+            if let Some(entry) = fetched.entries.first() {
+                return Ok(Some(entry.position));
+            }
+            offset = fetched.next_offset;
+        }
+        Ok(None)
+    }
+
     /// Returns the offsets of the first entry that a subscription has not acknowledged, if there is one.
     ///
     /// # Errors

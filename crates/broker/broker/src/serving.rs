@@ -208,6 +208,7 @@ impl Broker {
         let limits = SharedLimits::new(config.rates.publish, config.rates.dispatch, count);
         let (deletions_tx, deletions_rx) = mpsc::channel(MAX_PENDING_DELETIONS);
         let (remotes, remote_tasks) = Remotes::new();
+        let unacked = Arc::new(topics::BrokerUnacked::default());
         let mut threads = Vec::new();
         for (index, mailbox) in shards.iter().enumerate() {
             let env = Env {
@@ -216,6 +217,7 @@ impl Broker {
                 producer_names: producer_names.clone(),
                 outbound: outbound.clone(),
                 limits: limits.clone(),
+                unacked: unacked.clone(),
                 shard: index,
                 inactive_deletions: deletions_tx.clone(),
                 publish_latencies: PublishLatencies::default(),

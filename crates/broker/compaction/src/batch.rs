@@ -74,7 +74,7 @@ fn put_compacted_out(batch: &mut BytesMut) {
 
 /// Builds the payload block of a filtered batch. `payload_len` is the payload's size before filtering.
 fn build(metadata: &[u8], codec: CompressionType, payload_len: usize, batch: &Bytes) -> Bytes {
-    let mut metadata = metadata.to_vec();
+    let mut metadata = without_kept_indexes(metadata).unwrap_or_else(|_| metadata.to_vec());
     let mut payload = compress(codec, batch);
     if codec != CompressionType::None && payload.len() > payload_len.max(SMALL_PAYLOAD) {
         // Our compressors may do worse than the client's, and a batch that has grown may exceed a consumer's size
@@ -91,12 +91,27 @@ fn build(metadata: &[u8], codec: CompressionType, payload_len: usize, batch: &By
     PayloadBlock::build_encoded(&metadata, &payload).into_bytes()
 }
 
+/// Pulsar 4.1 and newer list the messages that their compaction has kept. That list is now outdated.
+fn without_kept_indexes(mut metadata: &[u8]) -> Result<Vec<u8>, prost::DecodeError> {
+    let mut rest = Vec::with_capacity(metadata.len());
+    while !metadata.is_empty() {
+        let field = metadata;
+        let (number, wire_type) = prost::encoding::decode_key(&mut metadata)?;
+        prost::encoding::skip_field(wire_type, number, &mut metadata, Default::default())?;
+        if number != COMPACTED_BATCH_INDEXES {
+            rest.extend_from_slice(&field[..field.len() - metadata.len()]);
+        }
+    }
+    Ok(rest)
+}
+
 /// A payload size that is within every consumer's limit.
 const SMALL_PAYLOAD: usize = 64 * 1024;
 
 /// Protobuf field numbers in `MessageMetadata`.
 const COMPRESSION: u32 = 8;
 const UNCOMPRESSED_SIZE: u32 = 9;
+const COMPACTED_BATCH_INDEXES: u32 = 31;
 
 #[cfg(test)]
 mod tests {

@@ -86,6 +86,9 @@ pub struct TopicStats {
     pub delayed_message_index_size_in_bytes: u64,
     pub compaction: CompactionStats,
     pub owner_broker: String,
+    pub topic_creation_time_stamp: u64,
+    /// 0 if nothing has been published since the topic was opened.
+    pub last_publish_time_stamp: u64,
 }
 
 /// The `compaction` part of [`TopicStats`].
@@ -147,6 +150,9 @@ pub struct SubscriptionStats {
     pub active_consumer_name: Option<String>,
     pub msg_rate_expired: f64,
     pub total_msg_expired: u64,
+    pub msg_expired: u64,
+    /// Always -1, as in Pulsar by default.
+    pub oldest_backlog_message_age_seconds: i64,
     pub last_expire_timestamp: u64,
     pub last_consumed_flow_timestamp: u64,
     pub last_consumed_timestamp: u64,
@@ -200,6 +206,8 @@ pub struct ConsumerStats {
     pub unacked_messages: u64,
     pub avg_messages_per_entry: u32,
     pub blocked_consumer_on_unacked_msgs: bool,
+    pub first_messages_sent_timestamp: u64,
+    pub first_consumed_flow_timestamp: u64,
     pub draining_hashes_count: u32,
     pub draining_hashes_cleared_total: u64,
     pub draining_hashes_unacked_messages: u32,
@@ -319,6 +327,8 @@ pub struct MetricsDetail {
     pub replication: bool,
     pub consumers: bool,
     pub producers: bool,
+    pub cursors: bool,
+    pub properties: bool,
 }
 
 /// One topic's values for `/metrics`. They are cheap to collect: the only strings are names.
@@ -355,6 +365,7 @@ pub struct TopicMetrics {
     pub replication: Vec<ReplicationMetrics>,
     pub subscription_metrics: Vec<SubscriptionMetrics>,
     pub producer_metrics: Vec<ProducerMetrics>,
+    pub properties: BTreeMap<String, String>,
 }
 
 impl TopicMetrics {
@@ -457,6 +468,8 @@ pub struct SubscriptionMetrics {
     pub rate_expired: f64,
     pub drop_rate: f64,
     pub total_expired: u64,
+    /// Set if [`MetricsDetail::cursors`] asks for it.
+    pub acked_ranges: Option<u64>,
     /// The number of entries in the replay queue, which holds entries waiting for redelivery.
     pub in_replay: u64,
     /// The limit of unacknowledged messages is reached.
@@ -555,6 +568,8 @@ impl TopicStats {
         self.publish_rate_limited_times += other.publish_rate_limited_times;
         self.offloaded_storage_size += other.offloaded_storage_size;
         self.waiting_publishers += other.waiting_publishers;
+        self.topic_creation_time_stamp = earlier(self.topic_creation_time_stamp, other.topic_creation_time_stamp);
+        self.last_publish_time_stamp = self.last_publish_time_stamp.max(other.last_publish_time_stamp);
         if self.deduplication_status.is_empty() {
             self.deduplication_status.clone_from(&other.deduplication_status);
         }
@@ -618,6 +633,7 @@ impl SubscriptionStats {
         self.unacked_messages += other.unacked_messages;
         self.msg_rate_expired += other.msg_rate_expired;
         self.total_msg_expired += other.total_msg_expired;
+        self.msg_expired += other.msg_expired;
         self.is_replicated |= other.is_replicated;
         self.replicated |= other.replicated;
         if self.sub_type == "None" {

@@ -134,6 +134,7 @@ fn directory(keys: &Keys, own_host: &str, node: Option<&InNode>) -> DirectoryCon
             ratio: keys.quarantine_ratio.0,
         }),
         own_host: Some(own_host.to_owned()),
+        weighs_disks: keys.weighs_disks,
         local: node.map(|node| node.bookie.clone()),
         groups: keys.groups.0.iter().cloned().collect(),
         secondary_groups: keys.secondary_groups.0.iter().cloned().collect(),

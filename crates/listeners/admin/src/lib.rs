@@ -150,6 +150,16 @@ pub struct Settings {
     pub producer_metrics: bool,
     /// Whether metrics are exposed per bundle (`exposeBundlesMetricsInPrometheus`).
     pub bundle_metrics: bool,
+    /// `exposeManagedLedgerMetricsInPrometheus`
+    pub ledger_metrics: bool,
+    /// `exposeManagedCursorMetricsInPrometheus`
+    pub cursor_metrics: bool,
+    /// `splitTopicAndPartitionLabelInPrometheus`
+    pub partition_label: bool,
+    /// `allowedTopicPropertyKeysForMetrics`, if `exposeCustomTopicMetricLabelsEnabled` is set.
+    pub property_labels: Option<Vec<String>>,
+    /// `allowAclChangesOnNonExistentTopics`
+    pub grants_on_missing_topics: bool,
     /// Whether any store can be used (`managedLedgerOffloadDriver`, `managedLedgerOffloadAllowedEndpoints`).
     pub has_tiered_storage: bool,
     /// URL of the cluster's metadata store.

@@ -7,7 +7,9 @@
 
 mod bundles;
 mod families;
+pub(crate) mod labels;
 mod load_balancer;
+mod managed_ledgers;
 mod monitoring;
 mod snapshots;
 mod transactions;
@@ -63,6 +65,8 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     let detail = MetricsDetail {
         consumers: settings.consumer_metrics,
         producers: settings.producer_metrics,
+        cursors: settings.cursor_metrics,
+        properties: settings.property_labels.is_some(),
         replication: admin.broker.config().replication.has_metrics,
     };
     let (broker, mut scrape_permit) = (&admin.broker, None);
@@ -74,6 +78,10 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     let mut page = Page::new(&broker.config().cluster);
     let (mut sums, mut transactions, mut bundles) = (Sums::default(), Transactions::default(), Bundles::default());
     let mut rows = Vec::new();
+    let mut topic_labels = labels::TopicLabels::default();
+    if detail.cursors {
+        page.family(managed_ledgers::CURSOR_RANGES, "gauge");
+    }
     // The batches are listed shard by shard. Working on each part of the list at once keeps all shards busy, and asking
     // for a second batch keeps them busy while this thread handles the first.
     let mut batches = broker.stats_collector().open_topics().await.into_iter();
@@ -86,12 +94,21 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     while let Some(topics) = collected.next().await {
         for topic in &topics {
             sums.add(topic);
+            if detail.cursors {
+                page.cursors(topic);
+            }
             transactions.topic(topic, settings.topic_metrics);
             if settings.bundle_metrics {
                 bundles.add(broker, topic).await;
             }
         }
-        if settings.topic_metrics {
+        if settings.topic_metrics && (settings.partition_label || detail.properties) {
+            let mut labelled = Vec::new();
+            for topic in topics {
+                labelled.push(topic_labels.row(&admin, topic).await);
+            }
+            rows.push(Rows::new(labelled));
+        } else if settings.topic_metrics {
             rows.push(Rows::new(topics.into_iter().map(Row::of_topic).collect()));
         }
     }
@@ -117,6 +134,9 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     page.load_balancer(broker);
     page.snapshots(broker.stats_collector().snapshots().await);
     page.topics_of_namespaces(&sums);
+    if settings.ledger_metrics {
+        page.managed_ledgers(&sums);
+    }
     page.transactions(transactions);
     if settings.bundle_metrics {
         page.bundles(broker, &bundles);

@@ -55,6 +55,7 @@ pub(crate) fn routes() -> Routes {
         .route("/{tenant}/{namespace}/unsubscribe/{subscription}", post(unsubscribing, unsubscribe))
         .route("/{tenant}/{namespace}/{bundle}/clearBacklog", post(clearing, clear_backlog))
         .route("/{tenant}/{namespace}/{bundle}/clearBacklog/{subscription}", post(clearing, clear_backlog))
+        .route("/{tenant}/{namespace}/{bundle}/clearSubscriptionBacklog/{subscription}", post(clearing, clear_backlog))
         .route("/{tenant}/{namespace}/{bundle}/unsubscribe/{subscription}", post(unsubscribing, unsubscribe))
 }
 

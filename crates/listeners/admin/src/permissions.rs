@@ -14,7 +14,6 @@ use crate::path::{PathParams, Topic};
 use crate::permission_checks::{Routes, delete, get, post, require};
 use crate::reply::{self, Answer, OverrideError, Refusal};
 use crate::request::Body;
-use crate::unsupported::check_exists;
 use crate::{Admin, path, policies};
 
 /// The field of the namespace policies that holds the grants.
@@ -219,6 +218,14 @@ async fn revoke_topic(State(admin): State<Admin>, Topic(topic): Topic, Path(Role
     check_revocable(&admin, &topic).await?;
     change(&admin, &topic.namespace(), |auth| auth.revoke(&topic, &role)).await?;
     reply::no_content()
+}
+
+async fn check_exists(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
+    if admin.settings().grants_on_missing_topics {
+        Ok(())
+    } else {
+        crate::unsupported::check_exists(admin, topic).await
+    }
 }
 
 /// Checks that the topic exists or still has grants. A grant that has outlived its topic can also be revoked.

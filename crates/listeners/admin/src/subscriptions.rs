@@ -47,6 +47,7 @@ pub(crate) fn routes() -> Routes {
         .route(&of_topic("ledger/{ledger}/entry/{entry}"), get(peeking, message).showing_messages())
         .route(&of_topic("ledger/{ledger}/entries/{entry}"), get(peeking, message_page).showing_messages())
         .route(&of_topic("messageid/{number}"), get(peeking, message_id_by_time))
+        .route(&of_topic("getMessageIdByIndex"), get(peeking, message_id_by_index))
         .route(&of_topic("examinemessage"), get(peeking, examine).showing_messages())
         .route(&of_topic("lastMessageId"), get(peeking, last_message_id))
         .route(&of_topic("backlogSize"), put(Permission::Topic(Do::GetBacklogSize), backlog_size))
@@ -410,6 +411,26 @@ async fn message_id_by_time(
     Path(Number { number: time_ms }): Path<Number<i64>>,
 ) -> Answer {
     let position = admin.broker.message_id_by_time(&topic, u64::try_from(time_ms).unwrap_or(0)).await?;
+    reply::json(message_id(&topic, position, -1))
+}
+
+#[derive(Deserialize)]
+struct IndexQuery {
+    index: Option<i64>,
+}
+
+async fn message_id_by_index(
+    State(admin): State<Admin>,
+    ServedTopic(topic): ServedTopic,
+    Query(query): Query<IndexQuery>,
+) -> Answer {
+    let index = query.index.and_then(|index| u64::try_from(index).ok());
+    let index = index.ok_or_else(|| Refusal::precondition("Invalid message index: expected a number from 0"))?;
+    if admin.broker.partitioned_metadata(&topic).await?.is_some() {
+        return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "Each partition has its own indexes: name one"));
+    }
+    let found = admin.broker.position_of_index(&topic, index).await?;
+    let position = found.ok_or_else(|| Refusal::not_found(format!("Message not found for index {index}")))?;
     reply::json(message_id(&topic, position, -1))
 }
 

@@ -90,7 +90,8 @@ impl ReplicaPlacement<'_> {
     /// Returns the writable bookies outside the ensemble, so that a bookie being replaced is not chosen again.
     fn free<'b>(&'b self, ensemble: &[BookieId], writable: &'b BTreeSet<BookieId>) -> Vec<Candidate<'b>> {
         let free = writable.iter().filter(|bookie| !ensemble.contains(bookie));
-        free.map(|bookie| Candidate { bookie, location: self.location_of(bookie), is_quarantined: false }).collect()
+        free.map(|bookie| Candidate { bookie, location: self.location_of(bookie), is_quarantined: false, weight: 1 })
+            .collect()
     }
 
     fn location_of(&self, bookie: &BookieId) -> &Location {

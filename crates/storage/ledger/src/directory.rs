@@ -16,6 +16,7 @@ mod quarantine;
 mod reachability;
 #[cfg(test)]
 mod tests;
+mod weights;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -104,6 +105,7 @@ impl RegisteredBookies {
         let racks = stores.racks.watch(RACKS_PATH);
         let remote = RemoteBookies::new(stores.ledgers.clone(), stores.root.clone(), remote, runtime.clone());
         let local = config.local.clone();
+        let weighs_disks = config.weighs_disks;
         let state =
             State { known: KnownBookies::new(config), rng, racks: None, adheres: true, is_alone: local.is_some() };
         let directory = Arc::new(Directory { stores, remote, local, began: Instant::now(), state: Mutex::new(state) });
@@ -116,6 +118,7 @@ impl RegisteredBookies {
                     biased;
                     () = directory.clone().follow(registrations, racks) => {}
                     () = directory.compare_disks() => {}
+                    () = directory.weigh_disks(), if weighs_disks => {}
                 }
             }
         };

@@ -50,6 +50,8 @@ pub struct Candidate<'a> {
     pub location: &'a Location,
     /// The bookie failed often recently, and is chosen only if the other candidates are not enough.
     pub is_quarantined: bool,
+    /// Among equally suitable candidates, the chance of being chosen is proportional to this.
+    pub weight: u64,
 }
 
 /// How well an ensemble adheres to a placement policy.
@@ -175,6 +177,13 @@ impl Placement<'_> {
         candidates
             .retain(|candidate| !self.excluded.contains(candidate.bookie) && self.policy.admits(candidate.location));
         candidates.shuffle(rng);
+        if candidates.windows(2).any(|pair| pair[0].weight != pair[1].weight) {
+            // Each draws an exponential waiting time at the rate of its weight. Positive floats sort like their bits.
+            candidates.sort_by_cached_key(|candidate| {
+                let uniform = (f64::from(rng.next_u32()) + 0.5) / (f64::from(u32::MAX) + 1.0);
+                (-uniform.ln() / candidate.weight as f64).to_bits()
+            });
+        }
         candidates.sort_by_key(|candidate| candidate.is_quarantined);
         let healthy = candidates.partition_point(|candidate| !candidate.is_quarantined);
         let free = candidates.into_iter().enumerate().map(|(rank, candidate)| FreeBookie {

@@ -161,6 +161,13 @@ fn every_verb_is_compared() {
         .retain(|verb| !matches!(verb.split_once(' '), Some(("sinks" | "sources", "create" | "update" | "localrun"))));
     // Pulsar does not have these groups. They run in `tests/e2e/console/test_console_protocols.py`.
     missing.retain(|verb| !matches!(verb.split_once(' '), Some(("messages" | "kafka" | "mqtt" | "amqp", _))));
+    // The recorded client is that of Pulsar 4.0. `test_pulsar_5.py` runs the verbs of later versions.
+    let is_newer = |verb: &str| {
+        let of_topic =
+            verb.starts_with("topicPolicies") && (verb.ends_with("expiration-time") || verb.ends_with(" delete"));
+        of_topic || ["-by-index", "-for-metrics", "metadata-migration status"].iter().any(|end| verb.ends_with(end))
+    };
+    let missing: Vec<_> = missing.into_iter().filter(|verb| !is_newer(verb)).collect();
     assert_eq!(missing, ["topics offload", "brokers load", "schemas extract"]);
 }
 

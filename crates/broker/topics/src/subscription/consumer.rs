@@ -80,6 +80,8 @@ pub(crate) struct ConsumerCounters {
     pub last_acked_ms: u64,
     pub last_consumed_ms: u64,
     pub last_flow_ms: u64,
+    pub first_flow_ms: u64,
+    pub first_sent_ms: u64,
 }
 
 impl Consumer {

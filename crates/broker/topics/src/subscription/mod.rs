@@ -61,6 +61,8 @@ pub(crate) use self::queueing::{Handover, WorkQueue};
 pub(crate) struct DispatchLimits {
     /// Maximum entries per read.
     pub read_entries: usize,
+    /// Whether reads are sized by the average number of messages in an entry.
+    pub is_precise: bool,
     /// Maximum consecutive entries for one consumer in round-robin dispatch.
     pub round_robin_entries: usize,
     /// The limits on unacknowledged messages, for one consumer and (next field) in total.
@@ -514,6 +516,10 @@ impl Subscription {
         }
     }
 
+    pub(crate) fn block_if_over_limit(&mut self) {
+        self.blocked |= self.consumers.unacked() >= self.limits.unacked_per_subscription;
+    }
+
     /// Applies new limits. Returns true if dispatch may be possible again.
     pub(crate) fn set_limits(&mut self, limits: DispatchLimits) -> bool {
         self.limits = limits;
@@ -608,6 +614,9 @@ impl Subscription {
         self.counters.last_flow_ms = now_ms;
         let known = self.consumers.change(key, |consumer| {
             consumer.permits += i64::from(permits);
+            if consumer.counters.first_flow_ms == 0 {
+                consumer.counters.first_flow_ms = now_ms;
+            }
             consumer.counters.last_flow_ms = now_ms;
         });
         self.wake(key);

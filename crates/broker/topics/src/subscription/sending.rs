@@ -21,7 +21,8 @@ impl Subscription {
             return self.next_key_shared_read(out);
         }
         let (topic, weight) = (self.topic, self.refused_weight);
-        let most = self.limits.read_entries;
+        let batch = if self.limits.is_precise { self.average_batch() } else { 1 };
+        let most = self.limits.read_entries.saturating_mul(batch);
         // Check the connections too; otherwise entries would be read repeatedly without being sent.
         let entries = match self.active_consumer() {
             Some(active) if active.can_receive(weight, topic, out) => {
@@ -33,6 +34,7 @@ impl Subscription {
         if entries == 0 {
             return None;
         }
+        let entries = if batch > 1 { entries.div_ceil(batch) } else { entries };
         let may_read_on = !self.failed_next.is_backing_off && !self.waits_for_index() && !self.has_read_far_ahead();
         if !may_read_on {
             self.choose_by_priority(entries);
@@ -50,6 +52,12 @@ impl Subscription {
             fits
         });
         Some(ReadRequest { kind: ReadKind::Replay, from: first, entries: run.count() })
+    }
+
+    /// The number of messages per entry that the active or the first consumer has received; at least 1.
+    fn average_batch(&self) -> usize {
+        let counters = self.active_consumer().or_else(|| self.consumers.iter().next()).map(|one| one.counters);
+        counters.and_then(|sent| sent.messages_out.checked_div(sent.entries_out)).unwrap_or(1).max(1) as usize
     }
 
     /// Says whether an entry that was read is still wanted.
@@ -160,6 +168,9 @@ impl Subscription {
                 is_shared && consumer.worker.is_none() && consumer.unacked >= self.limits.unacked_per_consumer;
             consumer.counters.messages_out += messages;
             consumer.counters.bytes_out += bytes;
+            if consumer.counters.entries_out == 0 {
+                consumer.counters.first_sent_ms = now_ms;
+            }
             consumer.counters.entries_out += 1;
             consumer.counters.redelivered += redelivered;
             consumer.counters.last_consumed_ms = now_ms;

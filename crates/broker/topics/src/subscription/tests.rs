@@ -55,6 +55,7 @@ const TOPIC: &str = "persistent://public/default/t";
 
 fn limits() -> DispatchLimits {
     DispatchLimits {
+        is_precise: false,
         read_entries: 100,
         round_robin_entries: 2,
         unacked_per_consumer: 1000,

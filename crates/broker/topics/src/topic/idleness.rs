@@ -166,6 +166,12 @@ impl Topic {
         }
         let Some(since_ms) = self.maintenance.idleness.inactive_since_ms else { return };
         let inactive_ms = u128::from(ctx.now.monotonic_ms.saturating_sub(since_ms));
+        if ctx.env.config.closes_inactive_topics {
+            if inactive_ms >= policy.max_inactive_duration.as_millis() {
+                self.close_if_unused(ctx);
+            }
+            return;
+        }
         let retained = match self.ledger.managed().map(ManagedLedger::config) {
             Some(config) => match config.retention.time {
                 RetentionTime::Unlimited => true,

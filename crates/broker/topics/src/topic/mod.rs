@@ -33,6 +33,7 @@ mod termination;
 mod throttling;
 mod tokens;
 mod traced;
+mod unacked_limit;
 mod unused_subscriptions;
 mod work_queues;
 
@@ -87,6 +88,7 @@ pub use self::storage_metrics::{
     PUBLISH_US, PublishCounts, PublishLatencies, ReadRate, StorageMetrics, WindowHistogram,
 };
 pub(crate) use self::traced::TracedDeliveries;
+pub use self::unacked_limit::BrokerUnacked;
 pub(crate) use self::unused_subscriptions::Usage;
 
 /// How long a closing topic waits for its pending publishes to be answered. A commit takes milliseconds, so a write
@@ -125,6 +127,7 @@ pub struct Env {
     pub outbound: Arc<OutboundBudget>,
     /// The rate limits shared by all topics of the broker.
     pub limits: SharedLimits,
+    pub unacked: Arc<BrokerUnacked>,
     /// The index of this shard in the broker.
     pub shard: usize,
     /// Receives the topics that are deleted for inactivity.
@@ -201,6 +204,7 @@ pub(crate) struct Topic {
 struct Maintenance {
     idleness: Idleness,
     quota: QuotaChecking,
+    unacked: Option<Box<unacked_limit::UnackedShare>>,
     /// Times the checks for expired messages.
     expiry_window: rates::Window,
     /// Times the checks for unused subscriptions.
@@ -273,6 +277,7 @@ impl Topic {
             is_migrating: false,
             tokens: Tokens::default(),
             maintenance: Maintenance {
+                unacked: None,
                 idleness: Idleness::default(),
                 quota: QuotaChecking::default(),
                 expiry_window: rates::Window::new(ctx.now.monotonic_ms),
@@ -605,6 +610,7 @@ impl Topic {
         self.tick_traces(ctx.now.monotonic_us);
         self.continue_migration(ctx);
         self.note_idleness(ctx);
+        self.report_unacked(ctx);
         self.expire_by_age(ctx);
         self.delete_unused_subscriptions(ctx);
         if let State::Draining { until_ms, .. } = self.state

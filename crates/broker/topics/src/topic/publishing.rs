@@ -395,6 +395,7 @@ impl Topic {
             self.traces.published(self.publishing.for_trace(&publish), Ok(position), ctx);
         }
         self.meters.counters.entries_in += 1;
+        self.meters.counters.last_publish_ms = ctx.now.unix_ms;
         self.meters.counters.messages_in += u64::from(publish.messages);
         self.meters.counters.bytes_in += publish.bytes as u64;
         self.meters.counters.chunks_in += u64::from(publish.is_chunk);

@@ -66,6 +66,7 @@ pub(super) struct TopicCounters {
     pub messages_in: u64,
     pub bytes_in: u64,
     pub chunks_in: u64,
+    pub last_publish_ms: u64,
     /// The totals of subscriptions that no longer exist, and of readers by offset.
     pub messages_out_before: u64,
     pub bytes_out_before: u64,
@@ -248,6 +249,8 @@ impl Topic {
             topic_epoch: self.publishing.access.epoch,
             replication: self.followers.replication.stats(&self.ledger, &self.publishing, now),
             owner_broker: env.config.broker_id.clone(),
+            topic_creation_time_stamp: self.ledger.managed().map_or(0, ManagedLedger::created_ms),
+            last_publish_time_stamp: self.meters.counters.last_publish_ms,
             publish_rate_limited_times: self.publish_waits(),
             ..TopicStats::default()
         };
@@ -303,6 +306,8 @@ impl Topic {
             sub_type: subscription.sub_type().map_or("None", SubscriptionType::name).to_owned(),
             active_consumer_name: subscription.active_consumer().map(|consumer| consumer.name.to_string()),
             total_msg_expired: counters.expired,
+            msg_expired: counters.expired,
+            oldest_backlog_message_age_seconds: -1,
             last_expire_timestamp: counters.last_expire_ms,
             last_consumed_flow_timestamp: counters.last_flow_ms,
             last_consumed_timestamp: counters.last_consumed_ms,
@@ -416,6 +421,7 @@ impl Topic {
             },
             subscription_metrics,
             producer_metrics,
+            properties: if detail.properties { self.properties() } else { BTreeMap::new() },
         }
     }
 
@@ -463,6 +469,11 @@ impl Topic {
             rate_expired,
             drop_rate: subscription.dropped.per_second,
             total_expired: counters.expired,
+            acked_ranges: self
+                .ledger
+                .managed()
+                .filter(|_| detail.cursors)
+                .map(|log| log.acked_ranges(subscription.cursor) as u64),
             in_replay: subscription.in_replay() as u64,
             blocked: subscription.is_blocked(),
             last_expire_ms: counters.last_expire_ms,
@@ -510,6 +521,8 @@ pub(super) fn consumer_stats(consumer: &Consumer, assignment: Option<&KeyAssignm
         last_acked_timestamp: counters.last_acked_ms,
         last_consumed_timestamp: counters.last_consumed_ms,
         last_consumed_flow_timestamp: counters.last_flow_ms,
+        first_messages_sent_timestamp: counters.first_sent_ms,
+        first_consumed_flow_timestamp: counters.first_flow_ms,
         metadata: consumer.metadata.clone(),
         last_acked_time: iso(counters.last_acked_ms),
         last_consumed_time: iso(counters.last_consumed_ms),

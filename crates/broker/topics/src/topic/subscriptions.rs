@@ -188,9 +188,11 @@ impl Topic {
         };
         DispatchLimits {
             read_entries: config.dispatcher_max_read_entries,
+            is_precise: config.precise_flow_control,
             round_robin_entries: config.dispatcher_max_round_robin_entries,
             unacked_per_consumer: unacked(policies.max_unacked_per_consumer),
-            unacked_per_subscription: unacked(policies.max_unacked_per_subscription),
+            unacked_per_subscription: unacked(policies.max_unacked_per_subscription)
+                .min(unacked(self.maintenance.unacked.as_ref().and_then(|share| share.limit))),
             max_consumers: policies.max_consumers_per_subscription.map_or(usize::MAX, |max| max as usize),
             // A non-persistent topic has no acknowledgements to wait for, and would lose the messages published during
             // the delay.

@@ -93,6 +93,13 @@ pub(super) const POLICIES: &[Policy] = &[
         "subscription_expiration_time_minutes",
         |body| values::number_from_0(body, "Invalid value for subscription expiration time"),
     ),
+    policy("allowedTopicPropertyKeysForMetrics", Of::All, "allowed_topic_property_keys_for_metrics", |body| {
+        let keys = values::names(body)?;
+        match keys.iter().find(|key| !crate::metrics::labels::is_label_name(key)) {
+            Some(key) => Err(Refusal::precondition(format!("`{key}` is not a valid label name, or is reserved"))),
+            None => Ok(Some(json!(keys))),
+        }
+    }),
     policy("persistence", Of::Persistence, "persistence", values::persistence),
     policy("deduplication", Of::Deduplication, "deduplicationEnabled", values::flag),
     Policy {

@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 
 use crate::Admin;
 use crate::path::{PolicyTopic, Subscription};
-use crate::permission_checks::{Endpoint, Routes, get, post};
+use crate::permission_checks::{Endpoint, Routes, delete, get, post};
 use crate::policies::clusters::{add_removal_notices, check_replication};
 use crate::policies::{offload, values};
 use crate::reply::{self, Answer, Refusal};
@@ -36,6 +36,8 @@ pub(crate) fn routes() -> Routes {
     }
     let log_configs = post(Permission::TopicPolicy(PolicyName::All, Access::Write), update_log_configs);
     router = router.route("/{tenant}/{namespace}/{topic}/logConfigs", log_configs);
+    let all = delete(Permission::TopicPolicy(PolicyName::All, Access::Write), remove_all);
+    router = router.route("/{tenant}/{namespace}/{topic}/policies", all);
     let permission = |access| Permission::TopicPolicy(PolicyName::Rate, access);
     let of_subscription = get(permission(Access::Read), rate_of_subscription)
         .post(permission(Access::Write), set_rate_of_subscription)
@@ -53,6 +55,7 @@ struct Query {
     applied: Option<bool>,
     #[serde(rename = "messageTTL")]
     message_ttl: Option<String>,
+    subscription_expiration_time: Option<String>,
 }
 
 impl Query {
@@ -170,8 +173,11 @@ async fn write(
     body: Body,
 ) -> Answer {
     check_topic(&admin, &topic).await?;
-    // The message TTL is the only policy that is sent in the query instead of the body.
-    let given = if policy.path == "messageTTL" { query.message_ttl.clone().map(Value::String) } else { body.value() };
+    let given = match policy.path {
+        "messageTTL" => query.message_ttl.clone().map(Value::String),
+        "subscriptionExpirationTime" => query.subscription_expiration_time.clone().map(Value::String),
+        _ => body.value(),
+    };
     let value = (policy.accept)(&admin, given)?;
     if policy.path == "replication" {
         check_clusters(&admin, &topic, query.scope(), &values::names(value.clone())?).await?;
@@ -189,6 +195,13 @@ async fn write(
         admin.broker.subscriptions(&topic).await?;
     }
     Ok(answer)
+}
+
+/// Removes all local and global policies of a topic.
+async fn remove_all(State(admin): State<Admin>, PolicyTopic(topic): PolicyTopic) -> Answer {
+    let clear = |fields: &mut Map<String, Value>| fields.retain(|name, _| name == "isGlobal");
+    change(&admin, &topic, Scope::Global, clear).await?;
+    change(&admin, &topic, Scope::Local, clear).await
 }
 
 async fn check_clusters(admin: &Admin, topic: &TopicName, scope: Scope, clusters: &[String]) -> Result<(), Refusal> {

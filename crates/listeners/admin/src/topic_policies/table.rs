@@ -112,6 +112,15 @@ pub(super) const POLICIES: &[Policy] = &[
         })
     },
     Policy {
+        applied: Some(|all| json!(all.subscription_expiration.map_or(0, |time| time.as_secs() / 60))),
+        ..policy(
+            "subscriptionExpirationTime",
+            Of::SubscriptionExpirationTime,
+            "subscriptionExpirationTimeInMinutes",
+            |_, body| values::number_from_0(body, "Invalid value for subscription expiration time"),
+        )
+    },
+    Policy {
         applied: Some(|all| json!(all.persistence.clone().unwrap_or_default())),
         ..policy("persistence", Of::Persistence, "persistence", |_, body| values::persistence(body))
     },

@@ -24,6 +24,8 @@ pub struct DirectoryConfig {
     /// The host name or address under which this process may be listed in the rack configuration.
     pub own_host: Option<String>,
     pub local: Option<LocalBookie>,
+    /// `bookkeeperDiskWeightBasedPlacementEnabled`: bookies with more free space get more ledgers.
+    pub weighs_disks: bool,
     /// `bookkeeperClientIsolationGroups`: ledgers are placed only on bookies of these groups. Empty means no
     /// restriction.
     pub groups: BTreeSet<String>,
@@ -39,6 +41,7 @@ impl Default for DirectoryConfig {
             quarantine: Some(QuarantineConfig::default()),
             own_host: None,
             local: None,
+            weighs_disks: false,
             groups: BTreeSet::new(),
             secondary_groups: BTreeSet::new(),
         }
@@ -79,6 +82,7 @@ pub(super) struct KnownBookies {
     config: DirectoryConfig,
     /// Whether new ensembles include the local bookie.
     pub(super) prefers_local: bool,
+    pub(super) weights: super::weights::DiskWeights,
     listing: Listing,
     racks: Racks,
     quarantine: Quarantine,
@@ -92,6 +96,7 @@ impl KnownBookies {
         KnownBookies {
             config,
             prefers_local: true,
+            weights: Default::default(),
             listing: Listing::default(),
             racks: Racks::default(),
             quarantine,
@@ -202,6 +207,7 @@ impl KnownBookies {
             bookie,
             location: self.location(bookie),
             is_quarantined: self.quarantine.contains(now, bookie),
+            weight: self.weights.of(bookie),
         };
         allowed.map(candidate).collect()
     }

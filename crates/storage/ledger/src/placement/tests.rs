@@ -31,7 +31,7 @@ fn parse_bookies(locations: &str, policy: &Policy) -> Vec<TestBookie> {
 
 fn candidates(standing: &[TestBookie]) -> Vec<Candidate<'_>> {
     let known = standing.iter().map(|TestBookie { bookie, at, is_quarantined }| (bookie, at, *is_quarantined));
-    known.map(|(bookie, location, is_quarantined)| Candidate { bookie, location, is_quarantined }).collect()
+    known.map(|(bookie, location, is_quarantined)| Candidate { bookie, location, is_quarantined, weight: 1 }).collect()
 }
 
 fn at_least(count: usize) -> Minimum {
@@ -338,7 +338,7 @@ impl Case {
         let known = free.iter().map(|(bookie, at)| (bookie, at)).chain(members.iter().copied());
         let failed = open.iter().filter_map(|position| members.get(*position)).map(|(bookie, _)| (*bookie).clone());
         let candidates: Vec<_> =
-            known.map(|(bookie, location)| Candidate { bookie, location, is_quarantined: false }).collect();
+            known.map(|(bookie, location)| Candidate { bookie, location, is_quarantined: false, weight: 1 }).collect();
         let policy = self.policy();
         let placement = Placement {
             policy: &policy,

@@ -153,6 +153,7 @@ impl Process {
         let (retired, _) = mpsc::channel::<InactiveTopicDeletion>(1);
         for (index, mailbox) in process.shards.iter().enumerate() {
             let env = Env {
+                unacked: Default::default(),
                 remotes: topics::Remotes::new().0,
                 config: config.clone(),
                 mailbox: mailbox.clone(),
