@@ -51,6 +51,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("balance", Script("balance"), "Check that three brokers even out a skewed load, and then leave it alone"),
         ("mixed-cluster", Script("mixed_cluster"), "Run one Java and two Hulse brokers under each kind of leader, and kill both kinds"),
         ("million", Script("million"), "Send a million messages through every subscription type and queue size"),
+        ("pulsar-5", Script("pulsar_5"), "Check the V5 client of Pulsar 5, and move topics to its broker and back"),
         ("kafka-costs", Script("kafka_costs"), "Measure the disk and memory of compaction, idle partitions, many groups, and CPU per Kafka record"),
         ("kafka-differential", Script("kafka_differential"), "Compare records, compaction and retention with Apache Kafka in seeded histories"),
         ("kafka-groups", Script("kafka_groups"), "Time a new Kafka group's first record, and mix both group protocols with Java members"),

@@ -1,0 +1,92 @@
+"""Checks Hulse with the V5 client of Pulsar 5.0.1, and in a cluster with its broker. It needs Java 21 or newer."""
+
+import argparse
+import pathlib
+import subprocess
+import tempfile
+
+import cluster
+import languages
+from harness import E2E, running_cluster
+from hulse import BINARY, Server, until
+from zookeeper_wire import Nodes
+
+TOPICS = "/admin/v2/persistent/public/default"
+SCHEMAS = "/admin/v2/schemas/public/default"
+SCALABLE = "/admin/v2/scalable/public/scaled/x"
+EXTERNAL = {"type": "EXTERNAL", "schema": "", "properties": {}}
+
+
+def change(server: Server, method: str, path: str, body: object = None) -> None:
+    answer = server.call(method, path, body)
+    assert answer[0] < 300, (path, answer)
+
+
+def clients(java: list[str], folder: pathlib.Path) -> None:
+    server = Server(folder / "data", settings={"brokerDeduplicationEnabled": "true"}).start()
+    try:
+        change(server, "PUT", f"{TOPICS}/parts/partitions", 3)
+        topics = [f"persistent://public/default/{name}" for name in ("plain", "parts")]
+        subprocess.run([*java, E2E / "pulsar_5/Clients.java", server.url, *topics], check=True, timeout=240)
+    finally:
+        server.stop()
+    assert server.unannounced() == []
+
+
+def mixed(java: list[str], folder: pathlib.Path) -> None:
+    with running_cluster(folder, store=cluster.zookeeper, zkTimeout=10_000) as running:
+        settings = {"forceDeleteNamespaceAllowed": "true", "metadataStoreSessionTimeoutMillis": 10_000}
+        theirs = cluster.Broker(folder / "java", running.store, loadBalancerEnabled="false", **settings)
+        conf = folder / "java.conf"
+        conf.write_text("".join(f"{key}={value}\n" for key, value in theirs.settings.items()))
+        theirs.command = lambda: [*java, "org.apache.pulsar.PulsarBrokerStarter", "--broker-conf", conf]
+        theirs.start(wait=False)
+        try:
+            until(theirs.healthy, seconds=240, what="the Java broker")
+            change(theirs, "PUT", f"{TOPICS}/t")
+            change(theirs, "POST", f"{TOPICS}/t/subscriptionExpirationTime?subscriptionExpirationTime=9")
+            change(theirs, "POST", f"{SCHEMAS}/t/schema", EXTERNAL)
+            change(theirs, "PUT", "/admin/v2/namespaces/public/scaled", {"replication_clusters": ["test"]})
+            change(theirs, "PUT", f"{SCALABLE}?numInitialSegments=2", {})
+            change(theirs, "PUT", f"{SCALABLE}/subscriptions/s")
+            theirs.kill9()
+            nodes = Nodes(running.server.port)
+            until(lambda: nodes.count_children("/loadbalance/brokers") == 0, seconds=60)
+
+            ours = running.broker(**settings)
+            assert ours.get(f"{SCHEMAS}/t/schema")["type"] == "EXTERNAL"
+            change(ours, "POST", f"{SCHEMAS}/u/schema", EXTERNAL)
+            change(ours, "POST", f"{TOPICS}/t/maxProducers", 7)
+            assert ours.call("DELETE", "/admin/v2/namespaces/public/scaled?force=true")[0] == 409
+            verify = [BINARY, "verify", "--admin-url", ours.web, "public/scaled", "--repair", "--yes"]
+            subprocess.run(verify, check=True)
+            running.stop_brokers()
+
+            theirs.start(wait=False)
+            until(theirs.healthy, seconds=240, what="the Java broker")
+            assert [theirs.get(f"{TOPICS}/t/{name}") for name in ("subscriptionExpirationTime", "maxProducers")] == [
+                9,
+                7,
+            ]
+            assert theirs.get(f"{SCHEMAS}/u/schema")["type"] == "EXTERNAL"
+            assert "s" in theirs.get(f"{SCALABLE}/stats")["subscriptions"]
+        finally:
+            theirs.kill9()
+
+
+def main() -> None:
+    parts = {"clients": clients, "mixed": mixed}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", choices=parts, help="run one check instead of both")
+    only = parser.parse_args().only
+    opened = ("java.nio", "jdk.internal.misc", "sun.nio.ch", "java.io", "java.util.zip")
+    options = [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in opened]
+    *java, _ = languages.jvm("pulsar_5", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", *options, "")
+    for part in [only] if only else parts:
+        with tempfile.TemporaryDirectory(prefix="hulse-pulsar-5-") as folder:
+            parts[part](java, pathlib.Path(folder))
+        print(f"{part}: passed")
+
+
+if __name__ == "__main__":
+    main()
