@@ -26,6 +26,7 @@ use tracing::{debug, info};
 
 use self::delivering::Delivering;
 use self::feeds::Feeds;
+pub(crate) use self::feeds::permits_among;
 use self::publishing::Publishing;
 pub(crate) use self::publishing::authorize_reply;
 use self::subscribing::{Prepared, Subscribing};

@@ -22,13 +22,11 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
+use crate::connection::permits_among;
 use crate::listener::{OwnOutbox, Shared};
 use crate::names::{Subscription, path_of};
 use crate::refusal::is_transient;
 use crate::topic_index::{Waiting, Watched};
-
-/// The permits of each consumer.
-const PERMITS: u32 = 256;
 
 /// The number of consumers that are opened at once.
 const CONCURRENT_TOPICS: usize = 256;
@@ -51,7 +49,7 @@ pub(crate) enum Command {
     /// A filter has been removed.
     Left,
     Created(TopicName, Option<Waiting>),
-    /// `last_number` is that of the newest filter at the time of the report.
+    /// `last_number` is that of the newest matching filter at the time of the report.
     Reported {
         topic: TopicName,
         traffic: Traffic,
@@ -94,6 +92,8 @@ struct Task {
     queued: VecDeque<TopicName>,
     opening: usize,
     failed: Vec<TopicName>,
+    /// The reporting topics that the role may not read, each with the number of the filter for which that was tried.
+    refused: HashMap<TopicName, u64>,
     has_lost_filter: bool,
     maintenance_at: Option<Instant>,
 }
@@ -113,6 +113,7 @@ struct Source {
     last_entry: Option<Position>,
     /// The entry after which the topic reports again.
     end: Option<Position>,
+    permits: u32,
     used_permits: u32,
 }
 
@@ -131,6 +132,7 @@ impl FanOut {
             queued: VecDeque::new(),
             opening: 0,
             failed: Vec::new(),
+            refused: HashMap::default(),
             has_lost_filter: false,
             maintenance_at: None,
         };
@@ -205,6 +207,9 @@ impl Task {
             }
             Command::Created(topic, publisher) => _ = self.add(topic, InitialPosition::Earliest, publisher.as_ref()),
             Command::Reported { topic, traffic: Traffic::Began { first }, last_number } => {
+                if self.refused.get(&topic).is_some_and(|tried| last_number <= *tried) {
+                    return;
+                }
                 let source = self.add(topic, InitialPosition::Earliest, None);
                 source.reports.push_back((first, last_number));
                 source.end = None;
@@ -212,7 +217,7 @@ impl Task {
             Command::Reported { topic, traffic: Traffic::Ended { last }, .. } => match self.sources.get_mut(&topic) {
                 Some(source) if source.last_entry == Some(last) => self.remove(&topic),
                 Some(source) => source.end = Some(last),
-                None => {}
+                None => _ = self.refused.remove(&topic),
             },
         }
     }
@@ -230,6 +235,7 @@ impl Task {
                 last_number: u64::MAX,
                 last_entry: None,
                 end: None,
+                permits: 0,
                 used_permits: 0,
             })
         });
@@ -276,12 +282,14 @@ impl Task {
     }
 
     fn on_subscribed(&mut self, consumer: ConsumerId) {
+        let permits = permits_among(self.sources.len());
         let Some(source) = self.by_consumer.get(&consumer).and_then(|topic| self.sources.get_mut(topic)) else {
             return;
         };
         self.opening -= usize::from(!source.is_open);
         (source.is_open, source.used_permits, source.waiting) = (true, 0, Vec::new());
-        self.links.flow(consumer, PERMITS);
+        source.permits = permits;
+        self.links.flow(consumer, permits);
     }
 
     async fn on_entry(&mut self, consumer: ConsumerId, message: OutgoingMessage, weight: usize) {
@@ -293,7 +301,7 @@ impl Task {
         }
         source.last_entry = Some(position);
         source.used_permits = source.used_permits.saturating_add(EntryFacts::of(&entry).messages);
-        if source.used_permits >= PERMITS / 2 {
+        if source.used_permits >= source.permits / 2 {
             self.links.flow(consumer, std::mem::take(&mut source.used_permits));
         }
         // A member may hold the entry for long.
@@ -321,6 +329,10 @@ impl Task {
                 source.start = InitialPosition::Earliest;
                 was_open || self.shared.index.lists(&topic)
             }
+            BrokerErrorKind::Unauthorized => {
+                self.refused.extend(source.reports.front().map(|(_, last_number)| (topic.clone(), *last_number)));
+                false
+            }
             kind => kind == BrokerErrorKind::ConsumerBusy || is_transient(error),
         };
         if is_retried {
@@ -339,6 +351,7 @@ impl Task {
         self.maintenance_at = None;
         self.queued.extend(self.failed.drain(..));
         if std::mem::take(&mut self.has_lost_filter) {
+            self.refused = HashMap::default();
             let is_unwanted = |path: &str| members(&self.namespace, self.role.as_deref(), path, u64::MAX).is_empty();
             let unwanted = self.sources.iter().filter(|(_, source)| is_unwanted(&source.path));
             for topic in Vec::from_iter(unwanted.map(|(topic, _)| topic.clone())) {

@@ -18,7 +18,7 @@ use broker::api::{
 };
 use mqtt_proto::topic;
 use parking_lot::Mutex;
-use runtime::{HashMap, HashSet, TaskKind};
+use runtime::{HashMap, TaskKind};
 use tokio::sync::{OnceCell, mpsc};
 use tokio::task::AbortHandle;
 use tracing::warn;
@@ -300,15 +300,17 @@ impl State {
     /// Tells the fan-outs that have a filter for the topic, and returns whether there are any.
     fn report(&self, topic: &TopicName, traffic: Traffic) -> bool {
         let Some(path) = names::path_of(topic).filter(|_| !self.rules.is_target(topic)) else { return false };
-        let mut told = HashSet::default();
-        self.for_each_matching(&path, |_, recipient| {
-            if let Some((fan_out, member)) = &recipient.fanned
-                && told.insert(member.role.clone())
-            {
-                fan_out.send(Command::Reported { topic: topic.clone(), traffic, last_number: self.last_number });
+        let mut newest = HashMap::<Option<Arc<str>>, u64>::default();
+        self.for_each_matching(&path, |number, recipient| {
+            if let Some((_, member)) = &recipient.fanned {
+                let last_number = newest.entry(member.role.clone()).or_default();
+                *last_number = number.max(*last_number);
             }
         });
-        !told.is_empty()
+        for (role, &last_number) in &newest {
+            self.fan_outs[role].send(Command::Reported { topic: topic.clone(), traffic, last_number });
+        }
+        !newest.is_empty()
     }
 
     fn for_each_matching(&self, path: &str, mut visit: impl FnMut(u64, &Recipient)) {

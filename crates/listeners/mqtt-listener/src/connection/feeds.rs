@@ -320,7 +320,7 @@ impl Connection {
     }
 
     pub(super) fn on_subscribed(&mut self, session: &mut Session, consumer: ConsumerId, is_again: bool) {
-        let share = (PERMITS / self.feeds.readers.len().max(1)).max(MIN_PERMITS) as u32;
+        let share = permits_among(self.feeds.readers.len());
         let Some((feed, reader)) = self.feeds.of_consumer(consumer) else { return };
         reader.permits = if feed.group.is_some() { share.min(self.client.window).min(SHARED_PERMITS) } else { share };
         (reader.state, reader.used_permits, reader.publishers) = (State::Open(consumer), 0, Vec::new());
@@ -440,6 +440,11 @@ impl Connection {
             self.feeds.readers = readers;
         }
     }
+}
+
+/// Returns the permits of one of so many consumers.
+pub(crate) fn permits_among(consumers: usize) -> u32 {
+    (PERMITS / consumers.max(1)).max(MIN_PERMITS) as u32
 }
 
 fn is_durable(feed: &Feed, session: &Session) -> bool {
