@@ -15,6 +15,7 @@ mod clients;
 mod cluster;
 mod faults;
 mod isolation;
+mod mqtt_moves;
 mod node;
 mod node_clusters;
 mod objects;
@@ -49,6 +50,9 @@ type Verdict = Result<BTreeSet<String>, String>;
 async fn history(seed: u64, bug: &'static str) -> Verdict {
     if let Some(name) = bug.strip_prefix(suspicion::PREFIX) {
         return Box::pin(suspicion::history(name)).await;
+    }
+    if bug == mqtt_moves::NAME {
+        return Box::pin(mqtt_moves::history()).await;
     }
     if bug == node_clusters::NAME {
         return Box::pin(node_clusters::history(seed)).await;

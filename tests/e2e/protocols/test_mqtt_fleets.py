@@ -1,8 +1,11 @@
 """What a fleet of MQTT devices needs: many names, mapping rules, rights by filter, groups and bridges."""
 
+import random
+
+import pulsar
 import pytest
 from hulse import until
-from mqtt_support import PUBACK, SECONDS, Device, Will, admin_path, publish_packet
+from mqtt_support import DISCONNECT, PINGRESP, PUBACK, SECONDS, Device, Will, admin_path, packet, publish_packet
 from test_authentication import token
 from test_mqtt import crash, guarded, mqtt, subscriptions
 
@@ -33,6 +36,107 @@ def test_a_clean_wildcard_has_consumers_only_on_the_names_that_are_in_use(mqtt):
             producer.close()
             assert named(reader.take(1)) == [(f"s/{name}", text)]
     assert reader.messages.empty()
+
+
+def test_wildcards_share_one_consumer_and_only_a_slow_client_gets_its_own(mqtt):
+    server, payloads = mqtt(maxMessageSize=100_000), [f"{number:50000}" for number in range(40)]
+    publisher, readers = server.device(), [server.device() for _ in range(3)]
+    slow = server.wire().connect("slow", extra=b"\x21\0\1")
+    assert (slow.subscribe("#"), [reader.subscribe("s/+", "+/1") for reader in readers]) == (1, [[1, 1]] * 3)
+    for payload in payloads:
+        publisher.publish("s/1", payload)
+        assert [reader.payloads(1) for reader in readers] == [[payload]] * 3
+
+    def consumers():
+        return sorted(name.rsplit("-", 1)[0] for name in subscriptions(server, "s/1"))
+
+    until(lambda: consumers() == ["mqtt.session.slow", "mqtt.wildcards"])
+    for payload in payloads:
+        assert (delivery := slow.delivery()).payload == payload.encode()
+        slow.acknowledge(PUBACK, delivery.mid)
+    until(lambda: consumers() == ["mqtt.wildcards"])
+
+    client, large = server.pulsar(), random.randbytes(350_000)
+    client.create_producer("s%2F1", chunking_enabled=True).send(large)
+    assert slow.delivery().payload == readers[0].take(1)[0].payload == large
+    batches = client.create_producer("s%2F1", batching_enabled=True)
+    for number in range(900):
+        batches.send_async(b"%d" % number, lambda *_: None)
+    assert readers[0].payloads(900) == [str(number) for number in range(900)]
+
+
+def test_wildcards_of_different_roles_share_nothing(guarded):
+    server = guarded()
+    admin, limited = server.device(password=token("admin")), server.wire().connect("limited", token=token("a"))
+    assert (admin.subscribe("#"), limited.subscribe("#", 0)) == ([1], 0)
+    for name in ("secret", "a"):
+        admin.publish(name, name)
+        assert admin.payloads(1) == [name]
+    assert limited.delivery().payload == b"a"
+    assert server.call("DELETE", admin_path("a") + "/permissions/a")[0] == 204
+    assert limited.expect(DISCONNECT)[0] == 0x87
+
+
+def test_a_name_that_was_used_once_goes_away_under_its_wildcards(mqtt):
+    server = mqtt(brokerDeleteInactiveTopicsFrequencySeconds=1)
+    readers, slow = [server.device(), server.device("lasting", lasting=True)], server.wire().resume("slow")
+    assert ([reader.subscribe("reply/+") for reader in readers], slow.subscribe("+/unread")) == ([[1], [1]], 1)
+    assert server.call("PUT", admin_path("reply/declared"))[0] == 204
+    publisher = server.device()
+    for name, qos in (("declared", 1), ("unread", 1), ("exactly-once", 2), ("once", 1)):
+        publisher.publish(f"reply/{name}", name, qos)
+        assert [reader.payloads(1) for reader in readers] == [[name]] * 2
+    publisher.close()
+
+    def names():
+        return sorted(topic.split("2F")[1] for topic in server.get(TOPICS) if "reply" in topic)
+
+    until(lambda: "once" not in names())
+    server.pulsar().create_producer("reply%2Fonce").send(b"again")
+    assert [reader.payloads(1) for reader in readers] == [["again"]] * 2
+    assert names() == ["declared", "exactly-once", "once", "unread"]
+
+
+def test_a_new_name_does_not_hold_up_its_connection(mqtt):
+    server = mqtt()
+    reader, publisher = server.device("lasting", lasting=True), server.wire().connect("publisher")
+    reader.subscribe("new/#")
+    names = ["new/1", "persistent://no/such/name", "new/2", "new/1", "new/3"]
+    publisher.send(b"".join(publish_packet(n, b"%d" % mid, 1, mid) for mid, n in enumerate(names, 1)) + packet(0xC0))
+    publisher.expect(PINGRESP)
+    answers = [publisher.expect(PUBACK) for _ in names]
+    assert [(answer[1], len(answer) > 2) for answer in answers] == [(mid, mid == 2) for mid in range(1, 6)]
+    assert [text for _, text in sorted(named(reader.take(4)), key=lambda one: one[0])] == ["1", "4", "3", "5"]
+
+
+def test_a_clean_session_keeps_no_more_than_the_backlog_quota(mqtt):
+    server = mqtt()
+    publisher, stalled = server.device(), server.wire().connect("stalled")
+    assert stalled.subscribe("t") == 1
+    for _ in range(4):
+        publisher.publish("t", bytes(25_000))
+        assert server.call("PUT", f"{TOPICS}/t/unload")[0] == 204
+
+    def stored_bytes():
+        assert server.call("POST", f"{TOPICS}/t/trim")[0] in (200, 204)
+        return server.get(f"{TOPICS}/t/stats")["storageSize"]
+
+    assert stored_bytes() > 100_000
+    quota = {"limitSize": 15_000, "policy": "producer_exception"}
+    assert server.call("POST", "/admin/v2/namespaces/public/default/backlogQuota", quota)[0] == 204
+    until(lambda: stored_bytes() < 50_000)
+
+
+def test_only_a_broker_may_have_a_topic_keep_entries_for_a_reader(guarded):
+    server = guarded()
+    for role in ("a", "admin"):
+        client = pulsar.Client(server.url, pulsar.AuthenticationToken(token(role)))
+        try:
+            _consumer = client.subscribe("a", role, properties={"hulse.resuming": ""})
+            [consumer] = subscriptions(server, "a")[role]["consumers"]
+            assert ("hulse.resuming" in consumer["metadata"]) == (role == "admin")
+        finally:
+            client.close()
 
 
 def test_a_slow_wildcard_loses_neither_messages_nor_its_connection_to_an_unload(mqtt):

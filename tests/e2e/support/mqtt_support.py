@@ -23,7 +23,8 @@ from paho.mqtt.properties import Properties
 HOST = "127.0.0.1"
 SECONDS = 30
 
-CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBACK, PINGRESP, DISCONNECT, AUTH = 2, 3, 4, 5, 6, 7, 9, 13, 14, 15
+CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP = range(2, 8)
+SUBACK, UNSUBACK, PINGRESP, DISCONNECT, AUTH = 9, 11, 13, 14, 15
 
 # The property that makes a session of MQTT 5 last for an hour.
 LASTING = b"\x11" + struct.pack(">I", 3600)
