@@ -1,7 +1,9 @@
 """Runs the browser scripts of tests/console, and gives a server the topics that they look at."""
 
 import fcntl
+import json
 import pathlib
+import shlex
 import shutil
 import subprocess
 import threading
@@ -48,6 +50,25 @@ def fill(server: Server, app: Any) -> list[Any]:
     orders.flush()
     consumers[1].receive(timeout_millis=30_000)
     return [orders, *consumers]
+
+
+def admin(server: Server, line: str) -> Any:
+    """Runs a verb of `hulse admin`, and returns its JSON."""
+    done = run_verb(server, line)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def refusal(server: Server, line: str) -> str:
+    """Runs a verb that must fail, and returns its error."""
+    done = run_verb(server, line)
+    assert done.returncode != 0, done.stdout
+    return done.stderr
+
+
+def run_verb(server: Server, line: str) -> subprocess.CompletedProcess[str]:
+    command = [server.binary, "admin", "--admin-url", server.web, "--output", "json", *shlex.split(line)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
 
 
 def install_packages() -> None:

@@ -30,6 +30,16 @@ impl Session {
     /// `ServiceNotReady` if the topic is not served here; `TopicNotFound`; `Unauthorized`; `NotAllowed` for a topic
     /// without offsets, such as a non-persistent one.
     pub async fn open_log(&self, topic: &TopicName) -> Result<LogHandle, BrokerError> {
+        self.open_handle(topic, true).await
+    }
+
+    /// Like [`Self::open_log`], for an operator. The reads are not counted, and the topic can still be deleted for
+    /// inactivity afterwards.
+    pub async fn inspect_log(&self, topic: &TopicName) -> Result<LogHandle, BrokerError> {
+        Ok(self.open_handle(topic, false).await?.uncounted())
+    }
+
+    async fn open_handle(&self, topic: &TopicName, keeps_offsets: bool) -> Result<LogHandle, BrokerError> {
         let grant = self.grant(Access::Consume { topic: topic.clone(), subscription: None }).await?;
         if is_coordinator_log(topic) {
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, format!("topic {topic} holds no messages")));
@@ -37,7 +47,8 @@ impl Session {
         let broker = self.broker();
         let catalog = &broker.inner().catalog;
         catalog.check_served_here(topic, &*catalog.namespace_of(topic).await?)?;
-        let opened = broker.ask_topic(topic, Creation::Never, |reply| TopicRequest::OpenLog { reply }).await?;
+        let opened =
+            broker.ask_topic(topic, Creation::Never, |reply| TopicRequest::OpenLog { keeps_offsets, reply }).await?;
         Ok(opened.into_handle(broker.inner().storage.clone()).while_allowed(move || !grant.is_revoked()))
     }
 }

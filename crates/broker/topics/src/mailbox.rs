@@ -187,6 +187,8 @@ pub enum TopicRequest {
     },
     /// Opens the topic for reading by offset.
     OpenLog {
+        /// Whether the reader may store offsets, so that the topic must never be deleted for inactivity.
+        keeps_offsets: bool,
         reply: Reply<OpenedLog>,
     },
     /// Returns the connection of the consumer that prevents a consumer with this type and key policy from subscribing.
@@ -469,7 +471,7 @@ impl TopicRequest {
         match self {
             TopicRequest::CreateProducer { reply, .. } => drop(reply.send(Err(error))),
             TopicRequest::Subscribe { reply, .. } => drop(reply.send(Err(error))),
-            TopicRequest::OpenLog { reply } => drop(reply.send(Err(error))),
+            TopicRequest::OpenLog { reply, .. } => drop(reply.send(Err(error))),
             TopicRequest::IsIdle { reply } => drop(reply.send(Err(error))),
             TopicRequest::Stats { reply, .. } => drop(reply.send(Err(error))),
             TopicRequest::InternalStats { reply } => drop(reply.send(Err(error))),

@@ -25,4 +25,5 @@ pub use links::{ConsumerId, Gateway, LinkEvent, Links, ProducerId, ProducerOptio
 pub use login::{Credentials, Principal, Refused, authenticate};
 pub use message::{Message, Native, Protocol, now_ms};
 pub use properties::{Property, names};
+pub use unpacking::copying::MessageCopy;
 pub use unpacking::{Messages, Unpacked, join_chunks, unpack};

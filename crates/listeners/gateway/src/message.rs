@@ -48,7 +48,7 @@ impl Protocol {
         [Protocol::Mqtt, Protocol::Amqp].into_iter().find(|known| known.field() == field)
     }
 
-    fn field(self) -> HulseField {
+    pub(crate) fn field(self) -> HulseField {
         match self {
             Protocol::Mqtt => HulseField::Mqtt,
             Protocol::Amqp => HulseField::Amqp,

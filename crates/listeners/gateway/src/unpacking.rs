@@ -1,5 +1,7 @@
 //! Turns a stored entry into plain messages, one at a time.
 
+pub(crate) mod copying;
+
 use bytes::Bytes;
 use kafka_records::{Batch, Codec, EntryOptions, to_entry};
 use prost::Message as _;

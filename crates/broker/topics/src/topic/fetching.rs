@@ -33,6 +33,8 @@ pub(super) struct Fetching {
     status: LogStatus,
     /// The number of open handles.
     handles: usize,
+    /// Whether a reader has asked for [`READ_BY_OFFSET`], which may not be stored yet.
+    keeps_offsets: bool,
     /// The reads that wait for the managed ledger, by reader id, each with the time at which it began.
     reading: FxHashMap<u64, (LogRead, u64)>,
     /// The reads that wait until the outcome of a transaction has been found in the log, by reader id.
@@ -52,12 +54,12 @@ impl Drop for Fetching {
 }
 
 impl Topic {
-    pub(super) fn open_log(&mut self, reply: Reply<OpenedLog>, ctx: &mut ShardContext<'_>) {
+    pub(super) fn open_log(&mut self, keeps_offsets: bool, reply: Reply<OpenedLog>, ctx: &mut ShardContext<'_>) {
         if let Some(source) = self.ledger.shadow_source() {
             let message = format!("topic {} is a shadow topic and has no offsets: read {source} instead", self.name);
             return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))));
         }
-        if self.fetching.is_none() && !self.must_keep_offsets() {
+        if keeps_offsets && self.fetching.as_ref().is_none_or(|open| !open.keeps_offsets) && !self.must_keep_offsets() {
             // The result is ignored. If the write fails, the topic is opened again, and so are its handles.
             self.change_properties(
                 vec![(READ_BY_OFFSET.to_owned(), Some("true".to_owned()))],
@@ -71,6 +73,7 @@ impl Topic {
                 shared: Arc::new(SharedLog::new(status)),
                 status,
                 handles: 0,
+                keeps_offsets,
                 reading: FxHashMap::default(),
                 undecided: FxHashMap::default(),
                 opening: Vec::new(),
@@ -78,6 +81,7 @@ impl Topic {
                 requested_start: None,
             })
         });
+        fetching.keeps_offsets |= keeps_offsets;
         fetching.opening.retain(|waiting| !waiting.is_closed());
         fetching.opening.push(reply);
         self.advance_fetching(ctx);

@@ -397,7 +397,7 @@ impl Topic {
                     subscription.and_then(|subscription| subscription.conflicting_consumer(sub_type, &keys));
                 drop(reply.send(Ok(conflicting.map(|consumer| ctx.out.outbox(consumer.slot).clone()))));
             }
-            TopicRequest::OpenLog { reply } => self.open_log(reply, ctx),
+            TopicRequest::OpenLog { keeps_offsets, reply } => self.open_log(keeps_offsets, reply, ctx),
             TopicRequest::Close { reply } => self.close(reply, ctx),
             TopicRequest::Touch { reply } => drop(reply.send(Ok(()))),
             TopicRequest::IsIdle { reply } => drop(reply.send(Ok(self.is_idle()))),

@@ -52,7 +52,11 @@ pub(crate) async fn list(shared: &Arc<Shared>, question: &Question) -> Result<Va
     let (limit, mut rows) = (question.limit()?, Vec::new());
     for tenure in own_coordinators(shared).await? {
         let viewer = Cx::of_operator(shared, question, &tenure.log().namespace());
-        rows.extend(measure(shared, &tenure, selection.clone(), Some(&viewer)).await?);
+        match measure(shared, &tenure, selection.clone(), Some(&viewer)).await {
+            // It has moved, or has gone with its tenant.
+            Err(refusal) if refusal.code == Code::NotCoordinator => {}
+            measured => rows.extend(measured?),
+        }
         rows.sort_by_key(|row| Reverse(row.lag));
         rows.truncate(limit + 1);
     }
@@ -159,7 +163,8 @@ async fn own_coordinators(shared: &Arc<Shared>) -> Result<Vec<Tenure>, Refusal> 
     let mut own = Vec::new();
     for namespace in shared.metadata_namespaces().await? {
         for log in stored_logs(shared, &namespace).await? {
-            if shared.broker.lookup(&log).await?.local {
+            // The error would name a tenant that the operator may not know.
+            if shared.broker.lookup(&log).await.map_err(super::unavailable)?.local {
                 own.push(shared.areas.groups.coordinator(shared, &log));
             }
         }

@@ -20,7 +20,8 @@ pub(crate) async fn list_open(shared: &Arc<Shared>, question: &Question) -> Resu
         let viewer = Cx::of_operator(shared, question, &tenure.log().namespace());
         let open =
             send(shared, tenure.log(), |reply| Command::Inspect(Box::new(move |all| drop(reply.send(open_in(all))))));
-        for (id, state) in open.await? {
+        // A coordinator that does not answer has moved, and its new broker lists it.
+        for (id, state) in open.await.unwrap_or_default() {
             let Some(transaction) = state.status.transaction() else { continue };
             let (mut topics, mut is_visible) = (Vec::new(), false);
             for participant in &transaction.participants {

@@ -8,16 +8,13 @@ use std::time::Duration;
 
 use broker::api::{
     Access, Ack, AckId, AckIds, BrokerError, BrokerErrorKind, Domain, Fetch, FetchedEntry, InitialPosition,
-    IsolationLevel, LogHandle, Outbox, Peer, Position, PublishHeader, Session, StoredMessage, TopicName, is_system,
+    IsolationLevel, LogHandle, Outbox, Peer, Position, PublishHeader, Session, TopicName, is_system,
 };
 use gateway::{
-    ConsumerId, Gateway, LinkEvent, Links, Message, ProducerId, ProducerOptions, Unpacked, names, new_consumer, now_ms,
-    unpack,
+    ConsumerId, Gateway, LinkEvent, Links, Message, MessageCopy, ProducerId, ProducerOptions, Unpacked, names,
+    new_consumer, now_ms, unpack,
 };
 use network::Question;
-use prost::Message as _;
-use pulsar_proto::PayloadBlock;
-use pulsar_proto::batch::BatchReader;
 use pulsar_proto::hash::java_string_hash;
 use pulsar_proto::proto::MessageMetadata;
 use pulsar_proto::topic_name::encode_form;
@@ -34,6 +31,9 @@ const REPLAY_SUBSCRIPTION: &str = "hulse.replay";
 
 /// With these properties, a copy would be given up or expire at once.
 const SPENT_PROPERTIES: [&str; 4] = ["RECONSUMETIMES", "DELAY_TIME", "RECONSUME_TIME", names::EXPIRES_AT];
+
+/// Bounds the memory for the copies of one entry.
+const MAX_BATCH: u32 = 10_000;
 
 /// A step ends with the entry during which this time is up.
 const STEP_TIME: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ struct Backlog {
 
 /// An entry of a dead letter topic.
 struct Letter {
-    stored: StoredMessage,
+    metadata: MessageMetadata,
     entry: FetchedEntry,
     messages: Vec<(u32, Message)>,
 }
@@ -131,7 +131,7 @@ pub(crate) async fn replay(gateway: &Gateway, turns: &Turns, question: &Question
 impl Backlog {
     async fn open(gateway: &Gateway, question: &Question) -> Result<Backlog, BrokerError> {
         let (session, topic) = (gateway.broker().session(question.caller()), question.topic("topic")?);
-        let log = session.open_log(&topic).await?.uncounted();
+        let log = session.inspect_log(&topic).await?;
         let is_queue = gateway.broker().subscriptions(&topic).await?.iter().any(|name| name == QUEUE_SUBSCRIPTION);
         let default = if is_queue { QUEUE_SUBSCRIPTION } else { REPLAY_SUBSCRIPTION };
         let subscription = question.text("subscription").unwrap_or(default).to_owned();
@@ -161,6 +161,9 @@ impl Backlog {
         let entry = fetched.entries.into_iter().find(is_whole).ok_or_else(unreadable)?;
         let messages = match unpack(&entry.payload, MAX_EXPANSION * broker.config().max_message_bytes) {
             _ if stored.is_aborted => Vec::new(),
+            Unpacked::Messages(messages) if messages.batch_size() > MAX_BATCH => {
+                return Err(refused(format!("entry {} has over {MAX_BATCH} messages: use a consumer", entry.position)));
+            }
             Unpacked::Messages(messages) => messages.collect(),
             // The first chunk stands for its message, as one that is too large.
             Unpacked::Chunk(chunk) if chunk.index == 0 => {
@@ -169,7 +172,7 @@ impl Backlog {
             Unpacked::Chunk(_) => Vec::new(),
         };
         self.passed += 1;
-        Ok(Some(Letter { stored, entry, messages }))
+        Ok(Some(Letter { metadata: stored.metadata, entry, messages }))
     }
 
     fn answer(&self, mut answer: Value) -> Value {
@@ -197,37 +200,26 @@ impl<'a> Replay<'a> {
 
     /// Returns when the copies are durable. `targets` has the topic for each message.
     async fn copy(&mut self, source: &TopicName, letter: &Letter, targets: Vec<TopicName>) -> Result<(), BrokerError> {
-        let Letter { stored: StoredMessage { metadata, payload, .. }, messages, .. } = letter;
-        let mut batch = BatchReader::new(payload.clone(), metadata.num_messages_in_batch.unwrap_or(0).max(0) as u32);
-        let mut copies = Vec::new();
-        for ((_, message), target) in messages.iter().zip(targets) {
+        let limit_bytes = MAX_EXPANSION * self.gateway.broker().config().max_message_bytes;
+        let copies = MessageCopy::all_of(&letter.entry.payload, limit_bytes).filter(|all| all.len() == targets.len());
+        let copies = copies.ok_or_else(|| refused("the batch is incomplete: replay it with a client"))?;
+        // Nothing is published before all messages of the entry have passed the checks.
+        let mut checked = Vec::new();
+        for ((mut copy, target), (_, message)) in copies.into_iter().zip(targets).zip(&letter.messages) {
             self.links.session().authorize(&Access::produce(target.clone())).await?;
-            let (null_value, ordering_key) = match batch.next() {
-                Some(Ok(one)) => (one.metadata.null_value, one.metadata.ordering_key),
-                None | Some(Err(_)) => (metadata.null_value, metadata.ordering_key.clone()),
-            };
-            let version = version_at(self.gateway, source, metadata, &target).await?;
-            let schema_version = version.map(|version| version.to_be_bytes().to_vec().into());
+            let version = version_at(self.gateway, source, &letter.metadata, &target).await?;
+            copy.metadata.schema_version = version.map(|version| version.to_be_bytes().to_vec().into());
+            copy.metadata.publish_time = now_ms();
+            copy.metadata.properties.retain(|property| !SPENT_PROPERTIES.contains(&property.key.as_str()));
             let partitions = self.gateway.partitions(&target, false).await?;
-            let partition = partitions[partition_of(message) as usize % partitions.len()].clone();
-            copies.push((
-                partition,
-                message,
-                MessageMetadata { null_value, ordering_key, schema_version, ..Default::default() },
-            ));
+            checked.push((partitions[partition_of(message) as usize % partitions.len()].clone(), copy));
         }
-        for (partition, message, more) in copies {
+        for (partition, copy) in checked {
             let options = ProducerOptions { needs_existing_topic: true, ..ProducerOptions::default() };
             let producer =
                 *self.producers.entry(partition.clone()).or_insert_with(|| self.links.producer(partition, options));
-            let mut copy = Message { publish_time_ms: now_ms(), deliver_at_ms: None, ..message.clone() };
-            copy.properties.retain(|property| !SPENT_PROPERTIES.contains(&property.name.as_str()));
             self.links.publish_with(producer, (), |name, sequence_id| {
-                let plain = copy.pack(name, sequence_id);
-                // Protocol Buffers are merged by concatenation, and the later value of a field counts.
-                let merged = [&more.encode_to_vec()[..], plain.metadata().expect("the block was just built")].concat();
-                let header = PublishHeader { sequence_id, messages: 1, ..PublishHeader::default() };
-                (header, PayloadBlock::build_encoded(&merged, &copy.body))
+                (PublishHeader { sequence_id, messages: 1, ..PublishHeader::default() }, copy.pack(name, sequence_id))
             });
         }
         let mut outcome = Ok(());

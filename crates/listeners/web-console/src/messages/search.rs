@@ -66,7 +66,7 @@ struct Step {
 pub(crate) async fn step(broker: &Broker, turns: &Turns, question: &Question) -> Result<Value, BrokerError> {
     let (topic, criteria) = (question.topic("topic")?, Criteria::of(question)?);
     let _turn = turns.of_tenant(topic.tenant()).await;
-    let mut log = broker.session(question.caller()).open_log(&topic).await?.uncounted();
+    let mut log = broker.session(question.caller()).inspect_log(&topic).await?;
     let range = range_of(&mut log, question).await?;
     // Only the fields of a value are hidden behind the prefix of Confluent's serializers.
     let translator = criteria.field.is_some().then(|| broker.topic_schemas().translator(&topic));
