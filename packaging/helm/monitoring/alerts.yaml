@@ -138,6 +138,30 @@ groups:
         labels: { severity: critical }
         annotations: *backlog
 
+      - alert: HulseKafkaLagHigh
+        expr: max by (cluster, tenant, group, topic) (kop_server_GROUP_LAG) > 5000
+        for: 1h
+        labels: { severity: warning }
+        annotations: &kafka-lag
+          summary: 'The Kafka group {{ $labels.group }} on {{ $labels.topic }} is {{ $value | humanize }} records behind.'
+          description: >-
+            Retention deletes records whether the group has read them or not. `hulse admin kafka describe-group` shows
+            its members and partitions. Add consumers, or delete the group if nobody needs it.
+      - alert: HulseKafkaLagHigh
+        expr: max by (cluster, tenant, group, topic) (kop_server_GROUP_LAG) > 100000
+        for: 1h
+        labels: { severity: critical }
+        annotations: *kafka-lag
+
+      - alert: HulseKafkaGroupStalled
+        expr: max by (cluster, tenant, group, topic, reason) (hulse_kafka_group_stalled_seconds) > 300
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: 'The Kafka group {{ $labels.group }} stands still on {{ $labels.topic }}: {{ $labels.reason }}.'
+          description: >-
+            Its page in the console explains the reason, and names the partition and the member or transaction.
+
       # Not pulsar_storage_size, which includes the messages that retention keeps on purpose.
       - alert: HulseBacklogSizeHigh
         expr: max by (cluster, namespace, topic) (pulsar_storage_backlog_size) > 5 * 2^30

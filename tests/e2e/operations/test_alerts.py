@@ -140,6 +140,14 @@ CASES = {
         (subscription(back_log_no_delayed=0, back_log=200_000), QUIET),
         (subscription(back_log_no_delayed="0x390 200000x30"), QUIET),
     ],
+    "HulseKafkaLagHigh": [
+        ([series("kop_server_GROUP_LAG", lag, group="g", topic="t")], fired)
+        for lag, fired in ((100_001, BOTH), (5001, WARNING), (5000, QUIET))
+    ],
+    "HulseKafkaGroupStalled": [
+        ([series("hulse_kafka_group_stalled_seconds", seconds, group="g", topic="t", reason="noMembers")], fired)
+        for seconds, fired in ((301, WARNING), (300, QUIET))
+    ],
     "HulseBacklogSizeHigh": [
         (storage(backlog_size=21 * GIB), BOTH),
         (storage(backlog_size=6 * GIB), WARNING),
@@ -294,6 +302,8 @@ def standalone_page(kafka, tmp_path):
         produce(server.producer(), "t", [b"x"])
         admin = server.admin()
         result(admin.alter_consumer_group_offsets([ConsumerGroupTopicPartitions("g", [TopicPartition("t", 0, 0)])]))
+        # The group stalls, because it has not read this record.
+        result(admin.delete_records([TopicPartition("t", 0, 1)]))
         with geo.connected(server) as client:
             producer = client.create_producer(geo.topic("t"))
 
