@@ -58,6 +58,8 @@ pub(crate) struct Args {
     data_dir: PathBuf,
     #[command(flatten)]
     sources: Sources,
+    #[command(flatten)]
+    protocols: listeners::ProtocolSwitches,
     /// Configuration of the functions worker (functionsWorkerEnabled), in the format of functions_worker.yml
     #[arg(long, value_name = "FILE")]
     functions_worker_conf: Option<PathBuf>,
@@ -159,7 +161,7 @@ pub(crate) fn configure(
     args: &Args,
     machine: &dyn Machine,
 ) -> Result<impl AsyncFnOnce(ShutdownSignal) -> Result<(), AnyError>, AnyError> {
-    let mut values = args.sources.read()?;
+    let mut values = args.protocols.read(ProcessKind::Node, args.sources.conf.as_deref(), &args.sources.sets)?;
     let settings = Settings::new(&mut values, args, machine)?;
     Ok(async move |shutdown| {
         values.warn_about_unused_keys();
