@@ -335,7 +335,7 @@ const guarded = {
   async "a role sees its namespace and no other"() {
     await main.getByLabel("Token").fill(values[0]);
     await page.keyboard.press("Enter");
-    await see("Choose a namespace");
+    await see("in your namespaces");
     await open("brokers");
     await see("Your role lacks a permission");
     await open("topics", { namespace: "public/default" });
@@ -382,7 +382,7 @@ const anonymous = {
     await page.context().clearCookies();
     await see("The session has ended");
     await page.getByRole("link", { name: "Hulse" }).click();
-    await see("Choose a namespace");
+    await see("in your namespaces");
     assert.equal(await tenants.count(), 0);
   },
 };

@@ -83,14 +83,14 @@ async function checkControls(token, expected) {
   await open("topics");
   await main.getByLabel("Token").fill(token);
   await press("Sign in");
-  await see("Choose a namespace");
+  await see("in your namespaces");
   const found = { navigation: (await page.locator("header nav a").allTextContents()).join(", ") };
   for (const [name, where] of Object.entries(SHARED_PAGES)) {
     await open(...where);
     const controls = await main.locator("button, .button, .tabs a").allTextContents();
     found[name] = controls.filter((one) => !/^(Show|Find|Activity|Schema|Storage|Newest|Slow and failed)$/.test(one)).join(", ");
   }
-  assert.deepEqual(found, { navigation: "Topics, Traces, IoT, Functions, Access", topics: "", traces: "", iot: "", access: "", ...expected });
+  assert.deepEqual(found, { navigation: "Topics, Traces, Functions, Access", topics: "", traces: "", iot: "", access: "", ...expected });
   await open("topics");
   await press("Sign out", page);
   await main.getByLabel("Token").waitFor();
@@ -108,18 +108,18 @@ const roles = {
   }),
 
   "a role that may only consume": () => checkControls(values[1], {
-    topic: "Last hour, Messages, Create subscription",
-    partitioned: "Last hour, Messages, Create subscription",
-    storage: "Last hour, Messages",
+    topic: "Last hour, Messages, Search, Dead letters, Create subscription",
+    partitioned: "Last hour, Messages, Search, Dead letters, Create subscription",
+    storage: "Last hour, Messages, Search, Dead letters",
     subscription: MOVES,
     reserved: "",
   }),
 
   "a tenant admin": () => checkControls(values[2], {
     topics: "Policies, Create topic",
-    topic: "Unload, Delete, Produce, Last hour, Messages, Policies, Create subscription",
-    partitioned: "Add partitions, Unload, Delete, Produce, Last hour, Messages, Policies, Create subscription",
-    storage: "Unload, Delete, Produce, Last hour, Messages, Policies, Compact, Terminate",
+    topic: "Unload, Delete, Produce, Last hour, Messages, Search, Dead letters, Policies, Create subscription",
+    partitioned: "Add partitions, Unload, Delete, Produce, Last hour, Messages, Search, Dead letters, Policies, Create subscription",
+    storage: "Unload, Delete, Produce, Last hour, Messages, Search, Dead letters, Policies, Compact, Terminate",
     subscription: `${MOVES}, Unblock`,
     reserved: MOVES,
     iot: "Start the simulator",

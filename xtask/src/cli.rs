@@ -75,6 +75,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("cliffs", Script("cliffs"), "Check that costs grow no faster than producers, backlogs and acknowledgement holes"),
         ("tracing-cost", Script("tracing_cost"), "Measure the CPU that tracing adds, at its default and at one entry in 16"),
         ("console", Script("console_run"), "Check the web console in Chromium with 100 000 topics, in a cluster, and left open for an hour"),
+        ("search", Script("search_run"), "Find one message among a million, and measure publishes to another topic meanwhile"),
         ("crowd", Script("crowd"), "Measure connect time and memory of 10 000 producers and 10 000 consumers"),
         ("many-topics", Script("many_topics"), "Measure lists and statistics with 100 000 open topics"),
         ("churn", Script("churn"), "Create and delete many topics, and check that the memory is released"),

@@ -2,6 +2,9 @@
 
 import { get } from "./api.js";
 
+/** Answers if the topic of the IoT demonstration exists. */
+export const DEMO_TOPIC = "persistent/public/default/readings/partitions";
+
 /**
  * @template {string} Name
  * @param {Record<Name, string>} requests Each is a method, a space and a path as `request` takes it. At most 50.
@@ -20,7 +23,7 @@ export async function allowed(requests) {
 export const allowedPages = () => allowed({
   "": "GET topic-list",
   tenants: "GET tenants",
-  groups: "GET kafka-groups",
+  iot: `GET ${DEMO_TOPIC}`,
   transactions: "GET /admin/v3/transactions/slowTransactions/0",
   replication: "GET topic-list",
   brokers: "GET brokers",

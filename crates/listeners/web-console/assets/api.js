@@ -21,7 +21,7 @@ export const session = {
 };
 
 /** What the server offers. The frame asks once, before the first page. */
-export const server = { isKnown: false, readOnly: false, sql: false, hidesPayloads: false, maskedFields: "" };
+export const server = { isKnown: false, readOnly: false, sql: false, hidesPayloads: false, maskedFields: "", broker: "", protocols: /** @type {string[]} */ ([]), persistence: /** @type {Json} */ ({}) };
 
 export class ApiError extends Error {
   /**
@@ -66,8 +66,8 @@ export async function request(method, path, body, moreHeaders) {
   if (response.type === "opaqueredirect") throw new ApiError("elsewhere", "Another broker serves this request.");
   const { status } = response;
   const reason = await response.json().then((json) => json?.reason, () => undefined);
-  // Failed authentication is an HTML page. A missing permission can also be 401, but has a reason.
-  if (status === 401 && !reason) throw new ApiError("unauthenticated", "The token is not valid, or it has expired.");
+  // Failed authentication is an HTML page, or the proxy's fixed text. A missing permission can also be 401, with another reason.
+  if (status === 401 && (!reason || reason === "Authentication required")) throw new ApiError("unauthenticated", "The token is not valid, or it has expired.");
   const kind = status === 401 || status === 403 ? "denied" : status === 404 ? "missing" : status === 503 ? "unavailable" : "refused";
   throw new ApiError(kind, reason ?? `The server responded with status ${status}.`);
 }
@@ -91,10 +91,10 @@ export const segment = encodeURIComponent;
 /** @param {string} namespace */
 export const namespacePath = (namespace) => namespace.split("/").map(segment).join("/");
 
-/** One page of the topics of a namespace, or of all that this broker has loaded.
+/** One page of the topics of a namespace, of `all`, or with an empty name of those that the brokers have loaded.
  * @param {string} namespace @param {Record<string, string>} query */
 export function topicList(namespace, query) {
-  return get(`topic-list${namespace && `/${namespacePath(namespace)}`}?${new URLSearchParams(query)}`);
+  return get(`topic-list${namespace && `/${namespacePath(namespace)}`}?${new URLSearchParams({ ...query, cluster: "true" })}`);
 }
 
 /** @typedef {ReturnType<typeof parseTopic>} Topic */
@@ -102,14 +102,37 @@ export function topicList(namespace, query) {
 /** Completes a topic name as clients do. @param {string} name */
 export const fullTopicName = (name) => (name.includes("://") ? name : `persistent://${name.includes("/") ? "" : "public/default/"}${name}`);
 
-/** Splits a full topic name. @param {string} name */
+/** Encodes a name as the listeners of MQTT and AMQP do. @param {string} name */
+const encoded = (name) => String(new URLSearchParams({ "": name })).slice(1);
+
+/** The name under which a topic is stored: `plant/1` is `plant%2F1`. @param {string} local */
+export const storedName = (local) => (local.includes("/") ? encoded(local) : local);
+
+/** The inverse of `storedName`. @param {string} local */
+function knownName(local) {
+  const decoded = new URLSearchParams(`=${local}`).get("") ?? local;
+  return storedName(decoded) === local ? decoded : local;
+}
+
+/** A full topic name as it is shown. @param {string} name */
+export const shortName = (name) => name.replace(/[^/]+$/, knownName).replace(/^persistent:\/\//, "");
+
+/** The topic that a user means. `a/b/c` is a name in `namespace` if that has such a topic, and otherwise `c` in `a/b`. @param {string} name */
+export async function typedTopic(name, namespace = "public/default") {
+  const [, domain, named, local] = /^([\w-]+:\/\/)?([^/]+\/[^/]+)\/(.+)$/s.exec(name) ?? [];
+  const near = parseTopic(`persistent://${namespace}/${storedName(name)}`);
+  if (!named || (!domain && (await getIfAvailable(`${near.path}/partitions`)))) return near;
+  return parseTopic(`${domain ?? "persistent://"}${named}/${storedName(local)}`);
+}
+
+/** Splits a full topic name. `local` is the last part as its users know it. @param {string} name */
 export function parseTopic(name) {
   const parts = /^(persistent|non-persistent):\/\/([^/]+\/[^/]+)\/(.+)$/s.exec(name);
   if (!parts) throw new Error(`"${name}" is not a topic name such as persistent://tenant/namespace/topic.`);
   const [, domain, namespace, local] = parts;
   const schemaPath = `schemas/${namespacePath(namespace)}/${segment(local.replace(/-partition-\d+$/, ""))}/schema`;
   const path = `${domain}/${namespacePath(namespace)}/${segment(local)}`;
-  return { name, namespace, local, path, schemaPath, isPersistent: domain === "persistent" };
+  return { name, namespace, local: knownName(local), path, schemaPath, isPersistent: domain === "persistent" };
 }
 
 /** @param {Topic} whole @param {number | string} index */
@@ -126,13 +149,8 @@ export function subscriptionPath(topic, name) {
 /** The number of partitions, which is 0 for a topic that is not partitioned. @param {Topic} topic @returns {Promise<number>} */
 export const partitionCount = async (topic) => (await get(`${topic.path}/partitions`)).partitions;
 
-/** The namespaces of the first tenants, as suggestions. It is empty if the user may not list them. @returns {Promise<string[]>} */
-export async function someNamespaces() {
-  /** @type {string[]} */
-  const tenants = (await getIfAvailable("tenants")) ?? [];
-  const lists = await Promise.all(tenants.slice(0, 20).map((tenant) => getIfAvailable(`namespaces/${segment(tenant)}`)));
-  return lists.flatMap((list) => list ?? []).slice(0, 200);
-}
+/** Namespaces whose topics the user may list, as suggestions. @returns {Promise<string[]>} */
+export const someNamespaces = async () => ((await getIfAvailable("topic-list/namespaces")) ?? []).slice(0, 200);
 
 /** The ledgers of a topic, oldest first. The statistics leave out the figures of the open one. @param {Json} internal @returns {Json[]} */
 export function ledgersOf(internal) {

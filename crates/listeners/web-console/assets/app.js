@@ -2,16 +2,18 @@
 //
 // A page is a function from a `View` (see ui.js) to its content. All of its state is in the link after the `#`.
 
-import { allowedPages } from "./allowed.js";
-import { ApiError, get, getIfAvailable, parseTopic, server, session } from "./api.js";
+import { DEMO_TOPIC, allowedPages } from "./allowed.js";
+import { ApiError, get, getIfAvailable, server, session, typedTopic } from "./api.js";
 import { clock } from "./format.js";
 import { access } from "./pages/access.js";
+import { amqp } from "./pages/amqp.js";
 import { bookie } from "./pages/bookie.js";
 import { bookies, brokers } from "./pages/cluster.js";
 import { functions } from "./pages/functions.js";
-import { groups } from "./pages/groups.js";
+import { group, groups } from "./pages/groups.js";
 import { iot } from "./pages/iot.js";
 import { logs } from "./pages/logs.js";
+import { mqtt } from "./pages/mqtt.js";
 import { overview } from "./pages/overview.js";
 import { query } from "./pages/query.js";
 import { replication } from "./pages/replication.js";
@@ -27,7 +29,7 @@ import { announce, badge, button, h, heading, href, input, link, muted, notice, 
 /** @typedef {import("./ui.js").Child} Child */
 
 /** @type {Record<string, (view: View) => Promise<Child>>} */
-const PAGES = { "": overview, topics, topic, subscription, traces, tenants, namespace, query, iot, functions, groups, transactions, replication, brokers, bookies, bookie, access, logs };
+const PAGES = { "": overview, topics, topic, subscription, traces, tenants, namespace, query, iot, functions, groups, group, mqtt, amqp, transactions, replication, brokers, bookies, bookie, access, logs };
 
 /** The title, the pages and the icon of each item of the navigation. The item leads to its first page. */
 const NAVIGATION = /** @type {[string, string[], string][]} */ ([
@@ -38,7 +40,9 @@ const NAVIGATION = /** @type {[string, string[], string][]} */ ([
   ["Query", ["query"], "M4 7l5 5-5 5M12 18h8"],
   ["IoT", ["iot"], "M12 11v9M8.5 14a5 5 0 117 0M5.5 17a9 9 0 1113 0"],
   ["Functions", ["functions"], "M8 7l-5 5 5 5M16 7l5 5-5 5"],
-  ["Kafka groups", ["groups"], "M3 20v-2a4 4 0 014-4h4a4 4 0 014 4v2M9 4a3 3 0 100 6 3 3 0 000-6M17 5a3 3 0 010 5M21 20v-2a4 4 0 00-3-4"],
+  ["Kafka groups", ["groups", "group"], "M3 20v-2a4 4 0 014-4h4a4 4 0 014 4v2M9 4a3 3 0 100 6 3 3 0 000-6M17 5a3 3 0 010 5M21 20v-2a4 4 0 00-3-4"],
+  ["MQTT", ["mqtt"], "M4 19h1M4 12a8 8 0 018 8M4 5a15 15 0 0115 15"],
+  ["AMQP", ["amqp"], "M3 12h7l4-6h7M10 12h11M10 12l4 6h7"],
   ["Transactions", ["transactions"], "M12 3a9 9 0 100 18 9 9 0 000-18M8 12l3 3 5-6"],
   ["Replication", ["replication"], "M4 8h16l-4-4M20 16H4l4 4"],
   ["Brokers", ["brokers"], "M3 4h18v6H3zM3 14h18v6H3zM7 7h1M7 17h1"],
@@ -81,6 +85,7 @@ async function showPage() {
   try {
     if (!server.isKnown) {
       const [offers, pages] = await Promise.all([get("console"), allowedPages()]);
+      pages.iot &&= Boolean(await getIfAvailable(DEMO_TOPIC));
       Object.assign(server, offers, { isKnown: true });
       mayOpen = pages;
     }
@@ -162,13 +167,19 @@ async function explain(error, params) {
 /** The web address of the broker that owns the page's topic, if it is known. @param {URLSearchParams} params */
 async function ownerUrl(params) {
   const name = params.get("topic");
-  const owner = name && (await getIfAvailable(`/lookup/v2/topic/${parseTopic(name).path}`).catch(() => null));
+  const owner = name && (await getIfAvailable(`/lookup/v2/topic/${(await typedTopic(name)).path}`).catch(() => null));
   const url = location.protocol === "https:" ? owner?.httpUrlTls : owner?.httpUrl;
   return /^https?:\/\//.test(url) ? url : undefined;
 }
 
 /** @param {string} title Of an item of the navigation. */
-const isOffered = (title) => ({ Query: server.sql && !server.hidesPayloads, IoT: !server.hidesPayloads })[title] ?? true;
+const isOffered = (title) => ({
+  Query: server.sql && !server.hidesPayloads,
+  IoT: !server.hidesPayloads,
+  "Kafka groups": server.protocols.includes("Kafka"),
+  MQTT: server.protocols.includes("MQTT"),
+  AMQP: server.protocols.includes("AMQP"),
+})[title] ?? true;
 
 function showFrame() {
   const { page } = currentLink();
@@ -222,6 +233,10 @@ function switchTheme() {
   localStorage.setItem(THEME, dataset.theme);
 }
 
+// A narrow screen shows the navigation only on request.
+const menu = element("#menu");
+menu.onclick = () => (menu.ariaExpanded = String(menu.ariaExpanded !== "true"));
+element("header").addEventListener("click", ({ target }) => target !== menu && (menu.ariaExpanded = "false"));
 document.documentElement.dataset.theme = localStorage.getItem(THEME) ?? "";
 addEventListener("hashchange", () => {
   document.querySelector("dialog")?.close();

@@ -1,6 +1,8 @@
 // The open alerts and the health of the nodes. The server judges them; this words them and links each to its cause.
 
+import { shortName } from "./api.js";
 import { bytes, count, duration, plural } from "./format.js";
+import { diagnoseLag } from "./kafka.js";
 import { BOOKIE_STATES } from "./pages/bookie.js";
 import { badge, card, columns, empty, h, link, muted, number, table, text, topicLink } from "./ui.js";
 
@@ -17,6 +19,8 @@ const SUMMARIES = {
   HulsePublishLatencyP99High: (seconds) => `The p99 of publishes is up to ${count(seconds * 1000)} ms`,
   HulsePublishLatencyP95High: (seconds) => `The p95 of publishes is up to ${count(seconds * 1000)} ms`,
   HulseBacklogHigh: (entries) => `${plural(entries, "entry")} behind`,
+  HulseKafkaLagHigh: (records) => `${plural(records, "record")} behind`,
+  HulseKafkaGroupStalled: (seconds) => `Stands still at a record that is ${duration(seconds)} old`,
   HulseBacklogSizeHigh: (size) => `The backlog takes ${bytes(size)}`,
   HulseBacklogNearTimeQuota: (share) => `The backlog is at ${percent(share)} of its time quota`,
   HulseBacklogNearSizeQuota: (share) => `The backlog is at ${percent(share)} of its size quota`,
@@ -46,17 +50,18 @@ function alertsCard(alerts) {
   const total = Object.values(alerts).reduce((sum, one) => sum + one.count, 0);
   return card("Open alerts", [
     table([
-      text("Alert", (one) => [h("div", {}, SUMMARIES[one.name](one.value)), h("small", { class: "muted" }, one.name)]),
+      text("Alert", (one) => [h("div", {}, SUMMARIES[one.name]?.(one.value)), h("small", { class: "muted" }, one.name)]),
       text("Where", (one) => h("div", { class: "where" }, cause(one))),
       number("Severity", (one) => badge(one.severity, isCritical(one) ? "bad" : "warn")),
-    ], shown, empty("No alert is open", "The rules cover this broker's topics and the bookies.")),
+    ], shown, empty("No alert is open", "The rules cover the loaded topics, Kafka's groups, the brokers and the bookies.")),
     total > shown.length && muted(`${shown.length} of ${count(total)} are shown, critical ones first.`),
   ]);
 }
 
 /** The link to the page that shows the cause. @param {Json} alert */
-function cause({ name, topic, subscription, remoteCluster, bookie, broker }) {
-  if (subscription !== undefined) return link(`${subscription} on ${topic.replace(/^persistent:\/\//, "")}`, "subscription", { topic, name: subscription });
+function cause({ name, topic, subscription, remoteCluster, bookie, broker, tenant, group, stall }) {
+  if (group !== undefined) return [link(`${group} on ${shortName(topic)}`, "group", { tenant, group }), stall && muted(diagnoseLag({ stall }).title)];
+  if (subscription !== undefined) return link(`${subscription} on ${shortName(topic)}`, "subscription", { topic, name: subscription });
   if (topic) return [topicLink(topic), remoteCluster && ` to ${remoteCluster}`];
   if (!broker) return link(bookie ?? "Bookies", "bookies");
   return name === "HulseServerDown" ? link(broker, "brokers") : link("Slow publishes", "traces", { tab: "notable" });

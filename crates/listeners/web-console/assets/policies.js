@@ -1,6 +1,6 @@
 // The policies of a namespace or topic: the value in effect, where it comes from, and forms to change it.
 
-import { get, getIfAvailable, namespacePath, request } from "./api.js";
+import { get, getIfAvailable, namespacePath, request, server } from "./api.js";
 import { ask } from "./dialog.js";
 import { badge, card, changeButton, changeColumn, checkbox, facts, h, input, muted, row, table, text } from "./ui.js";
 
@@ -21,7 +21,7 @@ const POLICIES = [
   { title: "Retention", path: "retention", example: { retentionTimeInMinutes: 1440, retentionSizeInMB: -1 }, keys: ["defaultRetentionTimeInMinutes", "defaultRetentionSizeInMB"] },
   { title: "Message TTL in seconds", path: "messageTTL", example: 86_400, keys: ["ttlDurationDefaultInSeconds"] },
   { title: "Deduplication", path: "deduplication", topicPath: "deduplicationEnabled", example: true, keys: ["brokerDeduplicationEnabled"] },
-  { title: "Persistence", path: "persistence", example: { bookkeeperEnsemble: 2, bookkeeperWriteQuorum: 2, bookkeeperAckQuorum: 2 }, keys: ["managedLedgerDefaultEnsembleSize", "managedLedgerDefaultWriteQuorum", "managedLedgerDefaultAckQuorum"] },
+  { title: "Persistence", path: "persistence", example: { bookkeeperEnsemble: 2, bookkeeperWriteQuorum: 2, bookkeeperAckQuorum: 2 }, keys: [] },
   { title: "Producers per topic", path: "maxProducersPerTopic", topicPath: "maxProducers", example: 100, keys: ["maxProducersPerTopic"] },
   { title: "Consumers per topic", path: "maxConsumersPerTopic", topicPath: "maxConsumers", example: 100, keys: ["maxConsumersPerTopic"] },
   { title: "Unacknowledged per consumer", path: "maxUnackedMessagesPerConsumer", topicPath: "maxUnackedMessagesOnConsumer", example: 50_000, keys: ["maxUnackedMessagesPerConsumer"] },
@@ -45,7 +45,8 @@ export function policies(view, namespace, topic) {
       const value = await get(at);
       if (value !== null) return { policy, origin, value };
     }
-    const value = topic ? await get(`${path}?applied=true`) : configuration && Object.fromEntries(policy.keys.map((key) => [key, configuration[key]]));
+    const ofBroker = policy.path === "persistence" ? server.persistence : configuration && Object.fromEntries(policy.keys.map((key) => [key, configuration[key]]));
+    const value = topic ? await get(`${path}?applied=true`) : ofBroker;
     return { policy, origin: "Broker default", value };
   }
 
@@ -80,7 +81,7 @@ export function policies(view, namespace, topic) {
       text("Set by", ({ origin }) => badge(origin, origin === level ? "good" : "")),
       ...changeColumn(({ policy, origin, value }) => row(
         origin === level && changeButton("Remove", () => remove(policy)),
-        changeButton("Edit", () => edit(policy, topic || origin === level ? value : null)))),
+        changeButton("Edit", () => edit(policy, topic || origin === level || policy.keys.length === 0 ? value : null)))),
     ], await Promise.all(POLICIES.map((policy) => lookUp(policy, configuration)))));
   }, Infinity);
 }

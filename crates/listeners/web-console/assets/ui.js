@@ -1,6 +1,6 @@
 // The elements that pages are built from. Strings always become text nodes, never HTML.
 
-import { server } from "./api.js";
+import { server, shortName } from "./api.js";
 
 /** @typedef {Node | string | number | false | null | undefined} Leaf */
 /** @typedef {Leaf | {[index: number]: Child, flat: Function}} Child A leaf, or an array of any depth. */
@@ -73,7 +73,7 @@ export function href(page, params = {}) {
 export const link = (text, page, params) => h("a", { href: href(page, params) }, text);
 
 /** @param {string} name @param {string} [text] */
-export const topicLink = (name, text = name.replace(/^persistent:\/\//, "")) => link(text, "topic", { topic: name });
+export const topicLink = (name, text = shortName(name)) => link(text, "topic", { topic: name });
 
 /** The protocol and the library of a producer or consumer. The listeners put the protocol first in the client's version.
  * @type {Column[]} */
@@ -167,10 +167,20 @@ export function table(fields, rows, whenEmpty = null, limit = 100) {
   const head = fields.map(({ title, isNumber, sortLink, sorted }) =>
     h("th", { scope: "col", class: isNumber && "number", "aria-sort": sorted }, sortLink ? h("a", { href: sortLink }, title) : title));
   const body = rows.slice(0, limit).map((one) =>
-    h("tr", {}, fields.map(({ cell, isNumber }) => h("td", { class: isNumber && "number" }, cell(one)))));
+    h("tr", {}, fields.map(({ title, cell, isNumber }) => h("td", { class: isNumber && "number", "data-title": title }, cell(one)))));
   return h("div", { class: "scroll", tabindex: 0 },
     h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)),
     rows.length > limit && muted(`The first ${limit} of ${rows.length} are shown.`));
+}
+
+/** @typedef {{items: import("./api.js").Json[], more: boolean, unanswered?: Record<string, string>}} List */
+
+/** Warns that an answer for the whole cluster lacks the part of some brokers. @param {List["unanswered"]} reasons By broker. */
+export const unanswered = (reasons = {}) => Object.entries(reasons).slice(0, 3).map(([broker, reason]) => notice("warn", "This is incomplete", `${broker}: ${reason}`));
+
+/** A table of a list that the server has cut. @param {Column[]} fields @param {List} list @param {Child} whenEmpty */
+export function listTable(fields, list, whenEmpty = null) {
+  return [unanswered(list.unanswered), table(fields, list.items, whenEmpty, 1000), list.more && muted(`The first ${list.items.length} are shown.`)];
 }
 
 /** A form whose fields are parameters of the page's link.

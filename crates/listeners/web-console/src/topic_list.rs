@@ -21,6 +21,7 @@ use broker::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use network::{Question, json_answer};
+use pulsar_proto::topic_name::decode_form;
 use runtime::{HashMap, clock};
 use serde::{Deserialize, Serialize};
 
@@ -406,7 +407,10 @@ fn page<'a>(rows: impl Iterator<Item = Row<'a>>, unix_ms: u64, query: &PageQuery
     let (mut count, mut totals, mut rest) = (0u64, TopicSummary::default(), Vec::new());
     let mut lowercase = String::new();
     for row in rows {
-        let matches = filter.is_empty() || to_lowercase(row.name, &mut lowercase).contains(&filter);
+        // The users of MQTT and AMQP know `plant%2F1` as `plant/1`.
+        let decoded = || decode_form(Some(row.name).filter(|name| name.contains('%'))?);
+        let mut has_filter = |name: &str| to_lowercase(name, &mut lowercase).contains(&filter);
+        let matches = filter.is_empty() || has_filter(row.name) || decoded().is_some_and(|name| has_filter(&name));
         if matches && (!query.replicated || row.figures.replicators > 0) {
             count += 1;
             totals.add(row.figures);

@@ -1,7 +1,7 @@
 // The live readings of devices, with an alarm rule and a simulator that shows that no reading is lost.
 
 import { allowed } from "../allowed.js";
-import { fullTopicName, parseTopic, partitionCount, server } from "../api.js";
+import { partitionCount, server, typedTopic } from "../api.js";
 import { chart } from "../chart.js";
 import { ask } from "../dialog.js";
 import { clock, count, plural, rate } from "../format.js";
@@ -9,7 +9,7 @@ import { Channel } from "../iot/channel.js";
 import { Fleet, MAX_DEVICES, RECENT_MS, USUAL_READINGS, parseReading } from "../iot/fleet.js";
 import { MAX_PENDING, Simulator } from "../iot/simulator.js";
 import { MASK, isMasked } from "../mask.js";
-import { announce, badge, button, card, changeButton, columns, empty, facts, h, heading, input, linkForm, muted, notice, number, table, text, tiles, topicLink } from "../ui.js";
+import { announce, badge, button, card, changeButton, columns, empty, facts, h, heading, input, link, linkForm, muted, notice, number, table, text, tiles, topicLink } from "../ui.js";
 import { payloadsHidden } from "./messages.js";
 
 /** @typedef {import("../api.js").Json} Json */
@@ -27,7 +27,7 @@ const FAULTS = {
 /** @param {import("../ui.js").View} view */
 export async function iot(view) {
   if (server.hidesPayloads) return [heading("IoT"), payloadsHidden()];
-  const topic = parseTopic(fullTopicName(view.param("topic", "readings")));
+  const topic = await typedTopic(view.param("topic", "readings"));
   const factor = Number(view.param("factor", "3"));
   if (!(factor >= 1)) throw new Error("The factor of the alarm must be a number of at least 1.");
   const fleet = new Fleet(factor);
@@ -101,7 +101,7 @@ export async function iot(view) {
     ];
   }, REFRESH_MS);
 
-  return [heading("IoT", [], linkForm(view, "Show", {},
+  return [heading("IoT", server.protocols.includes("MQTT") ? [link("MQTT clients", "mqtt")] : [], linkForm(view, "Show", {},
     input("Topic", "topic", { value: view.param("topic", "readings"), required: true }),
     input("Alarm factor", "factor", { type: "number", min: 1, max: 100, step: "any", value: factor, required: true }))), figures];
 }

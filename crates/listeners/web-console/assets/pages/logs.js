@@ -1,6 +1,6 @@
-// The newest audit records and log lines of this broker.
+// The newest audit records and log lines of one broker.
 
-import { get, request } from "../api.js";
+import { get, getIfAvailable, request, server } from "../api.js";
 import { ask } from "../dialog.js";
 import { dateTime, duration, plural } from "../format.js";
 import { announce, badge, button, card, changeButton, empty, h, heading, input, linkForm, muted, notice, reasonOf, saveFile, select, table, tabs, text } from "../ui.js";
@@ -55,7 +55,10 @@ export async function logs(view) {
   const isLog = view.param("tab") === "log";
   const { path, columns, whenEmpty } = LISTS[Object.hasOwn(LISTS, view.param("tab")) ? view.param("tab") : ""];
   const [noun, filters] = isLog ? ["line", ["filter", "level"]] : ["record", ["filter", "result", "role"]];
-  const chosen = Object.fromEntries(filters.map((name) => [name, view.param(name)]).filter(([, value]) => value));
+  const chosen = Object.fromEntries([...filters, "broker"].map((name) => [name, view.param(name)]).filter(([, value]) => value));
+  const broker = view.param("broker", server.broker);
+  /** @type {string[]} */
+  const brokers = (await getIfAvailable("brokers")) ?? [];
   const before = view.param("before");
   const download = () => get(`${path}?${new URLSearchParams({ ...chosen, limit: ALL })}`).then(({ lines }) => {
     const rows = lines.reverse().map((/** @type {Json} */ line) => `${JSON.stringify({ ...line, time: new Date(line.time) })}\n`);
@@ -63,7 +66,7 @@ export async function logs(view) {
   }, (error) => announce(reasonOf(error)));
 
   const list = await view.live(async () => {
-    const [page, levels] = await Promise.all([get(`${path}?${new URLSearchParams({ ...chosen, ...(before && { before }) })}`), isLog && get("log-filter")]);
+    const [page, levels] = await Promise.all([get(`${path}?${new URLSearchParams({ ...chosen, ...(before && { before }) })}`), isLog && broker === server.broker && get("log-filter")]);
     const go = (/** @type {string} */ title, /** @type {string} */ to) => h("a", { class: "button", href: view.link({ before: to }) }, title);
     const nothing = page.kept > 0
       ? empty(`No ${noun} matches`, `The broker keeps ${plural(page.kept, noun)}.`)
@@ -75,15 +78,15 @@ export async function logs(view) {
         table(columns, page.lines, nothing),
         muted(`The broker keeps the newest ${noun}s since its start in memory. All of them go to its standard error.`),
       ], before && go("Newest", ""), page.next !== null && go("Older", String(page.next)),
-      isChanged && changeButton("Reset levels", resetLevels), isLog && changeButton("Change levels", () => changeLevels(levels.filter)),
+      isChanged && changeButton("Reset levels", resetLevels), levels && changeButton("Change levels", () => changeLevels(levels.filter)),
       page.lines.length > 0 && button("Download", download)),
     ];
   }, before ? Infinity : undefined);
 
   return [
-    heading("Audit and logs", [], muted(`Of ${location.host}`)),
+    heading("Audit and logs", [], muted(`Of ${broker}`)),
     tabs(view, { "": "Changes", views: "Message views", log: "Log" }, { before: "" }),
-    linkForm(view, "Show", { before: "" }, input("Contains", "filter", { type: "search", value: view.param("filter") }), isLog
+    linkForm(view, "Show", { before: "" }, brokers.length > 1 && select("Broker", "broker", broker, Object.fromEntries(brokers.map((id) => [id, id]))), input("Contains", "filter", { type: "search", value: view.param("filter") }), isLog
       ? select("Level", "level", view.param("level"), { "": "All", info: "Info and above", warn: "Warnings and errors", error: "Errors" })
       : [select("Result", "result", view.param("result"), { "": "All", ok: "OK", denied: "Denied", failed: "Failed" }), input("Role", "role", { value: view.param("role") })]),
     list,

@@ -1,11 +1,12 @@
-// The overview: the traffic of this broker, the topics behind it, and what needs attention.
+// The overview: the traffic of the cluster, the topics behind it, and what needs attention.
 
-import { get, getIfAvailable, topicList } from "../api.js";
+import { get, getIfAvailable, server, topicList } from "../api.js";
 import { Traffic } from "../chart.js";
 import { ago, bytes, count, rate } from "../format.js";
 import { health } from "../health.js";
+import { groupColumn, kafkaList, lagColumns } from "../kafka.js";
 import { RecentLatency } from "../latency.js";
-import { card, columns, empty, h, heading, link, muted, notice, number, reasonOf, table, text, tiles, topicLink } from "../ui.js";
+import { card, columns, empty, h, heading, link, muted, notice, number, reasonOf, table, text, tiles, topicLink, unanswered } from "../ui.js";
 
 const WARNING_SHOWN_MS = 15 * 60_000;
 
@@ -31,6 +32,7 @@ export async function overview(view) {
     return [
       warning && notice(warning.level === "ERROR" ? "bad" : "warn", `The broker logged ${warning.level === "ERROR" ? "an error" : "a warning"} ${ago(warning.time)}`,
         link(warning.message, "logs", { tab: "log", level: "warn" })),
+      unanswered(busiest.unanswered),
       tiles({
         "Messages in": sorted(traffic.now("msgInCounter"), "msgRateIn"),
         "Messages out": sorted(traffic.now("msgOutCounter"), "msgRateOut"),
@@ -47,7 +49,7 @@ export async function overview(view) {
           [name, number("In/s", (topic) => rate(topic.msgRateIn)), number("Out/s", (topic) => rate(topic.msgRateOut))],
           busiest.topics,
           empty("No topic is in use", "Publish a message, and its topic appears here.", "hulse client produce greetings -m hello"),
-        ), link(`All ${count(busiest.count)}`, "topics")),
+        ), link("All topics", "topics")),
         card("Largest backlogs", table(
           [name, number("Consumers", (topic) => count(topic.consumers)), number("Backlog", (topic) => count(topic.msgBacklog))],
           behind.topics.filter((/** @type {import("../api.js").Json} */ topic) => topic.msgBacklog > 0),
@@ -56,5 +58,10 @@ export async function overview(view) {
       ),
     ];
   }, 2000);
-  return [heading("Overview", [], muted(`Topics loaded on ${location.host}`)), alerts, figures];
+  const lags = h("div");
+  view.live(async () => {
+    const behind = (await kafkaList("groups", { limit: "10" })).items.filter(({ lag }) => lag > 0);
+    return behind.length > 0 && card("Largest Kafka lags", table([groupColumn, text("Topic", ({ topic }) => topicLink(topic)), ...lagColumns], behind));
+  }, 10_000).then((region) => lags.append(region), (error) => lags.append(muted(reasonOf(error))));
+  return [heading("Overview", [], muted(`Topics of all brokers, latencies of ${server.broker}`)), alerts, figures, lags];
 }

@@ -1,17 +1,20 @@
 // One topic: its traffic and clients, its messages, schema, policies and storage.
 
 import { allowed, browsing } from "../allowed.js";
-import { get, getIfAvailable, parseTopic, partitionCount, request, server, subscriptionPath, wholeTopic } from "../api.js";
+import { get, getIfAvailable, parseTopic, partitionCount, request, server, subscriptionPath, typedTopic, wholeTopic } from "../api.js";
 import { Traffic } from "../chart.js";
 import { indent } from "../decode.js";
 import { diagnose } from "../diagnosis.js";
 import { ask, askDestructive } from "../dialog.js";
 import { bytes, count, dateTime, plural, rate } from "../format.js";
+import { groupColumn, kafkaList, lagColumns, transactionColumns } from "../kafka.js";
 import { policies } from "../policies.js";
-import { badge, card, changeButton, checkbox, clientColumns, empty, facts, h, heading, href, input, link, muted, number, table, tabs, text, tiles, topicLink } from "../ui.js";
+import { badge, card, changeButton, checkbox, clientColumns, empty, facts, h, heading, href, input, link, listTable, muted, number, table, tabs, text, tiles, topicLink, unanswered } from "../ui.js";
 import { lastHour } from "./hour.js";
+import { deadLetters } from "./letters.js";
 import { messages, produce } from "./messages.js";
 import { replicatorColumns } from "./replication.js";
+import { search } from "./search.js";
 import { storage } from "./storage.js";
 
 /** @typedef {import("../api.js").Json} Json */
@@ -20,7 +23,7 @@ import { storage } from "./storage.js";
 
 /** @param {View} view */
 export async function topic(view) {
-  const shown = parseTopic(view.param("topic"));
+  const shown = await typedTopic(view.param("topic"));
   const [{ path }, whole] = [shown, wholeTopic(shown)];
   const [partitions, may] = await Promise.all([partitionCount(shown), allowed({
     addPartitions: `POST ${path}/partitions`,
@@ -36,6 +39,8 @@ export async function topic(view) {
   const sections = new Map(/** @type {[string, () => Promise<import("../ui.js").Child>][]} */ ([
     ["hour", () => lastHour(view, shown, partitions)],
     ["messages", () => messages(view, shown, partitions)],
+    ["search", () => search(view, shown, partitions)],
+    ["letters", () => deadLetters(view, shown, partitions)],
     ["schema", () => schema(shown)],
     ["policies", () => policies(view, shown.namespace, whole)],
     ["storage", () => storage(view, shown)],
@@ -51,7 +56,7 @@ export async function topic(view) {
     tabs(view, {
       "": "Activity",
       ...(may.seeHour && { hour: "Last hour" }),
-      ...(may.browse && !server.hidesPayloads && shown.isPersistent && { messages: "Messages" }),
+      ...(may.browse && !server.hidesPayloads && shown.isPersistent && { messages: "Messages", search: "Search", letters: "Dead letters" }),
       schema: "Schema",
       ...(may.seePolicies && { policies: "Policies" }),
       ...(shown.isPersistent && partitions === 0 && { storage: "Storage" }),
@@ -67,7 +72,15 @@ const backlogOf = (stats) => Object.values(stats.subscriptions).reduce((sum, one
 function activity(view, topic, partitions, maySubscribe) {
   const traffic = new Traffic();
   return view.live(async () => {
-    const stats = await get(`${topic.path}/${partitions ? "partitioned-stats?perPartition=true" : "stats"}`);
+    const about = { topic: topic.name };
+    const [stats, groups, readers, open] = await Promise.all([
+      get(`${topic.path}/${partitions ? "partitioned-stats?perPartition=true" : "stats"}`),
+      kafkaList("groups", about), kafkaList("readers", about), kafkaList("transactions", about),
+    ]);
+    const hasGroups = groups.items.length > 0;
+    const noSubscription = hasGroups || readers.items.length > 0
+      ? muted("Kafka's consumers need no subscription, and nobody else has one.")
+      : empty("No subscriptions", "Without a subscription or a retention policy, messages may be deleted at any time.");
     traffic.add(stats, backlogOf(stats));
     const subscriptions = Object.entries(stats.subscriptions).map(([name, one]) => ({ ...one, name, state: diagnose(one) }));
     const replicators = Object.entries(stats.replication ?? {}).map(([cluster, one]) => ({ ...one, cluster }));
@@ -76,18 +89,22 @@ function activity(view, topic, partitions, maySubscribe) {
       tiles({
         "Messages in": traffic.now("msgInCounter"),
         "Messages out": traffic.now("msgOutCounter"),
-        Backlog: count(backlogOf(stats)),
+        ...((subscriptions.length > 0 || !hasGroups) && { Backlog: count(backlogOf(stats)) }),
+        ...(hasGroups && { "Largest Kafka lag": groups.items[0].lag === null ? "–" : count(groups.items[0].lag) }),
         Stored: bytes(stats.storageSize),
         ...(partitions > 0 && { Partitions: count(partitions) }),
       }),
+      hasGroups ? card("Kafka groups", listTable([groupColumn, ...lagColumns], groups)) : unanswered(groups.unanswered),
+      open.items.length > 0 && card("Open Kafka transactions", [listTable(transactionColumns, open), muted("They hold back all later messages for subscriptions, and for consumers with read_committed.")]),
       card("Subscriptions", table([
         text("Subscription", ({ name }) => link(name, "subscription", { topic: topic.name, name })),
         text("State", ({ state }) => badge(state.title, state.tone)),
+        text("Protocol", (one) => (one.consumers.length > 0 ? clientColumns[0].cell(one.consumers[0]) : "–")),
         text("Type", (one) => (one.type === "None" ? "–" : one.type)),
         number("Consumers", (one) => count(one.consumers.length)),
         number("Out/s", (one) => rate(one.msgRateOut)),
         number("Backlog", (one) => count(one.msgBacklog)),
-      ], subscriptions.sort((a, b) => b.msgBacklog - a.msgBacklog), empty("No subscriptions", "Without a subscription or a retention policy, messages may be deleted at any time.")),
+      ], subscriptions.sort((a, b) => b.msgBacklog - a.msgBacklog), noSubscription),
       maySubscribe && topic.isPersistent && changeButton("Create subscription", () => subscribe(topic))),
       traffic.charts(),
       card("Producers", table([
@@ -95,6 +112,11 @@ function activity(view, topic, partitions, maySubscribe) {
         ...clientColumns,
         number("In/s", (one) => rate(one.msgRateIn)),
       ], stats.publishers, muted("No producer is connected."))),
+      readers.items.length > 0 && card("Kafka connections that read", listTable([
+        text("Client id", (one) => one.clientId),
+        text("Address", (one) => one.address),
+        text("Partitions", (one) => one.partitions.join(", ")),
+      ], readers)),
       parts.length > 0 && card("Partitions", table([
         text("Partition", ([name]) => topicLink(name, parseTopic(name).local)),
         text("Broker", ([, one]) => one.ownerBroker),

@@ -1,10 +1,10 @@
 // The list of topics. The server filters, sorts and pages it.
 
 import { allowed } from "../allowed.js";
-import { namespacePath, parseTopic, request, someNamespaces, topicList } from "../api.js";
+import { namespacePath, parseTopic, request, someNamespaces, storedName, topicList } from "../api.js";
 import { ask } from "../dialog.js";
 import { bytes, count, plural, rate } from "../format.js";
-import { badge, card, changeButton, empty, h, heading, href, input, linkForm, muted, namespaceInput, number, row, table, text, topicLink } from "../ui.js";
+import { badge, card, changeButton, empty, h, heading, href, input, linkForm, muted, namespaceInput, number, row, table, text, topicLink, unanswered } from "../ui.js";
 
 /** @param {import("../ui.js").View} view */
 export async function topics(view) {
@@ -30,11 +30,11 @@ export async function topics(view) {
     const [filter, after] = [view.param("filter"), view.param("after")];
     // A key stroke narrows the list that is shown, so the server need not collect its figures again.
     const age = shown && shown.filter !== filter && { time: shown.time };
-    const page = await topicList(namespace, { sort, filter, limit: "50", owners: "true", ...(after && { after }), ...age });
+    const page = await topicList(namespace || "all", { sort, filter, limit: "50", owners: "true", ...(after && { after }), ...age });
     shown = { filter, time: String(page.time) };
     const nothing = filter
       ? empty("No topic matches", `No name contains "${filter}".`)
-      : empty("No topics here", namespace ? "Create one, or just publish to it." : "This broker has no topic loaded. Choose a namespace to see all of its topics.");
+      : empty("No topics here", namespace ? "Create one, or just publish to it." : "There is none in the namespaces in which your role may produce or consume.");
     const rows = table([
       sortable(text("Topic", ({ name, partitioned }) => [
         namespace ? topicLink(name, parseTopic(name).local) : topicLink(name), " ",
@@ -49,12 +49,9 @@ export async function topics(view) {
       number("Owner", ({ owners }) => ownersOf(owners)),
     ], page.topics, nothing);
     const go = (/** @type {string} */ title, /** @type {string} */ to) => h("a", { class: "button", href: view.link({ after: to }) }, title);
-    return card(`${plural(page.count, "topic")} ${namespace ? `in ${namespace}` : "loaded on this broker"}`,
-      [rows, muted("Figures cover what this broker has loaded. Rates are averages over the last statistics interval. A topic gets an owner when it is used.")],
+    return card(`${plural(page.count, "topic")} ${namespace ? `in ${namespace}` : "in your namespaces"}`,
+      [unanswered(page.unanswered), rows, muted("A topic has figures while a broker has it loaded. Its page also shows the lag of Kafka groups. Rates are averages over the last statistics interval. A topic gets an owner when it is used.")],
       row(after && go("First page", ""), page.next && go("Next page", page.next)));
-  }).catch((error) => {
-    if (namespace || error.kind !== "denied") throw error;
-    return card("Choose a namespace", empty("Your role cannot list all topics", "Enter a namespace in which it may produce or consume."));
   });
   const path = namespacePath(namespace || "public/default");
   const rights = allowed({ create: `PUT persistent/${path}/new`, seePolicies: `GET namespaces/${path}` });
@@ -77,11 +74,11 @@ function ownersOf(owners) {
 /** @param {string} namespace */
 function create(namespace) {
   ask("Create topic", "Create", [
-    input("Name", "name", { required: true, pattern: "[^\\/]+" }),
+    input("Name", "name", { required: true }),
     input("Namespace", "namespace", { required: true, value: namespace }),
     input("Partitions (0 for none)", "partitions", { type: "number", min: 0, value: 0, required: true }),
   ], async (values) => {
-    const [topic, partitions] = [parseTopic(`persistent://${values.namespace}/${values.name}`), Number(values.partitions)];
+    const [topic, partitions] = [parseTopic(`persistent://${values.namespace}/${storedName(values.name)}`), Number(values.partitions)];
     await (partitions > 0 ? request("PUT", `${topic.path}/partitions`, partitions) : request("PUT", topic.path));
     location.hash = href("topic", { topic: topic.name });
     return `${topic.local} is created.`;

@@ -1,6 +1,6 @@
 // Traces of single messages: a list of the newest, and the waterfall of one.
 
-import { ApiError, fullTopicName, get, getIfAvailable, parseTopic, request } from "../api.js";
+import { ApiError, get, getIfAvailable, request, typedTopic } from "../api.js";
 import { ask, show } from "../dialog.js";
 import { dateTime, duration, plural } from "../format.js";
 import { badge, button, card, changeButton, empty, facts, h, heading, input, link, linkForm, muted, notice, number, row, svg, saveFile, table, tabs, text, topicLink } from "../ui.js";
@@ -17,7 +17,7 @@ const time = (us) => (us < 10_000_000 ? `${(us / 1000).toFixed(2)} ms` : duratio
 /** @param {View} view */
 export async function traces(view) {
   const [name, id] = [view.param("topic").trim(), view.param("id").trim()];
-  const topic = name ? parseTopic(fullTopicName(name)) : null;
+  const topic = name ? await typedTopic(name) : null;
   const position = /^\(?(-?\d+)[:,](\d+)/.exec(id);
   const sampling = await getIfAvailable("traces/sampling");
   const search = linkForm(view, "Find", {},

@@ -3,7 +3,8 @@
 import { get, request } from "../api.js";
 import { ask } from "../dialog.js";
 import { duration } from "../format.js";
-import { badge, card, changeButton, changeColumn, empty, h, heading, input, link, linkForm, muted, number, table, text, topicLink } from "../ui.js";
+import { kafkaList, transactionColumns } from "../kafka.js";
+import { badge, card, changeButton, changeColumn, empty, h, heading, input, link, linkForm, listTable, muted, number, table, text, topicLink, unanswered } from "../ui.js";
 
 /** @typedef {import("../api.js").Json} Json */
 
@@ -20,7 +21,14 @@ export async function transactions(view) {
     /** @type {Json[]} */
     const open = Object.values(await get(`${ROOT}/slowTransactions/${Math.round(Number(seconds) * 1000)}`));
     const lines = (/** @type {Node[]} */ links) => (links.length > 0 ? links.map((one) => h("div", {}, one)) : "–");
-    return card("Open transactions, oldest first", table([
+    const kafka = await kafkaList("transactions", {});
+    const items = kafka.items.filter(({ startedAt }) => Number(seconds) === 0 || Date.now() - startedAt >= Number(seconds) * 1000);
+    const ofKafka = items.length === 0 ? unanswered(kafka.unanswered) : card("Open Kafka transactions, oldest first", [
+      listTable(transactionColumns, { ...kafka, items }),
+      muted("One is aborted when it times out, or when a producer starts with its transactional id."),
+    ]);
+    if (items.length > 0 && open.length === 0) return ofKafka;
+    return [ofKafka, card("Open transactions, oldest first", table([
       text("Id", (one) => h("code", {}, one.txnId)),
       text("State", (one) => badge(one.status.toLowerCase())),
       text("Role", (one) => one.owner || "–"),
@@ -31,7 +39,7 @@ export async function transactions(view) {
       number("Times out in", (one) => duration((one.openTimestamp + one.timeoutAt - Date.now()) / 1000)),
       ...changeColumn((one) => one.status === "OPEN" && changeButton("Abort", () => abort(one.txnId), "danger")),
     ], open.sort((a, b) => a.openTimestamp - b.openTimestamp),
-    empty(`No transaction is open for ${seconds} s or longer`, "An open transaction holds back all later messages of the topics that it publishes to.")));
+    empty(`No transaction is open for ${seconds} s or longer`, "An open transaction holds back all later messages of the topics that it publishes to.")))];
   });
   return [
     heading("Transactions"),

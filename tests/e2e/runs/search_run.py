@@ -1,0 +1,90 @@
+"""Finds the last of a million messages, and measures publishes to another topic meanwhile: `cargo xtask search`."""
+
+import argparse
+import concurrent.futures
+import contextlib
+import json
+import pathlib
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+
+import pulsar
+from console_support import TOPICS, admin
+from hulse import Server
+
+MAX_SECONDS, MAX_RATIO = 5, 2
+
+
+def fill(server: Server, app: pulsar.Client, topic: str, count: int) -> None:
+    producer = app.create_producer(topic, batching_enabled=topic == "batched", block_if_queue_full=True)
+    assert server.call("PUT", f"{TOPICS}/{topic}/subscription/keep")[0] == 204
+    for number in range(count):
+        value = json.dumps({"order": {"id": number}, "note": f"parcel-{number}-", "address": "x" * 40})
+        producer.send_async(value.encode(), lambda *_: None, partition_key=f"key-{number}")
+    producer.flush()
+    producer.close()
+    # The search must not profit from the entry cache.
+    assert server.call("PUT", f"{TOPICS}/{topic}/unload")[0] == 204
+
+
+def publish_during(producer: pulsar.Producer, work: Callable[..., None], *arguments: object) -> list[float]:
+    """Returns the latencies of publishes, in milliseconds, with a pause of a millisecond after each."""
+    latencies = []
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        working = pool.submit(work, *arguments)
+        while not working.done():
+            started = time.perf_counter()
+            producer.send(b"x" * 100)
+            latencies.append((time.perf_counter() - started) * 1000)
+            time.sleep(0.001)
+        working.result()
+    return latencies
+
+
+def measure(server: Server, producer: pulsar.Producer, topic: str, last: int, rounds: int) -> bool:
+    conditions = [f"--key key-{last}", f"--text PARCEL-{last}-", f"--field order.id={last}"]
+    seconds: dict[str, list[float]] = {condition: [] for condition in conditions}
+
+    def search(condition: str) -> None:
+        started = time.monotonic()
+        assert [one["offset"] for one in admin(server, f"messages search {topic} {condition}")] == [last]
+        seconds[condition].append(time.monotonic() - started)
+
+    quiet, busy = [], []
+    for condition in conditions * rounds:
+        quiet += publish_during(producer, time.sleep, 1)
+        busy += publish_during(producer, search, condition)
+    before, during = (statistics.quantiles(one, n=100, method="inclusive")[98] for one in (quiet, busy))
+    for condition, times in seconds.items():
+        print(f"{topic}, {condition}: found among {last + 1} in at most {max(times):.2f} s")
+    print(
+        f"{topic}: publish p99 {before:.2f} ms without a search, {during:.2f} ms with one, ratio {during / before:.2f}"
+    )
+    return max(map(max, seconds.values())) <= MAX_SECONDS and during <= MAX_RATIO * before
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--messages", type=int, default=1_000_000, help="of about 100 bytes, with and without batches")
+    parser.add_argument("--rounds", type=int, default=3, help="of a search by key, by text and by field")
+    options, passed = parser.parse_args(), []
+    with tempfile.TemporaryDirectory() as folder:
+        server = Server(pathlib.Path(folder) / "data").start()
+        try:
+            logger = pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)
+            with contextlib.closing(pulsar.Client(server.url, logger=logger)) as app:
+                other = app.create_producer("other")
+                for topic in ("batched", "unbatched"):
+                    fill(server, app, topic, options.messages)
+                    passed.append(measure(server, other, topic, options.messages - 1, options.rounds))
+        finally:
+            server.kill9()
+    print(f"The targets of {MAX_SECONDS} s and a ratio of {MAX_RATIO} are {'met' if all(passed) else 'missed'}.")
+    return 0 if all(passed) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
