@@ -112,12 +112,6 @@ enum Command {
     },
 }
 
-impl Sources {
-    fn read(&self) -> Result<Values, AnyError> {
-        Ok(Values::read(listeners::known_keys(), ProcessKind::Node, self.conf.as_deref(), &self.sets)?)
-    }
-}
-
 /// Runs a subcommand, or the node until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     if let Some(command) = &args.command {
@@ -131,7 +125,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
 
 async fn administer(command: &Command) -> Result<(), AnyError> {
     let (Command::Grow { sources, .. } | Command::Status { sources, .. } | Command::Remove { sources, .. }) = command;
-    let mut values = sources.read()?;
+    let mut values = Values::read(listeners::known_keys(), ProcessKind::Node, sources.conf.as_deref(), &sources.sets)?;
     let has_one_store = settings::derive_bookie_keys(&mut values)?;
     let keys = BookieKeys::parse(&values)?;
     let cluster = bookie::ClusterSettings::from_keys(&keys)?;

@@ -10,14 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bookkeeper_proto::LedgerId;
 use bookkeeper_proto::label::{Label, LedgerKind};
 use bookkeeper_proto::ledger_path::{ledger_path, parse_ledger_path};
+use broker_types::HOLDING_CURSOR;
 
 use crate::backup::{Nodes, below};
 use crate::{Backup, Error, Objects, Survey};
 
 pub(crate) const COMPACTION_CURSOR: &str = "__compaction";
-
-/// The subscription that keeps recovered messages for the subscriptions and retention policies that were lost.
-const HOLDING_CURSOR: &str = "hulse-restored";
 
 /// What the operator has chosen.
 #[derive(Clone, Debug, Default)]
@@ -158,7 +156,10 @@ impl Planner<'_> {
                 );
             }
             if self.kept.contains(ledger) {
-                self.plan.nodes.insert(ledger_path(LedgerId(*ledger)), found.metadata.encode());
+                let path = ledger_path(LedgerId(*ledger));
+                let unknown =
+                    self.backup.nodes.get(&path).map(|old| bookkeeper_proto::LedgerMetadata::unknown_fields(old));
+                self.plan.nodes.insert(path, found.metadata.encode_with(&unknown.unwrap_or_default()));
             }
         }
         for (ledger, copy) in &self.objects.new {
