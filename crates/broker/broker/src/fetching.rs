@@ -58,7 +58,9 @@ impl Broker {
     /// Returns the position of the entry that holds the message with this index, or of the first one after it that is
     /// still stored. Returns `None` if there is neither.
     pub async fn position_of_index(&self, topic: &TopicName, index: u64) -> Result<Option<Position>, BrokerError> {
-        let opened = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::OpenLog { reply }).await?;
+        let opened = self
+            .ask_topic(topic, Creation::Never, |reply| TopicRequest::OpenLog { keeps_offsets: false, reply })
+            .await?;
         let mut log = opened.into_handle(self.inner().storage.clone()).uncounted();
         let failed = |error: FetchError| match error {
             FetchError::Unindexed(_) => BrokerError::new(BrokerErrorKind::PreconditionFailed, error.to_string()),
