@@ -128,7 +128,7 @@ impl Broker {
             return tenancy.create_partitioned(&topic, &metadata).await.map(drop);
         }
         for partition in &names {
-            tenancy.delete_partition_placeholder(partition).await?;
+            tenancy.delete_partition_placeholder(partition, None).await?;
         }
         names.push(topic.clone());
         if !self.is_any_stored(&names).await? && tenancy.partitioned(&topic).await?.is_none() {
