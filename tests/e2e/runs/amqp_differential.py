@@ -31,7 +31,7 @@ ARGUMENTS: list[dict[str, Any]] = [
     {"x-queue-type": "quorum"},
     {"x-queue-type": "quorum", "x-delivery-limit": 1},
 ]
-WEIGHTS = {"publish": 36, "get": 12, "settle": 24, "consume": 5, "cancel": 3, "close": 3, "purge": 2, "bind": 8}
+WEIGHTS = {"publish": 36, "get": 14, "settle": 32, "consume": 8, "cancel": 3, "close": 3, "purge": 2, "bind": 4}
 WEIGHTS |= {"unbind": 2, "declare": 4, "delete": 1, "replace_exchange": 1}
 
 
@@ -55,7 +55,8 @@ class Side:
             self.channel("admin").queue_declare(f"{self.prefix}dead-{queue}", durable=True)
             self.subscribe(f"dead-{queue}", auto_ack=True)
             self.declare(queue)
-            self.bind(queue)
+            for _ in range(4):
+                self.bind(queue)
 
     def channel(self, name: str) -> Any:
         """Each queue has a channel for its workers. Declarations and publishes go to different brokers."""
@@ -90,6 +91,8 @@ class Side:
     def step(self) -> tuple[str, str, Any]:
         """Returns the operation, its queue and its outcome."""
         (name,), queue = self.random.choices(list(WEIGHTS), list(WEIGHTS.values())), self.random.choice(QUEUES)
+        if name == "settle":
+            queue = self.random.choice([one for one in QUEUES if self.held[one]] or QUEUES)
         try:
             return name, queue, getattr(self, name)(queue)
         except pika.exceptions.ChannelClosedByBroker as closed:
