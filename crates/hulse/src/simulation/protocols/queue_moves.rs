@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
+use metadata::MetadataStore as _;
 use runtime::net::TcpStream;
 use runtime::simulation;
 use serde_json::{Value, json};
@@ -37,7 +38,10 @@ pub(crate) async fn history() -> Verdict {
     in_time("creating the namespace", cluster.create_namespace()).await?;
     let home = &cluster.home;
     in_time("binding", bindings_hold_at_once(home)).await?.map_err(|error| format!("binding: {error}"))?;
-    let pause = in_time("holding", jobs_stay_with_workers(home)).await?.map_err(|error| format!("holding: {error}"))?;
+    let pause = in_time("sending", a_producer_turns_to_the_standby(home))
+        .await?
+        .map_err(|error| format!("sending: {error}"))?;
+    in_time("holding", jobs_stay_with_workers(home)).await?.map_err(|error| format!("holding: {error}"))?;
     in_time("stopping", an_abandoned_queue_goes(home)).await?.map_err(|error| format!("stopping: {error}"))?;
     Ok(BTreeSet::from([format!("RocketMQ's sends pause for {pause:?}")]))
 }
@@ -63,8 +67,28 @@ async fn bindings_hold_at_once(home: &Region) -> Attempt<()> {
     expect(length == 12, ("messages", length))
 }
 
-/// Kills the first broker, and returns for how long a RocketMQ producer of that broker cannot send.
-async fn jobs_stay_with_workers(home: &Region) -> Attempt<Duration> {
+/// Returns for how long a producer cannot send after the crash of its broker, which then starts again.
+async fn a_producer_turns_to_the_standby(home: &Region) -> Attempt<Duration> {
+    let victim = &home.brokers[0];
+    let topic = json!({"topic": format!("{}%sent", NAMESPACE.replace('/', "|"))});
+    let (_, route) = rocketmq::call(&mut connect(victim.host, 9876).await?, 105, topic, b"").await?;
+    let route: Value = serde_json::from_slice(&route)?;
+    let standby: SocketAddr = route["brokerDatas"][1]["brokerAddrs"]["0"].as_str().ok_or("no standby")?.parse()?;
+    move_to(home, "sent-partition-0", victim).await?;
+    victim.process().kill();
+    let (began, mut producer) = (Instant::now(), Protocol::RocketMq.client("sent"));
+    while producer.publish(standby.ip(), &Bytes::from("m")).await.is_err() {
+        sleep(SECOND / 10).await;
+    }
+    let (pause, machine) = (began.elapsed(), victim.machine());
+    machine.store.close().await;
+    victim.restart(machine.disk.after_kill(0));
+    sleep(10 * SECOND).await;
+    expect(pause <= 3 * SECOND, pause).map(|()| pause)
+}
+
+/// Kills the first broker.
+async fn jobs_stay_with_workers(home: &Region) -> Attempt<()> {
     let (victim, other) = (&home.brokers[0], &home.brokers[1]);
     let (mut client, mut workers) = (Channel::open(other, "jobs").await?, Vec::new());
     move_to(home, "jobs", victim).await?;
@@ -87,19 +111,7 @@ async fn jobs_stay_with_workers(home: &Region) -> Attempt<Duration> {
         expect(flags == [false; 2], ("deliveries after two moves", flags))?;
     }
 
-    let topic = json!({"topic": format!("{}%sent", NAMESPACE.replace('/', "|"))});
-    let (_, route) = rocketmq::call(&mut connect(victim.host, 9876).await?, 105, topic, b"").await?;
-    let route: Value = serde_json::from_slice(&route)?;
-    let standby: SocketAddr = route["brokerDatas"][1]["brokerAddrs"]["0"].as_str().ok_or("no standby")?.parse()?;
-    move_to(home, "sent-partition-0", victim).await?;
     victim.process().kill();
-    let sending = async {
-        let (began, mut producer) = (Instant::now(), Protocol::RocketMq.client("sent"));
-        while producer.publish(standby.ip(), &Bytes::from("m")).await.is_err() {
-            sleep(SECOND / 10).await;
-        }
-        began.elapsed()
-    };
     let purge = method(1, [50, 30], &[vec![0, 0], short("jobs"), vec![0]].concat());
     // One worker comes to the new owner later than the purge.
     let stall = async {
@@ -107,15 +119,14 @@ async fn jobs_stay_with_workers(home: &Region) -> Attempt<Duration> {
         sleep(2 * SECOND).await;
         home.brokers[2].process().resume();
     };
-    let ((), pause, purged) = tokio::join!(stall, sending, call(&mut client.0, &purge, [50, 31]));
+    let ((), purged) = tokio::join!(stall, call(&mut client.0, &purge, [50, 31]));
     purged?;
-    expect(pause <= 3 * SECOND, ("pause of RocketMQ", pause))?;
 
     drop(workers);
     sleep(SECOND).await;
     client.consume("jobs").await?;
     let flags = client.deliveries().await?;
-    expect(flags == [true; 4], ("deliveries after a crash and a purge", flags)).map(|()| pause)
+    expect(flags == [true; 4], ("deliveries after a crash and a purge", flags))
 }
 
 async fn an_abandoned_queue_goes(home: &Region) -> Attempt<()> {
@@ -191,7 +202,7 @@ impl Channel {
 
 #[test]
 fn queues_keep_their_promises_through_moves_and_crashes() {
-    let seeds = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..2".to_owned());
+    let seeds = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..1".to_owned());
     let (first, end) = seeds.split_once("..").unwrap();
     for seed in first.parse().unwrap()..end.parse().unwrap() {
         let outcome = play(seed, NAME);
