@@ -459,6 +459,6 @@ def test_a_virtual_host_is_a_namespace_and_connections_are_counted(broker, chann
         stats = broker.get("/admin/v2/persistent/public/shop/orders/stats")
         assert stats["subscriptions"]["defaultSubscription"]["consumers"][0]["clientVersion"].startswith("AMQP Pika")
         until(lambda: broker.metric("hulse_amqp_connections") == 2)
-    for name in ("missing", "public/shop", "../pulsar/system", "__kafka"):
+    for name in ("missing", "public/shop/more", "../pulsar/system", "__kafka"):
         with pytest.raises(pika.exceptions.AMQPConnectionError, match="530"):
             connect(broker, virtual_host=name)

@@ -40,6 +40,9 @@ pub(crate) const NO_ACK: &str = "amqp.no-ack";
 /// For how long another broker may still list a consumer that has been closed here.
 const CLOSING_MS: u64 = 5000;
 
+const WITH_CONSUMERS: StatsDetail =
+    StatsDetail { publishers: false, consumers: true, backlog_size: false, earliest_time: false };
+
 pub(crate) struct Queue {
     pub(crate) name: String,
     pub(crate) topic: TopicName,
@@ -103,8 +106,7 @@ impl Queue {
     /// # Errors
     /// `TopicNotFound` or `SubscriptionNotFound` if an operator has deleted one of them.
     pub(crate) async fn stats(&self, broker: &Broker) -> Result<(TopicStats, SubscriptionStats), BrokerError> {
-        let detail = StatsDetail { publishers: false, consumers: true, backlog_size: false, earliest_time: false };
-        let mut stats = patiently(|| broker.topic_stats_with(&self.topic, detail)).await?;
+        let mut stats = patiently(|| broker.topic_stats_with(&self.topic, WITH_CONSUMERS)).await?;
         let Some(mut subscription) = stats.subscriptions.remove(SUBSCRIPTION) else {
             let message = format!("{} has no subscription {SUBSCRIPTION}: declare the queue again", self.topic);
             return Err(BrokerError::new(BrokerErrorKind::SubscriptionNotFound, message));
@@ -121,6 +123,13 @@ impl Queue {
 
     pub(crate) async fn depth(&self, broker: &Broker) -> Result<Depth, BrokerError> {
         Ok(Depth::of(&self.stats(broker).await?.1))
+    }
+
+    /// Whether the owner knows a consumer, and has no permit of it.
+    pub(crate) async fn lacks_permits_of(&self, broker: &Broker, consumer: &str) -> Result<bool, BrokerError> {
+        let stats = patiently(|| broker.topic_stats_with(&self.topic, WITH_CONSUMERS)).await?;
+        let mut all = stats.subscriptions.get(SUBSCRIPTION).into_iter().flat_map(|one| &one.consumers);
+        Ok(all.any(|one| one.consumer_name == consumer && one.available_permits <= 0))
     }
 
     /// Like [`Self::depth`], but waits for the consumers of a queue that has moved. Its owner limits that wait.

@@ -164,12 +164,15 @@ impl Connection {
     /// if the queue seems to have a message.
     async fn get(&mut self, number: u16, queue: &Arc<Queue>, no_ack: bool) -> Result<bool, Stop> {
         let mut has_asked = false;
+        // The length before the awaited message has left the queue.
+        let mut length = None;
         for _ in 0..GET_ROUNDS {
             let depth = queue.depth(self.vhost().broker()).await?;
             if depth.has_exclusive_consumer {
                 let what = self.vhost().describe(&Name::Queue(queue.name.clone()));
                 return Err(Code::AccessRefused.because(format!("{what} in exclusive use")).into());
             }
+            let ready = *length.get_or_insert(depth.ready());
             // More unacknowledged messages than entries means batches, which hide how many entries are ready.
             let may_have = has_asked || depth.ready() > 0 || depth.unacked > depth.backlog;
             let id = match self.getter(number, queue) {
@@ -198,18 +201,28 @@ impl Connection {
             let item = self.next_alive(id, &mut consumer);
             let is_found = item.is_some();
             if let Some(item) = item {
-                let message_count = u32::try_from(depth.ready().saturating_sub(1)).unwrap_or(u32::MAX);
+                let message_count = u32::try_from(ready.saturating_sub(1)).unwrap_or(u32::MAX);
                 self.deliver(id, &mut consumer, item, no_ack, |delivery_tag, redelivered, exchange, routing_key| {
                     Method::GetOk(basic::GetOk { delivery_tag, redelivered, exchange, routing_key, message_count })
                 });
             }
             self.perform_effects(id, &mut consumer);
             self.consumers.insert(id, consumer);
-            if is_found || !has_got && depth.ready() == 0 {
-                return Ok(is_found);
+            if is_found {
+                return Ok(true);
+            } else if has_got {
+                length = None;
+            } else if depth.ready() == 0 && !(has_asked && self.is_on_its_way(id).await?) {
+                break;
             }
         }
         Ok(false)
+    }
+
+    /// Whether the queue has used a permit whose message has not arrived yet.
+    async fn is_on_its_way(&self, id: ConsumerId) -> Result<bool, BrokerError> {
+        let Some(getter) = self.consumers.get(&id).filter(|one| one.feed.has_permits()) else { return Ok(false) };
+        getter.queue.lacks_permits_of(self.vhost().broker(), &getter.name).await
     }
 
     fn getter(&self, number: u16, queue: &Arc<Queue>) -> Option<ConsumerId> {
