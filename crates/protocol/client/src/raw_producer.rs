@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pulsar_proto::Command;
-use pulsar_proto::proto::{CommandCloseProducer, CommandGetOrCreateSchema, CommandProducer, Schema, ServerError};
+use pulsar_proto::proto::{
+    CommandCloseProducer, CommandGetOrCreateSchema, CommandProducer, KeyValue, Schema, ServerError,
+};
 
 use crate::client::Client;
 use crate::connection::{Connection, Route, ToProducer};
@@ -67,6 +69,7 @@ impl Client {
         topic: &str,
         name: &str,
         schema: Option<Schema>,
+        metadata: Vec<KeyValue>,
         on_event: impl Fn(RawEvent) + Send + Sync + 'static,
     ) -> Result<RawProducer, RequestError> {
         // It exists before the request, so that a producer whose answer never arrives does not keep its name.
@@ -81,6 +84,7 @@ impl Client {
             producer_name: Some(name.to_owned()),
             user_provided_producer_name: Some(true),
             schema,
+            metadata,
             ..Default::default()
         };
         match producer.connection.request(ask).await? {

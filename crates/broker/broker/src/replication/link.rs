@@ -67,7 +67,13 @@ impl Replication {
         let open = |schema: Option<Schema>| {
             let events = request.events.clone();
             let on_event = move |event| report(&events, event, is_shadow);
-            client.raw_producer(request.remote_topic.as_str(), &request.producer_name, schema.map(on_wire), on_event)
+            client.raw_producer(
+                request.remote_topic.as_str(),
+                &request.producer_name,
+                schema.map(on_wire),
+                Vec::new(),
+                on_event,
+            )
         };
         let mut opened = open(None).await;
         // A topic that enforces schema validation takes no producer without a schema.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use broker::api::{
     Access, Ack, AckId, AckRequest, BrokerError, BrokerErrorKind, ErrorChain, Grant, InitialPosition, NewConsumer,
-    Outgoing, OutgoingMessage, Position, PublishRefusal, ReconnectHint, Redeliver, SubscriptionType, TopicName,
+    Outgoing, OutgoingMessage, Peer, Position, PublishRefusal, ReconnectHint, Redeliver, SubscriptionType, TopicName,
 };
 use bytes::BytesMut;
 use client::{Client, RawConsumer, RawConsumerEvent, RawEvent, RawProducer, RequestError};
@@ -70,7 +70,11 @@ impl RemoteProducer {
             };
             pass_on(&inbox, item);
         };
-        let raw = client.0.raw_producer(topic.as_str(), name, None, on_event).await.map_err(error_of)?;
+        let raw = client
+            .0
+            .raw_producer(topic.as_str(), name, None, client_metadata(&context.peer), on_event)
+            .await
+            .map_err(error_of)?;
         Ok(RemoteProducer { raw, _on_revocation: on_revocation(context, &grant, closed()), grant, _client: client })
     }
 
@@ -216,6 +220,13 @@ fn on_revocation(context: &Context, grant: &Grant, close: Outgoing) -> Option<Ta
     })
 }
 
+/// Names the client behind a link in the owner's statistics, which would otherwise show only this broker.
+fn client_metadata(peer: &Peer) -> Vec<KeyValue> {
+    let Some(version) = &peer.client_version else { return Vec::new() };
+    let pair = |key: &str, value: &str| KeyValue { key: key.to_owned(), value: format!("{value:.100}") };
+    vec![pair("hulse.client-version", version), pair("hulse.client-address", &peer.address)]
+}
+
 fn on_wire(request: &NewConsumer) -> CommandSubscribe {
     let sub_type = match request.sub_type {
         SubscriptionType::Exclusive => SubType::Exclusive,
@@ -239,7 +250,7 @@ fn on_wire(request: &NewConsumer) -> CommandSubscribe {
         priority_level: Some(request.priority_level),
         durable: Some(request.durable),
         start_message_id: request.start_at.map(message_id),
-        metadata: request.metadata.iter().map(pair).collect(),
+        metadata: request.metadata.iter().map(pair).chain(client_metadata(&request.peer)).collect(),
         read_compacted: Some(request.read_compacted),
         initial_position: Some(initial_position as i32),
         replicate_subscription_state: Some(request.replicated),
