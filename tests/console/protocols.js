@@ -45,6 +45,7 @@ const cluster = {
   },
 
   async "a topic shows its Kafka clients"() {
+    await see("6,000", main.getByRole("row", { name: "orders" }));
     await follow("acme/shop/payments");
     for (const expected of ["Waiting for a transaction", "checkout-1", "ledger-app"]) await see(expected);
     assert.equal(await main.getByText("No subscriptions").count(), 0);
@@ -107,6 +108,8 @@ const cluster = {
   async "a retained message is shown under the name that its users know"() {
     await open("topic", { topic: "acme/shop/plant/1" });
     assert.equal(await main.locator("h1").textContent(), "plant/1");
+    await see("pump-7");
+    await see("MQTT 5");
     await open("mqtt", { tab: "retained" });
     await press("View");
     await see("21.5", dialog);

@@ -114,10 +114,8 @@ def test_an_operator_works_on_all_protocols_through_the_proxy(proxied_cluster, c
         assert one.publish(f"persistent://{NAMESPACES[role]}/{topic}", "21.5", retain=True) < 128
         return one
 
-    def channel(role):
-        return amqp.confirming(
-            closing(amqp.connect(brokers[2], token(role), virtual_host=NAMESPACES[role], heartbeat=0))
-        )
+    def channel(role, broker=brokers[2]):
+        return amqp.confirming(closing(amqp.connect(broker, token(role), virtual_host=NAMESPACES[role], heartbeat=0)))
 
     for topic, partitions in (("acme/shop/orders", 6), ("acme/shop/payments", 1), ("rival/secrets/foreign", 1)):
         assert proxy.call("PUT", f"/admin/v2/persistent/{topic}/partitions", partitions)[0] == 204
@@ -155,6 +153,15 @@ def test_an_operator_works_on_all_protocols_through_the_proxy(proxied_cluster, c
     amqp.publish(shop, "invoice.new", b"invoice 17", exchange="sales")
     shop.basic_reject(until(lambda: shop.basic_get("invoices")[0]).delivery_tag, requeue=False)
     until(lambda: amqp.ready(shop, "failed") == 1)
+
+    # Two of these connections are not to the owner of the queue.
+    shop.queue_declare("shared", durable=True)
+    for one in [channel("alice", broker) for broker in brokers]:
+        amqp.publish(one, "shared", b"x")
+        amqp.Inbox(one, "shared")
+    stats = proxy.get("/admin/v2/persistent/acme/shop/shared/stats")
+    clients = stats["publishers"] + stats["subscriptions"]["defaultSubscription"]["consumers"]
+    assert [one["metadata"].get("hulse.client-version", one["clientVersion"])[:4] for one in clients] == ["AMQP"] * 6
 
     for broker in brokers:
         (row,) = broker.get("/admin/v2/topic-list/all?filter=orders&owners=true")["topics"]
@@ -252,6 +259,7 @@ def test_the_verbs_of_mqtt_and_amqp(configured, closing):
 
     admin(server, "mqtt disconnect a")
     assert (names("clients"), names("sessions"), names("sessions --filter B")) == (["b", "c"], ["a", "b", "c"], ["b"])
+    assert [names(f"sessions -t plant%2F{number}") for number in (1, 3)] == [["a", "b", "c"], []]
     assert admin(server, "mqtt sessions -n 2")["more"]
     assert admin(server, "mqtt get-retained public/default plant/2")["value"] == "/w=="
     assert "without wildcards" in refusal(server, "mqtt delete-retained public/default plant/#")

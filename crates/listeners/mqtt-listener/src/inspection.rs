@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use authorization::Permission;
-use broker::api::{AuthorizationError, BrokerError, BrokerErrorKind, NamespaceName, Resource};
+use broker::api::{AuthorizationError, BrokerError, BrokerErrorKind, NamespaceName, Resource, TopicName};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use gateway::{Message, Property, now_ms};
@@ -89,9 +89,9 @@ impl Reach {
     }
 }
 
-fn describe(session: &Handle) -> oneshot::Receiver<View> {
+fn describe(session: &Handle, topic: Option<Arc<TopicName>>) -> oneshot::Receiver<View> {
     let (reply, view) = oneshot::channel();
-    session.send(Notice::Order(Order::Describe(reply)));
+    session.send(Notice::Order(Order::Describe(reply, topic)));
     view
 }
 
@@ -106,8 +106,10 @@ async fn list_sessions(shared: &Shared, question: &Question) -> Result<Vec<View>
     });
     let sessions = sorting.await.map_err(|_| BrokerError::stopping())?;
     let (connected, mut views) = (question.text("connected").map(|text| text == "true"), Vec::new());
+    let topic = question.optional_topic("topic")?.map(|topic| Arc::new(topic.partitioned_topic()));
     for some in sessions.chunks(CONCURRENT_SESSIONS) {
-        let (asked, deadline) = (Vec::from_iter(some.iter().map(|(_, one)| describe(one))), Instant::now() + PATIENCE);
+        let (asked, deadline) =
+            (Vec::from_iter(some.iter().map(|(_, one)| describe(one, topic.clone()))), Instant::now() + PATIENCE);
         for view in asked {
             let view = timeout_at(deadline, view).await.ok().and_then(Result::ok);
             views.extend(
@@ -128,10 +130,10 @@ async fn end_sessions(shared: &Shared, question: &Question) -> Result<Option<Vie
     let (reach, keeps_session) = (Reach::of(shared, question).await?, question.verb == "disconnect");
     let found = reach.candidates(shared).into_iter().find(|(key, _)| *key == wanted);
     let Some((_, session)) = found else { return Ok(None) };
-    let Some(view) = describe(&session).await.ok().filter(|view| reach.covers(view)) else { return Ok(None) };
+    let Some(view) = describe(&session, None).await.ok().filter(|view| reach.covers(view)) else { return Ok(None) };
     let order = if keeps_session { Order::Disconnect(view.connection) } else { Order::Delete(view.connection) };
     session.send(Notice::Order(order));
-    while describe(&session)
+    while describe(&session, None)
         .await
         .is_ok_and(|now| now.connection == view.connection && (now.connected || !keeps_session))
     {

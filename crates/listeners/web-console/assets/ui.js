@@ -75,12 +75,15 @@ export const link = (text, page, params) => h("a", { href: href(page, params) },
 /** @param {string} name @param {string} [text] */
 export const topicLink = (name, text = shortName(name)) => link(text, "topic", { topic: name });
 
+/** A broker that acts for a client names it in the metadata. @param {import("./api.js").Json} client */
+const versionOf = ({ clientVersion, metadata }) => metadata?.["hulse.client-version"] ?? clientVersion;
+
 /** The protocol and the library of a producer or consumer. The listeners put the protocol first in the client's version.
  * @type {Column[]} */
 export const clientColumns = [
-  { title: "Protocol", cell: ({ clientVersion }) => (clientVersion ? badge(/^(MQTT|AMQP|RocketMQ|Kafka)\b/.exec(clientVersion)?.[1] ?? "Pulsar") : "–") },
-  { title: "Client", cell: ({ clientVersion }) => clientVersion },
-  { title: "Address", cell: ({ address }) => address?.replace(/^\//, "") },
+  { title: "Protocol", cell: (one) => (versionOf(one) ? badge(/^(MQTT|AMQP|RocketMQ|Kafka)\b/.exec(versionOf(one))?.[1] ?? "Pulsar") : "–") },
+  { title: "Client", cell: versionOf },
+  { title: "Address", cell: ({ address, metadata }) => [metadata?.["hulse.client-address"], address].filter(Boolean).map((one) => one.replace(/^\//, "")).join(" through ") },
 ];
 
 /** @param {Child[]} children */
@@ -181,6 +184,13 @@ export const unanswered = (reasons = {}) => Object.entries(reasons).slice(0, 3).
 /** A table of a list that the server has cut. @param {Column[]} fields @param {List} list @param {Child} whenEmpty */
 export function listTable(fields, list, whenEmpty = null) {
   return [unanswered(list.unanswered), table(fields, list.items, whenEmpty, 1000), list.more && muted(`The first ${list.items.length} are shown.`)];
+}
+
+/** A live region that its page does not wait for. @param {View} view @param {() => Promise<Child>} render @param {number} everyMs */
+export function lateRegion(view, render, everyMs) {
+  const place = h("div");
+  view.live(render, everyMs).then((region) => place.append(region), (error) => place.append(muted(reasonOf(error))));
+  return place;
 }
 
 /** A form whose fields are parameters of the page's link.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use broker::api::{NO_TENANT, TopicName};
 use mqtt_proto::{Reason, Version, Violation};
@@ -10,13 +11,14 @@ use tokio::sync::oneshot;
 
 use super::Session;
 use crate::connection::Cause;
+use crate::names::Scope;
 
 /// The most filters, and the most topics, that a view names.
 const MAX_NAMES: usize = 20;
 
 pub(crate) enum Order {
-    /// The reply is dropped if the session has no state.
-    Describe(oneshot::Sender<View>),
+    /// The reply is dropped if the session has no state, or does not use the given topic.
+    Describe(oneshot::Sender<View>, Option<Arc<TopicName>>),
     /// Ends the connection with this number. The will is published.
     Disconnect(u64),
     /// Also ends the session, unless its client has connected again.
@@ -60,7 +62,10 @@ impl Session {
     pub(crate) fn obey(&mut self, order: Order, attached: Option<Attached<'_>>) -> Option<Cause> {
         let header = self.header.as_mut()?;
         let why = match order {
-            Order::Describe(reply) => {
+            Order::Describe(reply, topic) => {
+                if topic.is_some_and(|topic| !self.uses(&topic, attached.as_ref())) {
+                    return None;
+                }
                 // The operator may have stopped waiting.
                 let _ = reply.send(self.view(attached.as_ref())?);
                 return None;
@@ -76,6 +81,12 @@ impl Session {
             }
         };
         Some(Cause::Refused(Violation { reason: Reason::ADMINISTRATIVE_ACTION, why }))
+    }
+
+    fn uses(&self, topic: &TopicName, attached: Option<&Attached<'_>>) -> bool {
+        let scope = Scope { domain: topic.domain(), namespace: topic.namespace() };
+        self.filters().any(|filter| filter.scope == scope && self.shared.settings.rules.reads(filter.path(), topic))
+            || attached.is_some_and(|one| one.topics.iter().any(|own| own.partitioned_topic() == *topic))
     }
 
     fn view(&self, attached: Option<&Attached<'_>>) -> Option<View> {

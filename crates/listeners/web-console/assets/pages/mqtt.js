@@ -4,10 +4,28 @@ import { get, namespacePath, request, server, someNamespaces } from "../api.js";
 import { bytesOf, decode, indent } from "../decode.js";
 import { ask, askDestructive, show } from "../dialog.js";
 import { ago, bytes, dateTime } from "../format.js";
-import { announce, badge, button, card, changeButton, changeColumn, empty, facts, h, heading, input, linkForm, listTable, muted, namespaceInput, number, reasonOf, row, tabs, text, topicLink } from "../ui.js";
+import { announce, badge, button, card, changeButton, changeColumn, empty, facts, h, heading, input, lateRegion, linkForm, listTable, muted, namespaceInput, number, reasonOf, row, tabs, text, topicLink } from "../ui.js";
 
 /** @typedef {import("../api.js").Json} Json */
 /** @typedef {import("../ui.js").View} View */
+
+const sessionColumns = [
+  text("Client id", (one) => button(one.clientId, () => inspect(one))),
+  text("Role", (one) => one.role ?? "–"),
+  text("State", (one) => (one.connected ? badge("connected", "good") : badge(`left ${ago(one.disconnectedAt)}`))),
+  text("Address", (one) => one.address ?? "–"),
+  text("Subscribes to", (one) => filtersOf(one, 3)),
+  text("Publishes to", (one) => topicsOf(one, 3)),
+];
+
+/** The clients of one topic. Its statistics lack those that share a reader. Every session is asked, so it refreshes rarely.
+ * @param {View} view @param {string} topic */
+export function mqttClientsOf(view, topic) {
+  return server.protocols.includes("MQTT") && lateRegion(view, async () => {
+    const list = await get(`mqtt/sessions?${new URLSearchParams({ topic, limit: "20" })}`);
+    return list.items.length > 0 && card("MQTT clients", listTable(sessionColumns, list));
+  }, 60_000);
+}
 
 /** @param {View} view */
 export async function mqtt(view) {
@@ -20,12 +38,7 @@ export async function mqtt(view) {
 async function sessions(view, isOnlyConnected) {
   const filter = view.param("filter");
   const list = await view.live(async () => card(isOnlyConnected ? "Connected clients" : "All sessions", listTable([
-    text("Client id", (one) => button(one.clientId, () => inspect(one))),
-    text("Role", (one) => one.role ?? "–"),
-    text("State", (one) => (one.connected ? badge("connected", "good") : badge(`left ${ago(one.disconnectedAt)}`))),
-    text("Address", (one) => one.address ?? "–"),
-    text("Subscribes to", (one) => filtersOf(one, 3)),
-    text("Publishes to", (one) => topicsOf(one, 3)),
+    ...sessionColumns,
     ...changeColumn((one) => (isOnlyConnected ? changeButton("Disconnect", () => disconnect(one)) : changeButton("Delete", () => remove(one), "danger"))),
   ], await get(`mqtt/sessions?${new URLSearchParams({ filter, connected: isOnlyConnected ? "true" : "" })}`),
   empty(filter ? "No client id matches" : isOnlyConnected ? "No client is connected" : "No sessions", "Super-users see all clients. The admins of a tenant see those that use only its topics."))));

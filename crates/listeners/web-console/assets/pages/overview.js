@@ -6,7 +6,7 @@ import { ago, bytes, count, rate } from "../format.js";
 import { health } from "../health.js";
 import { groupColumn, kafkaList, lagColumns } from "../kafka.js";
 import { RecentLatency } from "../latency.js";
-import { card, columns, empty, h, heading, link, muted, notice, number, reasonOf, table, text, tiles, topicLink, unanswered } from "../ui.js";
+import { card, columns, empty, h, heading, lateRegion, link, muted, notice, number, reasonOf, table, text, tiles, topicLink, unanswered } from "../ui.js";
 
 const WARNING_SHOWN_MS = 15 * 60_000;
 
@@ -58,10 +58,9 @@ export async function overview(view) {
       ),
     ];
   }, 2000);
-  const lags = h("div");
-  view.live(async () => {
+  const lags = lateRegion(view, async () => {
     const behind = (await kafkaList("groups", { limit: "10" })).items.filter(({ lag }) => lag > 0);
     return behind.length > 0 && card("Largest Kafka lags", table([groupColumn, text("Topic", ({ topic }) => topicLink(topic)), ...lagColumns], behind));
-  }, 10_000).then((region) => lags.append(region), (error) => lags.append(muted(reasonOf(error))));
+  }, 10_000);
   return [heading("Overview", [], muted(`Topics of all brokers, latencies of ${server.broker}`)), alerts, figures, lags];
 }

@@ -13,6 +13,7 @@ import { badge, card, changeButton, checkbox, clientColumns, empty, facts, h, he
 import { lastHour } from "./hour.js";
 import { deadLetters } from "./letters.js";
 import { messages, produce } from "./messages.js";
+import { mqttClientsOf } from "./mqtt.js";
 import { replicatorColumns } from "./replication.js";
 import { search } from "./search.js";
 import { storage } from "./storage.js";
@@ -62,6 +63,7 @@ export async function topic(view) {
       ...(shown.isPersistent && partitions === 0 && { storage: "Storage" }),
     }),
     content,
+    !view.param("tab") && mqttClientsOf(view, shown.name),
   ];
 }
 

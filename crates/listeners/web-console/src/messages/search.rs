@@ -23,6 +23,7 @@ const STEP_TIME: Duration = Duration::from_millis(250);
 
 /// Reads are small, so that a publish never waits for long behind one, on the shard or for a core.
 const READ_BYTES: usize = 128 << 10;
+const READ_ENTRIES: usize = 256;
 
 const MAX_TEXT_BYTES: usize = 1000;
 
@@ -83,9 +84,10 @@ pub(crate) async fn step(broker: &Broker, turns: &Turns, question: &Question) ->
         found: Vec::new(),
         unreadable: 0,
     };
+    let mut max_bytes = READ_BYTES / 8;
     while !step.is_over() {
         let (offset, isolation) = (step.left.start, IsolationLevel::ReadUncommitted);
-        let mut fetched = match log.fetch(Fetch { offset, max_bytes: READ_BYTES, isolation }).await {
+        let mut fetched = match log.fetch(Fetch { offset, max_bytes, isolation }).await {
             Err(FetchError::OutOfRange(trimmed)) if trimmed.start > offset => {
                 step.left.start = trimmed.start;
                 continue;
@@ -97,6 +99,8 @@ pub(crate) async fn step(broker: &Broker, turns: &Turns, question: &Question) ->
             let _ = tokio::time::timeout(STEP_TIME, log.wait_beyond(offset, isolation)).await;
             continue;
         }
+        let read_bytes: usize = fetched.entries.iter().map(|entry| entry.payload.len()).sum();
+        max_bytes = (read_bytes / fetched.entries.len().max(1) * READ_ENTRIES).clamp(READ_BYTES / 8, READ_BYTES);
         let (count, chunks) = prepare(&mut log, &mut fetched.entries, translator.as_ref(), step.limit_bytes).await?;
         let next = fetched.entries.get(count).map_or(fetched.next_offset, |entry| entry.first_offset);
         let thread = Arc::clone(&turns.thread).lock_owned().await;

@@ -69,3 +69,12 @@ fn any_broker_names_the_owners_without_assigning_a_bundle() {
         }
     });
 }
+
+#[test]
+fn a_question_between_brokers_keeps_its_form_and_its_caller() {
+    let golden = r#"{"inspector":"kafka","verb":"groups","parameters":{"limit":"5"},"role":"proxy","originalPrincipal":"alice","address":"10.0.0.1:2"}"#;
+    let caller = authorization::Caller::new(Some("proxy".into()), Some("alice".into()), "10.0.0.1:2".parse().ok());
+    let question = network::Question::new("kafka", "groups", &caller).with("limit", 5);
+    assert_eq!(serde_json::to_string(&question).unwrap(), golden);
+    assert_eq!(serde_json::from_str::<network::Question>(golden).unwrap().caller(), caller);
+}
