@@ -109,6 +109,9 @@ def test_an_application_works_with_the_acls_that_streams_needs(guarded):
     assert [init("eve", "app-2"), init("eve", "own"), init("heir", "app-1")] == [TRANSACTIONAL_ID, 0, 0]
 
     retention = [ConfigEntry("retention.ms", "60000", incremental_operation=AlterConfigOpType.SET)]
+    add(server, "allow tuner alter_configs topic in")
+    tuner = server.admin(**plain("tuner"))
+    result(tuner.incremental_alter_configs([ConfigResource("topic", "in", incremental_configs=retention)]))
     for name, code in (("app-log", 0), ("in", TOPIC)):
         assert error_code(app.describe_configs([ConfigResource("topic", name)])) == 0
         assert (

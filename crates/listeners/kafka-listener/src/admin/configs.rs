@@ -21,7 +21,7 @@ use policies::acls::{self, Operation, Verdict};
 use pulsar_proto::topic_name::encode_form;
 use serde::{Deserialize, Serialize};
 
-use super::topics::{check_not_internal, current_topic};
+use super::topics::check_not_internal;
 use super::{invalid_request, outcome, remove_repeated, to_completion};
 use crate::rights::Admission;
 use crate::topic_config::{
@@ -329,9 +329,11 @@ fn audit(cx: &Cx, method: &'static str, resource_type: i8, name: &str) -> Audite
 async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, validates_only: bool) -> Result<(), Refusal> {
     match resource_type {
         TOPIC => {
-            let topic = current_topic(cx, name).await?;
+            // AlterConfigs does not imply Describe, and does not need it.
+            let name = cx.topic_name(name)?;
             let permission = Permission::TopicPolicy(PolicyName::All, Access::Write);
-            cx.authorize(permission, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
+            cx.authorize(permission, Resource::Topic(&name), Code::TopicAuthorizationFailed).await?;
+            let topic = cx.shared.current_topic(&name).await?;
             check_not_internal(&topic)?;
             let shared = Arc::clone(&cx.shared);
             let change = move |configs: &mut Configs| {

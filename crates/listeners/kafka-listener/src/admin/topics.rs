@@ -167,7 +167,7 @@ async fn grow(cx: &Cx, wanted: &CreatePartitionsTopic, validates_only: bool) -> 
     .await
 }
 
-pub(super) async fn current_topic(cx: &Cx, name: &str) -> Result<Arc<Topic>, Refusal> {
+async fn current_topic(cx: &Cx, name: &str) -> Result<Arc<Topic>, Refusal> {
     cx.shared.current_topic(&cx.visible_topic_name(name).await?).await
 }
 
