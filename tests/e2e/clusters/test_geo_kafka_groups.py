@@ -81,6 +81,21 @@ def test_a_group_fails_over_and_back(start):
     b.resumes_with("bcdefgXY")
 
 
+def test_an_offset_follows_when_compaction_has_removed_the_marker_at_the_end(start):
+    a, b, _ = regions(start)
+    compacted = ConfigEntry("cleanup.policy", "compact", incremental_operation=AlterConfigOpType.SET)
+    result(a.admin.incremental_alter_configs([ConfigResource("topic", TOPIC, incremental_configs=[compacted])]))
+    producer, path = Producer(a.options | {"transactional.id": "x"}), geo.path("t-partition-0")
+    producer.init_transactions(SECONDS)
+    producer.begin_transaction()
+    (offset,) = produce(producer, TOPIC, [b"d"], key="key")
+    producer.commit_transaction(SECONDS)
+    geo.ask(a.server, "PUT", f"{path}/compaction")
+    until(lambda: a.server.get(f"{path}/compaction")["status"] == "SUCCESS", SECONDS, "the compaction")
+    a.commit(offset + 1)
+    b.resumes_with("")
+
+
 def test_no_message_is_skipped_where_the_regions_have_different_orders(start):
     a, b, links = regions(start)
     apart = [ConfigEntry("replicate.offsets", "false", incremental_operation=AlterConfigOpType.SET)]

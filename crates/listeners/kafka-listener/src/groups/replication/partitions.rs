@@ -90,8 +90,14 @@ pub(super) async fn describe(
             let fetched = timeout(CANCEL_AFTER, reader.fetch(offset, IsolationLevel::ReadUncommitted))
                 .await
                 .map_err(unavailable)??;
-            let entry = fetched.entries.first().ok_or_else(|| unavailable("the offset is in a gap at the end"))?;
-            (mark(entry.position, offset.saturating_sub(entry.first_offset)), Some(reader.item(entry)))
+            match (fetched.entries.first(), replication.end) {
+                (Some(entry), _) => {
+                    (mark(entry.position, offset.saturating_sub(entry.first_offset)), Some(reader.item(entry)))
+                }
+                // Compaction has removed the last entries, such as the marker of a transaction.
+                (None, (end, last)) if fetched.next_offset >= end => (mark(last, u64::MAX), None),
+                (None, _) => return Err(unavailable("the offset is in a gap")),
+            }
         }
     };
     let mut progress = Progress(reader.own.iter().map(|own| (own.clone(), Some(own_mark))).collect());
