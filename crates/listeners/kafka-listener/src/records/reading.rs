@@ -137,20 +137,24 @@ impl OpenLog {
             let Some(before) = end.checked_sub(1) else { break };
             let entry = match search_from(&mut self.log, before).await {
                 Err(FetchError::OutOfRange(_) | FetchError::Unindexed(_)) => break,
-                fetched => fetched?.entries.into_iter().next().filter(|entry| entry.first_offset < end),
+                fetched => fetched?.entries.into_iter().next(),
             };
-            // Compaction may have removed a piece.
-            end = before;
-            let Some(entry) = entry else { continue };
-            let block = PayloadBlock::parse(entry.payload.clone()).ok();
+            let block = entry.as_ref().and_then(|entry| PayloadBlock::parse(entry.payload.clone()).ok());
             let metadata = block.as_ref().and_then(|block| MetadataPeek::parse(block.metadata().ok()?).ok());
-            let Some(metadata) = metadata else { break };
+            let (Some(entry), Some(metadata)) = (entry, metadata) else { break };
+            if entry.first_offset >= end {
+                // Compaction has left a gap. The chunks come before the first record of the batch.
+                let Some(last) = metadata.highest_sequence_id else { break };
+                let first = (entry.next_offset() - 1).saturating_sub(last.saturating_sub(metadata.sequence_id));
+                end = if is_earlier_chunk(&metadata) { before } else { before.min(first) };
+                continue;
+            }
             let own = (metadata.producer_name.to_owned(), metadata.sequence_id);
             if *batch.get_or_insert_with(|| own.clone()) != own {
                 break;
             }
             end = entry.first_offset;
-            if metadata.chunk_id.map(|id| id.saturating_add(1)) >= metadata.num_chunks_from_msg {
+            if !is_earlier_chunk(&metadata) {
                 completed.push(metadata.highest_sequence_id);
             } else if !completed.contains(&metadata.highest_sequence_id) {
                 needed = end;
@@ -182,6 +186,10 @@ impl Drop for OpenLog {
             self.partition.cache.lock().clear();
         }
     }
+}
+
+fn is_earlier_chunk(metadata: &MetadataPeek<'_>) -> bool {
+    metadata.chunk_id.map(|id| id.saturating_add(1)) < metadata.num_chunks_from_msg
 }
 
 /// A storage error while a topic opens is no write of unknown outcome, and readers retry only NOT_LEADER_OR_FOLLOWER.
