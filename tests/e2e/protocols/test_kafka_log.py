@@ -76,7 +76,12 @@ def days(count):
 
 def test_the_default_retention_follows_the_namespace(own):
     clients, path = own(), "/admin/v2/namespaces/public/default/retention"
-    topics = [clients.topic(), clients.topic(retention_bytes="9000000"), clients.topic(), clients.topic(retention_ms="604800000")]
+    topics = [
+        clients.topic(),
+        clients.topic(retention_bytes="9000000"),
+        clients.topic(),
+        clients.topic(retention_ms="604800000"),
+    ]
     clients.rest("POST", f"{TOPICS}{topics[2]}/retention", days(7))
     clients.rest("POST", path, days(30))
 
@@ -175,7 +180,7 @@ def test_pulsars_compaction_runs_again_when_the_compacted_records_have_expired(c
     compact(clients, topic)
     reader = clients.pulsar().create_reader(f"{topic}-partition-0", pulsar.MessageId.earliest, is_read_compacted=True)
     assert reader.read_next(60_000).data() == b"2"
-    assert (log_start(wire, topic), wire.read_all(topic, 1)) == (1, [(1, b"1"), (2, b"2")])
+    assert wire.read_all(topic, log_start(wire, topic)) == [(1, b"1"), (2, b"2")]
 
 
 def test_compaction_stops_at_an_open_transaction_and_drops_an_aborted_one(clients):

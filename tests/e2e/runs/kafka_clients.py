@@ -3,6 +3,7 @@
 import argparse
 import collections
 import contextlib
+import functools
 import json
 import os
 import pathlib
@@ -21,9 +22,13 @@ import confluent_kafka.admin
 import languages
 from harness import E2E
 from hulse import BINARY, free_port, until
+from kafka_records_wire import Wire
 from kafka_support import SECONDS, KafkaServer, client_options, consume, produce, result
 
 OLD, NEW, TOOLS = "2.8.2", "4.4.0", "4.0.0"
+FAUST = "faust-streaming==0.15.3"
+SASL = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
+PLAIN_LOGIN = "org.apache.kafka.common.security.plain.PlainLoginModule"
 TEN_RECORDS = [f"{number} value{number}" for number in range(10)]
 # For hangs: a JVM may have to start, and wait for the session of its predecessor to end.
 JVM_SECONDS = 300
@@ -92,8 +97,9 @@ def eventually(condition: Callable[[], object], what: str) -> None:
 
 
 @contextlib.contextmanager
-def apache_kafka(folder: pathlib.Path, more: dict[str, object]) -> Iterator[str]:
+def apache_kafka(folder: pathlib.Path, more: dict[str, object], **login: str) -> Iterator[str]:
     """Runs one node of Apache Kafka with further settings, and yields its address."""
+    protocol = login.get("security.protocol", "PLAINTEXT")
     source, controller = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     settings = properties(
         folder / "kafka.properties",
@@ -102,8 +108,10 @@ def apache_kafka(folder: pathlib.Path, more: dict[str, object]) -> Iterator[str]
             "node.id": 1,
             "controller.quorum.voters": f"1@{controller}",
             "log.dirs": folder / "kafka",
-            "listeners": f"PLAINTEXT://{source},CONTROLLER://{controller}",
-            "advertised.listeners": f"PLAINTEXT://{source}",
+            "listeners": f"CLIENTS://{source},CONTROLLER://{controller}",
+            "advertised.listeners": f"CLIENTS://{source}",
+            "listener.security.protocol.map": f"CLIENTS:{protocol},CONTROLLER:PLAINTEXT",
+            "inter.broker.listener.name": "CLIENTS",
             "controller.listener.names": "CONTROLLER",
             "offsets.topic.replication.factor": 1,
             "offsets.topic.num.partitions": 1,
@@ -115,7 +123,7 @@ def apache_kafka(folder: pathlib.Path, more: dict[str, object]) -> Iterator[str]
     )
     run(*java(), "kafka.tools.StorageTool", "format", "--cluster-id", "AAAAAAAAAAAAAAAAAAAAAg", "--config", settings)
     with running(folder / "kafka.log", *java(), "kafka.Kafka", settings):
-        admin = confluent_kafka.admin.AdminClient(client_options(source))
+        admin = confluent_kafka.admin.AdminClient(client_options(source, **login))
         eventually(lambda: admin.list_topics(timeout=2).brokers, "Kafka")
         yield source
 
@@ -237,45 +245,13 @@ def connect(server: KafkaServer, folder: pathlib.Path) -> None:
     assert read == [b"1", b"2", b"3"], read
 
 
-def streams(server: KafkaServer, folder: pathlib.Path) -> None:
-    """Counts words with exactly_once_v2. The application is killed at work, and restarted without its local state."""
-    server.create_topic("words", 3)
-    server.create_topic("counts")
-    words, producer = [b"word%d" % (number % 7) for number in range(3000)], server.producer()
-    counts: dict[bytes, int] = {}
-    with contextlib.closing(server.consumer("counts", isolation_level="read_committed")) as consumer:
-        consumer.subscribe(["counts"])
-
-        def has_counted(total: int) -> bool:
-            counts.update((message.key(), int(message.value())) for message in consumer.consume(1000, 0.1))
-            return sum(counts.values()) >= total
-
-        command = [*java(), E2E / "kafka_java/StreamsCount.java", server.bootstrap]
-        with running(folder / "streams.log", *command, folder / "state1"):
-            produce(producer, "words", words[:1000])
-            eventually(lambda: has_counted(1000), "the first counts")
-            produce(producer, "words", words[1000:2000])
-        with running(folder / "streams.log", *command, folder / "state2"):
-            produce(producer, "words", words[2000:])
-            eventually(lambda: has_counted(len(words)), "all counts")
-    assert counts == collections.Counter(words), counts
-
-
-def streams_with_acls(server: KafkaServer, folder: pathlib.Path) -> None:
-    """The same application as a role that has only the ACLs of the manual."""
-    server.create_topic("words", 3)
-    server.create_topic("counts")
-    produce(server.producer(), "words", [b"word"])
-    server.stop()
+def require_tokens(server: KafkaServer, folder: pathlib.Path, roles: list[str]) -> dict[str, str]:
+    """Turns authorization on for the next start. Returns the SASL passwords of the roles and of the superuser admin."""
     run(BINARY, "tokens", "create-secret-key", "--output", folder / "key")
-    key, logins = f"file://{folder / 'key'}", {}
-    sasl = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
-    for role in ("app", "admin"):
-        token = run(BINARY, "tokens", "create", "--secret-key", key, "--subject", role).strip()
-        module = "org.apache.kafka.common.security.plain.PlainLoginModule"
-        login = f'{module} required username="public" password="token:{token}";'
-        logins[role] = properties(folder / role, {**sasl, "sasl.jaas.config": login})
-    server.headers = {"Authorization": f"Bearer {token}"}
+    key = f"file://{folder / 'key'}"
+    create = [BINARY, "tokens", "create", "--secret-key", key, "--subject"]
+    tokens = {role: run(*create, role).strip() for role in ["admin", *roles]}
+    server.headers = {"Authorization": f"Bearer {tokens['admin']}"}
     server.settings |= {
         "kafkaListeners": f"SASL_PLAINTEXT://{server.bootstrap}",
         "authenticationEnabled": "true",
@@ -284,19 +260,87 @@ def streams_with_acls(server: KafkaServer, folder: pathlib.Path) -> None:
         "authorizationEnabled": "true",
         "superUserRoles": "admin",
     }
+    return {role: f"token:{token}" for role, token in tokens.items()}
+
+
+def compact_and_crash(server: KafkaServer, partitions: int) -> None:
+    """Compacts the changelog of the application `count`, and restarts the server with kill -9."""
+    paths = [f"/admin/v2/persistent/public/default/count-counts-changelog-partition-{one}" for one in range(partitions)]
+    assert {server.call("PUT", f"{path}/compaction")[0] for path in paths} == {204}
+    until(lambda: {server.get(f"{path}/compaction")["status"] for path in paths} == {"SUCCESS"}, what="the compaction")
+    assert any(server.get(f"{path}/internalStats")["compactedLedger"]["entries"] > 0 for path in paths)
+    server.kill9()
     server.start()
+
+
+def streams(server: KafkaServer, folder: pathlib.Path) -> None:
+    """Counts words with exactly_once_v2, as a role that has only the ACLs of the manual. The application is killed at
+    work, and restores its state from the compacted changelog."""
+    server.create_topic("words", 3)
+    server.create_topic("counts")
+    server.stop()
+    passwords = require_tokens(server, folder, ["app"])
+    server.start()
+    for role, password in passwords.items():
+        login = f'{PLAIN_LOGIN} required username="public" password="{password}";'
+        properties(folder / role, {**SASL, "sasl.jaas.config": login})
     tool = [*java(), "org.apache.kafka.tools.AclCommand", "--bootstrap-server", server.bootstrap]
     for rule in (
         "Read --topic words",
         "Write --topic counts",
         "All --resource-pattern-type prefixed --topic count- --transactional-id count- --group count",
     ):
-        run(*tool, "--command-config", logins["admin"], *f"--add --allow-principal User:app --operation {rule}".split())
-    consumer = server.consumer("check", **sasl, sasl_username="public", sasl_password=f"token:{token}")
-    command = [*java(), E2E / "kafka_java/StreamsCount.java", server.bootstrap, folder / "state", logins["app"]]
-    with contextlib.closing(consumer), running(folder / "streams.log", *command):
+        run(
+            *tool, "--command-config", folder / "admin", *f"--add --allow-principal User:app --operation {rule}".split()
+        )
+    admin = SASL | {"sasl.username": "public", "sasl.password": passwords["admin"]}
+    words, producer = [b"word%d" % (number % 7) for number in range(3000)], server.producer(**admin)
+    counts: dict[bytes, int] = {}
+    with contextlib.closing(server.consumer("check", isolation_level="read_committed", **admin)) as consumer:
         consumer.subscribe(["counts"])
-        eventually(lambda: [message.value() for message in consumer.consume(1, 0.1)] == [b"1"], "the count")
+
+        def has_counted(total: int) -> bool:
+            counts.update((message.key(), int(message.value())) for message in consumer.consume(1000, 0.1))
+            return sum(counts.values()) >= total
+
+        command = [*java(), E2E / "kafka_java/StreamsCount.java", server.bootstrap]
+        with running(folder / "streams.log", *command, folder / "state1", folder / "app"):
+            for total in (500, 1000):
+                produce(producer, "words", words[total - 500 : total])
+                eventually(functools.partial(has_counted, total), "the first counts")
+            produce(producer, "words", words[1000:2000])
+        compact_and_crash(server, 3)
+        with running(folder / "streams.log", *command, folder / "state2", folder / "app"):
+            produce(producer, "words", words[2000:])
+            eventually(lambda: has_counted(len(words)), "all counts")
+    assert counts == collections.Counter(words), counts
+
+
+def faust(server: KafkaServer, folder: pathlib.Path) -> None:
+    """After kill -9, Faust restores a table from a compacted changelog that ends in a tombstone."""
+    home = languages.BUILD / FAUST.replace("==", "-")
+    if not (home / "bin/faust").exists():
+        run(sys.executable, "-m", "venv", home)
+        run(home / "bin/pip", "install", "--quiet", FAUST, "aiokafka==0.14.0")
+    server.create_topic("words")
+    server.create_topic("counts")
+    command = ["env", f"BOOTSTRAP={server.bootstrap}", home / "bin/python", E2E / "kafka_faust/count.py", "worker"]
+
+    def values_of(topic: str) -> list[bytes]:
+        with contextlib.closing(Wire(server.kafka_port)) as wire:
+            return [value for _, value in wire.read_all(topic)]
+
+    with running(folder / "faust.log", *command), contextlib.closing(server.consumer("count")) as group:
+        produce(server.producer(), "words", [b"a", b"b"] * 50 + [b"-b"])
+        words = [confluent_kafka.TopicPartition("words", 0)]
+        eventually(lambda: group.committed(words, SECONDS)[0].offset == 101, "the commit")
+        eventually(lambda: len(values_of("count-counts-changelog")) == 101, "the changelog")
+    compact_and_crash(server, 1)
+    assert values_of("count-counts-changelog") == [b"50", None]
+    with running(folder / "faust.log", *command):
+        produce(server.producer(), "words", [b"a", b"b"])
+        eventually(lambda: len(values_of("counts")) >= 102, "the counts after the restart")
+    assert values_of("counts")[100:] == [b"51", b"1"]
 
 
 def mirror_maker(server: KafkaServer, folder: pathlib.Path) -> None:
@@ -392,7 +436,7 @@ PARTS = {
     "tools": tools,
     "connect": connect,
     "streams": streams,
-    "streams-acls": streams_with_acls,
+    "faust": faust,
     "mirror-maker": mirror_maker,
     "franz-go-tests": franz_go_tests,
 }

@@ -92,7 +92,9 @@ def disk(options: argparse.Namespace) -> bool:
             send_all(server, batches)
             # A file may be recycled while it is listed.
             with contextlib.suppress(FileNotFoundError):
-                samples.append(sum(file.stat().st_blocks for file in pathlib.Path(server.folder).rglob("*")) * 512 // MB)
+                samples.append(
+                    sum(file.stat().st_blocks for file in pathlib.Path(server.folder).rglob("*")) * 512 // MB
+                )
             time.sleep(max(due - time.monotonic(), 0))
     peaks = [max(samples[len(samples) * part // 4 : len(samples) * (part + 1) // 4]) for part in range(4)]
     line = f"{options.disk_mb} MB of updates: the data directory had at most {peaks} MB in the four quarters"
@@ -159,12 +161,14 @@ def groups(options: argparse.Namespace) -> bool:
         until(lambda: len(admin.list_consumer_groups().result().valid) == options.groups, 600, "the groups")
         seconds, last = time.monotonic() - began, options.groups - 1
         found = result(admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(f"g{last}")])).topic_partitions
-        line = f"{options.groups} groups loaded in {seconds:.1f} s, {cpu_seconds(server)} s of CPU, {peak_mb(server)} MB"
+        line = (
+            f"{options.groups} groups loaded in {seconds:.1f} s, {cpu_seconds(server)} s of CPU, {peak_mb(server)} MB"
+        )
         return report(line, [one.offset for one in found] == [last] * 100 and seconds < SECONDS)
 
 
 def cpu_per_record(binary: str, records: int) -> tuple[float, float]:
-    """Returns the microseconds for a record of 1 KB at full load with a consumer, and for reading it after a restart."""
+    """Returns the microseconds for a record of 1 KB at full load with a consumer, and as a backlog after a restart."""
     with standalone(binary=binary) as server, ThreadPoolExecutor(1) as threads:
         server.create_topic("t")
         before, reader = cpu_seconds(server), threads.submit(read_to, server, records)

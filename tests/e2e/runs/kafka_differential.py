@@ -1,22 +1,35 @@
 """Plays seeded histories on Apache Kafka and on Hulse, and compares what consumers see once both have settled.
 
 A history has unusual keys, values, headers and timestamps, transactions, deletions of records, and changes of the
-cleanup policy, of the lifetime of tombstones and of the retention.
+cleanup policy, of the lifetime of tombstones and of the retention. It ends with commits, and with the requests of a
+user whose ACLs change.
 """
 
 import argparse
 import contextlib
 import pathlib
 import random
+import struct
 import tempfile
 import time
 from collections.abc import Callable
 from typing import Any
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
+from confluent_kafka.admin import (
+    AclBinding,
+    AclBindingFilter,
+    AdminClient,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+    NewPartitions,
+    NewTopic,
+)
 from hulse import until
-from kafka_clients import JVM_SECONDS, apache_kafka
+from kafka_clients import JVM_SECONDS, PLAIN_LOGIN, SASL, apache_kafka, require_tokens
+from kafka_groups_wire import commit_from_outside
+from kafka_records_wire import INIT_PRODUCER_ID, LATEST, Wire, keyed, string
 from kafka_support import SECONDS, KafkaServer, client_options, error_code, result
 
 KEYS = [None, b"", b"a", b"b", b"\xff", b"/w==", b"\0", "ключ".encode(), b"k" * 70_000]
@@ -24,16 +37,27 @@ VALUES = [None, None, b"", b"\0", b"value", b"\xfe" * 3000]
 HEADERS = [("", b""), ("a", None), ("a", b"\xff"), ("a", b"text"), ("__kafka_encoding.a", b"null")]
 SEGMENT_MS = 1000
 NEVER = str(2**62)
+OFFSET_FETCH, SASL_HANDSHAKE, SASL_AUTHENTICATE = 9, 17, 36
+OPERATIONS = {
+    "topic": ["all", "read", "write", "describe", "delete", "alter", "alter_configs"],
+    "group": ["all", "read", "describe", "delete"],
+    "transactional_id": ["all", "write", "describe"],
+}
 
 # The log start, the log end, and each record's offset, key, value, headers and timestamp.
 View = tuple[int, int, list[tuple[Any, ...]]]
 
 
+def login(user: str, password: str) -> dict[str, str]:
+    return SASL | {"sasl.username": user, "sasl.password": password}
+
+
 class Side:
     """One history on one server. Both sides draw the same random numbers."""
 
-    def __init__(self, bootstrap: str, seed: int, time_ms: int) -> None:
-        self.options, self.topic, self.time_ms = client_options(bootstrap), f"seed{seed}", time_ms
+    def __init__(self, bootstrap: str, logins: dict[str, dict[str, str]], seed: int, time_ms: int) -> None:
+        self.options, self.topic, self.time_ms = client_options(bootstrap, **logins["admin"]), f"seed{seed}-t", time_ms
+        self.user = client_options(bootstrap, **logins["user"])
         self.random = random.Random(seed)
         self.admin = AdminClient(self.options)
         self.answers: list[object] = []
@@ -81,6 +105,80 @@ class Side:
         self.producer.produce(self.topic, b"end", key, 0, timestamp=time_ms)
         assert self.producer.flush(SECONDS) == 0
 
+    def commit(self) -> None:
+        """Commits plainly and in transactions, and deletes the group. The group has the name of the topic."""
+        consumer = Consumer(self.options | {"group.id": self.topic})
+        with contextlib.closing(consumer), contextlib.closing(connect(self.options)) as wire:
+            wanted = [TopicPartition(self.topic, 0)]
+            consumer.committed(wanted, SECONDS)
+            for kind in [0, *self.random.choices(range(5), k=7)]:
+                offset, metadata = self.random.choice([0, 3, 7, 2**62]), self.random.choice(["", "m", "m" * 4097])
+                if kind < 2:
+                    topic = self.random.choice([self.topic, self.topic, "missing"]) if kind else self.topic
+                    self.answers.append(
+                        commit_from_outside(wire, self.topic, topic, [offset], metadata if kind else "")
+                    )
+                elif kind < 4:
+                    producer, offsets = self.transactional, [TopicPartition(self.topic, 0, offset, metadata[:9])]
+                    producer.begin_transaction()
+                    producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), SECONDS)
+                    (producer.commit_transaction if kind == 2 else producer.abort_transaction)(SECONDS)
+                else:
+                    self.answers.append(error_code(self.admin.delete_consumer_groups([self.topic])))
+                    self.answers.append(consumer.committed(wanted, SECONDS)[0].offset)
+                    commit_from_outside(wire, self.topic, self.topic, [offset])
+                # The consumer waits for the end of the transaction, but its library garbles the metadata.
+                self.answers.append(consumer.committed(wanted, SECONDS)[0].offset)
+                wire.send(OFFSET_FETCH, 2, string(self.topic) + struct.pack(">i", -1))
+                self.answers.append(wire.answer().data)
+
+    def change_acls(self) -> None:
+        """Adds and removes ACLs, and notes after each change what the user may do."""
+        user, acls = AdminClient(self.user), set()
+        # Without any ACL, Hulse would leave these two open.
+        for kind in ("group", "transactional_id"):
+            result(self.admin.create_acls([AclBinding(kind, "*", "literal", "User:other", "*", "all", "allow")]))
+        for _ in range(12):
+            choose = self.random.choice
+            kind, resource = (
+                choose(["topic", *OPERATIONS]),
+                choose([(self.topic, "literal"), (self.topic[:-1], "prefixed")]),
+            )
+            who = choose(["User:user", "User:user", "User:*"]), choose(["*", "*", "127.0.0.1", "127.0.0.2"])
+            acl = (kind, *resource, *who, choose(OPERATIONS[kind]), choose(["allow", "allow", "allow", "deny"]))
+            acl = choose([acl, acl, acl, choose(sorted(acls | {acl}))])
+            exactly = AclBindingFilter(*acl)
+            result(self.admin.delete_acls([exactly]) if acl in acls else self.admin.create_acls([AclBinding(*acl)]))
+            acls ^= {acl}
+            self.wait_for_acls(exactly, int(acl in acls))
+            self.answers.append((sorted(acls), self.try_requests(user)))
+
+    def wait_for_acls(self, matching: Any, count: int) -> None:
+        until(lambda: len(self.admin.describe_acls(matching).result(SECONDS)) == count, SECONDS, "the ACL")
+
+    def try_requests(self, user: Any) -> dict[str, int]:
+        """Returns the error code of each request."""
+        entry = ConfigEntry("segment.ms", "5000", incremental_operation=AlterConfigOpType.SET)
+        config = ConfigResource("topic", self.topic, incremental_configs=[entry])
+        with contextlib.closing(connect(self.user)) as wire:
+            wire.send(INIT_PRODUCER_ID, 1, string(self.topic) + struct.pack(">i", 60_000))
+            wire.send(OFFSET_FETCH, 2, string(self.topic) + struct.pack(">i", -1))
+            transaction, offsets = wire.answer(), wire.answer().data
+            return {
+                "transaction": transaction.take("ih")[1],
+                "fetch offsets": offsets[-1],
+                "topics with offsets": offsets[3],
+                "produce": wire.produce(self.topic, keyed((b"a", b"")))[0],
+                "fetch": wire.fetch(self.topic, 2**40).error,
+                "list offsets": wire.list_offset(self.topic, LATEST)[0],
+                "delete records": wire.delete_records(self.topic, 0)[0],
+                "commit": commit_from_outside(wire, self.topic, self.topic, [1]),
+                "alter configs": error_code(user.incremental_alter_configs([config], validate_only=True)),
+                "add partitions": error_code(
+                    user.create_partitions([NewPartitions(self.topic, 2)], validate_only=True)
+                ),
+            }
+
     def view(self) -> View:
         options = {"group.id": "unused", "enable.auto.commit": False, "enable.partition.eof": True}
         options |= {"fetch.wait.max.ms": 10, "auto.offset.reset": "earliest"}
@@ -94,10 +192,29 @@ class Side:
         return start, end, records
 
 
+def connect(options: dict[str, Any]) -> Wire:
+    wire = Wire(int(options["bootstrap.servers"].split(":")[1]))
+    credentials = f"\0{options['sasl.username']}\0{options['sasl.password']}".encode()
+    wire.send(SASL_HANDSHAKE, 1, string("PLAIN"))
+    assert wire.answer().take("h") == (0,)
+    wire.send(SASL_AUTHENTICATE, 0, struct.pack(">i", len(credentials)) + credentials)
+    assert wire.answer().take("h") == (0,)
+    return wire
+
+
+def compare_answers(step: str, pairs: list[tuple[Side, Side]]) -> None:
+    answers = [
+        (kafka.topic, *both) for kafka, hulse in pairs for both in zip(kafka.answers, hulse.answers, strict=True)
+    ]
+    different = [f"{topic}, {step}:\nKafka {kafka}\nHulse {hulse}" for topic, kafka, hulse in answers if kafka != hulse]
+    assert not different, "\n".join(different)
+    print(f"{step}: {len(answers)} answers so far are equal", flush=True)
+
+
 def compare(step: str, pairs: list[tuple[Side, Side]], is_settled: Callable[[list[tuple[Any, ...]]], bool]) -> None:
+    compare_answers(step, pairs)
     deadline, records = time.monotonic() + SECONDS, 0
     for kafka, hulse in pairs:
-        assert kafka.answers == hulse.answers, f"{kafka.topic}, {step}:\nKafka {kafka.answers}\nHulse {hulse.answers}"
         while (views := (kafka.view(), hulse.view()))[0] != views[1] or not is_settled(views[0][2]):
             shown = [(start, end, [record[0] for record in found]) for start, end, found in views]
             assert time.monotonic() < deadline, f"{kafka.topic}, {step}:\nKafka {shown[0]}\nHulse {shown[1]}"
@@ -138,25 +255,47 @@ def play(pairs: list[tuple[Side, Side]]) -> None:
     for side in sides:
         side.alter({"cleanup.policy": side.random.choice(["delete", "compact,delete"]), "retention.ms": "1000"})
     compare("expired", pairs, lambda found: not found)
+    for side in sides:
+        side.commit()
+        side.change_acls()
+    compare_answers("commits and ACLs", pairs)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("seeds", nargs="?", default="0..20", help="the range of seeds; the default is 0..20")
     seeds = range(*map(int, parser.parse_args().seeds.split("..")))
-    eager: dict[str, object] = {
+    settings: dict[str, object] = {
         "log.cleaner.backoff.ms": 500,
         "log.retention.check.interval.ms": 500,
         "log.initial.task.delay.ms": 0,
+        "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+        # The broker reaches its controller without a login.
+        "super.users": "User:admin;User:ANONYMOUS",
+        "sasl.enabled.mechanisms": "PLAIN",
+        "sasl.mechanism.inter.broker.protocol": "PLAIN",
+        "listener.name.clients.plain.sasl.jaas.config": f"{PLAIN_LOGIN} required "
+        "username=admin password=secret user_admin=secret user_user=secret;",
     }
-    with tempfile.TemporaryDirectory(prefix="hulse-kafka-") as name, apache_kafka(pathlib.Path(name), eager) as kafka:
+    at_kafka = {role: login(role, "secret") for role in ("admin", "user")}
+    with (
+        tempfile.TemporaryDirectory(prefix="hulse-kafka-") as name,
+        apache_kafka(pathlib.Path(name), settings, **at_kafka["admin"]) as kafka,
+    ):
         server = KafkaServer(
             pathlib.Path(name) / "data", settings={"brokerServiceCompactionMonitorIntervalInSeconds": 1}
         )
+        passwords = require_tokens(server, pathlib.Path(name), ["user"])
+        at_hulse = {role: login("public", password) for role, password in passwords.items()}
         try:
             server.start()
             now_ms = int(time.time() * 1000)
-            play([(Side(kafka, seed, now_ms), Side(server.bootstrap, seed, now_ms)) for seed in seeds])
+            play(
+                [
+                    (Side(kafka, at_kafka, seed, now_ms), Side(server.bootstrap, at_hulse, seed, now_ms))
+                    for seed in seeds
+                ]
+            )
         finally:
             server.stop()
         assert server.unannounced() == [], server.unannounced()[:5]
