@@ -3,6 +3,7 @@
 import contextlib
 import shutil
 import signal
+import subprocess
 
 import cluster
 import languages
@@ -12,7 +13,7 @@ from hulse import until
 from namespaces import Network
 from steady_load import PythonLoad
 from test_proxy import connect, listen, welcome
-from wire import CONNECTED, PONG, field
+from wire import CONNECTED, ERROR, PONG, field
 
 PATIENT = {"metadataStoreSessionTimeoutMillis": 600_000, "bookkeeperClientTimeoutInSeconds": 600}
 NAMESPACE = "/admin/v2/namespaces/public/silent"
@@ -62,6 +63,15 @@ def test_the_proxy_keeps_the_clients_of_a_java_broker_that_pauses(server, proxie
             witness.read()
         paused.command(PONG, b"")
         assert client.read()[0] == PONG
+
+
+def test_our_client_leaves_a_host_that_is_not_ready(server):
+    (listener, unready), service_not_ready = listen(), 6
+    url = server.url.replace("//", f"//{unready},")
+    with listener, subprocess.Popen([server.binary, "client", "--url", url, "produce", "t", "-m", "x"]) as client:
+        host = welcome(listener)
+        host.command(ERROR, field(1, host.read()[1][2]) + field(2, service_not_ready) + field(3, "no session"))
+        assert client.wait(120) == 0
 
 
 def test_a_truncation_that_a_frozen_broker_may_have_done_is_not_repeated(start_cluster):
