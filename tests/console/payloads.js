@@ -46,6 +46,16 @@ const hidden = {
   },
 };
 
+const confluent = {
+  async "the keys and values of Confluent's serializers are decoded"() {
+    for (const [name, expected] of Object.entries(JSON.parse(values[0]))) {
+      await open("topic", { topic: topic(name), tab: "messages" });
+      assert.deepEqual((await valuesShown()).map((text) => JSON.parse(text)), [expected]);
+      assert.match(await main.textContent(), /\{"id": ?100\}/);
+    }
+  },
+};
+
 const masked = {
   async "fields are masked at any depth, and so is what has no recognizable fields"() {
     await open("topic", { topic: topic("plain"), tab: "messages" });
@@ -125,4 +135,4 @@ const masked = {
   },
 };
 
-await run({ hidden, masked });
+await run({ confluent, hidden, masked });

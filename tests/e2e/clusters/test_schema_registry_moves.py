@@ -51,7 +51,7 @@ def test_records_are_decoded_through_moves_and_an_outage(start_cluster):
             typed = pulsar.schema.AvroSchema(None, schema)
             readers[namespace] = app.create_reader(f"persistent://{namespace}/t", pulsar.MessageId.earliest, typed)
             assert first.call("PUT", f"/admin/v2/persistent/{namespace}/t/subscription/keep")[0] == 204
-        for key, broker in zip("abc", brokers * 2):
+        for key, broker in zip("abc", [*brokers, first], strict=True):
             for namespace, reader in readers.items():
                 bundle = first.get(f"/lookup/v2/topic/persistent/{namespace}/t/bundle", raw=True).strip('"')
                 move = f"/admin/v2/namespaces/{namespace}/{bundle}/unload?destinationBroker={broker.id}"

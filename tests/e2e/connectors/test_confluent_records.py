@@ -1,11 +1,10 @@
-"""Sinks, functions and SQL decode the keys and values of Confluent's serializers."""
+"""Sinks, functions, SQL and the console decode the keys and values of Confluent's serializers."""
 
 import json
 
 import pytest
 import runtimes_support
 from confluent_kafka import TopicPartition
-from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.schema_registry.json_schema import JSONSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
@@ -15,11 +14,15 @@ from connector_targets_database import Postgres
 from database_support import bench, databases, db, on
 from google.protobuf import descriptor_pb2, message_factory
 from kafka_support import consume, kafka, produce
+from opentelemetry.proto.trace.v1.trace_pb2 import Span
 from sql_support import record, shell
 from test_connector_databases import reasons
+from test_console import browse
+from test_console_payloads import look
+from test_schema_registry import registry
 from wasm_support import PASS_THROUGH, path_with_hulse_io
 
-assert all((bench, databases, db, kafka))  # Fixtures.
+assert all((bench, browse, databases, db, kafka))  # Fixtures.
 
 FORMATS = ["avro", "json", "protobuf"]
 TEA, EMPTY = {"item": "tea", "n": -42}, {"item": "", "n": 0}
@@ -33,23 +36,22 @@ def server(kafka, monkeypatch):
 
 
 def serialized(server, kind, topic, part, fields):
-    registry = SchemaRegistryClient({"url": f"{server.web}/schema-registry/public/default"})
     context = SerializationContext(topic, part)
 
     def types(text, number):
         return {name: text if isinstance(value, str) else number for name, value in fields.items()}
 
     if kind == "avro":
-        return AvroSerializer(registry, json.dumps(record(**types("string", "long"))))(fields, context)
+        return AvroSerializer(registry(server), json.dumps(record(**types("string", "long"))))(fields, context)
     if kind == "json":
         properties = types({"type": "string"}, {"type": "integer"})
         schema = {"title": "R", "type": "object", "properties": properties, "required": list(fields)}
-        return JSONSerializer(json.dumps(schema), registry)(fields, context)
+        return JSONSerializer(json.dumps(schema), registry(server))(fields, context)
     file = descriptor_pb2.FileDescriptorProto(name="r.proto", syntax="proto3", message_type=[{"name": "R"}])
     for number, (name, of) in enumerate(types("TYPE_STRING", "TYPE_SINT64").items(), 1):
         file.message_type[0].field.add(name=name, number=number, type=of, label="LABEL_OPTIONAL")
     message = message_factory.GetMessages([file])["R"]
-    return ProtobufSerializer(message, registry)(message(**fields), context)
+    return ProtobufSerializer(message, registry(server))(message(**fields), context)
 
 
 def write(server, kind, topic, *rows):
@@ -95,6 +97,16 @@ def test_sql(server):
     assert done.stdout.replace(b'""', b"") == b"id,item,m,e\n0,,1,\n4,,,true\n100,tea,-41,\n" * 3, done.stderr
 
 
+def test_the_console(server, browse):
+    for kind in FORMATS:
+        write(server, kind, kind, (100, TEA))
+    values = [{"key": "a", "value": {"int_value": -1}}, {"key": "b", "value": {"double_value": 1.5}}]
+    span = {"kind": "SPAN_KIND_CLIENT", "events": [{"time_unix_nano": 7, "attributes": values}]}
+    value = ProtobufSerializer(Span, registry(server))(Span(**span), SerializationContext("nested", "value"))
+    write(server, "avro", "nested", (100, value))
+    look("confluent", server, json.dumps(dict.fromkeys(FORMATS, TEA) | {"nested": span}))
+
+
 PYTHON = """
 import json, pulsar
 from pulsar.schema import Long, Record, String
@@ -109,8 +121,8 @@ class F(pulsar.Function):
 PROTOBUF = """
 from google.protobuf import descriptor_pb2, message_factory
 fields = [{"name": "item", "number": 1, "type": "TYPE_STRING"}, {"name": "n", "number": 2, "type": "TYPE_SINT64"}]
-types = [{"name": "R", "field": fields}]
-R = message_factory.GetMessages([descriptor_pb2.FileDescriptorProto(name="r", syntax="proto3", message_type=types)])["R"]
+file = descriptor_pb2.FileDescriptorProto(name="r", syntax="proto3", message_type=[{"name": "R", "field": fields}])
+R = message_factory.GetMessages([file])["R"]
 """
 
 
