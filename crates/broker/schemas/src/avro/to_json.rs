@@ -25,7 +25,7 @@ impl Avro<'_> {
             Type::Array(item, _) | Type::Map(item, _) => {
                 let is_map = matches!(kind, Type::Map(..));
                 out.raw(if is_map { "{" } else { "[" })?;
-                while let count @ (..0 | 1..) = take_long(input)? {
+                while let count @ (..=-1 | 1..) = take_long(input)? {
                     // The size of the block follows a negative count.
                     if count < 0 {
                         take_long(input)?;
