@@ -268,7 +268,7 @@ def test_keys_reach_typed_consumers_as_text(server):
         ("string", 'a"ü', 'a"ü'),
         ("long", -300, "-300"),
         (json.loads(V1), TEA, '{"id":42,"item":"tea"}'),
-        (logical("bytes", "decimal", precision=5, scale=2), decimal.Decimal("-0.05"), "-0.05"),
+        (["null", logical("bytes", "decimal", precision=5, scale=2)], decimal.Decimal("-0.05"), "-0.05"),
         (logical("long", "timestamp-micros"), at, "1969-12-31T23:59:50.000001Z"),
         (logical("int", "date"), at.date(), "1969-12-31"),
         (logical("int", "time-millis"), datetime.time(10), "10:00:00"),
@@ -277,6 +277,7 @@ def test_keys_reach_typed_consumers_as_text(server):
             {"a": [None, b"\xff"]},
             '{"a":[null,"/w=="]}',
         ),
+        ("bytes", b"\x02a", "AmE="),
     ]
     ask(server, "PUT /config/t-key", {"compatibility": "NONE"})
     value, producer = AvroSerializer(registry(server), V1)(TEA, VALUE), server.producer()

@@ -17,6 +17,13 @@ impl Avro<'_> {
         input.is_empty().then(|| out.finish())
     }
 
+    /// Like [`Self::to_json`]. Confluent's serializers write a value of the schema `bytes` without its length.
+    pub(crate) fn confluent_to_json(&self, input: &[u8]) -> Option<String> {
+        let Type::Primitive(Primitive::Bytes, definition) = &self.root else { return self.to_json(input) };
+        let mut out = JsonText::for_input(input);
+        bytes(input, definition, &mut out).map(|()| out.finish())
+    }
+
     fn print(&self, kind: &Type<'_>, input: &mut &[u8], out: &mut JsonText, levels: usize) -> Option<()> {
         let levels = levels.checked_sub(1)?;
         match kind {

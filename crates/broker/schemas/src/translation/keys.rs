@@ -32,7 +32,7 @@ impl KeySchema {
         move |indexes: &[usize], key: &[u8]| {
             let json = match self {
                 _ if key.len() > MAX_BYTES => return None,
-                Self::Avro(_) => avro.as_ref()?.to_json(key)?,
+                Self::Avro(_) => avro.as_ref()?.confluent_to_json(key)?,
                 Self::Json => {
                     serde_json::from_slice::<serde::de::IgnoredAny>(key).ok()?;
                     str::from_utf8(key).ok()?.to_owned()
