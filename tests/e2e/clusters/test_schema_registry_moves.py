@@ -50,13 +50,15 @@ def test_records_are_decoded_through_moves_and_an_outage(start_cluster):
         for namespace, schema in SCHEMAS.items():
             typed = pulsar.schema.AvroSchema(None, schema)
             readers[namespace] = app.create_reader(f"persistent://{namespace}/t", pulsar.MessageId.earliest, typed)
-            assert first.call("PUT", f"/admin/v2/persistent/{namespace}/t/subscription/keep")[0] == 204
-        for key, broker in zip("abc", [*brokers, first], strict=True):
+            app.subscribe(f"persistent://{namespace}/t", "keep").close()
+        for key in "abc":
             for namespace, reader in readers.items():
-                bundle = first.get(f"/lookup/v2/topic/persistent/{namespace}/t/bundle", raw=True).strip('"')
-                move = f"/admin/v2/namespaces/{namespace}/{bundle}/unload?destinationBroker={broker.id}"
-                assert first.call("PUT", move)[0] == 204
-                value = send(namespace, first, key)
+                lookup = f"/lookup/v2/topic/persistent/{namespace}/t"
+                owner, other = brokers if first.get(lookup)["brokerUrl"] == first.url else brokers[::-1]
+                bundle = owner.get(f"{lookup}/bundle", raw=True).strip('"')
+                move = f"/admin/v2/namespaces/{namespace}/{bundle}/unload?destinationBroker={other.id}"
+                assert owner.call("PUT", move)[0] == 204
+                value = send(namespace, owner, key)
                 message = receive(reader)
                 assert (message.partition_key(), message.value()) == (key, TEA)
 
