@@ -17,6 +17,13 @@ impl Avro<'_> {
         input.is_empty().then(|| out.finish())
     }
 
+    /// Like [`Self::to_json`]. Confluent's serializers write a value of the schema `bytes` without its length.
+    pub(crate) fn confluent_to_json(&self, input: &[u8]) -> Option<String> {
+        let Type::Primitive(Primitive::Bytes, definition) = &self.root else { return self.to_json(input) };
+        let mut out = JsonText::for_input(input);
+        bytes(input, definition, &mut out).map(|()| out.finish())
+    }
+
     fn print(&self, kind: &Type<'_>, input: &mut &[u8], out: &mut JsonText, levels: usize) -> Option<()> {
         let levels = levels.checked_sub(1)?;
         match kind {
@@ -25,7 +32,7 @@ impl Avro<'_> {
             Type::Array(item, _) | Type::Map(item, _) => {
                 let is_map = matches!(kind, Type::Map(..));
                 out.raw(if is_map { "{" } else { "[" })?;
-                while let count @ (..0 | 1..) = take_long(input)? {
+                while let count @ (..=-1 | 1..) = take_long(input)? {
                     // The size of the block follows a negative count.
                     if count < 0 {
                         take_long(input)?;
