@@ -120,11 +120,11 @@ def test_topics_are_served_where_their_data_is(tmp_path):
             assert remote.metric("hulse_log_reads_total") == before
 
         nodes.announce(AFTER_A_FAULT)
-        victim = owner(nodes, first, "a")
+        victim, home = owner(nodes, first, "a"), holders(nodes, write(first, "a"))
         victim.kill9()
-        stranger = next(node for node in nodes.all if node not in homes["a"])
+        stranger = next(node for node in nodes.all if node not in home)
         check_backlog(stranger, "a")
-        assert {victim, owner(nodes, stranger, "a")} == set(homes["a"])
+        assert {victim, owner(nodes, stranger, "a")} == set(home)
 
 
 def test_no_protocol_loses_a_message_when_a_node_is_killed_or_frozen(tmp_path):

@@ -27,7 +27,7 @@ CASES = {
     "rate": (80_000, "-r 10000", ""),
     "full": (600_000, "-r 0 -o 10000", ""),
     "backlog": (600_000, "-r 0 -o 10000", ""),
-    "slow": (1_000, "-r 100 -db", ""),
+    "single": (2_000, "-r 0 -o 1 -db", ""),
     "key-shared": (160_000, "-r 20000 -n 500 -db -s 128 --message-key-generation-mode random", "-st Key_Shared -n 20"),
 }
 

@@ -28,8 +28,8 @@ const KEYS: &str = "clusterName=home advertisedAddress=HOST bookieId=HOST:3181 l
     journalPrefillSegments=false openLedgerRereplicationGracePeriod=3000 managedLedgerMaxEntriesPerLedger=30";
 
 pub(super) async fn history(seed: u64) -> Verdict {
-    let cluster = Cluster { home: start(3 + (seed % 2) as u8), remote: None, deduplicates: false, offloads: false };
-    sleep(Duration::from_secs(5)).await;
+    let cluster =
+        Cluster { home: start(3 + (seed % 2) as u8).await, remote: None, deduplicates: false, offloads: false };
     cluster.check_processes()?;
     in_time("creating the namespace", cluster.create_namespace()).await?;
     let opening = Workload::ALL.map(|workload| Stream::open(&cluster, workload));
@@ -42,7 +42,7 @@ pub(super) async fn history(seed: u64) -> Verdict {
     Ok(happened)
 }
 
-fn start(count: u8) -> Region {
+pub(super) async fn start(count: u8) -> Region {
     let (store, objects) = (MemoryStore::with_clock(Arc::new(clock::unix_ms)), Objects::default());
     let cookies = tempfile::tempdir().unwrap();
     let node = |number| {
@@ -54,11 +54,17 @@ fn start(count: u8) -> Region {
         Node::start(host, command_line, SimulatedMachine::new(&store, objects.clone(), SimDisk::new(random::value())))
     };
     let brokers = (1..=count).map(node).collect();
+    sleep(Duration::from_secs(5)).await;
     Region { name: "home", brokers, bookies: Vec::new(), store, objects, _cookies: cookies }
 }
 
 #[test]
-fn nodes_lose_nothing_whatever_fails() {
+fn a_broken_node_is_replaced_as_soon_as_a_broker() {
+    super::suspicion::check(&["node frozen", "node machine gone"]);
+}
+
+#[test]
+fn clients_lose_nothing_on_nodes() {
     let chosen = std::env::var("SIM_SEEDS").ok();
     let (first, end) = chosen.as_deref().unwrap_or("0..2").split_once("..").unwrap();
     for seed in first.parse::<u64>().unwrap()..end.parse().unwrap() {

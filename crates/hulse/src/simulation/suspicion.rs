@@ -36,7 +36,10 @@ struct Scene<'a> {
 }
 
 pub(super) async fn history(name: &str) -> Verdict {
-    let home = Region::start("home", 0, (3, 4), "loadBalancerSheddingEnabled=false").await;
+    let (home, name) = match name.strip_prefix("node ") {
+        Some(name) => (super::node_clusters::start(3).await, name),
+        None => (Region::start("home", 0, (3, 4), "loadBalancerSheddingEnabled=false").await, name),
+    };
     let cluster = Cluster { home, remote: None, deduplicates: false, offloads: false };
     in_time("creating the namespace", cluster.create_namespace()).await?;
     let opening = Workload::ALL.map(|workload| Stream::open(&cluster, workload));
@@ -173,7 +176,7 @@ async fn owner_at(home: &Region, asked: &Node) -> Option<usize> {
     home.brokers.iter().position(|broker| found["brokerUrl"] == format!("pulsar://{}:6650", broker.host))
 }
 
-fn check(names: &[&str]) {
+pub(super) fn check(names: &[&str]) {
     let seeds = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..1".to_owned());
     let (first, end) = seeds.split_once("..").unwrap();
     let mut failed = Vec::new();

@@ -12,7 +12,7 @@ use futures_util::{StreamExt as _, stream};
 use ledger::{ErrorChain, wanted_replicas};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use crate::catalog::CONCURRENT_READS;
 use crate::{Catalog, CatalogError, Locks, RepairError, Repairer, UnderReplication};
@@ -38,7 +38,7 @@ impl Widener {
         let mut registrations = self.catalog.store.watch(&self.catalog.root.available());
         let (mut first_pass, mut pause, mut complete) = (Some(first_pass), FIRST_PAUSE, Vec::new());
         loop {
-            if let Err(error) = self.pass(&mut complete).await {
+            if let Err(error) = self.pass(&mut complete, pause).await {
                 debug!(error = %ErrorChain(&error), "cannot look for ledgers that lack replicas; retrying");
             }
             first_pass.take();
@@ -54,7 +54,7 @@ impl Widener {
         }
     }
 
-    async fn pass(&mut self, complete: &mut Vec<LedgerId>) -> Result<(), RepairError> {
+    async fn pass(&mut self, complete: &mut Vec<LedgerId>, pause: Duration) -> Result<(), RepairError> {
         self.locks.release_all().await?;
         let due = self.scan(complete).await?;
         let settings = UnderReplication::new(self.catalog.store.clone(), &self.catalog.root);
@@ -94,6 +94,10 @@ impl Widener {
             }
         }
         match failed {
+            // Failures are normal for a while after the bookies have changed.
+            Some(error) if pause > PROGRESS_INTERVAL => {
+                warn!(done, total, error = %ErrorChain(&error), "cannot add all replicas; `hulse verify` finds damaged ledgers")
+            }
             Some(error) => info!(done, total, error = %ErrorChain(&error), "cannot add all replicas yet; retrying"),
             None if done > 0 => info!(done, total, "added replicas to ledgers"),
             None => {}

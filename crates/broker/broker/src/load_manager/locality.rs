@@ -1,5 +1,6 @@
 //! Finds the brokers whose own process stores a topic's newest ledger.
 
+use ledger::wanted_replicas;
 use managed_ledger::stored_list;
 use pulsar_proto::TopicName;
 
@@ -17,8 +18,11 @@ impl LoadManager {
         }
         let list = stored_list::read(&*self.storage.metadata, &topic.managed_ledger_name()).await.ok()??;
         let newest = bookkeeper_proto::LedgerId(list.info.ledger_info.last()?.ledger_id);
+        // A ledger that lacks replicas must not keep its topic from the node that has joined or returned since.
+        let metadata =
+            ledgers.metadata(newest).await.ok()?.filter(|it| wanted_replicas(it) == it.write_quorum as usize)?;
         let mut brokers = Vec::new();
-        for bookie in &ledgers.metadata(newest).await.ok()??.last_segment().bookies {
+        for bookie in &metadata.last_segment().bookies {
             let node = ledgers.store().get(&format!("{NODE_BROKERS}/{bookie}")).await.ok()?;
             brokers.extend(node.map(|node| String::from_utf8_lossy(&node.value).into_owned()));
         }

@@ -90,6 +90,20 @@ fn check_replacement(policy: &Policy, write: usize, ensemble: &str, position: us
     assert_eq!(found, expected, "{policy:?} {write} {ensemble} {position} from {from}");
 }
 
+/// The last bookie is preferred, and the ensemble is the first two.
+#[test]
+fn a_preferred_bookie_takes_the_place_of_the_nearest_member() {
+    let (policy, excluded) = (&Policy::region_aware(0, at_least(2)), &BTreeSet::new());
+    for (from, expected) in [("w1 w2 w2", [0, 2]), ("w1 e1 e2", [0, 2]), ("w1 w1", [0, 1]), ("w1 e1 e1!", [0, 1])] {
+        let standing = parse_bookies(from, policy);
+        let (id, candidates) = (|at: usize| standing[at].bookie.clone(), &candidates(&standing));
+        let placement = Placement { policy, quorums: quorums(2, 2), candidates, excluded, writer_location: None };
+        let mut ensemble = [0, 1].map(id);
+        placement.prefer(&id(standing.len() - 1), &mut ensemble);
+        assert_eq!(ensemble, expected.map(id), "{from}");
+    }
+}
+
 #[test]
 fn racks_are_spread() {
     let policy = &Policy::default();
