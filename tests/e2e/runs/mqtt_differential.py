@@ -1,4 +1,4 @@
-"""Plays seeded histories of MQTT 5 clients on mosquitto and on Hulse, and compares what each client sees after each step.
+"""Plays seeded histories of MQTT 5 clients on mosquitto and on Hulse, and compares what they see after each step.
 
 Hulse runs as a standalone, and then as two brokers whose bundles move during the steps. Odd seeds use a mapping rule.
 The comparison allows only what docs/mqtt.md lists under "Differences from mosquitto".
@@ -152,7 +152,7 @@ class Side:
 
 
 def history(seed: int, steps: int) -> Iterator[tuple[Any, ...]]:
-    """Yields the name of a method of `Side` with its arguments. The worker is the one member of a shared subscription."""
+    """Yields the name of a method of `Side` with its arguments. The worker is the one member of a group."""
     draw = random.Random(seed)
     # Whether each connected client may be taken over.
     connected: dict[str, bool] = {}

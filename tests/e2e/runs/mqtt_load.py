@@ -234,18 +234,19 @@ def retained(options: argparse.Namespace, folder: pathlib.Path) -> bool:
         pid, subscribers = server.process.pid, []
         publish_names(port, options.retained, retain=True)
         print(f"  that took {cpu_seconds(pid):.1f} s of CPU and {peak_mb(pid)} MB", flush=True)
-        for kind, connect in (("clean", Wire.connect), ("persistent", Wire.resume)):
-            seconds = []
-            for number in range(10):
-                before_s = cpu_seconds(pid)
-                subscribers.append(subscriber := connect(Wire(port), f"{kind}-{number}"))
-                assert subscriber.subscribe("#", 0) == 0
-                assert count_names(subscriber, options.retained) == options.retained
-                seconds.append(cpu_seconds(pid) - before_s)
-            line = f"  ten {kind} subscribers: at most {max(seconds):.2f} s of CPU each, peak {peak_mb(pid)} MB"
-            results.append(report(line, max(seconds) <= MAX_SUBSCRIBER_SECONDS and peak_mb(pid) <= 256))
-        publish_names(port, active := options.retained // 20, retain=True)
-        assert all(count_names(subscriber, active) == active for subscriber in subscribers)
+        connect, seconds = Wire.resume if options.persistent else Wire.connect, []
+        for number in range(10):
+            before_s = cpu_seconds(pid)
+            subscribers.append(subscriber := connect(Wire(port), f"subscriber-{number}"))
+            assert subscriber.subscribe("#", 0) == 0
+            assert count_names(subscriber, options.retained) == options.retained
+            seconds.append(cpu_seconds(pid) - before_s)
+        line = f"  ten subscribers: at most {max(seconds):.2f} s of CPU each, peak {peak_mb(pid)} MB"
+        results.append(report(line, max(seconds) <= MAX_SUBSCRIBER_SECONDS and peak_mb(pid) <= 256))
+        with ThreadPoolExecutor(len(subscribers)) as pool:
+            counts = pool.map(lambda subscriber: count_names(subscriber, options.retained), subscribers)
+            publish_names(port, options.retained, retain=True)
+            assert set(counts) == {options.retained}
         results.append(report(f"  all subscribers got those: peak {peak_mb(pid)} MB", peak_mb(pid) <= 256))
     return all(results)
 
@@ -304,6 +305,7 @@ def main() -> None:
     option("--seconds", type=int, default=20, help="of each measurement of connections and mapped")
     option("--size", type=int, default=100, help="bytes of a message of connections and mapped")
     option("--retained", type=int, default=20_000, help="names of retained")
+    option("--persistent", action="store_true", help="give the subscribers of retained persistent sessions")
     option("--names", type=int, default=1_000_000, help="of names")
     option("--paho", type=pathlib.Path, help="the checkout for conformance")
     option("--keep", type=pathlib.Path, help="a new directory in which data and logs are kept")
