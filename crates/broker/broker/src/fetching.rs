@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log};
 use bytes::Bytes;
+use managed_ledger::Position;
 use pulsar_proto::TopicName;
 use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, Sequencing, SubscriptionRequest,
@@ -30,6 +31,16 @@ impl Session {
     /// `ServiceNotReady` if the topic is not served here; `TopicNotFound`; `Unauthorized`; `NotAllowed` for a topic
     /// without offsets, such as a non-persistent one.
     pub async fn open_log(&self, topic: &TopicName) -> Result<LogHandle, BrokerError> {
+        self.open_handle(topic, true).await
+    }
+
+    /// Like [`Self::open_log`], for an operator. The reads are not counted, and the topic can still be deleted for
+    /// inactivity afterwards.
+    pub async fn inspect_log(&self, topic: &TopicName) -> Result<LogHandle, BrokerError> {
+        Ok(self.open_handle(topic, false).await?.uncounted())
+    }
+
+    async fn open_handle(&self, topic: &TopicName, keeps_offsets: bool) -> Result<LogHandle, BrokerError> {
         let grant = self.grant(Access::Consume { topic: topic.clone(), subscription: None }).await?;
         if is_coordinator_log(topic) {
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, format!("topic {topic} holds no messages")));
@@ -37,12 +48,36 @@ impl Session {
         let broker = self.broker();
         let catalog = &broker.inner().catalog;
         catalog.check_served_here(topic, &*catalog.namespace_of(topic).await?)?;
-        let opened = broker.ask_topic(topic, Creation::Never, |reply| TopicRequest::OpenLog { reply }).await?;
+        let opened =
+            broker.ask_topic(topic, Creation::Never, |reply| TopicRequest::OpenLog { keeps_offsets, reply }).await?;
         Ok(opened.into_handle(broker.inner().storage.clone()).while_allowed(move || !grant.is_revoked()))
     }
 }
 
 impl Broker {
+    /// Returns the position of the entry that holds the message with this index, or of the first one after it that is
+    /// still stored. Returns `None` if there is neither.
+    pub async fn position_of_index(&self, topic: &TopicName, index: u64) -> Result<Option<Position>, BrokerError> {
+        let opened = self
+            .ask_topic(topic, Creation::Never, |reply| TopicRequest::OpenLog { keeps_offsets: false, reply })
+            .await?;
+        let mut log = opened.into_handle(self.inner().storage.clone()).uncounted();
+        let failed = |error: FetchError| match error {
+            FetchError::Unindexed(_) => BrokerError::new(BrokerErrorKind::PreconditionFailed, error.to_string()),
+            _ => BrokerError::new(BrokerErrorKind::ServiceNotReady, error.to_string()),
+        };
+        let mut offset = index.max(log.earliest().await.map_err(failed)?);
+        let end = log.offsets().map_err(failed)?.end;
+        while offset < end {
+            let fetched = search_from(&mut log, offset).await.map_err(failed)?;
+            if let Some(entry) = fetched.entries.first() {
+                return Ok(Some(entry.position));
+            }
+            offset = fetched.next_offset;
+        }
+        Ok(None)
+    }
+
     /// Returns the offsets of the first entry that a subscription has not acknowledged, if there is one.
     ///
     /// # Errors
