@@ -97,6 +97,10 @@ impl FunctionsConfig {
             "basicAuthConf",
             "tlsKeyFilePath",
             "brokerClientKeyFilePath",
+            "tlsKeyStore",
+            "brokerClientTlsKeyStore",
+            "bookkeeperTLSKeyFilePath",
+            "bookkeeperTLSKeyStorePasswordPath",
             "brokerClientAuthenticationParameters",
         ];
         let secrets = secrets.into_iter().filter_map(given).map(|text| Path::new(text.trim_start_matches("file://")));

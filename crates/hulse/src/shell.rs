@@ -34,6 +34,9 @@ fn serve(args: Args) -> Result<(), (String, u8)> {
     let values = values.map_err(|error| (cli_tools::chain(&error), 1))?;
     let value_of = |key: &str| values.text(key).map(str::to_owned);
     let mut settings = Settings::parse(value_of).map_err(|error| failed(error.into()))?;
+    if let Some(files) = &mut settings.tls {
+        open_key_stores(&values, files).map_err(|error| (cli_tools::chain(&error), 1))?;
+    }
     if settings.bookie_id.is_none() && invocation.needs_bookie_id() {
         settings.bookie_id = Some(own_id(value_of).map_err(|error| (cli_tools::chain(&error), 1))?);
     }
@@ -46,6 +49,19 @@ fn serve(args: Args) -> Result<(), (String, u8)> {
         Err(Failure::Console { source }) if source.kind() == ErrorKind::BrokenPipe => Ok(()),
         done => done.map_err(failed),
     }
+}
+
+/// Reads the passwords of the bookie's key stores. Without a certificate file, the certificate is beside the key.
+fn open_key_stores(values: &Values, files: &mut ledger::remote::RemoteTlsFiles) -> Result<(), tls::TlsError> {
+    let text = |key: &str| values.text(key).unwrap_or_default();
+    for store in ["tlsKeyStore", "tlsTrustStore", "clientKeyStore", "clientTrustStore"] {
+        tls::read_store_password(text(store), text(&format!("{store}PasswordPath")))?;
+    }
+    if files.identity.is_none() && text("tlsKeyStoreType") != "PEM" {
+        let store = [text("clientKeyStore"), text("tlsKeyStore")].into_iter().find(|file| !file.is_empty());
+        files.identity = store.map(|file| (file.into(), file.into()));
+    }
+    Ok(())
 }
 
 /// Returns the id that a bookie with this configuration has on this machine.

@@ -111,6 +111,8 @@ def test_the_new_requests_and_verbs(server):
     assert server.call("GET", f"{TOPICS}/t/subscriptionExpirationTime") == (200, "")
     admin(server, "namespaces set-allowed-topic-property-keys-for-metrics public/default -k team")
     assert "team" in admin(server, "namespaces get-allowed-topic-property-keys-for-metrics public/default")
+    server.call("PUT", "/admin/v2/namespaces/public/new", {"allowed_topic_property_keys_for_metrics": ["a"]})
+    assert server.get("/admin/v2/namespaces/public/new/allowedTopicPropertyKeysForMetrics") == ["a"]
     assert "NOT_STARTED" in admin(server, "metadata-migration status")
     assert server.call("PUT", "/admin/v2/scalable/public/default/x")[0] == 501
 

@@ -113,6 +113,10 @@ def test_key_stores_from_proxy_to_bookie(start_cluster, proxied, authority):
     assert Forwarded(proxy.port, b"PROXY UNKNOWN\r\n").answer == wire.CONNECTED
     with contextlib.closing(pulsar.Client(proxy.url)) as client:
         client.create_producer("t").send(b"x")
+    conf = folder / "bookie.conf"
+    conf.write_text("".join(f"{key}={value}\n" for key, value in running.bookies[0].settings.items()))
+    shell = [BINARY, "shell", "-conf", conf, "simpletest", "-e", "1", "-w", "1", "-a", "1", "-n", "3"]
+    subprocess.run(shell, check=True, timeout=60)
 
 
 def test_the_proxy_protocol_names_the_client(configured):

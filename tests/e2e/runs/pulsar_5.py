@@ -1,4 +1,4 @@
-"""Checks Hulse with the V5 client of Pulsar 5.0.1, and in a cluster with its broker. It needs Java 21 or newer."""
+"""Checks Hulse with the V5 client of Pulsar 5.0.1, and in a cluster with its broker. It needs Java 25."""
 
 import argparse
 import pathlib
@@ -27,7 +27,8 @@ def clients(java: list[str], folder: pathlib.Path) -> None:
     try:
         change(server, "PUT", f"{TOPICS}/parts/partitions", 3)
         topics = [f"persistent://public/default/{name}" for name in ("plain", "parts")]
-        subprocess.run([*java, E2E / "pulsar_5/Clients.java", server.url, *topics], check=True, timeout=240)
+        output = subprocess.check_output([*java, E2E / "pulsar_5/Clients.java", server.url, *topics], timeout=240)
+        print("\n".join(line for line in output.decode().splitlines() if line.startswith(("persistent", "refused"))))
     finally:
         server.stop()
     assert server.unannounced() == []

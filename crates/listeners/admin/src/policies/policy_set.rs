@@ -38,6 +38,7 @@ const SHOWN_WHEN_SET: &[&str] = &[
     "resource_group_name",
     "dispatcherPauseOnAckStatePersistentEnabled",
     "entryFilters",
+    "allowed_topic_property_keys_for_metrics",
 ];
 
 /// The policies that are always shown, with their values while they are unset.
@@ -170,7 +171,9 @@ fn is_acceptable(policy: &str, value: &Value) -> bool {
         | "schema_auto_update_compatibility_strategy"
         | "is_allow_auto_update_schema"
         | "schema_validation_enforced" => true,
-        "allowed_clusters" => value.as_array().is_some_and(|all| all.iter().all(Value::is_string)),
+        "allowed_clusters" | "allowed_topic_property_keys_for_metrics" => {
+            value.as_array().is_some_and(|all| all.iter().all(Value::is_string))
+        }
         "offload_policies" | "offload_threshold" | "offload_threshold_in_seconds" | "offload_deletion_lag_ms" => true,
         _ => is_empty(value),
     }
