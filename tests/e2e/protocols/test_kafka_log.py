@@ -166,6 +166,18 @@ def test_what_pulsars_compaction_dropped_is_taken_from_the_log(clients):
     assert wire.read_all(topic) == [(1, b""), (2, b"1")]
 
 
+def test_pulsars_compacted_ledger_is_read_only_as_far_as_the_log_is_trimmed(clients):
+    topic, wire = clients.topic(), clients.wire()
+    wire.produce(topic, keyed((b"a", b"0"), (b"a", b"1")))
+    compact(clients, topic)
+    assert alter(clients, topic, retention_ms="1") == 0
+    until(lambda: clients.server.get(f"{TOPICS}{topic}-partition-0/internalStats")["totalSize"] == 0, what="the expiry")
+    assert alter(clients, topic, retention_ms="-1") == 0
+    wire.produce(topic, keyed((b"b", b"2"), (b"b", b"3")))
+    compact(clients, topic)
+    assert wire.read_all(topic) == [(1, b"1"), (2, b"2"), (3, b"3")]
+
+
 def test_pulsars_compaction_runs_again_when_the_compacted_records_have_expired(clients):
     topic, wire = clients.topic(**EAGER), clients.wire()
     wire.produce(topic, keyed((b"a", b"0")))

@@ -274,7 +274,8 @@ impl LogHandle {
             }
             return self.search_log(&view.log, offset).await.map(Located::Log);
         };
-        let has_finished = finished.as_ref().is_some_and(|place| place.ledger == ledger);
+        let has_finished =
+            !status.log_replaces_compacted() && finished.as_ref().is_some_and(|place| place.ledger == ledger);
         if !has_finished && (!is_in_log || prefers_compacted) {
             let id = self.search(&ledger, |entry| entry.indexes().is_none_or(|indexes| indexes.end <= offset)).await?;
             // Entries without an index come first. They may hold the offset, unless they have been deleted.
@@ -293,6 +294,9 @@ impl LogHandle {
                 return Ok(Located::Compacted(entries));
             }
         } else if finished.is_none() {
+            return self.search_log(&view.log, offset).await.map(Located::Log);
+        }
+        if status.log_replaces_compacted() {
             return self.search_log(&view.log, offset).await.map(Located::Log);
         }
         // The reader has finished a compacted ledger, and continues in the log after it.
@@ -314,7 +318,10 @@ impl LogHandle {
         first: EntryId,
         fetch: Fetch,
     ) -> Result<Option<Vec<FetchedEntry>>, FetchError> {
-        let read = self.read_compacted(&ledger, first, ledger.last, fetch.max_bytes.min(MAX_COMPACTED_BYTES)).await?;
+        let mut read =
+            self.read_compacted(&ledger, first, ledger.last, fetch.max_bytes.min(MAX_COMPACTED_BYTES)).await?;
+        let status = self.log.shared.status()?;
+        read.retain(|entry| !status.log_replaces_compacted() || entry.position <= status.first);
         let with_offsets = |entry: Entry| {
             let first_offset = entry.indexes().ok_or(FetchError::Unindexed(entry.position))?.start;
             Ok(FetchedEntry { transaction: None, is_compacted: true, ..FetchedEntry::new(entry, first_offset) })

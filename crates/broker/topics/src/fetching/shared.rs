@@ -42,6 +42,14 @@ struct State {
     wakers: FxHashMap<u64, Waker>,
 }
 
+impl LogStatus {
+    /// Whether the compacted ledger is read only for what has been trimmed, because Pulsar's rules have removed records
+    /// from it that Kafka's retention keeps.
+    pub(super) fn log_replaces_compacted(&self) -> bool {
+        self.prefers_log && self.head.is_none()
+    }
+}
+
 impl State {
     fn offsets(&self) -> Result<LogOffsets, FetchError> {
         let status = self.status.ok_or(FetchError::Moved)?;
