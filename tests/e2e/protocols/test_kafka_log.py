@@ -76,7 +76,12 @@ def days(count):
 
 def test_the_default_retention_follows_the_namespace(own):
     clients, path = own(), "/admin/v2/namespaces/public/default/retention"
-    topics = [clients.topic(), clients.topic(retention_bytes="9000000"), clients.topic(), clients.topic(retention_ms="604800000")]
+    topics = [
+        clients.topic(),
+        clients.topic(retention_bytes="9000000"),
+        clients.topic(),
+        clients.topic(retention_ms="604800000"),
+    ]
     clients.rest("POST", f"{TOPICS}{topics[2]}/retention", days(7))
     clients.rest("POST", path, days(30))
 
@@ -161,6 +166,18 @@ def test_what_pulsars_compaction_dropped_is_taken_from_the_log(clients):
     assert wire.read_all(topic) == [(1, b""), (2, b"1")]
 
 
+def test_pulsars_compacted_ledger_is_read_only_as_far_as_the_log_is_trimmed(clients):
+    topic, wire = clients.topic(), clients.wire()
+    wire.produce(topic, keyed((b"a", b"0"), (b"a", b"1")))
+    compact(clients, topic)
+    assert alter(clients, topic, retention_ms="1") == 0
+    until(lambda: clients.server.get(f"{TOPICS}{topic}-partition-0/internalStats")["totalSize"] == 0, what="the expiry")
+    assert alter(clients, topic, retention_ms="-1") == 0
+    wire.produce(topic, keyed((b"b", b"2"), (b"b", b"3")))
+    compact(clients, topic)
+    assert wire.read_all(topic) == [(1, b"1"), (2, b"2"), (3, b"3")]
+
+
 def test_pulsars_compaction_runs_again_when_the_compacted_records_have_expired(clients):
     topic, wire = clients.topic(**EAGER), clients.wire()
     wire.produce(topic, keyed((b"a", b"0")))
@@ -175,7 +192,7 @@ def test_pulsars_compaction_runs_again_when_the_compacted_records_have_expired(c
     compact(clients, topic)
     reader = clients.pulsar().create_reader(f"{topic}-partition-0", pulsar.MessageId.earliest, is_read_compacted=True)
     assert reader.read_next(60_000).data() == b"2"
-    assert (log_start(wire, topic), wire.read_all(topic, 1)) == (1, [(1, b"1"), (2, b"2")])
+    assert wire.read_all(topic, log_start(wire, topic)) == [(1, b"1"), (2, b"2")]
 
 
 def test_compaction_stops_at_an_open_transaction_and_drops_an_aborted_one(clients):
