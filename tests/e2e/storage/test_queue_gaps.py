@@ -4,6 +4,7 @@ import contextlib
 
 import confluent_kafka
 import pulsar
+import pytest
 from amqp_support import Inbox, confirming, connect, drain, listening, publish, ready
 from hulse import free_port, until
 from kafka_support import client_options, consume
@@ -12,9 +13,12 @@ TOPIC = "/admin/v2/persistent/public/default/q"
 RETENTION = "/admin/v2/namespaces/public/default/retention"
 
 
-def test_only_what_no_subscription_and_no_retention_keeps_is_freed(configured):
+@pytest.mark.parametrize("node_bytes", [0, 1], ids=["one node", "paged"])
+def test_only_what_no_subscription_and_no_retention_keeps_is_freed(configured, node_bytes):
     kafka = f"127.0.0.1:{free_port()}"
-    server = configured(kafkaListeners=f"PLAINTEXT://{kafka}", **listening())
+    server = configured(
+        kafkaListeners=f"PLAINTEXT://{kafka}", managedLedgerInfoMaxSizeInBytes=node_bytes, **listening()
+    )
     channel = confirming(connect(server))
     channel.queue_declare("q", durable=True)
     assert server.call("PUT", f"{TOPIC}/subscription/other")[0] == 204
@@ -44,6 +48,7 @@ def test_only_what_no_subscription_and_no_retention_keeps_is_freed(configured):
     assert server.call("DELETE", f"{TOPIC}/subscription/other")[0] == 204
     assert (stored(), backlog()) == (6, 2)
 
+    assert ("is now paged" in server.log_text()) == bool(node_bytes)
     server.kill9()
     server.start()
     left = [0, 1, 8, 9, 14, 15]
