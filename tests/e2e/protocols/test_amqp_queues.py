@@ -149,10 +149,10 @@ def test_a_message_dies_at_its_delivery_limit(channel, is_nacked):
             counts.append((properties.headers or {}).get("x-delivery-count"))
             if is_nacked:
                 worker.basic_nack(method.delivery_tag)
-    assert (counts, drain(channel, name)) == ([None, 1, 2], [])
     inbox = Inbox(channel, dead)
     assert inbox.wait(1) == [b"poison"]
     assert inbox.got[0][1].headers["x-first-death-reason"] == "delivery_limit"
+    assert (counts, drain(channel, name)) == ([None, 1, 2], [])
 
 
 @pytest.mark.parametrize(("arguments", "deliveries"), [({}, 21), ({"delivery_limit": -1}, 25)])

@@ -454,6 +454,9 @@ impl Connection {
         let is_stopping = matches!(stop, Stop::Transport(Closed::Stopping));
         let numbers: Vec<u16> = self.channels.keys().copied().collect();
         numbers.iter().for_each(|number| self.cancel_consumers_of(*number));
+        if !is_stopping {
+            numbers.iter().for_each(|number| self.end_last_attempts(*number));
+        }
         let drained = async {
             self.advance_and_check().await;
             while self.links.unconfirmed() > 0 {

@@ -262,6 +262,7 @@ impl Connection {
     /// On return nothing refers to the channel any more, so its number can be used again.
     async fn shut_channel(&mut self, number: u16) -> Result<(), Stop> {
         self.cancel_consumers_of(number);
+        self.end_last_attempts(number);
         self.await_topics(|connection| {
             connection.channels.get(&number).is_none_or(|channel| channel.confirms.is_empty())
                 && connection.dying.values().all(|dying| dying.channel != number)

@@ -348,6 +348,17 @@ impl Connection {
         }
     }
 
+    /// Ends the messages of a closing channel whose return would exceed their delivery limit. Those of a failed channel
+    /// may be back in their queue already, and die when a consumer asks for them.
+    pub(super) fn end_last_attempts(&mut self, number: u16) {
+        let channel = self.channel(number);
+        if !channel.has_failed {
+            for (_, unacked) in Vec::from_iter(channel.unacked.extract_if(.., |_, unacked| unacked.is_last_attempt)) {
+                self.settle(number, unacked, Fate::Dead(Reason::DeliveryLimit));
+            }
+        }
+    }
+
     pub(super) fn requeue_all(&mut self, number: u16) {
         for unacked in std::mem::take(&mut self.channel(number).unacked).into_values() {
             self.settle(number, unacked, Fate::Requeued);
