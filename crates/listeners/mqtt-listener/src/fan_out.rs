@@ -223,8 +223,7 @@ impl Task {
     }
 
     fn add(&mut self, topic: TopicName, start: InitialPosition, waiting: Option<&Waiting>) -> &mut Source {
-        let source = self.sources.entry(topic).or_insert_with_key(|topic| {
-            self.queued.push_back(topic.clone());
+        let source = self.sources.entry(topic.clone()).or_insert_with_key(|topic| {
             Box::new(Source {
                 path: path_of(topic).unwrap_or_default(),
                 consumer: None,
@@ -239,6 +238,9 @@ impl Task {
                 used_permits: 0,
             })
         });
+        if source.consumer.is_none() {
+            self.queued.push_back(topic);
+        }
         if !source.is_open {
             source.waiting.extend(waiting.cloned());
         }

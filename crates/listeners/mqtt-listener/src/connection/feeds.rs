@@ -208,6 +208,8 @@ impl Connection {
                 self.feeds.queued.push_back(feed);
             }
             State::Open(_) => return self.feeds.is_in_doubt |= reader.is_passive && start == InitialPosition::Earliest,
+            // Its topic is back, so it need not wait for the next attempt.
+            State::Closed if reader.has_existed => self.feeds.queued.push_back(feed),
             State::Closed | State::Opening(_) => {}
         }
         reader.publishers.extend(publisher.filter(|_| !reader.has_failed));
@@ -343,12 +345,18 @@ impl Connection {
         let (has_failed, subscriptions) =
             (std::mem::replace(&mut reader.has_failed, true), reader.subscriptions.clone());
         reader.publishers = Vec::new();
+        let is_deleted = reader.is_passive && error.kind == BrokerErrorKind::TopicNotFound;
         // The topic may have been created again meanwhile. No notice of that follows while it is listed.
-        let may_return = reader.is_passive
-            && error.kind == BrokerErrorKind::TopicNotFound
-            && (self.shared.index.lists(&feed.topic) || !reader.has_only_wildcards());
+        let may_return = is_deleted
+            && (reader.last_fanned.take() > reader.last_entry
+                || self.shared.index.lists(&feed.topic)
+                || !reader.has_only_wildcards());
+        // After a move, a topic does not count the entries that a non-durable consumer has got as its backlog.
+        let must_finish = is_deleted && !may_return && reader.waiting_entries > 0 && !is_durable(&feed, session);
         if may_return {
             (reader.start, reader.start_at, reader.has_existed) = (InitialPosition::Earliest, None, true);
+        } else if must_finish {
+            (reader.state, reader.last_fanned) = (State::Fanned, reader.last_entry);
         }
         self.feeds.by_consumer.remove(&consumer);
         self.feeds.opening -= usize::from(!was_open);
@@ -362,7 +370,7 @@ impl Connection {
             }
             self.feeds.failed.push(feed);
             self.feeds.retry_at.get_or_insert_with(|| Instant::now() + RETRY_DELAY);
-        } else {
+        } else if !must_finish {
             debug!(client_id, %topic, %error, "an MQTT client does not get a topic that its filter matches");
             self.remove_feeds(session, vec![feed]);
         }
