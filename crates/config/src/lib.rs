@@ -327,7 +327,7 @@ impl Values {
         let value_of = |name: &str| environment.get(name).or_else(|| texts.get(name)).map(String::as_str);
         values.by_key.values_mut().for_each(|value| value.substitute_variables(value_of));
         if process == ProcessKind::Node {
-            node_defaults::NODE_DEFAULTS.iter().for_each(|(key, text)| values.set_default(key, text));
+            values.set_node_defaults();
         }
         values.check_security_keys()?;
         authorization::check(&values)?;

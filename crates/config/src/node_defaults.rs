@@ -2,7 +2,7 @@
 
 use super::{Source, Values};
 
-pub(super) const NODE_DEFAULTS: [(&str, &str); 9] = [
+const NODE_DEFAULTS: [(&str, &str); 9] = [
     ("managedLedgerDefaultEnsembleSize", "3"),
     ("managedLedgerDefaultWriteQuorum", "3"),
     ("bookkeeper_opportunisticStriping", "true"),
@@ -17,6 +17,14 @@ pub(super) const NODE_DEFAULTS: [(&str, &str); 9] = [
 ];
 
 impl Values {
+    pub(super) fn set_node_defaults(&mut self) {
+        NODE_DEFAULTS.iter().for_each(|(key, text)| self.set_default(key, text));
+        // The bookie then uses tlsKeyStore and tlsTrustStore, so the broker must not refuse them for having no effect.
+        if self.text("tlsProviderFactoryClass").is_some_and(|class| !class.is_empty()) {
+            self.set_default("tlsEnabledWithKeyStore", "false");
+        }
+    }
+
     /// Gives a key a value unless it has one.
     pub fn set_default(&mut self, key: &str, text: &str) {
         if self.text(key).is_none_or(str::is_empty) {

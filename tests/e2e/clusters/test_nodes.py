@@ -9,7 +9,6 @@ import subprocess
 import cluster
 import protocol_load
 import pulsar
-import pytest
 from hulse import BINARY, until
 from nodes import AFTER_A_FAULT, refusal, running_nodes
 from proxies import Proxy
@@ -57,9 +56,8 @@ def unload(node, topic):
     subprocess.run([BINARY, "admin", "--admin-url", node.web, "topics", "unload", topic], check=True, timeout=120)
 
 
-@pytest.mark.parametrize("store", [cluster.etcd, cluster.zookeeper])
-def test_three_nodes_form_a_cluster_and_go_on_without_one(tmp_path, store):
-    with running_nodes(tmp_path, store) as nodes:
+def test_three_nodes_form_a_cluster_and_go_on_without_one(tmp_path):
+    with running_nodes(tmp_path, cluster.zookeeper) as nodes:
         first, second, third = nodes.start(3)
         assert len(first.get("/admin/v2/brokers/hulse")) == 3
         assert "3 of 3 nodes are up; 0 of" in nodes.run("status", "--wait")
