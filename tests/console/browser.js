@@ -437,7 +437,7 @@ const readOnly = {
       for (const button of await main.getByRole("button").evaluateAll(namesOf)) found.add(button);
       assert.equal(await main.getByRole("columnheader", { name: "Change" }).count(), 0, name);
     }
-    assert.deepEqual([...found].sort(), ["Download", "Find", "Refresh", "Show"]);
+    assert.deepEqual([...found].sort(), ["Download", "Find", "Refresh", "Search", "Show"]);
     await see("Read-only", page.locator("header"));
   },
 
