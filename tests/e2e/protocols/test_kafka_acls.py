@@ -78,6 +78,18 @@ def test_a_group_with_an_acl_is_closed_to_other_readers_of_its_topic(guarded):
     assert commit("bob", "app1", 99) == 0
 
 
+def test_removing_all_leaves_an_acl_for_read(guarded):
+    server = guarded()
+    add(server, "allow ann read topic t", "allow ann all topic t")
+    admin, only_all = (
+        server.admin(**plain("admin")),
+        AclBindingFilter("topic", "t", "literal", None, None, "all", "any"),
+    )
+    assert admin.describe_acls(only_all).result(SECONDS) == [acl("allow ann all topic t")]
+    assert result(admin.delete_acls([only_all])) == [acl("allow ann all topic t")]
+    assert admin.describe_acls(matching()).result(SECONDS) == [acl("allow ann read topic t")]
+
+
 def test_an_application_works_with_the_acls_that_streams_needs(guarded):
     server = guarded()
     server.create_topic("in", **plain("admin"))

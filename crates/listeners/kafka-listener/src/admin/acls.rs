@@ -5,6 +5,7 @@
 
 mod storage;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use authorization::{NamespaceOperation, Permission};
@@ -113,8 +114,9 @@ pub(super) async fn describe(cx: Cx, request: DescribeAclsRequest) -> DescribeAc
         .with_host_filter(request.host_filter)
         .with_operation(request.operation)
         .with_permission_type(request.permission_type);
-    let (found, mut response) = (matching(&cx, &filter).await, DescribeAclsResponse::default());
-    for (namespace, acls) in found.iter().flatten() {
+    let (mut found, mut response) = (matching(&cx, &filter).await, DescribeAclsResponse::default());
+    for (namespace, acls) in found.iter_mut().flatten() {
+        acls.retain(|acl| has_operation(acl, &filter));
         for acls in acls.chunk_by(|one, next| one.pattern == next.pattern) {
             let mut resource = DescribeAclsResource::default().with_resource_type(acls[0].pattern.kind as i8);
             (resource.pattern_type, resource.resource_name) = shown(&cx, namespace, &acls[0].pattern);
@@ -179,7 +181,13 @@ async fn delete_matching(
     filter: &DeleteAclsFilter,
     deleted: &mut Vec<DeleteAclsMatchingAcl>,
 ) -> Result<(), Refusal> {
-    for (namespace, acls) in matching(cx, filter).await? {
+    for (namespace, mut acls) in matching(cx, filter).await? {
+        // Grants beside a stored All were added by themselves, and are not a part of it.
+        let stored = acls.iter().filter(|acl| acl.operation == Operation::All && acl.allows && acl.host.is_none());
+        let stored: BTreeSet<Acl> = stored.cloned().collect();
+        acls.retain(|acl| {
+            has_operation(acl, filter) || !stored.contains(&Acl { operation: Operation::All, ..acl.clone() })
+        });
         authorize(cx, NamespaceOperation::RevokePermission, &namespace).await?;
         storage::store(cx, &namespace, &acls, Presence::Revoked).await?;
         for acl in acls {
@@ -236,11 +244,15 @@ async fn matching(cx: &Cx, filter: &DeleteAclsFilter) -> Result<Vec<(NamespaceNa
     Ok(found)
 }
 
+fn has_operation(acl: &Acl, filter: &DeleteAclsFilter) -> bool {
+    [ANY, acl.operation as i8].contains(&filter.operation)
+}
+
 fn passes(acl: &Acl, filter: &DeleteAclsFilter) -> bool {
     let described = description(acl);
     // Earlier releases stored All as two grants, which removing All must still revoke.
     let is_part_of_all = filter.operation == Operation::All as i8 && storage::action_of(acl).is_some();
-    ([ANY, described.operation].contains(&filter.operation) || is_part_of_all)
+    (has_operation(acl, filter) || is_part_of_all)
         && [ANY, described.permission_type].contains(&filter.permission_type)
         && filter.principal_filter.as_ref().is_none_or(|principal| *principal == described.principal)
         && filter.host_filter.as_ref().is_none_or(|host| parse_host(host).is_ok_and(|host| host == acl.host))
