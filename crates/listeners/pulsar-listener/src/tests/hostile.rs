@@ -205,8 +205,8 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
         ("not a command", Connected, framed(b"\xff\xff\xff\xff"), "closed"),
         // ---- commands
         ("unknown command", Connected, framed(&[0x08, 100]), "Error:NotAllowedError closed"),
-        ("unused number", Connected, framed(&[0x08, 45]), "closed"),
-        ("command of a later version", Connected, framed(&[0x08, 70]), "closed"),
+        ("unused number", Connected, framed(&[0x08, 45]), "Error:NotAllowedError closed"),
+        ("command of a later version", Connected, framed(&[0x08, 90]), "Error:NotAllowedError closed"),
         ("FLOW without its sub-message", Connected, framed(&[0x08, 11]), "closed"),
         ("FLOW with an empty sub-message", Connected, framed(&[0x08, 11, 0x5a, 0]), "closed"),
         (

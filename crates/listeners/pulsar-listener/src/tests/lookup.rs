@@ -171,7 +171,7 @@ fn watchers_are_notified_of_created_and_deleted_topics() {
         let hash = pulsar_proto::topics_hash::topics_hash(&[&a]);
         assert_eq!((listed.request_id, listed.watcher_id), (7, 1));
         assert_eq!((listed.topic, listed.topics_hash), (vec![a.clone()], hash.clone()));
-        check(&mut client, watch(1, None), "ServiceNotReady").await;
+        check(&mut client, watch(1, None), "WatchTopicListSuccess").await;
         // The client already has the list.
         client.send_command(watch(2, Some(hash))).await;
         let Command::WatchTopicListSuccess(listed) = client.next_command().await else { panic!("no list") };
