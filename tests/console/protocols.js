@@ -70,7 +70,7 @@ const cluster = {
     await page.setViewportSize({ width: 320, height: 640 });
     await press("Menu", page);
     await navigate("Kafka groups");
-    const lag = await main.getByText("6,000").boundingBox();
+    const lag = await main.getByRole("row", { name: "billing" }).getByText("6,000").boundingBox();
     assert.ok(lag.x + lag.width <= 320 && (await page.locator("header").boundingBox()).height <= 64);
   },
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 
 import pulsar
-from console_support import TOPICS, admin
+from console_support import TOPICS
 from hulse import Server
 
 MAX_SECONDS, MAX_RATIO = 5, 2
@@ -45,12 +45,15 @@ def publish_during(producer: pulsar.Producer, work: Callable[..., None], *argume
 
 
 def measure(server: Server, producer: pulsar.Producer, topic: str, last: int, rounds: int) -> bool:
-    conditions = [f"--key key-{last}", f"--text PARCEL-{last}-", f"--field order.id={last}"]
+    conditions = [f"key=key-{last}", f"text=PARCEL-{last}-", f"field=order.id={last}"]
     seconds: dict[str, list[float]] = {condition: [] for condition in conditions}
 
     def search(condition: str) -> None:
         started = time.monotonic()
-        assert [one["offset"] for one in admin(server, f"messages search {topic} {condition}")] == [last]
+        steps = [server.get(path := f"{TOPICS}/{topic}/search?{condition}")]
+        while steps[-1]["next"] is not None:
+            steps.append(server.get(f"{path}&from={steps[-1]['next']}&end={steps[-1]['end']}"))
+        assert [one["offset"] for step in steps for one in step["messages"]] == [last]
         seconds[condition].append(time.monotonic() - started)
 
     quiet, busy = [], []
