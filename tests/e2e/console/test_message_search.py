@@ -54,6 +54,26 @@ def test_a_search_finds_each_match_once(kafka):
     assert server.get("/admin/v2/audit/messages?filter=/search")["lines"]
 
 
+def test_a_search_crosses_ledgers_and_reads_a_compacted_topic(server):
+    assert server.call("PUT", f"{TOPICS}/t/subscription/keep")[0] == 204
+    for _ in range(2):
+        with contextlib.closing(client(server)) as app:
+            producer = app.create_producer("t")
+            for number in range(400):
+                producer.send_async(b"x", lambda *_: None, partition_key=str(number % 10))
+            producer.flush()
+        assert server.call("PUT", f"{TOPICS}/t/unload")[0] == 204
+
+    def offsets(conditions):
+        return [one["offset"] for one in admin(server, f"messages search t -n 1000 {conditions}")]
+
+    assert offsets("--text x") == list(range(800))
+    assert offsets("--key 6") == list(range(6, 800, 10))
+    admin(server, "topics compact t")
+    until(lambda: server.get(f"{TOPICS}/t/compaction")["status"] == "SUCCESS")
+    assert offsets("--key 6")[-1] == 796
+
+
 def test_a_search_leaves_no_mark_that_keeps_an_inactive_topic(server):
     with contextlib.closing(client(server)) as app:
         app.create_producer("t").send(b"x")

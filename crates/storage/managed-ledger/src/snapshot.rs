@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
+use crate::ReadLimit;
 use crate::effect::{Lost, ReadError};
+use crate::entry::Entry;
 use crate::find::Span;
 use crate::position::Position;
 use crate::source::LedgerLocations;
@@ -82,6 +84,21 @@ impl LogSnapshot {
             }
         }
         Ok(found)
+    }
+
+    /// Reads entries of one ledger from the first one at or after `from`, without the cache. At the end it returns none.
+    pub async fn read(&self, context: &Context, from: Position, limit: ReadLimit) -> Result<Vec<Entry>, ReadError> {
+        let (mut first, mut end) = (0, self.span.len());
+        while first < end {
+            let middle = first + (end - first) / 2;
+            (first, end) = if self.span.at(middle) < from { (middle + 1, end) } else { (first, middle) };
+        }
+        if first == self.span.len() {
+            return Ok(Vec::new());
+        }
+        let end = self.span.after_ledger_of(first).min(first + limit.max_entries.max(1) as u64);
+        let (first, last) = (self.span.at(first), self.span.at(end - 1));
+        self.locations.read(context, first.ledger, first.entry, last.entry, limit.max_bytes).await
     }
 
     async fn probe(&self, context: &Context, mut number: u64) -> Result<Probe, ReadError> {

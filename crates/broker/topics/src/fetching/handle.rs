@@ -7,7 +7,7 @@ use std::task::{self, Poll};
 use bookkeeper_proto::EntryId;
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
-use managed_ledger::{Context, Entry, FirstIndex, LogSnapshot};
+use managed_ledger::{Context, Entry, FirstIndex, LogSnapshot, ReadLimit};
 use tokio::sync::oneshot;
 
 use super::{
@@ -45,6 +45,8 @@ pub struct LogHandle {
     /// Set while the reader is in a compacted ledger. It stays in that one even if a newer one appears, which might
     /// lack the tombstones of keys that it has read.
     compacted: Option<CompactedPlace>,
+    /// The log as [`LogHandle::scan`] has seen it, and where that continues.
+    scanning: Option<Box<(LogSnapshot, Place)>>,
     is_counted: bool,
     /// Returns false once the reader has lost its permission.
     is_allowed: Option<Box<dyn Fn() -> bool + Send + Sync>>,
@@ -64,7 +66,15 @@ struct CompactedPlace {
 impl OpenedLog {
     /// Creates the handle, which searches and reads `storage` by itself.
     pub fn into_handle(self, storage: Context) -> LogHandle {
-        LogHandle { last_read: [self.end; 2], log: self, storage, compacted: None, is_counted: true, is_allowed: None }
+        LogHandle {
+            last_read: [self.end; 2],
+            log: self,
+            storage,
+            compacted: None,
+            scanning: None,
+            is_counted: true,
+            is_allowed: None,
+        }
     }
 
     fn post(&self, request: LogRequest) {
@@ -179,6 +189,35 @@ impl LogHandle {
                 ReadOutcome::Trimmed => {}
             }
         }
+    }
+
+    /// Like [`Self::fetch`] of uncommitted entries, but on the caller's thread. A fetch makes the shard read thousands of
+    /// entries ahead into the cache, which delays its publishes.
+    pub async fn scan(&mut self, offset: u64, max_entries: usize, max_bytes: usize) -> Result<Fetched, FetchError> {
+        match self.read_storage(offset, ReadLimit { max_entries, max_bytes }).await {
+            Some(fetched) => Ok(fetched),
+            // A fetch knows what to do about compaction, trimming and errors.
+            None => self.fetch(Fetch { offset, max_bytes, isolation: IsolationLevel::ReadUncommitted }).await,
+        }
+    }
+
+    async fn read_storage(&mut self, offset: u64, limit: ReadLimit) -> Option<Fetched> {
+        let offsets = self.offsets().ok().filter(|offsets| offsets.start <= offset)?;
+        let (log, place) = match self.scanning.take().filter(|scan| scan.1.offset == offset) {
+            Some(scan) => *scan,
+            None => {
+                let log = self.view().await.ok().filter(|view| view.compacted.is_none())?.log;
+                let place = self.search_log(&log, offset).await.ok()?;
+                (log, place)
+            }
+        };
+        let read = log.read(&self.storage, place.position, limit).await.ok()?;
+        let with_offsets = |entry: Entry| entry.indexes().map(|all| FetchedEntry::new(entry, all.start));
+        let entries: Vec<FetchedEntry> = read.into_iter().map(with_offsets).collect::<Option<_>>()?;
+        let next =
+            entries.last().map(|last| Place { offset: last.next_offset(), position: last.position.next_entry() })?;
+        self.scanning = Some(Box::new((log, next)));
+        Some(Fetched { entries, next_offset: next.offset, offsets })
     }
 
     /// Returns the exact log start.

@@ -4,9 +4,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use broker::api::{
-    Broker, BrokerError, Fetch, FetchError, FetchedEntry, IsolationLevel, LogHandle, Translator, read_chunks,
-};
+use broker::api::{Broker, BrokerError, FetchError, FetchedEntry, IsolationLevel, LogHandle, Translator, read_chunks};
 use bytes::Bytes;
 use gateway::{Message, Unpacked, join_chunks, names, unpack};
 use network::Question;
@@ -84,10 +82,9 @@ pub(crate) async fn step(broker: &Broker, turns: &Turns, question: &Question) ->
         found: Vec::new(),
         unreadable: 0,
     };
-    let mut max_bytes = READ_BYTES / 8;
     while !step.is_over() {
         let (offset, isolation) = (step.left.start, IsolationLevel::ReadUncommitted);
-        let mut fetched = match log.fetch(Fetch { offset, max_bytes, isolation }).await {
+        let mut fetched = match log.scan(offset, READ_ENTRIES, READ_BYTES).await {
             Err(FetchError::OutOfRange(trimmed)) if trimmed.start > offset => {
                 step.left.start = trimmed.start;
                 continue;
@@ -99,8 +96,6 @@ pub(crate) async fn step(broker: &Broker, turns: &Turns, question: &Question) ->
             let _ = tokio::time::timeout(STEP_TIME, log.wait_beyond(offset, isolation)).await;
             continue;
         }
-        let read_bytes: usize = fetched.entries.iter().map(|entry| entry.payload.len()).sum();
-        max_bytes = (read_bytes / fetched.entries.len().max(1) * READ_ENTRIES).clamp(READ_BYTES / 8, READ_BYTES);
         let (count, chunks) = prepare(&mut log, &mut fetched.entries, translator.as_ref(), step.limit_bytes).await?;
         let next = fetched.entries.get(count).map_or(fetched.next_offset, |entry| entry.first_offset);
         let thread = Arc::clone(&turns.thread).lock_owned().await;

@@ -77,7 +77,7 @@ fn a_console_session_has_the_role_of_its_token_and_lasts_twelve_hours() {
         let session = [("Cookie", cookie), (session::CSRF, body["csrf"].as_str().unwrap()), origin];
 
         let admin = fixture.admin.clone().with_extension(Some(Arc::new(ShowCaller)));
-        let (head, body) = admin::service(admin).oneshot(request("/", &session)).await.unwrap().into_parts();
+        let (head, body) = admin::service(admin).oneshot(request("/caller", &session)).await.unwrap().into_parts();
         assert_eq!(to_bytes(body, 1 << 16).await.unwrap(), "reader -");
         assert_eq!(head.headers["cache-control"], "no-store");
         assert_eq!(sign_in(&session).await.status(), 401, "a session cannot prolong itself");
