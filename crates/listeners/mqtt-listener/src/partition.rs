@@ -347,7 +347,8 @@ impl Partition {
     async fn sweep(&self, shared: &Shared) {
         let scopes = self.retained.lock().scopes();
         for scope in scopes {
-            let is_deleted = matches!(shared.broker.namespace(&scope.namespace).await, Ok(None));
+            let is_deleted = matches!(shared.broker.namespace(&scope.namespace).await, Ok(None))
+                && !runtime::has_injected_bug("retained message outlives its tenant");
             let mut retained = self.retained.lock();
             let expired = retained.expired(&scope, if is_deleted { u64::MAX } else { now_ms() });
             // Nothing depends on the outcome: the next owner sweeps too.
