@@ -99,6 +99,10 @@ pub(crate) async fn step(broker: &Broker, turns: &Turns, question: &Question) ->
         let (count, chunks) = prepare(&mut log, &mut fetched.entries, translator.as_ref(), step.limit_bytes).await?;
         let next = fetched.entries.get(count).map_or(fetched.next_offset, |entry| entry.first_offset);
         let thread = Arc::clone(&turns.thread).lock_owned().await;
+        if offset == range.start {
+            // Finding the first entry in tiered storage can take longer than a step.
+            step.deadline = since_start() + STEP_TIME;
+        }
         let searching = runtime::blocking("message search", move || {
             step.search(&fetched.entries[..count], &chunks, next);
             drop(thread);
