@@ -236,7 +236,7 @@ def test_tls_and_certificates_on_both_sides(configured, proxied, tmp_path):
     with pytest.raises(urllib.error.HTTPError, match="401"):
         tenants(user)
     proxy.stop()
-    assert [line.split()[1].split(":")[0] for line in proxy.process.stdout] == ["pulsar+ssl", "https"]
+    assert [line.split()[1].split(":")[0] for line in proxy.process.stdout] == ["pulsar+ssl", "https", "https"]
 
 
 def test_super_users_see_the_connections(guarded, proxied):
