@@ -180,10 +180,10 @@ def test_an_operator_works_on_all_protocols_through_the_proxy(proxied_cluster, c
         ):
             assert broker.call(method, f"/admin/v2/{path}")[0] == status, path
         broker.headers = bearer("alice")
-        _, answer = broker.call(
+        status, _ = broker.call(
             "POST", "/admin/v2/persistent/acme/shop/failed/deadLetters/replay?to=rival/secrets/foreign"
         )
-        assert "not authorized" in json.loads(answer)["problem"]
+        assert status == 401
         broker.headers = bearer("admin")
 
     def committed():

@@ -23,7 +23,7 @@ const time = text("Time", (line) => h("time", {}, dateTime(line.time)));
 const auditColumns = (...what) => [
   time,
   text("Result", ({ result, fields }) => badge(`${result} ${fields.status ?? ""}`.trim(), TONES[result])),
-  text("Role", ({ fields }) => (fields.original ? `${fields.original} through ${fields.role}` : (fields.role ?? "–"))),
+  text("Role", ({ fields }) => (fields.original && fields.original !== fields.role ? `${fields.original} through ${fields.role}` : (fields.role ?? "–"))),
   ...what,
   text("From", ({ fields }) => fields.from ?? "–"),
 ];

@@ -93,6 +93,9 @@ pub(crate) async fn list(gateway: &Gateway, turns: &Turns, question: &Question) 
 /// Replays all letters, or those of the entry `id`. One that cannot be replayed stays, and does not hold up the others.
 pub(crate) async fn replay(gateway: &Gateway, turns: &Turns, question: &Question) -> Result<Value, BrokerError> {
     let (to, id) = (question.optional_topic("to")?, question.text("id"));
+    if let Some(to) = &to {
+        gateway.broker().session(question.caller()).authorize(&Access::produce(to.clone())).await?;
+    }
     // The turn also keeps two replays from copying the same letter.
     let _turn = turns.of_tenant(question.topic("topic")?.tenant()).await;
     let mut backlog = Backlog::open(gateway, question).await?;
