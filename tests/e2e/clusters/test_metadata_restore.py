@@ -47,7 +47,7 @@ def fill(client, topic, numbers):
     for first in numbers[::5]:
         ledgers += publish(client, topic.name.rsplit("/")[-1], range(first, first + 5))
         if first % 10 == 5:
-            until(lambda full=ledgers[-1]: topic.ledgers()[-1]["ledgerId"] > full, what="the rollover")
+            until(lambda full=ledgers[-1]: full in [one["ledgerId"] for one in topic.closed()], what="the rollover")
     return ledgers
 
 
