@@ -62,16 +62,29 @@ def cpu_seconds(pids: list[int]) -> float:
 
 
 @contextlib.contextmanager
-def counting_calls(pids: list[int], messages: int) -> Iterator[None]:
+def traced(pids: list[int]) -> Iterator[collections.Counter[str]]:
+    """Yields a counter that has the system calls of the processes afterwards."""
+    calls = collections.Counter[str]()
     command = ["strace", "-f", "-q", "-c", "-U", "calls,name", *(f"-p{pid}" for pid in pids)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as tracer:
         try:
-            yield
+            yield calls
         finally:
             tracer.send_signal(signal.SIGINT)
         rows = [line.split() for line in tracer.communicate()[1].splitlines()]
-    calls = collections.Counter({row[1]: int(row[0]) for row in rows if row and row[0].isdigit()})
-    print("system calls per message:", *(f"{name} {count / messages:.2f}" for name, count in calls.most_common(10)))
+    calls.update({row[1]: int(row[0]) for row in rows if row and row[0].isdigit()})
+
+
+@contextlib.contextmanager
+def counting_calls(pids: list[int], messages: int) -> Iterator[None]:
+    """Brokers watch each other whatever the load, so the calls of an equally long idle time are subtracted."""
+    began = time.monotonic()
+    with traced(pids) as busy:
+        yield
+    with traced(pids) as idle:
+        time.sleep(seconds := time.monotonic() - began)
+    each = [f"{name} {count / messages:.1f}" for name, count in (busy - idle).most_common(8)]
+    print(f"system calls: {idle['total'] / seconds:.0f} a second while idle; for a message:", *each)
 
 
 def measure(system: System, case: str, options: argparse.Namespace) -> tuple[float, str]:
