@@ -2,8 +2,8 @@
 //!
 //! Confluent's serializers put a schema id before each value, whereas Pulsar's clients put a schema version into the
 //! metadata of a batch. Entries are stored as they were sent, and are translated on their way to a consumer, and only if
-//! their topic has a subject. On any other topic with an Avro schema, a value with an id is only made undecodable. `entry`
-//! rewrites the bytes, and this module finds the ids and versions.
+//! their topic has a subject. On any other topic with an Avro schema, a value with an id is only made undecodable.
+//! `entry` rewrites the bytes, and this module finds the ids and versions.
 
 pub(crate) mod entry;
 pub(crate) mod keys;

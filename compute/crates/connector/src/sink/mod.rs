@@ -27,7 +27,7 @@ pub trait Sink {
         Reads::Bytes
     }
 
-    /// Returns whether the target gets the bytes as they were published, with the schema ids of Confluent's serializers.
+    /// Returns whether the target gets the bytes as they were published, with Confluent's schema ids.
     fn copies_bytes(&self) -> bool {
         false
     }
