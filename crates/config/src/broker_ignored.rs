@@ -7,6 +7,9 @@ const REASONS: &[(&[&str], &str)] = &[
         &["offloadmaxblocksize"],
         "blocks in tiered storage have the size of one range read, which is below every valid maximum",
     ),
+    (&["scalabletopic"], "Hulse does not serve scalable topics"),
+    (&["enableshadowtopics"], "shadow topics are always available"),
+    (&["topiclistinflight", "pulsarchannel"], "the buffers of connections are bounded by --memory-limit"),
     (&["offloadprefetchrounds"], "read-ahead from tiered storage adapts to its readers, within --memory-limit"),
     (&["offloadontopicload"], "a topic is always checked against the offload thresholds while it is open"),
     (&["offloadersdirectory"], "the offload drivers are built in"),
@@ -34,8 +37,8 @@ const REASONS: &[(&[&str], &str)] = &[
         "SASL (Kerberos) and Athenz authentication are not supported; clients authenticate with a JWT, a password, mTLS or OpenID Connect",
     ),
     (
-        &["haproxy", "xforwarded"],
-        "the PROXY protocol and X-Forwarded-For are not supported: a client's address is always the peer address of its connection",
+        &["xforwarded"],
+        "X-Forwarded-For is not read: a load balancer can name the client with webServiceHaProxyProtocolEnabled",
     ),
     (&["brokerentrymetadatainterceptors"], "the broker always adds its timestamp and an index to every entry"),
     (

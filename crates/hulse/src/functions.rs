@@ -97,6 +97,10 @@ impl FunctionsConfig {
             "basicAuthConf",
             "tlsKeyFilePath",
             "brokerClientKeyFilePath",
+            "tlsKeyStore",
+            "brokerClientTlsKeyStore",
+            "bookkeeperTLSKeyFilePath",
+            "bookkeeperTLSKeyStorePasswordPath",
             "brokerClientAuthenticationParameters",
         ];
         let secrets = secrets.into_iter().filter_map(given).map(|text| Path::new(text.trim_start_matches("file://")));
@@ -397,7 +401,7 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
         env!("CARGO_PKG_VERSION"),
         sockets[0].0.local_addr()?
     );
-    let store = metadata::connect(&store_url.parse::<metadata::Address>()?, &ConnectOptions::default()).await?;
+    let store = metadata::connect_server(&store_url.parse::<metadata::Address>()?, &ConnectOptions::default()).await?;
     if let Some(authentication) = &authentication {
         authentication.authenticator.accept_internal_tokens(key_source(store.clone()));
     }

@@ -101,9 +101,51 @@ impl Broker {
             let Ok(Ok(closed)) = closed.await else { return };
             if let Err(error) = broker.delete_closed(&topic, closed, Deleted::InactiveTopic(&topic)).await {
                 tracing::info!(%topic, %error, "cannot delete the inactive topic: it stays");
+            } else if let Err(error) = broker.delete_if_without_partitions(&topic).await {
+                tracing::info!(%topic, %error, "cannot delete the partitioned topic of the inactive partition");
             }
         };
         stream::poll_fn(|cx| queue.poll_recv(cx)).for_each_concurrent(CONCURRENT_DELETIONS, delete).await;
+    }
+
+    /// Deletes the partitioned topic of a deleted partition, if the settings ask for it and no other partition is left.
+    ///
+    /// Against the rule of this module, the name goes first: a partition that a client creates meanwhile must keep its
+    /// schema and its retention.
+    async fn delete_if_without_partitions(&self, partition: &TopicName) -> Result<(), BrokerError> {
+        if !self.config().deletes_inactive_partitioned_topics || !partition.is_partition() || !partition.is_persistent()
+        {
+            return Ok(());
+        }
+        let (topic, tenancy) = (partition.partitioned_topic(), &self.inner().tenancy);
+        let Some(metadata) = tenancy.partitioned(&topic).await? else { return Ok(()) };
+        let mut names = self.partition_names(&topic, metadata.partitions)?;
+        if self.is_any_stored(&names).await? {
+            return Ok(());
+        }
+        tenancy.delete_partitioned(&topic).await?;
+        if !matches!(self.is_any_stored(&names).await, Ok(false)) {
+            return tenancy.create_partitioned(&topic, &metadata).await.map(drop);
+        }
+        for partition in &names {
+            tenancy.delete_partition_placeholder(partition, None).await?;
+        }
+        names.push(topic.clone());
+        if !self.is_any_stored(&names).await? && tenancy.partitioned(&topic).await?.is_none() {
+            self.delete_feature_state(Deleted::InactiveTopic(&topic)).await?;
+            self.delete_own_schema(&topic).await?;
+            self.drop_topic_policies_or_warn(&topic).await;
+        }
+        Ok(())
+    }
+
+    async fn is_any_stored(&self, topics: &[TopicName]) -> Result<bool, BrokerError> {
+        for topic in topics {
+            if self.inner().tenancy.managed_ledger_exists(topic).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn delete_closed(
@@ -133,12 +175,16 @@ impl Broker {
     }
 
     /// A non-persistent topic shares its schema with the persistent one of its name, whose messages still need it.
+    /// So does a classic topic with a scalable one.
     pub(crate) async fn delete_own_schema(&self, topic: &TopicName) -> Result<(), BrokerError> {
         if !topic.is_persistent()
             && let Ok(stored) = TopicName::of(Domain::Persistent, &topic.namespace(), topic.local_name())
             && (self.inner().catalog.is_stored_or_open(&stored).await?
                 || self.partitioned_metadata(&stored).await?.is_some())
         {
+            return Ok(());
+        }
+        if self.inner().tenancy.is_scalable(topic).await? {
             return Ok(());
         }
         self.inner().topic_schemas.delete_schema(topic, true).await.map(drop)

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bookkeeper_proto::{LedgerId, LedgerState};
+use bookkeeper_proto::{LedgerId, LedgerMetadata, LedgerState};
 use futures_util::{StreamExt as _, stream};
 use ledger::{ErrorChain, wanted_replicas};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use crate::catalog::CONCURRENT_READS;
 use crate::{Catalog, CatalogError, Locks, RepairError, Repairer, UnderReplication};
@@ -38,7 +38,7 @@ impl Widener {
         let mut registrations = self.catalog.store.watch(&self.catalog.root.available());
         let (mut first_pass, mut pause, mut complete) = (Some(first_pass), FIRST_PAUSE, Vec::new());
         loop {
-            if let Err(error) = self.pass(&mut complete).await {
+            if let Err(error) = self.pass(&mut complete, pause).await {
                 debug!(error = %ErrorChain(&error), "cannot look for ledgers that lack replicas; retrying");
             }
             first_pass.take();
@@ -54,7 +54,7 @@ impl Widener {
         }
     }
 
-    async fn pass(&mut self, complete: &mut Vec<LedgerId>) -> Result<(), RepairError> {
+    async fn pass(&mut self, complete: &mut Vec<LedgerId>, pause: Duration) -> Result<(), RepairError> {
         self.locks.release_all().await?;
         let due = self.scan(complete).await?;
         let settings = UnderReplication::new(self.catalog.store.clone(), &self.catalog.root);
@@ -69,6 +69,11 @@ impl Widener {
             }
         }
         for (left, (ledger, _)) in due.into_iter().enumerate().rev() {
+            // Another process may have been faster.
+            if self.catalog.find(ledger).await?.is_none_or(|found| !is_narrow(&found.metadata)) {
+                self.narrow_ledgers.fetch_sub(1, Ordering::Relaxed);
+                continue;
+            }
             if !settings.is_enabled().await? {
                 break;
             }
@@ -89,6 +94,10 @@ impl Widener {
             }
         }
         match failed {
+            // Failures are normal for a while after the bookies have changed.
+            Some(error) if pause > PROGRESS_INTERVAL => {
+                warn!(done, total, error = %ErrorChain(&error), "cannot add all replicas; `hulse verify` finds damaged ledgers")
+            }
             Some(error) => info!(done, total, error = %ErrorChain(&error), "cannot add all replicas yet; retrying"),
             None if done > 0 => info!(done, total, "added replicas to ledgers"),
             None => {}
@@ -113,7 +122,7 @@ impl Widener {
                 Err(error) => return Err(error),
             };
             let is_open = !matches!(metadata.state, LedgerState::Closed { .. });
-            if wanted_replicas(&metadata) == metadata.write_quorum as usize {
+            if !is_narrow(&metadata) {
                 known.push(ledger);
             } else if !is_open || metadata.write_quorum == 1 {
                 narrow += 1;
@@ -127,4 +136,8 @@ impl Widener {
         self.narrow_ledgers.store(narrow, Ordering::Relaxed);
         Ok(due)
     }
+}
+
+fn is_narrow(metadata: &LedgerMetadata) -> bool {
+    wanted_replicas(metadata) > metadata.write_quorum as usize
 }

@@ -21,7 +21,7 @@ use policies::acls::{self, Operation, Verdict};
 use pulsar_proto::topic_name::encode_form;
 use serde::{Deserialize, Serialize};
 
-use super::topics::{check_not_internal, current_topic};
+use super::topics::check_not_internal;
 use super::{invalid_request, outcome, remove_repeated, to_completion};
 use crate::rights::Admission;
 use crate::topic_config::{
@@ -165,7 +165,9 @@ async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec
             }
             let topic = cx.shared.current_topic(&name).await?;
             let policies = cx.broker().effective_policies(&topic.name).await?;
-            let retention = policies.retention.as_ref().unwrap_or(&cx.shared.settings.default_retention);
+            let of_broker = &cx.shared.settings.default_retention;
+            let default = policies.log.as_ref().and_then(|_| retention_of(&Configs::new(), of_broker));
+            let retention = policies.retention.as_ref().or(default.as_ref()).unwrap_or(of_broker);
             let mut described = of_topic(cx, &topic.name, &topic.log.configs, retention).await?;
             if topic.is_internal() {
                 override_value(&mut described, CLEANUP_POLICY, "compact".to_owned());
@@ -327,15 +329,17 @@ fn audit(cx: &Cx, method: &'static str, resource_type: i8, name: &str) -> Audite
 async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, validates_only: bool) -> Result<(), Refusal> {
     match resource_type {
         TOPIC => {
-            let topic = current_topic(cx, name).await?;
+            // AlterConfigs does not imply Describe, and does not need it.
+            let name = cx.topic_name(name)?;
             let permission = Permission::TopicPolicy(PolicyName::All, Access::Write);
-            cx.authorize(permission, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
+            cx.authorize(permission, Resource::Topic(&name), Code::TopicAuthorizationFailed).await?;
+            let topic = cx.shared.current_topic(&name).await?;
             check_not_internal(&topic)?;
-            let (shared, max_message_bytes) = (Arc::clone(&cx.shared), cx.broker().config().max_message_bytes);
+            let shared = Arc::clone(&cx.shared);
             let change = move |configs: &mut Configs| {
                 let before = configs.clone();
                 changes.apply(configs, TOPIC_CONFIGS)?;
-                topic_config::check_change(&before, configs, max_message_bytes)
+                topic_config::check_change(&before, configs)
             };
             if validates_only {
                 return change(&mut topic.log.configs.clone());

@@ -31,7 +31,7 @@ fn parse_bookies(locations: &str, policy: &Policy) -> Vec<TestBookie> {
 
 fn candidates(standing: &[TestBookie]) -> Vec<Candidate<'_>> {
     let known = standing.iter().map(|TestBookie { bookie, at, is_quarantined }| (bookie, at, *is_quarantined));
-    known.map(|(bookie, location, is_quarantined)| Candidate { bookie, location, is_quarantined }).collect()
+    known.map(|(bookie, location, is_quarantined)| Candidate { bookie, location, is_quarantined, weight: 1 }).collect()
 }
 
 fn at_least(count: usize) -> Minimum {
@@ -88,6 +88,20 @@ fn check_replacement(policy: &Policy, write: usize, ensemble: &str, position: us
     };
     let found = outcomes(|rng| placement.replacement(&members, position, rng));
     assert_eq!(found, expected, "{policy:?} {write} {ensemble} {position} from {from}");
+}
+
+/// The last bookie is preferred, and the ensemble is the first two.
+#[test]
+fn a_preferred_bookie_takes_the_place_of_the_nearest_member() {
+    let (policy, excluded) = (&Policy::region_aware(0, at_least(2)), &BTreeSet::new());
+    for (from, expected) in [("w1 w2 w2", [0, 2]), ("w1 e1 e2", [0, 2]), ("w1 w1", [0, 1]), ("w1 e1 e1!", [0, 1])] {
+        let standing = parse_bookies(from, policy);
+        let (id, candidates) = (|at: usize| standing[at].bookie.clone(), &candidates(&standing));
+        let placement = Placement { policy, quorums: quorums(2, 2), candidates, excluded, writer_location: None };
+        let mut ensemble = [0, 1].map(id);
+        placement.prefer(&id(standing.len() - 1), &mut ensemble);
+        assert_eq!(ensemble, expected.map(id), "{from}");
+    }
 }
 
 #[test]
@@ -338,7 +352,7 @@ impl Case {
         let known = free.iter().map(|(bookie, at)| (bookie, at)).chain(members.iter().copied());
         let failed = open.iter().filter_map(|position| members.get(*position)).map(|(bookie, _)| (*bookie).clone());
         let candidates: Vec<_> =
-            known.map(|(bookie, location)| Candidate { bookie, location, is_quarantined: false }).collect();
+            known.map(|(bookie, location)| Candidate { bookie, location, is_quarantined: false, weight: 1 }).collect();
         let policy = self.policy();
         let placement = Placement {
             policy: &policy,
