@@ -41,9 +41,10 @@ class Stream:
         self.errors = collections.Counter()
         self.last_confirmed, self.longest_pause = time.monotonic(), 0.0
         self.is_subscribed, self.is_finishing, self.is_closed = (threading.Event() for _ in range(3))
+        self.consumer = threading.Thread(target=self.repeat, args=(self.consume, self.is_closed), daemon=True)
 
     def start(self) -> None:
-        threading.Thread(target=self.repeat, args=(self.consume, self.is_closed), daemon=True).start()
+        self.consumer.start()
         assert self.is_subscribed.wait(120), self.errors
         self.publisher = threading.Thread(target=self.repeat, args=(self.publish, self.is_finishing), daemon=True)
         self.publisher.start()
@@ -88,6 +89,9 @@ class Stream:
     def close(self) -> None:
         self.is_finishing.set()
         self.is_closed.set()
+        # A thread that returns from a native client while the interpreter exits aborts the process.
+        if self.consumer.is_alive():
+            self.consumer.join(10)
 
 
 class Pulsar(Stream):
@@ -216,6 +220,6 @@ class RocketMq(Stream):
                 self.received(rest)
 
     def close(self) -> None:
-        super().close()
         self.process.kill()
         self.process.wait()
+        super().close()
