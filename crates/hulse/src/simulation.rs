@@ -146,7 +146,7 @@ fn injected_bugs_are_found() {
             println!("{bug}, seed {seed}: {outcome}");
             outcome.contains(symptom)
         };
-        // The first two seeds draw Kafka, MQTT and replication. The others are played only if these miss the bug.
-        assert!([27, 20].into_iter().chain(0..20).any(is_found), "`{bug}` was not found");
+        // The first three seeds cover Kafka, MQTT and replication. The others are played only if these miss the bug.
+        assert!([6, 27, 20].into_iter().chain(0..20).any(is_found), "`{bug}` was not found");
     }
 }

@@ -25,7 +25,10 @@ pub(crate) struct Changelog<'a>(&'a Cluster);
 
 impl<'a> Changelog<'a> {
     pub(crate) async fn create(cluster: &'a Cluster) -> Self {
-        cluster.home.change("PUT", &format!("persistent/{NAMESPACE}/{TOPIC}/partitions"), json!(1)).await;
+        // A replicator would create the remote topic only once a client has loaded the partition.
+        for region in cluster.regions() {
+            region.change("PUT", &format!("persistent/{NAMESPACE}/{TOPIC}/partitions"), json!(1)).await;
+        }
         let changelog = Changelog(cluster);
         changelog.configure(2, "compact").await;
         changelog
