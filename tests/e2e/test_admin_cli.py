@@ -154,7 +154,7 @@ def test_a_shell_completes_verbs():
         typed = " ".join(words)
         ask = f"COMP_WORDS=({typed}); COMP_CWORD={len(words) - 1}; _hulse; echo ${{COMPREPLY[@]}}"
         out = subprocess.run(["bash", "-c", script + ask], capture_output=True, text=True, check=True).stdout.split()
-        assert out == (expected or ["get-message-by-id", "get-message-id"]), out
+        assert out == (expected or ["get-message-by-id", "get-message-id", "get-message-id-by-index"]), out
 
 
 def test_errors_name_the_command_that_helps(server):
