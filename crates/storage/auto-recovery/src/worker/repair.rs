@@ -72,7 +72,7 @@ pub enum RepairError {
     #[error("the ledger's metadata has invalid quorum sizes")]
     BadQuorums,
     #[error("cannot copy segment {segment_at} to bookie {target}")]
-    Copy { segment_at: i64, target: BookieId, source: CopyError },
+    Copy { segment_at: i64, target: BookieId, source: Box<CopyError> },
     #[error(transparent)]
     Nodes(#[from] NodeError),
     #[error("the ledger's replication lock was lost, so garbage collection may delete the copied entries")]
@@ -268,7 +268,7 @@ impl Repairer {
                 Ok(entries) => done.entries += entries,
                 Err(source) => {
                     let (segment_at, target) = (segment_at.0, target.clone());
-                    failed.get_or_insert(RepairError::Copy { segment_at, target, source });
+                    failed.get_or_insert(RepairError::Copy { segment_at, target, source: Box::new(source) });
                     continue;
                 }
             }

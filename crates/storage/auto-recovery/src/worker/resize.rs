@@ -55,7 +55,7 @@ impl Repairer {
                 let fragment = Fragment { segment: index, position };
                 let copied = copier.copy_entries(fragment, missing, target, &mut self.throttle).await;
                 let (segment_at, target) = (segment.first_entry.0, target.clone());
-                copied.map_err(|source| RepairError::Copy { segment_at, target, source })?;
+                copied.map_err(|source| RepairError::Copy { segment_at, target, source: Box::new(source) })?;
             }
         }
         if needs_lock && !locks.holds(ledger).await? {
