@@ -17,14 +17,17 @@ RETENTION = "/admin/v2/namespaces/public/default/retention"
 def test_only_what_no_subscription_and_no_retention_keeps_is_freed(configured, node_bytes):
     kafka = f"127.0.0.1:{free_port()}"
     server = configured(
-        kafkaListeners=f"PLAINTEXT://{kafka}", managedLedgerInfoMaxSizeInBytes=node_bytes, **listening()
+        kafkaListeners=f"PLAINTEXT://{kafka}",
+        managedLedgerInfoMaxSizeInBytes=node_bytes,
+        managedLedgerMaxEntriesPerLedger=2,
+        managedLedgerMinLedgerRolloverTimeMinutes=0,
+        **listening(),
     )
     channel = confirming(connect(server))
     channel.queue_declare("q", durable=True)
     assert server.call("PUT", f"{TOPIC}/subscription/other")[0] == 204
     assert server.call("POST", RETENTION, {"retentionTimeInMinutes": 60, "retentionSizeInMB": -1})[0] == 204
     for first in range(0, 16, 2):
-        assert server.call("PUT", f"{TOPIC}/unload")[0] == 204
         publish(channel, "q", b"%d" % first, b"%d" % (first + 1))
 
     def stored():

@@ -90,6 +90,8 @@ pub struct ManagedLedger {
     kept_after: Option<Box<(Position, Retention)>>,
     /// See [`ManagedLedger::allow_gaps`].
     allows_gaps: bool,
+    /// The last ledger that may hold the marker of a transaction. Those of earlier owners all may.
+    markers_up_to: LedgerId,
     offloader: Option<Box<Offloader>>,
     shadow: Option<Box<Shadow>>,
 

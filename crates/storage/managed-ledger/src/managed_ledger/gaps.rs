@@ -11,6 +11,12 @@ impl ManagedLedger {
         self.allows_gaps = true;
     }
 
+    /// Ends the trimming in the middle of the log. A marker must stay as long as an earlier message of its transaction
+    /// does, which would otherwise be taken for unfinished and aborted.
+    pub fn expect_markers(&mut self) {
+        self.markers_up_to = LedgerId(i64::MAX);
+    }
+
     /// Returns the ledgers after `slowest` that retention does not keep, and whose entries every cursor has acknowledged.
     /// Cursors that are not durable count too, because a reader would not notice the gap.
     pub(super) fn trimmable_after(&self, slowest: Position, retention: Retention, unix_ms: u64) -> Vec<LedgerId> {
@@ -28,6 +34,7 @@ impl ManagedLedger {
             .skip(1)
             .take_while(|(ledger, part)| *ledger <= end && is_released(part))
             .take_while(|(ledger, _)| self.kept_after.as_deref().is_none_or(|(kept, _)| *ledger < kept.ledger))
+            .filter(|(ledger, _)| *ledger > self.markers_up_to)
             .filter(|(ledger, part)| all_acks().all(|acks| acks.covers(*ledger, part.entries)))
             .map(|(ledger, _)| ledger)
             .collect()

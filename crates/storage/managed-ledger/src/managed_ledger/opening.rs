@@ -184,6 +184,8 @@ impl ManagedLedger {
         let mut ledger_list = LedgerList::default();
         let mut empty = Vec::new();
         let mut recovered = None;
+        // During a rollover, the ledger before the newest is open too.
+        let mut listed_open = None;
         let count = info.ledger_info.len();
         let newest = info.ledger_info.iter().map(|ledger| LedgerId(ledger.ledger_id)).max();
         for (index, ledger_info) in info.ledger_info.drain(..).enumerate() {
@@ -199,6 +201,7 @@ impl ManagedLedger {
                 }
             } else {
                 // The node lists this ledger as open, so recovery determines its last entry.
+                listed_open = listed_open.or(Some(ledger).filter(|ledger| Some(*ledger) != newest));
                 let found = task::recover(context, ledger, None).await.map_err(ledger_error)?;
                 if !found.last.is_none() {
                     recovered = Some((ledger, found.tail));
@@ -246,10 +249,13 @@ impl ManagedLedger {
             Some(_) | None => tail.continue_from(stored_index.unwrap_or(0), &config),
         };
         let has_readers = terminated.is_none() && info.properties.iter().any(|property| property.key == READ_BY_OFFSET);
-        let next_index = match newest.filter(|_| has_readers && tail.lost_entries == 0) {
-            Some(ledger) => next_index + Box::pin(gap_after(context, name, ledger)).await.map_err(ledger_error)?,
-            None => next_index,
-        };
+        let mut gap = 0;
+        for ledger in listed_open.into_iter().chain(newest).filter(|_| has_readers && tail.lost_entries == 0) {
+            if gap == 0 {
+                gap = Box::pin(gap_after(context, name, ledger)).await.map_err(ledger_error)?;
+            }
+        }
+        let next_index = next_index + gap;
 
         let appender = match terminated {
             Some(_) => None,
@@ -276,6 +282,7 @@ impl ManagedLedger {
             trim_requests: OnDemand::default(),
             kept_after: None,
             allows_gaps: false,
+            markers_up_to: last.ledger,
             offloader: None,
             writing: if shadow.is_some() { Writing::Borrowing } else { Writing::Terminated },
             shadow,

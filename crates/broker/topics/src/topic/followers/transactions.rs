@@ -459,6 +459,9 @@ impl TransactionBuffer {
         if let Some(state) = &mut self.state {
             state.markers.push((token, id, outcome));
         }
+        if let Some(ledger) = topic.log.managed_mut() {
+            ledger.expect_markers();
+        }
         let payload = marker(id, outcome, ctx.now.unix_ms).into_bytes();
         let entry = NewEntry { payload_crc: crc32c::crc32c(&payload), payload, messages: 1, token };
         topic.log.add(ctx.now, entry, ctx.effects);
