@@ -598,13 +598,9 @@ mod tests {
             assert_eq!(refused(Some(&file), "X", "anonymousUserRole=x"), text(&file.display().to_string()));
             assert_eq!(refused(Some(&file), key, &format!("{key}=false tokenSecretKey=x")), None);
         }
-        // `tlsTrustStore` is a PEM file for a bookie, but a Java key store for a broker, which rejects it.
+        // `tlsTrustStore` is a PEM file for a bookie, and a key store for a broker, which checks it as it starts.
         let tls = |of| Values::collect(of, None, std::iter::empty(), &["tlsTrustStore=/ca.pem".to_owned()]);
-        assert!(
-            tls(ProcessKind::Bookie).is_ok()
-                && tls(ProcessKind::Standalone).is_err()
-                && tls(ProcessKind::Broker).is_err()
-        );
+        assert!([ProcessKind::Bookie, ProcessKind::Standalone, ProcessKind::Broker].map(tls).iter().all(Result::is_ok));
     }
 
     #[test]
