@@ -42,8 +42,12 @@ fn names() {
         assert_eq!(show(name), format!("cannot parse `{name}`: `{part}` {grammar}"));
     }
     assert_eq!(
+        show("other://a/b/c"),
+        "cannot parse topic `other://a/b/c`: domain must be `persistent` or `non-persistent`"
+    );
+    assert_eq!(
         show("topic://a/b/c"),
-        "cannot parse topic `topic://a/b/c`: domain must be `persistent` or `non-persistent`"
+        "`topic://a/b/c` names a scalable topic, which Hulse does not serve: use a persistent:// topic"
     );
 }
 
