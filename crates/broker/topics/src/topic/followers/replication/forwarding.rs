@@ -235,7 +235,9 @@ impl Forwarder {
             self.rates.roll([messages, bytes, dropped], elapsed_ms);
             self.set_rates(topic, ctx);
         }
-        match may_rest && self.backlog(topic.log) == 0 {
+        // Opening the link copies the configs of a Kafka topic, whose last change the other region may have missed.
+        let owes_configs = topic.policies.log.is_some() && self.connected_ms.is_none();
+        match may_rest && !owes_configs && self.backlog(topic.log) == 0 {
             true => self.machine.rest(&mut self.effects),
             false => self.machine.wake(now_ms, &mut self.effects),
         }
