@@ -29,6 +29,7 @@ def test_only_what_no_subscription_and_no_retention_keeps_is_freed(configured, n
     assert server.call("POST", RETENTION, {"retentionTimeInMinutes": 60, "retentionSizeInMB": -1})[0] == 204
     for first in range(0, 16, 2):
         publish(channel, "q", b"%d" % first, b"%d" % (first + 1))
+        until(lambda: server.get(f"{TOPIC}/internalStats")["currentLedgerEntries"] == 0, what="the rollover")
 
     def stored():
         assert server.call("POST", f"{TOPIC}/trim")[0] == 200
