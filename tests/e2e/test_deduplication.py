@@ -129,7 +129,7 @@ def test_what_is_trimmed_is_known_after_a_kill(configured):
         producer.send_async(b"x", lambda result, _id: None)
     producer.flush()
     ledgers = lambda: len(server.get(STATS + "internalStats")["ledgers"])  # noqa: E731
-    until(lambda: ledgers() <= 2, what="trimming")
+    until(lambda: server.call("POST", STATS + "trim")[0] == 200 and ledgers() <= 2, what="trimming")
     server.kill9()
     server.start()
     client.close()
