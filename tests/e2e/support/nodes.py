@@ -25,6 +25,7 @@ class Node(Server):
         port, address = free_port(), self.host.address
         self.id = f"{address}:{port}"
         self.settings = {"metadataStoreUrl": store, "bindAddress": address, "bookiePort": port}
+        self.settings |= {"diskUsageThreshold": 0.999, "diskUsageWarnThreshold": 0.999}
         self.settings |= {"brokerServicePort": self.port, "webServicePort": self.web_port} | settings
 
     def command(self, **changed: object) -> list[str]:
