@@ -1,6 +1,6 @@
 """Runs the sensor example until Ctrl+C: Hulse, its SQL server, PostgreSQL, a function, a sink and the sensors.
 
-Everything listens on loopback, and all data is deleted at the end. docs/iot.md is the tutorial."""
+Everything listens on loopback, and all data is deleted at the end. docs/start/iot.md is the tutorial."""
 
 import argparse
 import contextlib

@@ -24,7 +24,7 @@ authentication:
 # TLS instead of plaintext for clients, proxies, brokers and bookies. It does not cover the chart's metadata store.
 tls:
   enabled: false
-  # An existing Secret with tls.crt, tls.key and ca.crt. docs/install.md lists the names that the certificate needs.
+  # An existing Secret with tls.crt, tls.key and ca.crt. docs/start/install.md lists the names that the certificate needs.
   secret: ""
 
 # Each switch opens the usual port of a protocol.

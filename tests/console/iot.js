@@ -1,4 +1,4 @@
-// Follows docs/iot.md on the console's query page. tests/e2e/sql/test_sql_iot.py starts the example and runs this.
+// Follows docs/start/iot.md on the console's query page. tests/e2e/sql/test_sql_iot.py starts the example and runs this.
 // Usage: node iot.js URL CHROMIUM SCREENSHOT_DIRECTORY TREND_SQL ALERTS_SQL
 
 import assert from "node:assert/strict";

@@ -1,4 +1,4 @@
-"""Every verb of `pulsar-admin` against Hulse and the original: `cargo xtask admin-verbs` writes docs/verbs.md."""
+"""Every verb of `pulsar-admin` against Hulse and the original: `cargo xtask admin-verbs` writes docs/reference/verbs.md."""
 
 import collections
 import contextlib
@@ -17,7 +17,7 @@ from admin_requests import REQUESTS
 from hulse import BINARY, Server, free_port, until
 from test_java_broker import OPENED
 
-PAGE = pathlib.Path(__file__).parents[2] / "docs/verbs.md"
+PAGE = pathlib.Path(__file__).parents[2] / "docs/reference/verbs.md"
 HEAD = """# Compatibility of pulsar-admin verbs
 
 This page compares the result of each `pulsar-admin` verb on Hulse and on Pulsar. `cargo xtask admin-verbs` generates it.

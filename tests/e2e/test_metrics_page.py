@@ -1,4 +1,4 @@
-"""docs/metrics.md is what the processes tell."""
+"""docs/reference/metrics.md is what the processes tell."""
 
 import os
 import pathlib
@@ -9,12 +9,12 @@ import pulsar
 from bookies import Bookie
 from hulse import until
 
-PAGE = pathlib.Path(__file__).parents[2] / "docs/metrics.md"
+PAGE = pathlib.Path(__file__).parents[2] / "docs/reference/metrics.md"
 HEAD = """# Metrics
 
 This page lists the metrics that each process serves at `/metrics` in the Prometheus text format. A test generates it from running processes.
 The names are those of Apache Pulsar and BookKeeper, so their dashboards work. Names that begin with `hulse_` exist only in Hulse.
-`cargo xtask dashboards DIRECTORY…` reports which queries of your Grafana dashboards [return data](dashboards.md).
+`cargo xtask dashboards DIRECTORY…` reports which queries of your Grafana dashboards [return data](../operating/dashboards.md).
 
 | Broker setting | Effect |
 |--|--|
@@ -34,7 +34,7 @@ histogram_quantile(0.99, sum by (namespace, le) (rate(hulse_write_latency_second
 ```
 
 As in Pulsar, some series that only increase have the type gauge. `hulse broker` has no `hulse_log_…` and `bookie_…` series, because the message log is on the bookies.
-It adds the metrics of [load balancing](load-balancing.md#seeing-what-the-balancer-does).
+It adds the metrics of [load balancing](../clusters/load-balancing.md#seeing-what-the-balancer-does).
 """
 
 
@@ -71,4 +71,4 @@ def test_the_page_of_metrics_is_current(configured, proxied, tmp_path):
     page += table("Proxy", proxied(server).get("/metrics", raw=True))
     if os.environ.get("WRITE_DOCS"):
         PAGE.write_text(page)
-    assert PAGE.read_text() == page, "docs/metrics.md is not current: run this test with WRITE_DOCS=1"
+    assert PAGE.read_text() == page, "docs/reference/metrics.md is not current: run this test with WRITE_DOCS=1"

@@ -67,4 +67,4 @@ def test_what_the_readme_says_works(tmp_path):
 
 
 def test_getting_started(tmp_path):
-    follow("docs/getting-started.md", tmp_path)
+    follow("docs/start/getting-started.md", tmp_path)

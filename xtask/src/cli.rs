@@ -66,7 +66,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
     ]),
     ("Comparison with Pulsar", &[
         ("admin-requests", PlainScript("admin_requests"), "Compare the requests of `hulse admin` with those of Pulsar's admin client"),
-        ("admin-verbs", PlainScript("admin_verbs"), "Run every pulsar-admin verb against Hulse and Pulsar; writes docs/verbs.md"),
+        ("admin-verbs", PlainScript("admin_verbs"), "Run every pulsar-admin verb against Hulse and Pulsar; writes docs/reference/verbs.md"),
         ("dashboards", Script("dashboards"), "List the queries of Grafana dashboards that return data: DIRECTORY..."),
     ]),
     ("Benchmarks", &[

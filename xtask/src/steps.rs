@@ -80,7 +80,10 @@ impl Steps {
     pub(crate) fn skipped(&self) -> String {
         match self.skipped.is_empty() {
             true => String::new(),
-            false => format!("\nSkipped (see Requirements in docs/development.md):\n- {}\n", self.skipped.join("\n- ")),
+            false => format!(
+                "\nSkipped (see Requirements in docs/contributing/development.md):\n- {}\n",
+                self.skipped.join("\n- ")
+            ),
         }
     }
 }

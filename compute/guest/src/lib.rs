@@ -9,7 +9,7 @@
 //! }
 //! ```
 //!
-//! This crate wraps the calls that `docs/webassembly.md` specifies, and has no dependencies. A call that cannot be
+//! This crate wraps the calls that `docs/processing/webassembly.md` specifies, and has no dependencies. A call that cannot be
 //! carried out does not return: the message fails, and the next one gets a new copy of the module.
 //! `tests/e2e/functions/test_function_wasm.py` runs its examples.
 #![cfg(target_arch = "wasm32")]

@@ -24,7 +24,7 @@
 //! - The list of Pulsar's keys and their default values: `original.tsv`, read by `pulsar_keys`.
 //! - Security keys that prevent startup: `security_keys`. Keys whose values are hidden: `secrets`.
 //! - Keys that can change while a broker runs: `dynamic_keys`.
-//! - The output of `hulse config` and `docs/keys.md`: `report`.
+//! - The output of `hulse config` and `docs/reference/keys.md`: `report`.
 //! - How `--memory-limit` is divided: [`memory`].
 
 mod authentication_keys;

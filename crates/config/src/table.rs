@@ -140,7 +140,7 @@ impl Parse for Optional {
 /// Defines a table of keys and a struct with their parsed values. Each row is `"name" field: type = "default", "unit",
 /// "description";`.
 ///
-/// The description is printed by `hulse config explain` and `hulse keys` and goes into `docs/keys.md`, so it must make
+/// The description is printed by `hulse config explain` and `hulse keys` and goes into `docs/reference/keys.md`, so it must make
 /// sense on its own.
 #[macro_export]
 macro_rules! keys {

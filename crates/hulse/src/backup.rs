@@ -4,7 +4,7 @@
 //! A running server copies its own data ([`RunningServer`]), because only it can snapshot the log and the metadata at
 //! the same instant and keep segments from being recycled. The command asks for the copy over the socket in the data
 //! directory (module `control`). If no server holds the directory, the command copies it itself. In both cases the copy
-//! becomes a valid data directory only in the last step (module `target`). See `docs/backup.md` for usage.
+//! becomes a valid data directory only in the last step (module `target`). See `docs/operating/backup.md` for usage.
 
 use std::fmt;
 use std::io::{self, IsTerminal, Write};

@@ -99,7 +99,7 @@ mod tests {
         let (both, alone): (Vec<_>, Vec<_>) = standalone.into_iter().partition(|row| broker.contains(row));
         let clustered = broker.into_iter().filter(|row| !both.contains(row)).collect();
         let mut page = "# Configuration keys\n\nThis page lists every configuration key that Hulse supports. It is generated from the source code. \
-            [Configuration](configuration.md) explains how to set keys.\nKeys marked with ↻ can be changed while a broker runs \
+            [Configuration](../operating/configuration.md) explains how to set keys.\nKeys marked with ↻ can be changed while a broker runs \
             (`hulse admin brokers update-dynamic-config`).\n"
             .to_owned();
         for (title, rows, changing) in [
@@ -116,11 +116,11 @@ mod tests {
                 page += &format!("| `{key}`{mark} | {default} | {unit} | {} |\n", meaning.replace('|', "\\|"));
             }
         }
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/keys.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/keys.md");
         if std::env::var_os("WRITE_DOCS").is_some() {
             std::fs::write(path, &page).unwrap();
         }
         let is_current = std::fs::read_to_string(path).unwrap() == page;
-        assert!(is_current, "docs/keys.md is not current: run this test with WRITE_DOCS=1");
+        assert!(is_current, "docs/reference/keys.md is not current: run this test with WRITE_DOCS=1");
     }
 }

@@ -1,4 +1,4 @@
-# Prometheus alert rules for Hulse. docs/operations.md shows how to load them.
+# Prometheus alert rules for Hulse. docs/operating/operations.md shows how to load them.
 #
 # A figure with two thresholds has two rules of the same name, which differ in `severity`. A percentile counts only
 # with at least 100 samples a minute, because that of fewer samples is just the slowest one.

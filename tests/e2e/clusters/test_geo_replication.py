@@ -519,7 +519,7 @@ def test_the_how_to_works(tmp_path):
     own_network = ["unshare", "--net", "--map-root-user"]
     if subprocess.run([*own_network, "true"], capture_output=True).returncode != 0:
         pytest.skip("a network of its own cannot be had here")
-    page = (ROOT / "docs" / "geo-replication.md").read_text()
+    page = (ROOT / "docs/clusters/geo-replication.md").read_text()
     section = page.split("## Two clusters on one machine")[1].split("\n## ")[0]
     commands = "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL)).splitlines()
     assert len(commands) <= 10

@@ -1,4 +1,4 @@
-"""With the set-up of docs/synchronous-replication.md, a receipt means that two regions have the message."""
+"""With the set-up of docs/clusters/synchronous-replication.md, a receipt means that two regions have the message."""
 
 import re
 import shutil
@@ -9,7 +9,7 @@ from harness import ROOT
 from hulse import until
 
 TOPIC = "persistent://public/default/orders"
-PAGE = (ROOT / "docs" / "synchronous-replication.md").read_text()
+PAGE = (ROOT / "docs/clusters/synchronous-replication.md").read_text()
 PROPERTIES = re.search(r"```properties\n(.*?)\n *```", PAGE, re.S)[1]
 BROKER_KEYS = dict(line.strip().split("=") for line in PROPERTIES.splitlines())
 QUIET = {"topicLevelPoliciesEnabled": "false", "metadataStoreSessionTimeoutMillis": 30_000}

@@ -21,7 +21,7 @@ from harness import E2E, ROOT
 from hulse import until
 from wasm_support import module
 
-PAGE = ROOT / "docs/connector-keys.md"
+PAGE = ROOT / "docs/processing/connector-keys.md"
 OFFSETS = "c-source-offsets"
 
 
@@ -55,7 +55,7 @@ def test_the_page_of_keys_is_current():
     page = subprocess.check_output([hulse_io(), "connectors", "--markdown"], text=True)
     if os.environ.get("WRITE_DOCS"):
         PAGE.write_text(page)
-    assert PAGE.read_text() == page, "docs/connector-keys.md is not current: run this test with WRITE_DOCS=1"
+    assert PAGE.read_text() == page, "docs/processing/connector-keys.md is not current: run this test with WRITE_DOCS=1"
 
 
 def test_validation_names_the_mistake_and_no_secret():

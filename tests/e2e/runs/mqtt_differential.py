@@ -1,7 +1,7 @@
 """Plays seeded histories of MQTT 5 clients on mosquitto and on Hulse, and compares what they see after each step.
 
 Hulse runs as a standalone, and then as two brokers whose bundles move during the steps. Odd seeds use a mapping rule.
-The comparison allows only what docs/mqtt.md lists under "Differences from mosquitto".
+The comparison allows only what docs/protocols/mqtt.md lists under "Differences from mosquitto".
 """
 
 import argparse

@@ -167,7 +167,7 @@ def main():
     parser.add_argument("--gigabytes", type=float, default=5, help="size of the topic whose last minute is queried")
     parser.add_argument("--seconds", type=float, default=20, help="duration of each measurement of latency")
     parser.add_argument("--profile", default="sql", help="directory of hulse-sql in target/compute; `sql` is built")
-    about = "compare the example of docs/iot.md for this engine with hulse sql; it needs Java and Maven"
+    about = "compare the example of docs/start/iot.md for this engine with hulse sql; it needs Java and Maven"
     parser.add_argument("--engine", action="append", choices=sql_engines.ENGINES, help=about)
     options = parser.parse_args()
     if options.profile == "sql" and not pathlib.Path(BINARY).with_name("hulse-sql").exists():

@@ -22,7 +22,9 @@ HISTORY = 180
 
 def test_the_tutorial(browse, tmp_path):
     languages.need("psql")
-    stations, trend, alerts, stored = re.findall(r"```sql\n(.*?)\n```", (ROOT / "docs/iot.md").read_text(), re.DOTALL)
+    stations, trend, alerts, stored = re.findall(
+        r"```sql\n(.*?)\n```", (ROOT / "docs/start/iot.md").read_text(), re.DOTALL
+    )
     ports = {name: free_port() for name in ("port", "web-port", "sql-port", "postgres-port")}
     command = [sys.executable, ROOT / "examples/iot/run.py", f"--hulse={os.path.abspath(BINARY)}"]
     command += [f"--{name}={port}" for name, port in ports.items()]

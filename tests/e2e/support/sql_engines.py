@@ -21,7 +21,7 @@ JVM_OPTIONS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 
 
 def from_tutorial(language):
-    [code] = re.findall(rf"```{language}\n(.*?)\n```", (ROOT / "docs/iot.md").read_text(), re.DOTALL)
+    [code] = re.findall(rf"```{language}\n(.*?)\n```", (ROOT / "docs/start/iot.md").read_text(), re.DOTALL)
     return code
 
 

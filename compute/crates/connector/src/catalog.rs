@@ -35,7 +35,7 @@ pub fn json(connectors: &[Connector]) -> Value {
     connectors.iter().map(connector).collect()
 }
 
-/// Returns the page `docs/connector-keys.md`.
+/// Returns the page `docs/processing/connector-keys.md`.
 pub fn markdown(connectors: &[Connector]) -> String {
     let mut page = "# Connectors and their keys\n\n`hulse-io connectors --markdown` prints this page. \
         [Built-in connectors](built-in-connectors.md) explains what they have in common.\n"

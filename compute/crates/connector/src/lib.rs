@@ -14,7 +14,7 @@
 //!
 //! **Invariant:** a connector's errors reach the log and the status only through `status`, which removes secrets.
 //!
-//! - To add a connector, see "Writing a connector" in `docs/built-in-connectors.md`.
+//! - To add a connector, see "Writing a connector" in `docs/processing/built-in-connectors.md`.
 //! - To change which options of a sink or source are accepted, start in `plan`.
 
 mod backoff;

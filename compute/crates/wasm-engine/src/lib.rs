@@ -1,6 +1,6 @@
 //! Runs a WebAssembly module as the [`Handler`] of a function, with limits on time and memory.
 //!
-//! This crate contains the interface between Hulse and modules, which `docs/webassembly.md` specifies. It must not know
+//! This crate contains the interface between Hulse and modules, which `docs/processing/webassembly.md` specifies. It must not know
 //! where messages come from or when they are acknowledged.
 //!
 //! Read [`WasmFunction`] first, then `host`. The tests in `tests.rs` use modules written as text.
@@ -24,7 +24,7 @@ use self::host::{Host, MemoryLimit};
 const ABI: i32 = 1;
 /// The resolution of the time limit.
 const TICK: Duration = Duration::from_millis(50);
-const GUIDE: &str = "see docs/webassembly.md";
+const GUIDE: &str = "see docs/processing/webassembly.md";
 
 /// A compiled module, and its running copy.
 pub struct WasmFunction {

@@ -1,5 +1,5 @@
 //! Limits on the counts and sizes that callers choose, and that the broker would otherwise allocate for or iterate
-//! over. `docs/limits.md` lists all limits.
+//! over. `docs/reference/limits.md` lists all limits.
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use pulsar_proto::TopicName;

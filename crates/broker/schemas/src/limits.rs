@@ -1,4 +1,4 @@
-//! The limits that keep the memory and time of schema operations linear in their input. `docs/limits.md` lists them.
+//! The limits that keep the memory and time of schema operations linear in their input. `docs/reference/limits.md` lists them.
 
 /// Maximum number of JSON values in one definition. A record field takes about five.
 pub(super) const MAX_VALUES: usize = 200_000;

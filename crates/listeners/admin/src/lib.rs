@@ -19,7 +19,7 @@
 //! - To change an endpoint, start in the module of its resource, such as `topics`, `subscriptions` or `placement`.
 //!   Status codes are in `reply`, and the parsing of bodies and queries is in `request`.
 //! - To change a required permission, edit the route. Then run the tests of this crate and of `web-console` with
-//!   `WRITE_DOCS=1` to regenerate `docs/endpoints.md` and `docs/rights.md`.
+//!   `WRITE_DOCS=1` to regenerate `docs/reference/endpoints.md` and `docs/security/rights.md`.
 //! - To change a namespace policy, start in `policies::table` and `policies::values`. For a topic policy, start in
 //!   `topic_policies::table`.
 //! - To change authentication, start in `authentication`. To change which requests are audited, start in `audit`.

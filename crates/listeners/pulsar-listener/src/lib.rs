@@ -24,7 +24,7 @@
 //!   watchers, `serve::coordinators` and `serve::transactions` for transactions).
 //! - To change authentication or credential refresh, start in `session` and `credentials`.
 //! - To change the permission that a command requires, start in `permission_checks`. Then run the tests with
-//!   `WRITE_DOCS=1` to regenerate `docs/rights.md`.
+//!   `WRITE_DOCS=1` to regenerate `docs/security/rights.md`.
 //! - To change how publish rate limits delay a producer, start in `publish_pause`.
 //! - To change what clients receive when the broker stops, start at `close_gracefully` in `connection`.
 //! - To change which threads list the topics of a namespace, start in `background_pool`.

@@ -1,4 +1,4 @@
-//! Calls every Pulsar endpoint once and generates `docs/endpoints.md` from the responses.
+//! Calls every Pulsar endpoint once and generates `docs/reference/endpoints.md` from the responses.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,7 @@ const HEAD: &str = "# REST endpoints
 
 This page lists all 655 REST endpoints of Apache Pulsar 4.0, each with the response of a broker with default settings to one
 well-formed request. A test generates it. The paths of the V1 admin API (`/admin/…` without a version) map to the same endpoints.
-See [Authorization](rights.md) for the permission that each endpoint requires, and [REST](rest.md) for publishing messages.
+See [Authorization](../security/rights.md) for the permission that each endpoint requires, and [REST](../messaging/rest.md) for publishing messages.
 
 An endpoint of an unsupported feature responds with 501 and names the feature. Functions, packages and transactions respond as they do
 in Pulsar when they are disabled. `{parts}` is a partitioned topic, `{new}` a new name, and `{spare}` an existing but unused resource.
@@ -128,14 +128,18 @@ fn the_endpoints_page_is_current() {
     let page = format!(
         "{HEAD}\n## Summary\n\n| Response | Endpoints |\n|--|--|\n{sums}\n## Endpoints\n\n| Method | Path | Response |\n|--|--|--|\n{table}"
     );
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/endpoints.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/endpoints.md");
     if std::env::var_os("WRITE_DOCS").is_some() {
         std::fs::write(path, &page).unwrap();
     }
     assert!(unknown.is_empty(), "endpoints without a route or an error reason:\n{}", unknown.join("\n"));
     let found = std::fs::read_to_string(path).unwrap();
     let new: Vec<&str> = page.lines().filter(|line| !found.contains(line)).collect();
-    assert!(found == page, "docs/endpoints.md is out of date: run this test with WRITE_DOCS=1\n{}", new.join("\n"));
+    assert!(
+        found == page,
+        "docs/reference/endpoints.md is out of date: run this test with WRITE_DOCS=1\n{}",
+        new.join("\n")
+    );
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Authorization in the binary protocol: every command with six roles, revoked permissions, and the table of commands
-//! in `docs/rights.md`.
+//! in `docs/security/rights.md`.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -292,7 +292,7 @@ fn revoking_a_permission_refuses_a_waiting_producer() {
     });
 }
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/rights.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/security/rights.md");
 
 #[test]
 fn the_permissions_page_is_current() {
@@ -307,7 +307,7 @@ fn the_permissions_page_is_current() {
         std::fs::write(PAGE, format!("{before}<!-- commands -->\n{table}<!-- end of commands -->{after}")).unwrap();
         return;
     }
-    assert!(found == table, "docs/rights.md is out of date: run this test with WRITE_DOCS=1");
+    assert!(found == table, "docs/security/rights.md is out of date: run this test with WRITE_DOCS=1");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The permissions of the console's routes, and the table of all routes in `docs/rights.md`.
+//! The permissions of the console's routes, and the table of all routes in `docs/security/rights.md`.
 
 use admin::{Extension as _, RouteDeclaration};
 use authorization::{Authorization, Permission};
@@ -39,8 +39,8 @@ fn every_route_is_allowed_only_with_its_permission_and_a_role_can_ask_which() {
     });
 }
 
-/// The path of `docs/rights.md`. The test generates the part between the two `routes` markers.
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/rights.md");
+/// The path of `docs/security/rights.md`. The test generates the part between the two `routes` markers.
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/security/rights.md");
 
 #[test]
 fn the_permissions_page_is_current() {
@@ -62,5 +62,5 @@ fn the_permissions_page_is_current() {
         std::fs::write(PAGE, format!("{before}<!-- routes -->\n{table}<!-- end of routes -->{after}")).unwrap();
         return;
     }
-    assert!(found == table, "docs/rights.md is out of date: run this test with WRITE_DOCS=1");
+    assert!(found == table, "docs/security/rights.md is out of date: run this test with WRITE_DOCS=1");
 }

@@ -122,7 +122,7 @@ impl FromStr for Case {
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = |part: &str| {
             format!(
-                "cannot use `{part}` in case `{text}`: expected, for example, `rate-10000` or `full+size-100`; docs/running-benchmarks.md lists all"
+                "cannot use `{part}` in case `{text}`: expected, for example, `rate-10000` or `full+size-100`; docs/contributing/running-benchmarks.md lists all"
             )
         };
         let mut parts = text.split('+');

@@ -71,7 +71,7 @@ pub(crate) struct Args {
     /// and certificates are read from the file in $PULSAR_CLIENT_CONF
     #[arg(long = "target", value_name = "TARGET")]
     targets: Vec<Target>,
-    /// Cases to run. `rate-N`: N messages per second; `full`: maximum rate; docs/running-benchmarks.md lists more, such as
+    /// Cases to run. `rate-N`: N messages per second; `full`: maximum rate; docs/contributing/running-benchmarks.md lists more, such as
     /// `full+size-100+partitions-16`
     #[arg(long, value_delimiter = ',', default_value = "rate-10000,full")]
     cases: Vec<Case>,
