@@ -53,6 +53,7 @@
 
 pub mod api;
 pub mod coordinator;
+pub mod scalable;
 
 mod admin;
 mod attaching;

@@ -71,7 +71,7 @@ struct ListQuery {
 
 fn mode_of(domain: Domain) -> TopicsMode {
     match domain {
-        Domain::Persistent => TopicsMode::Persistent,
+        Domain::Persistent | Domain::Scalable | Domain::Segment => TopicsMode::Persistent,
         Domain::NonPersistent => TopicsMode::NonPersistent,
     }
 }

@@ -5,11 +5,15 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// Whether a topic's messages are stored.
+/// The kind of a topic. Only the first two, the classic ones, are parsed from text on their own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Domain {
     Persistent,
     NonPersistent,
+    /// `topic://tenant/namespace/name`: a scalable topic, whose messages are in its segments.
+    Scalable,
+    /// `segment://tenant/namespace/name/descriptor`: a segment, which is stored like a persistent topic.
+    Segment,
 }
 
 /// A full topic name: `persistent://tenant/namespace/name`, or the legacy v1 form with a cluster before the namespace.
@@ -45,7 +49,7 @@ pub enum NameError {
     Topic { name: String },
     #[error("cannot parse topic `{name}`: domain must be `persistent` or `non-persistent`")]
     Domain { name: String },
-    #[error("`{name}` names a scalable topic, which Hulse does not serve: use a persistent:// topic")]
+    #[error("cannot parse `{name}`: expected `topic://tenant/namespace/name`, or `segment://` with one more part")]
     Scalable { name: String },
     #[error("cannot parse namespace `{name}`: expected `tenant/namespace`")]
     Namespace { name: String },
@@ -64,6 +68,8 @@ impl Domain {
         match self {
             Domain::Persistent => "persistent",
             Domain::NonPersistent => "non-persistent",
+            Domain::Scalable => "topic",
+            Domain::Segment => "segment",
         }
     }
 }
@@ -90,10 +96,11 @@ impl TopicName {
     /// Parses a full or short topic name. A bare `name` is in `public/default`, and both short forms are persistent.
     pub fn parse(name: &str) -> Result<Self, NameError> {
         if let Some((domain, rest)) = name.split_once("://") {
-            let domain = domain.parse().map_err(|_| match domain {
-                "topic" | "segment" => NameError::Scalable { name: name.to_owned() },
-                _ => NameError::Domain { name: name.to_owned() },
-            })?;
+            let domain = match domain {
+                "topic" => return Self::parse_scalable(name, Domain::Scalable, rest),
+                "segment" => return Self::parse_scalable(name, Domain::Segment, rest),
+                _ => domain.parse().map_err(|_| NameError::Domain { name: name.to_owned() })?,
+            };
             let parts: Vec<&str> = rest.splitn(4, '/').collect();
             return match *parts {
                 [tenant, namespace, local] => Self::of_parts(name, domain, tenant, None, namespace, local),
@@ -111,11 +118,23 @@ impl TopicName {
         }
     }
 
+    fn parse_scalable(name: &str, domain: Domain, rest: &str) -> Result<Self, NameError> {
+        let parts: Vec<&str> = rest.splitn(5, '/').collect();
+        // The segments of a topic named `persistent` would be stored as the topics of a legacy namespace `a/b/segment`.
+        if parts.len() != 3 + usize::from(domain == Domain::Segment)
+            || parts.contains(&"")
+            || domain == Domain::Segment && parts[2].parse::<Domain>().is_ok()
+        {
+            return Err(NameError::Scalable { name: name.to_owned() });
+        }
+        Self::of_parts(name, domain, parts[0], None, parts[1], &parts[2..].join("/"))
+    }
+
     /// Builds the name of topic `local` in `namespace`. `local` must not be URL-encoded.
     pub fn of(domain: Domain, namespace: &NamespaceName, local: &str) -> Result<Self, NameError> {
         let name = format!("{domain}://{namespace}/{local}");
         // In a v2 name, a slash in `local` would make its first part parse as the namespace of a v1 name.
-        if namespace.cluster().is_none() && local.contains('/') {
+        if namespace.cluster().is_none() && local.contains('/') && domain != Domain::Segment {
             return Err(NameError::Topic { name });
         }
         Self::parse(&name)
@@ -128,6 +147,10 @@ impl TopicName {
         let parts: Vec<&str> = name.split('/').collect();
         let (namespace, domain, local) = match *parts {
             [tenant, namespace, domain, local] => (format!("{tenant}/{namespace}"), domain, local),
+            [tenant, namespace, "segment", topic, descriptor] if topic.parse::<Domain>().is_err() => {
+                let (topic, descriptor) = decode_form(topic).zip(decode_form(descriptor)).ok_or_else(error)?;
+                return Self::parse(&format!("segment://{tenant}/{namespace}/{topic}/{descriptor}"));
+            }
             [tenant, cluster, namespace, domain, local] => (format!("{tenant}/{cluster}/{namespace}"), domain, local),
             _ => return Err(error()),
         };
@@ -175,11 +198,73 @@ impl TopicName {
     }
 
     pub fn domain(&self) -> Domain {
-        if self.full.starts_with("non-") { Domain::NonPersistent } else { Domain::Persistent }
+        match self.full.as_bytes().first() {
+            Some(b'n') => Domain::NonPersistent,
+            Some(b't') => Domain::Scalable,
+            Some(b's') => Domain::Segment,
+            _ => Domain::Persistent,
+        }
     }
 
+    /// Whether the topic's messages are stored, as those of scalable topics and segments are too.
     pub fn is_persistent(&self) -> bool {
-        self.domain() == Domain::Persistent
+        !self.full.starts_with("non-")
+    }
+
+    /// Whether this is a `topic://` name.
+    pub fn is_scalable(&self) -> bool {
+        self.domain() == Domain::Scalable
+    }
+
+    pub fn is_segment(&self) -> bool {
+        self.domain() == Domain::Segment
+    }
+
+    /// Whether this is a `persistent://` or `non-persistent://` name.
+    pub fn is_classic(&self) -> bool {
+        matches!(self.domain(), Domain::Persistent | Domain::NonPersistent)
+    }
+
+    /// Returns the `topic://` name that belongs to a segment, to a persistent topic or to its partitions, whether or not
+    /// that topic exists. Non-persistent topics and v1 names have none.
+    pub fn scalable_topic(&self) -> Option<TopicName> {
+        (self.is_persistent() && self.cluster_at.is_none()).then(|| self.beside(Domain::Scalable, self.whole_name()))
+    }
+
+    /// Returns the name of a segment of this scalable topic. The bounds of its hashes are inclusive.
+    pub fn segment(&self, hashes: std::ops::RangeInclusive<u16>, id: u64) -> TopicName {
+        self.beside(Domain::Segment, &format!("{}/{:04x}-{:04x}-{id}", self.whole_name(), hashes.start(), hashes.end()))
+    }
+
+    /// Returns the id of a segment.
+    pub fn segment_id(&self) -> Option<u64> {
+        self.split_segment()?.1.splitn(3, '-').nth(2)?.parse().ok()
+    }
+
+    fn split_segment(&self) -> Option<(&str, &str)> {
+        if self.is_segment() { self.local_name().split_once('/') } else { None }
+    }
+
+    /// Returns the local name without the part that names a segment or a partition.
+    fn whole_name(&self) -> &str {
+        match (self.split_segment(), self.split_partition()) {
+            (Some((topic, _)), _) => topic,
+            (None, Some((base, _))) => &base[self.local_at as usize..],
+            (None, None) => self.local_name(),
+        }
+    }
+
+    /// Returns another name in the same namespace.
+    fn beside(&self, domain: Domain, local: &str) -> TopicName {
+        let tenant_at = (domain.as_str().len() + "://".len()) as u32;
+        let moved = |at: u32| at - self.tenant_at + tenant_at;
+        TopicName {
+            full: format!("{domain}://{}/{local}", self.namespace_str()).into(),
+            tenant_at,
+            cluster_at: self.cluster_at.map(moved),
+            namespace_at: moved(self.namespace_at),
+            local_at: moved(self.local_at),
+        }
     }
 
     pub fn tenant(&self) -> &str {
@@ -206,14 +291,17 @@ impl TopicName {
         &self.full[self.tenant_at as usize..self.local_at as usize - 1]
     }
 
-    /// Returns the part after the namespace, including any partition suffix.
+    /// Returns the part after the namespace, including any partition suffix or a segment's `/descriptor`.
     pub fn local_name(&self) -> &str {
         &self.full[self.local_at as usize..]
     }
 
     /// Returns the local name URL-encoded, as it appears in metadata paths.
     pub fn encoded_local_name(&self) -> String {
-        encode_form(self.local_name())
+        match self.split_segment() {
+            Some((topic, descriptor)) => format!("{}/{}", encode_form(topic), encode_form(descriptor)),
+            None => encode_form(self.local_name()),
+        }
     }
 
     /// Returns the partition index if this is the name of a partition. The index follows the last `-partition-` and
@@ -227,7 +315,12 @@ impl TopicName {
     }
 
     /// Returns the partitioned topic that this partition belongs to, or this name if it is not a partition.
+    ///
+    /// For a scalable topic and its segments this is the `persistent://` name, under which they have their policies.
     pub fn partitioned_topic(&self) -> TopicName {
+        if !self.is_classic() {
+            return self.beside(Domain::Persistent, self.whole_name());
+        }
         match self.split_partition() {
             Some((base, _)) => TopicName { full: base.into(), ..*self },
             None => self.clone(),
@@ -247,7 +340,7 @@ impl TopicName {
         let canonical = index == "0" || (index.bytes().all(|byte| byte.is_ascii_digit()) && !index.starts_with('0'));
         // Clients hold the index in an int32.
         let index: i32 = if canonical { index.parse().ok()? } else { return None };
-        if base.is_empty() {
+        if base.is_empty() || !self.is_classic() {
             return None;
         }
         Some((&self.full[..self.local_at as usize + base.len()], index as u32))
@@ -258,10 +351,9 @@ impl TopicName {
         format!("{}/{}/{}", self.namespace_str(), self.domain(), self.encoded_local_name())
     }
 
-    /// Returns the id of the topic's schema, which all partitions share.
+    /// Returns the id of the topic's schema, which all partitions or segments share.
     pub fn schema_id(&self) -> String {
-        let base = self.split_partition().map_or(self.as_str(), |(base, _)| base);
-        format!("{}/{}", self.namespace_str(), encode_form(&base[self.local_at as usize..]))
+        format!("{}/{}", self.namespace_str(), encode_form(self.whole_name()))
     }
 
     /// Returns the hash that assigns the topic to a bundle of its namespace. A transaction coordinator's log hashes
