@@ -7,7 +7,7 @@ const REASONS: &[(&[&str], &str)] = &[
         &["offloadmaxblocksize"],
         "blocks in tiered storage have the size of one range read, which is below every valid maximum",
     ),
-    (&["scalabletopic"], "Hulse does not serve scalable topics"),
+    (&["coordinatorscalabletopics"], "transactions on scalable topics use the ordinary coordinators"),
     (&["enableshadowtopics"], "shadow topics are always available"),
     (&["topiclistinflight", "pulsarchannel"], "the buffers of connections are bounded by --memory-limit"),
     (&["offloadprefetchrounds"], "read-ahead from tiered storage adapts to its readers, within --memory-limit"),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bookie::{CompactionConfig, CompactionRate, PeriodicCompaction};
+use broker::scalable::{AutoScalePolicy, ScalableConfig};
 use broker::{
     BrokerConfig, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics, Listener, RatesConfig,
     ReplicationConfig, TopicCompaction, TopicType,
@@ -116,6 +117,7 @@ pub fn broker_config(keys: &ServingKeys, budget: &Budget) -> BrokerConfig {
         subscription_expiry_check_interval: minutes(keys.subscription_expiry_check_interval_in_minutes.0),
         deduplication: deduplication(keys),
         replication: replication(keys),
+        scalable: scalable(keys),
         compaction: TopicCompaction {
             threshold_bytes: u64::try_from(keys.compaction_threshold_in_bytes).unwrap_or(0),
             check_interval: Duration::from_secs(u64::from(keys.compaction_monitor_interval_in_seconds.0)),
@@ -139,6 +141,42 @@ pub fn broker_config(keys: &ServingKeys, budget: &Budget) -> BrokerConfig {
         max_outbound_bytes: budget.outbound_buffer,
         max_session_bytes: budget.sessions,
         ..BrokerConfig::default()
+    }
+}
+
+/// Fails if the rules for scaling topics contradict each other.
+pub fn check_auto_scale(keys: &ServingKeys) -> Result<(), ConfigError> {
+    scalable(keys).auto_scale.check().map_err(|rule| ConfigError::AutoScale { rule })
+}
+
+fn scalable(keys: &ServingKeys) -> ScalableConfig {
+    ScalableConfig {
+        enabled: keys.scalable_enabled,
+        consumer_grace: Duration::from_secs(keys.scalable_grace_seconds.into()),
+        bucket_budget: keys.scalable_bucket_budget.0,
+        max_buckets: keys.scalable_max_buckets.0.min(broker::scalable::MAX_BUCKETS),
+        survey_interval: Duration::from_secs(keys.scalable_survey_seconds.0.into()),
+        load_report_interval: Duration::from_secs(keys.scalable_report_seconds.0.into()),
+        load_report_change: keys.scalable_report_change,
+        auto_scale: AutoScalePolicy {
+            enabled: keys.scaling_enabled,
+            min_segments: keys.scaling_min_segments,
+            max_segments: keys.scaling_max_segments,
+            max_dag_depth: keys.scaling_max_dag_depth,
+            split_cooldown_seconds: keys.scaling_split_cooldown_seconds,
+            merge_cooldown_seconds: keys.scaling_merge_cooldown_seconds,
+            rebucket_cooldown_seconds: keys.scaling_rebucket_cooldown_seconds,
+            merge_window_seconds: keys.scaling_merge_window_seconds,
+            split_vs_rebucket_min_msg_rate_in_threshold: keys.scaling_split_vs_rebucket_min_msg_rate_in_threshold,
+            split_msg_rate_in_threshold: keys.scaling_split_msg_rate_in_threshold,
+            split_bytes_rate_in_threshold: keys.scaling_split_bytes_rate_in_threshold,
+            split_msg_rate_out_threshold: keys.scaling_split_msg_rate_out_threshold,
+            split_bytes_rate_out_threshold: keys.scaling_split_bytes_rate_out_threshold,
+            merge_msg_rate_in_threshold: keys.scaling_merge_msg_rate_in_threshold,
+            merge_bytes_rate_in_threshold: keys.scaling_merge_bytes_rate_in_threshold,
+            merge_msg_rate_out_threshold: keys.scaling_merge_msg_rate_out_threshold,
+            merge_bytes_rate_out_threshold: keys.scaling_merge_bytes_rate_out_threshold,
+        },
     }
 }
 

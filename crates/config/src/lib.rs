@@ -63,7 +63,9 @@ pub use authentication_keys::{AuthenticationKeys, ListenerAuthentication, OwnCre
 pub use bookie_ignored::IgnoredKey;
 pub use bookie_keys::{Bookie, PolicyClass};
 pub use cluster_keys::{Cluster, Names, SessionExpiredPolicy};
-pub use crate_settings::{broker_config, compaction_config, first_listener, limit, managed_ledger_config};
+pub use crate_settings::{
+    broker_config, check_auto_scale, compaction_config, first_listener, limit, managed_ledger_config,
+};
 pub use dynamic_keys::DYNAMIC_KEYS;
 pub use function_keys::{FunctionKeys, WorkerKeys};
 pub use keys::{ServingKeys, Standalone};
@@ -225,6 +227,8 @@ pub enum ConfigError {
     Unset { key: &'static str, from: Source, variable: String },
     #[error("internalListenerName=`{name}` is not one of the names in advertisedListeners")]
     NoListener { name: String },
+    #[error("the scalableTopic keys contradict each other: {rule}")]
+    AutoScale { rule: &'static str },
     #[error(
         "authorizationEnabled=true needs authenticationEnabled=true: permissions can only be checked for authenticated clients"
     )]

@@ -40,6 +40,13 @@ impl Parse for u32 {
     }
 }
 
+impl Parse for u64 {
+    const EXPECTED: &'static str = "a whole number that is not negative";
+    fn parse(text: &str) -> Option<Self> {
+        text.parse().ok()
+    }
+}
+
 impl Parse for i64 {
     const EXPECTED: &'static str = "a whole number, -1 for no limit";
     fn parse(text: &str) -> Option<Self> {

@@ -260,6 +260,7 @@ impl Ports {
 pub(crate) fn check(keys: &ServingKeys, config: &PortConfig) -> Result<(), AnyError> {
     PortSecurity::new(keys, config)?;
     hulse_config::first_listener(keys)?;
+    hulse_config::check_auto_scale(keys)?;
     Ok(())
 }
 

@@ -254,6 +254,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "tiered-storage",
             "policies",
             "broker-types",
+            "scalable",
             "schemas",
         ],
     ),

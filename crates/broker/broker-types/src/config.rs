@@ -303,6 +303,7 @@ pub struct BrokerConfig {
     /// `subscriptionExpiryCheckIntervalInMinutes`
     pub subscription_expiry_check_interval: Duration,
     pub deduplication: DeduplicationConfig,
+    pub scalable: crate::ScalableConfig,
     pub replication: ReplicationConfig,
     pub rates: RatesConfig,
     /// `statsUpdateFrequencyInSecs`: the window over which rates are measured.
@@ -439,6 +440,7 @@ impl Default for BrokerConfig {
             subscription_expiration: None,
             subscription_expiry_check_interval: Duration::from_secs(300),
             deduplication: DeduplicationConfig::default(),
+            scalable: crate::ScalableConfig::default(),
             replication: ReplicationConfig::default(),
             compaction: TopicCompaction::default(),
             offload: Offload::default(),

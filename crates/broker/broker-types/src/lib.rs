@@ -13,6 +13,7 @@ mod limits;
 mod load_balancing;
 mod namespace;
 mod replication;
+mod scalable;
 mod schema;
 mod system_topics;
 mod time_text;
@@ -32,6 +33,7 @@ pub use self::load_balancing::{
 };
 pub use self::namespace::Namespace;
 pub use self::replication::ReplicationConfig;
+pub use self::scalable::{AutoScalePolicy, ScalableConfig};
 pub use self::schema::{Schema, SchemaCompatibility, SchemaLocation, SchemaType, SchemaVersion};
 pub use self::system_topics::{is_coordinator, is_coordinator_log, is_pending_ack_log, is_system, is_system_log};
 pub use self::time_text::{iso, iso_opt, parse_iso};

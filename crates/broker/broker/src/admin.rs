@@ -210,10 +210,13 @@ impl Broker {
         Ok(if is_system(topic) { policies.of_system_topic() } else { policies })
     }
 
-    /// Returns whether a topic of that name exists: partitioned, stored or open.
+    /// Returns whether a topic of that name exists: partitioned, stored, open or scalable.
     pub async fn topic_exists(&self, topic: &TopicName) -> Result<bool, BrokerError> {
         let tenancy = &self.inner().tenancy;
-        Ok(tenancy.partitioned(topic).await?.is_some() || self.inner().catalog.is_stored_or_open(topic).await?)
+        let may_be_scalable = topic.is_persistent() && !topic.is_partition() && !topic.is_segment();
+        Ok(tenancy.partitioned(topic).await?.is_some()
+            || self.inner().catalog.is_stored_or_open(topic).await?
+            || may_be_scalable && tenancy.is_scalable(topic).await?)
     }
 
     /// Creates a non-partitioned topic. Fails with `AlreadyExists` if any topic has that name, or with `TopicNotFound`
@@ -253,6 +256,8 @@ impl Broker {
         let catalog = &self.inner().catalog;
         let namespace = catalog.namespace_of(topic).await?;
         if catalog.auto_creation(&namespace) == (true, None)
+            && topic.is_classic()
+            && !catalog.is_taken_by_scalable(topic).await?
             && catalog.check_topic_limit(topic, &namespace).await.is_ok()
         {
             let created = (managed_ledger::CREATED_MS.to_owned(), runtime::clock::unix_ms().to_string());
@@ -263,6 +268,10 @@ impl Broker {
     }
 
     pub(super) async fn check_topic_name_unused(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        if !topic.is_classic() {
+            let message = format!("{topic} is not the name of a classic topic: use `hulse admin scalable-topics`");
+            return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
+        }
         if self.topic_exists(topic).await? {
             return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
         }

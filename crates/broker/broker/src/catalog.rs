@@ -176,6 +176,7 @@ impl Catalog {
     /// Returns the stored topics of a namespace, and the non-persistent ones that are open on this broker.
     pub(crate) async fn all_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
         let mut topics = self.tenancy.persistent_topics(namespace).await?;
+        topics.extend(self.tenancy.segments_in(namespace).await?);
         topics.extend(self.shards.non_persistent_topics(namespace).await);
         Ok(topics)
     }
@@ -227,6 +228,14 @@ impl Catalog {
         namespace: &Namespace,
         creation: Creation,
     ) -> Result<Existence, BrokerError> {
+        if topic.is_scalable() {
+            let message =
+                format!("{topic} is a scalable topic: use the V5 client, or the name {}", topic.partitioned_topic());
+            return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
+        }
+        if topic.is_segment() {
+            return Ok(Existence::Unknown { auto: false });
+        }
         let (auto, _) = self.auto_creation(namespace);
         let base = topic.partitioned_topic();
         match (self.tenancy.partitioned(&base).await?, topic.partition_index()) {
@@ -246,6 +255,18 @@ impl Catalog {
                     format!("{topic} is a partitioned topic: use its partitions, {topic}-partition-0 and so on");
                 Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))
             }
+        }
+    }
+
+    /// Whether a persistent topic must not be created, because a scalable one has its name.
+    pub(crate) async fn is_taken_by_scalable(&self, topic: &TopicName) -> Result<bool, BrokerError> {
+        if topic.domain() != pulsar_proto::Domain::Persistent {
+            return Ok(false);
+        }
+        match self.tenancy.is_scalable(topic).await {
+            // An open topic needs no creation, and is served while the store is away.
+            Err(_) if self.is_open(topic).await => Ok(true),
+            found => found,
         }
     }
 
@@ -290,6 +311,7 @@ impl Catalog {
             Err(error) if error.kind == BrokerErrorKind::NotFound => 0,
             topics => topics?.iter().filter(|topic| !is_system(topic)).count(),
         };
+        let present = present + self.tenancy.scalable_names(&topic.namespace()).await?.len();
         if present as u64 + u64::from(more) > u64::from(max) {
             let message = "Exceed maximum number of topics in namespace.";
             return Err(BrokerError::new(BrokerErrorKind::TooManyRequests, message));
@@ -300,6 +322,8 @@ impl Catalog {
     /// Returns the namespace's topic limit, if there is one and it applies to this topic.
     fn max_topics(&self, topic: &TopicName, namespace: &Namespace) -> Option<u32> {
         let max = namespace.policies.max_topics_per_namespace.or(self.settings.current().max_topics_per_namespace);
-        max.filter(|max| *max > 0 && topic.namespace().tenant() != HEARTBEAT_TENANT && !is_system(topic))
+        max.filter(|max| {
+            *max > 0 && topic.namespace().tenant() != HEARTBEAT_TENANT && !is_system(topic) && !topic.is_segment()
+        })
     }
 }

@@ -139,7 +139,7 @@ impl Broker {
         Ok(())
     }
 
-    async fn is_any_stored(&self, topics: &[TopicName]) -> Result<bool, BrokerError> {
+    pub(crate) async fn is_any_stored(&self, topics: &[TopicName]) -> Result<bool, BrokerError> {
         for topic in topics {
             if self.inner().tenancy.managed_ledger_exists(topic).await? {
                 return Ok(true);
@@ -159,7 +159,7 @@ impl Broker {
         self.delete_feature_state(deleted).await?;
         // The partitions of a topic share one schema and one set of policies, which are deleted after the last one.
         let mut has_policies = false;
-        if !topic.is_partition() {
+        if !topic.is_partition() && !topic.is_segment() {
             self.delete_own_schema(topic).await?;
             has_policies = !matches!(timeout(POLICIES_TIMEOUT, self.drop_grants_and_policies(topic)).await, Ok(Ok(())));
         }
@@ -191,6 +191,10 @@ impl Broker {
     }
 
     async fn drop_grants_and_policies(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        // A migrated topic has passed them on.
+        if topic.is_persistent() && self.inner().tenancy.is_scalable(topic).await? {
+            return Ok(());
+        }
         self.drop_grants(topic).await?;
         self.inner().topic_policy_store.drop_topic_policies(topic).await
     }
@@ -213,7 +217,7 @@ impl Broker {
             }
         }
         match deleted {
-            Deleted::Topic(topic) if !topic.is_partition() && !is_system(topic) => {
+            Deleted::Topic(topic) if !topic.is_partition() && !topic.is_segment() && !is_system(topic) => {
                 notices::post(store, topic.as_str(), &[DeletionsOf::TopicsAndNamespaces]).await
             }
             Deleted::Namespace(name) => {

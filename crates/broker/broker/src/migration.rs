@@ -141,6 +141,10 @@ impl Migration {
         let Some(namespace) = namespace.filter(|namespace| is_cluster_migrated || namespace.local.migrated) else {
             return Ok(());
         };
+        if name.is_segment() {
+            let message = "a scalable topic cannot move to another cluster, so it stays here";
+            return Err(BrokerError::new(broker_types::BrokerErrorKind::NotAllowed, message));
+        }
         let mut prepared = None;
         if self.config.migration_creates_resources {
             let tenant = self.tenancy.tenant(namespace_name.tenant()).await?.unwrap_or_default();

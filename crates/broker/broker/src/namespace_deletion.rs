@@ -24,7 +24,7 @@ impl Broker {
 
     /// Like [`Self::delete_namespace`], but also deletes all topics, even those that are in use.
     pub async fn delete_namespace_with_topics(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        self.inner().tenancy.check_no_scalable_topic(namespace).await?;
+        self.inner().tenancy.check_no_foreign_segments(namespace).await?;
         // Topics are deleted while their policies can still be read. Clients may create some again until the mark.
         self.delete_topics(namespace, |topic| !is_system(topic)).await?;
         self.mark_and_delete(namespace, self.check_no_legacy_topic(namespace)).await
@@ -39,7 +39,7 @@ impl Broker {
         self.mark_deleted(namespace, true).await?;
         let cleared = async {
             check.await?;
-            self.inner().tenancy.check_no_scalable_topic(namespace).await?;
+            self.inner().tenancy.check_no_foreign_segments(namespace).await?;
             self.delete_topics(namespace, |_| true).await?;
             self.give_up_bundles(namespace).await?;
             self.inner().topic_schemas.delete_all(namespace).await?;
@@ -66,7 +66,8 @@ impl Broker {
         for domain in [Domain::Persistent, Domain::NonPersistent] {
             topics.extend(self.partitioned_topics(domain, namespace).await?);
         }
-        if !topics.iter().all(|topic| is_system_name(topic)) {
+        if !topics.iter().all(|topic| is_system_name(topic)) || !self.scalable_topics(namespace, &[]).await?.is_empty()
+        {
             let message = format!("namespace `{}` still has topics", namespace.as_str());
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
@@ -84,6 +85,7 @@ impl Broker {
         namespace: &NamespaceName,
         is_chosen: fn(&TopicName) -> bool,
     ) -> Result<(), BrokerError> {
+        Box::pin(self.delete_all_scalable(namespace)).await?;
         for domain in [Domain::Persistent, Domain::NonPersistent] {
             for topic in self.partitioned_topics(domain, namespace).await? {
                 let topic = parse(&topic)?;
@@ -159,7 +161,7 @@ fn is_system_name(topic: &str) -> bool {
 }
 
 /// Treats `TopicNotFound` as success: a concurrent request may have deleted the topic first.
-fn ignore_not_found(deleted: Result<(), BrokerError>) -> Result<(), BrokerError> {
+pub(crate) fn ignore_not_found(deleted: Result<(), BrokerError>) -> Result<(), BrokerError> {
     match deleted {
         Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Ok(()),
         deleted => deleted,

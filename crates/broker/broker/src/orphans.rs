@@ -167,13 +167,23 @@ pub(crate) async fn unnamed_ledgers(
     Ok(orphans)
 }
 
+/// Whether a managed ledger belongs to a topic or a segment of the namespace.
+pub(crate) fn is_in(namespace: &NamespaceName, managed_ledger: &str) -> bool {
+    managed_ledger.strip_prefix(namespace.as_str()).is_some_and(|rest| rest.starts_with("/persistent/"))
+        || pulsar_proto::TopicName::from_managed_ledger_name(managed_ledger)
+            .is_ok_and(|topic| topic.is_segment() && topic.namespace() == *namespace)
+}
+
 fn owner_in(namespace: &NamespaceName, metadata: &LedgerMetadata) -> Option<LedgerOwner> {
     let name = |key, infix: &str| {
         let name = metadata.custom_text(key)?;
         name.strip_prefix(namespace.as_str())?.starts_with(infix).then(|| name.to_owned())
     };
     match metadata.custom_text("component")? {
-        "managed-ledger" => name("pulsar/managed-ledger", "/persistent/").map(LedgerOwner::ManagedLedger),
+        "managed-ledger" => {
+            let name = name("pulsar/managed-ledger", "/")?;
+            is_in(namespace, &name).then_some(LedgerOwner::ManagedLedger(name))
+        }
         "schema" => name("pulsar/schemaId", "/").map(LedgerOwner::Schema),
         _ => None,
     }

@@ -24,10 +24,10 @@ impl Broker {
         self.inner().settings.check_partitions(partitions)
     }
 
-    /// Fails with `NotAllowed` if a Pulsar 5 broker has made a scalable topic of this name.
+    /// Fails with `NotAllowed` if a scalable topic has this name.
     pub async fn check_not_scalable(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        if self.inner().tenancy.is_scalable(topic).await? {
-            let message = format!("{topic} has the name of a scalable topic, which Hulse does not serve");
+        if topic.is_persistent() && self.inner().tenancy.is_scalable(topic).await? {
+            let message = format!("{topic} belongs to a scalable topic, which does not support this operation");
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
         }
         Ok(())
@@ -146,6 +146,7 @@ impl Broker {
     pub async fn update_partitions(&self, topic: &TopicName, partitions: u32, force: bool) -> Result<(), BrokerError> {
         // Keys are found by their hash modulo the number of partitions.
         crate::system_log::check_not_system_log(topic, "repartitioned")?;
+        self.check_not_scalable(topic).await?;
         let tenancy = &self.inner().tenancy;
         let Some(metadata) = tenancy.partitioned(topic).await? else {
             let message = format!("Topic {topic} is not the partitioned topic.");

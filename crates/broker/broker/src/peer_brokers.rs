@@ -27,6 +27,8 @@ pub enum ForwardedRequest {
     Terminate,
     Trim,
     Truncate,
+    CreateSegment,
+    Backlog { name: String },
     Compact,
     Subscriptions,
     CreateSubscription { name: String, start: SubscriptionStart },

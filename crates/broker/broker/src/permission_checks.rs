@@ -151,7 +151,7 @@ impl Broker {
     /// belong to another user.
     pub(crate) async fn drop_grants(&self, topic: &TopicName) -> Result<(), BrokerError> {
         let is_of_topic = |name: &str| {
-            name.starts_with(topic.as_str())
+            name.contains(topic.local_name())
                 && TopicName::parse(name).is_ok_and(|name| name.partitioned_topic() == *topic)
         };
         let namespace = self.inner().tenancy.namespace(&topic.namespace()).await?;

@@ -127,7 +127,7 @@ impl TopicRouter {
             }
             (Creation::Never, Existence::Unknown { .. }) => false,
         };
-        let create = may_create && !namespace.policies.deleted;
+        let create = may_create && !namespace.policies.deleted && !self.catalog.is_taken_by_scalable(topic).await?;
         if create {
             self.catalog.check_topic_limit(topic, &namespace).await?;
         }

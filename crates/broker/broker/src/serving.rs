@@ -155,6 +155,7 @@ pub(crate) struct Inner {
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) migration: Arc<Migration>,
+    pub(crate) scalable: crate::scalable::ScalableTopics,
     pub(crate) tiered_storage: Arc<TieredStorage>,
     pub(crate) backlog_quotas: Arc<BacklogQuotaChecker>,
     pub(crate) bookie_cluster: Arc<BookieCluster>,
@@ -296,6 +297,7 @@ impl Broker {
             transactions,
             replication,
             migration,
+            scalable: Default::default(),
             tiered_storage,
             backlog_quotas,
             bookie_cluster,
@@ -308,6 +310,8 @@ impl Broker {
         });
         broker.spawn_on(0, TaskKind::Critical("deleting leftover ledgers"), move || delete_leftover_ledgers(storage));
         broker.inner.migration.start();
+        let tending = broker.clone();
+        broker.spawn_on(0, TaskKind::Critical("scalable topics"), move || tending.tend_scalable_topics());
         if let Some(interval) = broker.config().backlog_quota_check_interval {
             broker.inner.backlog_quotas.start(interval);
         }
@@ -507,7 +511,7 @@ impl Broker {
         self.for_default_listener(topic, self.find(topic, BrokerChoice::Undecided).await?)
     }
 
-    fn for_default_listener(&self, topic: &TopicName, found: Lookup) -> Result<Lookup, BrokerError> {
+    pub(crate) fn for_default_listener(&self, topic: &TopicName, found: Lookup) -> Result<Lookup, BrokerError> {
         let Some(listener) = &self.listener else { return Ok(found) };
         let missing = || format!("the broker of {topic} has no `{listener}` among its advertisedListeners");
         found.for_listener(listener).ok_or_else(|| BrokerError::new(BrokerErrorKind::ServiceNotReady, missing()))
@@ -555,7 +559,7 @@ impl Broker {
     pub async fn partitions(&self, topic: &TopicName, auto_create: bool) -> Result<u32, BrokerError> {
         let namespace = self.inner.catalog.namespace_of(topic).await?;
         self.inner.catalog.check_served_here(topic, &namespace)?;
-        if topic.is_partition() {
+        if topic.is_partition() || topic.is_segment() {
             return match self.inner.catalog.may_exist(topic, &namespace, Creation::Never).await? {
                 Existence::Partition => Ok(0),
                 Existence::Unknown { auto } if auto && auto_create => Ok(0),
@@ -572,7 +576,8 @@ impl Broker {
             return Ok(0);
         }
         match partitions {
-            _ if !allowed || !auto_create => Err(topic_not_found(topic)),
+            _ if topic.is_persistent() && self.inner.tenancy.is_scalable(topic).await? => Ok(0),
+            _ if !allowed || !auto_create || topic.is_scalable() => Err(topic_not_found(topic)),
             None => Ok(0),
             Some(partitions) => {
                 self.check_partitions(partitions)?;

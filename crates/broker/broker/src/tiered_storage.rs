@@ -116,11 +116,15 @@ impl TieredStorage {
         let policies =
             self.catalog.existing_namespace(namespace).await?.effective_policies(&self.settings.current().policies());
         let mut topics = Vec::new();
-        for topic in self.tenancy.persistent_topics(namespace).await? {
+        for topic in
+            [self.tenancy.persistent_topics(namespace).await?, self.tenancy.segments_in(namespace).await?].concat()
+        {
             topics.push((topic.managed_ledger_name(), self.offload_store(&topic).await?));
         }
-        let (prefix, store) = (prefix_of(namespace), StoreSettings(policies.offload.store));
-        audit::scan_objects(&self.storage, &prefix, &store, &topics).await.map_err(broker_error)
+        let (prefix, store) = (format!("{namespace}/"), StoreSettings(policies.offload.store));
+        let mut objects = audit::scan_objects(&self.storage, &prefix, &store, &topics).await.map_err(broker_error)?;
+        objects.retain(|object| object.managed_ledger.as_deref().is_none_or(|name| orphans::is_in(namespace, name)));
+        Ok(objects)
     }
 
     /// Finds the namespace's ledgers and objects that no topic names. This reads the metadata of every ledger of the
@@ -175,9 +179,4 @@ impl TieredStorage {
         let ledgers = orphans::unnamed_ledgers(&self.storage, namespace).await?;
         Ok(Orphans { ledgers, objects })
     }
-}
-
-/// The start of the names of a namespace's managed ledgers.
-fn prefix_of(namespace: &NamespaceName) -> String {
-    format!("{}/persistent/", namespace.as_str())
 }

@@ -84,11 +84,14 @@ pub enum SegmentState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Change {
-    /// Creates the segments of a first layout, and seals the classic topics in it. Clients do not see the layout before.
+    /// Creates and seals the segments of a new, migrated or restored layout. Clients do not see the layout before.
     Create,
     Split(SegmentId),
     Merge(SegmentId, SegmentId),
-    Rebucket { segment: SegmentId, buckets: u32 },
+    Rebucket {
+        segment: SegmentId,
+        buckets: u32,
+    },
 }
 
 impl Layout {
@@ -131,7 +134,12 @@ impl Layout {
                 && segment.legacy_topic_name.as_deref().is_none_or(|name| TopicName::parse(name).is_ok())
         };
         let fits = i64::try_from(layout.epoch.max(layout.next_segment_id)).is_ok();
-        if covered != Some(HASHES) || !fits || !layout.segments.iter().all(is_sound) {
+        let is_impossible = |change| layout.changed(change, 0).is_err();
+        if covered != Some(HASHES)
+            || !fits
+            || !layout.segments.iter().all(is_sound)
+            || layout.pending.is_some_and(is_impossible)
+        {
             return Err("its segments contradict each other".to_owned());
         }
         Ok(layout)
@@ -220,13 +228,33 @@ impl Layout {
         Ok(next)
     }
 
-    /// Removes a sealed segment.
-    pub fn remove(&mut self, id: SegmentId) {
-        if self.segments.get(&id).is_some_and(|segment| !segment.is_active()) {
-            self.segments.remove(&id);
-            self.segments.values_mut().for_each(|segment| segment.parent_ids.retain(|parent| *parent != id));
-            self.epoch += 1;
+    /// Adds the segments that a restore has found and that are newer than this layout. Returns whether there are any.
+    ///
+    /// A segment without messages leaves no trace, so the changes cannot be replayed. Instead each segment follows the
+    /// earlier ones that it overlaps, and new segments follow them all.
+    pub fn recover(&mut self, found: &BTreeMap<SegmentId, HashRange>, now_ms: u64) -> bool {
+        let newer = Vec::from_iter(found.range(self.next_segment_id..).map(|(id, range)| (*id, *range)));
+        let Some(&(last, _)) = newer.last() else { return false };
+        let count = self.active().len().max(1) as u32;
+        // Clients ignore a lower epoch than they know. Each segment has added at most two.
+        self.epoch += 2 * (last + MAX_SEGMENTS as u64);
+        for (id, range) in newer.into_iter().chain((last + 1..).zip(HashRange::divided(count))) {
+            let overlaps =
+                |other: &&Segment| other.hash_range.start <= range.end && range.start <= other.hash_range.end;
+            let parents = Vec::from_iter(self.segments.values().filter(overlaps).map(|parent| parent.id));
+            self.next_segment_id = id;
+            self.add(range, 1, &parents, now_ms);
         }
+        self.pending = Some(Change::Create);
+        true
+    }
+
+    /// Removes a segment and returns it, if it is sealed.
+    pub fn remove(&mut self, id: SegmentId) -> Option<Segment> {
+        self.segments.get(&id).filter(|segment| !segment.is_active())?;
+        self.segments.values_mut().for_each(|segment| segment.parent_ids.retain(|parent| *parent != id));
+        self.epoch += 1;
+        self.segments.remove(&id)
     }
 
     /// Adds an active segment, and seals its parents.
@@ -282,6 +310,12 @@ impl Segment {
 }
 
 impl HashRange {
+    /// Reads the range from the name of a segment.
+    pub fn of_segment(name: &TopicName) -> Option<HashRange> {
+        let mut bounds = name.local_name().split_once('/')?.1.split('-').map(|hex| u16::from_str_radix(hex, 16).ok());
+        Some(HashRange { start: bounds.next()??, end: bounds.next()?? })
+    }
+
     pub fn contains(self, hash: u16) -> bool {
         (self.start..=self.end).contains(&hash)
     }

@@ -1,9 +1,17 @@
 //! The decisions about scalable topics, whose segments split and merge while each key stays in order.
 //!
-//! The crate does no I/O: `broker::scalable` drives it. Read [`Layout`] first. The tests are beside the code.
+//! The crate does no I/O: `broker::scalable` drives it. Read [`Layout`] and [`Controller`] first. The tests are in `tests`.
 //!
 //! **Invariant:** the active segments of a layout cover every hash exactly once.
 
+mod auto_scale;
+mod controller;
+#[doc(hidden)]
+pub mod fuzz;
 mod layout;
+#[cfg(test)]
+mod tests;
 
+pub use self::auto_scale::{Load, Survey, overridden};
+pub use self::controller::{Controller, Effect, Event, Step, remaining_steps};
 pub use self::layout::{Change, HashRange, Layout, MAX_BUCKETS, MAX_SEGMENTS, Segment, SegmentId, SegmentState};

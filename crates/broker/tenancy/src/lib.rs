@@ -29,7 +29,7 @@ mod stored_info;
 mod topics;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use broker_types::{BrokerError, BrokerErrorKind, Namespace};
 use bytes::Bytes;
@@ -47,6 +47,7 @@ pub use self::init::{ClusterUrls, NewCluster, clusters_in, initialize_cluster, i
 pub use self::namespaces::ChangedNamespaces;
 pub use self::ownership::{NamespaceEphemeralData, Owner, OwnershipDriver};
 pub use self::racks::{BookieInfo, BookieRacks};
+pub use self::scalable::layout_path;
 pub use self::stored_info::StoredTopicInfo;
 
 /// Reads and writes the metadata below `/admin`, and caches namespaces until they change.
@@ -63,6 +64,8 @@ pub struct Tenancy {
     groups: Mutex<FxHashMap<String, GroupLimits>>,
     /// Counts cache invalidations. A value that was read before an invalidation must not be cached after it.
     cache_epoch: AtomicU64,
+    /// Set while the cluster is known never to have had a scalable topic.
+    has_no_scalable_topics: AtomicBool,
 }
 
 /// Limits and defaults that come from the broker's configuration.
@@ -86,6 +89,7 @@ impl Tenancy {
             cached_tenants: RwLock::default(),
             groups: Mutex::default(),
             cache_epoch: AtomicU64::new(0),
+            has_no_scalable_topics: AtomicBool::new(false),
         }
     }
 

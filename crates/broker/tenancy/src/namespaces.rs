@@ -392,9 +392,15 @@ impl Tenancy {
     /// Deletes the nodes that were created as parents of those of a tenant's namespaces.
     pub async fn delete_empty_parents(&self, tenant: &str) -> Result<(), BrokerError> {
         let quotas = crate::resource_quotas::QUOTAS;
-        for root in
-            ["/admin/local-policies", "/admin/partitioned-topics", "/managed-ledgers", "/namespace", "/schemas", quotas]
-        {
+        for root in [
+            "/admin/local-policies",
+            "/admin/partitioned-topics",
+            "/managed-ledgers",
+            "/namespace",
+            "/schemas",
+            "/topics",
+            quotas,
+        ] {
             let path = format!("{root}/{tenant}");
             self.delete_empty_cluster_nodes(&path).await?;
             self.delete_if_empty(&path).await?;
@@ -412,7 +418,7 @@ impl Tenancy {
     }
 
     /// Deletes a node that has neither a value nor children.
-    async fn delete_if_empty(&self, path: &str) -> Result<(), BrokerError> {
+    pub(crate) async fn delete_if_empty(&self, path: &str) -> Result<(), BrokerError> {
         let node = self.store.get(path).await.map_err(|error| metadata_error(path, error))?;
         let Some(node) = node.filter(|node| node.value.is_empty()) else { return Ok(()) };
         match self.store.delete(path, Expected::Version(node.stat.version)).await {
@@ -521,6 +527,11 @@ impl Tenancy {
         let path = policies_path(namespace);
         if self.read::<Policies>(&path).await?.is_none() {
             return Err(not_found("namespace", namespace.as_str()));
+        }
+        // With a legacy name this would be the path of another namespace's scalable topic.
+        if namespace.cluster().is_none() {
+            let layouts = format!("/topics/{namespace}");
+            self.store.delete_recursive(&layouts).await.map_err(|error| metadata_error(&layouts, error))?;
         }
         for root in ["/schemas", "/namespace"] {
             self.delete_if_empty(&format!("{root}/{namespace}")).await?;

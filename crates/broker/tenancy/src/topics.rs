@@ -25,6 +25,9 @@ fn partitioned_path(topic: &TopicName) -> String {
 impl Tenancy {
     /// Returns the metadata of a partitioned topic, or `None` if the topic is not partitioned or is being deleted.
     pub async fn partitioned(&self, topic: &TopicName) -> Result<Option<PartitionedTopicMetadata>, BrokerError> {
+        if !topic.is_classic() {
+            return Ok(None);
+        }
         let found = self.read_or_last_known::<PartitionedTopicMetadata>(&partitioned_path(topic)).await?;
         Ok(found.map(|(metadata, _)| metadata).filter(|metadata| !metadata.deleted))
     }
@@ -207,7 +210,7 @@ impl Tenancy {
     }
 }
 
-fn decode_names(domain: Domain, namespace: &NamespaceName, encoded: &[String]) -> Vec<TopicName> {
+pub(crate) fn decode_names(domain: Domain, namespace: &NamespaceName, encoded: &[String]) -> Vec<TopicName> {
     // A node whose name is not a valid topic name was not written by a broker, and is skipped.
     let decode = |name: &String| TopicName::of(domain, namespace, &decode_form(name)?).ok();
     encoded.iter().filter_map(decode).collect()

@@ -105,6 +105,7 @@ pub use self::producing::{
     ProducerOutcome, Publish, SHADOW_SOURCE,
 };
 pub use self::shard::{ShardRuntime, run_shard, start_shard};
+pub use self::topic::is_reserved as is_reserved_cursor;
 pub use self::topic::{
     BrokerUnacked, Env, InactiveTopicDeletion, ProducerNames, PublishLatencies, from_txn_position, to_txn_position,
 };

@@ -75,6 +75,7 @@ pub mod reply;
 mod request;
 mod resource_groups;
 mod resource_quotas;
+mod scalable;
 mod schemas;
 mod stored_message;
 mod subjects;
@@ -321,6 +322,7 @@ fn routes() -> Routes {
         .nest("/ws", websockets::routes())
         .merge(unsupported::routes())
         .merge(packages::routes())
+        .merge(scalable::routes())
         .merge(metrics::routes())
         .merge(log_filter::routes())
         .merge(allowed::routes())

@@ -46,6 +46,8 @@ impl PathParams {
         let invalid = || Refusal::precondition("Topic name is not valid");
         let params = RawPathParams::from_request_parts(parts, state).await.map_err(|_| invalid())?;
         let domain = match params.iter().find(|(key, _)| *key == "domain") {
+            Some((_, "topic")) => Domain::Scalable,
+            Some((_, "segment")) => Domain::Segment,
             Some((_, domain)) => domain.parse().map_err(|_| invalid())?,
             None => parts.extensions.get::<Domain>().copied().unwrap_or(Domain::Persistent),
         };
@@ -57,9 +59,11 @@ impl PathParams {
         self.params.iter().find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
-    /// The subscription name. Pulsar's clients encode it twice, first with form encoding.
+    /// The subscription name. Pulsar's clients encode it twice, first with form encoding, for a classic topic.
     pub(crate) fn subscription(&self) -> Option<String> {
-        self.param("subscription").map(|name| form_decoded(name).unwrap_or_else(|| name.to_owned()))
+        let is_classic = matches!(self.domain, Domain::Persistent | Domain::NonPersistent);
+        self.param("subscription")
+            .map(|name| form_decoded(name).filter(|_| is_classic).unwrap_or_else(|| name.to_owned()))
     }
 
     /// The tenant name. If the path has a namespace, it is that namespace's tenant.
@@ -80,8 +84,20 @@ impl PathParams {
 
     pub(crate) fn topic(&self) -> Result<TopicName, Refusal> {
         let namespace = self.namespace()?;
-        TopicName::of(self.domain, &namespace, self.param("topic").unwrap_or(PARTITIONED))
-            .map_err(|_| Refusal::precondition("Topic name is not valid"))
+        let local = self.param("topic").unwrap_or(PARTITIONED);
+        let segment = |local: &str| {
+            TopicName::of(Domain::Segment, &namespace, local)
+                .ok()
+                .filter(|name| name.segment_id().is_some() && namespace.cluster().is_none())
+        };
+        let topic = match (self.domain, self.param("descriptor")) {
+            (Domain::Segment, Some(descriptor)) => segment(&format!("{local}/{descriptor}")),
+            (Domain::Segment, None) => segment(local),
+            // The endpoints of persistent topics also serve segments.
+            (Domain::Persistent, _) => TopicName::of(self.domain, &namespace, local).ok().or_else(|| segment(local)),
+            (domain, _) => TopicName::of(domain, &namespace, local).ok(),
+        };
+        topic.ok_or_else(|| Refusal::precondition("Topic name is not valid"))
     }
 }
 

@@ -14,6 +14,8 @@ use bytes::Bytes;
 use http_client::{HttpResponse, RequestError, escaped};
 use serde_json::{Value, json};
 
+use crate::scalable::{segments, stats};
+
 /// Timeout and maximum response size of a request to another broker. The largest response is the statistics of a topic
 /// with many consumers.
 const LIMITS: http_client::Limits = http_client::Limits { time: Duration::from_secs(30), response_bytes: 64 << 20 };
@@ -37,8 +39,19 @@ impl PeerBrokers for HttpPeerBrokers {
         let (method, rest, body) = request(forwarded);
         let (root, namespace) = (root(&topic.namespace()), topic.namespace_str());
         let path = format!("{root}/{}/{namespace}/{}{rest}", topic.domain(), escaped(topic.local_name()));
-        let address = format!("{}{path}", url.trim_end_matches('/'));
-        parse(url, self.exchange_or(url, method, &address, &body, |cause| forwarded.unanswered(cause)).await?)
+        let (base, unanswered) = (url.trim_end_matches('/'), |cause| forwarded.unanswered(cause));
+        let Some(pulsars) = segments::path_of(topic, forwarded) else {
+            return parse(url, self.exchange_or(url, method, &format!("{base}{path}"), &body, unanswered).await?);
+        };
+        if pulsars.loses_detail {
+            let response = self.exchange_or(url, method.clone(), &format!("{base}{path}"), &body, unanswered).await?;
+            if !segments::is_unknown_path(&response) {
+                return parse(url, response);
+            }
+        }
+        let body = if matches!(forwarded, ForwardedRequest::CreateSegment) { body } else { Value::Null };
+        let response = self.exchange_or(url, method, &format!("{base}{}", pulsars.path), &body, unanswered).await?;
+        parse(url, response).map(stats::with_classic_names)
     }
 
     async fn take_bundle(&self, url: &str, topic: &TopicName) -> Result<(), BrokerError> {
@@ -140,6 +153,8 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
         }
         ForwardedRequest::InternalStats => (Method::GET, "/internalStats?endOffset=true".to_owned()),
         ForwardedRequest::Delete { force } => (Method::DELETE, format!("?force={force}")),
+        ForwardedRequest::CreateSegment => return (Method::PUT, String::new(), json!([])),
+        ForwardedRequest::Backlog { name } => (Method::GET, format!("{}/backlog", subscription(name))),
         ForwardedRequest::Unload => (Method::PUT, "/unload".to_owned()),
         ForwardedRequest::Compact => (Method::PUT, "/compaction".to_owned()),
         ForwardedRequest::Terminate => (Method::POST, "/terminate".to_owned()),

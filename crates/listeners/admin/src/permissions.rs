@@ -65,7 +65,7 @@ pub(crate) fn namespace_routes() -> Routes {
         .route(&format!("{base}/{{subscription}}/{{role}}"), delete(revoking, revoke_subscription))
 }
 
-/// Routes below `/persistent` and `/non-persistent`.
+/// Routes below `/persistent`, `/non-persistent` and `/scalable`.
 pub(crate) fn topic_routes() -> Routes {
     use Permission::TenantAdmin;
     let base = "/{tenant}/{namespace}/{topic}/permissions";
@@ -184,8 +184,8 @@ async fn of_topic(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
     let auth = read(&policies)?;
     let mut all = auth.namespace_auth;
     // A partition also has the grants of its partitioned topic.
-    for name in [topic.partitioned_topic().to_string(), topic.to_string()] {
-        for (role, actions) in auth.destination_auth.get(&name).into_iter().flatten() {
+    for name in [topic.partitioned_topic(), topic.clone()].into_iter().chain(topic.scalable_topic()) {
+        for (role, actions) in auth.destination_auth.get(name.as_str()).into_iter().flatten() {
             let known: &mut Vec<String> = all.entry(role.clone()).or_default();
             let both = std::mem::take(known).into_iter().chain(actions.iter().cloned()).collect();
             *known = in_order(both);
@@ -239,7 +239,10 @@ async fn check_revocable(admin: &Admin, topic: &TopicName) -> Result<(), Refusal
 
 impl AuthPolicies {
     fn revoke(&mut self, topic: &TopicName, role: &str) {
-        if let Some(roles) = self.destination_auth.get_mut(topic.as_str()) {
+        // A grant under either name of a scalable topic holds for both.
+        let both = topic.scalable_topic().filter(|_| !topic.is_partition() && !topic.is_segment());
+        for topic in both.map_or_else(|| vec![topic.clone()], |scalable| vec![scalable, topic.partitioned_topic()]) {
+            let Some(roles) = self.destination_auth.get_mut(topic.as_str()) else { continue };
             roles.remove(role);
             if roles.is_empty() {
                 self.destination_auth.remove(topic.as_str());

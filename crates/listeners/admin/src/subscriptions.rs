@@ -559,6 +559,7 @@ async fn set_properties(State(admin): State<Admin>, Subscription { topic, name }
 }
 
 async fn terminate(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
+    crate::scalable::check_not_segment(&topic)?;
     if !topic.is_persistent() {
         let reason = "Termination of a non-persistent topic is not allowed";
         return Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, reason));

@@ -65,6 +65,9 @@ pub(crate) fn routes() -> Routes {
 struct ListQuery {
     #[serde(default, deserialize_with = "flag")]
     include_system_topic: Option<bool>,
+    /// Not in Pulsar.
+    #[serde(default, deserialize_with = "flag")]
+    include_segments: Option<bool>,
     /// A bundle range as `0xlow_0xhigh`. A range that is not a bundle matches no topics.
     bundle: Option<String>,
 }
@@ -85,7 +88,12 @@ async fn list(
     let name = path::namespace(&tenant, &namespace)?;
     let system = query.include_system_topic.unwrap_or(false);
     let topics = admin.broker.topics(&name, mode_of(domain), system).await;
-    let topics = topics.override_error(BrokerErrorKind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
+    let mut topics =
+        topics.override_error(BrokerErrorKind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
+    if query.include_segments == Some(true) {
+        let segments = admin.broker.segments_in(&name).await?;
+        topics.extend(segments.iter().map(TopicName::to_string));
+    }
     let Some(bundle) = query.bundle.filter(|bundle| !bundle.is_empty()) else { return reply::json(topics) };
     let mut inside = Vec::new();
     for name in topics {
@@ -108,7 +116,7 @@ async fn list_bundle(
     if domain == Domain::Persistent {
         return reply::wrong_method().await;
     }
-    let query = ListQuery { include_system_topic: None, bundle: Some(bundle) };
+    let query = ListQuery { include_system_topic: None, include_segments: None, bundle: Some(bundle) };
     list(admin, Extension(domain), Path((tenant, namespace)), QueryParams(query)).await.into_response()
 }
 
@@ -209,6 +217,7 @@ async fn remove(
     ServedTopic(topic): ServedTopic,
     Query(query): Query<ForceQuery>,
 ) -> Answer {
+    crate::scalable::check_not_segment(&topic)?;
     if admin.broker.partitioned_metadata(&topic).await?.is_some() {
         let reason = format!(
             "{topic} is a partitioned topic, instead of calling delete topic, please call delete-partitioned-topic."

@@ -31,9 +31,6 @@ pub(crate) fn routes() -> Routes {
     for path in functions {
         router = refuse_subtree(router, path, StatusCode::CONFLICT, NO_FUNCTIONS);
     }
-    for path in ["/admin/v2/scalable", "/admin/v2/segments"] {
-        router = refuse_subtree(router, path, StatusCode::NOT_IMPLEMENTED, NO_SCALABLE_TOPICS);
-    }
     router.route("/admin/v2/metadata/migration/status", get(Permission::SuperUser, migration_status)).route(
         "/admin/v2/metadata/migration/start",
         post(Permission::SuperUser, not_implemented("a migration to Oxia is")),
@@ -43,8 +40,6 @@ pub(crate) fn routes() -> Routes {
 async fn migration_status(State(admin): State<Admin>) -> Answer {
     crate::reply::json(admin.broker.metadata_migration().await?)
 }
-
-const NO_SCALABLE_TOPICS: &str = "Hulse does not serve scalable topics: use a partitioned topic, or keep the namespace on Pulsar 5 brokers with an isolation policy";
 
 const NO_FUNCTIONS: &str = "Pulsar Function Worker is not enabled, probably functionsWorkerEnabled is set to false";
 

@@ -28,6 +28,8 @@ const PATHS: &[(&str, &str)] = &[
     ("/admin/resource-quotas/{}/{}/{}*", "/admin/v2/resource-quotas/{}/{}%2F{}*"),
     ("/admin/proxy-stats/{}", "/admin/v2/proxy-stats/{}"),
     ("/admin/proxy-stats/{}/{}/{}*", "/admin/v2/proxy-stats/persistent/{}/{}%2F{}*"),
+    // The name of a segment has an escaped slash too.
+    ("/admin/v2/segment/{}/{}/{}*", "/admin/v2/persistent/{}/{}/{}*"),
     ("/lookup/v2/destination/{}/{}/{}/{}*", "/lookup/v2/topic/{}/{}/{}%2F{}*"),
     ("/ws/producer/{}/{}/{}/{}*", "/ws/v2/producer/{}/{}/{}%2F{}*"),
     ("/ws/consumer/{}/{}/{}/{}*", "/ws/v2/consumer/{}/{}/{}%2F{}*"),

@@ -368,7 +368,7 @@ impl TopicName {
 
     /// Returns `domain/namespace/<encoded name>`, as used in REST paths and `lookup` URLs.
     pub fn rest_path(&self) -> String {
-        format!("{}/{}/{}", self.domain(), self.namespace_str(), self.encoded_local_name().replace('+', "%20"))
+        format!("{}/{}/{}", self.domain(), self.namespace_str(), encode_form(self.local_name()).replace('+', "%20"))
     }
 }
 

@@ -46,8 +46,8 @@ fn names() {
         "cannot parse topic `other://a/b/c`: domain must be `persistent` or `non-persistent`"
     );
     assert_eq!(
-        show("topic://a/b/c"),
-        "`topic://a/b/c` names a scalable topic, which Hulse does not serve: use a persistent:// topic"
+        show("segment://a/b/c"),
+        "cannot parse `segment://a/b/c`: expected `topic://tenant/namespace/name`, or `segment://` with one more part"
     );
 }
 

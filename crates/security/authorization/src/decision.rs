@@ -182,7 +182,8 @@ impl Authorization {
                 self.is_granted(&grants.namespace_auth, role, actions)
                     || verdict == Verdict::Allowed
                     || of(topic.as_str())
-                    || topic.is_partition() && of(topic.partitioned_topic().as_str())
+                    || of(topic.partitioned_topic().as_str())
+                    || topic.scalable_topic().is_some_and(|scalable| of(scalable.as_str()))
             }
         };
         if is_granted { Ok(()) } else { Err(denied()) }

@@ -113,6 +113,7 @@ pub fn targets() -> Vec<Target> {
         target!(rocketmq_listener::rocketmq_selector, "NOT (a BETWEEN -1 AND 2e3) or b in ('x''y', '') and c is not null"),
         target!(lenient_json::lenient_documents,
             r#"{"small":"6","large":1.5,"ratio":"2","flag":1,"text":5,"list":[null,{}],"map":{"a":true},"any":[1]}"#, "eA"),
+        target!(scalable::layout, scalable::fuzz::LAYOUT),
         target!(load_balancer::load_report, load_balancer::fuzz::PULSAR_REPORT),
         target!(managed_ledger::managed_ledger_nodes, b"\x0a\x0a\x08\x3b\x20\0\x32\x04\x0a\0\x12\0\x4a\x01\x07",
             b"\x07hulse-pages\x01\x22\x06\x08\x05\x12\x02\x08\x05\x28\x80\x01\x30\x01",

@@ -35,9 +35,10 @@ use crate::values::Kind;
 const SHARED: &str = include_str!("verbs/shared.txt");
 
 /// The verb tables, in the order in which the help lists their groups.
-const GROUPS: [&str; 6] = [
+const GROUPS: [&str; 7] = [
     include_str!("verbs/topics.txt"),
     include_str!("verbs/topic_policies.txt"),
+    include_str!("verbs/scalable.txt"),
     include_str!("verbs/namespaces.txt"),
     include_str!("verbs/cluster.txt"),
     include_str!("verbs/compute.txt"),

@@ -165,7 +165,9 @@ fn every_verb_is_compared() {
     let is_newer = |verb: &str| {
         let of_topic =
             verb.starts_with("topicPolicies") && (verb.ends_with("expiration-time") || verb.ends_with(" delete"));
-        of_topic || ["-by-index", "-for-metrics", "metadata-migration status"].iter().any(|end| verb.ends_with(end))
+        of_topic
+            || verb.contains("scalable-topic")
+            || ["-by-index", "-for-metrics", "metadata-migration status"].iter().any(|end| verb.ends_with(end))
     };
     let missing: Vec<_> = missing.into_iter().filter(|verb| !is_newer(verb)).collect();
     assert_eq!(missing, ["topics offload", "brokers load", "schemas extract"]);

@@ -178,9 +178,15 @@ impl Report {
     async fn check(&mut self, server: &mut impl Server, target: &Target) -> Result<(), Failure> {
         let (namespace, names) = match target {
             Target::Namespace(namespace) => {
-                let path = format!("persistent/{}?includeSystemTopic=true", namespace.as_str());
+                let path = format!("persistent/{}?includeSystemTopic=true&includeSegments=true", namespace.as_str());
                 let names = get(server, path).await?;
                 (namespace.clone(), items(&names).filter_map(Value::as_str).map(str::to_owned).collect())
+            }
+            Target::Topic(topic) if topic.is_scalable() => {
+                let stats =
+                    get(server, format!("{}/stats", topic.rest_path().replacen("topic", "scalable", 1))).await?;
+                let segments = stats["layout"]["segments"].as_object().into_iter().flatten();
+                (topic.namespace(), segments.filter_map(|(_, one)| one["name"].as_str().map(str::to_owned)).collect())
             }
             Target::Topic(topic) => {
                 let info = get(server, format!("{}/internal-info", topic.rest_path())).await?;

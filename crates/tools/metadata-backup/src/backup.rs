@@ -168,7 +168,7 @@ pub(crate) async fn count_broker_start(store: &dyn MetadataStore) -> Result<i64,
 pub(crate) fn topic_at(path: &str) -> Option<&str> {
     let name = path.strip_prefix(TOPICS)?.strip_prefix('/')?;
     let below = name.split('/').skip(2).skip_while(|part| *part != "persistent").count();
-    (below == 2 && TopicName::from_managed_ledger_name(name).is_ok()).then_some(name)
+    TopicName::from_managed_ledger_name(name).is_ok_and(|topic| below == 2 || topic.is_segment()).then_some(name)
 }
 
 /// Returns the descendants of a node, by their paths below it.
@@ -201,6 +201,9 @@ mod tests {
         for (name, is_topic) in [
             ("t/n/persistent", false),
             ("t/n/persistent/a", true),
+            ("t/n/segment/a", false),
+            ("t/n/segment/a/0000-ffff-0", true),
+            ("t/n/segment/a/0000-ffff-0/cursor", false),
             ("t/n/persistent/a/cursor", false),
             ("t/n/persistent/persistent/cursor", false),
             ("t/persistent/persistent/a", true),

@@ -1,6 +1,7 @@
 //! Decides what a restore writes. This module does no I/O.
 
 mod cursors;
+mod layouts;
 #[cfg(test)]
 mod tests;
 mod topics;
@@ -81,6 +82,7 @@ impl Plan {
             }
         }
         topics.iter().try_for_each(|(name, labels)| planner.topic(name, labels))?;
+        planner.layouts()?;
         schemas.iter().for_each(|(id, labels)| planner.schema(id, labels));
         Ok(planner.finish())
     }

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use broker_types::BrokerError;
+use futures_util::future::LocalBoxFuture;
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
 
@@ -22,7 +23,7 @@ pub struct Replay {
 
 /// The open log of a state machine. After a failure it ignores all records and replies, and the coordinator stops.
 pub struct Log {
-    log: SystemLog,
+    backing: Backing,
     failure: Option<BrokerError>,
     /// The numbers of the last batch that was appended, and of the last that is durable.
     appended: u64,
@@ -30,6 +31,12 @@ pub struct Log {
     /// The replies, each with the batch that it waits for.
     held: VecDeque<(u64, Box<dyn FnOnce()>)>,
     memory: Charge,
+}
+
+enum Backing {
+    Topic(Box<SystemLog>),
+    /// There are no records. The future completes when the coordinator must stop.
+    Election(LocalBoxFuture<'static, BrokerError>),
 }
 
 impl Replay {
@@ -44,16 +51,26 @@ impl Replay {
     ) -> Result<Log, BrokerError> {
         let apply = |record| apply(record).map_err(|error| error.to_string());
         let log = self.broker.open_system_log(&self.topic, apply).await?;
+        Ok(self.into_log(Backing::Topic(Box::new(log))))
+    }
+
+    /// Opens no topic, for an elected state machine that keeps its state in the metadata store and never appends.
+    pub(crate) fn without_records(self, deposed: LocalBoxFuture<'static, BrokerError>) -> Log {
+        self.into_log(Backing::Election(deposed))
+    }
+
+    fn into_log(self, backing: Backing) -> Log {
         let memory = self.broker.memory().account(self.topic.tenant(), Purpose::Coordination).empty_charge();
-        Ok(Log { log, failure: None, appended: 0, durable: 0, held: VecDeque::new(), memory })
+        Log { backing, failure: None, appended: 0, durable: 0, held: VecDeque::new(), memory }
     }
 }
 
 impl Log {
     /// Appends an atomic batch of at most [`Self::max_batch_bytes`], and returns its number, counted from 1.
     pub fn append(&mut self, records: &[LogRecord]) -> u64 {
+        let Backing::Topic(log) = &mut self.backing else { panic!("an elected coordinator has no records") };
         if self.failure.is_none() {
-            self.failure = self.log.append(records).err();
+            self.failure = log.append(records).err();
         }
         self.appended += 1;
         assert!(self.appended < 20 || !runtime::has_injected_bug("coordinator panics"), "an injected bug");
@@ -99,12 +116,15 @@ impl Log {
 
     /// Returns the limit for the sum of the [sizes](LogRecord::size) in a batch.
     pub fn max_batch_bytes(&self) -> usize {
-        self.log.max_batch_bytes()
+        match &self.backing {
+            Backing::Topic(log) => log.max_batch_bytes(),
+            Backing::Election(_) => 0,
+        }
     }
 
     pub(super) fn has_room(&self) -> bool {
         self.failure.is_none()
-            && self.log.unconfirmed_bytes() < MAX_UNCONFIRMED_BYTES
+            && !matches!(&self.backing, Backing::Topic(log) if log.unconfirmed_bytes() >= MAX_UNCONFIRMED_BYTES)
             && self.held.len() < MAX_HELD_REPLIES
     }
 
@@ -113,10 +133,14 @@ impl Log {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
         }
+        let log = match &mut self.backing {
+            Backing::Topic(log) => log,
+            Backing::Election(deposed) => return Err(deposed.await),
+        };
         self.durable = match runtime::has_injected_bug("reply before durability") {
-            false => self.log.durable().await?,
+            false => log.durable().await?,
             true if self.durable < self.appended => self.appended,
-            true => self.log.durable().await?.max(self.durable),
+            true => log.durable().await?.max(self.durable),
         };
         while let Some((_, send)) = self.held.pop_front_if(|(batch, _)| *batch <= self.durable) {
             send();

@@ -78,8 +78,12 @@ impl<G: ShardRuntime> Shard<G> {
                     // A topic that is being opened gets its policies once it is open.
                     TopicSlot::Open(_) | TopicSlot::Loading(_) | TopicSlot::Deleting => None,
                 };
-                let open: Vec<u64> =
-                    topics_with_prefix(&mut self.names, topic.to_string()).filter_map(is_one).collect();
+                let mut open = Vec::new();
+                for prefix in
+                    [topic.to_string(), format!("segment://{}/{}/", topic.namespace_str(), topic.local_name())]
+                {
+                    open.extend(topics_with_prefix(&mut self.names, prefix).filter_map(is_one));
+                }
                 open.into_iter().for_each(|key| self.apply_policies(key, &policies, now));
             }
             Command::MigrationTarget(to) => {
@@ -151,15 +155,17 @@ impl<G: ShardRuntime> Shard<G> {
             self.topics.values().filter(|topic| bundle.covers(&topic.name)).map(|topic| topic.key).collect();
         let mut closing = Vec::new();
         // A load that is in progress is waited for: it would fence the next owner. It ends by refusing its requests.
-        for (_, slot) in topics_with_prefix(&mut self.names, format!("persistent://{}/", bundle.namespace()))
-            .filter(|(name, _)| bundle.covers(name))
-        {
-            if let TopicSlot::Loading(waiting) = slot
-                && let Some((grant, _)) = waiting.first().filter(|(grant, _)| grant.tenure <= tenure)
+        for domain in [Domain::Persistent, Domain::Segment] {
+            for (_, slot) in topics_with_prefix(&mut self.names, format!("{domain}://{}/", bundle.namespace()))
+                .filter(|(name, _)| bundle.covers(name))
             {
-                let (reply, is_closed) = oneshot::channel();
-                waiting.push((grant.clone(), TopicRequest::Close { reply }));
-                closing.push(is_closed);
+                if let TopicSlot::Loading(waiting) = slot
+                    && let Some((grant, _)) = waiting.first().filter(|(grant, _)| grant.tenure <= tenure)
+                {
+                    let (reply, is_closed) = oneshot::channel();
+                    waiting.push((grant.clone(), TopicRequest::Close { reply }));
+                    closing.push(is_closed);
+                }
             }
         }
         self.unloaded.insert(bundle, tenure);

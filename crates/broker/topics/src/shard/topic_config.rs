@@ -21,7 +21,7 @@ impl<G: ShardRuntime> Shard<G> {
         now: Now,
     ) {
         let mut open = Vec::new();
-        for domain in [Domain::Persistent, Domain::NonPersistent] {
+        for domain in [Domain::Persistent, Domain::NonPersistent, Domain::Segment] {
             for (_, slot) in topics_of_namespace(&mut self.names, domain, name) {
                 match slot {
                     TopicSlot::Open(key) => open.push(*key),

@@ -179,7 +179,8 @@ impl Topic {
             },
             None => false,
         };
-        if retained || inactive_ms < policy.max_inactive_duration.as_millis() {
+        // Only its controller removes a segment.
+        if retained || self.name.is_segment() || inactive_ms < policy.max_inactive_duration.as_millis() {
             return;
         }
         // If too many deletions are in progress, this topic waits for the next check.

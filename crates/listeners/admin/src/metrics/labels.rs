@@ -36,6 +36,7 @@ impl TopicLabels {
         let Ok(topic) = TopicName::parse(&metrics.topic) else { return Row::of_topic(metrics) };
         let properties = self.properties(admin, &topic, std::mem::take(&mut metrics.properties)).await;
         let (whole, index) = (topic.partitioned_topic(), topic.partition_index().map_or(-1, i64::from).to_string());
+        let whole = if topic.is_segment() { topic.clone() } else { whole };
         let mut labels = vec![("namespace", super::namespace(topic.as_str()))];
         if admin.settings().partition_label {
             labels.extend([("topic", whole.as_str()), ("partition", index.as_str())]);

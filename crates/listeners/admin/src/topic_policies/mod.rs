@@ -208,6 +208,9 @@ async fn check_clusters(admin: &Admin, topic: &TopicName, scope: Scope, clusters
     let namespace = topic.namespace();
     let policies = admin.broker.namespace(&namespace).await?.unwrap_or_default();
     check_replication(admin, namespace.tenant(), &policies, clusters).await?;
+    if clusters.len() > 1 {
+        admin.broker.check_not_scalable(topic).await?;
+    }
     let local = &admin.broker.config().cluster;
     if scope == Scope::Local && !clusters.contains(local) {
         let reason = format!("Can not remove the local cluster {local} from the replication clusters of a topic");

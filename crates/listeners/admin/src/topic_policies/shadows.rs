@@ -18,6 +18,8 @@ pub(super) fn accept(body: Option<Value>) -> Result<Option<Value>, Refusal> {
 /// Refuses a list that names the source itself or a topic that does not exist.
 pub(super) async fn check(admin: &Admin, source: &TopicName, list: Option<Value>) -> Result<(), Refusal> {
     for shadow in parse(list)? {
+        admin.broker.check_not_scalable(source).await?;
+        admin.broker.check_not_scalable(&shadow).await?;
         if shadow == *source || !source.is_persistent() {
             return Err(Refusal::precondition("The source of a shadow topic must be another persistent topic"));
         }

@@ -548,7 +548,7 @@ impl Stage {
 /// The clusters and shadow topics to which the topic must be copied. Of the system topics, only the one with the
 /// topic-level policies is. The messages of a shadow topic are its source's to replicate.
 fn wanted(topic: &FollowedTopic<'_>, ctx: &ShardContext<'_>) -> Vec<String> {
-    if topic.log.shadow_source().is_some() {
+    if topic.log.shadow_source().is_some() || topic.name.is_segment() {
         return Vec::new();
     }
     let (name, local) = (topic.name, &ctx.env.config.cluster);

@@ -1,0 +1,184 @@
+//! Runs a topic's [`Controller`] as a coordinator, and performs its steps. Its state is the layout, so it has no log.
+
+use std::sync::Arc;
+
+use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
+use futures_util::future::{LocalBoxFuture, try_join_all};
+use metadata::Expected;
+use pulsar_proto::TopicName;
+use runtime::{Backoff, clock};
+use scalable::{Change, Controller, Effect, Event, Step, remaining_steps};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
+use tracing::info;
+
+use super::layouts::not_found;
+use super::segments::COUNTS_ONLY;
+use crate::coordinator::{Input, Log, Replay, StateMachine, Tenure};
+use crate::owners::not_ready;
+use crate::serving::Broker;
+
+/// The delay after a step has failed. Producers may be waiting.
+const RETRY: Backoff = Backoff::from_millis(20, 2000);
+
+type Reply = oneshot::Sender<Result<(), BrokerError>>;
+
+pub(crate) struct ControllerDriver {
+    broker: Broker,
+    topic: TopicName,
+    controller: Controller<Reply>,
+    /// The version of the layout that was read or written last.
+    version: i64,
+    step: Option<LocalBoxFuture<'static, (Event<Reply>, i64)>>,
+    /// The number of failures since the controller was last without work.
+    failures: u32,
+    wake_at: Option<Instant>,
+    survey_at: Instant,
+}
+
+impl StateMachine for ControllerDriver {
+    const NAME: &'static str = "scalable topic";
+
+    type Context = Broker;
+    type Request = Event<Reply>;
+    type Event = Event<Reply>;
+    type View = ();
+
+    async fn start(broker: &Arc<Broker>, tenure: &Tenure<Self>, replay: Replay) -> Result<(Self, Log), BrokerError> {
+        let (broker, topic, now) = (Broker::clone(broker), tenure.log().clone(), Instant::now());
+        let log = replay.without_records(Box::pin(broker.clone().until_deposed(topic.clone())));
+        let (controller, survey_at) = (Controller::default(), now + broker.config().scalable.survey_interval);
+        Ok((
+            Self { broker, topic, controller, version: 0, step: None, failures: 0, wake_at: Some(now), survey_at },
+            log,
+        ))
+    }
+
+    fn handle(&mut self, input: Input<Self>, log: &mut Log) {
+        let (Input::Request(event) | Input::Event(event)) = input else { return };
+        if let Event::Failed(error) = &event
+            && error.kind != BrokerErrorKind::TopicNotFound
+        {
+            self.wake_at = Some(Instant::now() + RETRY.delay(self.failures));
+            self.failures = self.failures.saturating_add(1);
+            if self.failures.is_power_of_two() {
+                info!(topic = %self.topic, %error, attempts = self.failures, "a step of the controller failed; retrying");
+            }
+        }
+        let mut effects = Vec::new();
+        self.controller.on_event(clock::unix_ms(), event, &mut effects);
+        for effect in effects {
+            match effect {
+                Effect::Reply(to, result) => log.reply(to, result),
+                Effect::Perform(step) => {
+                    let (broker, topic, mut version) = (self.broker.clone(), self.topic.clone(), self.version);
+                    self.step = Some(Box::pin(async move {
+                        let event = broker.perform(&topic, step, &mut version).await.unwrap_or_else(Event::Failed);
+                        (event, version)
+                    }));
+                }
+            }
+        }
+        if self.step.is_none() && self.wake_at.is_none() {
+            self.failures = 0;
+        }
+    }
+
+    async fn next_event(&mut self) -> Event<Reply> {
+        if let Some(step) = &mut self.step {
+            let (event, version) = step.await;
+            (self.step, self.version) = (None, version);
+            return event;
+        }
+        sleep_until(self.wake_at.unwrap_or(self.survey_at)).await;
+        if self.wake_at.take().is_some() {
+            return Event::Wake;
+        }
+        self.survey_at = Instant::now() + self.broker.config().scalable.survey_interval;
+        Event::SurveyDue
+    }
+}
+
+impl Broker {
+    /// Splits, merges or rebuckets segments. On return the new layout is stored.
+    ///
+    /// # Errors
+    /// Those of [`scalable::Layout::changed`]. `ServiceNotReady` either redirects to the controller, or means that the
+    /// change may still be finished.
+    pub async fn change_layout(&self, topic: &TopicName, change: Change) -> Result<(), BrokerError> {
+        let (topic, max) =
+            (topic.scalable_topic().ok_or_else(|| not_found(topic))?, self.config().scalable.max_buckets);
+        if matches!(change, Change::Rebucket { buckets, .. } if buckets > max) {
+            let message = format!("bucketCount must be between 1 and {max}");
+            return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+        }
+        self.check_is_controller(&topic).await?;
+        self.local_controller(&topic).ask(|reply| Event::Request(change, reply)).await?
+    }
+
+    /// Fails with a redirect if another broker is the topic's controller.
+    pub async fn check_is_controller(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        let Some(other) = self.elect(topic).await? else { return Ok(()) };
+        let there = WebAddress { url: other.web_service_url.unwrap_or_default(), url_tls: other.web_service_url_tls };
+        Err(BrokerError::served_elsewhere(format!("another broker is the controller of {topic}"), there))
+    }
+
+    /// Sees to it that a recorded change is being finished.
+    pub(super) async fn resume_change(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        let topic = &topic.scalable_topic().ok_or_else(|| not_found(topic))?;
+        if self.has_java_controller(topic).await? {
+            // Pulsar does not know the record.
+            let (layout, mut version) = self.live_layout(topic).await?;
+            for step in remaining_steps(&layout, clock::unix_ms()).unwrap_or_default() {
+                Box::pin(self.perform(topic, step, &mut version)).await?;
+            }
+        } else if let Some(tenure) = self.inner().scalable.controllers.get(topic) {
+            tenure.post(Event::Wake);
+        }
+        Ok(())
+    }
+
+    /// Starts the controller unless it runs.
+    pub(super) fn local_controller(&self, topic: &TopicName) -> Tenure<ControllerDriver> {
+        self.inner().scalable.controllers.start(self, &Arc::new(self.clone()), topic)
+    }
+
+    async fn perform(&self, topic: &TopicName, step: Step, version: &mut i64) -> Result<Event<Reply>, BrokerError> {
+        match step {
+            Step::Read => {
+                let layout;
+                (layout, *version) = self.live_layout(topic).await?;
+                return Ok(Event::Read(layout));
+            }
+            Step::Survey(layout) => {
+                let survey = self.survey(topic, &layout).await?;
+                return Ok(Event::Surveyed(layout, Box::new(survey)));
+            }
+            Step::Write(layout) => {
+                let written = self.write_layout(topic, &layout, Expected::Version(*version)).await?;
+                *version = written.ok_or_else(|| changed_meanwhile(topic))?;
+                info!(%topic, epoch = layout.epoch, segments = layout.segments.len(), begins = ?layout.pending, "layout stored");
+            }
+            // The names of these segments may belong to a new topic by now.
+            Step::Seal(_) | Step::Delete(_) if self.live_layout(topic).await?.1 != *version => {
+                return Err(changed_meanwhile(topic));
+            }
+            Step::Open { children, parents } => self.open_children(topic, &children, &parents).await?,
+            Step::Seal(segments) => {
+                // The producers of one parent would otherwise wait while another is being loaded.
+                for segment in &segments {
+                    let name = segment.topic(topic);
+                    self.unless_removed(&name, self.topic_stats_with(&name, COUNTS_ONLY).await).await?;
+                }
+                let sealing = Vec::from_iter(segments.iter().map(|segment| self.seal_segment(segment.topic(topic))));
+                try_join_all(sealing).await?;
+            }
+            Step::Delete(segment) => self.remove_expired(topic, &segment).await?,
+        }
+        Ok(Event::Done)
+    }
+}
+
+fn changed_meanwhile(topic: &TopicName) -> BrokerError {
+    not_ready(format!("the layout of {topic} has been written by another request"))
+}

@@ -1,0 +1,99 @@
+//! Finds a topic's controller: as in Pulsar, the broker that holds an ephemeral node below the layout.
+//!
+//! No guarantee depends on there being only one. So the node of a broker that has lost its registration is replaced
+//! without waiting for its session to expire.
+
+use broker_types::BrokerError;
+use load_balancer::LoadReport;
+use metadata::{CreateMode, Expected};
+use pulsar_proto::TopicName;
+use serde_json::json;
+use tenancy::metadata_error;
+
+use super::layouts::{metadata_path, not_found};
+use crate::owners::not_ready;
+use crate::registration::REGISTRATIONS;
+use crate::serving::{Broker, Lookup};
+
+/// The number of reads of the node after which a request gives up.
+const MAX_ATTEMPTS: usize = 8;
+
+impl Broker {
+    /// Returns the controller of a scalable topic, and becomes it if there is none. For a classic name it returns the
+    /// owner of that name.
+    pub async fn controller_of(&self, topic: &TopicName) -> Result<Lookup, BrokerError> {
+        if topic.is_classic() {
+            return self.lookup(topic).await;
+        }
+        let (other, own) = (self.elect(topic).await?, self.inner().registration.report());
+        let report = other.as_ref().unwrap_or(&*own);
+        let found = Lookup {
+            service_url: report.pulsar_service_url.clone().unwrap_or_default(),
+            service_url_tls: report.pulsar_service_url_tls.clone(),
+            web_service_url: report.web_service_url.clone().unwrap_or_default(),
+            web_service_url_tls: report.web_service_url_tls.clone(),
+            authoritative: true,
+            local: other.is_none(),
+            listeners: Some(report.advertised_listeners.clone()).filter(|listeners| !listeners.is_empty()),
+        };
+        self.for_default_listener(topic, found)
+    }
+
+    /// Whether the controller of a scalable topic is one of Pulsar's brokers. It elects like [`Self::controller_of`].
+    pub async fn has_java_controller(&self, topic: &TopicName) -> Result<bool, BrokerError> {
+        let is_java = |other: LoadReport| !other.broker_version_string.is_some_and(|name| name.starts_with("hulse"));
+        Ok(!topic.is_classic() && self.elect(topic).await?.is_some_and(is_java))
+    }
+
+    /// Returns the registration of the controller, or `None` if it runs on this broker now.
+    pub(super) async fn elect(&self, topic: &TopicName) -> Result<Option<LoadReport>, BrokerError> {
+        let topic = &topic.scalable_topic().ok_or_else(|| not_found(topic))?;
+        let (store, path, own_id) = (self.layout_store(), controller_path(topic), &self.config().broker_id);
+        let failed = |error| metadata_error(&path, error);
+        self.check_scalable_enabled()?;
+        for _ in 0..MAX_ATTEMPTS {
+            let written = match store.get_or_last_known(&path).await.map_err(failed)? {
+                _ if self.is_closing_clients() => return Err(BrokerError::stopping()),
+                Some(node) if node.stat.mine => {
+                    self.local_controller(topic);
+                    return Ok(None);
+                }
+                Some(node) => {
+                    let id: String = serde_json::from_slice(&node.value).unwrap_or_default();
+                    let registration =
+                        store.get_or_last_known(&format!("{REGISTRATIONS}/{id}")).await.map_err(failed)?;
+                    if let Some(registration) = registration.filter(|_| id != *own_id) {
+                        let unreadable = |error| not_ready(format!("cannot parse the registration of {id}: {error}"));
+                        return LoadReport::decode(&registration.value).map(Some).map_err(unreadable);
+                    }
+                    store.delete(&path, Expected::Version(node.stat.version)).await
+                }
+                None => {
+                    self.live_layout(topic).await?;
+                    store.create(&path, json!(own_id).to_string().into(), CreateMode::Ephemeral).await.map(drop)
+                }
+            };
+            match written {
+                Err(error) if !error.is_bad_version() && !error.is_not_found() => return Err(failed(error)),
+                // The next read shows who has won.
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Err(not_ready(format!("the controller of {topic} is changing")))
+    }
+
+    /// Waits until this broker no longer holds the node.
+    pub(super) async fn until_deposed(self, topic: TopicName) -> BrokerError {
+        let (store, path) = (self.layout_store(), controller_path(&topic));
+        let mut events = store.watch(&path);
+        // A read that fails proves nothing, and a new session brings an event.
+        while store.get(&path).await.ok().is_none_or(|node| node.is_some_and(|node| node.stat.mine))
+            && events.next().await.is_some()
+        {}
+        not_ready(format!("this broker is no longer the controller of {topic}"))
+    }
+}
+
+fn controller_path(topic: &TopicName) -> String {
+    format!("{}/controller", metadata_path(topic))
+}

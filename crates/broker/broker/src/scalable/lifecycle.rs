@@ -1,0 +1,207 @@
+//! Creates and deletes scalable topics, and makes them from classic ones. A name is either scalable or persistent.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use broker_types::{BrokerError, BrokerErrorKind, is_system, topic_not_found};
+use metadata::Expected;
+use pulsar_proto::{Domain, NamespaceName, TopicName};
+use runtime::clock::unix_ms;
+use scalable::{Change, Layout, MAX_SEGMENTS};
+use tenancy::metadata_error;
+use topics::SHADOW_SOURCE;
+use topics::stats::TopicStats;
+
+use super::layouts::{metadata_path, not_found};
+use crate::deletion::Deleted;
+use crate::input_limits::check_topic_properties;
+use crate::serving::Broker;
+
+/// The metadata by which the V5 client marks its producers and consumers on classic topics.
+const V5_MARK: &str = "__pulsar.v5.managed";
+
+/// The layout of a migrated topic grows with the square of this number.
+const MAX_MIGRATED_PARTITIONS: usize = 256;
+
+impl Broker {
+    /// Fails with `AlreadyExists` if a scalable or persistent topic has the name, or with `PreconditionFailed`.
+    pub async fn create_scalable(
+        &self,
+        topic: &TopicName,
+        segments: u32,
+        properties: BTreeMap<String, String>,
+    ) -> Result<(), BrokerError> {
+        let topic = self.check_may_be_scalable(topic).await?;
+        let max = self.inner().settings.max_partitions().min(MAX_SEGMENTS as u32 / 2);
+        if !(1..=max).contains(&segments) {
+            return Err(refused(format!("numInitialSegments must be between 1 and {max}")));
+        }
+        check_topic_properties(&properties)?;
+        if self.has_classic_topic(&topic).await? {
+            return Err(conflict(format!("{} exists: migrate it, or choose another name", topic.partitioned_topic())));
+        }
+        let catalog = &self.inner().catalog;
+        catalog.check_topic_limit_for(&topic, &*catalog.namespace_of(&topic).await?, 1).await?;
+        let layout = Layout::new(segments, self.config().scalable.bucket_budget, unix_ms());
+        self.store_first_layout(&topic, Layout { properties, ..layout }).await
+    }
+
+    /// Returns the layout, after creating the topic with one segment if it is missing and the policy allows that.
+    pub async fn auto_create_scalable(&self, topic: &TopicName) -> Result<Arc<Layout>, BrokerError> {
+        if let Some(layout) = self.layout(topic).await? {
+            return Ok(layout);
+        }
+        let catalog = &self.inner().catalog;
+        if !catalog.auto_creation(&*catalog.namespace_of(topic).await?).0 {
+            return Err(not_found(topic));
+        }
+        let created = Box::pin(self.create_scalable(topic, 1, BTreeMap::new())).await;
+        // Another request may have been first.
+        self.layout(topic).await?.ok_or_else(|| created.err().unwrap_or_else(|| not_found(topic)))
+    }
+
+    /// Makes the persistent topic of this name the sealed beginning of a scalable one.
+    ///
+    /// # Errors
+    /// `AlreadyExists` if it is scalable, or without `force` while classic clients are connected; `TopicNotFound`;
+    /// `PreconditionFailed`.
+    pub async fn migrate_to_scalable(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
+        let (topic, classic) = (self.check_may_be_scalable(topic).await?, topic.partitioned_topic());
+        if self.stored_layout(&topic).await?.is_some() {
+            return Err(conflict(format!("Topic is already scalable: {topic}")));
+        }
+        if !self.has_classic_topic(&topic).await? {
+            return Err(topic_not_found(&classic));
+        }
+        let parts = self.inner().catalog.partitions_or_self(&classic).await?;
+        if !(1..=MAX_MIGRATED_PARTITIONS).contains(&parts.len()) {
+            return Err(refused(format!("only a topic of up to {MAX_MIGRATED_PARTITIONS} partitions can be migrated")));
+        }
+        let properties = self.topic_properties(&classic).await?;
+        for part in &parts {
+            // This also creates a partition that has never been used.
+            let stats = self.topic_stats(part).await?;
+            if stats.ongoing_txn_count > 0 {
+                return Err(refused(format!("cannot migrate {part} while transactions are open in it")));
+            }
+            if !force && has_client(&stats, |metadata| !metadata.contains_key(V5_MARK)) {
+                return Err(conflict(format!("classic clients are connected to {part}: stop them, or use force")));
+            }
+        }
+        let layout = Layout::migrated(&parts, self.config().scalable.bucket_budget, unix_ms());
+        self.store_first_layout(&topic, Layout { properties, ..layout }).await
+    }
+
+    /// Deletes the topic with its segments, schema, policies and grants. An interrupted deletion is resumed.
+    ///
+    /// # Errors
+    /// `TopicNotFound`; `PreconditionFailed` without `force` while a segment has clients.
+    pub async fn delete_scalable(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
+        let (layout, classic) = (self.mark_scalable_deleted(topic, force).await?, topic.partitioned_topic());
+        // The children of an unfinished change are not in the layout.
+        for segment in self.inner().tenancy.segments_of(topic).await? {
+            self.delete_segment(&segment, true).await?;
+        }
+        for segment in layout.segments.values() {
+            if segment.legacy_topic_name.is_some() {
+                self.remove_expired(topic, segment).await?;
+            }
+        }
+        // Pulsar lets a persistent topic have the same name, and then these are shared.
+        if !self.has_classic_topic(topic).await? {
+            self.delete_feature_state(Deleted::Topic(&classic)).await?;
+            self.inner().topic_schemas.delete_schema(&classic, true).await?;
+            self.drop_grants(&classic).await?;
+            self.inner().topic_policy_store.drop_topic_policies(&classic).await?;
+        }
+        self.forget_stream_groups(topic).await?;
+        self.inner().tenancy.delete_scalable_nodes(topic).await
+    }
+
+    /// Deletes the scalable topics of a namespace, and the segments that no layout names.
+    pub(crate) async fn delete_all_scalable(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        for topic in self.inner().tenancy.scalable_names(namespace).await? {
+            crate::namespace_deletion::ignore_not_found(self.delete_scalable(&topic, true).await)?;
+        }
+        for segment in self.segments_in(namespace).await? {
+            self.delete_segment(&segment, true).await?;
+        }
+        Ok(())
+    }
+
+    async fn mark_scalable_deleted(&self, topic: &TopicName, force: bool) -> Result<Layout, BrokerError> {
+        loop {
+            let (mut layout, version) = self.stored_layout(topic).await?.ok_or_else(|| not_found(topic))?;
+            let checked = layout.segments.values().filter(|_| !force && !layout.deleted);
+            let checked = Vec::from_iter(checked.map(|segment| segment.topic(topic)));
+            for segment in &checked {
+                let stats = self.topic_stats(segment).await;
+                if self.unless_removed(segment, stats).await?.is_some_and(|stats| has_client(&stats, |_| true)) {
+                    return Err(refused(format!("{segment} has producers or consumers: stop them, or use force")));
+                }
+            }
+            layout.deleted = true;
+            if self.write_layout(topic, &layout, Expected::Version(version)).await?.is_some() {
+                return Ok(layout);
+            }
+        }
+    }
+
+    /// Returns the `topic://` name, unless the name or the policies rule out a scalable topic.
+    async fn check_may_be_scalable(&self, topic: &TopicName) -> Result<TopicName, BrokerError> {
+        self.check_scalable_enabled()?;
+        let (catalog, classic) = (&self.inner().catalog, topic.partitioned_topic());
+        let is_reserved =
+            is_system(&classic) || classic.is_partition() || classic.local_name().parse::<Domain>().is_ok();
+        let Some(scalable) = topic.scalable_topic().filter(|_| !is_reserved && !topic.is_partition()) else {
+            return Err(refused(format!(
+                "a scalable topic cannot be named like a partition, a system topic or a domain: {topic}"
+            )));
+        };
+        catalog.check_served_here(topic, &*catalog.namespace_for_new_topic(topic).await?)?;
+        let policies = self.effective_policies(&classic).await?;
+        if policies.replication_clusters.len() > 1 || !policies.shadow_topics.is_empty() {
+            return Err(refused(format!(
+                "{scalable} would have to be copied to other clusters or to shadow topics, which a scalable topic cannot be"
+            )));
+        }
+        Ok(scalable)
+    }
+
+    async fn has_classic_topic(&self, topic: &TopicName) -> Result<bool, BrokerError> {
+        let (tenancy, classic) = (&self.inner().tenancy, topic.partitioned_topic());
+        Ok(tenancy.partitioned(&classic).await?.is_some() || tenancy.managed_ledger_exists(&classic).await?)
+    }
+
+    async fn store_first_layout(&self, topic: &TopicName, mut layout: Layout) -> Result<(), BrokerError> {
+        if layout.properties.contains_key(SHADOW_SOURCE) {
+            return Err(refused("a shadow topic cannot be scalable".to_owned()));
+        }
+        layout.pending = Some(Change::Create);
+        layout.check_size()?;
+        let path = metadata_path(topic);
+        let expected = match self.layout_store().get(&path).await.map_err(|error| metadata_error(&path, error))? {
+            Some(node) if node.value.is_empty() => Expected::Version(node.stat.version),
+            _ => Expected::Absent,
+        };
+        if self.write_layout(topic, &layout, expected).await?.is_none() {
+            return Err(conflict(format!("Scalable topic already exists: {topic}")));
+        }
+        self.settled_layout(topic).await.map(drop)
+    }
+}
+
+/// Whether the topic has a client whose metadata passes the test.
+fn has_client(stats: &TopicStats, test: impl Fn(&BTreeMap<String, String>) -> bool) -> bool {
+    stats.offset_readers.is_some()
+        || stats.publishers.iter().any(|producer| test(&producer.metadata))
+        || stats.subscriptions.values().flat_map(|one| &one.consumers).any(|consumer| test(&consumer.metadata))
+}
+
+fn refused(message: String) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::PreconditionFailed, message)
+}
+
+fn conflict(message: String) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::AlreadyExists, message)
+}

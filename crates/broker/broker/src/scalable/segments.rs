@@ -1,0 +1,131 @@
+//! Operations on one segment, whichever broker owns it. All of them can be repeated.
+
+use std::collections::BTreeSet;
+
+use broker_types::{BrokerError, BrokerErrorKind, HOLDING_CURSOR};
+use futures_util::future::try_join_all;
+use managed_ledger::Position;
+use pulsar_proto::TopicName;
+use scalable::Segment;
+use serde_json::Value;
+use topics::stats::StatsDetail;
+use topics::{TopicRequest, is_reserved_cursor};
+
+use crate::catalog::Creation;
+use crate::owners::not_ready;
+use crate::peer_brokers::ForwardedRequest;
+use crate::serving::Broker;
+
+/// The number of segments that are created at a time.
+const CONCURRENT_CREATIONS: usize = 16;
+
+/// The statistics that tell a backlog.
+pub(super) const COUNTS_ONLY: StatsDetail =
+    StatsDetail { publishers: false, consumers: false, backlog_size: false, earliest_time: false };
+
+impl Broker {
+    /// Lists the stored segments of all scalable topics of a namespace.
+    pub async fn segments_in(&self, namespace: &pulsar_proto::NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
+        self.inner().tenancy.segments_in(namespace).await
+    }
+
+    /// Creates what is missing of a segment, and of these subscriptions at its start.
+    pub async fn create_segment(
+        &self,
+        segment: TopicName,
+        subscriptions: &BTreeSet<String>,
+    ) -> Result<(), BrokerError> {
+        if !self.inner().tenancy.managed_ledger_exists(&segment).await? {
+            let here = || self.ask_topic(&segment, Creation::Always, |reply| TopicRequest::Touch { reply });
+            self.at_owner(&segment, here, || ForwardedRequest::CreateSegment).await?;
+        }
+        for name in subscriptions - &self.stored_subscriptions(&segment).await? {
+            self.ensure_subscription(&segment, &name, Position::EARLIEST).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of a subscription's unacknowledged entries in a segment or a classic topic, which is not 0
+    /// while a transaction is open there. It is 0 if the segment has been removed, and `None` without the subscription.
+    pub async fn segment_backlog(&self, segment: &TopicName, subscription: &str) -> Result<Option<u64>, BrokerError> {
+        let of = |stats: &topics::stats::TopicStats| {
+            stats.subscriptions.get(subscription).map(|one| one.msg_backlog.max(stats.ongoing_txn_count))
+        };
+        let found = if segment.is_segment() {
+            let ask = |reply| TopicRequest::Stats { detail: COUNTS_ONLY, reply };
+            let here = || async { self.ask_topic(segment, Creation::Never, ask).await.map(|stats| of(&stats)) };
+            self.at_owner(segment, here, || ForwardedRequest::Backlog { name: subscription.to_owned() }).await
+        } else {
+            self.topic_stats_with(segment, COUNTS_ONLY).await.map(|stats| of(&stats))
+        };
+        match self.unless_removed(segment, found).await {
+            Ok(backlog) => Ok(backlog.unwrap_or(Some(0))),
+            // Another broker's answer does not tell a missing subscription from a missing topic.
+            Err(_) if !self.stored_subscriptions(segment).await?.contains(subscription) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Deletes a segment's messages and subscriptions. It does not change the layout.
+    pub async fn delete_segment(&self, segment: &TopicName, force: bool) -> Result<(), BrokerError> {
+        let deleted = self.delete_topic(segment, force).await;
+        self.unless_removed(segment, deleted).await.map(drop)
+    }
+
+    pub(super) async fn seal_segment(&self, segment: TopicName) -> Result<(), BrokerError> {
+        let here = || async { self.terminate_topic(&segment).await.map(|_| Value::Null) };
+        let sealed = self.at_owner(&segment, here, || ForwardedRequest::Terminate).await;
+        self.unless_removed(&segment, sealed).await.map(drop)
+    }
+
+    pub(super) async fn open_children(
+        &self,
+        topic: &TopicName,
+        children: &[Segment],
+        parents: &[Segment],
+    ) -> Result<(), BrokerError> {
+        let mut names = BTreeSet::new();
+        for parent in parents {
+            names.append(&mut self.stored_subscriptions(&parent.topic(topic)).await?);
+        }
+        names.remove(HOLDING_CURSOR);
+        for some in children.chunks(CONCURRENT_CREATIONS) {
+            let creating = Vec::from_iter(some.iter().map(|child| self.create_segment(child.topic(topic), &names)));
+            try_join_all(creating).await.map_err(|error| not_ready(format!("cannot create a segment: {error}")))?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn ensure_subscription(
+        &self,
+        segment: &TopicName,
+        name: &str,
+        at: Position,
+    ) -> Result<(), BrokerError> {
+        match self.create_subscription(segment, name, at).await {
+            Err(error) if error.kind == BrokerErrorKind::AlreadyExists => Ok(()),
+            created => created,
+        }
+    }
+
+    /// Reads the names of the durable subscriptions from the metadata store.
+    pub(super) async fn stored_subscriptions(&self, segment: &TopicName) -> Result<BTreeSet<String>, BrokerError> {
+        let cursors = self.inner().tenancy.cursor_names(segment).await?;
+        Ok(cursors.into_iter().filter(|name| !is_reserved_cursor(name)).collect())
+    }
+
+    /// Turns `TopicNotFound` into `None` if the metadata store confirms it. An older broker gives that answer too.
+    pub(super) async fn unless_removed<T>(
+        &self,
+        segment: &TopicName,
+        result: Result<T, BrokerError>,
+    ) -> Result<Option<T>, BrokerError> {
+        match result {
+            Err(error) if error.kind == BrokerErrorKind::TopicNotFound => {
+                let exists = self.inner().tenancy.managed_ledger_exists(segment).await?;
+                if exists { Err(not_ready(format!("the owner of {segment} answers: {error}"))) } else { Ok(None) }
+            }
+            other => other.map(Some),
+        }
+    }
+}

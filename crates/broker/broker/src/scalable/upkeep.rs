@@ -1,0 +1,198 @@
+//! The facts from which controllers scale their topics and remove segments: policies, loads and backlogs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use broker_types::{AutoScalePolicy, BrokerError};
+use managed_ledger::{Retention, RetentionTime};
+use metadata::Expected;
+use policies::Policies;
+use pulsar_proto::{NamespaceName, TopicName};
+use runtime::clock::unix_ms;
+use scalable::{Layout, Load, Segment, SegmentId, Survey, overridden};
+use serde_json::{Value, json};
+use tenancy::metadata_error;
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::layouts::metadata_path;
+use super::segments::COUNTS_ONLY;
+use crate::serving::Broker;
+
+/// The member of a namespace's policies that overrides the broker's [`AutoScalePolicy`].
+pub const NAMESPACE_POLICY: &str = "scalableTopicAutoScalePolicy";
+
+/// The member of a layout that overrides both.
+pub const TOPIC_POLICY: &str = "autoScalePolicy";
+
+/// For how long a sealed segment with deduplication is kept, so that resent messages can be checked against it.
+const RESEND_TIME: Duration = Duration::from_secs(300);
+
+impl Broker {
+    /// Returns the policy in effect for a topic with this override. Fails with `PreconditionFailed` if it is invalid.
+    pub async fn auto_scale_policy(
+        &self,
+        topic: &TopicName,
+        own: Option<&Value>,
+    ) -> Result<AutoScalePolicy, BrokerError> {
+        let namespace = self.inner().catalog.namespace_of(topic).await?;
+        overridden(&self.config().scalable.auto_scale, [namespace.policies.rest.get(NAMESPACE_POLICY), own])
+    }
+
+    /// Sets or removes a topic's override.
+    pub async fn set_auto_scale_policy(&self, topic: &TopicName, own: Option<Value>) -> Result<(), BrokerError> {
+        self.auto_scale_policy(topic, own.as_ref()).await?;
+        loop {
+            let (mut layout, version) = self.live_layout(topic).await?;
+            layout.rest.remove(TOPIC_POLICY);
+            layout.rest.extend(own.clone().map(|own| (TOPIC_POLICY.to_owned(), own)));
+            if self.write_layout(topic, &layout, Expected::Version(version)).await?.is_some() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Sets or removes a namespace's override.
+    pub async fn set_namespace_auto_scale_policy(
+        &self,
+        name: &NamespaceName,
+        own: Option<Value>,
+    ) -> Result<(), BrokerError> {
+        overridden(&self.config().scalable.auto_scale, [own.as_ref(), None])?;
+        let change = |policies: &mut Policies| {
+            policies.rest.remove(NAMESPACE_POLICY);
+            policies.rest.extend(own.clone().map(|own| (NAMESPACE_POLICY.to_owned(), own)));
+            Ok::<(), BrokerError>(())
+        };
+        self.update_namespace(name, change).await
+    }
+
+    /// Reports the loads of this broker's segments, and finds the topics that have no controller. It does nothing until
+    /// the cluster has a scalable topic.
+    pub(crate) async fn tend_scalable_topics(self) {
+        self.inner().tenancy.wait_for_scalable_topics().await;
+        let config = &self.config().scalable;
+        let reporting = async {
+            let mut reported = BTreeMap::new();
+            loop {
+                sleep(config.load_report_interval).await;
+                reported = self.report_segment_loads(&reported).await;
+            }
+        };
+        let electing = async {
+            loop {
+                // After a failure the next round tries again.
+                for topic in self.inner().tenancy.all_scalable_names().await.unwrap_or_default() {
+                    if let Err(error) = Box::pin(self.resume_change(&topic)).await {
+                        debug!(%topic, %error, "cannot elect a controller");
+                    }
+                }
+                sleep(config.survey_interval).await;
+            }
+        };
+        if config.enabled {
+            let ((), ()) = tokio::join!(reporting, electing);
+        }
+    }
+
+    pub(super) async fn survey(&self, topic: &TopicName, layout: &Layout) -> Result<Survey, BrokerError> {
+        let (config, mut loads, mut expired) = (&self.config().scalable, BTreeMap::new(), Vec::new());
+        let retained = self.retention_of_sealed(topic).await?;
+        for segment in layout.segments.values() {
+            let age = Duration::from_millis(unix_ms().saturating_sub(segment.sealed_at_ms as u64));
+            if segment.is_active() {
+                let path = format!("{}/load", segment_path(topic, segment.id));
+                let node = self.layout_store().get(&path).await.map_err(|error| metadata_error(&path, error))?;
+                let load = node.and_then(|node| serde_json::from_slice::<Load>(&node.value).ok());
+                loads.extend(load.map(|load| (segment.id, load)));
+            } else if age >= retained
+                && segment.parent_ids.iter().all(|id| expired.contains(id) || !layout.segments.contains_key(id))
+                && matches!(self.is_segment_drained(&segment.topic(topic)).await, Ok(true))
+            {
+                expired.push(segment.id);
+            }
+        }
+        // A namespace's new policy can contradict the topic's. The statistics then tell why nothing scales.
+        let policy = self.auto_scale_policy(topic, layout.rest.get(TOPIC_POLICY)).await;
+        let policy = policy.unwrap_or_else(|_| AutoScalePolicy { enabled: false, ..config.auto_scale.clone() });
+        let consumers = self.stream_consumers(topic).await?.values().map(Vec::len).max().unwrap_or(0);
+        Ok(Survey { policy, max_buckets: config.max_buckets, loads, consumers, expired })
+    }
+
+    /// Deletes a sealed segment with its load, and a migrated topic's count of partitions with the last of them.
+    pub(super) async fn remove_expired(&self, topic: &TopicName, segment: &Segment) -> Result<(), BrokerError> {
+        let (name, classic, path) = (segment.topic(topic), topic.partitioned_topic(), segment_path(topic, segment.id));
+        self.delete_segment(&name, true).await?;
+        if name.is_partition() && !self.is_any_stored(&self.inner().catalog.partitions_or_self(&classic).await?).await?
+        {
+            self.inner().tenancy.delete_partitioned(&classic).await?;
+        }
+        self.layout_store().delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
+    }
+
+    /// Returns for how long a segment is kept after it was sealed, even if it is drained.
+    async fn retention_of_sealed(&self, topic: &TopicName) -> Result<Duration, BrokerError> {
+        let policies = self.effective_policies(topic).await?;
+        let retention = match &policies.retention {
+            Some(own) => Retention::from_policy(own.retention_time_in_minutes, own.retention_size_in_mb),
+            None => self.inner().storage.config.retention,
+        };
+        let least = if policies.deduplication { RESEND_TIME } else { self.config().scalable.survey_interval };
+        Ok(match retention.time {
+            // Kafka's rules for a migrated topic keep messages without a subscription.
+            RetentionTime::For(time) if !policies.is_provisional && policies.log.is_none() => time.max(least),
+            RetentionTime::For(_) | RetentionTime::Unlimited => Duration::MAX,
+        })
+    }
+
+    async fn is_segment_drained(&self, segment: &TopicName) -> Result<bool, BrokerError> {
+        let stats = self.topic_stats_with(segment, COUNTS_ONLY).await;
+        let Some(stats) = self.unless_removed(segment, stats).await? else { return Ok(true) };
+        // The statistics include readers. Those of Pulsar are estimates, so the durable subscriptions are asked too.
+        if stats.ongoing_txn_count > 0 || stats.subscriptions.values().any(|one| one.msg_backlog > 0) {
+            return Ok(false);
+        }
+        for cursor in self.inner().tenancy.cursor_names(segment).await? {
+            // A compacted segment may have the only value of a key.
+            if cursor == "__compaction"
+                || !topics::is_reserved_cursor(&cursor) && self.segment_backlog(segment, &cursor).await? != Some(0)
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Stores the loads that have changed enough, and returns what is stored for each open segment.
+    async fn report_segment_loads(&self, before: &BTreeMap<TopicName, Load>) -> BTreeMap<TopicName, Load> {
+        let (collector, fraction) = (self.stats_collector(), self.config().scalable.load_report_change);
+        let mut reported = BTreeMap::new();
+        for batch in collector.open_topics().await {
+            for traffic in collector.traffic_of(batch).await {
+                let Some(id) = traffic.topic.segment_id() else { continue };
+                let [msg_rate_in, byte_rate_in, msg_rate_out, byte_rate_out] = traffic.rates;
+                let load = Load { msg_rate_in, byte_rate_in, msg_rate_out, byte_rate_out };
+                let stored = match before.get(&traffic.topic).filter(|stored| !load.differs_from(**stored, fraction)) {
+                    Some(stored) => Some(*stored),
+                    // After a failure the next round tries again.
+                    None => self.store_segment_load(&traffic.topic, id, load).await.ok().map(|()| load),
+                };
+                reported.extend(stored.map(|stored| (traffic.topic, stored)));
+            }
+        }
+        reported
+    }
+
+    async fn store_segment_load(&self, segment: &TopicName, id: SegmentId, load: Load) -> Result<(), BrokerError> {
+        if self.live_layout(segment).await?.0.segment(id)?.is_active() {
+            let (path, value) = (format!("{}/load", segment_path(segment, id)), json!(load).to_string());
+            let written = self.layout_store().put(&path, value.into(), Expected::Any).await;
+            written.map_err(|error| metadata_error(&path, error))?;
+        }
+        Ok(())
+    }
+}
+
+fn segment_path(topic: &TopicName, id: SegmentId) -> String {
+    format!("{}/segments/{id}", metadata_path(topic))
+}
