@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-const BOXED: [&str; 19] = [
+const BOXED: [&str; 24] = [
     ".pulsar.proto.CommandSend.message_id",
     ".pulsar.proto.BaseCommand.command.connect",
     ".pulsar.proto.BaseCommand.command.connected",
@@ -42,6 +42,11 @@ const BOXED: [&str; 19] = [
     ".pulsar.proto.BaseCommand.command.end_txn_on_subscription",
     ".pulsar.proto.BaseCommand.command.get_topics_of_namespace",
     ".pulsar.proto.BaseCommand.command.scalable_topic_update",
+    ".pulsar.proto.BaseCommand.command.scalable_topic_subscribe",
+    ".pulsar.proto.BaseCommand.command.scalable_topic_subscribe_response",
+    ".pulsar.proto.BaseCommand.command.watch_scalable_topics",
+    ".pulsar.proto.BaseCommand.command.watch_scalable_topics_update",
+    ".pulsar.proto.BaseCommand.command.watch_tc_assignments_update",
 ];
 
 /// Generates the source of the `SHAPES` table, with one `MessageShape` for each message of the file.

@@ -55,6 +55,8 @@ pub enum KeySharedMode {
     AutoSplit,
     /// Each consumer declares its hash ranges.
     Sticky,
+    /// All consumers declare the entry buckets of a segment, and the broker distributes those.
+    Buckets,
 }
 
 impl KeySharedMode {
@@ -62,7 +64,7 @@ impl KeySharedMode {
     pub fn name(self) -> &'static str {
         match self {
             KeySharedMode::AutoSplit => "AUTO_SPLIT",
-            KeySharedMode::Sticky => "STICKY",
+            KeySharedMode::Sticky | KeySharedMode::Buckets => "STICKY",
         }
     }
 }

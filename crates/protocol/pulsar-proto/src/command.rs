@@ -177,8 +177,12 @@ commands! {
     ScalableTopicClose(CommandScalableTopicClose), ScalableTopicClose;
     ScalableTopicSubscribe(CommandScalableTopicSubscribe), ScalableTopicSubscribe;
     ScalableTopicSubscribeResponse(CommandScalableTopicSubscribeResponse), ScalableTopicSubscribeResponse;
+    ScalableTopicAssignmentUpdate(CommandScalableTopicAssignmentUpdate), ScalableTopicAssignmentUpdate;
     WatchScalableTopics(CommandWatchScalableTopics), WatchScalableTopics;
     WatchScalableTopicsUpdate(CommandWatchScalableTopicsUpdate), WatchScalableTopicsUpdate;
     WatchScalableTopicsClose(CommandWatchScalableTopicsClose), WatchScalableTopicsClose;
+    WatchTcAssignments(CommandWatchTcAssignments), WatchTcAssignments;
+    WatchTcAssignmentsUpdate(CommandWatchTcAssignmentsUpdate), WatchTcAssignmentsUpdate;
+    WatchTcAssignmentsClose(CommandWatchTcAssignmentsClose), WatchTcAssignmentsClose;
     ScalableTopicUnsubscribe(CommandScalableTopicUnsubscribe), ScalableTopicUnsubscribe;
 }

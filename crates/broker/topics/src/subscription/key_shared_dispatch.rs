@@ -87,6 +87,7 @@ impl Subscription {
                 AssignError::Exhausted(Exhausted { consumers }) => {
                     format!("No more range can assigned to new consumer, assigned consumers {consumers}")
                 }
+AssignError::OtherBuckets => "entry buckets must cover the hashes 0 to 65535 in order, and be the same for all consumers".to_owned(),
                 AssignError::Refused(Refusal::NoRanges) => "Ranges for KeyShared policy must not be empty.".to_owned(),
                 AssignError::Refused(Refusal::Backwards) => "Fixed hash range start > end".to_owned(),
                 AssignError::Refused(Refusal::Conflict(key)) => match self.consumer(key) {

@@ -9,6 +9,7 @@
 //! number of bytes it counts for in its connection's outbox.
 
 mod acks;
+mod buckets;
 mod chunks;
 mod consumer;
 mod consumers;

@@ -3,6 +3,7 @@
 use std::num::NonZero;
 use std::sync::Arc;
 
+use super::buckets::Buckets;
 use super::ring::Ring;
 use super::splits::{Exhausted, Splits};
 use super::sticky::{Refusal, Sticky};
@@ -55,6 +56,7 @@ pub(super) enum Selector {
     Ring(Ring),
     Splits(Splits),
     Sticky(Sticky),
+    Buckets(Buckets),
 }
 
 /// Why a consumer cannot be given keys.
@@ -62,6 +64,7 @@ pub(super) enum Selector {
 pub(super) enum AssignError {
     Exhausted(Exhausted),
     Refused(Refusal),
+    OtherBuckets,
 }
 
 impl Selector {
@@ -71,6 +74,7 @@ impl Selector {
             (KeySharedMode::AutoSplit, Some(points)) => Selector::Ring(Ring::new(points)),
             (KeySharedMode::AutoSplit, None) => Selector::Splits(Splits::new(RANGE_END)),
             (KeySharedMode::Sticky, _) => Selector::Sticky(Sticky::default()),
+            (KeySharedMode::Buckets, _) => Selector::Buckets(Buckets::default()),
         }
     }
 
@@ -79,6 +83,7 @@ impl Selector {
         match self {
             Selector::Ring(_) => Ring::slot(hash),
             Selector::Splits(_) | Selector::Sticky(_) => range_slot(hash),
+            Selector::Buckets(buckets) => buckets.slot(hash),
         }
     }
 
@@ -87,6 +92,7 @@ impl Selector {
             Selector::Ring(_) => Ok(()),
             Selector::Splits(splits) => splits.check_add().map_err(AssignError::Exhausted),
             Selector::Sticky(sticky) => sticky.check_add(ranges).map_err(AssignError::Refused),
+            Selector::Buckets(buckets) => buckets.accepts(ranges).then_some(()).ok_or(AssignError::OtherBuckets),
         }
     }
 
@@ -95,6 +101,7 @@ impl Selector {
             Selector::Ring(ring) => ring.add(consumer, name),
             Selector::Splits(splits) => splits.add(consumer),
             Selector::Sticky(sticky) => sticky.add(consumer, ranges),
+            Selector::Buckets(buckets) => buckets.add(consumer, name, ranges),
         }
     }
 
@@ -103,6 +110,7 @@ impl Selector {
             Selector::Ring(ring) => ring.remove(consumer),
             Selector::Splits(splits) => splits.remove(consumer),
             Selector::Sticky(sticky) => sticky.remove(consumer),
+            Selector::Buckets(buckets) => buckets.remove(consumer),
         }
     }
 
@@ -111,15 +119,18 @@ impl Selector {
             Selector::Ring(ring) => ring.select(slot),
             Selector::Splits(splits) => splits.select(slot),
             Selector::Sticky(sticky) => sticky.select(slot),
+            Selector::Buckets(buckets) => buckets.select(slot),
         }
     }
 
-    /// The slot ranges of one consumer, in arbitrary order.
+    /// The slot ranges of one consumer, in arbitrary order. With buckets they are all slots, because any may move when
+    /// the consumer joins or leaves.
     pub(super) fn owned_by(&self, consumer: u64) -> Vec<OwnedRange> {
         match self {
             Selector::Ring(ring) => ring.owned_by(consumer),
             Selector::Splits(splits) => splits.owned_by(consumer).into_iter().collect(),
             Selector::Sticky(sticky) => sticky.owned_by(consumer),
+            Selector::Buckets(_) => vec![OwnedRange { first: 1, last: RANGE_END - 1, consumer }],
         }
     }
 
@@ -129,6 +140,7 @@ impl Selector {
             Selector::Ring(ring) => ring.owned(),
             Selector::Splits(splits) => splits.owned(),
             Selector::Sticky(sticky) => sticky.owned(),
+            Selector::Buckets(buckets) => buckets.owned(),
         }
     }
 }

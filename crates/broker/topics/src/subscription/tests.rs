@@ -102,6 +102,9 @@ impl Fixture {
                 let first = (key as i32 - 1) * 20_000;
                 let ranges = match self.keys.mode {
                     KeySharedMode::AutoSplit => Vec::new(),
+                    KeySharedMode::Buckets => {
+                        (0..4).map(|index| HashRange { first: index << 14, last: (index << 14) + 16_383 }).collect()
+                    }
                     KeySharedMode::Sticky => vec![HashRange { first, last: first + 19_999 }],
                 };
                 let key_shared = &KeySharedPolicy { ranges, ..self.keys.clone() };

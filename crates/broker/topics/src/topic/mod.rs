@@ -294,6 +294,7 @@ impl Topic {
                 topic.add_subscription(name.into(), cursor, true, properties, ctx);
             }
         }
+        topic.terminating = topic.is_sealed();
         topic.expect_resuming_readers(ctx);
         topic.take_over_queues(ctx.now.monotonic_ms);
         topic.tell_followers(ctx, Follower::open);
@@ -609,6 +610,7 @@ impl Topic {
         self.tick_resuming_readers(ctx);
         self.tick_traces(ctx.now.monotonic_us);
         self.continue_migration(ctx);
+        self.continue_sealing(ctx);
         self.note_idleness(ctx);
         self.report_unacked(ctx);
         self.expire_by_age(ctx);
@@ -679,6 +681,7 @@ impl Topic {
             State::DisconnectingProducers => {
                 self.state = State::Open;
                 self.disconnect_producers(ctx);
+                self.continue_sealing(ctx);
             }
             State::Draining { .. } if owes_receipts(&self.waiting) => {}
             State::Draining { replies, .. } => {

@@ -131,6 +131,7 @@ impl Topic {
                 // The topic may have become a shadow topic, or have ceased to be one.
                 self.tell_followers(ctx, Follower::reconcile);
                 self.continue_migration(ctx);
+                self.continue_sealing(ctx);
                 self.store_properties(ctx);
             }
             Some(_) | None => {}

@@ -129,6 +129,10 @@ pub(super) enum PendingOperation {
     Terminate {
         reply: Reply<Position>,
     },
+    /// The termination of a segment that has open transactions.
+    Seal {
+        reply: Reply<Position>,
+    },
 }
 
 /// How long a reader may take to reconnect after a seek.

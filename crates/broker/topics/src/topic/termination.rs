@@ -1,13 +1,20 @@
 //! Topic termination: nothing more can be published, and consumers that have caught up are notified.
+//!
+//! A segment cannot wait for its open transactions, because publishing would pause. It is *sealed* first: it takes no
+//! more messages but still takes markers, and terminates when the last transaction has ended.
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::{CloseError, Position};
+use tokio::sync::oneshot;
 
 use super::followers::Followers;
 use super::followers::transactions::TransactionBuffer;
 use super::subscriptions::PendingOperation;
 use super::{ShardContext, State, Topic};
 use crate::mailbox::Reply;
+
+/// The managed ledger property of a segment that was sealed while it had open transactions.
+const SEALED: &str = "hulse.sealed-1";
 
 impl Topic {
     /// Terminates the topic permanently, once all earlier publishes are stored. Replies with the last entry's position.
@@ -20,6 +27,9 @@ impl Topic {
         if self.ledger.terminated().is_none()
             && self.follow(Followers::transactions, ctx, TransactionBuffer::may_have_open)
         {
+            if self.name.is_segment() {
+                return self.seal(reply, ctx);
+            }
             // No marker could be written to end them, and consumers would never reach the end.
             let message = format!("cannot terminate topic {} while transactions are open in it", self.name);
             return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message))));
@@ -27,6 +37,41 @@ impl Topic {
         self.terminating = true;
         let token = self.token(PendingOperation::Terminate { reply });
         self.ledger.terminate(ctx.now, token, ctx.effects);
+    }
+
+    fn seal(&mut self, reply: Reply<Position>, ctx: &mut ShardContext<'_>) {
+        self.terminating = true;
+        self.token(PendingOperation::Seal { reply });
+        self.change_properties(vec![(SEALED.to_owned(), Some("true".to_owned()))], oneshot::channel().0, ctx);
+        if matches!(self.state, State::Open) {
+            self.state = State::DisconnectingProducers;
+            self.after_publish(ctx);
+        }
+    }
+
+    pub(super) fn is_sealed(&self) -> bool {
+        self.name.is_segment() && self.ledger.property(SEALED).is_some()
+    }
+
+    /// Confirms a seal once it and all messages are durable, and terminates the segment once no transaction is open.
+    pub(super) fn continue_sealing(&mut self, ctx: &mut ShardContext<'_>) {
+        if !self.terminating || !self.publishing.pending.is_empty() {
+            return;
+        }
+        let takes_markers = self.is_sealed() && self.ledger.managed().is_some_and(|log| log.is_writable());
+        if (takes_markers || self.ledger.terminated().is_some()) && !self.waiting.is_empty() {
+            for (_, waiting) in self.waiting.extract_if(|_, waiting| matches!(waiting, PendingOperation::Seal { .. })) {
+                if let PendingOperation::Seal { reply } = waiting {
+                    drop(reply.send(Ok(self.ledger.last_confirmed())));
+                }
+            }
+        }
+        if takes_markers
+            && self.is_serving()
+            && !self.follow(Followers::transactions, ctx, TransactionBuffer::may_have_open)
+        {
+            self.terminate(oneshot::channel().0, ctx);
+        }
     }
 
     pub(super) fn terminated(&mut self, token: u64, result: Result<Position, CloseError>, ctx: &mut ShardContext<'_>) {
@@ -45,7 +90,7 @@ impl Topic {
             }
             self.dirty = true;
         } else {
-            self.terminating = false;
+            self.terminating = self.is_sealed();
         }
         let error = |error: CloseError| BrokerError::new(BrokerErrorKind::ServiceNotReady, error.to_string());
         drop(reply.send(result.map_err(error)));

@@ -320,7 +320,7 @@ proptest! {
     #[test]
     fn no_consumer_starves_and_keys_stay_in_order(
         steps in prop::collection::vec(step(), 0..120),
-        how in 0usize..6,
+        how in 0usize..7,
         tight in any::<bool>(),
     ) {
         let (sub_type, keys, ring_points) = match how {
@@ -329,6 +329,7 @@ proptest! {
             2 => (SubscriptionType::KeyShared, keys(KeySharedMode::AutoSplit, false), Some(100)),
             3 => (SubscriptionType::KeyShared, keys(KeySharedMode::AutoSplit, false), None),
             4 => (SubscriptionType::KeyShared, keys(KeySharedMode::Sticky, false), None),
+            5 => (SubscriptionType::KeyShared, keys(KeySharedMode::Buckets, false), None),
             _ => (SubscriptionType::KeyShared, keys(KeySharedMode::AutoSplit, true), Some(3)),
         };
         let tight = match tight {
