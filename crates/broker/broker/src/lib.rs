@@ -41,6 +41,7 @@
 //! | offloading on request, and the checks of `hulse verify` | `tiered_storage` |
 //! | reading by offset | `fetching` |
 //! | partitioned topics | `partitioned` |
+//! | the watches and consumer groups of the V5 client | `streams` |
 //! | topic lists, patterns and watchers | `topic_list` |
 //! | statistics of all open topics | `stats_collection` |
 //! | admin operations on subscriptions and single messages | `subscriptions` |
@@ -92,6 +93,7 @@ mod session;
 mod shards;
 mod stats_collection;
 mod stored_message;
+pub mod streams;
 mod subscriptions;
 mod system_events;
 mod system_log;

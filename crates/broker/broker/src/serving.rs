@@ -135,6 +135,7 @@ pub(crate) struct Inner {
     session_memory: Option<TenantBudget>,
     /// Held by the one topic list watcher that may use the blocking pool to match its pattern.
     pub(crate) long_search: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) stream_groups: crate::streams::Groups,
     pub(crate) shards: Arc<Shards>,
     /// Whether [`Broker::shutdown`] has been called.
     is_shut_down: AtomicBool,
@@ -263,6 +264,7 @@ impl Broker {
         let inner = Inner {
             lookups: Semaphore::new(config.max_concurrent_lookups.min(Semaphore::MAX_PERMITS)),
             long_search: Arc::default(),
+            stream_groups: Default::default(),
             settings: resources.settings,
             memory: resources.memory,
             session_memory: config.max_session_bytes.map(|bytes| TenantBudget::new("the memory for sessions", bytes)),
@@ -271,7 +273,7 @@ impl Broker {
             config: resources.config,
             tenancy,
             ownership: ownership.clone(),
-            delete_nodes: Mutex::default(),
+            delete_nodes: Mutex::new(vec![crate::streams::delete_nodes as DeleteNodes]),
             packages: Packages::new(storage.metadata.clone(), storage.ledgers.clone()),
             ledgers: storage.ledgers.clone(),
             storage: storage.clone(),

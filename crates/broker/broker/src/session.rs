@@ -165,6 +165,9 @@ impl Session {
     pub async fn subscribe(&self, request: NewConsumer) -> Result<Consumer, BrokerError> {
         let access = Access::Consume { topic: request.topic.clone(), subscription: Some(request.subscription.clone()) };
         let (grant, closer) = self.grant_with_closer(access).await?;
+        if crate::streams::reads_in_order(&request) {
+            Box::pin(self.broker().subscribe_descendants(&request)).await?;
+        }
         let handle = grant.unless_revoked(self.broker().subscribe(request)).await?;
         // Nothing receives the closer if the session is not checked.
         let _ = closer.send(Closer::of_consumer(&handle));

@@ -4,6 +4,8 @@
 //!
 //! **Invariant:** the active segments of a layout cover every hash exactly once.
 
+pub mod group;
+
 mod layout;
 
 pub use self::layout::{Change, HashRange, Layout, MAX_BUCKETS, MAX_SEGMENTS, Segment, SegmentId, SegmentState};

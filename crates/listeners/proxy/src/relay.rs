@@ -147,7 +147,13 @@ impl Relay<'_> {
         let counters = &self.shared.counters;
         let mut frames = FrameScanner::new(match side {
             Side::Client => &[Type::Lookup, Type::AuthResponse, Type::PartitionedMetadata, Type::GetTopicsOfNamespace],
-            Side::Broker => &[Type::LookupResponse, Type::AuthChallenge, Type::CloseProducer, Type::CloseConsumer],
+            Side::Broker => &[
+                Type::LookupResponse,
+                Type::AuthChallenge,
+                Type::CloseProducer,
+                Type::CloseConsumer,
+                Type::WatchTcAssignmentsUpdate,
+            ],
         });
         let mut read_bytes = MIN_READ_BYTES;
         let mut is_writable = true;
@@ -250,6 +256,17 @@ impl Relay<'_> {
                 }
                 let effect = self.renewal(Event::BrokerAsks, authentication)?;
                 return Ok((effect == Effect::AskClient).then_some(command));
+            }
+            // The client names these addresses as its targets without a lookup.
+            (Command::WatchTcAssignmentsUpdate(update), _) => {
+                for one in update.snapshot.iter_mut().flat_map(|snapshot| &mut snapshot.assignments) {
+                    let (url, tls_url) = (one.broker_service_url.as_deref(), one.broker_service_url_tls.as_deref());
+                    if let Some(owner) = self.shared.brokers.select_address(Protocol::Binary, url, tls_url) {
+                        self.shared.brokers.record_named(Protocol::Binary, &owner);
+                        one.broker_service_url = Some(format!("pulsar://{owner}"));
+                        one.broker_service_url_tls = Some(format!("pulsar+ssl://{owner}"));
+                    }
+                }
             }
             // Remove the address of the next owner, so that the client looks it up through the proxy.
             (Command::CloseProducer(close), _) => {

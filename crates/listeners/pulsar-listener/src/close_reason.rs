@@ -8,7 +8,7 @@ use super::session::SessionViolation;
 
 /// Why a connection is closed.
 ///
-/// All reasons except the first five are the peer's fault. There is no meaningful response to them, so the connection
+/// All reasons except the first six are the peer's fault. There is no meaningful response to them, so the connection
 /// is closed without one, as Pulsar does.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CloseReason {
@@ -20,6 +20,8 @@ pub(super) enum CloseReason {
     AuthenticationFailed,
     #[error("a topic list watcher has outgrown the share of --memory-limit that the watchers of its tenant may use")]
     WatcherOutOfMemory,
+    #[error("a watch of a V5 client has failed: {0}")]
+    FeedFailed(broker::api::BrokerError),
     #[error("cannot look up the schema of a message, which is delivered again later: {0}")]
     SchemaUnavailable(broker::api::BrokerError),
     #[error(transparent)]
@@ -50,6 +52,7 @@ impl CloseReason {
             self,
             Self::Network(Closed::Stopping)
                 | Self::Refused(_)
+                | Self::FeedFailed(_)
                 | Self::AuthenticationFailed
                 | Self::TooOldToCloseResource(_)
         )

@@ -30,6 +30,7 @@ use tracing::{Instrument as _, debug, info_span, warn};
 
 use super::close_reason::CloseReason;
 use super::credentials::{Authenticated, AuthenticationFailure, Credentials};
+use super::feeds::Watched;
 use super::liveness::Liveness;
 use super::publish_pause::PublishPause;
 use super::resources::{ConsumerSlot, Consumers, ProducerSlot, Producers, RequestOutcome};
@@ -85,10 +86,10 @@ pub(super) struct Connection {
     /// Publishes that are held back because their producers are throttled by a rate limit.
     pub(super) publish_pause: PublishPause,
     pub(super) consumers: Consumers,
-    /// Topic list watchers, keyed by the id that the client chose. Dropping the sender stops the watcher.
-    pub(super) watchers: FxHashMap<u64, oneshot::Sender<()>>,
-    /// Whether a watcher has ended for lack of memory, which closes the connection.
-    pub(super) has_lost_watcher: bool,
+    /// Topic list watchers and feeds, keyed by the id that the client chose. Dropping the sender stops the watcher.
+    pub(super) watchers: FxHashMap<(Watched, u64), oneshot::Sender<()>>,
+    /// Why a watcher or feed has failed, which closes the connection.
+    pub(super) lost_watcher: Option<Box<CloseReason>>,
     /// Number of requests in progress that were started with [`Self::start_large`].
     pub(super) large_requests: u8,
     /// The peer's address, formatted as `/ip:port`.
@@ -150,7 +151,7 @@ impl Connection {
             publish_pause: PublishPause::new(transport.shard()),
             consumers: Consumers::default(),
             watchers: FxHashMap::default(),
-            has_lost_watcher: false,
+            lost_watcher: None,
             large_requests: 0,
             peer: Peer { address: Arc::clone(&address), ..Peer::default() },
             address,
@@ -448,8 +449,8 @@ impl Connection {
             while let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx) {
                 progress = true;
                 self.on_done(done);
-                if self.has_lost_watcher {
-                    return Poll::Ready(Wakeup::Closed(CloseReason::WatcherOutOfMemory));
+                if let Some(reason) = self.lost_watcher.take() {
+                    return Poll::Ready(Wakeup::Closed(*reason));
                 }
             }
             if let Err(closed) = self.transport.poll_write(cx) {

@@ -22,6 +22,7 @@
 //!
 //! - To change a protocol command, start in `serve` and its submodules (`serve::lookup` for patterns and topic list
 //!   watchers, `serve::coordinators` and `serve::transactions` for transactions).
+//! - To change what is pushed to V5 clients, start in `serve::scalable` and `feeds`.
 //! - To change authentication or credential refresh, start in `session` and `credentials`.
 //! - To change the permission that a command requires, start in `permission_checks`. Then run the tests with
 //!   `WRITE_DOCS=1` to regenerate `docs/security/rights.md`.
@@ -36,6 +37,7 @@ mod background_pool;
 mod close_reason;
 mod connection;
 mod credentials;
+mod feeds;
 mod listener;
 mod liveness;
 mod local;

@@ -21,24 +21,24 @@ pub(super) fn required_permission(command: Type) -> Option<Permission> {
         | Type::Seek
         | Type::GetLastMessageId
         | Type::ConsumerStats
-        | Type::WatchTopicListClose => Permission::Open,
-        // These are refused or have no effect.
-        Type::ScalableTopicClose
-        | Type::ScalableTopicSubscribe
+        | Type::WatchTopicListClose
+        | Type::ScalableTopicClose
         | Type::ScalableTopicUnsubscribe
-        | Type::WatchScalableTopics
+        | Type::WatchTcAssignmentsClose
         | Type::WatchScalableTopicsClose => Permission::Open,
         Type::Lookup | Type::PartitionedMetadata | Type::ScalableTopicLookup => {
             Permission::Topic(TopicOperation::Lookup)
         }
         Type::Producer => Permission::Topic(TopicOperation::Produce),
-        Type::Subscribe => Permission::Topic(TopicOperation::Consume),
+        Type::Subscribe | Type::ScalableTopicSubscribe => Permission::Topic(TopicOperation::Consume),
         // Pulsar requires no permission here, and so reveals the schema of a topic to any client.
         Type::GetSchema => Permission::Topic(TopicOperation::Lookup),
         Type::GetOrCreateSchema => Permission::Topic(TopicOperation::Produce),
-        Type::GetTopicsOfNamespace | Type::WatchTopicList => Permission::Namespace(NamespaceOperation::GetTopics),
+        Type::GetTopicsOfNamespace | Type::WatchTopicList | Type::WatchScalableTopics => {
+            Permission::Namespace(NamespaceOperation::GetTopics)
+        }
         // Checked on the topic that represents the coordinators. Pulsar checks it only when a coordinator is looked up.
-        Type::TcClientConnectRequest | Type::NewTxn => COORDINATOR_PERMISSION,
+        Type::TcClientConnectRequest | Type::NewTxn | Type::WatchTcAssignments => COORDINATOR_PERMISSION,
         // A transaction belongs to the role that began it, and the coordinator checks that role.
         Type::AddPartitionToTxn | Type::AddSubscriptionToTxn | Type::EndTxn => Permission::Open,
         // Only transaction coordinators send these commands.
@@ -73,6 +73,8 @@ pub(super) fn required_permission(command: Type) -> Option<Permission> {
         | Type::ScalableTopicUpdate
         | Type::ScalableTopicSubscribeResponse
         | Type::WatchScalableTopicsUpdate
+        | Type::ScalableTopicAssignmentUpdate
+        | Type::WatchTcAssignmentsUpdate
         | Type::TopicMigrated => return None,
     })
 }

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 
 use super::connection::{Connection, SharedConsumer};
 use super::credentials::{Authenticated, AuthenticationFailure};
+use super::feeds::Feed;
 use super::replies;
 use super::typed_consumers::TypedConsumers;
 
@@ -127,6 +128,8 @@ pub(super) enum RequestOutcome {
     },
     /// An open topic list watcher has produced an event. The receiver resolves when the watcher is closed.
     Watched(Box<WatcherEvent>, oneshot::Receiver<()>),
+    /// A feed has pushed a command, or has ended.
+    Fed(Box<Feed>, Option<Command>),
     /// The lookup of a transaction coordinator failed because no broker runs it.
     NoCoordinator {
         request_id: u64,
@@ -370,6 +373,7 @@ impl Connection {
                 }
             }
             RequestOutcome::Watched(event, cancelled) => self.on_watcher_event(*event, cancelled),
+            RequestOutcome::Fed(feed, pushed) => self.continue_feed(feed, pushed),
             RequestOutcome::NoCoordinator { request_id, error } => self.refuse_coordinator(request_id, error),
             RequestOutcome::Authenticated(result) => self.authentication_result = Some(*result),
             RequestOutcome::Nothing => {}

@@ -21,6 +21,7 @@ use runtime::clock;
 
 use super::close_reason::CloseReason;
 use super::connection::Connection;
+use super::feeds::Watched;
 use super::permission_checks::required_permission;
 use super::replies;
 use super::session::{Received, Verdict};
@@ -76,6 +77,7 @@ impl Connection {
                 supports_get_partitioned_metadata_without_auto_creation: Some(true),
                 supports_topic_watcher_reconcile: Some(true),
                 supports_scalable_topics: Some(true),
+                supports_tc_metadata_discovery: Some(true),
                 ..Default::default()
             }),
         };
@@ -136,11 +138,14 @@ impl Connection {
             Command::WatchTopicList(request) => return self.watch_topic_list(request),
             Command::WatchTopicListClose(request) => self.close_topic_watcher(request),
 
-            Command::ScalableTopicLookup(request) => self.look_up_segments(request, permission),
-            Command::ScalableTopicSubscribe(request) => self.answer(scalable::no_assignment(request.request_id)),
-            Command::WatchScalableTopics(request) => self.answer(scalable::no_watch(request.watch_id)),
-            Command::ScalableTopicUnsubscribe(request) => self.answer(replies::success(request.request_id)),
-            Command::ScalableTopicClose(_) | Command::WatchScalableTopicsClose(_) => {}
+            Command::ScalableTopicLookup(request) => self.watch_layout(request, permission),
+            Command::ScalableTopicClose(close) => self.close_feed(Watched::Layout, close.session_id),
+            Command::ScalableTopicSubscribe(request) => self.join_group(*request),
+            Command::ScalableTopicUnsubscribe(request) => self.leave_group(request),
+            Command::WatchScalableTopics(request) => self.watch_scalable_topics(*request, permission),
+            Command::WatchScalableTopicsClose(close) => self.close_feed(Watched::ScalableTopics, close.watch_id),
+            Command::WatchTcAssignments(request) => self.watch_coordinators(request.watch_id, permission),
+            Command::WatchTcAssignmentsClose(close) => self.close_feed(Watched::Coordinators, close.watch_id),
 
             Command::TcClientConnectRequest(request) => self.connect_coordinator(request),
             Command::NewTxn(request) => self.begin_transaction(request),
@@ -185,6 +190,8 @@ impl Connection {
             | Command::ScalableTopicUpdate(_)
             | Command::ScalableTopicSubscribeResponse(_)
             | Command::WatchScalableTopicsUpdate(_)
+            | Command::ScalableTopicAssignmentUpdate(_)
+            | Command::WatchTcAssignmentsUpdate(_)
             | Command::TopicMigrated(_) => return Err(CloseReason::NotForBroker(kind)),
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! Size limits for the names and properties that clients choose. The broker keeps them in memory and shows them in
 //! statistics, metrics and logs.
 
+use broker::api::{BrokerError, BrokerErrorKind};
 use pulsar_proto::Command;
 use pulsar_proto::proto::{KeyValue, ServerError};
 
@@ -30,6 +31,14 @@ impl Default for TextLimits {
 }
 
 impl TextLimits {
+    /// Checks the names in a command of the V5 client.
+    pub(super) fn check_names(&self, names: &[&str]) -> Result<(), BrokerError> {
+        let Some(name) = names.iter().find(|name| name.len() > self.name_bytes) else { return Ok(()) };
+        let message =
+            format!("a name (brokerMaxNameSize) has a max size of {} bytes, got {}", self.name_bytes, name.len());
+        Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))
+    }
+
     /// Returns the error response for a PRODUCER or SUBSCRIBE command that exceeds a limit.
     pub(super) fn refusal(&self, command: &Command) -> Option<Command> {
         let bytes = |pairs: &[KeyValue]| pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();

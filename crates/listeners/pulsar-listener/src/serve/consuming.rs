@@ -307,6 +307,7 @@ fn not_negative(time: u64) -> u64 {
 fn key_shared(meta: proto::KeySharedMeta) -> KeySharedPolicy {
     let mode = match meta.key_shared_mode() {
         proto::KeySharedMode::AutoSplit => KeySharedMode::AutoSplit,
+        proto::KeySharedMode::Sticky if meta.entry_bucket_dispatch() => KeySharedMode::Buckets,
         proto::KeySharedMode::Sticky => KeySharedMode::Sticky,
     };
     KeySharedPolicy {

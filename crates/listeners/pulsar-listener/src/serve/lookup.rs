@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use super::super::close_reason::CloseReason;
 use super::super::connection::Connection;
+use super::super::feeds::Watched;
 use super::super::replies;
 use super::super::resources::{RequestOutcome, WatcherEvent};
 use super::unix_ms;
@@ -153,7 +154,7 @@ impl Connection {
         let refusal = match self.may_evaluate(&request.topics_pattern) {
             Err(reason) => Some((ServerError::NotAllowedError, reason)),
             // The client reconciles its list. The new watcher replaces the old one.
-            Ok(()) if self.watchers.contains_key(&watcher_id) => None,
+            Ok(()) if self.watchers.contains_key(&(Watched::TopicList, watcher_id)) => None,
             Ok(()) if self.watchers.len() >= MAX_WATCHERS => Some((
                 ServerError::TooManyRequests,
                 format!("the connection already has the maximum of {MAX_WATCHERS} watchers"),
@@ -166,7 +167,7 @@ impl Connection {
             return Ok(());
         }
         let (cancel_on_drop, cancelled) = oneshot::channel();
-        self.watchers.insert(watcher_id, cancel_on_drop);
+        self.watchers.insert((Watched::TopicList, watcher_id), cancel_on_drop);
         let (shared, session, requester) = (self.shared.clone(), self.broker_session.clone(), self.list_requester());
         let (pattern, is_first) = (request.topics_pattern, request.topics_hash.is_none());
         self.start_watching(cancelled, async move {
@@ -209,7 +210,7 @@ impl Connection {
                 (watcher_id, watcher, grant)
             }
             WatcherEvent::Listed { watcher_id, request_id, result: Err(error), .. } => {
-                self.watchers.remove(&watcher_id);
+                self.watchers.remove(&(Watched::TopicList, watcher_id));
                 return self.answer(replies::refused(request_id, error));
             }
             WatcherEvent::Changed { watcher_id, watcher, grant, change } => {
@@ -223,11 +224,13 @@ impl Connection {
                 (watcher_id, watcher, grant)
             }
             // The protocol cannot tell a client that its watcher has ended, so the updates just stop.
-            WatcherEvent::Revoked { watcher_id } => return drop(self.watchers.remove(&watcher_id)),
+            WatcherEvent::Revoked { watcher_id } => {
+                return drop(self.watchers.remove(&(Watched::TopicList, watcher_id)));
+            }
             WatcherEvent::Ended(WatcherEnd::Stopping) => return,
             // The protocol cannot tell a client that its watcher has ended, and the client must not miss topics.
             WatcherEvent::Ended(WatcherEnd::OutOfMemory) => {
-                self.has_lost_watcher = true;
+                self.lost_watcher = Some(Box::new(CloseReason::WatcherOutOfMemory));
                 return;
             }
         };
@@ -248,7 +251,7 @@ impl Connection {
 
     pub(super) fn close_topic_watcher(&mut self, close: proto::CommandWatchTopicListClose) {
         // Dropping the sender stops the watcher.
-        self.watchers.remove(&close.watcher_id);
+        self.watchers.remove(&(Watched::TopicList, close.watcher_id));
         self.answer(replies::success(close.request_id));
     }
 
@@ -267,7 +270,7 @@ impl Connection {
 /// Maximum number of topic list watchers per connection. Each one holds the names of its topics in memory.
 const MAX_WATCHERS: usize = 1000;
 
-pub(super) const TOO_MANY_LOOKUPS: &str = "Failed due to too many pending lookup requests";
+const TOO_MANY_LOOKUPS: &str = "Failed due to too many pending lookup requests";
 
 /// Compiles a client's pattern. Pulsar reports an invalid one as an unknown error.
 fn compile(pattern: &str) -> Result<TopicPattern, BrokerError> {

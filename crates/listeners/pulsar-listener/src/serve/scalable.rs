@@ -1,88 +1,234 @@
-//! The commands of Pulsar's V5 client, which sees every topic as a graph of segments. A classic topic has one segment
-//! for each partition. Scalable topics are refused.
+//! The commands of Pulsar's V5 client, which sees every topic as a graph of segments. Each of them opens a feed.
 
-use std::sync::Arc;
+use std::time::Duration;
 
 use authorization::Permission;
-use broker::api::{BrokerError, BrokerErrorKind, Resource};
-use pulsar_proto::proto::{self, ServerError};
-use pulsar_proto::{Command, TopicName};
+use broker::api::{Access, Broker, BrokerError, BrokerErrorKind, Resource, Session, coordinators_topic};
+use broker::scalable::{HashRange, Segment};
+use broker::streams::{GroupKind, Member, Share};
+use futures_util::future::join_all;
+use pulsar_proto::proto::command_scalable_topic_subscribe::ConsumerType;
+use pulsar_proto::topics_hash::topics_hash;
+use pulsar_proto::{NamespaceName, TopicName, proto};
+use tokio::time::{sleep, timeout};
 
 use super::super::connection::Connection;
+use super::super::feeds::{Pusher, Watched, patiently};
 use super::super::replies;
-use super::lookup::TOO_MANY_LOOKUPS;
 
-/// The number of key hashes that the segments of a topic divide among them.
-const HASHES: u32 = 1 << 16;
+/// How often the brokers of the transaction coordinators are looked up. It takes a lookup to replace a dead one.
+const COORDINATORS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An upper bound for the encoded size of a segment without the name of its partitioned topic.
-const SEGMENT_BYTES: usize = 56;
+/// How long a layout waits for the address of its controller, without which it is usable too.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Connection {
-    pub(super) fn look_up_segments(&mut self, request: proto::CommandScalableTopicLookup, permission: Permission) {
-        let (broker, session) = (self.shared.broker.clone(), self.broker_session.clone());
-        let permit = Arc::clone(&self.shared.lookups).try_acquire_owned();
-        let mut update = proto::CommandScalableTopicUpdate { session_id: request.session_id, ..Default::default() };
-        let found = async move {
-            let _permit = permit.map_err(|_| BrokerError::new(BrokerErrorKind::TooManyRequests, TOO_MANY_LOOKUPS))?;
-            let topic = TopicName::parse(&request.topic)
-                .map_err(|error| BrokerError::new(BrokerErrorKind::InvalidTopicName, error.to_string()))?;
-            session.check(permission, Resource::Topic(&topic), "Lookup").await?;
-            broker.check_not_scalable(&topic).await?;
-            let count = broker.partitions(&topic, request.create_if_missing()).await?;
-            if count > HASHES
-                || count as usize * (topic.as_str().len() + SEGMENT_BYTES) > broker.config().max_message_bytes
-            {
-                let message = format!("{topic} has too many partitions for the V5 API: use the classic client");
-                return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
-            }
-            Ok::<_, BrokerError>((graph(&topic, count), topic))
-        };
-        self.start_large(async move {
-            match found.await {
-                Ok((graph, topic)) => {
-                    update.dag = Some(graph);
-                    update.resolved_topic_name =
-                        Some(format!("topic://{}/{}", topic.namespace_str(), topic.local_name()));
+    pub(super) fn watch_layout(&mut self, request: proto::CommandScalableTopicLookup, permission: Permission) {
+        let (session, limits) = (self.broker_session.clone(), self.shared.config.text_limits);
+        // Any Hulse broker serves a consumer group, but only the controller if that runs Pulsar. Its address may be
+        // out of reach for a client that needs an advertised listener.
+        let mut names_controller = !self.shared.config.standalone && self.shared.broker.config().listeners.is_empty();
+        self.start_feed(Watched::Layout, request.session_id, |client| async move {
+            limits.check_names(&[&request.topic])?;
+            let (broker, topic) = (session.broker(), parse_topic(&request.topic)?);
+            let check = || session.check(permission, Resource::Topic(&topic), "Lookup");
+            patiently(check).await?;
+            let mut watcher = patiently(|| broker.watch_segments(&topic, request.create_if_missing())).await?;
+            loop {
+                let segments = watcher.layout().segments.values().map(segment).collect();
+                let mut graph = proto::SegmentGraph { epoch: watcher.layout().epoch, segments, ..Default::default() };
+                // Clients read the address only from the first answer.
+                if std::mem::take(&mut names_controller)
+                    && watcher.is_scalable()
+                    && let Ok(Ok(controller)) =
+                        timeout(CONTROLLER_TIMEOUT, Box::pin(broker.controller_of(&topic))).await
+                {
+                    graph.controller_broker_url = Some(controller.service_url).filter(|url| !url.is_empty());
+                    graph.controller_broker_url_tls = controller.service_url_tls;
                 }
-                Err(error) => {
-                    update.error = Some(replies::server_error(error.kind) as i32);
-                    update.message = Some(error.message);
-                }
+                let update = proto::CommandScalableTopicUpdate {
+                    session_id: request.session_id,
+                    dag: Some(graph),
+                    resolved_topic_name: Some(format!("topic://{}/{}", topic.namespace_str(), topic.local_name())),
+                    ..Default::default()
+                };
+                client.push(update).await;
+                watcher.changed().await?;
+                patiently(check).await?;
             }
-            Command::from(update)
+        });
+    }
+
+    pub(super) fn join_group(&mut self, request: proto::CommandScalableTopicSubscribe) {
+        let (session, limits) = (self.broker_session.clone(), self.shared.config.text_limits);
+        self.start_feed_with_close(
+            (Watched::Assignment, request.consumer_id),
+            request.request_id,
+            |client, closed| async move {
+                limits.check_names(&[&request.topic, &request.subscription, &request.consumer_name])?;
+                let topic = parse_topic(&request.topic)?;
+                let access = Access::Consume { topic: topic.clone(), subscription: Some(request.subscription.clone()) };
+                let grant = session.grant(access).await?;
+                let kind = match request.consumer_type() {
+                    ConsumerType::Stream => GroupKind::Stream,
+                    ConsumerType::Checkpoint => GroupKind::Checkpoint,
+                };
+                let join = || session.broker().join_group(&topic, &request.subscription, kind, &request.consumer_name);
+                let mut member = patiently(join).await?;
+                // A member that has left or lost its permission is sent nothing more.
+                let ended = runtime::select! {
+                    biased;
+                    closed = closed => match closed {
+                        Ok(()) => Ok(()),
+                        Err(_) => return Ok(()),
+                    },
+                    reason = grant.revoked() => Err(reason),
+                    ended = push_assignments(&client, &request, &topic, &mut member) => ended,
+                };
+                member.leave();
+                ended
+            },
+        );
+    }
+
+    pub(super) fn leave_group(&mut self, request: proto::CommandScalableTopicUnsubscribe) {
+        self.close_feed(Watched::Assignment, request.consumer_id);
+        self.answer(replies::success(request.request_id));
+    }
+
+    pub(super) fn watch_scalable_topics(&mut self, request: proto::CommandWatchScalableTopics, permission: Permission) {
+        let (session, limits) = (self.broker_session.clone(), self.shared.config.text_limits);
+        let proto::CommandWatchScalableTopics { watch_id, namespace, property_filters, current_hash } = request;
+        self.start_feed(Watched::ScalableTopics, watch_id, |client| async move {
+            limits.check_names(&[&namespace, current_hash.as_deref().unwrap_or_default()])?;
+            let namespace = NamespaceName::parse(&namespace).map_err(invalid_name)?;
+            let check = || session.check(permission, Resource::Namespace(&namespace), "WatchScalableTopics");
+            patiently(check).await?;
+            let filters: Vec<_> = property_filters.into_iter().map(|pair| (pair.key, pair.value)).collect();
+            let mut watcher = patiently(|| session.broker().watch_scalable_topics(&namespace, &filters)).await?;
+            let update = |snapshot, diff| proto::CommandWatchScalableTopicsUpdate {
+                watch_id,
+                snapshot,
+                diff,
+                ..Default::default()
+            };
+            if current_hash != Some(topics_hash(&watcher.topics())) {
+                client.push(update(Some(proto::ScalableTopicsSnapshot { topics: watcher.topics() }), None)).await;
+            }
+            loop {
+                let change = watcher.changed().await?;
+                patiently(check).await?;
+                client
+                    .push(update(None, Some(proto::ScalableTopicsDiff { added: change.new, removed: change.deleted })))
+                    .await;
+            }
+        });
+    }
+
+    pub(super) fn watch_coordinators(&mut self, watch_id: u64, permission: Permission) {
+        // A client needs one such feed, and each causes lookups.
+        self.watchers.retain(|(kind, _), _| *kind != Watched::Coordinators);
+        let session = self.broker_session.clone();
+        self.start_feed(Watched::Coordinators, watch_id, |client| {
+            push_coordinators(client, session, watch_id, permission)
         });
     }
 }
 
-/// Refuses a stream consumer or a group of checkpoint consumers, as Pulsar does on a classic topic.
-pub(super) fn no_assignment(request_id: u64) -> Command {
-    let message = "stream consumers and consumer groups need a scalable topic, which Hulse does not serve: \
-                   use a queue consumer, or a Failover or Key_Shared subscription of the classic client";
-    let (error, message) = (Some(ServerError::NotAllowedError as i32), Some(message.to_owned()));
-    proto::CommandScalableTopicSubscribeResponse { request_id, error, message }.into()
+async fn push_assignments(
+    client: &Pusher,
+    request: &proto::CommandScalableTopicSubscribe,
+    topic: &TopicName,
+    member: &mut Member,
+) -> Result<(), BrokerError> {
+    let (request_id, consumer_id, mut sent) = (request.request_id, request.consumer_id, None);
+    loop {
+        let group = member.changed().await?;
+        let segments = member.shares(&group).into_iter().map(|share| assigned(topic, share)).collect();
+        let assignment = proto::SegmentAssignment { layout_epoch: group.layout().epoch, segments };
+        match sent.replace(assignment.clone()) {
+            None => {
+                let assignment = Some(assignment);
+                client
+                    .push(proto::CommandScalableTopicSubscribeResponse { request_id, assignment, ..Default::default() })
+                    .await;
+            }
+            Some(before) if before.segments == assignment.segments => {}
+            Some(_) => client.push(proto::CommandScalableTopicAssignmentUpdate { consumer_id, assignment }).await,
+        }
+    }
 }
 
-/// Refuses a consumer of a whole namespace.
-pub(super) fn no_watch(watch_id: u64) -> Command {
-    let message = "a consumer of a namespace reads only scalable topics, which Hulse does not serve: \
-                   use a pattern subscription of the classic client";
-    let (error, message) = (Some(ServerError::NotAllowedError as i32), Some(message.to_owned()));
-    proto::CommandWatchScalableTopicsUpdate { watch_id, error, message }.into()
+async fn push_coordinators(
+    client: Pusher,
+    session: Session,
+    watch_id: u64,
+    permission: Permission,
+) -> Result<(), BrokerError> {
+    session.check(permission, Resource::Topic(&coordinators_topic()), "use transactions").await?;
+    let broker = session.broker();
+    if !broker.has_transactions() {
+        return Err(BrokerError::new(BrokerErrorKind::NotAllowed, replies::NO_TRANSACTIONS));
+    }
+    let count = patiently(|| broker.transactions().coordinators()).await?;
+    let mut sent = None;
+    loop {
+        let snapshot = Some(coordinators(broker, count).await);
+        if snapshot != sent {
+            sent.clone_from(&snapshot);
+            client.push(proto::CommandWatchTcAssignmentsUpdate { watch_id, snapshot, ..Default::default() }).await;
+        }
+        sleep(COORDINATORS_INTERVAL).await;
+    }
 }
 
-/// `partitions` is 0 for a topic that is not partitioned, and at most [`HASHES`].
-fn graph(topic: &TopicName, partitions: u32) -> proto::SegmentGraph {
-    let count = partitions.max(1);
-    let (width, created_at_ms) = (HASHES / count, super::unix_ms());
-    let segment = |index: u32| proto::Segment {
-        segment_id: index.into(),
-        hash_start: index * width,
-        hash_end: if index + 1 == count { HASHES - 1 } else { (index + 1) * width - 1 },
-        sealed: false,
-        created_at_epoch: 0,
-        created_at_ms,
-        legacy_topic_name: Some(if partitions == 0 { topic.to_string() } else { topic.partition(index).to_string() }),
+/// Looks the coordinators up. The client keeps the last address of one that is left out.
+async fn coordinators(broker: &Broker, parallelism: u32) -> proto::TcAssignments {
+    let find = |id: u32| async move {
+        let owner = broker.lookup(&coordinators_topic().partition(id)).await.ok()?;
+        let broker_service_url = Some(owner.service_url).filter(|url| !url.is_empty());
+        Some(proto::TcAssignment {
+            tc_id: id.into(),
+            broker_service_url,
+            broker_service_url_tls: owner.service_url_tls,
+        })
     };
-    proto::SegmentGraph { epoch: 0, segments: (0..count).map(segment).collect() }
+    let assignments = join_all((0..parallelism).map(find)).await.into_iter().flatten().collect();
+    proto::TcAssignments { parallelism, assignments }
+}
+
+fn segment(segment: &Segment) -> proto::Segment {
+    proto::Segment {
+        segment_id: segment.id,
+        hash_start: segment.hash_range.start.into(),
+        hash_end: segment.hash_range.end.into(),
+        sealed: !segment.is_active(),
+        parent_ids: segment.parent_ids.clone(),
+        child_ids: segment.child_ids.clone(),
+        created_at_epoch: segment.created_at_epoch,
+        sealed_at_epoch: segment.sealed_at_epoch.try_into().ok(),
+        created_at_ms: segment.created_at_ms,
+        sealed_at_ms: segment.sealed_at_ms.try_into().ok(),
+        legacy_topic_name: segment.legacy_topic_name.clone(),
+        entry_bucket_splits: segment.entry_bucket_splits.iter().copied().map(u32::from).collect(),
+    }
+}
+
+fn assigned(topic: &TopicName, Share { segment, is_shared }: Share<'_>) -> proto::AssignedSegment {
+    let range = |range: HashRange| proto::IntRange { start: range.start.into(), end: range.end.into() };
+    proto::AssignedSegment {
+        segment_id: segment.id,
+        hash_start: segment.hash_range.start.into(),
+        hash_end: segment.hash_range.end.into(),
+        segment_topic: segment.topic(topic).to_string(),
+        bucket_ranges: if is_shared { segment.bucket_ranges().into_iter().map(range).collect() } else { Vec::new() },
+    }
+}
+
+fn parse_topic(name: &str) -> Result<TopicName, BrokerError> {
+    TopicName::parse(name).map_err(invalid_name)
+}
+
+fn invalid_name(error: impl std::fmt::Display) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::InvalidTopicName, error.to_string())
 }

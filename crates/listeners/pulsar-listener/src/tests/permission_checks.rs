@@ -90,6 +90,13 @@ fn sample(kind: Type, topic: &str) -> Command {
             proto::CommandPartitionedTopicMetadata { topic, request_id: 1, ..Default::default() }.into()
         }
         Type::ScalableTopicLookup => proto::CommandScalableTopicLookup { topic, ..Default::default() }.into(),
+        Type::ScalableTopicSubscribe => {
+            proto::CommandScalableTopicSubscribe { topic, subscription: "s".into(), ..Default::default() }.into()
+        }
+        Type::WatchScalableTopics => {
+            proto::CommandWatchScalableTopics { namespace: "t/n".into(), ..Default::default() }.into()
+        }
+        Type::WatchTcAssignments => Command::WatchTcAssignments(Default::default()),
         Type::Producer => producer(1, &topic),
         Type::Subscribe => subscribe(1, &topic),
         Type::GetSchema => Command::GetSchema(proto::CommandGetSchema { topic, request_id: 1, ..Default::default() }),
@@ -124,6 +131,9 @@ fn refusal(answer: &Command) -> Option<String> {
     let (error, message) = match answer {
         Command::Error(error) => (Some(error.error), Some(error.message.clone())),
         Command::ScalableTopicUpdate(response) => (response.error, response.message.clone()),
+        Command::ScalableTopicSubscribeResponse(response) => (response.error, response.message.clone()),
+        Command::WatchScalableTopicsUpdate(response) => (response.error, response.message.clone()),
+        Command::WatchTcAssignmentsUpdate(response) => (response.error, response.message.clone()),
         Command::LookupTopicResponse(response) => (response.error, response.message.clone()),
         Command::PartitionMetadataResponse(response) => (response.error, response.message.clone()),
         Command::GetSchemaResponse(response) => (response.error_code, response.error_message.clone()),
@@ -156,10 +166,12 @@ fn every_command_is_allowed_only_with_its_permission() {
                 Type::Lookup => ("producer consumer admin root", "Lookup"),
                 Type::PartitionedMetadata => ("producer consumer admin root", "Get Partition Metadata"),
                 Type::Producer => ("producer admin root", "Produce"),
-                Type::Subscribe => ("consumer admin root", "subscribe"),
+                Type::Subscribe | Type::ScalableTopicSubscribe => ("consumer admin root", "subscribe"),
                 Type::GetSchema => ("producer consumer admin root", "Get Schema"),
                 Type::GetOrCreateSchema => ("producer admin root", "Get or Create Schema"),
-                Type::TcClientConnectRequest | Type::NewTxn => ("consumer root", "use transactions"),
+                Type::TcClientConnectRequest | Type::NewTxn | Type::WatchTcAssignments => {
+                    ("consumer root", "use transactions")
+                }
                 Type::EndTxnOnPartition | Type::EndTxnOnSubscription => ("root", "take part in a transaction"),
                 _ => ("producer consumer admin root", ""),
             };

@@ -1,0 +1,72 @@
+//! Makes a stream consumer's subscription exist on a segment before the consumer gets there. The client would create it
+//! at the end, and skip what was published while it read the parents.
+
+use std::collections::BTreeSet;
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::Position;
+use pulsar_proto::TopicName;
+use topics::{InitialPosition, NewConsumer, SubscriptionType};
+
+use crate::scalable::{Layout, SegmentId};
+use crate::serving::Broker;
+
+/// Whether the consumer may be the part of a stream consumer that reads one segment.
+pub(crate) fn reads_in_order(consumer: &NewConsumer) -> bool {
+    (consumer.topic.is_segment() || consumer.metadata.contains_key("__pulsar.v5.managed"))
+        && consumer.durable
+        && consumer.topic.is_persistent()
+        && consumer.sub_type != SubscriptionType::Shared
+}
+
+impl Broker {
+    /// If the consumer is about to create its subscription on a sealed segment, creates it on all descendants first.
+    pub(crate) async fn subscribe_descendants(&self, consumer: &NewConsumer) -> Result<(), BrokerError> {
+        let NewConsumer { topic, subscription, .. } = consumer;
+        let Some(layout) = self.layout(topic).await? else { return Ok(()) };
+        let sealed = layout.segments.values().find(|one| !one.is_active() && one.topic(topic) == *topic);
+        let Some(sealed) = sealed else { return Ok(()) };
+        if self.segment_backlog(topic, subscription).await?.is_some()
+            || !self.effective_policies(topic).await?.auto_subscription_creation
+        {
+            return Ok(());
+        }
+        let at =
+            if consumer.initial_position == InitialPosition::Earliest { Position::EARLIEST } else { Position::LATEST };
+        let mut descendants = BTreeSet::from_iter(sealed.child_ids.clone());
+        while let Some(id) = descendants.pop_first() {
+            let segment = layout.segment(id)?;
+            self.ensure_subscription(&segment.topic(topic), subscription, at).await?;
+            descendants.extend(segment.child_ids.iter().filter(|child| **child > id));
+        }
+        Ok(())
+    }
+
+    /// Returns whether a subscription has acknowledged all of a sealed segment. If so, it exists on the children.
+    pub(super) async fn pass_on_if_drained(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        layout: &Layout,
+        id: SegmentId,
+    ) -> Result<bool, BrokerError> {
+        let segment = layout.segment(id)?;
+        if self.segment_backlog(&segment.topic(topic), subscription).await? != Some(0) {
+            return Ok(false);
+        }
+        for child in &segment.child_ids {
+            self.ensure_subscription(&layout.segment(*child)?.topic(topic), subscription, Position::EARLIEST).await?;
+        }
+        Ok(true)
+    }
+
+    async fn ensure_subscription(&self, segment: &TopicName, name: &str, at: Position) -> Result<(), BrokerError> {
+        if self.segment_backlog(segment, name).await?.is_some() {
+            return Ok(());
+        }
+        match self.create_subscription(segment, name, at).await {
+            Err(error) if error.kind == BrokerErrorKind::AlreadyExists => Ok(()),
+            created => created,
+        }
+    }
+}

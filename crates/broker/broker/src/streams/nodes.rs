@@ -1,0 +1,135 @@
+//! The members of consumer groups in the metadata store. The nodes are empty, and all names are form-encoded.
+//!
+//! | Below `/hulse/stream-groups-1/TENANT/NAMESPACE/TOPIC` | Meaning |
+//! |---|---|
+//! | `GROUP@stream`, `GROUP@checkpoint` | A group. It is rewritten when its subscription has been moved back. |
+//! | `…/NAME@` | A member, until it leaves or its grace period ends. |
+//! | `…/NAME@NUMBER` | Its connection. The node is ephemeral. |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use broker_types::BrokerError;
+use bytes::Bytes;
+use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
+use pulsar_proto::TopicName;
+use pulsar_proto::topic_name::{decode_form, encode_form};
+use tenancy::metadata_error;
+
+use super::GroupKind;
+use crate::deletion::{Deleted, DeletingNodes};
+use crate::serving::Broker;
+
+const ROOT: &str = "/hulse/stream-groups-1";
+
+/// The nodes of one group.
+#[derive(Clone)]
+pub(super) struct GroupNodes {
+    pub(super) broker: Broker,
+    pub(super) path: String,
+}
+
+impl Broker {
+    /// Returns the names of a topic's stream consumers by subscription, without those that are disconnected.
+    pub async fn stream_consumers(&self, topic: &TopicName) -> Result<BTreeMap<String, Vec<String>>, BrokerError> {
+        let (path, mut all) = (topic_path(topic), BTreeMap::new());
+        for node in self.inner().storage.metadata.children(&path).await.map_err(|error| metadata_error(&path, error))? {
+            let Some(group) = node.strip_suffix("@stream").and_then(decode_form) else { continue };
+            let listed = GroupNodes::new(self, topic, &group, GroupKind::Stream).list().await?;
+            let mut names: Vec<_> =
+                listed.into_iter().filter_map(|(name, connection)| connection.and(Some(name))).collect();
+            names.dedup();
+            all.insert(group.into_owned(), names);
+        }
+        Ok(all)
+    }
+
+    /// Tells the stream consumers of a subscription that drained segments may have a backlog again.
+    pub async fn rewind_stream_group(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
+        let nodes = GroupNodes::new(self, topic, subscription, GroupKind::Stream);
+        if !nodes.list().await?.is_empty() {
+            nodes.store().put(&nodes.path, Bytes::new(), Expected::Any).await.map_err(|error| nodes.failed(error))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the groups of a topic that is being deleted.
+    pub async fn forget_stream_groups(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        let path = topic_path(topic);
+        self.inner().storage.metadata.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
+    }
+}
+
+/// Deletes the groups of a namespace or tenant. What a crash has left of a classic topic's groups expires when they are used.
+pub(crate) fn delete_nodes<'a>(store: &'a dyn MetadataStore, deleted: Deleted<'a>) -> DeletingNodes<'a> {
+    Box::pin(async move {
+        match deleted {
+            Deleted::Namespace(name) if name.cluster().is_none() => {
+                store.delete_recursive(&format!("{ROOT}/{name}")).await
+            }
+            Deleted::Tenant(name) => store.delete_recursive(&format!("{ROOT}/{name}")).await,
+            Deleted::Namespace(_) | Deleted::Topic(_) | Deleted::InactiveTopic(_) => Ok(()),
+        }
+    })
+}
+
+impl GroupNodes {
+    pub(super) fn new(broker: &Broker, topic: &TopicName, group: &str, kind: GroupKind) -> Self {
+        let kind = match kind {
+            GroupKind::Stream => "stream",
+            GroupKind::Checkpoint => "checkpoint",
+        };
+        Self { broker: broker.clone(), path: format!("{}/{}@{kind}", topic_path(topic), encode_form(group)) }
+    }
+
+    /// Returns the name and the connection of each node.
+    pub(super) async fn list(&self) -> Result<BTreeSet<(String, Option<u64>)>, BrokerError> {
+        let nodes = self.store().children(&self.path).await.map_err(|error| self.failed(error))?;
+        let parts = nodes.iter().filter_map(|node| node.split_once('@'));
+        Ok(parts.filter_map(|(name, number)| Some((decode_form(name)?.into_owned(), number.parse().ok()))).collect())
+    }
+
+    pub(super) async fn create(&self, name: &str, connection: Option<u64>) -> Result<(), BrokerError> {
+        let mode = if connection.is_some() { CreateMode::Ephemeral } else { CreateMode::Persistent };
+        match self.store().create(&self.node(name, connection), Bytes::new(), mode).await {
+            Ok(_) | Err(MetadataError::BadVersion { .. }) => Ok(()),
+            Err(error) => Err(self.failed(error)),
+        }
+    }
+
+    pub(super) async fn delete(&self, name: &str, connection: Option<u64>) -> Result<(), BrokerError> {
+        match self.store().delete(&self.node(name, connection), Expected::Any).await {
+            Ok(()) | Err(MetadataError::NotFound { .. } | MetadataError::InvalidPath { .. }) => Ok(()),
+            Err(error) => Err(self.failed(error)),
+        }
+    }
+
+    /// Deletes the nodes of the group and its topic if they have no children. One that stays does no harm.
+    pub(super) async fn delete_if_empty(&self) {
+        if self.store().delete(&self.path, Expected::Any).await.is_ok()
+            && let Some((topic, _)) = self.path.rsplit_once('/')
+        {
+            let _ = self.store().delete(topic, Expected::Any).await;
+        }
+    }
+
+    pub(super) fn store(&self) -> &dyn MetadataStore {
+        &*self.broker.inner().storage.metadata
+    }
+
+    fn node(&self, name: &str, connection: Option<u64>) -> String {
+        format!(
+            "{}/{}@{}",
+            self.path,
+            encode_form(name),
+            connection.map_or_else(String::new, |number| number.to_string())
+        )
+    }
+
+    fn failed(&self, error: MetadataError) -> BrokerError {
+        metadata_error(&self.path, error)
+    }
+}
+
+fn topic_path(topic: &TopicName) -> String {
+    format!("{ROOT}/{}/{}", topic.namespace_str(), topic.partitioned_topic().encoded_local_name())
+}
