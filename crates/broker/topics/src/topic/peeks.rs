@@ -48,6 +48,11 @@ impl Topic {
         reply: Reply<LastMessageId>,
         ctx: &mut ShardContext<'_>,
     ) {
+        // A checkpoint consumer leaves a sealed segment at this message, and would miss those that are committed later.
+        if subscription.is_some() && self.is_sealed() && self.ledger.terminated().is_none() {
+            let message = format!("the last message of {} is not known until its transactions have ended", self.name);
+            return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::TransactionConflict, message))));
+        }
         self.follow(Followers::transactions, ctx, Follower::advance);
         if !self.followers.transactions.is_at_end() {
             let query = DeferredQuery::LastMessage(LastMessageQuery { subscription, reply });

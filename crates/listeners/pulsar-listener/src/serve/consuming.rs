@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckId, AckIds, AckRequest, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, NewConsumer,
-    RESUMING_READER, Redeliver, SeekTo, SubscriptionType, TxnId,
+    Ack, AckId, AckIds, AckRequest, BrokerErrorKind, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy,
+    NewConsumer, RESUMING_READER, Redeliver, SeekTo, SubscriptionType, TxnId,
 };
 use pulsar_proto::proto::base_command::Type;
 use pulsar_proto::proto::command_ack::AckType;
@@ -22,6 +22,10 @@ use super::super::topic_list_history::PatternHint;
 use super::coordinators::transactional_ack;
 use super::schemas::schema_of;
 use super::{properties, unix_ms};
+
+/// How often, and at which interval, a segment is asked for a last message that it does not know yet.
+const LAST_MESSAGE_ATTEMPTS: u32 = 100;
+const LAST_MESSAGE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Connection {
     pub(super) fn subscribe(&mut self, mut request: proto::CommandSubscribe) -> Result<(), CloseReason> {
@@ -283,7 +287,17 @@ impl Connection {
             return self.answer(no_consumer(request_id));
         };
         self.start(async move {
-            RequestOutcome::Answer(replies::last_message_id(request_id, consumer.last_message_id().await))
+            let mut last = consumer.last_message_id().await;
+            let (consumer, mut attempts) = (Arc::downgrade(&{ consumer }), 1..LAST_MESSAGE_ATTEMPTS);
+            // A sealed segment waits for its transactions. After an error, the client would ask again without a pause.
+            while last.as_ref().is_err_and(|error| error.kind == BrokerErrorKind::TransactionConflict)
+                && attempts.next().is_some()
+            {
+                tokio::time::sleep(LAST_MESSAGE_INTERVAL).await;
+                let Some(consumer) = consumer.upgrade() else { break };
+                last = consumer.last_message_id().await;
+            }
+            RequestOutcome::Answer(replies::last_message_id(request_id, last))
         });
     }
 

@@ -25,9 +25,11 @@ const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(2);
 impl Connection {
     pub(super) fn watch_layout(&mut self, request: proto::CommandScalableTopicLookup, permission: Permission) {
         let (session, limits) = (self.broker_session.clone(), self.shared.config.text_limits);
-        // Any Hulse broker serves a consumer group, but only the controller if that runs Pulsar. Its address may be
-        // out of reach for a client that needs an advertised listener.
-        let mut names_controller = !self.shared.config.standalone && self.shared.broker.config().listeners.is_empty();
+        // Any Hulse broker serves a consumer group, but only the controller if that runs Pulsar. The client always takes
+        // the controller's default plaintext address, which fails with TLS or an advertised listener.
+        let config = self.shared.broker.config();
+        let mut names_controller =
+            !self.shared.config.standalone && config.listeners.is_empty() && config.service_url_tls.is_none();
         self.start_feed(Watched::Layout, request.session_id, |client| async move {
             limits.check_names(&[&request.topic])?;
             let (broker, topic) = (session.broker(), parse_topic(&request.topic)?);
