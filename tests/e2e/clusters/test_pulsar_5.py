@@ -81,9 +81,6 @@ def test_the_commands_of_newer_clients(server):
     last = wire.fields(wire.fields(update[2])[2])
     assert (kind, update[1], update[5]) == (71, 4, b"topic://public/default/p")
     assert (last[1], last[2], last[3], last[11]) == (2, 43690, 65535, b"persistent://public/default/p-partition-2")
-    assert b"scalable topic" in ask(connection, 70, field(1, 5) + field(2, "topic://public/default/x"))[1][4]
-    assert b"queue consumer" in ask(connection, 73, field(1, 6))[1][3]
-    assert b"pattern subscription" in ask(connection, 76, field(1, 7))[1][5]
     watch = field(1, 8) + field(2, 1) + field(3, "public/default") + field(4, "persistent://public/default/n.*")
     assert [ask(connection, 64, watch)[0] for _ in range(2)] == [65, 65]
     server.call("PUT", f"{TOPICS}/new")

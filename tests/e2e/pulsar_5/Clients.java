@@ -1,56 +1,322 @@
+import java.io.BufferedReader;
+import java.io.InputStreamReader;
 import java.time.Duration;
-import java.util.HashSet;
-import java.util.concurrent.Callable;
-import org.apache.pulsar.client.api.v5.Checkpoint;
-import org.apache.pulsar.client.api.v5.PulsarClient;
+import java.util.*;
+import java.util.concurrent.*;
+import org.apache.pulsar.client.api.v5.*;
+import org.apache.pulsar.client.api.v5.config.*;
 import org.apache.pulsar.client.api.v5.schema.Schema;
 
-/** Runs the V5 client. The arguments are a service URL and classic topics. */
+/**
+ * Checks a server with the V5 client. The arguments are a service URL and the names of checks, each of which has a
+ * namespace of its own. A line of output that begins with `?` asks the caller for a REST request or a kill.
+ */
 public class Clients {
-    static final int COUNT = 300;
-    static final Duration WAIT = Duration.ofSeconds(60);
+    static final int KEYS = 20;
+    static final Duration WAIT = Duration.ofSeconds(90), SILENCE = Duration.ofSeconds(1);
+    static final Schema<String> TEXT = Schema.string();
+    static final BufferedReader ANSWERS = new BufferedReader(new InputStreamReader(System.in));
+    static PulsarClient client;
+    static String url, namespace, topic;
+
+    interface Source { Message<String> receive(Duration timeout) throws Exception; }
 
     public static void main(String[] arguments) throws Exception {
-        try (var client = PulsarClient.builder().serviceUrl(arguments[0]).build()) {
-            for (int index = 1; index < arguments.length; index++) {
-                exchange(client, arguments[index]);
+        url = arguments[0];
+        int failures = 0;
+        for (var name : List.of(arguments).subList(1, arguments.length)) {
+            namespace = "public/" + name;
+            topic = "topic://" + namespace + "/x";
+            var builder = PulsarClient.builder().serviceUrl(url);
+            if (name.startsWith("transactions")) {
+                builder.transactionPolicy(TransactionPolicy.builder().timeout(Duration.ofMinutes(5)).build());
             }
-            var text = Schema.string();
-            refused(() -> client.newProducer(text).topic("topic://public/default/x").create());
-            refused(() -> client.newStreamConsumer(text).topic(arguments[1]).subscriptionName("x").subscribe());
-            refused(() -> client.newQueueConsumer(text).namespace("public/default").subscriptionName("x").subscribe());
+            long start = System.nanoTime();
+            try (var opened = builder.build()) {
+                client = opened;
+                change("PUT namespaces/NS");
+                change("POST namespaces/NS/retention {\"retentionTimeInMinutes\":-1,\"retentionSizeInMB\":-1}");
+                Clients.class.getDeclaredMethod(name).invoke(null);
+                System.out.printf("! %s: passed in %.1f s%n", name, (System.nanoTime() - start) / 1e9);
+            } catch (Exception error) {
+                failures++;
+                System.out.println("! " + name + ": FAILED");
+                Objects.requireNonNullElse(error.getCause(), error).printStackTrace();
+            }
+        }
+        System.exit(failures);
+    }
+
+    static void classic() throws Exception {
+        change("PUT persistent/NS/parts/partitions 3");
+        for (var name : List.of("plain", "parts")) {
+            topic = "persistent://" + namespace + "/" + name;
+            exchange();
+            expect(409, ask("PUT scalable/NS/" + name + " {}"));
         }
     }
 
-    static void exchange(PulsarClient client, String topic) throws Exception {
-        var text = Schema.string();
-        try (var queue = client.newQueueConsumer(text).topic(topic).subscriptionName("s").subscribe();
-                var reader = client.newCheckpointConsumer(text).topic(topic).startPosition(Checkpoint.earliest()).create();
-                var producer = client.newProducer(text).topic(topic).create()) {
-            for (int number = 0; number < COUNT; number++) {
-                producer.async().newMessage().key("k" + number % 20).value("m" + number).send();
+    static void routing() throws Exception {
+        change("PUT X?numInitialSegments=2 {}");
+        try (var first = stream("a"); var second = stream("b"); var producer = producer()) {
+            for (var key : List.of("a", "key-1", "hello")) {
+                producer.newMessage().key(key).value(key).send();
+                expect(key, acknowledging(key.equals("key-1") ? second : first).receive(WAIT).value());
             }
-            var queued = new HashSet<String>();
-            var read = new HashSet<String>();
-            for (int number = 0; number < COUNT; number++) {
-                var message = queue.receive(WAIT);
-                if (!queued.add(message.value()) || !read.add(reader.receive(WAIT).value())) {
-                    throw new AssertionError("a duplicate on " + topic);
+        }
+    }
+
+    static void changes() throws Exception {
+        exchange("POST X/split/0", "POST X/merge/1/2", "POST X/rebucket/3?bucketCount=3");
+    }
+
+    static void deduplication() throws Exception {
+        change("POST namespaces/NS/deduplication true");
+        changes();
+    }
+
+    static void kills() throws Exception {
+        change("POST namespaces/NS/deduplication true");
+        exchange("KILL", "POST X/split/0", "KILL", "POST X/merge/1/2");
+    }
+
+    static void migration() throws Exception {
+        change("PUT persistent/NS/x/partitions 2");
+        topic = "persistent://" + namespace + "/x";
+        try (var stream = stream("a"); var producer = producer()) {
+            inOrder(acknowledging(stream), publish(producer, "POST X/migrate", "POST X/split/2"));
+        }
+    }
+
+    static void parents() throws Exception {
+        try (var stream = stream("a"); var producer = producer()) {
+            producer.newMessage().key("a").value("parent").send();
+            var held = stream.receive(WAIT);
+            change("POST X/split/0");
+            producer.newMessage().key("a").value("child").send();
+            expect(null, stream.receive(SILENCE.multipliedBy(3)));
+            stream.acknowledgeCumulative(held.id());
+            expect("child", stream.receive(WAIT).value());
+        }
+    }
+
+    /** Consumers hold their messages for a while, and a third one joins and leaves. */
+    static void buckets() throws Exception {
+        var holders = new HashMap<String, Object>();
+        var order = new Order();
+        var counts = new TreeMap<String, Integer>();
+        var held = new LinkedHashMap<StreamConsumer<String>, MessageId>();
+        try (var first = stream("a"); var second = stream("c"); var producer = producer()) {
+            var members = new ArrayList<>(List.of(first, second));
+            for (int round = 0, sent = 0; round < 60 || order.count < sent; round++) {
+                expect(true, round < 1000);
+                if (round == 20) {
+                    members.add(stream("b"));
                 }
-                queue.acknowledge(message.id());
+                for (int index = 0; round < 60 && index < 50; index++) {
+                    send(producer, sent++);
+                }
+                for (var member : members) {
+                    for (Message<String> message; (message = member.receive(Duration.ofMillis(20))) != null; ) {
+                        expect(member, holders.computeIfAbsent(message.key().get(), key -> member));
+                        order.check(message);
+                        counts.merge(member.consumerName(), 1, Integer::sum);
+                        held.put(member, message.id());
+                    }
+                }
+                if (round % 7 == 0) {
+                    held.forEach(StreamConsumer::acknowledgeCumulative);
+                    held.clear();
+                    holders.clear();
+                }
+                if (round == 42) {
+                    members.remove(2).close();
+                }
             }
-            System.out.println(topic + ": a queue and a checkpoint consumer got " + COUNT + " messages once");
+        }
+        expect(Set.of("a", "b", "c"), counts.keySet());
+    }
+
+    static void grace() throws Exception {
+        change("PUT X?numInitialSegments=2 {}");
+        try (var stream = stream("a"); var producer = producer()) {
+            stream("b").close();
+            producer.newMessage().key("key-1").value("closed").send();
+            expect("closed", acknowledging(stream).receive(Duration.ofSeconds(5)).value());
+            var lost = PulsarClient.builder().serviceUrl(url).build();
+            lost.newStreamConsumer(TEXT).topic(topic).subscriptionName("s").consumerName("b").subscribe();
+            lost.shutdown();
+            producer.newMessage().key("key-1").value("lost").send();
+            expect(null, stream.receive(SILENCE));
+            expect("lost", stream.receive(WAIT).value());
         }
     }
 
-    static void refused(Callable<?> request) throws Exception {
-        try {
-            throw new AssertionError("not refused: " + request.call());
-        } catch (Exception error) {
-            if (!error.toString().contains("Hulse does not serve")) {
-                throw error;
+    static void checkpointGroup() throws Exception {
+        change("PUT X?numInitialSegments=2 {}");
+        try (var first = reader().consumerGroup("g").consumerName("a").create();
+                var second = reader().consumerGroup("g").consumerName("b").create();
+                var producer = producer()) {
+            for (var key : List.of("a", "key-1", "hello")) {
+                producer.newMessage().key(key).value(key).send();
+                expect(key, (key.equals("key-1") ? second : first).receive(WAIT).value());
             }
-            System.out.println("refused: " + error.getMessage());
+        }
+    }
+
+    static void namespaces() throws Exception {
+        try (var stream = client.newStreamConsumer(TEXT).namespace(namespace, Map.of("team", "a")).subscriptionName("s")
+                .subscriptionInitialPosition(SubscriptionInitialPosition.EARLIEST).subscribe()) {
+            for (var team : List.of("b", "a")) {
+                change("PUT scalable/NS/" + team + " {\"team\":\"" + team + "\"}");
+                topic = "topic://" + namespace + "/" + team;
+                try (var producer = producer()) {
+                    producer.newMessage().value(team).send();
+                }
+            }
+            expect("a", acknowledging(stream).receive(WAIT).value());
+            change("DELETE scalable/NS/a?force=true");
+            expect(null, stream.receive(SILENCE));
+            expect(404, ask("GET scalable/NS/a"));
+        }
+    }
+
+    static void transactions() throws Exception {
+        transactionsAcross("GET X");
+    }
+
+    static void transactionsKilled() throws Exception {
+        transactionsAcross("KILL");
+    }
+
+    static void transactionsAcross(String request) throws Exception {
+        try (var stream = stream("a"); var reader = reader().create(); var producer = producer()) {
+            Transaction committed = client.newTransaction(), aborted = client.newTransaction();
+            for (int number = 0; number < 2 * KEYS; number++) {
+                if (number == KEYS) {
+                    change("POST X/split/0");
+                }
+                producer.newMessage().transaction(committed).key("k" + number % KEYS).value("" + number).send();
+                producer.newMessage().transaction(aborted).key("k" + number % KEYS).value("aborted").send();
+            }
+            change(request);
+            expect(null, stream.receive(SILENCE));
+            committed.commit();
+            aborted.abort();
+            inOrder(reader::receive, 2 * KEYS);
+            inOrder(timeout -> {
+                var message = stream.receive(timeout);
+                if (message != null && message.value().equals("" + (KEYS - 1))) {
+                    var acknowledging = client.newTransaction();
+                    stream.acknowledgeCumulative(message.id(), acknowledging);
+                    expect(null, stream.receive(SILENCE));
+                    acknowledging.commit();
+                }
+                return message;
+            }, 2 * KEYS);
+        }
+    }
+
+    /** Each kind of consumer gets every message once. With kills they connect afterwards, to be spared redeliveries. */
+    static void exchange(String... requests) throws Exception {
+        try (var producer = producer()) {
+            int count = List.of(requests).contains("KILL") ? publish(producer, requests) : 0;
+            try (var stream = stream("a"); var reader = reader().create();
+                    var queue = client.newQueueConsumer(TEXT).topic(topic).subscriptionName("q")
+                            .subscriptionInitialPosition(SubscriptionInitialPosition.EARLIEST).subscribe()) {
+                count = count > 0 ? count : publish(producer, requests);
+                inOrder(acknowledging(stream), count);
+                inOrder(reader::receive, count);
+                for (var seen = new HashSet<String>(); seen.size() < count; ) {
+                    var message = queue.receive(WAIT);
+                    expect(true, seen.add(message.value()));
+                    queue.acknowledge(message.id());
+                }
+            }
+        }
+    }
+
+    /** Publishes without a break while the requests are made, and returns the number of messages. */
+    static int publish(Producer<String> producer, String... requests) throws Exception {
+        var sends = new ArrayList<CompletableFuture<?>>();
+        send(producer, 0).get();
+        var changing = new FutureTask<>(() -> {
+            for (var request : requests) {
+                Thread.sleep(150);
+                change(request);
+            }
+            return null;
+        });
+        new Thread(changing).start();
+        for (int left = 1000; left > 0 || sends.size() < 3000; left -= changing.isDone() ? 1 : 0) {
+            sends.add(send(producer, sends.size() + 1));
+            Thread.sleep(sends.size() % 3 == 0 ? 1 : 0);
+        }
+        changing.get();
+        CompletableFuture.allOf(sends.toArray(CompletableFuture[]::new)).get(WAIT.toSeconds(), TimeUnit.SECONDS);
+        return sends.size() + 1;
+    }
+
+    static CompletableFuture<?> send(Producer<String> producer, int number) {
+        return producer.async().newMessage().key("k" + number % KEYS).value("" + number).send();
+    }
+
+    static class Order {
+        final int[] received = new int[KEYS];
+        int count;
+
+        void check(Message<String> message) {
+            int number = Integer.parseInt(Objects.requireNonNull(message, "nothing after " + count).value());
+            expect(received[number % KEYS]++ * KEYS + number % KEYS, number);
+            count++;
+        }
+    }
+
+    static void inOrder(Source source, int count) throws Exception {
+        for (var order = new Order(); order.count < count; ) {
+            order.check(source.receive(WAIT));
+        }
+        expect(null, source.receive(Duration.ofMillis(200)));
+    }
+
+    static Source acknowledging(StreamConsumer<String> stream) {
+        return timeout -> {
+            var message = stream.receive(timeout);
+            if (message != null) {
+                stream.acknowledgeCumulative(message.id());
+            }
+            return message;
+        };
+    }
+
+    static Producer<String> producer() throws Exception {
+        return client.newProducer(TEXT).topic(topic).sendTimeout(WAIT).blockIfQueueFull(true).create();
+    }
+
+    static StreamConsumer<String> stream(String name) throws Exception {
+        return client.newStreamConsumer(TEXT).topic(topic).subscriptionName("s").consumerName(name)
+                .subscriptionInitialPosition(SubscriptionInitialPosition.EARLIEST).subscribe();
+    }
+
+    static CheckpointConsumerBuilder<String> reader() {
+        return client.newCheckpointConsumer(TEXT).topic(topic).startPosition(Checkpoint.earliest());
+    }
+
+    static int ask(String request) throws Exception {
+        System.out.println("? " + request.replace(" X", " scalable/NS/x").replace("NS", namespace));
+        return Integer.parseInt(ANSWERS.readLine());
+    }
+
+    static void change(String request) throws Exception {
+        int status = ask(request);
+        if (status >= 300) {
+            throw new AssertionError(request + " was answered with " + status);
+        }
+    }
+
+    static void expect(Object expected, Object got) {
+        if (!Objects.equals(expected, got)) {
+            throw new AssertionError("expected " + expected + ", got " + (got instanceof Message<?> one ? one.value() : got));
         }
     }
 }

@@ -1,20 +1,34 @@
 """Checks Hulse with the V5 client of Pulsar 5.0.1, and in a cluster with its broker. It needs Java 25."""
 
 import argparse
+import json
 import pathlib
 import subprocess
 import tempfile
+from collections.abc import Callable
+from functools import partial
 
 import cluster
 import languages
 from harness import E2E, running_cluster
 from hulse import BINARY, Server, until
+from proxies import Proxy
 from zookeeper_wire import Nodes
 
 TOPICS = "/admin/v2/persistent/public/default"
 SCHEMAS = "/admin/v2/schemas/public/default"
 SCALABLE = "/admin/v2/scalable/public/scaled/x"
 EXTERNAL = {"type": "EXTERNAL", "schema": "", "properties": {}}
+# The methods of `Clients.java`.
+CHECKS = [
+    *("classic", "routing", "changes", "deduplication", "migration", "parents", "buckets", "grace"),
+    *("checkpointGroup", "namespaces", "transactions", "transactionsKilled", "kills"),
+]
+CLIENT_SETTINGS = {
+    "transactionCoordinatorEnabled": "true",
+    "scalableTopicAutoScaleEnabled": "false",
+    "scalableTopicConsumerSessionGracePeriodSeconds": 6,
+}
 
 
 def change(server: Server, method: str, path: str, body: object = None) -> None:
@@ -22,16 +36,42 @@ def change(server: Server, method: str, path: str, body: object = None) -> None:
     assert answer[0] < 300, (path, answer)
 
 
-def clients(java: list[str], folder: pathlib.Path) -> None:
-    server = Server(folder / "data", settings={"brokerDeduplicationEnabled": "true"}).start()
+def run_checks(java: list[str], checks: list[str], entry: Server, servers: list[Server]) -> None:
+    """Runs the V5 client against `entry`, and makes the requests and kills that it asks for."""
+    command = [*java, str(E2E / "pulsar_5/Clients.java"), entry.url, *checks]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
+        for line in client.stdout or ():
+            match line.split():
+                case ["?", "KILL"]:
+                    for server in servers:
+                        server.kill9()
+                        server.start()
+                    print(204, file=client.stdin, flush=True)
+                case ["?", method, path, *body]:
+                    status, _ = entry.call(method, f"/admin/v2/{path}", *map(json.loads, body))
+                    print(status, file=client.stdin, flush=True)
+                case ["!", *words]:
+                    print(" ", *words, flush=True)
+    assert client.returncode == 0, [server.unannounced() for server in servers]
+
+
+def clients(checks: list[str], java: list[str], folder: pathlib.Path) -> None:
+    server = Server(folder / "data", settings=CLIENT_SETTINGS).start()
     try:
-        change(server, "PUT", f"{TOPICS}/parts/partitions", 3)
-        topics = [f"persistent://public/default/{name}" for name in ("plain", "parts")]
-        output = subprocess.check_output([*java, E2E / "pulsar_5/Clients.java", server.url, *topics], timeout=240)
-        print("\n".join(line for line in output.decode().splitlines() if line.startswith(("persistent", "refused"))))
+        run_checks(java, checks, server, [server])
     finally:
         server.stop()
     assert server.unannounced() == []
+
+
+def proxied(checks: list[str], java: list[str], folder: pathlib.Path) -> None:
+    with running_cluster(folder) as running:
+        brokers = [running.broker(**CLIENT_SETTINGS) for _ in range(2)]
+        proxy = Proxy(folder / "proxy", settings={"metadataStoreUrl": running.store}).start()
+        try:
+            run_checks(java, checks, proxy, brokers)
+        finally:
+            proxy.stop()
 
 
 def mixed(java: list[str], folder: pathlib.Path) -> None:
@@ -76,10 +116,16 @@ def mixed(java: list[str], folder: pathlib.Path) -> None:
 
 
 def main() -> None:
-    parts = {"clients": clients, "mixed": mixed}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=parts, help="run one check instead of both")
-    only = parser.parse_args().only
+    parser.add_argument("--only", choices=("clients", "proxied", "mixed"), help="run one part instead of all")
+    parser.add_argument("--checks", nargs="+", choices=CHECKS, default=CHECKS, help="what the V5 client does")
+    arguments = parser.parse_args()
+    only, checks = arguments.only, arguments.checks
+    parts: dict[str, Callable[[list[str], pathlib.Path], None]] = {
+        "clients": partial(clients, checks),
+        "proxied": partial(proxied, checks),
+        "mixed": mixed,
+    }
     opened = ("java.nio", "jdk.internal.misc", "sun.nio.ch", "java.io", "java.util.zip")
     options = [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in opened]
     *java, _ = languages.jvm("pulsar_5", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", *options, "")

@@ -1,0 +1,189 @@
+"""The commands of the V5 client on scalable topics. `cargo xtask pulsar-5` runs the client itself."""
+
+import pytest
+import wire
+from hulse import until
+from wire import field
+
+TOPIC = "topic://public/default/x"
+REST = "/admin/v2/scalable/public/default"
+PARENT, LOW, HIGH = (f"segment://public/default/x/{name}" for name in ("0000-ffff-0", "0000-7fff-1", "8000-ffff-2"))
+FIXED = {"scalableTopicAutoScaleEnabled": "false", "defaultRetentionTimeInMinutes": -1, "defaultRetentionSizeInMB": -1}
+END_OF_TOPIC, LAST_MESSAGE_ID, NEW_TXN, ADD_PARTITION, END_TXN, CONNECT_COORDINATOR = 27, 29, 50, 52, 56, 62
+LAYOUT, JOIN, WATCH_TOPICS, WATCH_COORDINATORS, LEAVE = 70, 73, 76, 79, 82
+TOPIC_NOT_FOUND, TERMINATED = 11, 15
+
+
+class Client(wire.Connection):
+    def __init__(self, server):
+        super().__init__(server.port, timeout=60)
+
+    def ask(self, kind, *values, more=b""):
+        self.command(kind, b"".join(field(*pair) for pair in enumerate(values, 1)) + more)
+        return self.read()[1]
+
+    def join(self, name, topic=TOPIC):
+        return segments(self.ask(JOIN, 1, topic, "s", name, 1, 0)[4])
+
+    def assignment(self):
+        return segments(self.read()[1][2])
+
+    def receive(self, payload):
+        _, message, frame = self.read()
+        assert frame.endswith(payload)
+        return wire.position(message)
+
+
+def segments(assignment):
+    """The topics of an assignment. A `*` marks a shared one."""
+    found = []
+    while last := wire.fields(assignment).get(2):
+        found.insert(0, wire.fields(last)[4].decode() + "*" * (5 in wire.fields(last)))
+        assignment = assignment.removesuffix(field(2, last))
+    return found
+
+
+def change(server, method, path, body=None):
+    assert server.call(method, f"{REST}/{path}", body) == (204, "")
+
+
+def publish(server, topic, payload, **options):
+    producer = Client(server)
+    wire.create_producer(producer, topic)
+    assert wire.send(producer, payload, **options)[0] == wire.SEND_RECEIPT
+    producer.close()
+
+
+def consume(server, topic, earliest=True):
+    consumer = Client(server)
+    consumer.subscribe(topic, "s", shared=False, earliest=earliest)
+    consumer.flow(10)
+    return consumer
+
+
+def test_layouts_and_lists_are_pushed(configured):
+    server = configured(**FIXED)
+    layouts, lists = Client(server), Client(server)
+    assert lists.ask(WATCH_TOPICS, 1, "public/default", field(1, "team") + field(2, "a")) == {1: 1, 2: b""}
+    assert layouts.ask(LAYOUT, 1, TOPIC, 0)[3] == TOPIC_NOT_FOUND
+    assert b"brokerMaxNameSize" in layouts.ask(LAYOUT, 1, "x" * 40_000)[4]
+    assert wire.fields(layouts.ask(LAYOUT, 1, TOPIC)[2])[1] == 0
+    change(server, "POST", "x/split/0")
+    last = wire.fields(wire.fields(layouts.read()[1][2])[2])
+    assert [last[number] for number in (1, 2, 3, 4, 5, 7, 12)] == [2, 32768, 65535, 0, 0, 1, 32768]
+    change(server, "PUT", "y", {"team": "a"})
+    assert lists.read()[1][3] == field(1, "topic://public/default/y")
+    change(server, "DELETE", "y")
+    assert lists.read()[1][3] == field(2, "topic://public/default/y")
+
+
+def test_children_follow_their_acknowledged_parent_and_a_seek_goes_back(configured):
+    server = configured(**FIXED)
+    change(server, "PUT", "x", {})
+    publish(server, PARENT, b"old")
+    change(server, "POST", "x/split/0")
+    consumer, member = consume(server, PARENT), Client(server)
+    position = consumer.receive(b"old")
+    assert member.join("a") == [PARENT]
+    consumer.ack(position, 2)
+    assert member.assignment() == [LOW, HIGH]
+    change(server, "POST", "x/subscriptions/s/seek?timestamp=1")
+    assert member.assignment() == [PARENT]
+
+
+def test_a_subscription_at_the_end_of_a_sealed_segment_begins_then_on_its_children(configured):
+    server = configured(**FIXED)
+    change(server, "PUT", "x", {})
+    change(server, "POST", "x/split/0")
+    publish(server, LOW, b"before")
+    consume(server, PARENT, earliest=False)
+    publish(server, LOW, b"after")
+    consume(server, LOW, earliest=False).receive(b"after")
+
+
+def test_a_group_spans_brokers_and_waits_for_a_lost_member(start_cluster):
+    running = start_cluster()
+    one, other = (running.broker(scalableTopicConsumerSessionGracePeriodSeconds=3600, **FIXED) for _ in range(2))
+    change(one, "PUT", "x", {})
+    first, second = Client(one), Client(other)
+    assert first.join("a") == [PARENT]
+    assert second.join("b") == first.assignment() == [PARENT + "*"]
+    second.close()
+    successor = Client(other)
+    assert (successor.join("a"), first.assignment()) == ([PARENT + "*"], [])
+    second = Client(one)
+    second.join("b")
+    second.ask(LEAVE, 2, 1)
+    assert successor.assignment() == [PARENT]
+
+
+def test_a_group_on_a_classic_topic_follows_partitions_and_grace_periods(configured):
+    server = configured(scalableTopicConsumerSessionGracePeriodSeconds=1)
+    path = "/admin/v2/persistent/public/default/p/partitions"
+    parts = [f"persistent://public/default/p-partition-{index}" for index in range(3)]
+    server.call("PUT", path, 2)
+    first, second = Client(server), Client(server)
+    assert (first.join("a", "p"), second.join("b", "p"), first.assignment()) == (parts[:2], parts[1:2], parts[:1])
+    server.call("POST", path, 3)
+    assert first.assignment() == parts[::2]
+    second.close()
+    assert first.assignment() == parts
+
+
+def test_a_bucket_moves_as_a_whole_once_it_is_acknowledged(configured):
+    server = configured(**FIXED)
+    change(server, "PUT", "x", {})
+
+    def share(name, split=32768):
+        ranges = b"".join(field(3, field(1, start) + field(2, end)) for start, end in ((0, split - 1), (split, 65535)))
+        consumer, buckets = Client(server), field(17, field(1, 1) + ranges + field(5, 1))
+        answer = consumer.ask(wire.SUBSCRIBE, PARENT, "s", 3, 1, 1, name, more=buckets)
+        consumer.flow(10)
+        return answer.get(3, consumer)
+
+    first = share("a")
+    publish(server, PARENT, b"held", more=field(6, "hello"))
+    held = first.receive(b"held")
+    second = share("b")
+    assert b"the same for all consumers" in share("c", split=5)
+    publish(server, PARENT, b"high", more=field(33, 40_000))
+    publish(server, PARENT, b"low", more=field(33, 0))
+    first.receive(b"low")
+    second.command(wire.PING, b"")
+    assert second.read()[0] == wire.PONG
+    first.ack(held, 2)
+    second.receive(b"high")
+
+
+@pytest.mark.parametrize("aborts", [0, 1])
+def test_a_transaction_stays_open_across_a_split_and_a_kill(configured, aborts):
+    server = configured(transactionCoordinatorEnabled="true", **FIXED)
+    change(server, "PUT", "x", {})
+    change(server, "PUT", "x/subscriptions/s")
+    client = Client(server)
+    assert str(server.port).encode() in client.ask(WATCH_COORDINATORS, 1)[2]
+    client.ask(CONNECT_COORDINATOR, 1, 0, 1)
+    number = client.ask(NEW_TXN, 2, 600_000, 0, 1).get(2, 0)
+    client.ask(ADD_PARTITION, 3, number, 0, PARENT, 1)
+    publish(server, PARENT, b"within", transaction=number, more=field(22, number) + field(23, 0))
+    publish(server, PARENT, b"after")
+    change(server, "POST", "x/split/0")
+    server.kill9()
+    server.start()
+
+    client, member, reader, consumer = Client(server), Client(server), Client(server), consume(server, PARENT)
+    assert wire.create_producer(client, PARENT)[1][2] == TERMINATED
+    assert member.join("a") == [PARENT]
+    reader.subscribe(PARENT, "r")
+    reader.command(LAST_MESSAGE_ID, field(1, 1) + field(2, 2))
+    client.ask(CONNECT_COORDINATOR, 1, 0, 1)
+    assert 4 not in client.ask(END_TXN, 4, number, 0, aborts, 1)
+    positions = [consumer.receive(payload) for payload in (b"within", b"after")[aborts:]]
+    last = reader.read()[1]
+    while b"is not known" in last.get(3, b""):
+        last = reader.ask(LAST_MESSAGE_ID, 1, 2)
+    assert wire.position({2: last[1]}) == positions[-1]
+    for position in positions:
+        consumer.ack(position, 5)
+    until(lambda: consumer.read()[0] == END_OF_TOPIC)
+    assert member.assignment() == [LOW, HIGH]
