@@ -8,6 +8,8 @@ mod auto_scale;
 mod controller;
 #[doc(hidden)]
 pub mod fuzz;
+pub mod group;
+
 mod layout;
 #[cfg(test)]
 mod tests;

@@ -151,6 +151,13 @@ async fn set_replication(State(admin): State<Admin>, Path((tenant, namespace)): 
         return Err(Refusal::precondition("Cannot set replication on a non-global namespace"));
     }
     check_replication(&admin, &tenant, &policies, &clusters).await?;
+    if clusters.len() > policies.replication_clusters.len().max(1)
+        && let Some(topic) = admin.broker.scalable_topics(&path::namespace(&tenant, &namespace)?, &[]).await?.pop()
+    {
+        return Err(Refusal::precondition(format!(
+            "the namespace has {topic}, and scalable topics are not replicated"
+        )));
+    }
     change(&admin, &tenant, &namespace, |policies| policies.replication_clusters.clone_from(&clusters)).await?;
     let mut answer = reply::empty_ok()?;
     add_removal_notices(&admin, &policies.replication_clusters, &clusters, &mut answer);
