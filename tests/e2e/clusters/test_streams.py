@@ -1,5 +1,7 @@
 """The commands of the V5 client on scalable topics. `cargo xtask pulsar-5` runs the client itself."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import wire
 from hulse import until
@@ -153,6 +155,26 @@ def test_a_bucket_moves_as_a_whole_once_it_is_acknowledged(configured):
     assert second.read()[0] == wire.PONG
     first.ack(held, 2)
     second.receive(b"high")
+
+
+def test_a_split_after_a_kill_waits_for_resends(configured):
+    server = configured(brokerDeduplicationEnabled="true", **FIXED)
+    change(server, "PUT", "x", {})
+
+    def send(*sequence_ids):
+        producer = Client(server)
+        assert producer.ask(wire.PRODUCER, PARENT, 1, 1, "wire")[2] == b"wire"
+        assert all(wire.send(producer, b"x", sequence=one)[0] == wire.SEND_RECEIPT for one in sequence_ids)
+
+    send(0)
+    server.kill9()
+    server.start()
+    with ThreadPoolExecutor() as threads:
+        split = threads.submit(change, server, "POST", "x/split/0")
+        until(lambda: "Split(0)" in server.log_text())
+        assert server.get(f"{REST}/x/segments/0/stats")["awaitsResends"]
+        send(0, 1)
+        split.result()
 
 
 @pytest.mark.parametrize("aborts", [0, 1])

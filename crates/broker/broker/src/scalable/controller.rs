@@ -13,7 +13,6 @@ use tokio::time::{Instant, sleep_until};
 use tracing::info;
 
 use super::layouts::not_found;
-use super::segments::COUNTS_ONLY;
 use crate::coordinator::{Input, Log, Replay, StateMachine, Tenure};
 use crate::owners::not_ready;
 use crate::serving::Broker;
@@ -167,8 +166,7 @@ impl Broker {
             Step::Seal(segments) => {
                 // The producers of one parent would otherwise wait while another is being loaded.
                 for segment in &segments {
-                    let name = segment.topic(topic);
-                    self.unless_removed(&name, self.topic_stats_with(&name, COUNTS_ONLY).await).await?;
+                    self.prepare_seal(&segment.topic(topic)).await?;
                 }
                 let sealing = Vec::from_iter(segments.iter().map(|segment| self.seal_segment(segment.topic(topic))));
                 try_join_all(sealing).await?;

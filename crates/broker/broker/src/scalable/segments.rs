@@ -1,6 +1,7 @@
 //! Operations on one segment, whichever broker owns it. All of them can be repeated.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, HOLDING_CURSOR};
 use futures_util::future::try_join_all;
@@ -18,6 +19,10 @@ use crate::serving::Broker;
 
 /// The number of segments that are created at a time.
 const CONCURRENT_CREATIONS: usize = 16;
+
+/// How often, and at which interval, a seal checks whether producers have resent their messages.
+const RESEND_CHECKS: u32 = 200;
+const RESEND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The statistics that tell a backlog.
 pub(super) const COUNTS_ONLY: StatsDetail =
@@ -70,6 +75,19 @@ impl Broker {
     pub async fn delete_segment(&self, segment: &TopicName, force: bool) -> Result<(), BrokerError> {
         let deleted = self.delete_topic(segment, force).await;
         self.unless_removed(segment, deleted).await.map(drop)
+    }
+
+    /// Loads a segment, and gives its producers time to resend after a crash. The V5 client would send those messages to
+    /// the children under new sequence ids, where they do not look like duplicates.
+    pub(super) async fn prepare_seal(&self, segment: &TopicName) -> Result<(), BrokerError> {
+        for _ in 0..RESEND_CHECKS {
+            let stats = self.unless_removed(segment, self.topic_stats_with(segment, COUNTS_ONLY).await).await?;
+            if stats.is_none_or(|stats| !stats.awaits_resends) {
+                break;
+            }
+            tokio::time::sleep(RESEND_INTERVAL).await;
+        }
+        Ok(())
     }
 
     pub(super) async fn seal_segment(&self, segment: TopicName) -> Result<(), BrokerError> {

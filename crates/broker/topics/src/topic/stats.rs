@@ -254,6 +254,9 @@ impl Topic {
             publish_rate_limited_times: self.publish_waits(),
             ..TopicStats::default()
         };
+        stats.awaits_resends = self.name.is_segment()
+            && self.check_not_terminated().is_ok()
+            && self.followers.deduplication.awaits_resends(now.monotonic_ms);
         self.followers.all().for_each(|follower| follower.add_stats(&self.ledger, &mut stats));
         stats
     }

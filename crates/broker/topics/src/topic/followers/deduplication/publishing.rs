@@ -96,6 +96,13 @@ impl Deduplication {
         self.state.as_ref().map_or(-1, |state| state.sequences.last(producer))
     }
 
+    /// Whether a producer may still resend messages that were stored before a crash.
+    pub(in crate::topic) fn awaits_resends(&self, now_ms: u64) -> bool {
+        self.state
+            .as_ref()
+            .is_some_and(|state| matches!(state.step, Step::Reading(_)) || state.sequences.awaits_resends(now_ms))
+    }
+
     pub(in crate::topic) fn producer_left(&mut self, producer: &str, now_ms: u64) {
         if let Some(state) = &mut self.state {
             state.sequences.producer_disconnected(producer, now_ms);

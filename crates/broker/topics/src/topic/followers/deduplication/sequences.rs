@@ -21,6 +21,12 @@ const MAX_SNAPSHOT_BYTES: usize = 768 << 10;
 /// The maximum bytes per producer in a snapshot, in addition to its name.
 const SNAPSHOT_OVERHEAD_BYTES: usize = 24;
 
+/// How long a silent producer is expected to resend after a crash.
+const RESEND_TIME_MS: u64 = 10_000;
+
+/// [`ProducerSequence::sent`] of a producer that has sent nothing new since its messages were replayed.
+const REPLAYED: i64 = i64::MIN;
+
 /// The producer and sequence ids of an entry. They are read the same way on publish and on replay after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SequenceIds<'a> {
@@ -113,6 +119,7 @@ impl Sequences {
         }
         let known = self.producer_state(message.producer);
         known.used_ms = now_ms;
+        known.sent = REPLAYED;
         if !message.is_continued {
             // Do not take the maximum: a producer that was forgotten may have restarted its sequence.
             known.stored = Some(message.last);
@@ -172,6 +179,10 @@ impl Sequences {
             Some(ProducerSequence { stored: Some(stored), .. }) => *stored,
             _ => -1,
         }
+    }
+
+    pub(super) fn awaits_resends(&self, now_ms: u64) -> bool {
+        self.producers.values().any(|known| known.sent == REPLAYED && now_ms < known.used_ms + RESEND_TIME_MS)
     }
 
     /// Whether the producer has messages without an outcome.
