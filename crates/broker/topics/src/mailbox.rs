@@ -338,6 +338,10 @@ pub enum SubscriptionRequest {
     SkipAll {
         reply: Reply<()>,
     },
+    /// Answers when all acknowledgements so far are durable.
+    Flush {
+        reply: Reply<()>,
+    },
     /// Acknowledges one entry, which must exist.
     SkipEntry {
         position: Position,
@@ -414,6 +418,7 @@ impl SubscriptionRequest {
             | SubscriptionRequest::Skip { reply, .. }
             | SubscriptionRequest::EndTransaction { reply, .. }
             | SubscriptionRequest::SkipAll { reply }
+            | SubscriptionRequest::Flush { reply }
             | SubscriptionRequest::SkipEntry { reply, .. }
             | SubscriptionRequest::SetProperties { reply, .. }
             | SubscriptionRequest::SetReplicated { reply, .. }

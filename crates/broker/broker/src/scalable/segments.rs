@@ -10,7 +10,7 @@ use pulsar_proto::TopicName;
 use scalable::Segment;
 use serde_json::Value;
 use topics::stats::StatsDetail;
-use topics::{TopicRequest, is_reserved_cursor};
+use topics::{SubscriptionRequest, TopicRequest, is_reserved_cursor};
 
 use crate::catalog::Creation;
 use crate::owners::not_ready;
@@ -58,7 +58,18 @@ impl Broker {
         };
         let found = if segment.is_segment() {
             let ask = |reply| TopicRequest::Stats { detail: COUNTS_ONLY, reply };
-            let here = || async { self.ask_topic(segment, Creation::Never, ask).await.map(|stats| of(&stats)) };
+            let here = || async {
+                let backlog = of(&self.ask_topic(segment, Creation::Never, ask).await?);
+                if backlog == Some(0) {
+                    // Otherwise a crash could deliver these messages again after those of the children. A failure must
+                    // not hold consumers up, because only they can empty a full disk.
+                    drop(
+                        self.ask_subscription(segment, subscription, |reply| SubscriptionRequest::Flush { reply })
+                            .await,
+                    );
+                }
+                Ok(backlog)
+            };
             self.at_owner(segment, here, || ForwardedRequest::Backlog { name: subscription.to_owned() }).await
         } else {
             self.topic_stats_with(segment, COUNTS_ONLY).await.map(|stats| of(&stats))

@@ -16,7 +16,7 @@ use super::nodes::GroupNodes;
 use super::{Group, GroupKind, SegmentsWatcher};
 use crate::scalable::SegmentId;
 
-/// How often drained segments are checked again, because a crash may lose the last acknowledgements.
+/// How often drained segments are checked again, because a segment's own subscription can be reset too.
 const RECHECK_MS: u64 = 30_000;
 
 /// How long the broker of one segment may hold up the group.

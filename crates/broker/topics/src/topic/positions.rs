@@ -253,6 +253,14 @@ impl Topic {
         }
     }
 
+    /// Repeats an acknowledgement, because its result covers all earlier ones.
+    pub(super) fn flush_acks(&mut self, name: &Arc<str>, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
+        let Some(cursor) = self.consuming.subscriptions.get(name).map(|one| one.cursor) else { return };
+        let ack = CursorAck::Cumulative { position: Position::EARLIEST, remaining: Vec::new() };
+        let token = self.token(PendingOperation::Moved { reply });
+        self.ledger.ack(ctx.now, cursor, &ack, Some(token), ctx.effects);
+    }
+
     /// Acknowledges one entry on behalf of an operator.
     pub(super) fn skip_entry(
         &mut self,
