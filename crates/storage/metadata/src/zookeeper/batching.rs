@@ -72,17 +72,17 @@ impl Batcher {
         }
     }
 
-    /// Returns the full path, or `None` if the request is to be sent alone. Older servers tell no more about a
-    /// node that a batch has created.
+    /// Returns the full path and the stat, which is invalid with older servers, or `None` if the request is to be sent
+    /// alone.
     pub(super) async fn create(
         &self,
         client: &Client,
         path: &str,
         value: &Bytes,
         options: CreateOptions<'static>,
-    ) -> Result<Option<String>, ZkError> {
+    ) -> Result<Option<(String, ZkStat)>, ZkError> {
         match self.try_batch(client, path, Op::Create(value.clone(), options)).await? {
-            Some(Answer::Written(MultiWriteResult::Create { path, .. })) => Ok(Some(path)),
+            Some(Answer::Written(MultiWriteResult::Create { path, stat })) => Ok(Some((path, stat))),
             Some(_) => Err(ZkError::ConnectionLoss),
             None => Ok(None),
         }

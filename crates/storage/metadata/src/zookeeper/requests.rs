@@ -238,9 +238,13 @@ impl<'a> Request<'a> {
         let sequential = matches!(mode, ZkMode::PersistentSequential | ZkMode::EphemeralSequential);
         let create = |client: Client| async move {
             let (batcher, options) = (&self.session.batcher, self.session.connector.new_node(mode));
-            if let Some(path) = batcher.create(&client, path, value, options.clone()).await? {
+            if let Some((path, stat)) = batcher.create(&client, path, value, options.clone()).await? {
+                let stat = match stat.is_invalid() {
+                    true => batcher.get(&client, &path).await.map(|(_, stat)| stat),
+                    false => Ok(stat),
+                };
                 // The creation has succeeded even if its time can no longer be read.
-                let created_ms = batcher.get(&client, &path).await.map_or(0, |(_, stat)| convert(&stat, 0).created_ms);
+                let created_ms = stat.map_or(0, |stat| convert(&stat, 0).created_ms);
                 let ephemeral = matches!(mode, ZkMode::Ephemeral | ZkMode::EphemeralSequential);
                 return Ok((
                     path,
