@@ -5,7 +5,7 @@ pub use crate::admin::TopicsMode;
 pub use crate::backlog_quotas::BacklogQuotaChecker;
 pub use crate::bookie_cluster::BookieCluster;
 pub use crate::delayed_messages::DelayedPage;
-pub use crate::deletion::{DeleteNodes, Deleted, DeletingNodes, Deletion, Deletions, DeletionsOf};
+pub use crate::deletion::{DeleteNodes, Deleted, DeletingNodes, Deletion, Deletions, DeletionsOf, DisposableSweep};
 pub use crate::fetching::{read_chunks, search_from};
 pub use crate::input_limits::{MAX_BATCH_MESSAGES, check_topic_properties};
 pub use crate::load_manager::{DecisionCount, HostSample, LoadExplanation, LoadManager, LoadManagerStats, Rebalancer};

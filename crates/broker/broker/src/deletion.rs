@@ -8,6 +8,7 @@
 //! | nodes of the metadata store | [`DeleteNodes`], which the deleting broker calls |
 //! | a log that one broker owns, which may be down | [`Deletions`], which it reads before it uses that state |
 
+mod disposable;
 mod ledgers;
 mod notices;
 
@@ -28,6 +29,7 @@ use crate::catalog::Creation;
 use crate::peer_brokers::ForwardedRequest;
 use crate::serving::Broker;
 
+pub use self::disposable::DisposableSweep;
 pub(crate) use self::ledgers::delete_leftover_ledgers;
 pub use self::notices::{Deletion, Deletions, DeletionsOf};
 

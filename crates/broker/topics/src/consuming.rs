@@ -20,7 +20,8 @@ use crate::producing::Peer;
 pub const RESUMING_READER: &str = "hulse.resuming";
 
 /// A key in the metadata of a consumer that subscribes from the first message when its topic is created again. While it
-/// has no backlog, it does not keep a [`DISPOSABLE_TOPIC`] from being deleted as inactive.
+/// has no backlog, it does not keep a [`DISPOSABLE_TOPIC`] from being deleted as inactive. If the value is not empty,
+/// that holds only on a subscription with the property of this name.
 pub const PASSIVE_CONSUMER: &str = "hulse.passive";
 
 /// The property of a topic that exists only because a message was sent to its name. Its value is the version, 1.

@@ -106,6 +106,7 @@ pub use self::producing::{
 };
 pub use self::shard::{ShardRuntime, run_shard, start_shard};
 pub use self::topic::{
-    BrokerUnacked, Env, InactiveTopicDeletion, ProducerNames, PublishLatencies, from_txn_position, to_txn_position,
+    BrokerUnacked, Env, InactiveTopicDeletion, ProducerNames, PublishLatencies, from_txn_position, is_reserved,
+    to_txn_position,
 };
 pub use self::traffic::{Traffic, TrafficWatch};

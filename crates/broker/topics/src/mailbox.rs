@@ -202,6 +202,11 @@ pub enum TopicRequest {
     Close {
         reply: Reply<()>,
     },
+    /// Tells the topic for how long it had been inactive before it was opened, which counts towards its deletion.
+    WasInactive {
+        duration: Duration,
+        reply: Reply<()>,
+    },
     /// Only ensures that the topic is open.
     Touch {
         reply: Reply<()>,
@@ -454,6 +459,7 @@ impl TopicRequest {
             | TopicRequest::Entry { .. }
             | TopicRequest::FindPublished { .. }
             | TopicRequest::Trim { .. }
+            | TopicRequest::WasInactive { .. }
             | TopicRequest::DiscardCompacted { .. }
             | TopicRequest::Terminate { .. }
             | TopicRequest::Compact { .. }
@@ -494,6 +500,7 @@ impl TopicRequest {
             | TopicRequest::EndTransaction { reply, .. }
             | TopicRequest::ChangeProperties { reply, .. }
             | TopicRequest::Trim { reply, .. }
+            | TopicRequest::WasInactive { reply, .. }
             | TopicRequest::Migrate { reply, .. }
             | TopicRequest::Offload { reply, .. }
             | TopicRequest::DiscardCompacted { reply }

@@ -20,7 +20,7 @@ type Report = dyn Fn(&TopicName, Traffic) -> bool + Send + Sync;
 pub enum Traffic {
     /// This is the first entry of an epoch. It is not confirmed yet.
     Began { first: Position },
-    /// The topic has no producer, and has stored nothing after this entry for a while. It reports the next one.
+    /// The topic has no producer, and has stored nothing after this entry. It reports the next one.
     Ended { last: Position },
 }
 

@@ -24,7 +24,7 @@ use crate::session::CONCURRENT_TOPICS;
 
 /// The property of a Pulsar subscription that an MQTT client has created for a group. No other is deleted. Its value is
 /// the version, 1.
-const PROPERTY: &str = "mqtt.shared";
+pub(crate) const PROPERTY: &str = "mqtt.shared";
 
 /// For how long a session that leaves waits for the other partitions and for some topics.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -28,6 +28,7 @@
 //! | how connections outlast a move of their partition | `partition::hosting`, `partition::remote_sessions` |
 //! | how wildcards find new topics | `topic_index` |
 //! | how wildcards share the reading of a topic | `fan_out` |
+//! | how the topics of idle names go away | `idle_names` |
 //! | what goes with a deleted topic or namespace | `partition::deleting` |
 //! | what operators see and end | `inspection`, `session::view` |
 //! | the stored format | `records` |
@@ -45,6 +46,7 @@ mod flights;
 pub mod fuzz;
 mod groups;
 mod handshake;
+mod idle_names;
 mod inspection;
 mod listener;
 mod mapping;

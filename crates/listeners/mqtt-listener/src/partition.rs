@@ -12,7 +12,7 @@ use std::time::Duration;
 use broker::api::{BrokerError, BrokerErrorKind, Deletions, LogRecord, TopicName};
 use broker::coordinator::{Coordinators, Input, Log, Replay, StateMachine, Tenure};
 use bytes::Bytes;
-use futures_util::future::{LocalBoxFuture, join, join_all, join3};
+use futures_util::future::{LocalBoxFuture, join, join_all, join4};
 use gateway::now_ms;
 use mqtt_proto::{Reason, Violation};
 use parking_lot::Mutex;
@@ -28,6 +28,7 @@ use self::remote_sessions::RemoteSessions;
 use crate::calls::{self, LeaveGroup, Request};
 use crate::groups::Members;
 use crate::handshake::Arrival;
+use crate::idle_names;
 use crate::listener::Shared;
 use crate::names::Scope;
 use crate::records::{self, Contents, SessionKey};
@@ -149,7 +150,7 @@ pub(crate) async fn supervise(shared: Arc<Shared>) {
             shared.index.set_sessions_late(join_all(probes).await.contains(&false));
         }
     };
-    let ((), (), ()) = join3(opening, expiring, probing).await;
+    let ((), (), (), ()) = join4(opening, expiring, probing, Box::pin(idle_names::sweep(&shared))).await;
 }
 
 pub(crate) fn index_of(log: &TopicName) -> u32 {

@@ -443,6 +443,8 @@ impl Session {
                 }
                 // The rule may be newer than the filter.
                 Some(topic) if self.shared.settings.rules.is_target(&topic) => known,
+                // Another member's wildcard may have let the topic be deleted.
+                Some(_) if filter.group.is_some() => known,
                 Some(_) | None => continue,
             };
             let new = |topic| NewTopic { topic, subscription: Arc::clone(subscription), publisher: None };

@@ -18,7 +18,7 @@ use broker::api::{
 };
 use mqtt_proto::topic;
 use parking_lot::Mutex;
-use runtime::{HashMap, TaskKind};
+use runtime::{HashMap, HashSet, TaskKind};
 use tokio::sync::{OnceCell, mpsc};
 use tokio::task::AbortHandle;
 use tracing::warn;
@@ -37,6 +37,8 @@ const WATCH_RETRY_DELAY: Duration = Duration::from_secs(10);
 pub(crate) struct TopicIndex {
     rules: Rules,
     namespaces: Arc<Mutex<HashMap<NamespaceName, Weak<Watched>>>>,
+    /// The namespaces in which topics were announced since the last [`Self::take_used`].
+    used: Mutex<HashSet<NamespaceName>>,
     traffic: Arc<TrafficWatch>,
     /// Whether `traffic` reports all topics, which it does not in a cluster.
     sees_all_traffic: bool,
@@ -108,7 +110,11 @@ impl TopicIndex {
         };
         let traffic = Arc::new(TrafficWatch::new(report, names::has_levels));
         let sees_all_traffic = broker.watch_traffic(&traffic) && broker.config().initializes_cluster;
-        TopicIndex { rules, namespaces, traffic, sees_all_traffic }
+        TopicIndex { rules, namespaces, used: Mutex::default(), traffic, sees_all_traffic }
+    }
+
+    pub(crate) fn take_used(&self) -> HashSet<NamespaceName> {
+        std::mem::take(&mut *self.used.lock())
     }
 
     /// Tells the topics of this broker whether some sessions are unavailable.
@@ -151,6 +157,7 @@ impl TopicIndex {
     pub(crate) async fn announce(&self, topics: Vec<TopicName>) {
         let (publisher, mut all_dropped) = Waiting::new();
         for topic in topics.into_iter().filter(TopicName::is_persistent) {
+            self.used.lock().insert(topic.namespace());
             let watched = self.namespaces.lock().get(&topic.namespace()).and_then(Weak::upgrade);
             if let Some(watched) = watched {
                 watched.state.lock().add(topic, Some(&publisher));

@@ -132,6 +132,9 @@ impl<G: ShardRuntime> Shard<G> {
 
     fn tick_topic(&mut self, key: u64, now: Now) {
         self.visit(key, now, Topic::tick);
+        if self.topics.get(&key).is_some_and(|topic| topic.is_deletion_due()) {
+            self.visit(key, now, Topic::delete_if_inactive);
+        }
         let Some(topic) = self.topics.get_mut(&key) else { return };
         if topic.activity.tick() {
             self.rounds.mark_active(key);

@@ -171,7 +171,7 @@ const FOLLOWERS: &[TokenOwner] = &[
 ];
 
 /// Whether only the broker itself may use this cursor name.
-pub(super) fn is_reserved(cursor: &str) -> bool {
+pub fn is_reserved(cursor: &str) -> bool {
     [deduplication::CURSOR, idempotence::CURSOR, compaction::CURSOR].contains(&cursor)
         || cursor.starts_with("pulsar.repl")
 }

@@ -20,7 +20,24 @@ use crate::consuming::{DISPOSABLE_TOPIC, PASSIVE_CONSUMER};
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Idleness {
     unused_since_ms: Option<u64>,
-    pub(super) inactive_since_ms: Option<u64>,
+    inactive_since_ms: Option<u64>,
+    /// For how many seconds it had been inactive before it was opened. That counts until it has a producer.
+    earlier_s: u32,
+    has_had_producer: bool,
+    /// Its deletion is tried at each tick.
+    is_due: bool,
+}
+
+impl Idleness {
+    pub(super) fn note_producer(&mut self) {
+        *self = Idleness { unused_since_ms: self.unused_since_ms, has_had_producer: true, ..Idleness::default() };
+    }
+
+    pub(super) fn add_earlier(&mut self, duration: Duration) {
+        if !self.has_had_producer {
+            (self.earlier_s, self.is_due) = (u32::try_from(duration.as_secs()).unwrap_or(u32::MAX), true);
+        }
+    }
 }
 
 /// The number of further ticks until a topic counts as idle.
@@ -60,7 +77,15 @@ impl Topic {
         self.maintenance.idleness = Idleness {
             unused_since_ms: since(self.maintenance.idleness.unused_since_ms, is_unused),
             inactive_since_ms: since(self.maintenance.idleness.inactive_since_ms, is_inactive),
+            ..self.maintenance.idleness
         };
+        if !self.consuming.subscriptions.is_empty() || self.fetching.is_some() {
+            self.maintenance.idleness.earlier_s = 0;
+        }
+    }
+
+    pub(crate) fn is_deletion_due(&self) -> bool {
+        self.maintenance.idleness.is_due
     }
 
     /// The topic's policy for deletion when inactive; `None` if it is never deleted for that.
@@ -96,8 +121,9 @@ impl Topic {
             && !self.followers.idempotence.is_tracking()
             && self.consuming.subscriptions.values().all(|subscription| {
                 let consumers = subscription.consumers();
+                let applies = |property: &String| property.is_empty() || subscription.properties.contains_key(property);
                 !consumers.is_empty()
-                    && consumers.iter().all(|consumer| consumer.metadata.contains_key(PASSIVE_CONSUMER))
+                    && consumers.iter().all(|consumer| consumer.metadata.get(PASSIVE_CONSUMER).is_some_and(applies))
             })
             && self.is_without_readers(InactiveMode::CaughtUp)
     }
@@ -165,7 +191,8 @@ impl Topic {
             return;
         }
         let Some(since_ms) = self.maintenance.idleness.inactive_since_ms else { return };
-        let inactive_ms = u128::from(ctx.now.monotonic_ms.saturating_sub(since_ms));
+        let earlier_ms = 1000 * u64::from(self.maintenance.idleness.earlier_s);
+        let inactive_ms = u128::from(earlier_ms + ctx.now.monotonic_ms.saturating_sub(since_ms));
         if ctx.env.config.closes_inactive_topics {
             if inactive_ms >= policy.max_inactive_duration.as_millis() {
                 self.close_if_unused(ctx);
@@ -182,7 +209,9 @@ impl Topic {
         if retained || inactive_ms < policy.max_inactive_duration.as_millis() {
             return;
         }
-        // If too many deletions are in progress, this topic waits for the next check.
+        // If too many deletions are in progress, this topic waits for the next check. Disposable topics may be
+        // created faster than that would delete them, so they wait only for their next tick.
+        self.maintenance.idleness.is_due = self.ledger.property(DISPOSABLE_TOPIC).is_some();
         let Ok(permit) = ctx.env.inactive_deletions.try_reserve() else { return };
         tracing::info!(topic = %self.name, "deleting the inactive topic");
         let (reply, closed) = oneshot::channel();

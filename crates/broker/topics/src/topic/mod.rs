@@ -53,7 +53,7 @@ use tokio::sync::{mpsc, oneshot};
 use traces::Recorder;
 
 use self::fetching::Fetching;
-use self::followers::{Follower, Followers, is_reserved};
+use self::followers::{Follower, Followers};
 use self::idleness::{Activity, Idleness};
 use self::peeks::Peek;
 use self::properties::PendingChanges;
@@ -74,6 +74,7 @@ use crate::moves::MoveEnd;
 use crate::outbound::{OutboundBudget, Outboxes};
 
 pub(crate) use self::followers::compaction::{CompactedReader, CountedQuery, TrimmedBacklog};
+pub use self::followers::is_reserved;
 pub use self::followers::transactions::{from_txn_position, to_txn_position};
 pub use self::idleness::InactiveTopicDeletion;
 pub(crate) use self::latencies::NamespaceLatencies;
@@ -405,6 +406,10 @@ impl Topic {
             TopicRequest::OpenLog { keeps_offsets, reply } => self.open_log(keeps_offsets, reply, ctx),
             TopicRequest::Close { reply } => self.close(reply, ctx),
             TopicRequest::Touch { reply } => drop(reply.send(Ok(()))),
+            TopicRequest::WasInactive { duration, reply } => {
+                self.maintenance.idleness.add_earlier(duration);
+                drop(reply.send(Ok(())));
+            }
             TopicRequest::IsIdle { reply } => drop(reply.send(Ok(self.is_idle()))),
             TopicRequest::Stats { detail, reply } => self.query_stats(StatsQuery::Topic { detail, reply }, ctx),
             TopicRequest::InternalStats { reply } => self.query_stats(StatsQuery::Internal { reply }, ctx),

@@ -259,7 +259,7 @@ impl Topic {
         self.publishing.producers.insert(key, Box::new(producer));
         self.publishing.by_name.insert(name.clone(), key);
         // The producer may leave again before the next tick.
-        self.maintenance.idleness.inactive_since_ms = None;
+        self.maintenance.idleness.note_producer();
         self.send_limits(key, ctx);
         let handle = ProducerHandle { mailbox: ctx.env.mailbox.clone(), topic: self.key, producer: key, closed: false };
         let created = ProducerCreated {

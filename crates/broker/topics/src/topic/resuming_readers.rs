@@ -22,26 +22,16 @@ const WINDOW_MS: u64 = 30_000;
 /// The most that is kept for the readers, whatever the backlog quota allows.
 const MAX_KEPT_BYTES: u64 = 1 << 30;
 
-/// The traffic of a topic without producers has ended after this long without an entry.
-const QUIET_MS: u64 = 5000;
-
 /// The lowest mark-delete position of the readers in the current window, and in the one before.
 pub(super) struct ResumingReaders {
     window: Window,
     current: Position,
     previous: Position,
-    /// The last entry at the previous tick, and since when it has been the last.
-    last: (Position, u64),
 }
 
 impl ResumingReaders {
     fn new(now_ms: u64) -> Self {
-        Self {
-            window: Window::new(now_ms),
-            current: Position::EARLIEST,
-            previous: Position::EARLIEST,
-            last: (Position::EARLIEST, now_ms),
-        }
+        Self { window: Window::new(now_ms), current: Position::EARLIEST, previous: Position::EARLIEST }
     }
 
     /// Notes the position of the slowest reader, and returns the position after which entries are kept.
@@ -85,7 +75,7 @@ impl Topic {
             let slowest = resuming.filter_map(|one| self.ledger.mark_delete(one.cursor)).min();
             let slowest = if self.awaits_readers(ctx) { Some(Position::EARLIEST) } else { slowest };
             self.keep_for_reader(slowest.unwrap_or(Position::LATEST), ctx.now.monotonic_ms);
-            self.report_if_quiet(ctx);
+            self.report_if_ended(ctx);
         }
     }
 
@@ -97,17 +87,14 @@ impl Topic {
         }
     }
 
-    fn report_if_quiet(&mut self, ctx: &ShardContext<'_>) {
-        let (Some(readers), Some(watch)) = (&mut self.resuming_readers, ctx.env.mailbox.traffic_watch.get()) else {
-            return;
-        };
-        let (last, now_ms) = (self.ledger.last_confirmed(), ctx.now.monotonic_ms);
-        if readers.last.0 != last {
-            readers.last = (last, now_ms);
-        } else if self.reported_epoch > 0 && self.publishing.producers.is_empty() && readers.last.1 + QUIET_MS <= now_ms
+    fn report_if_ended(&mut self, ctx: &ShardContext<'_>) {
+        if let Some(watch) = ctx.env.mailbox.traffic_watch.get()
+            && self.reported_epoch > 0
+            && self.publishing.producers.is_empty()
+            && self.publishing.pending.is_empty()
         {
             self.reported_epoch = 0;
-            (watch.report)(&self.name, Traffic::Ended { last });
+            (watch.report)(&self.name, Traffic::Ended { last: self.ledger.last_confirmed() });
         }
     }
 

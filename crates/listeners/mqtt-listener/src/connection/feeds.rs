@@ -303,7 +303,12 @@ impl Connection {
                     SubscriptionType::Exclusive,
                 ),
             };
-            reader.is_passive = feed.group.is_none() && reader.has_only_wildcards() && has_levels(&feed.topic);
+            reader.is_passive = reader.has_only_wildcards() && has_levels(&feed.topic);
+            // A group that was created beforehand keeps its topic.
+            let condition = if feed.group.is_some() { groups::PROPERTY } else { "" };
+            // The topic of an idle name may have been deleted since it was listed.
+            reader.has_existed |=
+                reader.is_passive && reader.start != InitialPosition::Earliest && !feed.topic.is_partition();
             let consumer = self.links.subscribe(NewConsumer {
                 sub_type,
                 name: self.client.id.to_string(),
@@ -311,7 +316,11 @@ impl Connection {
                 initial_position: reader.start,
                 start_at: reader.start_at,
                 force_topic_creation: !reader.has_existed || !reader.has_only_wildcards(),
-                metadata: reader.is_passive.then(|| (PASSIVE_CONSUMER.to_owned(), String::new())).into_iter().collect(),
+                metadata: reader
+                    .is_passive
+                    .then(|| (PASSIVE_CONSUMER.to_owned(), condition.to_owned()))
+                    .into_iter()
+                    .collect(),
                 subscription_properties: groups::properties(feed.group.as_ref()),
                 ..new_consumer(feed.topic.clone(), name, self.transport.outbox())
             });

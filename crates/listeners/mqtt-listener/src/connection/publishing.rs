@@ -46,6 +46,10 @@ const MAX_ROUTES: usize = 4096;
 /// A route is closed after this many ticks without a message.
 const IDLE_TICKS: u8 = 10;
 
+/// With more routes than this, one that has had a single message, such as a reply, is closed after so many ticks.
+const MANY_ROUTES: usize = 64;
+const IDLE_TICKS_IF_USED_ONCE: u8 = 2;
+
 const REFUSED: &str = "a message was refused, which only MQTT 5 can report";
 const NOT_RETAINED: &str = "the message is stored but not retained: the namespace has reached mqttMaxRetainedSizeMB, or its tenant its share of the memory";
 
@@ -96,6 +100,8 @@ struct Route {
     /// The producer for each topic of the destination, once it has been opened.
     producers: Vec<Option<ProducerId>>,
     idle_ticks: u8,
+    /// The number of its messages, which saturates.
+    uses: u8,
     /// The partitions must be counted again.
     is_outdated: bool,
 }
@@ -194,10 +200,12 @@ impl Publishing {
     }
 
     pub(super) fn tick(&mut self, links: &mut Links<u64>) {
+        let has_many = self.routes.len() > MANY_ROUTES;
         self.routes.retain(|_, route| {
             route.idle_ticks = route.idle_ticks.saturating_add(1);
             route.is_outdated |= route.destination.topics[0].is_partition();
-            route.idle_ticks < IDLE_TICKS || !route.close(links)
+            let limit = if has_many && route.uses == 1 { IDLE_TICKS_IF_USED_ONCE } else { IDLE_TICKS };
+            route.idle_ticks < limit || !route.close(links)
         });
         self.routes.shrink_to_fit();
         self.pending.shrink_to_fit();
@@ -232,7 +240,8 @@ impl Publishing {
         let mut producers = self.routes.remove(&name).map(|old| old.producers).unwrap_or_default();
         producers.reserve_exact(destination.topics.len().saturating_sub(producers.len()));
         producers.resize(destination.topics.len().max(producers.len()), None);
-        self.routes.insert(name, Box::new(Route { destination, producers, idle_ticks: 0, is_outdated: false }));
+        self.routes
+            .insert(name, Box::new(Route { destination, producers, idle_ticks: 0, uses: 0, is_outdated: false }));
     }
 
     pub(super) fn on_reply_checked(&mut self, name: String, verdict: Result<(), BrokerError>) {
@@ -344,7 +353,7 @@ impl Connection {
         let name = std::mem::take(&mut publish.topic);
         let (route, mapped) = route_of(&self.shared.settings, &name);
         let route = publishing.routes.get_mut(route).expect("a prepared message has a route");
-        route.idle_ticks = 0;
+        (route.idle_ticks, route.uses) = (0, route.uses.saturating_add(1));
         let mut message = self.shared.settings.mapping.to_message(publish, session.origin, self.now_ms);
         let (destination, network) = (&route.destination, self.transport.network());
         let partition = destination.place(&mut message, mapped, session.origin);
