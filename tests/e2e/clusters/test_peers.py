@@ -137,7 +137,7 @@ def test_brokers_reach_an_owner_whose_ports_are_full_and_keep_their_clients_perm
 
         device, stranger = (closing(Wire(other.mqtt)).connect("d", token=each) for each in (ADMIN, token("nobody")))
         assert (device.subscribe("t"), stranger.subscribe("t")) == (1, 0x87)
-        assert other.metric("hulse_mqtt_sessions") == 0
+        assert other.metric("hulse_mqtt_sessions") == 2
         stranger.send(publish_packet("t", b"denied", 1))
         assert stranger.expect(PUBACK)[2] == 0x87
 

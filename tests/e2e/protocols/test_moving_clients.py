@@ -84,9 +84,9 @@ def test_connections_outlast_the_moves_of_their_sessions(brokers):
     watcher.subscribe("wills")
     kill(first, second)
     assert sorted(watcher.payloads(2)) == ["clean", "doomed"]
-    assert lasting.connacks.get(timeout=SECONDS) == (0, True)
     watcher.publish("round/2/new", "after the crash", qos=2)
     assert lasting.payloads(1) == ["after the crash"]
+    assert lasting.disconnects.empty()
 
 
 def test_a_slow_clean_session_gets_everything_after_a_move_and_a_crash(brokers):

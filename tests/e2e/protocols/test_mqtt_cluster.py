@@ -1,12 +1,13 @@
 """MQTT clients on a cluster of two brokers: either serves any client, whichever owns its session and its topics."""
 
 import contextlib
+import dataclasses
 
 import pulsar
 import pytest
 from harness import running_cluster
 from hulse import until
-from mqtt_support import DISCONNECT, PUBREC, Device, Will, Wire, listener, packet, publish_packet, text
+from mqtt_support import DISCONNECT, PUBACK, PUBREC, Device, Will, Wire, listener, packet, publish_packet, text
 
 CLIENTS = [f"client-{n}" for n in range(6)]
 
@@ -88,6 +89,77 @@ def test_sessions_follow_their_clients_between_brokers_and_outlive_one(store):
                 got += [message.payload.decode() for message in back.take(1) if message.topic.startswith("new")]
             assert sorted(got) == [f"{word}{n}" for word in ("once", "then") for n in range(4)]
     store.stop_brokers()
+
+
+@contextlib.contextmanager
+def owner_and_other(store, tenant, **settings):
+    """Yields the broker that owns all sessions and topics of a new tenant, and another. Their `wire` is a client."""
+    settings |= {"mqttSessionLogPartitions": 1, "loadBalancerEnabled": "false", "mqttMetadataNamespace": f"__{tenant}"}
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(store.stop_brokers)
+
+        def start():
+            port, address = listener()
+            broker = store.broker(mqttListeners=address, defaultTenant=tenant, **settings)
+            broker.wire = lambda: cleanup.enter_context(contextlib.closing(Wire(port)))
+            return broker
+
+        owner = start()
+        assert owner.call("PUT", f"/admin/v2/tenants/{tenant}", {"allowedClusters": ["test"]})[0] == 204
+        assert owner.call("PUT", f"/admin/v2/namespaces/{tenant}/default", {"bundles": {"numBundles": 1}})[0] == 204
+        assert owners(owner, ["any"], f"{tenant}/default") == [owner.url]
+        owner.wire().connect("first").close()
+        yield owner, start()
+
+
+def publish(wire, name, payload, **options):
+    wire.send(publish_packet(name, payload, 1, **options))
+    assert wire.expect(PUBACK) == b"\0\1"
+
+
+def test_devices_outlast_the_broker_that_owns_their_sessions(store):
+    with owner_and_other(store, "stopping") as (owner, other):
+        publisher = other.wire().connect("publisher")
+        devices = [join(other.wire(), join.__name__, will=Will("wills")) for join in (Wire.connect, Wire.resume)]
+        assert [device.subscribe(name) for device in devices for name in ("wills", "down/+")] == [1] * 4
+        owner.stop()
+        assert [device.subscribe("later") for device in devices] == [1, 1]
+        for name in ("wills", "down/1", "later"):
+            publish(publisher, name, name.encode())
+            assert [device.delivery().payload for device in devices] == [name.encode()] * 2
+        devices[1].close()
+        assert devices[0].delivery().payload == b"gone"
+
+
+def test_a_session_takes_its_unfinished_exchanges_from_broker_to_broker(store):
+    with owner_and_other(store, "roaming", forceDeleteNamespaceAllowed="true") as (owner, other):
+        publisher, device = owner.wire().connect("publisher"), other.wire().resume("device")
+        publish(publisher, "down/1", b"retained", retain=True)
+        assert (device.was_present, device.subscribe("down/+"), publisher.subscribe("up")) == (False, 1, 1)
+        sent = [device.delivery()]
+        publish(publisher, "down/2", b"live")
+        sent.append(device.delivery())
+        for broker in (other, owner, other):
+            device.send(publish_packet("up", b"once", 2, 7))
+            device.expect(PUBREC)
+            old, device = device, broker.wire().resume("device")
+            assert (old.expect(DISCONNECT)[0], device.was_present) == (0x8E, True)
+            assert [device.delivery() for _ in sent] == [dataclasses.replace(one, dup=True) for one in sent]
+        publish(device, "up", b"last")
+        assert [publisher.delivery().payload for _ in range(2)] == [b"once", b"last"]
+        assert owner.call("DELETE", "/admin/v2/namespaces/roaming/default?force=true")[0] == 204
+        assert device.expect(DISCONNECT)[0] == 0x98
+
+
+def test_sessions_that_are_left_through_another_broker_keep_to_their_tenant_s_share(store):
+    with owner_and_other(store, "crowding", mqttMaxSessions=20) as (owner, other):
+        until(lambda: owner.metric("hulse_mqtt_sessions") == 0)
+        for number in range(19):
+            wire = other.wire().resume(f"c{number}")
+            assert wire.subscribe("x/#") == (1 if number < 18 else 0x97)
+            wire.close()
+            until(lambda kept=number + 1: owner.metric("hulse_mqtt_sessions") == min(kept, 18))
+        assert other.wire().resume("neighbour").subscribe("persistent://public/default/x/#") == 1
 
 
 def test_a_wildcard_gets_the_whole_of_a_topic_that_another_broker_created_while_its_own_was_down(store):

@@ -1,7 +1,7 @@
 //! A history in which healthy MQTT clients must notice neither the moves of bundles nor the deletion of idle topics.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -33,6 +33,7 @@ pub(super) async fn history() -> Verdict {
     in_time("retained updates", nobody_keeps_an_old_retained_message(&home)).await?;
     in_time("idle names", wildcards_follow_a_name_whose_topic_is_deleted(&home)).await?;
     home.nodes().try_for_each(Node::check)?;
+    in_time("a stop", devices_outlast_the_stop_of_another_broker(&home)).await?;
     Ok(BTreeSet::new())
 }
 
@@ -67,6 +68,23 @@ async fn devices_outlast_the_moves_of_their_sessions(home: &Region) {
     devices[0].publish("wills", "none").await;
     assert_eq!(witness.receive().await, "none");
     join_all(devices.into_iter().map(Device::disconnect)).await;
+}
+
+async fn devices_outlast_the_stop_of_another_broker(home: &Region) {
+    let (staying, stopping) = (home.brokers[0].host, &home.brokers[1..]);
+    let connect = async |number: u8| Device::connect_to(staying, &format!("staying-{number}"), number % 2).await;
+    let mut devices = join_all((0..20).map(connect)).await;
+    devices[0].subscribe("wills").await;
+    for broker in stopping {
+        broker.ask_to_stop();
+        while broker.process().is_alive() {
+            sleep(draw_ms(100)).await;
+        }
+        join_all(devices.iter_mut().map(|device| device.subscribe("commands/+"))).await;
+    }
+    sleep(Duration::from_secs(4)).await;
+    devices[1].publish("wills", "none").await;
+    assert_eq!(devices[0].receive().await, "none");
 }
 
 async fn nobody_keeps_an_old_retained_message(home: &Region) {
@@ -105,6 +123,7 @@ async fn wildcards_follow_a_name_whose_topic_is_deleted(home: &Region) {
             assert_eq!(reader.receive().await, round.to_string());
         }
     }
+    join_all(readers.map(Device::disconnect)).await;
 }
 
 async fn unload(home: &Region, namespace: &str) {
@@ -117,7 +136,11 @@ fn draw_ms(most: u64) -> Duration {
 
 impl Device {
     async fn connect(home: &Region, id: &str, expiry_s: u8) -> Device {
-        let mut device = Device(TcpStream::connect(SocketAddr::new(home.any_broker(), 1883)).await.unwrap());
+        Device::connect_to(home.any_broker(), id, expiry_s).await
+    }
+
+    async fn connect_to(broker: IpAddr, id: &str, expiry_s: u8) -> Device {
+        let mut device = Device(TcpStream::connect(SocketAddr::new(broker, 1883)).await.unwrap());
         let head = [5, 0x0e, 0, 0, 8, 0x21, 0, 1, 0x11, 0, 0, 0, expiry_s];
         device.send(0x10, &[&text("MQTT"), &head, &text(id), &[0], &text("wills"), &text(id)]).await;
         assert_eq!(device.expect(0x20).await[1], 0);

@@ -40,12 +40,15 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A request holds messages up to this size, or a single one.
 pub(crate) const REQUEST_BYTES: usize = 256 << 10;
 
+/// The refusal by which a broker of an earlier release is recognized.
+pub(crate) const UNKNOWN_REQUEST: &str = "the request is malformed or unknown";
+
 /// Another broker, or `None` for this one.
 pub(crate) type Host = Option<Owner>;
 
 #[derive(Clone, Message)]
 struct Envelope {
-    #[prost(oneof = "Request", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "Request", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     request: Option<Request>,
 }
 
@@ -65,7 +68,7 @@ pub(crate) enum Request {
     /// Waits for the retained messages that the broker's clients are publishing.
     #[prost(message, tag = 7)]
     AwaitRetained(Scan),
-    /// Lists the connections that a broker still has of a partition that it no longer owns.
+    /// Lists the connections that a broker has of a partition that it does not own.
     #[prost(message, tag = 8)]
     ListHosted(ListHosted),
     /// Ends one of them.
@@ -77,6 +80,12 @@ pub(crate) enum Request {
     /// Asks a partition for the filters of a shared subscription.
     #[prost(message, tag = 11)]
     LeaveGroup(LeaveGroup),
+    /// Asks for the records of a session, to run it. An answer without any means that the client must be relayed.
+    #[prost(message, tag = 12)]
+    Lend(Lend),
+    /// Tells that the connection of a hosted session has ended.
+    #[prost(message, tag = 13)]
+    GiveBack(GiveBack),
 }
 
 /// A client that has been authenticated.
@@ -172,6 +181,31 @@ pub(crate) struct HostedSession {
     /// Whether the log got a header when the connection began.
     #[prost(bool, tag = 3)]
     pub(crate) is_logged: bool,
+    /// The host has asked for the session, and does not run it yet.
+    #[prost(bool, tag = 4)]
+    pub(crate) is_pending: bool,
+}
+
+#[derive(Clone, Message)]
+pub(crate) struct Lend {
+    #[prost(message, optional, tag = 1)]
+    pub(crate) name: Option<SessionName>,
+    #[prost(fixed64, tag = 2)]
+    pub(crate) connection: u64,
+    /// The id of the broker that asks.
+    #[prost(string, tag = 3)]
+    pub(crate) host: String,
+    /// As in [`Relay`].
+    #[prost(bytes = "bytes", tag = 4)]
+    pub(crate) connect: Bytes,
+}
+
+#[derive(Clone, Message)]
+pub(crate) struct GiveBack {
+    #[prost(message, optional, tag = 1)]
+    pub(crate) name: Option<SessionName>,
+    #[prost(fixed64, tag = 2)]
+    pub(crate) connection: u64,
 }
 
 #[derive(Clone, Message)]
@@ -235,6 +269,17 @@ pub(crate) struct Answer {
     pub(crate) hosted: Vec<HostedSession>,
     #[prost(string, repeated, tag = 6)]
     pub(crate) filters: Vec<String>,
+    /// The state of a lent session, and whether it existed before.
+    #[prost(message, repeated, tag = 7)]
+    pub(crate) records: Vec<Record>,
+    #[prost(bool, tag = 8)]
+    pub(crate) is_present: bool,
+}
+
+impl From<LogRecord> for Record {
+    fn from(LogRecord { key, value }: LogRecord) -> Self {
+        Record { key, value }
+    }
 }
 
 impl From<&SessionKey> for SessionName {
@@ -305,7 +350,7 @@ pub(crate) async fn write(
 ) -> Result<(), BrokerError> {
     let parts = if records.is_empty() { vec![records] } else { runs_within(records, REQUEST_BYTES, LogRecord::size) };
     for part in parts {
-        let records = part.iter().cloned().map(|LogRecord { key, value }| Record { key, value }).collect();
+        let records = part.iter().cloned().map(Record::from).collect();
         let request = Request::Write(Write { name: Some(key.into()), connection, sequence, records });
         if ask_owner(shared, &shared.partitions.of_session(key).topic, &request).await?.codes != [Reason::SUCCESS.0] {
             return Err(unavailable("the session has moved to another broker"));
@@ -344,13 +389,18 @@ pub(crate) async fn ask_owner(
     topic: &TopicName,
     request: &Request,
 ) -> Result<Answer, BrokerError> {
-    persist(PATIENCE, || async {
-        match shared.other_owner(topic).await? {
-            Some((peers, owner)) => ask(peers, &owner, request).await,
-            None => answer(shared, request).await,
-        }
-    })
-    .await
+    persist(PATIENCE, || ask_owner_once(shared, topic, request)).await
+}
+
+pub(crate) async fn ask_owner_once(
+    shared: &Arc<Shared>,
+    topic: &TopicName,
+    request: &Request,
+) -> Result<Answer, BrokerError> {
+    match shared.other_owner(topic).await? {
+        Some((peers, owner)) => ask(peers, &owner, request).await,
+        None => answer(shared, request).await,
+    }
 }
 
 async fn ask(peers: &Peers, owner: &Owner, request: &Request) -> Result<Answer, BrokerError> {
@@ -362,7 +412,7 @@ async fn ask(peers: &Peers, owner: &Owner, request: &Request) -> Result<Answer, 
 /// Answers the call of another broker.
 pub(crate) async fn serve(shared: Arc<Shared>, request: Bytes) -> Result<Bytes, BrokerError> {
     let request = Envelope::decode(request).ok().and_then(|envelope| envelope.request);
-    let request = request.ok_or_else(|| unavailable("the request is malformed or unknown"))?;
+    let request = request.ok_or_else(|| unavailable(UNKNOWN_REQUEST))?;
     Ok(answer(&shared, &request).await?.encode_to_vec().into())
 }
 
@@ -388,6 +438,9 @@ pub(crate) async fn persist<T, F: Future<Output = Result<T, BrokerError>>>(
 async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<Answer, BrokerError> {
     let scope_of = |text: &str| Scope::parse(text).ok_or_else(|| unavailable("the scope of a request is invalid"));
     let slot = |index: u32| shared.partitions.all().get(index as usize).ok_or_else(|| unavailable("no such partition"));
+    let key_of = |name: &Option<SessionName>| {
+        name.as_ref().map(SessionKey::from).ok_or_else(|| unavailable("a request names no session"))
+    };
     match request {
         Request::Retain(Retain { scope, messages }) => {
             let scope = scope_of(scope)?;
@@ -428,10 +481,19 @@ async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<Answer, Broke
             Ok(Answer::default())
         }
         Request::Write(write) => {
-            let key = SessionKey::from(write.name.as_ref().ok_or_else(|| unavailable("a write names no session"))?);
+            let key = key_of(&write.name)?;
             let is_stored = shared.partitions.of_session(&key).open(shared).await?.write_remote(&key, write).await?;
             let reason = if is_stored { Reason::SUCCESS } else { Reason::SESSION_TAKEN_OVER };
             Ok(Answer { codes: vec![reason.0], ..Answer::default() })
+        }
+        Request::Lend(lend) => {
+            let key = key_of(&lend.name)?;
+            shared.partitions.of_session(&key).open(shared).await?.lend(shared, &key, lend).await
+        }
+        Request::GiveBack(GiveBack { name, connection }) => {
+            let key = key_of(name)?;
+            shared.partitions.of_session(&key).open(shared).await?.take_back(shared, &key, *connection);
+            Ok(Answer::default())
         }
         Request::LeaveGroup(leave) => {
             let filters = slot(leave.partition)?.open(shared).await?.members.lock().leave(leave);
@@ -476,13 +538,26 @@ mod tests {
             Relay { role: role.clone(), expires_at_ms: Some(1), address: text("a"), connect, is_id_assigned: true };
         assert_eq!(relay.encode_to_vec(), b"\x0a\x01r\x10\x01\x1a\x01a\x22\x01c\x28\x01");
         let name = Some(SessionName { role: None, client_id: text("c") });
-        let hosted = vec![HostedSession { connection: 1, name: name.clone(), is_logged: true }];
+        let hosted = vec![HostedSession { connection: 1, name: name.clone(), is_logged: true, is_pending: false }];
         assert_eq!(
             Answer { hosted, filters: vec![text("f")], ..Answer::default() }.encode_to_vec(),
             b"\x2a\x10\x09\x01\0\0\0\0\0\0\0\x12\x03\x12\x01c\x18\x01\x32\x01f"
         );
         let records = vec![Record { key: "k".into(), value: Some("v".into()) }];
-        let cases: [(Request, &[u8]); 9] = [
+        let hosted = vec![HostedSession { is_pending: true, ..HostedSession::default() }];
+        assert_eq!(
+            Answer { hosted, records: records.clone(), is_present: true, ..Answer::default() }.encode_to_vec(),
+            b"\x2a\x02\x20\x01\x3a\x06\x0a\x01k\x12\x01v\x40\x01"
+        );
+        let cases: [(Request, &[u8]); 11] = [
+            (
+                Request::Lend(Lend { name: name.clone(), connection: 1, host: text("h"), connect: "c".into() }),
+                b"\x62\x14\x0a\x03\x12\x01c\x11\x01\0\0\0\0\0\0\0\x1a\x01h\x22\x01c",
+            ),
+            (
+                Request::GiveBack(GiveBack { name: name.clone(), connection: 1 }),
+                b"\x6a\x0e\x0a\x03\x12\x01c\x11\x01\0\0\0\0\0\0\0",
+            ),
             (Request::AwaitRetained(Scan { scope: text("s"), ..Scan::default() }), b"\x3a\x03\x0a\x01s"),
             (
                 Request::ListHosted(ListHosted {

@@ -226,6 +226,16 @@ impl<M, D: Clone> Flights<M, D> {
         }
     }
 
+    /// Gives a restored flight its retained message, which no feed delivers again.
+    pub(crate) fn restore_retained(&mut self, id: u16, message: D) {
+        self.outbound.restore_retained(id, message);
+    }
+
+    /// Returns the whole state of a session without a connection, with the retained messages that are in flight.
+    pub(crate) fn items(&self) -> impl Iterator<Item = (Change, Option<&D>)> {
+        self.inbound.items().map(|item| (item, None)).chain(self.outbound.items())
+    }
+
     /// Returns the changes that remove the whole durable state.
     pub(crate) fn removals(&self) -> impl Iterator<Item = Change> {
         self.inbound.removals().chain(self.outbound.removals())

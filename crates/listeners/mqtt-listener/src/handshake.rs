@@ -25,6 +25,7 @@ use crate::partition::Partition;
 use crate::pump::{Plain, pump};
 use crate::records::SessionKey;
 use crate::refusal::reason_of;
+use crate::session::{Newcomer, Session};
 
 /// A connection must send its first packet within this time.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +34,7 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CONNECT_BYTES: usize = 80 << 10;
 
 /// For how long a client waits while the partition of its session has no owner.
-const OWNER_PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const OWNER_PATIENCE: Duration = Duration::from_secs(20);
 
 /// For how long a last packet may take to reach the client.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,7 +49,7 @@ pub(crate) struct Packets;
 pub(crate) struct Arrival {
     pub(crate) transport: Transport<Packets>,
     /// The thread with which the socket is registered.
-    pub(crate) thread: ThreadId,
+    thread: ThreadId,
     pub(crate) key: SessionKey,
     pub(crate) principal: Principal,
     pub(crate) connect: Connect,
@@ -59,6 +60,28 @@ pub(crate) struct Arrival {
 enum Home {
     Here(Arc<Partition>),
     Elsewhere(Box<dyn Socket>),
+}
+
+impl Arrival {
+    fn new(transport: Transport<Packets>, client: &Relay) -> Option<Box<Arrival>> {
+        // The will is kept for long, and must not be a slice of a read buffer.
+        let (Ok(connect), Ok(address)) = (connect_of(Bytes::copy_from_slice(&client.connect)), client.address.parse())
+        else {
+            info!(peer = %transport.remote(), "MQTT connection closed: another broker has relayed an invalid client");
+            return None;
+        };
+        let principal = Principal::new(client.role.as_deref().map(Arc::from), client.expires_at_ms, address);
+        let key = SessionKey { role: principal.role.clone(), client_id: connect.client_id.as_str().into() };
+        let (thread, is_id_assigned) = (thread::current().id(), client.is_id_assigned);
+        Some(Box::new(Arrival { transport, thread, key, principal, connect, is_id_assigned }))
+    }
+
+    /// Registers the socket with the current thread.
+    pub(crate) fn settle(&mut self) {
+        if self.thread != thread::current().id() {
+            self.transport.arrive();
+        }
+    }
 }
 
 impl Framing for Packets {
@@ -218,6 +241,11 @@ async fn go_home(
 ) {
     transport.mark_established();
     let slot = shared.partitions.of_session(&key);
+    if shared.peers.is_some() && slot.here().is_none() && !shared.is_crowded() {
+        let Some(arrival) = Arrival::new(transport, &client) else { return };
+        let Some(declined) = Box::pin(Session::borrow(shared, arrival, client.connect.clone())).await else { return };
+        transport = declined.transport;
+    }
     let find = || async {
         if let Some(partition) = slot.here() {
             return Ok(Home::Here(partition));
@@ -249,17 +277,9 @@ async fn go_home(
 }
 
 async fn admit(shared: &Arc<Shared>, partition: &Arc<Partition>, transport: Transport<Packets>, client: &Relay) {
-    // The will is kept for long, and must not be a slice of a read buffer.
-    let (Ok(connect), Ok(address)) = (connect_of(Bytes::copy_from_slice(&client.connect)), client.address.parse())
-    else {
-        return info!(peer = %transport.remote(), "MQTT connection closed: another broker has relayed an invalid client");
-    };
-    let principal = Principal::new(client.role.as_deref().map(Arc::from), client.expires_at_ms, address);
-    let key = SessionKey { role: principal.role.clone(), client_id: connect.client_id.as_str().into() };
-    partition.recall(shared, &key).await;
-    let (thread, is_id_assigned) = (thread::current().id(), client.is_id_assigned);
-    let arrival = Box::new(Arrival { transport, thread, key, principal, connect, is_id_assigned });
-    if let Err((arrival, violation)) = partition.admit(shared, arrival) {
+    let Some(arrival) = Arrival::new(transport, client) else { return };
+    let key = arrival.key.clone();
+    if let Err((Newcomer::Here(arrival), violation)) = partition.admit(shared, &key, Newcomer::Here(arrival)).await {
         refuse(arrival.transport, arrival.connect.version, violation).await;
     }
 }
@@ -277,7 +297,7 @@ pub(crate) async fn accept_relayed(shared: Arc<Shared>, opening: Opening<Packets
     }
 }
 
-fn connect_of(packet: Bytes) -> Result<Connect, Violation> {
+pub(crate) fn connect_of(packet: Bytes) -> Result<Connect, Violation> {
     match mqtt_proto::decode(packet, Version::V5)? {
         Packet::Connect(connect) => Ok(*connect),
         _ => Err(Violation::protocol_error("the first packet is not a CONNECT")),

@@ -2,7 +2,7 @@
 //!
 //! An MQTT topic is a Pulsar topic, and a session reads each topic that its filters match through a subscription. All
 //! other state is in a partitioned system log: filters, wills, unfinished QoS 2 exchanges and retained messages. The
-//! owner of a session's partition runs the session, and any other broker relays the client's connection to it.
+//! owner of a session's partition runs the session, or lends it to the broker that its client has connected to.
 //!
 //! Read first: `flights` (the guarantees of QoS 1 and 2, without I/O), `session` (the task of one client id) and
 //! `connection`. `flights/tests.rs` plays seeded histories with crashes, and `tests/e2e/test_mqtt*.py` run real clients.
@@ -25,6 +25,7 @@
 //! | PUBLISH from a client | `connection::publishing`, and `appending` for QoS 2 |
 //! | SUBSCRIBE, and PUBLISH to a client | `connection::subscribing`, `connection::feeds`, `connection::delivering` |
 //! | when a shared subscription ends | `groups` |
+//! | how a session comes to its client's broker | `session::lending` |
 //! | how connections outlast a move of their partition | `partition::hosting`, `partition::remote_sessions` |
 //! | how wildcards find new topics | `topic_index` |
 //! | how wildcards share the reading of a topic | `fan_out` |

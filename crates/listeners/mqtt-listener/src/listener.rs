@@ -203,6 +203,11 @@ impl Shared {
         self.broker.session(Caller::new(role, None, None))
     }
 
+    /// Whether more than half of `mqttMaxSessions` or of the memory for sessions is in use.
+    pub(crate) fn is_crowded(&self) -> bool {
+        [&self.sessions, self.broker.session_memory()].iter().any(|budget| budget.used() > budget.limit() / 2)
+    }
+
     pub(crate) fn rights_of(&self, client: &SessionKey) -> Rights {
         Rights::of(self.settings.acl.as_deref(), client)
     }

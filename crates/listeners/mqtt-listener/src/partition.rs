@@ -18,23 +18,23 @@ use mqtt_proto::{Reason, Violation};
 use parking_lot::Mutex;
 use runtime::HashMap;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tracing::debug;
 
 pub(crate) use self::deleting::DeletedNamespaces;
 use self::deleting::Round;
 pub(crate) use self::hosting::Presence;
-use self::hosting::{Connected, Former};
+use self::hosting::{Connections, Former};
 use self::remote_sessions::RemoteSessions;
 use crate::calls::{self, LeaveGroup, Request};
 use crate::groups::Members;
-use crate::handshake::Arrival;
 use crate::idle_names;
 use crate::listener::Shared;
 use crate::names::Scope;
 use crate::records::{self, Contents, SessionKey};
 use crate::refusal::unavailable;
 use crate::retained::Retained;
-use crate::session::{Handle, Notice, Session};
+use crate::session::{Handle, Newcomer, Notice, Session};
 
 /// How often partitions without an owner are looked for, and how often expired messages are.
 const SUPERVISION_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,6 +51,9 @@ pub(crate) struct Slot {
     pub(crate) topic: TopicName,
     open: Mutex<Option<Arc<Partition>>>,
     former: Mutex<Vec<Former>>,
+    /// The sessions that this broker has borrowed, and when their lease ends.
+    borrowed: Connections,
+    loans_end: Mutex<Instant>,
     coordinator: Coordinators<Machine>,
 }
 
@@ -60,8 +63,8 @@ pub(crate) struct Partition {
     tenure: Tenure<Machine>,
     max_batch_bytes: usize,
     sessions: Mutex<HashMap<SessionKey, Handle>>,
-    /// Those of them that have a connection, by its number. They outlast the partition.
-    connected: Mutex<HashMap<u64, Connected>>,
+    /// Those of them that have a connection. They outlast the partition.
+    connected: Connections,
     /// Locked before `sessions`.
     remote: Mutex<RemoteSessions>,
     pub(crate) members: Mutex<Members>,
@@ -92,6 +95,8 @@ impl Partitions {
             topic: log.partition(index),
             open: Mutex::default(),
             former: Mutex::default(),
+            borrowed: Connections::default(),
+            loans_end: Mutex::new(Instant::now()),
             coordinator: Default::default(),
         };
         Partitions((0..count).map(slot).collect())
@@ -221,7 +226,7 @@ impl StateMachine for Machine {
             tenure: tenure.clone(),
             max_batch_bytes: log.max_batch_bytes(),
             sessions: Mutex::default(),
-            connected: Mutex::default(),
+            connected: Connections::default(),
             remote: Mutex::new(remote),
             members: Mutex::new(members),
             retained: Mutex::new(retained),
@@ -290,22 +295,50 @@ impl Partition {
     }
 
     /// Passes a new connection to the task of its session, or returns it with the reason to refuse it.
-    pub(crate) fn admit(
+    pub(crate) async fn admit(
         self: &Arc<Self>,
         shared: &Arc<Shared>,
-        arrival: Box<Arrival>,
-    ) -> Result<(), (Box<Arrival>, Violation)> {
+        key: &SessionKey,
+        newcomer: Newcomer,
+    ) -> Result<(), (Newcomer, Violation)> {
+        // The session may be lent again while it is recalled.
+        loop {
+            let (host, connection) = {
+                let remote = self.remote.lock();
+                let Some(lent) = remote.host_of(key) else { return self.admit_here(shared, key, newcomer) };
+                lent
+            };
+            if matches!(&newcomer, Newcomer::Elsewhere(loan) if loan.connection == connection) {
+                // Its request was repeated, and the next repetition gets the answer.
+                return Ok(());
+            }
+            self.recall(shared, key, &host, connection).await;
+        }
+    }
+
+    fn admit_here(
+        self: &Arc<Self>,
+        shared: &Arc<Shared>,
+        key: &SessionKey,
+        newcomer: Newcomer,
+    ) -> Result<(), (Newcomer, Violation)> {
         let mut sessions = self.sessions.lock();
         if self.is_closed() {
-            return Err((arrival, Violation { reason: Reason::SERVER_UNAVAILABLE, why: "its session is moving" }));
+            return Err((newcomer, Violation { reason: Reason::SERVER_UNAVAILABLE, why: "its session is moving" }));
         }
         let is_full = shared.counters.sessions.load(Relaxed) >= shared.settings.max_sessions;
-        if is_full && !sessions.contains_key(&arrival.key) {
-            return Err((arrival, Violation { reason: Reason::QUOTA_EXCEEDED, why: "the broker has mqttMaxSessions" }));
+        if is_full && !sessions.contains_key(key) {
+            return Err((
+                newcomer,
+                Violation { reason: Reason::QUOTA_EXCEEDED, why: "the broker has mqttMaxSessions" },
+            ));
         }
-        let (key, shard) = (arrival.key.clone(), arrival.transport.shard());
+        let shard = match &newcomer {
+            Newcomer::Here(arrival) => arrival.transport.shard(),
+            Newcomer::Elsewhere(loan) => loan.connection as usize % shared.broker.shards(),
+        };
         let start = |key: &SessionKey| Session::start(shared, self, key.clone(), None, shard);
-        sessions.entry(key).or_insert_with_key(start).send(Notice::Arrival(arrival));
+        sessions.entry(key.clone()).or_insert_with_key(start).send(Notice::Arrival(newcomer));
         Ok(())
     }
 

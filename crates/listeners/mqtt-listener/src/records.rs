@@ -76,6 +76,8 @@ pub(crate) struct StoredSession {
     pub(crate) header: Header,
     pub(crate) subscriptions: Vec<Subscription>,
     pub(crate) flights: Vec<Change>,
+    /// The retained messages of some flights, by packet identifier.
+    pub(crate) retained: Vec<(u16, Publish)>,
 }
 
 #[derive(Message)]
@@ -154,6 +156,9 @@ struct SentValue {
     topic: String,
     #[prost(message, optional, tag = 3)]
     message: Option<IdValue>,
+    /// A retained message, as a PUBLISH of MQTT 5. Only a session that changes its broker stores it.
+    #[prost(bytes = "bytes", optional, tag = 4)]
+    retained: Option<Bytes>,
 }
 
 #[derive(Message)]
@@ -187,15 +192,23 @@ impl Will {
     }
 
     fn encode(&self) -> Bytes {
-        let (mut packet, id) = (BytesMut::new(), u16::from(self.publish.qos != QoS::AtMostOnce));
-        Packet::Publish(Publish { id, ..self.publish.clone() }).encode(Version::V5, &mut packet);
-        packet.freeze()
+        encode_publish(&self.publish)
     }
 
     fn decode(delay_s: u32, packet: Bytes) -> Option<Box<Will>> {
-        let Ok(Packet::Publish(publish)) = mqtt_proto::decode(packet, Version::V5) else { return None };
-        Some(Box::new(Will { delay_s, publish: Publish { id: 0, ..publish } }))
+        Some(Box::new(Will { delay_s, publish: decode_publish(packet)? }))
     }
+}
+
+fn encode_publish(publish: &Publish) -> Bytes {
+    let (mut packet, id) = (BytesMut::new(), u16::from(publish.qos != QoS::AtMostOnce));
+    Packet::Publish(Publish { id, ..publish.clone() }).encode(Version::V5, &mut packet);
+    packet.freeze()
+}
+
+fn decode_publish(packet: Bytes) -> Option<Publish> {
+    let Ok(Packet::Publish(publish)) = mqtt_proto::decode(packet, Version::V5) else { return None };
+    Some(Publish { id: 0, ..publish })
 }
 
 impl SessionKey {
@@ -235,6 +248,10 @@ impl SessionKey {
     }
 
     pub(crate) fn change(&self, change: Change) -> LogRecord {
+        self.flight(change, None)
+    }
+
+    pub(crate) fn flight(&self, change: Change, retained: Option<&Publish>) -> LogRecord {
         match change {
             Change::Received(id, received) => {
                 let value = received.map(|received| match received {
@@ -249,7 +266,8 @@ impl SessionKey {
                 let value = sent.map(|sent| match sent {
                     Sent::Published { qos, source } => {
                         let (topic, message) = source.map(|(topic, at)| (topic.to_string(), at.into())).unzip();
-                        SentValue { qos: qos as u32, topic: topic.unwrap_or_default(), message }
+                        let retained = retained.map(encode_publish);
+                        SentValue { qos: qos as u32, topic: topic.unwrap_or_default(), message, retained }
                     }
                     Sent::Released => SentValue::default(),
                 });
@@ -350,7 +368,8 @@ impl Contents {
                 session.flights.push(Change::Received(id?, Some(received)));
             }
             SENT => {
-                let SentValue { qos, topic: name, message } = parsed(value)?;
+                let SentValue { qos, topic: name, message, retained } = parsed(value)?;
+                session.retained.extend(id.zip(retained.and_then(decode_publish)));
                 let sent = match (QoS::from_bits(u8::try_from(qos).ok()?)?, message) {
                     (QoS::AtMostOnce, _) => Sent::Released,
                     (qos, Some(at)) => Sent::Published { qos, source: Some((topic(&name)?, at.into())) },
@@ -405,6 +424,7 @@ mod tests {
                 identifier: Some(6),
                 since_ms: 7,
             }],
+            retained: Vec::new(),
             flights: vec![
                 Change::Received(1, Some(Received::InDoubt(Sequence { topic: topic.clone(), producer: 8, number: 9 }))),
                 Change::Received(2, Some(Received::Stored)),
@@ -444,6 +464,18 @@ mod tests {
         assert_eq!(contents, Contents { sessions: HashMap::from_iter([(key, session)]), retained });
         assert!(contents.add(b"\x08\x02\x10\x01", Bytes::new()).unwrap_err().contains("version 2"));
         assert_eq!(digest(&["a", "bc"]), 0xba78_16bf_8f01_cfea);
+    }
+
+    #[test]
+    fn golden_flight_with_its_retained_message() {
+        let (key, qos) = (SessionKey { role: None, client_id: "c".into() }, QoS::AtLeastOnce);
+        let publish = Publish { qos, retain: true, topic: "r".into(), payload: "x".into(), ..Publish::default() };
+        let record = key.flight(Change::Sent(5, Some(Sent::Published { qos, source: None })), Some(&publish));
+        let value = Bytes::from_static(b"\x08\x01\x22\x09\x33\x07\0\x01r\0\x01\0x");
+        assert_eq!(record.value.as_ref(), Some(&value));
+        let mut contents = Contents::default();
+        contents.add(&record.key, value).unwrap();
+        assert_eq!(contents.sessions[&key].retained, [(5, publish)]);
     }
 
     #[test]

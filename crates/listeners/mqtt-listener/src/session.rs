@@ -3,25 +3,25 @@
 
 mod absence;
 mod journal;
+mod lending;
 mod share;
 pub(crate) mod view;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::thread;
 
 use broker::api::{Access, BrokerError, BrokerErrorKind, InitialPosition, NO_TENANT, TopicName};
 use futures_util::{StreamExt as _, stream};
 use gateway::now_ms;
-use mqtt_proto::{Id, Publish, Reason, Version, Violation};
+use mqtt_proto::{Connect, Id, Publish, Reason, Version, Violation};
 use runtime::{TaskKind, random};
 use tokio::sync::mpsc;
 use tracing::info;
 
 use self::journal::Journal;
-pub(crate) use self::share::NO_ROOM;
-use self::share::Share;
+pub(crate) use self::lending::Loan;
+pub(crate) use self::share::{NO_ROOM, Share};
 use crate::appending::Incoming;
 use crate::calls;
 use crate::connection::{Cause, Connection, Served};
@@ -46,14 +46,15 @@ const SUBSCRIPTION_PREFIX: &str = "mqtt.session.";
 
 pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
-    partition: Arc<Partition>,
+    /// `None` for a borrowed session.
+    partition: Option<Arc<Partition>>,
     pub(crate) key: SessionKey,
     /// What marks the session's own messages.
     pub(crate) origin: u64,
     handle: Handle,
     pub(crate) inbox: mpsc::UnboundedReceiver<Notice>,
     /// The connection that waits for the current one to end.
-    pub(crate) successor: Option<Box<Arrival>>,
+    pub(crate) successor: Option<Newcomer>,
     /// `None` while there is no session state.
     pub(crate) header: Option<Header>,
     /// Whether the log has a header.
@@ -72,7 +73,7 @@ pub(crate) struct Session {
 pub(crate) struct Handle(mpsc::UnboundedSender<Notice>);
 
 pub(crate) enum Notice {
-    Arrival(Box<Arrival>),
+    Arrival(Newcomer),
     NewTopic(Box<NewTopic>),
     Deleted(Arc<DeletedNamespaces>),
     /// This broker no longer owns the session's partition. A connection goes on.
@@ -80,6 +81,12 @@ pub(crate) enum Notice {
     /// The connection must end, because the new owner of the partition runs the session.
     Dismissed(Cause),
     Order(view::Order),
+}
+
+/// A client that wants the session.
+pub(crate) enum Newcomer {
+    Here(Box<Arrival>),
+    Elsewhere(Box<Loan>),
 }
 
 struct Registered {
@@ -104,45 +111,62 @@ impl Session {
         stored: Option<(StoredSession, &Arc<DeletedNamespaces>)>,
         shard: usize,
     ) -> Handle {
+        let mut session = Session::new(shared, Some(Arc::clone(partition)), key);
+        if let Some((stored, deleted)) = stored {
+            session.restore(stored);
+            session.forget(deleted);
+        }
+        let handle = session.handle.clone();
+        session.run_on(shard, None);
+        handle
+    }
+
+    fn new(shared: &Arc<Shared>, partition: Option<Arc<Partition>>, key: SessionKey) -> Box<Session> {
         let (sender, inbox) = mpsc::unbounded_channel();
-        let is_persistent = stored.as_ref().is_some_and(|(stored, _)| stored.header.is_persistent);
-        let mut session = Box::new(Session {
+        shared.counters.sessions.fetch_add(1, Relaxed);
+        Box::new(Session {
             shared: Arc::clone(shared),
-            partition: Arc::clone(partition),
+            partition: partition.clone(),
             origin: key.digest(),
             key,
-            handle: Handle(sender.clone()),
+            handle: Handle(sender),
             inbox,
             successor: None,
             header: None,
-            is_logged: stored.is_some(),
+            is_logged: false,
             subscriptions: BTreeMap::new(),
             may_lack_subscriptions: true,
-            flights: Flights::new(is_persistent, random::value()),
+            flights: Flights::new(false, random::value()),
             journal: Journal::new(shared, partition),
             share: Share::new(shared, NO_TENANT, false, 0),
-        });
-        shared.counters.sessions.fetch_add(1, Relaxed);
-        if let Some((StoredSession { header, subscriptions, flights }, deleted)) = stored {
-            session.header = Some(header);
-            subscriptions.into_iter().for_each(|subscription| session.insert(Arc::new(subscription), None));
-            flights.into_iter().for_each(|item| session.flights.restore(item));
-            session.charge_replayed();
-            session.forget(deleted);
-        }
-        session.run_on(shard, None);
-        Handle(sender)
+        })
     }
 
-    fn run_on(self: Box<Self>, shard: usize, connection: Option<Box<Connection>>) {
-        self.shared.broker.clone().spawn_on(shard, TaskKind::Connection("MQTT session"), move || self.run(connection));
+    fn restore(&mut self, StoredSession { header, subscriptions, flights, retained }: StoredSession) {
+        self.flights = Flights::new(header.is_persistent, random::value());
+        (self.header, self.is_logged) = (Some(header), true);
+        subscriptions.into_iter().for_each(|subscription| self.insert(Arc::new(subscription), None));
+        flights.into_iter().for_each(|item| self.flights.restore(item));
+        retained.into_iter().for_each(|(id, publish)| self.flights.restore_retained(id, publish));
+        self.charge_replayed();
+    }
+
+    /// Returns the session's partition unless another broker, or a later tenure of this one, writes it.
+    fn open_partition(&self) -> Option<&Arc<Partition>> {
+        self.partition.as_ref().filter(|partition| !partition.is_closed())
+    }
+
+    fn run_on(self: Box<Self>, shard: usize, mut connection: Option<Box<Connection>>) {
+        self.shared.broker.clone().spawn_on(shard, TaskKind::Connection("MQTT session"), move || async move {
+            if let Some(moved) = &mut connection {
+                moved.arrive();
+            }
+            self.run(connection).await;
+        });
     }
 
     /// Everything but serving is boxed, because this future is what an idle connection costs.
     async fn run(mut self: Box<Self>, mut connection: Option<Box<Connection>>) {
-        if let Some(moved) = &mut connection {
-            moved.arrive();
-        }
         loop {
             if let Some(mut current) = connection.take() {
                 match current.serve(&mut self).await {
@@ -156,8 +180,15 @@ impl Session {
                 }
             }
             self.end_if_empty_and_crowded();
-            let Some(arrival) = Box::pin(self.wait_for_client()).await else { return };
-            connection = Box::pin(self.admit(arrival)).await;
+            match Box::pin(self.wait_for_client()).await {
+                Some(Newcomer::Here(arrival)) => connection = Box::pin(self.admit(arrival)).await,
+                Some(Newcomer::Elsewhere(loan)) => {
+                    if Box::pin(self.lend(loan)).await {
+                        return;
+                    }
+                }
+                None => return,
+            }
         }
     }
 
@@ -299,15 +330,15 @@ impl Session {
         topics: Vec<TopicName>,
     ) -> impl Future<Output = Result<(), BrokerError>> + Send + use<> {
         let (session, name) = (self.shared.session_of(self.key.role.clone()), self.subscription_name());
-        let (shared, partition) = (Arc::clone(&self.shared), Arc::clone(&self.partition));
+        let (shared, partition) = (Arc::clone(&self.shared), self.partition.clone());
         let connection = self.journal.presence.as_ref().map(|presence| (self.key.clone(), presence.connection));
         let delete = move |topic: TopicName| {
-            let (session, name, partition) = (session.clone(), name.clone(), Arc::clone(&partition));
+            let (session, name, partition) = (session.clone(), name.clone(), partition.clone());
             let (shared, connection) = (Arc::clone(&shared), connection.clone());
             async move {
                 session.authorize(&Access::Consume { topic: topic.clone(), subscription: Some(name.clone()) }).await?;
                 // The next owner may have given the client a new session.
-                if partition.is_closed() {
+                if partition.is_none_or(|partition| partition.is_closed()) {
                     let (key, connection) = connection.ok_or_else(moved)?;
                     Box::pin(calls::write(&shared, &key, connection, 0, &[])).await?;
                 }
@@ -348,29 +379,25 @@ impl Session {
     }
 
     async fn admit(&mut self, mut arrival: Box<Arrival>) -> Option<Box<Connection>> {
-        if arrival.thread != thread::current().id() {
-            arrival.transport.arrive();
-        }
-        match self.resume(&mut arrival).await {
+        arrival.settle();
+        let connection = random::value();
+        let resumed = self.resume(&mut arrival.connect, connection).await.and_then(|resumed| {
+            let partition = self.partition.as_ref().ok_or_else(moved)?;
+            let presence = partition.enter(&self.key, connection, self.is_logged, self.handle.clone());
+            self.journal.presence = Some(presence.ok_or_else(moved)?);
+            Ok(resumed)
+        });
+        match resumed {
             Ok((is_present, topics)) => Some(Connection::open(self, *arrival, is_present, topics)),
             Err(error) => {
-                info!(client_id = &*self.key.client_id, %error, "cannot resume or replace an MQTT session");
-                let violation = match reason_of(&error) {
-                    Reason::QUOTA_EXCEEDED => Violation { reason: Reason::QUOTA_EXCEEDED, why: NO_ROOM },
-                    _ => Violation { reason: Reason::SERVER_UNAVAILABLE, why: "its session is unavailable" },
-                };
-                runtime::spawn(
-                    TaskKind::Connection("refusing an MQTT connection"),
-                    refuse(arrival.transport, arrival.connect.version, violation),
-                );
+                refuse_soon(*arrival, &error);
                 None
             }
         }
     }
 
     /// Makes the session that of a new connection. Returns whether it existed, and the topics of its filters.
-    async fn resume(&mut self, arrival: &mut Arrival) -> Result<(bool, Vec<NewTopic>), BrokerError> {
-        let connect = &mut arrival.connect;
+    async fn resume(&mut self, connect: &mut Connect, connection: u64) -> Result<(bool, Vec<NewTopic>), BrokerError> {
         let (now_ms, is_clean) = (now_ms(), connect.is_clean);
         let has_ended = is_clean || self.expires_ms().is_some_and(|expires_ms| expires_ms <= now_ms);
         if self.will_due_ms().is_some_and(|due_ms| has_ended || due_ms <= now_ms) {
@@ -380,7 +407,9 @@ impl Session {
         if has_ended {
             self.discard().await?;
         }
-        let is_present = self.header.is_some();
+        // A repeated request for a loan may find the session that it has created.
+        let has_state = !self.subscriptions.is_empty() || self.flights.removals().next().is_some();
+        let is_present = self.header.as_ref().is_some_and(|header| header.connection != connection || has_state);
         let topics = self.find_topics(true).await?;
         let expiry_s = match connect.version {
             Version::V5 => connect.properties.number(Id::SessionExpiry).unwrap_or(0),
@@ -402,7 +431,6 @@ impl Session {
             None => self.tenant().cloned(),
         };
         let expiry_s = expiry_s.min(self.shared.settings.max_session_expiry_s);
-        let connection = random::value();
         self.header = Some(Header {
             is_persistent,
             has_prefix: self.has_prefix(),
@@ -414,8 +442,6 @@ impl Session {
         });
         self.record_header();
         self.flush().await?;
-        let presence = self.partition.enter(&self.key, connection, self.is_logged, self.handle.clone());
-        self.journal.presence = Some(presence.ok_or_else(moved)?);
         Ok((is_present, topics))
     }
 
@@ -479,19 +505,23 @@ impl Session {
         self.header = None;
         self.record_header();
         self.flush().await?;
-        (self.flights, self.journal) = (Flights::new(false, 0), Journal::new(&self.shared, &self.partition));
+        (self.flights, self.journal) = (Flights::new(false, 0), Journal::new(&self.shared, self.partition.clone()));
         Ok(())
     }
 
     /// Records the header, or its removal if nothing in it must survive a crash, and updates the session's share.
     pub(crate) fn record_header(&mut self) {
         self.recharge();
-        let must_survive = |header: &&Header| header.is_persistent || header.will.is_some() || self.has_shared_filter();
-        let header = self.header.as_ref().filter(must_survive);
+        let header = self.header.as_ref().filter(|_| self.must_survive());
         if header.is_some() || self.is_logged {
             self.journal.push(self.key.header(header));
         }
         self.is_logged = header.is_some();
+    }
+
+    fn must_survive(&self) -> bool {
+        self.header.as_ref().is_some_and(|header| header.is_persistent || header.will.is_some())
+            || self.has_shared_filter()
     }
 
     /// Returns when everything that was recorded is durable. No connection may be open.
@@ -523,6 +553,16 @@ pub(crate) async fn watch(shared: &Shared, filter: &Filter) -> Result<Option<Arc
 /// Where a subscription starts on a topic that the session may have missed the creation of.
 pub(crate) fn start_since(subscription: &Subscription) -> InitialPosition {
     InitialPosition::LatestUnlessCreated { from_ms: subscription.since_ms, until_ms: u64::MAX }
+}
+
+fn refuse_soon(arrival: Arrival, error: &BrokerError) {
+    info!(client_id = &*arrival.key.client_id, %error, "cannot resume or replace an MQTT session");
+    let violation = match reason_of(error) {
+        Reason::QUOTA_EXCEEDED => Violation { reason: Reason::QUOTA_EXCEEDED, why: NO_ROOM },
+        _ => Violation { reason: Reason::SERVER_UNAVAILABLE, why: "its session is unavailable" },
+    };
+    let refusal = refuse(arrival.transport, arrival.connect.version, violation);
+    runtime::spawn(TaskKind::Connection("refusing an MQTT connection"), refusal);
 }
 
 fn moved() -> BrokerError {

@@ -64,6 +64,13 @@ impl<M> Inbound<M> {
         self.flights.insert(id, Flight::Known(received));
     }
 
+    pub(super) fn items(&self) -> impl Iterator<Item = Change> {
+        self.flights.iter().filter_map(|(id, flight)| match flight {
+            Flight::Known(received) => Some(Change::Received(*id, Some(received.clone()))),
+            Flight::Storing { .. } => None,
+        })
+    }
+
     pub(super) fn removals(&self) -> impl Iterator<Item = Change> {
         self.flights.keys().map(|id| Change::Received(*id, None))
     }

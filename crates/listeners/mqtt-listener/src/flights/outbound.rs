@@ -85,6 +85,22 @@ impl<D: Clone> Outbound<D> {
         self.feeds.entry(Feed { topic, group: None }).or_default().delivered = Some(range);
     }
 
+    pub(super) fn restore_retained(&mut self, id: u16, message: D) {
+        if let Some(flight) = self.flights.get_mut(&id) {
+            flight.message = Some(message);
+        }
+    }
+
+    pub(super) fn items(&self) -> impl Iterator<Item = (Change, Option<&D>)> {
+        let sent = self.flights.iter().map(|(id, Flight { qos, stage, source, message, .. })| {
+            let source = source.as_ref().map(|(feed, at)| (feed.topic.clone(), *at));
+            let sent = if *stage == Stage::Released { Sent::Released } else { Sent::Published { qos: *qos, source } };
+            (Change::Sent(*id, Some(sent)), message.as_ref())
+        });
+        let ranges = self.feeds.iter().filter(|(_, progress)| progress.delivered.is_some());
+        sent.chain(ranges.map(|(feed, progress)| (Change::Delivered(feed.topic.clone(), progress.delivered), None)))
+    }
+
     pub(super) fn removals(&self) -> impl Iterator<Item = Change> {
         let sent = self.flights.iter().filter(|(_, flight)| flight.is_recorded).map(|(id, _)| Change::Sent(*id, None));
         let ranges = self.feeds.iter().filter(|(_, progress)| progress.delivered.is_some());

@@ -140,8 +140,10 @@ impl Partition {
             if round.deletions.is_empty() {
                 return Ok(());
             }
+            self.remote.lock().is_deleting = true;
             self.tell_hosts(shared, &deleted).await;
             self.sessions.lock().values().for_each(|session| session.send(Notice::Deleted(Arc::clone(&deleted))));
+            self.remote.lock().is_deleting = false;
         }
     }
 

@@ -1,4 +1,5 @@
-//! Keeps the connected sessions of a partition running on this broker, their *host*, after the partition has moved.
+//! The connected sessions that run on this broker, their *host*, although it does not own their partition: it has
+//! borrowed them, or the partition has moved.
 //!
 //! Such a session sends its records to the new owner, and ends with its connection. `remote_sessions` is the owner's
 //! side. A session that no owner has asked for in a while is closed, because it may have been started elsewhere.
@@ -7,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::NamespaceName;
+use parking_lot::Mutex;
+use runtime::HashMap;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
@@ -23,10 +26,15 @@ const LEASE: Duration = Duration::from_secs(30);
 const CLOSING_POLLS: usize = 100;
 const CLOSING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Sessions by the numbers of their connections.
+pub(super) type Connections = Arc<Mutex<HashMap<u64, Connected>>>;
+
 /// A session that has a connection.
 pub(super) struct Connected {
     key: SessionKey,
     is_logged: bool,
+    /// It is being borrowed.
+    is_pending: bool,
     handle: Handle,
     /// Dropped when the connection has ended and its last records are durable.
     waiters: Vec<oneshot::Sender<()>>,
@@ -34,7 +42,7 @@ pub(super) struct Connected {
 
 /// Lists a session among those with a connection until it is dropped.
 pub(crate) struct Presence {
-    partition: Arc<Partition>,
+    all: Connections,
     pub(crate) key: SessionKey,
     pub(crate) connection: u64,
 }
@@ -47,28 +55,44 @@ pub(super) struct Former {
 
 impl Partition {
     /// Returns `None` if the partition has closed, because its next owner may not learn of the connection.
-    pub(crate) fn enter(
-        self: &Arc<Self>,
-        key: &SessionKey,
-        connection: u64,
-        is_logged: bool,
-        handle: Handle,
-    ) -> Option<Presence> {
-        self.connected
-            .lock()
-            .insert(connection, Connected { key: key.clone(), is_logged, handle, waiters: Vec::new() });
-        let presence = Presence { partition: Arc::clone(self), key: key.clone(), connection };
+    pub(crate) fn enter(&self, key: &SessionKey, connection: u64, is_logged: bool, handle: Handle) -> Option<Presence> {
+        let presence = Presence::new(&self.connected, key, connection, handle);
+        presence.confirm(is_logged);
         (!self.is_closed()).then_some(presence)
+    }
+}
+
+impl Presence {
+    fn new(all: &Connections, key: &SessionKey, connection: u64, handle: Handle) -> Presence {
+        let session = Connected { key: key.clone(), is_logged: false, is_pending: true, handle, waiters: Vec::new() };
+        all.lock().insert(connection, session);
+        Presence { all: Arc::clone(all), key: key.clone(), connection }
+    }
+
+    /// Notes that the session runs.
+    pub(crate) fn confirm(&self, is_logged: bool) {
+        if let Some(session) = self.all.lock().get_mut(&self.connection) {
+            (session.is_logged, session.is_pending) = (is_logged, false);
+        }
     }
 }
 
 impl Drop for Presence {
     fn drop(&mut self) {
-        self.partition.connected.lock().remove(&self.connection);
+        self.all.lock().remove(&self.connection);
     }
 }
 
 impl Slot {
+    pub(crate) fn expect_loan(&self, key: &SessionKey, connection: u64, handle: Handle) -> Presence {
+        Presence::new(&self.borrowed, key, connection, handle)
+    }
+
+    /// Notes that the owner knows this broker as a host.
+    pub(crate) fn renew_loans(&self) {
+        *self.loans_end.lock() = Instant::now() + LEASE;
+    }
+
     /// Notes that the partition has closed on this broker.
     pub(super) fn begin_hosting(&self, partition: Arc<Partition>) {
         self.former.lock().push(Former { partition, lease_end: Instant::now() + LEASE });
@@ -89,14 +113,19 @@ impl Slot {
         if !request.deleted.is_empty() {
             let namespaces = request.deleted.iter().filter_map(|name| NamespaceName::parse(name).ok()).collect();
             let (deleted, mut released) = DeletedNamespaces::new(namespaces);
-            self.for_each_hosted(move |_, session| session.handle.send(Notice::Deleted(Arc::clone(&deleted))));
+            // A pending loan may be waiting for this call to end.
+            let (unawaited, _) = DeletedNamespaces::new(deleted.namespaces.clone());
+            self.for_each_hosted(move |_, Connected { handle, is_pending, .. }| {
+                handle.send(Notice::Deleted(Arc::clone(if *is_pending { &unawaited } else { &deleted })));
+            });
             released.recv().await;
         }
         self.former.lock().iter_mut().for_each(|former| former.lease_end = Instant::now() + LEASE);
+        self.renew_loans();
         let mut hosted = Vec::new();
-        self.for_each_hosted(|connection, Connected { key, is_logged, .. }| {
+        self.for_each_hosted(|connection, Connected { key, is_logged, is_pending, .. }| {
             let name = request.is_first.then(|| key.into());
-            hosted.push(HostedSession { connection, name, is_logged: *is_logged });
+            hosted.push(HostedSession { connection, name, is_logged: *is_logged, is_pending: *is_pending });
         });
         hosted
     }
@@ -120,6 +149,11 @@ impl Slot {
     }
 
     pub(super) fn end_expired_leases(&self) {
+        if *self.loans_end.lock() <= Instant::now() {
+            for session in self.borrowed.lock().values().filter(|session| !session.is_pending) {
+                session.handle.send(Notice::Dismissed(Cause::Unavailable));
+            }
+        }
         self.former.lock().retain(|Former { partition, lease_end }| {
             let (connected, has_expired) = (partition.connected.lock(), *lease_end <= Instant::now());
             if has_expired {
@@ -130,17 +164,21 @@ impl Slot {
     }
 
     fn dismiss(&self, connection: u64, cause: Cause, mut waiter: Option<oneshot::Sender<()>>) {
-        for former in self.former.lock().iter() {
-            if let Some(session) = former.partition.connected.lock().get_mut(&connection) {
+        for connections in self.hosted() {
+            if let Some(session) = connections.lock().get_mut(&connection) {
                 session.waiters.extend(waiter.take());
                 session.handle.send(Notice::Dismissed(cause));
             }
         }
     }
 
+    fn hosted(&self) -> Vec<Connections> {
+        self.former.lock().iter().map(|former| &former.partition.connected).chain([&self.borrowed]).cloned().collect()
+    }
+
     fn for_each_hosted(&self, mut visit: impl FnMut(u64, &Connected)) {
-        for former in self.former.lock().iter() {
-            former.partition.connected.lock().iter().for_each(|(connection, session)| visit(*connection, session));
+        for connections in self.hosted() {
+            connections.lock().iter().for_each(|(connection, session)| visit(*connection, session));
         }
     }
 }

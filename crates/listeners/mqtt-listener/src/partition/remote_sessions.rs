@@ -1,4 +1,4 @@
-//! The sessions of a partition that an earlier owner still runs, because their clients have stayed connected.
+//! The sessions of a partition that other brokers run, because their clients are connected there.
 //!
 //! Before it serves, a new owner asks all brokers for such sessions. It keeps only their records, and writes those that
 //! their hosts send. When the connection ends, the client connects again or the host fails, it *takes the session
@@ -11,21 +11,26 @@ use std::time::Duration;
 
 use broker::api::{BrokerError, LogRecord};
 use bytes::Bytes;
-use futures_util::future::join_all;
-use runtime::{HashMap, HashSet};
+use futures_util::future::{BoxFuture, join_all};
+use runtime::HashMap;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info};
 
 use super::{DeletedNamespaces, Partition, SUPERVISION_INTERVAL, index_of};
-use crate::calls::{self, Host, HostedSession, ListHosted, Record, Request, TakeOver};
+use crate::calls::{self, Answer, Host, HostedSession, Lend, ListHosted, Record, Request, TakeOver};
+use crate::handshake::connect_of;
 use crate::listener::Shared;
 use crate::records::{Contents, Header, SessionKey};
 use crate::refusal::unavailable;
-use crate::session::Session;
+use crate::session::{Loan, Newcomer, Session, Share};
 
 /// How long a host may take to list its sessions, and how often in a row it may fail to.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_FAILURES: u32 = 3;
+
+/// A host that has lost its sessions is called this often, until its lease has ended, in case that it still runs them.
+const MAX_CALLS: u32 = 30;
 
 /// How long a host may take to end a connection, which first finishes what its client has sent.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(12);
@@ -35,7 +40,18 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(12);
 pub(super) struct RemoteSessions {
     sessions: HashMap<SessionKey, Remote>,
     /// The brokers that have connections of this partition, whether or not those are valid.
-    hosts: Vec<Host>,
+    hosts: HashMap<Host, Followed>,
+    /// The number of sessions that have been lent.
+    loans: u64,
+    /// Nothing is lent while the hosts are told of a deletion, because that session would be told in neither place.
+    pub(super) is_deleting: bool,
+}
+
+#[derive(Default)]
+struct Followed {
+    failures: u32,
+    /// The connections that it must end.
+    unknown: Vec<u64>,
 }
 
 struct Remote {
@@ -44,9 +60,30 @@ struct Remote {
     /// The number of the last write. An earlier one that arrives late must not undo it.
     sequence: u64,
     records: HashMap<Bytes, Bytes>,
+    /// The number of its loan, or 0. A list that was asked for before that says nothing about it.
+    loan: u64,
+    /// Keeps its place for its return.
+    _share: Option<Share>,
 }
 
 impl RemoteSessions {
+    /// Returns the host and the connection of a session.
+    pub(super) fn host_of(&self, key: &SessionKey) -> Option<(Host, u64)> {
+        self.sessions.get(key).map(|remote| (remote.host.clone(), remote.connection))
+    }
+
+    /// Returns the answer for a host that has not got the first one. A session without records is simply lent again.
+    fn repeat_loan(&mut self, key: &SessionKey, connection: u64) -> Option<Answer> {
+        let Remote { records, .. } = self.sessions.get(key).filter(|remote| remote.connection == connection)?;
+        let records = records.iter().map(|(key, value)| Record { key: key.clone(), value: Some(value.clone()) });
+        let records: Vec<Record> = records.collect();
+        if records.is_empty() {
+            self.sessions.remove(key);
+            return None;
+        }
+        Some(Answer { is_present: records.len() > 1, records, ..Answer::default() })
+    }
+
     /// Asks all brokers, and takes the sessions that they run out of `contents`. `records` are those of the whole log.
     pub(super) async fn find(
         shared: &Arc<Shared>,
@@ -67,11 +104,13 @@ impl RemoteSessions {
                 let header = contents.sessions.get(&key).map(|stored| &stored.header);
                 if is_current(&hosted, header) && !found.sessions.contains_key(&key) {
                     contents.sessions.remove(&key);
-                    let (host, connection) = (host.clone(), hosted.connection);
-                    found.sessions.insert(key, Remote { host, connection, sequence: 0, records: HashMap::default() });
+                    let (host, connection, records) = (host.clone(), hosted.connection, HashMap::default());
+                    found
+                        .sessions
+                        .insert(key, Remote { host, connection, sequence: 0, records, loan: 0, _share: None });
                 }
             }
-            found.hosts.push(host);
+            found.hosts.insert(host, Followed::default());
         }
         for (key, value) in records.into_iter().filter(|_| !found.hosts.is_empty()) {
             if let Some(remote) = SessionKey::of_record(&key).and_then(|session| found.sessions.get_mut(&session)) {
@@ -90,6 +129,7 @@ impl Partition {
             let remote = match all.sessions.get_mut(key).filter(|remote| remote.connection == write.connection) {
                 Some(_) if write.records.is_empty() => return Ok(true),
                 Some(remote) if remote.sequence <= write.sequence => remote,
+                Some(_) | None if self.is_closed() => return Err(moved()),
                 Some(_) | None => return Ok(false),
             };
             remote.sequence = write.sequence;
@@ -107,63 +147,117 @@ impl Partition {
             }
             self.write(records)
         };
-        written.await.map(|()| true).map_err(|_| unavailable("the partition has moved to another broker"))
+        written.await.map(|()| true).map_err(|_| moved())
     }
 
-    /// Takes a session back if it is remote, because its client has connected again.
-    pub(crate) async fn recall(self: &Arc<Self>, shared: &Arc<Shared>, key: &SessionKey) {
-        let remote = self.remote.lock().sessions.get(key).map(|remote| (remote.host.clone(), remote.connection));
-        let Some((host, connection)) = remote else { return };
+    /// Answers [`Request::Lend`]. The future is boxed because a recall is another request.
+    pub(crate) fn lend<'a>(
+        self: Arc<Self>,
+        shared: &'a Arc<Shared>,
+        key: &'a SessionKey,
+        Lend { connection, host, connect, .. }: &'a Lend,
+    ) -> BoxFuture<'a, Result<Answer, BrokerError>> {
+        Box::pin(async move {
+            if let Some(answer) = self.remote.lock().repeat_loan(key, *connection) {
+                return Ok(answer);
+            }
+            // Near a limit, the session must grow where it is stored.
+            let (Some(host), false) = (find_host(shared, host).await, shared.is_crowded()) else {
+                return Ok(Answer::default());
+            };
+            let connect = connect_of(connect.clone()).map_err(|violation| unavailable(violation.why))?;
+            let (reply, answer) = oneshot::channel();
+            let loan = Box::new(Loan { host, connection: *connection, connect, reply });
+            drop(self.admit(shared, key, Newcomer::Elsewhere(loan)).await);
+            answer.await.map_err(|_| unavailable("the session cannot be lent at the moment"))
+        })
+    }
+
+    /// Makes a session remote if `end_task` agrees, which is asked while no connection can be admitted.
+    pub(crate) fn hand_over(
+        &self,
+        key: &SessionKey,
+        host: Host,
+        connection: u64,
+        records: &[LogRecord],
+        end_task: impl FnOnce() -> Option<Share>,
+    ) -> bool {
+        let (mut all, mut sessions) = (self.remote.lock(), self.sessions.lock());
+        let Some(share) = (!all.is_deleting && !self.is_closed()).then(end_task).flatten() else { return false };
+        sessions.remove(key);
+        all.hosts.entry(host.clone()).or_default().failures = 0;
+        all.loans += 1;
+        let records = records.iter().filter_map(|record| Some((record.key.clone(), record.value.clone()?))).collect();
+        let remote = Remote { host, connection, sequence: 0, records, loan: all.loans, _share: Some(share) };
+        all.sessions.insert(key.clone(), remote);
+        true
+    }
+
+    /// Takes a session back because its client has connected again.
+    pub(super) async fn recall(self: &Arc<Self>, shared: &Arc<Shared>, key: &SessionKey, host: &Host, connection: u64) {
         let request = Request::TakeOver(TakeOver { partition: index_of(self.tenure.log()), connection });
         // A host that misses this is told by a later call, or runs out of its lease.
-        let _ = Box::pin(timeout(TAKEOVER_TIMEOUT, calls::ask_broker(shared, &host, &request))).await;
+        let _ = Box::pin(timeout(TAKEOVER_TIMEOUT, calls::ask_broker(shared, host, &request))).await;
+        self.take_back(shared, key, connection);
+    }
+
+    pub(crate) fn take_back(self: &Arc<Self>, shared: &Arc<Shared>, key: &SessionKey, connection: u64) {
         let mut all = self.remote.lock();
-        if let Some(remote) = all.sessions.remove(key) {
+        if all.sessions.get(key).is_some_and(|remote| remote.connection == connection)
+            && let Some(remote) = all.sessions.remove(key)
+        {
             self.start_from(shared, remote);
         }
     }
 
-    /// Runs until no broker has a connection of an earlier owner.
+    /// Runs for as long as the partition can have a host.
     pub(super) async fn follow_hosts(self: &Arc<Self>, shared: &Arc<Shared>) {
-        let hosts = self.remote.lock().hosts.clone();
-        join_all(hosts.iter().map(|host| self.follow_host(shared, host))).await;
+        loop {
+            let hosts = Vec::from_iter(self.remote.lock().hosts.keys().cloned());
+            if hosts.is_empty() && shared.peers.is_none() {
+                return;
+            }
+            join_all(hosts.iter().map(|host| self.check_host(shared, host, Vec::new()))).await;
+            sleep(SUPERVISION_INTERVAL).await;
+        }
     }
 
     /// Has the remote sessions forget deleted namespaces. Those that may not have done so are taken back.
     pub(super) async fn tell_hosts(self: &Arc<Self>, shared: &Arc<Shared>, deleted: &DeletedNamespaces) {
-        let (partition, hosts) = (index_of(self.tenure.log()), self.remote.lock().hosts.clone());
-        for host in hosts {
-            let deleted = deleted.namespaces.iter().map(ToString::to_string).collect();
-            let listed = list(shared, &host, ListHosted { partition, deleted, ..ListHosted::default() }).await;
-            self.take_back_unlisted(shared, &host, &listed.unwrap_or_default());
-        }
+        let hosts = Vec::from_iter(self.remote.lock().hosts.keys().cloned());
+        let names = Vec::from_iter(deleted.namespaces.iter().map(ToString::to_string));
+        join_all(hosts.iter().map(|host| self.check_host(shared, host, names.clone()))).await;
     }
 
-    async fn follow_host(self: &Arc<Self>, shared: &Arc<Shared>, host: &Host) {
-        let mut request = ListHosted { partition: index_of(self.tenure.log()), ..ListHosted::default() };
-        let mut failures = 0;
-        while failures < MAX_FAILURES {
-            match list(shared, host, request.clone()).await {
-                Some(listed) if listed.is_empty() => break,
-                Some(listed) => (failures, request.unknown) = (0, self.take_back_unlisted(shared, host, &listed)),
-                None => failures += 1,
-            }
-            sleep(SUPERVISION_INTERVAL).await;
+    /// Takes back a host's sessions that it does not list, and notes the listed connections that are not valid.
+    async fn check_host(self: &Arc<Self>, shared: &Arc<Shared>, host: &Host, deleted: Vec<String>) {
+        let (loans_before, unknown) = {
+            let all = self.remote.lock();
+            (all.loans, all.hosts.get(host).map(|followed| followed.unknown.clone()).unwrap_or_default())
+        };
+        let (partition, must_answer) = (index_of(self.tenure.log()), !deleted.is_empty());
+        let listed = list(shared, host, ListHosted { partition, is_first: false, unknown, deleted }).await;
+        let mut all = self.remote.lock();
+        let RemoteSessions { sessions, hosts, .. } = &mut *all;
+        let Some(followed) = hosts.get_mut(host) else { return };
+        followed.failures = if listed.is_some() { 0 } else { followed.failures + 1 };
+        if (1..MAX_FAILURES).contains(&followed.failures) && !must_answer {
+            return;
         }
-        if let Some(broker) = host.as_ref().filter(|_| failures == MAX_FAILURES) {
+        if let Some(broker) = host.as_ref().filter(|_| followed.failures == MAX_FAILURES) {
             info!(topic = %self.tenure.log(), broker = broker.name(), "taking over the MQTT sessions of a broker that does not answer");
         }
-        self.take_back_unlisted(shared, host, &[]);
-        self.remote.lock().hosts.retain(|other| other != host);
-    }
-
-    /// Takes back a host's sessions that it does not list, and returns the listed connections that are not valid.
-    fn take_back_unlisted(self: &Arc<Self>, shared: &Arc<Shared>, host: &Host, listed: &[HostedSession]) -> Vec<u64> {
-        let mut unknown: HashSet<u64> = listed.iter().map(|hosted| hosted.connection).collect();
-        let mut all = self.remote.lock();
-        let ended = all.sessions.extract_if(|_, remote| remote.host == *host && !unknown.remove(&remote.connection));
+        let is_done = listed.as_ref().map_or(followed.failures >= MAX_CALLS, Vec::is_empty);
+        let mut unknown: HashMap<u64, bool> =
+            listed.iter().flatten().map(|one| (one.connection, one.is_pending)).collect();
+        let ended = sessions.extract_if(|_, remote| {
+            remote.host == *host && unknown.remove(&remote.connection).is_none() && remote.loan <= loans_before
+        });
         ended.for_each(|(_, remote)| self.start_from(shared, remote));
-        unknown.into_iter().collect()
+        followed.unknown = unknown.into_iter().filter(|(_, is_pending)| !is_pending).map(|(one, _)| one).collect();
+        if is_done && sessions.values().all(|remote| remote.host != *host) {
+            hosts.remove(host);
+        }
     }
 
     /// The caller holds the lock of the remote sessions, so that no connection finds the session in neither place.
@@ -180,6 +274,19 @@ impl Partition {
             sessions.insert(key.clone(), Session::start(shared, self, key, Some((stored, &deleted)), shard));
         }
     }
+}
+
+fn moved() -> BrokerError {
+    unavailable("the partition has moved to another broker")
+}
+
+/// Returns the broker with this id, if a new owner would ask it for its sessions.
+async fn find_host(shared: &Shared, id: &str) -> Option<Host> {
+    if id == shared.broker.config().broker_id {
+        return Some(None);
+    }
+    let members = shared.peers.as_ref()?.members().await.ok()?;
+    members.iter().find(|member| member.id == id && member.is_serving).map(|member| Some(member.as_owner()))
 }
 
 async fn list(shared: &Arc<Shared>, host: &Host, request: ListHosted) -> Option<Vec<HostedSession>> {
@@ -209,7 +316,7 @@ mod tests {
             (false, header(7, None), true),
             (false, header(8, None), false),
         ] {
-            let hosted = HostedSession { connection: 7, name: None, is_logged };
+            let hosted = HostedSession { connection: 7, name: None, is_logged, is_pending: false };
             assert_eq!(is_current(&hosted, stored.as_ref()), expected, "{is_logged} {stored:?}");
         }
     }

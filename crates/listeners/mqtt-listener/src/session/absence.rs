@@ -12,11 +12,10 @@ use gateway::{LinkEvent, Links, ProducerOptions, new_consumer, now_ms};
 use mqtt_proto::Publish;
 use tracing::{debug, info};
 
-use super::{CONCURRENT_TOPICS, Notice, Session, start_since};
+use super::{CONCURRENT_TOPICS, Newcomer, Notice, Session, start_since};
 use crate::calls::{self, RetainedMessage};
 use crate::flights::Event;
 use crate::groups;
-use crate::handshake::Arrival;
 use crate::listener::{OwnOutbox, Shared};
 use crate::refusal::is_transient;
 use crate::routing::Destination;
@@ -32,7 +31,7 @@ type Reservation = (NewTopic, InitialPosition);
 
 impl Session {
     /// Returns the next connection, or `None` if the task is no longer needed.
-    pub(super) async fn wait_for_client(&mut self) -> Option<Box<Arrival>> {
+    pub(super) async fn wait_for_client(&mut self) -> Option<Newcomer> {
         if let Some(header) = &mut self.header {
             if header.disconnected_ms.is_none() {
                 header.disconnected_ms = Some(now_ms());
@@ -41,6 +40,9 @@ impl Session {
                 }
             }
             self.apply(Event::Disconnected, &mut Vec::new());
+            if self.is_persistent() && self.open_partition().is_none() {
+                self.flight_records().into_iter().for_each(|record| self.journal.push(record));
+            }
         }
         let (mut queued, mut reserving) = (VecDeque::<Reservation>::new(), FuturesUnordered::new());
         let mut will: Option<BoxFuture<'static, Result<(), BrokerError>>> = None;
@@ -49,10 +51,13 @@ impl Session {
         let mut retry_ms = 0;
         loop {
             self.flush().await.ok()?;
-            self.journal.presence = None;
-            if self.partition.is_closed() {
+            let ended = self.journal.presence.take().map(|presence| presence.connection);
+            let Some(partition) = self.open_partition() else {
+                if let Some(connection) = ended.filter(|_| self.is_logged) {
+                    Box::pin(self.give_back(connection)).await;
+                }
                 return None;
-            }
+            };
             if self.successor.is_some() {
                 if let Some(will) = will
                     && will.await.is_ok()
@@ -62,7 +67,7 @@ impl Session {
                 self.may_lack_subscriptions = true;
                 return self.successor.take();
             }
-            if self.header.is_none() && self.partition.remove_if(&self.key, || self.inbox.is_empty()) {
+            if self.header.is_none() && partition.remove_if(&self.key, || self.inbox.is_empty()) {
                 return None;
             }
             let now_ms = now_ms();

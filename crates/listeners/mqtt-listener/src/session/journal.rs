@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use broker::api::LogRecord;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 
 use crate::calls;
 use crate::listener::Shared;
@@ -13,7 +13,7 @@ use crate::partition::{DeletedNamespaces, Partition, Presence};
 /// Writes records in order. Those that are added during a write share the next one.
 pub(crate) struct Journal {
     shared: Arc<Shared>,
-    partition: Arc<Partition>,
+    partition: Option<Arc<Partition>>,
     /// Set from the start of a connection until its last records are durable.
     pub(super) presence: Option<Presence>,
     pending: Vec<LogRecord>,
@@ -28,10 +28,10 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    pub(super) fn new(shared: &Arc<Shared>, partition: &Arc<Partition>) -> Journal {
+    pub(super) fn new(shared: &Arc<Shared>, partition: Option<Arc<Partition>>) -> Journal {
         Journal {
             shared: Arc::clone(shared),
-            partition: Arc::clone(partition),
+            partition,
             presence: None,
             pending: Vec::new(),
             held: Vec::new(),
@@ -78,10 +78,10 @@ impl Journal {
         let (shared, changes, sequence) = (Arc::clone(&self.shared), self.changes, self.written);
         let connection = self.presence.as_ref().map(|presence| (presence.key.clone(), presence.connection));
         self.written += records.len() as u64;
-        let written = self.partition.write(records.clone());
+        let written = OptionFuture::from(self.partition.as_ref().map(|partition| partition.write(records.clone())));
         Box::pin(async move {
             let _held = held;
-            if written.await.is_err() {
+            if !matches!(written.await, Some(Ok(()))) {
                 // The log may have some of the records. Writing them again changes nothing.
                 let (key, connection) = connection?;
                 Box::pin(calls::write(&shared, &key, connection, sequence, &records)).await.ok()?;

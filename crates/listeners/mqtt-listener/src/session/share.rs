@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use broker::api::{Account, Charge, NO_TENANT, Purpose, TenantBudget};
+use broker::api::{Account, Charge, NO_TENANT, Purpose};
 use tracing::info;
 
 use super::Session;
@@ -29,7 +29,7 @@ const SMALL_WILL_BYTES: usize = 1024;
 /// Why a session cannot grow.
 pub(crate) const NO_ROOM: &str = "the tenant has its share of mqttMaxSessions or of the memory";
 
-pub(super) struct Share {
+pub(crate) struct Share {
     session: Charge,
     bytes: Charge,
     /// The number of unreleased QoS 2 messages that the client may have without a further charge.
@@ -135,9 +135,8 @@ impl Session {
     /// Lets a session without a tenant end with its connection if half of a limit is in use. It has no state to lose,
     /// and would otherwise take from every tenant's share.
     pub(super) fn end_if_empty_and_crowded(&mut self) {
-        let is_crowded = |budget: &TenantBudget| budget.used() > budget.limit() / 2;
         if let Some(header) = self.header.as_mut().filter(|header| header.is_persistent && header.tenant.is_none())
-            && (is_crowded(&self.shared.sessions) || is_crowded(self.shared.broker.session_memory()))
+            && self.shared.is_crowded()
         {
             header.expiry_s = 0;
         }
