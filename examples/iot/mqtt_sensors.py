@@ -5,8 +5,9 @@ Each sensor is a connection of its own. It publishes JSON to `readings` at QoS 1
 
     mosquitto_sub -t 'sensors/+/status' -v
 
-The server needs `--set mqttListeners=mqtt://127.0.0.1:1883`, and this program `pip install paho-mqtt`.
-With `--set 'mqttTopicMappings=sensors/#=sensors'`, one topic holds the status of any number of sensors.
+This program needs `pip install paho-mqtt`. The server's rule keeps the status of any number of sensors in one topic:
+
+    hulse standalone --mqtt --set 'mqttTopicMappings=sensors/#=sensors'
 """
 
 import argparse

@@ -92,22 +92,20 @@ def test_sessions_follow_their_clients_between_brokers_and_outlive_one(store):
 
 
 @contextlib.contextmanager
-def owner_and_other(store, tenant, **settings):
-    """Yields the broker that owns all sessions and topics of a new tenant, and another. Their `wire` is a client."""
-    settings |= {"mqttSessionLogPartitions": 1, "loadBalancerEnabled": "false", "mqttMetadataNamespace": f"__{tenant}"}
+def owner_and_other(store, **settings):
+    """Yields the broker that owns all sessions and topics, and another. Their `wire` is a client."""
+    settings |= {"mqttSessionLogPartitions": 1, "loadBalancerEnabled": "false", "defaultNamespace": "fleet"}
     with contextlib.ExitStack() as cleanup:
-        cleanup.callback(store.stop_brokers)
 
         def start():
             port, address = listener()
-            broker = store.broker(mqttListeners=address, defaultTenant=tenant, **settings)
+            broker = store.broker(mqttListeners=address, **settings)
             broker.wire = lambda: cleanup.enter_context(contextlib.closing(Wire(port)))
             return broker
 
         owner = start()
-        assert owner.call("PUT", f"/admin/v2/tenants/{tenant}", {"allowedClusters": ["test"]})[0] == 204
-        assert owner.call("PUT", f"/admin/v2/namespaces/{tenant}/default", {"bundles": {"numBundles": 1}})[0] == 204
-        assert owners(owner, ["any"], f"{tenant}/default") == [owner.url]
+        assert owner.call("PUT", "/admin/v2/namespaces/public/fleet", {"bundles": {"numBundles": 1}})[0] == 204
+        assert owners(owner, ["any"], "public/fleet") == [owner.url]
         owner.wire().connect("first").close()
         yield owner, start()
 
@@ -117,8 +115,8 @@ def publish(wire, name, payload, **options):
     assert wire.expect(PUBACK) == b"\0\1"
 
 
-def test_devices_outlast_the_broker_that_owns_their_sessions(store):
-    with owner_and_other(store, "stopping") as (owner, other):
+def test_devices_outlast_the_broker_that_owns_their_sessions(start_cluster):
+    with owner_and_other(start_cluster()) as (owner, other):
         publisher = other.wire().connect("publisher")
         devices = [join(other.wire(), join.__name__, will=Will("wills")) for join in (Wire.connect, Wire.resume)]
         assert [device.subscribe(name) for device in devices for name in ("wills", "down/+")] == [1] * 4
@@ -131,8 +129,8 @@ def test_devices_outlast_the_broker_that_owns_their_sessions(store):
         assert devices[0].delivery().payload == b"gone"
 
 
-def test_a_session_takes_its_unfinished_exchanges_from_broker_to_broker(store):
-    with owner_and_other(store, "roaming", forceDeleteNamespaceAllowed="true") as (owner, other):
+def test_a_session_takes_its_unfinished_exchanges_from_broker_to_broker(start_cluster):
+    with owner_and_other(start_cluster(), forceDeleteNamespaceAllowed="true") as (owner, other):
         publisher, device = owner.wire().connect("publisher"), other.wire().resume("device")
         publish(publisher, "down/1", b"retained", retain=True)
         assert (device.was_present, device.subscribe("down/+"), publisher.subscribe("up")) == (False, 1, 1)
@@ -147,19 +145,21 @@ def test_a_session_takes_its_unfinished_exchanges_from_broker_to_broker(store):
             assert [device.delivery() for _ in sent] == [dataclasses.replace(one, dup=True) for one in sent]
         publish(device, "up", b"last")
         assert [publisher.delivery().payload for _ in range(2)] == [b"once", b"last"]
-        assert owner.call("DELETE", "/admin/v2/namespaces/roaming/default?force=true")[0] == 204
+        assert owner.call("DELETE", "/admin/v2/namespaces/public/fleet?force=true")[0] == 204
         assert device.expect(DISCONNECT)[0] == 0x98
 
 
-def test_sessions_that_are_left_through_another_broker_keep_to_their_tenant_s_share(store):
-    with owner_and_other(store, "crowding", mqttMaxSessions=20) as (owner, other):
+def test_sessions_that_are_left_through_another_broker_keep_to_their_tenant_s_share(start_cluster):
+    with owner_and_other(start_cluster(), mqttMaxSessions=20) as (owner, other):
         until(lambda: owner.metric("hulse_mqtt_sessions") == 0)
         for number in range(19):
             wire = other.wire().resume(f"c{number}")
             assert wire.subscribe("x/#") == (1 if number < 18 else 0x97)
             wire.close()
             until(lambda kept=number + 1: owner.metric("hulse_mqtt_sessions") == min(kept, 18))
-        assert other.wire().resume("neighbour").subscribe("persistent://public/default/x/#") == 1
+        assert owner.call("PUT", "/admin/v2/tenants/next", {"allowedClusters": ["test"]})[0] == 204
+        assert owner.call("PUT", "/admin/v2/namespaces/next/door")[0] == 204
+        assert other.wire().resume("neighbour").subscribe("persistent://next/door/#") == 1
 
 
 def test_a_wildcard_gets_the_whole_of_a_topic_that_another_broker_created_while_its_own_was_down(store):

@@ -1,9 +1,11 @@
 """What a fleet of MQTT devices needs: many names, mapping rules, rights by filter, groups and bridges."""
 
 import random
+import tarfile
 
 import pulsar
 import pytest
+from harness import E2E
 from hulse import until
 from mqtt_support import DISCONNECT, PINGRESP, PUBACK, SECONDS, Device, Will, admin_path, packet, publish_packet
 from test_authentication import token
@@ -88,13 +90,64 @@ def test_a_name_that_was_used_once_goes_away_under_its_wildcards(mqtt):
         assert [reader.payloads(1) for reader in readers] == [[name]] * 2
     publisher.close()
 
-    def names():
-        return sorted(topic.split("2F")[1] for topic in server.get(TOPICS) if "reply" in topic)
-
-    until(lambda: "once" not in names())
+    until(lambda: "once" not in stored_names(server))
     server.pulsar().create_producer("reply%2Fonce").send(b"again")
     assert [reader.payloads(1) for reader in readers] == [["again"]] * 2
-    assert names() == ["declared", "exactly-once", "once", "unread"]
+    assert stored_names(server) == ["declared", "exactly-once", "once", "unread"]
+
+
+def stored_names(server):
+    return sorted(topic.split("2F")[1] for topic in server.get(TOPICS) if "2F" in topic)
+
+
+def test_idle_names_lose_their_closed_topics_and_then_cost_a_persistent_wildcard_nothing(mqtt):
+    server = mqtt(brokerDeleteInactiveTopicsFrequencySeconds=3600)
+    assert server.call("PUT", admin_path("s/declared"))[0] == 204
+    assert server.wire().resume("absent").subscribe("s/unread") == 1
+    assert server.wire().resume("absent").subscribe("+/waiting") == 1
+    publisher, names = server.device(), ["declared", "unread", "waiting", *map(str, range(70))]
+    mids = [publisher.client.publish(f"s/{name}", name, 1, retain=True).mid for name in names]
+    assert [publisher.answer(mid) for mid in mids] == [[0]] * len(names)
+    publisher.close()
+    server.settings["brokerDeleteInactiveTopicsFrequencySeconds"] = 1
+    crash(server)
+    until(lambda: stored_names(server) == names[:3], 2 * SECONDS)
+    reader = server.device("lasting", lasting=True)
+    assert (reader.subscribe("#"), sorted(reader.payloads(len(names)))) == ([1], sorted(names))
+    assert stored_names(server) == names[:3]
+    reader.close()
+    server.device().publish("s/7", "again")
+    assert server.device("lasting", lasting=True).payloads(1) == ["again"]
+    assert sorted(server.device("absent", lasting=True).payloads(2)) == ["unread", "waiting"]
+
+
+def test_a_shared_wildcard_keeps_an_idle_name_only_if_its_group_was_created_beforehand(mqtt):
+    server = mqtt(brokerDeleteInactiveTopicsFrequencySeconds=1)
+    publisher, member = server.device(), server.device()
+    publisher.publish("job/kept", "early")
+    assert server.call("PUT", admin_path("job/kept") + "/subscription/g")[0] == 204
+    publisher.close()
+    member.subscribe("$share/g/job/+")
+    for payload in ("first", "again"):
+        (publisher := server.device()).publish("job/once", payload)
+        assert member.payloads(1) == [payload]
+        publisher.close()
+        until(lambda: stored_names(server) == ["kept"])
+
+
+def test_a_folder_with_a_rule_groups_and_disposable_topics_opens_whole(mqtt, tmp_path):
+    """It is never written anew. The session `golden` never expires, and the member of the group was a clean session."""
+    with tarfile.open(E2E / "golden" / "mqtt-fleet-1.tar.gz") as archive:
+        archive.extractall(tmp_path / "data0")
+    server = mqtt(mqttTopicMappings="sensors/#=fleet", brokerDeleteInactiveTopicsFrequencySeconds=1)
+    # Only the mark of its resuming reader keeps the message of this topic.
+    assert server.call("POST", f"{TOPICS}/read/trim")[0] in (200, 204)
+    assert server.get(f"{TOPICS}/read/internalStats")["numberOfEntries"] == 1
+    until(lambda: list(subscriptions(server, "jobs")) == ["other"])
+    until(lambda: stored_names(server) == ["declared"])
+    device = server.device("golden", lasting=True)
+    got = [(one.topic, one.payload, one.qos, one.retain) for one in device.take(2)]
+    assert got == [("state", b"in flight", 1, True), ("sensors/1", b"mapped", 1, True)]
 
 
 def test_a_new_name_does_not_hold_up_its_connection(mqtt):

@@ -229,11 +229,17 @@ def count_names(subscriber: Wire, messages: int) -> int:
 
 
 def retained(options: argparse.Namespace, folder: pathlib.Path) -> bool:
-    results = []
-    with running(folder, "--memory-limit", "256M") as (server, port):
+    results, settings = [], {"brokerDeleteInactiveTopicsFrequencySeconds": options.idle_seconds}
+    with running(folder, "--memory-limit", "256M", **settings) as (server, port):
         pid, subscribers = server.process.pid, []
         publish_names(port, options.retained, retain=True)
         print(f"  that took {cpu_seconds(pid):.1f} s of CPU and {peak_mb(pid)} MB", flush=True)
+        if options.persistent:
+            started, topics = time.monotonic(), "/admin/v2/persistent/public/default"
+            while left := len(server.get(topics)):
+                assert time.monotonic() - started < 5 * STUCK_SECONDS, f"{left} topics of idle names stay"
+                time.sleep(2)
+            print(f"  their topics were deleted after {time.monotonic() - started:.0f} s", flush=True)
         connect, seconds = Wire.resume if options.persistent else Wire.connect, []
         for number in range(10):
             before_s = cpu_seconds(pid)
@@ -243,10 +249,12 @@ def retained(options: argparse.Namespace, folder: pathlib.Path) -> bool:
             seconds.append(cpu_seconds(pid) - before_s)
         line = f"  ten subscribers: at most {max(seconds):.2f} s of CPU each, peak {peak_mb(pid)} MB"
         results.append(report(line, max(seconds) <= MAX_SUBSCRIBER_SECONDS and peak_mb(pid) <= 256))
+        # Each persistent session has a cursor on each name that is in use.
+        used = options.retained // 10 if options.persistent else options.retained
         with ThreadPoolExecutor(len(subscribers)) as pool:
-            counts = pool.map(lambda subscriber: count_names(subscriber, options.retained), subscribers)
-            publish_names(port, options.retained, retain=True)
-            assert set(counts) == {options.retained}
+            counts = pool.map(lambda subscriber: count_names(subscriber, used), subscribers)
+            publish_names(port, used, retain=True)
+            assert set(counts) == {used}
         results.append(report(f"  all subscribers got those: peak {peak_mb(pid)} MB", peak_mb(pid) <= 256))
     return all(results)
 
@@ -305,7 +313,8 @@ def main() -> None:
     option("--seconds", type=int, default=20, help="of each measurement of connections and mapped")
     option("--size", type=int, default=100, help="bytes of a message of connections and mapped")
     option("--retained", type=int, default=20_000, help="names of retained")
-    option("--persistent", action="store_true", help="give the subscribers of retained persistent sessions")
+    option("--persistent", action="store_true", help="retained: persistent sessions, once the names are idle")
+    option("--idle-seconds", type=int, default=60, help="after which retained deletes an inactive topic")
     option("--names", type=int, default=1_000_000, help="of names")
     option("--paho", type=pathlib.Path, help="the checkout for conformance")
     option("--keep", type=pathlib.Path, help="a new directory in which data and logs are kept")
