@@ -5,7 +5,8 @@ use bytes::Bytes;
 use prost::Message;
 
 /// The known fields of [`SchemaLocator`].
-pub(super) const LOCATOR: Shape = Shape { last: 2, inner: &[(2, Shape { last: 3, inner: &[(2, PAIR)] })] };
+pub(super) const LOCATOR: Shape =
+    Shape { last: 2, id: 1, inner: &[(2, Shape { last: 3, id: 1, inner: &[(2, PAIR)] })] };
 
 /// The value of the node `/schemas/<tenant>/<namespace>/<topic>`.
 #[derive(Clone, PartialEq, Message)]

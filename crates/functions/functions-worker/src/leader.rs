@@ -7,7 +7,6 @@ use std::time::Duration;
 use client::{OutgoingMessage, Producer, ProducerAccessMode, ProducerOptions};
 use function_model::InstanceName;
 use http_client::{Method, StatusCode};
-use prost::Message as _;
 use pulsar_proto::TopicName;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
@@ -195,7 +194,7 @@ impl Member {
         if leader == *self.own() {
             return self.commit_as_leader(change).await;
         }
-        let (stored, delete) = (change.function.stored.encode_to_vec(), change.is_deletion.to_string());
+        let (stored, delete) = (change.function.encode(), change.is_deletion.to_string());
         let form = Body::form(&[("functionMetaData", &stored[..]), ("delete", delete.as_bytes())]);
         self.worker
             .ask(&leader, Method::PUT, &format!("/admin/v3/functions/leader/{}", change.function.name), form)

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bookkeeper_proto::unknown::{Fields, PAIR, Shape, put_message};
 use client::{Client, Message, OutgoingMessage, Reader, ReaderOptions, ReceiveError, StartPosition};
 use function_model::proto::{
     Assignment, FunctionDetails, FunctionMetaData, Instance, PackageLocationMetaData, ServiceRequest,
@@ -18,12 +19,30 @@ use tracing::warn;
 use crate::refusal::Refusal;
 use crate::{RETRY_DELAY, Settings};
 
+/// The known fields of `FunctionMetaData`, and of the messages in it.
+const KNOWN_FIELDS: Shape = {
+    const fn one(last: u32, inner: &'static [(u32, Shape)]) -> Shape {
+        Shape { last, id: 0, inner }
+    }
+    const CRYPTO: Shape = one(5, &[]);
+    const TWO: Shape = one(2, &[]);
+    const CONSUMER: Shape = one(8, &[(7, CRYPTO)]);
+    const PRODUCER: Shape = one(6, &[(4, CRYPTO)]);
+    const SOURCE: Shape = one(14, &[(10, Shape { inner: &[(2, CONSUMER)], ..PAIR })]);
+    const SINK: Shape = one(11, &[(11, PRODUCER)]);
+    const RESOURCES: Shape = one(3, &[]);
+    const DETAILS: Shape = one(23, &[(11, SOURCE), (12, SINK), (13, RESOURCES), (15, TWO)]);
+    one(7, &[(1, DETAILS), (2, TWO), (6, TWO), (7, TWO)])
+};
+
 /// A stored function whose name is valid.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Function {
     pub(crate) name: FunctionName,
     pub(crate) details: FunctionDetails,
     pub(crate) stored: FunctionMetaData,
+    /// The fields of `stored` that only a newer worker knows.
+    pub(crate) unknown: Vec<u8>,
 }
 
 /// What the leader is asked to write. The version of the function must be the one after the stored version.
@@ -54,9 +73,14 @@ pub(crate) struct Logs {
 }
 
 impl Function {
-    pub(crate) fn of(stored: FunctionMetaData) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let stored = FunctionMetaData::decode(bytes).ok()?;
         let details = stored.function_details.clone()?;
-        Some(Self { name: details.function_name().ok()?, details, stored })
+        Some(Self { name: details.function_name().ok()?, details, stored, unknown: KNOWN_FIELDS.unknown_fields(bytes) })
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        KNOWN_FIELDS.with_unknown(self.stored.encode_to_vec(), &self.unknown)
     }
 
     pub(crate) fn package(&self) -> PackageLocationMetaData {
@@ -84,14 +108,16 @@ impl Change {
         let kind = if self.is_deletion { ServiceRequestType::Delete } else { ServiceRequestType::Update };
         let payload = match (settings.compacts_metadata, self.is_deletion) {
             (true, true) => Vec::new(),
-            (true, false) => stored.encode_to_vec(),
-            (false, _) => ServiceRequest {
-                service_request_type: kind.into(),
-                request_id: random::uuid().to_string(),
-                function_meta_data: Some(stored.clone()),
-                worker_id: settings.own.worker_id.clone(),
+            (true, false) => self.function.encode(),
+            (false, _) => {
+                let request = ServiceRequest {
+                    service_request_type: kind.into(),
+                    request_id: random::uuid().to_string(),
+                    function_meta_data: Some(FunctionMetaData::default()),
+                    worker_id: settings.own.worker_id.clone(),
+                };
+                with_field(&request.encode_to_vec(), 3, &self.function.encode())
             }
-            .encode_to_vec(),
         };
         OutgoingMessage {
             payload: payload.into(),
@@ -106,8 +132,9 @@ impl Change {
 pub(crate) fn assignment(instance: &InstanceName, to: Option<(&Function, &str)>) -> OutgoingMessage {
     let encode = |(function, worker): (&Function, &str)| {
         let instance =
-            Instance { function_meta_data: Some(function.stored.clone()), instance_id: instance.id.cast_signed() };
-        Assignment { instance: Some(instance), worker_id: worker.to_owned() }.encode_to_vec()
+            Instance { function_meta_data: Some(FunctionMetaData::default()), instance_id: instance.id.cast_signed() };
+        let encoded = with_field(&instance.encode_to_vec(), 1, &function.encode());
+        with_field(&Assignment { instance: Some(instance), worker_id: worker.to_owned() }.encode_to_vec(), 1, &encoded)
     };
     OutgoingMessage {
         payload: to.map(encode).unwrap_or_default().into(),
@@ -116,11 +143,20 @@ pub(crate) fn assignment(instance: &InstanceName, to: Option<(&Function, &str)>)
     }
 }
 
+/// Replaces a nested message of an encoded message.
+fn with_field(message: &[u8], tag: u32, nested: &[u8]) -> Vec<u8> {
+    let mut whole = Vec::new();
+    for field in Fields(message) {
+        if field.tag == tag { put_message(tag, &[nested], &mut whole) } else { whole.extend_from_slice(field.raw) }
+    }
+    whole
+}
+
 impl Tables {
     /// Whether the function is as `change` leaves it.
     pub(crate) fn has(&self, change: &Change) -> bool {
-        let expected = Some(&change.function).filter(|_| !change.is_deletion);
-        self.functions.get(&change.function.name).map(|function| &**function) == expected
+        let expected = Some(&change.function.stored).filter(|_| !change.is_deletion);
+        self.functions.get(&change.function.name).map(|function| &function.stored) == expected
     }
 
     /// Returns `None` if the message cannot be understood.
@@ -137,14 +173,12 @@ impl Tables {
             (Log::Metadata, Some(key)) if payload.is_empty() => {
                 _ = self.functions.remove(&key.parse::<FunctionName>().ok()?)
             }
-            (Log::Metadata, Some(_)) => {
-                self.change(Function::of(FunctionMetaData::decode(payload).ok()?)?, ServiceRequestType::Update)
-            }
+            (Log::Metadata, Some(_)) => self.change(Function::decode(payload)?, ServiceRequestType::Update),
             (Log::Metadata, None) => {
                 let request = ServiceRequest::decode(payload).ok()?;
                 let kind = request.service_request_type();
                 if kind != ServiceRequestType::Initialize {
-                    self.change(Function::of(request.function_meta_data?)?, kind);
+                    self.change(Function::decode(Fields(payload).find(|field| field.tag == 3)?.value)?, kind);
                 }
             }
         }

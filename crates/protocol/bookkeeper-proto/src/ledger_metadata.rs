@@ -15,7 +15,8 @@ const VERSION_KEY: &str = "BookieMetadataFormatVersion";
 /// The last entry id with which version 1 denotes a ledger in recovery.
 const V1_IN_RECOVERY: i64 = -102;
 
-const KNOWN_FIELDS: Shape = Shape { last: 12, inner: &[(11, PAIR)] };
+/// An ensemble is identified by its first entry, because a repair replaces its bookies.
+const KNOWN_FIELDS: Shape = Shape { last: 12, id: 1, inner: &[(6, Shape { id: 2, ..PAIR }), (11, PAIR)] };
 
 /// A ledger's quorums, ensembles and state.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -334,5 +335,20 @@ impl TryFrom<LedgerMetadataFormat> for LedgerMetadata {
                 .collect(),
             creator_token: format.c_token,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::KNOWN_FIELDS;
+
+    #[test]
+    fn an_ensemble_keeps_its_unknown_fields_when_its_bookie_is_replaced() {
+        let ensemble = |bookie: u8, first_entry: u8, more: &[u8]| {
+            [&[0x32, 5 + more.len() as u8, 0x0a, 1, bookie, 0x10, first_entry], more].concat()
+        };
+        let node = |bookie, more: &[u8]| [ensemble(b'a', 0, &[]), ensemble(bookie, 9, more)].concat();
+        let unknown = KNOWN_FIELDS.unknown_fields(&node(b'a', &[0x18, 7]));
+        assert_eq!(KNOWN_FIELDS.with_unknown(node(b'b', &[]), &unknown), node(b'b', &[0x18, 7]));
     }
 }

@@ -1,7 +1,5 @@
 //! Preserves protobuf fields that a newer broker wrote and this version does not know, byte for byte, when a message is
 //! rewritten.
-//!
-//! The elements of a repeated field are identified by their field 1, which is the id or the name in all of them.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +10,8 @@ use prost::encoding::{DecodeContext, WireType, decode_key, encode_key, encode_va
 pub struct Shape {
     /// The known fields are numbered from 1 to this.
     pub last: u32,
+    /// The field that identifies the message within a repeated field, or 0 if there is only one such message.
+    pub id: u32,
     /// The known fields that are nested messages and persist when the enclosing message is rewritten, with their
     /// shapes.
     pub inner: &'static [(u32, Shape)],
@@ -21,7 +21,7 @@ pub struct Shape {
 pub const HULSE_FIELD: u32 = 48101;
 
 /// A message with two plain fields, such as a property or a position.
-pub const PAIR: Shape = Shape { last: 2, inner: &[] };
+pub const PAIR: Shape = Shape { last: 2, id: 1, inner: &[] };
 
 impl Shape {
     pub fn knows(&self, tag: u32) -> bool {
@@ -30,6 +30,12 @@ impl Shape {
 
     fn inner(&self, tag: u32) -> Option<&Shape> {
         self.inner.iter().find(|(of, _)| *of == tag).map(|(_, shape)| shape)
+    }
+
+    /// Returns the encoded field that identifies a nested message.
+    fn id_of<'a>(&self, nested: &Field<'a>) -> &'a [u8] {
+        let id = self.inner(nested.tag).and_then(|inner| Fields(nested.value).find(|field| field.tag == inner.id));
+        id.map_or(&[], |field| field.raw)
     }
 
     /// Extracts the unknown fields of a decodable message. A nested message that has
@@ -43,7 +49,7 @@ impl Shape {
             } else if let Some(inner) = self.inner(field.tag) {
                 let found = inner.unknown_fields(field.value);
                 if !found.is_empty() {
-                    put_message(field.tag, &[field.id(), &found], &mut unknown);
+                    put_message(field.tag, &[self.id_of(&field), &found], &mut unknown);
                 }
             }
         }
@@ -58,13 +64,14 @@ impl Shape {
             return written;
         }
         let (known, unknown): (Vec<_>, Vec<_>) = Fields(unknown).partition(|field| self.knows(field.tag));
-        let mut known: BTreeMap<_, _> = known.into_iter().map(|field| ((field.tag, field.id()), field.value)).collect();
+        let mut known: BTreeMap<_, _> =
+            known.into_iter().map(|field| ((field.tag, self.id_of(&field)), field.value)).collect();
         let mut whole = Vec::with_capacity(written.len() * 2);
         for field in Fields(&written) {
             // Each is inserted once, so that repeated ids cannot multiply it.
-            match self.inner(field.tag).zip(known.remove(&(field.tag, field.id()))) {
+            match self.inner(field.tag).zip(known.remove(&(field.tag, self.id_of(&field)))) {
                 Some((inner, found)) => {
-                    let value = inner.with_unknown(field.value.to_vec(), &found[field.id().len()..]);
+                    let value = inner.with_unknown(field.value.to_vec(), &found[self.id_of(&field).len()..]);
                     put_message(field.tag, &[&value], &mut whole);
                 }
                 None => whole.extend_from_slice(field.raw),
@@ -91,13 +98,6 @@ pub struct Field<'a> {
     pub raw: &'a [u8],
     /// The content of a length-delimited field (message, string or bytes). Empty for other wire types.
     pub value: &'a [u8],
-}
-
-impl<'a> Field<'a> {
-    /// Returns the encoded field 1 of the nested message, which identifies it within a repeated field.
-    fn id(&self) -> &'a [u8] {
-        Fields(self.value).next().filter(|field| field.tag == 1).map_or(&[], |field| field.raw)
-    }
 }
 
 impl<'a> Iterator for Fields<'a> {

@@ -8,24 +8,24 @@ use bookkeeper_proto::unknown::{PAIR, Shape};
 pub struct NodeShape(Shape);
 
 /// The known fields of `OffloadDriverMetadata`.
-const DRIVER: Shape = Shape { last: 2, inner: &[(2, PAIR)] };
+const DRIVER: Shape = Shape { last: 2, id: 1, inner: &[(2, PAIR)] };
 
 /// The known fields of `OffloadSegment`.
-const SEGMENT: Shape = Shape { last: 7, inner: &[(7, DRIVER)] };
+const SEGMENT: Shape = Shape { last: 7, id: 1, inner: &[(7, DRIVER)] };
 
-const OFFLOAD_CONTEXT: Shape = Shape { last: 7, inner: &[(6, DRIVER), (7, SEGMENT)] };
+const OFFLOAD_CONTEXT: Shape = Shape { last: 7, id: 1, inner: &[(6, DRIVER), (7, SEGMENT)] };
 
-const LEDGER_INFO: Shape = Shape { last: 5, inner: &[(5, OFFLOAD_CONTEXT)] };
+const LEDGER_INFO: Shape = Shape { last: 5, id: 1, inner: &[(5, OFFLOAD_CONTEXT)] };
 
 /// The known fields of `ManagedLedgerInfo`.
 pub const MANAGED_LEDGER_INFO: NodeShape =
-    NodeShape(Shape { last: 3, inner: &[(1, LEDGER_INFO), (2, PAIR), (3, PAIR)] });
+    NodeShape(Shape { last: 3, id: 1, inner: &[(1, LEDGER_INFO), (2, PAIR), (3, PAIR)] });
 
 /// The known fields of `ManagedCursorInfo`.
-pub const MANAGED_CURSOR_INFO: NodeShape = NodeShape(Shape { last: 8, inner: &[(5, PAIR), (8, PAIR)] });
+pub const MANAGED_CURSOR_INFO: NodeShape = NodeShape(Shape { last: 8, id: 1, inner: &[(5, PAIR), (8, PAIR)] });
 
 /// The known fields of `PositionInfo`.
-pub const POSITION_INFO: NodeShape = NodeShape(Shape { last: 6, inner: &[(4, PAIR)] });
+pub const POSITION_INFO: NodeShape = NodeShape(Shape { last: 6, id: 1, inner: &[(4, PAIR)] });
 
 impl NodeShape {
     /// See [`Shape::unknown_fields`].

@@ -261,7 +261,8 @@ async fn save(call: &Call, draft: Draft, old: Option<&Function>) -> Answer {
         create_time: now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
         ..old.map(|old| old.stored.clone()).unwrap_or_default()
     };
-    let change = Change { function: Function { name: name.clone(), details, stored }, is_deletion: false };
+    let unknown = old.map(|old| old.unknown.clone()).unwrap_or_default();
+    let change = Change { function: Function { name: name.clone(), details, stored, unknown }, is_deletion: false };
     if let Err(refusal) = member.commit(&change).await {
         // After any other failure the change may be stored, and need its package.
         if refusal.status == StatusCode::BAD_REQUEST && package.upload.is_some() {

@@ -53,7 +53,12 @@ impl Function {
         let mut stored = FunctionMetaData { version: self.stored.version + 1, ..self.stored.clone() };
         edit(&mut stored);
         Change {
-            function: Function { name: self.name.clone(), details: self.details.clone(), stored },
+            function: Function {
+                name: self.name.clone(),
+                details: self.details.clone(),
+                stored,
+                unknown: self.unknown.clone(),
+            },
             is_deletion: false,
         }
     }

@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use admin::Extension as _;
 use function_model::WorkerInfo;
-use function_model::proto::FunctionMetaData;
 use http_client::Method;
-use prost::Message as _;
 use serde_json::{Value, json};
 
 use crate::Worker;
@@ -43,8 +41,8 @@ pub(crate) async fn reload(_: Call) -> Answer {
 
 pub(crate) async fn commit(call: Call) -> Answer {
     let (form, name) = (call.form()?, call.function_name()?);
-    let stored = form.get("functionMetaData").and_then(|bytes| FunctionMetaData::decode(*bytes).ok());
-    let function = stored.and_then(Function::of).filter(|function| function.name == name);
+    let stored = form.get("functionMetaData").and_then(|bytes| Function::decode(bytes));
+    let function = stored.filter(|function| function.name == name);
     let function = function.ok_or_else(|| Refusal::invalid("Corrupt Function MetaData"))?;
     let is_deletion = form.get("delete").is_some_and(|text| text.eq_ignore_ascii_case(b"true"));
     call.worker.join().await?.commit_as_leader(&Change { function, is_deletion }).await?;
