@@ -127,19 +127,19 @@ export async function typedTopic(name, namespace = "public/default") {
 
 /** Splits a full topic name. `local` is the last part as its users know it. @param {string} name */
 export function parseTopic(name) {
-  const parts = /^(persistent|non-persistent):\/\/([^/]+\/[^/]+)\/(.+)$/s.exec(name);
+  const parts = /^(persistent|non-persistent|segment):\/\/([^/]+\/[^/]+)\/(.+)$/s.exec(name);
   if (!parts) throw new Error(`"${name}" is not a topic name such as persistent://tenant/namespace/topic.`);
   const [, domain, namespace, local] = parts;
-  const schemaPath = `schemas/${namespacePath(namespace)}/${segment(local.replace(/-partition-\d+$/, ""))}/schema`;
+  const schemaPath = `schemas/${namespacePath(namespace)}/${segment(local.replace(domain === "segment" ? /\/[^/]+$/ : /-partition-\d+$/, ""))}/schema`;
   const path = `${domain}/${namespacePath(namespace)}/${segment(local)}`;
-  return { name, namespace, local: knownName(local), path, schemaPath, isPersistent: domain === "persistent" };
+  return { name, namespace, local: knownName(local), path, schemaPath, isPersistent: domain !== "non-persistent" };
 }
 
 /** @param {Topic} whole @param {number | string} index */
 export const partitionOf = (whole, index) => parseTopic(`${whole.name}-partition-${index}`);
 
-/** The partitioned topic of a partition, or else the topic itself. @param {Topic} topic */
-export const wholeTopic = (topic) => parseTopic(topic.name.replace(/-partition-\d+$/, ""));
+/** The classic name of the topic of a partition or segment, or else the topic itself. @param {Topic} topic */
+export const wholeTopic = (topic) => parseTopic(topic.name.replace(/-partition-\d+$/, "").replace(/^segment(.+)\/[^/]+$/, "persistent$1"));
 
 /** The server decodes a subscription's name twice, as Pulsar does. @param {Topic} topic @param {string} name */
 export function subscriptionPath(topic, name) {

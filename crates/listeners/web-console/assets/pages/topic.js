@@ -15,6 +15,7 @@ import { deadLetters } from "./letters.js";
 import { messages, produce } from "./messages.js";
 import { mqttClientsOf } from "./mqtt.js";
 import { replicatorColumns } from "./replication.js";
+import { scalable } from "./scalable.js";
 import { search } from "./search.js";
 import { storage } from "./storage.js";
 
@@ -24,6 +25,7 @@ import { storage } from "./storage.js";
 
 /** @param {View} view */
 export async function topic(view) {
+  if (view.param("topic").startsWith("topic://")) return scalable(view);
   const shown = await typedTopic(view.param("topic"));
   const [{ path }, whole] = [shown, wholeTopic(shown)];
   const [partitions, may] = await Promise.all([partitionCount(shown), allowed({
@@ -47,13 +49,14 @@ export async function topic(view) {
     ["storage", () => storage(view, shown)],
   ]));
   const content = await (sections.get(view.param("tab"))?.() ?? activity(view, shown, partitions, may.subscribe));
+  const isSegment = shown.name.startsWith("segment:");
   const crumbs = [link("Topics", "topics"), link(shown.namespace, "topics", { namespace: shown.namespace })];
   return [
-    heading(shown.local, whole.name === shown.name ? crumbs : [...crumbs, topicLink(whole.name, whole.local)],
+    heading(shown.local, whole.name === shown.name ? crumbs : [...crumbs, topicLink(isSegment ? whole.name.replace("persistent", "topic") : whole.name, whole.local)],
       may.addPartitions && partitions > 0 && changeButton("Add partitions", () => addPartitions(shown, partitions)),
       may.unload && changeButton("Unload", () => unload(shown)),
       may.remove && whole.name === shown.name && changeButton("Delete", () => remove(shown, partitions), "danger"),
-      may.produce && shown.isPersistent && changeButton("Produce", () => produce(shown), "primary")),
+      may.produce && !isSegment && shown.isPersistent && changeButton("Produce", () => produce(shown), "primary")),
     tabs(view, {
       "": "Activity",
       ...(may.seeHour && { hour: "Last hour" }),

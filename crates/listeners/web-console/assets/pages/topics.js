@@ -6,6 +6,7 @@ import { ask } from "../dialog.js";
 import { bytes, count, plural, rate } from "../format.js";
 import { kafkaList } from "../kafka.js";
 import { badge, card, changeButton, empty, h, heading, href, input, linkForm, muted, namespaceInput, number, row, table, text, topicLink, unanswered } from "../ui.js";
+import { scalableTopics } from "./scalable.js";
 
 const LAG_REFRESH_MS = 10_000;
 
@@ -69,13 +70,14 @@ export async function topics(view) {
   });
   const path = namespacePath(namespace || "public/default");
   const rights = allowed({ create: `PUT persistent/${path}/new`, seePolicies: `GET namespaces/${path}` });
-  const [list, suggestions, may] = await Promise.all([listing, someNamespaces(), rights]);
+  const [list, suggestions, may, scalable] = await Promise.all([listing, someNamespaces(), rights, Boolean(namespace) && scalableTopics(namespace)]);
   return [
     heading("Topics", [], Boolean(namespace) && may.seePolicies && h("a", { class: "button", href: href("namespace", { namespace }) }, "Policies"),
       may.create && changeButton("Create topic", () => create(namespace || "public/default"), "primary")),
     linkForm(view, "Show", { after: "" }, namespaceInput(namespace, suggestions),
       input("Name contains", "filter", { type: "search", value: view.param("filter"), oninput })),
     list,
+    scalable,
   ];
 }
 
