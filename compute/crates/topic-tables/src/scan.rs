@@ -187,10 +187,9 @@ impl TopicTable {
 
     /// Asks each time, because a prepared statement may be older than some partitions.
     async fn partitions(&self) -> Result<Vec<TopicName>, QueryError> {
-        match self.client.existing_partitions(self.topic.as_str()).await? {
+        match self.client.parts_to_scan(&self.topic).await? {
             None => Err(QueryError::new(ErrorKind::UnknownTable, format!("{} no longer exists", self.topic))),
-            Some(0) => Ok(vec![self.topic.clone()]),
-            Some(count) => Ok((0..count).map(|index| self.topic.partition(index)).collect()),
+            Some(parts) => Ok(parts),
         }
     }
 }
@@ -264,7 +263,11 @@ impl PartitionReader {
             Err(error) => return Err(error.into()),
         };
         let is_late = |message: &Message| message.publish_time_ms().cast_signed() > self.request.to_ms;
-        if !has_more || self.messages.first().is_some_and(is_late) {
+        if self.messages.first().is_some_and(is_late) {
+            scan.skip_later();
+            self.messages.clear();
+        }
+        if !has_more {
             self.scan = None;
             self.messages.clear();
             return Ok(false);

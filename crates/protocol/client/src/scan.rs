@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use pulsar_proto::MessageId as Id;
+use pulsar_proto::proto::{CommandScalableTopicClose, CommandScalableTopicLookup, ServerError};
+use pulsar_proto::{Command, MessageId as Id, TopicName};
 use rand::Rng;
 use runtime::Backoff;
 use thiserror::Error;
@@ -10,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::client::{Client, random};
 use crate::consumer::{Consumer, ConsumerOptions, Durability, OnEncrypted, SeekTarget, Start};
-use crate::error::{OpenError, ReceiveError};
+use crate::error::{OpenError, ReceiveError, RequestError};
 use crate::message::Message;
 
 /// The settings of a [`Scan`].
@@ -38,7 +39,15 @@ pub enum ScanError {
 
 /// Reads a partition or a non-partitioned topic, up to the last message that consumers could receive when the scan was
 /// opened. Encrypted entries are delivered as they are.
+///
+/// The segments of a scalable topic are read one after the other, parents first, so each key is in order.
 pub struct Scan {
+    /// What is left to read, with the next one last.
+    logs: Vec<LogScan>,
+}
+
+/// The scan of one topic, partition or segment.
+struct LogScan {
     consumer: Consumer,
     /// The last entry to read, or `None` if nothing is left.
     end: Option<Position>,
@@ -56,11 +65,75 @@ const LAST_CHECK: Duration = Duration::from_secs(1);
 const STALLED_AFTER: Duration = Duration::from_secs(120);
 
 impl Client {
-    /// Opens a scan of a partition or a non-partitioned topic.
+    /// Returns the names whose scans together have all messages of a topic, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// [`RequestError`] if a request fails.
+    pub async fn parts_to_scan(&self, topic: &TopicName) -> Result<Option<Vec<TopicName>>, RequestError> {
+        let Some(count) = self.existing_partitions(topic.as_str()).await? else { return Ok(None) };
+        if let Some(scalable) = topic.scalable_topic().filter(|_| !topic.is_partition()) {
+            match self.existing_partitions(scalable.as_str()).await {
+                Ok(Some(_)) => return Ok(Some(vec![scalable])),
+                // A broker without scalable topics does not know such names.
+                Ok(None) | Err(RequestError::Refused { code: ServerError::InvalidTopicName, .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Some(if count == 0 {
+            vec![topic.clone()]
+        } else {
+            (0..count).map(|index| topic.partition(index)).collect()
+        }))
+    }
+
+    /// Opens a scan of a partition, a non-partitioned topic or a `topic://` name.
     ///
     /// # Errors
     /// [`OpenError`] if the name is invalid, the connection fails or the server rejects the reader.
     pub async fn scan(&self, partition: &str, options: ScanOptions) -> Result<Scan, OpenError> {
+        let topic = TopicName::parse(partition)?;
+        if !topic.is_scalable() {
+            return Ok(Scan { logs: vec![self.scan_log(partition, options).await?] });
+        }
+        let segments = self.retry("find the segments of", partition, || self.segments(&topic)).await?;
+        let options = ScanOptions { buffer_bytes: options.buffer_bytes.div_ceil(segments.len().max(1)), ..options };
+        let mut logs = Vec::new();
+        for segment in segments.iter().rev() {
+            match self.scan_log(segment, options.clone()).await {
+                // Its retention has ended meanwhile.
+                Err(OpenError::Request {
+                    source: RequestError::Refused { code: ServerError::TopicNotFound, .. },
+                    ..
+                }) => {}
+                opened => logs.push(opened?),
+            }
+        }
+        Ok(Scan { logs })
+    }
+
+    /// Returns the names of a scalable topic's segments, parents first.
+    async fn segments(&self, topic: &TopicName) -> Result<Vec<String>, RequestError> {
+        let connection = self.owner(topic.as_str()).await?;
+        let ask = |session_id| CommandScalableTopicLookup {
+            session_id,
+            topic: topic.to_string(),
+            create_if_missing: Some(false),
+        };
+        let Command::ScalableTopicUpdate(update) = connection.request(ask).await? else {
+            return Err(connection.unexpected());
+        };
+        connection.send(CommandScalableTopicClose { session_id: update.session_id });
+        let refusal = RequestError::Refused { code: update.error(), message: update.message().to_owned() };
+        let mut segments = update.dag.ok_or(refusal)?.segments;
+        segments.sort_unstable_by_key(|one| one.segment_id);
+        let names = segments.into_iter().map(|one| {
+            let own = topic.segment(one.hash_start as u16..=one.hash_end as u16, one.segment_id);
+            one.legacy_topic_name.unwrap_or_else(|| own.to_string())
+        });
+        Ok(names.collect())
+    }
+
+    async fn scan_log(&self, partition: &str, options: ScanOptions) -> Result<LogScan, OpenError> {
         let ScanOptions { name, published_from_ms, read_compacted, buffer_bytes } = options;
         assert!(!read_compacted || published_from_ms.is_none(), "a scan of a compacted topic cannot seek");
         let subscription = format!("{name}-{:016x}", random().random::<u64>());
@@ -81,7 +154,7 @@ impl Client {
         if let Some(unix_ms) = published_from_ms.filter(|_| end.is_some()) {
             self.retry("seek in", partition, || consumer.seek(SeekTarget::PublishTime(unix_ms))).await?;
         }
-        Ok(Scan { consumer, end, read_compacted })
+        Ok(LogScan { consumer, end, read_compacted })
     }
 }
 
@@ -92,6 +165,23 @@ impl Scan {
     /// [`ScanError`]. If a batch is corrupt, `messages` holds those before the corrupt part.
     pub async fn next_entry(&mut self, messages: &mut Vec<Message>) -> Result<bool, ScanError> {
         messages.clear();
+        while let Some(log) = self.logs.last_mut() {
+            if log.next_entry(messages).await? {
+                return Ok(true);
+            }
+            self.logs.pop();
+        }
+        Ok(false)
+    }
+
+    /// Skips the rest of the partition or segment that is being read. Publish times start again with each segment.
+    pub fn skip_later(&mut self) {
+        self.logs.pop();
+    }
+}
+
+impl LogScan {
+    async fn next_entry(&mut self, messages: &mut Vec<Message>) -> Result<bool, ScanError> {
         let Some(end) = self.end else { return Ok(false) };
         let received = match self.consumer.try_receive_entry(messages) {
             Some(received) => Some(received),

@@ -497,6 +497,7 @@ impl Inner {
 fn request_id(command: &Command) -> Option<u64> {
     match command {
         Command::Success(answer) => Some(answer.request_id),
+        Command::ScalableTopicUpdate(answer) => Some(answer.session_id),
         Command::ProducerSuccess(answer) => Some(answer.request_id),
         Command::GetOrCreateSchemaResponse(answer) => Some(answer.request_id),
         Command::LookupTopicResponse(answer) => Some(answer.request_id),

@@ -226,7 +226,7 @@ impl Consumer {
         let mut names = Vec::new();
         for topic in topics {
             let name = TopicName::parse(topic)?;
-            let partitions = match name.is_partition() {
+            let partitions = match name.is_partition() || name.is_segment() {
                 true => 0,
                 false => client.retry("find topic", topic, || client.partitions(name.as_str())).await?,
             };
