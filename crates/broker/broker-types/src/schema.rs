@@ -102,6 +102,18 @@ pub struct Schema {
     pub properties: BTreeMap<String, String>,
 }
 
+impl From<Schema> for pulsar_proto::proto::Schema {
+    fn from(schema: Schema) -> Self {
+        let properties = schema.properties.into_iter().map(|(key, value)| pulsar_proto::proto::KeyValue { key, value });
+        Self {
+            name: String::new(),
+            schema_data: schema.data,
+            r#type: schema.kind.wire(),
+            properties: properties.collect(),
+        }
+    }
+}
+
 impl Schema {
     /// Splits a KEY_VALUE schema into the data of its two schemas. The layout is `length key length value` with
     /// big-endian lengths, where -1 means absent. Returns `None` if the data does not have that layout.

@@ -203,10 +203,25 @@ impl TopicSchemas {
             // Open the topic first, so that a topic that may not be created leaves no schema behind.
             self.router.ask_topic(&request.topic, Creation::IfAllowed, |reply| TopicRequest::Touch { reply }).await?;
         }
+if request.is_replicator() && let Some(version) = self.version_for_replicator(&request.topic, request.schema.as_ref()).await? {
+return Ok(Some(version));
+}
         self.version_for_producer(&request.topic, request.schema.as_ref()).await.map_err(with_exception_name)
     }
 
-    async fn version_for_producer(
+    /// Registers a replicator's schema if only replicators may add versions. `None` leaves it to the rules for producers.
+    pub async fn version_for_replicator(&self, topic: &TopicName, schema: Option<&Schema>) -> Result<Option<i64>, BrokerError> {
+        let Some(schema) = schema else { return Ok(None) };
+        let policies = self.followed.effective_policies(topic).await?;
+        if policies.schema_auto_update || !policies.replicators_update_schema {
+            return Ok(None);
+        }
+        self.router.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await?;
+        Box::pin(self.register_schema(topic, schema)).await.map(Some).map_err(with_exception_name)
+    }
+
+    /// Like [`Self::get_or_create_schema`], for a topic that the caller knows to exist.
+    pub async fn version_for_producer(
         &self,
         topic: &TopicName,
         schema: Option<&Schema>,

@@ -81,6 +81,8 @@ pub struct Effective {
     pub schema_validation_enforced: bool,
     /// If true, producers may register new versions of the schema.
     pub schema_auto_update: bool,
+    /// Whether replicators may add schema versions although other producers may not.
+    pub replicators_update_schema: bool,
     pub entry_filters: Vec<String>,
     pub auto_subscription_creation: bool,
     pub encryption_required: bool,
@@ -144,6 +146,7 @@ impl Default for Effective {
             schema_compatibility: "FULL".to_owned(),
             schema_validation_enforced: false,
             schema_auto_update: true,
+            replicators_update_schema: false,
             entry_filters: Vec::new(),
             auto_subscription_creation: true,
             encryption_required: false,
@@ -212,6 +215,7 @@ impl Defaults {
         all.set_subscription_types(&policies.subscription_types_enabled);
         set(&mut all.schema_compatibility, schema_compatibility(policies));
         all.schema_validation_enforced |= untyped(policies, "schema_validation_enforced").unwrap_or(false);
+        set(&mut all.replicators_update_schema, untyped(policies, "is_allow_auto_update_schema_with_replicator"));
         set(&mut all.schema_auto_update, untyped(policies, "is_allow_auto_update_schema"));
         set(&mut all.entry_filters, untyped(policies, "entryFilters").map(|filters| names(&filters)));
         let creation = policies.auto_subscription_creation_override.as_ref();

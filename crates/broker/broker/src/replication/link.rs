@@ -9,7 +9,7 @@ use http_client::{Method, StatusCode};
 use ledger::ErrorChain;
 use managed_ledger::Position;
 use pulsar_proto::TopicName;
-use pulsar_proto::proto::{self, KeyValue, ServerError};
+use pulsar_proto::proto::ServerError;
 use replication::Event;
 use tokio::sync::mpsc;
 use topics::{LinkCommand, LinkEvents, LinkRequest};
@@ -70,7 +70,7 @@ impl Replication {
             client.raw_producer(
                 request.remote_topic.as_str(),
                 &request.producer_name,
-                schema.map(on_wire),
+                schema.map(Into::into),
                 Vec::new(),
                 on_event,
             )
@@ -157,7 +157,7 @@ impl Replication {
         let Some(found) = found.map_err(|error| format!("cannot read schema version {version}: {error}"))? else {
             return Ok(None);
         };
-        match producer.register_schema(on_wire(found.schema)).await {
+        match producer.register_schema(found.schema.into()).await {
             Ok(remote) => Ok(Some(remote).filter(|remote| !remote.is_empty())),
             Err(error @ RequestError::Refused { .. }) => {
                 Err(format!("the cluster refuses schema version {version}: {error}"))
@@ -186,11 +186,3 @@ fn fail(events: &LinkEvents, mut reason: String) {
     events.push(Event::Failed { reason });
 }
 
-fn on_wire(schema: Schema) -> proto::Schema {
-    proto::Schema {
-        name: String::new(),
-        schema_data: schema.data,
-        r#type: schema.kind.wire(),
-        properties: schema.properties.into_iter().map(|(key, value)| KeyValue { key, value }).collect(),
-    }
-}

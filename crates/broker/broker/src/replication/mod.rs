@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind};
 use http_client::{Method, StatusCode};
-use pulsar_proto::TopicName;
+use pulsar_proto::{Domain, NamespaceName, TopicName};
 use runtime::TaskKind;
 use tenancy::{OwnershipDriver, Tenancy};
 use tokio::sync::mpsc;
@@ -100,6 +100,34 @@ impl Replication {
                 }
             }
         }
+    }
+
+    /// Checks that the topics of a namespace that also exist in another cluster have the same partitions there.
+    ///
+    /// # Errors
+    /// `AlreadyExists` with the first topic that differs; `PreconditionFailed` if the cluster cannot be asked.
+    pub async fn compare_partitions(&self, namespace: &NamespaceName, cluster: &str) -> Result<(), BrokerError> {
+        let mut topics = self.tenancy.persistent_topics(namespace).await?;
+        topics.retain(|topic| !topic.is_partition() && !broker_types::is_pending_ack_log(topic));
+        topics.extend(self.tenancy.partitioned_topics(Domain::Persistent, namespace).await?);
+        for topic in &topics {
+            let ask = async {
+let root = if topic.cluster().is_some() { "/admin" } else { "/admin/v2" };
+let path = format!("{root}/persistent/{namespace}/{}/partitions", http_client::escaped(topic.local_name()));
+let remote = self.remote_cluster(cluster, topic).await?;
+remote.call(Method::GET, &path, String::new(), &[StatusCode::NOT_FOUND]).await
+            };
+            let there = ask.await.map_err(|why| {
+                let message = format!("cannot compare the partitions of {topic} with cluster {cluster}: {why}");
+                BrokerError::new(BrokerErrorKind::PreconditionFailed, message)
+            })?;
+            let here = self.tenancy.partitioned(topic).await?.map_or(0, |metadata| metadata.partitions);
+            if let Some(there) = there["partitions"].as_u64().filter(|there| *there != u64::from(here)) {
+                let message = format!("{topic} has {here} partitions here and {there} in cluster {cluster}: make them equal first");
+                return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, message));
+            }
+        }
+        Ok(())
     }
 
     /// Raises the number of partitions in the other clusters to which the topic is replicated.

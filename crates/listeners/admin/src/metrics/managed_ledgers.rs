@@ -21,6 +21,22 @@ const SERIES: [(&str, Reading); 9] = [
     ("pulsar_ml_StoredMessagesSize", |topics, _| topics.storage_size as f64),
 ];
 
+type Counts = fn(&StorageMetrics) -> &[u32];
+
+/// The histograms, with the bounds of their buckets in milliseconds or bytes. Each bucket is a rate per second.
+const HISTOGRAMS: [([&str; 2], &[f64], Counts); 2] = [
+    (
+        ["pulsar_ml_AddEntryLatencyBuckets", "pulsar_ml_AddEntryLatencyBuckets_OVERFLOW"],
+        &[0.0, 0.5, 1.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 1000.0],
+        |log| &log.write_latency_us.counts,
+    ),
+    (
+        ["pulsar_ml_EntrySizeBuckets", "pulsar_ml_EntrySizeBuckets_OVERFLOW"],
+        &[0.0, 128.0, 512.0, 1024.0, 2048.0, 4096.0, 16_384.0, 102_400.0, 1_048_576.0],
+        |log| &log.entry_bytes.counts,
+    ),
+];
+
 pub(super) const CURSOR_RANGES: &str = "pulsar_ml_cursor_nonContiguousDeletedMessagesRange";
 
 impl Page {
@@ -30,6 +46,28 @@ impl Page {
             for (namespace, sum) in &sums.namespaces {
                 let storage = sum.metrics.storage.as_deref().copied().unwrap_or_default();
                 self.value(name, &[("namespace", namespace.as_str())], read(&sum.metrics, &storage).into());
+            }
+        }
+        let used =
+            || sums.namespaces.iter().filter_map(|(name, sum)| Some((name.as_str(), sum.metrics.storage.as_deref()?)));
+        for ([name, overflow], bounds, counts) in HISTOGRAMS {
+            let rate = |log: &StorageMetrics, bucket: usize| {
+                log.write_rate * f64::from(counts(log)[bucket]) / log.entry_bytes.count().max(1) as f64
+            };
+            self.family(name, "gauge");
+            for (namespace, log) in used() {
+                for (bucket, range) in bounds.windows(2).enumerate() {
+                    let quantile = format!("{:.1}_{:.1}", range[0], range[1]);
+                    self.value(
+                        name,
+                        &[("namespace", namespace), ("quantile", quantile.as_str())],
+                        rate(log, bucket).into(),
+                    );
+                }
+            }
+            self.family(overflow, "gauge");
+            for (namespace, log) in used() {
+                self.value(overflow, &[("namespace", namespace)], rate(log, bounds.len() - 1).into());
             }
         }
     }

@@ -12,7 +12,7 @@ use super::{Names, of};
 use crate::namespaces::GLOBAL;
 use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, OverrideError, Refusal};
-use crate::request::Body;
+use crate::request::{Body, QueryParams, flag};
 use crate::{Admin, path};
 
 pub(super) fn routes() -> Routes {
@@ -137,7 +137,18 @@ async fn change(
     done.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")
 }
 
-async fn set_replication(State(admin): State<Admin>, Path((tenant, namespace)): Names, body: Body) -> Answer {
+#[derive(serde::Deserialize)]
+struct ReplicationQuery {
+    #[serde(default, deserialize_with = "flag", rename = "compareTopicPartitions")]
+    compares_partitions: Option<bool>,
+}
+
+async fn set_replication(
+    State(admin): State<Admin>,
+    Path((tenant, namespace)): Names,
+    QueryParams(query): QueryParams<ReplicationQuery>,
+    body: Body,
+) -> Answer {
     let mut clusters = body.parse::<Vec<String>>()?.unwrap_or_default();
     clusters.sort_unstable();
     clusters.dedup();
@@ -151,6 +162,15 @@ async fn set_replication(State(admin): State<Admin>, Path((tenant, namespace)): 
         return Err(Refusal::precondition("Cannot set replication on a non-global namespace"));
     }
     check_replication(&admin, &tenant, &policies, &clusters).await?;
+    if query.compares_partitions == Some(true) {
+        let name = path::namespace(&tenant, &namespace)?;
+        let is_new =
+            |one: &&String| **one != admin.broker.config().cluster && !policies.replication_clusters.contains(one);
+        let added: Vec<_> = clusters.iter().filter(is_new).collect();
+        for cluster in added {
+            admin.broker.replication().compare_partitions(&name, cluster).await?;
+        }
+    }
     change(&admin, &tenant, &namespace, |policies| policies.replication_clusters.clone_from(&clusters)).await?;
     let mut answer = reply::empty_ok()?;
     add_removal_notices(&admin, &policies.replication_clusters, &clusters, &mut answer);

@@ -21,7 +21,7 @@ use serde_json::{Map, Value};
 
 use crate::permission_checks::{Endpoint, Routes, get};
 use crate::reply::{self, Answer, OverrideError, Refusal};
-use crate::request::Body;
+use crate::request::{Body, QueryParams, flag};
 use crate::{Admin, path};
 
 use self::table::{Policy, PolicyLocation, Unset};
@@ -44,10 +44,17 @@ pub(crate) fn routes() -> Routes {
 
 type Names = Path<(String, String)>;
 
+/// The parameter of `isAllowAutoUpdateSchema`.
+#[derive(serde::Deserialize)]
+struct SchemaQuery {
+    #[serde(default, deserialize_with = "flag", rename = "allowAutoUpdateSchemaWithReplicator")]
+    for_replicators: Option<bool>,
+}
+
 fn endpoint(policy: &'static Policy) -> Endpoint {
     let (reading, change) = (policy.read, policy.write);
     let endpoint = get(reading, move |admin, names| read(policy, admin, names));
-    let set = move |admin, names, body| write(policy, admin, names, body);
+    let set = move |admin, names, query, body| write(policy, admin, names, query, body);
     let endpoint = match policy.verb {
         table::Verb::Post => endpoint.post(change, set),
         table::Verb::Put | table::Verb::PutOk => endpoint.put(change, set),
@@ -120,6 +127,7 @@ async fn write(
     policy: &'static Policy,
     State(admin): State<Admin>,
     Path((tenant, namespace)): Names,
+    QueryParams(query): QueryParams<SchemaQuery>,
     body: Body,
 ) -> Answer {
     let value = (policy.accept)(body.value())?;
@@ -127,12 +135,18 @@ async fn write(
         of(&admin, &tenant, &namespace).await?;
         offload::check_for_namespace(&admin, value.as_ref()).await?;
     }
-    change(policy, &admin, &tenant, &namespace, value).await?;
+    let for_replicators = query.for_replicators.filter(|_| policy.path == "isAllowAutoUpdateSchema");
+    if for_replicators == Some(false) && value == Some(Value::Bool(true)) {
+        let reason = "replicators are producers: they cannot be denied schema updates that all producers may make";
+        return Err(Refusal::new(StatusCode::BAD_REQUEST, reason));
+    }
+    let also = for_replicators.map(|flag| ("is_allow_auto_update_schema_with_replicator".to_owned(), flag.into()));
+    change(policy, &admin, &tenant, &namespace, value, also).await?;
     if policy.verb == table::Verb::PutOk { Ok(StatusCode::OK.into_response()) } else { reply::no_content() }
 }
 
 async fn remove(policy: &'static Policy, State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
-    change(policy, &admin, &tenant, &namespace, None).await?;
+    change(policy, &admin, &tenant, &namespace, None, None).await?;
     reply::no_content()
 }
 
@@ -142,12 +156,14 @@ async fn change(
     tenant: &str,
     namespace: &str,
     value: Option<Value>,
+    also: Option<(String, Value)>,
 ) -> Result<(), Refusal> {
     let name = path::namespace(tenant, namespace)?;
     let config = admin.broker.config();
     let change = |policies: &mut Policies| {
         let mut changed = fields(policies)?;
         policy.location.put(&mut changed, &config.cluster, value.clone());
+        changed.extend(also.clone());
         let changed: Policies = serde_json::from_value(Value::Object(changed)).map_err(Refusal::malformed)?;
         if changed.retention_policies != policies.retention_policies {
             backlog::check_retention(&changed, config.default_backlog_quota)?;

@@ -123,6 +123,7 @@ fn in_stored_form(policy: &str, value: Value) -> serde_json::Result<Value> {
         "publishMaxMessageRate" => convert::<BTreeMap<String, PublishRate>>(value),
         "clusterSubscribeRate" => convert::<BTreeMap<String, SubscribeRate>>(value),
         "is_allow_auto_update_schema"
+        | "is_allow_auto_update_schema_with_replicator"
         | "schema_validation_enforced"
         | "dispatcherPauseOnAckStatePersistentEnabled"
         | "migrated" => convert::<bool>(value),
@@ -170,6 +171,7 @@ fn is_acceptable(policy: &str, value: &Value) -> bool {
         "schema_compatibility_strategy"
         | "schema_auto_update_compatibility_strategy"
         | "is_allow_auto_update_schema"
+        | "is_allow_auto_update_schema_with_replicator"
         | "schema_validation_enforced" => true,
         "allowed_clusters" | "allowed_topic_property_keys_for_metrics" => {
             value.as_array().is_some_and(|all| all.iter().all(Value::is_string))

@@ -1,0 +1,78 @@
+"""Pulsar 5's options for replication, its fields of functions, and the histograms of managed ledgers."""
+
+import contextlib
+
+import pulsar
+import pytest
+from functions_support import Functions
+from geo import ask
+from hulse import until
+from scalable_traffic import connect
+from test_pulsar_5 import FUTURE, TOPICS, admin
+from wire import field
+
+NAMESPACE = "/admin/v2/namespaces/public/default"
+
+
+def test_partitions_are_compared_before_a_cluster_is_added(configured):
+    here, there = configured(), configured(clusterName="b")
+    here.announce("cannot replicate|connection lost")
+    ask(here, "PUT", "/admin/v2/clusters/b", {"serviceUrl": there.web, "brokerServiceUrl": there.url})
+    ask(here, "POST", "/admin/v2/tenants/public", {"allowedClusters": ["standalone", "b"]})
+    ask(here, "PUT", f"{TOPICS}/only-here/partitions", 2)
+    ask(here, "PUT", f"{TOPICS}/t/partitions", 3)
+    ask(there, "PUT", f"{TOPICS}/t/partitions", 2)
+    request = ("POST", f"{NAMESPACE}/replication?compareTopicPartitions=true", ["standalone", "b"])
+    status, text = here.call(*request)
+    assert status == 409 and "3 partitions here and 2 in cluster b" in text
+    assert here.get(f"{NAMESPACE}/replication") == ["standalone"]
+    ask(there, "POST", f"{TOPICS}/t/partitions", 3)
+    ask(here, *request)
+
+
+def test_replicators_can_be_the_only_ones_that_add_schemas(server):
+    path = f"{NAMESPACE}/isAllowAutoUpdateSchema?allowAutoUpdateSchemaWithReplicator=false"
+    assert server.call("POST", path, True)[0] == 400
+    ask(server, "POST", path, False)
+    text, replicator = pulsar.schema.StringSchema(), "pulsar.repl.b-->standalone"
+    with contextlib.closing(connect(server)) as client:
+        with pytest.raises(pulsar.IncompatibleSchema):
+            client.create_producer("t", producer_name=replicator, schema=text)
+        admin(server, "namespaces set-is-allow-auto-update-schema public/default -d --enable-for-replicator true")
+        with pytest.raises(pulsar.IncompatibleSchema):
+            client.create_producer("t", schema=text)
+        client.create_producer("t", producer_name=replicator, schema=text)
+
+
+def test_a_function_keeps_the_fields_of_a_later_version(server, tmp_path):
+    consumer_spec = field(10, field(1, "in") + field(2, FUTURE))
+    names = field(1, "public") + field(2, "default") + field(3, "f")
+    details = names + field(8, 1) + field(10, 1) + field(11, consumer_spec + FUTURE) + FUTURE
+    stopped = field(5, field(2, 1))
+    topic = "public/functions/metadata"
+    server.announce('"level":"WARN"')  # The function has no package.
+    server.call("PUT", "/admin/v2/namespaces/public/functions")
+    with contextlib.closing(connect(server)) as client:
+        written = client.subscribe(topic, "s")
+        producer = client.create_producer(topic)
+        producer.send(field(3, field(1, details) + stopped + FUTURE))
+        producer.close()
+        server.stop()
+        server.start()
+        Functions(server, tmp_path).run("start", "--name", "f")
+        changed = until(lambda: (one := written.receive(30_000)).properties() == {"version": "1"} and one.data())
+    assert changed.count(FUTURE) == 4
+
+
+def test_entry_sizes_are_counted_in_the_buckets_of_managed_ledgers(configured):
+    server = configured(statsUpdateFrequencyInSecs=1)
+    with contextlib.closing(connect(server)) as client:
+        producer = client.create_producer("t")
+
+        def filled():
+            producer.send(b"x" * 3000)
+            lines = server.get("/metrics/", raw=True).splitlines()
+            own = [line for line in lines if line.startswith("pulsar_ml_EntrySize") and "public/default" in line]
+            return [line.split('"')[-2] for line in own if float(line.split()[-1]) > 0]
+
+        assert until(filled) == ["2048.0_4096.0"]
