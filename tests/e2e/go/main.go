@@ -22,6 +22,7 @@ type world struct {
 	client    pulsar.Client
 	producing [2]pulsar.Client
 	admin     pulsaradmin.Client
+	adminURL  string
 }
 
 type scenario struct {
@@ -41,6 +42,7 @@ var scenarios = []scenario{
 	{"reader", reader},
 	{"seek", seek},
 	{"schemas", schemas},
+	{"scalable", scalable},
 	{"terraform", terraform},
 }
 
@@ -56,7 +58,7 @@ func main() {
 }
 
 func runAll(serviceURL, adminURL string, named []string) error {
-	w := &world{}
+	w := &world{adminURL: adminURL}
 	var err error
 	if w.admin, err = pulsaradmin.NewClient(&pulsaradmin.Config{WebServiceURL: adminURL}); err != nil {
 		return err

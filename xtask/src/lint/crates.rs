@@ -104,9 +104,15 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("peers", &["tls", "pulsar-proto", "metadata", "broker", "client"]),
     ("network", &["proxy-protocol", "tls", "connection-limit", "rate-limit", "authorization", "broker", "peers"]),
+    ("kafka-records", &["checksum", "pulsar-proto"]),
+    (
+        "gateway",
+        &["rate-limit", "pulsar-proto", "client", "authentication", "authorization", "broker", "kafka-records"],
+    ),
     (
         "pulsar-listener",
         &[
+            "gateway",
             "network",
             "tls",
             "connection-limit",
@@ -150,7 +156,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "metadata",
         ],
     ),
-    ("kafka-records", &["checksum", "pulsar-proto"]),
     ("kafka-groups", &[]),
     ("kafka-transactions", &[]),
     (
@@ -171,10 +176,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "kafka-transactions",
             "peers",
         ],
-    ),
-    (
-        "gateway",
-        &["rate-limit", "pulsar-proto", "client", "authentication", "authorization", "broker", "kafka-records"],
     ),
     (
         "web-console",
@@ -274,6 +275,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "functions-worker",
         &[
+            "bookkeeper-proto",
             "tls",
             "lenient-json",
             "http-client",

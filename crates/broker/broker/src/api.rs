@@ -67,6 +67,8 @@ pub use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, ProducerSequence, ProducerState,
     Sequencing,
 };
+pub use topics::mailbox::{Command, ConsumerCommand, Mailbox};
+pub use topics::{AckReceipt, SEQUENCE_PROBE};
 pub use topics::{PASSIVE_CONSUMER, RESUMING_READER, Traffic, TrafficWatch, work_queue};
 pub use transactions::coordinator::{
     Caller as TransactionOwner, CoordinatorRefusal, DURATIONS_MS as TRANSACTION_DURATIONS_MS, Participant,

@@ -13,7 +13,7 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::TaskKind;
 use tokio::sync::{oneshot, watch};
-use topics::{Closer, ConsumerHandle, NewConsumer, NewProducer, ProducerCreated, ProducerHandle};
+use topics::{Closer, ConsumerHandle, Mailbox, NewConsumer, NewProducer, ProducerCreated, ProducerHandle};
 
 use crate::permission_checks::{AuthorizationError, Resource};
 use crate::publishing::Producer;
@@ -169,6 +169,20 @@ impl Session {
         // Nothing receives the closer if the session is not checked.
         let _ = closer.send(Closer::of_consumer(&handle));
         Ok(Consumer { grant, handle })
+    }
+
+    /// Returns a producer that posts to the caller's own mailbox instead of a shard's. It grants nothing: the caller
+    /// passes the messages on through producers of this session.
+    pub fn relayed_producer(&self, mailbox: Arc<Mailbox>, created: &ProducerCreated) -> Producer {
+        let handle = ProducerHandle { mailbox, topic: 0, producer: 0, closed: false };
+        Producer::new(handle, Grant(None), created, self.broker().config().max_message_bytes)
+    }
+
+    /// Like [`Self::relayed_producer`], for a consumer.
+    pub fn relayed_consumer(&self, mailbox: Arc<Mailbox>, request: &NewConsumer) -> Consumer {
+        let (consumer_id, outbox) = (request.consumer_id, Arc::clone(&request.outbox));
+        let handle = ConsumerHandle { mailbox, topic: 0, consumer: 0, consumer_id, outbox, closed: false };
+        Consumer { grant: Grant(None), handle }
     }
 
     /// Like [`Self::grant`]. A closer that is sent through the returned channel is used on revocation.

@@ -99,10 +99,12 @@ pub use self::mailbox::{
     TopicRequest, Unacked,
 };
 pub use self::moves::{Move, MoveEnd, Moved, MovingTopics};
-pub use self::outbound::{MigratedClient, OutboundBudget, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned};
+pub use self::outbound::{
+    AckReceipt, MigratedClient, OutboundBudget, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned,
+};
 pub use self::producing::{
     AccessMode, DroppedPublish, MAX_BATCH_MESSAGES, NewProducer, Peer, ProducerCreated, ProducerHandle,
-    ProducerOutcome, Publish, SHADOW_SOURCE,
+    ProducerOutcome, Publish, SEQUENCE_PROBE, SHADOW_SOURCE,
 };
 pub use self::shard::{ShardRuntime, run_shard, start_shard};
 pub use self::topic::{

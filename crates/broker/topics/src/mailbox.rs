@@ -570,7 +570,7 @@ impl Mailbox {
     }
 
     /// Resolves when something was posted since the last call. Cancel-safe.
-    pub(crate) async fn posted(&self) {
+    pub async fn posted(&self) {
         self.notify.notified().await;
     }
 

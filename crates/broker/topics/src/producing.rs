@@ -17,6 +17,9 @@ pub use managed_ledger::SHADOW_SOURCE;
 /// The most messages in one batch. A batch of the default maximum size cannot hold more, even of empty messages.
 pub const MAX_BATCH_MESSAGES: u32 = 1 << 20;
 
+/// A key in the metadata of a producer that only asks for its last sequence id. A terminated topic admits it too.
+pub const SEQUENCE_PROBE: &str = "hulse.sequence-probe";
+
 /// Pulsar's producer access modes, which decide whether other producers may use the topic at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AccessMode {
@@ -74,6 +77,22 @@ pub struct NewProducer {
 }
 
 impl NewProducer {
+    /// Returns the same request without `queued`.
+    #[must_use]
+    pub fn copy(&self) -> NewProducer {
+        NewProducer {
+            topic: self.topic.clone(),
+            name: self.name.clone(),
+            metadata: self.metadata.clone(),
+            schema: self.schema.clone(),
+            initial_subscription: self.initial_subscription.clone(),
+            queued: None,
+            peer: self.peer.clone(),
+            outbox: self.outbox.clone(),
+            ..*self
+        }
+    }
+
     /// Whether the producer is the replicator of another cluster or of a shadow topic's source. As in Pulsar, its name
     /// says so.
     pub fn is_replicator(&self) -> bool {

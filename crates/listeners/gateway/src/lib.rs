@@ -1,5 +1,7 @@
 //! What the listeners for MQTT, AMQP and RocketMQ share: the view of a topic as plain messages.
 //!
+//! `relay` uses the same links to serve a scalable topic to Pulsar's classic clients.
+//!
 //! The crate knows Pulsar's entries and the broker's API, and none of the three protocols.
 //!
 //! Read first: [`Message`], [`unpack`], [`Links`] and [`authenticate`]. The tests are beside the code.
@@ -18,6 +20,7 @@ mod links;
 mod login;
 mod message;
 mod properties;
+mod relay;
 mod unpacking;
 
 pub use chunks::{Chunk, Reassembly};

@@ -9,6 +9,7 @@
 mod consumer;
 mod opening;
 mod producer;
+mod relayed;
 mod remote;
 mod send_queue;
 
@@ -24,8 +25,10 @@ use rustc_hash::FxHashMap;
 
 use self::consumer::ConsumerLink;
 pub use self::consumer::new_consumer;
+pub(crate) use self::opening::PATIENCE;
 use self::producer::ProducerLink;
 pub use self::producer::ProducerOptions;
+pub(crate) use self::relayed::Relayed;
 use self::remote::{OwnerClients, RemoteConsumer, RemoteProducer};
 
 /// What the links of one listener share: the broker, and the connections to other brokers. Cheap to clone.
@@ -89,6 +92,7 @@ struct Context {
     session: Session,
     peer: Peer,
     inbox: Arc<Inbox>,
+    relayed: Option<Arc<Relayed>>,
 }
 
 /// Receives what does not come from a shard: the outcomes of openings, and the answers of other brokers.
@@ -143,7 +147,7 @@ impl<T> Links<T> {
     pub fn new(gateway: &Gateway, session: Session, peer: Peer, outbox: Arc<Outbox>) -> Self {
         let inbox = Arc::new(Inbox { notices: Mutex::default(), outbox });
         Links {
-            context: Context { gateway: gateway.clone(), session, peer, inbox },
+            context: Context { gateway: gateway.clone(), session, peer, inbox, relayed: None },
             producers: FxHashMap::default(),
             consumers: FxHashMap::default(),
             next_id: 0,
@@ -259,8 +263,9 @@ impl<T> Links<T> {
             Outgoing::CloseProducer { producer_id, .. } => self.on_producer_closed(Incarnation(producer_id)),
             Outgoing::CloseConsumer { consumer_id, .. } => self.on_consumer_closed(Incarnation(consumer_id)),
             Outgoing::Limits { producer_id, limits } => self.on_limits(Incarnation(producer_id), limits),
+            Outgoing::ReachedEnd { consumer_id } => self.on_end(Incarnation(consumer_id)),
             // A migrated topic closes its links, and then refuses them.
-            Outgoing::ActiveConsumerChange { .. } | Outgoing::ReachedEnd { .. } | Outgoing::Migrated { .. } => {}
+            Outgoing::ActiveConsumerChange { .. } | Outgoing::Migrated { .. } => {}
         }
         weight
     }

@@ -99,6 +99,8 @@ impl PulsarListenerConfig {
 /// State shared by all connections of the listener.
 struct Shared {
     broker: Broker,
+    /// Serves scalable topics under their classic names.
+    gateway: gateway::Gateway,
     config: PulsarListenerConfig,
     /// One permit per concurrent lookup (`maxConcurrentLookupRequest`).
     lookups: Arc<Semaphore>,
@@ -112,6 +114,7 @@ impl Shared {
             lookups: Arc::new(Semaphore::new(broker.config().max_concurrent_lookups.min(Semaphore::MAX_PERMITS))),
             topic_list_history: TopicListHistory::default(),
             background_pool: background_pool::BackgroundPool::new(),
+            gateway: gateway::Gateway::new(broker.clone()),
             config,
             broker,
         })

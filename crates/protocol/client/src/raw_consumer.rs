@@ -24,6 +24,8 @@ pub struct RawConsumer {
 #[derive(Debug)]
 pub enum RawConsumerEvent {
     Entry(CommandMessage, PayloadBlock),
+    /// The topic is terminated, and the subscription has acknowledged all of it.
+    EndOfTopic,
     /// The broker closed the consumer, or the connection was lost.
     Closed,
 }
@@ -35,7 +37,8 @@ impl<F: Fn(RawConsumerEvent) + Send + Sync> Route<ToConsumer> for Callback<F> {
         match event {
             ToConsumer::Message(message, block) => self.0(RawConsumerEvent::Entry(message, block)),
             ToConsumer::Gone => self.0(RawConsumerEvent::Closed),
-            ToConsumer::EndOfTopic | ToConsumer::Active(_) | ToConsumer::Migrated(_) => {}
+            ToConsumer::EndOfTopic => self.0(RawConsumerEvent::EndOfTopic),
+            ToConsumer::Active(_) | ToConsumer::Migrated(_) => {}
         }
     }
 }

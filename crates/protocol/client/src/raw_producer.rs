@@ -7,7 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pulsar_proto::Command;
 use pulsar_proto::proto::{
-    CommandCloseProducer, CommandGetOrCreateSchema, CommandProducer, KeyValue, Schema, ServerError,
+    CommandCloseProducer, CommandGetOrCreateSchema, CommandProducer, CommandProducerSuccess, KeyValue, Schema,
+    ServerError,
 };
 
 use crate::client::Client;
@@ -18,6 +19,7 @@ use crate::error::RequestError;
 pub struct RawProducer {
     connection: Connection,
     topic: String,
+    name: Option<String>,
     id: u64,
 }
 
@@ -72,23 +74,31 @@ impl Client {
         metadata: Vec<KeyValue>,
         on_event: impl Fn(RawEvent) + Send + Sync + 'static,
     ) -> Result<RawProducer, RequestError> {
+        let (topic, producer_name) = (topic.to_owned(), Some(name.to_owned()));
+        let request = CommandProducer { topic, producer_name, schema, metadata, ..Default::default() };
+        Ok(self.raw_producer_with(request, on_event).await?.0)
+    }
+
+    /// Like [`Self::raw_producer`], for any request that has a name. Its ids are set here.
+    pub async fn raw_producer_with(
+        &self,
+        request: CommandProducer,
+        on_event: impl Fn(RawEvent) + Send + Sync + 'static,
+    ) -> Result<(RawProducer, CommandProducerSuccess), RequestError> {
+        let (topic, name) = (request.topic.clone(), request.producer_name.clone());
         // It exists before the request, so that a producer whose answer never arrives does not keep its name.
-        let producer = RawProducer { connection: self.owner(topic).await?, topic: topic.to_owned(), id: self.new_id() };
+        let producer = RawProducer { connection: self.owner(&topic).await?, topic, name, id: self.new_id() };
         if !producer.connection.add_producer(producer.id, Arc::new(Callback(on_event))) {
             return Err(producer.connection.lost());
         }
         let ask = |request_id| CommandProducer {
-            topic: topic.to_owned(),
             producer_id: producer.id,
             request_id,
-            producer_name: Some(name.to_owned()),
             user_provided_producer_name: Some(true),
-            schema,
-            metadata,
-            ..Default::default()
+            ..request
         };
         match producer.connection.request(ask).await? {
-            Command::ProducerSuccess(_) => Ok(producer),
+            Command::ProducerSuccess(answer) => Ok((producer, answer)),
             _ => Err(producer.connection.unexpected()),
         }
     }
@@ -121,7 +131,7 @@ impl RawProducer {
     /// [`RequestError::Refused`] if the topic does not accept the schema.
     pub async fn register_schema(&self, schema: Schema) -> Result<Bytes, RequestError> {
         let topic = self.topic.clone();
-        let ask = |request_id| CommandGetOrCreateSchema { request_id, topic, schema };
+        let ask = |request_id| CommandGetOrCreateSchema { request_id, topic, schema, producer_name: self.name.clone() };
         match self.connection.request(ask).await? {
             Command::GetOrCreateSchemaResponse(answer) if answer.error_code.is_some() => {
                 Err(RequestError::Refused { code: answer.error_code(), message: answer.error_message().to_owned() })

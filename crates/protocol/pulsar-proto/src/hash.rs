@@ -3,6 +3,12 @@
 /// Computes Murmur3 (x86, 32 bit, seed 0) with the top bit cleared. It selects the Key_Shared consumer and, in the C++,
 /// Go and Python clients, the partition.
 pub fn murmur3(key: &[u8]) -> u32 {
+    murmur3_with_sign(key) & 0x7fff_ffff
+}
+
+/// Computes all 32 bits of Murmur3. In a scalable topic, the upper half selects the segment and the lower its entry bucket.
+#[inline(always)]
+pub fn murmur3_with_sign(key: &[u8]) -> u32 {
     const C1: u32 = 0xcc9e_2d51;
     const C2: u32 = 0x1b87_3593;
     let mix = |k: u32| k.wrapping_mul(C1).rotate_left(15).wrapping_mul(C2);
@@ -20,7 +26,7 @@ pub fn murmur3(key: &[u8]) -> u32 {
     hash ^= hash >> 13;
     hash = hash.wrapping_mul(0xc2b2_ae35);
     hash ^= hash >> 16;
-    hash & 0x7fff_ffff
+    hash
 }
 
 /// Computes Java's `String.hashCode` with the top bit cleared. Java clients use it by default to select a partition.
@@ -31,6 +37,11 @@ pub fn java_string_hash(key: &str) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hashes_with_sign_match_pulsar_5_0_1() {
+        assert_eq!(["a", "key-1"].map(|key| murmur3_with_sign(key.as_bytes())), [0x3c25_69b2, 0x98b1_15a0]);
+    }
 
     #[test]
     fn hashes_match_pulsar_4_0_1() {

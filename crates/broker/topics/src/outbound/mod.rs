@@ -5,7 +5,7 @@ mod budget;
 mod outbox;
 mod slots;
 
-pub(crate) use self::ack_receipt::AckReceipt;
+pub use self::ack_receipt::AckReceipt;
 pub use self::budget::OutboundBudget;
 pub(crate) use self::outbox::Admission;
 pub use self::outbox::{MigratedClient, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned};

@@ -322,7 +322,7 @@ impl Outbox {
     }
 
     /// Appends the items of one loop iteration and wakes the connection once.
-    pub(crate) fn push_all(&self, items: &mut Vec<Outgoing>) {
+    pub fn push_all(&self, items: &mut Vec<Outgoing>) {
         if items.is_empty() {
             return;
         }

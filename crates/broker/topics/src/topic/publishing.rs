@@ -187,9 +187,18 @@ impl Publishing {
 }
 
 impl Topic {
+    /// Whether the producer only asks a sealed segment for its last sequence id. It cannot store anything there.
+    pub(super) fn is_probed_by(&self, request: &NewProducer) -> bool {
+        self.name.is_segment()
+            && self.ledger.terminated().is_some()
+            && request.metadata.contains_key(crate::SEQUENCE_PROBE)
+    }
+
     /// The checks on a new producer that neither its access mode nor waiting can change.
     pub(super) fn check_producer(&self, request: &NewProducer) -> Result<(), BrokerError> {
-        self.check_not_terminated()?;
+        if !self.is_probed_by(request) {
+            self.check_not_terminated()?;
+        }
         self.check_open()?;
         // A replicator forwards messages as they are. Each of them is checked.
         if self.policies.encryption_required && !request.encrypted && !request.is_replicator() {

@@ -241,7 +241,11 @@ impl Topic {
         if let Some(mark_delete) = self.backlog_start_to_read() {
             return self.read_first_message(mark_delete, Some(PendingJoin::Producer { request, reply }), ctx);
         }
-        if let Err(error) = self.check_producer(&request).and_then(|()| self.check_backlog(&request, ctx.now)) {
+        let is_probe = self.is_probed_by(&request);
+        if let Err(error) = self
+            .check_producer(&request)
+            .and_then(|()| if is_probe { Ok(()) } else { self.check_backlog(&request, ctx.now) })
+        {
             return drop(reply.send(Err(error)));
         }
         if self.followers.replication.holds_producers() {

@@ -21,6 +21,7 @@ pub(super) struct ConsumerLink {
     request: NewConsumer,
     incarnation: Incarnation,
     was_open: bool,
+    has_reached_end: bool,
     state: State,
 }
 
@@ -73,7 +74,10 @@ impl<T> Links<T> {
         let request = NewConsumer { peer: self.context.peer.clone(), outbox: self.outbox().clone(), ..request };
         let task = start_opening(&self.context, incarnation, &request, Some(Instant::now() + PATIENCE));
         let state = State::Opening { _task: task, acks: Vec::new() };
-        self.consumers.insert(ConsumerId(id), Box::new(ConsumerLink { request, incarnation, was_open: false, state }));
+        self.consumers.insert(
+            ConsumerId(id),
+            Box::new(ConsumerLink { request, incarnation, was_open: false, has_reached_end: false, state }),
+        );
         ConsumerId(id)
     }
 
@@ -110,6 +114,17 @@ impl<T> Links<T> {
     /// Whether a consumer waits for its topic. Closing it now would drop its latest acknowledgements.
     pub fn is_opening(&self, consumer: ConsumerId) -> bool {
         self.consumers.get(&consumer).is_some_and(|link| matches!(link.state, State::Opening { .. }))
+    }
+
+    /// Whether the topic is terminated, and the consumer's subscription has acknowledged all of it.
+    pub(crate) fn has_reached_end(&self, consumer: ConsumerId) -> bool {
+        self.consumers.get(&consumer).is_some_and(|link| link.has_reached_end)
+    }
+
+    pub(super) fn on_end(&mut self, id: Incarnation) {
+        if let Some(link) = self.consumers.get_mut(&ConsumerId(id.link())).filter(|link| link.incarnation == id) {
+            link.has_reached_end = true;
+        }
     }
 
     /// Closes a consumer without waiting. No further event of it follows.

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// For how long publishes, and a consumer that was never open, wait for their topic. It is the default of Pulsar's
 /// clients for sends and operations.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The delay before a link is opened again, which keeps a topic that closes every link from being flooded.
 pub(super) const FIRST_DELAY: Duration = Duration::from_millis(10);

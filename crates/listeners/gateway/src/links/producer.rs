@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Access, BrokerError, BrokerErrorKind, NewProducer, Position, Producer, PublishHeader, TopicName, shared_producer,
+    Access, BrokerError, BrokerErrorKind, NewProducer, Position, Producer, ProducerCreated, PublishHeader, TopicName,
+    shared_producer,
 };
 use pulsar_proto::PayloadBlock;
 use rate_limit::Limit;
@@ -14,6 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::opening::{FIRST_DELAY, PATIENCE, Task, is_transient, persist};
+use super::relayed::{Admission, Relayed};
 use super::remote::RemoteProducer;
 use super::send_queue::SendQueue;
 use super::{Context, Incarnation, LinkEvent, Links, Notice, Opened, ProducerId};
@@ -132,7 +134,7 @@ impl<T> Links<T> {
             return 0;
         };
         let (PublishHeader { sequence_id, messages, .. }, block) = build(&link.name, link.next_sequence_id);
-        link.next_sequence_id = sequence_id + u64::from(messages);
+        link.next_sequence_id = sequence_id.saturating_add(u64::from(messages));
         let bytes = block.bytes().len();
         link.queue.push(sequence_id, Unconfirmed { block, messages, token });
         match link.state {
@@ -278,20 +280,26 @@ impl<T> ProducerLink<T> {
             // The name is busy until the owner has noticed that an earlier connection is lost.
             let also = [BrokerErrorKind::ProducerBusy, BrokerErrorKind::ProducerBlockedQuotaExceeded];
             let opened = persist(delay, Some(deadline), &also, || open(&context, id, &topic, &name, must_exist)).await;
-            context.inbox.push(Notice::Producer(id, opened));
+            context.inbox.push(Notice::Producer(id, opened.map(|(producer, _)| producer)));
         });
         self.state = State::Opening { _task: task, limits: None, checks: Vec::new() };
     }
 }
 
-async fn open(
+pub(super) async fn open(
     context: &Context,
     id: Incarnation,
     topic: &TopicName,
     name: &str,
     must_exist: bool,
-) -> Result<Opened<Producer, RemoteProducer>, BrokerError> {
+) -> Result<(Opened<Producer, RemoteProducer>, Admission), BrokerError> {
+    let Relayed { schema, encrypted, metadata, initial_subscription } =
+        context.relayed.as_deref().cloned().unwrap_or_default();
     let request = NewProducer {
+        schema,
+        encrypted,
+        metadata,
+        initial_subscription,
         producer_id: id.0,
         name: Some(name.to_owned()),
         user_provided_name: true,
@@ -307,10 +315,14 @@ async fn open(
         context.session.authorize(&Access::produce(topic.clone())).await?;
         context.gateway.broker.partitions(topic, false).await?;
     }
-    match context.session.create_producer(request).await {
+    match context.session.create_producer(request.copy()).await {
         Err(error) if error.redirect_to.is_some() => {
-            Ok(Opened::Remote(Box::new(RemoteProducer::open(context, id, topic, name).await?)))
+            let (remote, admission) = RemoteProducer::open(context, request).await?;
+            Ok((Opened::Remote(Box::new(remote)), admission))
         }
-        local => Ok(Opened::Local(local?.0)),
+        local => {
+            let (producer, ProducerCreated { last_sequence_id, schema_version, .. }) = local?;
+            Ok((Opened::Local(producer), Admission { last_sequence_id, schema_version }))
+        }
     }
 }

@@ -4,8 +4,9 @@
 use std::sync::{Arc, Weak};
 
 use broker::api::{
-    Access, Ack, AckId, AckRequest, BrokerError, BrokerErrorKind, ErrorChain, Grant, InitialPosition, NewConsumer,
-    Outgoing, OutgoingMessage, Peer, Position, PublishRefusal, ReconnectHint, Redeliver, SubscriptionType, TopicName,
+    Access, Ack, AckId, AckRequest, BrokerError, BrokerErrorKind, ErrorChain, Grant, InitialPosition, KeySharedMode,
+    NewConsumer, NewProducer, Outgoing, OutgoingMessage, Peer, Position, PublishRefusal, ReconnectHint, Redeliver,
+    SubscriptionType, TopicName,
 };
 use bytes::BytesMut;
 use client::{Client, RawConsumer, RawConsumerEvent, RawEvent, RawProducer, RequestError};
@@ -14,10 +15,14 @@ use pulsar_proto::PayloadBlock;
 use pulsar_proto::frame::encode_payload_command;
 use pulsar_proto::proto::command_ack::AckType;
 use pulsar_proto::proto::command_subscribe::{self, SubType};
-use pulsar_proto::proto::{CommandAck, CommandSend, CommandSubscribe, KeyValue, MessageIdData, ServerError};
+use pulsar_proto::proto::{
+    self, CommandAck, CommandProducer, CommandSend, CommandSubscribe, IntRange, KeySharedMeta, KeyValue, MessageIdData,
+    ServerError,
+};
 use runtime::{HashMap, TaskKind};
 
 use super::opening::Task;
+use super::relayed::Admission;
 use super::{Context, Inbox, Incarnation, Notice};
 
 /// The clients that are in use, by the owner's address and by namespace. An owner stops reading a connection whose
@@ -44,15 +49,10 @@ pub(super) struct RemoteConsumer {
 }
 
 impl RemoteProducer {
-    pub(super) async fn open(
-        context: &Context,
-        id: Incarnation,
-        topic: &TopicName,
-        name: &str,
-    ) -> Result<Self, BrokerError> {
-        let grant = context.session.grant(Access::produce(topic.clone())).await?;
-        let client = client_for(context, topic).await?;
-        let (inbox, producer_id) = (Arc::downgrade(&context.inbox), id.0);
+    pub(super) async fn open(context: &Context, request: NewProducer) -> Result<(Self, Admission), BrokerError> {
+        let grant = context.session.grant(Access::of_producer(&request)).await?;
+        let client = client_for(context, &request.topic).await?;
+        let (inbox, producer_id) = (Arc::downgrade(&context.inbox), request.producer_id);
         let closed = move || Outgoing::CloseProducer { producer_id, moved: None };
         let on_event = move |event| {
             let item = match event {
@@ -70,12 +70,21 @@ impl RemoteProducer {
             };
             pass_on(&inbox, item);
         };
-        let raw = client
-            .0
-            .raw_producer(topic.as_str(), name, None, client_metadata(&context.peer), on_event)
-            .await
-            .map_err(error_of)?;
-        Ok(RemoteProducer { raw, _on_revocation: on_revocation(context, &grant, closed()), grant, _client: client })
+        let metadata = request.metadata.into_iter().map(|(key, value)| KeyValue { key, value });
+        let request = CommandProducer {
+            topic: request.topic.to_string(),
+            producer_name: request.name,
+            encrypted: request.encrypted.then_some(true),
+            schema: request.schema.map(Into::into),
+            initial_subscription_name: request.initial_subscription,
+            metadata: metadata.chain(client_metadata(&context.peer)).collect(),
+            ..CommandProducer::default()
+        };
+        let (raw, answer) = client.0.raw_producer_with(request, on_event).await.map_err(error_of)?;
+        let schema_version = answer.schema_version().try_into().ok().map(i64::from_be_bytes);
+        let producer =
+            RemoteProducer { raw, _on_revocation: on_revocation(context, &grant, closed()), grant, _client: client };
+        Ok((producer, Admission { last_sequence_id: answer.last_sequence_id(), schema_version }))
     }
 
     pub(super) fn send(&self, sequence_id: u64, messages: u32, block: &PayloadBlock) -> Result<(), PublishRefusal> {
@@ -105,7 +114,11 @@ impl RemoteConsumer {
         let (inbox, consumer_id) = (Arc::downgrade(&context.inbox), request.consumer_id);
         let closed = move || Outgoing::CloseConsumer { consumer_id, reconnect: ReconnectHint::LookUp, moved: None };
         let on_event = move |event| {
-            let RawConsumerEvent::Entry(message, block) = event else { return pass_on(&inbox, closed()) };
+            let (message, block) = match event {
+                RawConsumerEvent::Entry(message, block) => (message, block),
+                RawConsumerEvent::EndOfTopic => return pass_on(&inbox, Outgoing::ReachedEnd { consumer_id }),
+                RawConsumerEvent::Closed => return pass_on(&inbox, closed()),
+            };
             let id = &message.message_id;
             let entry = OutgoingMessage {
                 consumer_id,
@@ -242,7 +255,20 @@ fn on_wire(request: &NewConsumer) -> CommandSubscribe {
         }
     };
     let pair = |(key, value): (&String, &String)| KeyValue { key: key.clone(), value: value.clone() };
+    let keys = &request.key_shared;
+    let mode = if keys.mode == KeySharedMode::AutoSplit {
+        proto::KeySharedMode::AutoSplit
+    } else {
+        proto::KeySharedMode::Sticky
+    };
     CommandSubscribe {
+        key_shared_meta: (sub_type == SubType::KeyShared).then(|| KeySharedMeta {
+            key_shared_mode: mode as i32,
+            hash_ranges: keys.ranges.iter().map(|range| IntRange { start: range.first, end: range.last }).collect(),
+            allow_out_of_order_delivery: Some(keys.allow_out_of_order_delivery),
+            entry_bucket_dispatch: Some(keys.mode == KeySharedMode::Buckets),
+        }),
+        schema: request.schema.clone().map(Into::into),
         topic: request.topic.to_string(),
         subscription: request.subscription.clone(),
         sub_type: sub_type as i32,

@@ -92,13 +92,13 @@ impl Connection {
             outbox: Arc::clone(self.outbox()),
         };
         let attempt = self.consumers.begin(consumer_id);
-        let session = self.broker_session.clone();
+        let (session, shared) = (self.broker_session.clone(), Arc::clone(&self.shared));
         self.start(async move {
             // Only another broker may have a topic keep entries for a reader.
             if new.metadata.contains_key(RESUMING_READER) && !session.is_superuser().await {
                 new.metadata.remove(RESUMING_READER);
             }
-            let result = session.subscribe(new).await;
+            let result = shared.gateway.subscribe(&session, new).await;
             RequestOutcome::ConsumerOpened { consumer_id, request_id, attempt, result }
         });
         Ok(())

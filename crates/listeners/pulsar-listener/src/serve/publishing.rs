@@ -150,7 +150,7 @@ impl Connection {
                 }
             });
         }
-        let session = self.broker_session.clone();
+        let (session, shared) = (self.broker_session.clone(), Arc::clone(&self.shared));
         self.start(async move {
             let created = async {
                 if has_transactions {
@@ -158,7 +158,7 @@ impl Connection {
                     session.authorize(&Access::of_producer(&new)).await?;
                     Box::pin(session.broker().transactions().announce_transactions(&new.topic)).await?;
                 }
-                session.create_producer(new).await
+                shared.gateway.create_producer(&session, new).await
             };
             // Cancellation leaks nothing: the broker notices when the new producer has no receiver.
             runtime::select! {

@@ -1,12 +1,13 @@
 //! Handlers for schema commands, and the conversion of schemas to and from the wire format.
 
 use authorization::Permission;
-use broker::api::{Resource, Schema, SchemaType};
-use pulsar_proto::proto::{self, KeyValue, ServerError};
+use broker::api::{Access, BrokerError, BrokerErrorKind, Resource, Schema, SchemaType, Session};
+use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{Command, TopicName};
 
 use super::super::connection::Connection;
 use super::super::replies;
+use super::super::resources::ProducerSlot;
 use super::properties;
 
 impl Connection {
@@ -71,10 +72,12 @@ impl Connection {
             Ok(schema) => Some(schema).filter(|schema| is_go || schema.kind != SchemaType::None),
             Err(message) => return self.answer(failed(ServerError::IncompatibleSchema, message)),
         };
-        let (broker, session) = (self.shared.broker.clone(), self.broker_session.clone());
+        // The replicators of Pulsar 4 do not name themselves in this request.
+        let replicates = |slot: &ProducerSlot| matches!(slot, ProducerSlot::Open(open) if open.created.is_replicator);
+        let (session, is_replicator) = (self.broker_session.clone(), self.producers.slots.values().any(replicates));
         self.start_large(async move {
             let registered = match session.check(permission, Resource::Topic(&topic), "Get or Create Schema").await {
-                Ok(()) => broker.topic_schemas().get_or_create_schema(&topic, schema.as_ref()).await,
+                Ok(()) => register(&session, &topic, schema.as_ref(), is_replicator).await,
                 Err(refused) => Err(refused),
             };
             match registered {
@@ -106,11 +109,32 @@ fn registrable(schema: proto::Schema) -> Result<Schema, String> {
     }
 }
 
-fn on_wire(name: String, schema: Schema) -> proto::Schema {
-    proto::Schema {
-        name,
-        schema_data: schema.data,
-        r#type: schema.kind.wire(),
-        properties: schema.properties.into_iter().map(|(key, value)| KeyValue { key, value }).collect(),
+/// Returns the version of a producer's further schema, which is registered if it is new.
+async fn register(
+    session: &Session,
+    topic: &TopicName,
+    schema: Option<&Schema>,
+    is_replicator: bool,
+) -> Result<Option<i64>, BrokerError> {
+    let (broker, schemas) = (session.broker(), session.broker().topic_schemas());
+    if is_replicator
+        && session
+            .authorize(&Access::Produce { topic: topic.clone(), initial_subscription: None, is_replicator })
+            .await
+            .is_ok()
+        && let Some(version) = schemas.version_for_replicator(topic, schema).await?
+    {
+        return Ok(Some(version));
     }
+    let version = schemas.get_or_create_schema(topic, schema).await;
+    // The classic name of a scalable topic cannot be opened, and its clients stay when its bundle moves.
+    let is_not_here = |error: &BrokerError| error.kind == BrokerErrorKind::TopicNotFound || error.redirect_to.is_some();
+    if version.as_ref().is_err_and(is_not_here) && broker.layout(topic).await?.is_some() {
+        return schemas.version_for_producer(topic, schema).await;
+    }
+    version
+}
+
+fn on_wire(name: String, schema: Schema) -> proto::Schema {
+    proto::Schema { name, ..schema.into() }
 }

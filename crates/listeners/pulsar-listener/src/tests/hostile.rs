@@ -114,7 +114,7 @@ fn with_schema(schema_type: i32) -> Command {
 
 fn store_schema(schema_type: i32) -> Command {
     let topic = "typed-0".into();
-    proto::CommandGetOrCreateSchema { request_id: 1, topic, schema: schema(schema_type) }.into()
+    proto::CommandGetOrCreateSchema { request_id: 1, topic, schema: schema(schema_type), producer_name: None }.into()
 }
 
 fn second_consumer() -> proto::CommandSubscribe {

@@ -11,5 +11,6 @@ mod lookup;
 mod moving;
 mod permission_checks;
 mod publish_pause;
+mod scans;
 mod storms;
 mod transactions;

@@ -93,7 +93,9 @@ fn sample(kind: Type, topic: &str) -> Command {
         Type::Producer => producer(1, &topic),
         Type::Subscribe => subscribe(1, &topic),
         Type::GetSchema => Command::GetSchema(proto::CommandGetSchema { topic, request_id: 1, ..Default::default() }),
-        Type::GetOrCreateSchema => proto::CommandGetOrCreateSchema { topic, request_id: 1, schema }.into(),
+        Type::GetOrCreateSchema => {
+            proto::CommandGetOrCreateSchema { topic, request_id: 1, schema, producer_name: None }.into()
+        }
         Type::GetTopicsOfNamespace => {
             proto::CommandGetTopicsOfNamespace { namespace: "t/n".into(), request_id: 1, ..Default::default() }.into()
         }

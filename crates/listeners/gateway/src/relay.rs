@@ -1,0 +1,117 @@
+//! Serves a scalable topic to Pulsar's classic clients, under its `persistent://` name.
+//!
+//! A *relay* is a task that stands in for the shard of one producer or consumer: the client's handle posts to the
+//! relay's mailbox, and the relay answers through the client's outbox. So the listener treats it like any other, and
+//! classic topics pay nothing. The relay reaches the segments through [`Links`], and stores nothing itself.
+
+mod consumer;
+pub(crate) mod pieces;
+mod producer;
+
+use std::sync::Arc;
+
+use broker::api::{
+    BrokerError, BrokerErrorKind, Consumer, Mailbox, NewConsumer, NewProducer, Outbox, Outgoing, Producer,
+    ProducerCreated, Session, TopicName,
+};
+use broker::scalable::{Layout, LayoutWatch};
+use runtime::TaskKind;
+
+use crate::{Gateway, Links};
+
+/// A relay's end of its client. Dropping it makes the client reconnect, unless the client has left.
+struct ClientEnd {
+    mailbox: Arc<Mailbox>,
+    outbox: Arc<Outbox>,
+    /// The outbox of the relay's links.
+    own: Arc<Outbox>,
+    /// What is sent with the next flush.
+    unsent: Vec<Outgoing>,
+    /// `None` once the client has left, because it may then reuse its id.
+    close: Option<Outgoing>,
+}
+
+impl Gateway {
+    /// Like [`Session::create_producer`], but also takes the classic name of a scalable topic.
+    pub async fn create_producer(
+        &self,
+        session: &Session,
+        mut request: NewProducer,
+    ) -> Result<(Producer, ProducerCreated), BrokerError> {
+        let queued = request.queued.take();
+        match session.create_producer(NewProducer { queued, ..request.copy() }).await {
+            Err(error) if error.kind == BrokerErrorKind::TopicNotFound => {
+                let layouts = Box::pin(self.layouts(&request.topic)).await?.ok_or(error)?;
+                Box::pin(producer::start(self, session, request, layouts)).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Like [`Session::subscribe`], but also takes the classic name of a scalable topic.
+    pub async fn subscribe(&self, session: &Session, request: NewConsumer) -> Result<Consumer, BrokerError> {
+        match session.subscribe(request.clone()).await {
+            Err(error) if error.kind == BrokerErrorKind::TopicNotFound => {
+                let layouts = Box::pin(self.layouts(&request.topic)).await?.ok_or(error)?;
+                Box::pin(consumer::start(self, session, request, layouts)).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Returns `None` unless this is the classic name of a scalable topic.
+    async fn layouts(&self, topic: &TopicName) -> Result<Option<LayoutWatch>, BrokerError> {
+        if !topic.is_classic() || topic.is_partition() || self.broker().layout(topic).await?.is_none() {
+            return Ok(None);
+        }
+        self.broker().watch_layout(topic).await.map(Some)
+    }
+}
+
+impl ClientEnd {
+    fn new(gateway: &Gateway, outbox: &Arc<Outbox>) -> Self {
+        ClientEnd {
+            mailbox: Arc::default(),
+            outbox: outbox.clone(),
+            own: gateway.broker().new_outbox(),
+            unsent: Vec::new(),
+            close: None,
+        }
+    }
+
+    fn flush(&mut self) {
+        self.outbox.push_all(&mut self.unsent);
+    }
+
+    /// Passes on a segment's question whether the holder of a name is alive, which closes a dead connection.
+    fn pass_probes<T>(&self, links: &Links<T>) {
+        for probe in links.outbox().take_probes() {
+            let (client, limit) =
+                (self.outbox.clone(), links.session().broker().config().connection_liveness_check_timeout);
+            runtime::spawn(TaskKind::Job("probing a relay's client"), async move {
+                client.is_alive(limit).await;
+                // The relay holds the name until it ends. The one who asks tries again for that long.
+                let _ = probe.send(());
+            });
+        }
+    }
+}
+
+impl Drop for ClientEnd {
+    fn drop(&mut self) {
+        self.mailbox.close();
+        self.own.close();
+        // The client's handle has the other reference.
+        self.unsent.extend(self.close.take().filter(|_| Arc::strong_count(&self.mailbox) > 1));
+        self.flush();
+    }
+}
+
+fn current(layouts: &mut LayoutWatch) -> Result<Arc<Layout>, BrokerError> {
+    let deleted = || BrokerError::new(BrokerErrorKind::TopicNotFound, "the scalable topic has been deleted");
+    layouts.borrow_and_update().clone().ok_or_else(deleted)
+}
+
+fn refusal(topic: &TopicName, why: &str) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::NotAllowed, format!("{topic} is a scalable topic: {why}"))
+}
