@@ -51,6 +51,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("kafka-clients", Script("kafka_clients"), "Run Kafka's Java and Go clients, its tools, Connect, Streams, Faust and MirrorMaker"),
         ("balance", Script("balance"), "Check that three brokers even out a skewed load, and then leave it alone"),
         ("mixed-cluster", Script("mixed_cluster"), "Run one Java and two Hulse brokers under each kind of leader, and kill both kinds"),
+        ("scalable", Script("scalable_load"), "Check scalable topics under splits, merges and kills, and beside Pulsar 5"),
         ("million", Script("million"), "Send a million messages through every subscription type and queue size"),
         ("pulsar-5", Script("pulsar_5"), "Check the V5 client of Pulsar 5, and move topics to its broker and back"),
         ("kafka-costs", Script("kafka_costs"), "Measure the disk and memory of compaction, idle partitions, many groups, and CPU per Kafka record"),

@@ -13,7 +13,10 @@ use std::time::Duration;
 
 use pulsar_proto::frame::encode_payload_command;
 use pulsar_proto::proto::command_subscribe::SubType;
-use pulsar_proto::proto::{CommandAck, CommandFlow, CommandSend, CommandSubscribe, MessageMetadata};
+use pulsar_proto::proto::{
+    CommandAck, CommandFlow, CommandScalableTopicLookup, CommandSend, CommandSubscribe, IntRange, KeySharedMeta,
+    KeySharedMode, MessageMetadata,
+};
 use pulsar_proto::{Command, PayloadBlock};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +37,9 @@ pub(crate) struct Args {
     /// Also list the most expensive functions; builds the binary with symbols
     #[arg(long)]
     functions: bool,
+    /// Instead compare a segment of a scalable topic, as the V5 client uses it, with a classic topic
+    #[arg(long)]
+    scalable: bool,
 }
 
 /// The contents of `instructions.json`.
@@ -53,6 +59,7 @@ struct Case {
     subscription: SubType,
     /// Whether a broker writes to three bookies. The count is then that of the broker and one bookie.
     is_replicated: bool,
+    is_scalable: bool,
 }
 
 /// The parameters of one server run under callgrind.
@@ -74,9 +81,9 @@ enum Verdict {
 
 const EXPECTED: &str = "crates/testing/devtools/instructions.json";
 const CASES: [Case; 3] = [
-    Case { name: "exclusive", subscription: SubType::Exclusive, is_replicated: false },
-    Case { name: "key_shared", subscription: SubType::KeyShared, is_replicated: false },
-    Case { name: "replicated", subscription: SubType::Exclusive, is_replicated: true },
+    Case { name: "exclusive", subscription: SubType::Exclusive, is_replicated: false, is_scalable: false },
+    Case { name: "key_shared", subscription: SubType::KeyShared, is_replicated: false, is_scalable: false },
+    Case { name: "replicated", subscription: SubType::Exclusive, is_replicated: true, is_scalable: false },
 ];
 const SHORT_MESSAGES: u64 = 200;
 const LONG_MESSAGES: u64 = 2200;
@@ -94,6 +101,9 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
         .hulse
         .clone()
         .map_or_else(if args.functions { run::release_binary_with_symbols } else { run::release_binary }, Ok)?;
+    if args.scalable {
+        return compare_scalable(args, &binary);
+    }
     let mut verdicts = Vec::new();
     for case @ Case { name, .. } in CASES {
         if case.is_replicated && run::output("etcd", &["--version"]).is_err() {
@@ -126,6 +136,21 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
         )));
     } else if verdicts.contains(&Verdict::Fewer) {
         eprintln!("the instruction count per message has dropped: {advice}");
+    }
+    Ok(())
+}
+
+/// A stream consumer subscribes as Exclusive while it has a segment alone, and otherwise by entry bucket.
+fn compare_scalable(args: &Args, binary: &str) -> Result<(), Failed> {
+    for case in CASES.into_iter().filter(|case| !case.is_replicated) {
+        let counts = count(binary, case)?.zip(count(binary, Case { is_scalable: true, ..case })?);
+        let Some((classic, scalable)) = counts else { return skip(args, "the machine is too busy") };
+        let [classic, scalable] = [classic, scalable].map(|functions| functions.values().sum::<u64>());
+        let more = 100.0 * (scalable as f64 / classic as f64 - 1.0);
+        println!(
+            "{}: {classic} instructions per message on a classic topic, {scalable} on a segment ({more:+.1} %)",
+            case.name
+        );
     }
     Ok(())
 }
@@ -207,13 +232,29 @@ fn record(binary: &str, run: Run) -> Result<(Vec<String>, Duration), Failed> {
 }
 
 async fn exchange(address: &str, Run { case, messages, at_least }: Run) -> Result<Duration, Failed> {
-    let topic = "persistent://public/default/counted".to_owned();
+    let mut topic = "persistent://public/default/counted".to_owned();
+    if case.is_scalable {
+        // The lookup creates the topic with one segment.
+        let mut connection = RawConnection::producing(address, topic).await?;
+        connection
+            .queue(CommandScalableTopicLookup { topic: "topic://public/default/x".to_owned(), ..Default::default() });
+        connection.receive().await?;
+        topic = "segment://public/default/x/0000-ffff-0".to_owned();
+    }
+    let buckets = KeySharedMeta {
+        key_shared_mode: KeySharedMode::Sticky as i32,
+        hash_ranges: (0..4).map(|index| IntRange { start: index * 0x4000, end: index * 0x4000 + 0x3fff }).collect(),
+        entry_bucket_dispatch: Some(true),
+        ..Default::default()
+    };
+    let bucket_hash = case.is_scalable.then(|| i32::from(pulsar_proto::hash::murmur3(b"key") as u16));
     let mut connection = RawConnection::producing(address, topic.clone()).await?;
     connection.queue(CommandSubscribe {
         topic,
         subscription: "counted".to_owned(),
         sub_type: case.subscription as i32,
         request_id: 1,
+        key_shared_meta: (case.is_scalable && case.subscription == SubType::KeyShared).then_some(buckets),
         ..Default::default()
     });
     connection.receive().await?;
@@ -233,6 +274,8 @@ async fn exchange(address: &str, Run { case, messages, at_least }: Run) -> Resul
             sequence_id,
             publish_time: wall_clock_ms(),
             partition_key: Some("key".to_owned()),
+            entry_hash_min: bucket_hash,
+            entry_hash_max: bucket_hash,
             ..Default::default()
         };
         let block = PayloadBlock::build(&metadata, &payload).into_bytes();

@@ -1,0 +1,219 @@
+"""Checks scalable topics under splits, merges and kills, and beside Pulsar 5.0.1. It needs Java 25."""
+
+import argparse
+import contextlib
+import pathlib
+import random
+import statistics
+import subprocess
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import cluster
+import languages
+from geo import OPENED
+from harness import E2E, running_cluster
+from hulse import until
+from scalable_traffic import Order, active, change, change_at_random, connect, consuming, create, producer_of, send
+from sql_support import shell
+
+SETTINGS = {
+    "brokerDeduplicationEnabled": "true",
+    "scalableTopicAutoScaleEnabled": "false",
+    "loadBalancerSheddingEnabled": "false",
+    "metadataStoreSessionTimeoutMillis": 10_000,
+}
+
+# Starts sending numbers, and starts consuming a subscription.
+Clients = tuple[Callable[[range], object], Callable[[str], Order]]
+
+
+def java() -> list[str]:
+    options = [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in OPENED]
+    return list(languages.jvm("pulsar_5", "-XX:+UseSerialGC", *options, "")[:-1])
+
+
+class V5:
+    """A running `Load.java`."""
+
+    def __init__(self, brokers: list[cluster.Broker], topic: str) -> None:
+        url = "pulsar://" + ",".join(broker.url.removeprefix("pulsar://") for broker in brokers)
+        command = [*java(), str(E2E / "pulsar_5/Load.java"), url, f"topic://public/default/{topic}"]
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.sinks: dict[str, Callable[[int], None]] = {}
+        threading.Thread(target=self.read, daemon=True).start()
+
+    def read(self) -> None:
+        for line in self.process.stdout or ():
+            if line.startswith("= "):
+                _, sink, *numbers = line.split()
+                for number in numbers:
+                    self.sinks[sink](int(number))
+
+    def tell(self, *words: object) -> None:
+        print(*words, file=self.process.stdin, flush=True)
+
+    def consume(self, subscription: str) -> Order:
+        order = Order()
+        self.sinks[subscription] = order.got
+        self.tell("consume", subscription)
+        return order
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+@contextlib.contextmanager
+def clients(kind: str, brokers: list[cluster.Broker]) -> Iterator[Clients]:
+    """The subscription `other` is read by the Python client in any case."""
+    with ThreadPoolExecutor(1) as sender, contextlib.ExitStack() as stack:
+        client = stack.enter_context(contextlib.closing(connect(*brokers)))
+
+        def consume(subscription: str) -> Order:
+            return stack.enter_context(consuming(client, "x", subscription))
+
+        if kind == "python":
+            producer = producer_of(client, "x")
+            yield lambda numbers: sender.submit(send, producer, numbers), consume
+        else:
+            v5 = stack.enter_context(contextlib.closing(V5(brokers, "x")))
+            yield (
+                lambda numbers: v5.tell("send", numbers.start, numbers.stop),
+                lambda name: (consume if name == "other" else v5.consume)(name),
+            )
+
+
+def start(broker: cluster.Broker) -> None:
+    """Pulsar exits if the registration of its killed predecessor has not expired, and is then started again."""
+
+    def is_up() -> bool:
+        if broker.process.poll() is not None:
+            broker.start(wait=False)
+        with contextlib.suppress(AssertionError):
+            return bool(broker.healthy())
+        return False
+
+    broker.start(wait=False)
+    until(is_up, seconds=240, what="the broker")
+
+
+@contextlib.contextmanager
+def brokers_of(hulse: int, pulsar: int = 0) -> Iterator[list[cluster.Broker]]:
+    with contextlib.ExitStack() as stack:
+        folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hulse-scalable-")))
+        running = stack.enter_context(running_cluster(folder, store=cluster.zookeeper, zkTimeout=10_000))
+        brokers = [running.broker(**SETTINGS) for _ in range(hulse)]
+        for server in brokers + running.bookies:
+            server.announce('"level":"WARN"')
+        if pulsar:
+            theirs, conf = cluster.Broker(folder / "java", running.store, **SETTINGS), folder / "java.conf"
+            conf.write_text("".join(f"{key}={value}\n" for key, value in theirs.settings.items()))
+            command = [*java(), "org.apache.pulsar.PulsarBrokerStarter", "--broker-conf", conf]
+            theirs.command = lambda: command
+            stack.callback(theirs.kill9)
+            start(theirs)
+            brokers.insert(0, theirs)
+        yield brokers
+
+
+def owners(broker: cluster.Broker) -> set[str]:
+    """The brokers that own the active segments."""
+    segments = broker.get("/admin/v2/scalable/public/default/x")["segments"].values()
+    names = [
+        "{start:04x}-{end:04x}-{}".format(one["segmentId"], **one["hashRange"]) for one in segments if one["active"]
+    ]
+    return {broker.get(f"/lookup/v2/topic/segment/public/default/x%2F{name}")["brokerUrl"] for name in names}
+
+
+def history(kind: str, options: argparse.Namespace) -> None:
+    """A kill makes brokers deliver again what was not acknowledged, so what is stored is read once more afterwards."""
+    dice, began, per_step = random.Random(options.seed), time.monotonic(), options.messages // options.changes
+    total, kills, is_mixed = per_step * options.changes, 0, kind == "mixed"
+    audits = ["audit", "other"] if kind == "v5" else ["audit"]
+    with brokers_of(3 - is_mixed, is_mixed) as brokers:
+        create(brokers[1], "x", "live", *audits, segments=6 if is_mixed else 2)
+        if is_mixed:
+            serving = owners(brokers[1])
+            assert brokers[0].url in serving and len(serving) > 1, f"both kinds must own segments: {serving}"
+        with clients(kind, brokers) as (publish, consume):
+            live = consume("live")
+            for step in range(options.changes):
+                publish(range(step * per_step, (step + 1) * per_step))
+                live.wait_for(step * per_step + 1)
+                victim, survivor = brokers[kills % 3], brokers[2 if kills % 3 == 1 else 1]
+                is_fatal = kills < (step + 1) * options.kills // options.changes
+                change_at_random(survivor, "x", dice)
+                if is_fatal:
+                    time.sleep(dice.uniform(0, 0.1))
+                    victim.kill9()
+                    kills += 1
+                    live.wait_for((step + 1) * per_step)
+                    start(victim)
+                    print(f"{kind}: {live.count} messages, {step + 1} changes, {kills} kills", flush=True)
+            live.wait_for(total)
+            stored = [consume(name) for name in audits]
+            for order in stored:
+                order.wait_for(total)
+    twice = max(order.repeated for order in stored)
+    print(f"{kind}: {total} messages in order by key across {options.changes} changes and {kills} kills")
+    print(f"{kind}: {twice} stored twice, {live.repeated} delivered again, {time.monotonic() - began:.0f} s")
+    assert twice == 0
+
+
+def split_pause(brokers: list[cluster.Broker], splits: int) -> float:
+    """The median of the longest send around each split, in milliseconds. The first splits warm the servers up."""
+    create(brokers[0], "x", "s")
+    sends: list[int] = []
+
+    def longest_around_change() -> int:
+        first = len(sends)
+        change(brokers[0], "x", *active(brokers[0], "x"))
+        enough = len(sends) + 50
+        until(lambda: len(sends) > enough)
+        return max(sends[first:])
+
+    with contextlib.closing(V5(brokers, "x")) as v5:
+        v5.sinks["pulse"] = sends.append
+        v5.tell("pulse")
+        until(lambda: len(sends) > 500, seconds=120)
+        # Every second change is the merge that undoes a split.
+        return statistics.median([longest_around_change() for _ in range(2 * splits + 4)][4::2]) / 1000
+
+
+def pause(_: str, options: argparse.Namespace) -> None:
+    for name, counts in ("Hulse", (1, 0)), ("Pulsar 5.0.1", (0, 1)):
+        with brokers_of(*counts) as brokers:
+            print(f"pause: a split holds a send for {split_pause(brokers, options.changes):.1f} ms on {name}")
+
+
+def sql(_: str, __: argparse.Namespace) -> None:
+    with brokers_of(1) as [broker], contextlib.closing(connect(broker)) as client:
+        create(broker, "x", "s")
+        producer = producer_of(client, "x")
+        for step in range(3):
+            send(producer, range(step * 300, step * 300 + 300))
+            producer.flush()
+            change(broker, "x", *active(broker, "x"))
+        for table, rows in ("x", b"900"), ('"x$latest"', b"100"):
+            done = shell(broker, input=f"SELECT count(*) FROM {table};".encode())
+            assert rows in done.stdout, done
+    print("sql: a table has the messages of all segments")
+
+
+def main() -> None:
+    parts = {"v5": history, "python": history, "mixed": history, "pause": pause, "sql": sql}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", choices=parts, help="run one check instead of all")
+    for name, default in ("messages", 1_000_000), ("changes", 50), ("kills", 10), ("seed", 0):
+        parser.add_argument(f"--{name}", type=int, default=default, help="default: %(default)s")
+    options = parser.parse_args()
+    for part in [options.only] if options.only else parts:
+        parts[part](part, options)
+
+
+if __name__ == "__main__":
+    main()
