@@ -56,6 +56,7 @@ pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader};
 pub use schemas::{Translator, subjects};
 pub use tenancy::{BookieInfo, BookieRacks};
 pub use tenant_budget::{Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget};
+pub use topics::mailbox::{Command, ConsumerCommand, Mailbox};
 pub use topics::{
     AccessMode, Ack, AckId, AckIds, AckRequest, CompactionStatus, ConsumerHandle, ConsumerSnapshot, DroppedPublish,
     Expiry, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, MigratedClient, NewConsumer,
@@ -63,12 +64,11 @@ pub use topics::{
     PropertyChanges, Publish, ReconnectHint, Redeliver, SHADOW_SOURCE, SeekTo, SubscriptionStart, SubscriptionType,
     TransactionalAck, unpinned,
 };
+pub use topics::{AckReceipt, SEQUENCE_PROBE};
 pub use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, ProducerSequence, ProducerState,
     Sequencing,
 };
-pub use topics::mailbox::{Command, ConsumerCommand, Mailbox};
-pub use topics::{AckReceipt, SEQUENCE_PROBE};
 pub use topics::{PASSIVE_CONSUMER, RESUMING_READER, Traffic, TrafficWatch, work_queue};
 pub use transactions::coordinator::{
     Caller as TransactionOwner, CoordinatorRefusal, DURATIONS_MS as TRANSACTION_DURATIONS_MS, Participant,

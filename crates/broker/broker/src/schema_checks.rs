@@ -203,14 +203,20 @@ impl TopicSchemas {
             // Open the topic first, so that a topic that may not be created leaves no schema behind.
             self.router.ask_topic(&request.topic, Creation::IfAllowed, |reply| TopicRequest::Touch { reply }).await?;
         }
-if request.is_replicator() && let Some(version) = self.version_for_replicator(&request.topic, request.schema.as_ref()).await? {
-return Ok(Some(version));
-}
+        if request.is_replicator()
+            && let Some(version) = self.version_for_replicator(&request.topic, request.schema.as_ref()).await?
+        {
+            return Ok(Some(version));
+        }
         self.version_for_producer(&request.topic, request.schema.as_ref()).await.map_err(with_exception_name)
     }
 
     /// Registers a replicator's schema if only replicators may add versions. `None` leaves it to the rules for producers.
-    pub async fn version_for_replicator(&self, topic: &TopicName, schema: Option<&Schema>) -> Result<Option<i64>, BrokerError> {
+    pub async fn version_for_replicator(
+        &self,
+        topic: &TopicName,
+        schema: Option<&Schema>,
+    ) -> Result<Option<i64>, BrokerError> {
         let Some(schema) = schema else { return Ok(None) };
         let policies = self.followed.effective_policies(topic).await?;
         if policies.schema_auto_update || !policies.replicators_update_schema {

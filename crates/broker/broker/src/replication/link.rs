@@ -185,4 +185,3 @@ fn fail(events: &LinkEvents, mut reason: String) {
     reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
     events.push(Event::Failed { reason });
 }
-

@@ -112,10 +112,11 @@ impl Replication {
         topics.extend(self.tenancy.partitioned_topics(Domain::Persistent, namespace).await?);
         for topic in &topics {
             let ask = async {
-let root = if topic.cluster().is_some() { "/admin" } else { "/admin/v2" };
-let path = format!("{root}/persistent/{namespace}/{}/partitions", http_client::escaped(topic.local_name()));
-let remote = self.remote_cluster(cluster, topic).await?;
-remote.call(Method::GET, &path, String::new(), &[StatusCode::NOT_FOUND]).await
+                let root = if topic.cluster().is_some() { "/admin" } else { "/admin/v2" };
+                let path =
+                    format!("{root}/persistent/{namespace}/{}/partitions", http_client::escaped(topic.local_name()));
+                let remote = self.remote_cluster(cluster, topic).await?;
+                remote.call(Method::GET, &path, String::new(), &[StatusCode::NOT_FOUND]).await
             };
             let there = ask.await.map_err(|why| {
                 let message = format!("cannot compare the partitions of {topic} with cluster {cluster}: {why}");
@@ -123,7 +124,9 @@ remote.call(Method::GET, &path, String::new(), &[StatusCode::NOT_FOUND]).await
             })?;
             let here = self.tenancy.partitioned(topic).await?.map_or(0, |metadata| metadata.partitions);
             if let Some(there) = there["partitions"].as_u64().filter(|there| *there != u64::from(here)) {
-                let message = format!("{topic} has {here} partitions here and {there} in cluster {cluster}: make them equal first");
+                let message = format!(
+                    "{topic} has {here} partitions here and {there} in cluster {cluster}: make them equal first"
+                );
                 return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, message));
             }
         }
