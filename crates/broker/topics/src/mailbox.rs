@@ -202,6 +202,11 @@ pub enum TopicRequest {
     Close {
         reply: Reply<()>,
     },
+    /// Tells the topic for how long it had been inactive before it was opened, which counts towards its deletion.
+    WasInactive {
+        duration: Duration,
+        reply: Reply<()>,
+    },
     /// Only ensures that the topic is open.
     Touch {
         reply: Reply<()>,
@@ -459,6 +464,7 @@ impl TopicRequest {
             | TopicRequest::Entry { .. }
             | TopicRequest::FindPublished { .. }
             | TopicRequest::Trim { .. }
+            | TopicRequest::WasInactive { .. }
             | TopicRequest::DiscardCompacted { .. }
             | TopicRequest::Terminate { .. }
             | TopicRequest::Compact { .. }
@@ -499,6 +505,7 @@ impl TopicRequest {
             | TopicRequest::EndTransaction { reply, .. }
             | TopicRequest::ChangeProperties { reply, .. }
             | TopicRequest::Trim { reply, .. }
+            | TopicRequest::WasInactive { reply, .. }
             | TopicRequest::Migrate { reply, .. }
             | TopicRequest::Offload { reply, .. }
             | TopicRequest::DiscardCompacted { reply }
@@ -575,7 +582,7 @@ impl Mailbox {
     }
 
     /// Resolves when something was posted since the last call. Cancel-safe.
-    pub(crate) async fn posted(&self) {
+    pub async fn posted(&self) {
         self.notify.notified().await;
     }
 
