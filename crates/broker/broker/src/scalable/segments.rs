@@ -45,7 +45,7 @@ impl Broker {
             self.at_owner(&segment, here, || ForwardedRequest::CreateSegment).await?;
         }
         for name in subscriptions - &self.stored_subscriptions(&segment).await? {
-            self.ensure_subscription(&segment, &name, Position::EARLIEST).await?;
+            self.subscribe_if_missing(&segment, &name, Position::EARLIEST).await?;
         }
         Ok(())
     }
@@ -125,7 +125,7 @@ impl Broker {
         Ok(())
     }
 
-    pub(super) async fn ensure_subscription(
+    pub(super) async fn subscribe_if_missing(
         &self,
         segment: &TopicName,
         name: &str,

@@ -78,7 +78,7 @@ impl Broker {
             for segment in &segments {
                 let exists = self.stored_subscriptions(segment).await?.contains(name);
                 let done = match (operation, exists) {
-                    (Operation::Create(at), false) => self.ensure_subscription(segment, name, at).await,
+                    (Operation::Create(at), false) => self.subscribe_if_missing(segment, name, at).await,
                     (Operation::Create(_), true) | (_, false) => Ok(()),
                     (Operation::Delete, true) => self.delete_subscription(segment, name, true).await,
                     (Operation::Seek { time_ms }, true) => self.reset_cursor_to_time(segment, name, time_ms).await,
