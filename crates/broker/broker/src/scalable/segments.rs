@@ -59,7 +59,7 @@ impl Broker {
         let found = if segment.is_segment() {
             let ask = |reply| TopicRequest::Stats { detail: COUNTS_ONLY, reply };
             let here = || async {
-                let backlog = of(&self.ask_topic(segment, Creation::Never, ask).await?);
+                let backlog = of(&*self.ask_topic(segment, Creation::Never, ask).await?);
                 if backlog == Some(0) {
                     // Otherwise a crash could deliver these messages again after those of the children. A failure must
                     // not hold consumers up, because only they can empty a full disk.
