@@ -10,6 +10,10 @@ use managed_ledger::Position;
 
 use crate::consuming::Redeliver;
 
+/// The property of a subscription that is created as a work queue, so that its owner knows before the first worker
+/// joins. Its value is the version, 1.
+pub const DECLARED: &str = "queue.declared";
+
 /// The message property that holds a priority from 0 to 255. A higher one is delivered first.
 pub const PRIORITY: &str = "__priority";
 

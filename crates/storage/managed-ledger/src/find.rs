@@ -130,6 +130,24 @@ pub struct Scanned {
     pub delayed: Vec<(Position, u64)>,
 }
 
+/// Returns the first marker of a transaction in the ledger that ends with `last`.
+pub(crate) async fn first_marker(
+    context: &Context,
+    locations: &LedgerLocations,
+    last: Position,
+) -> Result<Option<Position>, ReadError> {
+    const READ_BYTES: usize = 256 << 10;
+    let (ledger, mut next) = (last.ledger, EntryId(0));
+    while next <= last.entry {
+        let entries = locations.read(context, ledger, next, last.entry, READ_BYTES).await?;
+        if let Some(marker) = entries.iter().find(|entry| entry.facts.is_marker && entry.facts.is_transactional) {
+            return Ok(Some(marker.position));
+        }
+        next = entries.last().ok_or(ReadError::Nothing { ledger })?.position.next_entry().entry;
+    }
+    Ok(None)
+}
+
 /// Reads the first `max_entries` entries of the span and counts their messages.
 pub(crate) async fn scan(
     context: &Context,

@@ -89,7 +89,7 @@ pub struct ManagedLedger {
     /// See [`ManagedLedger::keep_after`].
     kept_after: Option<Box<(Position, Retention)>>,
     /// See [`ManagedLedger::allow_gaps`].
-    allows_gaps: bool,
+    gaps: Option<Box<gaps::Gaps>>,
     /// The last ledger that may hold the marker of a transaction. Those of earlier owners all may.
     markers_up_to: LedgerId,
     offloader: Option<Box<Offloader>>,
@@ -589,7 +589,8 @@ impl ManagedLedger {
         let age = Duration::from_millis(now.monotonic_ms.saturating_sub(opened_ms));
         let is_full = appender.has_many_fragments()
             || rollover_is_due(&self.config, part.entries, part.bytes, age)
-            || self.rolls_early(part.bytes, age);
+            || self.rolls_early(part.bytes, age)
+            || self.rolls_for_gaps(now, part.bytes);
         // Rollovers without a gap between them would leave no turn for other writes of the node.
         appender.is_stuck || is_full && !self.is_sealing()
     }
@@ -703,6 +704,7 @@ impl ManagedLedger {
                 self.read_found_nothing(now, first, error, out);
             }
             (Purpose::Read { first }, Outcome::Read(result)) => self.read_finished(first, result, out),
+            (Purpose::Markers(ledger), Outcome::Found(found)) => self.on_marker_search(now, ledger, found, out),
             (Purpose::Search { token }, Outcome::Found(found)) => self.on_search_result(token, found, out),
             (Purpose::Search { token }, Outcome::Scanned(scanned)) => self.scanned(token, scanned, out),
             (Purpose::CursorLedger(cursor), Outcome::Created(created)) => {
@@ -756,6 +758,7 @@ impl ManagedLedger {
         self.assert_drained();
         self.ledger_list.insert(appender.ledger(), crate::ledger_list::LedgerSummary::default());
         self.ledger_created_ms = now.unix_ms;
+        self.gaps.iter_mut().for_each(|gaps| gaps.count_rollover(now));
         self.writing = Writing::Open { appender, opened_ms: now.monotonic_ms, roll: Roll::NotDue };
         for entry in self.queued.take_all() {
             self.send(now, entry, out);

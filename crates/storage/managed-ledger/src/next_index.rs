@@ -84,18 +84,23 @@ pub(crate) async fn after_unindexed(
     Ok(if is_taken_over { stored + MAX_MESSAGES_PER_LEDGER } else { stored })
 }
 
-/// Returns how many values to skip after the previous owner's last ledger. If one bookie alone confirmed its entries, and
-/// has since returned from an older copy of its disks, nothing shows how many values that ledger had used.
-pub(crate) async fn gap_after(context: &Context, name: &str, ledger: LedgerId) -> Result<u64, LedgerError> {
+/// Returns how many values to skip after the previous owner's open ledgers. If one bookie alone confirmed the entries of
+/// one, and has since returned from an older copy of its disks, nothing shows how many values it had used.
+pub(crate) async fn gap_after(context: &Context, name: &str, open: [Option<LedgerId>; 2]) -> Result<u64, LedgerError> {
     let path = LedgersRoot::default().lost_before();
     let node = context.ledgers.store().get(&path).await;
     let node = node.map_err(|source| LedgerError::Metadata { doing: "read", path, source })?;
     let lost_before = node.and_then(|node| str::from_utf8(&node.value).ok()?.parse().ok()).map(LedgerId);
-    if lost_before <= Some(ledger) || context.ledgers.metadata(ledger).await?.is_some_and(|one| one.ack_quorum > 1) {
-        return Ok(0);
+    for ledger in open {
+        if let Some(ledger) = ledger
+            && Some(ledger) < lost_before
+            && context.ledgers.metadata(ledger).await?.is_none_or(|one| one.ack_quorum <= 1)
+        {
+            tracing::warn!(managed_ledger = name, %ledger, "a bookie may have lost the last entries; the offsets skip ahead, so that none is used twice");
+            return Ok(MAX_MESSAGES_PER_LEDGER);
+        }
     }
-    tracing::warn!(managed_ledger = name, %ledger, "a bookie may have lost the last entries; the offsets skip ahead, so that none is used twice");
-    Ok(MAX_MESSAGES_PER_LEDGER)
+    Ok(0)
 }
 
 async fn index_after(context: &Context, ledger: LedgerId, entry: EntryId) -> Result<Option<u64>, LedgerError> {

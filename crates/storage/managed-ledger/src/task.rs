@@ -72,6 +72,8 @@ pub(crate) enum Purpose {
     Search {
         token: u64,
     },
+    /// Finds out whether this ledger has the marker of a transaction.
+    Markers(LedgerId),
     /// Creates the next ledger of a cursor.
     CursorLedger(CursorId),
     /// Writes a cursor's metadata node.
@@ -152,6 +154,11 @@ pub(crate) enum Work {
         locations: LedgerLocations,
         span: Span,
         time_ms: u64,
+    },
+    /// Finds the first marker of a transaction in the ledger that ends with `last`.
+    FindMarker {
+        locations: LedgerLocations,
+        last: Position,
     },
     /// Counts the messages in the first `max_entries` entries of the span.
     Scan {
@@ -258,6 +265,7 @@ impl Task {
             Work::Find { locations, span, time_ms } => {
                 Outcome::Found(find::last_published_before(context, &locations, &span, time_ms).await)
             }
+            Work::FindMarker { locations, last } => Outcome::Found(find::first_marker(context, &locations, last).await),
             Work::Scan { locations, span, max_entries, read_bytes } => {
                 Outcome::Scanned(find::scan(context, &locations, &span, max_entries, read_bytes).await)
             }

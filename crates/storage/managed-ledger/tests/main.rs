@@ -2,6 +2,7 @@
 
 mod corruption;
 mod fixture;
+mod gaps;
 mod handover;
 mod hostile;
 mod long_lists;

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use bookkeeper_proto::layout::LedgersRoot;
+use bytes::Bytes;
 use managed_ledger::{
-    Ack, Effect, Effects, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, Position, Retention,
-    RetentionSize, RetentionTime,
+    Ack, Effect, Effects, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, Position, READ_BY_OFFSET,
+    Retention, RetentionSize, RetentionTime,
 };
 
 use crate::fixture::{Driver, Fixture, NAME, block_on};
@@ -53,6 +55,33 @@ fn only_a_node_with_two_open_ledgers_has_the_marker() {
     let golden = b"\x1a\x11\x0a\x0fhulse.overlap-1";
     let has_marker = |steps| after_steps(steps).0.get(&format!("/managed-ledgers/{NAME}")).ends_with(golden);
     assert_eq!([1, 2, 3].map(has_marker), [false, true, false]);
+}
+
+#[test]
+fn offsets_skip_ahead_if_the_first_of_two_open_ledgers_may_have_lost_its_end() {
+    // The mark is the first ledger that is certainly whole. The second open ledger is never below it.
+    for (mark, next_index) in [(0, 2), (1, 2 + (1 << 40))] {
+        let (fixture, mut ml, mut driver) = after_steps(0);
+        let mut out = Effects::new();
+        assert!(ml.change_properties(&[(READ_BY_OFFSET.to_owned(), Some("true".to_owned()))], 0, &mut out));
+        driver.take(&mut out);
+        [1, 0, 0].into_iter().for_each(|task| driver.run_task(&fixture, &mut ml, task));
+        assert!(fixture.get(&format!("/managed-ledgers/{NAME}")).ends_with(b"hulse.overlap-1"));
+        let mark = ml.last_confirmed().ledger.0 + mark;
+        fixture.put(&LedgersRoot::default().lost_before(), mark.to_string().into_bytes());
+        assert_eq!(fixture.open().next_index(), next_index);
+    }
+}
+
+#[test]
+fn a_stored_node_with_two_open_ledgers_is_recovered() {
+    let (fixture, mut ml, mut driver) = after_steps(2);
+    assert!(is_confirmed(&fixture, &mut ml, &mut driver, 2));
+    let (path, golden) = (format!("/managed-ledgers/{NAME}"), include_bytes!("golden/overlap-1"));
+    assert_eq!(fixture.get(&path), Bytes::from_static(golden));
+    let next = fixture.open();
+    assert_eq!(Vec::from_iter(next.stats().ledgers.iter().map(|ledger| ledger.entries)), [2, 1, 0]);
+    assert_eq!((next.next_index(), next.properties().count()), (3, 0));
 }
 
 #[test]

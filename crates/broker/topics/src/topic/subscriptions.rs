@@ -168,6 +168,9 @@ impl Topic {
         let limits = self.limits(ctx);
         let mut subscription =
             Subscription::new(self.key, self.partition, name.clone(), cursor, reader, durable, limits);
+        if durable && properties.contains_key(crate::work_queue::DECLARED) {
+            self.allow_gaps();
+        }
         subscription.load_properties(properties);
         subscription.visible_position = self.ledger.visible_position();
         self.consuming.subscriptions.insert(name.clone(), Box::new(subscription));

@@ -46,6 +46,16 @@ impl Topic {
                 WorkQueue::new(handover, now_ms + RETURN_MS)
             });
         }
+        if self.consuming.subscriptions.values().any(|subscription| subscription.queue.is_some()) {
+            self.allow_gaps();
+        }
+    }
+
+    /// Keeps a message that a worker holds from pinning those after it.
+    pub(super) fn allow_gaps(&mut self) {
+        if let Some(ledger) = self.ledger.managed_mut() {
+            ledger.allow_gaps();
+        }
     }
 
     /// To be called before the consumers are disconnected from a topic that closes.
@@ -72,9 +82,6 @@ impl Topic {
         let mut purges = Vec::new();
         for (name, subscription) in self.consuming.subscriptions.iter_mut() {
             let Some(queue) = &mut subscription.queue else { continue };
-            if let Some(ledger) = self.ledger.managed_mut() {
-                ledger.allow_gaps();
-            }
             if queue.deadline_ms <= now_ms {
                 self.dirty |= std::mem::take(&mut queue.handover.awaited) > 0;
                 queue.handover.absent = Some(0);
@@ -115,6 +122,7 @@ impl Topic {
         if let Some(subscription) = self.consuming.subscriptions.get_mut(request.subscription.as_str()) {
             subscription.queue.get_or_insert_with(|| WorkQueue::new(Handover::NOTHING, 0)).is_recorded = true;
         }
+        self.allow_gaps();
         self.subscribe(request, reply, ctx);
     }
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use broker::api::{BrokerError, BrokerErrorKind, Position, TopicName};
+use broker::api::work_queue::DECLARED;
+use broker::api::{BrokerError, BrokerErrorKind, Position, SubscriptionStart, TopicName};
 use gateway::now_ms;
 use tokio::time::sleep;
 
@@ -71,8 +72,9 @@ impl VirtualHost {
                 Err(error) if error.kind == BrokerErrorKind::TopicNotFound => false,
                 holds => holds?,
             };
-        let start = if is_own { Position::EARLIEST } else { Position::LATEST };
-        match patiently(|| broker.create_subscription(topic, SUBSCRIPTION, start)).await {
+        let position = if is_own { Position::EARLIEST } else { Position::LATEST };
+        let start = SubscriptionStart { position, properties: [(DECLARED.to_owned(), "1".to_owned())].into() };
+        match patiently(|| broker.create_subscription_with(topic, SUBSCRIPTION, start.clone())).await {
             Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Err(Code::AccessRefused
                 .because(format!("{topic} does not exist, and its namespace does not create topics automatically"))),
             Err(error) if error.kind != BrokerErrorKind::AlreadyExists => Err(error.into()),

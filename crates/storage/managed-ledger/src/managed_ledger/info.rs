@@ -260,8 +260,8 @@ impl ManagedLedger {
         if let (Some(newest), Some(slowest)) = (ledgers.last(), slowest) {
             assert!(*newest <= slowest.ledger, "ledger {newest} is trimmed while a durable cursor is at {slowest}");
         }
-        if let Some(slowest) = slowest.filter(|_| self.allows_gaps) {
-            ledgers.extend(self.trimmable_after(slowest, retention, now.unix_ms));
+        if let Some(slowest) = slowest {
+            ledgers.extend(self.trimmable_after(now, slowest, retention, out));
         }
         ledgers.retain(|ledger| !self.borrows(*ledger));
         if self.config.required_cursor.is_some_and(|name| self.cursor_named(name).is_none()) {

@@ -249,13 +249,13 @@ impl ManagedLedger {
             Some(_) | None => tail.continue_from(stored_index.unwrap_or(0), &config),
         };
         let has_readers = terminated.is_none() && info.properties.iter().any(|property| property.key == READ_BY_OFFSET);
-        let mut gap = 0;
-        for ledger in listed_open.into_iter().chain(newest).filter(|_| has_readers && tail.lost_entries == 0) {
-            if gap == 0 {
-                gap = Box::pin(gap_after(context, name, ledger)).await.map_err(ledger_error)?;
+        let next_index = match newest.filter(|_| has_readers && tail.lost_entries == 0) {
+            Some(newest) => {
+                let gap = gap_after(context, name, [listed_open, Some(newest)]);
+                next_index + Box::pin(gap).await.map_err(ledger_error)?
             }
-        }
-        let next_index = next_index + gap;
+            None => next_index,
+        };
 
         let appender = match terminated {
             Some(_) => None,
@@ -281,7 +281,7 @@ impl ManagedLedger {
             listed_ahead: None,
             trim_requests: OnDemand::default(),
             kept_after: None,
-            allows_gaps: false,
+            gaps: None,
             markers_up_to: last.ledger,
             offloader: None,
             writing: if shadow.is_some() { Writing::Borrowing } else { Writing::Terminated },
