@@ -69,6 +69,7 @@ impl Subscription {
             // Positions that the consumer does not hold are acknowledged or belong to another consumer.
             for (position, pending) in self.consumers.take_from(key, whole.as_deref().or(positions)) {
                 *self.redeliveries.entry(position).or_default() += 1;
+                self.queue.iter_mut().for_each(|queue| queue.has_new_returns = true);
                 self.queue_for_replay(position, pending);
             }
             self.unblock(key);

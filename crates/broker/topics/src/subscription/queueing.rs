@@ -22,6 +22,10 @@ pub(crate) struct WorkQueue {
     pub deadline_ms: u64,
     /// Whether the cursor says that this owner delivers messages, which voids the handover that it has found there.
     pub is_recorded: bool,
+    /// Whether an entry has been returned since the redelivery counts were stored.
+    pub(super) has_new_returns: bool,
+    /// The number of redelivery counts that were stored.
+    stored_returns: usize,
     /// The purges that wait until it is known which entries are held.
     pub purges: Vec<Reply<()>>,
     max_priority: u8,
@@ -55,7 +59,17 @@ impl Handover {
 impl WorkQueue {
     pub(crate) fn new(handover: Handover, deadline_ms: u64) -> Box<WorkQueue> {
         let (purges, priorities, chosen) = Default::default();
-        Box::new(WorkQueue { handover, deadline_ms, is_recorded: false, purges, max_priority: 0, priorities, chosen })
+        Box::new(WorkQueue {
+            handover,
+            deadline_ms,
+            is_recorded: false,
+            has_new_returns: false,
+            stored_returns: 0,
+            purges,
+            max_priority: 0,
+            priorities,
+            chosen,
+        })
     }
 
     pub(super) fn rewind(&mut self) {
@@ -97,9 +111,21 @@ impl Subscription {
     /// Returns the `most` highest redelivery counts.
     pub(crate) fn highest_returns(&self, most: usize) -> Vec<(Position, u32)> {
         let mut all = Vec::from_iter(self.redeliveries.iter().map(|(position, count)| (*position, *count)));
-        all.sort_unstable_by_key(|(position, count)| (Reverse(*count), *position));
-        all.truncate(most);
+        let order = |(position, count): &(Position, u32)| (Reverse(*count), *position);
+        if all.len() > most {
+            all.select_nth_unstable_by_key(most, order);
+            all.truncate(most);
+        }
+        all.sort_unstable_by_key(order);
         all
+    }
+
+    /// Like [`Self::highest_returns`], if the stored counts are out of date. The caller must store the result.
+    pub(crate) fn returns_to_store(&mut self, most: usize) -> Option<Vec<(Position, u32)>> {
+        let queue = self.queue.as_mut().filter(|queue| queue.is_recorded)?;
+        let count = self.redeliveries.len().min(most);
+        let before = std::mem::replace(&mut queue.stored_returns, count);
+        (std::mem::take(&mut queue.has_new_returns) || before != count).then(|| self.highest_returns(most))
     }
 
     pub(crate) fn restore_returns(&mut self, counts: impl Iterator<Item = (Position, u32)>) {

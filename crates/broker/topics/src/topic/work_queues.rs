@@ -1,7 +1,8 @@
 //! Passes a [work queue](crate::work_queue) from one owner to the next, and purges it.
 //!
 //! The [`Handover`] is stored in numeric properties of the cursor. Before its first delivery, an owner stores that
-//! every entry may have been delivered, and that is what the next owner finds after a crash.
+//! every entry may have been delivered, and that is what the next owner finds after a crash, together with the
+//! redelivery counts of the last tick.
 
 use std::sync::Arc;
 
@@ -26,6 +27,9 @@ const RETURNS: &str = "hulse.queue-1.returns.";
 
 /// The most redelivery counts that are passed on. Each takes about 40 bytes of the cursor's node.
 const MAX_RETURNS: usize = 1000;
+
+/// The most that survive a crash. They are fewer, because every write of the cursor repeats them.
+const MAX_RUNNING_RETURNS: usize = 100;
 
 /// For how long a new owner waits for workers. They normally return within half a second.
 const RETURN_MS: u64 = 5000;
@@ -79,7 +83,7 @@ impl Topic {
         for token in Vec::from_iter(overdue.map(|(token, _)| *token)) {
             self.ack_done(token, Ok(()), ctx);
         }
-        let mut purges = Vec::new();
+        let (mut purges, is_serving) = (Vec::new(), self.is_serving());
         for (name, subscription) in self.consuming.subscriptions.iter_mut() {
             let Some(queue) = &mut subscription.queue else { continue };
             if queue.deadline_ms <= now_ms {
@@ -87,6 +91,10 @@ impl Topic {
                 queue.handover.absent = Some(0);
             }
             purges.extend(queue.purges.drain(..).map(|reply| (name.clone(), reply)));
+            // A topic that closes has stored its handover.
+            if is_serving && let Some(returns) = subscription.returns_to_store(MAX_RUNNING_RETURNS) {
+                store(&mut self.ledger, subscription.cursor, encode(Handover::UNKNOWN, &returns), None, ctx);
+            }
         }
         for (name, reply) in purges.into_iter().filter(|(_, reply)| !reply.is_closed()) {
             self.skip_all(&name, reply, ctx);
@@ -108,9 +116,11 @@ impl Topic {
         reply: Reply<ConsumerHandle>,
         ctx: &mut ShardContext<'_>,
     ) {
+        let subscription = self.consuming.subscriptions.get(request.subscription.as_str());
+        let returns = subscription.map(|one| one.highest_returns(MAX_RUNNING_RETURNS)).unwrap_or_default();
         let deadline_ms = ctx.now.monotonic_ms + RECORD_MS;
         let token = self.token(PendingOperation::RecordQueue { deadline_ms, request, reply });
-        store(&mut self.ledger, cursor, encode(Handover::UNKNOWN, &[]), Some(token), ctx);
+        store(&mut self.ledger, cursor, encode(Handover::UNKNOWN, &returns), Some(token), ctx);
     }
 
     pub(super) fn on_queue_recorded(
