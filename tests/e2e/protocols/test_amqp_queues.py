@@ -8,6 +8,7 @@ import pytest
 import rabbitmq
 from amqp_support import Inbox, closed_with, confirming, connect, drain, listening, publish, ready, serve
 from hulse import Server, until
+from pika.exceptions import NackError
 
 TOPICS = "/admin/v2/persistent/public/default"
 
@@ -59,6 +60,18 @@ def test_unknown_arguments_and_hints_about_storage_are_accepted(channel):
     for arguments in ({"max_priority": 256}, {"max_age": "1D"}, {"name": name, "max_priority": 3}):
         with closed_with(406):
             declare(channel.connection.channel(), **arguments)
+
+
+def test_a_limit_in_bytes_refuses_publishes_and_drops_nothing(channel):
+    name = declare(channel, max_length_bytes=35_000, overflow="reject-publish")
+    sent = [number.ljust(10_000) for number in numbers(4)]
+    publish(channel, name, *sent[:3])
+    with pytest.raises(NackError):
+        publish(channel, name, sent[3])
+    # A message that a consumer holds takes no room.
+    channel.basic_get(name)
+    publish(channel, name, sent[3])
+    assert drain(channel, name) == sent[1:]
 
 
 def test_idle_consumers_get_a_burst_in_turns(channel):

@@ -48,8 +48,9 @@ pub(crate) struct Queue {
     pub(crate) topic: TopicName,
     pub(crate) spec: QueueSpec,
     pub(crate) sweeper: Sweeper,
-    /// How many publishes a queue that rejects its overflow accepts before its depth is read again.
-    pub(crate) room: AtomicU64,
+    pub(crate) room: Mutex<Room>,
+    /// The earliest turn of the next single active consumer.
+    free_turn: AtomicU64,
     /// When the queue was last declared or read, as far as this broker knows.
     pub(crate) used_ms: AtomicU64,
     /// When this broker last told the others of such a use.
@@ -60,6 +61,13 @@ pub(crate) struct Queue {
     /// The names of cancelled consumers, each with the time at which it was closed. Until then it stays in the
     /// subscription for the sake of its unacknowledged messages.
     cancelled: Mutex<HashMap<String, Option<u64>>>,
+}
+
+/// What a queue that rejects its overflow accepts before its depth is read again.
+#[derive(Default)]
+pub(crate) struct Room {
+    messages: u64,
+    bytes: u64,
 }
 
 /// The state of a queue's subscription. A batch counts as one in the backlog, and as its messages once it is delivered.
@@ -83,7 +91,8 @@ impl Queue {
             topic,
             spec,
             sweeper: Sweeper::default(),
-            room: AtomicU64::new(0),
+            room: Mutex::default(),
+            free_turn: AtomicU64::new(0),
             used_ms: AtomicU64::new(now_ms()),
             announced_ms: AtomicU64::new(0),
             is_deleted: AtomicBool::new(false),
@@ -106,7 +115,8 @@ impl Queue {
     /// # Errors
     /// `TopicNotFound` or `SubscriptionNotFound` if an operator has deleted one of them.
     pub(crate) async fn stats(&self, broker: &Broker) -> Result<(TopicStats, SubscriptionStats), BrokerError> {
-        let mut stats = patiently(|| broker.topic_stats_with(&self.topic, WITH_CONSUMERS)).await?;
+        let detail = StatsDetail { backlog_size: self.spec.arguments.reject_above_bytes.is_some(), ..WITH_CONSUMERS };
+        let mut stats = patiently(|| broker.topic_stats_with(&self.topic, detail)).await?;
         let Some(mut subscription) = stats.subscriptions.remove(SUBSCRIPTION) else {
             let message = format!("{} has no subscription {SUBSCRIPTION}: declare the queue again", self.topic);
             return Err(BrokerError::new(BrokerErrorKind::SubscriptionNotFound, message));
@@ -123,6 +133,15 @@ impl Queue {
 
     pub(crate) async fn depth(&self, broker: &Broker) -> Result<Depth, BrokerError> {
         Ok(Depth::of(&self.stats(broker).await?.1))
+    }
+
+    /// Returns what the limits leave now. The ready messages count with the average stored size of the backlog.
+    pub(crate) async fn measure_room(&self, broker: &Broker) -> Result<Room, BrokerError> {
+        let (arguments, (_, subscription)) = (&self.spec.arguments, self.stats(broker).await?);
+        let ready = Depth::of(&subscription).ready();
+        let bytes = ready * (subscription.backlog_size.max(0) as u64 / subscription.msg_backlog.max(1));
+        let left = |limit: Option<u64>, used| limit.map_or(u64::MAX, |limit| limit.saturating_sub(used));
+        Ok(Room { messages: left(arguments.max_length, ready), bytes: left(arguments.reject_above_bytes, bytes) })
     }
 
     /// Whether the owner knows a consumer, and has no permit of it.
@@ -149,9 +168,15 @@ impl Queue {
             is_sweeper,
             // Each sweep would read the whole backlog.
             max_priority: arguments.max_priority.filter(|_| !is_sweeper).unwrap_or(0),
-            turn: (arguments.single_active_consumer && purpose == CONSUME).then(now_ms),
+            turn: (arguments.single_active_consumer && purpose == CONSUME).then(|| self.next_turn()),
         };
         worker.to_metadata().into_iter().chain([(PURPOSE.to_owned(), purpose.to_owned())]).collect()
+    }
+
+    /// Consumers that start in one millisecond need different turns, or they could change places when the queue moves.
+    fn next_turn(&self) -> u64 {
+        self.free_turn.fetch_max(now_ms(), Relaxed);
+        self.free_turn.fetch_add(1, Relaxed)
     }
 
     /// Returns a message as this queue stores it.
@@ -192,6 +217,17 @@ impl Queue {
             cancelled.retain(|_, closed_ms| closed_ms.is_none_or(|at| now < at + CLOSING_MS));
         }
         cancelled.insert(consumer, Some(now));
+    }
+}
+
+impl Room {
+    /// Returns whether a message of this size fits.
+    pub(crate) fn take(&mut self, bytes: u64) -> bool {
+        let fits = self.messages > 0 && self.bytes >= bytes;
+        if fits {
+            *self = Room { messages: self.messages - 1, bytes: self.bytes - bytes };
+        }
+        fits
     }
 }
 

@@ -79,6 +79,9 @@ pub(crate) struct QueueArguments {
     pub(crate) dead_letter_exchange: Option<String>,
     pub(crate) dead_letter_routing_key: Option<String>,
     pub(crate) quorum: bool,
+    /// `x-max-length-bytes` of a queue that rejects its overflow. For `max_length_bytes`, earlier releases drop messages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) reject_above_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) max_priority: Option<u8>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -218,11 +221,15 @@ impl QueueArguments {
         if parsed.dead_letter_routing_key.is_some() && parsed.dead_letter_exchange.is_none() {
             return Err(invalid("x-dead-letter-routing-key", "it needs x-dead-letter-exchange"));
         }
-        if parsed.max_length_bytes.is_some() && parsed.overflow != Overflow::DropHead {
-            return Err(invalid("x-max-length-bytes", "it is supported only with the overflow drop-head"));
+        if parsed.overflow != Overflow::DropHead {
+            parsed.reject_above_bytes = parsed.max_length_bytes.take();
         }
         parsed.has_default_limit = parsed.quorum && !table.contains_key("x-delivery-limit");
         Ok(parsed)
+    }
+
+    pub(crate) fn max_bytes(&self) -> Option<u64> {
+        self.max_length_bytes.or(self.reject_above_bytes)
     }
 
     pub(crate) fn effective_delivery_limit(&self) -> Option<u64> {
@@ -231,7 +238,7 @@ impl QueueArguments {
 
     /// Whether messages or the queue itself may have to go although no client asks for it.
     pub(crate) fn needs_sweeping(&self) -> bool {
-        let limits = [self.message_ttl_ms, self.expires_ms, self.max_length, self.max_length_bytes];
+        let limits = [self.message_ttl_ms, self.expires_ms, self.max_length, self.max_bytes()];
         limits.iter().any(Option::is_some) || self.dead_letter_exchange.is_some()
     }
 }
@@ -250,7 +257,7 @@ impl QueueSpec {
             ("x-message-ttl", ours.message_ttl_ms != theirs.message_ttl_ms),
             ("x-expires", ours.expires_ms != theirs.expires_ms),
             ("x-max-length", ours.max_length != theirs.max_length),
-            ("x-max-length-bytes", ours.max_length_bytes != theirs.max_length_bytes),
+            ("x-max-length-bytes", ours.max_bytes() != theirs.max_bytes()),
             ("x-overflow", ours.overflow != theirs.overflow),
             ("x-dead-letter-exchange", ours.dead_letter_exchange != theirs.dead_letter_exchange),
             ("x-dead-letter-routing-key", ours.dead_letter_routing_key != theirs.dead_letter_routing_key),
@@ -373,7 +380,7 @@ mod tests {
     fn records_of_version_1_are_read_and_written() {
         let queue = r#"{"version":1,"queue":{"id":18446744073709551615,"durable":true,"autoDelete":false,"exclusive":{"broker":"b:8080","connection":7},"createdTopic":true,"role":"app","arguments":{"messageTtlMs":5,"expiresMs":null,"maxLength":3,"maxLengthBytes":null,"overflow":"reject-publish","deadLetterExchange":"","deadLetterRoutingKey":"dead","quorum":false}},"bindings":[{"source":"x","key":"a.*","arguments":"AAAAAwFhVg=="}],"deleting":true}"#;
         let exchange = r#"{"version":1,"exchange":{"type":"topic","durable":true,"autoDelete":false,"internal":false,"alternateExchange":"other"},"bindings":[]}"#;
-        let optional = r#""quorum":false,"maxPriority":5,"deliveryLimit":2,"consumerTimeoutMs":9,"singleActiveConsumer":true,"hasDefaultLimit":true"#;
+        let optional = r#""quorum":false,"rejectAboveBytes":8,"maxPriority":5,"deliveryLimit":2,"consumerTimeoutMs":9,"singleActiveConsumer":true,"hasDefaultLimit":true"#;
         let full_queue = queue.replace(r#""quorum":false"#, optional).replace("deleting", "consumed");
         let delayed = exchange.replace(r#""other""#, r#""other","delayed":true,"hasPolicy":true"#);
         let arguments = &queue[queue.find(r#"{"messageTtlMs"#).unwrap()..queue.find(r#"},"bindings"#).unwrap()];

@@ -23,7 +23,7 @@ use tracing::{debug, warn};
 use crate::dead_letters::{DeadLetter, Reason, routing_keys};
 use crate::exception::{Code, Exception};
 use crate::feed::{Feed, Item, WINDOW};
-use crate::queue::{Depth, Queue, SUBSCRIPTION, SWEEP};
+use crate::queue::{Depth, Queue, Room, SUBSCRIPTION, SWEEP};
 use crate::records::Overflow;
 use crate::steering::Steering;
 use crate::vhost::VirtualHost;
@@ -90,7 +90,7 @@ pub(crate) async fn bring_up_to_date(vhost: &Arc<VirtualHost>, queue: &Queue) {
 async fn run(vhost: Arc<VirtualHost>, queue: Arc<Queue>) {
     let mut has_warned = false;
     while !queue.is_deleted() {
-        queue.room.store(0, Relaxed);
+        *queue.room.lock() = Room::default();
         let due_ms = match Box::pin(sweep_and_expire(&vhost, &queue)).await {
             Ok(due_ms) => {
                 has_warned = false;

@@ -296,7 +296,7 @@ impl Connection {
         }
         let mut full = Vec::new();
         for queue in queues.iter().filter(|queue| queue.spec.arguments.overflow != Overflow::DropHead) {
-            if !Box::pin(self.reserve_room(queue)).await? {
+            if !Box::pin(self.reserve_room(queue, message.body.len() as u64)).await? {
                 full.push(queue.spec.id);
             }
         }
@@ -345,16 +345,17 @@ impl Connection {
     }
 
     /// Returns whether a queue that rejects its overflow takes one more message.
-    async fn reserve_room(&mut self, queue: &Queue) -> Result<bool, Stop> {
-        let Some(max_length) = queue.spec.arguments.max_length else { return Ok(true) };
-        if queue.room.fetch_update(Relaxed, Relaxed, |room| room.checked_sub(1)).is_ok() {
+    async fn reserve_room(&mut self, queue: &Queue, bytes: u64) -> Result<bool, Stop> {
+        let arguments = &queue.spec.arguments;
+        if arguments.max_length.or(arguments.reject_above_bytes).is_none() || queue.room.lock().take(bytes) {
             return Ok(true);
         }
         self.links.session().authorize(&Access::produce(queue.topic.clone())).await?;
         self.flush().await?;
-        let room = max_length.saturating_sub(queue.depth(self.vhost().broker()).await?.ready());
-        queue.room.store(room.saturating_sub(1), Relaxed);
-        Ok(room > 0)
+        let mut room = queue.measure_room(self.vhost().broker()).await?;
+        let fits = room.take(bytes);
+        *queue.room.lock() = room;
+        Ok(fits)
     }
 
     /// Removes a message from its queue once its dead letters are durable. They are published with

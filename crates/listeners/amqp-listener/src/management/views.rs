@@ -130,7 +130,7 @@ fn arguments(arguments: &QueueArguments) -> Map<String, Value> {
         "x-message-ttl": arguments.message_ttl_ms,
         "x-expires": arguments.expires_ms,
         "x-max-length": arguments.max_length,
-        "x-max-length-bytes": arguments.max_length_bytes,
+        "x-max-length-bytes": arguments.max_bytes(),
         "x-overflow": (arguments.overflow != Overflow::DropHead).then_some(arguments.overflow),
         "x-dead-letter-exchange": arguments.dead_letter_exchange,
         "x-dead-letter-routing-key": arguments.dead_letter_routing_key,
