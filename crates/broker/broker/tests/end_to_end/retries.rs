@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use broker::BrokerErrorKind;
 use broker::api::{SeekTo, SubscriptionType};
+use broker::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
 use metadata::{Expected, MetadataStore};
 use tokio::time::Instant;
@@ -14,6 +14,22 @@ use super::test_env::{Client, TestEnv, send, topic};
 
 const NODE: &str = "/managed-ledgers/public/default/persistent/t";
 
+/// The first delay of one second, less the rounding of the shards' clocks.
+const BACKOFF: Duration = Duration::from_millis(990);
+
+/// Makes one opening of the topic fail, and repairs its node. Returns a time before the failure, and the error.
+async fn fail_once(env: &TestEnv, client: &mut Client) -> (Instant, BrokerError) {
+    let began = Instant::now();
+    client.broker.unload_topic(&topic(TOPIC)).await.unwrap();
+    let good = env.store.get(NODE).await.unwrap().unwrap().value;
+    env.store.put(NODE, Bytes::from_static(b"noise"), Expected::Any).await.unwrap();
+    let error = client.produce_to(TOPIC).await.err().unwrap();
+    assert_eq!(error.kind, BrokerErrorKind::Metadata);
+    assert!(error.message.contains("cannot open topic") && error.message.contains(NODE), "{}", error.message);
+    env.store.put(NODE, good, Expected::Any).await.unwrap();
+    (began, error)
+}
+
 #[tokio::test]
 async fn a_topic_that_cannot_be_opened_is_refused_at_once_until_it_is_time_to_try_again() {
     let env = TestEnv::new();
@@ -22,38 +38,37 @@ async fn a_topic_that_cannot_be_opened_is_refused_at_once_until_it_is_time_to_tr
     let producer = client.produce_to(TOPIC).await.unwrap();
     send(&mut client, &producer, "a").await;
     broker.shutdown().await;
-    let good = env.store.get(NODE).await.unwrap().unwrap().value;
-    env.store.put(NODE, Bytes::from_static(b"noise"), Expected::Any).await.unwrap();
 
     let broker = env.start().await;
     let mut client = Client::new(&broker);
-    let first = client.produce_to(TOPIC).await.err().unwrap();
-    assert_eq!(first.kind, BrokerErrorKind::Metadata);
-    assert!(first.message.contains("cannot open topic") && first.message.contains(NODE), "{}", first.message);
-    env.store.put(NODE, good.clone(), Expected::Any).await.unwrap();
-    // The broker does not read the store again: it repeats the same error with its cause.
-    let began = Instant::now();
-    for _ in 0..100 {
-        let again = client.produce_to(TOPIC).await.err().unwrap();
-        assert_eq!((again.kind, &again.message), (first.kind, &first.message));
-    }
-    assert!(began.elapsed() < Duration::from_millis(500));
-    let opened = tokio::time::timeout(Duration::from_secs(5), async {
-        while client.produce_to(TOPIC).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+    // The shards have real clocks. A round in which the test has been held up beyond the backoff proves nothing.
+    for round in 0.. {
+        assert!(round < 60, "100 refusals and an unload never fit into one backoff");
+        let (began, first) = fail_once(&env, &mut client).await;
+        let mut answers = Vec::new();
+        for _ in 0..100 {
+            answers.push(client.produce_to(TOPIC).await.err().map(|again| (again.kind, again.message)));
         }
-    });
-    opened.await.expect("it is tried again after a second");
-    assert!(began.elapsed() > Duration::from_millis(700), "{:?}", began.elapsed());
+        broker.unload_topic(&topic(TOPIC)).await.unwrap();
+        client.produce_to(TOPIC).await.expect("unloading the topic resets the backoff");
+        if began.elapsed() < BACKOFF {
+            // The broker has not read the repaired node: it has repeated the same error with its cause.
+            assert_eq!(answers, vec![Some((first.kind, first.message)); 100]);
+            break;
+        }
+    }
 
-    // Unloading the topic resets the backoff.
-    broker.unload_topic(&topic(TOPIC)).await.unwrap();
-    env.store.put(NODE, Bytes::from_static(b"noise"), Expected::Any).await.unwrap();
-    client.produce_to(TOPIC).await.err().unwrap();
-    env.store.put(NODE, good, Expected::Any).await.unwrap();
-    client.produce_to(TOPIC).await.err().unwrap();
-    broker.unload_topic(&topic(TOPIC)).await.unwrap();
-    client.produce_to(TOPIC).await.unwrap();
+    let (began, _) = fail_once(&env, &mut client).await;
+    let failed = Instant::now();
+    loop {
+        let is_due = failed.elapsed() > 2 * BACKOFF;
+        if client.produce_to(TOPIC).await.is_ok() {
+            break;
+        }
+        assert!(!is_due, "it is tried again after a second");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert!(began.elapsed() > BACKOFF, "{:?}", began.elapsed());
     broker.shutdown().await;
 }
 
