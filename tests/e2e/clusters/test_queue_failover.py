@@ -5,19 +5,27 @@ import subprocess
 import time
 
 import languages
+import pytest
 import rocketmq_support as rocketmq
 from amqp_support import Inbox, confirming, connect, drain, listening, publish, ready
+from harness import E2E
 from hulse import free_port, until
 
 
-def test_a_rocketmq_producer_goes_on_without_a_new_route(start_cluster, tmp_path):
-    languages.need("mvn")
+@pytest.mark.parametrize("tool", ["mvn", "go"])
+def test_a_rocketmq_producer_goes_on_without_a_new_route(start_cluster, tmp_path, tool):
+    languages.need(tool)
     running, ports = start_cluster(), [free_port(), free_port()]
     first, second = (running.broker(rocketmqListeners=f"rocketmq://127.0.0.1:{port}") for port in ports)
     second.announce("")
     route = rocketmq.Client(ports[0])
     until(lambda: b":%d" % ports[1] in route.must(rocketmq.ROUTE, topic="T").body)
-    command = rocketmq.java(tmp_path, f"127.0.0.1:{ports[0]}", "Failover")
+    if tool == "go":
+        program = languages.BUILD / "rocketmq-go-failover"
+        languages.build(["go", "build", "-o", str(program), "."], E2E / "rocketmq_go")
+        command = ["env", f"HOME={tmp_path}", program, f"127.0.0.1:{ports[0]}", "failover"]
+    else:
+        command = rocketmq.java(tmp_path, f"127.0.0.1:{ports[0]}", "Failover")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as producer:
 
         def send(body):
@@ -26,7 +34,7 @@ def test_a_rocketmq_producer_goes_on_without_a_new_route(start_cluster, tmp_path
 
         send("before")
         first.kill9()
-        print(f"20 messages in a row are stored {send('after')} ms after the crash")
+        print(f"{tool}: 20 messages in a row are stored {send('after')} ms after the crash")
     reader = rocketmq.Client(ports[1])
     assert sum(reader.end_of("T", queue) for queue in range(5)) >= 40
 

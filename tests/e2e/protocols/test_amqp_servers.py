@@ -71,12 +71,73 @@ def test_what_is_durable_survives_a_kill_and_nothing_else(configured):
     check_what_was_left(server.start())
 
 
-def test_a_folder_with_queues_of_the_first_format_opens(tmp_path):
-    with tarfile.open(E2E / "golden/amqp-1.tar.gz") as archive:
+QUEUES = {
+    "ranked": {"x-max-priority": 5, "x-single-active-consumer": True, "x-consumer-timeout": 600_000},
+    "counted": {"x-queue-type": "quorum", "x-delivery-limit": 3},
+    "bounded": {"x-queue-type": "quorum", "x-max-length-bytes": 1000, "x-overflow": "reject-publish"},
+}
+
+
+def declare_work_queues(server, passive):
+    channel = confirming(connect(server))
+    channel.exchange_declare("later", "x-delayed-message", passive, True, arguments={"x-delayed-type": "fanout"})
+    for name, arguments in QUEUES.items():
+        channel.queue_declare(name, passive, durable=True, arguments=arguments)
+    return channel
+
+
+def fill_work_queues(server):
+    """Leaves what the golden data directory holds."""
+    channel = declare_work_queues(server, passive=False)
+    for priority in (1, 4):
+        publish(channel, "ranked", b"%d" % priority, priority=priority)
+    publish(channel, "counted", b"poison")
+    for _ in range(2):
+        channel.basic_nack(channel.basic_get("counted")[0].delivery_tag)
+    return channel
+
+
+def check_work_queues(server):
+    declare_work_queues(server, passive=True)
+    channel = declare_work_queues(server, passive=False)
+    assert drain(channel, "ranked") == [b"4", b"1"]
+    for count in (2, 3):
+        method, properties, _ = channel.basic_get("counted")
+        assert properties.headers == {"x-delivery-count": count}
+        channel.basic_nack(method.delivery_tag)
+    assert drain(channel, "counted") == []
+    with pytest.raises(pika.exceptions.NackError):
+        publish(channel, "bounded", bytes(1001))
+
+
+def test_delivery_counts_survive_kills(configured):
+    server = configured(**listening())
+    channel = fill_work_queues(server)
+
+    def stored_counts():
+        properties = server.get(f"{TOPICS}/counted/internalStats")["cursors"]["defaultSubscription"]["properties"]
+        return [count for name, count in properties.items() if ".returns." in name]
+
+    until(lambda: stored_counts() == [2])
+    for _ in range(2):
+        # The commit of an acknowledgement waits until the cursor is on disk.
+        publish(channel, "counted", b"other")
+        worker = channel.connection.channel()
+        worker.tx_select()
+        worker.basic_ack(Inbox(worker, "counted").wait(2).index(b"other") + 1)
+        worker.tx_commit()
+        server.kill9()
+        channel = confirming(connect(server.start()))
+    check_work_queues(server)
+
+
+@pytest.mark.parametrize(("name", "check"), [("amqp-1", check_what_was_left), ("work-queues-1", check_work_queues)])
+def test_a_folder_with_queues_of_the_first_format_opens(tmp_path, name, check):
+    with tarfile.open(E2E / f"golden/{name}.tar.gz") as archive:
         archive.extractall(tmp_path / "data")
     server = Server(tmp_path / "data", settings=listening()).start()
     try:
-        check_what_was_left(server)
+        check(server)
     finally:
         server.stop()
     assert server.unannounced() == []

@@ -1,7 +1,9 @@
 // Creates and lists a topic with RocketMQ's Go client, and consumes from it with a filter in SQL92.
+// With the second argument "failover", it does what Failover.java does.
 package main
 
 import (
+	"bufio"
 	"context"
 	"fmt"
 	"os"
@@ -27,10 +29,33 @@ func must[T any](value T, err error) T {
 	return value
 }
 
+// The client repeats a send at the next queue, whatever its broker. So it needs as many retries as there are queues.
+func failover(ctx context.Context, servers primitive.NsResolver) {
+	sender := must(producer.NewDefaultProducer(producer.WithNsResolver(servers), producer.WithRetry(5)))
+	check(sender.Start())
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		began := time.Now()
+		for stored := 0; stored < 20; stored++ {
+			if _, err := sender.SendSync(ctx, primitive.NewMessage("T", lines.Bytes())); err != nil {
+				if time.Since(began) > 2*time.Minute {
+					panic(err)
+				}
+				stored = -1
+				time.Sleep(20 * time.Millisecond)
+			}
+		}
+		fmt.Println(time.Since(began).Milliseconds())
+	}
+}
+
 func main() {
 	rlog.SetLogLevel("fatal")
 	ctx, address := context.Background(), os.Args[1]
 	servers := primitive.NewPassthroughResolver([]string{address})
+	if slices.Contains(os.Args, "failover") {
+		failover(ctx, servers)
+		return
+	}
 	tool := must(admin.NewAdmin(admin.WithResolver(servers)))
 	check(tool.CreateTopic(ctx, admin.WithTopicCreate("T"), admin.WithBrokerAddrCreate(address),
 		admin.WithReadQueueNums(3), admin.WithWriteQueueNums(3)))

@@ -67,3 +67,62 @@ def test_only_what_no_subscription_and_no_retention_keeps_is_freed(configured, n
     channel = connect(server).channel()
     assert (ready(channel, "q"), drain(channel, "q")) == (2, [b"1", b"8"])
     until(lambda: backlog() == 0)
+
+
+def stored_bytes(server):
+    return server.get(f"{TOPIC}/stats")["storageSize"]
+
+
+@pytest.mark.parametrize("moves", [False, True], ids=["one owner", "moved"])
+def test_with_default_settings_a_held_message_keeps_two_small_ledgers(configured, moves):
+    server = configured(**listening())
+    channel = confirming(connect(server))
+    channel.queue_declare("q", durable=True)
+    publish(channel, "q", b"held")
+    for _ in range(60):
+        publish(channel, "q", bytes(1_000_000))
+    if moves:
+        assert server.call("PUT", f"{TOPIC}/unload")[0] == 204
+    sizes = [one["size"] for one in server.get(f"{TOPIC}/internalStats")["ledgers"]]
+    assert channel.basic_get("q")[2] == b"held"
+    Inbox(channel, "q", auto_ack=True).wait(60)
+    until(lambda: stored_bytes(server) < 25_000_000, what=f"the trimming of {sizes}")
+    until(lambda: len(server.get(f"{TOPIC}/internalStats")["ledgers"]) <= 3)
+    print(f"a held message keeps {stored_bytes(server) / 1e6:.0f} of 60 MB")
+    server.stop()
+    assert drain(connect(server.start()).channel(), "q") == [b"held"]
+
+
+def test_a_held_message_keeps_the_marker_of_its_transaction(configured):
+    kafka = f"127.0.0.1:{free_port()}"
+    server = configured(
+        kafkaListeners=f"PLAINTEXT://{kafka}",
+        managedLedgerMaxEntriesPerLedger=1,
+        managedLedgerMinLedgerRolloverTimeMinutes=0,
+        **listening(),
+    )
+    channel = confirming(connect(server))
+    channel.queue_declare("q", durable=True)
+
+    def await_entries(count):
+        def entries():
+            stats = server.get(f"{TOPIC}/internalStats")
+            return stats["numberOfEntries"], stats["currentLedgerEntries"]
+
+        until(lambda: entries() == (count, 0), 60, f"{count} entries in closed ledgers", entries)
+
+    producer = confluent_kafka.Producer(client_options(kafka, transactional_id="t"))
+    producer.init_transactions()
+    producer.begin_transaction()
+    producer.produce("q", b"committed")
+    producer.flush()
+    await_entries(1)
+    producer.commit_transaction()
+    for count in (2, 3, 4):
+        await_entries(count)
+        publish(channel, "q", b"later")
+    await_entries(5)
+    assert (channel.basic_get("q")[2], drain(channel, "q")) == (b"committed", [b"later"] * 3)
+    await_entries(3)
+    server.stop()
+    assert Inbox(connect(server.start()).channel(), "q").wait(1) == [b"committed"]

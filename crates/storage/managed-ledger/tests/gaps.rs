@@ -1,5 +1,7 @@
 //! Trimming in the middle of the log, and the small ledgers that go with it.
 
+#![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
+
 use std::time::Duration;
 
 use bytes::Bytes;

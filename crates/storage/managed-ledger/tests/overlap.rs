@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bookkeeper_proto::layout::LedgersRoot;
+use bookkeeper_proto::LedgersRoot;
 use bytes::Bytes;
 use managed_ledger::{
     Ack, Effect, Effects, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, Position, READ_BY_OFFSET,

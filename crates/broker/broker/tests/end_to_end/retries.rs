@@ -1,5 +1,7 @@
 //! Retry backoff: a failed open or read is not retried immediately, and client requests do not make it happen sooner.
 
+#![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
+
 use std::time::Duration;
 
 use broker::api::{SeekTo, SubscriptionType};
