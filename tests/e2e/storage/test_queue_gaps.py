@@ -81,13 +81,14 @@ def test_with_default_settings_a_held_message_keeps_two_small_ledgers(configured
     publish(channel, "q", b"held")
     for _ in range(60):
         publish(channel, "q", bytes(1_000_000))
+        until(lambda: server.get(f"{TOPIC}/internalStats")["currentLedgerSize"] < 8 << 20, what="the rollover")
     if moves:
         assert server.call("PUT", f"{TOPIC}/unload")[0] == 204
-    sizes = [one["size"] for one in server.get(f"{TOPIC}/internalStats")["ledgers"]]
     assert channel.basic_get("q")[2] == b"held"
     Inbox(channel, "q", auto_ack=True).wait(60)
-    until(lambda: stored_bytes(server) < 25_000_000, what=f"the trimming of {sizes}")
-    until(lambda: len(server.get(f"{TOPIC}/internalStats")["ledgers"]) <= 3)
+    until(lambda: len(server.get(f"{TOPIC}/internalStats")["ledgers"]) <= 3, what="the trimming")
+    until(lambda: stored_bytes(server) < 19_000_000)
+    until(lambda: server.get(f"{TOPIC}/stats")["subscriptions"]["defaultSubscription"]["msgBacklog"] == 1)
     print(f"a held message keeps {stored_bytes(server) / 1e6:.0f} of 60 MB")
     server.stop()
     assert drain(connect(server.start()).channel(), "q") == [b"held"]
