@@ -53,6 +53,9 @@ pub struct Label {
     pub write_quorum: u32,
     #[prost(uint32, tag = "10")]
     pub ack_quorum: u32,
+    /// The number of replicas that the ledger is to have later, if that exceeds its write quorum, and otherwise 0.
+    #[prost(uint32, tag = "11")]
+    pub wanted_replicas: u32,
 }
 
 /// What the entries of a ledger are.

@@ -22,6 +22,8 @@ pub struct EnsembleSlots {
     ledger: LedgerId,
     quorums: Quorums,
     pub(crate) label_key: Option<Arc<LabelKey>>,
+    /// See [`Label::wanted_replicas`].
+    pub(crate) wanted_replicas: u32,
     /// The ledger's isolation groups. They are kept here so that an unsuccessful search for replacements, which every
     /// ledger repeats while a bookie is down, does not read the metadata store.
     groups: Option<Box<Groups>>,
@@ -91,6 +93,7 @@ impl EnsembleSlots {
             ledger,
             quorums,
             label_key: None,
+            wanted_replicas: 0,
             groups,
             ensemble: (0..ensemble.len() as u32).map(EnsembleSlotId).collect(),
             bookies_by_slot: ensemble,
@@ -141,7 +144,8 @@ impl EnsembleSlots {
         let Some(key) = &self.label_key else { return Vec::new() };
         let bookies = self.ensemble.iter().map(|slot| self.bookie(*slot).0.clone()).collect();
         let (write_quorum, ack_quorum) = (self.quorums.write() as u32, self.quorums.ack() as u32);
-        key.encode(self.ledger, &Label { bookies, write_quorum, ack_quorum, ..label })
+        let wanted_replicas = self.wanted_replicas;
+        key.encode(self.ledger, &Label { bookies, write_quorum, ack_quorum, wanted_replicas, ..label })
     }
 
     /// Addresses an explicit LAC to all bookies of the current ensemble.

@@ -29,7 +29,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use runtime::{Cutoff, HashMap};
 
-use self::narrowing::{Narrowing, set_wanted_replicas};
+use self::narrowing::{Narrowing, set_wanted_replicas, wanted_replicas};
 pub use self::repairing::{OnDamage, ReplicaCheck};
 pub use self::replicas::Speculation;
 use crate::bookies::{Bookies, FixedBookies, NotEnoughBookies};
@@ -143,6 +143,8 @@ pub(crate) struct Layout {
     /// The position, modulo the ensemble size, of the bookie that sticky reads ask first: the one that answered last.
     /// The initial value differs between ledgers.
     sticky_read_position: AtomicI64,
+    /// Whether this client has created the ledger.
+    is_own: AtomicBool,
 }
 
 /// Ledger metadata with the version that a compare-and-set needs.
@@ -544,6 +546,7 @@ impl Ledgers {
         LedgerDraft { quorums, ensemble, metadata }: LedgerDraft,
     ) -> Result<NewLedger, LedgerError> {
         let layout = self.cache_layout(ledger, &metadata)?;
+        layout.is_own.store(true, Ordering::Relaxed);
         let on_failure = match self.bookies.can_replace() {
             false => OnFailure::Seal,
             true if self.config.delays_ensemble_changes => OnFailure::ReplaceWhenNeeded,
@@ -553,6 +556,8 @@ impl Ledgers {
         writer.confirms_own_copy = self.has_local_bookie();
         let mut slots = EnsembleSlots::new(ledger, &layout, ensemble, self.bookies.clone());
         slots.label_key = self.label_key.clone();
+        let wanted = wanted_replicas(&metadata);
+        slots.wanted_replicas = if wanted > quorums.write() { wanted as u32 } else { 0 };
         Ok(NewLedger { writer, slots })
     }
 
@@ -675,6 +680,7 @@ impl Ledgers {
             sticky_read_position: known
                 .map_or(ledger.0, |known| known.sticky_read_position.load(Ordering::Relaxed))
                 .into(),
+            is_own: known.is_some_and(|known| known.is_own.load(Ordering::Relaxed)).into(),
         });
         if layouts.len() >= MAX_CACHED_LAYOUTS {
             // Evict only an eighth: clearing the cache would leave no hits for a client that cycles through more

@@ -299,7 +299,7 @@ fn new_metadata(one: &Inspected, label: Option<&Label>) -> LedgerMetadata {
         Some(label) => (label.bookies.iter().cloned().map(BookieId).collect(), label.write_quorum, label.ack_quorum),
         None => (one.replicas.keys().cloned().collect(), one.replicas.len() as u32, 1),
     };
-    let Label { owner, cursor, .. } = label.cloned().unwrap_or_default();
+    let Label { owner, cursor, wanted_replicas, .. } = label.cloned().unwrap_or_default();
     let (component, mut custom) = match label.map(Label::kind) {
         Some(LedgerKind::Messages) => ("managed-ledger", vec![("pulsar/managed-ledger", owner)]),
         Some(LedgerKind::Cursor) => {
@@ -313,7 +313,7 @@ fn new_metadata(one: &Inspected, label: Option<&Label>) -> LedgerMetadata {
         None => ("hulse-untraced", Vec::new()),
     };
     custom.extend([("application", "pulsar".to_owned()), ("component", component.to_owned())]);
-    LedgerMetadata {
+    let mut metadata = LedgerMetadata {
         ensemble_size: bookies.len() as u32,
         write_quorum,
         ack_quorum,
@@ -324,7 +324,9 @@ fn new_metadata(one: &Inspected, label: Option<&Label>) -> LedgerMetadata {
         created_ms: None,
         custom: custom.into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect(),
         creator_token: None,
-    }
+    };
+    ledger::set_wanted_replicas(&mut metadata, wanted_replicas as usize);
+    metadata
 }
 
 /// Traces a topic's ledger that the backup has, but that was created after the topic's node was read.

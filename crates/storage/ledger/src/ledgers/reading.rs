@@ -158,9 +158,12 @@ impl Ledgers {
         if entries.is_empty() || entries.len() as u64 > wanted {
             return Err(LedgerError::WrongCount { ledger, bookie: id.clone(), got: entries.len(), wanted });
         }
+        // A bookie verifies what it reads, but not what it receives. These entries have crossed no network either way.
+        let has_stayed_local = layout.is_own.load(Ordering::Relaxed) && self.bookies.local() == Some(id);
+        let verify = if has_stayed_local { Verify::Identity } else { self.config.verify };
         let mut views = Vec::with_capacity(entries.len());
         for (bytes, entry) in entries.into_iter().zip(first.0..) {
-            match layout.view(ledger, EntryId(entry), bytes, self.config.verify) {
+            match layout.view(ledger, EntryId(entry), bytes, verify) {
                 Ok(view) => views.push(view),
                 // The entries before the bad one are valid.
                 Err(_) if !views.is_empty() => break,
