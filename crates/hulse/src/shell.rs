@@ -31,7 +31,13 @@ fn serve(args: Args) -> Result<(), (String, u8)> {
     let invocation = Invocation::parse(args.arguments).map_err(failed)?;
     let values =
         Values::read(crate::listeners::known_keys(), ProcessKind::Bookie, invocation.conf.as_deref(), &invocation.sets);
-    let values = values.map_err(|error| (cli_tools::chain(&error), 1))?;
+    let mut values = values.map_err(|error| (cli_tools::chain(&error), 1))?;
+    // The configuration of a node names the store with a broker's keys.
+    let text = |key: &str| values.text(key).filter(|text| !text.is_empty()).map(str::to_owned);
+    let of_broker = text("metadataStoreUrl").map(|url| format!("metadata-store:{url}"));
+    if let (None, Some(uri)) = (text("zkServers"), text("bookkeeperMetadataServiceUri").or(of_broker)) {
+        values.set_default("metadataServiceUri", &uri);
+    }
     let value_of = |key: &str| values.text(key).map(str::to_owned);
     let mut settings = Settings::parse(value_of).map_err(|error| failed(error.into()))?;
     if let Some(files) = &mut settings.tls {
