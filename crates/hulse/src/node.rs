@@ -2,13 +2,14 @@
 //!
 //! The bookie starts first and stops last, and the broker runs in between. [`settings`] derives the keys of both from one
 //! configuration, [`joining`] finds or initializes the cluster, [`growth`] turns a standalone server into the first node,
-//! [`removal`] drains a node, and [`status`] reports on the replicas.
+//! [`removal`] drains a node, [`status`] reports on the replicas, and [`watchdog`] notices a disk that hangs.
 
 mod growth;
 mod joining;
 mod removal;
 mod settings;
 mod status;
+mod watchdog;
 
 use std::cell::OnceCell;
 use std::path::PathBuf;
@@ -134,8 +135,8 @@ async fn administer(command: &Command) -> Result<(), AnyError> {
         match command {
             Command::Grow { .. } if !has_one_store => Err(AnyError::from(growth::GrowthError::SeveralStores)),
             Command::Grow { data_dir, .. } => growth::grow(data_dir, &values, &store).await,
-            Command::Status { wait: false, .. } => status::print(&catalog(&store)).await,
-            Command::Status { wait: true, .. } => status::wait(&catalog(&store)).await,
+            Command::Status { wait: false, .. } => status::print(&catalog(&store), &bookies(&store, &keys)?).await,
+            Command::Status { wait: true, .. } => status::wait(&catalog(&store), &bookies(&store, &keys)?).await,
             Command::Remove { node, accept_fewer_replicas, .. } => {
                 removal::remove(&store, &keys, node, *accept_fewer_replicas).await
             }
@@ -213,6 +214,10 @@ async fn serve_broker(
     let widening = runtime::spawn(TaskKind::Critical("adding replicas"), widener.run(first_pass));
     // The pass goes on in the background.
     let _ = tokio::time::timeout(FIRST_PASS_WAIT, has_passed).await;
+    let filling = auto_recovery::fill_gaps(repair_tools(&store, &settings.bookie, &id)?.0, id.clone());
+    let filling = runtime::spawn(TaskKind::Critical("copying missed entries"), filling);
+    let watching = watchdog::watch_disks(storage.clone(), settings.broker.keys.bookkeeper_timeout_seconds.0);
+    let watching = runtime::spawn(TaskKind::Critical("disk watchdog"), watching);
     let following = removal::follow(store.clone(), id.clone(), health);
     let draining = runtime::spawn(TaskKind::Critical("requests to leave"), following);
 
@@ -233,13 +238,18 @@ async fn serve_broker(
     };
     let result =
         broker::serve(&settings.broker, (settings.budget, settings.memory), Some(node), machine, shutdown).await;
-    widening.abort();
-    draining.abort();
+    for task in [widening, filling, watching, draining] {
+        task.abort();
+    }
     result
 }
 
 fn catalog(store: &Arc<dyn MetadataStore>) -> Catalog {
     Catalog { store: store.clone(), root: LedgersRoot::default() }
+}
+
+fn bookies(store: &Arc<dyn MetadataStore>, keys: &BookieKeys) -> Result<RemoteBookies, AnyError> {
+    Ok(RemoteBookies::new(store.clone(), LedgersRoot::default(), bookie::remote_config(keys)?, Handle::current()))
 }
 
 /// Returns what copies ledgers with the settings of auto-recovery, and the locks for it.
@@ -250,6 +260,5 @@ fn repair_tools(
 ) -> Result<(Repairer, Locks), AnyError> {
     let (config, root) = (recovery_daemon::settings(keys, id, &id.0).worker, LedgersRoot::default());
     let locks = Locks::new(UnderReplication::new(store.clone(), &root), config.holder.clone(), random::value());
-    let bookies = RemoteBookies::new(store.clone(), root, bookie::remote_config(keys)?, Handle::current());
-    Ok((Repairer::new(catalog(store), Arc::new(bookies), &config, Arc::default()), locks))
+    Ok((Repairer::new(catalog(store), Arc::new(bookies(store, keys)?), &config, Arc::default()), locks))
 }

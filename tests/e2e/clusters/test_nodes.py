@@ -1,6 +1,9 @@
 """`hulse node`: forming a cluster, the local replica, failures under load, and the removal of a node."""
 
 import contextlib
+import ctypes
+import os
+import pathlib
 import re
 import shutil
 import signal
@@ -9,6 +12,7 @@ import subprocess
 import cluster
 import protocol_load
 import pulsar
+import pytest
 from hulse import BINARY, until
 from nodes import AFTER_A_FAULT, refusal, running_nodes
 from proxies import Proxy
@@ -20,7 +24,7 @@ QUICK = {"openLedgerRereplicationGracePeriod": 1000, "rwRereplicateBackoffMs": 3
 
 
 def shell(nodes, *words):
-    command = [BINARY, "shell", "--set", f"metadataServiceUri=metadata-store:{nodes.server.store}", *words]
+    command = [BINARY, "shell", "--set", f"metadataStoreUrl={nodes.server.store}", *words]
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
 
 
@@ -103,6 +107,35 @@ def test_a_node_refuses_a_start_that_could_lose_data(tmp_path):
             assert "holds no cluster" in refusal(empty.command("status"))
 
 
+def test_a_ledger_that_a_restore_recovers_still_gains_its_replicas(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+
+        def metadata(*words):
+            command = [BINARY, "metadata", *words, f"--metadata-store={nodes.server.store}", tmp_path / "backup"]
+            subprocess.run(command, check=True, timeout=120)
+
+        (first,) = nodes.start(1, **FEW_PARTITIONS)
+        metadata("backup")
+        ledger = write(first, "t")
+        first.kill9()
+        nodes.server.stop()
+        shutil.rmtree(nodes.server.folder)
+        nodes.server.start()
+        with subprocess.Popen([*first.command(), "--without-metadata"], stdout=subprocess.PIPE) as bookie:
+            try:
+                assert bookie.stdout.readline()
+                metadata("restore", "--yes")
+            finally:
+                bookie.kill()
+        first.start()
+        second, _ = nodes.start(2, **FEW_PARTITIONS)
+        nodes.announce(AFTER_A_FAULT)
+        nodes.run("status", "--wait")
+        assert quorums(nodes, ledger) == "3/3/2"
+        first.kill9()
+        check_backlog(second, "t")
+
+
 def test_topics_are_served_where_their_data_is(tmp_path):
     two = {"managedLedgerDefaultEnsembleSize": 2, "managedLedgerDefaultWriteQuorum": 2}
     with running_nodes(tmp_path) as nodes:
@@ -155,6 +188,63 @@ def test_no_protocol_loses_a_message_when_a_node_is_killed_or_frozen(tmp_path):
             else:
                 victim.process.send_signal(signal.SIGCONT)
             protocol_load.wait_for_traffic(streams)
+
+
+def test_a_node_copies_what_open_ledgers_confirmed_while_it_was_away(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        first, *_ = nodes.start(3, **FEW_PARTITIONS, lostBookieRecoveryDelay=600, managedLedgerDefaultAckQuorum=2)
+        nodes.announce(AFTER_A_FAULT)
+        ledger, writer = write(first, "t"), owner(nodes, first, "t")
+        absent = next(node for node in nodes.all if node is not writer)
+        shell(nodes, "autorecovery", "-d")
+        absent.stop()
+        assert write(writer, "t") == ledger
+        absent.start()
+        assert write(writer, "t") == ledger
+        assert "; 0 of" not in nodes.run("status")
+
+        shell(nodes, "autorecovery", "-e")
+        assert "does not list" not in nodes.run("status", "--wait")
+        assert write(writer, "t") == ledger
+        stored = shell(nodes, "readledger", "-l", str(ledger), "-b", absent.id, "-fe", "0", "-le", "14")
+        assert re.findall(r"Eid=(\d+)", stored) == [str(entry) for entry in range(15)]
+
+
+@contextlib.contextmanager
+def hanging_log(node):
+    """Stops only the thread that writes the log, as a disk does that never answers."""
+    seize, interrupt, all_threads = 0x4206, 0x4207, 0x40000000
+    threads = pathlib.Path(f"/proc/{node.process.pid}/task").iterdir()
+    thread = next(int(one.name) for one in threads if (one / "comm").read_text() == "bookie-log\n")
+    ptrace = ctypes.CDLL(None).ptrace
+    if ptrace(seize, thread, None, None) != 0:
+        pytest.skip("ptrace is not permitted")
+    try:
+        assert ptrace(interrupt, thread, None, None) == 0
+        yield
+    finally:
+        node.process.kill()
+        while os.WIFSTOPPED(os.waitpid(thread, all_threads)[1]):
+            pass
+
+
+def test_a_node_whose_disk_hangs_leaves_its_topics_to_the_others(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        # These ledgers cannot do without their writer's own replica.
+        two = {"managedLedgerDefaultEnsembleSize": 2, "managedLedgerDefaultWriteQuorum": 2}
+        log = {"bookkeeperClientTimeoutInSeconds": 10, "journalCommitOnIoThreads": False}
+        first, *_ = nodes.start(3, **two, **log, **FEW_PARTITIONS)
+        nodes.run("status", "--wait")
+        nodes.announce(AFTER_A_FAULT)
+        write(first, "t")
+        victim = owner(nodes, first, "t")
+        other = next(node for node in nodes.all if node is not victim)
+        victim.announce("disk hangs")
+        with hanging_log(victim):
+            write(other, "t")
+            until(lambda: "disk hangs" in victim.log_text(), 120)
+            check_backlog(other, "t")
+        assert victim.process.wait() == 1
 
 
 def test_a_node_is_drained_and_a_lost_disk_is_replaced(tmp_path):

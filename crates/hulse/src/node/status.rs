@@ -1,18 +1,21 @@
-//! `hulse node status`: the nodes of a cluster and the replicas of its ledgers, from the metadata store alone.
+//! `hulse node status`: the nodes of a cluster and the replicas of its ledgers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
 
 use auto_recovery::fragments::Presence;
-use auto_recovery::{Catalog, UnderReplication};
-use bookkeeper_proto::{BookieId, LedgerState};
+use auto_recovery::{Catalog, GapSearch, UnderReplication};
+use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState};
 use futures_util::TryStreamExt as _;
+use ledger::directory::RemoteBookies;
 use runtime::clock;
 
 use crate::process::AnyError;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+const CONCURRENT_LEDGERS: usize = 64;
 
 #[derive(Default)]
 struct Status {
@@ -23,18 +26,20 @@ struct Status {
     lacking_bytes: u64,
     /// Open ledgers that survive the loss of a node, and gain their last replicas when they are closed.
     deferred: usize,
+    /// The running nodes that have not listed their entries.
+    unchecked: BTreeSet<BookieId>,
 }
 
-pub(super) async fn print(catalog: &Catalog) -> Result<(), AnyError> {
-    Status::read(catalog).await?.print();
+pub(super) async fn print(catalog: &Catalog, bookies: &RemoteBookies) -> Result<(), AnyError> {
+    Status::read(catalog, bookies).await?.print();
     Ok(())
 }
 
-pub(super) async fn wait(catalog: &Catalog) -> Result<(), AnyError> {
+pub(super) async fn wait(catalog: &Catalog, bookies: &RemoteBookies) -> Result<(), AnyError> {
     let mut shown = String::new();
     loop {
         let began = clock::now();
-        let status = Status::read(catalog).await?;
+        let status = Status::read(catalog, bookies).await?;
         if status.lacking == 0 {
             status.print();
             return Ok(());
@@ -49,15 +54,30 @@ pub(super) async fn wait(catalog: &Catalog) -> Result<(), AnyError> {
 }
 
 impl Status {
-    async fn read(catalog: &Catalog) -> Result<Status, AnyError> {
+    async fn read(catalog: &Catalog, bookies: &RemoteBookies) -> Result<Status, AnyError> {
         let (registered, mut status) = (catalog.registered().await?, Status::default());
         for member in catalog.store.children(&catalog.root.cookies()).await?.into_iter().map(BookieId) {
             status.nodes.insert(member.clone(), (registered.presence(&member), 0));
         }
         let marked = BTreeMap::from_iter(UnderReplication::new(catalog.store.clone(), &catalog.root).list().await?);
-        let mut ledgers = pin!(catalog.all().await?);
-        while let Some((ledger, metadata)) = ledgers.try_next().await? {
-            let mut lacks = marked.contains_key(&ledger);
+        // A separate bookie does not fill its gaps, so `--wait` must not wait for that.
+        let mut nodes = Vec::from_iter(catalog.store.children(broker::NODE_BROKERS).await?.into_iter().map(BookieId));
+        nodes.retain(|node| registered.presence(node) != Presence::Gone);
+        let (nodes, search) = (&nodes, &GapSearch::new(bookies));
+        let look = |(ledger, metadata): (LedgerId, LedgerMetadata)| async move {
+            let (mut has_gaps, mut unchecked) = (false, Vec::new());
+            for node in nodes {
+                match search.gaps(ledger, &metadata, node).await {
+                    Some(gaps) => has_gaps |= !gaps.is_empty(),
+                    None => unchecked.push(node.clone()),
+                }
+            }
+            Ok((ledger, metadata, has_gaps, unchecked))
+        };
+        let mut ledgers = pin!(catalog.all().await?.map_ok(look).try_buffer_unordered(CONCURRENT_LEDGERS));
+        while let Some((ledger, metadata, has_gaps, unchecked)) = ledgers.try_next().await? {
+            status.unchecked.extend(unchecked);
+            let mut lacks = has_gaps || marked.contains_key(&ledger);
             for bookie in BTreeSet::from_iter(metadata.segments.iter().flat_map(|segment| &segment.bookies)) {
                 lacks |= registered.presence(bookie) == Presence::Gone;
                 status.nodes.entry(bookie.clone()).and_modify(|(_, count)| *count += 1);
@@ -96,6 +116,11 @@ impl Status {
             cli_tools::print_line(&format!("{:width$}  {state:9}  {ledgers}", id.0));
         }
         cli_tools::print_line(&self.summary());
+        for node in &self.unchecked {
+            cli_tools::print_line(&format!(
+                "{node} does not list its entries from here, so those that it lacks are not counted"
+            ));
+        }
         if let count @ 1.. = self.deferred {
             cli_tools::print_line(&format!(
                 "{count} open ledgers have at least two replicas, and gain the rest when they are closed"

@@ -25,6 +25,7 @@
 //! - Which fragments of a ledger are missing: `fragments`; which bookies receive the copies: `replica_placement`.
 //! - Which ledger a worker tries next: `worker::candidates`; how long a ledger waits: `worker::deferrals`.
 //! - How a ledger gains or loses replicas when nodes join or leave: `widening` and `worker::resize`.
+//! - How a node gets the entries that it missed while it was away: `gaps`.
 //! - How large a batch of copies is, and when it is written: `worker::throttle`.
 //! - Markers and settings in the metadata store: `nodes`; ledger locks: `locks`. Their encoding is in
 //!   `bookkeeper_proto::under_replication`.
@@ -37,6 +38,7 @@ pub mod catalog;
 mod daemon;
 mod decommission;
 pub mod fragments;
+mod gaps;
 mod inspect;
 pub mod locks;
 pub mod nodes;
@@ -51,6 +53,7 @@ pub use bookies::Bookies;
 pub use catalog::{Catalog, CatalogError};
 pub use daemon::{Daemon, DaemonConfig};
 pub use decommission::{Decommission, DecommissionError, Survey};
+pub use gaps::{GapSearch, Gaps, fill_gaps};
 pub use inspect::inspect;
 pub use locks::Locks;
 pub use nodes::{NodeError, UnderReplication};

@@ -264,6 +264,12 @@ impl Bookie {
         self.reader.shared.counters.read_only.load(Ordering::Relaxed) != 0
     }
 
+    /// Identifies what the log is doing, or returns `None` if it is idle or closed.
+    pub(crate) fn work_in_progress(&self) -> Option<u64> {
+        let state = self.queue.lock();
+        (!state.is_idle && !state.is_closed).then_some(state.turn)
+    }
+
     /// See [`BookieReader::end`].
     pub fn end(&self) -> Option<LogEnd> {
         self.reader.end()

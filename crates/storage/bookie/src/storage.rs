@@ -323,6 +323,11 @@ impl Storage {
         self.shared.reader(ledger)?.list_entries(ledger)
     }
 
+    /// Returns a number for each directory whose log is not idle. It stays the same for as long as one write takes.
+    pub fn work_in_progress(&self) -> impl Iterator<Item = Option<u64>> {
+        self.shared.folders.iter().map(|folder| folder.bookie.work_in_progress())
+    }
+
     /// The end of the log of each directory that has one.
     pub fn log_ends(&self) -> Vec<crate::LogEnd> {
         self.shared.folders.iter().filter_map(|folder| folder.reader.end()).collect()

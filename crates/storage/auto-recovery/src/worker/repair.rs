@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bookkeeper_proto::{BookieId, DigestType, LedgerId, LedgerState, LedgersRoot};
+use bookkeeper_proto::{BookieId, DigestType, LedgerId, LedgerMetadata, LedgerState, LedgersRoot};
 use ledger::placement::Policy;
 use ledger::{BookieAccess, LedgerError, Ledgers, LedgersConfig, Quorums, Verify};
 use rand::rngs::StdRng;
@@ -21,6 +21,7 @@ use super::{Outcome, WorkerConfig};
 use crate::bookies::Bookies;
 use crate::catalog::{Catalog, CatalogError, Registered, VersionedMetadata};
 use crate::fragments::{Fragment, Presence, Repair, Takeover, bookie_at, with_takeovers};
+use crate::gaps::Gaps;
 use crate::inspect::inspect;
 use crate::nodes::{NodeError, UnderReplication};
 use crate::replica_placement::ReplicaPlacement;
@@ -35,8 +36,8 @@ const MAX_TRIES: usize = 32;
 
 /// Repairs ledgers of one cluster, one after the other.
 pub struct Repairer {
-    pub(super) catalog: Catalog,
-    pub(super) bookies: Arc<dyn Bookies>,
+    pub(crate) catalog: Catalog,
+    pub(crate) bookies: Arc<dyn Bookies>,
     pub(super) stats: Arc<Stats>,
     pub(super) policy: Policy,
     repairs_placement: bool,
@@ -165,6 +166,34 @@ impl Repairer {
             return Ok(done);
         }
         Ok(done)
+    }
+
+    /// Copies missing entries to the bookies that the metadata names for them, and returns their number.
+    pub(crate) async fn fill(
+        &mut self,
+        ledger: LedgerId,
+        metadata: &LedgerMetadata,
+        gaps: Gaps,
+    ) -> Result<usize, RepairError> {
+        let (sources, mut entries) = (self.catalog.registered().await?, 0);
+        let copier = Copier {
+            bookies: &*self.bookies,
+            sources: &sources,
+            stats: &self.stats.worker,
+            ledger,
+            metadata,
+            quorums: Quorums::of(metadata).ok_or(RepairError::BadQuorums)?,
+            batch_size: self.batch_size,
+            began: self.began,
+        };
+        for (fragment, missing) in gaps {
+            let (missing, target) = (Vec::from_iter(missing.iter()), bookie_at(metadata, fragment).clone());
+            let ascending = (0..missing.len()).map(|index| missing[index]);
+            let copied = copier.copy_entries(fragment, ascending, &target, &mut self.throttle).await;
+            let segment_at = metadata.segments[fragment.segment].first_entry.0;
+            entries += copied.map_err(|source| RepairError::Copy { segment_at, target, source: Box::new(source) })?;
+        }
+        Ok(entries)
     }
 
     /// Repairs the segments one after another; a failure does not stop later segments. `bookies` is the bookies that

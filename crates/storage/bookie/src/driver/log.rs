@@ -68,6 +68,7 @@ pub(super) async fn run(mut log: Box<Log>, queue: &Queue) {
     loop {
         log.run_timers();
         let mut waiting = queue.lock();
+        waiting.turn += 1;
         Counters::set(&reader.shared.counters.queue_bytes, waiting.bytes as u64);
         Counters::set(&reader.shared.counters.queue_requests, waiting.requests.len() as u64);
         if !waiting.requests.is_empty() {
@@ -126,6 +127,7 @@ pub(super) fn post_or_commit(queue: &Queue, adds: impl Iterator<Item = Request>)
         LogOwnership::Offered(mut log) if is_alone && log.can_commit_inline(&waiting) => {
             // Requests posted meanwhile must not wake the log thread, which could only wait for the log.
             waiting.is_idle = false;
+            waiting.turn += 1;
             let (batch, reader) = (log.take(&mut waiting), log.reader.clone());
             MutexGuard::unlocked(&mut waiting, || {
                 let _guard = PanicGuard { queue, reader: &reader };

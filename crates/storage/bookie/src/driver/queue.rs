@@ -30,6 +30,8 @@ pub(super) struct QueueState {
     pub(super) is_closed: bool,
     /// Whether the log thread sleeps and must be woken.
     pub(super) is_idle: bool,
+    /// Advances before each piece of work, on whichever thread it is done.
+    pub(super) turn: u64,
     /// Whether the log should do its deferred work (`tick`) although no request was posted.
     pub(super) wants_tick: bool,
     /// Which thread owns the log. A caller may borrow it to commit on its own thread.
@@ -55,6 +57,7 @@ impl Queue {
             max_bytes: config.queue_bytes,
             is_closed: false,
             is_idle: false,
+            turn: 0,
             wants_tick: false,
             log_ownership: LogOwnership::None,
         };

@@ -1,0 +1,147 @@
+//! Finds and fills the *gaps* of a bookie: entries that were confirmed without it while no spare bookie could replace it.
+//!
+//! The metadata still names the bookie for them, and the auditor looks only at the ends of a fragment. Filling a gap
+//! changes no metadata and acknowledges nothing to a writer, so it needs no lock, and the ledger may be open.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bookkeeper_proto::wire::Availability;
+use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerMetadata, LedgerState};
+use futures_util::{StreamExt as _, stream};
+use ledger::ErrorChain;
+use parking_lot::Mutex;
+use runtime::Backoff;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, info};
+
+use crate::bookies::Bookies;
+use crate::catalog::CONCURRENT_READS;
+use crate::fragments::{Fragment, all_fragments, bookie_at, entries_at};
+use crate::{CatalogError, RepairError, Repairer, UnderReplication};
+
+/// An entry that a bookie lacks for less than this is taken to be on its way there.
+const IN_FLIGHT: Duration = Duration::from_millis(200);
+
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The pause after a search is at least this many times as long as the search, up to [`LONGEST_PAUSE`].
+const PAUSE_FACTOR: u32 = 20;
+const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+
+/// The missing entries of each fragment that has some.
+pub type Gaps = Vec<(Fragment, Availability)>;
+
+/// One search through many ledgers.
+pub struct GapSearch<'a> {
+    bookies: &'a dyn Bookies,
+    /// The bookies that have not answered in time, which are not asked again.
+    silent: Mutex<BTreeSet<BookieId>>,
+}
+
+impl<'a> GapSearch<'a> {
+    pub fn new(bookies: &'a dyn Bookies) -> Self {
+        GapSearch { bookies, silent: Mutex::default() }
+    }
+
+    /// Returns `None` if the bookie does not tell what it has.
+    pub async fn gaps(&self, ledger: LedgerId, metadata: &LedgerMetadata, bookie: &BookieId) -> Option<Gaps> {
+        let mut members = BTreeSet::from_iter(metadata.segments.iter().flat_map(|segment| &segment.bookies));
+        if !members.remove(bookie) {
+            return Some(Gaps::new());
+        }
+        let mut others = Vec::new();
+        if !is_closed(metadata) {
+            for other in members {
+                others.extend(self.list(other, ledger).await);
+            }
+        }
+        if gaps(metadata, bookie, &self.list(bookie, ledger).await?, &others).is_empty() {
+            return Some(Gaps::new());
+        }
+        sleep(IN_FLIGHT).await;
+        Some(gaps(metadata, bookie, &self.list(bookie, ledger).await?, &others))
+    }
+
+    async fn list(&self, bookie: &BookieId, ledger: LedgerId) -> Option<Availability> {
+        if self.silent.lock().contains(bookie) {
+            return None;
+        }
+        let listed = timeout(LIST_TIMEOUT, self.bookies.entries_of(bookie, ledger)).await;
+        listed.inspect_err(|_| _ = self.silent.lock().insert(bookie.clone())).ok()?
+    }
+}
+
+/// Fills the gaps of one bookie. Never returns.
+pub async fn fill_gaps(mut repairer: Repairer, bookie: BookieId) {
+    let (mut backoff, mut complete) = (Backoff::from_millis(1000, 60_000), Vec::new());
+    loop {
+        backoff.wait().await;
+        let began = Instant::now();
+        let due = search(&repairer, &bookie, &mut complete).await.unwrap_or_else(|error| {
+            debug!(error = %ErrorChain(&error), "cannot look for entries that this bookie has missed; retrying");
+            Vec::new()
+        });
+        let pause = LONGEST_PAUSE.min(began.elapsed() * PAUSE_FACTOR);
+        for (ledger, metadata, gaps) in due {
+            match repairer.fill(ledger, &metadata, gaps).await {
+                Ok(entries) => info!(%ledger, entries, "copied the entries that this bookie had missed"),
+                Err(error) => info!(%ledger, error = %ErrorChain(&error), "cannot copy missed entries yet; retrying"),
+            }
+        }
+        sleep(pause).await;
+    }
+}
+
+/// `complete` is the sorted list of the closed ledgers that need not be looked at again.
+async fn search(
+    repairer: &Repairer,
+    bookie: &BookieId,
+    complete: &mut Vec<LedgerId>,
+) -> Result<Vec<(LedgerId, LedgerMetadata, Gaps)>, RepairError> {
+    let (catalog, search, mut due) = (&repairer.catalog, &GapSearch::new(&*repairer.bookies), Vec::new());
+    let settings = UnderReplication::new(catalog.store.clone(), &catalog.root);
+    if !settings.is_enabled().await? || !catalog.registered().await?.writable.contains(bookie) {
+        return Ok(due);
+    }
+    let (mut known, others): (Vec<_>, Vec<_>) =
+        catalog.ledgers().await?.into_iter().partition(|ledger| complete.binary_search(ledger).is_ok());
+    let look = |ledger: LedgerId| async move {
+        let Some(found) = catalog.find(ledger).await? else { return Ok(None) };
+        let gaps = search.gaps(ledger, &found.metadata, bookie).await;
+        Ok::<_, CatalogError>(gaps.map(|gaps| (ledger, found.metadata, gaps)))
+    };
+    let mut looks = stream::iter(others).map(look).buffer_unordered(CONCURRENT_READS);
+    while let Some(found) = looks.next().await {
+        match found {
+            Ok(Some((ledger, metadata, gaps))) if !gaps.is_empty() => due.push((ledger, metadata, gaps)),
+            Ok(Some((ledger, metadata, _))) if is_closed(&metadata) => known.push(ledger),
+            // The auditor reports unreadable metadata.
+            Ok(_) | Err(CatalogError::BadMetadata { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    known.sort_unstable();
+    *complete = known;
+    Ok(due)
+}
+
+/// Compares what `bookie` holds with what it should. An open ledger consists of what its other bookies hold.
+fn gaps(metadata: &LedgerMetadata, bookie: &BookieId, held: &Availability, others: &[Availability]) -> Gaps {
+    let mut bounded = metadata.clone();
+    if !is_closed(metadata) {
+        let ends = others.iter().flat_map(Availability::groups).map(|runs| runs.last + i64::from(runs.len - 1));
+        bounded.state = LedgerState::Closed { last_entry: ends.max().map_or(EntryId::NONE, EntryId), length: 0 };
+    }
+    let exists = |entry| is_closed(metadata) || others.iter().any(|other| other.contains(entry));
+    let is_missing = |entry: &EntryId| !held.contains(*entry) && exists(*entry);
+    all_fragments(&bounded)
+        .filter(|fragment| bookie_at(&bounded, *fragment) == bookie)
+        .map(|fragment| (fragment, Availability::of(entries_at(&bounded, fragment).filter(is_missing))))
+        .filter(|(_, missing)| missing.count() > 0)
+        .collect()
+}
+
+fn is_closed(metadata: &LedgerMetadata) -> bool {
+    matches!(metadata.state, LedgerState::Closed { .. })
+}
