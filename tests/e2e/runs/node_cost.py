@@ -1,7 +1,8 @@
 """Measures the servers' CPU time per message under the load of `hulse perf`: cargo xtask node-cost
 
 `nodes` is three nodes, `separate` is one broker with three bookies of --baseline, both with quorums of 3/3/2 on etcd,
-whose CPU time is not counted. The systems take turns, and each line has its ratio to the first system of the round.
+whose CPU time is not counted. `baseline` is a standalone server of --baseline. The systems take turns, and each line
+has its ratio to the first system of the round.
 """
 
 import argparse
@@ -11,6 +12,7 @@ import json
 import os
 import pathlib
 import signal
+import statistics
 import subprocess
 import tempfile
 import time
@@ -44,8 +46,8 @@ def started(name: str, folder: pathlib.Path, baseline: str) -> Iterator[System]:
             with mock.patch("cluster.BINARY", baseline), mock.patch("bookies.BINARY", baseline):
                 running = cleanup.enter_context(running_cluster(folder, bookies=3))
                 servers = [running.broker((3, 3, 2), metadataStoreSessionTimeoutMillis=30_000), *running.bookies]
-        elif name == "standalone":
-            servers = [Server(folder).start()]
+        elif name in ("standalone", "baseline"):
+            servers = [Server(folder, binary=baseline if name == "baseline" else BINARY).start()]
             cleanup.callback(servers[0].kill9)
         else:
             url, _, pids = name.partition("@")
@@ -120,18 +122,38 @@ def measure(system: System, case: str, options: argparse.Namespace) -> tuple[flo
     return cost, figures
 
 
+def compare_starts(baseline: str) -> None:
+    """Starts standalone servers on empty directories, and prints the medians."""
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as cleanup:
+        starts: dict[str, list[tuple[float, Server]]] = {baseline: [], BINARY: []}
+        for number, binary in enumerate(15 * list(starts)):
+            server = Server(pathlib.Path(folder, str(number)), binary=binary).start(wait=False)
+            cleanup.callback(server.kill9)
+            assert "is ready" in server.process.stdout.readline() and server.healthy()
+            starts[binary].append((time.monotonic() - server.started, server))
+            time.sleep(0.1)
+        time.sleep(3)
+        for binary, found in starts.items():
+            ready_ms = statistics.median(seconds for seconds, _ in found) * 1000
+            memory_mb = statistics.median(server.rss_mb() for _, server in found)
+            print(f"{binary}: healthy after {ready_ms:.1f} ms, {memory_mb:.1f} MB when idle")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="cargo xtask node-cost", description=__doc__)
     option = parser.add_argument
-    option("--systems", nargs="+", default=["separate", "nodes"], help="also `standalone`, or a running URL@PID+PID")
-    option("--cases", nargs="+", default=["rate", "full", "backlog"], choices=CASES)
-    option("--baseline", default=BINARY, help="the binary of `separate`")
+    option("--systems", nargs="+", default=["separate", "nodes"], help="also standalone, baseline or URL@PID+PID")
+    option("--cases", nargs="+", default=["rate", "full", "backlog"], choices=[*CASES, "idle"])
+    option("--baseline", default=BINARY, help="the binary of `separate` and `baseline`")
     option("--generator", default=BINARY, help="the binary for `hulse perf`")
     option("--scale", type=float, default=1, help="multiplies the number of messages")
     option("--rounds", type=int, default=2, help="the first rounds warm a JVM up")
     option("--system-calls", action="store_true", help="count them with strace, which distorts the other figures")
     options = parser.parse_args()
     for case in options.cases:
+        if case == "idle":
+            compare_starts(options.baseline)
+            continue
         with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as cleanup:
             systems = {
                 name: cleanup.enter_context(started(name, pathlib.Path(folder, str(number)), options.baseline))

@@ -1,5 +1,5 @@
 //! Starts a system in its production shape on this machine: every message goes to three logs, and is confirmed when two
-//! have it. Hulse and Pulsar run one broker, three bookies and ZooKeeper. Kafka runs three nodes, of which the first
+//! have it. Hulse and Pulsar run one broker, three bookies and ZooKeeper. Of three nodes, Hulse's or Kafka's, the first
 //! leads all partitions.
 
 use std::fs;
@@ -37,6 +37,30 @@ pub(crate) fn hulse(kind: Kind, binary: &str, settings: &[String]) -> Result<Ser
     let mut command = hulse("broker", &broker);
     command.args(settings.iter().flat_map(|setting| ["--set", setting]));
     Server::launch_after(companions, kind, resources, command)
+}
+
+/// Starts three nodes. Without the load balancer, the one that clients ask owns their topics.
+pub(crate) fn nodes(binary: &str, settings: &[String]) -> Result<Server, Failed> {
+    let binary = std::path::absolute(binary).map_err(failed)?;
+    let resources = ServerResources::new()?;
+    let (zookeeper, store) = zookeeper(&resources)?;
+    let node = |number: usize, [port, web, bookie]: [u16; 3]| {
+        let keys = format!(
+            "{} bookiePort={bookie} loadBalancerEnabled=false diskUsageThreshold=0.999 diskUsageWarnThreshold=0.999",
+            broker_settings(&store, port, web)
+        );
+        let line = format!("node --data-dir node-{number}");
+        let mut command = hulse_command(Command::new(&binary), &resources, &line, &keys);
+        command.args(settings.iter().flat_map(|setting| ["--set", setting]));
+        command
+    };
+    let mut companions = vec![zookeeper];
+    for number in 1..REPLICAS {
+        let ports = [resources.other_port()?, resources.other_port()?, resources.other_port()?];
+        companions.push(Companion::measured(node(number, ports), ports[2])?);
+    }
+    let first = node(0, resources.ports);
+    Server::launch_after(companions, Kind::Hulse, resources, first)
 }
 
 /// Starts Hulse on etcd, with every message confirmed by all bookies. `program` returns the command that runs the broker

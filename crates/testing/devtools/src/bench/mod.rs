@@ -180,6 +180,12 @@ impl Args {
         };
         let mut all = Vec::new();
         let mut add = |label: &str, source| all.push(ServerUnderTest { label: label.to_owned(), source });
+        if kinds.contains(&Kind::Nodes) && !self.replicated {
+            return Err(Failed("--servers nodes needs --replicated".to_owned()));
+        }
+        if kinds.contains(&Kind::Nodes) || self.replicated && kinds == suites::ALL {
+            add("Hulse nodes", ServerSource::Nodes { binary: run::release_binary()? });
+        }
         for named in &self.hulse {
             let (label, binary) = named.split_once('=').unwrap_or((named, named));
             add(label, ServerSource::Hulse { binary: binary.to_owned() });
@@ -189,7 +195,7 @@ impl Args {
                 Kind::Hulse if self.hulse.is_empty() => {
                     add("Hulse", ServerSource::Hulse { binary: run::release_binary()? })
                 }
-                Kind::Hulse | Kind::Running => {}
+                Kind::Hulse | Kind::Nodes | Kind::Running => {}
                 Kind::HulseKafka => {
                     add("Hulse, Kafka's protocol", ServerSource::HulseKafka { binary: run::release_binary()? })
                 }

@@ -26,6 +26,9 @@ pub(crate) enum ServerSource {
     Hulse {
         binary: String,
     },
+    Nodes {
+        binary: String,
+    },
     /// Hulse, with the clients of Kafka.
     HulseKafka {
         binary: String,
@@ -91,7 +94,7 @@ pub(crate) fn run(
 impl ServerSource {
     fn kind(&self) -> Kind {
         match self {
-            ServerSource::Hulse { .. } => Kind::Hulse,
+            ServerSource::Hulse { .. } | ServerSource::Nodes { .. } => Kind::Hulse,
             ServerSource::HulseKafka { .. } => Kind::HulseKafka,
             ServerSource::Floor => Kind::Floor,
             ServerSource::Java(kind) => *kind,
@@ -174,13 +177,14 @@ fn run_once(args: &Args, &CaseRun { case, source, .. }: &CaseRun, java: Option<&
     // Flush the previous run's writes, so that they do not slow down this run.
     run::command("sync", &[], &[])?;
     match source {
-        ServerSource::Hulse { binary } | ServerSource::HulseKafka { binary } => {
+        ServerSource::Hulse { binary } | ServerSource::HulseKafka { binary } | ServerSource::Nodes { binary } => {
             let mut settings = args.settings.clone();
             if let Some(Disturbance::Rollover { entries }) = case.disturbance {
                 settings.push(format!("managedLedgerMaxEntriesPerLedger={entries}"));
                 settings.push("managedLedgerMinLedgerRolloverTimeMinutes=0".to_owned());
             }
             let mut server = match args.replicated {
+                true if matches!(source, ServerSource::Nodes { .. }) => cluster::nodes(binary, &settings)?,
                 true => cluster::hulse(source.kind(), binary, &settings)?,
                 false => Server::hulse_as(source.kind(), std::process::Command::new(binary), &settings)?,
             };

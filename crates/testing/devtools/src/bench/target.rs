@@ -12,6 +12,8 @@ use crate::run::{Failed, failed};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(crate) enum Kind {
     Hulse,
+    /// Three `hulse node` processes; needs --replicated
+    Nodes,
     /// Hulse, through Kafka's protocol
     HulseKafka,
     /// The baseline server, which only receives, fsyncs and sends
