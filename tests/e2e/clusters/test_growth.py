@@ -1,6 +1,7 @@
 """A standalone server becomes the first node of a cluster. `HULSE_OLD_BIN` may name a release that runs that server."""
 
 import contextlib
+import json
 import os
 import pathlib
 import select
@@ -8,6 +9,7 @@ import shutil
 import socket
 import subprocess
 import tarfile
+import urllib.request
 
 import cluster
 import protocol_load
@@ -117,6 +119,27 @@ def test_a_function_of_an_earlier_release_goes_on_with_its_state(tmp_path):
             results = client.subscribe("golden-out", "fresh", initial_position=pulsar.InitialPosition.Earliest)
             client.create_producer("golden-in").send(b"third")
             until(lambda: results.receive(120_000).data() == b"third 3", what="the third result")
+
+
+@pytest.mark.parametrize("stage", ["moving", "node"])
+def test_golden_directories_open_with_their_store(tmp_path, monkeypatch, stage):
+    """`moving` is what `grow` has left. `node` is a lone node, whose cookie has a relative path and no address."""
+    with tarfile.open(E2E / "golden/nodes-1.tar.gz") as archive:
+        archive.extractall(tmp_path)
+    monkeypatch.chdir(tmp_path / stage)
+    with running_nodes(tmp_path / stage) as nodes:
+        for key, value, version in json.loads(pathlib.Path("etcd.json").read_text()):
+            url, body = f"http://127.0.0.1:{nodes.server.port}/v3/kv/put", json.dumps({"key": key, "value": value})
+            # Counters are the versions of keys.
+            for _ in range(version):
+                urllib.request.urlopen(url, body.encode(), timeout=120).close()
+        cookie = {"bookieId": "golden", "journalDirectory": "node0", "ledgerDirectories": "node0"}
+        (first,) = nodes.start(1, **(cookie if stage == "node" else {}))
+        second, _ = nodes.start(2)
+        assert "3 of 3 nodes are up; 0 of" in nodes.run("status", "--wait")
+        destroy(nodes, first)
+        assert second.get("/admin/v2/clusters") == ["golden"]
+        assert receive(second, "all", 3) == list(map(tuple, json.loads(pathlib.Path("ids.json").read_text())))
 
 
 def kill_at(command, store, text):

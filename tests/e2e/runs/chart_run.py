@@ -139,6 +139,14 @@ def check_installations(kubeconfig: str) -> None:
         cluster.apply("bookie.replicas=4", "--reuse-values")
         cluster.expect_pods(13, "demo")
 
+    nodes = Namespace(kubeconfig, "nodes")
+    nodes.apply(f"mode=nodes,{PROTOCOLS},protocols.externalDomain=test")
+    nodes.expect_pods(8, "default")
+    for values in ("mode=cluster", "mode=standalone", "metadata.store=zookeeper"):
+        nodes.expect_refusal(values)
+    nodes.apply("node.replicas=4", "--reuse-values")
+    nodes.expect_pods(9, "default")
+
     standalone = Namespace(kubeconfig, "standalone", quota="1Gi")
     notes = standalone.apply(f"resources.limits.memory=1Gi,{PROTOCOLS},replicaCount=2")
     assert "no effect: replicaCount" in notes, notes
