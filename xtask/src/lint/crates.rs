@@ -51,6 +51,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("replication", &["checksum", "pulsar-proto", "managed-ledger"]),
     ("broker-types", &["pulsar-proto", "policies", "authorization", "rate-limit"]),
     ("load-balancer", &["broker-types"]),
+    ("scalable", &["pulsar-proto", "broker-types"]),
     ("tenancy", &["pulsar-proto", "metadata", "managed-ledger", "policies", "rate-limit", "broker-types"]),
     ("packages", &["pulsar-proto", "bookkeeper-proto", "metadata", "ledger", "broker-types", "tenancy"]),
     ("schemas", &["bookkeeper-proto", "pulsar-proto", "metadata", "ledger", "broker-types", "tenancy"]),
@@ -94,6 +95,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "rate-limit",
             "broker-types",
             "packages",
+            "scalable",
             "schemas",
             "topics",
             "tenancy",
@@ -102,9 +104,15 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("peers", &["tls", "pulsar-proto", "metadata", "broker", "client"]),
     ("network", &["proxy-protocol", "tls", "connection-limit", "rate-limit", "authorization", "broker", "peers"]),
+    ("kafka-records", &["checksum", "pulsar-proto"]),
+    (
+        "gateway",
+        &["rate-limit", "pulsar-proto", "client", "authentication", "authorization", "broker", "kafka-records"],
+    ),
     (
         "pulsar-listener",
         &[
+            "gateway",
             "network",
             "tls",
             "connection-limit",
@@ -148,7 +156,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "metadata",
         ],
     ),
-    ("kafka-records", &["checksum", "pulsar-proto"]),
     ("kafka-groups", &[]),
     ("kafka-transactions", &[]),
     (
@@ -169,10 +176,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "kafka-transactions",
             "peers",
         ],
-    ),
-    (
-        "gateway",
-        &["rate-limit", "pulsar-proto", "client", "authentication", "authorization", "broker", "kafka-records"],
     ),
     (
         "web-console",
@@ -252,6 +255,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "tiered-storage",
             "policies",
             "broker-types",
+            "scalable",
             "schemas",
         ],
     ),
@@ -272,6 +276,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "functions-worker",
         &[
+            "bookkeeper-proto",
             "tls",
             "lenient-json",
             "http-client",

@@ -5,7 +5,7 @@ pub use crate::admin::TopicsMode;
 pub use crate::backlog_quotas::BacklogQuotaChecker;
 pub use crate::bookie_cluster::BookieCluster;
 pub use crate::delayed_messages::DelayedPage;
-pub use crate::deletion::{DeleteNodes, Deleted, DeletingNodes, Deletion, Deletions, DeletionsOf};
+pub use crate::deletion::{DeleteNodes, Deleted, DeletingNodes, Deletion, Deletions, DeletionsOf, DisposableSweep};
 pub use crate::fetching::{read_chunks, search_from};
 pub use crate::input_limits::{MAX_BATCH_MESSAGES, check_topic_properties};
 pub use crate::load_manager::{DecisionCount, HostSample, LoadExplanation, LoadManager, LoadManagerStats, Rebalancer};
@@ -56,6 +56,7 @@ pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader};
 pub use schemas::{Translator, subjects};
 pub use tenancy::{BookieInfo, BookieRacks};
 pub use tenant_budget::{Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget};
+pub use topics::mailbox::{Command, ConsumerCommand, Mailbox};
 pub use topics::{
     AccessMode, Ack, AckId, AckIds, AckRequest, CompactionStatus, ConsumerHandle, ConsumerSnapshot, DroppedPublish,
     Expiry, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, MigratedClient, NewConsumer,
@@ -63,6 +64,7 @@ pub use topics::{
     PropertyChanges, Publish, ReconnectHint, Redeliver, SHADOW_SOURCE, SeekTo, SubscriptionStart, SubscriptionType,
     TransactionalAck, unpinned,
 };
+pub use topics::{AckReceipt, SEQUENCE_PROBE};
 pub use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, ProducerSequence, ProducerState,
     Sequencing,

@@ -13,7 +13,7 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::TaskKind;
 use tokio::sync::{oneshot, watch};
-use topics::{Closer, ConsumerHandle, NewConsumer, NewProducer, ProducerCreated, ProducerHandle};
+use topics::{Closer, ConsumerHandle, Mailbox, NewConsumer, NewProducer, ProducerCreated, ProducerHandle};
 
 use crate::permission_checks::{AuthorizationError, Resource};
 use crate::publishing::Producer;
@@ -165,10 +165,27 @@ impl Session {
     pub async fn subscribe(&self, request: NewConsumer) -> Result<Consumer, BrokerError> {
         let access = Access::Consume { topic: request.topic.clone(), subscription: Some(request.subscription.clone()) };
         let (grant, closer) = self.grant_with_closer(access).await?;
+        if crate::streams::reads_in_order(&request) {
+            Box::pin(self.broker().subscribe_descendants(&request)).await?;
+        }
         let handle = grant.unless_revoked(self.broker().subscribe(request)).await?;
         // Nothing receives the closer if the session is not checked.
         let _ = closer.send(Closer::of_consumer(&handle));
         Ok(Consumer { grant, handle })
+    }
+
+    /// Returns a producer that posts to the caller's own mailbox instead of a shard's. It grants nothing: the caller
+    /// passes the messages on through producers of this session.
+    pub fn relayed_producer(&self, mailbox: Arc<Mailbox>, created: &ProducerCreated) -> Producer {
+        let handle = ProducerHandle { mailbox, topic: 0, producer: 0, closed: false };
+        Producer::new(handle, Grant(None), created, self.broker().config().max_message_bytes)
+    }
+
+    /// Like [`Self::relayed_producer`], for a consumer.
+    pub fn relayed_consumer(&self, mailbox: Arc<Mailbox>, request: &NewConsumer) -> Consumer {
+        let (consumer_id, outbox) = (request.consumer_id, Arc::clone(&request.outbox));
+        let handle = ConsumerHandle { mailbox, topic: 0, consumer: 0, consumer_id, outbox, closed: false };
+        Consumer { grant: Grant(None), handle }
     }
 
     /// Like [`Self::grant`]. A closer that is sent through the returned channel is used on revocation.

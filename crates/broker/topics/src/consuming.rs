@@ -20,7 +20,8 @@ use crate::producing::Peer;
 pub const RESUMING_READER: &str = "hulse.resuming";
 
 /// A key in the metadata of a consumer that subscribes from the first message when its topic is created again. While it
-/// has no backlog, it does not keep a [`DISPOSABLE_TOPIC`] from being deleted as inactive.
+/// has no backlog, it does not keep a [`DISPOSABLE_TOPIC`] from being deleted as inactive. If the value is not empty,
+/// that holds only on a subscription with the property of this name.
 pub const PASSIVE_CONSUMER: &str = "hulse.passive";
 
 /// The property of a topic that exists only because a message was sent to its name. Its value is the version, 1.
@@ -55,6 +56,8 @@ pub enum KeySharedMode {
     AutoSplit,
     /// Each consumer declares its hash ranges.
     Sticky,
+    /// All consumers declare the entry buckets of a segment, and the broker distributes those.
+    Buckets,
 }
 
 impl KeySharedMode {
@@ -62,7 +65,7 @@ impl KeySharedMode {
     pub fn name(self) -> &'static str {
         match self {
             KeySharedMode::AutoSplit => "AUTO_SPLIT",
-            KeySharedMode::Sticky => "STICKY",
+            KeySharedMode::Sticky | KeySharedMode::Buckets => "STICKY",
         }
     }
 }

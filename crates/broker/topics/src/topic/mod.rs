@@ -53,7 +53,7 @@ use tokio::sync::{mpsc, oneshot};
 use traces::Recorder;
 
 use self::fetching::Fetching;
-use self::followers::{Follower, Followers, is_reserved};
+use self::followers::{Follower, Followers};
 use self::idleness::{Activity, Idleness};
 use self::peeks::Peek;
 use self::properties::PendingChanges;
@@ -74,6 +74,7 @@ use crate::moves::MoveEnd;
 use crate::outbound::{OutboundBudget, Outboxes};
 
 pub(crate) use self::followers::compaction::{CompactedReader, CountedQuery, TrimmedBacklog};
+pub use self::followers::is_reserved;
 pub use self::followers::transactions::{from_txn_position, to_txn_position};
 pub use self::idleness::InactiveTopicDeletion;
 pub(crate) use self::latencies::NamespaceLatencies;
@@ -294,6 +295,7 @@ impl Topic {
                 topic.add_subscription(name.into(), cursor, true, properties, ctx);
             }
         }
+        topic.terminating = topic.is_sealed();
         topic.expect_resuming_readers(ctx);
         topic.take_over_queues(ctx.now.monotonic_ms);
         topic.tell_followers(ctx, Follower::open);
@@ -405,6 +407,10 @@ impl Topic {
             TopicRequest::OpenLog { keeps_offsets, reply } => self.open_log(keeps_offsets, reply, ctx),
             TopicRequest::Close { reply } => self.close(reply, ctx),
             TopicRequest::Touch { reply } => drop(reply.send(Ok(()))),
+            TopicRequest::WasInactive { duration, reply } => {
+                self.maintenance.idleness.add_earlier(duration);
+                drop(reply.send(Ok(())));
+            }
             TopicRequest::IsIdle { reply } => drop(reply.send(Ok(self.is_idle()))),
             TopicRequest::Stats { detail, reply } => self.query_stats(StatsQuery::Topic { detail, reply }, ctx),
             TopicRequest::InternalStats { reply } => self.query_stats(StatsQuery::Internal { reply }, ctx),
@@ -609,6 +615,7 @@ impl Topic {
         self.tick_resuming_readers(ctx);
         self.tick_traces(ctx.now.monotonic_us);
         self.continue_migration(ctx);
+        self.continue_sealing(ctx);
         self.note_idleness(ctx);
         self.report_unacked(ctx);
         self.expire_by_age(ctx);
@@ -679,6 +686,7 @@ impl Topic {
             State::DisconnectingProducers => {
                 self.state = State::Open;
                 self.disconnect_producers(ctx);
+                self.continue_sealing(ctx);
             }
             State::Draining { .. } if owes_receipts(&self.waiting) => {}
             State::Draining { replies, .. } => {

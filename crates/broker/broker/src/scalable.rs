@@ -1,0 +1,18 @@
+//! Scalable topics: their layouts in the metadata store, and the work of their controllers.
+//!
+//! The decisions are in the `scalable` crate. A segment is an ordinary topic, so no message passes through this module.
+
+pub use ::scalable::{Change, HashRange, Layout, MAX_BUCKETS, Segment, SegmentId, SegmentState};
+pub use broker_types::{AutoScalePolicy, ScalableConfig};
+
+pub(crate) use self::layouts::ScalableTopics;
+pub use self::layouts::{LayoutWatch, metadata_path, subscription_path};
+pub use self::upkeep::{NAMESPACE_POLICY, TOPIC_POLICY};
+
+mod controller;
+mod election;
+mod layouts;
+mod lifecycle;
+mod segments;
+mod subscriptions;
+mod upkeep;
