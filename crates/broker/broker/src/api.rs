@@ -65,7 +65,7 @@ pub use topics::{
 };
 pub use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, ProducerSequence, ProducerState,
-    Sequencing,
+    READS_TRIMMED, Sequencing,
 };
 pub use topics::{PASSIVE_CONSUMER, RESUMING_READER, Traffic, TrafficWatch, work_queue};
 pub use transactions::coordinator::{

@@ -15,6 +15,9 @@ use crate::mailbox::{Command, ConsumerCommand, Mailbox};
 use crate::outbound::{AckReceipt, Outbox};
 use crate::producing::Peer;
 
+/// A key in the metadata of a Shared consumer that also gets the messages which only the compacted ledger still has.
+pub const READS_TRIMMED: &str = "hulse.reads-trimmed";
+
 /// A key in the metadata of a non-durable consumer that subscribes again at its last position when it is closed. The
 /// topic keeps what it has not acknowledged, also while it moves.
 pub const RESUMING_READER: &str = "hulse.resuming";

@@ -81,6 +81,7 @@ mod topic;
 mod traffic;
 
 pub use self::closing::Closer;
+pub use self::consuming::READS_TRIMMED;
 pub use self::consuming::{
     Ack, AckId, AckIds, AckRequest, ConsumerHandle, ConsumerSnapshot, DISPOSABLE_TOPIC, Expiry, HashRange,
     InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, PASSIVE_CONSUMER, RESUMING_READER,

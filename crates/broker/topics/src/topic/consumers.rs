@@ -137,7 +137,9 @@ impl Topic {
             let sought = subscription.seek_target.take();
             subscription.compacted =
                 request.read_compacted.then(|| Box::new(CompactedReader::new(&request, mark_delete, sought)));
-            trimmed::joined(subscription, &mut self.ledger, ctx);
+        }
+        if subscription.consumers().is_empty() || trimmed::shares(&request) {
+            trimmed::joined(subscription, &request, &mut self.ledger, ctx);
         }
         let key = ctx.key();
         let slot = ctx.out.register(&request.outbox);

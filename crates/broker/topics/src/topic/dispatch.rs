@@ -153,6 +153,11 @@ fn dispatch(
         {
             return;
         }
+        if subscription.has_trimmed_backlog()
+            && let Source::Later = compaction.shared_source(subscription, &request, ctx)
+        {
+            return;
+        }
         let (from, scattered) = match request.kind {
             ReadKind::Next => (ledger.next_unacked(subscription.cursor, request.from), None),
             ReadKind::Replay => (request.from, subscription.scattered_positions(request.from, ctx.out)),

@@ -76,13 +76,12 @@ async fn start_offset(cx: &Cx, topic: &Topic, index: i32, group: &str) -> Result
     // The end is read first, so that a record that arrives meanwhile is not reported as finished.
     let offsets = cx.client.session.open_log(&partition).await?.offsets();
     let end = offsets.map_err(|error| Refusal::new(Code::NotLeaderOrFollower, error.to_string()))?.end;
-    let Some(oldest) = cx.broker().peek(&partition, group, 1).await? else { return Ok(Some(end)) };
+    // A peek does not see the records that only the compacted ledger has.
+    let unfinished = cx.shared.areas.share_groups.partitions.start(&partition, group);
+    let Some(oldest) = cx.broker().peek(&partition, group, 1).await? else { return Ok(unfinished.or(Some(end))) };
     let Some(last) = oldest.index else { return Ok(None) };
     let count = oldest.metadata.num_messages_in_batch.and_then(|count| u64::try_from(count).ok()).unwrap_or(1).max(1);
-    let entry = (last + 1).saturating_sub(count)..=last;
-    let in_entry =
-        cx.shared.areas.share_groups.partitions.start(&partition, group).filter(|start| entry.contains(start));
-    Ok(Some(in_entry.unwrap_or(*entry.start())))
+    Ok(unfinished.filter(|start| *start <= last).or(Some((last + 1).saturating_sub(count))))
 }
 
 async fn has_subscription(cx: &Cx, partition: &TopicName, name: &str) -> Result<bool, Refusal> {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use broker::api::{
     Ack, AckId, AckIds, AckRequest, Broker, ConsumerHandle, InitialPosition, NewConsumer, Outbox, Outgoing,
-    OutgoingMessage, Peer, Position, SubscriptionType, TopicName,
+    OutgoingMessage, Peer, Position, READS_TRIMMED, SubscriptionType, TopicName,
 };
 use parking_lot::Mutex;
 use pulsar_proto::PayloadBlock;
@@ -158,7 +158,7 @@ async fn subscribe(
         force_topic_creation: false,
         consumer_epoch: None,
         key_shared: Default::default(),
-        metadata: Default::default(),
+        metadata: [(READS_TRIMMED.to_owned(), String::new())].into(),
         schema: None,
         takes_any_schema: true,
         subscription_properties: Default::default(),

@@ -18,6 +18,7 @@
 mod cleaned;
 mod queries;
 mod reading;
+mod sharing;
 pub(in crate::topic) mod trimmed;
 
 use std::sync::{Arc, LazyLock};

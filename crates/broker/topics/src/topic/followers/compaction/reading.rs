@@ -191,7 +191,8 @@ pub(super) fn on_read(
 ) {
     let Some(subscription) = topic.consuming.reader(reader) else { return };
     // Any other result belongs to a read from before a rewind.
-    if subscription.reading != Some((from, ReadKind::Next)) {
+    let Some((_, kind)) = subscription.reading.filter(|(expected, _)| *expected == from) else { return };
+    if kind == ReadKind::Replay && subscription.compacted.is_some() {
         return;
     }
     subscription.reading = None;
@@ -201,10 +202,13 @@ pub(super) fn on_read(
         Err(error) => {
             tracing::warn!(topic = %topic.name, subscription = %subscription.name, error = %ErrorChain(&error),
                     "cannot read the compacted topic, trying again");
-            return subscription.read_failed(ReadKind::Next, ctx.now.monotonic_ms);
+            return subscription.read_failed(kind, ctx.now.monotonic_ms);
         }
     };
-    subscription.read_succeeded(ReadKind::Next);
+    subscription.read_succeeded(kind);
+    if subscription.trimmed.as_ref().is_some_and(|backlog| backlog.shared_from.is_some()) {
+        return super::sharing::deliver(subscription, (from, kind), batch.entries, topic.log, topic.traces, ctx);
+    }
     let Some(compacted_reader) = &mut subscription.compacted else { return };
     let end = compacted_reader.compacted.as_ref().map_or(from, |compacted| compacted.end.next_entry());
     compacted_reader.last_read = Some((batch.first, batch.entries.iter().map(|entry| entry.position).collect()));

@@ -14,7 +14,8 @@ use std::ops::Range;
 use bookkeeper_proto::LedgerId;
 use managed_ledger::{CursorId, Position};
 
-use super::CURSOR;
+use super::{CURSOR, CompactedReader};
+use crate::consuming::{NewConsumer, READS_TRIMMED, SubscriptionType};
 use crate::subscription::Subscription;
 use crate::topic::{ShardContext, TopicLog};
 
@@ -38,6 +39,8 @@ pub(crate) struct TrimmedBacklog {
     /// Increases whenever `ranges` changes.
     revision: u64,
     count: Option<Count>,
+    /// Where a Shared subscription reads on. Its own read position may already be in the log.
+    pub(super) shared_from: Option<Position>,
 }
 
 /// The number and estimated size of the compacted entries in a trimmed backlog.
@@ -164,19 +167,35 @@ pub(in crate::topic) fn is_tracked(subscription: &Subscription, log: &TopicLog) 
     subscription.durable && log.cursor_named(CURSOR).is_some()
 }
 
-/// Notes how the subscription's first consumer reads. The first one ever that reads compacted decides, by its initial
-/// position, whether the subscription has a trimmed backlog.
-pub(in crate::topic) fn joined(subscription: &mut Subscription, log: &mut TopicLog, ctx: &mut ShardContext<'_>) {
+/// Whether a consumer makes its Shared subscription read the trimmed backlog.
+pub(in crate::topic) fn shares(request: &NewConsumer) -> bool {
+    request.sub_type == SubscriptionType::Shared && request.metadata.contains_key(READS_TRIMMED)
+}
+
+/// Notes how the subscription's first consumer reads, or a later one that [`shares`]. The first one ever that reads
+/// compacted decides, by its initial position, whether the subscription has a trimmed backlog.
+pub(in crate::topic) fn joined(
+    subscription: &mut Subscription,
+    request: &NewConsumer,
+    log: &mut TopicLog,
+    ctx: &mut ShardContext<'_>,
+) {
     let Some(mark_delete) = log.mark_delete(subscription.cursor).filter(|_| is_tracked(subscription, log)) else {
         return;
     };
-    let is_read = subscription.compacted.is_some();
-    if let (None, Some(reader)) = (&subscription.trimmed, &subscription.compacted) {
-        subscription.trimmed.insert(Box::default()).restart(reader.begin(), after_trim(mark_delete, log));
+    let shared = shares(request).then(|| CompactedReader::new(request, mark_delete, None).begin());
+    let begin = subscription.compacted.as_ref().map(|reader| reader.begin()).or(shared);
+    let is_read = begin.is_some();
+    if let (None, Some(begin)) = (&subscription.trimmed, begin) {
+        subscription.trimmed.insert(Box::default()).restart(begin, after_trim(mark_delete, log));
     }
     if let Some(backlog) = subscription.trimmed.as_mut().filter(|backlog| backlog.is_read != is_read) {
         backlog.is_read = is_read;
         backlog.store(subscription.cursor, None, log, ctx);
+    }
+    let is_first = subscription.consumers().is_empty();
+    if let Some(backlog) = subscription.trimmed.as_mut().filter(|backlog| is_first || backlog.shared_from.is_none()) {
+        backlog.shared_from = shared.map(|_| Position::EARLIEST);
     }
 }
 
