@@ -192,7 +192,21 @@ def test_pulsars_compaction_runs_again_when_the_compacted_records_have_expired(c
     compact(clients, topic)
     reader = clients.pulsar().create_reader(f"{topic}-partition-0", pulsar.MessageId.earliest, is_read_compacted=True)
     assert reader.read_next(60_000).data() == b"2"
-    assert wire.read_all(topic, log_start(wire, topic)) == [(1, b"1"), (2, b"2")]
+    assert (log_start(wire, topic), wire.read_all(topic, 1)) == (1, [(1, b"1"), (2, b"2")])
+
+
+def test_pulsars_compaction_keeps_the_log_start(clients):
+    topic, wire = clients.topic(retention_ms="1"), clients.wire()
+    wire.produce(topic, keyed((b"a", b"0"), (b"b", b"1")))
+    until(lambda: log_start(wire, topic) == 2, what="the expiry")
+    clients.rest("PUT", f"{TOPICS}{topic}/subscription/keeps")
+    for _ in range(2):
+        wire.produce(topic, keyed((b"a", b"new")))
+        compact(clients, topic)
+        assert log_start(wire, topic) == 2
+        clients.rest("PUT", f"{TOPICS}{topic}/unload")
+        wire = clients.wire()
+        assert log_start(wire, topic) == 2
 
 
 def test_compaction_stops_at_an_open_transaction_and_drops_an_aborted_one(clients):

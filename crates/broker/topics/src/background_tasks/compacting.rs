@@ -60,6 +60,8 @@ pub(crate) struct CompactionResult {
     pub removed_messages: u64,
     /// The result of a cleaning, without its times.
     pub head: Option<Head>,
+    /// The offset of the first entry that was read, or 0 if it has none.
+    pub first_offset: u64,
 }
 
 /// An inclusive range of consecutive entries in one ledger.
@@ -125,9 +127,11 @@ impl CompactionJob {
             self.expire(plan, context).await?;
         }
         let mut first = FirstPass::new(self.rules);
+        let mut first_offset = None;
         let second = 'passes: loop {
             let mut source = InputReader::new(&self, context);
             while let Some(entries) = source.next().await? {
+                first_offset = first_offset.or_else(|| Some(entries.first()?.indexes().map_or(0, |all| all.start)));
                 if self.transactions.is_none() && entries.iter().any(|entry| entry.facts.is_transactional) {
                     self.read_transactions(context).await?;
                     first = FirstPass::new(self.rules);
@@ -151,10 +155,10 @@ impl CompactionJob {
             (Err(CompactingError::NotOpen(_)), Err(error)) => Err(error),
             (Err(error), _) | (_, Err(error)) => Err(error),
             (Ok((Summary { removed_messages, .. }, head)), Ok(_)) => {
-                let head = self.plan.map(|_| head);
+                let (head, first_offset) = (self.plan.map(|_| head), first_offset.unwrap_or(0));
                 let opened = compacted::open(ledgers, self.ledger, self.end).await;
                 opened
-                    .map(|ledger| CompactionResult { ledger, removed_messages, head })
+                    .map(|ledger| CompactionResult { ledger, removed_messages, head, first_offset })
                     .map_err(CompactingError::Previous)
             }
         };

@@ -180,7 +180,10 @@ impl Topic {
         let (cleaned_start, head) = self.followers.compaction.head().unzip();
         LogStatus {
             first: self.ledger.start(),
-            stored_start: self.stored_log_start().max(cleaned_start.filter(|start| *start > 0)),
+            stored_start: self
+                .stored_log_start()
+                .max(cleaned_start.filter(|start| *start > 0))
+                .max(self.followers.compaction.log_start),
             head,
             prefers_log: self.policies.log.is_some(),
             is_compacted: self.followers.compaction.has_ledger(),

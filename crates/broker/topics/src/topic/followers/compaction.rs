@@ -61,6 +61,10 @@ const OBSOLETE: &str = "hulse.obsoleteLedger.";
 /// although the log may still have entries there. This is a Hulse extension.
 const TRUNCATED: &str = "hulse.truncated";
 
+/// The prefix of the cursor property for [`Compaction::log_start`]. The value is the format version. This is a Hulse
+/// extension.
+const COMPACTED_FROM: (&str, i64) = ("hulse.compacted-from.", 1);
+
 /// The compaction state of a topic.
 pub(in crate::topic) struct Compaction {
     cursor: SystemCursor,
@@ -69,6 +73,8 @@ pub(in crate::topic) struct Compaction {
     is_requested: bool,
     latest: CompactedLedgerState,
     cleaning: Cleaning,
+    /// The log start of a Kafka topic when Pulsar's rules began to compact it. Trimming no longer tells it.
+    pub(in crate::topic) log_start: Option<u64>,
     obsolete: Vec<ObsoleteLedger>,
     /// Last-message-id requests that wait for the compacted ledger to be opened.
     waiting_queries: Vec<LastMessageQuery>,
@@ -132,6 +138,7 @@ impl Default for Compaction {
             is_requested: false,
             latest: CompactedLedgerState::None,
             cleaning: Cleaning::default(),
+            log_start: None,
             obsolete: Vec::new(),
             waiting_queries: Vec::new(),
             waiting_counts: Vec::new(),
@@ -288,7 +295,8 @@ impl Compaction {
             Step::Truncating(..) => None,
             Step::Idle | Step::AllocatingId | Step::RecordingId(_) | Step::Writing(..) => self.cleaning.head,
         };
-        reference.into_iter().chain(head.map(Head::to_property)).chain(obsolete).collect()
+        let start = self.log_start.map(|start| (format!("{}{start}", COMPACTED_FROM.0), COMPACTED_FROM.1));
+        reference.into_iter().chain(start).chain(head.map(Head::to_property)).chain(obsolete).collect()
     }
 
     /// The last compacted position. Later entries exist only in the log.
@@ -350,6 +358,8 @@ impl Compaction {
                     ctx.background_tasks.push(BackgroundTask::Open { ledger, mark_delete: stats.mark_delete });
                 } else if name == TRUNCATED && matches!(self.latest, CompactedLedgerState::None) {
                     self.latest = CompactedLedgerState::Open(Arc::new(CompactedLedger::truncated(stats.mark_delete)));
+                } else if let Some(start) = name.strip_prefix(COMPACTED_FROM.0) {
+                    self.log_start = start.parse().ok().filter(|_| ledger.0 == COMPACTED_FROM.1);
                 } else if name.starts_with(OBSOLETE) {
                     self.obsolete.push(ObsoleteLedger { ledger, held: None, is_deleting: false });
                 }
@@ -612,7 +622,12 @@ impl Compaction {
             (BackgroundTaskResult::Compacted(Ok(result)), Step::Writing(ledger, _))
                 if result.ledger.ledger == *ledger =>
             {
-                let CompactionResult { ledger: new, removed_messages: removed, mut head } = *result;
+                let CompactionResult { ledger: new, removed_messages: removed, mut head, first_offset } = *result;
+                if head.is_none() && topic.policies.log.is_some() {
+                    let start =
+                        if self.has_ledger() { self.cleaning.head.map(|old| old.start) } else { Some(first_offset) };
+                    self.log_start = self.log_start.max(start.filter(|start| *start > 0));
+                }
                 head.iter_mut().for_each(|head| head.finish(self.cleaning.head, ctx.now.unix_ms));
                 if self.cleaning.plan.is_some_and(|plan| new.end < plan.end) {
                     self.cleaning.pause(ctx);
