@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+import struct
 import time
 
 import pulsar
@@ -10,7 +11,7 @@ import pytest
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from hulse import free_port, until
-from kafka_records_wire import EARLIEST, LATEST, batch, keyed
+from kafka_records_wire import EARLIEST, LATEST, batch, keyed, string
 from kafka_support import SECONDS, error_code, kafka, result
 from test_kafka_records import TOPICS, Clients, clients, common, numbered, own, receive, send
 
@@ -311,6 +312,25 @@ def test_a_large_batch_keeps_its_offsets_through_a_crash_a_deletion_and_compacti
         send(producer, topic, value)
         end(SECONDS)
     assert wire.read_all(topic, 2, isolation=1) == [(6, values[5])]
+
+
+def test_a_size_limit_is_refused_or_works(own):
+    clients = own(maxMessageSize=100_000)
+    topic, wire = clients.topic(max_message_bytes="5000000"), clients.wire()
+    assert alter(clients, topic, max_message_bytes="90000000") == KafkaError.INVALID_CONFIG
+    values = [b"first", os.urandom(4_999_000)]
+    error, offset = wire.produce(topic, batch(*values))
+    assert (error, wire.delete_records(topic, offset + 1)) == (0, (0, 0))
+    assert alter(clients, topic, max_message_bytes="1000") == 0
+    assert clients.wire().read_all(topic) == list(enumerate(values, offset))
+
+
+def test_topics_are_created_with_the_version_that_faust_sends(clients):
+    wire, configs = clients.wire(), string("cleanup.policy") + string("compact")
+    topics = struct.pack(">i", 1) + string("old")
+    wire.send(19, 1, topics + struct.pack(">ihii", 1, 1, 0, 1) + configs + struct.pack(">i?", 30_000, False))
+    assert wire.answer().data == topics + struct.pack(">hh", 0, -1)
+    assert config(clients, "old", "cleanup.policy") == "compact"
 
 
 def test_the_limits_for_timestamps(clients):

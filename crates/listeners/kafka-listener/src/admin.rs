@@ -31,7 +31,7 @@ impl Area for Admin {
     type Connection = ();
 
     const APIS: &'static [Api] = &[
-        api!(CreateTopics, 2..=7, topics::create),
+        Api::raw(kafka_protocol::messages::ApiKey::CreateTopics, 1..=7, topics::serve_create),
         api!(DeleteTopics, 1..=6, topics::delete),
         api!(CreatePartitions, 0..=3, topics::add_partitions),
         api!(DescribeConfigs, 1..=4, configs::describe),

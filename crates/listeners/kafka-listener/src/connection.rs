@@ -26,7 +26,7 @@ use crate::sasl::{self, Admission};
 use crate::{Api, Areas, Body, Call, Client, ConnectionAreas, Cx, Reply, Shared, discovery};
 
 /// Kafka's default for `socket.request.max.bytes`. The memory limit may allow less.
-const MAX_REQUEST_BYTES: usize = 100 << 20;
+pub(crate) const MAX_REQUEST_BYTES: usize = 100 << 20;
 
 /// The length of the size field before a frame.
 const SIZE_FIELD: usize = 4;

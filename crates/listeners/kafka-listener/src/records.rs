@@ -29,6 +29,7 @@ mod producer_ids;
 mod queries;
 mod readers;
 mod reading;
+mod sizes;
 mod time_search;
 mod transactional;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use authorization::{Access, NamespaceOperation, Permission, PolicyName};
 use broker::api::{BrokerErrorKind, Resource};
+use bytes::Bytes;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
@@ -17,13 +18,29 @@ use kafka_protocol::messages::{
 
 use super::configs::{self, Described};
 use super::{invalid_request, outcome, remove_repeated, to_completion};
+use crate::area::serve_async;
 use crate::topic_config::{self, Configs, TOPIC_CONFIGS};
-use crate::{Code, Cx, Refusal, Topic, names, text};
+use crate::{Body, Call, Code, ConnectionState, Cx, Refusal, Reply, Topic, names, text};
 
 const DENIED: Code = Code::TopicAuthorizationFailed;
 const REPEATED: &str = "the request names the topic more than once";
 
-pub(super) async fn create(cx: Cx, mut request: CreateTopicsRequest) -> CreateTopicsResponse {
+/// Kafka 4 and the library have dropped version 1, but Faust sends it without asking if it runs on aiokafka 0.12. It is
+/// version 2 without the throttle time at the start of the response.
+pub(super) fn serve_create(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
+    let is_old = call.version == 1;
+    match serve_async(state, &Call { version: call.version.max(2), ..call }, body, create) {
+        Reply::Later(reply) if is_old => Reply::Later(Box::pin(async move {
+            match reply.await {
+                Reply::Now(Body::One(body)) => Reply::Now(Body::One(body.slice(size_of::<i32>()..))),
+                close => close,
+            }
+        })),
+        reply => reply,
+    }
+}
+
+async fn create(cx: Cx, mut request: CreateTopicsRequest) -> CreateTopicsResponse {
     let repeated = remove_repeated(&mut request.topics, |topic| topic.name.clone());
     let mut response = CreateTopicsResponse::default();
     for wanted in request.topics {
@@ -75,7 +92,7 @@ async fn create_one(
     for config in &wanted.configs {
         topic_config::set(&mut configs, TOPIC_CONFIGS, &config.name, config.value.as_deref())?;
     }
-    topic_config::check_change(&Configs::new(), &configs)?;
+    topic_config::check_change(&Configs::new(), &configs, cx.shared.largest_batch())?;
     let described = configs::of_new_topic(cx, &name, &configs).await?;
     if !validates_only {
         let shared = Arc::clone(&cx.shared);

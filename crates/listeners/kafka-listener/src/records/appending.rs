@@ -22,9 +22,6 @@ use super::partition::{Failure, MAX_OPENING, Partition, PartitionKey};
 use super::{in_background, transactional};
 use crate::{Code, Cx, Refusal, Topic};
 
-/// A batch may decompress to this many times `maxMessageSize`.
-const MAX_EXPANSION: usize = 4;
-
 /// The compressed batches of a larger request are converted in the background.
 const INLINE_COMPRESSED_BYTES: usize = 64 << 10;
 
@@ -52,6 +49,8 @@ pub(super) struct Target {
     next_sequence: AtomicU64,
     format: EntryFormat,
     codec: Option<Codec>,
+    /// What a batch may decompress to.
+    limit_bytes: usize,
 }
 
 /// The batch that a request has for one partition.
@@ -249,13 +248,14 @@ impl Target {
             next_sequence: AtomicU64::new(0),
             format: if topic.config.is_compacted { EntryFormat::Pulsar } else { records.entry_format },
             codec: topic.config.compression.and_then(|codec| codec.parse().ok()),
+            limit_bytes: cx.shared.produce_limit_bytes(&topic.config),
             topic,
         })
     }
 }
 
 /// Converts the batches that have all they need and take little time. Returns whether none is left.
-pub(super) fn prepare_now(parts: &mut [Part], max_message_bytes: usize) -> bool {
+pub(super) fn prepare_now(parts: &mut [Part]) -> bool {
     let request_bytes: usize = parts.iter().map(|part| part.bytes).sum();
     for part in parts.iter_mut() {
         let (Some(target), Some(header), Stage::Received { transaction, .. }) =
@@ -269,8 +269,8 @@ pub(super) fn prepare_now(parts: &mut [Part], max_message_bytes: usize) -> bool 
             continue;
         }
         // The time that the shard spends stays in proportion to the request. A batch that grows more is left.
-        let limit_bytes = part.bytes * if uses_codec { 32 } else { 4 };
-        let _ = part.convert(limit_bytes.min(MAX_EXPANSION * max_message_bytes));
+        let limit_bytes = target.limit_bytes.min(part.bytes * if uses_codec { 32 } else { 4 });
+        let _ = part.convert(limit_bytes);
     }
     !parts.iter().any(Part::is_received)
 }
@@ -297,22 +297,22 @@ pub(super) async fn prepare(request: Preparation, mut parts: Vec<Part>) -> Optio
         }
     });
     connect_all.await;
-    let max_message_bytes = request.cx.broker().config().max_message_bytes;
-    if prepare_now(&mut parts, max_message_bytes) {
+    if prepare_now(&mut parts) {
         return Some(parts);
     }
     in_background(move || {
-        convert_all(&mut parts, MAX_EXPANSION * max_message_bytes);
+        convert_all(&mut parts);
         parts
     })
     .await
 }
 
-/// Converts the remaining batches. Once they have decompressed to `limit_bytes` together, the client is asked to send
-/// the rest again, which bounds the time and the memory of one request.
-fn convert_all(parts: &mut [Part], limit_bytes: usize) {
+/// Converts the remaining batches. Once they have decompressed to the limit of one together, the client is asked to
+/// send the rest again, which bounds the time and the memory of one request.
+fn convert_all(parts: &mut [Part]) {
     let mut spent_bytes = 0;
     for part in parts.iter_mut().filter(|part| part.is_received()) {
+        let limit_bytes = part.target.as_ref().map_or(0, |target| target.limit_bytes);
         if spent_bytes >= limit_bytes {
             let message = format!("the batches of the request decompress to more than {limit_bytes} bytes");
             part.stage = Stage::failed(Failure::new(Code::RequestTimedOut, message));

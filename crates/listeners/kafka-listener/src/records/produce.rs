@@ -185,7 +185,7 @@ impl Producing {
                 for part in &mut request.parts {
                     part.target = self.by_key.get(&part.key).filter(|target| !target.topic.is_stale()).cloned();
                 }
-                if !prepare_now(&mut request.parts, state.shared.broker.config().max_message_bytes) {
+                if !prepare_now(&mut request.parts) {
                     let (transactional_id, timeout) = (request.transactional_id.clone(), request.timeout);
                     let (cx, outbox) = (state.cx(&request.call), Arc::clone(&self.outbox));
                     let preparation = Preparation { cx, outbox, transactional_id, timeout };

@@ -157,7 +157,7 @@ async fn delete(cx: &Cx, name: &StrBytes, index: i32, offset: i64) -> Result<u64
     // Any other negative offset is out of range as a large one is.
     let mut offset = if offset == LATEST { offsets.end } else { offset as u64 };
     if topic.config.split_above_bytes.is_some() && offset <= offsets.end {
-        offset = open.first_needed(offset).await.map_err(|error| open.refusal(&error))?;
+        offset = open.first_needed(&cx.shared, offset).await.map_err(|error| open.refusal(&error))?;
     }
     let start = open.log.delete_before(offset).await;
     start.map_err(|error| open.refusal(&error))

@@ -22,14 +22,8 @@ use super::prefixes::Prefixes;
 use crate::groups::OFFSETS_TOPIC;
 use crate::{Client, Code, Cx, Refusal, Shared, metrics};
 
-/// An entry, or a chunked message, may decompress to this many times `maxMessageSize`.
-const MAX_EXPANSION: usize = 8;
-
 /// Entries that decompress to more than this together are converted in the background.
 const INLINE_CODEC_BYTES: usize = 128 << 10;
-
-/// A batch that is larger than `maxMessageSize` is stored in fewer entries than this.
-const MAX_PIECES: usize = 32;
 
 /// A partition that is open for reading.
 pub(super) struct OpenLog {
@@ -54,7 +48,7 @@ pub(super) struct Read {
 
 /// Returns how entries are converted for a consumer.
 pub(crate) fn read_options(shared: &Shared, reads_zstd: bool) -> ReadOptions {
-    let limit_bytes = MAX_EXPANSION * shared.broker.config().max_message_bytes;
+    let limit_bytes = shared.fetch_limit_bytes();
     ReadOptions { codec: shared.areas.records.fetch_codec, reads_zstd, limit_bytes, value_prefix: None }
 }
 
@@ -133,9 +127,10 @@ impl OpenLog {
 
     /// Returns where the log must start for the records from `offset` on to stay readable. That is earlier if the batch
     /// before it has chunks of such a record.
-    pub(super) async fn first_needed(&mut self, offset: u64) -> Result<u64, FetchError> {
+    pub(super) async fn first_needed(&mut self, shared: &Shared, offset: u64) -> Result<u64, FetchError> {
         let (mut needed, mut end, mut batch, mut completed) = (offset, offset, None, Vec::new());
-        for _ in 0..MAX_PIECES {
+        // Any two pieces of a batch fill half an entry.
+        for _ in 0..4 * shared.fetch_limit_bytes() / shared.broker.config().max_message_bytes {
             let Some(before) = end.checked_sub(1) else { break };
             let entry = match search_from(&mut self.log, before).await {
                 Err(FetchError::OutOfRange(_) | FetchError::Unindexed(_)) => break,
