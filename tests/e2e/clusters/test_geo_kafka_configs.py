@@ -73,3 +73,18 @@ def test_a_region_that_is_added_later_gets_the_compacted_records(start):
         a.rest("DELETE", f"{geo.NAMESPACE}/replicatorDispatchRate")
         until(lambda: geo.caught_up(a.server, partition, "b"), SECONDS, "the copies")
         assert [value for _, value in b.wire().read_all(topic)] == [large, *numbered(31)]
+
+
+def test_a_new_topic_reaches_the_other_region_without_its_replicators(start):
+    ports = {name: free_port() for name in "ab"}
+    servers = [start(name, kafkaListeners=f"PLAINTEXT://127.0.0.1:{ports[name]}", kafkaNamespace="geo") for name in "ab"]
+    geo.join(servers)["a", "b"].cut()
+    a, b = (Clients(server, [ports[server.name]]) for server in servers)
+    with a.cleanup, b.cleanup:
+        a.rest("PUT", geo.path("local") + "/partitions?createLocalTopicOnly=true", 2)
+        a.rest("PUT", geo.path("rest") + "/partitions", 2)
+        a.topic(3, "kafka", retention_ms="7200000")
+        expected = {geo.topic("rest"), geo.topic("kafka")}
+        until(lambda: set(b.server.get(geo.path("partitioned"))) == expected, SECONDS, "the topics")
+        assert b.server.get(geo.path("kafka") + "/partitions")["partitions"] == 3
+        until(lambda: config(b, "kafka", "retention.ms") == "7200000", SECONDS, "the config")

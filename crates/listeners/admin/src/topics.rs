@@ -231,8 +231,20 @@ async fn partitions(State(admin): State<Admin>, Topic(topic): Topic, Query(query
     reply::json(admin.broker.partitioned_metadata(&topic).await?.unwrap_or_default())
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CreatePartitionsQuery {
+    #[serde(default, deserialize_with = "flag")]
+    create_local_topic_only: Option<bool>,
+}
+
 /// The body is a plain partition count, or the full metadata, which has its own content type.
-async fn create_partitions(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) -> Answer {
+async fn create_partitions(
+    State(admin): State<Admin>,
+    Topic(topic): Topic,
+    Query(query): Query<CreatePartitionsQuery>,
+    body: Bytes,
+) -> Answer {
     let metadata = match reply::body::<Value>(&body)? {
         Some(metadata @ Value::Object(_)) => lenient_json::from_value(metadata).map_err(Refusal::malformed)?,
         Some(count) => {
@@ -252,6 +264,9 @@ async fn create_partitions(State(admin): State<Admin>, Topic(topic): Topic, body
         with_code_for_count(error, StatusCode::NOT_ACCEPTABLE)
             .replace_status(StatusCode::TOO_MANY_REQUESTS, StatusCode::PRECONDITION_FAILED)
     })?;
+    if query.create_local_topic_only != Some(true) {
+        admin.broker.replication().copy_new_topic(&topic).await;
+    }
     reply::no_content()
 }
 

@@ -335,6 +335,7 @@ impl Shared {
             // Partitions that could not be opened yet are created by their first client.
             (Ok(topic), _) if topic.id == id => {
                 info!(topic = %name, partitions, "topic created by a Kafka client");
+                self.broker.replication().copy_new_topic(name).await;
                 Ok(topic)
             }
             (Ok(winner), _) => {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use broker_types::{Schema, is_system};
 use bytes::Bytes;
 use client::{Client, RawEvent, RawProducer, RequestError};
-use http_client::{Method, StatusCode};
 use ledger::ErrorChain;
 use managed_ledger::Position;
 use pulsar_proto::TopicName;
@@ -132,12 +131,8 @@ impl Replication {
             }
             (_, None) => {}
         }
-        let (rest, body) = match here {
-            0 => ("", String::new()),
-            _ => ("/partitions?createLocalTopicOnly=true", here.to_string()),
-        };
         // The replicators of all partitions try this at the same time.
-        let created = remote.call_topic(Method::PUT, &topic, rest, body, &[StatusCode::CONFLICT]).await;
+        let created = remote.create(&topic, here).await;
         let failed = created.err().map(|why| format!("{topic} does not exist there, and cannot be created: {why}"));
         match failed {
             Some(why) if here > 0 => Err(why),
