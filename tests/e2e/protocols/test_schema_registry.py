@@ -18,6 +18,8 @@ from confluent_kafka.schema_registry import (
     SchemaRegistryClient,
     SchemaRegistryError,
     header_schema_id_serializer,
+    record_subject_name_strategy,
+    topic_record_subject_name_strategy,
 )
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSerializer
@@ -291,6 +293,39 @@ def test_keys_reach_typed_consumers_as_text(server):
         message = consumer.receive(SECONDS * 1000)
         assert (message.partition_key(), message.value()) == (expected, TEA)
         assert message.properties() == {"__original_key": base64.b64encode(sent).decode()}
+
+
+def test_values_of_the_avro_schema_bytes_cross_in_both_directions(server):
+    class AvroBytes(pulsar.schema.Schema):
+        """Leaves the encoding to the test."""
+
+        encode = decode = staticmethod(bytes)
+
+    schema = AvroBytes(bytes, pulsar._pulsar.SchemaType.AVRO, "bytes", "AVRO")
+    sent = AvroSerializer(registry(server), '"bytes"')(b"\x02tea", VALUE)
+    produce(server.producer(), "t", [sent])
+    server.app.create_producer("t", schema=schema).send(b"\x08\x02tea")
+    assert received(subscribe(server, schema), 2) == [b"\x08\x02tea"] * 2
+    assert fetched(server, 2) == [sent] * 2
+
+
+@pytest.mark.parametrize("strategy", [record_subject_name_strategy, topic_record_subject_name_strategy])
+def test_subjects_that_are_named_after_records(server, strategy):
+    def serialized(text, value):
+        return AvroSerializer(registry(server), text, conf={"subject.name.strategy": strategy})(value, VALUE)
+
+    ask(server, "POST /subjects/t-common/versions", record(name="Unrelated"))
+    assert server.call("GET", TOPIC_SCHEMA)[0] == 404
+    wire, hot = Wire(server.kafka_port), TEA | {"note": "hot"}
+    assert wire.produce("t", batch(serialized(V1, TEA))) == (0, 0)
+    if strategy is record_subject_name_strategy:
+        ask(server, "POST /subjects/t-value/versions", V1)
+    consumer = subscribe(server, avro(V2))
+    assert received(consumer) == [TEA | {"note": "-"}]
+    refund = serialized(record(ID, ITEM, name="Refund"), TEA)
+    assert wire.produce("t", batch(serialized(V2, hot), refund)) == (0, 1)
+    assert received(consumer) == [hot]
+    assert base64.b64decode(consumer.receive(SECONDS * 1000).properties()["__untranslated_value"]) == refund
 
 
 def test_references_and_ids_in_headers(server):

@@ -84,9 +84,15 @@ pub fn schema_subjects(input: &[u8]) {
     let metadata = MessageMetadata { num_messages_in_batch: Some(batch.count() as i32), ..Default::default() };
     let unpack = |entry| Unpacked::new(entry, 1 << 20).expect("the batch is well-formed");
     let before = unpack(PayloadBlock::build(&metadata, &batch.finish()).into_bytes());
-    let ids = Ids { formats: [(1, format), (2, format)].into(), by_guid: Default::default(), last_id: 3 };
+    let ids = Ids {
+        formats: [(1, format), (2, format)].into(),
+        by_guid: Default::default(),
+        record_types: Default::default(),
+        last_id: 3,
+    };
     let targets = before.survey(&ids, &ids).written.into_iter().map(|written| Target {
         version: written.id.into(),
+        is_bytes: of_topic[written.id as usize - 1].as_ref().is_some_and(crate::avro::Avro::is_bytes),
         schema: of_topic[written.id as usize - 1].clone(),
         written,
     });

@@ -33,4 +33,4 @@ mod translation;
 
 pub use self::locators::{ledgers_of_locator, locator_of_entry, skip_subject_ids};
 pub use self::registry::{SchemaRegistry, SchemaRules};
-pub use self::translation::Translator;
+pub use self::translation::{Prefix, Translator};

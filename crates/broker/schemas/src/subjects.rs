@@ -5,6 +5,7 @@
 
 pub(crate) mod definition;
 mod index;
+mod record_names;
 pub(crate) mod store;
 #[cfg(test)]
 mod tests;

@@ -20,8 +20,9 @@ use pulsar_proto::TopicName;
 
 use self::entry::{Ids, Plan, Target, Unpacked, Written};
 use self::keys::KeySchema;
+use crate::avro::Avro;
 use crate::subjects::store::{ChangeWatch, Snapshot};
-use crate::subjects::{Format, Subjects, Visible, if_possible, subject_of};
+use crate::subjects::{Format, Subjects, if_possible, subject_of};
 
 /// An entry that is larger when decompressed is translated on another thread.
 const INLINE_BYTES: usize = 128 << 10;
@@ -53,8 +54,18 @@ struct Known {
     keys: Mutex<BTreeMap<i32, Option<Arc<KeySchema>>>>,
     /// The identifiers for which the index was read again in vain.
     missing: Mutex<BTreeSet<Vec<u8>>>,
-    versions: Mutex<BTreeMap<Written, Option<i64>>>,
-    prefixes: Mutex<BTreeMap<i64, Bytes>>,
+    /// Each with the result of [`Avro::is_bytes`].
+    versions: Mutex<BTreeMap<Written, Option<(i64, bool)>>>,
+    prefixes: Mutex<BTreeMap<i64, Prefix>>,
+}
+
+/// What Confluent's serializers put before a value.
+#[derive(Clone, Default)]
+pub struct Prefix {
+    /// Empty if the schema can have no id.
+    pub bytes: Bytes,
+    /// The prefix takes the place of the varint with which Pulsar's value begins.
+    pub replaces_length: bool,
 }
 
 impl Translator {
@@ -84,8 +95,8 @@ impl Translator {
         if self.has_no_subject() { None } else { entry::schema_version(entry) }
     }
 
-    /// Returns the bytes before a value of this schema version. They are empty if the version can have no id.
-    pub fn prefix(self: &Arc<Self>, version: i64) -> BoxFuture<'_, Result<Bytes, BrokerError>> {
+    /// Returns what goes before a value of this schema version.
+    pub fn prefix(self: &Arc<Self>, version: i64) -> BoxFuture<'_, Result<Prefix, BrokerError>> {
         Box::pin(async move {
             let known = self.known().await?;
             let cached = known.prefixes.lock().get(&version).cloned();
@@ -99,7 +110,8 @@ impl Translator {
                     "schema id",
                     async move { this.subjects.prefix(&this.topic, version).await },
                 );
-            let prefix = Bytes::from(task.await.map_err(|_| BrokerError::stopping())??.unwrap_or_default());
+            let bytes = Bytes::from(task.await.map_err(|_| BrokerError::stopping())??.unwrap_or_default());
+            let prefix = Prefix { bytes, replaces_length: self.is_bytes(version).await? };
             remember(&known.prefixes, MAX_CACHED, version, prefix.clone());
             Ok(prefix)
         })
@@ -148,12 +160,12 @@ impl Translator {
         }
         let (is_mixed, mut targets) = (found.written.len() > 1, Vec::new());
         for written in found.written {
-            let Some(version) = self.version(&known, &written).await? else { continue };
+            let Some((version, is_bytes)) = self.version(&known, &written).await? else { continue };
             let mut schema = None;
             if is_mixed && known.ids.format(written.id) != Some(Format::Json) {
                 schema = self.subjects.schemas.version(&self.topic.schema_id(), Some(version)).await?;
             }
-            targets.push(Target { written, version, schema: schema.map(|version| version.schema) });
+            targets.push(Target { written, version, is_bytes, schema: schema.map(|version| version.schema) });
         }
         let rewrite = move || Some(unpacked.rewrite(&known.ids, &known.key_ids, Plan { targets, keys, foreign }));
         self.run(if is_mixed { usize::MAX } else { size }, rewrite).await
@@ -184,13 +196,23 @@ impl Translator {
         ChangeWatch::new(&*self.subjects.store, &crate::storage::path_of(&self.topic.schema_id()))
     }
 
-    async fn version(&self, known: &Known, written: &Written) -> Result<Option<i64>, BrokerError> {
+    async fn version(&self, known: &Known, written: &Written) -> Result<Option<(i64, bool)>, BrokerError> {
         if let Some(version) = known.versions.lock().get(written) {
             return Ok(*version);
         }
         let version = Box::pin(self.subjects.topic_version(&self.topic, written.id, written.indexes.clone())).await?;
+        let version = match version {
+            Some(version) => Some((version, self.is_bytes(version).await?)),
+            None => None,
+        };
         remember(&known.versions, MAX_CACHED, written.clone(), version);
         Ok(version)
+    }
+
+    async fn is_bytes(&self, version: i64) -> Result<bool, BrokerError> {
+        let found = self.subjects.schemas.version(&self.topic.schema_id(), Some(version)).await?;
+        let Some(found) = found else { return Ok(false) };
+        self.run(found.schema.data.len(), move || Avro::is_bytes(&found.schema)).await
     }
 
     async fn run<T: Send + 'static>(
@@ -215,11 +237,15 @@ impl Translator {
     fn learn(&self, snapshot: &Snapshot) -> Arc<Known> {
         let index = &snapshot.index;
         let ids_of = |subject: &str| {
-            let versions = index.versions(subject, Visible::All).unwrap_or_default();
-            let schemas = versions.iter().filter_map(|version| index.schemas.get_key_value(&version.id));
+            let own = index.ids_with_record_names(subject);
+            let named = index.record_subjects(&self.topic).enumerate();
+            let named = named.flat_map(|(number, (_, versions))| versions.iter().map(move |one| (one.id, number)));
+            let record_types: BTreeMap<_, _> = named.filter(|(id, _)| !own.contains(id)).collect();
+            let schemas = own.iter().chain(record_types.keys()).filter_map(|id| index.schemas.get_key_value(id));
             Ids {
                 formats: schemas.clone().map(|(id, schema)| (*id, schema.format())).collect(),
                 by_guid: schemas.map(|(id, schema)| (schema.guid.clone(), *id)).collect(),
+                record_types,
                 last_id: index.last_id,
             }
         };

@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use broker_types::{Schema, SchemaType};
 
 use super::rewriting::take_size;
 use super::{Avro, Primitive, Shape, Type, take_long};
@@ -22,6 +23,14 @@ impl Avro<'_> {
         let Type::Primitive(Primitive::Bytes, definition) = &self.root else { return self.to_json(input) };
         let mut out = JsonText::for_input(input);
         bytes(input, definition, &mut out).map(|()| out.finish())
+    }
+
+    /// Whether Confluent's serializers leave out the length of the values of a topic's schema.
+    pub(crate) fn is_bytes(schema: &Schema) -> bool {
+        let tree = (schema.kind == SchemaType::Avro).then(|| Json::parse(&schema.data).ok()).flatten();
+        tree.as_ref()
+            .and_then(|tree| Avro::parse(tree).ok())
+            .is_some_and(|avro| matches!(avro.root, Type::Primitive(Primitive::Bytes, _)))
     }
 
     fn print(&self, kind: &Type<'_>, input: &mut &[u8], out: &mut JsonText, levels: usize) -> Option<()> {

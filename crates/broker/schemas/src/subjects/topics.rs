@@ -51,7 +51,8 @@ impl Subjects {
     /// deletion of its topic, and serializers do not register again.
     pub async fn restore(&self, topic: &TopicName) -> Result<bool, BrokerError> {
         let index = self.read_cached(&topic.namespace()).await?.index;
-        Ok(if_possible(self.copy_to_topic(topic, &index).await)?.is_some())
+        Ok(if_possible(self.copy_to_topic(topic, &index).await)?.is_some()
+            || if_possible(Box::pin(self.copy_record_subjects(topic, &index)).await)? == Some(true))
     }
 
     /// Returns whether a consumer's Protobuf message type is one of those in the latest version of the topic's subject.
@@ -72,6 +73,7 @@ impl Subjects {
         let draft = self.draft_of(topic).await?;
         // The versions must reach a new topic in their order, because its last one counts as the newest.
         if_possible(self.copy_to_topic(topic, &draft.index).await)?;
+        if_possible(Box::pin(self.copy_record_subjects(topic, &draft.index)).await)?;
         Ok(if_possible(self.copy(&draft, topic, id, Root::At(indexes)).await)?.flatten())
     }
 
@@ -155,7 +157,13 @@ impl Subjects {
         Ok(())
     }
 
-    async fn copy(&self, draft: &Draft, topic: &TopicName, id: i32, root: Root) -> Result<Option<i64>, SubjectError> {
+    pub(super) async fn copy(
+        &self,
+        draft: &Draft,
+        topic: &TopicName,
+        id: i32,
+        root: Root,
+    ) -> Result<Option<i64>, SubjectError> {
         let schema = self.resolved(draft, id).await?;
         let Some(copy) = self.compute(move || schema.for_topic(&root)).await?? else { return Ok(None) };
         // An adopted schema is not converted back, because the result may differ from the original.

@@ -22,7 +22,7 @@ use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::{CompressionType, KeyValue, MessageMetadata, SingleMessageMetadata};
 
 use super::keys::KeySchema;
-use crate::avro::{Avro, take_long, unify};
+use crate::avro::{Avro, put_long, take_long, unify};
 use crate::json::Json;
 use crate::subjects::Format;
 use crate::subjects::definition::native;
@@ -56,6 +56,8 @@ const MAX_INDEXES: i64 = 32;
 pub(crate) struct Ids {
     pub(crate) formats: BTreeMap<i32, Format>,
     pub(crate) by_guid: BTreeMap<Vec<u8>, i32>,
+    /// The ids that only a subject `TOPIC-RECORD` has, each with the number of that subject.
+    pub(crate) record_types: BTreeMap<i32, usize>,
     /// The highest id in the namespace.
     pub(crate) last_id: i32,
 }
@@ -81,6 +83,8 @@ pub(crate) struct Survey {
 pub(crate) struct Target {
     pub(crate) written: Written,
     pub(crate) version: i64,
+    /// See [`Avro::is_bytes`].
+    pub(crate) is_bytes: bool,
     /// Only in an entry with several schemas, and not for JSON, whose values any version reads.
     pub(crate) schema: Option<Schema>,
 }
@@ -124,6 +128,19 @@ pub(crate) fn untyped_bytes(entry: &Bytes) -> Option<usize> {
 pub(crate) fn schema_version(entry: &Bytes) -> Option<i64> {
     let block = PayloadBlock::parse(entry.clone()).ok()?;
     Some(i64::from_be_bytes(MetadataPeek::parse(block.metadata().ok()?).ok()?.schema_version?.try_into().ok()?))
+}
+
+impl Target {
+    /// Returns a value without a prefix as Pulsar's schemas encode it.
+    fn complete(&self, bare: Bytes) -> Bytes {
+        if !self.is_bytes {
+            return bare;
+        }
+        let mut value = Vec::new();
+        put_long(bare.len() as i64, &mut value);
+        value.extend_from_slice(&bare);
+        value.into()
+    }
 }
 
 impl Ids {
@@ -235,7 +252,7 @@ impl Unpacked {
         // Only values of the newest version's format and message type can share a version with it.
         let family = |target: &Target| {
             let root = target.schema.as_ref().and_then(native).map(|native| native.root_message_type_name);
-            (ids.format(target.written.id), root)
+            (ids.format(target.written.id), root, ids.record_types.get(&target.written.id).copied())
         };
         let newest = targets.first().map(family);
         targets.retain(|target| Some(family(target)) == newest);
@@ -262,7 +279,8 @@ impl Unpacked {
                 Value::Plain | Value::Unknown(_) => Some(value.clone()),
                 Value::Typed(written, bare) if let Some(at) = place(&written) => match &mut converted {
                     Some(values) => values.next().flatten().map(Bytes::from),
-                    None => (at == chosen || ids.format(written.id) != Some(Format::Avro)).then_some(bare),
+                    None => (at == chosen || ids.format(written.id) != Some(Format::Avro))
+                        .then(|| targets[at].complete(bare)),
                 }
                 .inspect(|_| single.properties.retain(|one| !VALUE_HEADER.contains(&one.key.as_str()))),
                 Value::Typed(..) | Value::Unusable => None,
@@ -287,7 +305,10 @@ impl Unpacked {
         let schemas = targets.iter().map(|target| target.schema.as_ref().filter(|one| one.kind == SchemaType::Avro));
         let schemas: Vec<_> = schemas.map(|schema| Some(&schema?.data[..])).collect::<Option<_>>()?;
         let values = self.messages().filter_map(|(metadata, value)| match ids.classify(&metadata, &value) {
-            Value::Typed(written, bare) => Some((targets.iter().position(|target| target.written == written)?, bare)),
+            Value::Typed(written, bare) => {
+                let at = targets.iter().position(|target| target.written == written)?;
+                Some((at, targets[at].complete(bare)))
+            }
             Value::Plain | Value::Unknown(_) | Value::Unusable => None,
         });
         let values: Vec<_> = values.collect();

@@ -15,7 +15,9 @@ impl Prefixes {
         for entry in entries {
             let Some(version) = translator.concerns_kafka(&entry.payload) else { continue };
             let prefix = translator.prefix(version).await.map_err(|error| FetchError::Storage(error.message))?;
-            prefixes.extend(ValuePrefix::new(&prefix).map(|prefix| (entry.first_offset, prefix)));
+            prefixes.extend(
+                ValuePrefix::new(&prefix.bytes, prefix.replaces_length).map(|prefix| (entry.first_offset, prefix)),
+            );
         }
         Ok(Prefixes(prefixes))
     }
