@@ -1,12 +1,18 @@
 """Kafka's share groups, with the Java client."""
 
+import contextlib
 import subprocess
 
 import languages
 import pulsar
 import pytest
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from hulse import until
-from kafka_support import kafka, produce  # noqa: F401
+from kafka_records_wire import Wire, keyed
+from kafka_share_wire import ShareSession
+from kafka_support import SECONDS, kafka, produce, result  # noqa: F401
+
+INVALID_RECORD_STATE = 121
 
 
 @pytest.fixture
@@ -59,8 +65,10 @@ def test_records_are_locked_released_and_finished(kafka, java):  # noqa: F811
     assert (ask("describe workers"), ask("type workers")) == ("Stable [[jobs-0]]", "Share")
     assert ask("offsets workers") == "jobs-0@5"
     assert ask("delete workers") == "GroupNotEmptyException"
+    # The client may have fetched them again by itself, so it must hold them for certain when it closes.
+    assert ask("poll first") == records(range(5, 10), 2)
     assert ask("close first") == ask("open second workers jobs") == "ok"
-    for delivery in range(2, 6):
+    for delivery in range(3, 6):
         assert ask("poll second") == records(range(5, 10), delivery)
         assert ask("acknowledge second rrrrr") == "ok"
     assert (subscription()["type"], subscription()["msgBacklog"]) == ("Shared", 0)
@@ -85,13 +93,50 @@ def test_records_are_locked_released_and_finished(kafka, java):  # noqa: F811
     server.start()
 
     # The lock of a consumer that stalls expires, and its late acknowledgement is refused.
-    assert ask("config workers share.record.lock.duration.ms 1000") == ask("open stalled workers jobs") == "ok"
-    assert ask("poll stalled") == records([13, 15], 1)
+    assert ask("config workers share.record.lock.duration.ms 1000") == "ok"
+    stalled = ShareSession(server, "workers", "jobs")
+    assert stalled.poll() == [(13, b"m13", 1), (15, b"m15", 1)]
     assert ask("config workers share.record.lock.duration.ms 60000") == ask("open third workers jobs") == "ok"
     assert ask("poll third") == records([13, 15], 2)
-    assert ask("acknowledge stalled aa") == "InvalidRecordStateException"
-    assert ask("acknowledge third aa") == ask("close third") == ask("close stalled") == "ok"
+    assert stalled.accept(13, 15) == INVALID_RECORD_STATE
+    stalled.wire.close()
+    assert ask("acknowledge third aa") == ask("close third") == "ok"
     assert ask("offsets workers") == "jobs-0@16"
 
     until(lambda: ask("describe workers") == "Empty []", what="the members have left")
     assert (ask("delete workers"), ask("type workers"), subscription()) == ("ok", "none", None)
+
+
+def test_a_new_group_gets_the_compacted_records(kafka):  # noqa: F811
+    server, path = kafka(), "/admin/v2/persistent/public/default/jobs-partition-0"
+    server.create_topic("jobs", config={"cleanup.policy": "compact"})
+    admin, wire = server.admin(), Wire(server.kafka_port)
+    earliest = ConfigEntry("share.auto.offset.reset", "earliest", incremental_operation=AlterConfigOpType.SET)
+    result(admin.incremental_alter_configs([ConfigResource("group", "workers", incremental_configs=[earliest])]))
+    for key in b"aabccd":
+        wire.produce("jobs", keyed((b"%c" % key, b"%c" % key)))
+    assert server.call("PUT", f"{path}/compaction")[0] == 204
+    until(lambda: server.get(f"{path}/internalStats")["totalSize"] == 0, SECONDS, "the trimming")
+
+    late = ShareSession(server, "latest", "jobs")
+    until(lambda: late.fetch(1, []) and "latest" in server.get(f"{path}/subscriptions"), what="the subscription")
+    wire.produce("jobs", keyed((b"e", b"e")))
+    assert late.poll() == [(6, b"e", 1)]
+
+    session = ShareSession(server, "workers", "jobs")
+    assert [session.poll(1)[0][:2] for _ in range(5)] == [(1, b"a"), (2, b"b"), (4, b"c"), (5, b"d"), (6, b"e")]
+    assert session.accept(1, 4) == 0
+    server.kill9()
+    server.start()
+
+    # A Pulsar consumer comes first, and leaves what it has been sent to the group.
+    with contextlib.closing(pulsar.Client(server.url)) as client:
+        consumer = client.subscribe("jobs", "workers", pulsar.ConsumerType.Shared)
+        assert consumer.receive(SECONDS * 1000).data() == b"e"
+        session = ShareSession(server, "workers", "jobs")
+        taken = session.fetch(500, [])[1]
+    while len(taken) < 3:
+        taken += session.poll()
+    assert sorted(taken) == [(2, b"b", 1), (5, b"d", 1), (6, b"e", 1)]
+    assert session.accept(2, 5, 6) == 0
+    assert server.get(f"{path}/stats")["subscriptions"]["workers"]["msgBacklog"] == 0
