@@ -67,7 +67,7 @@ pub use topics::{
 pub use topics::{AckReceipt, SEQUENCE_PROBE};
 pub use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, ProducerSequence, ProducerState,
-    Sequencing,
+    READS_TRIMMED, Sequencing,
 };
 pub use topics::{PASSIVE_CONSUMER, RESUMING_READER, Traffic, TrafficWatch, work_queue};
 pub use transactions::coordinator::{
