@@ -233,7 +233,7 @@ impl<S: Server> VerbContext<'_, S> {
 
     /// Returns the topics of the pattern's namespace whose full name matches the pattern.
     async fn matching(&mut self, pattern: &str) -> Result<Vec<String>, Failure> {
-        let topic = values::topic(pattern).map_err(Failure::Usage)?;
+        let topic = pulsar_proto::TopicName::parse(pattern).map_err(|error| Failure::Usage(error.to_string()))?;
         let wrong = |error| Failure::Usage(format!("cannot parse the regular expression: {error}"));
         let regex = regex::Regex::new(&format!("^(?:{topic})$")).map_err(wrong)?;
         let mut found = Vec::new();

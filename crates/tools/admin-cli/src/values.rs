@@ -211,7 +211,7 @@ impl Kind {
 }
 
 pub(crate) fn topic(text: &str) -> Result<TopicName, String> {
-    TopicName::parse(text).map_err(|error| error.to_string())
+    TopicName::parse(&cli_tools::stored_topic_name(text)).map_err(|error| error.to_string())
 }
 
 /// Converts a package name to the path `type/tenant/namespace/name[/version]`.

@@ -25,12 +25,14 @@ pub mod perf;
 mod rate_schedule;
 mod runtime;
 pub mod tokens;
+mod topic_argument;
 
 use cli_common::{connection_args, secret, terminal};
 
 pub use cli_common::{chain, sql};
 pub use options::{expand_program_name, long_options};
 pub use terminal::{ContentOutput, escape_value, print_error, print_line, shell_word};
+pub use topic_argument::stored_topic_name;
 
 #[cfg(test)]
 mod tests {

@@ -215,7 +215,7 @@ async fn subscribe(client: &Client, arguments: &Arguments) -> Result<Consumer, F
             let pattern = TopicPattern::parse(&arguments.topic);
             topics.patterns.push(pattern.map_err(|error| Failure::Usage(error.to_string()))?);
         }
-        false => topics.names.push(arguments.topic.clone()),
+        false => topics.names.push(crate::stored_topic_name(&arguments.topic)),
     }
     let defaults = ConsumerOptions::default();
     let options = ConsumerOptions {

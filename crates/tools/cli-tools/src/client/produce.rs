@@ -28,6 +28,7 @@ Examples:
   hulse client produce my-topic -m 7 --value-schema 'avro:\"int\"'")]
 pub struct Arguments {
     /// Topic: NAME, or persistent://TENANT/NAMESPACE/NAME
+    #[arg(value_parser = crate::topic_argument::parse)]
     topic: String,
     /// Messages to send, split at the separator; either this or --files must be given
     #[arg(short, long, value_name = "TEXT")]

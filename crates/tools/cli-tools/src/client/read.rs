@@ -22,6 +22,7 @@ Examples:
   hulse client read my-topic -m 12:0 -i -n 1       the message 12:0 itself")]
 pub struct Arguments {
     /// Topic: NAME, or persistent://TENANT/NAMESPACE/NAME
+    #[arg(value_parser = crate::topic_argument::parse)]
     topic: String,
     /// Start position: latest, earliest, or after the message LEDGER:ENTRY
     #[arg(short = 'm', long, value_name = "ID", default_value = "latest", allow_hyphen_values = true)]

@@ -34,7 +34,7 @@ pub enum Command {
 #[derive(Debug, Clone, Args)]
 struct Common {
     /// Topics: either --num-topics names, or one prefix for all of them (NAME-0, NAME-1, …)
-    #[arg(required = true, value_name = "TOPIC")]
+    #[arg(required = true, value_name = "TOPIC", value_parser = crate::topic_argument::parse)]
     topics: Vec<String>,
     /// Service URL of the cluster; for TLS: pulsar+ssl://HOST:PORT [default: brokerServiceUrl of the configuration
     /// file, else pulsar://localhost:6650]
