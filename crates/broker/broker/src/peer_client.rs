@@ -30,6 +30,16 @@ pub(crate) struct PeerClient {
     is_stopping: AtomicBool,
 }
 
+impl crate::Broker {
+    /// Repeats a step that may safely run twice while its bundle is between two owners, for up to 8 seconds.
+    pub async fn retry_while_moving<T, F: Future<Output = Result<T, BrokerError>>>(
+        &self,
+        step: impl Fn() -> F,
+    ) -> Result<T, BrokerError> {
+        self.inner().peers.retry_while_moving(step).await
+    }
+}
+
 impl PeerClient {
     /// If this is called twice, the first client is kept: both reach the same brokers.
     pub(crate) fn set(&self, peers: Arc<dyn PeerBrokers>) {

@@ -165,7 +165,10 @@ impl Network {
         question: &Question,
     ) -> Result<T, BrokerError> {
         let owner = Owner::other(&self.broker().lookup(topic).await?);
-        let answer = self.inspect(owner.as_ref(), question).await?;
+        let answer = self.inspect(owner.as_ref(), question).await;
+        // The topic has left since the lookup. A browser cannot follow a redirect, so the caller must ask again.
+        let answer =
+            answer.map_err(|error| if error.redirect_to.is_some() { unavailable(error.message) } else { error })?;
         answer.ok_or_else(|| unavailable(format!("the owner of {topic} does not serve {}", question.inspector)))
     }
 
@@ -208,7 +211,7 @@ impl Network {
         question: &'a Question,
     ) -> BoxFuture<'a, Result<Bytes, BrokerError>> {
         if let Some((peers, other)) = self.peers().zip(other) {
-            return Box::pin(async move { decode(peers.call(&SERVICE, other, &json_answer(question)?).await?) });
+            return Box::pin(async move { decode_answer(peers.call(&SERVICE, other, &json_answer(question)?).await?) });
         }
         let inspector = self.inspectors().lock().get(question.inspector.as_str()).and_then(Weak::upgrade);
         match inspector {
@@ -228,7 +231,8 @@ fn encode(answer: Result<Bytes, BrokerError>) -> Bytes {
     [&[code as u8][..], rest].concat().into()
 }
 
-fn decode(answer: Bytes) -> Result<Bytes, BrokerError> {
+/// Returns the JSON or the error that another broker has answered.
+pub fn decode_answer(answer: Bytes) -> Result<Bytes, BrokerError> {
     match answer.split_first() {
         Some((0, _)) => Ok(answer.slice(1..)),
         Some((code, message)) => {

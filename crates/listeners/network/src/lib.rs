@@ -46,7 +46,7 @@ pub use self::brokers::Opening;
 pub use self::counters::ListenerStats;
 pub use self::framing::{FrameTooLarge, Framing, SizePrefixed};
 pub use self::input::SMALL_FRAME;
-pub use self::inspection::{Answers, Inspector, Question, json_answer};
+pub use self::inspection::{Answers, Inspector, Question, decode_answer, json_answer};
 pub use self::listener::{Listener, LocalPort, Port, Protocol};
 pub use self::shared::{Lease, Network};
 pub use self::transport::{Closed, Intake, OUTPUT_HIGH_WATERMARK, QueuedItems, Transport};

@@ -46,11 +46,24 @@ async fn step(asked: Asked, verb: &'static str) -> Answer {
     if asked.network.broker().partitioned_metadata(&topic).await?.is_some() {
         return Err(Refusal::precondition(format!("{topic} is partitioned: ask each of its partitions")));
     }
-    let answer: Value = asked.network.inspect_owner(&topic, &question.with("topic", &topic)).await?;
+    let question = question.with("topic", &topic);
+    let ask = || asked.network.inspect_owner::<Value>(&topic, &question);
+    let answer = match verb {
+        // A step that failed may have published a copy, so the operator decides whether to go on.
+        "replay" => ask().await.map_err(with_way_out)?,
+        _ => asked.network.broker().retry_while_moving(ask).await?,
+    };
     let ids = Vec::from_iter(answer["messages"].as_array().into_iter().flatten().filter_map(|one| one["id"].as_str()));
     let mut response = reply::confidential_json(&answer)?;
     response.extensions_mut().insert(Viewed::Messages(ids.join(" ")));
     Ok(response)
+}
+
+fn with_way_out(error: BrokerError) -> BrokerError {
+    if error.kind != BrokerErrorKind::ServiceNotReady {
+        return error;
+    }
+    BrokerError::new(error.kind, format!("{}; replay again to continue with the letters that are left", error.message))
 }
 
 /// The Avro schemas of one topic, by version.

@@ -69,7 +69,7 @@ struct LoadedTopics {
 }
 
 /// What a broker tells the others: its loaded topics, and its alerts.
-type Figures = (Vec<(String, TopicSummary)>, OpenAlerts);
+pub(crate) type Figures = (Vec<(String, TopicSummary)>, OpenAlerts);
 
 /// All topics of some namespaces, loaded or not.
 struct NamespaceTopics {

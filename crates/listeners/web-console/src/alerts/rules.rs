@@ -104,7 +104,7 @@ impl OpenAlerts {
     pub(crate) fn merge(&mut self, other: OpenAlerts) {
         for (name, Cases { count, worst }) in other.0 {
             let cases = self.0.entry(name).or_default();
-            cases.count += count;
+            cases.count = cases.count.saturating_add(count);
             cases.worst.extend(worst);
             cases
                 .worst

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use authorization::DEAD_LETTER_SUBSCRIPTION;
 use broker::api::{
     Access, Ack, AckId, AckIds, BrokerError, BrokerErrorKind, Domain, Fetch, FetchedEntry, InitialPosition,
     IsolationLevel, LogHandle, Outbox, Peer, Position, PublishHeader, Session, TopicName, is_system,
@@ -25,7 +26,8 @@ use serde_json::{Value, json};
 use super::search::Turns;
 use super::{AvroSchemas, MAX_EXPANSION, MAX_SHOWN, preview, read_error, schema_version};
 
-/// The subscription that is an AMQP queue, and the one that the first replay creates on any other topic.
+/// The subscription that is an AMQP queue, and the one that the first replay creates on a topic that has neither
+/// this nor the subscription for the dead letters of a function or sink.
 const QUEUE_SUBSCRIPTION: &str = "defaultSubscription";
 const REPLAY_SUBSCRIPTION: &str = "hulse.replay";
 
@@ -135,10 +137,16 @@ impl Backlog {
     async fn open(gateway: &Gateway, question: &Question) -> Result<Backlog, BrokerError> {
         let (session, topic) = (gateway.broker().session(question.caller()), question.topic("topic")?);
         let log = session.inspect_log(&topic).await?;
-        let is_queue = gateway.broker().subscriptions(&topic).await?.iter().any(|name| name == QUEUE_SUBSCRIPTION);
-        let default = if is_queue { QUEUE_SUBSCRIPTION } else { REPLAY_SUBSCRIPTION };
+        let existing = gateway.broker().subscriptions(&topic).await?;
+        let exists = |name: &str| existing.iter().any(|one| one == name);
+        let keeping = [QUEUE_SUBSCRIPTION, DEAD_LETTER_SUBSCRIPTION].into_iter().find(|name| exists(name));
+        let default = keeping.unwrap_or(REPLAY_SUBSCRIPTION);
         let subscription = question.text("subscription").unwrap_or(default).to_owned();
         session.authorize(&Access::Consume { topic: topic.clone(), subscription: Some(subscription.clone()) }).await?;
+        // A mistyped name would replay all letters again, and leave a subscription that keeps the later ones.
+        if !exists(&subscription) && subscription != default {
+            return Err(refused(format!("{topic} has no subscription `{subscription:.300}`: correct it or create it")));
+        }
         let end = question.number("end")?.unwrap_or(u64::MAX).min(log.offsets().map_err(read_error)?.stable);
         let passed = question.number::<u32>("from")?.unwrap_or(0).into();
         Ok(Backlog { session, topic, subscription, log, passed, end, is_at_end: false, deadline: None })

@@ -23,6 +23,10 @@ const STEP_TIME: Duration = Duration::from_millis(250);
 const READ_BYTES: usize = 128 << 10;
 const READ_ENTRIES: usize = 256;
 
+/// A step pauses between reads, for up to this share of its time, so that publishes find an idle core and disk.
+const PAUSE: Duration = Duration::from_millis(1);
+const PAUSED_SHARE: f64 = 0.45;
+
 const MAX_TEXT_BYTES: usize = 1000;
 
 /// Bounds what all searches take from a broker: one read for each tenant, and one thread in all.
@@ -33,7 +37,7 @@ pub(crate) struct Turns {
 }
 
 /// A message matches if it meets all that are given.
-struct Criteria {
+pub(crate) struct Criteria {
     key: Option<String>,
     /// It occurs in the value, the key or a property, in any letter case.
     text: Option<Regex>,
@@ -82,6 +86,7 @@ pub(crate) async fn step(broker: &Broker, turns: &Turns, question: &Question) ->
         found: Vec::new(),
         unreadable: 0,
     };
+    let (began, mut paused) = (since_start(), Duration::ZERO);
     while !step.is_over() {
         let (offset, isolation) = (step.left.start, IsolationLevel::ReadUncommitted);
         let mut fetched = match log.scan(offset, READ_ENTRIES, READ_BYTES).await {
@@ -109,6 +114,11 @@ pub(crate) async fn step(broker: &Broker, turns: &Turns, question: &Question) ->
             step
         });
         step = searching.await.map_err(|_| BrokerError::stopping())?;
+        let now = since_start();
+        if paused < (now - began).mul_f64(PAUSED_SHARE) {
+            tokio::time::sleep(PAUSE).await;
+            paused += since_start() - now;
+        }
     }
     let next = (!step.left.is_empty()).then_some(step.left.start);
     Ok(
@@ -206,7 +216,7 @@ impl Step {
 }
 
 impl Criteria {
-    fn of(question: &Question) -> Result<Criteria, BrokerError> {
+    pub(crate) fn of(question: &Question) -> Result<Criteria, BrokerError> {
         let pattern = |name: &str, text: &str, alternative: &str| {
             let too_long = || Question::invalid(name, &format!("at most {MAX_TEXT_BYTES} bytes"));
             let text = Some(text).filter(|text| text.len() <= MAX_TEXT_BYTES).ok_or_else(too_long)?;
