@@ -212,12 +212,21 @@ def verdict(verb, ours, theirs):
     return "same fields" if re.search(MEASURED, verb) else "same", ""
 
 
+def grouped(rows):
+    """The table, with one row for the verbs of a group that have the same result and note."""
+    verbs = collections.defaultdict(list)
+    for name, (result, note) in sorted(rows.items()):
+        group, verb = name.split(" ", 1)
+        verbs[group, result, note].append(f"`{verb}`")
+    lines = (f"| `{group}` | {', '.join(names)} | {result} | {note} |\n" for (group, result, note), names in sorted(verbs.items()))
+    return "| group | verbs | result | note |\n|--|--|--|--|\n" + "".join(lines)
+
+
 def report(ours, theirs):
     rows = {verb: verdict(verb, ours[verb], theirs[verb]) for verb in ours} | {verb: ("not run", why) for verb, why in NOT_RUN.items()}
     counts = collections.Counter(result for result, _ in rows.values()).most_common() + [("all", len(rows))]
     sums = "".join(f"| {result} | {count} |\n" for result, count in counts)
-    table = "".join(f"| `{verb}` | {result} | {note} |\n" for verb, (result, note) in sorted(rows.items()))
-    PAGE.write_text(f"{HEAD}\n| result | verbs |\n|--|--|\n{sums}\n| verb | result | note |\n|--|--|--|\n{table}")
+    PAGE.write_text(f"{HEAD}\n| result | verbs |\n|--|--|\n{sums}\n{grouped(rows)}")
     print(sums, end="")
     assert "UNEXPLAINED" not in sums, f"see {PAGE}"
 

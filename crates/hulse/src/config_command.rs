@@ -102,6 +102,7 @@ mod tests {
             [Configuration](../operating/configuration.md) explains how to set keys.\nKeys marked with ↻ can be changed while a broker runs \
             (`hulse admin brokers update-dynamic-config`).\n"
             .to_owned();
+        let mut described = Vec::new();
         for (title, rows, changing) in [
             ("`hulse standalone` and `hulse broker`", both, DYNAMIC_KEYS),
             ("`hulse standalone` only", alone, &[]),
@@ -109,7 +110,18 @@ mod tests {
             ("`hulse bookie` and `hulse autorecovery`", known.rows(ProcessKind::Bookie), &[]),
             ("`hulse proxy`", known.rows(ProcessKind::Proxy), &[]),
         ] {
-            page += &format!("\n## {title}\n\n| Key | Default | Unit | Description |\n|--|--|--|--|\n");
+            page += &format!("\n## {title}\n\n");
+            // A key that has had several descriptions is repeated, because "above" would be ambiguous.
+            let (repeated, rows): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| {
+                described.iter().filter(|earlier: &&[&str; 4]| earlier[0] == row[0]).eq([row])
+                    && !changing.contains(&row[0])
+            });
+            if !repeated.is_empty() {
+                let keys = Vec::from_iter(repeated.iter().map(|row| row[0])).join("`, `");
+                page += &format!("These keys have the same default and meaning as above: `{keys}`.\n\n");
+            }
+            described.extend(rows.iter().copied());
+            page += "| Key | Default | Unit | Description |\n|--|--|--|--|\n";
             for [key, default, unit, meaning] in rows {
                 let mark = if changing.contains(&key) { " ↻" } else { "" };
                 let default = if default.is_empty() { String::new() } else { format!("`{default}`") };

@@ -39,12 +39,13 @@ Isolation POST /admin/v2/clusters/{cluster}/namespaceIsolationPolicies/{policyNa
 
 const HEAD: &str = "# REST endpoints
 
-This page lists all 655 REST endpoints of Apache Pulsar 4.0, each with the response of a broker with default settings to one
+This page covers all 655 REST endpoints of Apache Pulsar 4.0, each with the response of a broker with default settings to one
 well-formed request. A test generates it. The paths of the V1 admin API (`/admin/…` without a version) map to the same endpoints.
 See [Authorization](../security/rights.md) for the permission that each endpoint requires, and [REST](../messaging/rest.md) for publishing messages.
 
 An endpoint of an unsupported feature responds with 501 and names the feature. Functions, packages and transactions respond as they do
 in Pulsar when they are disabled. `{parts}` is a partitioned topic, `{new}` a new name, and `{spare}` an existing but unused resource.
+The paths below `non-persistent`, `source` and `sink` are listed only where they respond differently from `persistent`, `sources` and `sinks`.
 ";
 
 /// Sends the request in `line` and returns the status, and the body if it is JSON.
@@ -70,7 +71,8 @@ fn the_endpoints_page_is_current() {
         lines.extend(ENDPOINTS.lines().filter(|line| line.contains(one)).map(|line| line.replace(one, twin)));
     }
     assert_eq!(lines.len(), 655);
-    let (mut table, mut counts, mut unknown) = (String::new(), BTreeMap::new(), Vec::new());
+    let (mut responses, mut counts, mut unknown) =
+        (BTreeMap::<String, Vec<String>>::new(), BTreeMap::new(), Vec::new());
     with_fixture(BrokerConfig::default(), Settings { stop: Some(|| ()), ..Settings::default() }, async |fixture| {
         let config = fixture.admin.broker.config().clone();
         let changing =
@@ -121,12 +123,22 @@ fn the_endpoints_page_is_current() {
             let words: Vec<&str> = line.split([' ', '?']).collect();
             let reason = if kind == "feature disabled" { kind } else { reason.unwrap_or_default() };
             let answer = format!("{status} {}", reason.replace(&own[0].1, "t"));
-            table += &format!("| {} | `{}` | {} |\n", words[0], words[1], answer.trim_end());
+            responses.entry(words[1].to_owned()).or_default().push(format!("{} {}", words[0], answer.trim_end()));
         }
     });
+    let mut table = String::new();
+    for (path, own) in &responses {
+        let repeats = |(one, twin): &(&str, &str)| {
+            let original = path.replace(&format!("{twin}/"), &format!("{one}/"));
+            original != *path && responses.get(&original) == Some(own)
+        };
+        if !ALIASED_PREFIXES.iter().any(repeats) {
+            table += &format!("| `{path}` | {} |\n", own.join("; "));
+        }
+    }
     let sums: String = counts.iter().map(|(kind, count)| format!("| {kind} | {count} |\n")).collect();
     let page = format!(
-        "{HEAD}\n## Summary\n\n| Response | Endpoints |\n|--|--|\n{sums}\n## Endpoints\n\n| Method | Path | Response |\n|--|--|--|\n{table}"
+        "{HEAD}\n## Summary\n\n| Response | Endpoints |\n|--|--|\n{sums}\n## Endpoints\n\n| Path | Responses |\n|--|--|\n{table}"
     );
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/endpoints.md");
     if std::env::var_os("WRITE_DOCS").is_some() {

@@ -52,8 +52,13 @@ fn the_permissions_page_is_current() {
     declared.retain(|one| !one.path.starts_with("/admin/v2/non-persistent"));
     declared.sort_by(|a, b| (&a.path, a.method).cmp(&(&b.path, b.method)));
     let mut table = "| Method | Path | Required permission |\n|--|--|--|\n".to_owned();
-    for RouteDeclaration { method, path, permission, .. } in &declared {
-        table += &format!("| {} | `{path}` | {permission} |\n", if *method == "*" { "any" } else { method });
+    // The page says once that a GET reads a policy, and that other methods write it.
+    let required = |one: &RouteDeclaration| {
+        one.permission.to_string().trim_end_matches(if one.method == "GET" { " READ" } else { " WRITE" }).to_owned()
+    };
+    for same in declared.chunk_by(|a, b| a.path == b.path && required(a) == required(b)) {
+        let methods = Vec::from_iter(same.iter().map(|one| if one.method == "*" { "any" } else { one.method }));
+        table += &format!("| {} | `{}` | {} |\n", methods.join(", "), same[0].path, required(&same[0]));
     }
     let page = std::fs::read_to_string(PAGE).unwrap();
     let (before, rest) = page.split_once("<!-- routes -->\n").unwrap();
