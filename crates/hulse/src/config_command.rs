@@ -102,7 +102,7 @@ mod tests {
             [Configuration](../operating/configuration.md) explains how to set keys.\nKeys marked with ↻ can be changed while a broker runs \
             (`hulse admin brokers update-dynamic-config`).\n"
             .to_owned();
-        let mut described = Vec::new();
+        let mut described: Vec<[&str; 4]> = Vec::new();
         for (title, rows, changing) in [
             ("`hulse standalone` and `hulse broker`", both, DYNAMIC_KEYS),
             ("`hulse standalone` only", alone, &[]),
@@ -113,8 +113,7 @@ mod tests {
             page += &format!("\n## {title}\n\n");
             // A key that has had several descriptions is repeated, because "above" would be ambiguous.
             let (repeated, rows): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| {
-                described.iter().filter(|earlier: &&[&str; 4]| earlier[0] == row[0]).eq([row])
-                    && !changing.contains(&row[0])
+                described.iter().filter(|earlier| earlier[0] == row[0]).eq([row]) && !changing.contains(&row[0])
             });
             if !repeated.is_empty() {
                 let keys = Vec::from_iter(repeated.iter().map(|row| row[0])).join("`, `");

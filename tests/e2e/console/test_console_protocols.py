@@ -260,6 +260,7 @@ def test_the_verbs_of_mqtt_and_amqp(configured, closing):
     admin(server, "mqtt disconnect a")
     assert (names("clients"), names("sessions"), names("sessions --filter B")) == (["b", "c"], ["a", "b", "c"], ["b"])
     assert [names(f"sessions -t plant%2F{number}") for number in (1, 3)] == [["a", "b", "c"], []]
+    assert names("sessions -t plant/1") == ["a", "b", "c"]
     assert admin(server, "mqtt sessions -n 2")["more"]
     assert admin(server, "mqtt get-retained public/default plant/2")["value"] == "/w=="
     assert "without wildcards" in refusal(server, "mqtt delete-retained public/default plant/#")

@@ -1,8 +1,10 @@
 """Searching a topic, and replaying dead letters, with `hulse admin messages`."""
 
+import concurrent.futures
 import contextlib
 import datetime
 import json
+import subprocess
 import time
 
 import pulsar
@@ -72,6 +74,56 @@ def test_a_search_crosses_ledgers_and_reads_a_compacted_topic(server):
     admin(server, "topics compact t")
     until(lambda: server.get(f"{TOPICS}/t/compaction")["status"] == "SUCCESS")
     assert offsets("--key 6")[-1] == 796
+
+
+def test_a_search_follows_a_topic_that_is_unloaded(server):
+    assert server.call("PUT", f"{TOPICS}/t/subscription/keep")[0] == 204
+    for text in ("hay", "hay", "straw"):
+        assert (
+            server.call("POST", "/topics/persistent/public/default/t", {"messages": [{"payload": text}] * 900})[0]
+            == 200
+        )
+
+    def unload():
+        for _ in range(10):
+            server.get(f"{TOPICS}/t/search?limit=1")
+            assert server.call("PUT", f"{TOPICS}/t/unload")[0] == 204
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        unloading = pool.submit(unload)
+        while not unloading.done():
+            assert server.get(f"{TOPICS}/t/search?text=needle")["messages"] == []
+        unloading.result()
+
+
+def test_the_tools_take_names_with_slashes(server):
+    admin(server, "topics create-subscription plant/1 -s s")
+    admin(server, "topics create public/default/plant/1/temperature")
+    for line in ("produce plant/1 -m on", "read plant/1 -m earliest", "consume public/default/plant/1 -s s"):
+        command = [server.binary, "client", "--url", server.url, *line.split()]
+        assert line.startswith("produce") != ("content:on" in subprocess.check_output(command, text=True, timeout=120))
+    assert sorted(name.split("/")[-1] for name in server.get(TOPICS)) == ["plant%2F1", "plant%2F1%2Ftemperature"]
+    assert "cannot parse topic" in refusal(server, "topics delete -r plant/.*")
+
+
+def test_a_replay_empties_the_subscription_of_a_sink_and_creates_no_mistyped_one(server):
+    admin(server, "topics create-subscription plant/1 -s s")
+    admin(server, "topics create-subscription dead -s dead-letters")
+    assert (
+        server.call(
+            "POST",
+            "/topics/persistent/public/default/dead",
+            {"messages": [{"payload": "x"}], "valueSchema": '{"type":"BYTES"}'},
+        )[0]
+        == 200
+    )
+    assert "has no subscription `deadletters`" in refusal(
+        server, "messages replay dead --all --to plant/1 -s deadletters"
+    )
+    assert admin(server, "messages replay dead --all --to plant/1")["message"] == "Replayed: 1"
+    for topic, backlogs in (("dead", {"dead-letters": 0}), ("plant/1", {"s": 1})):
+        subscriptions = admin(server, f"topics stats {topic}")["subscriptions"]
+        assert {name: one["msgBacklog"] for name, one in subscriptions.items()} == backlogs
 
 
 def test_a_search_leaves_no_mark_that_keeps_an_inactive_topic(server):
