@@ -53,7 +53,7 @@ def test_sessions_follow_their_clients_between_brokers_and_outlive_one(store):
         second = [device(1, name, lasting=True) for name in CLIENTS]
         assert [each.expect(DISCONNECT)[0] for each in first] == [0x8E] * len(CLIENTS)
         assert all(each.was_present for each in second)
-        assert all(broker.metric("hulse_mqtt_sessions") > 0 for broker in brokers)
+        until(lambda: [broker.metric("hulse_mqtt_sessions") for broker in brokers] == [0, len(CLIENTS)])
         publishers = [device(0), device(1)]
         for qos, publisher in enumerate(publishers, 1):
             assert [publisher.publish(topic, f"{topic} {qos}", qos, retain=True) for topic in topics] == [0] * 6
@@ -101,6 +101,7 @@ def owner_and_other(store, **settings):
             port, address = listener()
             broker = store.broker(mqttListeners=address, **settings)
             broker.wire = lambda: cleanup.enter_context(contextlib.closing(Wire(port)))
+            broker.announce("connection lost")
             return broker
 
         owner = start()
