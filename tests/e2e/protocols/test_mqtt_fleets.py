@@ -305,6 +305,22 @@ def test_a_rule_stores_many_names_in_one_topic_and_keeps_their_order(mqtt):
     until(lambda: server.metric("hulse_mqtt_retained_messages") == 0)
 
 
+def test_a_fleet_s_messages_of_any_size_arrive_also_if_their_connections_close_at_once(mqtt):
+    server = mqtt(mqttTopicMappings="s/#=fleet")
+    reader, sensors, sizes = server.device(), [server.wire().connect("") for _ in range(6)], (1, 2, 502, 503, 504, 9000)
+    for sensor in sensors:
+        sensor.send(publish_packet("s/1", b"", 1))
+        sensor.expect(PUBACK)
+    # From 500 connections on, the messages that follow a pause are gathered.
+    assert [server.wire().connect("").code for _ in range(500)] == [0] * 500
+    reader.subscribe("s/#")
+    for sensor, size in zip(sensors, sizes, strict=True):
+        sensor.send(publish_packet("s/1", bytes(size), 0))
+        if size > 1:
+            sensor.close()
+        assert reader.take(1)[0].payload == bytes(size)
+
+
 def test_sessions_keep_their_backlog_when_a_rule_is_added(mqtt):
     server, filters = mqtt(), {"exact": "s/1", "wildcard": "s/+"}
     for name, text in filters.items():

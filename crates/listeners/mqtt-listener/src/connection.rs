@@ -50,6 +50,10 @@ const MAX_UNREAD_ANSWERS: u32 = 65_536;
 /// A publisher that was silent for this long counts as quiet when its thread is chosen.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// With this many connections, the message of a quiet publisher waits for the timer's next millisecond. A fleet's
+/// messages arrive one by one, and most would otherwise get a commit of their own, which costs more than all the rest.
+const FLEET_CONNECTIONS: u64 = 500;
+
 /// How often buffers and unused producers are freed.
 const TICK: Duration = Duration::from_secs(30);
 
@@ -67,6 +71,8 @@ pub(crate) struct Connection {
     now_ms: u64,
     last_heard: Instant,
     next_tick: Instant,
+    /// Set while input waits for that of other connections; see [`FLEET_CONNECTIONS`].
+    gathering: Option<Pin<Box<Sleep>>>,
     unread_answers: u32,
     request: Option<Request>,
     parked: Option<Box<Packet>>,
@@ -204,6 +210,7 @@ impl Connection {
             now_ms: now_ms(),
             last_heard: Instant::now(),
             next_tick: Instant::now() + TICK,
+            gathering: None,
             unread_answers: 0,
             request: None,
             parked: None,
@@ -287,7 +294,7 @@ impl Connection {
 
     /// Does everything that needs no waiting.
     fn work(&mut self, session: &mut Session) {
-        self.now_ms = now_ms();
+        (self.now_ms, self.gathering) = (now_ms(), None);
         while let Some(event) = self.links.next_event() {
             match event {
                 LinkEvent::Published { token, bytes, result, .. } => self.on_published(token, bytes, result.map(drop)),
@@ -321,7 +328,10 @@ impl Connection {
 
     /// Ready when [`Self::work`] may have something to do.
     fn poll(&mut self, session: &mut Session, timer: Pin<&mut Sleep>, cx: &mut Context<'_>) -> Poll<()> {
-        let mut has_news = self.poll_socket(session, cx);
+        let mut has_news = self.gathering.is_none() && self.poll_socket(session, cx);
+        if let Some(gathering) = &mut self.gathering {
+            return gathering.as_mut().poll(cx);
+        }
         if let Poll::Ready(durable) = session.journal.poll(cx) {
             match durable {
                 Some(changes) => self.apply(session, Event::Durable { changes }),
@@ -420,6 +430,9 @@ impl Connection {
             let before = std::mem::replace(&mut self.last_heard, Instant::now());
             if intake == Intake::Publishes && self.last_heard - before >= PAUSE && self.feeds.is_unused() {
                 self.transport.note_pause();
+                if self.shared.counters.connected.load(Relaxed) >= FLEET_CONNECTIONS {
+                    self.gathering = Some(Box::pin(sleep_until(self.last_heard)));
+                }
             }
         }
         if matches!(read, Poll::Ready(Err(_))) {

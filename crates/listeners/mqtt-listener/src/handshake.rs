@@ -85,6 +85,8 @@ impl Arrival {
 }
 
 impl Framing for Packets {
+    const TINY_BLOCK: usize = 512;
+
     #[inline]
     fn frame_len(received: &[u8]) -> Option<usize> {
         mqtt_proto::packet_len(received)

@@ -2,6 +2,10 @@
 
 /// Tells the length of a frame from its first bytes.
 pub trait Framing: 'static {
+    /// If not 0, a connection whose last read has taken at most half of this many bytes reads into a block of this
+    /// size. Allocating a usual block and copying out of it costs more than handling a sensor's message.
+    const TINY_BLOCK: usize = 0;
+
     /// Returns the length of the frame at the start of `received`, including its header. Returns `None` until enough
     /// of the header has arrived.
     fn frame_len(received: &[u8]) -> Option<usize>;

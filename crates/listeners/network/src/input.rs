@@ -25,12 +25,20 @@ pub(crate) struct Input<F> {
     /// The current block size in bytes. A block is one allocation that the socket is read into.
     block: usize,
     read_since_tick: bool,
+    /// See [`Framing::TINY_BLOCK`].
+    was_read_tiny: bool,
     framing: PhantomData<fn() -> F>,
 }
 
 impl<F: Framing> Input<F> {
     pub(crate) fn new() -> Self {
-        Self { bytes: BytesMut::new(), block: SMALL_BLOCK, read_since_tick: false, framing: PhantomData }
+        Self {
+            bytes: BytesMut::new(),
+            block: SMALL_BLOCK,
+            read_since_tick: false,
+            was_read_tiny: false,
+            framing: PhantomData,
+        }
     }
 
     /// Length of the first frame in the buffer, including its header. `None` until that has been received.
@@ -59,7 +67,9 @@ impl<F: Framing> Input<F> {
         let held = self.bytes.len();
         let missing = self.front_frame_len().map_or(0, |frame| self.next_step(frame));
         let spare = self.bytes.capacity() - held;
-        if spare < missing.max(self.block / 4) {
+        if F::TINY_BLOCK > 0 && self.was_read_tiny && held == 0 {
+            self.bytes.reserve(F::TINY_BLOCK);
+        } else if spare < missing.max(self.block / 4) {
             self.bytes.reserve(missing.max(self.block));
         }
     }
@@ -68,6 +78,9 @@ impl<F: Framing> Input<F> {
     /// in bytes, that one connection may use.
     pub(crate) fn on_read(&mut self, read: usize, spare: usize, share: usize) {
         self.read_since_tick = true;
+        if F::TINY_BLOCK > 0 {
+            self.was_read_tiny = read <= F::TINY_BLOCK / 2;
+        }
         let largest = share.clamp(SMALL_BLOCK, LARGE_BLOCK);
         if read == spare && spare >= SMALL_BLOCK / 4 {
             self.block = (2 * self.block).min(largest);
@@ -80,7 +93,8 @@ impl<F: Framing> Input<F> {
     /// Copies a small amount of input out of its block. A published message would otherwise pin the whole block until
     /// it is durable, and a thousand occasional publishers would pin a thousand blocks.
     pub(crate) fn compact(&mut self) {
-        if self.block == SMALL_BLOCK && self.bytes.len() <= SMALL_BLOCK / 4 {
+        let is_tiny = F::TINY_BLOCK > 0 && self.bytes.capacity() == F::TINY_BLOCK;
+        if !is_tiny && self.block == SMALL_BLOCK && self.bytes.len() <= SMALL_BLOCK / 4 {
             self.bytes = BytesMut::from(&self.bytes[..]);
         }
     }
