@@ -7,7 +7,7 @@ import pulsar
 import pytest
 from harness import E2E
 from hulse import until
-from mqtt_support import DISCONNECT, PINGRESP, PUBACK, SECONDS, Device, Will, admin_path, packet, publish_packet
+from mqtt_support import DISCONNECT, PINGRESP, PUBACK, SECONDS, SUBACK, Device, Will, admin_path, packet, publish_packet
 from test_authentication import token
 from test_mqtt import crash, guarded, mqtt, subscriptions
 
@@ -227,6 +227,20 @@ def test_a_subscriber_never_keeps_an_outdated_retained_message(mqtt, qos):
                 pass
             wire.close()
             publisher.read()
+
+
+def test_a_message_that_is_retained_after_the_suback_arrives_once(mqtt):
+    server = mqtt()
+    publisher, slow = server.device(), server.wire().connect("slow", extra=b"\x21\0\1")
+    for name in ("a/1", "a/2"):
+        publisher.publish(name, name, retain=True)
+    slow.send(packet(0x82, b"\0\1\0" + b"\0\3a/+\1" + b"\0\1b\1"))
+    slow.expect(SUBACK)
+    publisher.publish("b", "new", retain=True)
+    publisher.publish("b", "last")
+    for payload in (b"a/1", b"a/2", b"new", b"last"):
+        assert (delivery := slow.delivery()).payload == payload
+        slow.acknowledge(PUBACK, delivery.mid)
 
 
 def test_a_bridge_gets_the_retain_flag_and_not_its_own_messages(mqtt):

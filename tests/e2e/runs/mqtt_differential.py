@@ -249,6 +249,7 @@ def moving(folder: pathlib.Path, seeds: range, steps: int) -> str:
     moves: list[Future[None]] = []
     with running_cluster(folder) as cluster, ThreadPoolExecutor(1) as pool:
         brokers = [cluster.broker(mqttListeners=address, **settings) for address in addresses]
+        brokers[1].announce("connection lost")
 
         def move(namespace: str, target: Any, other: Any) -> None:
             for bundle in other.get(

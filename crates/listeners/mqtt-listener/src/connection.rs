@@ -107,6 +107,8 @@ enum Request {
     Recording(Box<Subscribing>),
     /// Their topics are being subscribed.
     Opening(Box<Subscribing>),
+    /// Their first retained messages are being read, and this SUBACK follows.
+    Scanning(Box<Packet>),
     /// This answer is sent when the journal is durable.
     Answering(Box<Packet>),
 }

@@ -30,6 +30,9 @@ const STEPS_PER_TURN: usize = 256;
 /// No more messages are offered while this many bytes of them wait for the log.
 const MAX_HELD_BYTES: usize = 256 << 10;
 
+/// The bytes of retained messages that are read before a SUBACK.
+const READ_AHEAD_BYTES: usize = 128 << 10;
+
 /// A compressed or chunked message may be this many times larger than the broker's maximum message size.
 const EXPANSION: usize = 4;
 
@@ -69,6 +72,13 @@ impl Delivering {
     pub(super) fn scan_retained(&mut self, subscription: Arc<Subscription>) {
         self.cancel_retained(subscription.filter.text());
         self.scans.push_back((subscription, String::new()));
+    }
+
+    /// Whether more retained messages are to be read before a SUBACK. One that is published after that would otherwise
+    /// be delivered twice: as a retained message, and from its topic.
+    pub(super) fn must_read_ahead(&self) -> bool {
+        let sizes = self.retained.iter().map(|(_, message)| message.path.len() + message.entry.len());
+        !self.scans.is_empty() && sizes.sum::<usize>() < READ_AHEAD_BYTES
     }
 
     pub(super) fn cancel_retained(&mut self, filter: &str) {
@@ -142,8 +152,10 @@ impl Connection {
     /// Offers messages to the flights while the client has room for them.
     pub(super) fn deliver(&mut self, session: &mut Session) {
         // The messages of a new filter follow its SUBACK.
-        let is_subscribing =
-            matches!(self.request, Some(Request::Recording(_) | Request::Opening(_) | Request::Answering(_)));
+        let is_subscribing = matches!(
+            self.request,
+            Some(Request::Recording(_) | Request::Opening(_) | Request::Scanning(_) | Request::Answering(_))
+        );
         if self.ending.is_some() || is_subscribing {
             return;
         }
@@ -175,8 +187,11 @@ impl Connection {
 
     /// Fetches the next page of retained messages when the last one is used up, and returns whether it has arrived.
     pub(super) fn poll_retained(&mut self, session: &Session, cx: &mut Context<'_>) -> bool {
+        let reads_ahead = matches!(self.request, Some(Request::Scanning(_))) && self.delivering.must_read_ahead();
         let Delivering { scans, page, retained, .. } = &mut self.delivering;
-        let Some((subscription, after)) = scans.front_mut().filter(|_| retained.is_empty()) else { return false };
+        let Some((subscription, after)) = scans.front_mut().filter(|_| retained.is_empty() || reads_ahead) else {
+            return false;
+        };
         let fetch = page.get_or_insert_with(|| {
             let (shared, caller) = (Arc::clone(&self.shared), self.links.session().clone());
             Box::pin(fetch_page(shared, caller, session.subscription_name(), Arc::clone(subscription), after.clone()))

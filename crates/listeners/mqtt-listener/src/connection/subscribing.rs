@@ -175,7 +175,10 @@ impl Connection {
                     let reasons =
                         filters.into_iter().map(|filter| filter.map_or_else(|reason| reason, |of| self.grant(of)));
                     let answer = Packet::SubAck { id, properties: Properties::default(), reasons: reasons.collect() };
-                    self.request = Some(Request::Answering(Box::new(answer)));
+                    self.request = Some(Request::Scanning(Box::new(answer)));
+                }
+                Some(Request::Scanning(answer)) if !self.delivering.must_read_ahead() => {
+                    self.request = Some(Request::Answering(answer));
                 }
                 Some(Request::Answering(answer)) if session.journal.is_idle() => return self.send(&answer),
                 request => return self.request = request,
