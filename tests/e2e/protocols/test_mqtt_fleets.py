@@ -7,7 +7,7 @@ import pulsar
 import pytest
 from harness import E2E
 from hulse import until
-from mqtt_support import DISCONNECT, PINGRESP, PUBACK, SECONDS, Device, Will, admin_path, packet, publish_packet
+from mqtt_support import DISCONNECT, PINGRESP, PUBACK, SECONDS, SUBACK, Device, Will, admin_path, packet, publish_packet
 from test_authentication import token
 from test_mqtt import crash, guarded, mqtt, subscriptions
 
@@ -229,6 +229,20 @@ def test_a_subscriber_never_keeps_an_outdated_retained_message(mqtt, qos):
             publisher.read()
 
 
+def test_a_message_that_is_retained_after_the_suback_arrives_once(mqtt):
+    server = mqtt()
+    publisher, slow = server.device(), server.wire().connect("slow", extra=b"\x21\0\1")
+    for name in ("a/1", "a/2"):
+        publisher.publish(name, name, retain=True)
+    slow.send(packet(0x82, b"\0\1\0" + b"\0\3a/+\1" + b"\0\1b\1"))
+    slow.expect(SUBACK)
+    publisher.publish("b", "new", retain=True)
+    publisher.publish("b", "last")
+    for payload in (b"a/1", b"a/2", b"new", b"last"):
+        assert (delivery := slow.delivery()).payload == payload
+        slow.acknowledge(PUBACK, delivery.mid)
+
+
 def test_a_bridge_gets_the_retain_flag_and_not_its_own_messages(mqtt):
     server, bridge = mqtt(), Device("bridge", version=4)
     bridge.client.enable_bridge_mode()
@@ -303,6 +317,22 @@ def test_a_rule_stores_many_names_in_one_topic_and_keeps_their_order(mqtt):
     assert late.payloads(2) == ["once", "7b"]
     assert server.call("DELETE", f"{TOPICS}/fleet/partitions?force=true")[0] == 204
     until(lambda: server.metric("hulse_mqtt_retained_messages") == 0)
+
+
+def test_a_fleet_s_messages_of_any_size_arrive_also_if_their_connections_close_at_once(mqtt):
+    server = mqtt(mqttTopicMappings="s/#=fleet")
+    reader, sensors, sizes = server.device(), [server.wire().connect("") for _ in range(6)], (1, 2, 502, 503, 504, 9000)
+    for sensor in sensors:
+        sensor.send(publish_packet("s/1", b"", 1))
+        sensor.expect(PUBACK)
+    # From 500 connections on, the messages that follow a pause are gathered.
+    assert [server.wire().connect("").code for _ in range(500)] == [0] * 500
+    reader.subscribe("s/#")
+    for sensor, size in zip(sensors, sizes, strict=True):
+        sensor.send(publish_packet("s/1", bytes(size), 0))
+        if size > 1:
+            sensor.close()
+        assert reader.take(1)[0].payload == bytes(size)
 
 
 def test_sessions_keep_their_backlog_when_a_rule_is_added(mqtt):
