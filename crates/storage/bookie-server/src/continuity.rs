@@ -72,14 +72,16 @@ async fn delete_if_present(store: &dyn MetadataStore, path: &str) -> Result<(), 
 
 /// Checks the instance id, and that no bookie has reported the store as older.
 async fn check_cluster(store: &dyn MetadataStore, cluster: &Cluster) -> Result<(), ContinuityError> {
+    // Every process checks once a second, and requests that are sent together share their system calls.
+    let paths = (cluster.root.instance_id(), node_path(cluster, "older"));
+    let (found, report) = tokio::join!(read_text(store, &paths.0), read_text(store, &paths.1));
     if let Some(ours) = cluster.instance_id.clone() {
-        let found = read_text(store, &cluster.root.instance_id()).await?.unwrap_or_else(|| "none".to_owned());
+        let found = found?.unwrap_or_else(|| "none".to_owned());
         if found != ours {
             return Err(ContinuityError::OtherCluster { found, ours });
         }
     }
-    let report = read_text(store, &node_path(cluster, "older")).await?;
-    report.map_or(Ok(()), |evidence| Err(ContinuityError::Older { evidence }))
+    report?.map_or(Ok(()), |evidence| Err(ContinuityError::Older { evidence }))
 }
 
 /// Waits until each writable bookie that keeps a mark has checked this store. A registration alone proves nothing,

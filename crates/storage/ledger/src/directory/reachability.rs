@@ -21,8 +21,12 @@ impl Directory {
             if bookies.len() < count {
                 return;
             }
+            // The bookie in this process cannot be cut off.
+            let mut remote = bookies.clone();
+            let has_local = self.local.as_ref().is_some_and(|local| remote.remove(&local.id));
+            let count = count.saturating_sub(has_local.into());
             let ask = |(index, bookie)| self.until_answered(bookie, index >= count);
-            let answers: FuturesUnordered<_> = bookies.clone().into_iter().enumerate().map(ask).collect();
+            let answers: FuturesUnordered<_> = remote.into_iter().enumerate().map(ask).collect();
             let changed = async {
                 while writable() == bookies {
                     sleep(DELAY).await;
