@@ -11,7 +11,7 @@ use authorization::{Caller, Permission};
 use axum::extract::{FromRequestParts, Query, RawPathParams};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use broker::BrokerErrorKind;
+use broker::{BrokerError, BrokerErrorKind};
 use network::{Answers, Network, Question};
 use serde_json::{Value, json};
 
@@ -94,13 +94,10 @@ impl Asked {
 
     /// Returns the answer of the broker that has the object.
     async fn one(self, protocol: &'static str, verb: &'static str, missing: &'static str) -> Answer {
-        let mut answers = self.network.inspect_all::<Value>(&self.question(protocol, verb), OBJECT_PATIENCE).await;
-        // A refusal says more than the silence of a broker that has nothing to do with it.
-        let error = answers.failed.into_values().min_by_key(|error| error.kind == BrokerErrorKind::ServiceNotReady);
-        match answers.given.pop() {
-            Some(answer) => reply::json(answer),
-            None => Err(error.map_or_else(|| Refusal::new(StatusCode::NOT_FOUND, missing), Refusal::from)),
-        }
+        let question = self.question(protocol, verb);
+        let ask = || ask_holder(&self.network, &question);
+        let answer = self.network.broker().retry_while_moving(ask).await?;
+        reply::json(answer.ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, missing))?)
     }
 
     /// Every broker reaches all retained messages.
@@ -111,6 +108,14 @@ impl Asked {
         response.extensions_mut().insert(Viewed::Messages(question.text("name").unwrap_or_default().to_owned()));
         Ok(response)
     }
+}
+
+/// Returns `None` if no broker has the object.
+async fn ask_holder(network: &Network, question: &Question) -> Result<Option<Value>, BrokerError> {
+    let mut answers = network.inspect_all::<Value>(question, OBJECT_PATIENCE).await;
+    // A refusal says more than the silence of a broker that has nothing to do with it.
+    let error = answers.failed.into_values().min_by_key(|error| error.kind == BrokerErrorKind::ServiceNotReady);
+    answers.given.pop().map(Ok).or(error.map(Err)).transpose()
 }
 
 fn not_served(protocol: &str) -> Refusal {
