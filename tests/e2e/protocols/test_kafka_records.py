@@ -398,6 +398,25 @@ def test_chunks_are_joined_although_other_messages_lie_between_them(own):
     assert clients.wire().read_all(topic, 19, partition_bytes=1) == [(19, read[-1].value())]
 
 
+@pytest.mark.parametrize("codec", [0, 1])
+def test_a_connected_consumer_gets_the_records_as_they_were_sent(clients, codec):
+    topic, wire = clients.topic(), clients.wire()
+    producer, values = wire.producer_id(), [os.urandom(1500).hex().encode() for _ in range(8)]
+    sent = [batch(*values[at : at + 4], producer=(producer, 0, at), codec=codec) for at in (0, 4)]
+    refused = batch(*reversed(values), producer=(producer, 0, 99), codec=codec)
+    assert wire.read_all(topic) == []
+    assert [wire.produce(topic, one) for one in (sent[0], refused, *sent)] == [(0, 0), (45, -1), (0, 0), (0, 4)]
+    assert wire.read_all(topic) == list(enumerate(values))
+
+    def is_passed_on():
+        """The copies are dropped every few seconds."""
+        records = batch(*values, codec=codec)
+        wire.send_fetch(topic, [wire.produce(topic, records)[1]])
+        return wire.answer().data.endswith(records[16:])
+
+    until(is_passed_on, what="a batch that was not compressed again")
+
+
 def test_ten_consumers_cost_one_conversion(clients):
     topic, writer, readers = clients.topic(), clients.wire(), [clients.wire() for _ in range(10)]
     for offset in range(0, 50, 10):

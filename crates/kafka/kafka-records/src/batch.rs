@@ -32,6 +32,7 @@ const SIZE_END: usize = 12;
 const MAGIC_AT: usize = 16;
 const MAGIC: u8 = 2;
 const CHECKED_FROM: usize = 21;
+const PRODUCER: std::ops::Range<usize> = 43..57;
 
 const CODEC_BITS: u16 = 7;
 const APPEND_TIME: u16 = 1 << 3;
@@ -206,6 +207,20 @@ impl<'a> Batch<'a> {
     pub fn decompress(&self, limit_bytes: usize) -> Result<Cow<'a, [u8]>, BatchError> {
         self.header.codec.decompress(self.body, limit_bytes)
     }
+}
+
+/// Removes the producer and the leader epoch from a parsed batch, and all attributes but the codec. The new checksum
+/// follows from the old one, without a pass over the records.
+pub(crate) fn strip_producer(batch: &mut [u8]) {
+    let (head, body) = batch.split_at_mut(HEADER_BYTES);
+    let before = checksum::of_payload(&head[CHECKED_FROM..]);
+    let attributes = (&head[CHECKED_FROM..]).get_u16() & CODEC_BITS;
+    (&mut head[CHECKED_FROM..]).put_u16(attributes);
+    head[SIZE_END..MAGIC_AT].fill(0xff);
+    head[PRODUCER].fill(0xff);
+    let change = before ^ checksum::of_payload(&head[CHECKED_FROM..]);
+    let checksum = checksum::join(change, (&head[MAGIC_AT + 1..]).get_u32(), body.len());
+    (&mut head[MAGIC_AT + 1..]).put_u32(checksum);
 }
 
 impl<'a> Records<'a> {

@@ -23,6 +23,7 @@ mod error;
 mod fields;
 #[doc(hidden)]
 pub mod fuzz;
+mod original;
 mod stored;
 mod to_batch;
 mod to_entry;
@@ -35,6 +36,7 @@ pub use buffers::release_buffers;
 pub use chunks::{ChunkedMessage, join_chunks};
 pub use codec::Codec;
 pub use error::BatchError;
+pub use original::Original;
 pub use to_batch::{Converted, OffsetRange, ReadOptions, cover, producer_id_of, to_batch, visit_timestamps};
 pub use to_entry::{EntryFormat, EntryOptions, to_entry};
 pub use value_prefix::ValuePrefix;

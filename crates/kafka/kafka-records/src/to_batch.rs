@@ -129,7 +129,7 @@ impl OffsetRange {
 }
 
 impl ReadOptions {
-    fn codec_for(&self, stored: Codec) -> Codec {
+    pub(crate) fn codec_for(&self, stored: Codec) -> Codec {
         match self.codec.unwrap_or(stored) {
             Codec::Zstd if !self.reads_zstd => Codec::Lz4,
             codec => codec,

@@ -54,8 +54,9 @@ impl BatchWriter {
         put_nullable(key, out);
         put_nullable(value, out);
         varint::put(header_count, out);
-        out.append(&mut self.headers);
-        self.header_count = 0;
+        if std::mem::take(&mut self.header_count) > 0 {
+            out.append(&mut self.headers);
+        }
     }
 
     /// Whether no record was appended.

@@ -14,7 +14,7 @@ use broker::api::{
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use kafka_protocol::protocol::StrBytes;
-use kafka_records::{Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, to_entry};
+use kafka_records::{Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, Original, to_entry};
 use runtime::clock::since_start;
 use runtime::{HashSet, clock};
 
@@ -24,6 +24,9 @@ use crate::{Code, Cx, Refusal, Topic};
 
 /// The compressed batches of a larger request are converted in the background.
 const INLINE_COMPRESSED_BYTES: usize = 64 << 10;
+
+/// A smaller batch is not kept as an [`Original`], because converting it costs little.
+const MIN_ORIGINAL_BYTES: usize = 4 << 10;
 
 /// The most partitions of a request that are told why they did not open. A message can be much larger than a batch.
 const MAX_EXPLAINED: usize = 100;
@@ -69,9 +72,9 @@ pub(super) struct Part {
 
 /// How far a part has come.
 pub(super) enum Stage {
-    /// The header is checked. These are the records after it.
+    /// The header of the batch is checked.
     Received {
-        body: Bytes,
+        records: Bytes,
         transaction: Option<TxnId>,
     },
     Ready(ValidPublish),
@@ -99,7 +102,7 @@ impl Part {
             Ok(header) if header.codec == Codec::Zstd && version < 7 => {
                 Stage::failed(Failure::new(Code::UnsupportedCompressionType, "zstd needs version 7 of Produce"))
             }
-            Ok(_) => Stage::Received { body: records.slice(HEADER_BYTES..), transaction: None },
+            Ok(_) => Stage::Received { records, transaction: None },
             Err(error) => Stage::failed(batch_refusal(&error)),
         };
         Part { key, ticket, target: None, header, bytes, append_time_ms: None, stage }
@@ -111,7 +114,7 @@ impl Part {
 
     /// Converts the batch, unless it needs more than `limit_bytes` for that.
     fn convert(&mut self, limit_bytes: usize) -> Result<(), BatchError> {
-        let (Some(target), Some(header), Stage::Received { body, transaction }) =
+        let (Some(target), Some(header), Stage::Received { records, transaction }) =
             (&self.target, self.header, &self.stage)
         else {
             return Ok(());
@@ -145,7 +148,7 @@ impl Part {
             limit_bytes,
         };
         let converting_since = (target.format == EntryFormat::Pulsar).then(since_start);
-        let batch = Batch { header, body };
+        let batch = Batch { header, body: &records[HEADER_BYTES..] };
         let converted = to_entry(&batch, &options).and_then(|block| {
             let is_split = config.split_above_bytes.is_some_and(|max| block.bytes().len() > max);
             let is_plain = target.format == EntryFormat::Pulsar && target.codec.unwrap_or(header.codec) == Codec::None;
@@ -161,6 +164,11 @@ impl Part {
                 return Ok(());
             }
         };
+        if target.wants_original(self.bytes)
+            && let Some(original) = Original::new(&header, records, &block)
+        {
+            target.partition.cache.lock().push_original(original);
+        }
         target.next_sequence.fetch_add(header.count.into(), Relaxed);
         if let Some(started) = converting_since {
             let counters = &target.partition.counters;
@@ -204,6 +212,15 @@ impl Stage {
 }
 
 impl Target {
+    /// Whether consumers are connected that can take a batch of this size as it was sent.
+    fn wants_original(&self, bytes: usize) -> bool {
+        bytes >= MIN_ORIGINAL_BYTES
+            && self.codec.is_none()
+            && !self.topic.config.uses_log_append_time
+            && self.partition.readers.load(Relaxed) > 0
+            && self.partition.cache.lock().wants_original(bytes)
+    }
+
     async fn open(request: &Preparation, key: &PartitionKey, id: u64) -> Result<Target, Failure> {
         let cx = &request.cx;
         let (topic, name) = key.resolve(cx).await?;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use broker::api::{FetchedEntry, Outbox, Position};
 use bytes::Bytes;
+use kafka_records::Original;
 use rustc_hash::FxHashMap;
 
 use super::memory::Held;
@@ -17,6 +18,12 @@ const LIFETIME: Duration = Duration::from_secs(30);
 
 /// What a partition with one consumer keeps, in case others follow. More would only displace the processor's cache.
 const SINGLE_READER_BYTES: usize = 1 << 20;
+
+/// The most bytes of originals that wait for a partition's consumers. Those that are further behind convert.
+const ORIGINALS_BYTES: usize = 4 << 20;
+
+/// Entries are stored in nearly the order of their originals, so only this many are compared with one.
+const SEARCHED_ORIGINALS: usize = 16;
 
 /// The bytes that a batch takes besides its own.
 const OVERHEAD_BYTES: usize = 256;
@@ -48,6 +55,9 @@ pub(super) struct Cache {
     bytes: usize,
     /// Whether the cache counts among the budget's users.
     is_user: bool,
+    /// The batches of producers that no consumer has fetched yet, oldest first.
+    originals: VecDeque<(Original, Held)>,
+    originals_bytes: usize,
 }
 
 struct Inserted {
@@ -71,7 +81,35 @@ impl CacheKey {
 
 impl Cache {
     pub(super) fn new(budget: Arc<CacheBudget>) -> Cache {
-        Cache { budget, batches: FxHashMap::default(), order: VecDeque::new(), bytes: 0, is_user: false }
+        Cache {
+            budget,
+            batches: FxHashMap::default(),
+            order: VecDeque::new(),
+            bytes: 0,
+            is_user: false,
+            originals: VecDeque::new(),
+            originals_bytes: 0,
+        }
+    }
+
+    /// Whether there is room for an original. They leave half of the budget to converted batches.
+    pub(super) fn wants_original(&self, bytes: usize) -> bool {
+        self.originals_bytes + bytes <= ORIGINALS_BYTES
+            && self.budget.account.bytes() + bytes <= self.budget.limit_bytes / 2
+    }
+
+    pub(super) fn push_original(&mut self, original: Original) {
+        let memory = Held::new(&self.budget.account, original.bytes());
+        self.originals_bytes += memory.bytes();
+        self.originals.push_back((original, memory));
+    }
+
+    /// Removes the original of an entry.
+    pub(super) fn take_original(&mut self, entry: &FetchedEntry) -> Option<Original> {
+        let at = self.originals.iter().take(SEARCHED_ORIGINALS).position(|(one, _)| one.is_of(&entry.payload))?;
+        let (original, memory) = self.originals.remove(at)?;
+        self.originals_bytes -= memory.bytes();
+        Some(original)
     }
 
     pub(super) fn get(&self, key: &CacheKey) -> Option<Bytes> {
@@ -101,8 +139,9 @@ impl Cache {
         self.order.push_back(Inserted { key, at: now, _memory: Held::new(&self.budget.account, weight) });
     }
 
-    /// Removes the batches that have been kept long enough.
+    /// Removes the batches that have been kept long enough, and all originals, because some are never stored as they are.
     pub(super) fn expire(&mut self, now: Duration) {
+        (self.originals, self.originals_bytes) = Default::default();
         while self.order.front().is_some_and(|oldest| oldest.at + LIFETIME <= now) {
             self.remove_oldest();
         }

@@ -229,7 +229,7 @@ impl Conversion {
             let cached = partition.cache.lock().get(&CacheKey::of(&entry, self.options.reads_zstd));
             let options = self.prefixes.options(&entry, &self.options);
             let cached = cached.filter(|_| options.value_prefix.is_none());
-            let batch = match cached.ok_or_else(|| to_batch(&entry.payload, offsets_of(&entry), &options)) {
+            let batch = match cached.ok_or_else(|| batch_of(partition, &entry, &options)) {
                 Ok(batch) => batch,
                 Err(Converted::Batch(batch)) => {
                     keep(partition, &entry, &batch, &options);
@@ -247,6 +247,14 @@ impl Conversion {
             read.next_offset = entry.next_offset();
         }
         (read, None)
+    }
+}
+
+fn batch_of(partition: &Partition, entry: &FetchedEntry, options: &ReadOptions) -> Converted {
+    let original = partition.cache.lock().take_original(entry);
+    match original.and_then(|original| original.into_batch(entry.first_offset, options)) {
+        Some(batch) => Converted::Batch(batch),
+        None => to_batch(&entry.payload, offsets_of(entry), options),
     }
 }
 
