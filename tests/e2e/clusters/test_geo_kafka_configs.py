@@ -77,7 +77,9 @@ def test_a_region_that_is_added_later_gets_the_compacted_records(start):
 
 def test_a_new_topic_reaches_the_other_region_without_its_replicators(start):
     ports = {name: free_port() for name in "ab"}
-    servers = [start(name, kafkaListeners=f"PLAINTEXT://127.0.0.1:{ports[name]}", kafkaNamespace="geo") for name in "ab"]
+    servers = [
+        start(name, kafkaListeners=f"PLAINTEXT://127.0.0.1:{ports[name]}", kafkaNamespace="geo") for name in "ab"
+    ]
     geo.join(servers)["a", "b"].cut()
     a, b = (Clients(server, [ports[server.name]]) for server in servers)
     with a.cleanup, b.cleanup:
