@@ -22,6 +22,7 @@ mod objects;
 mod outages;
 mod protocols;
 mod remains;
+mod scaling;
 mod store;
 mod suspicion;
 
@@ -53,6 +54,9 @@ async fn history(seed: u64, bug: &'static str) -> Verdict {
     }
     if bug == mqtt_moves::NAME {
         return Box::pin(mqtt_moves::history()).await;
+    }
+    if bug == scaling::NAME {
+        return Box::pin(scaling::history(seed)).await;
     }
     if bug == node_clusters::NAME {
         return Box::pin(node_clusters::history(seed)).await;

@@ -111,7 +111,6 @@ def test_the_new_requests_and_verbs(server):
     server.call("PUT", "/admin/v2/namespaces/public/new", {"allowed_topic_property_keys_for_metrics": ["a"]})
     assert server.get("/admin/v2/namespaces/public/new/allowedTopicPropertyKeysForMetrics") == ["a"]
     assert "NOT_STARTED" in admin(server, "metadata-migration status")
-    assert server.call("PUT", "/admin/v2/scalable/public/default/x")[0] == 501
 
 
 def test_what_a_newer_broker_has_stored_is_kept(start_cluster):
