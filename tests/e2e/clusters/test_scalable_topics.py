@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import time
 
 import cluster
 import offloading
@@ -44,8 +45,9 @@ def publish(server, topic, count=1):
         kind, answer = wire.create_producer(connection, topic)
         if kind != wire.PRODUCER_SUCCESS:
             return answer[2]
+        now = wire.field(3, int(time.time() * 1000))
         for number in range(count):
-            assert wire.send(connection, b"m", sequence=number)[0] == wire.SEND_RECEIPT
+            assert wire.send(connection, b"m", sequence=number, more=now)[0] == wire.SEND_RECEIPT
     return None
 
 
@@ -192,7 +194,7 @@ def test_segments_are_retained_offloaded_and_verified(configured, tmp_path):
     for path in (X, f"{ROOT}/brief"):
         change(server, "POST", f"{path}/split/0")
     change(server, "PUT", f"{CLASSIC}/inactive")
-    until(lambda: segment.ledgers()[0]["offloaded"], what="the offload")
+    until(lambda: segment.ledgers()[0].get("isOffloaded"), what="the offload")
     until(lambda: "0" not in server.get(f"{ROOT}/brief")["segments"] and server.get(CLASSIC) == [])
     assert set(names(server, f"{ROOT}/brief")) == {1, 2}
     for target in ("public/default", "topic://public/default/x"):
@@ -220,6 +222,7 @@ def test_the_next_controller_finishes_a_change(start_cluster):
             at_any(brokers, *step)
         controller, layout = brokers[0].get(f"{X}/stats")["controllerBroker"], brokers[0].get(X)
         survivor, victim = sorted(brokers, key=lambda one, controller=controller: one.web.endswith(controller))
+        survivor.announce("connection lost|cannot connect")
         victim.kill9()
         layout["hulseChange1"] = {"rebucket": {"segment": parent, "buckets": 2}}
         Nodes(running.server.port).put("/topics/public/default/x", json.dumps(layout).encode())
