@@ -194,7 +194,7 @@ def test_segments_are_retained_offloaded_and_verified(configured, tmp_path):
     for path in (X, f"{ROOT}/brief"):
         change(server, "POST", f"{path}/split/0")
     change(server, "PUT", f"{CLASSIC}/inactive")
-    until(lambda: segment.ledgers()[0].get("isOffloaded"), what="the offload")
+    until(lambda: segment.ledgers()[0].get("bookkeeperDeleted"), what="the offload")
     until(lambda: "0" not in server.get(f"{ROOT}/brief")["segments"] and server.get(CLASSIC) == [])
     assert set(names(server, f"{ROOT}/brief")) == {1, 2}
     for target in ("public/default", "topic://public/default/x"):
@@ -223,6 +223,9 @@ def test_the_next_controller_finishes_a_change(start_cluster):
         controller, layout = brokers[0].get(f"{X}/stats")["controllerBroker"], brokers[0].get(X)
         survivor, victim = sorted(brokers, key=lambda one, controller=controller: one.web.endswith(controller))
         survivor.announce("connection lost|cannot connect")
+        watcher = wire.Connection(survivor.port, 60)
+        watcher.command(70, wire.field(1, 1) + wire.field(2, "topic://public/default/x"))
+        watcher.read()
         victim.kill9()
         layout["hulseChange1"] = {"rebucket": {"segment": parent, "buckets": 2}}
         Nodes(running.server.port).put("/topics/public/default/x", json.dumps(layout).encode())

@@ -169,7 +169,7 @@ impl PeerMonitor<'_> {
     }
 }
 
-fn addresses(report: &LoadReport) -> NamespaceEphemeralData {
+pub(crate) fn addresses(report: &LoadReport) -> NamespaceEphemeralData {
     NamespaceEphemeralData {
         native_url: report.pulsar_service_url.clone().unwrap_or_default(),
         native_url_tls: report.pulsar_service_url_tls.clone(),

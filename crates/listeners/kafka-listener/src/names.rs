@@ -33,7 +33,8 @@ pub(crate) fn to_pulsar(name: &str, namespaces: Namespaces<'_>) -> Result<TopicN
         let namespace = if INTERNAL_TOPICS.contains(&name) { namespaces.metadata } else { namespaces.default };
         Some(TopicName::of(Domain::Persistent, namespace, name))
     };
-    match parsed.and_then(Result::ok).filter(|topic| topic.is_persistent() && topic.cluster().is_none()) {
+    match parsed.and_then(Result::ok).filter(|topic| topic.domain() == Domain::Persistent && topic.cluster().is_none())
+    {
         None => {
             Err(invalid(name, "expected `topic`, `tenant/namespace/topic` or `persistent://tenant/namespace/topic`"))
         }

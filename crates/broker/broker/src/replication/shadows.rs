@@ -15,7 +15,11 @@ use super::Replication;
 pub fn parse_shadow_source(shadow: &TopicName, source: &str) -> Result<TopicName, BrokerError> {
     let parsed = TopicName::parse(source).ok();
     let is_valid = |parsed: &TopicName| {
-        parsed.as_str() == source && parsed.is_persistent() && shadow.is_persistent() && parsed != shadow
+        parsed.as_str() == source
+            && parsed.is_persistent()
+            && parsed.is_classic()
+            && shadow.is_persistent()
+            && parsed != shadow
     };
     parsed.filter(is_valid).ok_or_else(|| {
         let message = format!(

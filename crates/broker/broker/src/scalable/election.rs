@@ -8,10 +8,12 @@ use load_balancer::LoadReport;
 use metadata::{CreateMode, Expected};
 use pulsar_proto::TopicName;
 use serde_json::json;
-use tenancy::metadata_error;
+use tenancy::{Probe, Prober as _, metadata_error};
 
 use super::layouts::{metadata_path, not_found};
+use crate::liveness::addresses;
 use crate::owners::not_ready;
+use crate::probing::TcpProber;
 use crate::registration::REGISTRATIONS;
 use crate::serving::{Broker, Lookup};
 
@@ -80,6 +82,15 @@ impl Broker {
             }
         }
         Err(not_ready(format!("the controller of {topic} is changing")))
+    }
+
+    /// Deletes the node if the controller's ports refuse connections. Producers cannot wait until it is unregistered.
+    pub(super) async fn depose_if_ended(&self, topic: &TopicName) {
+        let Ok(Some(other)) = self.elect(topic).await else { return };
+        if TcpProber::default().probe(&addresses(&other)).await == Probe::Refused {
+            // After a failure the caller comes again.
+            let _ = self.layout_store().delete(&controller_path(topic), Expected::Any).await;
+        }
     }
 
     /// Waits until this broker no longer holds the node.

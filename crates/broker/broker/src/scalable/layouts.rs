@@ -173,7 +173,10 @@ impl Broker {
             // All branches are cancel-safe, and lead to a new read.
             runtime::select! {
                 is_controller = next_change(&mut events, &topic) => is_new_controller |= is_controller,
-                () = sleep(RECHECK_INTERVAL), if !is_settled => drop(Box::pin(self.resume_change(&topic)).await),
+                () = sleep(RECHECK_INTERVAL), if !is_settled => {
+                    Box::pin(self.depose_if_ended(&topic)).await;
+                    drop(Box::pin(self.resume_change(&topic)).await);
+                }
                 () = sender.closed() => {
                     let mut watched = self.inner().scalable.watched.lock();
                     if sender.is_closed() {
