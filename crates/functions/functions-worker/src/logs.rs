@@ -80,7 +80,15 @@ impl Function {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        KNOWN_FIELDS.with_unknown(self.stored.encode_to_vec(), &self.unknown)
+        let mut known = self.stored.encode_to_vec();
+        if !self.unknown.is_empty() {
+            // `prost` leaves out the value of an input that has only defaults, where unknown fields may belong.
+            known = edited(&known, &[1, 11, 10], &|input| {
+                let has_value = Fields(input).any(|field| field.tag == 2);
+                if has_value { input.to_vec() } else { [input, &[0x12, 0][..]].concat() }
+            });
+        }
+        KNOWN_FIELDS.with_unknown(known, &self.unknown)
     }
 
     pub(crate) fn package(&self) -> PackageLocationMetaData {
@@ -116,7 +124,7 @@ impl Change {
                     function_meta_data: Some(FunctionMetaData::default()),
                     worker_id: settings.own.worker_id.clone(),
                 };
-                with_field(&request.encode_to_vec(), 3, &self.function.encode())
+                edited(&request.encode_to_vec(), &[3], &|_| self.function.encode())
             }
         };
         OutgoingMessage {
@@ -133,8 +141,8 @@ pub(crate) fn assignment(instance: &InstanceName, to: Option<(&Function, &str)>)
     let encode = |(function, worker): (&Function, &str)| {
         let instance =
             Instance { function_meta_data: Some(FunctionMetaData::default()), instance_id: instance.id.cast_signed() };
-        let encoded = with_field(&instance.encode_to_vec(), 1, &function.encode());
-        with_field(&Assignment { instance: Some(instance), worker_id: worker.to_owned() }.encode_to_vec(), 1, &encoded)
+        let assignment = Assignment { instance: Some(instance), worker_id: worker.to_owned() };
+        edited(&assignment.encode_to_vec(), &[1, 1], &|_| function.encode())
     };
     OutgoingMessage {
         payload: to.map(encode).unwrap_or_default().into(),
@@ -143,11 +151,16 @@ pub(crate) fn assignment(instance: &InstanceName, to: Option<(&Function, &str)>)
     }
 }
 
-/// Replaces a nested message of an encoded message.
-fn with_field(message: &[u8], tag: u32, nested: &[u8]) -> Vec<u8> {
+/// Replaces the nested messages to which a path of field numbers leads.
+fn edited(message: &[u8], path: &[u32], edit: &dyn Fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
+    let Some((&tag, below)) = path.split_first() else { return edit(message) };
     let mut whole = Vec::new();
     for field in Fields(message) {
-        if field.tag == tag { put_message(tag, &[nested], &mut whole) } else { whole.extend_from_slice(field.raw) }
+        if field.tag == tag {
+            put_message(tag, &[&edited(field.value, below, edit)], &mut whole)
+        } else {
+            whole.extend_from_slice(field.raw)
+        }
     }
     whole
 }
