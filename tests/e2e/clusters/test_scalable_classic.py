@@ -71,15 +71,27 @@ def test_children_wait_for_the_acknowledgement_of_their_ancestors(server, client
     assert [again.data(), ordered.receive(30_000).data()] == [b"0", b"1"]
 
 
+def test_a_seek_reaches_the_segments_that_a_consumer_has_left(server, client):
+    create(server, "x", "keep")
+    consumer = client.subscribe("x", "s", ConsumerType.KeyShared)
+    client.create_producer("x").send(b"0")
+    change(server, "x", 0)
+    consumer.acknowledge(consumer.receive(30_000))
+    until(lambda: not server.get(f"{SCALABLE}/x/segments/0/stats")["subscriptions"]["s"]["consumers"])
+    assert server.call("POST", f"{SCALABLE}/x/subscriptions/s/seek?timestamp=1")[0] == 204
+    assert consumer.receive(30_000).data() == b"0"
+
+
 def test_what_a_sealed_segment_has_is_not_stored_again_after_a_crash(configured):
     server = configured(**DEDUPLICATING)
     create(server, "x", "s")
-    for last_id, count in (-1, 150), (149, 400):
+    for last_id, count in (-1, 150), (150, 400):
         with contextlib.closing(connect(server)) as client:
             producer = producer_of(client, "x", producer_name="p")
             assert producer.last_sequence_id() == last_id
+            # The client takes the sequence id 0 for none.
             for number in range(count):
-                producer.send_async(b"%d" % number, None, partition_key=f"k{number % 100}", sequence_id=number)
+                producer.send_async(b"%d" % number, None, partition_key=f"k{number % 100}", sequence_id=number + 1)
             producer.flush()
         change_at_random(server, "x", random.Random(0))
         server.kill9()

@@ -33,7 +33,7 @@ Clients = tuple[Callable[[range], object], Callable[[str], Order]]
 
 def java() -> list[str]:
     options = [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in OPENED]
-    return list(languages.jvm("pulsar_5", "-XX:+UseSerialGC", *options, "")[:-1])
+    return list(languages.jvm("pulsar_5", "-XX:+UseSerialGC", "--enable-native-access=ALL-UNNAMED", *options, "")[:-1])
 
 
 class V5:

@@ -3,6 +3,8 @@
 import contextlib
 import random
 import threading
+import urllib.error
+import urllib.request
 from collections.abc import Iterator
 from typing import Any
 
@@ -18,10 +20,21 @@ def connect(*servers: Server, **options: Any) -> Any:
     return pulsar.Client(f"pulsar://{hosts}", logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error), **options)
 
 
+def status_of(server: Server, method: str, url: str) -> int:
+    """Follows redirects to the controller, which `urllib` does only for GET."""
+    try:
+        with urllib.request.urlopen(
+            urllib.request.Request(url, method=method, headers=server.headers), timeout=120
+        ) as answer:
+            return int(answer.status)
+    except urllib.error.HTTPError as error:
+        return status_of(server, method, error.headers["Location"]) if error.code == 307 else error.code
+
+
 def create(server: Server, topic: str, *subscriptions: str, segments: int = 1) -> None:
     for path in (f"?numInitialSegments={segments}", *(f"/subscriptions/{name}" for name in subscriptions)):
-        answer = server.call("PUT", f"{SCALABLE}/{topic}{path}", {})
-        assert answer[0] == 204, answer
+        status = status_of(server, "PUT", f"{server.web}{SCALABLE}/{topic}{path}")
+        assert status == 204, (path, status)
 
 
 def active(server: Server, topic: str) -> list[int]:
@@ -36,7 +49,7 @@ def change(server: Server, topic: str, *segments: int) -> None:
 
     def is_done() -> bool:
         with contextlib.suppress(OSError):
-            return server.call("POST", path)[0] == 204 or segments[0] not in active(server, topic)
+            return status_of(server, "POST", server.web + path) == 204 or segments[0] not in active(server, topic)
         return False
 
     until(is_done, seconds=120, what=path)

@@ -62,6 +62,7 @@ struct Relay {
     receipts: BTreeMap<u64, (AckReceipt, Vec<ConsumerId>)>,
     next_receipt: u64,
     unsent_acks: usize,
+    has_acknowledged: bool,
 }
 
 /// The consumer on a segment that is not drained.
@@ -96,6 +97,7 @@ pub(super) async fn start(
         receipts: BTreeMap::new(),
         next_receipt: 0,
         unsent_acks: 0,
+        has_acknowledged: false,
     };
     // The oldest segment gets the subscription last. If it has it, one that lacks it is newer than the subscription.
     let segments: Vec<_> = layout.segments.values().collect();
@@ -260,6 +262,7 @@ impl Relay {
             self.unsent_acks += if self.links.is_opening(link) { ids.len() } else { 0 };
             self.links.ack(link, Ack::Individual(AckIds::Many(ids)), receipt.is_some().then_some(self.next_receipt));
             asked.push(link);
+            self.has_acknowledged = true;
         }
         match receipt {
             Some(receipt) if !asked.is_empty() => drop(self.receipts.insert(self.next_receipt, (receipt, asked))),
@@ -275,8 +278,9 @@ impl Relay {
     fn take_events(&mut self) -> Result<(), BrokerError> {
         while let Some(event) = self.links.next_event() {
             match event {
-                // The client must empty its queue, because those keys may now go to another consumer.
-                LinkEvent::Subscribed { consumer, .. } if self.ledgers.values().any(|link| *link == consumer) => {
+                // The client must empty its queue, because its keys may now go to another consumer. A seek also fills
+                // the drained segments again.
+                LinkEvent::Subscribed { is_again: true, .. } => {
                     return Err(interrupted("a segment has been opened again"));
                 }
                 LinkEvent::Subscribed { consumer, .. } => {
@@ -292,9 +296,12 @@ impl Relay {
                         self.receipts.insert(request_id, (receipt, asked));
                     }
                 }
-                // A segment is removed when it is drained, or with its topic, which the layout then tells.
+                // A sealed segment is removed when it is drained.
                 LinkEvent::ConsumerFailed { consumer, error } if error.kind == BrokerErrorKind::TopicNotFound => {
-                    self.sources.remove(&consumer);
+                    let segment = self.sources.remove(&consumer).and_then(|one| self.layout.segments.get(&one.segment));
+                    if segment.is_some_and(Segment::is_active) {
+                        return Err(interrupted("a segment has been deleted"));
+                    }
                     self.receipts.retain(|_, (_, asked)| !asked.contains(&consumer));
                 }
                 LinkEvent::ConsumerFailed { error, .. } => return Err(error),
@@ -312,6 +319,10 @@ impl Relay {
         self.sources.entry(link).and_modify(|source| source.permits -= i64::from(all));
         self.ledgers.insert(entry.position.ledger.0, link);
         self.message_bytes = weight.div_ceil(all as usize).max(self.message_bytes - self.message_bytes / 4);
+        if !self.has_acknowledged {
+            // Otherwise the same large messages could close the consumer each time before it gets anywhere.
+            self.message_bytes = self.message_bytes.max(WINDOW_BYTES / 4);
+        }
         // The entry may wait for long.
         (entry.consumer_id, entry.partition, entry.entry) = (self.request.consumer_id, -1, unpinned(entry.entry));
         if self.held.is_empty() {

@@ -149,6 +149,11 @@ impl Relay {
                 if !means_sealed(&failure) {
                     return Err(failure);
                 }
+                if failure.kind == BrokerErrorKind::TopicNotFound {
+                    // The topic may have been created again, with other ranges under the same ids.
+                    self.active.retain(|_, link| !self.links.close_producer(*link));
+                    self.sealed.clear();
+                }
                 let _ = timeout(RETRY_AFTER, self.layouts.changed()).await;
                 self.follow_layout().await?;
                 continue;
@@ -255,7 +260,7 @@ impl Relay {
                         "the topic's segments are changing",
                     ));
                 }
-                Err(error) if means_sealed(&error) => drop(timeout(RETRY_AFTER, self.layouts.changed()).await),
+                Err(error) if means_sealed(&error) => _ = timeout(RETRY_AFTER, self.layouts.changed()).await,
                 outcome => return outcome,
             }
         }
