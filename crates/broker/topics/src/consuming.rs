@@ -15,12 +15,16 @@ use crate::mailbox::{Command, ConsumerCommand, Mailbox};
 use crate::outbound::{AckReceipt, Outbox};
 use crate::producing::Peer;
 
+/// A key in the metadata of a Shared consumer that also gets the messages which only the compacted ledger still has.
+pub const READS_TRIMMED: &str = "hulse.reads-trimmed";
+
 /// A key in the metadata of a non-durable consumer that subscribes again at its last position when it is closed. The
 /// topic keeps what it has not acknowledged, also while it moves.
 pub const RESUMING_READER: &str = "hulse.resuming";
 
 /// A key in the metadata of a consumer that subscribes from the first message when its topic is created again. While it
-/// has no backlog, it does not keep a [`DISPOSABLE_TOPIC`] from being deleted as inactive.
+/// has no backlog, it does not keep a [`DISPOSABLE_TOPIC`] from being deleted as inactive. If the value is not empty,
+/// that holds only on a subscription with the property of this name.
 pub const PASSIVE_CONSUMER: &str = "hulse.passive";
 
 /// The property of a topic that exists only because a message was sent to its name. Its value is the version, 1.

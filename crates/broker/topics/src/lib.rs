@@ -81,6 +81,7 @@ mod topic;
 mod traffic;
 
 pub use self::closing::Closer;
+pub use self::consuming::READS_TRIMMED;
 pub use self::consuming::{
     Ack, AckId, AckIds, AckRequest, ConsumerHandle, ConsumerSnapshot, DISPOSABLE_TOPIC, Expiry, HashRange,
     InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, PASSIVE_CONSUMER, RESUMING_READER,
@@ -109,6 +110,7 @@ pub use self::producing::{
 pub use self::shard::{ShardRuntime, run_shard, start_shard};
 pub use self::topic::is_reserved as is_reserved_cursor;
 pub use self::topic::{
-    BrokerUnacked, Env, InactiveTopicDeletion, ProducerNames, PublishLatencies, from_txn_position, to_txn_position,
+    BrokerUnacked, Env, InactiveTopicDeletion, ProducerNames, PublishLatencies, from_txn_position, is_reserved,
+    to_txn_position,
 };
 pub use self::traffic::{Traffic, TrafficWatch};

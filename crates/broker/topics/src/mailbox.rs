@@ -202,6 +202,11 @@ pub enum TopicRequest {
     Close {
         reply: Reply<()>,
     },
+    /// Tells the topic for how long it had been inactive before it was opened, which counts towards its deletion.
+    WasInactive {
+        duration: Duration,
+        reply: Reply<()>,
+    },
     /// Only ensures that the topic is open.
     Touch {
         reply: Reply<()>,
@@ -338,6 +343,10 @@ pub enum SubscriptionRequest {
     SkipAll {
         reply: Reply<()>,
     },
+    /// Answers when all acknowledgements so far are durable.
+    Flush {
+        reply: Reply<()>,
+    },
     /// Acknowledges one entry, which must exist.
     SkipEntry {
         position: Position,
@@ -414,6 +423,7 @@ impl SubscriptionRequest {
             | SubscriptionRequest::Skip { reply, .. }
             | SubscriptionRequest::EndTransaction { reply, .. }
             | SubscriptionRequest::SkipAll { reply }
+            | SubscriptionRequest::Flush { reply }
             | SubscriptionRequest::SkipEntry { reply, .. }
             | SubscriptionRequest::SetProperties { reply, .. }
             | SubscriptionRequest::SetReplicated { reply, .. }
@@ -454,6 +464,7 @@ impl TopicRequest {
             | TopicRequest::Entry { .. }
             | TopicRequest::FindPublished { .. }
             | TopicRequest::Trim { .. }
+            | TopicRequest::WasInactive { .. }
             | TopicRequest::DiscardCompacted { .. }
             | TopicRequest::Terminate { .. }
             | TopicRequest::Compact { .. }
@@ -494,6 +505,7 @@ impl TopicRequest {
             | TopicRequest::EndTransaction { reply, .. }
             | TopicRequest::ChangeProperties { reply, .. }
             | TopicRequest::Trim { reply, .. }
+            | TopicRequest::WasInactive { reply, .. }
             | TopicRequest::Migrate { reply, .. }
             | TopicRequest::Offload { reply, .. }
             | TopicRequest::DiscardCompacted { reply }

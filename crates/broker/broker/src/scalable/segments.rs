@@ -1,6 +1,7 @@
 //! Operations on one segment, whichever broker owns it. All of them can be repeated.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, HOLDING_CURSOR};
 use futures_util::future::try_join_all;
@@ -9,7 +10,7 @@ use pulsar_proto::TopicName;
 use scalable::Segment;
 use serde_json::Value;
 use topics::stats::StatsDetail;
-use topics::{TopicRequest, is_reserved_cursor};
+use topics::{SubscriptionRequest, TopicRequest, is_reserved_cursor};
 
 use crate::catalog::Creation;
 use crate::owners::not_ready;
@@ -18,6 +19,10 @@ use crate::serving::Broker;
 
 /// The number of segments that are created at a time.
 const CONCURRENT_CREATIONS: usize = 16;
+
+/// How often, and at which interval, a seal checks whether producers have resent their messages.
+const RESEND_CHECKS: u32 = 200;
+const RESEND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The statistics that tell a backlog.
 pub(super) const COUNTS_ONLY: StatsDetail =
@@ -40,7 +45,7 @@ impl Broker {
             self.at_owner(&segment, here, || ForwardedRequest::CreateSegment).await?;
         }
         for name in subscriptions - &self.stored_subscriptions(&segment).await? {
-            self.ensure_subscription(&segment, &name, Position::EARLIEST).await?;
+            self.subscribe_if_missing(&segment, &name, Position::EARLIEST).await?;
         }
         Ok(())
     }
@@ -53,7 +58,18 @@ impl Broker {
         };
         let found = if segment.is_segment() {
             let ask = |reply| TopicRequest::Stats { detail: COUNTS_ONLY, reply };
-            let here = || async { self.ask_topic(segment, Creation::Never, ask).await.map(|stats| of(&stats)) };
+            let here = || async {
+                let backlog = of(&*self.ask_topic(segment, Creation::Never, ask).await?);
+                if backlog == Some(0) {
+                    // Otherwise a crash could deliver these messages again after those of the children. A failure must
+                    // not hold consumers up, because only they can empty a full disk.
+                    drop(
+                        self.ask_subscription(segment, subscription, |reply| SubscriptionRequest::Flush { reply })
+                            .await,
+                    );
+                }
+                Ok(backlog)
+            };
             self.at_owner(segment, here, || ForwardedRequest::Backlog { name: subscription.to_owned() }).await
         } else {
             self.topic_stats_with(segment, COUNTS_ONLY).await.map(|stats| of(&stats))
@@ -70,6 +86,19 @@ impl Broker {
     pub async fn delete_segment(&self, segment: &TopicName, force: bool) -> Result<(), BrokerError> {
         let deleted = self.delete_topic(segment, force).await;
         self.unless_removed(segment, deleted).await.map(drop)
+    }
+
+    /// Loads a segment, and gives its producers time to resend after a crash. The V5 client would send those messages to
+    /// the children under new sequence ids, where they do not look like duplicates.
+    pub(super) async fn prepare_seal(&self, segment: &TopicName) -> Result<(), BrokerError> {
+        for _ in 0..RESEND_CHECKS {
+            let stats = self.unless_removed(segment, self.topic_stats_with(segment, COUNTS_ONLY).await).await?;
+            if stats.is_none_or(|stats| !stats.awaits_resends) {
+                break;
+            }
+            tokio::time::sleep(RESEND_INTERVAL).await;
+        }
+        Ok(())
     }
 
     pub(super) async fn seal_segment(&self, segment: TopicName) -> Result<(), BrokerError> {
@@ -96,7 +125,7 @@ impl Broker {
         Ok(())
     }
 
-    pub(super) async fn ensure_subscription(
+    pub(super) async fn subscribe_if_missing(
         &self,
         segment: &TopicName,
         name: &str,

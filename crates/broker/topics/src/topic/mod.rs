@@ -53,7 +53,7 @@ use tokio::sync::{mpsc, oneshot};
 use traces::Recorder;
 
 use self::fetching::Fetching;
-use self::followers::{Follower, Followers, is_reserved};
+use self::followers::{Follower, Followers};
 use self::idleness::{Activity, Idleness};
 use self::peeks::Peek;
 use self::properties::PendingChanges;
@@ -407,6 +407,10 @@ impl Topic {
             TopicRequest::OpenLog { keeps_offsets, reply } => self.open_log(keeps_offsets, reply, ctx),
             TopicRequest::Close { reply } => self.close(reply, ctx),
             TopicRequest::Touch { reply } => drop(reply.send(Ok(()))),
+            TopicRequest::WasInactive { duration, reply } => {
+                self.maintenance.idleness.add_earlier(duration);
+                drop(reply.send(Ok(())));
+            }
             TopicRequest::IsIdle { reply } => drop(reply.send(Ok(self.is_idle()))),
             TopicRequest::Stats { detail, reply } => self.query_stats(StatsQuery::Topic { detail, reply }, ctx),
             TopicRequest::InternalStats { reply } => self.query_stats(StatsQuery::Internal { reply }, ctx),

@@ -172,6 +172,9 @@ impl Topic {
         let limits = self.limits(ctx);
         let mut subscription =
             Subscription::new(self.key, self.partition, name.clone(), cursor, reader, durable, limits);
+        if durable && properties.contains_key(crate::work_queue::DECLARED) {
+            self.allow_gaps();
+        }
         subscription.load_properties(properties);
         subscription.visible_position = self.ledger.visible_position();
         self.consuming.subscriptions.insert(name.clone(), Box::new(subscription));
@@ -334,6 +337,7 @@ impl Topic {
             SubscriptionRequest::Seek { to, reply } => self.seek(name, to, reply, ctx),
             SubscriptionRequest::Skip { entries, reply } => self.skip(name, entries, reply, ctx),
             SubscriptionRequest::SkipAll { reply } => self.skip_all(name, reply, ctx),
+            SubscriptionRequest::Flush { reply } => self.flush_acks(name, reply, ctx),
             SubscriptionRequest::SkipEntry { position, reply } => self.skip_entry(name, position, reply, ctx),
             SubscriptionRequest::Expire { expiry, reply } => self.expire(name, expiry, reply, ctx),
             SubscriptionRequest::Peek { n, reply } => self.peek(name, n, reply, ctx),

@@ -14,7 +14,7 @@ use broker::api::{
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use kafka_protocol::protocol::StrBytes;
-use kafka_records::{Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, to_entry};
+use kafka_records::{Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, Original, to_entry};
 use runtime::clock::since_start;
 use runtime::{HashSet, clock};
 
@@ -22,11 +22,11 @@ use super::partition::{Failure, MAX_OPENING, Partition, PartitionKey};
 use super::{in_background, transactional};
 use crate::{Code, Cx, Refusal, Topic};
 
-/// A batch may decompress to this many times `maxMessageSize`.
-const MAX_EXPANSION: usize = 4;
-
 /// The compressed batches of a larger request are converted in the background.
 const INLINE_COMPRESSED_BYTES: usize = 64 << 10;
+
+/// A smaller batch is not kept as an [`Original`], because converting it costs little.
+const MIN_ORIGINAL_BYTES: usize = 4 << 10;
 
 /// The most partitions of a request that are told why they did not open. A message can be much larger than a batch.
 const MAX_EXPLAINED: usize = 100;
@@ -52,6 +52,8 @@ pub(super) struct Target {
     next_sequence: AtomicU64,
     format: EntryFormat,
     codec: Option<Codec>,
+    /// What a batch may decompress to.
+    limit_bytes: usize,
 }
 
 /// The batch that a request has for one partition.
@@ -70,9 +72,9 @@ pub(super) struct Part {
 
 /// How far a part has come.
 pub(super) enum Stage {
-    /// The header is checked. These are the records after it.
+    /// The header of the batch is checked.
     Received {
-        body: Bytes,
+        records: Bytes,
         transaction: Option<TxnId>,
     },
     Ready(ValidPublish),
@@ -100,7 +102,7 @@ impl Part {
             Ok(header) if header.codec == Codec::Zstd && version < 7 => {
                 Stage::failed(Failure::new(Code::UnsupportedCompressionType, "zstd needs version 7 of Produce"))
             }
-            Ok(_) => Stage::Received { body: records.slice(HEADER_BYTES..), transaction: None },
+            Ok(_) => Stage::Received { records, transaction: None },
             Err(error) => Stage::failed(batch_refusal(&error)),
         };
         Part { key, ticket, target: None, header, bytes, append_time_ms: None, stage }
@@ -112,7 +114,7 @@ impl Part {
 
     /// Converts the batch, unless it needs more than `limit_bytes` for that.
     fn convert(&mut self, limit_bytes: usize) -> Result<(), BatchError> {
-        let (Some(target), Some(header), Stage::Received { body, transaction }) =
+        let (Some(target), Some(header), Stage::Received { records, transaction }) =
             (&self.target, self.header, &self.stage)
         else {
             return Ok(());
@@ -146,7 +148,7 @@ impl Part {
             limit_bytes,
         };
         let converting_since = (target.format == EntryFormat::Pulsar).then(since_start);
-        let batch = Batch { header, body };
+        let batch = Batch { header, body: &records[HEADER_BYTES..] };
         let converted = to_entry(&batch, &options).and_then(|block| {
             let is_split = config.split_above_bytes.is_some_and(|max| block.bytes().len() > max);
             let is_plain = target.format == EntryFormat::Pulsar && target.codec.unwrap_or(header.codec) == Codec::None;
@@ -162,6 +164,11 @@ impl Part {
                 return Ok(());
             }
         };
+        if target.wants_original(self.bytes)
+            && let Some(original) = Original::new(&header, records, &block)
+        {
+            target.partition.cache.lock().push_original(original);
+        }
         target.next_sequence.fetch_add(header.count.into(), Relaxed);
         if let Some(started) = converting_since {
             let counters = &target.partition.counters;
@@ -205,6 +212,15 @@ impl Stage {
 }
 
 impl Target {
+    /// Whether consumers are connected that can take a batch of this size as it was sent.
+    fn wants_original(&self, bytes: usize) -> bool {
+        bytes >= MIN_ORIGINAL_BYTES
+            && self.codec.is_none()
+            && !self.topic.config.uses_log_append_time
+            && self.partition.readers.load(Relaxed) > 0
+            && self.partition.cache.lock().wants_original(bytes)
+    }
+
     async fn open(request: &Preparation, key: &PartitionKey, id: u64) -> Result<Target, Failure> {
         let cx = &request.cx;
         let (topic, name) = key.resolve(cx).await?;
@@ -249,13 +265,14 @@ impl Target {
             next_sequence: AtomicU64::new(0),
             format: if topic.config.is_compacted { EntryFormat::Pulsar } else { records.entry_format },
             codec: topic.config.compression.and_then(|codec| codec.parse().ok()),
+            limit_bytes: cx.shared.produce_limit_bytes(&topic.config),
             topic,
         })
     }
 }
 
 /// Converts the batches that have all they need and take little time. Returns whether none is left.
-pub(super) fn prepare_now(parts: &mut [Part], max_message_bytes: usize) -> bool {
+pub(super) fn prepare_now(parts: &mut [Part]) -> bool {
     let request_bytes: usize = parts.iter().map(|part| part.bytes).sum();
     for part in parts.iter_mut() {
         let (Some(target), Some(header), Stage::Received { transaction, .. }) =
@@ -269,8 +286,8 @@ pub(super) fn prepare_now(parts: &mut [Part], max_message_bytes: usize) -> bool 
             continue;
         }
         // The time that the shard spends stays in proportion to the request. A batch that grows more is left.
-        let limit_bytes = part.bytes * if uses_codec { 32 } else { 4 };
-        let _ = part.convert(limit_bytes.min(MAX_EXPANSION * max_message_bytes));
+        let limit_bytes = target.limit_bytes.min(part.bytes * if uses_codec { 32 } else { 4 });
+        let _ = part.convert(limit_bytes);
     }
     !parts.iter().any(Part::is_received)
 }
@@ -297,22 +314,22 @@ pub(super) async fn prepare(request: Preparation, mut parts: Vec<Part>) -> Optio
         }
     });
     connect_all.await;
-    let max_message_bytes = request.cx.broker().config().max_message_bytes;
-    if prepare_now(&mut parts, max_message_bytes) {
+    if prepare_now(&mut parts) {
         return Some(parts);
     }
     in_background(move || {
-        convert_all(&mut parts, MAX_EXPANSION * max_message_bytes);
+        convert_all(&mut parts);
         parts
     })
     .await
 }
 
-/// Converts the remaining batches. Once they have decompressed to `limit_bytes` together, the client is asked to send
-/// the rest again, which bounds the time and the memory of one request.
-fn convert_all(parts: &mut [Part], limit_bytes: usize) {
+/// Converts the remaining batches. Once they have decompressed to the limit of one together, the client is asked to
+/// send the rest again, which bounds the time and the memory of one request.
+fn convert_all(parts: &mut [Part]) {
     let mut spent_bytes = 0;
     for part in parts.iter_mut().filter(|part| part.is_received()) {
+        let limit_bytes = part.target.as_ref().map_or(0, |target| target.limit_bytes);
         if spent_bytes >= limit_bytes {
             let message = format!("the batches of the request decompress to more than {limit_bytes} bytes");
             part.stage = Stage::failed(Failure::new(Code::RequestTimedOut, message));
