@@ -119,6 +119,7 @@ export const shortName = (name) => name.replace(/[^/]+$/, knownName).replace(/^p
 
 /** The topic that a user means. `a/b/c` is a name in `namespace` if that has such a topic, and otherwise `c` in `a/b`. @param {string} name */
 export async function typedTopic(name, namespace = "public/default") {
+  if (name.startsWith("segment://")) return parseTopic(name);
   const [, domain, named, local] = /^([\w-]+:\/\/)?([^/]+\/[^/]+)\/(.+)$/s.exec(name) ?? [];
   const near = parseTopic(`persistent://${namespace}/${storedName(name)}`);
   if (!named || (!domain && (await getIfAvailable(`${near.path}/partitions`)))) return near;
