@@ -130,6 +130,15 @@ def test_devices_outlast_the_broker_that_owns_their_sessions(start_cluster):
         assert devices[0].delivery().payload == b"gone"
 
 
+def test_the_will_of_a_client_of_a_stopped_broker_is_published(start_cluster):
+    with owner_and_other(start_cluster()) as (owner, other):
+        assert (witness := owner.wire().connect("witness")).subscribe("wills") == 1
+        other.wire().resume("device", will=Will("wills"))
+        other.stop()
+        witness.socket.settimeout(90)
+        assert witness.delivery().payload == b"gone"
+
+
 def test_a_session_takes_its_unfinished_exchanges_from_broker_to_broker(start_cluster):
     with owner_and_other(start_cluster(), forceDeleteNamespaceAllowed="true") as (owner, other):
         publisher, device = owner.wire().connect("publisher"), other.wire().resume("device")

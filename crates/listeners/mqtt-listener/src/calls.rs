@@ -492,7 +492,9 @@ async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<Answer, Broke
         }
         Request::GiveBack(GiveBack { name, connection }) => {
             let key = key_of(name)?;
-            shared.partitions.of_session(&key).open(shared).await?.take_back(shared, &key, *connection);
+            if let Some(partition) = shared.partitions.of_session(&key).here() {
+                partition.take_back(shared, &key, *connection);
+            }
             Ok(Answer::default())
         }
         Request::LeaveGroup(leave) => {

@@ -172,7 +172,14 @@ impl Session {
                 match current.serve(&mut self).await {
                     Served::Move(shard) => return self.run_on(shard, Some(current)),
                     // The log still shows the client as connected, so the next owner publishes its will.
-                    Served::Ended(Cause::Unavailable) => return current.close(),
+                    Served::Ended(Cause::Unavailable) => {
+                        current.close();
+                        let ended = self.journal.presence.take().map(|presence| presence.connection);
+                        if let Some(connection) = ended.filter(|_| self.is_logged && self.open_partition().is_none()) {
+                            Box::pin(self.give_back(connection)).await;
+                        }
+                        return;
+                    }
                     Served::Ended(_) => {
                         self.may_lack_subscriptions = !current.has_all_subscriptions();
                         current.close();

@@ -29,6 +29,9 @@ use crate::session::{Loan, Newcomer, Session, Share};
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_FAILURES: u32 = 3;
 
+/// The same for a host without a registration. After an outage of the metadata store, brokers return one by one.
+const MAX_FAILURES_UNREGISTERED: u32 = 20;
+
 /// A host that has lost its sessions is called this often, until its lease has ended, in case that it still runs them.
 const MAX_CALLS: u32 = 30;
 
@@ -50,6 +53,7 @@ pub(super) struct RemoteSessions {
 #[derive(Default)]
 struct Followed {
     failures: u32,
+    is_unregistered: bool,
     /// The connections that it must end.
     unknown: Vec<u64>,
 }
@@ -237,14 +241,19 @@ impl Partition {
         };
         let (partition, must_answer) = (index_of(self.tenure.log()), !deleted.is_empty());
         let listed = list(shared, host, ListHosted { partition, is_first: false, unknown, deleted }).await;
+        let is_unregistered = listed.is_none() && !is_registered(shared, host).await;
+        let max_failures = if is_unregistered { MAX_FAILURES_UNREGISTERED } else { MAX_FAILURES };
         let mut all = self.remote.lock();
         let RemoteSessions { sessions, hosts, .. } = &mut *all;
         let Some(followed) = hosts.get_mut(host) else { return };
-        followed.failures = if listed.is_some() { 0 } else { followed.failures + 1 };
-        if (1..MAX_FAILURES).contains(&followed.failures) && !must_answer {
+        // A host that has just registered again gets the usual number of attempts.
+        let has_returned = std::mem::replace(&mut followed.is_unregistered, is_unregistered) && !is_unregistered;
+        followed.failures =
+            if listed.is_some() || has_returned { u32::from(listed.is_none()) } else { followed.failures + 1 };
+        if (1..max_failures).contains(&followed.failures) && !must_answer {
             return;
         }
-        if let Some(broker) = host.as_ref().filter(|_| followed.failures == MAX_FAILURES) {
+        if let Some(broker) = host.as_ref().filter(|_| followed.failures == max_failures) {
             info!(topic = %self.tenure.log(), broker = broker.name(), "taking over the MQTT sessions of a broker that does not answer");
         }
         let is_done = listed.as_ref().map_or(followed.failures >= MAX_CALLS, Vec::is_empty);
@@ -287,6 +296,12 @@ async fn find_host(shared: &Shared, id: &str) -> Option<Host> {
     }
     let members = shared.peers.as_ref()?.members().await.ok()?;
     members.iter().find(|member| member.id == id && member.is_serving).map(|member| Some(member.as_owner()))
+}
+
+async fn is_registered(shared: &Shared, host: &Host) -> bool {
+    let Some((peers, host)) = shared.peers.as_ref().zip(host.as_ref()) else { return true };
+    let members = timeout(LIST_TIMEOUT, peers.members()).await.ok().and_then(Result::ok);
+    members.is_some_and(|members| members.iter().any(|member| member.is(host)))
 }
 
 async fn list(shared: &Arc<Shared>, host: &Host, request: ListHosted) -> Option<Vec<HostedSession>> {
