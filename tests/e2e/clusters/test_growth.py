@@ -138,7 +138,7 @@ def test_golden_directories_open_with_their_store(tmp_path, monkeypatch, stage):
         second, _ = nodes.start(2)
         assert "3 of 3 nodes are up; 0 of" in nodes.run("status", "--wait")
         destroy(nodes, first)
-        assert second.get("/admin/v2/clusters") == ["golden"]
+        assert second.get("/admin/v2/brokers/configuration/runtime")["clusterName"] == "golden"
         assert receive(second, "all", 3) == list(map(tuple, json.loads(pathlib.Path("ids.json").read_text())))
 
 

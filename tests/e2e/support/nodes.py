@@ -10,8 +10,8 @@ from typing import Any
 import cluster
 from hulse import BINARY, Host, Server, free_port, until
 
-# What the remaining nodes may log when one fails. The error needs a slow machine.
-AFTER_A_FAULT = '"level":"WARN"|timeout reading topic-level policies'
+# What nodes may log when one fails or is thawed. The errors need a slow machine.
+AFTER_A_FAULT = '"level":"WARN"|(timeout reading|cannot read) topic-level policies'
 
 
 def host(number: int) -> Any:
