@@ -123,7 +123,7 @@ fn plan_case_runs<'a>(subjects: &'a [Subject], servers_under_test: &'a [ServerUn
 
 fn can_run(kind: Kind, case: &Case) -> bool {
     match (kind, case.workload, case.disturbance) {
-        (Kind::Hulse, _, _) | (Kind::Floor, Workload::Flow(_), None) => true,
+        (Kind::Hulse | Kind::Nodes, _, _) | (Kind::Floor, Workload::Flow(_), None) => true,
         (Kind::Floor, _, _)
         | (Kind::HulseKafka, Workload::Tools { .. }, _)
         | (_, Workload::Idle | Workload::Create { .. }, _)
