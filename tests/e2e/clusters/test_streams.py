@@ -1,11 +1,17 @@
 """The commands of the V5 client on scalable topics. `cargo xtask pulsar-5` runs the client itself."""
 
+import socket
 from concurrent.futures import ThreadPoolExecutor
 
+import cluster
 import pytest
 import wire
 from hulse import until
+from test_authentication import guarded, token
 from wire import field
+from zookeeper_wire import Nodes
+
+__all__ = ["guarded"]
 
 TOPIC = "topic://public/default/x"
 REST = "/admin/v2/scalable/public/default"
@@ -13,12 +19,13 @@ PARENT, LOW, HIGH = (f"segment://public/default/x/{name}" for name in ("0000-fff
 FIXED = {"scalableTopicAutoScaleEnabled": "false", "defaultRetentionTimeInMinutes": -1, "defaultRetentionSizeInMB": -1}
 END_OF_TOPIC, LAST_MESSAGE_ID, NEW_TXN, ADD_PARTITION, END_TXN, CONNECT_COORDINATOR = 27, 29, 50, 52, 56, 62
 LAYOUT, JOIN, WATCH_TOPICS, WATCH_COORDINATORS, LEAVE = 70, 73, 76, 79, 82
-TOPIC_NOT_FOUND, TERMINATED = 11, 15
+UNAUTHORIZED, TOPIC_NOT_FOUND, TERMINATED = 4, 11, 15
 
 
 class Client(wire.Connection):
-    def __init__(self, server):
-        super().__init__(server.port, timeout=60)
+    def __init__(self, server, role="admin"):
+        self.socket, self.buffer = socket.create_connection(("127.0.0.1", server.port), 60), bytearray()
+        self.ask(wire.CONNECT, "wire-test", 0, token(role), 21, "token")
 
     def ask(self, kind, *values, more=b""):
         self.command(kind, b"".join(field(*pair) for pair in enumerate(values, 1)) + more)
@@ -79,6 +86,24 @@ def test_layouts_and_lists_are_pushed(configured):
     assert lists.read()[1][3] == field(2, "topic://public/default/y")
 
 
+def test_the_rights_of_the_topic_apply_through_a_proxy(guarded, proxied):
+    server = guarded(authorizationEnabled="true", superUserRoles="admin", **FIXED)
+    proxy = proxied(server)
+    change(server, "PUT", "x", {})
+    change(server, "POST", "x/permissions/reader", ["consume"])
+    stranger, reader = Client(proxy, "stranger"), Client(proxy, "reader")
+    assert stranger.ask(LAYOUT, 1, TOPIC)[3] == stranger.ask(JOIN, 1, TOPIC, "s", "a", 1, 0)[2] == UNAUTHORIZED
+    assert stranger.ask(wire.SUBSCRIBE, PARENT, "s", 0, 1, 1)[2] == UNAUTHORIZED
+    assert reader.ask(wire.PRODUCER, PARENT, 1, 1)[2] == UNAUTHORIZED
+    assert reader.ask(WATCH_TOPICS, 1, "public/default")[4] == UNAUTHORIZED
+    assert 2 in reader.ask(LAYOUT, 1, TOPIC)
+    assert reader.join("a") == [PARENT]
+    Client(proxy, "reader").subscribe(PARENT, "s")
+    change(server, "DELETE", "x/permissions/reader")
+    with pytest.raises(ConnectionError):
+        reader.read()
+
+
 def test_children_follow_their_acknowledged_parent_and_a_seek_goes_back(configured):
     server = configured(**FIXED)
     change(server, "PUT", "x", {})
@@ -104,13 +129,16 @@ def test_a_subscription_at_the_end_of_a_sealed_segment_begins_then_on_its_childr
 
 
 def test_a_group_spans_brokers_and_waits_for_a_lost_member(start_cluster):
-    running = start_cluster()
+    running = start_cluster(store=cluster.zookeeper)
     one, other = (running.broker(scalableTopicConsumerSessionGracePeriodSeconds=3600, **FIXED) for _ in range(2))
     change(one, "PUT", "x", {})
     first, second = Client(one), Client(other)
     assert first.join("a") == [PARENT]
     assert second.join("b") == first.assignment() == [PARENT + "*"]
     second.close()
+    nodes, group = Nodes(running.server.port), "/hulse/stream-groups-1/public/default/x/s@stream"
+    until(lambda: nodes.count_children(group) == 3)
+    assert not nodes.get(f"{group}/b@")
     successor = Client(other)
     assert (successor.join("a"), first.assignment()) == ([PARENT + "*"], [])
     second = Client(one)
@@ -195,6 +223,8 @@ def test_a_transaction_stays_open_across_a_split_and_a_kill(configured, aborts):
 
     client, member, reader, consumer = Client(server), Client(server), Client(server), consume(server, PARENT)
     assert wire.create_producer(client, PARENT)[1][2] == TERMINATED
+    stored = server.get("/admin/v2/segment/public/default/x%2F0000-ffff-0/internal-info")
+    assert stored["properties"]["hulse.sealed-1"] == "true"
     assert member.join("a") == [PARENT]
     reader.subscribe(PARENT, "r")
     reader.command(LAST_MESSAGE_ID, field(1, 1) + field(2, 2))

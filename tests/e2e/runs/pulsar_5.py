@@ -98,7 +98,7 @@ def mixed(java: list[str], folder: pathlib.Path) -> None:
             assert ours.get(f"{SCHEMAS}/t/schema")["type"] == "EXTERNAL"
             change(ours, "POST", f"{SCHEMAS}/u/schema", EXTERNAL)
             change(ours, "POST", f"{TOPICS}/t/maxProducers", 7)
-            assert ours.call("DELETE", "/admin/v2/namespaces/public/scaled?force=true")[0] == 409
+            assert ours.call("DELETE", "/admin/v2/namespaces/public/scaled")[0] == 409
             verify = [BINARY, "verify", "--admin-url", ours.web, "public/scaled", "--repair", "--yes"]
             subprocess.run(verify, check=True)
             running.stop_brokers()

@@ -109,7 +109,7 @@ impl Registration {
             let has_ended = match self.presence() {
                 Some(Presence::Connected { connection }) => connection != self.connection,
                 Some(Presence::Absent { .. }) => false,
-                None => self.nodes.list().await.is_ok_and(|listed| !listed.contains(&(self.name.clone(), None))),
+                None => !self.nodes.list().await.is_ok_and(|listed| listed.contains(&(self.name.clone(), None))),
             };
             if has_ended || self.group.changed().await.is_err() {
                 return self.nodes.delete_if_empty().await;
