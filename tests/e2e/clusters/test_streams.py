@@ -158,6 +158,10 @@ def test_a_group_on_a_classic_topic_follows_partitions_and_grace_periods(configu
     assert first.assignment() == parts[::2]
     second.close()
     assert first.assignment() == parts
+    consumers = [consume(server, part) for part in parts]
+    change(server, "POST", "p/migrate")
+    assert all(consumer.read()[0] == END_OF_TOPIC for consumer in consumers)
+    until(lambda: [name.startswith("segment://") for name in first.assignment()] == [True] * 3)
 
 
 def test_a_bucket_moves_as_a_whole_once_it_is_acknowledged(configured):

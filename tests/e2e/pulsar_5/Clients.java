@@ -145,7 +145,10 @@ public class Clients {
             expect("closed", acknowledging(stream).receive(Duration.ofSeconds(5)).value());
             var lost = PulsarClient.builder().serviceUrl(url).build();
             lost.newStreamConsumer(TEXT).topic(topic).subscriptionName("s").consumerName("b").subscribe();
-            lost.shutdown();
+            // Unlike the V5 client, the classic one inside it goes without a word.
+            var inner = lost.getClass().getDeclaredMethod("v4Client");
+            inner.setAccessible(true);
+            ((org.apache.pulsar.client.api.PulsarClient) inner.invoke(lost)).shutdown();
             producer.newMessage().key("key-1").value("lost").send();
             expect(null, stream.receive(SILENCE));
             expect("lost", stream.receive(WAIT).value());
@@ -195,6 +198,9 @@ public class Clients {
             for (int number = 0; number < 2 * KEYS; number++) {
                 if (number == KEYS) {
                     change("POST X/split/0");
+                    // This waits for the new layout. The client aborts a transaction whose send meets the sealed segment.
+                    send(producer, number).get();
+                    continue;
                 }
                 producer.newMessage().transaction(committed).key("k" + number % KEYS).value("" + number).send();
                 producer.newMessage().transaction(aborted).key("k" + number % KEYS).value("aborted").send();

@@ -78,9 +78,12 @@ impl Broker {
             return Err(refused(format!("only a topic of up to {MAX_MIGRATED_PARTITIONS} partitions can be migrated")));
         }
         let properties = self.topic_properties(&classic).await?;
+        let groups = self.stream_consumers(&topic).await?;
         for part in &parts {
             // This also creates a partition that has never been used.
-            let stats = self.topic_stats(part).await?;
+            let mut stats = self.topic_stats(part).await?;
+            // The V5 client does not mark its stream consumers.
+            stats.subscriptions.retain(|name, _| groups.get(name).is_none_or(Vec::is_empty));
             if stats.ongoing_txn_count > 0 {
                 return Err(refused(format!("cannot migrate {part} while transactions are open in it")));
             }

@@ -11,9 +11,10 @@ use topics::{InitialPosition, NewConsumer, SubscriptionType};
 use crate::scalable::{Layout, SegmentId};
 use crate::serving::Broker;
 
-/// Whether the consumer may be the part of a stream consumer that reads one segment.
+/// Whether the consumer may be the part of a stream consumer that reads one segment. On a migrated topic, only its
+/// name tells.
 pub(crate) fn reads_in_order(consumer: &NewConsumer) -> bool {
-    (consumer.topic.is_segment() || consumer.metadata.contains_key("__pulsar.v5.managed"))
+    (consumer.topic.is_segment() || consumer.name.contains("-seg-"))
         && consumer.durable
         && consumer.topic.is_persistent()
         && consumer.sub_type != SubscriptionType::Shared
