@@ -53,6 +53,8 @@ pub(crate) struct Arrival {
     pub(crate) key: SessionKey,
     pub(crate) principal: Principal,
     pub(crate) connect: Connect,
+    /// The encoded `connect`.
+    pub(crate) packet: Bytes,
     pub(crate) is_id_assigned: bool,
 }
 
@@ -73,12 +75,21 @@ impl Arrival {
         let principal = Principal::new(client.role.as_deref().map(Arc::from), client.expires_at_ms, address);
         let key = SessionKey { role: principal.role.clone(), client_id: connect.client_id.as_str().into() };
         let (thread, is_id_assigned) = (thread::current().id(), client.is_id_assigned);
-        Some(Box::new(Arrival { transport, thread, key, principal, connect, is_id_assigned }))
+        Some(Box::new(Arrival {
+            transport,
+            thread,
+            key,
+            principal,
+            connect,
+            packet: client.connect.clone(),
+            is_id_assigned,
+        }))
     }
 
     /// Registers the socket with the current thread.
     pub(crate) fn settle(&mut self) {
         if self.thread != thread::current().id() {
+            self.thread = thread::current().id();
             self.transport.arrive();
         }
     }
@@ -245,7 +256,7 @@ async fn go_home(
     let slot = shared.partitions.of_session(&key);
     if shared.peers.is_some() && slot.here().is_none() && !shared.is_crowded() {
         let Some(arrival) = Arrival::new(transport, &client) else { return };
-        let Some(declined) = Box::pin(Session::borrow(shared, arrival, client.connect.clone())).await else { return };
+        let Some(declined) = Box::pin(Session::borrow(shared, arrival, random::value())).await else { return };
         transport = declined.transport;
     }
     let find = || async {
@@ -282,6 +293,9 @@ async fn admit(shared: &Arc<Shared>, partition: &Arc<Partition>, transport: Tran
     let Some(arrival) = Arrival::new(transport, client) else { return };
     let key = arrival.key.clone();
     if let Err((Newcomer::Here(arrival), violation)) = partition.admit(shared, &key, Newcomer::Here(arrival)).await {
+        if partition.is_closed() {
+            return Session::follow(shared, arrival, random::value());
+        }
         refuse(arrival.transport, arrival.connect.version, violation).await;
     }
 }

@@ -194,7 +194,7 @@ impl Session {
                         return;
                     }
                 }
-                None => return,
+                None => return self.pass_on_arrivals(),
             }
         }
     }
@@ -396,6 +396,10 @@ impl Session {
         });
         match resumed {
             Ok((is_present, topics)) => Some(Connection::open(self, *arrival, is_present, topics)),
+            Err(_) if self.open_partition().is_none() => {
+                Session::follow(&self.shared, arrival, connection);
+                None
+            }
             Err(error) => {
                 refuse_soon(*arrival, &error);
                 None

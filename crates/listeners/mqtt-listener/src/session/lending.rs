@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::view::Order;
-use super::{Notice, Session, Share, refuse_soon};
+use super::{Newcomer, Notice, Session, Share, moved, refuse_soon};
 use crate::calls::{self, Answer, GiveBack, Host, Lend, Record, Request};
 use crate::connection::Connection;
 use crate::flights::Change;
@@ -36,8 +36,8 @@ pub(crate) struct Loan {
 
 impl Session {
     /// Serves or refuses a client with a borrowed session. Returns the client if it must go to the owner instead.
-    pub(crate) async fn borrow(shared: &Arc<Shared>, arrival: Box<Arrival>, connect: Bytes) -> Option<Box<Arrival>> {
-        let (key, connection) = (&arrival.key, random::value());
+    pub(crate) async fn borrow(shared: &Arc<Shared>, arrival: Box<Arrival>, connection: u64) -> Option<Box<Arrival>> {
+        let (key, connect) = (&arrival.key, arrival.packet.clone());
         let (slot, mut session) = (shared.partitions.of_session(key), Session::new(shared, None, key.clone()));
         // An owner takes back what this broker does not list, so the connection is listed before it is asked for.
         session.journal.presence = Some(slot.expect_loan(key, connection, session.handle.clone()));
@@ -70,6 +70,29 @@ impl Session {
             Err(error) => refuse_soon(*arrival, &error),
         }
         None
+    }
+
+    /// Borrows the session from the next owner, for a client whose partition has moved during its CONNECT.
+    pub(crate) fn follow(shared: &Arc<Shared>, arrival: Box<Arrival>, connection: u64) {
+        if shared.peers.is_none() {
+            return refuse_soon(*arrival, &moved());
+        }
+        let (own, shard) = (Arc::clone(shared), arrival.transport.shard());
+        shared.broker.spawn_on(shard, TaskKind::Connection("following an MQTT session"), move || async move {
+            if let Some(declined) = Box::pin(Session::borrow(&own, arrival, connection)).await {
+                refuse_soon(*declined, &moved());
+            }
+        });
+    }
+
+    /// Has the clients that wait for this task follow their session.
+    pub(super) fn pass_on_arrivals(&mut self) {
+        let mut next = self.successor.take().map(Notice::Arrival);
+        while let Some(notice) = next.take().or_else(|| self.inbox.try_recv().ok()) {
+            if let Notice::Arrival(Newcomer::Here(arrival)) = notice {
+                Session::follow(&self.shared, arrival, random::value());
+            }
+        }
     }
 
     fn restore_lent(&mut self, records: Vec<Record>) -> Result<(), BrokerError> {
