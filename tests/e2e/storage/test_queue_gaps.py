@@ -91,7 +91,7 @@ def test_with_default_settings_a_held_message_keeps_two_small_ledgers(configured
     until(lambda: server.get(f"{TOPIC}/stats")["subscriptions"]["defaultSubscription"]["msgBacklog"] == 1)
     print(f"a held message keeps {stored_bytes(server) / 1e6:.0f} of 60 MB")
     server.stop()
-    assert drain(connect(server.start()).channel(), "q") == [b"held"]
+    assert Inbox(connect(server.start()).channel(), "q").wait(1) == [b"held"]
 
 
 def test_a_held_message_keeps_the_marker_of_its_transaction(configured):
@@ -123,6 +123,8 @@ def test_a_held_message_keeps_the_marker_of_its_transaction(configured):
         await_entries(count)
         publish(channel, "q", b"later")
     await_entries(5)
+    # The Kafka producer has given the topic a retention.
+    assert server.call("POST", f"{TOPIC}/retention", {"retentionTimeInMinutes": 0, "retentionSizeInMB": 0})[0] == 204
     assert (channel.basic_get("q")[2], drain(channel, "q")) == (b"committed", [b"later"] * 3)
     await_entries(3)
     server.stop()
