@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import cluster
 import protocol_load
@@ -211,9 +212,10 @@ def test_a_node_copies_what_open_ledgers_confirmed_while_it_was_away(tmp_path):
 
 
 @contextlib.contextmanager
-def hanging_log(node):
-    """Stops only the thread that writes the log, as a disk does that never answers."""
-    seize, interrupt, all_threads = 0x4206, 0x4207, 0x40000000
+def hanging_log(node, start_writing):
+    """Holds the thread of the log in its next fdatasync, as a disk does that never answers."""
+    seize, interrupt, to_next_call, all_threads = 0x4206, 0x4207, 24, 0x40000000
+    fdatasync = "75 " if os.uname().machine == "x86_64" else "83 "
     threads = pathlib.Path(f"/proc/{node.process.pid}/task").iterdir()
     thread = next(int(one.name) for one in threads if (one / "comm").read_text() == "bookie-log\n")
     ptrace = ctypes.CDLL(None).ptrace
@@ -221,7 +223,12 @@ def hanging_log(node):
         pytest.skip("ptrace is not permitted")
     try:
         assert ptrace(interrupt, thread, None, None) == 0
-        yield
+        os.waitpid(thread, all_threads)
+        writing = start_writing()
+        while not pathlib.Path(f"/proc/{thread}/syscall").read_text().startswith(fdatasync):
+            assert ptrace(to_next_call, thread, None, None) == 0
+            until(lambda: os.waitpid(thread, all_threads | os.WNOHANG)[0], 120)
+        yield writing
     finally:
         node.process.kill()
         while os.WIFSTOPPED(os.waitpid(thread, all_threads)[1]):
@@ -240,8 +247,8 @@ def test_a_node_whose_disk_hangs_leaves_its_topics_to_the_others(tmp_path):
         victim = owner(nodes, first, "t")
         other = next(node for node in nodes.all if node is not victim)
         victim.announce("disk hangs")
-        with hanging_log(victim):
-            write(other, "t")
+        with ThreadPoolExecutor() as threads, hanging_log(victim, lambda: threads.submit(write, other, "t")) as writing:
+            writing.result()
             until(lambda: "disk hangs" in victim.log_text(), 120)
             check_backlog(other, "t")
         assert victim.process.wait() == 1
