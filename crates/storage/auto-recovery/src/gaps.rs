@@ -25,7 +25,8 @@ const IN_FLIGHT: Duration = Duration::from_millis(200);
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause after a search is at least this many times as long as the search, up to [`LONGEST_PAUSE`].
+/// What a search takes beyond this time lengthens the next pause [`PAUSE_FACTOR`] times, up to [`LONGEST_PAUSE`].
+const SHORT_SEARCH: Duration = Duration::from_secs(6);
 const PAUSE_FACTOR: u32 = 20;
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
@@ -82,7 +83,7 @@ pub async fn fill_gaps(mut repairer: Repairer, bookie: BookieId) {
             debug!(error = %ErrorChain(&error), "cannot look for entries that this bookie has missed; retrying");
             Vec::new()
         });
-        let pause = LONGEST_PAUSE.min(began.elapsed() * PAUSE_FACTOR);
+        let pause = LONGEST_PAUSE.min(began.elapsed().saturating_sub(SHORT_SEARCH) * PAUSE_FACTOR);
         for (ledger, metadata, gaps) in due {
             match repairer.fill(ledger, &metadata, gaps).await {
                 Ok(entries) => info!(%ledger, entries, "copied the entries that this bookie had missed"),
