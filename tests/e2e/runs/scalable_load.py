@@ -17,7 +17,18 @@ import languages
 from geo import OPENED
 from harness import E2E, running_cluster
 from hulse import until
-from scalable_traffic import Order, active, change, change_at_random, connect, consuming, create, producer_of, send
+from scalable_traffic import (
+    Order,
+    active,
+    change,
+    change_at_random,
+    connect,
+    consuming,
+    create,
+    producer_of,
+    send,
+    status_of,
+)
 from sql_support import shell
 
 SETTINGS = {
@@ -120,13 +131,21 @@ def brokers_of(hulse: int, pulsar: int = 0) -> Iterator[list[cluster.Broker]]:
         yield brokers
 
 
-def owners(broker: cluster.Broker) -> set[str]:
-    """The brokers that own the active segments."""
-    segments = broker.get("/admin/v2/scalable/public/default/x")["segments"].values()
-    names = [
-        "{start:04x}-{end:04x}-{}".format(one["segmentId"], **one["hashRange"]) for one in segments if one["active"]
-    ]
-    return {broker.get(f"/lookup/v2/topic/segment/public/default/x%2F{name}")["brokerUrl"] for name in names}
+def give_segment(asked: cluster.Broker, owner: cluster.Broker) -> None:
+    """Moves an active segment to a broker, unless it has one."""
+    layout = asked.get("/admin/v2/scalable/public/default/x")
+    path = "/lookup/v2/topic/segment/public/default/x%2F{start:04x}-{end:04x}-{}"
+    paths = [path.format(one["segmentId"], **one["hashRange"]) for one in layout["segments"].values() if one["active"]]
+
+    def has_one() -> bool:
+        with contextlib.suppress(OSError):
+            if any(asked.get(path)["brokerUrl"] == owner.url for path in paths):
+                return True
+            bundle = "/admin/v2/namespaces/public/default/" + asked.get(f"{paths[0]}/bundle", raw=True).strip('"')
+            status_of(asked, "PUT", f"{asked.web}{bundle}/unload?destinationBroker={owner.id}")
+        return False
+
+    until(has_one, seconds=120, what=f"a segment on {owner.id}")
 
 
 def history(kind: str, options: argparse.Namespace) -> None:
@@ -136,18 +155,19 @@ def history(kind: str, options: argparse.Namespace) -> None:
     audits = ["audit", "other"] if kind == "v5" else ["audit"]
     with brokers_of(3 - is_mixed, is_mixed) as brokers:
         create(brokers[1], "x", "live", *audits, segments=6 if is_mixed else 2)
-        if is_mixed:
-            serving = owners(brokers[1])
-            assert brokers[0].url in serving and len(serving) > 1, f"both kinds must own segments: {serving}"
         with clients(kind, brokers) as (publish, consume):
             live = consume("live")
             for step in range(options.changes):
+                if is_mixed:
+                    give_segment(brokers[1], brokers[0])
                 publish(range(step * per_step, (step + 1) * per_step))
                 live.wait_for(step * per_step + 1)
                 victim, survivor = brokers[kills % 3], brokers[2 if kills % 3 == 1 else 1]
                 is_fatal = kills < (step + 1) * options.kills // options.changes
                 change_at_random(survivor, "x", dice)
                 if is_fatal:
+                    if is_mixed:
+                        give_segment(survivor, victim)
                     time.sleep(dice.uniform(0, 0.1))
                     victim.kill9()
                     kills += 1

@@ -83,7 +83,7 @@ class Order:
                 self.count += 1
 
     def wait_for(self, count: int) -> None:
-        until(lambda: self.count >= count or self.early, 90, f"{count} messages", progress=lambda: self.count)
+        until(lambda: self.count >= count or self.early, 180, f"{count} messages", progress=lambda: self.count)
         assert not self.early, f"{self.early[:5]} came before earlier messages of their keys"
 
 
