@@ -1,10 +1,11 @@
 //! Registers this broker in the metadata store, so that other brokers and tools can find it, and registers it again
 //! when the node is lost. The node's value is the broker's load report.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_types::BrokerConfig;
+use broker_types::{BrokerConfig, Listener};
 use bytes::Bytes;
 use leader_election::Election;
 use load_balancer::{LoadReport, MODULAR_LOAD_MANAGER};
@@ -48,7 +49,7 @@ impl Registration {
             pulsar_service_url_tls: config.service_url_tls.clone(),
             persistent_topics_enabled: true,
             non_persistent_topics_enabled: true,
-            advertised_listeners: config.listeners.clone(),
+            advertised_listeners: announced_listeners(config),
             broker_version_string: Some(concat!("hulse ", env!("CARGO_PKG_VERSION")).to_owned()),
             load_manager_class_name: Some(MODULAR_LOAD_MANAGER.to_owned()),
             start_timestamp: started_ms,
@@ -192,6 +193,20 @@ impl Registration {
             election.resign().await;
         }
     }
+}
+
+/// Returns the listeners that other brokers are told. Pulsar 5 calls the default addresses `internal`, and its
+/// lookups fail for an owner without that listener.
+pub(crate) fn announced_listeners(config: &BrokerConfig) -> BTreeMap<String, Listener> {
+    let url = |url: &String| Some(url.clone()).filter(|url| !url.is_empty());
+    let mut listeners = config.listeners.clone();
+    listeners.entry("internal".to_owned()).or_insert_with(|| Listener {
+        broker_service_url: url(&config.service_url),
+        broker_service_url_tls: config.service_url_tls.clone(),
+        broker_http_url: url(&config.web_service_url),
+        broker_https_url: config.web_service_url_tls.clone(),
+    });
+    listeners
 }
 
 /// Returns the milliseconds since the Unix epoch.

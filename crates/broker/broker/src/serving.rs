@@ -45,7 +45,7 @@ use crate::parts::Resources;
 use crate::peer_brokers::PeerBrokers;
 use crate::peer_client::PeerClient;
 use crate::placement::Placement;
-use crate::registration::Registration;
+use crate::registration::{Registration, announced_listeners};
 use crate::replication::Replication;
 use crate::routing::TopicRouter;
 use crate::schema_checks::TopicSchemas;
@@ -200,7 +200,7 @@ impl Broker {
             http_url: config.web_service_url.clone(),
             http_url_tls: config.web_service_url_tls.clone(),
             disabled: false,
-            advertised_listeners: config.listeners.clone(),
+            advertised_listeners: announced_listeners(&config),
         };
         let ownership = Arc::new(OwnershipDriver::new(
             store,
@@ -548,8 +548,8 @@ impl Broker {
                 authoritative: true,
                 local: true,
                 // Clients of a standalone broker keep using the address that they connected to.
-                listeners: Some(config.listeners.clone())
-                    .filter(|known| !known.is_empty() || !config.initializes_cluster),
+                listeners: (!config.listeners.is_empty() || !config.initializes_cluster)
+                    .then(|| announced_listeners(config)),
             },
             Owner::Other(other) => Lookup::of_other_broker(&other),
         })

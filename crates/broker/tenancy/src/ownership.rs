@@ -529,7 +529,7 @@ impl OwnershipDriver {
         read: Result<Option<Node>, MetadataError>,
     ) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
         match read {
-            Ok(Some(node)) if !node.stat.mine && node.value != self.own_node_value => {
+            Ok(Some(node)) if !node.stat.mine && !self.is_own_value(&node.value) => {
                 parse_owner(bundle, &node.value).map(Some)
             }
             Ok(_) => Ok(None),
@@ -541,7 +541,16 @@ impl OwnershipDriver {
     pub async fn is_named_owner(&self, bundle: &Bundle) -> Result<bool, BrokerError> {
         let path = bundle.owner_path();
         let node = self.store.get(&path).await.map_err(|error| crate::metadata_error(&path, error))?;
-        Ok(node.is_some_and(|node| node.value == self.own_node_value))
+        Ok(node.is_some_and(|node| self.is_own_value(&node.value)))
+    }
+
+    /// Whether a node has this broker's addresses. Its previous process may have announced other listeners.
+    fn is_own_value(&self, value: &[u8]) -> bool {
+        let addresses = |value: &[u8]| {
+            let owner = serde_json::from_slice::<NamespaceEphemeralData>(value).ok()?;
+            Some(NamespaceEphemeralData { advertised_listeners: BTreeMap::new(), ..owner })
+        };
+        addresses(value) == addresses(&self.own_node_value)
     }
 
     /// Releases all bundles, so that other brokers need not wait for the session to end. Their topics must already be
@@ -669,7 +678,7 @@ impl OwnershipDriver {
                 Ok(Some(node)) if node.stat.mine => return Ok(NodeOwner::Us),
                 // The node is left from an earlier run or a lost session of this broker: no other broker has this
                 // address.
-                Ok(Some(node)) if node.value == self.own_node_value => {
+                Ok(Some(node)) if self.is_own_value(&node.value) => {
                     match self.store.delete(&path, Expected::Version(node.stat.version)).await {
                         Err(error) if !error.is_not_found() && !error.is_bad_version() => {
                             return Err(crate::metadata_error(&path, error));

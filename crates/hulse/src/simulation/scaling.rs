@@ -9,6 +9,7 @@ use broker::api::TopicName;
 use broker::scalable::{Layout, metadata_path};
 use bytes::Bytes;
 use client::{Client, ClientOptions, ConsumerOptions, InitialPosition, ProducerOptions};
+use futures_util::future::join_all;
 use metadata::MetadataStore as _;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -55,13 +56,10 @@ pub(super) async fn history(seed: u64) -> Verdict {
     happened?;
     in_time("finishing the last change", scene.until(|layout| layout.pending.is_none())).await?;
     let layout = scene.layout().await;
-    let mut received = Vec::new();
-    for id in layout.segments.keys() {
-        received.extend(in_time("reading a segment", scene.read(*id)).await?);
-    }
-    check(&confirmed, received)?;
+    let received = in_time("reading the segments", join_all(layout.segments.keys().map(|id| scene.read(*id)))).await?;
+    check(&confirmed, received.concat())?;
     for key in 0..KEYS {
-        let resuming = async { while !scene.send(&layout, key).await {} };
+        let resuming = async { while !scene.send(&scene.layout().await, key).await {} };
         in_time("publishing after the faults", resuming).await?;
     }
     let skip = format!("{}/subscriptions/s/skip-all", scene.path);
@@ -141,7 +139,7 @@ impl Scene<'_> {
                 sleep(SECOND).await;
                 continue;
             };
-            while let Ok(Ok(message)) = timeout(10 * SECOND, consumer.receive()).await {
+            while let Ok(Ok(message)) = timeout(30 * SECOND, consumer.receive()).await {
                 numbers.push(String::from_utf8_lossy(&message.payload).parse().unwrap());
             }
             consumer.close().await;

@@ -40,6 +40,7 @@ async fn a_topic_is_served_by_the_first_broker_asked() {
     let through = |name| found.clone().for_listener(name).map(|found| found.service_url);
     assert_eq!(through("outside").as_deref(), Some("pulsar://one.example.com:6650"));
     assert_eq!(through("elsewhere"), None);
+    assert_eq!(through("internal").as_deref(), Some("pulsar://one:6650"));
     let refused = Client::new(&two).produce_to(TOPIC).await.err().unwrap();
     assert_eq!(refused.kind, BrokerErrorKind::ServiceNotReady);
     assert_eq!(refused.redirect_to.map(|there| there.url.clone()).as_deref(), Some("http://one:8080"));
