@@ -145,12 +145,10 @@ public class Clients {
             expect("closed", acknowledging(stream).receive(Duration.ofSeconds(5)).value());
             var lost = PulsarClient.builder().serviceUrl(url).build();
             lost.newStreamConsumer(TEXT).topic(topic).subscriptionName("s").consumerName("b").subscribe();
-            // Unlike the V5 client, the classic one inside it goes without a word.
-            var inner = lost.getClass().getDeclaredMethod("v4Client");
-            inner.setAccessible(true);
-            ((org.apache.pulsar.client.api.PulsarClient) inner.invoke(lost)).shutdown();
             producer.newMessage().key("key-1").value("lost").send();
-            expect(null, stream.receive(SILENCE));
+            // The shutdown closes the connections first, and takes seconds to return.
+            new Thread(lost::shutdown).start();
+            expect(null, stream.receive(SILENCE.multipliedBy(3)));
             expect("lost", stream.receive(WAIT).value());
         }
     }

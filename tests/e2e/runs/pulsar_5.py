@@ -67,6 +67,8 @@ def clients(checks: list[str], java: list[str], folder: pathlib.Path) -> None:
 def proxied(checks: list[str], java: list[str], folder: pathlib.Path) -> None:
     with running_cluster(folder) as running:
         brokers = [running.broker(**CLIENT_SETTINGS) for _ in range(2)]
+        for broker in brokers:
+            broker.announce("connection lost")
         proxy = Proxy(folder / "proxy", settings={"metadataStoreUrl": running.store}).start()
         try:
             run_checks(java, checks, proxy, brokers)
