@@ -112,6 +112,10 @@ async fn create(
 }
 
 async fn remove(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<ForceQuery>) -> Answer {
+    // Pulsar's controller would elect itself again, and so bring the topic's node back. The deletion reports errors.
+    if matches!(admin.broker.has_java_controller(&topic).await, Ok(true)) {
+        admin.broker.check_is_controller(&topic).await?;
+    }
     admin.broker.delete_scalable(&topic, query.force()).await?;
     reply::no_content()
 }
