@@ -142,10 +142,11 @@ def test_what_a_newer_broker_has_stored_is_kept(start_cluster):
     nodes.put("/topics/public/default/t", b"{}")
     nodes.put(segment, FUTURE)
     assert broker.call("DELETE", f"{TOPICS}/t?force=true")[0] == 204
+    # Not even force deletes a scalable topic whose layout cannot be read.
     for force in ("false", "true"):
         status, reason = broker.call("DELETE", f"/admin/v2/namespaces/public/default?force={force}")
-        assert status == 409
-        assert "topic://public/default/t" in reason
+        assert status == 500
+        assert "cannot parse layout `/topics/public/default/t`" in reason
     assert nodes.get(segment) == FUTURE
     assert FUTURE in nodes.get(locator)
 
