@@ -4,6 +4,7 @@ import argparse
 import contextlib
 import pathlib
 import random
+import signal
 import statistics
 import subprocess
 import tempfile
@@ -63,6 +64,9 @@ class V5:
                 _, sink, *numbers = line.split()
                 for number in numbers:
                     self.sinks[sink](int(number))
+        if self.process.wait() > 0:
+            print("the V5 client has failed, so the run is interrupted", flush=True)
+            signal.raise_signal(signal.SIGINT)
 
     def tell(self, *words: object) -> None:
         print(*words, file=self.process.stdin, flush=True)
