@@ -1,13 +1,16 @@
 """The configs and the partitions of a Kafka topic are the same in all its regions."""
 
+import tarfile
+
 import geo
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import NewPartitions
+from harness import E2E
 from hulse import free_port, until
 from kafka_records_wire import batch, keyed
 from kafka_support import SECONDS, result
 from test_geo_replication import start
-from test_kafka_log import alter, config, restart
+from test_kafka_log import alter, config, days, log_start, restart
 from test_kafka_records import Clients, numbered, send
 
 assert start  # A fixture.
@@ -90,3 +93,24 @@ def test_a_new_topic_reaches_the_other_region_without_its_replicators(start):
         until(lambda: set(b.server.get(geo.path("partitioned"))) == expected, SECONDS, "the topics")
         assert b.server.get(geo.path("kafka") + "/partitions")["partitions"] == 3
         until(lambda: config(b, "kafka", "retention.ms") == "7200000", SECONDS, "the config")
+
+
+def test_the_golden_directory_of_kafkas_log_rules(start, tmp_path):
+    """Region a was stopped when it had copied five of the ten compacted records of the topic `cleaned`."""
+    with tarfile.open(E2E / "golden/kafka-log-1.tar.gz") as archive:
+        archive.extractall(tmp_path / "a")
+    ports = {name: free_port() for name in "ab"}
+    a, b = (
+        Clients(start(name, kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}"), [port]) for name, port in ports.items()
+    )
+    with a.cleanup, b.cleanup:
+        assert log_start(a.wire(), "pulsar") == 2
+        a.rest("POST", "/admin/v2/namespaces/public/default/retention", days(30))
+        until(lambda: config(a, "default", "retention.ms") == "2592000000", what="the retention of the namespace")
+
+        geo.join([b.server])
+        geo.register(a.server, b.server)
+        assert [value for _, value in a.wire().read_all("public/geo/cleaned")] == numbered(10)
+        wire = b.wire()
+        until(lambda: wire.fetch("public/geo/cleaned", 0).end >= 10, SECONDS, "the other five batches")
+        assert [value for _, value in wire.read_all("public/geo/cleaned")] == numbered(5, 5)

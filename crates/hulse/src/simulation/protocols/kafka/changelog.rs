@@ -25,7 +25,7 @@ pub(crate) struct Changelog<'a>(&'a Cluster);
 
 impl<'a> Changelog<'a> {
     pub(crate) async fn create(cluster: &'a Cluster) -> Self {
-        // A replicator would create the remote topic only once a client has loaded the partition.
+        // The other region would get the topic in the background, which may be after the faults begin.
         for region in cluster.regions() {
             region.change("PUT", &format!("persistent/{NAMESPACE}/{TOPIC}/partitions"), json!(1)).await;
         }
