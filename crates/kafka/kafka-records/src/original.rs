@@ -16,8 +16,8 @@ pub struct Original {
 }
 
 impl Original {
-    /// `header` is that of `batch`, which [`to_entry`](crate::to_entry) has checked. Returns `None` if consumers see other
-    /// attributes than the producer has sent.
+    /// `header` is that of `batch`, which [`to_entry`](crate::to_entry) has checked. Returns `None` if consumers see
+    /// other attributes than the producer has sent.
     pub fn new(header: &Header, batch: &[u8], entry: &PayloadBlock) -> Option<Original> {
         if header.is_transactional || header.has_append_time {
             return None;

@@ -139,7 +139,7 @@ impl Cache {
         self.order.push_back(Inserted { key, at: now, _memory: Held::new(&self.budget.account, weight) });
     }
 
-    /// Removes the batches that have been kept long enough, and all originals, because some are never stored as they are.
+    /// Removes the batches that have been kept long enough, and all originals, because some never get an entry.
     pub(super) fn expire(&mut self, now: Duration) {
         (self.originals, self.originals_bytes) = Default::default();
         while self.order.front().is_some_and(|oldest| oldest.at + LIFETIME <= now) {
