@@ -25,7 +25,10 @@ const READ_ENTRIES: usize = 256;
 
 /// A step pauses between reads, for up to this share of its time, so that publishes find an idle core and disk.
 const PAUSE: Duration = Duration::from_millis(1);
-const PAUSED_SHARE: f64 = 0.45;
+const PAUSED_SHARE: f64 = 0.25;
+
+/// The kernel lets a busy thread finish its time slice, so the search offers its core after this many messages.
+const YIELD_AFTER: u64 = 128;
 
 const MAX_TEXT_BYTES: usize = 1000;
 
@@ -197,6 +200,9 @@ impl Step {
             let schema = self.schemas.of_entry(&entry.payload);
             for (index, message) in messages {
                 let offset = entry.first_offset + u64::from(index);
+                if offset.is_multiple_of(YIELD_AFTER) {
+                    std::thread::yield_now();
+                }
                 self.unreadable += u64::from(message.property(names::UNDECODED).is_some());
                 if self.left.contains(&offset) && self.criteria.match_with(&message, schema) {
                     self.found.push(preview(entry, index, &message, schema));
