@@ -35,6 +35,7 @@ pub(crate) struct Record {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[expect(clippy::large_enum_variant, reason = "nearly all records are queues")]
 pub(crate) enum Declared {
     Queue(QueueSpec),
     Exchange(ExchangeSpec),
