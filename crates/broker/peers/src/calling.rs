@@ -23,8 +23,9 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for connecting and for both handshakes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most unused connections to one service of one broker.
-const MAX_IDLE: usize = 32;
+/// The most unused connections to one service of one broker. Hundreds of calls can wait for one commit, and would
+/// each need a handshake for the next.
+const MAX_IDLE: usize = 1024;
 
 /// The unused connections, the most recently used last.
 #[derive(Default)]
@@ -137,7 +138,7 @@ impl IdleConnections {
     fn take(&self, callee: &Callee) -> Option<Box<dyn Socket>> {
         let mut all = self.0.lock();
         all.retain(|_, idle| {
-            idle.retain(|idle| idle.since.elapsed() < IDLE_TIMEOUT / 2);
+            idle.drain(..idle.iter().take_while(|idle| idle.since.elapsed() >= IDLE_TIMEOUT / 2).count());
             !idle.is_empty()
         });
         Some(all.get_mut(callee)?.pop()?.socket)
