@@ -16,6 +16,7 @@ mod cluster;
 mod faults;
 mod isolation;
 mod mqtt_moves;
+mod mqtt_sessions;
 mod node;
 mod node_clusters;
 mod objects;
@@ -54,6 +55,9 @@ async fn history(seed: u64, bug: &'static str) -> Verdict {
     }
     if bug == mqtt_moves::NAME {
         return Box::pin(mqtt_moves::history()).await;
+    }
+    if let Some(name) = bug.strip_prefix(mqtt_sessions::PREFIX) {
+        return Box::pin(mqtt_sessions::history(name, seed)).await;
     }
     if bug == scaling::NAME {
         return Box::pin(scaling::history(seed)).await;

@@ -123,6 +123,11 @@ impl Peers {
         self.0.registry.register(&own).await
     }
 
+    /// Whether [`Self::register`] has returned, and its registration is held. Other brokers refuse calls before that.
+    pub fn is_registered(&self) -> bool {
+        self.0.registry.is_registered()
+    }
+
     /// Returns the other brokers that are registered.
     pub async fn members(&self) -> Result<Arc<[Member]>, metadata::MetadataError> {
         self.0.registry.members().await

@@ -24,7 +24,7 @@ pub(super) const NAME: &str = "MQTT moves";
 const KEYS: &str = "loadBalancerSheddingEnabled=false brokerDeleteInactiveTopicsFrequencySeconds=1";
 
 /// A client of MQTT 5 with a will, which takes one message at a time. It panics if its connection ends.
-struct Device(TcpStream);
+pub(super) struct Device(TcpStream);
 
 pub(super) async fn history() -> Verdict {
     let home = Region::start("home", 0, (3, 2), KEYS).await;
@@ -126,11 +126,11 @@ async fn wildcards_follow_a_name_whose_topic_is_deleted(home: &Region) {
     join_all(readers.map(Device::disconnect)).await;
 }
 
-async fn unload(home: &Region, namespace: &str) {
+pub(super) async fn unload(home: &Region, namespace: &str) {
     home.change("PUT", &format!("namespaces/public/{namespace}/unload"), Value::Null).await;
 }
 
-fn draw_ms(most: u64) -> Duration {
+pub(super) fn draw_ms(most: u64) -> Duration {
     Duration::from_millis(random::Source.random_range(1..=most))
 }
 
@@ -139,7 +139,7 @@ impl Device {
         Device::connect_to(home.any_broker(), id, expiry_s).await
     }
 
-    async fn connect_to(broker: IpAddr, id: &str, expiry_s: u8) -> Device {
+    pub(super) async fn connect_to(broker: IpAddr, id: &str, expiry_s: u8) -> Device {
         let mut device = Device(TcpStream::connect(SocketAddr::new(broker, 1883)).await.unwrap());
         let head = [5, 0x0e, 0, 0, 8, 0x21, 0, 1, 0x11, 0, 0, 0, expiry_s];
         device.send(0x10, &[&text("MQTT"), &head, &text(id), &[0], &text("wills"), &text(id)]).await;
@@ -147,25 +147,25 @@ impl Device {
         device
     }
 
-    async fn subscribe(&mut self, filter: &str) {
+    pub(super) async fn subscribe(&mut self, filter: &str) {
         self.send(0x82, &[&[0, 1, 0], &text(filter), &[1]]).await;
         assert_eq!(self.expect(0x90).await, [0, 1, 0, 1]);
     }
 
     /// Only the names below `state` are retained.
-    async fn publish(&mut self, name: &str, payload: &str) {
+    pub(super) async fn publish(&mut self, name: &str, payload: &str) {
         self.send(0x32 | u8::from(name.starts_with("state/")), &[&text(name), &[0, 1, 0], payload.as_bytes()]).await;
         assert_eq!(self.expect(0x40).await, [0, 1]);
     }
 
-    async fn receive(&mut self) -> String {
+    pub(super) async fn receive(&mut self) -> String {
         let body = self.expect(0x30).await;
         let rest = &body[2 + usize::from(body[1])..];
         self.send(0x40, &[&rest[..2]]).await;
         String::from_utf8_lossy(&rest[3..]).into_owned()
     }
 
-    async fn disconnect(mut self) {
+    pub(super) async fn disconnect(mut self) {
         self.send(0xe0, &[]).await;
         // A reset ends the connection as well.
         let _ = self.0.read_to_end(&mut Vec::new()).await;
@@ -189,7 +189,7 @@ impl Device {
     }
 }
 
-fn text(text: &str) -> Vec<u8> {
+pub(super) fn text(text: &str) -> Vec<u8> {
     [&(text.len() as u16).to_be_bytes()[..], text.as_bytes()].concat()
 }
 

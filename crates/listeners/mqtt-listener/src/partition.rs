@@ -150,6 +150,7 @@ pub(crate) async fn supervise(shared: Arc<Shared>) {
     let probing = async {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
+            shared.index.release_unused();
             let probes: Vec<_> =
                 shared.partitions.elsewhere().into_iter().map(|slot| slot.is_open_anywhere(&shared)).collect();
             shared.index.set_sessions_late(join_all(probes).await.contains(&false));
@@ -216,8 +217,8 @@ impl StateMachine for Machine {
         }
         let (of_retained, of_sessions) = deleting::follow(shared, topic).await?;
         let (round, deleted) = Round::begin(&of_sessions);
-        let has_deletions = !deleted.namespaces.is_empty();
-        let remote = RemoteSessions::find(shared, index_of(topic), &mut contents, last, has_deletions).await?;
+        let mut remote = RemoteSessions::find(shared, index_of(topic), &mut contents, last).await?;
+        remote.deleting = (!deleted.namespaces.is_empty()).then(|| Arc::clone(&deleted));
         let mut retained = Retained::new(shared.broker.session_memory().clone());
         for (scope, path, entry) in contents.retained {
             retained.set(&scope, &path, Some(entry), None);
@@ -292,6 +293,14 @@ impl Partition {
         let (done, written) = oneshot::channel();
         self.tenure.post(Write { records, done });
         written
+    }
+
+    /// Succeeds if earlier writes are durable and the log has no new owner. A broker that was frozen or cut off learns
+    /// of one only when it writes.
+    pub(crate) async fn check_tenure(&self, shared: &Shared) -> Result<(), BrokerError> {
+        // No message has this path.
+        let written = self.write(vec![records::retained(&shared.settings.scope, "", None)]);
+        written.await.map_err(|_| unavailable("the partition has moved to another broker"))
     }
 
     /// Passes a new connection to the task of its session, or returns it with the reason to refuse it.

@@ -388,12 +388,16 @@ impl Session {
     async fn admit(&mut self, mut arrival: Box<Arrival>) -> Option<Box<Connection>> {
         arrival.settle();
         let connection = random::value();
-        let resumed = self.resume(&mut arrival.connect, connection).await.and_then(|resumed| {
+        let resumed = async {
+            self.end_absence(&arrival.connect).await?;
+            let topics = self.find_topics(true).await?;
+            let is_present = self.resume(&mut arrival.connect, connection).await?;
             let partition = self.partition.as_ref().ok_or_else(moved)?;
             let presence = partition.enter(&self.key, connection, self.is_logged, self.handle.clone());
             self.journal.presence = Some(presence.ok_or_else(moved)?);
-            Ok(resumed)
-        });
+            Ok::<_, BrokerError>((is_present, topics))
+        };
+        let resumed = resumed.await;
         match resumed {
             Ok((is_present, topics)) => Some(Connection::open(self, *arrival, is_present, topics)),
             Err(_) if self.open_partition().is_none() => {
@@ -407,24 +411,25 @@ impl Session {
         }
     }
 
-    /// Makes the session that of a new connection. Returns whether it existed, and the topics of its filters.
-    async fn resume(&mut self, connect: &mut Connect, connection: u64) -> Result<(bool, Vec<NewTopic>), BrokerError> {
+    /// Publishes a will that is due, and ends a session that the new connection does not continue.
+    async fn end_absence(&mut self, connect: &Connect) -> Result<(), BrokerError> {
         let (now_ms, is_clean) = (now_ms(), connect.is_clean);
         let has_ended = is_clean || self.expires_ms().is_some_and(|expires_ms| expires_ms <= now_ms);
         if self.will_due_ms().is_some_and(|due_ms| has_ended || due_ms <= now_ms) {
             self.publish_will().await?;
             self.forget_will();
         }
-        if has_ended {
-            self.discard().await?;
-        }
+        if has_ended { self.discard().await } else { Ok(()) }
+    }
+
+    /// Makes the session that of a new connection, after [`Self::end_absence`]. Returns whether it existed.
+    async fn resume(&mut self, connect: &mut Connect, connection: u64) -> Result<bool, BrokerError> {
         // A repeated request for a loan may find the session that it has created.
         let has_state = !self.subscriptions.is_empty() || self.flights.removals().next().is_some();
         let is_present = self.header.as_ref().is_some_and(|header| header.connection != connection || has_state);
-        let topics = self.find_topics(true).await?;
         let expiry_s = match connect.version {
             Version::V5 => connect.properties.number(Id::SessionExpiry).unwrap_or(0),
-            Version::V31 | Version::V311 if is_clean => 0,
+            Version::V31 | Version::V311 if connect.is_clean => 0,
             Version::V31 | Version::V311 => u32::MAX,
         };
         let is_persistent = self.is_persistent() || expiry_s > 0;
@@ -453,41 +458,12 @@ impl Session {
         });
         self.record_header();
         self.flush().await?;
-        Ok((is_present, topics))
+        Ok(is_present)
     }
 
     /// Returns the topics of the filters with a wildcard or a rule, and with `includes_exact` also those of the others.
     async fn find_topics(&mut self, includes_exact: bool) -> Result<Vec<NewTopic>, BrokerError> {
-        let mut found = Vec::new();
-        for Registered { subscription, interest } in self.subscriptions.values_mut() {
-            let filter = &subscription.filter;
-            if interest.is_none() {
-                let namespace = watch(&self.shared, filter).await?;
-                *interest =
-                    namespace.map(|namespace| namespace.register(Arc::clone(subscription), self.handle.clone()));
-            }
-            let known = interest.as_ref().map(Interest::topics).unwrap_or_default();
-            let topics = match self.shared.settings.rules.topic(&filter.scope, filter.path()) {
-                _ if filter.has_wildcard() => known,
-                Some(topic) if includes_exact => {
-                    let current = match self.shared.gateway.partitions(&topic, false).await {
-                        Err(error) if is_transient(&error) => return Err(error),
-                        // Subscribing creates the topic again if that is allowed.
-                        partitions => partitions.unwrap_or_else(|_| vec![topic.clone()]),
-                    };
-                    // The name's own topic may have a backlog from before its mapping rule.
-                    known.into_iter().filter(|other| other.partitioned_topic() != topic).chain(current).collect()
-                }
-                // The rule may be newer than the filter.
-                Some(topic) if self.shared.settings.rules.is_target(&topic) => known,
-                // Another member's wildcard may have let the topic be deleted.
-                Some(_) if filter.group.is_some() => known,
-                Some(_) | None => continue,
-            };
-            let new = |topic| NewTopic { topic, subscription: Arc::clone(subscription), publisher: None };
-            found.extend(topics.into_iter().map(new));
-        }
-        Ok(found)
+        find_topics(&self.shared, &mut self.subscriptions, &self.handle, includes_exact).await
     }
 
     /// Ends the session: its Pulsar subscriptions and its records are removed.
@@ -550,6 +526,44 @@ impl Drop for Session {
         self.shared.counters.sessions.fetch_sub(1, Relaxed);
         self.shared.counters.subscriptions.fetch_sub(self.subscriptions.len() as u64, Relaxed);
     }
+}
+
+/// See [`Session::find_topics`]. It is cancel-safe.
+async fn find_topics(
+    shared: &Shared,
+    subscriptions: &mut BTreeMap<String, Registered>,
+    handle: &Handle,
+    includes_exact: bool,
+) -> Result<Vec<NewTopic>, BrokerError> {
+    let mut found = Vec::new();
+    for Registered { subscription, interest } in subscriptions.values_mut() {
+        let filter = &subscription.filter;
+        if interest.is_none() {
+            let namespace = watch(shared, filter).await?;
+            *interest = namespace.map(|namespace| namespace.register(Arc::clone(subscription), handle.clone()));
+        }
+        let known = interest.as_ref().map(Interest::topics).unwrap_or_default();
+        let topics = match shared.settings.rules.topic(&filter.scope, filter.path()) {
+            _ if filter.has_wildcard() => known,
+            Some(topic) if includes_exact => {
+                let current = match shared.gateway.partitions(&topic, false).await {
+                    Err(error) if is_transient(&error) => return Err(error),
+                    // Subscribing creates the topic again if that is allowed.
+                    partitions => partitions.unwrap_or_else(|_| vec![topic.clone()]),
+                };
+                // The name's own topic may have a backlog from before its mapping rule.
+                known.into_iter().filter(|other| other.partitioned_topic() != topic).chain(current).collect()
+            }
+            // The rule may be newer than the filter.
+            Some(topic) if shared.settings.rules.is_target(&topic) => known,
+            // Another member's wildcard may have let the topic be deleted.
+            Some(_) if filter.group.is_some() => known,
+            Some(_) | None => continue,
+        };
+        let new = |topic| NewTopic { topic, subscription: Arc::clone(subscription), publisher: None };
+        found.extend(topics.into_iter().map(new));
+    }
+    Ok(found)
 }
 
 /// Starts watching the namespace of a filter. A filter without a wildcard can do without.

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use runtime::{HashMap, HashSet, TaskKind};
 use tokio::sync::{OnceCell, mpsc};
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 use tracing::warn;
 
 use crate::fan_out::{Command, FanOut, Member};
@@ -34,9 +35,15 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// For how long a broker of a cluster watches a namespace after its last filter. Sessions leave with their connections,
+/// and would otherwise need the metadata store to come back.
+const LINGER: Duration = Duration::from_secs(300);
+
 pub(crate) struct TopicIndex {
     rules: Rules,
     namespaces: Arc<Mutex<HashMap<NamespaceName, Weak<Watched>>>>,
+    /// Keeps namespaces watched, each with the time at which it was last in use.
+    lingering: Mutex<HashMap<NamespaceName, (Arc<Watched>, Instant)>>,
     /// The namespaces in which topics were announced since the last [`Self::take_used`].
     used: Mutex<HashSet<NamespaceName>>,
     traffic: Arc<TrafficWatch>,
@@ -110,7 +117,17 @@ impl TopicIndex {
         };
         let traffic = Arc::new(TrafficWatch::new(report, names::has_levels));
         let sees_all_traffic = broker.watch_traffic(&traffic) && broker.config().initializes_cluster;
-        TopicIndex { rules, namespaces, used: Mutex::default(), traffic, sees_all_traffic }
+        TopicIndex { rules, namespaces, lingering: Mutex::default(), used: Mutex::default(), traffic, sees_all_traffic }
+    }
+
+    /// Stops watching the namespaces that have had no filter for [`LINGER`].
+    pub(crate) fn release_unused(&self) {
+        self.lingering.lock().retain(|_, (watched, used_at)| {
+            if Arc::strong_count(watched) > 1 {
+                *used_at = Instant::now();
+            }
+            used_at.elapsed() < LINGER
+        });
     }
 
     pub(crate) fn take_used(&self) -> HashSet<NamespaceName> {
@@ -150,6 +167,9 @@ impl TopicIndex {
             Ok::<_, BrokerError>(task.abort_handle())
         };
         watched.task.get_or_try_init(start).await?;
+        if !self.sees_all_traffic {
+            self.lingering.lock().insert(namespace.clone(), (Arc::clone(&watched), Instant::now()));
+        }
         Ok(watched)
     }
 

@@ -13,8 +13,6 @@ use tracing::debug;
 use super::{Partition, SUPERVISION_INTERVAL};
 use crate::listener::Shared;
 use crate::names::{self, Scope};
-use crate::records;
-use crate::refusal::unavailable;
 use crate::session::Notice;
 
 /// Namespaces that have been deleted. A session holds this until it has passed its changes to the partition.
@@ -105,6 +103,8 @@ impl Partition {
         mut round: Round,
     ) -> Infallible {
         let mut watches = (self.deletions.lock().await.watch(), of_sessions.watch());
+        self.tell_hosts(shared).await;
+        self.remote.lock().deleting = None;
         loop {
             let outcome = self.drop_deleted_retained(shared).await;
             if let Err(error) = outcome.and(self.tell_sessions(shared, &mut of_sessions, &mut round).await) {
@@ -140,10 +140,10 @@ impl Partition {
             if round.deletions.is_empty() {
                 return Ok(());
             }
-            self.remote.lock().is_deleting = true;
-            self.tell_hosts(shared, &deleted).await;
+            self.remote.lock().deleting = Some(Arc::clone(&deleted));
+            self.tell_hosts(shared).await;
             self.sessions.lock().values().for_each(|session| session.send(Notice::Deleted(Arc::clone(&deleted))));
-            self.remote.lock().is_deleting = false;
+            self.remote.lock().deleting = None;
         }
     }
 
@@ -153,9 +153,7 @@ impl Partition {
         deletions: &mut Deletions,
         deletion: &Deletion,
     ) -> Result<(), BrokerError> {
-        // No message has this path. The write proves that earlier ones are durable, and that the log has no new owner.
-        let written = self.write(vec![records::retained(&shared.settings.scope, "", None)]);
-        written.await.map_err(|_| unavailable("the partition has moved to another broker"))?;
+        self.check_tenure(shared).await?;
         deletions.confirm(deletion).await
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use broker::api::{BrokerError, LogRecord};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
+use peers::Peers;
 use runtime::HashMap;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -19,7 +20,7 @@ use tracing::{error, info};
 
 use super::{DeletedNamespaces, Partition, SUPERVISION_INTERVAL, index_of};
 use crate::calls::{self, Answer, Host, HostedSession, Lend, ListHosted, Record, Request, TakeOver};
-use crate::handshake::connect_of;
+use crate::handshake::{OWNER_PATIENCE, connect_of};
 use crate::listener::Shared;
 use crate::records::{Contents, Header, SessionKey};
 use crate::refusal::unavailable;
@@ -46,8 +47,8 @@ pub(super) struct RemoteSessions {
     hosts: HashMap<Host, Followed>,
     /// The number of sessions that have been lent.
     loans: u64,
-    /// Nothing is lent while the hosts are told of a deletion, because that session would be told in neither place.
-    pub(super) is_deleting: bool,
+    /// What the hosts are being told. Nothing is lent meanwhile, because that session would be told in neither place.
+    pub(super) deleting: Option<Arc<DeletedNamespaces>>,
 }
 
 #[derive(Default)]
@@ -94,16 +95,21 @@ impl RemoteSessions {
         partition: u32,
         contents: &mut Contents,
         records: HashMap<Bytes, Bytes>,
-        has_deletions: bool,
     ) -> Result<RemoteSessions, BrokerError> {
-        // Without the list, the wills of connected clients would be published.
+        // Without the lists, the wills of connected clients would be published. No host answers an unknown broker.
+        let is_known = || shared.peers.as_ref().is_none_or(Peers::is_registered);
+        let registered =
+            || async { is_known().then_some(()).ok_or_else(|| unavailable("the broker is not registered")) };
+        calls::persist(OWNER_PATIENCE, registered).await?;
         let (mut found, hosts) = (RemoteSessions::default(), calls::all_brokers(shared).await?);
         let request = ListHosted { partition, is_first: true, ..ListHosted::default() };
         let lists = join_all(hosts.iter().map(|host| list(shared, host, request.clone()))).await;
         for (host, listed) in hosts.into_iter().zip(lists) {
-            let Some(listed) = listed.filter(|listed| !listed.is_empty()) else { continue };
-            // A session cannot store what a deletion does to it before the partition serves, and so is started here.
-            for hosted in listed.into_iter().filter(|_| !has_deletions) {
+            // A host that has not answered is called again, so that it ends the connections that it has lost.
+            if listed.as_ref().is_some_and(Vec::is_empty) {
+                continue;
+            }
+            for hosted in listed.into_iter().flatten() {
                 let Some(key) = hosted.name.as_ref().map(SessionKey::from) else { continue };
                 let header = contents.sessions.get(&key).map(|stored| &stored.header);
                 if is_current(&hosted, header) && !found.sessions.contains_key(&key) {
@@ -187,7 +193,7 @@ impl Partition {
         end_task: impl FnOnce() -> Option<Share>,
     ) -> bool {
         let (mut all, mut sessions) = (self.remote.lock(), self.sessions.lock());
-        let Some(share) = (!all.is_deleting && !self.is_closed()).then(end_task).flatten() else { return false };
+        let Some(share) = (all.deleting.is_none() && !self.is_closed()).then(end_task).flatten() else { return false };
         sessions.remove(key);
         all.hosts.entry(host.clone()).or_default().failures = 0;
         all.loans += 1;
@@ -210,7 +216,7 @@ impl Partition {
         if all.sessions.get(key).is_some_and(|remote| remote.connection == connection)
             && let Some(remote) = all.sessions.remove(key)
         {
-            self.start_from(shared, remote);
+            self.start_from(shared, remote, all.deleting.clone());
         }
     }
 
@@ -227,7 +233,8 @@ impl Partition {
     }
 
     /// Has the remote sessions forget deleted namespaces. Those that may not have done so are taken back.
-    pub(super) async fn tell_hosts(self: &Arc<Self>, shared: &Arc<Shared>, deleted: &DeletedNamespaces) {
+    pub(super) async fn tell_hosts(self: &Arc<Self>, shared: &Arc<Shared>) {
+        let Some(deleted) = self.remote.lock().deleting.clone() else { return };
         let hosts = Vec::from_iter(self.remote.lock().hosts.keys().cloned());
         let names = Vec::from_iter(deleted.namespaces.iter().map(ToString::to_string));
         join_all(hosts.iter().map(|host| self.check_host(shared, host, names.clone()))).await;
@@ -235,16 +242,20 @@ impl Partition {
 
     /// Takes back a host's sessions that it does not list, and notes the listed connections that are not valid.
     async fn check_host(self: &Arc<Self>, shared: &Arc<Shared>, host: &Host, deleted: Vec<String>) {
-        let (loans_before, unknown) = {
+        let (loans_before, mut unknown) = {
             let all = self.remote.lock();
             (all.loans, all.hosts.get(host).map(|followed| followed.unknown.clone()).unwrap_or_default())
         };
+        // These may be the connections that the next owner has admitted.
+        if !unknown.is_empty() && !matches!(timeout(LIST_TIMEOUT, self.check_tenure(shared)).await, Ok(Ok(()))) {
+            unknown.clear();
+        }
         let (partition, must_answer) = (index_of(self.tenure.log()), !deleted.is_empty());
         let listed = list(shared, host, ListHosted { partition, is_first: false, unknown, deleted }).await;
         let is_unregistered = listed.is_none() && !is_registered(shared, host).await;
         let max_failures = if is_unregistered { MAX_FAILURES_UNREGISTERED } else { MAX_FAILURES };
         let mut all = self.remote.lock();
-        let RemoteSessions { sessions, hosts, .. } = &mut *all;
+        let RemoteSessions { sessions, hosts, deleting, .. } = &mut *all;
         let Some(followed) = hosts.get_mut(host) else { return };
         // A host that has just registered again gets the usual number of attempts.
         let has_returned = std::mem::replace(&mut followed.is_unregistered, is_unregistered) && !is_unregistered;
@@ -262,7 +273,7 @@ impl Partition {
         let ended = sessions.extract_if(|_, remote| {
             remote.host == *host && unknown.remove(&remote.connection).is_none() && remote.loan <= loans_before
         });
-        ended.for_each(|(_, remote)| self.start_from(shared, remote));
+        ended.for_each(|(_, remote)| self.start_from(shared, remote, deleting.clone()));
         followed.unknown = unknown.into_iter().filter(|(_, is_pending)| !is_pending).map(|(one, _)| one).collect();
         if is_done && sessions.values().all(|remote| remote.host != *host) {
             hosts.remove(host);
@@ -270,14 +281,15 @@ impl Partition {
     }
 
     /// The caller holds the lock of the remote sessions, so that no connection finds the session in neither place.
-    fn start_from(self: &Arc<Self>, shared: &Arc<Shared>, remote: Remote) {
+    fn start_from(self: &Arc<Self>, shared: &Arc<Shared>, remote: Remote, deleted: Option<Arc<DeletedNamespaces>>) {
         let mut contents = Contents::default();
         for (key, value) in remote.records {
             if let Err(why) = contents.add(&key, value) {
                 error!(topic = %self.tenure.log(), why, "cannot read a record of an MQTT session from another broker");
             }
         }
-        let (mut sessions, (deleted, _)) = (self.sessions.lock(), DeletedNamespaces::new(Vec::new()));
+        let deleted = deleted.unwrap_or_else(|| DeletedNamespaces::new(Vec::new()).0);
+        let mut sessions = self.sessions.lock();
         for (key, stored) in contents.sessions.into_iter().filter(|_| !self.is_closed()) {
             let shard = remote.connection as usize % shared.broker.shards();
             sessions.insert(key.clone(), Session::start(shared, self, key, Some((stored, &deleted)), shard));

@@ -12,7 +12,7 @@ use gateway::{LinkEvent, Links, ProducerOptions, new_consumer, now_ms};
 use mqtt_proto::Publish;
 use tracing::{debug, info};
 
-use super::{CONCURRENT_TOPICS, Newcomer, Notice, Session, start_since};
+use super::{CONCURRENT_TOPICS, Newcomer, Notice, Session, find_topics, start_since};
 use crate::calls::{self, RetainedMessage};
 use crate::flights::Event;
 use crate::groups;
@@ -73,12 +73,8 @@ impl Session {
             let now_ms = now_ms();
             let due_ms = self.will_due_ms().or(self.expires_ms()).filter(|_| will.is_none());
             let is_due = due_ms.is_some_and(|due_ms| due_ms <= now_ms);
-            if retry_ms <= now_ms && (is_due || must_search) {
-                let outcome = if !is_due {
-                    let found = self.find_topics(false).await;
-                    must_search = found.is_err();
-                    found.map(|found| queued.extend(found.into_iter().map(with_start_since)))
-                } else if self.will_due_ms().is_some() {
+            if retry_ms <= now_ms && is_due {
+                let outcome = if self.will_due_ms().is_some() {
                     will = Some(self.publish_will());
                     Ok(())
                 } else {
@@ -96,10 +92,25 @@ impl Session {
             {
                 reserving.push(self.reserve(reservation));
             }
-            let wake_ms = if must_search { Some(retry_ms) } else { due_ms.map(|due_ms| due_ms.max(retry_ms)) };
+            let is_searching = must_search && retry_ms <= now_ms;
+            let wake_ms =
+                if must_search && !is_searching { Some(retry_ms) } else { due_ms.map(|due_ms| due_ms.max(retry_ms)) };
             let sleep_ms = wake_ms.map_or(0, |wake_ms| wake_ms.saturating_sub(now_ms).min(LONGEST_SLEEP_MS));
+            // The search may wait for the metadata store, which a returning client must not.
+            let search = is_searching.then_some(&mut self.subscriptions);
+            let search = search.map(|all| Box::pin(find_topics(&self.shared, all, &self.handle, false)));
             // All branches are cancel-safe, and their order does not matter.
             runtime::select! {
+                Some(found) = OptionFuture::from(search) => match found {
+                    Ok(found) => {
+                        must_search = false;
+                        queued.extend(found.into_iter().map(with_start_since));
+                    }
+                    Err(error) => {
+                        debug!(client_id = &*self.key.client_id, %error, "cannot find the topics of an MQTT session, will try again");
+                        retry_ms = gateway::now_ms() + RETRY_DELAY_MS;
+                    }
+                },
                 notice = self.inbox.recv() => match notice? {
                     Notice::Arrival(arrival) => self.successor = Some(arrival),
                     Notice::NewTopic(new) => {
@@ -150,10 +161,15 @@ impl Session {
     pub(super) fn publish_will(&self) -> BoxFuture<'static, Result<(), BrokerError>> {
         let will = self.header.as_ref().and_then(|header| header.will.as_ref()).map(|will| will.publish.clone());
         let (shared, key, origin) = (Arc::clone(&self.shared), self.key.clone(), self.origin);
+        let partition = self.partition.clone().filter(|_| shared.peers.is_some());
         Box::pin(async move {
             // The ACL may have changed with a restart.
             let will = will.filter(|will| shared.rights_of(&key).may_write(&will.topic, &shared.settings.scope));
             let Some(will) = will else { return Ok(()) };
+            // At the next owner, the client may have disconnected normally, or be back.
+            if let Some(partition) = partition {
+                partition.check_tenure(&shared).await?;
+            }
             match publish(&shared, shared.session_of(key.role), origin, will).await {
                 Err(error) if !is_transient(&error) => {
                     info!(client_id = &*key.client_id, %error, "the will of an MQTT client is refused");

@@ -108,7 +108,8 @@ impl Session {
 
     async fn open_borrowed(&mut self, mut arrival: Box<Arrival>, is_present: bool) -> Option<Box<Connection>> {
         arrival.settle();
-        match self.find_topics(true).await {
+        let found = timeout(OWNER_PATIENCE, self.find_topics(true)).await;
+        match found.unwrap_or_else(|_| Err(unavailable("the metadata store does not answer"))) {
             Ok(topics) => {
                 self.journal.presence.as_ref()?.confirm(self.is_logged);
                 Some(Connection::open(self, *arrival, is_present, topics))
@@ -124,8 +125,11 @@ impl Session {
     /// Returns whether the session has been lent, which ends its task here.
     pub(super) async fn lend(&mut self, loan: Box<Loan>) -> bool {
         let Loan { host, connection, mut connect, reply } = *loan;
-        let resumed = self.resume(&mut connect, connection).await;
-        let (Some(partition), Ok((is_present, _))) = (self.open_partition().cloned(), resumed) else {
+        let resumed = match self.end_absence(&connect).await {
+            Ok(()) => self.resume(&mut connect, connection).await,
+            Err(error) => Err(error),
+        };
+        let (Some(partition), Ok(is_present)) = (self.open_partition().cloned(), resumed) else {
             if self.open_partition().is_some() {
                 // The client is relayed, and learns the reason.
                 drop(reply.send(Answer::default()));

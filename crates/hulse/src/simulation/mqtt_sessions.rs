@@ -1,0 +1,240 @@
+//! Histories in which MQTT sessions run on other brokers than those that store them, while brokers and the metadata
+//! store fail.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use metadata::{MetadataStore as _, REJOIN_TIME};
+use rand::SeedableRng as _;
+use rand::rngs::SmallRng;
+use runtime::net::TcpStream;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::cluster::{Cluster, Region};
+use super::faults::{self, cut_from_store};
+use super::isolation::play;
+use super::mqtt_moves::{Device, draw_ms, text, unload};
+use super::node::Node;
+use super::{Verdict, in_time};
+
+/// With the name of a history, it takes the place of a bug's name.
+pub(super) const PREFIX: &str = "MQTT sessions, ";
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A client of MQTT 3.1.1 with a persistent session, which sends itself numbers at QoS 2. It panics unless it gets each
+/// one once and in order.
+#[derive(Default)]
+struct Echo {
+    name: String,
+    socket: Option<TcpStream>,
+    is_subscribed: bool,
+    /// The numbers of its messages that have had their PUBREC, that have had their PUBCOMP, and that have come back.
+    stored: u32,
+    completed: u32,
+    received: u32,
+    unreleased: BTreeSet<Vec<u8>>,
+}
+
+pub(super) async fn history(name: &str, seed: u64) -> Verdict {
+    let home = Region::start("home", 0, (3, 3), "loadBalancerSheddingEnabled=false mqttSessionLogPartitions=1").await;
+    let cluster = Cluster { home, remote: None, deduplicates: false, offloads: false };
+    match name {
+        "faults" => in_time(name, each_message_comes_once(&cluster, seed)).await??,
+        "outage" => in_time(name, clients_come_and_go_without_the_store(&cluster.home)).await?,
+        _ => in_time(name, no_will_is_published_for_the_owner_s_fault(&cluster.home, name)).await?,
+    }
+    cluster.check_processes().map(|()| BTreeSet::new())
+}
+
+async fn each_message_comes_once(cluster: &Cluster, seed: u64) -> Result<(), String> {
+    let (home, is_calm, mut random) = (&cluster.home, Cell::new(false), SmallRng::seed_from_u64(seed));
+    let roam = async |number: usize| {
+        let (mut echo, mut abandoned) = (Echo::new(number), Vec::new());
+        loop {
+            let (is_last, patience) =
+                (is_calm.get(), draw_ms([60, 10_000][usize::from(runtime::random::value::<bool>())]));
+            match timeout(patience, echo.exchange(home.any_broker())).await {
+                Ok(Ok(())) if is_last && echo.received >= 10 => return,
+                Ok(Ok(())) => {}
+                // Every other client leaves its connections open, so that they are taken over.
+                _ => abandoned.extend(echo.socket.take().filter(|_| number.is_multiple_of(2))),
+            }
+            sleep(draw_ms(400)).await;
+        }
+    };
+    let moves = async {
+        while !is_calm.get() {
+            unload(home, "__mqtt").await;
+            sleep(draw_ms(20_000)).await;
+        }
+    };
+    let faults = async { faults::inject(cluster, &mut random).await.map(|_| is_calm.set(true)) };
+    tokio::join!(faults, moves, join_all((0..4).map(roam))).0
+}
+
+async fn clients_come_and_go_without_the_store(home: &Region) {
+    let (owner, end) = (owner(home).await.host, Instant::now() + 45 * SECOND + REJOIN_TIME);
+    let run = async |(number, broker): (usize, &Node)| {
+        let mut echo = Echo::new(number);
+        echo.exchange(broker.host).await.unwrap();
+        while Instant::now() < end {
+            echo.socket.take_if(|_| echo.received.is_multiple_of(3));
+            sleep(SECOND / 4 + draw_ms(500)).await;
+            timeout(SECOND, echo.exchange(broker.host)).await.expect("a client has paused").unwrap();
+        }
+    };
+    let outage = async {
+        sleep(5 * SECOND).await;
+        join_all(home.nodes().map(|node| cut_from_store(node, 35 * SECOND + draw_ms(4000)))).await;
+    };
+    tokio::join!(outage, join_all(home.brokers.iter().filter(|one| one.host != owner).enumerate().map(run)));
+}
+
+async fn no_will_is_published_for_the_owner_s_fault(home: &Region, fault: &str) {
+    let owner = owner(home).await;
+    let host = home.brokers.iter().find(|one| one.host != owner.host).unwrap().host;
+    let mut witness = Device::connect_to(host, "witness", 60).await;
+    let leaving = Device::connect_to(host, "leaving", 0).await;
+    witness.subscribe("wills").await;
+    match fault {
+        "restart" => {
+            let machine = owner.machine();
+            owner.process().kill();
+            sleep(draw_ms(50)).await;
+            owner.restart(machine.disk.after_kill(0));
+            sleep(5 * SECOND).await;
+            machine.store.close().await;
+            leaving.disconnect().await;
+        }
+        "freeze" => {
+            owner.process().freeze();
+            tokio::join!(leaving.disconnect(), sleep(8 * SECOND));
+            owner.process().resume();
+        }
+        "deletion" => {
+            for _ in 0..8 {
+                home.change("PUT", "namespaces/public/other", json!({"bundles": {"numBundles": 1}})).await;
+                let moving = async {
+                    sleep(draw_ms(200)).await;
+                    unload(home, "__mqtt").await;
+                };
+                tokio::join!(home.change("DELETE", "namespaces/public/other", Value::Null), moving);
+                sleep(2 * SECOND).await;
+            }
+        }
+        other => panic!("there is no history `{other}`"),
+    }
+    sleep(5 * SECOND).await;
+    let mut publisher = Device::connect_to(host, "publisher", 0).await;
+    publisher.publish("wills", "none").await;
+    assert_eq!(witness.receive().await, "none");
+}
+
+/// Returns the broker that stores the sessions.
+async fn owner(home: &Region) -> &Node {
+    const BUNDLES: &str = "/namespace/public/__mqtt";
+    Device::connect_to(home.any_broker(), "first", 0).await.disconnect().await;
+    let bundles = home.store.children(BUNDLES).await.unwrap();
+    assert_eq!(bundles.len(), 1);
+    let node = home.store.get(&format!("{BUNDLES}/{}", bundles[0])).await.unwrap().unwrap();
+    home.brokers.iter().find(|one| String::from_utf8_lossy(&node.value).contains(&one.host.to_string())).unwrap()
+}
+
+impl Echo {
+    fn new(number: usize) -> Echo {
+        Echo { name: format!("echo/{number}"), ..Echo::default() }
+    }
+
+    /// Finishes the last message, or sends the next. After a failure or a cancellation, the socket must be taken.
+    async fn exchange(&mut self, broker: IpAddr) -> io::Result<()> {
+        if self.socket.is_none() {
+            self.connect(broker).await?;
+        }
+        let number = self.completed.min(self.received);
+        if self.stored == number {
+            self.send(0x34, &[&text(&self.name), &[0, 1], &number.to_be_bytes()]).await?;
+        } else if self.completed == number {
+            self.send(0x62, &[&[0, 1]]).await?;
+        }
+        while self.completed.min(self.received) == number || !self.unreleased.is_empty() {
+            match self.read().await? {
+                (0x50, id) => {
+                    self.stored += 1;
+                    self.send(0x62, &[&id]).await?;
+                }
+                (0x70, _) => self.completed += 1,
+                (0x34 | 0x3c, body) => {
+                    let (id, payload) = body[2 + self.name.len()..].split_at(2);
+                    if self.unreleased.insert(id.to_vec()) {
+                        assert_eq!(payload, self.received.to_be_bytes(), "{}", self.name);
+                        self.received += 1;
+                    }
+                    self.send(0x50, &[id]).await?;
+                }
+                (0x62, id) => {
+                    self.unreleased.remove(&id);
+                    self.send(0x70, &[&id]).await?;
+                }
+                other => panic!("{} got {other:?}", self.name),
+            }
+        }
+        Ok(())
+    }
+
+    async fn connect(&mut self, broker: IpAddr) -> io::Result<()> {
+        self.socket = Some(TcpStream::connect(SocketAddr::new(broker, 1883)).await?);
+        self.send(0x10, &[&text("MQTT"), &[4, 0, 0, 0], &text(&self.name)]).await?;
+        let [is_present, 0] = self.read().await?.1[..] else { return Err(io::Error::other("refused")) };
+        assert!(is_present == 1 || !self.is_subscribed, "the session of {} is lost", self.name);
+        if !self.is_subscribed {
+            self.send(0x82, &[&[0, 1], &text(&format!("{}/#", self.name)), &[2]]).await?;
+            self.is_subscribed = self.read().await?.1 == [0, 1, 2];
+        }
+        self.is_subscribed.then_some(()).ok_or_else(|| io::Error::other("not subscribed"))
+    }
+
+    /// All packets are short enough for a length of one byte.
+    async fn send(&mut self, first: u8, parts: &[&[u8]]) -> io::Result<()> {
+        let body = parts.concat();
+        self.socket.as_mut().unwrap().write_all(&[vec![first, body.len() as u8], body].concat()).await
+    }
+
+    async fn read(&mut self) -> io::Result<(u8, Vec<u8>)> {
+        let socket = self.socket.as_mut().unwrap();
+        let [first, length] = socket.read_u16().await?.to_be_bytes();
+        let mut body = vec![0; length.into()];
+        socket.read_exact(&mut body).await?;
+        Ok((first, body))
+    }
+}
+
+fn check(name: &str) {
+    let seeds = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..1".to_owned());
+    let (first, end) = seeds.split_once("..").unwrap();
+    for seed in first.parse().unwrap()..end.parse().unwrap() {
+        let outcome = play(seed, &format!("{PREFIX}{name}"));
+        assert!(outcome.result.is_ok() && outcome.failures.is_empty(), "{name}, seed {seed}: {outcome:?}");
+    }
+}
+
+#[test]
+fn qos_2_is_exactly_once_whatever_fails() {
+    check("faults");
+}
+
+#[test]
+fn sessions_resume_without_the_store() {
+    check("outage");
+}
+
+#[test]
+fn wills_wait_for_their_own_clients() {
+    ["restart", "freeze", "deletion"].into_iter().for_each(check);
+}
