@@ -127,6 +127,31 @@ def test_higher_priorities_overtake_the_backlog(channel):
     assert inbox.wait(7) == [b"p9", b"p5", b"p4", b"p3", b"p1", b"0", b"1"]
 
 
+@pytest.mark.parametrize("read", [drain, lambda channel, name: Inbox(channel, name).wait(9)])
+def test_a_quorum_queue_delivers_two_urgent_messages_for_each_other(peer, channel, read):
+    name = declare(channel, queue_type="quorum")
+    for number, priority in enumerate([None, 4, 0, 1, 5, 9, 200, 5, 7]):
+        publish(channel, name, b"%d" % number, priority=priority)
+    if isinstance(peer, Server):
+        stored = {"queue.declared": "1", "queue.two-priorities": "1"}
+        until(lambda: peer.get(f"{TOPICS}/{name}/subscription/defaultSubscription/properties") == stored)
+    unload(peer, name)
+    assert b"".join(read(channel, name)) == b"450671823"
+
+
+def test_the_first_urgent_message_of_a_quorum_queue_overtakes_all_but_returned_ones(channel):
+    name = declare(channel, queue_type="quorum")
+    publish(channel, name, b"a", b"b")
+    channel.basic_qos(prefetch_count=1)
+    inbox = Inbox(channel, name)
+    inbox.wait(1)
+    publish(channel, name, b"urgent", priority=5)
+    for tag, settle in enumerate([channel.basic_nack, channel.basic_ack, channel.basic_ack], 1):
+        inbox.wait(tag)
+        settle(tag)
+    assert inbox.wait(4) == [b"a", b"a", b"urgent", b"b"]
+
+
 def test_one_priority_keeps_its_order_when_the_connection_fills(channel):
     name = declare(channel, max_priority=5)
     publish(channel, name, *[number.ljust(200_000) for number in numbers(100)])

@@ -141,7 +141,7 @@ class Side:
         self.count += 1
         kind = self.random.choice(["", "", "", *EXCHANGES])
         route = (self.prefix + kind, self.random.choice(KEYS)) if kind else ("", self.prefix + queue)
-        # Above 4, RabbitMQ's quorum queues have a second priority.
+        # Above 4, quorum queues have a second priority, whose turns start again with each move.
         priority = self.random.choice([None, 1, 2, 4])
         properties = pika.BasicProperties(delivery_mode=2, priority=priority, headers=self.headers())
         self.channel("publisher").basic_publish(*route, b"%d" % self.count, properties, mandatory=True)

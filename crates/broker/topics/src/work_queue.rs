@@ -14,6 +14,13 @@ use crate::consuming::Redeliver;
 /// joins. Its value is the version, 1.
 pub const DECLARED: &str = "queue.declared";
 
+/// The property of a subscription that has two priorities without [`Worker::max_priority`], as RabbitMQ's quorum queues
+/// do. Every third delivery is the oldest message, whatever its priority. Its value is the version, 1.
+pub const TWO_PRIORITIES: &str = "queue.two-priorities";
+
+/// The lowest [`PRIORITY`] that counts as the higher of those two.
+pub const HIGH_PRIORITY: u8 = 5;
+
 /// The message property that holds a priority from 0 to 255. A higher one is delivered first.
 pub const PRIORITY: &str = "__priority";
 

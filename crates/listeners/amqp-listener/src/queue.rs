@@ -2,18 +2,21 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use broker::api::work_queue::{CANCELLED, PRIORITY, Worker};
+use broker::api::work_queue::{CANCELLED, HIGH_PRIORITY, PRIORITY, TWO_PRIORITIES, Worker};
 use broker::api::{Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, TopicName, is_system};
 use broker::stats::{ConsumerStats, StatsDetail, SubscriptionStats, TopicStats};
 use gateway::{Message, Property, now_ms};
 use parking_lot::Mutex;
 use pulsar_proto::topic_name::encode_form;
-use runtime::HashMap;
+use runtime::{HashMap, TaskKind};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
+use tracing::debug;
 
 use crate::content::Content;
 use crate::exception::{Code, Exception};
@@ -40,6 +43,8 @@ pub(crate) const NO_ACK: &str = "amqp.no-ack";
 /// For how long another broker may still list a consumer that has been closed here.
 const CLOSING_MS: u64 = 5000;
 
+const PRIORITIES_RETRY_DELAY: Duration = Duration::from_secs(10);
+
 const WITH_CONSUMERS: StatsDetail =
     StatsDetail { publishers: false, consumers: true, backlog_size: false, earliest_time: false };
 
@@ -56,6 +61,8 @@ pub(crate) struct Queue {
     /// When this broker last told the others of such a use.
     pub(crate) announced_ms: AtomicU64,
     is_deleted: AtomicBool,
+    /// Whether the subscription has [`TWO_PRIORITIES`], or is being given it.
+    has_two_priorities: AtomicBool,
     /// Whether an auto-delete queue has had a consumer.
     pub(crate) was_consumed: AtomicBool,
     /// The names of cancelled consumers, each with the time at which it was closed. Until then it stays in the
@@ -96,6 +103,7 @@ impl Queue {
             used_ms: AtomicU64::new(now_ms()),
             announced_ms: AtomicU64::new(0),
             is_deleted: AtomicBool::new(false),
+            has_two_priorities: AtomicBool::new(false),
             was_consumed: AtomicBool::new(false),
             cancelled: Mutex::default(),
         }
@@ -182,12 +190,44 @@ impl Queue {
     /// Returns a message as this queue stores it.
     pub(crate) fn with_priority<'a>(&self, message: &'a Message) -> Cow<'a, Message> {
         let mut message = Cow::Borrowed(message);
-        if self.spec.arguments.max_priority.is_some()
-            && let Some(&[priority]) = Content::of(&message, &self.name).properties().get(Field::Priority)
-        {
+        if let Some(priority) = self.priority_of(&message) {
             message.to_mut().properties.insert(0, Property::new(PRIORITY, priority.to_string()));
         }
         message
+    }
+
+    /// Starts giving a quorum queue its two priorities, if this is the first message of the higher one. Until then, the
+    /// queue is spared reading ahead.
+    pub(crate) fn prepare_for(self: &Arc<Self>, broker: &Broker, message: &Message) -> Option<JoinHandle<()>> {
+        if self.spec.arguments.max_priority.is_some()
+            || self.has_two_priorities.load(Relaxed)
+            || self.priority_of(message).is_none()
+            || self.has_two_priorities.swap(true, Relaxed)
+        {
+            return None;
+        }
+        let (queue, broker) = (Arc::clone(self), broker.clone());
+        Some(runtime::spawn(TaskKind::Job("AMQP queue priorities"), async move {
+            if let Err(error) = patiently(|| queue.store_two_priorities(&broker)).await {
+                debug!(topic = %queue.topic, %error, "cannot give an AMQP queue priorities, a later message tries again");
+                sleep(PRIORITIES_RETRY_DELAY).await;
+                queue.has_two_priorities.store(false, Relaxed);
+            }
+        }))
+    }
+
+    async fn store_two_priorities(&self, broker: &Broker) -> Result<(), BrokerError> {
+        let mut properties = broker.subscription_properties(&self.topic, SUBSCRIPTION).await?;
+        properties.insert(TWO_PRIORITIES.to_owned(), "1".to_owned());
+        broker.set_subscription_properties(&self.topic, SUBSCRIPTION, properties).await
+    }
+
+    /// Returns the priority of a message if it matters in this queue.
+    fn priority_of(&self, message: &Message) -> Option<u8> {
+        let arguments = &self.spec.arguments;
+        let lowest = if arguments.max_priority.is_some() { 0 } else { arguments.quorum.then_some(HIGH_PRIORITY)? };
+        let priority = *Content::of(message, &self.name).properties().get(Field::Priority)?.first()?;
+        (priority >= lowest).then_some(priority)
     }
 
     /// Returns the earlier of the times at which the queue's and the message's TTL end. Both begin after its delay.

@@ -267,6 +267,7 @@ async fn remove(
                 break;
             }
             for target in targets {
+                drop(target.prepare_for(broker, &stored));
                 let options = ProducerOptions { needs_existing_topic: true, ..ProducerOptions::default() };
                 let producer =
                     producers.entry(target.spec.id).or_insert_with(|| links.producer(target.topic.clone(), options));

@@ -35,7 +35,27 @@ impl Priorities {
 
     /// Removes up to `most` consecutive entries: the oldest of the highest priority.
     pub(super) fn take(&mut self, most: usize) -> Vec<Position> {
-        let Some(((level, first), length)) = self.runs.pop_first() else { return Vec::new() };
+        self.runs.keys().next().copied().map_or_else(Vec::new, |run| self.take_from(run, most))
+    }
+
+    /// Removes up to `most` entries of the priorities 0 and 1, for as long as their positions ascend. Every third one is
+    /// the oldest of all. `count` is the number of earlier ones.
+    pub(super) fn take_fairly(&mut self, most: usize, count: &mut u64) -> Vec<Position> {
+        let mut taken = Vec::new();
+        while let Some(&highest) = self.runs.keys().next().filter(|_| taken.len() < most) {
+            let lowest = self.runs.range((Reverse(0), Position::EARLIEST)..).next().map(|(run, _)| *run);
+            let run = lowest.filter(|lowest| *count % 3 == 2 && lowest.1 < highest.1).unwrap_or(highest);
+            if taken.last() > Some(&run.1) {
+                break;
+            }
+            taken.extend(self.take_from(run, 1));
+            *count += 1;
+        }
+        taken
+    }
+
+    fn take_from(&mut self, (level, first): (Reverse<u8>, Position), most: usize) -> Vec<Position> {
+        let length = self.runs.remove(&(level, first)).unwrap_or(0);
         let (taken, nth) = (length.min(most as i64), |n| Position::new(first.ledger.0, first.entry.0 + n));
         if taken < length {
             self.runs.insert((level, nth(taken)), length - taken);

@@ -13,7 +13,7 @@ use super::consumer::Pending;
 use super::priorities::Priorities;
 use super::{Consumer, Deliverable, Mode, ReadKind, ReadRequest, Subscription};
 use crate::mailbox::Reply;
-use crate::work_queue::{CANCELLED, MAYBE_DELIVERED, Notice, PRIORITY};
+use crate::work_queue::{CANCELLED, HIGH_PRIORITY, MAYBE_DELIVERED, Notice, PRIORITY, TWO_PRIORITIES};
 
 /// The state of a subscription that has had a [`Worker`](crate::work_queue::Worker).
 pub(crate) struct WorkQueue {
@@ -29,6 +29,9 @@ pub(crate) struct WorkQueue {
     /// The purges that wait until it is known which entries are held.
     pub purges: Vec<Reply<()>>,
     max_priority: u8,
+    /// Whether [`TWO_PRIORITIES`] applies, and the number of entries that were chosen by it.
+    has_two_priorities: bool,
+    fair_choices: u64,
     priorities: Priorities,
     /// The entries in the replay queue that come from `priorities`.
     chosen: BTreeSet<Position>,
@@ -67,13 +70,15 @@ impl WorkQueue {
             stored_returns: 0,
             purges,
             max_priority: 0,
+            has_two_priorities: false,
+            fair_choices: 0,
             priorities,
             chosen,
         })
     }
 
     pub(super) fn rewind(&mut self) {
-        (self.max_priority, self.priorities, self.chosen) = Default::default();
+        (self.max_priority, self.has_two_priorities, self.priorities, self.chosen) = Default::default();
     }
 
     /// An entry stays chosen until it is sent, or later ones would overtake it when a connection has been full.
@@ -202,7 +207,10 @@ impl Subscription {
         let Some(queue) = self.queue.as_mut().filter(|_| self.replay.len() == 0) else { return false };
         queue.chosen.clear();
         while queue.chosen.is_empty() {
-            let taken = queue.priorities.take(most);
+            let taken = match queue.has_two_priorities {
+                true => queue.priorities.take_fairly(most, &mut queue.fair_choices),
+                false => queue.priorities.take(most),
+            };
             if taken.is_empty() {
                 return false;
             }
@@ -240,17 +248,31 @@ impl Subscription {
             }
         }
         let Some(queue) = self.queue.as_mut().filter(|queue| queue.max_priority > 0) else { return false };
-        if queue.chosen.contains(&entry.position) {
+        // With two priorities, an entry that was returned comes first.
+        if queue.chosen.contains(&entry.position) || queue.has_two_priorities && kind == ReadKind::Replay {
             return false;
         }
-        queue.priorities.insert(queue.max_priority.min(priority_of(entry).unwrap_or(0)), entry.position);
+        let priority = priority_of(entry).unwrap_or(0);
+        let level = if queue.has_two_priorities { u8::from(priority >= HIGH_PRIORITY) } else { priority };
+        queue.priorities.insert(queue.max_priority.min(level), entry.position);
         true
+    }
+
+    /// Applies [`TWO_PRIORITIES`]. A sweeper alone goes without, because each sweep would read the whole backlog.
+    pub(crate) fn follow_queue_properties(&mut self) {
+        if let Some(queue) = self.queue.as_mut().filter(|queue| queue.max_priority == 0)
+            && self.properties.contains_key(TWO_PRIORITIES)
+            && self.consumers.iter().any(|one| one.worker.is_some_and(|worker| !worker.is_sweeper))
+        {
+            (queue.max_priority, queue.has_two_priorities) = (1, true);
+        }
     }
 
     pub(super) fn worker_joined(&mut self, key: u64) {
         let Some(worker) = self.consumers.get(key).and_then(|consumer| consumer.worker) else { return };
         let queue = self.queue.get_or_insert_with(|| WorkQueue::new(Handover::NOTHING, 0));
         queue.max_priority = queue.max_priority.max(worker.max_priority);
+        self.follow_queue_properties();
         if worker.turn.is_some() {
             self.choose_turn();
         }

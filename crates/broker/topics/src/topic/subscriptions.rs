@@ -351,6 +351,7 @@ impl Topic {
                 let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
                 let cursor = subscription.cursor;
                 subscription.properties = user_properties(properties);
+                subscription.follow_queue_properties();
                 let properties = subscription.stored_properties();
                 let token = self.token(PendingOperation::Moved { reply });
                 self.ledger.set_subscription_properties(ctx.now, cursor, &properties, token, ctx.effects);

@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use broker::api::{Access, BrokerError, BrokerErrorKind, TopicName};
 use bytes::{Bytes, BytesMut};
+use futures_util::future::join_all;
 use gateway::{ConsumerId, Message, ProducerId, ProducerOptions, now_ms};
 use network::Closed;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::channels::{Mode, precondition};
 use super::consuming::{REPLY_TO, reply_topic};
@@ -30,6 +32,9 @@ use crate::sweeping;
 
 /// What a buffered or unconfirmed publish takes in addition to its bytes.
 const PUBLISH_OVERHEAD_BYTES: usize = 512;
+
+/// For how long a publish waits for [`Queue::prepare_for`], which needs the metadata store.
+const PRIORITIES_PATIENCE: Duration = Duration::from_millis(500);
 
 /// What a decoded value of a header takes in addition to its bytes.
 const VALUE_OVERHEAD_BYTES: usize = 192;
@@ -294,6 +299,12 @@ impl Connection {
             self.on_unroutable(channel, content, is_mandatory);
             return Ok(());
         }
+        let broker = self.vhost().broker();
+        let preparing = Vec::from_iter(queues.iter().filter_map(|queue| queue.prepare_for(broker, &message)));
+        if !preparing.is_empty() {
+            // Storing the message matters more than its priority.
+            let _ = Box::pin(timeout(PRIORITIES_PATIENCE, join_all(preparing))).await;
+        }
         let mut full = Vec::new();
         for queue in queues.iter().filter(|queue| queue.spec.arguments.overflow != Overflow::DropHead) {
             if !Box::pin(self.reserve_room(queue, message.body.len() as u64)).await? {
@@ -379,6 +390,7 @@ impl Connection {
             return false;
         }
         let stored = letter.content.to_message(&letter.headers, now).expect("a dead letter has no expiration");
+        targets.iter().for_each(|target| drop(target.prepare_for(self.vhost().broker(), &stored)));
         let number = self.new_number();
         let position = source.filter(|origin| origin.lacks_body).map(|origin| origin.id.position);
         let body = position.map(|position| StoredBody { topic: queue.topic.clone(), position });
