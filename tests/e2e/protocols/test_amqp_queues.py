@@ -112,6 +112,19 @@ def test_a_prefetch_limit_lifts_the_limit_of_unacknowledged_bytes(channel):
     channel.queue_delete(dead)
 
 
+def test_messages_that_expire_while_their_queue_is_unloaded_have_one_dead_letter(peer, channel):
+    dead, burst = declare(channel), channel.connection.channel()
+    name = declare(channel, message_ttl=1, dead_letter_exchange="", dead_letter_routing_key=dead)
+    burst.tx_select()
+    for _ in range(10):
+        publish(burst, name, *numbers(300))
+        burst.tx_commit()
+        for topic in (dead, name, dead, name):
+            unload(peer, topic)
+    until(lambda: ready(channel, name) == 0 and ready(channel, dead) >= 3000)
+    assert ready(channel, dead) == 3000
+
+
 def test_higher_priorities_overtake_the_backlog(channel):
     name = declare(channel, max_priority=5)
     publish(channel, name, *numbers(150))

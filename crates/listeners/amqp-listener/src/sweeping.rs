@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use authorization::Caller;
 use broker::api::{
-    Access, Ack, AckIds, BrokerError, BrokerErrorKind, NewConsumer, Peer, Position, Session, StoredMessage,
+    Access, Ack, AckId, AckIds, BrokerError, BrokerErrorKind, NewConsumer, Peer, Position, Session, StoredMessage,
 };
 use gateway::{ConsumerId, LinkEvent, Links, ProducerOptions, names, new_consumer, now_ms};
 use runtime::{HashMap, TaskKind};
@@ -39,6 +39,9 @@ const RECHECK_MS: u64 = 100;
 
 /// How long a sweep waits for a message that another consumer may have got first.
 const TAKE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// How long a sweep follows a topic that has moved, to acknowledge what it has removed.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most bytes and rounds that one sweep takes, so that it ends although producers keep up with it.
 const MAX_TAKEN_BYTES: usize = 4 << 20;
@@ -282,9 +285,33 @@ async fn remove(
     }
     await_dead_letters(&mut links).await?;
     if removed > 0 {
-        links.ack(consumer, Ack::ByIndex(AckIds::Many(feed.take_effects().acks)), None);
+        // Without the acknowledgements, the next sweep removes these messages again.
+        let _ = timeout(MOVE_TIMEOUT, acknowledge(vhost, queue, &mut links, consumer, feed.take_effects().acks)).await;
     }
     refusal.map_or(Ok(removed > 0), |error| Err(error.into()))
+}
+
+/// Acknowledges entries, and does so again if the topic has closed meanwhile.
+async fn acknowledge<T>(
+    vhost: &VirtualHost,
+    queue: &Queue,
+    links: &mut Links<T>,
+    consumer: ConsumerId,
+    ids: Vec<AckId>,
+) {
+    let mut is_due = true;
+    while std::mem::take(&mut is_due) {
+        links.ack(consumer, Ack::ByIndex(AckIds::Many(ids.clone())), None);
+        // The topic answers after it has taken them or closed the consumer. A receipt would wait for the disk.
+        let _ = queue.depth(vhost.broker()).await;
+        while let Some(event) = links.next_event() {
+            is_due |= matches!(event, LinkEvent::Subscribed { .. });
+        }
+        while links.is_opening(consumer) {
+            links.event().await;
+            is_due = true;
+        }
+    }
 }
 
 /// Checks that a dead letter may go to all its queues.
