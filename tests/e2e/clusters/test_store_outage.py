@@ -151,6 +151,30 @@ def test_loaded_topics_go_on_without_the_store(start_cluster, store, fault):
     brokers[1].announce("connection lost")
 
 
+def test_mqtt_clients_connect_to_any_broker_without_the_store(start_cluster):
+    running = start_cluster(bookies=2)
+    brokers = [start_broker(running), start_broker(running)]
+    for server in (*brokers, *running.bookies):
+        server.announce(WITHOUT_STORE + "|connection lost")
+
+    def exchange(broker, body):
+        sensor, display = (Device(name, lasting=True).connect(broker.ports["mqtt"]) for name in ("sensor", "display"))
+        with contextlib.closing(sensor), contextlib.closing(display):
+            assert (sensor.code, display.code) == (0, 0)
+            assert display.was_present or display.subscribe("m") == [1]
+            assert sensor.publish("m", body) == 0
+            until(lambda: display.payloads(1) == [body], SECONDS)
+
+    exchange(brokers[0], "first")
+    stats = "/admin/v2/persistent/public/default/m/internalStats"
+    until(lambda: brokers[0].get(stats)["cursors"]["mqtt.session.display"]["cursorLedger"] >= 0, what="the cursor")
+    with frozen(running.server.process):
+        until(lambda: all("metadata session lost" in broker.log_text() for broker in brokers), SECONDS)
+        for broker in brokers:
+            exchange(broker, broker.id)
+    until(lambda: all(broker.healthy() for broker in brokers), SECONDS)
+
+
 @pytest.mark.parametrize("store", [cluster.etcd, cluster.zookeeper])
 def test_outages_and_a_crash_in_the_middle_of_rollovers(start_cluster, store):
     running = start_cluster(store=store, zkTimeout=30_000)

@@ -181,6 +181,13 @@ impl Tenancy {
         Ok(decode_names(Domain::Persistent, namespace, &self.children(&path).await?))
     }
 
+    /// Like [`Self::persistent_topics`], but also answers during an outage. The caller must follow a watch.
+    pub async fn last_known_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
+        let path = format!("/managed-ledgers/{}/persistent", namespace.as_str());
+        let names = self.store.children_or_last_known(&path).await.map_err(|error| metadata_error(&path, error))?;
+        Ok(decode_names(Domain::Persistent, namespace, &names))
+    }
+
     /// Returns a topic with a legacy name `tenant/cluster/namespace/topic` of which `tenant/cluster` is the name of this
     /// namespace, if there is one. Its metadata is below that of the namespace, and would be deleted with it.
     pub async fn legacy_topic_below(&self, namespace: &NamespaceName) -> Result<Option<TopicName>, BrokerError> {

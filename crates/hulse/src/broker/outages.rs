@@ -10,7 +10,7 @@ use peers::Peers;
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
 
-const COPY: Remember = Remember { all: true, absence: false, changes: true };
+const COPY: Remember = Remember { all: true, levels: usize::MAX, absence: false, changes: true };
 pub(super) const COPY_WITH_ABSENCE: Remember = Remember { absence: true, ..COPY };
 
 /// The metadata that clients need to find and use the topics that are loaded, the most urgent first.
@@ -29,7 +29,8 @@ pub(super) const REMEMBERED: &[(&str, Remember)] = &[
     ("/amqp", Remember { all: false, ..COPY }),
     ("/topics", Remember { all: false, ..COPY_WITH_ABSENCE }),
     ("/schemas", Remember { all: false, ..COPY_WITH_ABSENCE }),
-    ("/managed-ledgers", Remember { all: false, absence: false, changes: false }),
+    // These levels have the topics, but not their cursors.
+    ("/managed-ledgers", Remember { levels: 4, changes: false, ..COPY }),
 ];
 
 /// How often a broker without a session looks for signs that the others have one, and how long it waits for each.

@@ -3,9 +3,9 @@
 //! Only [`MetadataStore::get_or_last_known`] and [`MetadataStore::children_or_last_known`] answer from memory, and only
 //! if the servers do not answer. [`subtree`] decides what is known, and a background task reads what has changed.
 //!
-//! **Invariant:** a write through this store, or a watch event, ends the knowledge of its node until that is read again.
-//! The exception is the time around an outage ([`REJOIN_TIME`]). If the background task finds that what was known is
-//! outdated, the watches get an event, so a cache that follows a watch may keep a last known value.
+//! **Invariant:** an answered write through this store, or a watch event, ends the knowledge of its node until that is read
+//! again. The exception is the time around an outage ([`REJOIN_TIME`]). If the background task finds that what was known
+//! is outdated, the watches get an event, so a cache that follows a watch may keep a last known value.
 
 mod subtree;
 #[cfg(test)]
@@ -159,14 +159,16 @@ impl Shared {
         }
     }
 
-    /// Ends the knowledge of a node that a write may have changed, or has found to be different.
+    /// Ends the knowledge of a node that a write has changed, or has found to be different.
+    ///
+    /// A write without an answer is left to the watch, because its node could not be read again during the outage.
     fn written<T>(
         &self,
         path: &str,
         event: fn(Arc<str>) -> Event,
         result: Result<T, MetadataError>,
     ) -> Result<T, MetadataError> {
-        if !result.as_ref().is_err_and(MetadataError::is_retryable) {
+        if !result.as_ref().is_err_and(|error| error.is_retryable() || error.is_outcome_unknown()) {
             self.with_subtree(path, |subtree, _| {
                 subtree.on_event(&event(path.into()), false);
                 self.has_work.notify_one();

@@ -20,6 +20,8 @@ const ENTRY_BYTES: usize = 200;
 pub struct Remember {
     /// Whether all nodes are read in advance. Otherwise only those that were asked for are known.
     pub all: bool,
+    /// The number of levels below the root to which `all` applies.
+    pub levels: usize,
     /// Whether memory may answer that a node does not exist. Leave it off if callers delete data on that answer.
     pub absence: bool,
     /// Whether changes of values are followed. Otherwise any value that the node has had may be the answer, except an
@@ -64,6 +66,8 @@ struct Entry {
 enum Known {
     Nothing,
     Absent,
+    /// The node is among its parent's children, but its value is unknown.
+    Exists,
     Present(Node),
 }
 
@@ -90,19 +94,19 @@ impl Subtree {
         match self.entries.get(path).map(|entry| &entry.known) {
             Some(Known::Present(node)) => Some(Some(node.clone())),
             Some(Known::Absent) => self.remember.absence.then_some(None),
-            None if self.coverage == Coverage::Complete && path != self.root => self.remember.absence.then_some(None),
-            Some(Known::Nothing) | None => None,
+            None if self.has_all(path, 0) && path != self.root => self.remember.absence.then_some(None),
+            Some(Known::Nothing | Known::Exists) | None => None,
         }
     }
 
     /// Returns the last known names of a node's children, if all are known.
     pub(super) fn children(&self, path: &str) -> Option<Vec<String>> {
-        let mut names = (self.coverage == Coverage::Complete).then(Vec::new)?;
+        let mut names = self.has_all(path, 1).then(Vec::new)?;
         for (name, known) in self.below(path) {
             match known {
                 Known::Nothing => return None,
                 Known::Absent => {}
-                Known::Present(_) => names.push(name.to_owned()),
+                Known::Exists | Known::Present(_) => names.push(name.to_owned()),
             }
         }
         Some(names)
@@ -122,20 +126,32 @@ impl Subtree {
 
     /// Returns the stamp for [`Self::on_node`] if the result of a caller's read is worth recording.
     pub(super) fn begin_read(&mut self, path: &str) -> Option<u64> {
-        if self.coverage != Coverage::Complete && !self.entries.contains_key(path) {
+        if !self.has_all(path, 0) && !self.entries.contains_key(path) {
             self.set(path, Known::Nothing);
         }
-        self.entries.get(path).filter(|entry| matches!(entry.known, Known::Nothing)).map(|entry| entry.stamp)
+        self.entries
+            .get(path)
+            .filter(|entry| matches!(entry.known, Known::Nothing | Known::Exists))
+            .map(|entry| entry.stamp)
     }
 
     pub(super) fn on_event(&mut self, event: &Event, is_rejoining: bool) {
         match event {
             Event::ChildrenChanged { .. } => {}
-            Event::Modified { .. } if !self.remember.changes => {}
+            Event::Modified { path } if !self.remember.changes => {
+                if self.entries.get(&**path).is_some_and(|entry| !matches!(entry.known, Known::Present(_))) {
+                    self.read_again(path);
+                }
+            }
             Event::Created { path } | Event::Modified { path } | Event::Deleted { path } => {
                 match self.entries.get(&**path) {
                     Some(entry) if is_rejoining && entry.known.is_ephemeral() => self.read_again(path),
-                    None if self.coverage == Coverage::Partial => {}
+                    None if self.coverage == Coverage::Partial || !self.reaches(path, 0) => {}
+                    // Watches resume before the session does, and a newcomer must not hide its siblings until then.
+                    None if is_rejoining && !self.remember.absence => {
+                        self.set(path, Known::Absent);
+                        self.read_again(path);
+                    }
                     Some(_) | None => {
                         self.set(path, Known::Nothing);
                         self.read_again(path);
@@ -161,7 +177,9 @@ impl Subtree {
             if self.entries.get(&path).is_some_and(|entry| !matches!(entry.known, Known::Present(_))) {
                 self.read_again(&path);
             }
-            self.unlisted.insert(path);
+            if self.reaches(&path, 1) {
+                self.unlisted.insert(path);
+            }
         }
         if self.unlisted.is_empty() && self.coverage == Coverage::Listing {
             self.coverage = Coverage::Complete;
@@ -172,20 +190,20 @@ impl Subtree {
     pub(super) fn on_node(&mut self, path: &str, stamp: u64, node: Option<&Node>, is_rejoining: bool) -> Option<Event> {
         let entry = self.entries.get(path).filter(|entry| entry.stamp == stamp)?;
         self.unread.remove(path);
-        let node = node.filter(|node| self.remember.changes || !node.value.is_empty());
         let missed = match (&entry.known, node) {
             (known, None) if is_rejoining && known.is_ephemeral() => return None,
-            (Known::Nothing, _) | (Known::Absent, None) => None,
+            (Known::Nothing, _) | (Known::Absent, None) | (Known::Exists, Some(_)) => None,
             (Known::Absent, Some(_)) => Some(Event::Created { path: path.into() }),
-            (Known::Present(_), None) => Some(Event::Deleted { path: path.into() }),
+            (Known::Exists | Known::Present(_), None) => Some(Event::Deleted { path: path.into() }),
             (Known::Present(old), Some(new)) => {
                 (self.remember.changes && old.value != new.value).then(|| Event::Modified { path: path.into() })
             }
         };
         match node {
+            Some(node) if !self.remember.changes && node.value.is_empty() => self.set(path, Known::Exists),
             // The value may be a slice of a large buffer.
             Some(node) => self.set(path, Known::Present(Node { value: Bytes::copy_from_slice(&node.value), ..*node })),
-            None if self.remember.absence && self.coverage != Coverage::Complete => self.set(path, Known::Absent),
+            None if self.remember.absence && !self.has_all(path, 0) => self.set(path, Known::Absent),
             None => self.remove(path),
         }
         missed
@@ -202,6 +220,15 @@ impl Subtree {
         self.remove(path);
         self.unlisted.remove(path);
         self.coverage = Coverage::Partial;
+    }
+
+    /// Whether every node has an entry on the level that is `deeper` levels below `path`.
+    fn has_all(&self, path: &str, deeper: usize) -> bool {
+        self.coverage == Coverage::Complete && self.reaches(path, deeper)
+    }
+
+    fn reaches(&self, path: &str, deeper: usize) -> bool {
+        path.matches('/').count() + deeper <= self.root.matches('/').count().saturating_add(self.remember.levels)
     }
 
     fn below(&self, parent: &str) -> impl Iterator<Item = (&str, &Known)> {
@@ -222,6 +249,10 @@ impl Subtree {
         self.bytes += known.bytes(path);
         self.last_stamp += 1;
         self.entries.insert(path.to_owned(), Entry { known, stamp: self.last_stamp });
+        if self.bytes > MAX_BYTES && self.coverage == Coverage::Listing {
+            // Reading the rest in advance would only displace what has been read.
+            self.unread.clone().iter().for_each(|unread| self.give_up(unread));
+        }
         while self.bytes > MAX_BYTES {
             // The neighbour with the more similar path goes, so that a flood of names displaces mostly its own kind.
             let likeness = |other: &&String| other.bytes().zip(path.bytes()).take_while(|(a, b)| a == b).count();

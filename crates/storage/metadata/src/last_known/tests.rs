@@ -1,8 +1,8 @@
 use super::*;
 use crate::MemoryStore;
 
-const ALL: Remember = Remember { all: true, absence: true, changes: true };
-const ASKED: Remember = Remember { all: false, absence: false, changes: false };
+const ALL: Remember = Remember { all: true, levels: usize::MAX, absence: true, changes: true };
+const ASKED: Remember = Remember { all: false, absence: false, changes: false, ..ALL };
 
 /// Returns another client, this process's session, and the store on top of that.
 async fn stores() -> (MemoryStore, Arc<MemoryStore>, Arc<LastKnownStore>) {
@@ -55,6 +55,36 @@ async fn what_is_known_to_have_changed_is_not_answered() {
     session.lose_session();
     assert_eq!(values(&store, "/all/new /all/a/b").await, "??");
     store.children_or_last_known("/all").await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_without_an_answer_leaves_its_node_known() {
+    let (_other, session, store) = stores().await;
+    session.lose_session();
+    let unanswered = Err::<(), _>(MetadataError::OutcomeUnknown { reason: "no answer".into() });
+    store.shared.written("/all/a/b", |path| Event::Created { path }, unanswered).unwrap_err();
+    assert_eq!(values(&store, "/all/a/b").await, "1");
+    assert_eq!(store.children_or_last_known("/all/a").await.unwrap(), ["b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_upper_levels_are_read_in_advance() {
+    let (other, session, _) = stores().await;
+    let store = LastKnownStore::start(session.clone(), &[("/all", Remember { all: true, levels: 1, ..ASKED })]);
+    for path in ["/all/c/asked", "/all/c/deep", "/all/c", "/all/d"] {
+        settle().await;
+        other.put(path, "2".into(), Expected::Any).await.unwrap();
+    }
+    assert_eq!(values(&store, "/all/c/asked").await, "2");
+    settle().await;
+    session.lose_session();
+    assert_eq!(values(&store, "/all/a /all/a/b /all/c /all/c/asked /all/c/deep /all/d /all/e").await, "??22?2?");
+    store.children_or_last_known("/all/c").await.unwrap_err();
+    store.shared.with_subtree("/all", |subtree, is_rejoining| {
+        subtree.on_event(&Event::Created { path: "/all/newcomer".into() }, is_rejoining);
+        Some(())
+    });
+    assert_eq!(store.children_or_last_known("/all").await.unwrap(), ["a", "c", "d"]);
 }
 
 #[tokio::test(start_paused = true)]
