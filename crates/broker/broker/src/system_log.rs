@@ -59,6 +59,8 @@ pub struct SystemLog {
     in_flight: Option<InFlight>,
     unconfirmed_bytes: usize,
     failure: Option<BrokerError>,
+    /// Whether an earlier writer has left entries.
+    has_history: bool,
 }
 
 /// The entry that is being written.
@@ -133,6 +135,7 @@ impl Broker {
             in_flight: None,
             unconfirmed_bytes: 0,
             failure: None,
+            has_history: false,
         };
         log.send(NextEntry::opening(&self.config().broker_id));
         let end = log.receipt().await?;
@@ -153,6 +156,7 @@ impl Broker {
                         BrokerError::new(BrokerErrorKind::Metadata, message)
                     })?;
                     consumer.flow(messages);
+                    log.has_history = true;
                     // Many long replays may share this thread with the heartbeats and the metadata session.
                     tokio::task::yield_now().await;
                 }
@@ -195,6 +199,14 @@ impl SystemLog {
         Ok(self.appended)
     }
 
+    /// Says that no replayed record has to be written again. Compaction waits for a writer's second entry, so a log
+    /// that nobody writes would otherwise keep a ledger for each owner that it has had.
+    pub(crate) fn allow_compaction(&mut self, broker_id: &str) {
+        if self.has_history && self.appended == 0 {
+            self.send(NextEntry::opening(broker_id));
+        }
+    }
+
     /// Writes the queued batches, and returns the number of the last durable one when there are new ones. Cancel-safe.
     ///
     /// # Errors
@@ -204,15 +216,19 @@ impl SystemLog {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
         }
-        if self.in_flight.is_none()
-            && let Some(entry) = self.queued.pop_front()
-        {
-            self.send(entry);
+        loop {
+            if self.in_flight.is_none()
+                && let Some(entry) = self.queued.pop_front()
+            {
+                self.send(entry);
+            }
+            self.receipt().await.inspect_err(|error| self.failure = Some(error.clone()))?;
+            let written = self.in_flight.take().expect("a receipt answers the entry that was sent");
+            self.unconfirmed_bytes -= written.bytes;
+            if written.last_batch > 0 {
+                return Ok(written.last_batch);
+            }
         }
-        self.receipt().await.inspect_err(|error| self.failure = Some(error.clone()))?;
-        let written = self.in_flight.take().expect("a receipt answers the entry that was sent");
-        self.unconfirmed_bytes -= written.bytes;
-        Ok(written.last_batch)
     }
 
     /// Returns the size of the batches that are not durable yet. The caller must bound it.

@@ -50,8 +50,7 @@ impl<M: StateMachine> Run<M> {
     async fn supervise(self, queue: mpsc::UnboundedReceiver<Queued<M>>, report: watch::Sender<Started>) {
         let Run { coordinators, broker, context, tenure, failures } = self;
         let (began, (end, ended)) = (Instant::now(), oneshot::channel());
-        let replay = Replay::new(broker.clone(), tenure.log().clone());
-        let driving = drive(Arc::clone(&context), tenure.clone(), replay, queue, report);
+        let driving = drive(Arc::clone(&context), tenure.clone(), broker.clone(), queue, report);
         runtime::spawn_local(TaskKind::Job(M::NAME), async move { drop(end.send(driving.await)) });
         // A panic drops the sender. A log that was closed is left alone, because it may be moving or being deleted.
         let is_closed = ended.await.is_ok_and(|error| error.kind == BrokerErrorKind::ServiceNotReady);
@@ -74,11 +73,12 @@ impl<M: StateMachine> Run<M> {
 async fn drive<M: StateMachine>(
     context: Arc<M::Context>,
     tenure: Tenure<M>,
-    replay: Replay,
+    broker: Broker,
     queue: mpsc::UnboundedReceiver<Queued<M>>,
     report: watch::Sender<Started>,
 ) -> BrokerError {
     let (coordinator, topic, began) = (M::NAME, tenure.log(), Instant::now());
+    let replay = Replay::new(broker.clone(), topic.clone());
     let mut driver = match Box::pin(M::start(&context, &tenure, replay)).await {
         Ok((machine, log)) => Driver { queue, log, machine },
         Err(error) => {
@@ -90,6 +90,7 @@ async fn drive<M: StateMachine>(
             return error;
         }
     };
+    driver.log.allow_compaction(&broker);
     info!(coordinator, %topic, took_ms = began.elapsed().as_millis() as u64, "coordinator started");
     report.send_replace(Some(Ok(())));
     let background = driver.machine.background();

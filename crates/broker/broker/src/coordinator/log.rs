@@ -122,6 +122,12 @@ impl Log {
         }
     }
 
+    pub(super) fn allow_compaction(&mut self, broker: &Broker) {
+        if let (Backing::Topic(log), None) = (&mut self.backing, &self.failure) {
+            log.allow_compaction(&broker.config().broker_id);
+        }
+    }
+
     pub(super) fn has_room(&self) -> bool {
         self.failure.is_none()
             && !matches!(&self.backing, Backing::Topic(log) if log.unconfirmed_bytes() >= MAX_UNCONFIRMED_BYTES)

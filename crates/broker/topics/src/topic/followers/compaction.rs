@@ -723,7 +723,7 @@ impl Compaction {
         if now_ms.saturating_sub(self.checked_ms) < interval_ms {
             return;
         }
-        self.checked_ms = now_ms;
+        let checked_before_ms = std::mem::replace(&mut self.checked_ms, now_ms);
         let Some(threshold) = threshold(topic) else { return };
         let Some(cursor) = cursor else { return self.next_step(topic, ctx) };
         let mark_delete = topic.log.mark_delete(cursor).unwrap_or(Position::EARLIEST);
@@ -732,6 +732,10 @@ impl Compaction {
         // then it may hold messages of Kafka-on-Pulsar, which gives different offsets the same key.
         let is_replayed = ledgers.last().is_some_and(|last| last.closed_ms.is_none() && last.entries >= 2);
         let may_start = is_replayed || !broker_types::is_system_log(topic.name);
+        if !may_start && ledgers.len() > 2 {
+            // The last owner has not compacted the log, and this one may not keep it until the next check either.
+            self.checked_ms = checked_before_ms;
+        }
         if !self.is_requested && may_start && bytes_after(&ledgers, mark_delete) > threshold {
             self.begin(topic, ctx);
         }
