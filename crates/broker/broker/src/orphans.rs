@@ -3,6 +3,8 @@
 //! A ledger exists before a node names it, and its creator may stall in between for any time. So before a ledger is
 //! deleted, that write is made impossible; see [`Guard`]. An object is named before it exists, and needs no guard.
 
+mod abandoned;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -18,6 +20,8 @@ use metadata::Expected;
 use pulsar_proto::NamespaceName;
 use pulsar_proto::topic_name::encode_form;
 use tracing::info;
+
+pub(crate) use self::abandoned::delete_abandoned_ledgers;
 
 /// Data counts as an orphan only if it still is one after this time, because it is unnamed for a moment while it is
 /// created or deleted.

@@ -40,6 +40,7 @@ use crate::liveness::PeerMonitor;
 use crate::load_manager::{HostSample, LoadManager, Rebalancer, check_load_managers};
 use crate::migration::Migration;
 use crate::moves::BundleMoves;
+use crate::orphans::delete_abandoned_ledgers;
 use crate::owners::{BrokerChoice, Owners};
 use crate::parts::Resources;
 use crate::peer_brokers::PeerBrokers;
@@ -310,6 +311,8 @@ impl Broker {
         broker.spawn_on(0, TaskKind::Duty("deleting inactive topics"), move || {
             cleaner.delete_inactive_topics(deletions_rx)
         });
+        let context = storage.clone();
+        broker.spawn_on(0, TaskKind::Critical("deleting abandoned ledgers"), move || delete_abandoned_ledgers(context));
         broker.spawn_on(0, TaskKind::Critical("deleting leftover ledgers"), move || delete_leftover_ledgers(storage));
         broker.inner.migration.start();
         let tending = broker.clone();

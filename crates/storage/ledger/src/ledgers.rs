@@ -3,6 +3,7 @@
 //! A *segment* is a range of a ledger's entries that share one ensemble of bookies. The LAC (last add confirmed) is the
 //! highest entry id that the writer has confirmed.
 
+pub(crate) mod abandoned;
 mod following;
 mod ids;
 pub(crate) mod narrowing;
@@ -29,6 +30,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use runtime::{Cutoff, HashMap};
 
+use self::abandoned::Abandoned;
 use self::narrowing::{Narrowing, set_wanted_replicas, wanted_replicas};
 pub use self::repairing::{OnDamage, ReplicaCheck};
 pub use self::replicas::Speculation;
@@ -116,6 +118,7 @@ pub struct Ledgers {
     id_counter: Mutex<Option<IdCounter>>,
     /// Allocated and unused ledger ids; see [`Self::reserve_ids`].
     reserved_ids: Mutex<BTreeSet<LedgerId>>,
+    abandoned: Abandoned,
     label_key: Option<Arc<LabelKey>>,
 }
 
@@ -208,6 +211,7 @@ impl Ledgers {
             is_stopping,
             id_counter: Mutex::default(),
             reserved_ids: Mutex::default(),
+            abandoned: Abandoned::default(),
             label_key: None,
         }
     }
@@ -295,10 +299,10 @@ impl Ledgers {
                 Some(reserved) => reserved,
                 None => self.allocate_id().await?,
             };
-            // An id with an unknown outcome is abandoned. If that write takes effect later, it leaves an empty,
-            // unreferenced ledger.
-            if let Claim::Ours = self.claim(ledger, &draft.metadata).await? {
-                return self.begin(ledger, draft);
+            match self.claim(ledger, &draft.metadata).await.inspect_err(|_| self.abandon(ledger, None))? {
+                Claim::Ours => return self.begin(ledger, draft),
+                Claim::Theirs => {}
+                Claim::Unknown(_) => self.abandon(ledger, None),
             }
         }
         Err(LedgerError::Contended { path: ID_GENERATOR_PREFIX.to_owned() })

@@ -6,7 +6,8 @@ use bookkeeper_proto::label::{Label, insert_label};
 use bookkeeper_proto::{AddDone, BookieError, DigestType, EntryId, EntryView, LedgerId};
 use bytes::Bytes;
 use ledger::{
-    EnsembleChangeOutcome, EnsembleSlots, LedgerWriter, NewAdd, NewLedger, WriterEffect, WriterEffects, WriterEvent,
+    AbandonOnDrop, EnsembleChangeOutcome, EnsembleSlots, LedgerWriter, NewAdd, NewLedger, WriterEffect, WriterEffects,
+    WriterEvent,
 };
 use pulsar_proto::entry_metadata::ENTRY_METADATA_MAGIC;
 
@@ -41,6 +42,8 @@ pub(crate) struct Appender {
     pub(crate) is_stuck: bool,
     /// The value of [`ledger::Ledgers::may_overlap`] when the ledger was created.
     pub(crate) may_overlap: bool,
+    /// Has the ledger deleted if the topic is lost before its node names the ledger.
+    pub(crate) cleanup: AbandonOnDrop,
 }
 
 /// A response that a ledger's writer is waiting for.
@@ -77,6 +80,7 @@ impl Appender {
             confirmed_at_last_tick: EntryId::NONE,
             is_stuck: false,
             may_overlap: false,
+            cleanup: AbandonOnDrop::default(),
         }
     }
 

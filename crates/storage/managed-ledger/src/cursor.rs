@@ -456,9 +456,10 @@ impl Cursor {
                         ..store.info_of(self.acks.mark_delete(), now)
                     };
                     let info = store.value_of(&info);
-                    let Next::Snapshotting(next) = std::mem::replace(&mut store.next, Next::NotNeeded) else {
+                    let Next::Snapshotting(mut next) = std::mem::replace(&mut store.next, Next::NotNeeded) else {
                         return;
                     };
+                    next.appender.cleanup.naming(metadata::Expected::Version(store.info_version));
                     let next = Installation::new(next, tokens);
                     store.next = Next::Installing { next, info: info.clone(), retry_at: None };
                     work.push(CursorWork::PutInfo(info));
@@ -510,7 +511,8 @@ impl Cursor {
                 store.info_version = version;
                 let old = store.ledger_in_node.replace(next.ledger.appender.ledger());
                 work.extend(old.map(CursorWork::DeleteLedger));
-                let Installation { ledger, receipts, has_failed, .. } = *next;
+                let Installation { mut ledger, receipts, has_failed, .. } = *next;
+                ledger.appender.cleanup.named();
                 confirm(receipts, out);
                 store.current = (!has_failed).then_some(ledger);
                 store.next_covers_reset = false;

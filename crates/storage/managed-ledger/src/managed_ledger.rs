@@ -754,8 +754,9 @@ impl ManagedLedger {
     }
 
     /// Starts sending adds to the new ledger, once it is recorded in `ManagedLedgerInfo`.
-    fn open_for_adds(&mut self, now: Now, appender: Box<Appender>, out: &mut Effects) {
+    fn open_for_adds(&mut self, now: Now, mut appender: Box<Appender>, out: &mut Effects) {
         self.assert_drained();
+        appender.cleanup.named();
         self.ledger_list.insert(appender.ledger(), crate::ledger_list::LedgerSummary::default());
         self.ledger_created_ms = now.unix_ms;
         self.gaps.iter_mut().for_each(|gaps| gaps.count_rollover(now));

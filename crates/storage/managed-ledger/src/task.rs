@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{DigestType, EntryId, EntryView, LedgerId, LedgerState};
 use bytes::Bytes;
-use ledger::{EnsembleChangeOutcome, FailedSlots, LacBroadcast, LedgerError, Ledgers, Quorums};
+use ledger::{AbandonOnDrop, EnsembleChangeOutcome, FailedSlots, LacBroadcast, LedgerError, Ledgers, Quorums};
 use metadata::{Expected, MetadataError, MetadataStore, Stat};
 
 use crate::appender::Appender;
@@ -249,9 +249,7 @@ impl Task {
             }
             Work::DeleteNode { path, expected } => Outcome::Deleted(delete_node(context, &path, expected).await),
             Work::DeleteLedger { ledger } => {
-                if let Err(error) = context.ledgers.delete(ledger).await {
-                    tracing::warn!(%ledger, %error, "cannot delete ledger; it remains as an orphan ledger");
-                }
+                remove(context, ledger).await;
                 Outcome::CleanedUp
             }
             Work::ListLedgers { managed_ledger } => {
@@ -288,7 +286,16 @@ pub(crate) async fn create_ledger(
     let quorums = quorums.unwrap_or(context.ledgers.quorums());
     let mut appender = Appender::new(context.ledgers.create_after(previous, quorums, custom).await?, context.digest);
     appender.may_overlap = context.ledgers.may_overlap();
+    appender.cleanup = AbandonOnDrop::new(&context.ledgers, appender.ledger());
     Ok(Box::new(appender))
+}
+
+/// Deletes a ledger that no node names, now or later.
+pub(crate) async fn remove(context: &Context, ledger: LedgerId) {
+    if let Err(error) = context.ledgers.delete(ledger).await {
+        tracing::warn!(%ledger, %error, "cannot delete ledger; trying again later");
+        context.ledgers.abandon(ledger, None);
+    }
 }
 
 /// Closes a ledger and determines its last entry and the next message index.

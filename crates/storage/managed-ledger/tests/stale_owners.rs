@@ -2,10 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers may unwrap")]
 
+use futures_util::FutureExt;
 use managed_ledger::{
     Ack, Effect, Effects, Event, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, NodeIdentity,
 };
-use metadata::MetadataStore;
+use metadata::{Expected, MetadataStore};
 
 use crate::fixture::{Driver, Fixture, NAME, block_on};
 
@@ -143,4 +144,29 @@ fn a_rollover_holds_no_add_behind_an_unanswered_write_of_the_node() {
     driver.take(&mut unanswered);
     driver.settle(&mut fixture, &mut ml);
     assert!(ml.next_position().unwrap().ledger > last.ledger);
+}
+
+#[test]
+fn only_the_ledgers_that_a_stale_owner_has_prepared_in_vain_are_abandoned() {
+    let mut fixture = Fixture::new(1, ManagedLedgerConfig::default());
+    for is_cursor in [true, false] {
+        let (mut stale, mut driver, mut out) = (fixture.open(), Driver::default(), Effects::new());
+        driver.add(&fixture, &mut stale, 1, 1);
+        subscribe(&mut fixture, &mut stale, &mut driver);
+        let stored = block_on(ManagedLedger::stored(&*fixture.store, NAME)).unwrap().unwrap();
+        drop(fixture.open());
+        if is_cursor {
+            let ack = Ack::Individual { position: stale.last_confirmed(), remaining: vec![] };
+            stale.ack(fixture.now, stale.cursor_named("s").unwrap(), &ack, Some(2), &mut out);
+            driver.take(&mut out);
+        } else {
+            driver.add(&fixture, &mut stale, 2, 1);
+        }
+        driver.settle(&mut fixture, &mut stale);
+        drop(stale);
+        let newest = block_on(fixture.context.ledgers.list()).unwrap().pop().unwrap();
+        let version = if is_cursor { stored.cursors[0].stat.version } else { stored.stat.version };
+        let abandoned = fixture.context.ledgers.take_abandoned().now_or_never();
+        assert_eq!(abandoned, Some([(newest, Some(Expected::Version(version)))].into()));
+    }
 }

@@ -185,10 +185,11 @@ impl ManagedLedger {
         &mut self,
         sealed: LedgerId,
         summary: LedgerSummary,
-        next: Box<Appender>,
+        mut next: Box<Appender>,
         close: Option<(LedgerId, EntryId, u64)>,
         out: &mut Effects,
     ) {
+        next.cleanup.naming(Expected::Version(self.info_version));
         let recovered = close.is_none();
         let confirmed = self.ledger_list.get(sealed).map_or(0, |listed| listed.entries);
         assert!(

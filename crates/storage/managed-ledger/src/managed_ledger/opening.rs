@@ -25,7 +25,7 @@ use crate::offload::{StoreSettings, WRITTEN_BY};
 use crate::source::LedgerLocations;
 use crate::stored_list::writing::{Content, Written};
 use crate::stored_list::{self, StoredList, path_of};
-use crate::task::{self, Context};
+use crate::task::{self, Context, remove};
 use crate::unknown::{MANAGED_CURSOR_INFO, MANAGED_LEDGER_INFO};
 
 /// Number of cursors loaded, or ledgers deleted, concurrently.
@@ -257,7 +257,7 @@ impl ManagedLedger {
             None => next_index,
         };
 
-        let appender = match terminated {
+        let mut appender = match terminated {
             Some(_) => None,
             None if shadow.is_some() => None,
             None => {
@@ -308,7 +308,8 @@ impl ManagedLedger {
             failed_ledgers: LogThrottle::default(),
             failed_puts: LogThrottle::default(),
         };
-        if let Some(appender) = &appender {
+        if let Some(appender) = &mut appender {
+            appender.cleanup.naming(version);
             opened.ledger_list.insert(appender.ledger(), LedgerSummary::default());
         }
         // Write the node even for a terminated topic, because the new version fences earlier owners.
@@ -327,7 +328,8 @@ impl ManagedLedger {
                 return Err(metadata_error(source));
             }
         }
-        if let Some(appender) = appender {
+        if let Some(mut appender) = appender {
+            appender.cleanup.named();
             opened.writing = Writing::Open { appender, opened_ms: options.now.monotonic_ms, roll: Roll::NotDue };
         }
         let removals = join_all(empty.into_iter().map(|ledger| remove(context, ledger)));
@@ -575,9 +577,3 @@ async fn replay<'a>(
 
 /// Maximum size of one read from a cursor ledger.
 const REPLAY_BYTES: usize = 1 << 20;
-
-async fn remove(context: &Context, ledger: LedgerId) {
-    if let Err(error) = context.ledgers.delete(ledger).await {
-        tracing::warn!(%ledger, %error, "cannot delete ledger; it remains as an orphan ledger");
-    }
-}

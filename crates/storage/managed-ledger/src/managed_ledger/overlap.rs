@@ -12,6 +12,8 @@
 //! A Java broker recovers only the last ledger, and would delete the other as empty. So ledgers overlap only while no
 //! such broker is registered, and the node has a [`MARKER`] for one that joins after a crash.
 
+use metadata::Expected;
+
 use super::*;
 use crate::ledger_list::LedgerSummary;
 
@@ -24,11 +26,15 @@ pub(super) const MARKER: &[u8] = b"\x1a\x11\x0a\x0fhulse.overlap-1";
 impl ManagedLedger {
     /// Takes the next step of a rollover whose next ledger exists. No write of the node may be in flight.
     pub(super) fn advance_rollover(&mut self, now: Now, out: &mut Effects) {
-        let Writing::Open { appender, roll: Roll::Ready(next), .. } = &self.writing else { return };
+        let Writing::Open { appender, roll: Roll::Ready(next), .. } = &mut self.writing else { return };
         // Bookies may have unconfirmed entries of a stuck ledger, which only its close excludes.
         let overlaps = next.may_overlap && !appender.is_stuck;
         match (overlaps, self.listed_ahead, self.adding.is_empty()) {
-            (true, None, _) => self.put_listed_ahead(next.ledger(), out),
+            (true, None, _) => {
+                next.cleanup.naming(Expected::Version(self.info_version));
+                let next = next.ledger();
+                self.put_listed_ahead(next, out);
+            }
             (true, Some(_), true) => self.switch_before_sealing(now, out),
             (false, _, true) => self.switch(now, out),
             (true, Some(_), false) | (false, _, false) => {}

@@ -1,0 +1,64 @@
+//! Deletes the ledgers that this broker has [abandoned](ledger::Ledgers::abandon), as one that loses a topic does with
+//! the next ledgers that it has prepared.
+//!
+//! The creator knows which write may still name such a ledger, so it waits for that one to lose, and fences nobody.
+
+use bookkeeper_proto::LedgerId;
+use broker_types::BrokerError;
+use managed_ledger::Context;
+use metadata::Expected;
+use runtime::Backoff;
+use tracing::{debug, info};
+
+use super::{Guard, LedgerOwner, OrphanLedger, References, failed, kept};
+
+/// The delay before a round. It leaves the metadata store to the next owners first.
+const DELAY: Backoff = Backoff::from_millis(2000, 15_000);
+
+pub(crate) async fn delete_abandoned_ledgers(storage: Context) {
+    let mut delay = DELAY;
+    loop {
+        let (abandoned, mut is_done) = (storage.ledgers.take_abandoned().await, true);
+        delay.wait().await;
+        for (ledger, naming) in abandoned {
+            if let Err(error) = settle(&storage, ledger, naming).await {
+                debug!(%ledger, %error, "cannot delete an abandoned ledger, will try again");
+                storage.ledgers.abandon(ledger, naming);
+                is_done = false;
+            }
+        }
+        if is_done {
+            delay.reset();
+        }
+    }
+}
+
+/// Deletes the ledger unless it is named.
+async fn settle(storage: &Context, ledger: LedgerId, naming: Option<Expected>) -> Result<(), BrokerError> {
+    let Some(metadata) = storage.ledgers.metadata(ledger).await.map_err(failed)? else { return Ok(()) };
+    let text = |key| metadata.custom_text(key).map(str::to_owned);
+    let is_of_log = metadata.custom_text("component") == Some("managed-ledger");
+    let Some(name) = text("pulsar/managed-ledger").filter(|_| is_of_log) else { return Ok(()) };
+    let owner = LedgerOwner::ManagedLedger(name);
+    let references = References::of(storage, &owner).await?;
+    if references.ledgers().contains(&ledger.0) {
+        return Ok(());
+    }
+    let orphan = OrphanLedger { ledger: ledger.0, owner, cursor: text("pulsar/cursor") };
+    if naming.is_some_and(|naming| may_succeed(naming, &references.guard(&orphan))) {
+        return Err(kept("a write that names it may still take effect"));
+    }
+    storage.ledgers.delete(ledger).await.map_err(failed)?;
+    info!(%ledger, owner = orphan.owner.path(), "deleted an abandoned ledger");
+    Ok(())
+}
+
+/// Whether a write with this condition can still succeed on the node that `guard` was chosen for.
+fn may_succeed(naming: Expected, guard: &Guard) -> bool {
+    match (naming, guard) {
+        (Expected::Any, _) | (Expected::Absent, Guard::FenceAndWait) => true,
+        (Expected::Version(expected), Guard::Rewrite { version, .. }) => *version <= expected,
+        (Expected::Absent, Guard::Rewrite { .. } | Guard::Superseded)
+        | (Expected::Version(_), Guard::FenceAndWait | Guard::Superseded) => false,
+    }
+}
