@@ -276,6 +276,42 @@ def test_a_queue_that_is_declared_again_has_its_recovered_messages(start_cluster
         assert channel.basic_get("q")[2] == b"confirmed"
 
 
+def test_the_offsets_of_groups_are_recovered_also_for_new_topics(start_cluster, tmp_path):
+    running, backup, kafka = start_cluster(zkTimeout=30_000), tmp_path / "backup", f"127.0.0.1:{free_port()}"
+    settings = {"kafkaListeners": f"PLAINTEXT://{kafka}", "metadataStoreSessionTimeoutMillis": 30_000}
+    broker, topics = running.broker(**settings), ["old", "again", "new"]
+
+    def member():
+        return contextlib.closing(confluent_kafka.Consumer(client_options(kafka, group_id="g")))
+
+    def commit(topic, offset):
+        produce(confluent_kafka.Producer(client_options(kafka)), topic, [b"0", b"1", b"2"])
+        with member() as consumer:
+            consumer.commit(offsets=[confluent_kafka.TopicPartition(topic, 0, offset)], asynchronous=False)
+
+    def committed():
+        with member() as consumer:
+            asked = [confluent_kafka.TopicPartition(topic, 0) for topic in topics]
+            return [one.offset for one in consumer.committed(asked, 60)]
+
+    commit("old", 1)
+    commit("again", 3)
+    metadata("backup", "--metadata-store", running.store, backup)
+    change(broker, "DELETE", "persistent/public/default/again/partitions?force=true")
+    for topic in topics:
+        commit(topic, 2)
+    lose_store(running, cluster.etcd)
+    with without_metadata(running.bookies):
+        metadata("restore", "--metadata-store", running.store, backup, "--yes")
+    running.bookies[0].start()
+    broker = running.broker(**settings)
+    assert committed() == [2, 2, 2]
+    assert broker.get("/admin/v2/persistent/public/default/new/properties")["hulse.restored-1"] == "true"
+    change(broker, "DELETE", "persistent/public/default/new/partitions?force=true")
+    produce(confluent_kafka.Producer(client_options(kafka)), "new", [b"0"])
+    assert committed() == [2, 2, confluent_kafka.OFFSET_INVALID]
+
+
 def test_a_list_of_ledgers_that_outgrows_one_node(start_cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("ETCD_MAX_REQUEST_BYTES", "15728")
     running, backup = start_cluster(zkTimeout=30_000), tmp_path / "backup"

@@ -42,6 +42,9 @@ pub use self::time_text::{iso, iso_opt, parse_iso};
 /// policies that were lost.
 pub const HOLDING_CURSOR: &str = "hulse-restored";
 
+/// The property of a partitioned topic whose own properties a restore of the metadata could not recover.
+pub const RESTORED_PROPERTY: &str = "hulse.restored-1";
+
 /// The prefix of the producer name of messages published over REST. Deduplication ignores these messages: each request
 /// is a producer of its own, and would evict the state of producers that reconnect or alter that of a producer with the
 /// same name.

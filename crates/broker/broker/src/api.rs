@@ -32,8 +32,8 @@ pub use crate::transactions::{
     ActiveTransaction, CoordinatorError, CoordinatorStats, ExternalCoordinator, Transactions, coordinators_topic,
 };
 pub use broker_types::{
-    BrokerError, BrokerErrorKind, Bundle, REST_PRODUCER, Schema, SchemaCompatibility, SchemaLocation, SchemaType,
-    SchemaVersion, WebAddress, is_coordinator, is_system, is_system_log, iso as iso_time,
+    BrokerError, BrokerErrorKind, Bundle, REST_PRODUCER, RESTORED_PROPERTY, Schema, SchemaCompatibility,
+    SchemaLocation, SchemaType, SchemaVersion, WebAddress, is_coordinator, is_system, is_system_log, iso as iso_time,
 };
 pub use client::{ClientOptions, Credentials};
 pub use ledger::ErrorChain;

@@ -264,9 +264,15 @@ impl Shared {
         Ok(Some((if has_old_id { old_id } else { id }, 0)))
     }
 
+    /// Whether a restore of the metadata has given the topic another id than its recovered offsets have.
+    pub(crate) async fn has_lost_its_id(&self, name: &TopicName) -> Result<bool, Refusal> {
+        let properties = self.broker.partitioned_metadata(name).await?.and_then(|topic| topic.properties);
+        Ok(properties.is_some_and(|all| all.contains_key(broker::api::RESTORED_PROPERTY)))
+    }
+
     /// Returns whether the topic with this id has been deleted, or `None` while its deletion is in progress.
     pub(crate) async fn is_deleted(&self, name: &TopicName, id: Uuid) -> Result<Option<bool>, Refusal> {
-        if self.store.exists(&record_path(id)).await? {
+        if self.store.exists(&record_path(id)).await? || self.has_lost_its_id(name).await? {
             return Ok(Some(false));
         }
         Ok(self.identity(name).await?.is_none_or(|(current, _)| current != id).then_some(true))

@@ -382,7 +382,9 @@ impl Group<'_> {
             };
         }
         let is_current = |offset: &Offset| id.is_some_and(|id| [0, id].contains(&offset.topic_id));
-        let convert = |one: FetchedOffset| match one.committed.filter(is_current) {
+        let has_others = offsets.iter().filter_map(|one| one.committed.as_ref()).any(|offset| !is_current(offset));
+        let takes_all = has_others && self.cx.shared.has_lost_its_id(topic).await.map_err(super::retriable)?;
+        let convert = |one: FetchedOffset| match one.committed.filter(|offset| takes_all || is_current(offset)) {
             _ if one.is_unstable && requires_stable => {
                 Fetched::without_offset(one.partition.index, Code::UnstableOffsetCommit.code())
             }

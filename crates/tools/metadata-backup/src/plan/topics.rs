@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bookkeeper_proto::label::{Label, LedgerKind};
 use bookkeeper_proto::ledger_path::ledger_path;
 use bookkeeper_proto::{LedgerId, LedgerState};
-use broker_types::Bundles;
+use broker_types::{Bundles, RESTORED_PROPERTY};
 use managed_ledger::formats::{KeyValue, LedgerInfo, ManagedLedgerInfo};
 use managed_ledger::unknown::MANAGED_LEDGER_INFO;
 use managed_ledger::{CREATED_MS, NEXT_INDEX};
@@ -67,7 +67,9 @@ impl Planner<'_> {
         }
         if stored.is_none() {
             self.note(Note::Create, format!("topic {topic}"));
-            self.create_parents(&topic)?;
+        }
+        if stored.is_none() || history.replaced_after.is_some() {
+            self.create_parents(&history)?;
         }
         self.cursors(&history, labels)
     }
@@ -190,7 +192,7 @@ impl Planner<'_> {
     }
 
     /// Creates the tenant, the namespace and the partitioned topic, unless a configuration store has them.
-    fn create_parents(&mut self, topic: &TopicName) -> Result<(), Error> {
+    fn create_parents(&mut self, History { topic, replaced_after, .. }: &History) -> Result<(), Error> {
         let clusters = below(&self.backup.nodes, CLUSTERS).map(|(name, _)| name);
         let clusters: BTreeSet<&str> = clusters.filter(|name| *name != "global" && !name.contains('/')).collect();
         let Some(first) = clusters.first() else { return Ok(()) };
@@ -219,9 +221,13 @@ impl Planner<'_> {
         let stored = self.plan.nodes.get(&path).filter(|value| !value.is_empty());
         let is_first = stored == self.backup.nodes.get(&path);
         let stored = stored.map(|value| serde_json::from_slice(value).map_err(|_| Error::Node(path.clone())));
-        let metadata: PartitionedTopicMetadata = stored.transpose()?.unwrap_or_default();
-        if metadata.partitions <= index {
-            let grown = PartitionedTopicMetadata { partitions: index + 1, ..metadata };
+        let has_lost_properties = stored.is_none() || replaced_after.is_some();
+        let mut metadata: PartitionedTopicMetadata = stored.transpose()?.unwrap_or_default();
+        if has_lost_properties {
+            metadata.properties.get_or_insert_default().insert(RESTORED_PROPERTY.to_owned(), "true".to_owned());
+        }
+        if metadata.partitions <= index || has_lost_properties {
+            let grown = PartitionedTopicMetadata { partitions: metadata.partitions.max(index + 1), ..metadata };
             self.plan.nodes.insert(path, json!(grown).to_string().into());
             if is_first {
                 self.note(
