@@ -1,7 +1,8 @@
 """Runs clients of all five protocols on three brokers, four bookies, a proxy and a metadata store of three members,
 under one fault after another. It prints the longest pause of each protocol's publishers for each fault. It fails if a
-confirmed message is lost, altered or reordered, if traffic does not resume, if a task panics, or if memory,
-descriptors, disk or metadata nodes grow in the second half. It needs the right to create network namespaces."""
+confirmed message is lost, altered or reordered, if traffic does not resume, if a task panics, if publishers pause
+for a second without the store, if ledgers are orphaned, or if memory, descriptors, disk or metadata nodes grow in the
+second half. It needs the right to create network namespaces."""
 
 import argparse
 import concurrent.futures
@@ -15,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 
 import cluster
 import protocol_load
@@ -25,6 +27,7 @@ from namespaces import Network
 from proxies import Proxy
 
 STORES = {"etcd": EtcdEnsemble, "zookeeper": ZooKeeperEnsemble}
+NAMESPACES = "/admin/v2/namespaces"
 
 # Sessions have their default length. Ledgers roll over and are collected as often as in days of ordinary use.
 BROKER = {
@@ -41,8 +44,20 @@ BOOKIE = {
     "majorCompactionInterval": 60,
 }
 
-# How much higher the median of the last quarter may be than that of the third.
-MAX_GROWTH = 1.15
+# Kafka's and RocketMQ's topics would otherwise keep consumed messages for days.
+RETENTION_MINUTES = 2
+
+MAX_PAUSE_SECONDS = {"store-frozen": 1, "store-killed": 1}
+
+# What stands for a quarter of the run, and by which factor and amount the last quarter may exceed the third. Nothing is
+# deleted without the store, so stored data is judged by its lowest value. Each bookie frees its log 64 MB at a time.
+MAX_GROWTH: dict[str, tuple[Callable[[list[float]], float], float, float]] = {
+    "memory in MB": (statistics.median, 1.15, 0),
+    "descriptors": (statistics.median, 1.15, 0),
+    "disk in MB": (min, 1, 4 * 64),
+    "live entries in MB": (min, 1.15, 4),
+    "metadata nodes": (statistics.median, 1.05, 0),
+}
 # A shorter run is still filling its caches and its retention in the second half.
 MIN_MINUTES_FOR_GROWTH = 20
 
@@ -65,13 +80,17 @@ class Soak:
         cleanup.callback(proxy.kill9)
         self.servers = [*self.brokers, *self.bookies, proxy]
 
+        self.failures: list[str] = []
+        self.kills = 0
+        retention = {"retentionTimeInMinutes": RETENTION_MINUTES, "retentionSizeInMB": -1}
+        until(lambda: self.brokers[0].call("POST", f"{NAMESPACES}/rocketmq/default/retention", retention)[0] == 204)
         addresses = [host.address for host in hosts]
         rotations = list(enumerate(addresses[first:] + addresses[:first] for first in range(3)))
         direct = "pulsar://" + ",".join(broker.url.removeprefix("pulsar://") for broker in self.brokers)
         self.streams = {
             "Pulsar through the proxy": [protocol_load.Pulsar(f"proxied-{n}", [proxy.url]) for n in range(4)],
             "Pulsar": [protocol_load.Pulsar(f"direct-{n}", [direct]) for n in range(2)],
-            "Kafka": [protocol_load.Kafka(f"kafka-{n}", each) for n, each in rotations],
+            "Kafka": [protocol_load.Kafka(f"kafka-{n}", each, RETENTION_MINUTES) for n, each in rotations],
             "MQTT": [protocol_load.Mqtt(f"mqtt-{n}", each) for n, each in rotations],
             "AMQP": [protocol_load.Amqp(f"amqp-{n}", each) for n, each in rotations],
             "RocketMQ": [protocol_load.RocketMq("rocketmq", addresses, folder)],
@@ -103,9 +122,12 @@ class Soak:
         time.sleep(10)
         self.wait_for_traffic()
         sessions = self.logged("metadata session lost") - sessions
-        pauses = (f"{kind} {max(each.longest_pause for each in streams):.1f}" for kind, streams in self.streams.items())
+        pauses = {kind: max(each.longest_pause for each in streams) for kind, streams in self.streams.items()}
         print(f"{began} {name}: {sessions} sessions lost", *filter(None, [figure]), sep="; ")
-        print("    longest pause in seconds:", ", ".join(pauses), flush=True)
+        print("    longest pause in seconds:", ", ".join(f"{kind} {pause:.1f}" for kind, pause in pauses.items()))
+        if limit := MAX_PAUSE_SECONDS.get(name):
+            self.failures += [f"{began} {name}: {kind} paused" for kind, pause in pauses.items() if pause >= limit]
+        self.kills += name == "broker-killed"
 
     def resources(self) -> dict[str, float]:
         # `du` fails if a file is deleted under it, and still prints the total.
@@ -114,8 +136,17 @@ class Soak:
             "memory in MB": sum(server.rss_mb() for server in self.servers),
             "descriptors": sum(len(os.listdir(f"/proc/{server.process.pid}/fd")) for server in self.servers),
             "disk in MB": int(used.stdout.split()[-2]),
+            "live entries in MB": sum(bookie.gauge("hulse_log_live_bytes") for bookie in self.bookies) / 2**20,
             "metadata nodes": self.store.nodes(),
         }
+
+    def check_orphans(self) -> None:
+        """Only a broker that is killed in the middle of a rollover may leave a ledger to `hulse verify --repair`."""
+        get = self.brokers[-1].get
+        namespaces = [name for tenant in get("/admin/v2/tenants") for name in get(f"{NAMESPACES}/{tenant}")]
+        orphans = [ledger for name in namespaces for ledger in get(f"{NAMESPACES}/{name}/orphans")["ledgers"]]
+        print(f"{len(orphans)} orphaned ledgers after {self.kills} killed brokers", *orphans, sep="\n    ")
+        self.failures += ["ledgers were orphaned"] * (len(orphans) > self.kills)
 
     def finish(self) -> list[str]:
         for stream in self.all_streams:
@@ -128,18 +159,19 @@ class Soak:
             repeated = sum(len(stream.seen) - len(set(stream.seen)) for stream in streams)
             errors = sum(stream.errors.total() for stream in streams)
             print(f"{kind}: {confirmed} confirmed, {repeated} delivered again, {errors} errors at the clients")
-        failures = [violation for stream in self.all_streams for violation in stream.violations()]
+        self.check_orphans()
+        failures = self.failures + [violation for stream in self.all_streams for violation in stream.violations()]
         return failures + [f"a log says `{text}`" for text in ("panicked", "a task failed") if self.logged(text)]
 
 
 def growth(samples: list[dict[str, float]]) -> list[str]:
     half, last = len(samples) // 2, len(samples) * 3 // 4
     failures = []
-    for name in samples[0]:
+    for name, (typical, factor, amount) in MAX_GROWTH.items():
         values = [sample[name] for sample in samples]
-        third, fourth = statistics.median(values[half:last]), statistics.median(values[last:])
+        third, fourth = typical(values[half:last]), typical(values[last:])
         print(f"{name}: {third:.0f} in the third quarter, {fourth:.0f} in the fourth")
-        failures += [f"{name} grew"] * (fourth > third * MAX_GROWTH)
+        failures += [f"{name} grew"] * (fourth > third * factor + amount)
     return failures
 
 

@@ -119,13 +119,17 @@ class Pulsar(Stream):
 
 
 class Kafka(Stream):
+    def __init__(self, topic: str, addresses: list[str], retention_minutes: int = 5) -> None:
+        super().__init__(topic, addresses)
+        self.config = {"retention.ms": str(retention_minutes * 60_000)}
+
     def options(self, **more) -> dict:
         servers = ",".join(f"{address}:{PORTS['kafka']}" for address in self.addresses)
         return client_options(servers, socket_timeout_ms=KEEP_ALIVE_SECONDS * 1000, **more) | {"log_level": 0}
 
     def start(self) -> None:
         admin = confluent_kafka.admin.AdminClient(self.options() | {"socket.timeout.ms": 60_000})
-        result(admin.create_topics([confluent_kafka.admin.NewTopic(self.topic, 1, config={"retention.ms": "300000"})]))
+        result(admin.create_topics([confluent_kafka.admin.NewTopic(self.topic, 1, config=self.config)]))
         super().start()
 
     def publish(self, _address: str) -> None:
