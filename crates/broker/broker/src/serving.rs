@@ -94,6 +94,14 @@ impl Lookup {
         }
     }
 
+    /// Whether every client gets these service URLs, whichever listener it names.
+    fn has_one_address(&self) -> bool {
+        self.listeners.iter().flat_map(BTreeMap::values).all(|named| {
+            named.broker_service_url.as_deref().unwrap_or_default() == self.service_url
+                && named.broker_service_url_tls == self.service_url_tls
+        })
+    }
+
     /// Replaces the service URLs with those of the named advertised listener. Returns `None` if the owner has no such
     /// listener.
     pub fn for_listener(self, listener: &str) -> Option<Lookup> {
@@ -628,7 +636,7 @@ impl Broker {
             end.reached().await;
             self.lookup(&topic).await.ok()
         });
-        found.await.ok().flatten().filter(|found| found.listeners.as_ref().is_none_or(|named| named.is_empty()))
+        found.await.ok().flatten().filter(Lookup::has_one_address)
     }
 
     /// Returns whether transactions are enabled on this broker.
