@@ -6,7 +6,7 @@ use crate::entry_metadata::prefix_len;
 use crate::frame::metadata_range;
 use crate::hash::murmur3;
 use crate::message_metadata::MetadataPeek;
-use crate::wire::Reader;
+use crate::wire::Field;
 
 /// The dispatch-relevant metadata of one entry. It is the same for every subscription, is built without allocating, and
 /// is cheap to copy.
@@ -87,24 +87,22 @@ impl Chunk {
 /// Returns the hash that selects the consumer of an entry on a Key_Shared subscription. It is not part of
 /// [`EntryFacts`] because most subscriptions do not need it. Its lower 16 bits select the entry bucket.
 pub fn key_hash(entry: &[u8]) -> u32 {
-    let block_at = prefix_len(entry).unwrap_or(0);
-    match peek(&entry[block_at..]) {
-        Some(peek) if peek.partition_key.is_none() && peek.ordering_key.is_none() => {
-            // A V5 batch that begins without a key may go on with keys, so it must stay in their entry bucket.
-            let hash = murmur3(&peek.sticky_key());
-            bucket_hash(&entry[block_at..]).map_or(hash, |bucket| hash & !0xffff | u32::from(bucket))
+    let (block, mut bucket) = (&entry[prefix_len(entry).unwrap_or(0)..], None);
+    let note_bucket = |field: Field<'_>| {
+        if field.number == ENTRY_HASH_MIN {
+            bucket = field.varint().ok().and_then(|hash| u16::try_from(hash).ok());
         }
-        Some(peek) => murmur3(&peek.sticky_key()),
-        None => murmur3(NO_KEY),
-    }
+    };
+    let peek = metadata_range(block).ok().and_then(|range| MetadataPeek::parse_with(&block[range], note_bucket).ok());
+    let Some(peek) = peek else { return murmur3(NO_KEY) };
+    let hash = murmur3(&peek.sticky_key());
+    // A V5 batch that begins without a key may go on with keys, so it must stay in their entry bucket.
+    let bucket = bucket.filter(|_| peek.partition_key.is_none() && peek.ordering_key.is_none());
+    bucket.map_or(hash, |bucket| hash & !0xffff | u32::from(bucket))
 }
 
-/// Reads `entry_hash_min`, which only the V5 client writes.
-fn bucket_hash(block: &[u8]) -> Option<u16> {
-    let mut reader = Reader::new(&block[metadata_range(block).ok()?]);
-    let field = std::iter::from_fn(|| reader.next_field().ok()?).find(|field| field.number == 33)?;
-    u16::try_from(field.varint().ok()?).ok()
-}
+/// The metadata field that tells the entry bucket on a scalable topic.
+const ENTRY_HASH_MIN: u32 = 33;
 
 fn peek(block: &[u8]) -> Option<MetadataPeek<'_>> {
     MetadataPeek::parse(&block[metadata_range(block).ok()?]).ok()

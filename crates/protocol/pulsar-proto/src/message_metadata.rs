@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use crate::frame::metadata_range;
 use crate::proto::CompressionType;
-use crate::wire::{Reader, WireError};
+use crate::wire::{Field, Reader, WireError};
 
 /// An error from parsing message metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -60,6 +60,12 @@ pub fn delay_of(block: &[u8]) -> Option<std::time::Duration> {
 impl<'a> MetadataPeek<'a> {
     /// Reads an encoded `MessageMetadata`.
     pub fn parse(metadata: &'a [u8]) -> Result<Self, MetadataError> {
+        Self::parse_with(metadata, |_| {})
+    }
+
+    /// Like [`Self::parse`], and passes the remaining fields to `other`.
+    #[inline]
+    pub(crate) fn parse_with(metadata: &'a [u8], mut other: impl FnMut(Field<'a>)) -> Result<Self, MetadataError> {
         let mut peek = MetadataPeek::default();
         let (mut producer_name, mut sequence_id, mut publish_time_ms) = (None, None, None);
         let mut reader = Reader::new(metadata);
@@ -87,7 +93,7 @@ impl<'a> MetadataPeek<'a> {
                 26 => peek.uuid = Some(field.str()?),
                 27 => peek.num_chunks_from_msg = Some(field.int32()?),
                 29 => peek.chunk_id = Some(field.int32()?),
-                _ => {}
+                _ => other(field),
             }
         }
         peek.producer_name = producer_name.ok_or(MetadataError::NoField { field: "producer_name" })?;
