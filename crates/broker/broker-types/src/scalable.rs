@@ -1,8 +1,21 @@
-//! The settings of scalable topics.
+//! The settings and names of scalable topics.
 
 use std::time::Duration;
 
+use pulsar_proto::TopicName;
 use serde::{Deserialize, Serialize};
+
+/// The parent of all layouts in the metadata store.
+pub const LAYOUTS: &str = "/topics";
+
+/// Pulsar records the outcome of such a transaction in the metadata store, and Hulse in the segments.
+pub const NO_MIXED_TRANSACTIONS: &str =
+    "transactions of the V5 client need a cluster without Java brokers, which store their outcomes differently";
+
+/// Returns the path of the layout of a scalable topic, given by any of its names.
+pub fn layout_path(topic: &TopicName) -> String {
+    format!("{LAYOUTS}/{}", topic.schema_id())
+}
 
 /// The keys that begin with `scalableTopic`.
 #[derive(Clone, Debug)]

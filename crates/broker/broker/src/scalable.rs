@@ -11,6 +11,7 @@ pub use self::upkeep::{NAMESPACE_POLICY, TOPIC_POLICY};
 
 mod controller;
 mod election;
+mod java_brokers;
 mod layouts;
 mod lifecycle;
 mod segments;

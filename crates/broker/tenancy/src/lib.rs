@@ -47,7 +47,6 @@ pub use self::init::{ClusterUrls, NewCluster, clusters_in, initialize_cluster, i
 pub use self::namespaces::ChangedNamespaces;
 pub use self::ownership::{NamespaceEphemeralData, Owner, OwnershipDriver};
 pub use self::racks::{BookieInfo, BookieRacks};
-pub use self::scalable::layout_path;
 pub use self::stored_info::StoredTopicInfo;
 
 /// Reads and writes the metadata below `/admin`, and caches namespaces until they change.

@@ -2,19 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
-use broker_types::{BrokerError, BrokerErrorKind, is_pending_ack_log};
+use broker_types::{BrokerError, BrokerErrorKind, LAYOUTS, is_pending_ack_log, layout_path};
 use pulsar_proto::topic_name::decode_form;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 
 use crate::topics::decode_names;
 use crate::{Tenancy, metadata_error};
-
-const LAYOUTS: &str = "/topics";
-
-/// Returns the path of the layout of a scalable topic, given by any of its names.
-pub fn layout_path(topic: &TopicName) -> String {
-    format!("{LAYOUTS}/{}", topic.schema_id())
-}
 
 impl Tenancy {
     /// Whether a scalable topic has the name of this topic. The two then share one schema.

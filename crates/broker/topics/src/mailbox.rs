@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -540,6 +540,8 @@ pub struct Mailbox {
     spare_us: AtomicU64,
     /// Where the shard's topics report their traffic.
     pub traffic_watch: OnceLock<Arc<TrafficWatch>>,
+    /// Whether the cluster has both scalable topics and Java brokers.
+    pub is_beside_java: AtomicBool,
 }
 
 /// The posted commands, and whether the shard has stopped taking them.

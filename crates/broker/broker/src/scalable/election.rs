@@ -43,8 +43,7 @@ impl Broker {
 
     /// Whether the controller of a scalable topic is one of Pulsar's brokers. It elects like [`Self::controller_of`].
     pub async fn has_java_controller(&self, topic: &TopicName) -> Result<bool, BrokerError> {
-        let is_java = |other: LoadReport| !other.broker_version_string.is_some_and(|name| name.starts_with("hulse"));
-        Ok(!topic.is_classic() && self.elect(topic).await?.is_some_and(is_java))
+        Ok(!topic.is_classic() && self.elect(topic).await?.is_some_and(|other| !other.is_hulse()))
     }
 
     /// Returns the registration of the controller, or `None` if it runs on this broker now.

@@ -20,7 +20,7 @@ use crate::coordinator::Coordinators;
 use crate::owners::not_ready;
 use crate::serving::Broker;
 
-pub use tenancy::layout_path as metadata_path;
+pub use broker_types::layout_path as metadata_path;
 
 /// How often a broker that waits for a change checks that the topic has a controller.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);

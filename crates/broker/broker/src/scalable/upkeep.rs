@@ -91,7 +91,7 @@ impl Broker {
             }
         };
         if config.enabled {
-            let ((), ()) = tokio::join!(reporting, electing);
+            let ((), (), ()) = tokio::join!(self.follow_java_brokers(), reporting, electing);
         }
     }
 

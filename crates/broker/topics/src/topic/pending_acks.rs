@@ -263,6 +263,7 @@ impl Topic {
         receipt: Option<AckReceipt>,
         ctx: &mut ShardContext<'_>,
     ) {
+        let is_refused = self.refuses_transactions(ctx);
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         let TransactionalAck { id, acks } = ack;
         let last = match &acks {
@@ -271,6 +272,7 @@ impl Topic {
         };
         let why = match last {
             None => return answer(receipt, Ok(()), ctx),
+            Some(_) if is_refused => broker_types::NO_MIXED_TRANSACTIONS.to_owned(),
             Some(_) if !subscription.durable => "it is not durable".to_owned(),
             Some(_) if subscription.is_shared() && matches!(acks, Acks::Cumulative(..)) => {
                 "its messages are acknowledged one by one".to_owned()

@@ -290,6 +290,11 @@ impl Topic {
         !self.terminating && matches!(self.state, State::Open | State::Interrupted(_))
     }
 
+    /// Whether a transaction may belong to a Java coordinator, which would never tell a segment the outcome.
+    pub(super) fn refuses_transactions(&self, ctx: &ShardContext<'_>) -> bool {
+        self.name.is_segment() && ctx.env.mailbox.is_beside_java.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Hands a publish to the managed ledger.
     pub(super) fn publish(&mut self, key: u64, mut publish: Publish, ctx: &mut ShardContext<'_>) {
         if !self.takes_publishes() {
@@ -306,9 +311,13 @@ impl Topic {
             return self.refuse_publish(key, &publish, &why, ctx);
         }
         if let Some(id) = publish.transaction
-            && let Err(why) = self.follow(Followers::transactions, ctx, |one, topic, ctx| one.admit(id, topic, ctx))
         {
-            return self.refuse_publish(key, &publish, &why, ctx);
+            if self.refuses_transactions(ctx) {
+                return self.refuse_publish(key, &publish, broker_types::NO_MIXED_TRANSACTIONS, ctx);
+            }
+            if let Err(why) = self.follow(Followers::transactions, ctx, |one, topic, ctx| one.admit(id, topic, ctx)) {
+                return self.refuse_publish(key, &publish, &why, ctx);
+            }
         }
         let token = self.tokens.next(TokenOwner::Publishing);
         let sent_messages = publish.messages.max(1);

@@ -201,9 +201,12 @@ async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Par
             Participant::Topic(_) => (TopicOperation::Produce, None),
             Participant::Subscription { name, .. } => (TopicOperation::Consume, Some(&**name)),
         };
-        if let Err(refused) =
-            authorize_participant(&session, Permission::Topic(operation), participant.topic(), subscription).await
-        {
+        let permission = Permission::Topic(operation);
+        let admitted = match authorize_participant(&session, permission, participant.topic(), subscription).await {
+            Ok(topic) if topic.is_segment() && broker.is_beside_java() => broker.check_v5_transactions().await,
+            authorized => authorized.map(drop),
+        };
+        if let Err(refused) = admitted {
             return Some((replies::server_error(refused.kind), refused.message));
         }
     }

@@ -172,6 +172,7 @@ async fn push_coordinators(
     if !broker.has_transactions() {
         return Err(BrokerError::new(BrokerErrorKind::NotAllowed, replies::NO_TRANSACTIONS));
     }
+    patiently(|| broker.check_v5_transactions()).await?;
     let count = patiently(|| broker.transactions().coordinators()).await?;
     let mut sent = None;
     loop {
