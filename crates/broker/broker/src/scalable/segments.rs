@@ -21,7 +21,7 @@ use crate::serving::Broker;
 const CONCURRENT_CREATIONS: usize = 16;
 
 /// How often, and at which interval, a seal checks whether producers have resent their messages.
-const RESEND_CHECKS: u32 = 200;
+const RESEND_CHECKS: u32 = 800;
 const RESEND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The statistics that tell a backlog.

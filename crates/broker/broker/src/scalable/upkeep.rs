@@ -25,9 +25,6 @@ pub const NAMESPACE_POLICY: &str = "scalableTopicAutoScalePolicy";
 /// The member of a layout that overrides both.
 pub const TOPIC_POLICY: &str = "autoScalePolicy";
 
-/// For how long a sealed segment with deduplication is kept, so that resent messages can be checked against it.
-const RESEND_TIME: Duration = Duration::from_secs(300);
-
 impl Broker {
     /// Returns the policy in effect for a topic with this override. Fails with `PreconditionFailed` if it is invalid.
     pub async fn auto_scale_policy(
@@ -137,7 +134,11 @@ impl Broker {
             Some(own) => Retention::from_policy(own.retention_time_in_minutes, own.retention_size_in_mb),
             None => self.inner().storage.config.retention,
         };
-        let least = if policies.deduplication { RESEND_TIME } else { self.config().scalable.survey_interval };
+        let mut least = self.config().scalable.survey_interval;
+        if policies.deduplication {
+            // Only this segment can tell a classic producer what it has stored there.
+            least = least.max(self.config().deduplication.forget_producers_after);
+        }
         Ok(match retention.time {
             // Kafka's rules for a migrated topic keep messages without a subscription.
             RetentionTime::For(time) if !policies.is_provisional && policies.log.is_none() => time.max(least),

@@ -267,6 +267,7 @@ impl Topic {
         };
         self.publishing.producers.insert(key, Box::new(producer));
         self.publishing.by_name.insert(name.clone(), key);
+        self.followers.deduplication.producer_joined(&name, ctx.now.monotonic_ms);
         // The producer may leave again before the next tick.
         self.maintenance.idleness.note_producer();
         self.send_limits(key, ctx);

@@ -256,7 +256,7 @@ impl Topic {
         };
         stats.awaits_resends = self.name.is_segment()
             && self.check_not_terminated().is_ok()
-            && self.followers.deduplication.awaits_resends(now.monotonic_ms);
+            && self.followers.deduplication.awaits_resends(&self.publishing, now.monotonic_ms);
         self.followers.all().for_each(|follower| follower.add_stats(&self.ledger, &mut stats));
         stats
     }

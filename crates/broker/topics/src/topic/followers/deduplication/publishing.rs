@@ -97,10 +97,17 @@ impl Deduplication {
     }
 
     /// Whether a producer may still resend messages that were stored before a crash.
-    pub(in crate::topic) fn awaits_resends(&self, now_ms: u64) -> bool {
+    pub(in crate::topic) fn awaits_resends(&self, publishing: &Publishing, now_ms: u64) -> bool {
+        let is_connected = |name: &str| publishing.by_name.contains_key(name);
         self.state
             .as_ref()
-            .is_some_and(|state| matches!(state.step, Step::Reading(_)) || state.sequences.awaits_resends(now_ms))
+            .is_some_and(|state| matches!(state.step, Step::Reading(_)) || state.sequences.awaits_resends(now_ms, is_connected))
+    }
+
+    pub(in crate::topic) fn producer_joined(&mut self, producer: &str, now_ms: u64) {
+        if let Some(state) = &mut self.state {
+            state.sequences.producer_connected(producer, now_ms);
+        }
     }
 
     pub(in crate::topic) fn producer_left(&mut self, producer: &str, now_ms: u64) {

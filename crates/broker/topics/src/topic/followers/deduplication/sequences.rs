@@ -21,7 +21,10 @@ const MAX_SNAPSHOT_BYTES: usize = 768 << 10;
 /// The maximum bytes per producer in a snapshot, in addition to its name.
 const SNAPSHOT_OVERHEAD_BYTES: usize = 24;
 
-/// How long a silent producer is expected to resend after a crash.
+/// How long a producer is expected to return after a crash. By default, its sends have timed out by then.
+const RETURN_TIME_MS: u64 = 30_000;
+
+/// How long a silent producer is expected to resend once it has returned.
 const RESEND_TIME_MS: u64 = 10_000;
 
 /// [`ProducerSequence::sent`] of a producer that has sent nothing new since its messages were replayed.
@@ -181,8 +184,18 @@ impl Sequences {
         }
     }
 
-    pub(super) fn awaits_resends(&self, now_ms: u64) -> bool {
-        self.producers.values().any(|known| known.sent == REPLAYED && now_ms < known.used_ms + RESEND_TIME_MS)
+    pub(super) fn awaits_resends(&self, now_ms: u64, is_connected: impl Fn(&str) -> bool) -> bool {
+        let patience_ms = |name: &str| if is_connected(name) { RESEND_TIME_MS } else { RETURN_TIME_MS };
+        self.producers.values().any(|known| known.sent == REPLAYED && now_ms < known.used_ms + patience_ms(&known.name))
+    }
+
+    /// Starts the time in which a producer resends, if it is still expected.
+    pub(super) fn producer_connected(&mut self, producer: &str, now_ms: u64) {
+        match self.producers.get_mut(producer).filter(|known| known.sent == REPLAYED) {
+            Some(known) if now_ms < known.used_ms + RETURN_TIME_MS => known.used_ms = now_ms,
+            Some(known) => known.sent = 0,
+            None => {}
+        }
     }
 
     /// Whether the producer has messages without an outcome.
