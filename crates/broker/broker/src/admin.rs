@@ -224,7 +224,12 @@ impl Broker {
     pub async fn create_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         self.inner().catalog.namespace_for_new_topic(topic).await?;
         self.check_topic_name_unused(topic).await?;
-        self.ask_topic(topic, Creation::Always, |reply| TopicRequest::Touch { reply }).await
+        let created = self.ask_topic(topic, Creation::Always, |reply| TopicRequest::Touch { reply }).await;
+        if created.as_ref().is_err_and(|error| error.kind == BrokerErrorKind::TopicNotFound) {
+            // A scalable topic may have taken the name meanwhile.
+            self.check_topic_name_unused(topic).await?;
+        }
+        created
     }
 
     /// Creates a persistent topic together with its `properties`, in one write. It fails like [`Self::create_topic`].

@@ -177,6 +177,11 @@ impl Layout {
         active
     }
 
+    /// Whether a migrated topic or one of its partitions is among the segments.
+    pub fn has_classic_parts(&self) -> bool {
+        self.segments.values().any(|segment| segment.legacy_topic_name.is_some())
+    }
+
     /// Returns the active segment for the Murmur3 hash of a key, with its sign bit.
     pub fn route(&self, key_hash: u32) -> &Segment {
         let takes = |segment: &&Segment| segment.is_active() && segment.hash_range.contains((key_hash >> 16) as u16);

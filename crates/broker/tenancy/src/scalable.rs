@@ -2,7 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use broker_types::{BrokerError, BrokerErrorKind, LAYOUTS, is_pending_ack_log, layout_path};
+use broker_types::{BrokerError, BrokerErrorKind, LAYOUTS, is_pending_ack_log, is_system, layout_path};
+use metadata::Expected;
 use pulsar_proto::topic_name::decode_form;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 
@@ -18,6 +19,16 @@ impl Tenancy {
         let path = layout_path(topic);
         let node = self.store.get_or_last_known(&path).await.map_err(|error| metadata_error(&path, error))?;
         Ok(node.is_some_and(|node| !node.value.is_empty()))
+    }
+
+    /// Deletes the node that has just been created for a persistent topic, if a scalable one has taken the name
+    /// meanwhile. Returns whether it did.
+    pub(crate) async fn yield_to_scalable(&self, topic: &TopicName, path: &str) -> bool {
+        topic.is_persistent()
+            && topic.cluster().is_none()
+            && !is_system(topic)
+            && matches!(self.store.get(&layout_path(topic)).await, Ok(Some(layout)) if !layout.value.is_empty())
+            && self.store.delete(path, Expected::Version(0)).await.is_ok()
     }
 
     /// Returns once the cluster has had a scalable topic. Until then [`Self::is_scalable`] needs no read.

@@ -46,7 +46,8 @@ impl Tenancy {
         topic: &TopicName,
         metadata: &PartitionedTopicMetadata,
     ) -> Result<bool, BrokerError> {
-        self.create_object(&partitioned_path(topic), metadata).await
+        let path = partitioned_path(topic);
+        Ok(self.create_object(&path, metadata).await? && !self.yield_to_scalable(topic, &path).await)
     }
 
     /// Updates the metadata by read-modify-write, retrying on a version conflict, and returns the previous value.
@@ -113,7 +114,7 @@ impl Tenancy {
     ) -> Result<bool, BrokerError> {
         let path = format!("/managed-ledgers/{}", topic.managed_ledger_name());
         match self.store.put(&path, managed_ledger::new_node(properties), Expected::Absent).await {
-            Ok(_) => Ok(true),
+            Ok(_) => Ok(!self.yield_to_scalable(topic, &path).await),
             Err(error) if error.is_bad_version() => Ok(false),
             Err(error) => Err(metadata_error(&path, error)),
         }

@@ -153,7 +153,10 @@ impl Broker {
                 let survey = self.survey(topic, &layout).await?;
                 return Ok(Event::Surveyed(layout, Box::new(survey)));
             }
-            Step::Write(layout) => {
+            Step::Write(mut layout) => {
+                // A classic topic may have been created at the same time. No client has seen this layout yet.
+                let is_new = layout.epoch == 0 && layout.pending.is_none() && !layout.has_classic_parts();
+                layout.deleted = is_new && self.has_classic_topic(topic).await?;
                 let written = self.write_layout(topic, &layout, Expected::Version(*version)).await?;
                 *version = written.ok_or_else(|| changed_meanwhile(topic))?;
                 info!(%topic, epoch = layout.epoch, segments = layout.segments.len(), begins = ?layout.pending, "layout stored");

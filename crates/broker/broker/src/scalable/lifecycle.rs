@@ -37,13 +37,23 @@ impl Broker {
             return Err(refused(format!("numInitialSegments must be between 1 and {max}")));
         }
         check_topic_properties(&properties)?;
+        let taken = || conflict(format!("{} exists: migrate it, or choose another name", topic.partitioned_topic()));
         if self.has_classic_topic(&topic).await? {
-            return Err(conflict(format!("{} exists: migrate it, or choose another name", topic.partitioned_topic())));
+            return Err(taken());
         }
         let catalog = &self.inner().catalog;
         catalog.check_topic_limit_for(&topic, &*catalog.namespace_of(&topic).await?, 1).await?;
         let layout = Layout::new(segments, self.config().scalable.bucket_budget, unix_ms());
-        self.store_first_layout(&topic, Layout { properties, ..layout }).await
+        let created = self.store_first_layout(&topic, Layout { properties, ..layout }).await;
+        // The controller has given way to a classic topic.
+        if created.as_ref().is_err_and(|error| error.kind == BrokerErrorKind::TopicNotFound)
+            && self.stored_layout(&topic).await?.is_some_and(|(layout, _)| layout.deleted)
+        {
+            Box::pin(self.delete_segments(&topic)).await?;
+            self.inner().tenancy.delete_scalable_nodes(&topic).await?;
+            return Err(taken());
+        }
+        created
     }
 
     /// Returns the layout, after creating the topic with one segment if it is missing and the policy allows that.
@@ -101,10 +111,7 @@ impl Broker {
     /// `TopicNotFound`; `PreconditionFailed` without `force` while a segment has clients.
     pub async fn delete_scalable(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
         let (layout, classic) = (self.mark_scalable_deleted(topic, force).await?, topic.partitioned_topic());
-        // The children of an unfinished change are not in the layout.
-        for segment in self.inner().tenancy.segments_of(topic).await? {
-            self.delete_segment(&segment, true).await?;
-        }
+        self.delete_segments(topic).await?;
         for segment in layout.segments.values() {
             if segment.legacy_topic_name.is_some() {
                 self.remove_expired(topic, segment).await?;
@@ -127,6 +134,14 @@ impl Broker {
             crate::namespace_deletion::ignore_not_found(self.delete_scalable(&topic, true).await)?;
         }
         for segment in self.segments_in(namespace).await? {
+            self.delete_segment(&segment, true).await?;
+        }
+        Ok(())
+    }
+
+    /// Includes the children of an unfinished change, which are not in the layout.
+    async fn delete_segments(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        for segment in self.inner().tenancy.segments_of(topic).await? {
             self.delete_segment(&segment, true).await?;
         }
         Ok(())
@@ -171,7 +186,7 @@ impl Broker {
         Ok(scalable)
     }
 
-    async fn has_classic_topic(&self, topic: &TopicName) -> Result<bool, BrokerError> {
+    pub(super) async fn has_classic_topic(&self, topic: &TopicName) -> Result<bool, BrokerError> {
         let (tenancy, classic) = (&self.inner().tenancy, topic.partitioned_topic());
         Ok(tenancy.partitioned(&classic).await?.is_some() || tenancy.managed_ledger_exists(&classic).await?)
     }
@@ -188,7 +203,10 @@ impl Broker {
             _ => Expected::Absent,
         };
         if self.write_layout(topic, &layout, expected).await?.is_none() {
-            return Err(conflict(format!("Scalable topic already exists: {topic}")));
+            return Err(conflict(match self.stored_layout(topic).await? {
+                Some((stored, _)) if stored.deleted => format!("the deletion of {topic} has not finished: repeat it"),
+                _ => format!("Scalable topic already exists: {topic}"),
+            }));
         }
         self.settled_layout(topic).await.map(drop)
     }

@@ -1,9 +1,9 @@
 //! Opens topics: requests wait for the load, few loads run at once, and a failure is remembered for a while.
 
-use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
+use broker_types::{BrokerError, BrokerErrorKind, is_system, layout_path, topic_not_found};
 use ledger::ErrorChain;
-use managed_ledger::{ManagedLedger, Now, OpenError, OpenOptions};
-use pulsar_proto::TopicName;
+use managed_ledger::{Context, ManagedLedger, Now, OpenError, OpenOptions};
+use pulsar_proto::{Domain, TopicName};
 use runtime::TaskKind;
 
 use super::load_queue::Requester;
@@ -89,6 +89,9 @@ impl<G: ShardRuntime> Shard<G> {
             self.runtime.spawn(TaskKind::Critical("opening a topic"), async move {
                 let opened = async {
                     let ledger = Box::new(ManagedLedger::open(&context, &name.managed_ledger_name(), options).await?);
+                    if ledger.version() == 0 {
+                        Box::pin(yield_to_scalable(&context, &name)).await?;
+                    }
                     let ack_logs =
                         if has_transactions { ack_log::find(&context, &name, &ledger).await? } else { Vec::new() };
                     Ok(OpenedStorage { ledger, ack_logs })
@@ -159,7 +162,7 @@ impl<G: ShardRuntime> Shard<G> {
             Err(OpenError::NotFound { .. }) => {
                 // A request that may create the topic can have arrived during a load for one that may not.
                 let (may_create, may_not_create): (Vec<_>, Vec<_>) =
-                    waiting.into_iter().partition(|(grant, _)| grant.create);
+                    waiting.into_iter().partition(|(later, _)| later.create && !grant.create);
                 for (_, request) in may_not_create {
                     let message = format!("Topic {name} not found");
                     request.refuse(BrokerError::new(BrokerErrorKind::TopicNotFound, message));
@@ -221,4 +224,18 @@ fn requester(request: &TopicRequest) -> Requester {
         | TopicRequest::IsIdle { .. } => Requester::Client,
         _ => Requester::Administrator,
     }
+}
+
+/// Deletes a topic that has just been created, if a scalable one has taken its name meanwhile. The creation of that one
+/// also looks again after its write, so at least one of the two sees the other.
+async fn yield_to_scalable(context: &Context, topic: &TopicName) -> Result<(), OpenError> {
+    if topic.domain() != Domain::Persistent || topic.is_partition() || topic.cluster().is_some() || is_system(topic) {
+        return Ok(());
+    }
+    if !matches!(context.metadata.get(&layout_path(topic)).await, Ok(Some(layout)) if !layout.value.is_empty()) {
+        return Ok(());
+    }
+    let name = topic.managed_ledger_name();
+    ManagedLedger::delete_closed(context, &name, 0, &context.config.offload.store).await?;
+    Err(OpenError::NotFound { name })
 }
