@@ -70,7 +70,15 @@ impl TopicRouter {
         let (reply, answer) = oneshot::channel();
         let command = Command::Open { topic: topic.clone(), grant, request: request(reply) };
         self.shards.of(topic).post(command);
-        answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
+        let error = match answer.await.unwrap_or_else(|_| Err(BrokerError::stopping())) {
+            Err(error) if error.kind == BrokerErrorKind::TopicNotFound => error,
+            answer => return answer,
+        };
+        if matches!(Box::pin(self.catalog.is_taken_by_scalable(topic)).await, Ok(true)) {
+            let message = format!("{topic} names a scalable topic: use a Pulsar client or `hulse admin scalable-topics`");
+            return Err(BrokerError::new(error.kind, message));
+        }
+        Err(error)
     }
 
     pub(crate) async fn ask_subscription<T>(

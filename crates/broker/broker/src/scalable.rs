@@ -5,10 +5,12 @@
 pub use ::scalable::{Change, HashRange, Layout, MAX_BUCKETS, Segment, SegmentId, SegmentState};
 pub use broker_types::{AutoScalePolicy, ScalableConfig};
 
+pub use self::classic_names::V5_MARK;
 pub(crate) use self::layouts::ScalableTopics;
 pub use self::layouts::{LayoutWatch, metadata_path, subscription_path};
 pub use self::upkeep::{NAMESPACE_POLICY, TOPIC_POLICY};
 
+mod classic_names;
 mod controller;
 mod election;
 mod java_brokers;

@@ -543,12 +543,18 @@ impl Broker {
             let none = || BrokerError::new(BrokerErrorKind::NotAllowed, NO_TRANSACTIONS);
             return other.map(|other| Lookup::of_other_broker(&other)).ok_or_else(none);
         }
-        let config = &self.inner.config;
         // The bundles of a namespace that is being deleted are being released, and must not be acquired again.
         self.inner.catalog.check_served_here(topic, &*self.inner.catalog.namespace_for_new_topic(topic).await?)?;
         let (_, owner) = self.inner.owners.resolve_owner(topic, choice).await?;
         Ok(match owner {
-            Owner::Us { .. } => Lookup {
+            Owner::Us { .. } => self.own_addresses(),
+            Owner::Other(other) => Lookup::of_other_broker(&other),
+        })
+    }
+
+    pub(crate) fn own_addresses(&self) -> Lookup {
+        let config = &self.inner.config;
+Lookup {
                 service_url: config.service_url.clone(),
                 service_url_tls: config.service_url_tls.clone(),
                 web_service_url: config.web_service_url.clone(),
@@ -558,9 +564,7 @@ impl Broker {
                 // Clients of a standalone broker keep using the address that they connected to.
                 listeners: (!config.listeners.is_empty() || !config.initializes_cluster)
                     .then(|| announced_listeners(config)),
-            },
-            Owner::Other(other) => Lookup::of_other_broker(&other),
-        })
+            }
     }
 
     /// Returns the number of partitions: 0 for a non-partitioned topic, or for one that may be auto-created as such.

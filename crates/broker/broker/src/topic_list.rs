@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log, is_pending_ack_log};
+use broker_types::{BrokerError, BrokerErrorKind, LAYOUTS, is_coordinator_log, is_pending_ack_log, is_system};
 use metadata::{Event, Watch};
 use pulsar_proto::topic_name::decode_form;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
@@ -136,6 +138,8 @@ pub struct TopicWatcher {
     namespace: NamespaceName,
     pattern: TopicPattern,
     watch: Watch,
+    /// Set if the list includes scalable topics.
+    layouts: Option<Watch>,
     /// The full names of the topics that currently match.
     topics: BTreeSet<String>,
     charge: Charge,
@@ -158,7 +162,7 @@ impl TopicWatcher {
     pub async fn changed(&mut self) -> Result<TopicListChange, WatcherEnd> {
         let mut flipped = BTreeSet::new();
         while flipped.is_empty() {
-            let first = self.watch.next().await.ok_or(WatcherEnd::Stopping)?;
+            let first = self.next_event().await.ok_or(WatcherEnd::Stopping)?;
             self.apply_event(first, &mut flipped).await;
             let gathering = Duration::from_millis((self.topics.len() / TOPICS_PER_GATHERING_MS) as u64);
             if flipped.is_empty() || gathering.is_zero() {
@@ -166,7 +170,7 @@ impl TopicWatcher {
             }
             let until = Instant::now() + gathering;
             while Instant::now() < until
-                && let Ok(Some(event)) = timeout_at(until, self.watch.next()).await
+                && let Ok(Some(event)) = timeout_at(until, self.next_event()).await
             {
                 self.apply_event(event, &mut flipped).await;
             }
@@ -176,6 +180,20 @@ impl TopicWatcher {
         }
         let (new, deleted) = flipped.into_iter().partition(|topic| self.topics.contains(topic));
         Ok(TopicListChange { new, deleted })
+    }
+
+    /// Cancel-safe. Scalable topics come and go rarely, so each time the list is read again.
+    async fn next_event(&mut self) -> Option<Event> {
+        poll_fn(|cx| {
+            while let Some(Poll::Ready(Some(event))) = self.layouts.as_mut().map(|layouts| layouts.poll_next(cx)) {
+                // Deeper nodes than `/topics/tenant/namespace/name` are controllers, loads and subscriptions.
+                if matches!(event, Event::Created { path } | Event::Deleted { path } if path.matches('/').count() == 4) {
+                    return Poll::Ready(Some(Event::Resync));
+                }
+            }
+            self.watch.poll_next(cx)
+        })
+        .await
     }
 
     /// Applies a metadata event. `flipped` collects the topics that have appeared or disappeared.
@@ -192,11 +210,14 @@ impl TopicWatcher {
                 created.into_iter().filter(|topic| self.topics.insert(topic.clone())).for_each(flip);
             }
             Event::Deleted { path } => {
-                let topic = self.topic_of(&path).map(|topic| topic.to_string());
-                topic.filter(|topic| self.topics.remove(topic)).into_iter().for_each(flip);
+                let Some(topic) = self.topic_of(&path).filter(|topic| self.topics.contains(topic.as_str())) else { return };
+                // A migrated topic outlives its managed ledger.
+                if self.layouts.is_none() || !self.broker.is_classic_name(&topic).await {
+                    self.topics.take(topic.as_str()).into_iter().for_each(flip);
+                }
             }
             Event::Modified { .. } | Event::ChildrenChanged { .. } => {}
-            Event::Resync => match self.broker.inner().tenancy.persistent_topics(&self.namespace).await {
+            Event::Resync => match self.broker.watched_topics(&self.namespace, self.layouts.is_some()).await {
                 Ok(stored) => {
                     let now = self.matching(stored).await;
                     now.symmetric_difference(&self.topics).cloned().for_each(flip);
@@ -246,22 +267,26 @@ fn stored_path(namespace: &NamespaceName) -> String {
 }
 
 impl Broker {
-    /// Like [`Broker::topics`], without system topics and filtered by `pattern`. A missing namespace gives an empty
-    /// list, because clients would keep retrying after an error.
+    /// Like [`Broker::topics`], with scalable topics, without system topics and filtered by `pattern`. A missing
+    /// namespace gives an empty list, because clients would keep retrying after an error.
     pub async fn matching_topics(
         &self,
         namespace: &NamespaceName,
         mode: TopicsMode,
         pattern: Option<&TopicPattern>,
     ) -> Result<Vec<String>, BrokerError> {
-        let mut topics = match self.topics(namespace, mode, false).await {
+        let mut topics = match self.unsorted_topics(namespace, mode).await {
             Err(error) if error.kind == BrokerErrorKind::NotFound => Vec::new(),
             topics => topics?,
         };
-        if let Some(mut matches) = pattern.map(TopicPattern::matcher) {
-            topics.retain(|topic| TopicName::parse(topic).is_ok_and(|topic| matches(&topic)));
+        if mode != TopicsMode::NonPersistent {
+            self.add_classic_names(namespace, &mut topics).await?;
         }
-        Ok(topics)
+        let mut matches = pattern.map(TopicPattern::matcher);
+        topics.retain(|topic| !is_system(topic) && matches.as_mut().is_none_or(|matches| matches(topic)));
+        let mut names: Vec<_> = topics.iter().map(ToString::to_string).collect();
+        names.sort_unstable();
+        Ok(names)
     }
 
     /// Starts watching the topics of a namespace, which need not exist yet. Fails with `NotAllowed` if there is no
@@ -271,9 +296,27 @@ impl Broker {
         namespace: &NamespaceName,
         pattern: TopicPattern,
     ) -> Result<TopicWatcher, BrokerError> {
+        self.start_watcher(namespace, pattern, None).await
+    }
+
+    /// Like [`Self::watch_topics`], with the classic names of scalable topics.
+    pub async fn watch_all_topics(&self, namespace: &NamespaceName, pattern: TopicPattern) -> Result<TopicWatcher, BrokerError> {
+        let layouts = self.inner().tenancy.watch_below(&format!("{LAYOUTS}/{namespace}"));
+        self.start_watcher(namespace, pattern, Some(layouts)).await
+    }
+
+    async fn watched_topics(&self, namespace: &NamespaceName, with_scalable: bool) -> Result<Vec<TopicName>, BrokerError> {
+        let mut topics = self.inner().tenancy.persistent_topics(namespace).await?;
+        if with_scalable {
+            Box::pin(self.add_classic_names(namespace, &mut topics)).await?;
+        }
+        Ok(topics)
+    }
+
+    async fn start_watcher(&self, namespace: &NamespaceName, pattern: TopicPattern, layouts: Option<Watch>) -> Result<TopicWatcher, BrokerError> {
         // Watch before listing, so that a change in between is seen twice rather than missed.
         let watch = self.inner().tenancy.watch_below(&stored_path(namespace));
-        let topics = pattern.matching(&self.inner().tenancy.persistent_topics(namespace).await?);
+        let topics = pattern.matching(&self.watched_topics(namespace, layouts.is_some()).await?);
         let account = self.memory().account(namespace.tenant(), Purpose::Watchers);
         let charge = account.try_charge(watcher_bytes(&pattern, &topics)).ok();
         // The open watchers keep room to grow to three times their size as topics are created.
@@ -282,7 +325,7 @@ impl Broker {
                            share of --memory-limit";
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
         };
-        Ok(TopicWatcher { broker: self.clone(), namespace: namespace.clone(), pattern, watch, topics, charge })
+        Ok(TopicWatcher { broker: self.clone(), namespace: namespace.clone(), pattern, watch, layouts, topics, charge })
     }
 }
 

@@ -235,6 +235,10 @@ struct PartitionsQuery {
 }
 
 async fn partitions(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<PartitionsQuery>) -> Answer {
+    // Clients that look up over HTTP send this parameter.
+    if query.check_allow_auto_creation.is_some() && admin.broker.is_migrated(&topic).await {
+        return reply::json(PartitionedTopicMetadata::default());
+    }
     // Check that the topic exists. This may create it automatically.
     admin.broker.partitions(&topic, query.check_allow_auto_creation.unwrap_or(false)).await?;
     reply::json(admin.broker.partitioned_metadata(&topic).await?.unwrap_or_default())

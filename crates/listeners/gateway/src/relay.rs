@@ -11,10 +11,10 @@ mod producer;
 use std::sync::Arc;
 
 use broker::api::{
-    BrokerError, BrokerErrorKind, Consumer, Mailbox, NewConsumer, NewProducer, Outbox, Outgoing, Producer,
+    Access, BrokerError, BrokerErrorKind, Consumer, Mailbox, NewConsumer, NewProducer, Outbox, Outgoing, Producer,
     ProducerCreated, Session, TopicName,
 };
-use broker::scalable::{Layout, LayoutWatch};
+use broker::scalable::{Layout, LayoutWatch, V5_MARK};
 use runtime::TaskKind;
 
 use crate::{Gateway, Links};
@@ -40,7 +40,7 @@ impl Gateway {
     ) -> Result<(Producer, ProducerCreated), BrokerError> {
         let queued = request.queued.take();
         match session.create_producer(NewProducer { queued, ..request.copy() }).await {
-            Err(error) if error.kind == BrokerErrorKind::TopicNotFound => {
+            Err(error) if !request.metadata.contains_key(V5_MARK) && self.may_relay(&request.topic, &error).await => {
                 let layouts = Box::pin(self.layouts(&request.topic)).await?.ok_or(error)?;
                 Box::pin(producer::start(self, session, request, layouts)).await
             }
@@ -50,12 +50,31 @@ impl Gateway {
 
     /// Like [`Session::subscribe`], but also takes the classic name of a scalable topic.
     pub async fn subscribe(&self, session: &Session, request: NewConsumer) -> Result<Consumer, BrokerError> {
-        match session.subscribe(request.clone()).await {
-            Err(error) if error.kind == BrokerErrorKind::TopicNotFound => {
-                let layouts = Box::pin(self.layouts(&request.topic)).await?.ok_or(error)?;
-                Box::pin(consumer::start(self, session, request, layouts)).await
+        if request.metadata.contains_key(V5_MARK) {
+            return session.subscribe(request).await;
+        }
+        // Consumers that cannot be relayed, such as those behind a V5 stream consumer, read a migrated topic to its end.
+        let error = if consumer::check(&request).is_ok() && self.broker().is_migrated(&request.topic).await {
+            let (topic, subscription) = (request.topic.clone(), Some(request.subscription.clone()));
+            session.authorize(&Access::Consume { topic, subscription }).await?;
+            deleted()
+        } else {
+            match session.subscribe(request.clone()).await {
+                Err(error) if self.may_relay(&request.topic, &error).await => error,
+                outcome => return outcome,
             }
-            outcome => outcome,
+        };
+        let layouts = Box::pin(self.layouts(&request.topic)).await?.ok_or(error)?;
+        Box::pin(consumer::start(self, session, request, layouts)).await
+    }
+
+    /// Whether the topic may have refused a client because it is scalable.
+    async fn may_relay(&self, topic: &TopicName, error: &BrokerError) -> bool {
+        let broker = self.broker();
+        match error.kind {
+            BrokerErrorKind::TopicNotFound => true,
+            BrokerErrorKind::TopicTerminated => broker.is_migrated(topic).await,
+            _ => error.redirect_to.is_some() && broker.relays_for_owner(topic).await,
         }
     }
 
@@ -108,8 +127,11 @@ impl Drop for ClientEnd {
 }
 
 fn current(layouts: &mut LayoutWatch) -> Result<Arc<Layout>, BrokerError> {
-    let deleted = || BrokerError::new(BrokerErrorKind::TopicNotFound, "the scalable topic has been deleted");
     layouts.borrow_and_update().clone().ok_or_else(deleted)
+}
+
+fn deleted() -> BrokerError {
+    BrokerError::new(BrokerErrorKind::TopicNotFound, "the scalable topic has been deleted")
 }
 
 fn refusal(topic: &TopicName, why: &str) -> BrokerError {

@@ -12,13 +12,11 @@ use tenancy::metadata_error;
 use topics::SHADOW_SOURCE;
 use topics::stats::TopicStats;
 
+use super::V5_MARK;
 use super::layouts::{metadata_path, not_found};
 use crate::deletion::Deleted;
 use crate::input_limits::check_topic_properties;
 use crate::serving::Broker;
-
-/// The metadata by which the V5 client marks its producers and consumers on classic topics.
-const V5_MARK: &str = "__pulsar.v5.managed";
 
 /// The layout of a migrated topic grows with the square of this number.
 const MAX_MIGRATED_PARTITIONS: usize = 256;

@@ -187,10 +187,9 @@ impl Publishing {
 }
 
 impl Topic {
-    /// Whether the producer only asks a sealed segment for its last sequence id. It cannot store anything there.
+    /// Whether the producer only asks a sealed topic for its last sequence id. It cannot store anything there.
     pub(super) fn is_probed_by(&self, request: &NewProducer) -> bool {
-        self.name.is_segment()
-            && (self.is_sealed() || self.ledger.terminated().is_some())
+        (self.is_sealed() || self.ledger.terminated().is_some())
             && request.metadata.contains_key(crate::SEQUENCE_PROBE)
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{BrokerError, BrokerErrorKind, Producer, SEQUENCE_PROBE, Schema, TopicName};
+use broker::scalable::V5_MARK;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
@@ -65,7 +66,7 @@ impl<T> Links<T> {
         name: &str,
     ) -> impl Future<Output = Result<i64, BrokerError>> + use<T> {
         let mut probe = self.context.relayed.as_deref().cloned().unwrap_or_default();
-        (probe.metadata, probe.initial_subscription) = ([(SEQUENCE_PROBE.to_owned(), String::new())].into(), None);
+        (probe.metadata, probe.initial_subscription) = ([SEQUENCE_PROBE, V5_MARK].map(|key| (key.to_owned(), String::new())).into(), None);
         let context = Context { relayed: Some(Arc::new(probe)), ..self.context.clone() };
         let opening = open_now(context, Incarnation::first(self.new_id()), topic, name.to_owned());
         async move {

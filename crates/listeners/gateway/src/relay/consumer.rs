@@ -12,7 +12,7 @@ use broker::api::{
     InitialPosition, KeySharedMode, NewConsumer, Outgoing, OutgoingMessage, Position, ReconnectHint, Redeliver,
     Session, SubscriptionType, unpinned,
 };
-use broker::scalable::{Layout, LayoutWatch, Segment, SegmentId};
+use broker::scalable::{Layout, LayoutWatch, Segment, SegmentId, V5_MARK};
 use pulsar_proto::EntryFacts;
 use pulsar_proto::hash::murmur3;
 use runtime::{TaskKind, random};
@@ -125,7 +125,7 @@ pub(super) async fn start(
     Ok(consumer)
 }
 
-fn check(request: &NewConsumer) -> Result<(), &'static str> {
+pub(super) fn check(request: &NewConsumer) -> Result<(), &'static str> {
     match request.sub_type {
         // Clients drop a message whose id is below their start or their cumulative acknowledgement.
         kind if !request.durable || matches!(kind, SubscriptionType::Exclusive | SubscriptionType::Failover) => {
@@ -194,6 +194,10 @@ impl Relay {
             consumer_epoch: None,
             ..self.request.clone()
         };
+        if request.topic.is_classic() {
+            // Otherwise its owner would start another relay.
+            request.metadata.insert(V5_MARK.to_owned(), "true".to_owned());
+        }
         if self.is_ordered() {
             let buckets = segment.bucket_ranges().into_iter();
             request.key_shared.mode = KeySharedMode::Buckets;

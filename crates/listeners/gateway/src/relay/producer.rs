@@ -12,7 +12,7 @@ use broker::api::{
     AccessMode, BrokerError, BrokerErrorKind, Command, NewProducer, Outgoing, Position, Producer, ProducerCreated,
     Publish, PublishHeader, Session,
 };
-use broker::scalable::{HashRange, Layout, LayoutWatch, SegmentId};
+use broker::scalable::{HashRange, Layout, LayoutWatch, Segment, SegmentId};
 use futures_util::future::try_join_all;
 use runtime::{TaskKind, random};
 use tokio::sync::oneshot;
@@ -39,8 +39,9 @@ struct Relay {
     layouts: LayoutWatch,
     layout: Arc<Layout>,
     active: BTreeMap<SegmentId, ProducerId>,
-    /// The last sequence id in each sealed segment, or -1. Every message of its range up to that id is stored.
-    sealed: BTreeMap<SegmentId, (HashRange, i64)>,
+    /// The last sequence id in each sealed segment, or -1. Every message of its range up to that id is stored. A
+    /// migrated partition has no range, because the client chose its messages.
+    sealed: BTreeMap<SegmentId, (Option<HashRange>, i64)>,
     unanswered: VecDeque<Unanswered>,
     /// The number of the first of `unanswered`.
     first: u64,
@@ -189,7 +190,7 @@ impl Relay {
                         && self
                             .sealed
                             .values()
-                            .any(|(range, last)| reaches(*last) && range.contains((hash >> 16) as u16))
+                            .any(|(range, last)| reaches(*last) && range.is_some_and(|range| range.contains((hash >> 16) as u16)))
             };
             let pieces = cut(&next.publish.payload, &self.layout, max_bytes, is_stored).unwrap_or_else(|why| {
                 next.outcome = Err(refusal(&self.request.topic, why));
@@ -274,13 +275,13 @@ impl Relay {
         self.sealed.retain(|id, _| segments.contains_key(id));
         let broker = self.links.session().broker().clone();
         if broker.effective_policies(topic).await?.deduplication {
-            // The partitions of a migrated topic had producers with sequence ids of their own.
-            let unknown = segments.values().filter(|one| !one.is_active() && one.legacy_topic_name.is_none());
+            let unknown = segments.values().filter(|one| !one.is_active());
             let unknown: Vec<_> = unknown.filter(|one| !self.sealed.contains_key(&one.id)).collect();
             let probes: Vec<_> =
                 unknown.iter().map(|one| self.links.last_sequence_id(one.topic(topic), &self.name)).collect();
             let lasts = try_join_all(probes).await?;
-            self.sealed.extend(unknown.iter().zip(lasts).map(|(one, last)| (one.id, (one.hash_range, last))));
+            let range = |one: &Segment| (!one.topic(topic).is_partition()).then_some(one.hash_range);
+            self.sealed.extend(unknown.iter().zip(lasts).map(|(one, last)| (one.id, (range(one), last))));
         }
         let new: Vec<_> =
             segments.values().filter(|one| one.is_active() && !self.active.contains_key(&one.id)).collect();

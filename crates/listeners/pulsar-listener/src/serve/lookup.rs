@@ -44,6 +44,9 @@ impl Connection {
                 Ok(()) => broker.lookup(&topic).await,
                 Err(refused) => Err(refused),
             };
+            if let Ok(owner) = result {
+                result = broker.for_classic_client(&topic, owner).await;
+            }
             drop(permit);
             if let Some(listener) = request.advertised_listener_name.filter(|name| !name.trim().is_empty()) {
                 let missing = || format!("the broker do not have {listener} listener");
@@ -84,6 +87,7 @@ impl Connection {
         let session = self.broker_session.clone();
         self.start(async move {
             let result = match authorize_partition_metadata(&session, permission, &topic).await {
+                Ok(()) if broker.is_migrated(&topic).await => Ok(0),
                 Ok(()) => broker.partitions(&topic, auto_create).await,
                 Err(refused) => Err(refused),
             };
@@ -176,7 +180,7 @@ impl Connection {
                 let grant = session.grant(Access::Watch { namespace: namespace.clone() }).await?;
                 shared.topic_list_history.record_list(&requester, &namespace, is_first, unix_ms());
                 let tenant = namespace.tenant().to_owned();
-                let watch = async move { broker.watch_topics(&namespace, compile(&pattern)?).await };
+                let watch = async move { broker.watch_all_topics(&namespace, compile(&pattern)?).await };
                 Ok((shared.background_pool.run(&tenant, watch).await?, grant))
             };
             let result = watching.await;

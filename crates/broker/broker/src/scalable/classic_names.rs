@@ -1,0 +1,62 @@
+//! How Pulsar's classic clients find a scalable topic: as a persistent one without partitions, on a Hulse broker.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use broker_types::BrokerError;
+use pulsar_proto::{Domain, NamespaceName, TopicName};
+use scalable::Layout;
+
+use crate::serving::{Broker, Lookup};
+
+/// The metadata of a producer or consumer that uses a classic topic as a segment. The V5 client sets it.
+pub const V5_MARK: &str = "__pulsar.v5.managed";
+
+impl Broker {
+    /// Whether this is the name of a migrated topic whose old messages or partitions are still there.
+    pub async fn is_migrated(&self, topic: &TopicName) -> bool {
+        self.layout_behind(topic).await.is_some_and(|layout| layout.has_classic_parts())
+    }
+
+    /// Whether this broker serves a classic name that it does not own, because the owner may be a Java broker.
+    pub async fn relays_for_owner(&self, topic: &TopicName) -> bool {
+        // V5 clients need the real owner of a name that is also that of a segment.
+        let is_segment = |layout: &Layout| layout.segments.values().any(|segment| segment.topic(topic) == *topic);
+        self.is_beside_java() && self.layout_behind(topic).await.is_some_and(|layout| !is_segment(&layout))
+    }
+
+    /// Returns the broker to which a client is sent for a topic with this owner.
+    pub async fn for_classic_client(&self, topic: &TopicName, owner: Lookup) -> Result<Lookup, BrokerError> {
+        if self.relays_for_owner(topic).await {
+            return self.for_default_listener(topic, self.own_addresses());
+        }
+        Ok(owner)
+    }
+
+    /// Whether this is the classic name of a scalable topic. It is false if the metadata store cannot tell.
+    pub(crate) async fn is_classic_name(&self, topic: &TopicName) -> bool {
+        topic.domain() == Domain::Persistent
+            && !topic.is_partition()
+            && matches!(self.inner().tenancy.is_scalable(topic).await, Ok(true))
+    }
+
+    /// Adds the classic names of a namespace's scalable topics to a list. They replace what has been migrated.
+    pub(crate) async fn add_classic_names(
+        &self,
+        namespace: &NamespaceName,
+        topics: &mut Vec<TopicName>,
+    ) -> Result<(), BrokerError> {
+        if namespace.cluster().is_none() && self.config().scalable.enabled {
+            let scalable = self.scalable_topics(namespace, &[]).await?;
+            let names: BTreeSet<_> = scalable.iter().map(TopicName::partitioned_topic).collect();
+            topics.retain(|topic| names.is_empty() || !names.contains(&topic.partitioned_topic()));
+            topics.extend(names);
+        }
+        Ok(())
+    }
+
+    /// A failed read must not keep clients from a classic topic, so it counts as no layout.
+    async fn layout_behind(&self, topic: &TopicName) -> Option<Arc<Layout>> {
+        if self.is_classic_name(topic).await { Box::pin(self.layout(topic)).await.ok()? } else { None }
+    }
+}
