@@ -332,7 +332,7 @@ keys! {
     "exposeBundlesMetricsInPrometheus" expose_bundles_metrics: bool = "false", "", "Export Prometheus metrics with the load of each bundle at /metrics.";
     "exposeProducerLevelMetricsInPrometheus" expose_producer_level_metrics: bool = "false", "", "Export Prometheus metrics for each producer at /metrics, in addition to the topic-level metrics.";
     "exposeManagedLedgerMetricsInPrometheus" expose_ledger_metrics: bool = "true", "", "Export Prometheus metrics of the managed ledgers of each namespace at /metrics.";
-    "exposeManagedCursorMetricsInPrometheus" expose_cursor_metrics: bool = "false", "", "Export the number of acknowledged ranges of each subscription's cursor at /metrics.";
+    "exposeManagedCursorMetricsInPrometheus" expose_cursor_metrics: bool = "false", "", "Export the acknowledged ranges, writes and reads of each subscription's cursor at /metrics.";
     "splitTopicAndPartitionLabelInPrometheus" split_partition_label: bool = "false", "", "At /metrics, move the index of a partition from the label topic to the label partition, which is -1 for other topics.";
     "exposeCustomTopicMetricLabelsEnabled" expose_property_labels: bool = "false", "", "Add the topic properties of allowedTopicPropertyKeysForMetrics to a topic's metrics as labels.";
     "allowedTopicPropertyKeysForMetrics" property_labels: super::Names = "", "names", "Comma-separated topic properties that become labels, unless the namespace has a list of its own.";

@@ -125,6 +125,15 @@ pub struct PublisherStats {
     pub metadata: BTreeMap<String, String>,
 }
 
+/// The metrics of a subscription's cursor.
+#[derive(Clone, Copy, Debug)]
+pub struct CursorMetrics {
+    pub acked_ranges: u64,
+    pub counts: managed_ledger::CursorCounts,
+    /// The write quorum of its ledgers.
+    pub replicas: u32,
+}
+
 /// The statistics of one subscription in [`TopicStats`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -182,6 +191,12 @@ pub struct SubscriptionStats {
     pub non_contiguous_deleted_messages_ranges_serialized_size: u64,
     pub delayed_message_index_size_in_bytes: u64,
     pub subscription_properties: BTreeMap<String, String>,
+    pub dispatch_throttled_msg_events_by_subscription_limit: u64,
+    pub dispatch_throttled_bytes_events_by_subscription_limit: u64,
+    pub dispatch_throttled_msg_events_by_topic_limit: u64,
+    pub dispatch_throttled_bytes_events_by_topic_limit: u64,
+    pub dispatch_throttled_msg_events_by_broker_limit: u64,
+    pub dispatch_throttled_bytes_events_by_broker_limit: u64,
     pub filter_processed_msg_count: u64,
     pub filter_accepted_msg_count: u64,
     pub filter_rejected_msg_count: u64,
@@ -472,7 +487,7 @@ pub struct SubscriptionMetrics {
     pub drop_rate: f64,
     pub total_expired: u64,
     /// Set if [`MetricsDetail::cursors`] asks for it.
-    pub acked_ranges: Option<u64>,
+    pub cursor: Option<Box<CursorMetrics>>,
     /// The number of entries in the replay queue, which holds entries waiting for redelivery.
     pub in_replay: u64,
     /// The limit of unacknowledged messages is reached.
@@ -637,6 +652,12 @@ impl SubscriptionStats {
         self.msg_rate_expired += other.msg_rate_expired;
         self.total_msg_expired += other.total_msg_expired;
         self.msg_expired += other.msg_expired;
+        self.dispatch_throttled_msg_events_by_subscription_limit += other.dispatch_throttled_msg_events_by_subscription_limit;
+        self.dispatch_throttled_bytes_events_by_subscription_limit += other.dispatch_throttled_bytes_events_by_subscription_limit;
+        self.dispatch_throttled_msg_events_by_topic_limit += other.dispatch_throttled_msg_events_by_topic_limit;
+        self.dispatch_throttled_bytes_events_by_topic_limit += other.dispatch_throttled_bytes_events_by_topic_limit;
+        self.dispatch_throttled_msg_events_by_broker_limit += other.dispatch_throttled_msg_events_by_broker_limit;
+        self.dispatch_throttled_bytes_events_by_broker_limit += other.dispatch_throttled_bytes_events_by_broker_limit;
         self.is_replicated |= other.is_replicated;
         self.replicated |= other.replicated;
         if self.sub_type == "None" {

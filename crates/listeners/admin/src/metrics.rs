@@ -79,9 +79,7 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     let (mut sums, mut transactions, mut bundles) = (Sums::default(), Transactions::default(), Bundles::default());
     let mut rows = Vec::new();
     let mut topic_labels = labels::TopicLabels::default();
-    if detail.cursors {
-        page.family(managed_ledgers::CURSOR_RANGES, "gauge");
-    }
+    let mut cursors = managed_ledgers::Cursors::default();
     // The batches are listed shard by shard. Working on each part of the list at once keeps all shards busy, and asking
     // for a second batch keeps them busy while this thread handles the first.
     let mut batches = broker.stats_collector().open_topics().await.into_iter();
@@ -95,7 +93,7 @@ async fn scrape(State(admin): State<Admin>) -> Response {
         for topic in &topics {
             sums.add(topic);
             if detail.cursors {
-                page.cursors(topic);
+                cursors.add(topic);
             }
             transactions.topic(topic, settings.topic_metrics);
             if settings.bundle_metrics {
@@ -118,6 +116,7 @@ async fn scrape(State(admin): State<Admin>) -> Response {
         .await
         .iter()
         .for_each(|(id, stats)| transactions.coordinator(*id, stats));
+    page.cursors(&cursors);
     page.samples(&admin.samples());
     page.registered();
     let mut of_extension = String::new();

@@ -80,6 +80,19 @@ pub struct CursorStats {
     pub properties: Vec<(String, i64)>,
 }
 
+/// How a durable cursor has been stored since its managed ledger was opened.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CursorCounts {
+    pub ledger_writes: u64,
+    pub ledger_errors: u32,
+    pub node_writes: u32,
+    pub node_errors: u32,
+    /// What was read from its ledger when it was loaded.
+    pub read_bytes: u32,
+    /// What was written to its ledgers, without the replicas.
+    pub written_bytes: u64,
+}
+
 /// A background task that the managed ledger has to start for a cursor.
 #[derive(Debug)]
 pub(crate) enum CursorWork {
@@ -130,6 +143,7 @@ pub(crate) struct Persistence {
     /// The last attempt to create a ledger failed.
     lacks_ledger: bool,
     room: NodeRoom,
+    pub counts: CursorCounts,
     /// The `cursor_properties` in the node, while an update of them is not stored yet.
     stored_properties: Option<Box<[StringProperty]>>,
 }
@@ -448,7 +462,7 @@ impl Cursor {
         if let Next::Snapshotting(next) = &mut store.next
             && next.appender.ledger() == ledger
         {
-            match next.on_answer(answer, out) {
+            match next.on_answer(answer, &mut store.counts, out) {
                 Progress::Pending => {}
                 Progress::Durable(tokens) => {
                     let info = ManagedCursorInfo {
@@ -472,7 +486,7 @@ impl Cursor {
         if let Next::Installing { next, .. } = &mut store.next
             && next.ledger.appender.ledger() == ledger
         {
-            match next.ledger.on_answer(answer, out) {
+            match next.ledger.on_answer(answer, &mut store.counts, out) {
                 Progress::Pending => {}
                 Progress::Durable(tokens) => next.receipts.extend(tokens),
                 Progress::Failed(tokens) => {
@@ -486,7 +500,7 @@ impl Cursor {
         let Some(current) = store.current.as_mut().filter(|current| current.appender.ledger() == ledger) else {
             return;
         };
-        match current.on_answer(answer, out) {
+        match current.on_answer(answer, &mut store.counts, out) {
             Progress::Pending => {}
             Progress::Durable(tokens) => confirm(tokens, out),
             Progress::Failed(tokens) => {
@@ -505,6 +519,10 @@ impl Cursor {
     /// Handles the result of a write to the cursor's node. `version` is the node's new version, or `None` on failure.
     pub(crate) fn info_put(&mut self, now: Now, version: Option<i64>, out: &mut Effects, work: &mut Vec<CursorWork>) {
         let Some(store) = &mut self.persistence else { return };
+        if matches!(store.next, Next::InNode { .. }) {
+            let count = if version.is_some() { &mut store.counts.node_writes } else { &mut store.counts.node_errors };
+            *count = count.saturating_add(1);
+        }
         match (std::mem::replace(&mut store.next, Next::NotNeeded), version) {
             (Next::Installing { next, .. }, Some(version)) => {
                 store.info_version = version;
@@ -719,6 +737,7 @@ impl Persistence {
             needs_snapshot: false,
             lacks_ledger: false,
             room: NodeRoom::WholeState,
+            counts: CursorCounts::default(),
             stored_properties: None,
         }
     }

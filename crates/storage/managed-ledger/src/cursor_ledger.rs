@@ -9,6 +9,7 @@ use crate::ack_groups::AckGroup;
 use crate::acks::{Acks, Changes, StoredAcks, partial_info};
 use crate::appender::{Appender, WriterResponse};
 use crate::config::ManagedLedgerConfig;
+use crate::cursor::CursorCounts;
 use crate::effect::{Effects, Now};
 use crate::formats::{CursorDelta, LongProperty, ManagedCursorInfo, PositionInfo};
 use crate::ledger_list::LedgerList;
@@ -30,6 +31,8 @@ pub(crate) struct CursorLedger {
     snapshot_bytes: usize,
     /// Encoded size of the deltas since the last snapshot.
     delta_bytes: usize,
+    /// Encoded size of the append in flight.
+    flight_bytes: u64,
     /// Whether the last entry holds only changes, so that Pulsar would find no acknowledged ranges in it.
     pub ends_with_changes: bool,
     pub in_flight: Option<InFlight>,
@@ -71,6 +74,7 @@ impl CursorLedger {
             snapshot: 0,
             snapshot_bytes: 0,
             delta_bytes: 0,
+            flight_bytes: 0,
             ends_with_changes: false,
             in_flight: None,
         })
@@ -169,16 +173,24 @@ impl CursorLedger {
         let (len, crc) = (bytes.len(), crc32c::crc32c(&bytes));
         self.appender.append(&[], bytes, crc, owner, out);
         self.entries += 1;
+        self.flight_bytes += len as u64;
         len
     }
 
-    pub(crate) fn on_answer(&mut self, answer: WriterResponse, out: &mut Effects) -> Progress {
+    pub(crate) fn on_answer(&mut self, answer: WriterResponse, counts: &mut CursorCounts, out: &mut Effects) -> Progress {
         let result = self.appender.on_answer(answer, out, |_, _, _| {});
         let last = self.in_flight.as_ref().map(|flight| flight.last);
         let mut tokens = || self.in_flight.take().map(|flight| flight.tokens).unwrap_or_default();
         match (result, last) {
-            (Err(_), _) => Progress::Failed(tokens()),
-            (Ok(()), Some(last)) if self.appender.last_confirmed() >= last => Progress::Durable(tokens()),
+            (Err(_), _) => {
+counts.ledger_errors = counts.ledger_errors.saturating_add(1);
+Progress::Failed(tokens())
+}
+            (Ok(()), Some(last)) if self.appender.last_confirmed() >= last => {
+counts.ledger_writes += 1;
+counts.written_bytes += std::mem::take(&mut self.flight_bytes);
+Progress::Durable(tokens())
+}
             (Ok(()), _) => Progress::Pending,
         }
     }
@@ -250,6 +262,7 @@ pub(crate) struct Replay<'a> {
     acks: Acks,
     /// Id of the first entry that the replay needs.
     pub begins_at: i64,
+    pub read_bytes: usize,
     /// The properties and unknown fields of the last entry.
     extras: EntryExtras,
 }
@@ -261,6 +274,7 @@ impl<'a> Replay<'a> {
         let mut replay = Replay {
             ledger_list,
             acks: Acks::new(Position::new(info.ledger_id, info.entry_id)),
+            read_bytes: last.len(),
             begins_at: info.delta.as_ref().map_or(entry, |delta| delta.snapshot.clamp(0, entry)),
             extras: EntryExtras { properties: info.properties.clone(), unknown: POSITION_INFO.unknown(last) },
         };

@@ -77,7 +77,7 @@ pub use cache::CacheBudget;
 pub use config::{
     EarlyRollover, ListConfig, ManagedLedgerConfig, Retention, RetentionSize, RetentionTime, quorums_of_policy,
 };
-pub use cursor::{Ack, CursorStats, InitialPosition, NewCursor};
+pub use cursor::{Ack, CursorCounts, CursorStats, InitialPosition, NewCursor};
 pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
 pub use entry::Entry;
 pub use find::Scanned;

@@ -51,6 +51,11 @@ impl Limit {
         self.messages.meter.paid_at().max(self.bytes.meter.paid_at())
     }
 
+    /// Returns whether the debt in messages, and that in bytes, lasts beyond this time.
+    pub(crate) fn in_debt_at(&self, time: Duration) -> [bool; 2] {
+        [&self.messages, &self.bytes].map(|account| account.meter.paid_at() > time)
+    }
+
     /// Returns the messages and bytes that can be sent without creating debt that lasts beyond `later`.
     pub(crate) fn capacity(&self, now: Duration, later: Duration) -> (u64, u64) {
         (self.messages.meter.capacity(now, later), self.bytes.meter.capacity(now, later))

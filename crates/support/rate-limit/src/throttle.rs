@@ -27,6 +27,12 @@ impl SenderThrottle {
         Some(self.throttled_until).filter(|until| *until > now)
     }
 
+    /// While the sender waits, returns its limits, each with whether it is exceeded by messages and by bytes.
+    pub fn causes(&self, now: Duration) -> impl Iterator<Item = (&Arc<Limit>, [bool; 2])> {
+        let limits = if self.throttled_until > now { &self.limits[..] } else { &[] };
+        limits.iter().map(move |limit| (limit, limit.in_debt_at(now + MIN_WAIT)))
+    }
+
     /// Returns how many messages and bytes are worth preparing. With more, the sender would be throttled before it has
     /// sent them.
     pub fn capacity(&self, now: Duration) -> (u64, u64) {

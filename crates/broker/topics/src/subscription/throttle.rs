@@ -13,7 +13,11 @@ use super::Subscription;
 pub(crate) struct Throttle {
     /// The subscription's own limit. The other limits in `sender_throttle` are shared.
     own: Arc<Limit>,
+    /// The topic's limit, whether or not it applies.
+    of_topic: Arc<Limit>,
     sender_throttle: SenderThrottle,
+    /// The pauses that the limits of the subscription, the topic and the broker have caused, by messages and by bytes.
+    pub pauses: [[u64; 2]; 3],
     /// The number of messages in the last entry sent.
     messages_per_entry: u64,
     /// Throttling is suspended because the subscription has no backlog and only subscriptions with a backlog are
@@ -43,13 +47,19 @@ impl Throttle {
         if !self.is_suspended {
             self.messages_per_entry = counted.max(1);
             self.sender_throttle.charge(now, shard, counted, bytes);
+            for (limit, exceeded) in self.sender_throttle.causes(now) {
+                let level = [&self.own, &self.of_topic].into_iter().position(|one| Arc::ptr_eq(one, limit));
+                for (count, is_exceeded) in self.pauses[level.unwrap_or(2)].iter_mut().zip(exceeded) {
+                    *count += u64::from(is_exceeded);
+                }
+            }
         }
     }
 }
 
 impl Subscription {
     /// Applies the subscription's own rates and the limits it shares with other subscriptions.
-    pub(crate) fn set_rates(&mut self, now: Duration, own: Rates, shared: &[Arc<Limit>]) {
+    pub(crate) fn set_rates(&mut self, now: Duration, own: Rates, of_topic: &Arc<Limit>, shared: &[Arc<Limit>]) {
         if !own.is_limited() && shared.is_empty() {
             self.throttle = None;
             return;
@@ -58,6 +68,8 @@ impl Subscription {
             let own = Arc::new(Limit::new(own));
             Box::new(Throttle {
                 own,
+of_topic: of_topic.clone(),
+pauses: Default::default(),
                 sender_throttle: SenderThrottle::new([].into()),
                 messages_per_entry: 1,
                 is_suspended: false,

@@ -13,7 +13,7 @@ use super::storage_metrics::StorageMeter;
 use super::{CountedQuery, Env, ShardContext, Topic};
 use crate::consuming::SubscriptionType;
 use crate::mailbox::Reply;
-use crate::stats::{
+use crate::stats::{CursorMetrics, 
     ConsumerMetrics, ConsumerStats, CursorStats, LedgerStats, LogStats, MetricsDetail, ProducerMetrics, PublisherStats,
     StatsDetail, SubscriptionMetrics, SubscriptionStats, TopicInternalStats, TopicLoad, TopicMetrics, TopicStats,
     TopicTraffic,
@@ -283,6 +283,7 @@ impl Topic {
         if !detail.consumers {
             consumers.clear();
         }
+        let [own, topic, broker] = subscription.throttle.as_ref().map(|throttle| throttle.pauses).unwrap_or_default();
         SubscriptionStats {
             msg_rate_out: messages_out,
             msg_throughput_out: bytes_out,
@@ -311,6 +312,12 @@ impl Topic {
             total_msg_expired: counters.expired,
             msg_expired: counters.expired,
             oldest_backlog_message_age_seconds: -1,
+            dispatch_throttled_msg_events_by_subscription_limit: own[0],
+            dispatch_throttled_bytes_events_by_subscription_limit: own[1],
+            dispatch_throttled_msg_events_by_topic_limit: topic[0],
+            dispatch_throttled_bytes_events_by_topic_limit: topic[1],
+            dispatch_throttled_msg_events_by_broker_limit: broker[0],
+            dispatch_throttled_bytes_events_by_broker_limit: broker[1],
             last_expire_timestamp: counters.last_expire_ms,
             last_consumed_flow_timestamp: counters.last_flow_ms,
             last_consumed_timestamp: counters.last_consumed_ms,
@@ -472,11 +479,14 @@ impl Topic {
             rate_expired,
             drop_rate: subscription.dropped.per_second,
             total_expired: counters.expired,
-            acked_ranges: self
+            cursor: self
                 .ledger
                 .managed()
                 .filter(|_| detail.cursors)
-                .map(|log| log.acked_ranges(subscription.cursor) as u64),
+                .map(|log| {
+let (counts, replicas) = log.cursor_counts(subscription.cursor);
+Box::new(CursorMetrics { acked_ranges: log.acked_ranges(subscription.cursor) as u64, counts, replicas })
+}),
             in_replay: subscription.in_replay() as u64,
             blocked: subscription.is_blocked(),
             last_expire_ms: counters.last_expire_ms,

@@ -170,7 +170,7 @@ impl Topic {
         let set = |subscription: &mut Box<Subscription>| {
             let own = DispatchRates::of_subscription(&subscription.name, &self.policies, &ctx.env.config)
                 .with((messages, bytes));
-            subscription.set_rates(now, own, &shared);
+            subscription.set_rates(now, own, &throttling.dispatch, &shared);
         };
         match only {
             Some(name) => self.consuming.subscriptions.get_mut(name).into_iter().for_each(set),

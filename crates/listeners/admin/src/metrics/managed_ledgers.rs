@@ -1,7 +1,7 @@
 //! The metrics of managed ledgers, summed by namespace, and of their cursors.
 
 use broker::api::TopicName;
-use broker::stats::{StorageMetrics, TopicMetrics};
+use broker::stats::{CursorMetrics, StorageMetrics, TopicMetrics};
 
 use super::{Page, Sums};
 
@@ -37,7 +37,31 @@ const HISTOGRAMS: [([&str; 2], &[f64], Counts); 2] = [
     ),
 ];
 
-pub(super) const CURSOR_RANGES: &str = "pulsar_ml_cursor_nonContiguousDeletedMessagesRange";
+type CursorReading = fn(&CursorMetrics) -> u64;
+
+const CURSOR_SERIES: [(&str, CursorReading); 8] = [
+    ("pulsar_ml_cursor_nonContiguousDeletedMessagesRange", |one| one.acked_ranges),
+    ("pulsar_ml_cursor_persistLedgerSucceed", |one| one.counts.ledger_writes),
+    ("pulsar_ml_cursor_persistLedgerErrors", |one| one.counts.ledger_errors.into()),
+    ("pulsar_ml_cursor_persistZookeeperSucceed", |one| one.counts.node_writes.into()),
+    ("pulsar_ml_cursor_persistZookeeperErrors", |one| one.counts.node_errors.into()),
+    ("pulsar_ml_cursor_writeLedgerSize", |one| one.counts.written_bytes * u64::from(one.replicas)),
+    ("pulsar_ml_cursor_writeLedgerLogicalSize", |one| one.counts.written_bytes),
+    ("pulsar_ml_cursor_readLedgerSize", |one| one.counts.read_bytes.into()),
+];
+
+/// The cursors of all topics, with their names. They are collected first, because a family's values stand together.
+#[derive(Default)]
+pub(super) struct Cursors(Vec<(TopicName, String, CursorMetrics)>);
+
+impl Cursors {
+    pub(super) fn add(&mut self, metrics: &TopicMetrics) {
+        let Ok(topic) = TopicName::parse(&metrics.topic) else { return };
+        for one in &metrics.subscription_metrics {
+            self.0.extend(one.cursor.as_deref().map(|cursor| (topic.clone(), one.subscription.clone(), *cursor)));
+        }
+    }
+}
 
 impl Page {
     pub(super) fn managed_ledgers(&mut self, sums: &Sums) {
@@ -72,18 +96,14 @@ impl Page {
         }
     }
 
-    /// Adds a topic's values to the family [`CURSOR_RANGES`].
-    pub(super) fn cursors(&mut self, metrics: &TopicMetrics) {
-        let Ok(topic) = TopicName::parse(&metrics.topic) else { return };
-        let ledger = topic.managed_ledger_name();
-        for one in &metrics.subscription_metrics {
-            let Some(ranges) = one.acked_ranges else { continue };
-            let labels = [
-                ("namespace", topic.namespace_str()),
-                ("ledger_name", ledger.as_str()),
-                ("cursor_name", one.subscription.as_str()),
-            ];
-            self.value(CURSOR_RANGES, &labels, ranges.into());
+    pub(super) fn cursors(&mut self, Cursors(cursors): &Cursors) {
+        for (name, read) in CURSOR_SERIES.into_iter().filter(|_| !cursors.is_empty()) {
+            self.family(name, "gauge");
+            for (topic, cursor, metrics) in cursors {
+                let ledger = topic.managed_ledger_name();
+                let labels = [("namespace", topic.namespace_str()), ("ledger_name", ledger.as_str()), ("cursor_name", cursor.as_str())];
+                self.value(name, &labels, read(metrics).into());
+            }
         }
     }
 }

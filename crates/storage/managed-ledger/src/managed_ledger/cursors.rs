@@ -10,7 +10,7 @@ use pulsar_proto::topic_name::encode_form;
 
 use super::*;
 use crate::acks::Acks;
-use crate::cursor::{Ack, Cursor, CursorStats, CursorWork, InitialPosition, NewCursor, Persistence, initial_info};
+use crate::cursor::{Ack, Cursor, CursorCounts, CursorStats, CursorWork, InitialPosition, NewCursor, Persistence, initial_info};
 use crate::effect::CursorError;
 use crate::formats::{LongProperty, StringProperty};
 use crate::task::PutError;
@@ -397,6 +397,13 @@ impl ManagedLedger {
     #[must_use]
     pub fn acked_ranges(&self, id: CursorId) -> usize {
         self.cursors.get(&id).map_or(0, |slot| slot.cursor.acks.range_count())
+    }
+
+    /// Returns how a cursor has been stored, and the number of replicas of its ledgers.
+    #[must_use]
+    pub fn cursor_counts(&self, id: CursorId) -> (CursorCounts, u32) {
+        let store = self.cursors.get(&id).and_then(|slot| slot.cursor.persistence.as_ref());
+        (store.map(|store| store.counts).unwrap_or_default(), self.config.quorums.write() as u32)
     }
 
     /// The mark-delete position of the slowest durable cursor.

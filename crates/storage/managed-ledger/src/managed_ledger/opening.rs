@@ -382,6 +382,7 @@ impl ManagedLedger {
                         tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %ErrorChain(&error),
                                 "part of a cursor ledger is lost: the most recently acknowledged messages are redelivered, and a recent seek or reset of the cursor has to be repeated");
                     }
+                    store.counts.read_bytes = u32::try_from(replay.read_bytes).unwrap_or(u32::MAX);
                     let (acks, attached) = replay.finish();
                     store.set_extras(attached);
                     acks
@@ -563,6 +564,7 @@ async fn replay<'a>(
             read => read?,
         };
         for entry in &entries {
+            replay.read_bytes += entry.data.len();
             // Skipping an entry that cannot be decoded, such as one of another version, only causes redeliveries.
             if let Ok(info) = PositionInfo::decode(&entry.data[..]) {
                 replay.add(&info);
