@@ -75,7 +75,8 @@ impl TopicRouter {
             answer => return answer,
         };
         if matches!(Box::pin(self.catalog.is_taken_by_scalable(topic)).await, Ok(true)) {
-            let message = format!("{topic} names a scalable topic: use a Pulsar client or `hulse admin scalable-topics`");
+            let message =
+                format!("{topic} names a scalable topic: use a Pulsar client or `hulse admin scalable-topics`");
             return Err(BrokerError::new(error.kind, message));
         }
         Err(error)

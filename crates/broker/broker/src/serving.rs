@@ -554,17 +554,17 @@ impl Broker {
 
     pub(crate) fn own_addresses(&self) -> Lookup {
         let config = &self.inner.config;
-Lookup {
-                service_url: config.service_url.clone(),
-                service_url_tls: config.service_url_tls.clone(),
-                web_service_url: config.web_service_url.clone(),
-                web_service_url_tls: config.web_service_url_tls.clone(),
-                authoritative: true,
-                local: true,
-                // Clients of a standalone broker keep using the address that they connected to.
-                listeners: (!config.listeners.is_empty() || !config.initializes_cluster)
-                    .then(|| announced_listeners(config)),
-            }
+        Lookup {
+            service_url: config.service_url.clone(),
+            service_url_tls: config.service_url_tls.clone(),
+            web_service_url: config.web_service_url.clone(),
+            web_service_url_tls: config.web_service_url_tls.clone(),
+            authoritative: true,
+            local: true,
+            // Clients of a standalone broker keep using the address that they connected to.
+            listeners: (!config.listeners.is_empty() || !config.initializes_cluster)
+                .then(|| announced_listeners(config)),
+        }
     }
 
     /// Returns the number of partitions: 0 for a non-partitioned topic, or for one that may be auto-created as such.

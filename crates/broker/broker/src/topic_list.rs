@@ -185,13 +185,13 @@ impl TopicWatcher {
     /// Cancel-safe. Scalable topics come and go rarely, so each time the list is read again.
     async fn next_event(&mut self) -> Option<Event> {
         poll_fn(|cx| {
+            let mut is_stale = false;
             while let Some(Poll::Ready(Some(event))) = self.layouts.as_mut().map(|layouts| layouts.poll_next(cx)) {
-                // Deeper nodes than `/topics/tenant/namespace/name` are controllers, loads and subscriptions.
-                if matches!(event, Event::Created { path } | Event::Deleted { path } if path.matches('/').count() == 4) {
-                    return Poll::Ready(Some(Event::Resync));
-                }
+                // A new layout may fill a node that was left empty, and then only its first controller tells of it.
+                is_stale |= matches!(event, Event::Created { path } | Event::Deleted { path }
+                    if matches!(path.split('/').nth(5), None | Some("controller")));
             }
-            self.watch.poll_next(cx)
+            if is_stale { Poll::Ready(Some(Event::Resync)) } else { self.watch.poll_next(cx) }
         })
         .await
     }
@@ -210,7 +210,9 @@ impl TopicWatcher {
                 created.into_iter().filter(|topic| self.topics.insert(topic.clone())).for_each(flip);
             }
             Event::Deleted { path } => {
-                let Some(topic) = self.topic_of(&path).filter(|topic| self.topics.contains(topic.as_str())) else { return };
+                let Some(topic) = self.topic_of(&path).filter(|topic| self.topics.contains(topic.as_str())) else {
+                    return;
+                };
                 // A migrated topic outlives its managed ledger.
                 if self.layouts.is_none() || !self.broker.is_classic_name(&topic).await {
                     self.topics.take(topic.as_str()).into_iter().for_each(flip);
@@ -300,12 +302,20 @@ impl Broker {
     }
 
     /// Like [`Self::watch_topics`], with the classic names of scalable topics.
-    pub async fn watch_all_topics(&self, namespace: &NamespaceName, pattern: TopicPattern) -> Result<TopicWatcher, BrokerError> {
+    pub async fn watch_all_topics(
+        &self,
+        namespace: &NamespaceName,
+        pattern: TopicPattern,
+    ) -> Result<TopicWatcher, BrokerError> {
         let layouts = self.inner().tenancy.watch_below(&format!("{LAYOUTS}/{namespace}"));
         self.start_watcher(namespace, pattern, Some(layouts)).await
     }
 
-    async fn watched_topics(&self, namespace: &NamespaceName, with_scalable: bool) -> Result<Vec<TopicName>, BrokerError> {
+    async fn watched_topics(
+        &self,
+        namespace: &NamespaceName,
+        with_scalable: bool,
+    ) -> Result<Vec<TopicName>, BrokerError> {
         let mut topics = self.inner().tenancy.persistent_topics(namespace).await?;
         if with_scalable {
             Box::pin(self.add_classic_names(namespace, &mut topics)).await?;
@@ -313,7 +323,12 @@ impl Broker {
         Ok(topics)
     }
 
-    async fn start_watcher(&self, namespace: &NamespaceName, pattern: TopicPattern, layouts: Option<Watch>) -> Result<TopicWatcher, BrokerError> {
+    async fn start_watcher(
+        &self,
+        namespace: &NamespaceName,
+        pattern: TopicPattern,
+        layouts: Option<Watch>,
+    ) -> Result<TopicWatcher, BrokerError> {
         // Watch before listing, so that a change in between is seen twice rather than missed.
         let watch = self.inner().tenancy.watch_below(&stored_path(namespace));
         let topics = pattern.matching(&self.watched_topics(namespace, layouts.is_some()).await?);

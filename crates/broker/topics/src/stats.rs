@@ -652,8 +652,10 @@ impl SubscriptionStats {
         self.msg_rate_expired += other.msg_rate_expired;
         self.total_msg_expired += other.total_msg_expired;
         self.msg_expired += other.msg_expired;
-        self.dispatch_throttled_msg_events_by_subscription_limit += other.dispatch_throttled_msg_events_by_subscription_limit;
-        self.dispatch_throttled_bytes_events_by_subscription_limit += other.dispatch_throttled_bytes_events_by_subscription_limit;
+        self.dispatch_throttled_msg_events_by_subscription_limit +=
+            other.dispatch_throttled_msg_events_by_subscription_limit;
+        self.dispatch_throttled_bytes_events_by_subscription_limit +=
+            other.dispatch_throttled_bytes_events_by_subscription_limit;
         self.dispatch_throttled_msg_events_by_topic_limit += other.dispatch_throttled_msg_events_by_topic_limit;
         self.dispatch_throttled_bytes_events_by_topic_limit += other.dispatch_throttled_bytes_events_by_topic_limit;
         self.dispatch_throttled_msg_events_by_broker_limit += other.dispatch_throttled_msg_events_by_broker_limit;

@@ -58,7 +58,8 @@ async fn lookup(
         // 404 is the only status after which clients do not retry.
         return Err(Refusal::not_found(error.message.clone()));
     }
-    let mut owner = owner.override_error(Kind::TopicNotFound, StatusCode::NOT_FOUND, "Namespace not found")?;
+    let owner = owner.override_error(Kind::TopicNotFound, StatusCode::NOT_FOUND, "Namespace not found")?;
+    let mut owner = admin.broker.for_classic_client(&topic, owner).await?;
     let is_name = |name: &&str| !name.trim().is_empty();
     if let Some(listener) = query.listener_name.as_deref().filter(is_name).or(named).filter(is_name) {
         let missing = || format!("the broker do not have {listener} listener");

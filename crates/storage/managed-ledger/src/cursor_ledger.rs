@@ -177,20 +177,25 @@ impl CursorLedger {
         len
     }
 
-    pub(crate) fn on_answer(&mut self, answer: WriterResponse, counts: &mut CursorCounts, out: &mut Effects) -> Progress {
+    pub(crate) fn on_answer(
+        &mut self,
+        answer: WriterResponse,
+        counts: &mut CursorCounts,
+        out: &mut Effects,
+    ) -> Progress {
         let result = self.appender.on_answer(answer, out, |_, _, _| {});
         let last = self.in_flight.as_ref().map(|flight| flight.last);
         let mut tokens = || self.in_flight.take().map(|flight| flight.tokens).unwrap_or_default();
         match (result, last) {
             (Err(_), _) => {
-counts.ledger_errors = counts.ledger_errors.saturating_add(1);
-Progress::Failed(tokens())
-}
+                counts.ledger_errors = counts.ledger_errors.saturating_add(1);
+                Progress::Failed(tokens())
+            }
             (Ok(()), Some(last)) if self.appender.last_confirmed() >= last => {
-counts.ledger_writes += 1;
-counts.written_bytes += std::mem::take(&mut self.flight_bytes);
-Progress::Durable(tokens())
-}
+                counts.ledger_writes += 1;
+                counts.written_bytes += std::mem::take(&mut self.flight_bytes);
+                Progress::Durable(tokens())
+            }
             (Ok(()), _) => Progress::Pending,
         }
     }

@@ -68,8 +68,8 @@ impl Subscription {
             let own = Arc::new(Limit::new(own));
             Box::new(Throttle {
                 own,
-of_topic: of_topic.clone(),
-pauses: Default::default(),
+                of_topic: of_topic.clone(),
+                pauses: Default::default(),
                 sender_throttle: SenderThrottle::new([].into()),
                 messages_per_entry: 1,
                 is_suspended: false,

@@ -189,8 +189,7 @@ impl Publishing {
 impl Topic {
     /// Whether the producer only asks a sealed topic for its last sequence id. It cannot store anything there.
     pub(super) fn is_probed_by(&self, request: &NewProducer) -> bool {
-        (self.is_sealed() || self.ledger.terminated().is_some())
-            && request.metadata.contains_key(crate::SEQUENCE_PROBE)
+        (self.is_sealed() || self.ledger.terminated().is_some()) && request.metadata.contains_key(crate::SEQUENCE_PROBE)
     }
 
     /// The checks on a new producer that neither its access mode nor waiting can change.
@@ -310,8 +309,7 @@ impl Topic {
             let why = format!("Exceeds max allowed delivery delay of {} milliseconds", max.as_millis());
             return self.refuse_publish(key, &publish, &why, ctx);
         }
-        if let Some(id) = publish.transaction
-        {
+        if let Some(id) = publish.transaction {
             if self.refuses_transactions(ctx) {
                 return self.refuse_publish(key, &publish, broker_types::NO_MIXED_TRANSACTIONS, ctx);
             }

@@ -13,10 +13,10 @@ use super::storage_metrics::StorageMeter;
 use super::{CountedQuery, Env, ShardContext, Topic};
 use crate::consuming::SubscriptionType;
 use crate::mailbox::Reply;
-use crate::stats::{CursorMetrics, 
-    ConsumerMetrics, ConsumerStats, CursorStats, LedgerStats, LogStats, MetricsDetail, ProducerMetrics, PublisherStats,
-    StatsDetail, SubscriptionMetrics, SubscriptionStats, TopicInternalStats, TopicLoad, TopicMetrics, TopicStats,
-    TopicTraffic,
+use crate::stats::{
+    ConsumerMetrics, ConsumerStats, CursorMetrics, CursorStats, LedgerStats, LogStats, MetricsDetail, ProducerMetrics,
+    PublisherStats, StatsDetail, SubscriptionMetrics, SubscriptionStats, TopicInternalStats, TopicLoad, TopicMetrics,
+    TopicStats, TopicTraffic,
 };
 use crate::subscription::{Consumer, KeyAssignment, Subscription};
 
@@ -479,14 +479,10 @@ impl Topic {
             rate_expired,
             drop_rate: subscription.dropped.per_second,
             total_expired: counters.expired,
-            cursor: self
-                .ledger
-                .managed()
-                .filter(|_| detail.cursors)
-                .map(|log| {
-let (counts, replicas) = log.cursor_counts(subscription.cursor);
-Box::new(CursorMetrics { acked_ranges: log.acked_ranges(subscription.cursor) as u64, counts, replicas })
-}),
+            cursor: self.ledger.managed().filter(|_| detail.cursors).map(|log| {
+                let (counts, replicas) = log.cursor_counts(subscription.cursor);
+                Box::new(CursorMetrics { acked_ranges: log.acked_ranges(subscription.cursor) as u64, counts, replicas })
+            }),
             in_replay: subscription.in_replay() as u64,
             blocked: subscription.is_blocked(),
             last_expire_ms: counters.last_expire_ms,

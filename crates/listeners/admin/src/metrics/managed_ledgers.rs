@@ -101,7 +101,11 @@ impl Page {
             self.family(name, "gauge");
             for (topic, cursor, metrics) in cursors {
                 let ledger = topic.managed_ledger_name();
-                let labels = [("namespace", topic.namespace_str()), ("ledger_name", ledger.as_str()), ("cursor_name", cursor.as_str())];
+                let labels = [
+                    ("namespace", topic.namespace_str()),
+                    ("ledger_name", ledger.as_str()),
+                    ("cursor_name", cursor.as_str()),
+                ];
                 self.value(name, &labels, read(metrics).into());
             }
         }

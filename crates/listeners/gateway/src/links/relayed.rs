@@ -66,7 +66,8 @@ impl<T> Links<T> {
         name: &str,
     ) -> impl Future<Output = Result<i64, BrokerError>> + use<T> {
         let mut probe = self.context.relayed.as_deref().cloned().unwrap_or_default();
-        (probe.metadata, probe.initial_subscription) = ([SEQUENCE_PROBE, V5_MARK].map(|key| (key.to_owned(), String::new())).into(), None);
+        (probe.metadata, probe.initial_subscription) =
+            ([SEQUENCE_PROBE, V5_MARK].map(|key| (key.to_owned(), String::new())).into(), None);
         let context = Context { relayed: Some(Arc::new(probe)), ..self.context.clone() };
         let opening = open_now(context, Incarnation::first(self.new_id()), topic, name.to_owned());
         async move {

@@ -187,10 +187,9 @@ impl Relay {
                 let reaches = |last: i64| u64::try_from(last).is_ok_and(|last| sequence_id <= last);
                 next.settled.binary_search(&index).is_ok()
                     || reaches(newest_sealed)
-                        && self
-                            .sealed
-                            .values()
-                            .any(|(range, last)| reaches(*last) && range.is_some_and(|range| range.contains((hash >> 16) as u16)))
+                        && self.sealed.values().any(|(range, last)| {
+                            reaches(*last) && range.is_some_and(|range| range.contains((hash >> 16) as u16))
+                        })
             };
             let pieces = cut(&next.publish.payload, &self.layout, max_bytes, is_stored).unwrap_or_else(|why| {
                 next.outcome = Err(refusal(&self.request.topic, why));

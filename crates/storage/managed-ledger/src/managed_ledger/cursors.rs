@@ -10,7 +10,9 @@ use pulsar_proto::topic_name::encode_form;
 
 use super::*;
 use crate::acks::Acks;
-use crate::cursor::{Ack, Cursor, CursorCounts, CursorStats, CursorWork, InitialPosition, NewCursor, Persistence, initial_info};
+use crate::cursor::{
+    Ack, Cursor, CursorCounts, CursorStats, CursorWork, InitialPosition, NewCursor, Persistence, initial_info,
+};
 use crate::effect::CursorError;
 use crate::formats::{LongProperty, StringProperty};
 use crate::task::PutError;

@@ -99,9 +99,9 @@ impl Deduplication {
     /// Whether a producer may still resend messages that were stored before a crash.
     pub(in crate::topic) fn awaits_resends(&self, publishing: &Publishing, now_ms: u64) -> bool {
         let is_connected = |name: &str| publishing.by_name.contains_key(name);
-        self.state
-            .as_ref()
-            .is_some_and(|state| matches!(state.step, Step::Reading(_)) || state.sequences.awaits_resends(now_ms, is_connected))
+        self.state.as_ref().is_some_and(|state| {
+            matches!(state.step, Step::Reading(_)) || state.sequences.awaits_resends(now_ms, is_connected)
+        })
     }
 
     pub(in crate::topic) fn producer_joined(&mut self, producer: &str, now_ms: u64) {

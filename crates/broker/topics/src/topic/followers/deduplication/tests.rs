@@ -118,6 +118,18 @@ fn a_producer_continues_after_its_last_message() {
 }
 
 #[test]
+fn a_producer_is_expected_after_a_crash_until_its_sends_time_out() {
+    // When it connects, and until when its resends are awaited.
+    for (connects_ms, until_ms) in [(None, 30_000), (Some(1000), 11_000), (Some(29_000), 39_000)] {
+        let mut sequences = Sequences::default();
+        sequences.replay(&single("a", 0), 0);
+        connects_ms.into_iter().for_each(|ms| sequences.producer_connected("a", ms));
+        let awaits = |ms| sequences.awaits_resends(ms, |_| connects_ms.is_some());
+        assert_eq!([until_ms - 1, until_ms].map(awaits), [true, false]);
+    }
+}
+
+#[test]
 fn unused_producers_are_forgotten_and_may_restart_their_sequence() {
     let mut sequences = Sequences::default();
     for (token, producer, at_ms) in [(1, "old", 0), (2, "here", 0), (3, "left", 0), (4, "new", 50)] {
