@@ -76,3 +76,24 @@ def test_entry_sizes_are_counted_in_the_buckets_of_managed_ledgers(configured):
             return [line.split('"')[-2] for line in own if float(line.split()[-1]) > 0]
 
         assert until(filled) == ["2048.0_4096.0"]
+
+
+@pytest.mark.parametrize(
+    ("key", "member"),
+    [
+        ("PerSubscriptionInMsg", "MsgEventsBySubscription"),
+        ("PerTopicInByte", "BytesEventsByTopic"),
+        ("InMsg", "MsgEventsByBroker"),
+    ],
+)
+def test_pauses_of_dispatch_are_counted_by_their_cause(configured, key, member):
+    server = configured(**{f"dispatchThrottlingRate{key}": 1})
+    with contextlib.closing(connect(server)) as client:
+        consumer, producer = client.subscribe("t", "s"), client.create_producer("t")
+
+        def counted():
+            producer.send(b"x")
+            stats = server.get(f"{TOPICS}/t/stats")["subscriptions"][consumer.subscription_name()]
+            return [name for name, count in stats.items() if name.startswith("dispatchThrottled") and count]
+
+        assert until(counted) == [f"dispatchThrottled{member}Limit"]

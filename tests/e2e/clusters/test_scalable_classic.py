@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+import re
 
 import pulsar
 import pytest
@@ -121,6 +122,42 @@ def test_segments_on_other_brokers_survive_a_kill(start_cluster):
         with consuming(client, "x", "audit") as stored:
             stored.wait_for(2000)
     assert stored.repeated == 0
+
+
+@pytest.mark.parametrize("partitions", [0, 2])
+def test_clients_go_on_after_a_migration(configured, partitions):
+    server = configured(**DEDUPLICATING)
+    if partitions:
+        server.call("PUT", "/admin/v2/persistent/public/default/x/partitions", partitions)
+    with contextlib.closing(connect(server)) as client:
+        client.subscribe("x", "s", ConsumerType.KeyShared)
+        producer = client.create_producer("x", producer_name="p")
+        for number in range(150):
+            producer.send(b"%d" % number, partition_key=f"k{number % 100}", sequence_id=number + 1)
+    until(lambda: server.call("POST", f"{SCALABLE}/x/migrate")[0] == 204)
+    with contextlib.closing(connect(server)) as client:
+        producer = producer_of(client, "x", producer_name="p")
+        assert producer.last_sequence_id() == 150
+        send(producer, range(150, 500))
+        with consuming(client, re.compile("persistent://public/default/.*"), "s") as order:
+            order.wait_for(500)
+            until(lambda: backlog(server) == 0)
+    assert order.repeated == 0
+
+
+def test_a_watcher_follows_scalable_topics(configured):
+    server, name = configured(scalableTopicAutoScaleIntervalSeconds=1), "persistent://public/default/"
+    server.call("PUT", "/admin/v2/persistent/public/default/x")
+    watcher = wire.Connection(server.port, 60)
+    watcher.command(64, field(1, 1) + field(2, 1) + field(3, "public/default") + field(4, f"{name}."))
+    assert watcher.read()[1][3].decode() == f"{name}x"
+    server.call("POST", f"{SCALABLE}/x/migrate")
+    until(lambda: "0" not in server.get(f"{SCALABLE}/x")["segments"])
+    # The fields of an update are 2 for a new name and 3 for a deleted one.
+    for method, topic, number in ("PUT", "y", 2), ("DELETE", "x", 3):
+        server.call(method, f"{SCALABLE}/{topic}")
+        update = watcher.read()[1]
+        assert (update.keys(), update[number].decode()) == ({1, number, 4}, name + topic)
 
 
 def test_schemas_and_producer_names_hold_for_the_whole_topic(server, client):

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import cluster
 import offloading
@@ -135,6 +136,16 @@ def test_what_cannot_work_is_refused(configured):
         answer = server.call(*request)
         assert answer[0] == status, (request, answer)
     assert server.get(ROOT) == server.get(f"{CLASSIC}?includeSegments=true") == []
+
+
+def test_of_two_simultaneous_creations_at_most_one_succeeds(server):
+    for number, (suffix, body) in enumerate([("", None), ("/partitions", 2), ("", {"team": "a"})] * 8):
+        requests = [(f"{CLASSIC}/t{number}{suffix}", body), (f"{ROOT}/t{number}", None)]
+        with ThreadPoolExecutor() as threads:
+            statuses = list(threads.map(lambda request: server.call("PUT", *request)[0], requests))
+        assert statuses != [204, 204]
+        listed = [any(f"/t{number}-" in f"{name}-" for name in server.get(path)) for path in (CLASSIC, ROOT)]
+        assert listed == [status == 204 for status in statuses]
 
 
 def test_load_splits_and_idleness_merges_and_drained_segments_go(configured):

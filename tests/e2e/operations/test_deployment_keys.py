@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import socket
 import ssl
 import struct
@@ -163,6 +164,24 @@ def test_the_options_of_metrics(configured):
     assert 'topic="persistent://public/default/t",partition="-1",team="t"}' in page
     assert 'ledger_name="public/default/persistent/t",cursor_name="s"} 0' in page
     assert "pulsar_ml_StoredMessagesSize" not in page
+
+    connection = wire.Connection(server.port, 60)
+    wire.create_producer(connection, "t")
+    wire.send(connection, b"x")
+    connection.subscribe("t", "s")
+    connection.flow(1)
+    connection.ack(wire.position(connection.read()[1]), 2)
+    assert connection.read()[0] == wire.ACK_RESPONSE
+
+    def of_cursor(name):
+        return int(re.search(rf'_cursor_{name}{{.*cursor_name="s"}} (\d+)', server.get("/metrics/", raw=True))[1])
+
+    written = of_cursor("writeLedgerLogicalSize")
+    assert (of_cursor("persistLedgerErrors"), of_cursor("writeLedgerSize")) == (0, written)
+    assert 0 < of_cursor("persistLedgerSucceed") < written
+    server.kill9()
+    server.start().get(f"{TOPICS}/t/stats")
+    assert 0 < of_cursor("readLedgerSize") <= written
 
 
 def test_a_full_broker_blocks_only_subscriptions_with_many_unacknowledged_messages(configured):

@@ -1,6 +1,7 @@
 """Checks Hulse with the V5 client of Pulsar 5.0.1, and in a cluster with its broker. It needs Java 25."""
 
 import argparse
+import contextlib
 import json
 import pathlib
 import subprocess
@@ -10,9 +11,11 @@ from functools import partial
 
 import cluster
 import languages
+import pulsar
 from harness import E2E, running_cluster
 from hulse import BINARY, Server, until
 from proxies import Proxy
+from scalable_traffic import connect, create
 from zookeeper_wire import Nodes
 
 TOPICS = "/admin/v2/persistent/public/default"
@@ -58,6 +61,8 @@ def run_checks(java: list[str], checks: list[str], entry: Server, servers: list[
 def clients(checks: list[str], java: list[str], folder: pathlib.Path) -> None:
     server = Server(folder / "data", settings=CLIENT_SETTINGS).start()
     try:
+        create(server, "scaled")
+        subprocess.run([*java, str(E2E / "pulsar_5/Classic.java"), server.url], check=True)
         run_checks(java, checks, server, [server])
     finally:
         server.stop()
@@ -76,6 +81,28 @@ def proxied(checks: list[str], java: list[str], folder: pathlib.Path) -> None:
             proxy.stop()
 
 
+def take_turn(broker: Server, turn: int) -> None:
+    """Checks the ack holes and the compacted data that the previous owner has left, and leaves others."""
+    with contextlib.closing(connect(broker)) as client:
+        consumer, producer = client.subscribe("moved", "s", pulsar.ConsumerType.Shared), client.create_producer("moved")
+        first = 100 * turn
+        if turn:
+            reader = client.create_reader("moved", pulsar.MessageId.earliest, is_read_compacted=True)
+            assert [int(reader.read_next(60_000).data()) for _ in range(10)] == list(range(first - 10, first))
+        for number in range(first, first + 100):
+            producer.send(b"%d" % number, partition_key=str(number % 10))
+        for number in [*range(0, first, 2), *range(first, first + 100)]:
+            message = consumer.receive(60_000)
+            assert int(message.data()) == number
+            if number % 2:
+                consumer.acknowledge(message)
+        path = f"{TOPICS}/moved/stats?getPreciseBacklog=true"
+        until(lambda: broker.get(path)["subscriptions"]["s"]["msgBacklog"] == first // 2 + 50)
+    change(broker, "PUT", f"{TOPICS}/moved/compaction")
+    until(lambda: broker.get(f"{TOPICS}/moved/compaction")["status"] == "SUCCESS", seconds=120)
+    change(broker, "PUT", f"{TOPICS}/moved/unload")
+
+
 def mixed(java: list[str], folder: pathlib.Path) -> None:
     with running_cluster(folder, store=cluster.zookeeper, zkTimeout=10_000) as running:
         settings = {"forceDeleteNamespaceAllowed": "true", "metadataStoreSessionTimeoutMillis": 10_000}
@@ -92,6 +119,7 @@ def mixed(java: list[str], folder: pathlib.Path) -> None:
             change(theirs, "PUT", "/admin/v2/namespaces/public/scaled", {"replication_clusters": ["test"]})
             change(theirs, "PUT", f"{SCALABLE}?numInitialSegments=2", {})
             change(theirs, "PUT", f"{SCALABLE}/subscriptions/s")
+            take_turn(theirs, 0)
             theirs.kill9()
             nodes = Nodes(running.server.port)
             until(lambda: nodes.count_children("/loadbalance/brokers") == 0, seconds=60)
@@ -103,6 +131,7 @@ def mixed(java: list[str], folder: pathlib.Path) -> None:
             assert ours.call("DELETE", "/admin/v2/namespaces/public/scaled")[0] == 409
             verify = [BINARY, "verify", "--admin-url", ours.web, "public/scaled", "--repair", "--yes"]
             subprocess.run(verify, check=True)
+            take_turn(ours, 1)
             running.stop_brokers()
 
             theirs.start(wait=False)
@@ -113,6 +142,7 @@ def mixed(java: list[str], folder: pathlib.Path) -> None:
             ]
             assert theirs.get(f"{SCHEMAS}/u/schema")["type"] == "EXTERNAL"
             assert "s" in theirs.get(f"{SCALABLE}/stats")["subscriptions"]
+            take_turn(theirs, 2)
         finally:
             theirs.kill9()
 
