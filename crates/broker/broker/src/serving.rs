@@ -95,6 +95,14 @@ impl Lookup {
         }
     }
 
+    /// Whether every client gets these service URLs, whichever listener it names.
+    fn has_one_address(&self) -> bool {
+        self.listeners.iter().flat_map(BTreeMap::values).all(|named| {
+            named.broker_service_url.as_deref().unwrap_or_default() == self.service_url
+                && named.broker_service_url_tls == self.service_url_tls
+        })
+    }
+
     /// Replaces the service URLs with those of the named advertised listener. Returns `None` if the owner has no such
     /// listener.
     pub fn for_listener(self, listener: &str) -> Option<Lookup> {
@@ -538,24 +546,28 @@ impl Broker {
             let none = || BrokerError::new(BrokerErrorKind::NotAllowed, NO_TRANSACTIONS);
             return other.map(|other| Lookup::of_other_broker(&other)).ok_or_else(none);
         }
-        let config = &self.inner.config;
         // The bundles of a namespace that is being deleted are being released, and must not be acquired again.
         self.inner.catalog.check_served_here(topic, &*self.inner.catalog.namespace_for_new_topic(topic).await?)?;
         let (_, owner) = self.inner.owners.resolve_owner(topic, choice).await?;
         Ok(match owner {
-            Owner::Us { .. } => Lookup {
-                service_url: config.service_url.clone(),
-                service_url_tls: config.service_url_tls.clone(),
-                web_service_url: config.web_service_url.clone(),
-                web_service_url_tls: config.web_service_url_tls.clone(),
-                authoritative: true,
-                local: true,
-                // Clients of a standalone broker keep using the address that they connected to.
-                listeners: (!config.listeners.is_empty() || !config.initializes_cluster)
-                    .then(|| announced_listeners(config)),
-            },
+            Owner::Us { .. } => self.own_addresses(),
             Owner::Other(other) => Lookup::of_other_broker(&other),
         })
+    }
+
+    pub(crate) fn own_addresses(&self) -> Lookup {
+        let config = &self.inner.config;
+        Lookup {
+            service_url: config.service_url.clone(),
+            service_url_tls: config.service_url_tls.clone(),
+            web_service_url: config.web_service_url.clone(),
+            web_service_url_tls: config.web_service_url_tls.clone(),
+            authoritative: true,
+            local: true,
+            // Clients of a standalone broker keep using the address that they connected to.
+            listeners: (!config.listeners.is_empty() || !config.initializes_cluster)
+                .then(|| announced_listeners(config)),
+        }
     }
 
     /// Returns the number of partitions: 0 for a non-partitioned topic, or for one that may be auto-created as such.
@@ -631,7 +643,7 @@ impl Broker {
             end.reached().await;
             self.lookup(&topic).await.ok()
         });
-        found.await.ok().flatten().filter(|found| found.listeners.as_ref().is_none_or(|named| named.is_empty()))
+        found.await.ok().flatten().filter(Lookup::has_one_address)
     }
 
     /// Returns whether transactions are enabled on this broker.
