@@ -266,7 +266,7 @@ def test_a_burst_does_not_end_up_in_one_ledger(clients):
 
 def test_a_request_beyond_the_memory_limit_is_answered(clients):
     topic, wire = clients.topic(), clients.wire()
-    for records in (batch(b"a"), bytes(40_000_000), batch(b"b")):
+    for records in (batch(b"a"), bytes(70_000_000), batch(b"b")):
         wire.send_produce(topic, records)
     assert [wire.produced() for _ in range(3)] == [(0, 0), (10, -1), (0, 1)]
     assert send(clients.producer(message_max_bytes=20_000_000), topic, bytes(15_000_000)).code() == 10
@@ -314,15 +314,25 @@ def test_a_large_batch_keeps_its_offsets_through_a_crash_a_deletion_and_compacti
     assert wire.read_all(topic, 2, isolation=1) == [(6, values[5])]
 
 
-def test_a_size_limit_is_refused_or_works(own):
+def test_a_record_of_many_chunks_outlives_its_size_limit(own):
     clients = own(maxMessageSize=100_000)
     topic, wire = clients.topic(max_message_bytes="5000000"), clients.wire()
-    assert alter(clients, topic, max_message_bytes="90000000") == KafkaError.INVALID_CONFIG
     values = [b"first", os.urandom(4_999_000)]
     error, offset = wire.produce(topic, batch(*values))
     assert (error, wire.delete_records(topic, offset + 1)) == (0, (0, 0))
     assert alter(clients, topic, max_message_bytes="1000") == 0
     assert clients.wire().read_all(topic) == list(enumerate(values, offset))
+
+
+def test_any_size_limit_is_accepted_and_works_up_to_the_limit_for_requests(own):
+    clients = own()
+    topic, value = clients.topic(max_message_bytes="104857600"), os.urandom(50 << 20)
+    assert alter(clients, topic, max_message_bytes=str(2**31 - 1)) == 0
+    producer = clients.producer(message_max_bytes=100 << 20)
+    assert send(producer, topic, bytes(70_000_000)).code() == KafkaError.MSG_SIZE_TOO_LARGE
+    offset = send(producer, topic, value).offset()
+    for consumer in [clients.consumer(topic, start) for start in (0, 1, offset)]:
+        assert [(one.offset(), one.value() == value) for one in receive(consumer, 1)] == [(offset, True)]
 
 
 def test_topics_are_created_with_the_version_that_faust_sends(clients):

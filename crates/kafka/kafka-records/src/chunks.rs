@@ -12,6 +12,7 @@ use crate::{OffsetRange, ReadOptions};
 pub struct ChunkedMessage {
     uuid: String,
     count: u32,
+    bytes: usize,
     pub(crate) timestamp_ms: i64,
 }
 
@@ -22,12 +23,18 @@ impl ChunkedMessage {
         let count = u32::try_from(peek.num_chunks_from_msg?).ok().filter(|count| *count > 1)?;
         let index = u32::try_from(peek.chunk_id?).ok().filter(|index| *index < count)?;
         let timestamp_ms = metadata.message(&[]).timestamp_ms.unwrap_or(metadata.publish_time_ms());
-        Some((ChunkedMessage { uuid: peek.uuid?.to_owned(), count, timestamp_ms }, index))
+        let bytes = peek.uncompressed_size_bytes as usize;
+        Some((ChunkedMessage { uuid: peek.uuid?.to_owned(), count, bytes, timestamp_ms }, index))
     }
 
     /// The number of chunks.
     pub fn count(&self) -> u32 {
         self.count
+    }
+
+    /// The uncompressed size, as its producer states it.
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Returns the index of the chunk that `entry` is, or `None` if it is not part of this message.
@@ -41,8 +48,9 @@ impl ChunkedMessage {
 ///
 /// `chunks` are its entries in order. If some are missing, the last one is delivered undecoded with the reason
 /// `too large`, so a caller that must stay within a limit passes only that one.
-pub fn join_chunks(chunks: &[Bytes], offset: u64, options: &ReadOptions) -> Option<Bytes> {
-    let (metadata, last) = stored::split(chunks.last()?)?;
+pub fn join_chunks(chunks: Vec<Bytes>, offset: u64, options: &ReadOptions) -> Option<Bytes> {
+    let entry = chunks.last()?.clone();
+    let (metadata, last) = stored::split(&entry)?;
     let metadata = Metadata::parse(metadata)?;
     let offsets = OffsetRange { first: offset, count: 1 };
     let bytes = chunks.iter().map(Bytes::len).sum();
@@ -61,7 +69,7 @@ pub fn join_chunks(chunks: &[Bytes], offset: u64, options: &ReadOptions) -> Opti
     }
     let mut payload = Vec::with_capacity(bytes);
     for chunk in chunks {
-        payload.extend_from_slice(&stored::split(chunk)?.1);
+        payload.extend_from_slice(&stored::split(&chunk)?.1);
     }
     convert(&metadata, &payload.into(), offsets, options)
 }

@@ -29,7 +29,7 @@ pub fn kafka_records(input: &[u8]) {
     let entry = Bytes::copy_from_slice(input);
     let batches = match to_batch(&entry, OffsetRange { first: 7, count: 3 }, &READ) {
         Converted::Batch(batches) => Some(batches),
-        Converted::LastChunk(_) => join_chunks(&[entry.clone(), entry], 7, &READ),
+        Converted::LastChunk(_) => join_chunks(vec![entry.clone(), entry], 7, &READ),
         Converted::Hidden => None,
     };
     assert!(batches.is_none_or(|batches| Batch::parse(&batches).is_ok()));

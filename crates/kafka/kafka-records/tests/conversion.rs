@@ -192,9 +192,9 @@ fn chunks_are_joined_at_the_last_offset() {
     assert_eq!(to_batch(&chunk("u", 0), ONE, &READ), Converted::Hidden);
     let Converted::LastChunk(message) = to_batch(&chunk("u", 1), ONE, &READ) else { panic!("it is the last chunk") };
     assert_eq!((message.index_of(&chunk("u", 0)), message.index_of(&chunk("other", 0))), (Some(0), None));
-    let (_, offsets, records) = read(&join_chunks(&[chunk("u", 0), chunk("u", 1)], 100, &READ).unwrap());
+    let (_, offsets, records) = read(&join_chunks(vec![chunk("u", 0), chunk("u", 1)], 100, &READ).unwrap());
     assert_eq!((offsets, records), (vec![100], vec![value(&text)]));
-    let alone = read(&join_chunks(&[chunk("u", 1)], 100, &READ).unwrap()).2;
+    let alone = read(&join_chunks(vec![chunk("u", 1)], 100, &READ).unwrap()).2;
     assert_eq!(alone[0].headers[0], ("__pulsar_undecoded".into(), some("too large")));
 }
 

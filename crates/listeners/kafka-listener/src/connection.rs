@@ -333,7 +333,12 @@ impl Connection {
         }
         // A stranger must not send large frames, because they use the memory that is reserved for messages.
         let max_bytes = if sasl::is_admitted(&self.state) { MAX_REQUEST_BYTES } else { SMALL_FRAME };
-        let mut frame = match self.transport.next_frame(max_bytes) {
+        let key = self.transport.input().get(SIZE_FIELD..SIZE_FIELD + size_of::<i16>());
+        let next = match key.is_none_or(|key| key == (ApiKey::Produce as i16).to_be_bytes()) {
+            true => self.transport.next_frame_up_to(max_bytes.min(self.state.shared.largest_produce_bytes())),
+            false => self.transport.next_frame(max_bytes),
+        };
+        let mut frame = match next {
             Err(FrameTooLarge { bytes, .. }) if bytes <= max_bytes => {
                 self.oversized = Some(Box::new(OversizedRequest::new(bytes - SIZE_FIELD)));
                 return self.skip_oversized();

@@ -185,17 +185,12 @@ pub(crate) fn set(configs: &mut Configs, table: &[Definition], name: &str, value
 }
 
 /// Fails with INVALID_CONFIG if a change of a topic's configs asks for something that cannot be done.
-pub(crate) fn check_change(before: &Configs, after: &Configs, largest_batch: usize) -> Result<(), Refusal> {
+pub(crate) fn check_change(before: &Configs, after: &Configs) -> Result<(), Refusal> {
     let number = |name: &str| after.get(name).and_then(|value| value.parse::<usize>().ok());
     let is_changed = |name: &str| before.get(name) != after.get(name);
     let [min_lag, max_lag] = ["min.compaction.lag.ms", "max.compaction.lag.ms"];
     if (is_changed(min_lag) || is_changed(max_lag)) && number(max_lag).is_some_and(|max| number(min_lag) > Some(max)) {
         return Err(Refusal::new(Code::InvalidConfig, format!("{min_lag} must not be greater than {max_lag}")));
-    }
-    if is_changed(MAX_MESSAGE_BYTES) && number(MAX_MESSAGE_BYTES) > Some(largest_batch) {
-        let message =
-            format!("{MAX_MESSAGE_BYTES} can be at most {largest_batch}: raise the broker's --memory-limit for more");
-        return Err(Refusal::new(Code::InvalidConfig, message));
     }
     Ok(())
 }

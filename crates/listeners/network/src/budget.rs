@@ -115,8 +115,9 @@ impl PublishBudget {
     }
 
     /// Ready when `bytes` more have been acquired for the large frame that a connection is reading. A connection reads
-    /// one such frame at a time and releases all of its bytes with [`Self::release_frame`].
-    pub(crate) fn poll_acquire(&self, connection: u64, bytes: usize, cx: &mut Context<'_>) -> Poll<()> {
+    /// one such frame at a time and releases all of its bytes with [`Self::release_frame`]. The reserve grows to the size
+    /// of the whole `frame` if a listener has admitted one that does not fit.
+    pub(crate) fn poll_acquire(&self, connection: u64, bytes: usize, frame: usize, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_when(cx, |budget| {
             let take = |limit: usize| {
                 let within = |used: usize| used.checked_add(bytes).filter(|after| *after <= limit);
@@ -129,7 +130,7 @@ impl PublishBudget {
             // release their memory, and then it can continue.
             let reserve = budget.reserve_holder.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
             let has_reserve = reserve.is_ok() || reserve == Err(connection);
-            has_reserve && take(budget.hard_limit)
+            has_reserve && take(budget.hard_limit.max(budget.soft_limit.saturating_add(frame)))
         })
     }
 
@@ -178,8 +179,8 @@ mod tests {
         budget.charge(1);
         assert!(budget.poll_open(cx).is_pending());
         assert!(budget.poll_open(cx).is_pending()); // The waker is registered only once.
-        assert!(budget.poll_acquire(1, 30, cx).is_ready());
-        assert!(budget.poll_acquire(1, 1, cx).is_pending());
+        assert!(budget.poll_acquire(1, 30, 30, cx).is_ready());
+        assert!(budget.poll_acquire(1, 1, 30, cx).is_pending());
         assert_eq!(budget.used_bytes(), 100);
 
         budget.release_frame(1, 30);
@@ -200,7 +201,7 @@ mod tests {
             while completed < held.len() {
                 let before = (held, completed);
                 for (connection, held) in held.iter_mut().enumerate().filter(|(_, held)| **held < 30) {
-                    if budget.poll_acquire(connection as u64, 10, cx).is_ready() {
+                    if budget.poll_acquire(connection as u64, 10, 30, cx).is_ready() {
                         *held += 10;
                     }
                     assert!(budget.used_bytes() <= limit.max(50));
@@ -220,13 +221,13 @@ mod tests {
         let cx = &mut Context::from_waker(Waker::noop());
         let budget = PublishBudget::new(Some(100), 30);
         budget.charge(80);
-        assert!(budget.poll_acquire(1, 25, cx).is_pending());
+        assert!(budget.poll_acquire(1, 25, 30, cx).is_pending());
         budget.release(5);
         // Connection 1 asked first, so it keeps the reserve.
-        assert!(budget.poll_acquire(2, 20, cx).is_pending());
-        assert!(budget.poll_acquire(1, 25, cx).is_ready());
+        assert!(budget.poll_acquire(2, 20, 30, cx).is_pending());
+        assert!(budget.poll_acquire(1, 25, 30, cx).is_ready());
         budget.release_frame(1, 25);
-        assert!(budget.poll_acquire(2, 20, cx).is_ready());
+        assert!(budget.poll_acquire(2, 20, 30, cx).is_ready());
     }
 
     #[test]

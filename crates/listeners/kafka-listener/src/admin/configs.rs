@@ -336,11 +336,10 @@ async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, valida
             let topic = cx.shared.current_topic(&name).await?;
             check_not_internal(&topic)?;
             let shared = Arc::clone(&cx.shared);
-            let largest_batch = shared.largest_batch();
             let change = move |configs: &mut Configs| {
                 let before = configs.clone();
                 changes.apply(configs, TOPIC_CONFIGS)?;
-                topic_config::check_change(&before, configs, largest_batch)
+                topic_config::check_change(&before, configs)
             };
             if validates_only {
                 return change(&mut topic.log.configs.clone());

@@ -92,7 +92,7 @@ async fn create_one(
     for config in &wanted.configs {
         topic_config::set(&mut configs, TOPIC_CONFIGS, &config.name, config.value.as_deref())?;
     }
-    topic_config::check_change(&Configs::new(), &configs, cx.shared.largest_batch())?;
+    topic_config::check_change(&Configs::new(), &configs)?;
     let described = configs::of_new_topic(cx, &name, &configs).await?;
     if !validates_only {
         let shared = Arc::clone(&cx.shared);

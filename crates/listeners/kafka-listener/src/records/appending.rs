@@ -15,15 +15,20 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use kafka_protocol::protocol::StrBytes;
 use kafka_records::{Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, Original, to_entry};
+use pulsar_proto::PayloadBlock;
 use runtime::clock::since_start;
 use runtime::{HashSet, clock};
 
 use super::partition::{Failure, MAX_OPENING, Partition, PartitionKey};
+use super::sizes::MAX_EXPANSION;
 use super::{in_background, transactional};
 use crate::{Code, Cx, Refusal, Topic};
 
 /// The compressed batches of a larger request are converted in the background.
 const INLINE_COMPRESSED_BYTES: usize = 64 << 10;
+
+/// All batches of a larger request are converted in the background.
+const INLINE_BYTES: usize = 12 << 20;
 
 /// A smaller batch is not kept as an [`Original`], because converting it costs little.
 const MIN_ORIGINAL_BYTES: usize = 4 << 10;
@@ -149,13 +154,7 @@ impl Part {
         };
         let converting_since = (target.format == EntryFormat::Pulsar).then(since_start);
         let batch = Batch { header, body: &records[HEADER_BYTES..] };
-        let converted = to_entry(&batch, &options).and_then(|block| {
-            let is_split = config.split_above_bytes.is_some_and(|max| block.bytes().len() > max);
-            let is_plain = target.format == EntryFormat::Pulsar && target.codec.unwrap_or(header.codec) == Codec::None;
-            // The topic splits only Pulsar batches, and must not spend its thread on decompressing a large one.
-            let plain = EntryOptions { format: EntryFormat::Pulsar, codec: Some(Codec::None), ..options };
-            if is_split && !is_plain { to_entry(&batch, &plain) } else { Ok(block) }
-        });
+        let converted = target.entry_of(&batch, &options);
         let block = match converted {
             Ok(block) => block,
             Err(error @ BatchError::TooLarge { .. }) => return Err(error),
@@ -212,6 +211,22 @@ impl Stage {
 }
 
 impl Target {
+    /// A batch that is too large for one entry, as it is or decompressed, becomes an uncompressed Pulsar batch. The
+    /// topic splits no other, because it must not spend its thread on decompressing.
+    fn entry_of(&self, batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<PayloadBlock, BatchError> {
+        let is_plain = self.format == EntryFormat::Pulsar && self.codec.unwrap_or(batch.header.codec) == Codec::None;
+        let Some(max_bytes) = self.topic.config.split_above_bytes.filter(|_| !is_plain) else {
+            return to_entry(batch, options);
+        };
+        let limit_bytes = options.limit_bytes.min(MAX_EXPANSION * max_bytes);
+        match to_entry(batch, &EntryOptions { limit_bytes, ..*options }) {
+            Ok(block) if block.bytes().len() > max_bytes => {}
+            Err(BatchError::TooLarge { .. }) if limit_bytes < options.limit_bytes => {}
+            whole => return whole,
+        }
+        to_entry(batch, &EntryOptions { format: EntryFormat::Pulsar, codec: Some(Codec::None), ..*options })
+    }
+
     /// Whether consumers are connected that can take a batch of this size as it was sent.
     fn wants_original(&self, bytes: usize) -> bool {
         bytes >= MIN_ORIGINAL_BYTES

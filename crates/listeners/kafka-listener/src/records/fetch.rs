@@ -410,7 +410,7 @@ impl Reader {
         let (fetch, options) = (Fetch { offset, max_bytes, isolation: request.isolation }, request.options);
         // Without this, all connections that look at the budget before their reads end would take the same memory.
         let account = request.cx.shared.areas.records.partitions.read_account(request.cx.broker());
-        let reserved = Held::new(account, open.partition.read_bytes.load(Relaxed));
+        let reserved = Held::new(account, open.partition.read_bytes.load(Relaxed).max(open.joining_bytes));
         let reading = Box::pin(async move {
             let _reserved = reserved;
             let result = open.read(fetch, options).await;
@@ -458,7 +458,8 @@ impl Slot {
         counters.bytes_out.fetch_add(read.bytes as u64, Relaxed);
         counters.messages_out.fetch_add(read.messages, Relaxed);
         counters.entries_out.fetch_add(read.batches.len() as u64, Relaxed);
-        // A read gets nowhere if a dispatch rate was exceeded meanwhile. It is repeated once, so that nothing can spin.
+        // A read gets nowhere if a dispatch rate was exceeded meanwhile, or if it needs more memory. It is repeated
+        // once, so that nothing can spin.
         self.is_done = std::mem::replace(&mut self.was_empty, read.batches.is_empty()) && self.was_empty;
         self.offset = read.next_offset as i64;
         self.bytes += read.bytes;

@@ -100,8 +100,9 @@ pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Rep
     let producing = state.areas.records.producing.get_or_insert_with(|| Box::new(Producing::new(broker.new_outbox())));
     producing.push(call, request, state.shared.settings.request_timeout, throttle);
     if let Some(request) = producing.requests.back_mut().filter(|_| is_oversized) {
-        let failure =
-            Failure::new(Code::MessageTooLarge, "the request is too large for the broker: raise its --memory-limit");
+        let limit = state.shared.largest_produce_bytes();
+        let message = format!("a request can have at most {limit} bytes: raise the broker's --memory-limit for more");
+        let failure = Failure::new(Code::MessageTooLarge, message);
         request.parts.iter_mut().for_each(|part| part.stage = Stage::failed(failure.clone()));
     }
     Reply::Poll(poll_oldest)

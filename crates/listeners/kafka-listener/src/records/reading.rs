@@ -25,11 +25,16 @@ use crate::{Client, Code, Cx, Refusal, Shared, metrics};
 /// Entries that decompress to more than this together are converted in the background.
 const INLINE_CODEC_BYTES: usize = 128 << 10;
 
+/// Joining chunks may take this much memory without waiting for it.
+const UNRESERVED_JOIN_BYTES: usize = 8 << 20;
+
 /// A partition that is open for reading.
 pub(super) struct OpenLog {
     pub(super) log: LogHandle,
     pub(super) partition: Arc<Partition>,
     pub(super) shard: usize,
+    /// The memory that must be reserved for the next read, because the last one has stopped before a chunked message.
+    pub(super) joining_bytes: usize,
     /// The client, if the partition is one of `__consumer_offsets`.
     monitor: Option<Arc<Client>>,
     _listed: Arc<super::readers::Reader>,
@@ -69,14 +74,18 @@ impl OpenLog {
         let is_offsets = is_system_log(&partition.name) && partition.name.local_name().starts_with(OFFSETS_TOPIC);
         let monitor = is_offsets.then(|| Arc::clone(&cx.client));
         let _listed = partition.clients.add(cx);
-        OpenLog { _listed, shard: cx.broker().shard_with(log.mailbox()).unwrap_or_default(), log, partition, monitor }
+        OpenLog { _listed, shard: cx.broker().shard_with(log.mailbox()).unwrap_or_default(), log, partition, monitor, joining_bytes: 0 }
     }
 
-    /// Reads about `fetch.max_bytes`, and at least one batch if the log has anything at or after the offset.
+    /// Reads about `fetch.max_bytes`, and at least one batch if the log has anything at or after the offset. It
+    /// reads nothing if it sets [`Self::joining_bytes`].
     pub(super) async fn read(&mut self, fetch: Fetch, options: ReadOptions) -> Result<Read, FetchError> {
-        let mut offset = fetch.offset;
+        let (mut offset, reserved_bytes) = (fetch.offset, std::mem::take(&mut self.joining_bytes));
         let mut read = loop {
-            let read = self.read_once(Fetch { offset, ..fetch }, options).await?;
+            let read = self.read_once(Fetch { offset, ..fetch }, options, reserved_bytes).await?;
+            if self.joining_bytes > 0 {
+                return Ok(Read { next_offset: fetch.offset, ..read });
+            }
             // Not every client gets past a cover at offset 0, so a read from there goes on to the first record.
             if !read.batches.is_empty() || fetch.offset > 0 || read.next_offset == offset {
                 break read;
@@ -90,7 +99,7 @@ impl OpenLog {
         Ok(read)
     }
 
-    async fn read_once(&mut self, fetch: Fetch, options: ReadOptions) -> Result<Read, FetchError> {
+    async fn read_once(&mut self, fetch: Fetch, options: ReadOptions, reserved_bytes: usize) -> Result<Read, FetchError> {
         let started = since_start();
         let fetched = self.log.fetch(fetch).await?;
         metrics::record_read(since_start() - started);
@@ -114,6 +123,12 @@ impl OpenLog {
             read = in_background(rewrite).await.ok_or(FetchError::Moved)?;
         }
         if let Some((entry, message)) = last_chunk {
+            // The joined chunks and their batch exist at the same time.
+            let needed_bytes = 2 * message.bytes().min(options.limit_bytes);
+            if needed_bytes > reserved_bytes.max(UNRESERVED_JOIN_BYTES) {
+                self.joining_bytes = needed_bytes;
+                return Ok(read);
+            }
             read.next_offset = entry.next_offset();
             let prefixes = Prefixes::of(std::slice::from_ref(&entry), &self.partition.translator).await?;
             let options = prefixes.options(&entry, &options);
@@ -310,5 +325,5 @@ pub(crate) async fn joined_batch(
     let chunks = read_chunks(log, last, message.count(), options.limit_bytes, |entry| message.index_of(entry)).await?;
     let Some(chunks) = chunks else { return Ok(None) };
     let offset = last.first_offset;
-    in_background(move || join_chunks(&chunks, offset, &options)).await.ok_or(FetchError::Moved)
+    in_background(move || join_chunks(chunks, offset, &options)).await.ok_or(FetchError::Moved)
 }

@@ -5,18 +5,18 @@ use crate::connection::MAX_REQUEST_BYTES;
 use crate::topic_config::TopicConfig;
 
 /// A batch may decompress to this many times its limit.
-const MAX_EXPANSION: usize = 4;
-
-/// The room in a request for everything but its batch.
-const REQUEST_HEAD_BYTES: usize = 4 << 10;
+pub(super) const MAX_EXPANSION: usize = 4;
 
 impl Shared {
-    /// The highest `max.message.bytes` that the memory limit allows. Kafka's own limit on requests refuses no config.
-    pub(crate) fn largest_batch(&self) -> usize {
-        match self.network.largest_frame() {
-            MAX_REQUEST_BYTES.. => usize::MAX,
-            frame => frame.saturating_sub(REQUEST_HEAD_BYTES).max(self.broker.config().max_message_bytes),
-        }
+    /// The limit for a Produce request. Like Kafka's `socket.request.max.bytes`, it holds whatever a topic allows.
+    pub(crate) fn largest_produce_bytes(&self) -> usize {
+        let affordable = self.broker.config().max_publish_buffer_bytes / 5 * 3;
+        affordable.max(self.network.largest_frame()).min(MAX_REQUEST_BYTES)
+    }
+
+    /// What a batch may decompress to if it is stored as one entry.
+    fn entry_limit_bytes(&self) -> usize {
+        MAX_EXPANSION * self.broker.config().max_message_bytes
     }
 
     /// What a batch for this topic may decompress to.
@@ -28,12 +28,12 @@ impl Shared {
     /// which may have been lowered since.
     pub(super) fn fetch_limit_bytes(&self) -> usize {
         // The chunks of a record have metadata too.
-        (2 * self.expanded(0)).max(self.expanded(usize::MAX) / 2 * 3)
+        (2 * self.entry_limit_bytes()).max(self.expanded(usize::MAX) / 2 * 3)
     }
 
     fn expanded(&self, batch_bytes: usize) -> usize {
-        let affordable = 2 * self.largest_batch().min(MAX_REQUEST_BYTES);
-        let usual = MAX_EXPANSION * self.broker.config().max_message_bytes;
-        batch_bytes.saturating_mul(MAX_EXPANSION).min(affordable).max(usual)
+        // The metadata of a record takes more room in Pulsar's format.
+        let affordable = self.largest_produce_bytes() / 8 * 9;
+        batch_bytes.saturating_mul(MAX_EXPANSION).min(affordable).max(self.entry_limit_bytes())
     }
 }

@@ -11,6 +11,9 @@ use crate::frame_progress::FrameProgress;
 use crate::framing::{FrameTooLarge, Framing};
 use crate::input::Input;
 
+/// The block of a larger frame is freed with the frame. Otherwise the connection would keep it, outside the budget.
+const MAX_REUSED_BYTES: usize = 4 << 20;
+
 /// What a connection is prepared to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Intake {
@@ -68,8 +71,12 @@ impl<F: Framing> Transport<F> {
     /// # Errors
     /// The frame is larger than `max_bytes` or than [`Network::largest_frame`](crate::Network::largest_frame).
     pub fn next_frame(&mut self, max_bytes: usize) -> Result<Option<Bytes>, FrameTooLarge> {
+        self.next_frame_up_to(max_bytes.min(self.network.largest_frame()))
+    }
+
+    /// Like [`Self::next_frame`], with `max_bytes` as the only limit. One frame at a time may then exceed the budget.
+    pub fn next_frame_up_to(&mut self, max_bytes: usize) -> Result<Option<Bytes>, FrameTooLarge> {
         let Some(bytes) = self.front_frame_len() else { return Ok(None) };
-        let max_bytes = max_bytes.min(self.network.largest_frame());
         if bytes > max_bytes {
             return Err(FrameTooLarge { bytes, max_bytes });
         }
@@ -77,6 +84,9 @@ impl<F: Framing> Transport<F> {
             return Ok(None);
         }
         let frame = self.input().split_to(bytes).freeze();
+        if bytes > MAX_REUSED_BYTES {
+            *self.input() = BytesMut::from(&self.input()[..]);
+        }
         self.finish_frame();
         Ok(Some(frame))
     }
@@ -206,7 +216,8 @@ impl<F: Framing> Transport<F> {
         let Some(wanted) = self.reading.input.large_frame_bytes().filter(|wanted| *wanted > reserved) else {
             return Poll::Ready(());
         };
-        ready!(self.network.budget().poll_acquire(self.outbox.id(), wanted - reserved, cx));
+        let frame = self.front_frame_len().unwrap_or(wanted);
+        ready!(self.network.budget().poll_acquire(self.outbox.id(), wanted - reserved, frame, cx));
         self.reading.reserved = wanted;
         Poll::Ready(())
     }
