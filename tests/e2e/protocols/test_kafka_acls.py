@@ -17,7 +17,7 @@ from confluent_kafka.admin import (
 )
 from hulse import until
 from kafka_groups_wire import commit_from_outside
-from kafka_records_wire import batch
+from kafka_records_wire import LATEST, batch
 from kafka_support import SECONDS, consume, error_code, kafka, produce, result
 from test_authentication import token
 from test_kafka import guarded, plain
@@ -147,6 +147,18 @@ def test_a_denial_overrides_grants_in_every_protocol_and_on_open_connections(gua
     client = pulsar.Client(server.url, pulsar.AuthenticationToken(token("joe")))
     with contextlib.closing(client), pytest.raises(pulsar.AuthorizationError):
         client.subscribe("secret-partition-0", "s")
+
+
+def test_denying_describe_hides_a_topic_and_its_offsets_but_stops_no_other_use(guarded):
+    server = guarded()
+    server.create_topic("t", **plain("admin"))
+    add(server, "allow joe all topic t", "deny joe describe topic t")
+    wire, joe = Flexible(server, "joe"), server.admin(**plain("joe"))
+    assert (wire.produce("t", batch(b"x")), wire.read_all("t")) == ((0, 0), [(0, b"x")])
+    assert (commit_from_outside(wire, "g", "t", [1]), wire.delete_records("t", 1)) == (0, (0, 1))
+    assert error_code(joe.create_partitions([NewPartitions("t", 2)])) == 0
+    assert (wire.list_offset("t", LATEST)[0], error_code(joe.delete_topics(["t"]))) == (TOPIC, TOPIC)
+    assert (committed(joe), joe.list_topics(timeout=SECONDS).topics) == ({}, {})
 
 
 def test_describe_creates_nothing_and_the_cluster_is_one_namespace(guarded):

@@ -147,8 +147,6 @@ class Side:
             who = choose(["User:user", "User:user", "User:*"]), choose(["*", "*", "127.0.0.1", "127.0.0.2"])
             acl = (kind, *resource, *who, choose(OPERATIONS[kind]), choose(["allow", "allow", "allow", "deny"]))
             acl = choose([acl, acl, acl, choose(sorted(acls | {acl}))])
-            if (acl[0], *acl[-2:]) == ("topic", "describe", "deny"):
-                continue  # The manual lists this difference.
             exactly = AclBindingFilter(*acl)
             result(self.admin.delete_acls([exactly]) if acl in acls else self.admin.create_acls([AclBinding(*acl)]))
             acls ^= {acl}

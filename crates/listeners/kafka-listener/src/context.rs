@@ -13,6 +13,8 @@ use crate::{Code, Node, Refusal, Shared, Topic};
 
 /// The permission to know that a topic exists, where it is served and how it is configured.
 pub(crate) const DESCRIBE: Permission = Permission::Topic(TopicOperation::Lookup);
+pub(crate) const PRODUCE: Permission = Permission::Topic(TopicOperation::Produce);
+pub(crate) const CONSUME: Permission = Permission::Topic(TopicOperation::Consume);
 
 /// The context of one request.
 #[derive(Clone)]
@@ -118,21 +120,35 @@ impl Cx {
         names::to_kafka(&topic.partitioned_topic(), self.client.namespaces())
     }
 
-    /// Like [`Self::topic_name`], for a topic that the client may describe.
-    pub(crate) async fn visible_topic_name(&self, name: &str) -> Result<TopicName, Refusal> {
+    /// Succeeds if a request that needs `purpose` may tell the client whether the topic exists. As in Kafka, that
+    /// permission is enough even where Describe is denied. The caller must still check it.
+    async fn check_visible(&self, topic: &TopicName, purpose: Permission) -> Result<(), Refusal> {
+        if purpose != DESCRIBE && self.may(purpose, Resource::Topic(topic)).await? {
+            return Ok(());
+        }
+        self.authorize(DESCRIBE, Resource::Topic(topic), Code::TopicAuthorizationFailed).await
+    }
+
+    /// Like [`Self::topic_name`], for a topic that is [visible](Self::check_visible).
+    pub(crate) async fn visible_topic_name(&self, name: &str, purpose: Permission) -> Result<TopicName, Refusal> {
         let name = self.topic_name(name)?;
-        self.authorize(DESCRIBE, Resource::Topic(&name), Code::TopicAuthorizationFailed).await?;
+        self.check_visible(&name, purpose).await?;
         Ok(name)
     }
 
     /// Returns an existing topic that the client may describe.
     pub(crate) async fn topic(&self, name: &str) -> Result<Arc<Topic>, Refusal> {
-        self.shared.topic(&self.visible_topic_name(name).await?).await
+        self.topic_for(name, DESCRIBE).await
     }
 
-    pub(crate) async fn topic_by_id(&self, id: Uuid) -> Result<Arc<Topic>, Refusal> {
+    /// Returns an existing topic that is [visible](Self::check_visible).
+    pub(crate) async fn topic_for(&self, name: &str, purpose: Permission) -> Result<Arc<Topic>, Refusal> {
+        self.shared.topic(&self.visible_topic_name(name, purpose).await?).await
+    }
+
+    pub(crate) async fn topic_by_id(&self, id: Uuid, purpose: Permission) -> Result<Arc<Topic>, Refusal> {
         let topic = self.shared.topic_by_id(id).await?;
-        self.authorize(DESCRIBE, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
+        self.check_visible(&topic.name, purpose).await?;
         Ok(topic)
     }
 

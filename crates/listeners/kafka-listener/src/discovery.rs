@@ -140,7 +140,7 @@ async fn describe_topic(cx: &Cx, request: &MetadataRequest, wanted: &MetadataReq
     let name = wanted.name.as_ref().filter(|name| !name.is_empty() || wanted.topic_id.is_nil());
     let found = match name {
         Some(name) => find_or_create(cx, name, request.allow_auto_topic_creation).await,
-        None => cx.topic_by_id(wanted.topic_id).await,
+        None => cx.topic_by_id(wanted.topic_id, DESCRIBE).await,
     };
     let mut described = MetadataResponseTopic::default().with_name(name.cloned()).with_topic_id(wanted.topic_id);
     if cx.version < 12 {
@@ -167,7 +167,7 @@ async fn describe_topic(cx: &Cx, request: &MetadataRequest, wanted: &MetadataReq
 }
 
 async fn find_or_create(cx: &Cx, name: &str, may_create: bool) -> Result<Arc<Topic>, Refusal> {
-    let name = cx.visible_topic_name(name).await?;
+    let name = cx.visible_topic_name(name, DESCRIBE).await?;
     let missing = match cx.shared.current_topic(&name).await {
         Err(missing) if missing.code == Code::UnknownTopicOrPartition && may_create => missing,
         found => return found,

@@ -19,6 +19,7 @@ use kafka_protocol::messages::{
 use super::configs::{self, Described};
 use super::{invalid_request, outcome, remove_repeated, to_completion};
 use crate::area::serve_async;
+use crate::context::DESCRIBE;
 use crate::topic_config::{self, Configs, TOPIC_CONFIGS};
 use crate::{Body, Call, Code, ConnectionState, Cx, Refusal, Reply, Topic, names, text};
 
@@ -122,13 +123,14 @@ pub(super) async fn delete(cx: Cx, request: DeleteTopicsRequest) -> DeleteTopics
             None => cx.audit("DeleteTopics", topic_id.to_string()),
         };
         let deleted = async {
+            let permission = Permission::Namespace(NamespaceOperation::DeleteTopic);
             let topic = match &name {
-                Some(name) => current_topic(&cx, name).await?,
-                None => cx.topic_by_id(topic_id).await?,
+                // Kafka requires Describe too, but only with a name.
+                Some(name) => current_topic(&cx, name, DESCRIBE).await?,
+                None => cx.topic_by_id(topic_id, permission).await?,
             };
             result.name.get_or_insert_with(|| messages::TopicName(text(cx.kafka_name(&topic.name))));
             (result.topic_id, audit.path) = (topic.id, topic.name.to_string());
-            let permission = Permission::Namespace(NamespaceOperation::DeleteTopic);
             cx.authorize(permission, Resource::Topic(&topic.name), DENIED).await?;
             check_not_internal(&topic)?;
             let shared = Arc::clone(&cx.shared);
@@ -158,8 +160,8 @@ pub(super) async fn add_partitions(cx: Cx, mut request: CreatePartitionsRequest)
 }
 
 async fn grow(cx: &Cx, wanted: &CreatePartitionsTopic, validates_only: bool) -> Result<(), Refusal> {
-    let topic = current_topic(cx, &wanted.name).await?;
     let permission = Permission::TopicPolicy(PolicyName::Partition, Access::Write);
+    let topic = current_topic(cx, &wanted.name, permission).await?;
     cx.authorize(permission, Resource::Topic(&topic.name), DENIED).await?;
     check_not_internal(&topic)?;
     let (now, count) = (topic.partitions, u32::try_from(wanted.count).unwrap_or(0));
@@ -184,8 +186,8 @@ async fn grow(cx: &Cx, wanted: &CreatePartitionsTopic, validates_only: bool) -> 
     .await
 }
 
-async fn current_topic(cx: &Cx, name: &str) -> Result<Arc<Topic>, Refusal> {
-    cx.shared.current_topic(&cx.visible_topic_name(name).await?).await
+async fn current_topic(cx: &Cx, name: &str, purpose: Permission) -> Result<Arc<Topic>, Refusal> {
+    cx.shared.current_topic(&cx.visible_topic_name(name, purpose).await?).await
 }
 
 pub(super) fn check_not_internal(topic: &Topic) -> Result<(), Refusal> {

@@ -10,17 +10,14 @@
 
 use std::collections::BTreeSet;
 
-use authorization::{Permission, TopicOperation};
 use broker::api::{Resource, TopicName};
 use kafka_groups::{Answer, Call, GroupError, MAX_STRING_BYTES, Resolved, Topic};
 use policies::acls::{Kind, Operation};
 
 use super::{Group, mismatch, retriable};
-use crate::context::DESCRIBE;
+use crate::context::{CONSUME, DESCRIBE};
 use crate::rights::Admission;
 use crate::{Code, Cx, Refusal};
-
-const CONSUME: Permission = Permission::Topic(TopicOperation::Consume);
 
 /// The most topics that a member may subscribe to.
 const MAX_TOPICS: usize = 10_000;
@@ -62,6 +59,11 @@ impl Group<'_> {
     pub(super) async fn may_monitor(&self, topic: &TopicName) -> Result<bool, Refusal> {
         Ok(self.admission == Admission::Explicit
             && self.cx.may(DESCRIBE, Resource::Topic(topic)).await.map_err(retriable)?)
+    }
+
+    /// Returns whether an ACL denies Describe on a topic. That hides its offsets even from those who may commit them.
+    pub(super) async fn is_hidden(&self, topic: &TopicName) -> Result<bool, Refusal> {
+        Ok(self.cx.permission_acl(DESCRIBE, Resource::Topic(topic)).await.map_err(retriable)? == Some(false))
     }
 
     /// Succeeds if the group has no topics, or the client may consume one of them.

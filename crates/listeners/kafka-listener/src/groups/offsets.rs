@@ -314,6 +314,7 @@ impl Group<'_> {
         for (name, indexes) in merged {
             let topic = match self.cx.topic_name(name) {
                 Ok(topic) if self.may_monitor(&topic).await? => Ok(topic),
+                Ok(topic) if self.is_hidden(&topic).await? => Err(Code::TopicAuthorizationFailed),
                 Ok(_) | Err(_) => self.permitted(name).await?,
             };
             bytes += indexes.len() * (FETCHED_BYTES + topic.as_ref().map_or(0, |topic| topic.as_str().len()));
@@ -353,7 +354,7 @@ impl Group<'_> {
         let mut response = Vec::new();
         for (name, offsets) in topics {
             let Ok(topic) = TopicName::parse(&name) else { continue };
-            if !self.may_monitor(&topic).await? && !self.may_consume(&topic).await? {
+            if !self.may_monitor(&topic).await? && (self.is_hidden(&topic).await? || !self.may_consume(&topic).await?) {
                 continue;
             }
             let mut fetched = self.current(&topic, offsets, requires_stable).await?;

@@ -22,6 +22,7 @@ use runtime::{HashSet, clock};
 use super::partition::{Failure, MAX_OPENING, Partition, PartitionKey};
 use super::sizes::MAX_EXPANSION;
 use super::{in_background, transactional};
+use crate::context::PRODUCE;
 use crate::{Code, Cx, Refusal, Topic};
 
 /// The compressed batches of a larger request are converted in the background.
@@ -238,7 +239,7 @@ impl Target {
 
     async fn open(request: &Preparation, key: &PartitionKey, id: u64) -> Result<Target, Failure> {
         let cx = &request.cx;
-        let (topic, name) = key.resolve(cx).await?;
+        let (topic, name) = key.resolve(cx, PRODUCE).await?;
         if topic.is_internal() {
             return Err(Failure::new(Code::InvalidTopicException, "only brokers write to an internal topic"));
         }

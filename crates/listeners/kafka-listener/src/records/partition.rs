@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use authorization::Permission;
 use broker::api::{Broker, Outbox, TopicName, Translator};
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
@@ -127,10 +128,10 @@ impl PartitionKey {
     }
 
     /// Returns the topic and the name of the partition, if they exist and the client may know that.
-    pub(super) async fn resolve(&self, cx: &Cx) -> Result<(Arc<Topic>, TopicName), Refusal> {
+    pub(super) async fn resolve(&self, cx: &Cx, purpose: Permission) -> Result<(Arc<Topic>, TopicName), Refusal> {
         let topic = match &self.topic {
-            TopicKey::Name(name) => cx.topic(name).await?,
-            TopicKey::Id(id) => cx.topic_by_id(*id).await?,
+            TopicKey::Name(name) => cx.topic_for(name, purpose).await?,
+            TopicKey::Id(id) => cx.topic_by_id(*id, purpose).await?,
         };
         let name = topic.partition(self.index)?;
         Ok((topic, name))

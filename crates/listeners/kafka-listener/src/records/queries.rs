@@ -24,7 +24,7 @@ use super::fetch::isolation;
 use super::read_options;
 use super::reading::{OpenLog, open_refusal};
 use super::time_search::{Found, TimeSearch};
-use crate::context::DESCRIBE;
+use crate::context::{CONSUME, DESCRIBE};
 use crate::{Code, Cx, Refusal};
 
 /// The timestamps of ListOffsets that stand for something else.
@@ -37,7 +37,6 @@ const LATEST_TIERED: i64 = -5;
 /// The partitions of a request that are worked on at the same time. A search by time holds one read for each.
 const MAX_CONCURRENT: usize = 8;
 
-const CONSUME: Permission = Permission::Topic(TopicOperation::Consume);
 const TRIM: Permission = Permission::Topic(TopicOperation::TrimTopic);
 
 pub(super) async fn list_offsets(cx: Cx, request: ListOffsetsRequest) -> ListOffsetsResponse {
@@ -145,7 +144,7 @@ pub(super) async fn delete_records(cx: Cx, request: DeleteRecordsRequest) -> Del
 }
 
 async fn delete(cx: &Cx, name: &StrBytes, index: i32, offset: i64) -> Result<u64, Refusal> {
-    let topic = cx.topic(name).await?;
+    let topic = cx.topic_for(name, TRIM).await?;
     if topic.is_internal() {
         return Err(Refusal::new(Code::InvalidTopicException, "the records of an internal topic cannot be deleted"));
     }
@@ -201,7 +200,7 @@ fn describe(producer: &broker::api::ProducerState) -> ProducerState {
 
 /// Opens a partition on whose topic the client has `permission`. The caller must give it no message.
 async fn open(cx: &Cx, name: &StrBytes, index: i32, permission: Permission) -> Result<OpenLog, Refusal> {
-    let topic = cx.topic(name).await?;
+    let topic = cx.topic_for(name, permission).await?;
     cx.authorize(permission, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
     let name = topic.partition(index)?;
     let log = cx.broker().internal_session().open_log(&name).await.map_err(|error| open_refusal(error.into()))?;

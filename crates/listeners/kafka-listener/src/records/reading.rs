@@ -19,6 +19,7 @@ use super::cache::CacheKey;
 use super::in_background;
 use super::partition::{Failure, Partition, PartitionKey};
 use super::prefixes::Prefixes;
+use crate::context::CONSUME;
 use crate::groups::OFFSETS_TOPIC;
 use crate::{Client, Code, Cx, Refusal, Shared, metrics};
 
@@ -60,7 +61,7 @@ pub(crate) fn read_options(shared: &Shared, reads_zstd: bool) -> ReadOptions {
 impl OpenLog {
     /// Opens a partition that the client may consume.
     pub(super) async fn open(cx: &Cx, key: &PartitionKey) -> Result<OpenLog, Failure> {
-        let (topic, name) = key.resolve(cx).await?;
+        let (topic, name) = key.resolve(cx, CONSUME).await?;
         let log = match cx.client.session.open_log(&name).await {
             Ok(log) => log,
             Err(error) => return Err(Failure::with_leader(open_refusal(error.into()), cx, &name).await),

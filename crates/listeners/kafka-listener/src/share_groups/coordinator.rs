@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use authorization::{Permission, TopicOperation};
 use broker::api::{BrokerErrorKind, Charge, NamespaceName, Purpose, Resource, TopicName};
 use kafka_groups::Listing;
 use kafka_protocol::messages::{
@@ -22,12 +21,11 @@ use super::check_id;
 use super::config::GroupConfig;
 use super::membership::{AssignedTopic, HeartbeatError, JOIN_EPOCH, LEAVE_EPOCH, MAX_MEMBERS, Membership, Profile};
 use super::partition::CONSUMER_NAME;
-use crate::context::DESCRIBE;
+use crate::context::{CONSUME, DESCRIBE};
 use crate::groups::{Tenure, check_group_id};
 use crate::rights::Admission;
 use crate::{Code, Cx, Refusal, text};
 
-const CONSUME: Permission = Permission::Topic(TopicOperation::Consume);
 
 /// The most topics of a member, and of a group.
 const MAX_TOPICS: usize = 1000;

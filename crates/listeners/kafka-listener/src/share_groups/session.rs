@@ -28,6 +28,7 @@ use super::outcome;
 use super::partition::{Holder, Receipt, not_locked};
 use super::reading::{Records, read};
 use super::window::{Allowance, MAX_LOCKS, Verdict};
+use crate::context::CONSUME;
 use crate::quotas::Direction;
 use crate::records::Held;
 use crate::{Body, Call, Code, ConnectionState, Cx, Refusal, Reply};
@@ -385,7 +386,7 @@ impl OpenPartition {
         group: &Arc<str>,
         config: GroupConfig,
     ) -> Result<Self, Refusal> {
-        let (topic, session) = (cx.topic_by_id(topic).await?.partition(index)?, &cx.client.session);
+        let (topic, session) = (cx.topic_by_id(topic, CONSUME).await?.partition(index)?, &cx.client.session);
         let grant =
             session.grant(Access::Consume { topic: topic.clone(), subscription: Some(group.to_string()) }).await?;
         let log = session.open_log(&topic).await?;

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use authorization::{Permission, TopicOperation};
 use broker::api::{Resource, TopicName, is_system};
 use kafka_protocol::messages::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
@@ -22,7 +21,7 @@ use runtime::clock::unix_ms;
 
 use super::machine::{Command, Reply};
 use super::{ask, caller_of, log_of, own_logs, send, unavailable};
-use crate::context::DESCRIBE;
+use crate::context::{DESCRIBE, PRODUCE};
 use crate::rights::Admission;
 use crate::{Code, Cx, Refusal, Topic, text};
 
@@ -222,9 +221,8 @@ async fn inspect<T: Send + 'static>(
 /// Returns a topic to which the client may write messages, and so also markers.
 async fn writable_topic(cx: &Cx, name: &str) -> Result<Arc<Topic>, Refusal> {
     let writable = async {
-        let topic = cx.topic(name).await?;
-        let produce = Permission::Topic(TopicOperation::Produce);
-        cx.authorize(produce, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
+        let topic = cx.topic_for(name, PRODUCE).await?;
+        cx.authorize(PRODUCE, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
         if is_system(&topic.name) || !topic.name.is_persistent() {
             return Err(Refusal::new(Code::InvalidTopicException, "the topic takes part in no transactions"));
         }
