@@ -54,7 +54,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("scalable", &["pulsar-proto", "broker-types"]),
     ("tenancy", &["pulsar-proto", "metadata", "managed-ledger", "policies", "rate-limit", "broker-types"]),
     ("packages", &["pulsar-proto", "bookkeeper-proto", "metadata", "ledger", "broker-types", "tenancy"]),
-    ("schemas", &["bookkeeper-proto", "pulsar-proto", "metadata", "ledger", "broker-types", "tenancy"]),
+    ("kafka-records", &["checksum", "pulsar-proto"]),
+    ("schemas", &["bookkeeper-proto", "pulsar-proto", "kafka-records", "metadata", "ledger", "broker-types", "tenancy"]),
     (
         "topics",
         &[
@@ -104,7 +105,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("peers", &["tls", "pulsar-proto", "metadata", "broker", "client"]),
     ("network", &["proxy-protocol", "tls", "connection-limit", "rate-limit", "authorization", "broker", "peers"]),
-    ("kafka-records", &["checksum", "pulsar-proto"]),
     (
         "gateway",
         &["rate-limit", "pulsar-proto", "client", "authentication", "authorization", "broker", "kafka-records"],

@@ -38,6 +38,6 @@ pub use codec::Codec;
 pub use error::BatchError;
 pub use original::Original;
 pub use to_batch::{Converted, OffsetRange, ReadOptions, cover, producer_id_of, to_batch, visit_timestamps};
-pub use to_entry::{EntryFormat, EntryOptions, to_entry};
+pub use to_entry::{EntryFormat, EntryOptions, to_entry, to_messages};
 pub use value_prefix::ValuePrefix;
 pub use writer::BatchWriter;

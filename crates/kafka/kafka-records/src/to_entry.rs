@@ -6,6 +6,7 @@
 use std::str::{FromStr, from_utf8};
 
 use base64::Engine as _;
+use bytes::Bytes;
 use pulsar_proto::frame::CHECKSUM_MAGIC;
 use pulsar_proto::{PayloadBlock, TxnId};
 
@@ -118,6 +119,20 @@ pub fn to_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<Payload
         block.extend_from_slice(&compressed);
     }
     Ok(finish_block(block))
+}
+
+/// Converts a payload in [`EntryFormat::Kafka`] with `count` records to an uncompressed Pulsar batch.
+pub fn to_messages(mut rest: &[u8], count: u32, limit_bytes: usize) -> Option<Bytes> {
+    let (mut converted, mut missing) = (Vec::new(), count);
+    while !rest.is_empty() {
+        let batch;
+        (batch, rest) = Batch::parse(rest).ok()?;
+        missing = missing.checked_sub(batch.header.count)?;
+        let limit_bytes = limit_bytes.checked_sub(converted.len())?;
+        let options = EntryOptions { codec: Some(Codec::None), limit_bytes, ..EntryOptions::default() };
+        converted.extend_from_slice(&to_entry(&batch, &options).ok()?.payload().ok()?);
+    }
+    (missing == 0).then(|| converted.into())
 }
 
 /// The bytes of the size in front of metadata.

@@ -3,7 +3,7 @@
 pub(crate) mod copying;
 
 use bytes::Bytes;
-use kafka_records::{Batch, Codec, EntryOptions, to_entry};
+use kafka_records::to_messages;
 use prost::Message as _;
 use pulsar_proto::batch::{BatchReader, BatchedMessage};
 use pulsar_proto::compression::{DecompressError, decompress};
@@ -164,7 +164,7 @@ impl Stored {
         // Any producer can set the property, so it counts only if the payload is what it says.
         if metadata.num_messages_in_batch.is_some()
             && metadata.properties.iter().any(|property| property.key == "entry.format" && property.value == "kafka")
-            && let Some(batch) = from_kafka(&self.payload, batch_size, limit_bytes)
+            && let Some(batch) = to_messages(&self.payload, batch_size, limit_bytes)
         {
             return Ok(batch);
         }
@@ -215,23 +215,9 @@ fn undecoded(mut message: Message, reason: &'static str) -> Message {
     message
 }
 
-/// Converts Kafka batches with `count` records in all to one Pulsar batch.
-fn from_kafka(mut rest: &[u8], count: u32, limit_bytes: usize) -> Option<Bytes> {
-    let (mut converted, mut missing) = (Vec::new(), count);
-    while !rest.is_empty() {
-        let batch;
-        (batch, rest) = Batch::parse(rest).ok()?;
-        missing = missing.checked_sub(batch.header.count)?;
-        let limit_bytes = limit_bytes.checked_sub(converted.len())?;
-        let options = EntryOptions { codec: Some(Codec::None), limit_bytes, ..EntryOptions::default() };
-        converted.extend_from_slice(&to_entry(&batch, &options).ok()?.payload().ok()?);
-    }
-    (missing == 0).then(|| converted.into())
-}
-
 #[cfg(test)]
 mod tests {
-    use kafka_records::{BatchWriter, EntryFormat, Header};
+    use kafka_records::{Batch, BatchWriter, Codec, EntryFormat, EntryOptions, Header, to_entry};
     use proptest::prelude::*;
     use pulsar_proto::batch::BatchBuilder;
     use pulsar_proto::compression::compress;
