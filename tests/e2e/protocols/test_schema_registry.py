@@ -38,6 +38,7 @@ ROOT = "/schema-registry/public/default"
 TOPIC_SCHEMA = "/admin/v2/schemas/public/default/t/schema"
 VALUE = SerializationContext("t", MessageField.VALUE)
 TEA = {"id": 42, "item": "tea"}
+SMALL = {"maxMessageSize": 100_000}
 
 
 def record(*fields, name="Order"):
@@ -77,10 +78,10 @@ class Native(pulsar.schema.Schema):
 
 
 @pytest.fixture
-def server(kafka):
-    """A server with the topic `t` and the Pulsar client `app`."""
-    started = kafka()
-    started.create_topic("t")
+def server(kafka, request):
+    """A server with the topic `t` and the Pulsar client `app`. The parameter has its settings."""
+    started = kafka(**getattr(request, "param", {}))
+    started.create_topic("t", config={"max.message.bytes": "2000000"})
     started.app = client(started)
     yield started
     started.app.close()
@@ -225,6 +226,37 @@ def test_avro_records_reach_typed_consumers_and_others_get_the_bytes(server, cod
     assert '{"id":42,"item":"tea"}' in shown
 
 
+@pytest.mark.parametrize("server", [SMALL, SMALL | {"entryFormat": "kafka"}], indirect=True)
+@pytest.mark.parametrize("topic", ["public/default/t", "public/other/shadow"])
+def test_records_are_decoded_or_fail_however_they_are_stored(server, topic):
+    source, shadow = "public/default/t", "public/other/shadow"
+    assert server.call("PUT", "/admin/v2/namespaces/public/other")[0] == 204
+    for verb in (
+        ["create-shadow-topic", f"persistent://{shadow}", "--source", f"persistent://{source}"],
+        ["set-shadow-topics", f"persistent://{source}", "--topics", f"persistent://{shadow}"],
+    ):
+        subprocess.check_call([BINARY, "admin", "--admin-url", server.web, "topics", *verb], timeout=SECONDS)
+    key = AvroSerializer(registry(server), '"long"')(7, SerializationContext("t", MessageField.KEY))
+    orders = [TEA, TEA | {"item": "x" * 250_000}, TEA | {"item": "y" * 900_000}]
+    for codec, conf in ("none", {}), ("zstd", {}), ("lz4", {"schema.id.serializer": header_schema_id_serializer}):
+        serialize, producer = AvroSerializer(registry(server), V1, conf=conf), server.producer(compression_type=codec)
+        for order in orders:
+            context = SerializationContext("t", MessageField.VALUE, [])
+            produce(producer, "t", [serialize(order, context)], key=key, headers=context.headers)
+    foreign = b"\0\0\0\0\x63" + bytes(250_000)
+    produce(server.producer(), "t", [foreign])
+
+    tool = [BINARY, "client", "--url", server.url, "consume", topic, "-s", "cli", "-p", "Earliest", "-n", "3"]
+    shown = subprocess.check_output([*tool, "--schema-type", "auto_consume"], text=True, timeout=SECONDS)
+    assert shown.count('{"id":42,"item":"') == 3
+    consumer = server.app.subscribe(topic, "s", schema=avro(V2), initial_position=pulsar.InitialPosition.Earliest)
+    *typed, last = (consumer.receive(SECONDS * 1000) for _ in range(10))
+    assert [(one.partition_key(), one.value()) for one in typed] == [("7", one | {"note": "-"}) for one in orders] * 3
+    assert last.data()[int(last.properties()["__untranslated_from"]) :] == foreign
+    with pytest.raises((EOFError, IndexError)):
+        last.value()
+
+
 def test_a_batch_with_several_schemas_is_read_correctly_or_fails(server):
     old, new = (AvroSerializer(registry(server), text) for text in [V1, V2])
     foreign = AvroSerializer(registry(server), record(ITEM, ID))(TEA, SerializationContext("u", MessageField.VALUE))
@@ -295,6 +327,7 @@ def test_keys_reach_typed_consumers_as_text(server):
         assert message.properties() == {"__original_key": base64.b64encode(sent).decode()}
 
 
+@pytest.mark.parametrize("server", [SMALL], indirect=True)
 def test_values_of_the_avro_schema_bytes_cross_in_both_directions(server):
     class AvroBytes(pulsar.schema.Schema):
         """Leaves the encoding to the test."""
@@ -307,6 +340,8 @@ def test_values_of_the_avro_schema_bytes_cross_in_both_directions(server):
     server.app.create_producer("t", schema=schema).send(b"\x08\x02tea")
     assert received(subscribe(server, schema), 2) == [b"\x08\x02tea"] * 2
     assert fetched(server, 2) == [sent] * 2
+    produce(server.producer(), "t", [sent[:5] + bytes(1 << 18)])
+    assert received(subscribe(server, schema, "large"), 3)[2] == b"\x80\x80\x20" + bytes(1 << 18)
 
 
 @pytest.mark.parametrize("strategy", [record_subject_name_strategy, topic_record_subject_name_strategy])

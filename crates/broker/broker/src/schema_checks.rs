@@ -12,7 +12,7 @@ use runtime::HashMap;
 use schemas::subjects::{Registration, SubjectError, Subjects, Version, topic_of};
 use schemas::{SchemaRegistry, SchemaRules, Translator};
 use tenancy::Tenancy;
-use topics::{NewConsumer, NewProducer, TopicRequest};
+use topics::{NewConsumer, NewProducer, SHADOW_SOURCE, TopicRequest};
 
 use crate::catalog::{Catalog, Creation};
 use crate::dynamic_settings::Settings;
@@ -171,6 +171,18 @@ impl TopicSchemas {
         translator
     }
 
+    /// Like [`Self::translator`], for a topic of this broker that may be a shadow. The topic itself is asked, because it
+    /// also answers while the metadata store is away.
+    pub async fn translator_with_source(&self, topic: &TopicName) -> Result<Arc<Translator>, BrokerError> {
+        let translator = self.translator(topic);
+        if topic.is_persistent() && topic.is_classic() {
+            let own = self.router.ask_topic(topic, Creation::Never, |reply| TopicRequest::Properties { reply }).await?;
+            let source = own.get(SHADOW_SOURCE).and_then(|source| TopicName::parse(source).ok());
+            translator.set_source(source.map(|source| source.partitioned_topic()));
+        }
+        Ok(translator)
+    }
+
     /// Gives a topic without a schema that of its subject, and returns whether it has one now.
     fn restore<'a>(&'a self, topic: &'a TopicName) -> BoxFuture<'a, Result<bool, BrokerError>> {
         Box::pin(self.subjects.restore(topic))
@@ -260,7 +272,14 @@ impl TopicSchemas {
         request: &NewConsumer,
         creation: Creation,
     ) -> Result<(), BrokerError> {
-        let (topic, Some(schema)) = (&request.topic, &request.schema) else { return Ok(()) };
+        let topic = &request.topic;
+        // A listener takes the translator for a consumer before it subscribes.
+        let is_held = || self.translators.lock().get(&topic.partitioned_topic()).is_some_and(|one| one.strong_count() > 0);
+        if (request.schema.is_some() || request.takes_any_schema) && !broker_types::is_system(topic) && is_held() {
+            self.router.ask_topic(topic, creation, |reply| TopicRequest::Touch { reply }).await?;
+            Box::pin(self.translator_with_source(topic)).await?;
+        }
+        let Some(schema) = &request.schema else { return Ok(()) };
         self.translator(topic).prepare().await?;
         let is_idle = self.router.ask_topic(topic, creation, |reply| TopicRequest::IsIdle { reply }).await?;
         let has_schema = self.schemas.version(&topic.schema_id(), None).await?.is_some();

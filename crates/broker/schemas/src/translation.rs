@@ -5,6 +5,7 @@
 //! their topic has a subject. On any other topic with an Avro schema, a value with an id is only made undecodable.
 //! `entry` rewrites the bytes, and this module finds the ids and versions.
 
+mod chunk;
 pub(crate) mod entry;
 pub(crate) mod keys;
 
@@ -39,6 +40,8 @@ pub struct Translator {
     topic: TopicName,
     max_message_bytes: usize,
     known: Mutex<Option<Arc<Known>>>,
+    /// The translator of a shadow topic's source, which does the work for Pulsar's consumers.
+    source: Mutex<Option<Arc<Translator>>>,
 }
 
 /// What is known about the topic's subject, until the index or the topic's schema changes.
@@ -70,7 +73,15 @@ pub struct Prefix {
 
 impl Translator {
     pub fn new(subjects: Arc<Subjects>, topic: TopicName, max_message_bytes: usize) -> Self {
-        Self { subjects, topic, max_message_bytes, known: Mutex::default() }
+        Self { subjects, topic, max_message_bytes, known: Mutex::default(), source: Mutex::default() }
+    }
+
+    /// Tells whether the topic is a shadow, and of which partitioned topic.
+    pub fn set_source(&self, topic: Option<TopicName>) {
+        let mut source = self.source.lock();
+        if source.as_ref().map(|source| &source.topic) != topic.as_ref() {
+            *source = topic.map(|topic| Arc::new(Self::new(self.subjects.clone(), topic, self.max_message_bytes)));
+        }
     }
 
     /// Learns whether the topic has a subject, so that its first entry need not wait for the metadata store.
@@ -80,6 +91,9 @@ impl Translator {
 
     /// Returns whether [`Self::for_pulsar`] may change an entry.
     pub fn concerns_pulsar(&self, entry: &Bytes) -> bool {
+        if let Some(source) = &*self.source.lock() {
+            return source.concerns_pulsar(entry);
+        }
         let is_unconcerned =
             self.known.lock().as_ref().is_some_and(|known| known.changes_nothing() && known.is_current());
         !is_unconcerned && entry::untyped_bytes(entry).is_some()
@@ -87,7 +101,8 @@ impl Translator {
 
     /// Returns an entry for a Pulsar consumer with a schema: without the prefixes of its values, and with a version.
     pub fn for_pulsar(self: Arc<Self>, entry: Bytes) -> BoxFuture<'static, Result<Bytes, BrokerError>> {
-        Box::pin(async move { Ok(self.translate(&entry).await?.unwrap_or(entry)) })
+        let source = self.source.lock().clone();
+        Box::pin(async move { Ok(source.unwrap_or(self).translate(&entry).await?.unwrap_or(entry)) })
     }
 
     /// Returns the schema version of an entry whose values may need a [`Self::prefix`] for a Kafka consumer.
@@ -151,7 +166,7 @@ impl Translator {
             let bytes = avro.iter().map(|schema| size + schema.len()).sum::<usize>().max(size);
             foreign = self.run(bytes, move || unpacked.foreign(&known.ids, &avro)).await?;
         }
-        if !found.has_typed && foreign.is_empty() {
+        if !found.needs_rewrite && foreign.is_empty() {
             return Ok(None);
         }
         let mut keys = BTreeMap::new();

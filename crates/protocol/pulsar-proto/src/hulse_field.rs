@@ -12,6 +12,8 @@ pub enum HulseField {
     Amqp = 1002,
     /// MQTT's QoS, flags and publisher.
     Mqtt = 1003,
+    /// The first bytes of a Kafka record's value, in each of its chunks. They may name its schema.
+    ValueHead = 1004,
 }
 
 impl HulseField {
@@ -21,7 +23,7 @@ impl HulseField {
     /// source position, so the two can be told apart.
     #[inline]
     pub fn of(number: u32, is_copy: bool) -> Option<HulseField> {
-        let all = [Self::KafkaTimestamp, Self::SourcePosition, Self::Amqp, Self::Mqtt];
+        let all = [Self::KafkaTimestamp, Self::SourcePosition, Self::Amqp, Self::Mqtt, Self::ValueHead];
         match all.into_iter().find(|field| *field as u32 == number)? {
             Self::SourcePosition if !is_copy => Some(Self::Mqtt),
             field => Some(field),

@@ -21,6 +21,7 @@ use pulsar_proto::compression::{compress, decompress};
 use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::{CompressionType, KeyValue, MessageMetadata, SingleMessageMetadata};
 
+use super::chunk;
 use super::keys::KeySchema;
 use crate::avro::{Avro, put_long, take_long, unify};
 use crate::json::Json;
@@ -43,10 +44,13 @@ const UNTRANSLATED: &str = "__untranslated_value";
 const UNDECODABLE: &[u8] = &[0x80];
 
 /// The version of an entry that would outgrow the limit on messages. No schema has it.
-const NO_VERSION: i64 = i64::MAX;
+pub(super) const NO_VERSION: i64 = i64::MAX;
 
 /// An entry may decompress to this many times the limit on messages, as for Kafka's consumers.
 const MAX_EXPANSION: usize = 8;
+
+/// An entry in Kafka's format does not tell its decompressed size, and counts as this many times its own.
+const KAFKA_EXPANSION: usize = 256;
 
 /// The most schemas and message types that are looked up for one entry, and the deepest message type.
 const MAX_WRITTEN: usize = 8;
@@ -76,7 +80,7 @@ pub(crate) struct Survey {
     pub(crate) keys: BTreeSet<Written>,
     /// The ids and GUIDs that the subjects lack.
     pub(crate) unknown: BTreeSet<Vec<u8>>,
-    pub(crate) has_typed: bool,
+    pub(crate) needs_rewrite: bool,
 }
 
 /// The version of the topic's schema for some values of an entry.
@@ -103,7 +107,18 @@ pub(crate) struct Unpacked {
     block: PayloadBlock,
     metadata: MessageMetadata,
     payload: Bytes,
+    form: Form,
     max_bytes: usize,
+}
+
+/// How an entry is stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Pulsar,
+    /// By `entryFormat=kafka`. Its records are unpacked to a Pulsar batch.
+    Kafka,
+    /// A [`chunk`]. Only the head of its value is unpacked.
+    Chunk,
 }
 
 enum Value {
@@ -116,13 +131,20 @@ enum Value {
     Unusable,
 }
 
-/// Returns the decompressed size of an entry that has whole, readable messages and no schema version.
+/// Estimates the decompressed size of an entry that has readable messages and no schema version.
 pub(crate) fn untyped_bytes(entry: &Bytes) -> Option<usize> {
     let block = PayloadBlock::parse(entry.clone()).ok()?;
     let peek = MetadataPeek::parse(block.metadata().ok()?).ok()?;
-    let is_untyped =
-        peek.schema_version.is_none_or(<[u8]>::is_empty) && !peek.encrypted && peek.num_chunks_from_msg <= Some(1);
-    is_untyped.then_some(entry.len().max(peek.uncompressed_size_bytes as usize))
+    if peek.schema_version.is_some_and(|version| !version.is_empty()) || peek.encrypted {
+        return None;
+    }
+    if peek.num_chunks_from_msg > Some(1) {
+        return chunk::value_head(block.metadata().ok()?).map(|_| entry.len());
+    }
+    Some(match peek.uncompressed_size_bytes {
+        0 if peek.is_batch() => entry.len().saturating_mul(KAFKA_EXPANSION),
+        bytes => entry.len().max(bytes as usize),
+    })
 }
 
 pub(crate) fn schema_version(entry: &Bytes) -> Option<i64> {
@@ -131,13 +153,13 @@ pub(crate) fn schema_version(entry: &Bytes) -> Option<i64> {
 }
 
 impl Target {
-    /// Returns a value without a prefix as Pulsar's schemas encode it.
-    fn complete(&self, bare: Bytes) -> Bytes {
+    /// Returns a value without a prefix as Pulsar's schemas encode it. Only a head has `missing_bytes`.
+    fn complete(&self, bare: Bytes, missing_bytes: usize) -> Bytes {
         if !self.is_bytes {
             return bare;
         }
         let mut value = Vec::new();
-        put_long(bare.len() as i64, &mut value);
+        put_long((bare.len() + missing_bytes) as i64, &mut value);
         value.extend_from_slice(&bare);
         value.into()
     }
@@ -192,6 +214,10 @@ impl Ids {
     }
 }
 
+fn is_kafka_format(property: &KeyValue) -> bool {
+    property.key == "entry.format" && property.value == "kafka"
+}
+
 fn take_indexes(input: &mut &[u8]) -> Option<Vec<usize>> {
     match take_long(input)? {
         0 => Some(vec![0]),
@@ -206,17 +232,26 @@ impl Unpacked {
         let block = PayloadBlock::parse(entry).ok().filter(|block| block.verify().is_ok())?;
         let metadata = MessageMetadata::decode(block.metadata().ok()?).ok()?;
         let (size, limit) = (metadata.uncompressed_size() as usize, MAX_EXPANSION * max_bytes);
-        let payload = decompress(metadata.compression(), &block.payload().ok()?, size, limit).ok()?;
-        let count = usize::try_from(metadata.num_messages_in_batch.unwrap_or(1)).ok()?;
-        Some(Self { block, metadata, payload, max_bytes }).filter(|unpacked| unpacked.messages().count() == count)
+        let (stored, count) = (block.payload().ok()?, u32::try_from(metadata.num_messages_in_batch.unwrap_or(1)).ok()?);
+        let (form, payload) = if metadata.num_chunks_from_msg() > 1 {
+            (Form::Chunk, Bytes::copy_from_slice(chunk::value_head(block.metadata().ok()?)?))
+        } else if metadata.num_messages_in_batch.is_some()
+            && metadata.properties.iter().any(is_kafka_format)
+            && let Some(messages) = kafka_records::to_messages(&stored, count, limit)
+        {
+            (Form::Kafka, messages)
+        } else {
+            (Form::Pulsar, decompress(metadata.compression(), &stored, size, limit).ok()?)
+        };
+        Some(Self { block, metadata, payload, form, max_bytes }).filter(|unpacked| unpacked.messages().count() == count as usize)
     }
 
     pub(crate) fn survey(&self, ids: &Ids, key_ids: &Ids) -> Survey {
-        let mut survey = Survey::default();
+        let mut survey = Survey { needs_rewrite: self.form == Form::Kafka, ..Survey::default() };
         for (metadata, value) in self.messages() {
             let key = key_ids.classify_key(&metadata).map_or(Value::Plain, |(key, _)| key);
             for (part, all) in [(ids.classify(&metadata, &value), &mut survey.written), (key, &mut survey.keys)] {
-                survey.has_typed |= matches!(part, Value::Typed(..) | Value::Unusable);
+                survey.needs_rewrite |= matches!(part, Value::Typed(..) | Value::Unusable);
                 match part {
                     Value::Typed(written, _) if all.len() < MAX_WRITTEN => all.extend([written]),
                     Value::Unknown(name) if survey.unknown.len() < MAX_WRITTEN => survey.unknown.extend([name]),
@@ -262,6 +297,8 @@ impl Unpacked {
             None => (0, None),
         };
         let (mut metadata, mut batch, mut payload) = (self.metadata.clone(), BatchBuilder::new(), None);
+        metadata.schema_version = targets.get(chosen).map(|target| target.version.to_be_bytes().to_vec().into());
+        metadata.properties.retain(|one| self.form != Form::Kafka || !is_kafka_format(one));
         for (index, (mut single, value)) in self.messages().enumerate() {
             if let Some((Value::Typed(written, bare), key)) = key_ids.classify_key(&single)
                 && let Some(text) = decoders.get(&written.id).and_then(|decode| decode(&written.indexes, &bare))
@@ -280,11 +317,15 @@ impl Unpacked {
                 Value::Typed(written, bare) if let Some(at) = place(&written) => match &mut converted {
                     Some(values) => values.next().flatten().map(Bytes::from),
                     None => (at == chosen || ids.format(written.id) != Some(Format::Avro))
-                        .then(|| targets[at].complete(bare)),
+                        .then(|| targets[at].complete(bare, self.missing_bytes())),
                 }
                 .inspect(|_| single.properties.retain(|one| !VALUE_HEADER.contains(&one.key.as_str()))),
                 Value::Typed(..) | Value::Unusable => None,
             };
+            if self.form == Form::Chunk {
+                let own = self.block.payload().unwrap_or_default();
+                return chunk::rewrite(metadata, &own, single, &value, translated.as_deref());
+            }
             let translated = translated.unwrap_or_else(|| {
                 single
                     .properties
@@ -296,8 +337,13 @@ impl Unpacked {
                 None => (metadata.properties, payload) = (single.properties, Some(translated)),
             }
         }
-        metadata.schema_version = targets.get(chosen).map(|target| target.version.to_be_bytes().to_vec().into());
         self.pack(metadata, &payload.unwrap_or_else(|| batch.finish()))
+    }
+
+    /// The bytes of the value that were not unpacked.
+    fn missing_bytes(&self) -> usize {
+        let whole = if self.form == Form::Chunk { self.metadata.uncompressed_size() as usize } else { 0 };
+        whole.saturating_sub(self.payload.len())
     }
 
     /// Rewrites the values that have a target into one of them, if there are several of Avro.
@@ -307,7 +353,7 @@ impl Unpacked {
         let values = self.messages().filter_map(|(metadata, value)| match ids.classify(&metadata, &value) {
             Value::Typed(written, bare) => {
                 let at = targets.iter().position(|target| target.written == written)?;
-                Some((at, targets[at].complete(bare)))
+                Some((at, targets[at].complete(bare, self.missing_bytes())))
             }
             Value::Plain | Value::Unknown(_) | Value::Unusable => None,
         });
@@ -341,7 +387,12 @@ impl Unpacked {
         let MessageMetadata { num_messages_in_batch: count, properties, null_value, .. } = &self.metadata;
         let only = count.is_none().then(|| {
             let (properties, null_value) = (properties.clone(), *null_value);
-            (SingleMessageMetadata { properties, null_value, ..Default::default() }, self.payload.clone())
+            let mut single = SingleMessageMetadata { properties, null_value, ..Default::default() };
+            if self.form == Form::Chunk {
+                single.partition_key.clone_from(&self.metadata.partition_key);
+                single.partition_key_b64_encoded = self.metadata.partition_key_b64_encoded;
+            }
+            (single, self.payload.clone())
         });
         let batch = BatchReader::new(self.payload.clone(), count.unwrap_or(0) as u32).map_while(Result::ok);
         batch.map(|message| (message.metadata, message.body)).chain(only)

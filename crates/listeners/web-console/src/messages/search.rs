@@ -156,7 +156,13 @@ async fn prepare(
         if let Some(last) = chunk.filter(|chunk| chunk.index + 1 == chunk.count) {
             let index_of = |other: &Bytes| chunk_of(other).filter(|one| one.uuid == last.uuid).map(|one| one.index);
             let chunks = read_chunks(log, entry, last.count, limit_bytes, index_of).await.map_err(read_error)?;
-            return Ok((index + 1, chunks.unwrap_or_default()));
+            let mut chunks = chunks.unwrap_or_default();
+            if let Some(translator) = translator {
+                for chunk in &mut chunks {
+                    *chunk = Arc::clone(translator).for_pulsar(chunk.clone()).await?;
+                }
+            }
+            return Ok((index + 1, chunks));
         }
         if let Some(translator) = translator.filter(|translator| translator.concerns_pulsar(&entry.payload)) {
             entry.payload = Arc::clone(translator).for_pulsar(entry.payload.clone()).await?;

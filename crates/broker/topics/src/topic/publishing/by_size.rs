@@ -21,6 +21,10 @@ const BLOCK_HEAD_BYTES: usize = 10;
 /// The room for that head and for the numbers that differ between pieces.
 const SPARE_BYTES: usize = 64;
 
+/// The most bytes in [`HulseField::ValueHead`], which hold any prefix of Confluent's serializers, and the whole field.
+const VALUE_HEAD_BYTES: usize = 64;
+const VALUE_HEAD_FIELD_BYTES: usize = VALUE_HEAD_BYTES + 3;
+
 /// The size before the metadata of a message in a batch.
 const SIZE_BYTES: usize = 4;
 
@@ -107,14 +111,17 @@ fn chunks(
         uuid: Some(format!("{}-{}-{index}-{}", batch.producer_name, batch.sequence_id, batch.publish_time)),
         ..batch.clone()
     };
-    let chunk_bytes = room_beside(&metadata, max_bytes)?.min(body.len().checked_sub(1).filter(|bytes| *bytes > 0)?);
+    let room = room_beside(&metadata, max_bytes.checked_sub(VALUE_HEAD_FIELD_BYTES)?)?;
+    let chunk_bytes = room.min(body.len().checked_sub(1).filter(|bytes| *bytes > 0)?);
     let count = body.len().div_ceil(chunk_bytes) as i32;
+    let head = body.slice(..VALUE_HEAD_BYTES.min(chunk_bytes));
     let chunk = |(part, id): (&[u8], i32)| {
         (metadata.chunk_id, metadata.num_chunks_from_msg) = (Some(id), Some(count));
         let mut encoded = metadata.encode_to_vec();
         if let Some(timestamp) = timestamp.filter(|_| has_own_time) {
             prost::encoding::uint64::encode(HulseField::KafkaTimestamp as u32, &timestamp, &mut encoded);
         }
+        prost::encoding::bytes::encode(HulseField::ValueHead as u32, &head, &mut encoded);
         Piece::new(index, index + u32::from(id + 1 == count), PayloadBlock::build_encoded(&encoded, part))
     };
     body.chunks(chunk_bytes).zip(0..).map(chunk).collect()

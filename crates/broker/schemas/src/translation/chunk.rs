@@ -1,0 +1,59 @@
+//! Translates the chunks of a Kafka record above `maxMessageSize`, each by itself. No I/O.
+//!
+//! The schema id is in the first chunk, but clients take the schema version from the last. So every chunk has the *head*
+//! of the value in its metadata, and is translated like a message with that head as its value.
+
+use bytes::Bytes;
+use prost::Message as _;
+use pulsar_proto::proto::{KeyValue, MessageMetadata, SingleMessageMetadata};
+use pulsar_proto::wire::Reader;
+use pulsar_proto::{HulseField, PayloadBlock};
+
+use super::entry::NO_VERSION;
+
+/// A value that cannot be translated does not fit into a property. It stays in the payload, from the offset that this
+/// property has.
+const UNTRANSLATED_FROM: &str = "__untranslated_from";
+
+/// What precedes it, for clients that take their own schema if a version is unknown, as Python's does. To Avro these are
+/// numbers that fail as the first length, count or index. JSON and Protobuf fail at the first byte.
+const BARRIER: [[u8; 5]; 200] = [[0xfe, 0xff, 0xff, 0xff, 0x0f]; 200];
+
+/// A key stays bytes if it would add more than this, because clients allow a frame only 10 KiB beyond the limit.
+const MAX_GROWTH_BYTES: usize = 4 << 10;
+
+/// Returns the head of the value from the encoded metadata of a chunk.
+pub(super) fn value_head(metadata: &[u8]) -> Option<&[u8]> {
+    let mut fields = Reader::new(metadata);
+    loop {
+        let field = fields.next_field().ok()??;
+        if field.number == HulseField::ValueHead as u32 {
+            return field.bytes().ok();
+        }
+    }
+}
+
+/// Returns the chunk with the key and properties of `single`, and with the `translated` head if there is one.
+pub(super) fn rewrite(
+    stored: MessageMetadata,
+    payload: &[u8],
+    single: SingleMessageMetadata,
+    head: &[u8],
+    translated: Option<&[u8]>,
+) -> Bytes {
+    let SingleMessageMetadata { properties, partition_key, partition_key_b64_encoded, .. } = single;
+    let decoded = MessageMetadata { properties, partition_key, partition_key_b64_encoded, ..stored.clone() };
+    let mut metadata = if decoded.encoded_len() <= stored.encoded_len() + MAX_GROWTH_BYTES { decoded } else { stored };
+    let (removed, added) = translated.map_or((0, BARRIER.as_flattened()), |new| (head.len(), new));
+    if translated.is_none() {
+        metadata.schema_version = Some(NO_VERSION.to_be_bytes().to_vec().into());
+        metadata.properties.push(KeyValue { key: UNTRANSLATED_FROM.to_owned(), value: added.len().to_string() });
+    }
+    let size = (metadata.uncompressed_size() as usize + added.len()).saturating_sub(removed);
+    (metadata.uncompressed_size, metadata.total_chunk_msg_size) = (Some(size as u32), Some(size as i32));
+    match metadata.chunk_id() {
+        0 => PayloadBlock::build(&metadata, &[added, payload.get(removed..).unwrap_or_default()].concat()),
+        _ => PayloadBlock::build(&metadata, payload),
+    }
+    .into_bytes()
+}
