@@ -335,6 +335,19 @@ def test_any_size_limit_is_accepted_and_works_up_to_the_limit_for_requests(own):
         assert [(one.offset(), one.value() == value) for one in receive(consumer, 1)] == [(offset, True)]
 
 
+def test_consumers_that_pause_before_a_large_record_stall_no_other(kafka):
+    server = kafka("--memory-limit", "128MB")
+    clients = Clients(server, [server.kafka_port])
+    with clients.cleanup:
+        topic, wire = clients.topic(2, max_message_bytes="20000000"), clients.wire()
+        offset = send(clients.producer(message_max_bytes=20_000_000), topic, bytes(9_000_000)).offset()
+        assert wire.produce(topic, batch(b"small"), partition=1) == (0, 0)
+        for _ in range(3):
+            wire = clients.wire()
+            wire.send_fetch(topic, [offset, 0], wait_ms=30_000)
+            assert any(one.records for one in wire.fetched())
+
+
 def test_topics_are_created_with_the_version_that_faust_sends(clients):
     wire, configs = clients.wire(), string("cleanup.policy") + string("compact")
     topics = struct.pack(">i", 1) + string("old")

@@ -93,6 +93,9 @@ impl Area for Records {
     }
 
     fn poll_connection(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<&'static str> {
+        if let Some(fetching) = &mut state.areas.records.fetching {
+            fetching.drop_leftovers(&state.shared.broker, cx);
+        }
         state.areas.records.unread.poll(&state.outbox, &state.shared.broker, cx)
     }
 

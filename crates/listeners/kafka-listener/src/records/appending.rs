@@ -297,8 +297,9 @@ pub(super) fn prepare_now(parts: &mut [Part]) -> bool {
             continue;
         };
         let uses_codec = header.codec != Codec::None || target.codec.is_some_and(|codec| codec != Codec::None);
+        let inline_bytes = if uses_codec { INLINE_COMPRESSED_BYTES } else { INLINE_BYTES };
         let lacks_transaction = header.is_transactional && transaction.is_none();
-        if lacks_transaction || (uses_codec && request_bytes > INLINE_COMPRESSED_BYTES) {
+        if lacks_transaction || request_bytes > inline_bytes {
             continue;
         }
         // The time that the shard spends stays in proportion to the request. A batch that grows more is left.

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broker::api::{Fetch, FetchError, IsolationLevel, LogOffsets};
+use broker::api::{Broker, Fetch, FetchError, IsolationLevel, LogOffsets};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kafka_protocol::messages::{FetchRequest, FetchResponse};
@@ -19,7 +19,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::fetch_response::{Head, PartitionAnswer, encode};
 use super::fetch_session::{self, Session};
-use super::memory::{Held, MEMORY_RETRY, free_bytes};
+use super::memory::{Held, MEMORY_RETRY, UNREAD_LIFETIME, free_bytes};
 use super::partition::{Failure, MAX_OPENING, PartitionKey, TopicKey};
 use super::read_options;
 use super::reading::{OpenLog, Read};
@@ -59,6 +59,8 @@ pub(super) struct Fetching {
     /// Never later than the request must be looked at. It is kept across requests, because setting a timer may cost a
     /// system call.
     timer: Pin<Box<Sleep>>,
+    /// Runs while reads that an answer has left out may hold memory.
+    leftovers: Option<Pin<Box<Sleep>>>,
 }
 
 /// One partition of a connection.
@@ -158,6 +160,10 @@ fn poll_answer(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply>
     let request = fetching.request.take().expect("a request is waiting");
     let throttle = state.charge_quota(&request.cx.client_id, Direction::Fetch, request.bytes);
     let fetching = state.areas.records.fetching.as_mut().expect("a request is waiting");
+    if fetching.leftovers.is_none() && fetching.slots.iter().any(|slot| fetching.readers[slot.reader].holds_memory()) {
+        fetching.leftovers = Some(Box::pin(sleep_until(Instant::now() + UNREAD_LIFETIME)));
+        fetching.drop_leftovers(&state.shared.broker, cx);
+    }
     let (parts, bytes, shard) = fetching.answer(&request, throttle);
     if let Some(shard) = shard {
         state.worked_on_shard(shard);
@@ -179,6 +185,7 @@ impl Fetching {
             is_known_to_read: false,
             has_answered_with_messages: false,
             timer: Box::pin(sleep_until(now + READ_WAIT)),
+            leftovers: None,
         }
     }
 
@@ -243,6 +250,21 @@ impl Fetching {
             pass: Pass::default(),
             cx,
         });
+    }
+
+    /// Drops the reads for which the client has not come back, if others lack memory.
+    pub(super) fn drop_leftovers(&mut self, broker: &Broker, cx: &mut Context<'_>) {
+        while self.leftovers.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+            let (now, lacks_memory) = (Instant::now(), free_bytes(broker, false) == 0);
+            for reader in self.readers.iter_mut().filter(|reader| lacks_memory && reader.holds_memory()) {
+                let is_wanted = self.request.is_some() && reader.named.0 == self.number;
+                if !is_wanted && now >= reader.named.1 + UNREAD_LIFETIME {
+                    (reader.state, reader.finished) = (ReaderState::Closed, None);
+                }
+            }
+            let has_more = self.readers.iter().any(Reader::holds_memory);
+            self.leftovers = has_more.then(|| Box::pin(sleep_until(now + UNREAD_LIFETIME / 5)));
+        }
     }
 
     fn prune(&mut self, now: Instant) {
@@ -317,6 +339,10 @@ impl Request {
 }
 
 impl Reader {
+    fn holds_memory(&self) -> bool {
+        self.finished.is_some() || matches!(self.state, ReaderState::Reading(..))
+    }
+
     /// Does for the slot whatever needs no waiting.
     fn advance(&mut self, slot: &mut Slot, request: &mut Request, cx: &mut Context<'_>) {
         while !slot.is_done {

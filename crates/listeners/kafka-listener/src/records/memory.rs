@@ -14,7 +14,7 @@ use crate::Shared;
 pub(super) const MEMORY_RETRY: Duration = Duration::from_millis(20);
 
 /// A connection that has not taken its answer after this long is closed if others lack memory.
-const UNREAD_LIFETIME: Duration = Duration::from_secs(5);
+pub(super) const UNREAD_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Runs while the socket of a connection does not take its last answer with messages.
 #[derive(Default)]

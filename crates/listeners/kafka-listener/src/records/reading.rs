@@ -124,8 +124,7 @@ impl OpenLog {
             read = in_background(rewrite).await.ok_or(FetchError::Moved)?;
         }
         if let Some((entry, message)) = last_chunk {
-            // The joined chunks and their batch exist at the same time.
-            let needed_bytes = 2 * message.bytes().min(options.limit_bytes);
+            let needed_bytes = message.bytes().min(options.limit_bytes);
             if needed_bytes > reserved_bytes.max(UNRESERVED_JOIN_BYTES) {
                 self.joining_bytes = needed_bytes;
                 return Ok(read);

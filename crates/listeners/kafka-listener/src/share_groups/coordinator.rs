@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use authorization::{Permission, TopicOperation};
 use broker::api::{BrokerErrorKind, Charge, NamespaceName, Purpose, Resource, TopicName};
 use kafka_groups::Listing;
 use kafka_protocol::messages::{
