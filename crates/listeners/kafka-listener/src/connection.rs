@@ -335,7 +335,7 @@ impl Connection {
         let max_bytes = if sasl::is_admitted(&self.state) { MAX_REQUEST_BYTES } else { SMALL_FRAME };
         let key = self.transport.input().get(SIZE_FIELD..SIZE_FIELD + size_of::<i16>());
         let next = match key.is_none_or(|key| key == (ApiKey::Produce as i16).to_be_bytes()) {
-            true => self.transport.next_frame_up_to(max_bytes.min(self.state.shared.largest_produce_bytes())),
+            true => self.transport.next_huge_frame(max_bytes),
             false => self.transport.next_frame(max_bytes),
         };
         let mut frame = match next {

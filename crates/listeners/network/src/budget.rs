@@ -16,6 +16,9 @@ use parking_lot::Mutex;
 /// exhaust it, and then none of them could complete. The capacity between the soft and the hard limit, which fits the
 /// largest frame, is therefore reserved for one frame at a time (the *reserve*), and a flood of small frames cannot
 /// starve that frame.
+///
+/// A listener may admit a *huge* frame, which fits below the soft limit but not into the reserve. Only one is read at a
+/// time, and it never takes the reserve, so all others complete and make room for it.
 #[derive(Debug)]
 pub(crate) struct PublishBudget {
     /// Bytes in use at which connections stop reading small frames.
@@ -25,6 +28,8 @@ pub(crate) struct PublishBudget {
     used: AtomicUsize,
     /// Id of the connection whose large frame may exceed the soft limit, or [`NO_CONNECTION`].
     reserve_holder: AtomicU64,
+    /// Id of the connection that reads a huge frame, or [`NO_CONNECTION`].
+    huge_reader: AtomicU64,
     /// Whether `waiters` may be non-empty. It lets a release skip the lock.
     contended: AtomicBool,
     waiters: Mutex<Vec<Waker>>,
@@ -46,6 +51,7 @@ impl PublishBudget {
             hard_limit: soft_limit.saturating_add(largest_frame),
             used: AtomicUsize::new(0),
             reserve_holder: AtomicU64::new(NO_CONNECTION),
+            huge_reader: AtomicU64::new(NO_CONNECTION),
             contended: AtomicBool::new(false),
             waiters: Mutex::new(Vec::new()),
         }
@@ -55,6 +61,11 @@ impl PublishBudget {
     #[inline]
     pub(crate) fn used_bytes(&self) -> usize {
         self.used.load(SeqCst)
+    }
+
+    /// The limit for a huge frame. It leaves other publishers a third of what they usually have.
+    pub(crate) fn largest_huge_frame(&self) -> usize {
+        self.soft_limit / 3 * 2
     }
 
     /// Charges bytes that are already in memory. It never waits and may exceed the limits.
@@ -77,8 +88,9 @@ impl PublishBudget {
     pub(crate) fn release_frame(&self, connection: u64, bytes: usize) {
         // Release both the reserve and the bytes before waking any waiter.
         let had_reserve = self.reserve_holder.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
+        let was_huge = self.huge_reader.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
         self.subtract(bytes);
-        if bytes > 0 || had_reserve {
+        if bytes > 0 || had_reserve || was_huge {
             self.wake_waiters();
         }
     }
@@ -115,22 +127,26 @@ impl PublishBudget {
     }
 
     /// Ready when `bytes` more have been acquired for the large frame that a connection is reading. A connection reads
-    /// one such frame at a time and releases all of its bytes with [`Self::release_frame`]. The reserve grows to the size
-    /// of the whole `frame` if a listener has admitted one that does not fit.
+    /// one such frame at a time and releases all of its bytes with [`Self::release_frame`]. `frame` is its whole size.
     pub(crate) fn poll_acquire(&self, connection: u64, bytes: usize, frame: usize, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_when(cx, |budget| {
             let take = |limit: usize| {
                 let within = |used: usize| used.checked_add(bytes).filter(|after| *after <= limit);
                 budget.used.fetch_update(SeqCst, SeqCst, within).is_ok()
             };
+            let claim = |holder: &AtomicU64| {
+                let before = holder.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
+                before.is_ok() || before == Err(connection)
+            };
+            if frame > budget.hard_limit - budget.soft_limit && frame <= budget.soft_limit {
+                return claim(&budget.huge_reader) && take(budget.soft_limit);
+            }
             if take(budget.soft_limit) {
                 return true;
             }
             // The connection that holds the reserve keeps it while it waits. Published messages soon become durable and
             // release their memory, and then it can continue.
-            let reserve = budget.reserve_holder.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
-            let has_reserve = reserve.is_ok() || reserve == Err(connection);
-            has_reserve && take(budget.hard_limit.max(budget.soft_limit.saturating_add(frame)))
+            claim(&budget.reserve_holder) && take(budget.hard_limit)
         })
     }
 
@@ -228,6 +244,22 @@ mod tests {
         assert!(budget.poll_acquire(1, 25, 30, cx).is_ready());
         budget.release_frame(1, 25);
         assert!(budget.poll_acquire(2, 20, 30, cx).is_ready());
+    }
+
+    #[test]
+    fn huge_frames_take_turns_and_leave_the_reserve_to_others() {
+        let cx = &mut Context::from_waker(Waker::noop());
+        let budget = PublishBudget::new(Some(100), 30);
+        assert!(budget.poll_acquire(1, 40, 60, cx).is_ready());
+        assert!(budget.poll_acquire(2, 10, 60, cx).is_pending());
+        assert!(budget.poll_acquire(3, 20, 30, cx).is_ready());
+        assert!(budget.poll_acquire(1, 20, 60, cx).is_pending());
+        assert!(budget.poll_acquire(4, 30, 30, cx).is_ready());
+        budget.release_frame(3, 20);
+        budget.release_frame(4, 30);
+        assert!(budget.poll_acquire(1, 20, 60, cx).is_ready());
+        budget.release_frame(1, 60);
+        assert!(budget.poll_acquire(2, 10, 60, cx).is_ready());
     }
 
     #[test]

@@ -98,6 +98,11 @@ impl Network {
         largest_frame(&self.0.broker)
     }
 
+    /// The limit of [`Transport::next_huge_frame`](crate::Transport::next_huge_frame).
+    pub fn largest_huge_frame(&self) -> usize {
+        self.0.budget.largest_huge_frame().max(self.largest_frame())
+    }
+
     /// Bytes that are charged to the budget: unanswered publishes and partly read large frames.
     pub fn used_bytes(&self) -> usize {
         self.0.budget.used_bytes()

@@ -9,9 +9,8 @@ pub(super) const MAX_EXPANSION: usize = 4;
 
 impl Shared {
     /// The limit for a Produce request. Like Kafka's `socket.request.max.bytes`, it holds whatever a topic allows.
-    pub(crate) fn largest_produce_bytes(&self) -> usize {
-        let affordable = self.broker.config().max_publish_buffer_bytes / 5 * 3;
-        affordable.max(self.network.largest_frame()).min(MAX_REQUEST_BYTES)
+    pub(super) fn largest_produce_bytes(&self) -> usize {
+        self.network.largest_huge_frame().min(MAX_REQUEST_BYTES)
     }
 
     /// What a batch may decompress to if it is stored as one entry.

@@ -74,8 +74,12 @@ impl<F: Framing> Transport<F> {
         self.next_frame_up_to(max_bytes.min(self.network.largest_frame()))
     }
 
-    /// Like [`Self::next_frame`], with `max_bytes` as the only limit. One frame at a time may then exceed the budget.
-    pub fn next_frame_up_to(&mut self, max_bytes: usize) -> Result<Option<Bytes>, FrameTooLarge> {
+    /// Like [`Self::next_frame`], but also admits frames that are so large that the process reads one at a time.
+    pub fn next_huge_frame(&mut self, max_bytes: usize) -> Result<Option<Bytes>, FrameTooLarge> {
+        self.next_frame_up_to(max_bytes.min(self.network.largest_huge_frame()))
+    }
+
+    fn next_frame_up_to(&mut self, max_bytes: usize) -> Result<Option<Bytes>, FrameTooLarge> {
         let Some(bytes) = self.front_frame_len() else { return Ok(None) };
         if bytes > max_bytes {
             return Err(FrameTooLarge { bytes, max_bytes });
