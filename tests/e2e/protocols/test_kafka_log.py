@@ -256,6 +256,23 @@ def test_retention_by_size_and_a_purge(clients):
     until(lambda: log_start(wire, topic) == wire.list_offset(topic, LATEST)[1], what="the purge")
 
 
+def test_a_purge_reaches_a_topic_that_is_not_loaded(own):
+    clients = own()
+    topic = clients.topic()
+    assert clients.wire().produce(topic, batch(b"a")) == (0, 0)
+    wire = restart(clients)
+
+    def ledgers():
+        info = clients.server.get(f"{TOPICS}{topic}-partition-0/internal-info")
+        return {ledger["ledgerId"] for ledger in info["ledgers"]}
+
+    written = ledgers()
+    until(lambda: alter(clients, topic, retention_ms="1") == 0, what="the change")
+    until(lambda: not written & ledgers(), what="the purge")
+    assert alter(clients, topic, retention_ms="-1") == 0
+    assert log_start(wire, topic) == 1
+
+
 def test_a_burst_does_not_end_up_in_one_ledger(clients):
     topic, producer = clients.topic(retention_bytes=str(2 << 20), segment_bytes=str(1 << 20)), clients.producer()
     for _ in range(3000):

@@ -5,6 +5,7 @@ use managed_ledger::{Retention, RetentionSize, RetentionTime};
 use policies::log::LogConfigs;
 use policies::{RetentionPolicies, Scope};
 use pulsar_proto::TopicName;
+use runtime::TaskKind;
 
 use crate::serving::Broker;
 
@@ -15,7 +16,27 @@ impl Broker {
     /// `NotAllowed` if topic-level policies are disabled; `ServiceNotReady` if they cannot be written now.
     pub async fn update_log_configs(&self, topic: &TopicName, configs: &LogConfigs) -> Result<(), BrokerError> {
         let (inherited, store) = (self.inherited_retention(topic).await?, self.topic_policy_store());
-        store.change_topic_policies_here(topic, |own| own.update_log_configs(configs, &inherited)).await
+        let mut has_changed = false;
+        let update = store.change_topic_policies_here(topic, |own| {
+            has_changed = own.log_configs().is_some_and(|old| old < *configs && old.configs != configs.configs);
+            own.update_log_configs(configs, &inherited);
+        });
+        update.await?;
+        if has_changed {
+            self.open_partitions(topic.clone());
+        }
+        Ok(())
+    }
+
+    /// Starts opening a topic's partitions on their owners. A closed one would miss a retention that is lowered only
+    /// for a while, which is how Kafka's topics are purged.
+    fn open_partitions(&self, topic: TopicName) {
+        let router = self.inner().router.clone();
+        self.spawn_on(0, TaskKind::Job("opening a reconfigured topic"), move || async move {
+            if let Err(error) = router.subscriptions(&topic).await {
+                tracing::debug!(%topic, %error, "cannot open a topic whose configs have changed");
+            }
+        });
     }
 
     /// Like [`Self::update_log_configs`] for a topic that is about to be created. It replaces whatever is stored.
