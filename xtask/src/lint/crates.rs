@@ -55,7 +55,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("tenancy", &["pulsar-proto", "metadata", "managed-ledger", "policies", "rate-limit", "broker-types"]),
     ("packages", &["pulsar-proto", "bookkeeper-proto", "metadata", "ledger", "broker-types", "tenancy"]),
     ("kafka-records", &["checksum", "pulsar-proto"]),
-    ("schemas", &["bookkeeper-proto", "pulsar-proto", "kafka-records", "metadata", "ledger", "broker-types", "tenancy"]),
+    (
+        "schemas",
+        &["bookkeeper-proto", "pulsar-proto", "kafka-records", "metadata", "ledger", "broker-types", "tenancy"],
+    ),
     (
         "topics",
         &[

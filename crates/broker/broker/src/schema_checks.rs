@@ -274,7 +274,8 @@ impl TopicSchemas {
     ) -> Result<(), BrokerError> {
         let topic = &request.topic;
         // A listener takes the translator for a consumer before it subscribes.
-        let is_held = || self.translators.lock().get(&topic.partitioned_topic()).is_some_and(|one| one.strong_count() > 0);
+        let is_held =
+            || self.translators.lock().get(&topic.partitioned_topic()).is_some_and(|one| one.strong_count() > 0);
         if (request.schema.is_some() || request.takes_any_schema) && !broker_types::is_system(topic) && is_held() {
             self.router.ask_topic(topic, creation, |reply| TopicRequest::Touch { reply }).await?;
             Box::pin(self.translator_with_source(topic)).await?;

@@ -391,7 +391,8 @@ async fn message_page(
     }
     not_partitioned(&admin, &topic, "entries are read from a partition, not from a partitioned topic").await?;
     let mut page = stored_message::Page::default();
-    let translator = if query.typed { Some(admin.broker.topic_schemas().translator_with_source(&topic).await?) } else { None };
+    let translator =
+        if query.typed { Some(admin.broker.topic_schemas().translator_with_source(&topic).await?) } else { None };
     for entry in (query.first.unwrap_or(0).max(0)..=entry).rev() {
         let Some(mut message) = admin.broker.message(&topic, Position::new(ledger, entry)).await? else { break };
         if let Some(translator) = &translator {

@@ -243,7 +243,8 @@ impl Unpacked {
         } else {
             (Form::Pulsar, decompress(metadata.compression(), &stored, size, limit).ok()?)
         };
-        Some(Self { block, metadata, payload, form, max_bytes }).filter(|unpacked| unpacked.messages().count() == count as usize)
+        Some(Self { block, metadata, payload, form, max_bytes })
+            .filter(|unpacked| unpacked.messages().count() == count as usize)
     }
 
     pub(crate) fn survey(&self, ids: &Ids, key_ids: &Ids) -> Survey {

@@ -75,7 +75,14 @@ impl OpenLog {
         let is_offsets = is_system_log(&partition.name) && partition.name.local_name().starts_with(OFFSETS_TOPIC);
         let monitor = is_offsets.then(|| Arc::clone(&cx.client));
         let _listed = partition.clients.add(cx);
-        OpenLog { _listed, shard: cx.broker().shard_with(log.mailbox()).unwrap_or_default(), log, partition, monitor, joining_bytes: 0 }
+        OpenLog {
+            _listed,
+            shard: cx.broker().shard_with(log.mailbox()).unwrap_or_default(),
+            log,
+            partition,
+            monitor,
+            joining_bytes: 0,
+        }
     }
 
     /// Reads about `fetch.max_bytes`, and at least one batch if the log has anything at or after the offset. It
@@ -100,7 +107,12 @@ impl OpenLog {
         Ok(read)
     }
 
-    async fn read_once(&mut self, fetch: Fetch, options: ReadOptions, reserved_bytes: usize) -> Result<Read, FetchError> {
+    async fn read_once(
+        &mut self,
+        fetch: Fetch,
+        options: ReadOptions,
+        reserved_bytes: usize,
+    ) -> Result<Read, FetchError> {
         let started = since_start();
         let fetched = self.log.fetch(fetch).await?;
         metrics::record_read(since_start() - started);

@@ -27,7 +27,6 @@ use crate::groups::{Tenure, check_group_id};
 use crate::rights::Admission;
 use crate::{Code, Cx, Refusal, text};
 
-
 /// The most topics of a member, and of a group.
 const MAX_TOPICS: usize = 1000;
 
