@@ -256,6 +256,23 @@ def test_retention_by_size_and_a_purge(clients):
     until(lambda: log_start(wire, topic) == wire.list_offset(topic, LATEST)[1], what="the purge")
 
 
+def test_a_purge_reaches_a_topic_that_is_not_loaded(own):
+    clients = own()
+    topic = clients.topic()
+    assert clients.wire().produce(topic, batch(b"a")) == (0, 0)
+    wire = restart(clients)
+
+    def ledgers():
+        info = clients.server.get(f"{TOPICS}{topic}-partition-0/internal-info")
+        return {ledger["ledgerId"] for ledger in info["ledgers"]}
+
+    written = ledgers()
+    until(lambda: alter(clients, topic, retention_ms="1") == 0, what="the change")
+    until(lambda: not written & ledgers(), what="the purge")
+    assert alter(clients, topic, retention_ms="-1") == 0
+    assert log_start(wire, topic) == 1
+
+
 def test_a_burst_does_not_end_up_in_one_ledger(clients):
     topic, producer = clients.topic(retention_bytes=str(2 << 20), segment_bytes=str(1 << 20)), clients.producer()
     for _ in range(3000):
@@ -266,7 +283,7 @@ def test_a_burst_does_not_end_up_in_one_ledger(clients):
 
 def test_a_request_beyond_the_memory_limit_is_answered(clients):
     topic, wire = clients.topic(), clients.wire()
-    for records in (batch(b"a"), bytes(40_000_000), batch(b"b")):
+    for records in (batch(b"a"), bytes(70_000_000), batch(b"b")):
         wire.send_produce(topic, records)
     assert [wire.produced() for _ in range(3)] == [(0, 0), (10, -1), (0, 1)]
     assert send(clients.producer(message_max_bytes=20_000_000), topic, bytes(15_000_000)).code() == 10
@@ -314,15 +331,38 @@ def test_a_large_batch_keeps_its_offsets_through_a_crash_a_deletion_and_compacti
     assert wire.read_all(topic, 2, isolation=1) == [(6, values[5])]
 
 
-def test_a_size_limit_is_refused_or_works(own):
+def test_a_record_of_many_chunks_outlives_its_size_limit(own):
     clients = own(maxMessageSize=100_000)
     topic, wire = clients.topic(max_message_bytes="5000000"), clients.wire()
-    assert alter(clients, topic, max_message_bytes="90000000") == KafkaError.INVALID_CONFIG
     values = [b"first", os.urandom(4_999_000)]
     error, offset = wire.produce(topic, batch(*values))
     assert (error, wire.delete_records(topic, offset + 1)) == (0, (0, 0))
     assert alter(clients, topic, max_message_bytes="1000") == 0
     assert clients.wire().read_all(topic) == list(enumerate(values, offset))
+
+
+def test_any_size_limit_is_accepted_and_works_up_to_the_limit_for_requests(own):
+    clients = own()
+    topic, value = clients.topic(max_message_bytes="104857600"), os.urandom(50 << 20)
+    assert alter(clients, topic, max_message_bytes=str(2**31 - 1)) == 0
+    producer = clients.producer(message_max_bytes=100 << 20)
+    assert send(producer, topic, bytes(70_000_000)).code() == KafkaError.MSG_SIZE_TOO_LARGE
+    offset = send(producer, topic, value).offset()
+    for consumer in [clients.consumer(topic, start) for start in (0, 1, offset)]:
+        assert [(one.offset(), one.value() == value) for one in receive(consumer, 1)] == [(offset, True)]
+
+
+def test_consumers_that_pause_before_a_large_record_stall_no_other(kafka):
+    server = kafka("--memory-limit", "128MB")
+    clients = Clients(server, [server.kafka_port])
+    with clients.cleanup:
+        topic, wire = clients.topic(2, max_message_bytes="20000000"), clients.wire()
+        offset = send(clients.producer(message_max_bytes=20_000_000), topic, bytes(9_000_000)).offset()
+        assert wire.produce(topic, batch(b"small"), partition=1) == (0, 0)
+        for _ in range(3):
+            wire = clients.wire()
+            wire.send_fetch(topic, [offset, 0], wait_ms=30_000)
+            assert any(one.records for one in wire.fetched())
 
 
 def test_topics_are_created_with_the_version_that_faust_sends(clients):
