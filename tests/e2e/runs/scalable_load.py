@@ -18,6 +18,7 @@ import languages
 from geo import OPENED
 from harness import E2E, running_cluster
 from hulse import until
+from scalable_diagnosis import diagnose
 from scalable_traffic import (
     Order,
     active,
@@ -55,7 +56,8 @@ class V5:
         url = "pulsar://" + ",".join(broker.url.removeprefix("pulsar://") for broker in brokers)
         command = [*java(), str(E2E / "pulsar_5/Load.java"), url, f"topic://public/default/{topic}"]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        self.sinks: dict[str, Callable[[int], None]] = {}
+        self.unconfirmed = [0]
+        self.sinks: dict[str, Callable[[int], None]] = {"unconfirmed": self.unconfirmed.append}
         threading.Thread(target=self.read, daemon=True).start()
 
     def read(self) -> None:
@@ -74,7 +76,7 @@ class V5:
     def consume(self, subscription: str) -> Order:
         order = Order()
         self.sinks[subscription] = order.got
-        self.tell("consume", subscription)
+        self.tell("confirm" if subscription == "receipts" else "consume", subscription)
         return order
 
     def close(self) -> None:
@@ -84,22 +86,25 @@ class V5:
 
 @contextlib.contextmanager
 def clients(kind: str, brokers: list[cluster.Broker]) -> Iterator[Clients]:
-    """The subscription `other` is read by the Python client in any case."""
+    """The subscription `other` is read by the Python client in any case, and `receipts` by the classic Java client."""
     with ThreadPoolExecutor(1) as sender, contextlib.ExitStack() as stack:
         client = stack.enter_context(contextlib.closing(connect(*brokers)))
+        v5 = stack.enter_context(contextlib.closing(V5(brokers, "x")))
 
         def consume(subscription: str) -> Order:
+            if subscription == "receipts" or (kind != "python" and subscription != "other"):
+                return v5.consume(subscription)
             return stack.enter_context(consuming(client, "x", subscription))
 
         if kind == "python":
             producer = producer_of(client, "x")
             yield lambda numbers: sender.submit(send, producer, numbers), consume
         else:
-            v5 = stack.enter_context(contextlib.closing(V5(brokers, "x")))
-            yield (
-                lambda numbers: v5.tell("send", numbers.start, numbers.stop),
-                lambda name: (consume if name == "other" else v5.consume)(name),
-            )
+            try:
+                yield lambda numbers: v5.tell("send", numbers.start, numbers.stop), consume
+            except AssertionError:
+                print(f"the V5 producer waits for {v5.unconfirmed[-1]} receipts", flush=True)
+                raise
 
 
 def start(broker: cluster.Broker) -> None:
@@ -152,20 +157,33 @@ def give_segment(asked: cluster.Broker, owner: cluster.Broker) -> None:
     until(has_one, seconds=120, what=f"a segment on {owner.id}")
 
 
+def wait_for(orders: dict[str, Order], count: int, brokers: list[cluster.Broker], seconds: int) -> None:
+    for name, order in orders.items():
+        try:
+            order.wait_for(count, seconds)
+        except AssertionError:
+            diagnose(
+                next(one for one in reversed(brokers) if one.process and one.process.poll() is None), "x", name, order
+            )
+            raise
+
+
 def history(kind: str, options: argparse.Namespace) -> None:
     """A kill makes brokers deliver again what was not acknowledged, so what is stored is read once more afterwards."""
     dice, began, per_step = random.Random(options.seed), time.monotonic(), options.messages // options.changes
     total, kills, is_mixed = per_step * options.changes, 0, kind == "mixed"
     audits = ["audit", "other"] if kind == "v5" else ["audit"]
+    # The Python client cannot ask for the receipt of an acknowledgement.
+    followers = ["live", "receipts"] if kind == "python" else ["live"]
     with brokers_of(3 - is_mixed, is_mixed) as brokers:
-        create(brokers[1], "x", "live", *audits, segments=6 if is_mixed else 2)
+        create(brokers[1], "x", *followers, *audits, segments=6 if is_mixed else 2)
         with clients(kind, brokers) as (publish, consume):
-            live = consume("live")
+            live = {name: consume(name) for name in followers}
             for step in range(options.changes):
                 if is_mixed:
                     give_segment(brokers[1], brokers[0])
                 publish(range(step * per_step, (step + 1) * per_step))
-                live.wait_for(step * per_step + 1)
+                wait_for(live, step * per_step + 1, brokers, options.patience)
                 victim, survivor = brokers[kills % 3], brokers[2 if kills % 3 == 1 else 1]
                 is_fatal = kills < (step + 1) * options.kills // options.changes
                 change_at_random(survivor, "x", dice)
@@ -175,16 +193,17 @@ def history(kind: str, options: argparse.Namespace) -> None:
                     time.sleep(dice.uniform(0, 0.1))
                     victim.kill9()
                     kills += 1
-                    live.wait_for((step + 1) * per_step)
+                    wait_for(live, (step + 1) * per_step, brokers, options.patience)
                     start(victim)
-                    print(f"{kind}: {live.count} messages, {step + 1} changes, {kills} kills", flush=True)
-            live.wait_for(total)
-            stored = [consume(name) for name in audits]
-            for order in stored:
-                order.wait_for(total)
-    twice = max(order.repeated for order in stored)
+                    print(f"{kind}: {live['live'].count} messages, {step + 1} changes, {kills} kills", flush=True)
+            wait_for(live, total, brokers, options.patience)
+            stored = {name: consume(name) for name in audits}
+            wait_for(stored, total, brokers, options.patience)
+    twice = max(order.repeated for order in stored.values())
     print(f"{kind}: {total} messages in order by key across {options.changes} changes and {kills} kills")
-    print(f"{kind}: {twice} stored twice, {live.repeated} delivered again, {time.monotonic() - began:.0f} s")
+    print(f"{kind}: {twice} stored twice, {live['live'].repeated} delivered again, {time.monotonic() - began:.0f} s")
+    if "receipts" in live:
+        print(f"{kind}: with receipts, {live['receipts'].repeated} delivered again, none of them after its receipt")
     assert twice == 0
 
 
@@ -234,6 +253,7 @@ def main() -> None:
     parser.add_argument("--only", choices=parts, help="run one check instead of all")
     for name, default in ("messages", 1_000_000), ("changes", 50), ("kills", 10), ("seed", 0):
         parser.add_argument(f"--{name}", type=int, default=default, help="default: %(default)s")
+    parser.add_argument("--patience", type=int, default=90, help="seconds without a message before the diagnosis")
     options = parser.parse_args()
     for part in [options.only] if options.only else parts:
         parts[part](part, options)

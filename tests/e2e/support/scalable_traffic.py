@@ -82,8 +82,8 @@ class Order:
                 self.expected[number % KEYS] += KEYS
                 self.count += 1
 
-    def wait_for(self, count: int) -> None:
-        until(lambda: self.count >= count or self.early, 180, f"{count} messages", progress=lambda: self.count)
+    def wait_for(self, count: int, seconds: float = 180) -> None:
+        until(lambda: self.count >= count or self.early, seconds, f"{count} messages", progress=lambda: self.count)
         assert not self.early, f"{self.early[:5]} came before earlier messages of their keys"
 
 
