@@ -20,12 +20,13 @@ FIXED = {"scalableTopicAutoScaleEnabled": "false", "defaultRetentionTimeInMinute
 END_OF_TOPIC, LAST_MESSAGE_ID, NEW_TXN, ADD_PARTITION, END_TXN, CONNECT_COORDINATOR = 27, 29, 50, 52, 56, 62
 LAYOUT, JOIN, WATCH_TOPICS, WATCH_COORDINATORS, LEAVE = 70, 73, 76, 79, 82
 UNAUTHORIZED, TOPIC_NOT_FOUND, TERMINATED = 4, 11, 15
+CLOSE_PRODUCER, JAVA = 15, "Pulsar-Java-v5.0.1"
 
 
 class Client(wire.Connection):
-    def __init__(self, server, role="admin"):
+    def __init__(self, server, role="admin", version="wire-test"):
         self.socket, self.buffer = socket.create_connection(("127.0.0.1", server.port), 60), bytearray()
-        self.ask(wire.CONNECT, "wire-test", 0, token(role), 21, "token")
+        self.ask(wire.CONNECT, version, 0, token(role), 21, "token")
 
     def ask(self, kind, *values, more=b""):
         self.command(kind, b"".join(field(*pair) for pair in enumerate(values, 1)) + more)
@@ -63,8 +64,8 @@ def publish(server, topic, payload, **options):
     producer.close()
 
 
-def consume(server, topic, earliest=True):
-    consumer = Client(server)
+def consume(server, topic, earliest=True, **options):
+    consumer = Client(server, **options)
     consumer.subscribe(topic, "s", shared=False, earliest=earliest)
     consumer.flow(10)
     return consumer
@@ -118,6 +119,74 @@ def test_children_follow_their_acknowledged_parent_and_a_seek_goes_back(configur
     assert member.assignment() == [PARENT]
 
 
+def test_a_java_producer_is_told_twice_to_give_up_its_sends_to_a_sealed_segment(configured):
+    server = configured(**FIXED)
+    change(server, "PUT", "x", {})
+    java, without_layout, other = Client(server, version=JAVA), Client(server, version=JAVA), Client(server)
+    for producer in java, without_layout, other:
+        wire.create_producer(producer, PARENT)
+    change(server, "POST", "x/split/0")
+    assert other.read()[0] == CLOSE_PRODUCER
+    assert java.ask(wire.PING) == {}
+    assert java.ask(CLOSE_PRODUCER, 1, 7)[3] == TERMINATED
+    assert java.read()[:2] == (wire.SUCCESS, {1: 7})
+    assert wire.send(without_layout, b"late")[0] == CLOSE_PRODUCER
+
+
+def test_a_sealed_segment_is_assigned_anew_to_a_java_consumer_that_acknowledges_nothing(configured):
+    server = configured(**FIXED)
+    change(server, "PUT", "x", {})
+    consumer, member = consume(server, PARENT, version=JAVA), Client(server)
+    publish(server, PARENT, b"old")
+    ledger, entry = consumer.receive(b"old")
+    assert member.join("a") == [PARENT]
+    change(server, "POST", "x/split/0")
+    assert [member.assignment() for _ in range(3)] == [[PARENT], [], [PARENT]]
+    consumer.ask(wire.ACK, 1, 1, field(1, ledger) + field(2, entry))
+    assert server.get(f"{REST}/x/segments/0/stats")["subscriptions"]["s"]["consumers"][0]["lastAckedTimestamp"] > 0
+    until(lambda: member.assignment() == [LOW, HIGH])
+
+
+def test_the_end_of_a_segment_confirms_its_acknowledgements(configured):
+    server = configured(**FIXED)
+    change(server, "PUT", "x", {})
+    consumer = consume(server, PARENT)
+    for _ in range(2):
+        publish(server, PARENT, b"old")
+    first, (ledger, entry) = consumer.receive(b"old"), consumer.receive(b"old")
+    change(server, "POST", "x/split/0")
+    # The next write of the cursor is not due for a second after this one.
+    consumer.ack(first, 2)
+    assert consumer.read()[0] == wire.ACK_RESPONSE
+    consumer.command(wire.ACK, field(1, 1) + field(2, 0) + field(3, field(1, ledger) + field(2, entry)))
+    assert consumer.read()[0] == END_OF_TOPIC
+    server.kill9()
+    server.start()
+    assert consume(server, PARENT).read()[0] == END_OF_TOPIC
+
+
+def test_a_subscription_expires_when_it_is_unused_on_all_segments(start_cluster):
+    running = start_cluster(store=cluster.zookeeper)
+    server = running.broker(subscriptionExpirationTimeMinutes=60, scalableTopicAutoScaleIntervalSeconds=1, **FIXED)
+    nodes, path = Nodes(running.server.port), "/hulse/stream-groups-1/public/default/x/{}@unused".format
+    change(server, "PUT", "x", {})
+    for name in "left", "brief":
+        change(server, "PUT", f"x/subscriptions/{name}")
+    consumer, brief = consume(server, PARENT), Client(server)
+    change(server, "POST", "x/split/0")
+    until(lambda: nodes.get(path("left")))
+    nodes.put(path("brief"), b"3000000")
+    brief.subscribe(LOW, "brief")
+    brief.close()
+    assert int(until(lambda: nodes.get(path("brief")))) < 3_000_000
+    nodes.put(path("left"), b"3598000")
+    until(lambda: not nodes.get(path("left")))
+    for segment in range(3):
+        assert set(server.get(f"{REST}/x/segments/{segment}/stats")["subscriptions"]) == {"brief", "s"}
+    assert not nodes.get(path("s"))
+    consumer.close()
+
+
 def test_a_subscription_at_the_end_of_a_sealed_segment_begins_then_on_its_children(configured):
     server = configured(**FIXED)
     change(server, "PUT", "x", {})
@@ -161,6 +230,8 @@ def test_a_group_on_a_classic_topic_follows_partitions_and_grace_periods(configu
     consumers = [consume(server, part) for part in parts]
     change(server, "POST", "p/migrate")
     assert all(consumer.read()[0] == END_OF_TOPIC for consumer in consumers)
+    stored = server.get("/admin/v2/persistent/public/default/p-partition-0/internal-info")
+    assert stored["properties"]["hulse.segment-1"] == "true"
     until(lambda: [name.startswith("segment://") for name in first.assignment()] == [True] * 3)
 
 

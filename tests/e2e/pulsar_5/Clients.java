@@ -1,6 +1,6 @@
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
-import java.time.Duration;
+import java.time.*;
 import java.util.*;
 import java.util.concurrent.*;
 import org.apache.pulsar.client.api.v5.*;
@@ -98,6 +98,52 @@ public class Clients {
             stream.acknowledgeCumulative(held.id());
             expect("child", stream.receive(WAIT).value());
         }
+    }
+
+    /** A kill loses the last acknowledgement in a segment, which the client does not repeat. */
+    static void lostAcknowledgement() throws Exception {
+        try (var stream = stream("a"); var producer = producer()) {
+            for (int number = 0; number < 2; number++) {
+                producer.newMessage().key("a").value("parent").send();
+                acknowledging(stream).receive(WAIT);
+                // The client sends acknowledgements every 100 ms, and the broker stores them every second.
+                Thread.sleep(200);
+            }
+            change("KILL");
+            change("POST X/split/0");
+            producer.newMessage().key("a").value("child").send();
+            while (!Objects.requireNonNull(acknowledging(stream).receive(WAIT), "no child").value().equals("child")) {}
+        }
+    }
+
+    /** A split overtakes a thread in the middle of a send, which is where the client reads its clock. */
+    static void straggler() throws Exception {
+        var sender = Thread.currentThread();
+        var split = new FutureTask<>(() -> {
+            change("POST X/split/0");
+            Thread.sleep(500);
+            return null;
+        });
+        try (var stream = stream("a"); var producer = producer()) {
+            send(producer, 0).get();
+            var classic = field(client, "v4Client").get(client);
+            field(classic, "clientClock").set(classic, ((InstantSource) () -> {
+                if (Thread.currentThread() == sender) {
+                    split.run();
+                }
+                return Instant.now();
+            }).withZone(ZoneOffset.UTC));
+            send(producer, KEYS);
+            expect(true, split.isDone());
+            send(producer, 2 * KEYS).get(20, TimeUnit.SECONDS);
+            inOrder(acknowledging(stream), 3);
+        }
+    }
+
+    static java.lang.reflect.Field field(Object owner, String name) throws Exception {
+        var field = owner.getClass().getDeclaredField(name);
+        field.setAccessible(true);
+        return field;
     }
 
     /** Consumers hold their messages for a while, and a third one joins and leaves. */

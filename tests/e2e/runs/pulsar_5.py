@@ -22,7 +22,15 @@ EXTERNAL = {"type": "EXTERNAL", "schema": "", "properties": {}}
 # The methods of `Clients.java`.
 CHECKS = [
     *("classic", "routing", "changes", "deduplication", "migration", "parents", "buckets", "grace"),
-    *("checkpointGroup", "namespaces", "transactions", "transactionsKilled", "kills"),
+    *(
+        "checkpointGroup",
+        "namespaces",
+        "transactions",
+        "transactionsKilled",
+        "kills",
+        "lostAcknowledgement",
+        "straggler",
+    ),
 ]
 CLIENT_SETTINGS = {
     "transactionCoordinatorEnabled": "true",

@@ -11,6 +11,7 @@ pub use self::upkeep::{NAMESPACE_POLICY, TOPIC_POLICY};
 
 mod controller;
 mod election;
+mod expiry;
 mod layouts;
 mod lifecycle;
 mod segments;

@@ -17,5 +17,5 @@ pub use ::scalable::group::{Group, GroupKind, Share};
 pub(crate) use self::cursors::reads_in_order;
 pub(crate) use self::groups::Groups;
 pub use self::members::Member;
-pub(crate) use self::nodes::delete_nodes;
+pub(crate) use self::nodes::{delete_nodes, topic_path as groups_path};
 pub use self::watches::{ScalableTopicsWatcher, SegmentsWatcher};

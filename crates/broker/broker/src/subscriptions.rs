@@ -425,6 +425,7 @@ impl Broker {
     pub async fn terminate_topic(&self, topic: &TopicName) -> Result<Position, BrokerError> {
         check_not_system_topic(topic, "Termination")?;
         self.check_not_partitioned(topic, "Termination of a partitioned topic is not allowed").await?;
+        self.mark_if_migrated(topic).await?;
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Terminate { reply }).await
     }
 

@@ -26,6 +26,8 @@ pub struct Group {
     members: BTreeMap<String, Presence>,
     /// The sealed segments of which the subscription has acknowledged everything.
     drained: BTreeSet<SegmentId>,
+    /// The draining segments with a silent consumer: how many messages it has got, and at how many checks in a row.
+    silences: BTreeMap<SegmentId, (u64, u32)>,
 }
 
 /// Whether a member is connected. An absent one keeps its segments for the grace period.
@@ -45,7 +47,7 @@ pub struct Share<'a> {
 
 impl Group {
     pub fn new(kind: GroupKind, layout: Arc<Layout>) -> Group {
-        Group { kind, layout, members: BTreeMap::new(), drained: BTreeSet::new() }
+        Group { kind, layout, members: BTreeMap::new(), drained: BTreeSet::new(), silences: BTreeMap::new() }
     }
 
     pub fn layout(&self) -> &Arc<Layout> {
@@ -98,6 +100,25 @@ impl Group {
     pub fn draining(&self) -> Vec<SegmentId> {
         let is_awaited = |segment: &&Segment| self.kind == GroupKind::Stream && !segment.is_active();
         self.readable().into_iter().filter(is_awaited).map(|segment| segment.id).collect()
+    }
+
+    /// Records a check for *silent* consumers, which have been sent these numbers of messages and acknowledged none.
+    pub fn set_silent(&mut self, delivered: impl IntoIterator<Item = (SegmentId, u64)>) {
+        let before = std::mem::take(&mut self.silences);
+        for (segment, messages) in delivered {
+            let checks =
+                before.get(&segment).filter(|(earlier, _)| *earlier == messages).map_or(0, |(_, checks)| *checks);
+            self.silences.insert(segment, (messages, checks.saturating_add(1)));
+        }
+    }
+
+    /// Whenever this number grows, the segment must be taken from its member and given back.
+    ///
+    /// The Java client never repeats a cumulative acknowledgement that was lost with a connection, and discards those
+    /// messages when they come again. On a sealed segment no later one follows, so only a new consumer can drain it.
+    /// An application that is merely slow gets nothing twice, because the client waits for its acknowledgements.
+    pub fn restarts(&self, segment: SegmentId) -> u32 {
+        self.silences.get(&segment).map_or(0, |(_, checks)| checks.ilog2())
     }
 
     /// Returns what a member reads. Segments are dealt in turn, and surplus members share those with buckets to spare.

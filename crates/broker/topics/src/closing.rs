@@ -47,7 +47,7 @@ impl Closer {
         let (command, notice) = match client {
             Client::Producer { key, producer_id } => (
                 Command::CloseProducer { topic, producer: key, reply },
-                Outgoing::CloseProducer { producer_id, moved: None },
+                Outgoing::CloseProducer { producer_id, moved: None, is_sealed: false },
             ),
             Client::Consumer { key, consumer_id } => (
                 Command::Consumer { topic, consumer: key, command: ConsumerCommand::Close { reply } },

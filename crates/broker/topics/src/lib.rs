@@ -104,8 +104,8 @@ pub use self::outbound::{
     AckReceipt, MigratedClient, OutboundBudget, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned,
 };
 pub use self::producing::{
-    AccessMode, DroppedPublish, MAX_BATCH_MESSAGES, NewProducer, Peer, ProducerCreated, ProducerHandle,
-    ProducerOutcome, Publish, SEQUENCE_PROBE, SHADOW_SOURCE,
+    AccessMode, DroppedPublish, LEGACY_SEGMENT, MAX_BATCH_MESSAGES, NewProducer, Peer, ProducerCreated, ProducerHandle,
+    ProducerOutcome, Publish, SEQUENCE_PROBE, SHADOW_SOURCE, V5_MARK,
 };
 pub use self::shard::{ShardRuntime, run_shard, start_shard};
 pub use self::topic::is_reserved as is_reserved_cursor;

@@ -20,6 +20,12 @@ pub const MAX_BATCH_MESSAGES: u32 = 1 << 20;
 /// A key in the metadata of a producer that only asks for its last sequence id. A terminated topic admits it too.
 pub const SEQUENCE_PROBE: &str = "hulse.sequence-probe";
 
+/// The metadata by which the V5 client marks its producers and consumers on classic topics.
+pub const V5_MARK: &str = "__pulsar.v5.managed";
+
+/// The property of a classic topic that has become a sealed segment of a scalable one.
+pub const LEGACY_SEGMENT: &str = "hulse.segment-1";
+
 /// Pulsar's producer access modes, which decide whether other producers may use the topic at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AccessMode {

@@ -580,7 +580,7 @@ impl Connection {
                 self.answer(replies::ack_response(consumer_id, request_id, error));
             }
             Outgoing::Limits { producer_id, limits } => self.set_limits(producer_id, limits),
-            Outgoing::CloseProducer { producer_id, moved } => {
+            Outgoing::CloseProducer { producer_id, moved, is_sealed } => {
                 let is_open = matches!(self.producers.slots.get(&producer_id), Some(ProducerSlot::Open(_)));
                 self.discard_held_publishes(producer_id);
                 let (count, bytes) = self.producers.closed_by_broker(producer_id);
@@ -594,6 +594,9 @@ impl Connection {
                         self.start(async move {
                             RequestOutcome::ProducerMoved { producer_id, to: broker.owner_after(*moved).await }
                         });
+                    }
+                    None if is_sealed && is_open && self.session.peer().is_some_and(|peer| peer.is_java()) => {
+                        self.await_close(producer_id);
                     }
                     None => self.answer(replies::close_producer(producer_id, None)),
                 }
@@ -662,6 +665,7 @@ impl Connection {
     /// Sends all pending responses and waits for the peer to disconnect. The deadline bounds the wait for a peer that
     /// does not read.
     async fn close_gracefully(&mut self, deadline: Instant) {
+        self.producers.sealed.clear();
         self.consumers.typed.stop();
         let flush = poll_fn(|cx| {
             // The topics are closed, so all requests complete, except the long-lived watchers.

@@ -45,6 +45,7 @@ mod permission_checks;
 mod publish_pause;
 mod replies;
 mod resources;
+mod sealed_producers;
 mod serve;
 mod session;
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The producers and consumers of one connection, keyed by the ids that the client chose, and the handling of completed
 //! requests.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use broker::api::{
@@ -88,6 +88,8 @@ pub(super) struct Producers {
     /// Producers that the broker closed in this keepalive interval or the previous one. SEND commands for them may
     /// still arrive.
     closed_recently: [BTreeSet<u64>; 2],
+    /// The producers of sealed segments, each waiting for the request id of its CLOSE_PRODUCER.
+    pub(super) sealed: BTreeMap<u64, oneshot::Sender<u64>>,
     /// Counter from which each new [`Attempt`] is numbered.
     attempts: u64,
     /// Number of unanswered publishes to non-persistent topics.

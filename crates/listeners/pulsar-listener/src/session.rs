@@ -52,6 +52,10 @@ impl Peer {
         ["Pulsar-Go", "Pulsar Go"].iter().any(|name| self.client_version.starts_with(name))
     }
 
+    pub(super) fn is_java(&self) -> bool {
+        self.library() == Library::Java
+    }
+
     pub(super) fn library(&self) -> Library {
         match &self.client_version {
             version if version.starts_with("Pulsar-CPP-") => Library::Cpp,

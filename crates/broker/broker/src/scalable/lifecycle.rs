@@ -17,9 +17,6 @@ use crate::deletion::Deleted;
 use crate::input_limits::check_topic_properties;
 use crate::serving::Broker;
 
-/// The metadata by which the V5 client marks its producers and consumers on classic topics.
-const V5_MARK: &str = "__pulsar.v5.managed";
-
 /// The layout of a migrated topic grows with the square of this number.
 const MAX_MIGRATED_PARTITIONS: usize = 256;
 
@@ -87,7 +84,7 @@ impl Broker {
             if stats.ongoing_txn_count > 0 {
                 return Err(refused(format!("cannot migrate {part} while transactions are open in it")));
             }
-            if !force && has_client(&stats, |metadata| !metadata.contains_key(V5_MARK)) {
+            if !force && has_client(&stats, |metadata| !metadata.contains_key(topics::V5_MARK)) {
                 return Err(conflict(format!("classic clients are connected to {part}: stop them, or use force")));
             }
         }

@@ -97,6 +97,9 @@ impl Broker {
 
     pub(super) async fn survey(&self, topic: &TopicName, layout: &Layout) -> Result<Survey, BrokerError> {
         let (config, mut loads, mut expired) = (&self.config().scalable, BTreeMap::new(), Vec::new());
+        if let Err(error) = Box::pin(self.expire_subscriptions(topic, layout)).await {
+            debug!(%topic, %error, "cannot expire subscriptions");
+        }
         let retained = self.retention_of_sealed(topic).await?;
         for segment in layout.segments.values() {
             let age = Duration::from_millis(unix_ms().saturating_sub(segment.sealed_at_ms as u64));

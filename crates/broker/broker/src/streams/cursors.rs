@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::Position;
 use pulsar_proto::TopicName;
+use topics::stats::StatsDetail;
 use topics::{InitialPosition, NewConsumer, SubscriptionType};
 
 use crate::scalable::{Layout, SegmentId};
@@ -59,6 +60,18 @@ impl Broker {
             self.ensure_subscription(&layout.segment(*child)?.topic(topic), subscription, Position::EARLIEST).await?;
         }
         Ok(true)
+    }
+
+    /// Returns how many messages a segment's only consumer has got, if it is a Java client that asks for more and has
+    /// acknowledged nothing since it connected.
+    pub(super) async fn sent_to_silent_consumer(&self, segment: &TopicName, subscription: &str) -> Option<u64> {
+        let detail = StatsDetail { publishers: false, backlog_size: false, ..StatsDetail::default() };
+        let stats = self.topic_stats_with(segment, detail).await.ok()?;
+        let consumer =
+            stats.subscriptions.get(subscription).filter(|one| one.sub_type == "Exclusive")?.consumers.first()?;
+        let is_silent = consumer.last_acked_timestamp == 0 && consumer.available_permits > 0;
+        let is_java = consumer.client_version.as_ref()?.starts_with("Pulsar-Java");
+        Some(consumer.msg_out_counter).filter(|sent| is_silent && is_java && *sent > 0)
     }
 
     async fn ensure_subscription(&self, segment: &TopicName, name: &str, at: Position) -> Result<(), BrokerError> {

@@ -19,6 +19,9 @@ use crate::scalable::SegmentId;
 /// How often drained segments are checked again, because a segment's own subscription can be reset too.
 const RECHECK_MS: u64 = 30_000;
 
+/// How often draining segments are checked for silent consumers.
+const SILENCE_CHECK_MS: u64 = 1000;
+
 /// How long the broker of one segment may hold up the group.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -40,6 +43,7 @@ struct Driver {
     group: Group,
     are_members_stale: bool,
     recheck_at_ms: u64,
+    silence_check_at_ms: u64,
     /// The pauses between two questions for the backlog of sealed segments.
     polling: Backoff,
 }
@@ -66,6 +70,7 @@ impl Groups {
             group: Group::new(kind, Arc::clone(segments.layout())),
             are_members_stale: true,
             recheck_at_ms: 0,
+            silence_check_at_ms: now_ms() + SILENCE_CHECK_MS,
             polling: Backoff::from_millis(10, 500),
         };
         let shard = nodes.broker.shard_index(topic);
@@ -92,6 +97,7 @@ impl Driver {
                 tracing::debug!(topic = %self.topic, subscription = self.subscription, %error, "cannot update a consumer group");
             }
             self.update_drained().await;
+            self.update_silences().await;
             if sender.borrow().as_deref() != Some(&self.group) {
                 sender.send_replace(Some(Arc::new(self.group.clone())));
             }
@@ -149,6 +155,21 @@ impl Driver {
         while self.check(self.group.draining()).await {
             self.polling.reset();
         }
+    }
+
+    async fn update_silences(&mut self) {
+        if now_ms() < self.silence_check_at_ms {
+            return;
+        }
+        let Driver { nodes, topic, subscription, group, .. } = &*self;
+        let ask = |id| async move {
+            let segment = group.layout().segment(id).ok()?.topic(topic);
+            let sent = timeout(BACKLOG_TIMEOUT, nodes.broker.sent_to_silent_consumer(&segment, subscription));
+            Some((id, sent.await.ok()??))
+        };
+        let found: Vec<_> = stream::iter(group.draining()).map(ask).buffer_unordered(CONCURRENT_CHECKS).collect().await;
+        self.group.set_silent(found.into_iter().flatten());
+        self.silence_check_at_ms = now_ms() + SILENCE_CHECK_MS;
     }
 
     /// Asks whether these segments are drained, and returns whether there is news. One without an answer stays as it is.

@@ -1,10 +1,11 @@
-//! The members of consumer groups in the metadata store. The nodes are empty, and all names are form-encoded.
+//! The members of consumer groups in the metadata store. All names are form-encoded.
 //!
 //! | Below `/hulse/stream-groups-1/TENANT/NAMESPACE/TOPIC` | Meaning |
 //! |---|---|
 //! | `GROUP@stream`, `GROUP@checkpoint` | A group. It is rewritten when its subscription has been moved back. |
 //! | `…/NAME@` | A member, until it leaves or its grace period ends. |
 //! | `…/NAME@NUMBER` | Its connection. The node is ephemeral. |
+//! | `GROUP@unused` | For how many milliseconds the subscription has been unused. Only this node has a value. |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,8 +44,9 @@ impl Broker {
         Ok(all)
     }
 
-    /// Tells the stream consumers of a subscription that drained segments may have a backlog again.
+    /// Tells the stream consumers of a subscription that drained segments may have a backlog again. This counts as a use.
     pub async fn rewind_stream_group(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
+        self.restart_expiry(topic, subscription).await?;
         let nodes = GroupNodes::new(self, topic, subscription, GroupKind::Stream);
         if !nodes.list().await?.is_empty() {
             nodes.store().put(&nodes.path, Bytes::new(), Expected::Any).await.map_err(|error| nodes.failed(error))?;
@@ -130,6 +132,6 @@ impl GroupNodes {
     }
 }
 
-fn topic_path(topic: &TopicName) -> String {
+pub(crate) fn topic_path(topic: &TopicName) -> String {
     format!("{ROOT}/{}/{}", topic.namespace_str(), topic.partitioned_topic().encoded_local_name())
 }

@@ -50,6 +50,8 @@ pub enum Outgoing {
         producer_id: u64,
         /// Set if the producer is closed because its topic is moving.
         moved: Option<Box<Moved>>,
+        /// Whether its segment has been sealed, so that a new layout follows.
+        is_sealed: bool,
     },
     /// The broker closes the consumer on its own initiative.
     CloseConsumer {

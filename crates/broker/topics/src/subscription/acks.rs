@@ -11,8 +11,7 @@ impl Subscription {
     /// dispatch may be possible again.
     pub(crate) fn acked(&mut self, key: u64, position: Position, remaining: u32, now_ms: u64) -> bool {
         self.counters.individual_acks += 1;
-        self.counters.last_acked_ms = now_ms;
-        self.consumers.change(key, |consumer| consumer.counters.last_acked_ms = now_ms);
+        self.note_ack(key, now_ms);
         let was_waiting = remaining == 0 && self.replay.if_used().is_some_and(|replay| replay.remove(position));
         if remaining == 0 && !self.redeliveries.is_empty() {
             self.redeliveries.remove(&position);
@@ -24,6 +23,13 @@ impl Subscription {
         let Some(done) = self.consumers.take(position) else { return was_waiting };
         self.count_acks(done.consumer, u64::from(done.messages));
         self.settled(done)
+    }
+
+    /// Records the time of a consumer's acknowledgement for the statistics.
+    #[inline]
+    pub(crate) fn note_ack(&mut self, key: u64, now_ms: u64) {
+        self.counters.last_acked_ms = now_ms;
+        self.consumers.change(key, |consumer| consumer.counters.last_acked_ms = now_ms);
     }
 
     /// Releases an entry that its consumer no longer holds. Returns true if dispatch may be possible again.

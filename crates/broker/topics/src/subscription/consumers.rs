@@ -126,6 +126,10 @@ impl Consumers {
         self.order.partition_point(|other| order(&self.by_key[other], consumer).is_lt())
     }
 
+    pub(super) fn has_not_notified(&self) -> bool {
+        !self.order.is_empty() && self.not_notified.as_ref().is_none_or(|keys| !keys.is_empty())
+    }
+
     /// Returns the consumers that have not been notified of the end of the topic, and marks them as notified.
     pub(super) fn take_not_notified(&mut self) -> Vec<u64> {
         self.not_notified.replace(Vec::new()).unwrap_or_else(|| self.order.clone())

@@ -507,6 +507,10 @@ impl Subscription {
         self.rewind();
     }
 
+    pub(crate) fn owes_end_of_topic(&self) -> bool {
+        self.consumers.has_not_notified()
+    }
+
     /// Notifies each consumer once that it has reached the end of the terminated topic.
     pub(crate) fn notify_end_of_topic(&mut self, out: &mut Outboxes) {
         if self.consumers.is_empty() {

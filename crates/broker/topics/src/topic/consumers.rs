@@ -343,7 +343,10 @@ impl Topic {
                 self.dirty |= subscription.flow(key, permits, ctx.now.unix_ms);
             }
             ConsumerCommand::Ack(ack, receipt) => self.ack(key, &name, &ack, receipt, ctx),
-            ConsumerCommand::AckInTransaction(ack, receipt) => self.ack_in_transaction(&name, *ack, receipt, ctx),
+            ConsumerCommand::AckInTransaction(ack, receipt) => {
+                subscription.note_ack(key, ctx.now.unix_ms);
+                self.ack_in_transaction(&name, *ack, receipt, ctx);
+            }
             ConsumerCommand::Redeliver(what, epoch) => {
                 let positions = match &what {
                     Redeliver::All => None,

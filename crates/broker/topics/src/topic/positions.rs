@@ -80,6 +80,7 @@ impl Topic {
                 compaction::acknowledge(subscription, &ack, &mut self.ledger, ctx);
                 self.ledger.ack(ctx.now, subscription.cursor, &ack, token, ctx.effects);
                 subscription.acked_up_to(id.position, now_ms);
+                subscription.note_ack(key, now_ms);
                 self.traces.acked(subscription, traced(id.position, true), ctx);
                 subscription.count_acks(key, 1);
             }
@@ -110,6 +111,7 @@ impl Topic {
                     ctx.out.push_to_outbox(&outbox, answer);
                 }
             }
+            Some(PendingOperation::End { name }) => self.on_end_stored(&name, ctx),
             Some(PendingOperation::Commit { name, id }) => self.acks_committed(&name, id, result, ctx),
             Some(PendingOperation::RegisterIndexLedger(owner)) => {
                 self.on_index_job_result(&owner, JobResult::Registered(result.map_err(|_| Failure::Transient)), ctx);
@@ -254,10 +256,10 @@ impl Topic {
     }
 
     /// Repeats an acknowledgement, because its result covers all earlier ones.
-    pub(super) fn flush_acks(&mut self, name: &Arc<str>, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
+    pub(super) fn flush_acks(&mut self, name: &Arc<str>, then: PendingOperation, ctx: &mut ShardContext<'_>) {
         let Some(cursor) = self.consuming.subscriptions.get(name).map(|one| one.cursor) else { return };
         let ack = CursorAck::Cumulative { position: Position::EARLIEST, remaining: Vec::new() };
-        let token = self.token(PendingOperation::Moved { reply });
+        let token = self.token(then);
         self.ledger.ack(ctx.now, cursor, &ack, Some(token), ctx.effects);
     }
 

@@ -541,7 +541,9 @@ impl Topic {
         let keys: Vec<u64> = self.publishing.producers.keys().copied().collect();
         for key in keys {
             let producer = &self.publishing.producers[&key];
-            let close = Outgoing::CloseProducer { producer_id: producer.producer_id, moved: moved.clone() };
+            let follows_layout = self.name.is_segment() || producer.metadata.contains_key(crate::V5_MARK);
+            let is_sealed = self.terminating && self.is_serving() && self.is_in_layout() && follows_layout;
+            let close = Outgoing::CloseProducer { producer_id: producer.producer_id, moved: moved.clone(), is_sealed };
             ctx.out.push(producer.slot, close);
             self.remove_producer(key, ctx);
         }

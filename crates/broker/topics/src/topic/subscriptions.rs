@@ -88,6 +88,10 @@ pub(super) enum PendingOperation {
         name: Arc<str>,
         id: TxnId,
     },
+    /// This subscription has drained a segment, and its cursor is being stored.
+    End {
+        name: Arc<str>,
+    },
     /// A cursor of this name is being created.
     Create {
         name: Arc<str>,
@@ -337,7 +341,7 @@ impl Topic {
             SubscriptionRequest::Seek { to, reply } => self.seek(name, to, reply, ctx),
             SubscriptionRequest::Skip { entries, reply } => self.skip(name, entries, reply, ctx),
             SubscriptionRequest::SkipAll { reply } => self.skip_all(name, reply, ctx),
-            SubscriptionRequest::Flush { reply } => self.flush_acks(name, reply, ctx),
+            SubscriptionRequest::Flush { reply } => self.flush_acks(name, PendingOperation::Moved { reply }, ctx),
             SubscriptionRequest::SkipEntry { position, reply } => self.skip_entry(name, position, reply, ctx),
             SubscriptionRequest::Expire { expiry, reply } => self.expire(name, expiry, reply, ctx),
             SubscriptionRequest::Peek { n, reply } => self.peek(name, n, reply, ctx),

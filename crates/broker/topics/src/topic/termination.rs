@@ -3,6 +3,8 @@
 //! A segment cannot wait for its open transactions, because publishing would pause. It is *sealed* first: it takes no
 //! more messages but still takes markers, and terminates when the last transaction has ended.
 
+use std::sync::Arc;
+
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::{CloseError, Position};
 use tokio::sync::oneshot;
@@ -47,6 +49,11 @@ impl Topic {
             self.state = State::DisconnectingProducers;
             self.after_publish(ctx);
         }
+    }
+
+    /// Whether the topic is a segment, or has become one by a migration.
+    pub(super) fn is_in_layout(&self) -> bool {
+        self.name.is_segment() || self.ledger.property(crate::LEGACY_SEGMENT).is_some()
     }
 
     pub(super) fn is_sealed(&self) -> bool {
@@ -115,10 +122,31 @@ impl Topic {
         if self.is_migrating {
             return;
         }
+        let (has_children, mut drained) = (self.is_in_layout(), Vec::new());
         for subscription in self.consuming.subscriptions.values_mut() {
-            if self.ledger.backlog_entries(subscription.cursor) == 0 && !subscription.has_trimmed_backlog() {
-                subscription.notify_end_of_topic(ctx.out);
+            if self.ledger.backlog_entries(subscription.cursor) > 0 || subscription.has_trimmed_backlog() {
+                continue;
             }
+            if !has_children || !subscription.durable {
+                subscription.notify_end_of_topic(ctx.out);
+            } else if subscription.owes_end_of_topic() {
+                drained.push(subscription.name.clone());
+            }
+        }
+        // The consumers go on to the children. A crash must not bring this segment's messages back after those.
+        for name in drained {
+            if !self.waiting.values().any(|one| matches!(one, PendingOperation::End { name: other } if *other == name))
+            {
+                self.flush_acks(&name, PendingOperation::End { name: name.clone() }, ctx);
+            }
+        }
+    }
+
+    /// Also called if the cursor could not be stored, because only consumers can empty a full disk.
+    pub(super) fn on_end_stored(&mut self, name: &Arc<str>, ctx: &mut ShardContext<'_>) {
+        let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
+        if self.ledger.backlog_entries(subscription.cursor) == 0 {
+            subscription.notify_end_of_topic(ctx.out);
         }
     }
 }

@@ -53,7 +53,7 @@ impl RemoteProducer {
         let grant = context.session.grant(Access::of_producer(&request)).await?;
         let client = client_for(context, &request.topic).await?;
         let (inbox, producer_id) = (Arc::downgrade(&context.inbox), request.producer_id);
-        let closed = move || Outgoing::CloseProducer { producer_id, moved: None };
+        let closed = move || Outgoing::CloseProducer { producer_id, moved: None, is_sealed: false };
         let on_event = move |event| {
             let item = match event {
                 RawEvent::Stored { sequence_id, position } => Outgoing::Receipt {

@@ -108,7 +108,8 @@ pub(super) async fn start(
         is_replicator: false,
     };
     let producer = session.relayed_producer(relay.client.mailbox.clone(), &created);
-    relay.client.close = Some(Outgoing::CloseProducer { producer_id: relay.request.producer_id, moved: None });
+    relay.client.close =
+        Some(Outgoing::CloseProducer { producer_id: relay.request.producer_id, moved: None, is_sealed: false });
     runtime::spawn(TaskKind::Job("relay of a producer"), async move {
         let closed = relay.run().await;
         // The name must be free before the client's close is answered, which dropping the sender does.

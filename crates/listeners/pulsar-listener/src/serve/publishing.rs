@@ -190,7 +190,7 @@ impl Connection {
             }
             // A producer that is still opening has its request cancelled, or is closed as soon as it opens. An unknown
             // producer is already closed.
-            Some(ProducerSlot::Opening { .. }) | None => self.answer(replies::success(request_id)),
+            Some(ProducerSlot::Opening { .. }) | None => self.close_absent_producer(producer_id, request_id),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use authorization::Permission;
 use broker::api::{Access, Broker, BrokerError, BrokerErrorKind, Resource, Session, coordinators_topic};
 use broker::scalable::{HashRange, Segment};
-use broker::streams::{GroupKind, Member, Share};
+use broker::streams::{Group, GroupKind, Member, Share};
 use futures_util::future::join_all;
 use pulsar_proto::proto::command_scalable_topic_subscribe::ConsumerType;
 use pulsar_proto::topics_hash::topics_hash;
@@ -143,21 +143,27 @@ async fn push_assignments(
     topic: &TopicName,
     member: &mut Member,
 ) -> Result<(), BrokerError> {
-    let (request_id, consumer_id, mut sent) = (request.request_id, request.consumer_id, None);
+    let (request_id, consumer_id) = (request.request_id, request.consumer_id);
+    let of = |member: &Member, group: &Group| proto::SegmentAssignment {
+        layout_epoch: group.layout().epoch,
+        segments: member.shares(group).into_iter().map(|share| assigned(topic, share)).collect(),
+    };
+    let mut before = member.changed().await?;
+    let mut sent = of(member, &before);
+    let assignment = Some(sent.clone());
+    client.push(proto::CommandScalableTopicSubscribeResponse { request_id, assignment, ..Default::default() }).await;
     loop {
         let group = member.changed().await?;
-        let segments = member.shares(&group).into_iter().map(|share| assigned(topic, share)).collect();
-        let assignment = proto::SegmentAssignment { layout_epoch: group.layout().epoch, segments };
-        match sent.replace(assignment.clone()) {
-            None => {
-                let assignment = Some(assignment);
-                client
-                    .push(proto::CommandScalableTopicSubscribeResponse { request_id, assignment, ..Default::default() })
-                    .await;
+        let all = of(member, &group);
+        let mut kept = all.clone();
+        kept.segments.retain(|one| group.restarts(one.segment_id) <= before.restarts(one.segment_id));
+        // A new epoch alone counts too: a client ignores those below the last one that it got from another broker.
+        for assignment in [kept, all] {
+            if std::mem::replace(&mut sent, assignment.clone()) != assignment {
+                client.push(proto::CommandScalableTopicAssignmentUpdate { consumer_id, assignment }).await;
             }
-            Some(before) if before.segments == assignment.segments => {}
-            Some(_) => client.push(proto::CommandScalableTopicAssignmentUpdate { consumer_id, assignment }).await,
         }
+        before = group;
     }
 }
 

@@ -1,0 +1,125 @@
+//! Deletes the subscriptions of a scalable topic that no consumer has used on any segment for the expiration time.
+//!
+//! Segments come and go, so the time is kept in the metadata store. Each survey of the controller adds its interval, and
+//! each new consumer deletes the node. As on a classic topic, time without a running broker does not count.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use broker_types::BrokerError;
+use metadata::Expected;
+use pulsar_proto::TopicName;
+use pulsar_proto::topic_name::{decode_form, encode_form};
+use scalable::Layout;
+use tenancy::metadata_error;
+use topics::stats::StatsDetail;
+use topics::{LEGACY_SEGMENT, NewConsumer, TopicRequest};
+
+use super::layouts::subscription_path;
+use super::segments::COUNTS_ONLY;
+use crate::catalog::Creation;
+use crate::serving::Broker;
+use crate::streams::groups_path;
+
+const UNUSED: &str = "@unused";
+
+impl Broker {
+    /// Records a consumer of a segment, because it may leave again before the next survey.
+    pub(crate) async fn note_segment_consumer(&self, consumer: &NewConsumer) -> Result<(), BrokerError> {
+        let Some(topic) = consumer.topic.scalable_topic().filter(|_| consumer.durable) else { return Ok(()) };
+        match self.effective_policies(&topic).await?.subscription_expiration {
+            Some(_) => self.restart_expiry(&topic, &consumer.subscription).await,
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) async fn restart_expiry(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
+        let path = unused_path(topic, subscription);
+        match self.layout_store().delete(&path, Expected::Any).await {
+            Err(error) if !error.is_not_found() => Err(metadata_error(&path, error)),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Keeps a classic topic that is being migrated from expiring the subscriptions that have gone on to its children.
+    /// Their consumers would read it again. Only its owner can call this.
+    pub(crate) async fn mark_if_migrated(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        if !topic.is_classic() || self.stored_layout(topic).await?.is_none() {
+            return Ok(());
+        }
+        let changes = vec![(LEGACY_SEGMENT.to_owned(), Some("true".to_owned()))];
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::ChangeProperties { changes, reply }).await
+    }
+
+    /// To be called once in each survey.
+    pub(super) async fn expire_subscriptions(&self, topic: &TopicName, layout: &Layout) -> Result<(), BrokerError> {
+        let (policies, path) = (self.effective_policies(topic).await?, groups_path(topic));
+        if policies.is_provisional {
+            return Ok(());
+        }
+        let limit = policies.subscription_expiration.unwrap_or_default();
+        let unused = if limit.is_zero() { BTreeSet::new() } else { self.unused_subscriptions(topic, layout).await? };
+        for node in self.layout_store().children(&path).await.map_err(|error| metadata_error(&path, error))? {
+            if let Some(name) = node.strip_suffix(UNUSED).and_then(decode_form).filter(|name| !unused.contains(&**name))
+            {
+                self.restart_expiry(topic, &name).await?;
+            }
+        }
+        for name in unused {
+            if self.add_unused_time(topic, &name).await? >= limit {
+                self.delete_unused(topic, layout, &name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn unused_subscriptions(&self, topic: &TopicName, layout: &Layout) -> Result<BTreeSet<String>, BrokerError> {
+        let segments = Vec::from_iter(layout.segments.values().rev().map(|segment| segment.topic(topic)));
+        let (members, mut unused) = (self.stream_consumers(topic).await?, BTreeSet::new());
+        for segment in &segments {
+            unused.append(&mut self.stored_subscriptions(segment).await?);
+        }
+        unused.retain(|name| members.get(name).is_none_or(Vec::is_empty));
+        for segment in &segments {
+            if unused.is_empty() {
+                break;
+            }
+            let stats = self.topic_stats_with(segment, StatsDetail { consumers: true, ..COUNTS_ONLY }).await;
+            let stats = self.unless_removed(segment, stats).await?.unwrap_or_default();
+            unused.retain(|name| stats.subscriptions.get(name).is_none_or(|one| one.consumers.is_empty()));
+        }
+        Ok(unused)
+    }
+
+    /// Returns the sum. Fails if a consumer has deleted the node meanwhile.
+    async fn add_unused_time(&self, topic: &TopicName, name: &str) -> Result<Duration, BrokerError> {
+        let (store, path) = (self.layout_store(), unused_path(topic, name));
+        let (sum, expected) = match store.get(&path).await.map_err(|error| metadata_error(&path, error))? {
+            Some(node) => {
+                let before = Duration::from_millis(serde_json::from_slice(&node.value).unwrap_or(0));
+                (before + self.config().scalable.survey_interval, Expected::Version(node.stat.version))
+            }
+            None => (Duration::ZERO, Expected::Absent),
+        };
+        let written = store.put(&path, sum.as_millis().to_string().into(), expected).await;
+        written.map(|_| sum).map_err(|error| metadata_error(&path, error))
+    }
+
+    /// Fails if a consumer has come. The time is deleted last, so that the next survey goes on after a crash.
+    async fn delete_unused(&self, topic: &TopicName, layout: &Layout, name: &str) -> Result<(), BrokerError> {
+        tracing::info!(%topic, subscription = name, "deleting the unused subscription (subscriptionExpirationTimeMinutes)");
+        for segment in layout.segments.values() {
+            let segment = segment.topic(topic);
+            if self.stored_subscriptions(&segment).await?.contains(name) {
+                self.delete_subscription(&segment, name, false).await?;
+            }
+        }
+        let path = subscription_path(topic, name);
+        self.layout_store().delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))?;
+        self.restart_expiry(topic, name).await
+    }
+}
+
+fn unused_path(topic: &TopicName, subscription: &str) -> String {
+    format!("{}/{}{UNUSED}", groups_path(topic), encode_form(subscription))
+}
