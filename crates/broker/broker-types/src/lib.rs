@@ -33,7 +33,7 @@ pub use self::load_balancing::{
 };
 pub use self::namespace::Namespace;
 pub use self::replication::ReplicationConfig;
-pub use self::scalable::{AutoScalePolicy, ScalableConfig};
+pub use self::scalable::{AutoScalePolicy, LAYOUTS, NO_MIXED_TRANSACTIONS, ScalableConfig, layout_path};
 pub use self::schema::{Schema, SchemaCompatibility, SchemaLocation, SchemaType, SchemaVersion};
 pub use self::system_topics::{is_coordinator, is_coordinator_log, is_pending_ack_log, is_system, is_system_log};
 pub use self::time_text::{iso, iso_opt, parse_iso};
@@ -41,6 +41,9 @@ pub use self::time_text::{iso, iso_opt, parse_iso};
 /// The subscription with which a restore of the metadata keeps recovered messages, for the subscriptions and retention
 /// policies that were lost.
 pub const HOLDING_CURSOR: &str = "hulse-restored";
+
+/// The property of a partitioned topic whose own properties a restore of the metadata could not recover.
+pub const RESTORED_PROPERTY: &str = "hulse.restored-1";
 
 /// The prefix of the producer name of messages published over REST. Deduplication ignores these messages: each request
 /// is a producer of its own, and would evict the state of producers that reconnect or alter that of a producer with the

@@ -187,11 +187,9 @@ impl Publishing {
 }
 
 impl Topic {
-    /// Whether the producer only asks a sealed segment for its last sequence id. It cannot store anything there.
+    /// Whether the producer only asks a sealed topic for its last sequence id. It cannot store anything there.
     pub(super) fn is_probed_by(&self, request: &NewProducer) -> bool {
-        self.name.is_segment()
-            && (self.is_sealed() || self.ledger.terminated().is_some())
-            && request.metadata.contains_key(crate::SEQUENCE_PROBE)
+        (self.is_sealed() || self.ledger.terminated().is_some()) && request.metadata.contains_key(crate::SEQUENCE_PROBE)
     }
 
     /// The checks on a new producer that neither its access mode nor waiting can change.
@@ -267,6 +265,7 @@ impl Topic {
         };
         self.publishing.producers.insert(key, Box::new(producer));
         self.publishing.by_name.insert(name.clone(), key);
+        self.followers.deduplication.producer_joined(&name, ctx.now.monotonic_ms);
         // The producer may leave again before the next tick.
         self.maintenance.idleness.note_producer();
         self.send_limits(key, ctx);
@@ -290,6 +289,11 @@ impl Topic {
         !self.terminating && matches!(self.state, State::Open | State::Interrupted(_))
     }
 
+    /// Whether a transaction may belong to a Java coordinator, which would never tell a segment the outcome.
+    pub(super) fn refuses_transactions(&self, ctx: &ShardContext<'_>) -> bool {
+        self.name.is_segment() && ctx.env.mailbox.is_beside_java.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Hands a publish to the managed ledger.
     pub(super) fn publish(&mut self, key: u64, mut publish: Publish, ctx: &mut ShardContext<'_>) {
         if !self.takes_publishes() {
@@ -305,10 +309,13 @@ impl Topic {
             let why = format!("Exceeds max allowed delivery delay of {} milliseconds", max.as_millis());
             return self.refuse_publish(key, &publish, &why, ctx);
         }
-        if let Some(id) = publish.transaction
-            && let Err(why) = self.follow(Followers::transactions, ctx, |one, topic, ctx| one.admit(id, topic, ctx))
-        {
-            return self.refuse_publish(key, &publish, &why, ctx);
+        if let Some(id) = publish.transaction {
+            if self.refuses_transactions(ctx) {
+                return self.refuse_publish(key, &publish, broker_types::NO_MIXED_TRANSACTIONS, ctx);
+            }
+            if let Err(why) = self.follow(Followers::transactions, ctx, |one, topic, ctx| one.admit(id, topic, ctx)) {
+                return self.refuse_publish(key, &publish, &why, ctx);
+            }
         }
         let token = self.tokens.next(TokenOwner::Publishing);
         let sent_messages = publish.messages.max(1);
