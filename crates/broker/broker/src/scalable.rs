@@ -13,6 +13,7 @@ pub use self::upkeep::{NAMESPACE_POLICY, TOPIC_POLICY};
 mod classic_names;
 mod controller;
 mod election;
+mod expiry;
 mod java_brokers;
 mod layouts;
 mod lifecycle;

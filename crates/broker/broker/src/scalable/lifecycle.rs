@@ -95,7 +95,7 @@ impl Broker {
             if stats.ongoing_txn_count > 0 {
                 return Err(refused(format!("cannot migrate {part} while transactions are open in it")));
             }
-            if !force && has_client(&stats, |metadata| !metadata.contains_key(V5_MARK)) {
+            if !force && has_client(&stats, |metadata| !metadata.contains_key(topics::V5_MARK)) {
                 return Err(conflict(format!("classic clients are connected to {part}: stop them, or use force")));
             }
         }
