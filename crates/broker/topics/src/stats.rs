@@ -130,8 +130,6 @@ pub struct PublisherStats {
 pub struct CursorMetrics {
     pub acked_ranges: u64,
     pub counts: managed_ledger::CursorCounts,
-    /// The write quorum of its ledgers.
-    pub replicas: u32,
 }
 
 /// The statistics of one subscription in [`TopicStats`].

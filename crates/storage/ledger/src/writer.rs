@@ -306,6 +306,10 @@ impl LedgerWriter {
         }
     }
 
+    pub fn quorums(&self) -> Quorums {
+        self.quorums
+    }
+
     pub fn ledger(&self) -> LedgerId {
         self.ledger
     }

@@ -84,6 +84,10 @@ impl Appender {
         self.writer.ledger()
     }
 
+    pub(crate) fn replicas(&self) -> usize {
+        self.writer.quorums().write()
+    }
+
     pub(crate) fn last_confirmed(&self) -> EntryId {
         self.writer.last_confirmed()
     }

@@ -91,6 +91,8 @@ pub struct CursorCounts {
     pub read_bytes: u32,
     /// What was written to its ledgers, without the replicas.
     pub written_bytes: u64,
+    /// What was written to its ledgers, with all replicas.
+    pub replicated_bytes: u64,
 }
 
 /// A background task that the managed ledger has to start for a cursor.

@@ -193,6 +193,7 @@ impl CursorLedger {
             }
             (Ok(()), Some(last)) if self.appender.last_confirmed() >= last => {
                 counts.ledger_writes += 1;
+                counts.replicated_bytes += self.flight_bytes * self.appender.replicas() as u64;
                 counts.written_bytes += std::mem::take(&mut self.flight_bytes);
                 Progress::Durable(tokens())
             }

@@ -480,8 +480,8 @@ impl Topic {
             drop_rate: subscription.dropped.per_second,
             total_expired: counters.expired,
             cursor: self.ledger.managed().filter(|_| detail.cursors).map(|log| {
-                let (counts, replicas) = log.cursor_counts(subscription.cursor);
-                Box::new(CursorMetrics { acked_ranges: log.acked_ranges(subscription.cursor) as u64, counts, replicas })
+                let counts = log.cursor_counts(subscription.cursor);
+                Box::new(CursorMetrics { acked_ranges: log.acked_ranges(subscription.cursor) as u64, counts })
             }),
             in_replay: subscription.in_replay() as u64,
             blocked: subscription.is_blocked(),

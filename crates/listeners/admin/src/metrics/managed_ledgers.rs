@@ -45,7 +45,7 @@ const CURSOR_SERIES: [(&str, CursorReading); 8] = [
     ("pulsar_ml_cursor_persistLedgerErrors", |one| one.counts.ledger_errors.into()),
     ("pulsar_ml_cursor_persistZookeeperSucceed", |one| one.counts.node_writes.into()),
     ("pulsar_ml_cursor_persistZookeeperErrors", |one| one.counts.node_errors.into()),
-    ("pulsar_ml_cursor_writeLedgerSize", |one| one.counts.written_bytes * u64::from(one.replicas)),
+    ("pulsar_ml_cursor_writeLedgerSize", |one| one.counts.replicated_bytes),
     ("pulsar_ml_cursor_writeLedgerLogicalSize", |one| one.counts.written_bytes),
     ("pulsar_ml_cursor_readLedgerSize", |one| one.counts.read_bytes.into()),
 ];

@@ -401,11 +401,11 @@ impl ManagedLedger {
         self.cursors.get(&id).map_or(0, |slot| slot.cursor.acks.range_count())
     }
 
-    /// Returns how a cursor has been stored, and the number of replicas of its ledgers.
+    /// Returns how a cursor has been stored.
     #[must_use]
-    pub fn cursor_counts(&self, id: CursorId) -> (CursorCounts, u32) {
+    pub fn cursor_counts(&self, id: CursorId) -> CursorCounts {
         let store = self.cursors.get(&id).and_then(|slot| slot.cursor.persistence.as_ref());
-        (store.map(|store| store.counts).unwrap_or_default(), self.config.quorums.write() as u32)
+        store.map(|store| store.counts).unwrap_or_default()
     }
 
     /// The mark-delete position of the slowest durable cursor.
