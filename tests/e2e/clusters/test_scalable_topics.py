@@ -208,7 +208,7 @@ def test_segments_are_retained_offloaded_and_verified(configured, tmp_path):
     until(lambda: segment.ledgers()[0].get("bookkeeperDeleted"), what="the offload")
     until(lambda: "0" not in server.get(f"{ROOT}/brief")["segments"] and server.get(CLASSIC) == [])
     assert set(names(server, f"{ROOT}/brief")) == {1, 2}
-    for target in ("public/default", "topic://public/default/x"):
+    for target in ("public/default", "topic://public/default/x", "x"):
         code, report = offloading.verify(server, target)
         assert code == 0 and report["topics"] >= 3, report
     orphans = server.get(f"{offloading.NAMESPACE}/orphans")

@@ -154,6 +154,24 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
+/// Returns the segments or partitions of a topic, or the topic itself. A scalable topic has a classic name too.
+async fn parts_of(server: &mut impl Server, topic: &TopicName) -> Result<Vec<String>, Failure> {
+    if !topic.is_partition() && !topic.is_segment() && topic.cluster().is_none() {
+        let path = format!("{}/stats", topic.rest_path().replacen(topic.domain().as_str(), "scalable", 1));
+        match get(server, path).await {
+            Ok(stats) => {
+                let segments = stats["layout"]["segments"].as_object().into_iter().flatten();
+                return Ok(segments.filter_map(|(_, one)| one["name"].as_str().map(str::to_owned)).collect());
+            }
+            Err(Failure::Refused { .. }) if !topic.is_scalable() => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    let info = get(server, format!("{}/internal-info", topic.rest_path())).await?;
+    let partitions = info["partitions"].as_object().map(|partitions| partitions.keys().cloned().collect());
+    Ok(partitions.unwrap_or_else(|| vec![topic.to_string()]))
+}
+
 /// Returns the ledgers that a topic's metadata names: those of its messages, cursors, compaction and schemas. The
 /// second value says why that of compaction is missing, if the topic cannot be opened.
 async fn ledgers_of(server: &mut impl Server, topic: &TopicName) -> Result<(BTreeSet<i64>, Option<String>), Failure> {
@@ -182,17 +200,7 @@ impl Report {
                 let names = get(server, path).await?;
                 (namespace.clone(), items(&names).filter_map(Value::as_str).map(str::to_owned).collect())
             }
-            Target::Topic(topic) if topic.is_scalable() => {
-                let stats =
-                    get(server, format!("{}/stats", topic.rest_path().replacen("topic", "scalable", 1))).await?;
-                let segments = stats["layout"]["segments"].as_object().into_iter().flatten();
-                (topic.namespace(), segments.filter_map(|(_, one)| one["name"].as_str().map(str::to_owned)).collect())
-            }
-            Target::Topic(topic) => {
-                let info = get(server, format!("{}/internal-info", topic.rest_path())).await?;
-                let partitions = info["partitions"].as_object().map(|partitions| partitions.keys().cloned().collect());
-                (topic.namespace(), partitions.unwrap_or_else(|| vec![topic.to_string()]))
-            }
+            Target::Topic(topic) => (topic.namespace(), parts_of(server, topic).await?),
         };
         for (done, name) in names.iter().enumerate() {
             let topic = values::topic(name).map_err(Failure::Answer)?;
