@@ -316,7 +316,7 @@ impl Broker {
         namespace: &NamespaceName,
         with_scalable: bool,
     ) -> Result<Vec<TopicName>, BrokerError> {
-        let mut topics = self.inner().tenancy.persistent_topics(namespace).await?;
+        let mut topics = self.inner().tenancy.last_known_topics(namespace).await?;
         if with_scalable {
             Box::pin(self.add_classic_names(namespace, &mut topics)).await?;
         }
