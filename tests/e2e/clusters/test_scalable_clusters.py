@@ -65,6 +65,8 @@ def test_bundles_move_behind_a_proxy_with_authentication(start_cluster, proxied,
         "tokenSecretKey": f"file://{tmp_path}/key",
         "authorizationEnabled": "true",
         "superUserRoles": "admin",
+        "brokerClientAuthenticationPlugin": "org.apache.pulsar.client.impl.auth.AuthenticationToken",
+        "brokerClientAuthenticationParameters": f"token:{token('admin')}",
         "brokerDeduplicationEnabled": "true",
     }
     running, dice = start_cluster(), random.Random(3)
@@ -103,7 +105,8 @@ def test_beside_a_java_broker_transactions_are_refused_and_any_broker_relays(sta
     other = running.broker(transactionCoordinatorEnabled="true")
     create(owner, "x", "s")
     move_bundles(owner)
-    nodes.put("/loadbalance/brokers/java", json.dumps({"brokerVersionString": "5.0.1"}).encode())
+    report = json.loads(nodes.get(f"/loadbalance/brokers/{owner.id}")) | {"brokerVersionString": "5.0.1"}
+    nodes.put("/loadbalance/brokers/java", json.dumps(report).encode())
     until(lambda: Client(other).ask(LOOKUP, "x", 1)[1] == other.url.encode())
     producer = Client(other)
     wire.create_producer(producer, "x")

@@ -179,7 +179,10 @@ def test_a_migrated_topic_keeps_its_subscriptions_and_policies(configured):
         connection.close()
         children = list(range(count, 2 * count))
         assert backlogs(server) == {0: 3} | dict.fromkeys(children, 0)
-        assert publish(server, parts[0]) == TERMINATED
+        # The plain name leads to the new segments.
+        assert publish(server, "x") is None
+        assert (backlogs(server)[0], sum(backlogs(server).values())) == (3, 4)
+        assert count == 1 or publish(server, parts[0]) == TERMINATED
         change(server, "POST", f"{X}/subscriptions/s/skip-all")
         until(lambda count=count: len(server.get(X)["segments"]) == count)
         assert server.get(CLASSIC) == server.get(f"{CLASSIC}/partitioned") == []

@@ -250,6 +250,8 @@ impl Catalog {
             }
             // Only the partitions have statistics and subscriptions, not the partitioned topic itself.
             (Some(_), None) if creation == Creation::Never => Err(topic_not_found(topic)),
+            // A migrated topic is served like any scalable one.
+            (Some(_), None) if self.is_taken_by_scalable(topic).await? => Err(topic_not_found(topic)),
             (Some(_), None) => {
                 let message =
                     format!("{topic} is a partitioned topic: use its partitions, {topic}-partition-0 and so on");

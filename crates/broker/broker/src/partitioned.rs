@@ -105,6 +105,11 @@ impl Broker {
             match self.ask_topic(&partition, Creation::Always, |reply| TopicRequest::Touch { reply }).await {
                 // Another broker owns the partition or is about to, and opens it for its first client.
                 Err(error) if error.kind == BrokerErrorKind::ServiceNotReady => {}
+                // A scalable topic of this name was created a little later, and gives way.
+                Err(error) if error.kind == BrokerErrorKind::TopicNotFound => {
+                    self.inner().catalog.namespace_for_new_topic(topic).await?;
+                    self.partitioned_metadata(topic).await?.ok_or(error)?;
+                }
                 opened => opened?,
             }
         }

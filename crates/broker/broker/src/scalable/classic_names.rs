@@ -9,9 +9,6 @@ use scalable::Layout;
 
 use crate::serving::{Broker, Lookup};
 
-/// The metadata of a producer or consumer that uses a classic topic as a segment. The V5 client sets it.
-pub const V5_MARK: &str = "__pulsar.v5.managed";
-
 impl Broker {
     /// Whether this is the name of a migrated topic whose old messages or partitions are still there.
     pub async fn is_migrated(&self, topic: &TopicName) -> bool {

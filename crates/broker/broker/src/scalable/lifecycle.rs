@@ -12,7 +12,6 @@ use tenancy::metadata_error;
 use topics::SHADOW_SOURCE;
 use topics::stats::TopicStats;
 
-use super::V5_MARK;
 use super::layouts::{metadata_path, not_found};
 use crate::deletion::Deleted;
 use crate::input_limits::check_topic_properties;
