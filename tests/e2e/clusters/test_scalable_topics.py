@@ -62,6 +62,8 @@ def test_the_verbs_change_a_topic(server):
     assert server.get(CLASSIC) == []
     run("create-subscription x -s s")
     assert publish(server, FIRST, 3) is None
+    admin(server, "topics unload x")
+    assert server.get(f"{X}/segments/0/stats")["msgInCounter"] == 0
     run("split-segment x -s 0")
     assert publish(server, FIRST) == TERMINATED
     assert publish(server, "segment://public/default/x/8000-ffff-2", 2) is None

@@ -422,5 +422,10 @@ async fn unload(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> 
     // Check that the topic exists.
     admin.broker.partitions(&topic, false).await?;
     admin.broker.unload_topic(&topic).await?;
+    if let Some(layout) = admin.broker.layout_behind(&topic).await {
+        for segment in layout.segments.values() {
+            admin.broker.unload_topic(&segment.topic(&topic)).await?;
+        }
+    }
     reply::no_content()
 }

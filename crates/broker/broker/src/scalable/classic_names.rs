@@ -52,8 +52,8 @@ impl Broker {
         Ok(())
     }
 
-    /// A failed read must not keep clients from a classic topic, so it counts as no layout.
-    async fn layout_behind(&self, topic: &TopicName) -> Option<Arc<Layout>> {
+    /// Returns the layout for a classic name. A failed read must not keep clients from a classic topic, so it gives `None`.
+    pub async fn layout_behind(&self, topic: &TopicName) -> Option<Arc<Layout>> {
         if self.is_classic_name(topic).await { Box::pin(self.layout(topic)).await.ok()? } else { None }
     }
 }
