@@ -62,6 +62,8 @@ def test_the_verbs_change_a_topic(server):
     assert server.get(CLASSIC) == []
     run("create-subscription x -s s")
     assert publish(server, FIRST, 3) is None
+    admin(server, "topics unload x")
+    assert server.get(f"{X}/segments/0/stats")["msgInCounter"] == 0
     run("split-segment x -s 0")
     assert publish(server, FIRST) == TERMINATED
     assert publish(server, "segment://public/default/x/8000-ffff-2", 2) is None
@@ -179,7 +181,10 @@ def test_a_migrated_topic_keeps_its_subscriptions_and_policies(configured):
         connection.close()
         children = list(range(count, 2 * count))
         assert backlogs(server) == {0: 3} | dict.fromkeys(children, 0)
-        assert publish(server, parts[0]) == TERMINATED
+        # The plain name leads to the new segments.
+        assert publish(server, "x") is None
+        assert (backlogs(server)[0], sum(backlogs(server).values())) == (3, 4)
+        assert count == 1 or publish(server, parts[0]) == TERMINATED
         change(server, "POST", f"{X}/subscriptions/s/skip-all")
         until(lambda count=count: len(server.get(X)["segments"]) == count)
         assert server.get(CLASSIC) == server.get(f"{CLASSIC}/partitioned") == []

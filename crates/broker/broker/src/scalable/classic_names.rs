@@ -9,9 +9,6 @@ use scalable::Layout;
 
 use crate::serving::{Broker, Lookup};
 
-/// The metadata of a producer or consumer that uses a classic topic as a segment. The V5 client sets it.
-pub const V5_MARK: &str = "__pulsar.v5.managed";
-
 impl Broker {
     /// Whether this is the name of a migrated topic whose old messages or partitions are still there.
     pub async fn is_migrated(&self, topic: &TopicName) -> bool {
@@ -55,8 +52,8 @@ impl Broker {
         Ok(())
     }
 
-    /// A failed read must not keep clients from a classic topic, so it counts as no layout.
-    async fn layout_behind(&self, topic: &TopicName) -> Option<Arc<Layout>> {
+    /// Returns the layout for a classic name. A failed read must not keep clients from a classic topic, so it gives `None`.
+    pub async fn layout_behind(&self, topic: &TopicName) -> Option<Arc<Layout>> {
         if self.is_classic_name(topic).await { Box::pin(self.layout(topic)).await.ok()? } else { None }
     }
 }
