@@ -94,7 +94,7 @@ impl Area for Records {
 
     fn poll_connection(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<&'static str> {
         if let Some(fetching) = &mut state.areas.records.fetching {
-            fetching.drop_leftovers(&state.shared.broker, cx);
+            fetching.poll_leftovers(&state.shared, cx);
         }
         state.areas.records.unread.poll(&state.outbox, &state.shared.broker, cx)
     }

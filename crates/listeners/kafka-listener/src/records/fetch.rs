@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broker::api::{Broker, Fetch, FetchError, IsolationLevel, LogOffsets};
+use broker::api::{Fetch, FetchError, IsolationLevel, LogOffsets};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kafka_protocol::messages::{FetchRequest, FetchResponse};
@@ -24,7 +24,7 @@ use super::partition::{Failure, MAX_OPENING, PartitionKey, TopicKey};
 use super::read_options;
 use super::reading::{OpenLog, Read};
 use crate::quotas::Direction;
-use crate::{Body, Call, ConnectionState, Cx, Reply};
+use crate::{Body, Call, ConnectionState, Cx, Reply, Shared};
 
 /// The most bytes of one answer, unless its first batch is larger.
 const MAX_ANSWER_BYTES: usize = 8 << 20;
@@ -59,7 +59,7 @@ pub(super) struct Fetching {
     /// Never later than the request must be looked at. It is kept across requests, because setting a timer may cost a
     /// system call.
     timer: Pin<Box<Sleep>>,
-    /// Runs while reads that an answer has left out may hold memory.
+    /// Runs while there may be work that an answer has left out.
     leftovers: Option<Pin<Box<Sleep>>>,
 }
 
@@ -160,11 +160,11 @@ fn poll_answer(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply>
     let request = fetching.request.take().expect("a request is waiting");
     let throttle = state.charge_quota(&request.cx.client_id, Direction::Fetch, request.bytes);
     let fetching = state.areas.records.fetching.as_mut().expect("a request is waiting");
-    if fetching.leftovers.is_none() && fetching.slots.iter().any(|slot| fetching.readers[slot.reader].holds_memory()) {
+    if fetching.leftovers.is_none() && fetching.slots.iter().any(|slot| fetching.readers[slot.reader].has_leftover()) {
         fetching.leftovers = Some(Box::pin(sleep_until(Instant::now() + UNREAD_LIFETIME)));
-        fetching.drop_leftovers(&state.shared.broker, cx);
     }
     let (parts, bytes, shard) = fetching.answer(&request, throttle);
+    fetching.poll_leftovers(&state.shared, cx);
     if let Some(shard) = shard {
         state.worked_on_shard(shard);
     }
@@ -252,17 +252,24 @@ impl Fetching {
         });
     }
 
-    /// Drops the reads for which the client has not come back, if others lack memory.
-    pub(super) fn drop_leftovers(&mut self, broker: &Broker, cx: &mut Context<'_>) {
+    /// Continues the work that answers have left out, because it may hold a turn to read from storage. If others lack
+    /// memory, it drops the reads for which the client has not come back.
+    pub(super) fn poll_leftovers(&mut self, shared: &Shared, cx: &mut Context<'_>) {
+        if self.leftovers.is_none() {
+            return;
+        }
+        let current = self.request.as_ref().map(|_| self.number);
+        for reader in self.readers.iter_mut().filter(|reader| Some(reader.named.0) != current) {
+            reader.poll_unattended(shared, cx);
+        }
         while self.leftovers.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-            let (now, lacks_memory) = (Instant::now(), free_bytes(broker, false) == 0);
-            for reader in self.readers.iter_mut().filter(|reader| lacks_memory && reader.holds_memory()) {
-                let is_wanted = self.request.is_some() && reader.named.0 == self.number;
-                if !is_wanted && now >= reader.named.1 + UNREAD_LIFETIME {
+            let (now, lacks_memory) = (Instant::now(), free_bytes(&shared.broker, false) == 0);
+            for reader in self.readers.iter_mut().filter(|reader| lacks_memory && reader.has_leftover()) {
+                if Some(reader.named.0) != current && now >= reader.named.1 + UNREAD_LIFETIME {
                     (reader.state, reader.finished) = (ReaderState::Closed, None);
                 }
             }
-            let has_more = self.readers.iter().any(Reader::holds_memory);
+            let has_more = self.readers.iter().any(Reader::has_leftover);
             self.leftovers = has_more.then(|| Box::pin(sleep_until(now + UNREAD_LIFETIME / 5)));
         }
     }
@@ -339,8 +346,35 @@ impl Request {
 }
 
 impl Reader {
-    fn holds_memory(&self) -> bool {
-        self.finished.is_some() || matches!(self.state, ReaderState::Reading(..))
+    fn has_leftover(&self) -> bool {
+        self.finished.is_some() || matches!(self.state, ReaderState::Opening(_) | ReaderState::Reading(..))
+    }
+
+    /// Continues the work that no request waits for. A failure is kept for the next one.
+    fn poll_unattended(&mut self, shared: &Shared, cx: &mut Context<'_>) {
+        match &mut self.state {
+            ReaderState::Opening(opening) => match opening.as_mut().poll(cx) {
+                Poll::Ready(Ok(open)) => self.state = ReaderState::Idle(open),
+                Poll::Ready(failed) => *opening = Box::pin(std::future::ready(failed)),
+                Poll::Pending => {}
+            },
+            ReaderState::Reading(fetch, reading) => match reading.as_mut().poll(cx) {
+                Poll::Ready((open, Ok(read))) => {
+                    let fetch = *fetch;
+                    self.keep(fetch, read, &open, shared);
+                    self.state = ReaderState::Idle(open);
+                }
+                Poll::Ready(failed) => *reading = Box::pin(std::future::ready(failed)),
+                Poll::Pending => {}
+            },
+            ReaderState::Closed | ReaderState::Idle(_) => {}
+        }
+    }
+
+    fn keep(&mut self, fetch: Fetch, read: Read, open: &OpenLog, shared: &Shared) {
+        let memory = Held::new(shared.areas.records.partitions.read_account(&shared.broker), read.bytes);
+        open.partition.read_bytes.store(read.bytes, Relaxed);
+        self.finished = Some((fetch, read, memory));
     }
 
     /// Does for the slot whatever needs no waiting.
@@ -454,12 +488,7 @@ impl Reader {
         request: &mut Request,
     ) -> ReaderState {
         match result {
-            Ok(read) => {
-                let account = request.cx.shared.areas.records.partitions.read_account(request.cx.broker());
-                let memory = Held::new(account, read.bytes);
-                open.partition.read_bytes.store(read.bytes, Relaxed);
-                self.finished = Some((fetch, read, memory));
-            }
+            Ok(read) => self.keep(fetch, read, &open, &request.cx.shared),
             Err(FetchError::Moved) => return ReaderState::Closed,
             Err(error) if slot.wants(&fetch, request) => {
                 if let FetchError::OutOfRange(offsets) = error {
