@@ -143,6 +143,20 @@ def test_only_null_deletes_and_tombstones_stay_for_their_time(own):
     until(lambda: wire.read_all(topic) == [*live, (7, b"1")], what="the last tombstone to go")
 
 
+def test_the_last_tombstone_stays_when_only_the_compacted_ledger_is_left(own):
+    clients = own()
+    topic, wire = clients.topic(**EAGER), clients.wire()
+    for key in (b"a", b"b"):
+        wire.produce(topic, keyed((key, None)))
+    until(
+        lambda: clients.server.get(f"{TOPICS}{topic}-partition-0/internalStats")["totalSize"] == 0, what="the trimming"
+    )
+    wire = restart(clients)
+    until(lambda: alter(clients, topic, delete_retention_ms="0") == 0, what="the change")
+    until(lambda: len(wire.read_all(topic)) < 2, what="the first tombstone to go")
+    assert wire.read_all(topic) == [(1, None)]
+
+
 def test_compaction_frees_the_space_and_keeps_its_lags(clients):
     topic = clients.topic(cleanup_policy="compact", segment_bytes="200000", min_compaction_lag_ms="3600000")
     wire = clients.wire()

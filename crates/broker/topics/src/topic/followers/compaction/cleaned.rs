@@ -79,6 +79,13 @@ impl Compaction {
             CompactedLedgerState::Open(_) | CompactedLedgerState::None => (Position::EARLIEST, 0),
             CompactedLedgerState::Opening(_) | CompactedLedgerState::Unreadable { .. } => return None,
         };
+        let last = match (&self.latest, log.last_confirmed()) {
+            // A log that was opened without entries ends at the start of its new ledger.
+            (CompactedLedgerState::Open(head), end) if end.entry.is_none() && self.cleaning.head.is_some() => {
+                head.last_message.map_or(end, |(last, _)| last)
+            }
+            (_, last) => last,
+        };
         let consumed_by = |subscription: &Subscription| {
             let has_trimmed_backlog = subscription.trimmed.as_ref().is_some_and(|trimmed| trimmed.is_pending());
             topic.log.mark_delete(subscription.cursor).filter(|_| !has_trimmed_backlog).unwrap_or(Position::EARLIEST)
@@ -93,7 +100,7 @@ impl Compaction {
             head_bytes,
             head_end,
             consumed: durable.map(|one| consumed_by(one)).min().unwrap_or(Position::LATEST),
-            last: log.last_confirmed(),
+            last,
             now_ms,
         });
         // The cursor cannot go back, so the new compacted ledger must cover all that the old one did.
