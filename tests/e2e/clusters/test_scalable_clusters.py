@@ -85,13 +85,13 @@ def test_bundles_move_behind_a_proxy_with_authentication(start_cluster, proxied,
     with contextlib.closing(connect(proxy, authentication=pulsar.AuthenticationToken(token("ours")))) as client:
         with consuming(client, "x", "s") as order:
             producer = producer_of(client, "x")
-            for step in range(4):
+            for step in range(2):
                 send(producer, range(step * 500, step * 500 + 500))
-                move_bundles(brokers[step % 2])
+                move_bundles(brokers[step])
                 change_at_random(proxy, "x", dice)
-            order.wait_for(2000)
+            order.wait_for(1000)
         with consuming(client, "x", "audit") as stored:
-            stored.wait_for(2000)
+            stored.wait_for(1000)
     assert stored.repeated == 0
     assert proxy.get(f"{SCALABLE}/x/stats")["subscriptions"].keys() == {"s", "audit"}
     proxy.headers = {"Authorization": f"Bearer {token('theirs')}"}

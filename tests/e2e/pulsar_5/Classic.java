@@ -1,3 +1,6 @@
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.nio.ByteBuffer;
 import java.util.*;
 import java.util.concurrent.TimeUnit;
 import org.apache.pulsar.client.api.*;
@@ -9,7 +12,7 @@ public class Classic {
     static class External implements Schema<String> {
         public byte[] encode(String text) { return text.getBytes(); }
         public EncodeData encode(String topic, String text) { return new EncodeData(encode(text), "id:".getBytes()); }
-        public String decode(String topic, byte[] data, byte[] id) { return new String(id) + new String(data); }
+        public String decode(String topic, ByteBuffer data, byte[] id) { return new String(id) + UTF_8.decode(data); }
         public External clone() { return this; }
 
         public SchemaInfo getSchemaInfo() {

@@ -70,7 +70,7 @@ def clients(checks: list[str], java: list[str], folder: pathlib.Path) -> None:
     server = Server(folder / "data", settings=CLIENT_SETTINGS).start()
     try:
         create(server, "scaled")
-        subprocess.run([*java, str(E2E / "pulsar_5/Classic.java"), server.url], check=True)
+        subprocess.run([*java, str(E2E / "pulsar_5/Classic.java"), server.url], check=True, stdout=subprocess.DEVNULL)
         run_checks(java, checks, server, [server])
     finally:
         server.stop()
