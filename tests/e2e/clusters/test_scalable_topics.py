@@ -3,6 +3,7 @@
 import contextlib
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import cluster
 import offloading
@@ -61,6 +62,8 @@ def test_the_verbs_change_a_topic(server):
     assert server.get(CLASSIC) == []
     run("create-subscription x -s s")
     assert publish(server, FIRST, 3) is None
+    admin(server, "topics unload x")
+    assert server.get(f"{X}/segments/0/stats")["msgInCounter"] == 0
     run("split-segment x -s 0")
     assert publish(server, FIRST) == TERMINATED
     assert publish(server, "segment://public/default/x/8000-ffff-2", 2) is None
@@ -137,6 +140,16 @@ def test_what_cannot_work_is_refused(configured):
     assert server.get(ROOT) == server.get(f"{CLASSIC}?includeSegments=true") == []
 
 
+def test_of_two_simultaneous_creations_at_most_one_succeeds(server):
+    for number, (suffix, body) in enumerate([("", None), ("/partitions", 2), ("", {"team": "a"})] * 8):
+        requests = [(f"{CLASSIC}/t{number}{suffix}", body), (f"{ROOT}/t{number}", None)]
+        with ThreadPoolExecutor() as threads:
+            statuses = list(threads.map(lambda request: server.call("PUT", *request)[0], requests))
+        assert statuses != [204, 204]
+        listed = [any(f"/t{number}-" in f"{name}-" for name in server.get(path)) for path in (CLASSIC, ROOT)]
+        assert listed == [status == 204 for status in statuses]
+
+
 def test_load_splits_and_idleness_merges_and_drained_segments_go(configured):
     server = configured(statsUpdateFrequencyInSecs=1, **QUICK)
     change(server, "PUT", X)
@@ -168,7 +181,10 @@ def test_a_migrated_topic_keeps_its_subscriptions_and_policies(configured):
         connection.close()
         children = list(range(count, 2 * count))
         assert backlogs(server) == {0: 3} | dict.fromkeys(children, 0)
-        assert publish(server, parts[0]) == TERMINATED
+        # The plain name leads to the new segments.
+        assert publish(server, "x") is None
+        assert (backlogs(server)[0], sum(backlogs(server).values())) == (3, 4)
+        assert count == 1 or publish(server, parts[0]) == TERMINATED
         change(server, "POST", f"{X}/subscriptions/s/skip-all")
         until(lambda count=count: len(server.get(X)["segments"]) == count)
         assert server.get(CLASSIC) == server.get(f"{CLASSIC}/partitioned") == []
@@ -197,7 +213,7 @@ def test_segments_are_retained_offloaded_and_verified(configured, tmp_path):
     until(lambda: segment.ledgers()[0].get("bookkeeperDeleted"), what="the offload")
     until(lambda: "0" not in server.get(f"{ROOT}/brief")["segments"] and server.get(CLASSIC) == [])
     assert set(names(server, f"{ROOT}/brief")) == {1, 2}
-    for target in ("public/default", "topic://public/default/x"):
+    for target in ("public/default", "topic://public/default/x", "x"):
         code, report = offloading.verify(server, target)
         assert code == 0 and report["topics"] >= 3, report
     orphans = server.get(f"{offloading.NAMESPACE}/orphans")

@@ -46,7 +46,8 @@ impl Tenancy {
         topic: &TopicName,
         metadata: &PartitionedTopicMetadata,
     ) -> Result<bool, BrokerError> {
-        self.create_object(&partitioned_path(topic), metadata).await
+        let path = partitioned_path(topic);
+        Ok(self.create_object(&path, metadata).await? && !self.yield_to_scalable(topic, &path).await)
     }
 
     /// Updates the metadata by read-modify-write, retrying on a version conflict, and returns the previous value.
@@ -113,7 +114,7 @@ impl Tenancy {
     ) -> Result<bool, BrokerError> {
         let path = format!("/managed-ledgers/{}", topic.managed_ledger_name());
         match self.store.put(&path, managed_ledger::new_node(properties), Expected::Absent).await {
-            Ok(_) => Ok(true),
+            Ok(_) => Ok(!self.yield_to_scalable(topic, &path).await),
             Err(error) if error.is_bad_version() => Ok(false),
             Err(error) => Err(metadata_error(&path, error)),
         }
@@ -179,6 +180,13 @@ impl Tenancy {
     pub async fn persistent_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
         let path = format!("/managed-ledgers/{}/persistent", namespace.as_str());
         Ok(decode_names(Domain::Persistent, namespace, &self.children(&path).await?))
+    }
+
+    /// Like [`Self::persistent_topics`], but also answers during an outage. The caller must follow a watch.
+    pub async fn last_known_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
+        let path = format!("/managed-ledgers/{}/persistent", namespace.as_str());
+        let names = self.store.children_or_last_known(&path).await.map_err(|error| metadata_error(&path, error))?;
+        Ok(decode_names(Domain::Persistent, namespace, &names))
     }
 
     /// Returns a topic with a legacy name `tenant/cluster/namespace/topic` of which `tenant/cluster` is the name of this

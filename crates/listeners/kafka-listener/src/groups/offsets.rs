@@ -314,6 +314,7 @@ impl Group<'_> {
         for (name, indexes) in merged {
             let topic = match self.cx.topic_name(name) {
                 Ok(topic) if self.may_monitor(&topic).await? => Ok(topic),
+                Ok(topic) if self.is_hidden(&topic).await? => Err(Code::TopicAuthorizationFailed),
                 Ok(_) | Err(_) => self.permitted(name).await?,
             };
             bytes += indexes.len() * (FETCHED_BYTES + topic.as_ref().map_or(0, |topic| topic.as_str().len()));
@@ -353,7 +354,7 @@ impl Group<'_> {
         let mut response = Vec::new();
         for (name, offsets) in topics {
             let Ok(topic) = TopicName::parse(&name) else { continue };
-            if !self.may_monitor(&topic).await? && !self.may_consume(&topic).await? {
+            if !self.may_monitor(&topic).await? && (self.is_hidden(&topic).await? || !self.may_consume(&topic).await?) {
                 continue;
             }
             let mut fetched = self.current(&topic, offsets, requires_stable).await?;
@@ -382,7 +383,9 @@ impl Group<'_> {
             };
         }
         let is_current = |offset: &Offset| id.is_some_and(|id| [0, id].contains(&offset.topic_id));
-        let convert = |one: FetchedOffset| match one.committed.filter(is_current) {
+        let has_others = offsets.iter().filter_map(|one| one.committed.as_ref()).any(|offset| !is_current(offset));
+        let takes_all = has_others && self.cx.shared.has_lost_its_id(topic).await.map_err(super::retriable)?;
+        let convert = |one: FetchedOffset| match one.committed.filter(|offset| takes_all || is_current(offset)) {
             _ if one.is_unstable && requires_stable => {
                 Fetched::without_offset(one.partition.index, Code::UnstableOffsetCommit.code())
             }

@@ -19,12 +19,12 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::fetch_response::{Head, PartitionAnswer, encode};
 use super::fetch_session::{self, Session};
-use super::memory::{Held, MEMORY_RETRY, free_bytes};
+use super::memory::{Held, MEMORY_RETRY, UNREAD_LIFETIME, free_bytes};
 use super::partition::{Failure, MAX_OPENING, PartitionKey, TopicKey};
 use super::read_options;
 use super::reading::{OpenLog, Read};
 use crate::quotas::Direction;
-use crate::{Body, Call, ConnectionState, Cx, Reply};
+use crate::{Body, Call, ConnectionState, Cx, Reply, Shared};
 
 /// The most bytes of one answer, unless its first batch is larger.
 const MAX_ANSWER_BYTES: usize = 8 << 20;
@@ -59,6 +59,8 @@ pub(super) struct Fetching {
     /// Never later than the request must be looked at. It is kept across requests, because setting a timer may cost a
     /// system call.
     timer: Pin<Box<Sleep>>,
+    /// Runs while there may be work that an answer has left out.
+    leftovers: Option<Pin<Box<Sleep>>>,
 }
 
 /// One partition of a connection.
@@ -158,7 +160,11 @@ fn poll_answer(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply>
     let request = fetching.request.take().expect("a request is waiting");
     let throttle = state.charge_quota(&request.cx.client_id, Direction::Fetch, request.bytes);
     let fetching = state.areas.records.fetching.as_mut().expect("a request is waiting");
+    if fetching.leftovers.is_none() && fetching.slots.iter().any(|slot| fetching.readers[slot.reader].has_leftover()) {
+        fetching.leftovers = Some(Box::pin(sleep_until(Instant::now() + UNREAD_LIFETIME)));
+    }
     let (parts, bytes, shard) = fetching.answer(&request, throttle);
+    fetching.poll_leftovers(&state.shared, cx);
     if let Some(shard) = shard {
         state.worked_on_shard(shard);
     }
@@ -179,6 +185,7 @@ impl Fetching {
             is_known_to_read: false,
             has_answered_with_messages: false,
             timer: Box::pin(sleep_until(now + READ_WAIT)),
+            leftovers: None,
         }
     }
 
@@ -243,6 +250,28 @@ impl Fetching {
             pass: Pass::default(),
             cx,
         });
+    }
+
+    /// Continues the work that answers have left out, because it may hold a turn to read from storage. If others lack
+    /// memory, it drops the reads for which the client has not come back.
+    pub(super) fn poll_leftovers(&mut self, shared: &Shared, cx: &mut Context<'_>) {
+        if self.leftovers.is_none() {
+            return;
+        }
+        let current = self.request.as_ref().map(|_| self.number);
+        for reader in self.readers.iter_mut().filter(|reader| Some(reader.named.0) != current) {
+            reader.poll_unattended(shared, cx);
+        }
+        while self.leftovers.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+            let (now, lacks_memory) = (Instant::now(), free_bytes(&shared.broker, false) == 0);
+            for reader in self.readers.iter_mut().filter(|reader| lacks_memory && reader.has_leftover()) {
+                if Some(reader.named.0) != current && now >= reader.named.1 + UNREAD_LIFETIME {
+                    (reader.state, reader.finished) = (ReaderState::Closed, None);
+                }
+            }
+            let has_more = self.readers.iter().any(Reader::has_leftover);
+            self.leftovers = has_more.then(|| Box::pin(sleep_until(now + UNREAD_LIFETIME / 5)));
+        }
     }
 
     fn prune(&mut self, now: Instant) {
@@ -317,6 +346,37 @@ impl Request {
 }
 
 impl Reader {
+    fn has_leftover(&self) -> bool {
+        self.finished.is_some() || matches!(self.state, ReaderState::Opening(_) | ReaderState::Reading(..))
+    }
+
+    /// Continues the work that no request waits for. A failure is kept for the next one.
+    fn poll_unattended(&mut self, shared: &Shared, cx: &mut Context<'_>) {
+        match &mut self.state {
+            ReaderState::Opening(opening) => match opening.as_mut().poll(cx) {
+                Poll::Ready(Ok(open)) => self.state = ReaderState::Idle(open),
+                Poll::Ready(failed) => *opening = Box::pin(std::future::ready(failed)),
+                Poll::Pending => {}
+            },
+            ReaderState::Reading(fetch, reading) => match reading.as_mut().poll(cx) {
+                Poll::Ready((open, Ok(read))) => {
+                    let fetch = *fetch;
+                    self.keep(fetch, read, &open, shared);
+                    self.state = ReaderState::Idle(open);
+                }
+                Poll::Ready(failed) => *reading = Box::pin(std::future::ready(failed)),
+                Poll::Pending => {}
+            },
+            ReaderState::Closed | ReaderState::Idle(_) => {}
+        }
+    }
+
+    fn keep(&mut self, fetch: Fetch, read: Read, open: &OpenLog, shared: &Shared) {
+        let memory = Held::new(shared.areas.records.partitions.read_account(&shared.broker), read.bytes);
+        open.partition.read_bytes.store(read.bytes, Relaxed);
+        self.finished = Some((fetch, read, memory));
+    }
+
     /// Does for the slot whatever needs no waiting.
     fn advance(&mut self, slot: &mut Slot, request: &mut Request, cx: &mut Context<'_>) {
         while !slot.is_done {
@@ -410,7 +470,7 @@ impl Reader {
         let (fetch, options) = (Fetch { offset, max_bytes, isolation: request.isolation }, request.options);
         // Without this, all connections that look at the budget before their reads end would take the same memory.
         let account = request.cx.shared.areas.records.partitions.read_account(request.cx.broker());
-        let reserved = Held::new(account, open.partition.read_bytes.load(Relaxed));
+        let reserved = Held::new(account, open.partition.read_bytes.load(Relaxed).max(open.joining_bytes));
         let reading = Box::pin(async move {
             let _reserved = reserved;
             let result = open.read(fetch, options).await;
@@ -428,12 +488,7 @@ impl Reader {
         request: &mut Request,
     ) -> ReaderState {
         match result {
-            Ok(read) => {
-                let account = request.cx.shared.areas.records.partitions.read_account(request.cx.broker());
-                let memory = Held::new(account, read.bytes);
-                open.partition.read_bytes.store(read.bytes, Relaxed);
-                self.finished = Some((fetch, read, memory));
-            }
+            Ok(read) => self.keep(fetch, read, &open, &request.cx.shared),
             Err(FetchError::Moved) => return ReaderState::Closed,
             Err(error) if slot.wants(&fetch, request) => {
                 if let FetchError::OutOfRange(offsets) = error {
@@ -458,7 +513,8 @@ impl Slot {
         counters.bytes_out.fetch_add(read.bytes as u64, Relaxed);
         counters.messages_out.fetch_add(read.messages, Relaxed);
         counters.entries_out.fetch_add(read.batches.len() as u64, Relaxed);
-        // A read gets nowhere if a dispatch rate was exceeded meanwhile. It is repeated once, so that nothing can spin.
+        // A read gets nowhere if a dispatch rate was exceeded meanwhile, or if it needs more memory. It is repeated
+        // once, so that nothing can spin.
         self.is_done = std::mem::replace(&mut self.was_empty, read.batches.is_empty()) && self.was_empty;
         self.offset = read.next_offset as i64;
         self.bytes += read.bytes;
