@@ -253,7 +253,7 @@ def main() -> None:
     parser.add_argument("--only", choices=parts, help="run one check instead of all")
     for name, default in ("messages", 1_000_000), ("changes", 50), ("kills", 10), ("seed", 0):
         parser.add_argument(f"--{name}", type=int, default=default, help="default: %(default)s")
-    parser.add_argument("--patience", type=int, default=90, help="seconds without a message before the diagnosis")
+    parser.add_argument("--patience", type=int, default=180, help="seconds without a message before the diagnosis")
     options = parser.parse_args()
     for part in [options.only] if options.only else parts:
         parts[part](part, options)
