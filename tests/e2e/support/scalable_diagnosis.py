@@ -18,10 +18,14 @@ def diagnose(server: Server, topic: str, subscription: str, order: Order) -> Non
     for segment in sorted(layout["segments"].values(), key=lambda one: one["segmentId"]):
         name = "{start:04x}-{end:04x}-{}".format(segment["segmentId"], **segment["hashRange"])
         path = f"/admin/v2/segment/public/default/{topic}%2F{name}"
-        stats, internal = server.get(f"{path}/stats"), server.get(f"{path}/internalStats")
+        try:
+            stats, internal = server.get(f"{path}/stats"), server.get(f"{path}/internalStats")
+        except OSError as error:
+            # Pulsar lacks these routes.
+            print(f"{name} {segment['state']}, parents {segment['parentIds']}: {error}")
+            continue
         own, cursor = stats["subscriptions"].get(subscription, {}), internal["cursors"].get(subscription, {})
         here = sorted(number for one in internal["ledgers"] for number in ledgers.get(one["ledgerId"], []))
-        awaited -= set(here)
         print(
             f"{name} {segment['state']} on {stats['ownerBroker']}, parents {segment['parentIds']},",
             f"end {internal['lastConfirmedEntry']}, acknowledged {cursor.get('markDeletePosition')},",
@@ -29,6 +33,7 @@ def diagnose(server: Server, topic: str, subscription: str, order: Order) -> Non
         )
         for consumer in own.get("consumers", []):
             print("  assigned to", {fact: consumer[fact] for fact in CONSUMER_FACTS})
+    awaited.difference_update(*ledgers.values())
     print(f"the next message of {len(awaited)} of the {KEYS} keys is in no segment: {sorted(awaited)[:5]}", flush=True)
 
 
