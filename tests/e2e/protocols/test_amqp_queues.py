@@ -113,14 +113,13 @@ def test_a_prefetch_limit_lifts_the_limit_of_unacknowledged_bytes(channel):
 
 
 def test_messages_that_expire_while_their_queue_is_unloaded_have_one_dead_letter(peer, channel):
-    dead, burst, deadline = declare(channel), channel.connection.channel(), time.monotonic() + 60
+    dead, burst = declare(channel), channel.connection.channel()
     name = declare(channel, message_ttl=1, dead_letter_exchange="", dead_letter_routing_key=dead)
     burst.tx_select()
     publish(burst, name, *numbers(3000))
     burst.tx_commit()
     for count in range(1, 3000, 300):
-        while ready(channel, dead) < count and time.monotonic() < deadline:
-            pass
+        until(lambda least=count: ready(channel, dead) >= least, 60)
         unload(peer, name)
     until(lambda: ready(channel, name) == 0 and ready(channel, dead) >= 3000)
     assert ready(channel, dead) == 3000
