@@ -541,6 +541,28 @@ def test_unlogged_tables_and_the_rows_of_an_attached_partition_are_reported(benc
     instance.until(lambda: "while_stopped" in warned(), "the warning after the start")
 
 
+@on(Postgres)
+def test_generated_columns_and_the_unread_changes_of_a_detached_partition_are_reported(bench, db):
+    db.sql(f"{TABLE} PARTITION BY LIST (id)", "CREATE TABLE part PARTITION OF t DEFAULT", "CREATE TABLE other (n int)")
+    db.sql("CREATE TABLE u (id int, twice int GENERATED ALWAYS AS (id * 2) STORED)")
+    configs = {"table.include.list": "public.[tu]"}
+    instance = bench.source(configs)
+    instance.until(lambda: "exclude public.u.twice, and" in instance.log_text(), "the generated column")
+    instance.stop()
+    db.sql("INSERT INTO other VALUES (1)", "ALTER TABLE other ADD m int")
+    db.sql("INSERT INTO t VALUES (1, 'a')", "ALTER TABLE t DETACH PARTITION part")
+    instance = bench.source(configs)
+    assert instance.until(lambda: re.findall(r"(\w+) was detached", instance.log_text()), "the warning") == ["part"]
+
+
+@on(*MYSQLS)
+def test_a_cascading_foreign_key_is_reported(bench, db):
+    db.sql(TABLE, "CREATE TABLE plain (id int, FOREIGN KEY (id) REFERENCES t (id))")
+    db.sql("CREATE TABLE u (id int, FOREIGN KEY (id) REFERENCES t (id) ON DELETE CASCADE)")
+    instance = bench.source()
+    instance.until(lambda: "what foreign keys change in shop.u:" in instance.log_text(), "the warning")
+
+
 @on(*ALL)
 def test_only_a_table_that_is_added_later_gets_a_snapshot(bench, db):
     db.sql(TABLE, "INSERT INTO t VALUES (1, 'a')", "CREATE TABLE u AS SELECT * FROM t")

@@ -122,6 +122,7 @@ def test_a_missing_column_is_reported_or_added_whatever_its_case(bench, db):
     db.sql("UPDATE t SET a = 4")
     instance = bench.sink({"autoEvolve": True}, inputs=["db.public.t"])
     instance.until(lambda: db.sql("SELECT * FROM items") == [(1, 4, 3)], "the added column")
+    assert "existing rows have NULL" in instance.log_text()
 
 
 @on(Postgres, Mariadb)

@@ -264,7 +264,7 @@ impl Settings {
         has(&self.schemas, schema) || has(&self.tables, &format!("{schema}.{table}"))
     }
 
-    pub(super) fn publishes(&self, schema: &str, table: &str, column: &str) -> bool {
+    pub(crate) fn publishes(&self, schema: &str, table: &str, column: &str) -> bool {
         self.columns.passes(&format!("{schema}.{table}.{column}"))
     }
 

@@ -240,7 +240,11 @@ impl JdbcSink {
             if let Some(statement) = needed(layout)? {
                 session.execute(&statement).await?;
                 tracing::info!(statement, "table altered");
+                let former = layout.table.columns.len();
                 self.refresh(session, layout).await?;
+                if layout.table.columns.len() > former {
+                    tracing::warn!(statement, "existing rows have NULL in the new columns, whatever their source has");
+                }
             }
         }
         Ok(())

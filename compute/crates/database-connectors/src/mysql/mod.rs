@@ -189,6 +189,31 @@ impl MysqlSource {
         Err(Error::Unavailable(problem))
     }
 
+    /// The storage engine applies the actions of foreign keys, and the binlog has no rows for them.
+    async fn report_cascades(&self, connection: &mut Conn, output: &Output) -> Result<(), Error> {
+        let query = "SELECT DISTINCT table_schema, table_name FROM information_schema.key_column_usage
+                     WHERE referenced_table_name IS NOT NULL ORDER BY 1, 2";
+        let mut names = Vec::new();
+        for [database, table] in texts(connection, query).await? {
+            if !self.settings.captures(&database, &table) {
+                continue;
+            }
+            // MariaDB hides `referential_constraints` from a user who may only read. A table that is locked or gone
+            // must not stop the source.
+            let show = format!("SHOW CREATE TABLE {}.{}", connection::quote(&database), connection::quote(&table));
+            let [_, definition] = texts(connection, &show).await.unwrap_or_default().pop().unwrap_or_default();
+            let actions = ["ON DELETE CASCADE", "ON DELETE SET", "ON UPDATE CASCADE", "ON UPDATE SET"];
+            if actions.iter().any(|action| definition.contains(action)) {
+                names.push(format!("{database}.{table}"));
+            }
+        }
+        if !names.is_empty() {
+            let names = names.join(", ");
+            output.warn(&format!("the binlog lacks what foreign keys change in {names}: give a copy the same keys"));
+        }
+        Ok(())
+    }
+
     /// Goes on from `stored`, or starts anew.
     async fn capture(&self, output: &Output, mut stored: Option<Offset>, tables: usize) -> Result<(), Failure> {
         let mut connection = self.connect().await?;
@@ -245,6 +270,7 @@ impl MysqlSource {
             return Ok(());
         }
         Coverage::store(&self.settings, output, None).await?;
+        self.report_cascades(&mut connection, output).await?;
         self.stream(connection, output, offset, None).await.map(drop)
     }
 }

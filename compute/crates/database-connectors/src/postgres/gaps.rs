@@ -1,4 +1,4 @@
-//! Reports the rows of captured tables that the WAL does not have: those of unlogged tables and attached partitions.
+//! Reports what the WAL lacks of the captured tables: unlogged tables, attached partitions and generated columns.
 
 use std::collections::HashSet;
 
@@ -12,6 +12,7 @@ use super::{PostgresSource, quote};
 #[derive(Default)]
 pub(super) struct Seen {
     unlogged: String,
+    generated: String,
     /// A checksum of `pg_inherits`. The partitions are listed only when it has changed.
     inheritance: Vec<[String; 2]>,
     /// The id of each partition with that of the transaction that attached it. `None` before the first check.
@@ -33,6 +34,11 @@ impl PostgresSource {
             ));
         }
         seen.unlogged = unlogged;
+        let generated = self.generated_columns(connection).await?;
+        if !generated.is_empty() && generated != seen.generated {
+            output.warn(&format!("generated columns cannot be captured: exclude {generated}, and compute them again"));
+        }
+        seen.generated = generated;
 
         let checksum =
             "SELECT count(*), coalesce(sum(hashtext(i.inhrelid || ' ' || i.xmin || ' ' || relpersistence::text)), 0)
@@ -76,6 +82,18 @@ impl PostgresSource {
             }
         }
         Ok(names.join(", "))
+    }
+
+    async fn generated_columns(&self, connection: &mut Connection) -> Result<String, Error> {
+        let query = "SELECT nspname, relname, attname FROM pg_attrdef
+                     JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) JOIN pg_class c ON c.oid = adrelid
+                     JOIN pg_namespace n ON n.oid = relnamespace
+                     WHERE attgenerated <> '' AND relpersistence = 'p' ORDER BY 1, 2, 3";
+        let mut columns = connection.texts(query).await?;
+        columns.retain(|[schema, table, column]| {
+            self.settings.captures(schema, table) && self.settings.publishes(schema, table, column)
+        });
+        Ok(columns.iter().map(|names| names.join(".")).collect::<Vec<_>>().join(", "))
     }
 
     async fn has_unpublished_rows(

@@ -130,6 +130,21 @@ impl PostgresSource {
         Ok(connection.texts(&query).await?.iter().any(|[schema, table]| self.settings.captures(schema, table)))
     }
 
+    /// Returns whether a table may have been a partition of a captured one at the slot's position: it was altered
+    /// since, and has the same columns. The catalogue keeps no other trace of `DETACH PARTITION`.
+    pub(super) async fn may_be_detached_partition(&self, connection: &mut Connection, id: u32) -> Result<bool, Error> {
+        let columns = "SELECT attname FROM pg_attribute WHERE attnum > 0 AND NOT attisdropped AND attrelid";
+        let query = format!(
+            "SELECT nspname, p.relname FROM pg_class p JOIN pg_namespace n ON n.oid = p.relnamespace,
+                 pg_class c JOIN pg_attribute created ON attrelid = c.oid AND attname = 'ctid', pg_replication_slots
+             WHERE p.relkind = 'p' AND c.oid = coalesce(pg_partition_root({id}), {id}) AND slot_name = '{}'
+               AND NOT c.xmin = created.xmin AND age(c.xmin) <= age(catalog_xmin) AND c.oid <> p.oid
+               AND ARRAY({columns} = c.oid ORDER BY 1) = ARRAY({columns} = p.oid ORDER BY 1)",
+            self.slot
+        );
+        Ok(connection.texts(&query).await?.iter().any(|[schema, table]| self.settings.captures(schema, table)))
+    }
+
     /// Lists, for a statement, the captured tables that the publication lacks.
     async fn missing_tables(&self, connection: &mut Connection) -> Result<String, Error> {
         let query = format!(

@@ -160,6 +160,10 @@ impl Stream<'_> {
                     self.output.warn(&format!(
                         "{schema}.{name} was dropped: if it was a captured partition, its last changes are missing"
                     ));
+                } else if source.may_be_detached_partition(connection, id).await? {
+                    self.output.warn(&format!(
+                        "if {schema}.{name} was detached from a captured table, its last changes there may be missing"
+                    ));
                 }
                 None
             }
