@@ -7,6 +7,7 @@ import io
 import json
 import math
 import os
+import random
 import subprocess
 import sys
 
@@ -75,13 +76,14 @@ def reference():
     if not database.programs():
         languages.missing("PostgreSQL")
     number = free_port()
-    with (
-        database.temporary_postgres(number) as password,
-        psycopg.connect(host="127.0.0.1", port=number, user="postgres", password=password, autocommit=True) as postgres,
-    ):
-        postgres.execute(f"CREATE TABLE sales ({', '.join(f'{name} {of}' for name, (of, _) in COLUMNS.items())})")
-        postgres.cursor().executemany(f"INSERT INTO sales VALUES ({', '.join(['%s'] * len(COLUMNS))})", ROWS)
-        yield postgres
+    with database.temporary_postgres(number) as password:
+        login = {"host": "127.0.0.1", "port": number, "user": "postgres", "password": password, "autocommit": True}
+        with psycopg.connect(**login) as postgres:
+            postgres.execute("CREATE DATABASE unicode TEMPLATE template0 LOCALE 'C.UTF-8'")
+        with psycopg.connect(dbname="unicode", **login) as postgres:
+            postgres.execute(f"CREATE TABLE sales ({', '.join(f'{name} {of}' for name, (of, _) in COLUMNS.items())})")
+            postgres.cursor().executemany(f"INSERT INTO sales VALUES ({', '.join(['%s'] * len(COLUMNS))})", ROWS)
+            yield postgres
 
 
 def cases(file, section=""):
@@ -142,7 +144,10 @@ def test_times_follow_the_zone_of_the_session(port, reference):
 
 def test_corner_cases_do_not_differ_silently(port, reference):
     listed = cases("corners.txt")
-    assert len(compare(port, reference, "Europe/Berlin", listed)) <= 0.2 * len(listed)
+    refused = compare(port, reference, "Europe/Berlin", listed)
+    assert len(refused) <= 0.2 * len(listed)
+    exact = tuple(f"{case}: " for case in cases("corners.txt", "Exact"))
+    assert [case for case in refused if case.startswith(exact)] == []
 
 
 def test_joins_and_subqueries_are_answered(port, reference):
@@ -151,6 +156,24 @@ def test_joins_and_subqueries_are_answered(port, reference):
 
 def test_rare_forms_are_answered(port, reference):
     assert compare(port, reference, "UTC", cases("corners.txt", "Rare")) == []
+
+
+def test_random_regular_expressions_match_the_same_text(port, reference):
+    dice = random.Random(1)
+
+    def pattern(depth):
+        def piece():
+            is_group = depth and dice.random() < 0.4
+            atom = f"({pattern(depth - 1)})" if is_group else dice.choice(["a", "b", "ü", ".", "[^a]"])
+            return atom + dice.choice(["", "", "", "?", "*", "+", "{1,2}"])
+
+        return "|".join("".join(piece() for _ in range(dice.randint(1, 3))) for _ in range(dice.randint(1, 2)))
+
+    texts = ", ".join(f"('{''.join(dice.choices('aabbü', k=length % 8))}')" for length in range(24))
+    calls = [f"regexp_replace(x, '{pattern(2)}', '<\\&>', 'g')" for _ in range(20)]
+    calls += [f"regexp_match(x, '{pattern(1)}')" for _ in range(20)]
+    refused = compare(port, reference, "UTC", [f"SELECT {call} FROM (VALUES {texts}) t(x)" for call in calls])
+    assert all("regexp_match" in case for case in refused)
 
 
 def test_the_time_zone_follows_the_login_and_transactions(port, reference, monkeypatch):
@@ -196,10 +219,14 @@ def test_json_without_a_cast_is_compared_with_numbers(port):
     query = "SELECT doc -> 'f' > 1.2, (doc ->> 'f') || '4' > 1.5, to_char(at, '%Y') FROM sales WHERE id = 2"
     with port.connect() as connection:
         assert connection.execute(query).fetchall() == [(True, True, "2026")]
+        query = "SELECT doc ? 'o', doc #>> '{o,p}', name ->> 'a' FROM sales WHERE id = 2"
+        assert connection.execute(query).fetchall() == [(True, "q", None)]
 
 
 def test_binary_results_equal_those_in_text(port):
-    query = "SELECT *, price / 3, price * 1000000000000 / 7, at - day, at::time, ARRAY[price] FROM sales ORDER BY id"
+    query = """SELECT *, price / 3, price * 1000000000000 / 7, at - day, at::time, ARRAY[price], doc::json, doc::jsonb,
+        ARRAY[at], ARRAY[day], ARRAY[at::timestamp], ARRAY[at::time], ARRAY[at - day], ARRAY[name::bytea]
+        FROM sales ORDER BY id"""
     with port.connect() as connection:
         assert connection.execute(query, binary=True).fetchall() == connection.execute(query).fetchall()
 

@@ -8,7 +8,7 @@ use datafusion::arrow::datatypes::{DataType, IntervalUnit, TimeUnit};
 use pulsar_proto::proto::KeyValue;
 
 use crate::decode::{Effort, Layout};
-use crate::postgres::{self, Zone};
+use crate::postgres::{self, Json, Matcher, Zone};
 use crate::text::to_text;
 
 /// What separates the parts of an input.
@@ -51,17 +51,19 @@ pub fn messages_to_columns(input: &[u8]) {
 /// Reads the first line of the input as a PostgreSQL constant of each type, and with the pattern in the second line.
 ///
 /// # Panics
-/// An array or bytes do not survive being printed and read again.
+/// An array, JSON or bytes do not survive being printed and read again.
 pub fn postgres_constants(input: &[u8]) {
     let input = String::from_utf8_lossy(input);
     let (text, pattern) = input.split_once('\n').unwrap_or((&input, ""));
     let zone = Zone::parse(pattern).unwrap_or_default();
     let _ = postgres::format_time(postgres::parse_time(text, pattern).unwrap_or(0), 0, pattern);
     let _ = postgres::format_number("-12.50", pattern);
+    let _ = Matcher::new(pattern, "g").and_then(|matcher| matcher.replace(text, r"\1"));
     let texts: ArrayRef = Arc::new(StringArray::from(vec![text]));
     for of in [
         DataType::new_list(DataType::Utf8, true),
         DataType::Binary,
+        Json::Binary.data_type(),
         DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into())),
         DataType::Interval(IntervalUnit::MonthDayNano),
     ] {
@@ -94,6 +96,7 @@ mod tests {
             "31 Jan 26 W\nFMDD Mon YY \"W\"",
             "-1 day +02:03:04\n%Y",
             "\\x00ff",
+            "{\"ü\":[-1.50e1,\"\\n\",{}]}\n(1|1.5)[^]a-c]?",
             "a\\\\\\001",
         ];
         let (mut random, letters) = (SmallRng::seed_from_u64(1), samples.concat().into_bytes());

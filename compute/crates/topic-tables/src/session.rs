@@ -133,6 +133,10 @@ impl Engine {
         }
         let builder = SessionStateBuilder::new().with_default_features().with_config(config);
         let mut context = SessionContext::new_with_state(builder.with_runtime_env(runtime.build_arc()?).build());
+        if settings.audience == Audience::Remote {
+            // It must see the JSON operators first.
+            context.register_expr_planner(Arc::new(Planner))?;
+        }
         datafusion_functions_json::register_all(&mut context)?;
         let mut postgres = None;
         if settings.audience == Audience::Remote {
@@ -143,7 +147,6 @@ impl Engine {
             }
             setup_pg_catalog(&context, CATALOG, EmptyContextProvider).map_err(|error| *error)?;
             datafusion_postgres::datafusion_pg_functions::register_all(&mut context);
-            context.register_expr_planner(Arc::new(Planner))?;
             context.register_relation_planner(Arc::new(Planner))?;
             postgres = Some((PostgresCompatibilityParser::new(), Arc::new(PgCatalogStaticTables::try_new()?)));
         }
@@ -226,7 +229,8 @@ impl Session {
         }
         match &self.engine.postgres {
             Some((parser, _)) if is_about_catalog(&tokens) => {
-                let mut statements = parser.parse(sql).map_err(DataFusionError::from)?;
+                let kept = postgres::with_kept_subqueries(sql);
+                let mut statements = parser.parse(kept.as_deref().unwrap_or(sql)).map_err(DataFusionError::from)?;
                 statements.iter_mut().for_each(|statement| restore_search_path(statement, self.namespace()));
                 Ok(statements.into_iter().map(|statement| Statement::Statement(Box::new(statement))).collect())
             }
@@ -260,7 +264,8 @@ impl Session {
             self.translate(&mut translated, parameters)?;
             let mut plan = self.plan_allowed(translated).await?;
             plan.logical = postgres::with_exact_subqueries(postgres::with_float_unions(plan.logical)?)?;
-            plan.logical = postgres::with_intervals_sorted_by_length(plan.logical)?;
+            plan.logical = postgres::with_standard_columns(postgres::with_comparison_keys(plan.logical)?)?;
+            postgres::refuse_wrong_plans(&plan.logical, &self.zone)?;
             if self.has_descriptive_names {
                 // They are those of the terminal, if DataFusion's dialect has the statement.
                 let mut state = self.state.clone();

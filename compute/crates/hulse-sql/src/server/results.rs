@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, BytesMut};
 use datafusion::arrow::array::{Array as _, ArrayRef, BinaryArray, RecordBatch};
-use datafusion::arrow::datatypes::{DataType, Field, FieldRef, IntervalUnit, Schema, SchemaRef};
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef};
 use datafusion_postgres::arrow_pg::datatypes::field_into_pg_type;
 use datafusion_postgres::arrow_pg::row_encoder::RowEncoder;
+use datafusion_postgres::pgwire::api::Type;
 use datafusion_postgres::pgwire::api::results::{FieldFormat, FieldInfo};
 use datafusion_postgres::pgwire::messages::PgWireBackendMessage as Response;
 use datafusion_postgres::pgwire::messages::data::{DataRow, RowDescription};
-use topic_tables::postgres::{Zone, convert, to_text};
+use topic_tables::postgres::{Zone, convert, sent_type, textual_type, to_text};
 use topic_tables::text;
 
 use super::error::Refusal;
@@ -38,7 +39,12 @@ impl ResultColumns {
         let schema = Arc::new(Schema::new(planned.fields().iter().map(sendable).collect::<Vec<_>>()));
         let info = |(index, field): (usize, &FieldRef)| {
             let format = if formats.is_binary(index) { FieldFormat::Binary } else { FieldFormat::Text };
-            Ok(FieldInfo::new(field.name().replace('\0', ""), None, None, field_into_pg_type(field)?, format))
+            let of = match textual_type(planned.field(index).data_type()) {
+                Some(of) if format == FieldFormat::Text || [Type::JSON, Type::JSONB].contains(&of) => of,
+                Some(of) => return Err(Refusal::new("0A000", format!("{of} has no binary format: cast it to text"))),
+                None => field_into_pg_type(field)?,
+            };
+            Ok(FieldInfo::new(field.name().replace('\0', ""), None, None, of, format))
         };
         let fields = schema.fields().iter().enumerate().map(info).collect::<Result<_, Refusal>>()?;
         Ok(ResultColumns { schema, fields })
@@ -78,7 +84,13 @@ impl ResultColumns {
     fn values(&self, index: usize, array: &ArrayRef, zone: &Zone) -> Result<Values, Refusal> {
         let (field, info) = (self.schema.field(index), &self.fields[index]);
         Ok(Values::Encoded(match (field.data_type(), info.format()) {
-            (DataType::Utf8, _) if array.data_type().is_nested() => text::to_text(array)?.into(),
+            // The first byte is the version of the format.
+            (_, FieldFormat::Binary) if *info.datatype() == Type::JSONB => {
+                to_text(array, zone)?.iter().map(|text| text.map(|text| format!("\x01{text}"))).collect()
+            }
+            (DataType::Utf8, _) if array.data_type().is_nested() && *info.datatype() == Type::TEXT => {
+                text::to_text(array)?.into()
+            }
             (DataType::Utf8, _) | (_, FieldFormat::Text) => to_text(array, zone)?.into(),
             // The encoder has only 28 digits.
             (DataType::Decimal128(..), _) => to_text(array, zone)?.iter().map(|text| text.map(numeric)).collect(),
@@ -106,25 +118,4 @@ fn numeric(text: &str) -> Vec<u8> {
     let start = digits.iter().position(|digit| *digit != 0).unwrap_or(0);
     let head = [(end - start) as i16, before as i16 / 4 - 1 - start as i16, sign, fraction.len() as i16];
     head.iter().chain(&digits[start..end]).flat_map(|word| word.to_be_bytes()).collect()
-}
-
-/// What PostgreSQL has no type for is sent as text, and nested values as JSON.
-fn sent_type(planned: &DataType) -> DataType {
-    match planned {
-        DataType::Dictionary(_, values) => sent_type(values),
-        // The encoder would announce two bytes and send one.
-        DataType::Int8 => DataType::Int16,
-        DataType::FixedSizeBinary(_) => DataType::Binary,
-        DataType::List(items) if text::is_text(items.data_type()) => DataType::new_list(DataType::Utf8, true),
-        DataType::List(items) if is_plain(items.data_type()) => DataType::new_list(sent_type(items.data_type()), true),
-        DataType::List(items) if matches!(items.data_type(), DataType::Decimal128(..)) => planned.clone(),
-        DataType::Duration(_) => DataType::Interval(IntervalUnit::MonthDayNano),
-        DataType::Decimal128(..) | DataType::UInt64 => planned.clone(),
-        other if is_plain(other) || other.is_temporal() || other.is_binary() => other.clone(),
-        _ => DataType::Utf8,
-    }
-}
-
-fn is_plain(data_type: &DataType) -> bool {
-    data_type.is_integer() || matches!(data_type, DataType::Boolean | DataType::Float32 | DataType::Float64)
 }

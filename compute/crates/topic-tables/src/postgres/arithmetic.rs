@@ -12,8 +12,12 @@ use datafusion::common::{exec_datafusion_err, exec_err};
 use datafusion::logical_expr::{Expr, Operator};
 
 use super::casts::{INTERVAL, NUMERIC_SCALE, micros, strict};
+use super::intervals::from_fractions;
 use super::kernel::{kernel, pairwise};
 use super::zone::{DAY_MICROS, calendar};
+
+/// A decimal result that has to be rounded must keep at least ten digits.
+const MIN_ROUNDED: u128 = 1_000_000_000;
 
 /// Adds, subtracts or multiplies integers of the type `of`.
 pub(super) fn integers(operator: Operator, operands: Vec<Expr>, of: DataType) -> Expr {
@@ -33,8 +37,14 @@ pub(super) fn floats(name: &'static str, operands: Vec<Expr>, compute: fn(f64, f
     kernel(name, operands, DataType::Float64, move |arrays| {
         let [left, right] = [0, arrays.len() - 1].map(|index| strict(&arrays[index], &DataType::Float64));
         let checked = |a: f64, b: f64| match compute(a, b) {
-            result if result.is_finite() || !a.is_finite() || !b.is_finite() => Ok(result),
-            _ if name == "divide" && b == 0.0 => exec_err!("division by zero"),
+            result if result.is_normal() => Ok(result),
+            _ if name == "divide" && b == 0.0 && !a.is_nan() => exec_err!("division by zero"),
+            // Arrow would sort a NaN that has a sign before all numbers.
+            result if !a.is_finite() || !b.is_finite() => Ok(if result.is_nan() { f64::NAN } else { result }),
+            0.0 if a != 0.0 && b != 0.0 && ["multiply", "divide", "exp", "power"].contains(&name) => {
+                exec_err!("the result of {name} is too small for a float")
+            }
+            result if result.is_finite() => Ok(result),
             _ => exec_err!("an argument of {name} is out of range"),
         };
         let results: Float64Array =
@@ -60,9 +70,22 @@ pub(super) fn decimals(operator: Operator, operands: Vec<Expr>, scales: [i8; 2])
         let dividend = wide_a.checked_mul(power_of_ten(places + right_scale - left_scale)?)?;
         rounded_quotient(dividend, wide_b)?.checked_mul(power_of_ten(scale - places)?)
     };
+    let is_exact = move |a: i128, b: i128, result: i128| {
+        let [a, b, result] = [a, b, result].map(i256::from_i128);
+        let shifted = |number: i256, places| number.checked_mul(power_of_ten(places)?);
+        match is_product {
+            true => {
+                left_scale + right_scale == scale || shifted(result, left_scale + right_scale - scale) == Some(a * b)
+            }
+            false => shifted(a, scale + right_scale - left_scale) == Some(result * b),
+        }
+    };
     kernel(if is_product { "multiply" } else { "divide" }, operands, DataType::Decimal128(38, scale), move |arrays| {
         let [left, right] = [0, 1].map(|index| strict(&arrays[index], &DataType::Decimal128(38, scales[index])));
         let checked = |a, b| match compute(a, b).and_then(i256::to_i128) {
+            Some(result) if result.unsigned_abs() < MIN_ROUNDED && !is_exact(a, b, result) => {
+                exec_err!("a numeric result needs more than {scale} decimal places: cast an operand to float8")
+            }
             Some(result) if result.unsigned_abs() < 10_u128.pow(38) => Ok(result),
             _ if b == 0 => exec_err!("division by zero"),
             _ => exec_err!("a numeric result has more than 38 digits: cast an operand to float8"),
@@ -92,17 +115,12 @@ fn first_group(unscaled: i128, scale: i8) -> (i32, u128) {
     (weight, if shift < 0 { digits * factor } else { digits / factor })
 }
 
-/// Multiplies or divides an interval by a float. A fraction of a month becomes days, and one of a day becomes time.
+/// Multiplies or divides an interval by a float.
 pub(super) fn scaled_interval(operator: Operator, interval: Expr, factor: Expr) -> Expr {
     let scaled = move |one: IntervalMonthDayNano, factor: f64| {
         let apply = |part: f64| if operator == Operator::Divide { part / factor } else { part * factor };
-        let (months, days) = (apply(one.months.into()), apply(one.days.into()));
-        let days = days + (months.fract() * 30e6).round() / 1e6;
-        let time = (apply((one.nanoseconds / 1000) as f64) + days.fract() * DAY_MICROS as f64).round_ties_even();
-        if months.abs() < 2e9 && days.abs() < 2e9 && time.abs() < 9e15 {
-            return Ok(IntervalMonthDayNano::new(months as i32, days as i32, time as i64 * 1000));
-        }
-        exec_err!("interval out of range")
+        from_fractions([one.months.into(), one.days.into(), (one.nanoseconds / 1000) as f64].map(apply))
+            .ok_or_else(|| exec_datafusion_err!("interval out of range"))
     };
     kernel(format!("interval{operator}"), vec![interval, factor], INTERVAL, move |arrays| {
         let (intervals, factors) = (arrays[0].as_primitive::<IntervalMonthDayNanoType>(), &arrays[1]);

@@ -29,6 +29,9 @@ impl Scope<'_> {
             ("||", [array, more]) if constant(more).is_some_and(|text| text.starts_with('{')) => {
                 arrays::array_concat(vec![take(array), to(more, &types[0])?])
             }
+            ("||", [array, Expr::Literal(ScalarValue::Null, _)] | [Expr::Literal(ScalarValue::Null, _), array]) => {
+                take(array)
+            }
             ("series_bound", [bound]) => match &types[0] {
                 Timestamp(_, None) => cast(take(bound), Timestamp(TimeUnit::Nanosecond, None)),
                 Timestamp(..) | Date32 => {
@@ -48,7 +51,8 @@ impl Scope<'_> {
                 *index = built_in::greatest(vec![take(index), lit(0_i64)]);
                 return Ok(None);
             }
-            ("subscript", [_, first, last, _]) if matches!(types[0], List(_)) => {
+            ("subscript", [array, first, last, _]) if matches!(types[0], List(_)) => {
+                *array = when(first.clone().is_not_null().and(last.clone().is_not_null()), take(array)).end()?;
                 *first = built_in::greatest(vec![take(first), lit(1_i64)]);
                 *last = built_in::greatest(vec![take(last), lit(0_i64)]);
                 return Ok(None);
@@ -61,7 +65,8 @@ impl Scope<'_> {
             ("&&" | "@>", [array, other]) => {
                 self.unify(&mut [&mut *array, &mut *other])?;
                 let test = if name == "&&" { arrays::array_has_any } else { arrays::array_has_all };
-                test(arrays::array_compact(take(array)), take(other))
+                let are_known = array.clone().is_not_null().and(other.clone().is_not_null());
+                when(are_known, test(arrays::array_compact(take(array)), take(other))).end()?
             }
             ("array_remove", [array, item]) => match item.as_literal().map(ScalarValue::is_null) {
                 Some(true) => arrays::array_compact(take(array)),
@@ -92,6 +97,6 @@ impl Scope<'_> {
     }
 }
 
-fn is_flat(of: &DataType) -> bool {
+pub(super) fn is_flat(of: &DataType) -> bool {
     matches!(of, List(items) if !items.data_type().is_nested())
 }

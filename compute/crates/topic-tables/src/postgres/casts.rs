@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use chrono::{NaiveDate, NaiveTime};
 use datafusion::arrow::array::{
-    Array as _, ArrayRef, AsArray as _, BinaryArray, Int64Array, IntervalMonthDayNanoArray, ListArray, ListBuilder,
-    StringArray, StringBuilder,
+    Array as _, ArrayRef, AsArray as _, BinaryArray, Float32Array, Int64Array, IntervalMonthDayNanoArray, ListArray,
+    ListBuilder, StringArray, StringBuilder,
 };
 use datafusion::arrow::compute::kernels::cast_utils::string_to_time_nanoseconds;
 use datafusion::arrow::compute::{CastOptions, cast_with_options};
@@ -13,9 +13,10 @@ use datafusion::arrow::datatypes::TimeUnit::Microsecond;
 use datafusion::arrow::datatypes::{
     DataType, Float64Type, IntervalMonthDayNano, IntervalMonthDayNanoType, IntervalUnit,
 };
-use datafusion::common::{Result, exec_datafusion_err};
+use datafusion::common::{Result, exec_datafusion_err, exec_err};
 
 use super::intervals::interval_in_words;
+use super::json::{self, Json};
 use super::kernel::each;
 use super::output::to_text;
 use super::zone::{DAY_MICROS, SECOND_MICROS, Zone};
@@ -40,6 +41,19 @@ pub fn convert(array: &ArrayRef, to: &DataType, zone: &Zone) -> Result<ArrayRef>
     let near: ArrayRef = match (array.data_type(), to) {
         (from, to) if from == to || from.is_null() => array.clone(),
         (from, to) if to.is_string() && *from != Boolean => Arc::new(to_text(array, zone)?),
+        (_, to) if let Some(json) = Json::of(to) => json.parse(&to_text(array, zone)?)?,
+        (from, to) if Json::of(from).is_some() => {
+            let texts: ArrayRef = Arc::new(to_text(array, zone)?);
+            if *to == Boolean && !json::texts(array).flatten().all(|text| ["true", "false"].contains(&text)) {
+                return exec_err!("only true and false can be cast from JSON to boolean");
+            }
+            if to.is_integer() { strict(&texts, &Decimal128(38, 0))? } else { convert(&texts, to, zone)? }
+        }
+        (Float64, Float32) => Arc::new(each::<_, _, Float32Array>(array.as_primitive::<Float64Type>(), |wide| {
+            let narrow = wide as f32;
+            let fits = (narrow.is_finite(), narrow == 0.0) == (wide.is_finite(), wide == 0.0);
+            if fits { Ok(narrow) } else { exec_err!("{wide:e} is out of range for type real") }
+        })?),
         (from, to) if is_text(from) => parse(strict(array, &Utf8)?.as_string(), to, zone)?,
         (List(_), List(field)) => {
             let lists = array.as_list::<i32>();
@@ -132,9 +146,17 @@ fn parse(texts: &StringArray, to: &DataType, zone: &Zone) -> Result<ArrayRef> {
         }
         _ => Arc::new(each::<_, _, StringArray>(texts, |text| match text.trim() {
             "" | "." | "-" | "+" => Err(exec_datafusion_err!("invalid input \"{text}\" for {to}")),
+            text if to.is_floating() && exceeds_float(text, to) => exec_err!("{text} is out of range for {to}"),
             text => Ok(text),
         })?),
     })
+}
+
+/// Returns whether a number would become infinite or zero.
+fn exceeds_float(text: &str, to: &DataType) -> bool {
+    let number = if *to == DataType::Float32 { text.parse::<f32>().map(f64::from) } else { text.parse() };
+    number.is_ok_and(|number| number.is_infinite() || number == 0.0)
+        && text.bytes().take_while(|byte| !byte.is_ascii_alphabetic()).any(|byte| matches!(byte, b'1'..=b'9'))
 }
 
 /// Reads ISO 8601. Without `zone`, the result is the local time, and an offset in the text is ignored.

@@ -3,29 +3,26 @@
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use datafusion::arrow::array::{AsArray as _, BooleanArray, ListBuilder, StringArray, StringBuilder};
+use datafusion::arrow::array::{AsArray as _, StringArray};
 use datafusion::arrow::compute::kernels::length::length;
 use datafusion::arrow::datatypes::DataType::{
     self, Binary, Date32, Decimal128, Duration, Float64, Int32, Int64, Interval, Time32, Time64, Timestamp, Utf8,
 };
 use datafusion::arrow::datatypes::{Int64Type, IntervalMonthDayNanoType, TimeUnit};
-use datafusion::common::{Result, ScalarValue, plan_datafusion_err, plan_err};
+use datafusion::common::{Result, ScalarValue, plan_err};
 use datafusion::functions::expr_fn as built_in;
-use datafusion::functions_aggregate::count::count_udaf;
-use datafusion::functions_aggregate::first_last::first_value_udaf;
-use datafusion::functions_aggregate::sum::sum_udaf;
-use datafusion::functions_nested::expr_fn as arrays;
-use datafusion::logical_expr::{AggregateUDF, Expr, Operator, cast, lit, when};
+use datafusion::logical_expr::{Expr, Operator, cast, lit, when};
 use datafusion_postgres::datafusion_pg_catalog::pg_catalog::quote_ident_udf::create_quote_ident_udf;
-use regex::Regex;
-use serde_json::Value as Json;
 
 use super::arithmetic::{age, floats};
 use super::casts::{DURATION, INTERVAL, TIME, TIMESTAMP, convert, from_micros, micros, strict, timestamptz};
+use super::comparisons::By;
+use super::json::Json;
 use super::kernel::{each, kernel, pairwise};
 use super::operators::{Scope, constant, narrow, scale, take};
 use super::output::to_text;
 use super::patterns::{self, format_number, format_time, parse_time, similar_to};
+use super::regexes;
 use super::zone::{DAY_MICROS, Zone};
 use crate::text::is_text;
 
@@ -33,11 +30,12 @@ use crate::text::is_text;
 #[rustfmt::skip]
 pub(super) const ADAPTED: &[&str] = &[
     "acos", "acosh", "array_agg", "array_dims", "array_length", "array_ndims", "array_position", "array_remove",
-    "array_to_string", "asin", "avg", "cardinality", "coalesce", "concat", "concat_ws", "date_bin",
-    "date_part", "date_trunc", "dense_rank", "encode", "exp", "greatest", "lag", "lead", "least", "length", "ln", "log",
-    "log10", "make_date", "max", "mean", "min", "nth_value", "ntile", "nullif", "percentile_cont", "pow", "power",
-    "quote_ident", "rank", "regexp_count", "regexp_instr", "regexp_like", "regexp_match", "regexp_replace", "round",
-    "row_number", "string_agg", "sum", "to_char", "to_date", "to_hex", "to_timestamp", "trunc",
+    "array_to_string", "asin", "atanh", "avg", "cardinality", "coalesce", "concat", "concat_ws", "date_bin",
+    "date_part", "date_trunc", "dense_rank", "encode", "exp", "greatest", "initcap", "lag", "lead", "least", "length",
+    "ln", "log", "log10", "lower", "make_date", "max", "mean", "min", "nth_value", "ntile", "nullif", "percentile_cont",
+    "pow", "power", "quote_ident", "rank", "regexp_count", "regexp_instr", "regexp_like", "regexp_match",
+    "regexp_replace", "regr_r2", "round", "row_number", "stddev", "stddev_pop", "stddev_samp", "string_agg", "sum",
+    "to_char", "to_date", "to_hex", "to_timestamp", "trunc", "upper", "var_pop", "var_samp",
 ];
 
 /// The functions that exist only here.
@@ -52,11 +50,14 @@ impl Scope<'_> {
         let types = arguments.iter().map(|argument| self.type_of(argument)).collect::<Result<Vec<_>>>()?;
         let to = |argument: &mut Expr, to: &DataType| self.cast(take(argument), to);
         Ok(Some(match (name, &mut *arguments) {
-            ("greatest" | "least", all) => {
-                return self.comparable(&mut all.iter_mut().collect::<Vec<_>>()).map(|()| None);
+            ("greatest" | "least", all) => return self.extreme(name, all),
+            ("nullif", [value, other]) if By::Equality.needs_key(&types[0]) || types[0] == DataType::Float32 => {
+                when(self.binary(value.clone(), Operator::IsDistinctFrom, take(other))?, take(value)).end()?
             }
-            ("array" | "coalesce" | "nullif", all) => {
-                return self.unify(&mut all.iter_mut().collect::<Vec<_>>()).map(|()| None);
+            (_, [value]) if let Some(json) = Json::named(name) => to(value, &json.data_type())?,
+            ("nullif", [value, other]) => return self.unify(&mut [value, other]).map(|()| None),
+            ("array" | "coalesce", all) => {
+                return self.unify_choices(&mut all.iter_mut().collect::<Vec<_>>()).map(|()| None);
             }
 
             ("sum_result", [sum]) => {
@@ -84,6 +85,7 @@ impl Scope<'_> {
             ("acos", [x]) => floats("acos", vec![to(x, &Float64)?], |x, _| x.acos()),
             ("asin", [x]) => floats("asin", vec![to(x, &Float64)?], |x, _| x.asin()),
             ("acosh", [x]) => floats("acosh", vec![to(x, &Float64)?], |x, _| x.acosh()),
+            ("atanh", [x]) => floats("atanh", vec![to(x, &Float64)?], |x, _| x.atanh()),
             ("exp", [x]) => floats("exp", vec![to(x, &Float64)?], |x, _| x.exp()),
             ("ln", [x]) => floats("ln", vec![to(x, &Float64)?], |x, _| x.ln()),
             ("log" | "log10", [x]) => floats("log10", vec![to(x, &Float64)?], |x, _| x.log10()),
@@ -103,7 +105,6 @@ impl Scope<'_> {
 
     fn text_function(&self, name: &str, arguments: &mut [Expr], types: &[DataType]) -> Result<Option<Expr>> {
         let to = |argument: &mut Expr, to: &DataType| self.cast(take(argument), to);
-        let regex = |pattern: &mut Expr| map_text("regex", take(pattern), |pattern| Ok(patterns::regex(pattern)));
         Ok(Some(match (name, &mut *arguments) {
             ("concat" | "concat_ws", all) => {
                 for (argument, of) in all.iter_mut().zip(types) {
@@ -135,40 +136,16 @@ impl Scope<'_> {
                 let escape = constant(escape).and_then(|text| text.chars().next());
                 map_text(&format!("like[{escape:?}]"), take(pattern), move |text| Ok(patterns::like(text, escape)))
             }
-            ("regex", [pattern]) => regex(pattern),
-            ("regexp_replace", [_, pattern, replacement, flags @ ..]) => {
-                if !flags.iter().filter_map(constant).any(|flags| flags.contains('m')) {
-                    *pattern = regex(pattern);
-                }
-                *replacement = map_text("replacement", take(replacement), |text| Ok(patterns::replacement(text)));
-                return Ok(None);
-            }
-            ("regexp_match", [text, pattern]) if let Some(pattern) = constant(pattern) => groups(take(text), pattern)?,
-            ("regexp_match", [text, pattern, flags])
-                if let (Some(pattern), Some("i")) = (constant(pattern), constant(flags)) =>
-            {
-                groups(take(text), &format!("(?i){pattern}"))?
-            }
-            ("regexp_like" | "regexp_count" | "regexp_instr", [_, pattern, rest @ ..]) => {
-                if !rest.iter().filter_map(constant).any(|flags| flags.contains('m')) {
-                    *pattern = regex(pattern);
-                }
-                return Ok(None);
-            }
-            ("?", [json, key]) => {
-                kernel("has_key", vec![to(json, &Utf8)?, to(key, &Utf8)?], DataType::Boolean, |arrays| {
-                    let (texts, keys) = (strict(&arrays[0], &Utf8)?, strict(&arrays[1], &Utf8)?);
-                    let found: BooleanArray =
-                        pairwise(texts.as_string::<i32>(), keys.as_string::<i32>(), |json, key| {
-                            Ok(has_key(json, key))
-                        })?;
-                    Ok(Arc::new(found))
-                })
-            }
+            ("regex", [pattern]) => regexes::translated(vec![take(pattern), lit("")]),
+            (_, all) if name.starts_with("regexp_") => self.regex_function(name, all, types)?,
             ("similar_to", [pattern]) => map_text(name, take(pattern), |pattern| Ok(similar_to(pattern))),
-            ("substring", [text, pattern]) if is_text(&types[1]) => {
-                arrays::array_element(built_in::regexp_match(take(text), regex(pattern), None), lit(1_i64))
-            }
+            ("substring", all @ [_, _]) if is_text(&types[1]) => self.regex_function(name, all, types)?,
+            ("upper", [text]) => map_text(name, to(text, &Utf8)?, |text| Ok(text.chars().map(upper).collect())),
+            ("lower", [text]) => map_text(name, to(text, &Utf8)?, |text| Ok(text.chars().map(lower).collect())),
+            ("initcap", [text]) => map_text(name, to(text, &Utf8)?, |text| {
+                let pairs = text.chars().zip(" ".chars().chain(text.chars()));
+                Ok(pairs.map(|(one, before)| if before.is_alphanumeric() { lower(one) } else { upper(one) }).collect())
+            }),
             ("encode", [bytes, format]) if constant(format) == Some("base64") => {
                 kernel("base64", vec![take(bytes)], Utf8, |arrays| {
                     let lines = |bytes: &[u8]| {
@@ -253,6 +230,7 @@ impl Scope<'_> {
                 if name == "extract" { value } else { self.cast(value, &Float64)? }
             }
             ("to_char" | "to_date" | "to_timestamp", [_, pattern]) if is_strftime(pattern) => return Ok(None),
+            ("to_char", [_, pattern]) if constant(pattern) == Some("") => lit(ScalarValue::Utf8(None)),
             ("to_char", [time, pattern]) if matches!(types[0], Date32 | Timestamp(..) | DataType::Null) => {
                 let zone = if let Timestamp(_, None) = types[0] { Zone::default() } else { zone };
                 let time = if let Timestamp(..) = types[0] { take(time) } else { to(time, &timestamptz())? };
@@ -306,73 +284,13 @@ impl Scope<'_> {
             "second" | "seconds" | "sec" | "secs" | "s" => (of_minute()?, 6),
             "millisecond" | "milliseconds" | "msec" | "ms" => (of_minute()?, 3),
             "microsecond" | "microseconds" | "usec" | "us" => (of_minute()?, 0),
+            "year" | "isoyear" if with_fields == TIMESTAMP => {
+                let year = floats("year", vec![part(field)?], |year, _| if year > 0.0 { year } else { year - 1.0 });
+                return self.cast(cast(year, Int32), &Decimal128(10, 0));
+            }
             _ => return self.cast(part(field)?, &Decimal128(10, 0)),
         };
         self.binary(count, Operator::Multiply, lit(ScalarValue::Decimal128(Some(1), 6, places)))
-    }
-
-    /// Sums of `bigint` and averages of exact numbers are `numeric`, and ranks are signed.
-    pub(super) fn aggregate(&self, name: &str, mut call: Expr) -> Result<Expr> {
-        let arguments = match &mut call {
-            Expr::AggregateFunction(aggregate) => &mut aggregate.params.args,
-            Expr::WindowFunction(window) => &mut window.params.args,
-            _ => return Ok(call),
-        };
-        match (name, &mut arguments[..]) {
-            ("mean", [value]) if !self.type_of(value)?.is_integer() => return self.aggregate("avg", call),
-            ("sum" | "avg", [value]) => {
-                narrow(value);
-                let of = self.type_of(value)?;
-                if name == "avg" && of == DURATION {
-                    *value = self.cast(take(value), &Int64)?;
-                    return Ok(cast(self.cast(self.aggregate(name, call)?, &Int64)?, DURATION));
-                }
-                if of == Int64 {
-                    *value = self.cast(take(value), &Decimal128(19, 0))?;
-                }
-                if name == "avg" && scale(&of).is_some() {
-                    let sum = with_function(call.clone(), sum_udaf());
-                    let sum = self.cast(sum, &Decimal128(38, scale(&of).unwrap_or(0)))?;
-                    return self.binary(sum, Operator::Divide, with_function(call, count_udaf()));
-                }
-            }
-            ("min" | "max", [value]) if self.type_of(value).is_ok_and(|of| of == INTERVAL) => {
-                let by_length = self.cast(value.clone(), &DURATION)?.sort(name == "min", false);
-                if let Expr::AggregateFunction(aggregate) = &mut call {
-                    aggregate.func = first_value_udaf();
-                    (aggregate.params.order_by, aggregate.params.distinct) = (vec![by_length], false);
-                }
-            }
-            // PostgreSQL finds the distinct values by sorting them.
-            ("array_agg" | "string_agg", [value, ..])
-                if self.type_of(value).is_ok_and(|of| name == "array_agg" || is_text(&of)) =>
-            {
-                let ascending = value.clone().sort(true, false);
-                if let Expr::AggregateFunction(aggregate) = &mut call
-                    && aggregate.params.distinct
-                    && aggregate.params.order_by.is_empty()
-                {
-                    aggregate.params.order_by.push(ascending);
-                }
-            }
-            ("lag" | "lead", [_, Expr::Literal(offset, _), ..]) if offset.is_null() => {
-                return plan_err!("the offset of {name} must not be NULL");
-            }
-            ("nth_value", [_, Expr::Literal(ScalarValue::Int64(Some(..=0)), _)]) => {
-                return plan_err!("the position of nth_value must be greater than zero");
-            }
-            ("lag" | "lead", [value, _, default]) => self.unify(&mut [value, default])?,
-            ("percentile_cont", all) => {
-                for argument in all {
-                    if self.type_of(argument)?.is_numeric() {
-                        *argument = self.cast(take(argument), &Float64)?;
-                    }
-                }
-            }
-            ("row_number" | "rank" | "dense_rank" | "ntile", _) => return Ok(cast(call, Int64)),
-            _ => {}
-        }
-        Ok(call)
     }
 
     fn format(&self, mut pattern: &str, values: &mut [Expr]) -> Result<Expr> {
@@ -397,36 +315,13 @@ impl Scope<'_> {
     }
 }
 
-fn with_function(mut call: Expr, function: Arc<AggregateUDF>) -> Expr {
-    match &mut call {
-        Expr::AggregateFunction(aggregate) => aggregate.func = function,
-        Expr::WindowFunction(window) => window.fun = function.into(),
-        _ => {}
-    }
-    call
+/// A letter stays one letter, so `ß` has no capital.
+fn upper(letter: char) -> char {
+    Some(letter.to_uppercase()).filter(|all| all.len() == 1).and_then(|mut all| all.next()).unwrap_or(letter)
 }
 
-/// Returns whether a text is a name in a JSON object, a string in an array, or the value itself.
-fn has_key(json: &str, key: &str) -> bool {
-    match serde_json::from_str(json).unwrap_or(Json::Null) {
-        Json::Object(members) => members.contains_key(key),
-        Json::Array(items) => items.iter().any(|item| item.as_str() == Some(key)),
-        other => other.as_str() == Some(key),
-    }
-}
-
-/// Returns the groups of the first match. DataFusion would leave out those that have not matched.
-fn groups(text: Expr, pattern: &str) -> Result<Expr> {
-    let regex = Regex::new(&patterns::regex(pattern)).map_err(|error| plan_datafusion_err!("{error}"))?;
-    Ok(kernel(format!("regexp_match[{pattern}]"), vec![text], DataType::new_list(Utf8, true), move |arrays| {
-        let mut lists = ListBuilder::new(StringBuilder::new());
-        for text in strict(&arrays[0], &Utf8)?.as_string::<i32>() {
-            let found = text.and_then(|text| regex.captures(text));
-            let groups = found.as_ref().map(|found| found.iter().skip(usize::from(found.len() > 1)));
-            lists.append_option(groups.map(|groups| groups.map(|group| Some(group?.as_str()))));
-        }
-        Ok(Arc::new(lists.finish()))
-    }))
+fn lower(letter: char) -> char {
+    letter.to_lowercase().next().unwrap_or(letter)
 }
 
 fn map_text(name: &str, text: Expr, compute: impl Fn(&str) -> Result<String> + Send + Sync + 'static) -> Expr {

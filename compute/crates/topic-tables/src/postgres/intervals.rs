@@ -1,13 +1,18 @@
-//! Reads and orders intervals as PostgreSQL does.
+//! Reads and adds up intervals as PostgreSQL does.
 
-use datafusion::common::Result;
-use datafusion::common::tree_node::Transformed;
-use datafusion::logical_expr::LogicalPlan;
+use std::sync::Arc;
+
+use datafusion::arrow::array::{AsArray as _, IntervalMonthDayNanoArray};
+use datafusion::arrow::datatypes::{
+    DataType, Decimal128Type, Int64Type, IntervalMonthDayNano, IntervalMonthDayNanoType,
+};
+use datafusion::common::exec_datafusion_err;
+use datafusion::logical_expr::Expr;
 use datafusion::sql::sqlparser::ast::DateTimeField::{self, Day, Hour, Minute, Month, Year};
 
-use super::casts::{DURATION, INTERVAL};
-use super::operators::{Scope, take};
-use super::zone::Zone;
+use super::casts::INTERVAL;
+use super::kernel::{each, kernel};
+use super::zone::DAY_MICROS;
 
 /// Gives each number of an interval its unit, which Arrow needs, and rounds where Arrow would cut.
 pub(super) fn interval_in_words(text: &str) -> String {
@@ -52,17 +57,38 @@ pub(super) fn whole_count(text: &str, field: &DateTimeField) -> Option<String> {
     }
 }
 
-/// Arrow would compare the months first, then the days, and then the time.
-pub(crate) fn with_intervals_sorted_by_length(plan: LogicalPlan) -> Result<LogicalPlan> {
-    let correct = |node: LogicalPlan| {
-        let LogicalPlan::Sort(mut sort) = node else { return Ok(Transformed::no(node)) };
-        let scope = Scope { schema: sort.input.schema(), zone: Zone::default() };
-        for key in &mut sort.expr {
-            if scope.type_of(&key.expr).is_ok_and(|of| of == INTERVAL) {
-                key.expr = scope.cast(take(&mut key.expr), &DURATION)?;
-            }
-        }
-        Ok(Transformed::yes(LogicalPlan::Sort(sort)))
+/// Adds up months, days and time separately, and divides them by `count`. `sum` gives the aggregate of one of them.
+pub(super) fn divided_sum(interval: &Expr, sum: impl Fn(Expr) -> Expr, count: Expr) -> Expr {
+    const PART: DataType = DataType::Decimal128(19, 0);
+    let part = |index: usize| {
+        kernel(format!("interval_part[{index}]"), vec![interval.clone()], PART, move |arrays| {
+            let part = |one: IntervalMonthDayNano| [one.months.into(), one.days.into(), one.nanoseconds.into()][index];
+            let parts = arrays[0].as_primitive::<IntervalMonthDayNanoType>().unary::<_, Decimal128Type>(part);
+            Ok(Arc::new(parts.with_data_type(PART)))
+        })
     };
-    Ok(plan.transform_up_with_subqueries(correct)?.data)
+    kernel("interval_of_parts", (0..3).map(part).map(sum).chain([count]).collect(), INTERVAL, |arrays| {
+        let interval = |row| {
+            let [months, days, time] = [0, 1, 2].map(|index| arrays[index].as_primitive::<Decimal128Type>().value(row));
+            match arrays[3].as_primitive::<Int64Type>().value(row) {
+                1 => Some(IntervalMonthDayNano::new(
+                    months.try_into().ok()?,
+                    days.try_into().ok()?,
+                    time.try_into().ok()?,
+                )),
+                count => from_fractions([months, days, time / 1000].map(|sum| sum as f64 / count as f64)),
+            }
+        };
+        let rows = (0..arrays[0].len()).map(|row| arrays[0].is_valid(row).then_some(row));
+        let too_long = || exec_datafusion_err!("interval out of range: add up extract(epoch from …) instead");
+        Ok(Arc::new(each::<_, _, IntervalMonthDayNanoArray>(rows, |row| interval(row).ok_or_else(too_long))?))
+    })
+}
+
+/// A fraction of a month becomes days, and one of a day becomes time. Returns `None` if a part is out of range.
+pub(super) fn from_fractions([months, days, micros]: [f64; 3]) -> Option<IntervalMonthDayNano> {
+    let days = days + (months.fract() * 30e6).round() / 1e6;
+    let time = (micros + (days.fract() * DAY_MICROS as f64).round_ties_even()).round_ties_even();
+    (months.abs() < 2e9 && days.abs() < 2e9 && time.abs() < 9e15)
+        .then(|| IntervalMonthDayNano::new(months as i32, days as i32, time as i64 * 1000))
 }

@@ -1,15 +1,18 @@
 //! Answers the parts of clients' catalog queries that DataFusion cannot plan. They ask for what no topic has: indexes,
 //! constraints, defaults, collations, comments and storage options.
 
+use std::ops::ControlFlow;
+
 use datafusion::common::{Result, TableReference};
 use datafusion::sql::sqlparser::ast::{
-    BinaryOperator, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, SelectItem, SetExpr,
-    Statement, visit_expressions_mut,
+    BinaryOperator, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Select, SelectItem,
+    SetExpr, Statement, VisitMut as _, VisitorMut, visit_expressions_mut, visit_relations,
 };
 
 use super::names::{of_item, unqualified};
 use super::syntax::{column_name, flow, parser, template};
 use crate::catalog::PG_CATALOG;
+use crate::complexity;
 
 /// Replaces asyncpg's recursive query for types. It needs that only for arrays, whose elements it knows.
 const ARRAY_TYPES: &str = "SELECT t.oid, 'pg_catalog' AS ns, t.typname AS name, 'b'::bytea AS kind, NULL AS basetype,
@@ -49,6 +52,39 @@ pub(crate) fn simplify(statement: &mut Statement, tables: &[TableReference]) -> 
         flow(answer.map_or(Ok(()), |answer| answer.map(|answer| *expr = answer)))
     });
     outcome.break_value().map_or(Ok(()), Err)
+}
+
+/// The rewriting of catalog queries makes a correlated subquery among the result's columns NULL, which is right only
+/// if it asks for what no topic has. Returns the text with the others in a second pair of parentheses, which hides
+/// them, or `None` if there are none.
+pub(crate) fn with_kept_subqueries(sql: &str) -> Option<String> {
+    let mut statements = parser(sql).ok()?.parse_statements().ok()?;
+    statements.iter().try_for_each(complexity::check).ok()?;
+    let mut kept = KeptSubqueries(0);
+    let _ = statements.visit(&mut kept);
+    (kept.0 > 0).then(|| statements.iter().map(Statement::to_string).collect::<Vec<_>>().join("; "))
+}
+
+struct KeptSubqueries(usize);
+
+impl VisitorMut for KeptSubqueries {
+    type Break = ();
+
+    fn post_visit_select(&mut self, select: &mut Select) -> ControlFlow<()> {
+        const FILLED: [&str; 5] = ["pg_attribute", "pg_class", "pg_namespace", "pg_tables", "pg_type"];
+        for item in &mut select.projection {
+            let (SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. }) = item else { continue };
+            let reads_others = visit_relations(expr, |table| match unqualified(table) {
+                name if name.starts_with("pg_") && !FILLED.contains(&&*name) => ControlFlow::Break(()),
+                _ => ControlFlow::Continue(()),
+            });
+            if matches!(expr, Expr::Subquery(_)) && reads_others.is_continue() {
+                *expr = Expr::Nested(Box::new(expr.clone()));
+                self.0 += 1;
+            }
+        }
+        ControlFlow::Continue(())
+    }
 }
 
 fn of_function(call: &Function) -> Option<&'static str> {

@@ -100,6 +100,7 @@ fn own_name(expr: &Expr) -> Option<String> {
         Expr::Trim { trim_where: Some(TrimWhereField::Leading), .. } => "ltrim",
         Expr::Trim { trim_where: Some(TrimWhereField::Trailing), .. } => "rtrim",
         Expr::Trim { .. } => "btrim",
+        Expr::Tuple(_) => "row",
         _ => return None,
     };
     Some(name.to_owned())

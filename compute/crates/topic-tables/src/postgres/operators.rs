@@ -8,7 +8,7 @@ use datafusion::arrow::datatypes::DataType::{
 use datafusion::arrow::datatypes::{Field, TimeUnit};
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode as _};
-use datafusion::common::{DFSchema, Result, ScalarValue};
+use datafusion::common::{DFSchema, Result, ScalarValue, not_impl_err};
 use datafusion::logical_expr::expr_rewriter::coerce_plan_expr_for_schema;
 use datafusion::logical_expr::planner::{
     ExprPlanner, PlannedRelation, PlannerResult, RawBinaryExpr, RelationPlanner, RelationPlannerContext,
@@ -22,11 +22,13 @@ use datafusion::optimizer::AnalyzerRule as _;
 use datafusion::optimizer::analyzer::type_coercion::TypeCoercion;
 use datafusion::sql::sqlparser::ast::{BinaryOperator, TableFactor};
 
-use super::casts::{DURATION, INTERVAL, NUMERIC, TIME, TIMESTAMP, convert, strict, timestamptz};
+use super::casts::{INTERVAL, NUMERIC, TIME, TIMESTAMP, convert, strict, timestamptz};
+use super::comparisons::By;
+use super::json::Json;
 use super::kernel::kernel;
 use super::syntax::MARKER;
 use super::zone::Zone;
-use super::{arithmetic, using};
+use super::{arithmetic, refusals, using};
 use crate::text::is_text;
 
 /// The function that makes an instant more precise, which push-down recognizes. DataFusion would remove its own cast
@@ -44,7 +46,19 @@ pub(super) struct Scope<'a> {
 }
 
 impl ExprPlanner for Planner {
-    fn plan_binary_op(&self, raw: RawBinaryExpr, schema: &DFSchema) -> Result<PlannerResult<RawBinaryExpr>> {
+    fn plan_binary_op(&self, mut raw: RawBinaryExpr, schema: &DFSchema) -> Result<PlannerResult<RawBinaryExpr>> {
+        if let Some(planned) = (Scope { schema, zone: Zone::default() }).json_access(&raw)? {
+            return Ok(PlannerResult::Planned(planned));
+        }
+        // DataFusion may simplify these to a constant, also for NULL.
+        let repeats_operand = match (&raw.left, &raw.op, &raw.right) {
+            (Expr::InList(left), _, Expr::InList(right)) => left.expr == right.expr,
+            (left, operator, right) => *operator == BinaryOperator::PGBitwiseXor && left == right,
+        };
+        if repeats_operand {
+            let of = raw.right.get_type(schema)?;
+            raw.right = kernel("opaque", vec![raw.right], of, |arrays| Ok(arrays[0].clone()));
+        }
         let rule = if let BinaryOperator::Custom(name) = &raw.op { name.strip_prefix(MARKER) } else { None };
         let (Some(rule), Some(zone)) = (rule, constant(&raw.right)) else { return Ok(PlannerResult::Original(raw)) };
         let scope = Scope { schema, zone: Zone::parse(zone)? };
@@ -79,7 +93,8 @@ impl RelationPlanner for Planner {
 /// Makes a numeric column of a union a float if it is one on any side. DataFusion would round it to a decimal.
 pub(crate) fn with_float_unions(plan: LogicalPlan) -> Result<LogicalPlan> {
     let widen = |node: LogicalPlan| {
-        let LogicalPlan::Union(Union { inputs, .. }) = &node else { return Ok(Transformed::no(node)) };
+        let LogicalPlan::Union(union @ Union { inputs, .. }) = &node else { return Ok(Transformed::no(node)) };
+        refusals::check_union(union)?;
         let widened = |(field, index): (&Arc<Field>, usize)| {
             let mut types = inputs.iter().map(|side| side.schema().field(index).data_type());
             match types.find(|of| of.is_floating()).filter(|_| scale(field.data_type()).is_some()) {
@@ -108,13 +123,27 @@ impl Scope<'_> {
             Expr::Literal(..) => narrow(&mut expr),
             Expr::BinaryExpr(BinaryExpr { left, op, right }) => return self.binary(take(left), *op, take(right)),
             Expr::Cast(written) => return self.written_cast(rule, take(&mut written.expr), written.field.data_type()),
-            Expr::Between(range) => self.comparable(&mut [&mut range.expr, &mut range.low, &mut range.high])?,
+            Expr::Between(range) => {
+                self.comparable(By::Order, &mut [&mut range.expr, &mut range.low, &mut range.high])?
+            }
             Expr::InList(list) => {
-                self.comparable(&mut list.list.iter_mut().chain([&mut *list.expr]).collect::<Vec<_>>())?;
+                let mut operands: Vec<_> = list.list.iter_mut().chain([&mut *list.expr]).collect();
+                if operands.len() > 2 {
+                    self.unify_choices(&mut operands)?;
+                }
+                self.comparable(By::Equality, &mut operands)?;
+                if self.type_of(&list.expr)?.is_floating() {
+                    // A long list is searched by the bits, in which -0 is not 0.
+                    *list.expr = arithmetic::floats("unsigned_zero", vec![take(&mut list.expr)], |x, _| x + 0.0);
+                }
             }
             Expr::Case(case) => {
+                if let Some(operand) = &mut case.expr {
+                    let compared = case.when_then_expr.iter_mut().map(|(value, _)| value).chain([operand]);
+                    self.comparable(By::Equality, &mut compared.map(|value| &mut **value).collect::<Vec<_>>())?;
+                }
                 let results = case.when_then_expr.iter_mut().map(|(_, result)| result).chain(&mut case.else_expr);
-                self.unify(&mut results.map(|result| &mut **result).collect::<Vec<_>>())?;
+                self.unify_choices(&mut results.map(|result| &mut **result).collect::<Vec<_>>())?;
             }
             Expr::ScalarFunction(call) => {
                 if let Some(replacement) = self.function(rule, &mut call.args)? {
@@ -128,7 +157,7 @@ impl Scope<'_> {
     }
 
     /// Within an expression of `GROUP BY` or `ORDER BY`, a column of the input hides one of the output.
-    fn with_input_columns(&self, expr: Expr) -> Result<Expr> {
+    pub(super) fn with_input_columns(&self, expr: Expr) -> Result<Expr> {
         let qualify = |expr| {
             if let Expr::Column(column) = &expr
                 && column.relation.is_none()
@@ -150,6 +179,7 @@ impl Scope<'_> {
     pub(super) fn cast(&self, mut expr: Expr, to: &DataType) -> Result<Expr> {
         match &mut expr {
             Expr::Placeholder(parameter) if parameter.field.is_none() => {
+                let to = if Json::of(to).is_some() { &Utf8 } else { to };
                 parameter.field = Some(Arc::new(Field::new("", to.clone(), true)));
             }
             Expr::Literal(value, _) => {
@@ -163,7 +193,7 @@ impl Scope<'_> {
                 kernel(TO_MICROSECONDS, vec![expr], timestamptz(), |arrays| strict(&arrays[0], &timestamptz()))
             }
             // The JSON functions recognize only DataFusion's own cast.
-            (DataType::Union(..), _) => cast(expr, to.clone()),
+            (DataType::Union(..), _) if Json::of(to).is_none() => cast(expr, to.clone()),
             _ => {
                 let (target, zone) = (to.clone(), self.zone.clone());
                 let name = format!("cast[{to}, {}]", zone.name());
@@ -207,7 +237,9 @@ impl Scope<'_> {
                 }
                 (Timestamp(..) | Date32, Timestamp(..) | Date32) => TIMESTAMP,
                 (Interval(_) | Duration(_), Interval(_) | Duration(_)) => INTERVAL,
-                (a, b) => match comparison_coercion(&a, &b).filter(|_| a.is_numeric() && b.is_numeric()) {
+                (a, b) => match comparison_coercion(&a, &b)
+                    .filter(|_| a.is_numeric() && b.is_numeric() || matches!((&a, &b), (List(_), List(_))))
+                {
                     Some(wider) => wider,
                     None => return Ok(None),
                 },
@@ -218,6 +250,17 @@ impl Scope<'_> {
             Timestamp(_, zone) => Some(zone.map_or(TIMESTAMP, |_| timestamptz())),
             other => Some(other),
         })
+    }
+
+    /// Gives a common type to values of which one is chosen. Here, exact numbers do not widen `real`.
+    pub(super) fn unify_choices(&self, values: &mut [&mut Expr]) -> Result<()> {
+        let has = |of: DataType| values.iter().any(|value| self.type_of(value).is_ok_and(|own| own == of));
+        if has(Float32) && !has(Float64) {
+            for value in values.iter_mut().filter(|value| self.type_of(value).is_ok_and(|of| of.is_numeric())) {
+                **value = self.cast(take(value), &Float32)?;
+            }
+        }
+        self.unify(values)
     }
 
     /// Gives all operands their common type.
@@ -247,17 +290,6 @@ impl Scope<'_> {
         Ok(())
     }
 
-    /// Intervals are compared by their length.
-    pub(super) fn comparable(&self, operands: &mut [&mut Expr]) -> Result<()> {
-        self.unify(operands)?;
-        for operand in operands {
-            if let Interval(_) = self.type_of(operand)? {
-                **operand = self.cast(take(operand), &DURATION)?;
-            }
-        }
-        Ok(())
-    }
-
     pub(super) fn binary(&self, mut left: Expr, operator: Operator, mut right: Expr) -> Result<Expr> {
         if operator.is_numerical_operators() {
             let types = [self.type_of(&left)?, self.type_of(&right)?];
@@ -272,7 +304,11 @@ impl Scope<'_> {
                 right = self.cast(right, &of)?;
             }
         } else if operator == Operator::StringConcat {
-            if self.type_of(&left)?.is_binary() || self.type_of(&right)?.is_binary() {
+            let types = [self.type_of(&left)?, self.type_of(&right)?];
+            if types.iter().any(|of| Json::of(of) == Some(Json::Binary)) {
+                return not_impl_err!("|| is not supported for jsonb: to join texts, use ->> or a cast to text");
+            }
+            if types.iter().any(DataType::is_binary) {
                 self.unify(&mut [&mut left, &mut right])?;
             }
             for operand in [&mut left, &mut right] {
@@ -282,7 +318,7 @@ impl Scope<'_> {
                 }
             }
         } else {
-            self.comparable(&mut [&mut left, &mut right])?;
+            self.comparable(By::operator(operator), &mut [&mut left, &mut right])?;
         }
         Ok(binary_expr(left, operator, right))
     }
@@ -298,8 +334,14 @@ impl Scope<'_> {
             (Plus | Minus | Multiply, _) if a.is_integer() && a == b => {
                 arithmetic::integers(operator, vec![left, right], a)
             }
-            (Divide, _) if a.is_floating() && a == b => {
-                arithmetic::floats("divide", vec![left, right], |a, b| a / b).cast_to(&a, self.schema)?
+            (Plus | Minus | Multiply | Divide, _) if a.is_floating() && a == b => {
+                let (name, compute): (_, fn(f64, f64) -> f64) = match operator {
+                    Plus => ("add", |a, b| a + b),
+                    Minus => ("subtract", |a, b| a - b),
+                    Multiply => ("multiply", |a, b| a * b),
+                    _ => ("divide", |a, b| a / b),
+                };
+                self.cast(arithmetic::floats(name, vec![left, right], compute), &a)?
             }
             (Multiply | Divide, Some(scales)) if a.is_decimal() || b.is_decimal() => {
                 arithmetic::decimals(operator, vec![left, right], scales.into())
@@ -316,6 +358,9 @@ impl Scope<'_> {
             }
             (_, Multiply, Interval(_) | Duration(_)) if !a.is_temporal() => {
                 self.times(right, operator, left, [b, a])?
+            }
+            (Duration(_), Plus | Minus, Duration(_) | Utf8) => {
+                binary_expr(self.cast(left, &INTERVAL)?, operator, self.cast(right, &INTERVAL)?)
             }
             (Interval(_) | Duration(_), Plus, Timestamp(..) | Date32) => self.times(right, operator, left, [b, a])?,
             (Timestamp(..) | Date32, Plus | Minus, Interval(_) | Duration(_)) | (Timestamp(..), Plus, Utf8 | Null) => {

@@ -3,14 +3,16 @@
 use std::fmt::{Display, LowerExp};
 
 use chrono::Datelike as _;
-use datafusion::arrow::array::{ArrayRef, AsArray as _, StringArray};
+use datafusion::arrow::array::{Array as _, ArrayRef, AsArray as _, StringArray};
 use datafusion::arrow::datatypes::{
     DataType, Float32Type, Float64Type, IntervalMonthDayNano, IntervalMonthDayNanoType,
 };
 use datafusion::common::Result;
 
 use super::casts::{INTERVAL, NUMERIC, convert, micros, strict};
+use super::json::{self, Json};
 use super::kernel::each;
+use super::types::{is_row, textual_type};
 use super::zone::{DAY_MICROS, SECOND_MICROS, Zone, calendar};
 use crate::text;
 
@@ -31,9 +33,20 @@ pub fn to_text(array: &ArrayRef, zone: &Zone) -> Result<StringArray> {
         DataType::Interval(_) | DataType::Duration(_) => {
             each(convert(array, &INTERVAL, zone)?.as_primitive::<IntervalMonthDayNanoType>(), |one| Ok(interval(one)))
         }
-        DataType::List(items) if !items.data_type().is_nested() => each(array.as_list::<i32>().iter(), |items| {
-            Ok(format!("{{{}}}", to_text(&items, zone)?.iter().map(element).collect::<Vec<_>>().join(",")))
-        }),
+        of if Json::of(of).is_some() => Ok(json::texts(array).collect()),
+        of if is_row(of) => {
+            let columns = array.as_struct().columns().iter().map(|column| to_text(column, zone));
+            let columns = columns.collect::<Result<Vec<_>>>()?;
+            each((0..array.len()).map(|row| array.is_valid(row).then_some(row)), |row| {
+                let fields = columns.iter().map(|column| field(column.is_valid(row).then(|| column.value(row))));
+                Ok(format!("({})", fields.collect::<Vec<_>>().join(",")))
+            })
+        }
+        of @ DataType::List(items) if !items.data_type().is_nested() || textual_type(of).is_some() => {
+            each(array.as_list::<i32>().iter(), |items| {
+                Ok(format!("{{{}}}", to_text(&items, zone)?.iter().map(element).collect::<Vec<_>>().join(",")))
+            })
+        }
         bytes if bytes.is_binary() => each(&text::to_text(array)?, |digits| Ok(format!("\\x{digits}"))),
         plain if plain.is_string() || plain.is_integer() => Ok(strict(array, &DataType::Utf8)?.as_string().clone()),
         _ => Ok(text::to_text(array)?),
@@ -83,6 +96,16 @@ fn interval(IntervalMonthDayNano { months, days, nanoseconds }: IntervalMonthDay
         parts.push(format!("{}{}", if nanoseconds < 0 { "-" } else { plus }, clock((nanoseconds / 1000).abs())));
     }
     parts.join(" ")
+}
+
+fn field(text: Option<&str>) -> String {
+    let is_special = |letter: char| letter.is_ascii_whitespace() || "(),\"\\\x0b".contains(letter);
+    match text {
+        Some(text) if text.is_empty() || text.contains(is_special) => {
+            format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\"\""))
+        }
+        other => other.unwrap_or_default().to_owned(),
+    }
 }
 
 fn element(text: Option<&str>) -> String {

@@ -147,20 +147,6 @@ pub(super) fn like(pattern: &str, escape: Option<char>) -> String {
     translated
 }
 
-/// Translates a regular expression. In PostgreSQL, a dot also matches a line end, and `\y` is the edge of a word.
-pub(super) fn regex(pattern: &str) -> String {
-    let edges =
-        |part: &str| part.replace(r"\b", r"\x08").replace(r"\y", r"\b").replace(r"\m", r"\<").replace(r"\M", r"\>");
-    let flags = if pattern.contains('.') { "(?s)" } else { "" };
-    flags.to_owned() + &pattern.split(r"\\").map(edges).collect::<Vec<_>>().join(r"\\")
-}
-
-/// Translates the replacement of `regexp_replace`, in which `$` is plain text and `\&` is the whole match.
-pub(super) fn replacement(text: &str) -> String {
-    // A group that does not exist is empty. It keeps a backslash apart from a digit that follows.
-    text.replace('$', "$$").replace(r"\\", r"\${none}").replace(r"\&", "${0}")
-}
-
 /// Translates a pattern of `SIMILAR TO` into a regular expression.
 pub(super) fn similar_to(pattern: &str) -> String {
     let (mut regex, mut letters, mut is_in_class) = (String::from("(?s)^(?:"), pattern.chars(), false);

@@ -8,13 +8,12 @@ use datafusion::sql::sqlparser::ast::{
     BinaryOperator as Op, CastKind, CharacterLength, DataType, ExactNumberInfo, Expr, FunctionArg, FunctionArgExpr,
     FunctionArguments, Ident, LimitClause, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, SetOperator,
     SetQuantifier, Statement, TableAlias, TableAliasColumnDef, TableFactor, TableWithJoins, UnaryOperator, Value,
-    VisitMut as _, VisitorMut, visit_expressions_mut,
+    VisitMut as _, VisitorMut, visit_expressions, visit_expressions_mut,
 };
 use datafusion::sql::sqlparser::dialect::PostgreSqlDialect;
 use datafusion::sql::sqlparser::parser::{Parser, ParserError};
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
 
-use super::casts::elements;
 use super::functions::{ADAPTED, ADDED};
 use super::intervals::{interval_in_words, whole_count};
 use super::names::{self, Naming, folded, unqualified};
@@ -187,10 +186,21 @@ impl<'a> Translator<'a> {
         Ok(match &mut expr {
             Expr::Value(value) => match &value.value {
                 Value::Number(digits, _) if digits.contains(['e', 'E']) || digits.len() > 38 => {
-                    match without_exponent(digits) {
+                    // With a large exponent, results would soon exceed the digits of `numeric`.
+                    match without_exponent(digits, 9).filter(|plain| plain.len() <= 38) {
                         Some(plain) => Expr::value(Value::Number(plain, false)),
+                        None if digits
+                            .split(['e', 'E'])
+                            .next()
+                            .is_some_and(|all| all.trim_matches(['0', '.']).len() > 18) =>
+                        {
+                            return not_impl_err!("{digits} has too many digits: write '{digits}'::float8 to round it");
+                        }
                         None => self.cast(quoted(digits), DataType::Float8)?,
                     }
+                }
+                Value::HexStringLiteral(digits) => {
+                    return not_impl_err!("bit strings are not supported: for bytes, write '\\x{digits}'::bytea");
                 }
                 Value::Placeholder(name) => {
                     let index = name.get(1..).and_then(|digits| digits.parse::<usize>().ok()?.checked_sub(1));
@@ -228,9 +238,10 @@ impl<'a> Translator<'a> {
             Expr::AnyOp { left, compare_op: Op::Eq, right, .. } if let Some(list) = items(right) => {
                 self.mark("", Expr::InList { expr: left.clone(), list, negated: false })
             }
-            // DataFusion heeds NULL elements only for ALL.
+            // DataFusion heeds NULL elements only for ALL, and in a constant array.
             Expr::AnyOp { left, compare_op, right, .. }
                 if !matches!(**right, Expr::Subquery(_))
+                    && (*compare_op != Op::Eq || has_column(right))
                     && let Some(compare_op) = opposite(compare_op) =>
             {
                 let all = Expr::AllOp { left: left.clone(), compare_op, right: right.clone() };
@@ -257,7 +268,7 @@ impl<'a> Translator<'a> {
             Expr::SimilarTo { escape_char: Some(_), .. } => return not_impl_err!("SIMILAR TO cannot have ESCAPE"),
             Expr::SimilarTo { negated, expr, pattern, .. } => {
                 let operator = if *negated { Op::PGRegexNotMatch } else { Op::PGRegexMatch };
-                binary(take(expr), operator, self.call("similar_to", vec![take(pattern)])?)
+                self.operator(take(expr), operator, self.call("similar_to", vec![take(pattern)])?)?
             }
             Expr::AtTimeZone { timestamp, time_zone } => {
                 self.call("timezone", vec![take(time_zone), take(timestamp)])?
@@ -296,7 +307,7 @@ impl<'a> Translator<'a> {
                     _ => return Ok(expr),
                 };
                 call.name = vec![Ident::new(other_name)].into();
-                if other_name == CARRIER { self.mark(&name, expr) } else { expr }
+                if other_name == CARRIER || ADAPTED.contains(&other_name) { self.mark(&name, expr) } else { expr }
             }
             Expr::Identifier(name) if name.quote_style.is_none() && folded(name) == "current_schema" => {
                 function("current_schema", Vec::new())?
@@ -317,6 +328,9 @@ impl<'a> Translator<'a> {
     }
 
     fn cast(&self, operand: Expr, to: DataType) -> Result<Expr> {
+        if let DataType::JSON | DataType::JSONB = to {
+            return self.call(&to.to_string().to_ascii_lowercase(), vec![operand]);
+        }
         let cast = |data_type| Expr::Cast {
             kind: CastKind::Cast,
             expr: Box::new(operand),
@@ -340,8 +354,6 @@ impl<'a> Translator<'a> {
             DataType::Timestamp(Some(places), _) => {
                 self.call("precision", vec![self.mark("", cast(to)), number(places)])?
             }
-            // A JSON operator removes this cast. Elsewhere the planner refuses it.
-            DataType::JSON | DataType::JSONB => cast(to),
             _ => self.mark("", cast(to)),
         })
     }
@@ -367,18 +379,6 @@ impl<'a> Translator<'a> {
             Op::PGOverlap => self.call("&&", vec![left, right])?,
             Op::AtArrow => self.call("@>", vec![left, right])?,
             Op::ArrowAt => self.call("@>", vec![right, left])?,
-            Op::Question if is_json(&left) => self.call("?", vec![json_text(left), right])?,
-            Op::Question => {
-                let json = json_text(left);
-                template("CASE WHEN _0 IS NOT NULL THEN json_contains(_1, _2) END", vec![json.clone(), json, right])?
-            }
-            Op::Arrow if is_json(&left) => function("json_get_json", vec![json_text(left), right])?,
-            Op::Arrow | Op::LongArrow => binary(json_text(left), operator, right),
-            Op::HashArrow | Op::HashLongArrow if let Some(path) = text_of(&right).and_then(elements) => {
-                let step = |key: &String| key.parse().map_or_else(|_| quoted(key), number);
-                let arguments = [json_text(left)].into_iter().chain(path.iter().flatten().map(step)).collect();
-                function(if operator == Op::HashArrow { "json_get_json" } else { "json_as_text" }, arguments)?
-            }
             _ => binary(left, operator, right),
         })
     }
@@ -413,6 +413,10 @@ impl VisitorMut for Translator<'_> {
         ControlFlow::Continue(())
     }
 
+    fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<Self::Break> {
+        flow(check_operands(expr))
+    }
+
     fn post_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<Self::Break> {
         flow(self.expression(take(expr)).map(|translated| *expr = translated))
     }
@@ -439,6 +443,31 @@ pub(crate) fn tokens(sql: &str) -> Result<Vec<TokenWithSpan>> {
     Ok(tokens)
 }
 
+/// Applies the rules that need the operands as they were written.
+fn check_operands(expr: &mut Expr) -> Result<()> {
+    let ignores_case = match expr {
+        // No column is a bit string, so one that is compared with a column stands for bytes.
+        Expr::BinaryOp { left, op: Op::Eq | Op::NotEq, right } if column_name(left).is_some() => {
+            if let Expr::Value(value) = &**right
+                && let Value::HexStringLiteral(digits) = &value.value
+            {
+                **right = template("_0::bytea", vec![quoted(&format!("\\x{digits}"))])?;
+            }
+            false
+        }
+        Expr::Function(call) => ["upper", "lower", "initcap"].contains(&&*unqualified(&call.name)),
+        _ => {
+            matches!(expr, Expr::ILike { .. } | Expr::BinaryOp { op: Op::PGRegexIMatch | Op::PGRegexNotIMatch, .. })
+        }
+    };
+    let collation =
+        |part: &Expr| if let Expr::Collate { .. } = part { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+    if ignores_case && visit_expressions(expr, collation).is_break() {
+        return not_impl_err!("COLLATE cannot change which letters have a case: leave it out");
+    }
+    Ok(())
+}
+
 /// The parser lets the last operand of `IS DISTINCT FROM` extend over `AND` and `OR`, and that of `-` over `^`. This
 /// moves such an operator up by one level, so it must be applied from the leaves to the root.
 fn correct_precedence(expr: &mut Expr) {
@@ -460,18 +489,17 @@ fn correct_precedence(expr: &mut Expr) {
     }
 }
 
-/// Writes a number with a point instead of an exponent, which keeps it `numeric`. With a large exponent, results
-/// would soon exceed the digits of that type, and a float is nearer to them.
-fn without_exponent(number: &str) -> Option<String> {
-    let (mantissa, exponent) = number.split_once(['e', 'E'])?;
-    let exponent = exponent.parse::<i8>().ok().filter(|exponent| (-9..=9).contains(exponent))?;
+/// Writes a number without a sign with a point instead of its exponent.
+pub(super) fn without_exponent(number: &str, max_exponent: u16) -> Option<String> {
+    let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
+    let exponent = exponent.parse::<i16>().ok().filter(|exponent| exponent.unsigned_abs() <= max_exponent)?;
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let (digits, point) = (format!("{whole}{fraction}"), whole.len() as isize + isize::from(exponent));
     let mut plain = "0".repeat(point.min(0).unsigned_abs()) + &digits;
     let point = point.max(0).unsigned_abs();
     plain += &"0".repeat(point.saturating_sub(plain.len()));
     plain.insert(point, '.');
-    Some(plain).filter(|plain| plain.len() <= 38)
+    Some(plain)
 }
 
 /// Returns the fields of `(a, b)` or `ROW(a, b)`, if it has any.
@@ -508,10 +536,16 @@ fn unnamed(arguments: &FunctionArguments) -> impl Iterator<Item = &FunctionArgEx
     all.iter().filter_map(|argument| if let FunctionArg::Unnamed(value) = argument { Some(value) } else { None })
 }
 
-/// Returns the negation of a comparison other than `=`.
+fn has_column(expr: &Expr) -> bool {
+    visit_expressions(expr, |part| column_name(part).map_or(ControlFlow::Continue(()), ControlFlow::Break)).is_break()
+}
+
+/// Returns the negation of a comparison.
 fn opposite(operator: &Op) -> Option<Op> {
-    let pairs = [(Op::NotEq, Op::Eq), (Op::Lt, Op::GtEq), (Op::LtEq, Op::Gt), (Op::Gt, Op::LtEq), (Op::GtEq, Op::Lt)];
-    pairs.into_iter().find_map(|(one, other)| (one == *operator).then_some(other))
+    let pairs = [(Op::NotEq, Op::Eq), (Op::Lt, Op::GtEq), (Op::LtEq, Op::Gt)];
+    pairs
+        .into_iter()
+        .find_map(|(one, other)| if one == *operator { Some(other) } else { (other == *operator).then_some(one) })
 }
 
 /// The column of a table function has the name of the table.
@@ -520,22 +554,6 @@ fn name_only_column(alias: &mut Option<TableAlias>, function: &str) {
         alias.get_or_insert(TableAlias { explicit: true, name: function.into(), columns: Vec::new(), at: None });
     if alias.columns.is_empty() {
         alias.columns.push(TableAliasColumnDef { name: alias.name.clone(), data_type: None });
-    }
-}
-
-/// PostgreSQL has no `->` for plain text, so there it keeps DataFusion's meaning.
-fn is_json(expr: &Expr) -> bool {
-    match expr {
-        Expr::Nested(inner) => is_json(inner),
-        Expr::Function(call) => unqualified(&call.name) == "json_get_json",
-        other => matches!(other, Expr::Cast { data_type: DataType::JSON | DataType::JSONB, .. }),
-    }
-}
-
-fn json_text(expr: Expr) -> Expr {
-    match expr {
-        Expr::Cast { expr, data_type: DataType::JSON | DataType::JSONB, .. } | Expr::Nested(expr) => json_text(*expr),
-        other => other,
     }
 }
 

@@ -46,6 +46,13 @@ pub(super) fn mark(select: &mut Select, order: &[OrderByExpr]) -> Result<()> {
             let _ = key.visit(&mut used);
         }
     }
+    // Unless the rows of a right side are kept, a merged key is that of the first table.
+    if let [from] = &select.from[..]
+        && let Some(first) = name_of(&from.relation)
+        && !keyed.iter().any(|join| keeps_right_rows(join))
+    {
+        used.tables.remove(&first);
+    }
     let names_side = select.projection.iter().any(|item| matches!(item, SelectItem::QualifiedWildcard(..)))
         || used
             .qualified
@@ -57,10 +64,10 @@ pub(super) fn mark(select: &mut Select, order: &[OrderByExpr]) -> Result<()> {
     }
     let is_wrong = |(index, join): (usize, &&Join)| {
         let is_used = index + 1 < keyed.len() || used.plain.iter().any(|name| may_have_key(join, name));
-        has_wildcard && is_outer(join) || is_used && keeps_right_rows(join)
+        has_wildcard || is_used && keeps_right_rows(join)
     };
     if keyed.iter().enumerate().any(is_wrong) {
-        return not_impl_err!("the key of an outer join cannot be used both with and without its table: join with ON");
+        return not_impl_err!("this key cannot be used both with its table and without it or by *: join with ON");
     }
     Ok(())
 }
@@ -149,6 +156,17 @@ fn constraint(join: &Join) -> Option<&JoinConstraint> {
     matches!(by, JoinConstraint::Using(_) | JoinConstraint::Natural).then_some(by)
 }
 
+fn name_of(table: &TableFactor) -> Option<String> {
+    match table {
+        TableFactor::Table { alias: Some(alias), .. }
+        | TableFactor::Derived { alias: Some(alias), .. }
+        | TableFactor::UNNEST { alias: Some(alias), .. }
+        | TableFactor::NestedJoin { alias: Some(alias), .. } => Some(folded(&alias.name)),
+        TableFactor::Table { name, .. } => Some(unqualified(name)),
+        _ => None,
+    }
+}
+
 fn may_have_key(join: &Join, name: &str) -> bool {
     !matches!(constraint(join), Some(JoinConstraint::Using(keys)) if keys.iter().all(|key| unqualified(key) != name))
 }
@@ -175,15 +193,7 @@ impl Visitor for Names {
     }
 
     fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
-        let name = match table {
-            TableFactor::Table { alias: Some(alias), .. }
-            | TableFactor::Derived { alias: Some(alias), .. }
-            | TableFactor::UNNEST { alias: Some(alias), .. }
-            | TableFactor::NestedJoin { alias: Some(alias), .. } => Some(folded(&alias.name)),
-            TableFactor::Table { name, .. } => Some(unqualified(name)),
-            _ => None,
-        };
-        self.tables.extend(name.filter(|_| self.depth == 0));
+        self.tables.extend(name_of(table).filter(|_| self.depth == 0));
         ControlFlow::Continue(())
     }
 
