@@ -176,7 +176,12 @@ impl Queue {
             is_sweeper,
             // Each sweep would read the whole backlog.
             max_priority: arguments.max_priority.filter(|_| !is_sweeper).unwrap_or(0),
-            turn: (arguments.single_active_consumer && purpose == CONSUME).then(|| self.next_turn()),
+            turn: match purpose {
+                CONSUME if arguments.single_active_consumer => Some(self.next_turn()),
+                // The latest comes first, because a broker that hung brings back a consumer that has been replaced.
+                CONSUME_EXCLUSIVELY => Some(u64::MAX - self.next_turn()),
+                _ => None,
+            },
         };
         worker.to_metadata().into_iter().chain([(PURPOSE.to_owned(), purpose.to_owned())]).collect()
     }
