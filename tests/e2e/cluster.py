@@ -126,10 +126,14 @@ class Cluster:
     def stop_brokers(self):
         """The next test finds its cluster without any."""
         brokers, self.brokers = self.brokers, []
+        earlier = [line for broker in brokers for line in broker.unannounced()]
         for broker in brokers:
+            # It may have a connection to one that stops before it.
+            broker.announce("connection lost")
             # It may stand still.
             broker.process.send_signal(signal.SIGCONT)
             broker.stop()
+        assert earlier == []
         for broker in brokers:
             assert broker.unannounced() == []
 

@@ -187,6 +187,7 @@ def test_a_broker_that_stood_still_acknowledges_nothing_that_is_lost(brokers):
     flow = Flow([one, two], "still")
     flow.goes_on("the first receipts")
     # Its clients notice nothing for a minute: what they sent lies in its sockets when it wakes up.
+    one.announce("write failed, recovering|managed ledger fenced|topic fenced")
     one.process.send_signal(signal.SIGSTOP)
     until(lambda: two.owner("still") == two.url, what="the next owner")
     other = Flow([two], "still", "other")
