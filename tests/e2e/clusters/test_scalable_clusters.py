@@ -106,6 +106,9 @@ def test_beside_a_java_broker_transactions_are_refused_and_any_broker_relays(sta
     create(owner, "x", "s")
     move_bundles(owner)
     report = json.loads(nodes.get(f"/loadbalance/brokers/{owner.id}")) | {"brokerVersionString": "5.0.1"}
+    for broker in (owner, other):
+        # The node is empty until `put` has written its value.
+        broker.announce("cannot parse the load report")
     nodes.put("/loadbalance/brokers/java", json.dumps(report).encode())
     until(lambda: Client(other).ask(LOOKUP, "x", 1)[1] == other.url.encode())
     producer = Client(other)
