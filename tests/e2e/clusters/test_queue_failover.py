@@ -37,7 +37,7 @@ def test_a_rocketmq_producer_goes_on_without_a_new_route(start_cluster, tmp_path
         print(f"{tool}: 20 messages in a row are stored {send('after')} ms after the crash")
     reader = rocketmq.Client(ports[1])
     # The producer may have finished before every queue has its next owner.
-    until(lambda: all(reader.call(rocketmq.MAX_OFFSET, topic="T", queueId=queue).code == 0 for queue in range(5)))
+    until(lambda: all(reader.ask(rocketmq.MAX_OFFSET, topic="T", queueId=queue).code == 0 for queue in range(5)))
     assert sum(reader.end_of("T", queue) for queue in range(5)) >= 40
 
 
