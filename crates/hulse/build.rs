@@ -21,23 +21,51 @@ fn main() -> std::io::Result<()> {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
     // Place the functions that a server runs next to each other; `cargo xtask order` lists them.
-    // The standard library's symbols are listed in full. All others follow the crate whose object file has them, and
-    // lack their prefix and hash.
-    let parse = |line: &str| match line.split_once(' ') {
-        Some((user, name)) => (format!("*.{user}.*.o"), format!("_ZN{name}17h")),
-        None => ("*".to_owned(), line.to_owned()),
-    };
-    let functions: Vec<_> = include_str!("order.txt").lines().map(parse).collect();
-    // The linker goes through all sections once for each rule, so the functions of a crate share one.
-    let mut rules = String::new();
-    for of_file in functions.chunk_by(|one, next| one.0 == next.0) {
-        let sections = of_file.iter().map(|(_, symbol)| format!(".text.{symbol}* .text.unlikely.{symbol}*"));
-        rules += &format!("{}({})\n", of_file[0].0, sections.collect::<Vec<_>>().join(" "));
-    }
+    let functions: Vec<_> = include_str!("order.txt").lines().map(Function::parse).collect();
+    // A name matches all instances of a generic function, and most of those never run. So the instances with the listed
+    // hashes come first. The names are for builds with other hashes, as another compiler or dependency gives them.
+    let exact = rules(&functions, |one| one.hashes.iter().map(|hash| format!("{}{hash}E", one.prefix)).collect());
+    let rules = exact + &rules(&functions, |one| vec![format!("{}*", one.prefix)]);
     let script = format!("{}/order.ld", var("OUT_DIR").expect("cargo sets it"));
     std::fs::write(&script, format!("SECTIONS {{ .text.used : {{\n{rules}}} }} INSERT BEFORE .text;\n"))?;
     println!("cargo::rustc-link-arg-bins=-T{script}");
     Ok(())
+}
+
+/// A line of `order.txt`.
+struct Function<'a> {
+    /// The pattern of the object files that have it.
+    files: String,
+    /// Its symbol up to the hash.
+    prefix: String,
+    hashes: Vec<&'a str>,
+}
+
+impl<'a> Function<'a> {
+    /// Parses `CRATE NAME HASH...`, or a whole symbol of the standard library.
+    fn parse(line: &'a str) -> Self {
+        let mut words = line.split(' ');
+        match (words.next(), words.next()) {
+            (Some(user), Some(name)) => {
+                Self { files: format!("*.{user}.*.o"), prefix: format!("_ZN{name}17h"), hashes: words.collect() }
+            }
+            _ => Self { files: "*".to_owned(), prefix: line.to_owned(), hashes: Vec::new() },
+        }
+    }
+}
+
+/// Returns the rules of a linker script that place the `symbols` of each function.
+fn rules(functions: &[Function], symbols: impl Fn(&Function) -> Vec<String>) -> String {
+    let mut rules = String::new();
+    // The linker goes through all sections once for each rule, so the functions of a crate share one.
+    for of_file in functions.chunk_by(|one, next| one.files == next.files) {
+        let sections: Vec<_> =
+            of_file.iter().flat_map(&symbols).map(|symbol| format!(".text.{symbol} .text.unlikely.{symbol}")).collect();
+        if !sections.is_empty() {
+            rules += &format!("{}({})\n", of_file[0].files, sections.join(" "));
+        }
+    }
+    rules
 }
 
 fn glibc() -> Option<(u32, u32)> {
