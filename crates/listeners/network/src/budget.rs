@@ -1,5 +1,6 @@
 //! The process-wide memory budget for published messages, from the socket read until their durable commit.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::task::{Context, Poll, Waker};
@@ -18,18 +19,21 @@ use parking_lot::Mutex;
 /// starve that frame.
 ///
 /// A listener may admit a *huge* frame, which fits below the soft limit but not into the reserve. Only one is read at a
-/// time, and it never takes the reserve, so all others complete and make room for it.
+/// time, in the order of arrival. It never takes the reserve, so the frames that have begun complete and make room for
+/// it, and new ones leave it the bytes that it waits for.
 #[derive(Debug)]
 pub(crate) struct PublishBudget {
     /// Bytes in use at which connections stop reading small frames.
     soft_limit: usize,
+    /// The soft limit, less the bytes that a huge frame waits for.
+    open_limit: AtomicUsize,
     /// Bytes in use up to which the frame that holds the reserve may grow.
     hard_limit: usize,
     used: AtomicUsize,
     /// Id of the connection whose large frame may exceed the soft limit, or [`NO_CONNECTION`].
     reserve_holder: AtomicU64,
-    /// Id of the connection that reads a huge frame, or [`NO_CONNECTION`].
-    huge_reader: AtomicU64,
+    /// Ids of the connections with a huge frame. The first one is reading.
+    huge_readers: Mutex<VecDeque<u64>>,
     /// Whether `waiters` may be non-empty. It lets a release skip the lock.
     contended: AtomicBool,
     waiters: Mutex<Vec<Waker>>,
@@ -46,12 +50,13 @@ impl PublishBudget {
         let soft_limit = limit - largest_frame.min(limit / 2);
         Self {
             soft_limit,
+            open_limit: AtomicUsize::new(soft_limit),
             // The largest frame can always complete, whatever other connections hold, even if the limit is smaller than
             // two such frames.
             hard_limit: soft_limit.saturating_add(largest_frame),
             used: AtomicUsize::new(0),
             reserve_holder: AtomicU64::new(NO_CONNECTION),
-            huge_reader: AtomicU64::new(NO_CONNECTION),
+            huge_readers: Mutex::default(),
             contended: AtomicBool::new(false),
             waiters: Mutex::new(Vec::new()),
         }
@@ -88,11 +93,31 @@ impl PublishBudget {
     pub(crate) fn release_frame(&self, connection: u64, bytes: usize) {
         // Release both the reserve and the bytes before waking any waiter.
         let had_reserve = self.reserve_holder.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
-        let was_huge = self.huge_reader.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
+        let was_huge = self.leave_huge_readers(connection);
         self.subtract(bytes);
         if bytes > 0 || had_reserve || was_huge {
             self.wake_waiters();
         }
+    }
+
+    /// Returns whether it was the connection's turn.
+    fn leave_huge_readers(&self, connection: u64) -> bool {
+        let mut readers = self.huge_readers.lock();
+        let had_turn = readers.front() == Some(&connection);
+        if had_turn {
+            self.open_limit.store(self.soft_limit, SeqCst);
+        }
+        readers.retain(|other| *other != connection);
+        had_turn
+    }
+
+    /// Returns whether it is the connection's turn.
+    fn join_huge_readers(&self, connection: u64) -> bool {
+        let mut readers = self.huge_readers.lock();
+        if !readers.contains(&connection) {
+            readers.push_back(connection);
+        }
+        readers.front() == Some(&connection)
     }
 
     /// Whether a connection has had to wait for memory since the last release.
@@ -123,7 +148,23 @@ impl PublishBudget {
     /// Ready when small frames may be read.
     #[inline]
     pub(crate) fn poll_open(&self, cx: &mut Context<'_>) -> Poll<()> {
-        self.poll_when(cx, |budget| budget.used_bytes() < budget.soft_limit)
+        self.poll_when(cx, |budget| budget.used_bytes() < budget.open_limit.load(SeqCst))
+    }
+
+    /// Ready when a large frame of this size may acquire its first bytes.
+    pub(crate) fn poll_begin(&self, connection: u64, frame: usize, cx: &mut Context<'_>) -> Poll<()> {
+        self.poll_when(cx, |budget| {
+            let limit = budget.open_limit.load(SeqCst);
+            limit == budget.soft_limit
+                || budget.is_huge(frame)
+                || budget.used_bytes() < limit
+                // Other frames can complete only after this one.
+                || budget.reserve_holder.load(SeqCst) == connection
+        })
+    }
+
+    fn is_huge(&self, frame: usize) -> bool {
+        frame > self.hard_limit - self.soft_limit && frame <= self.soft_limit
     }
 
     /// Ready when `bytes` more have been acquired for the large frame that a connection is reading. A connection reads
@@ -134,19 +175,21 @@ impl PublishBudget {
                 let within = |used: usize| used.checked_add(bytes).filter(|after| *after <= limit);
                 budget.used.fetch_update(SeqCst, SeqCst, within).is_ok()
             };
-            let claim = |holder: &AtomicU64| {
-                let before = holder.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
-                before.is_ok() || before == Err(connection)
-            };
-            if frame > budget.hard_limit - budget.soft_limit && frame <= budget.soft_limit {
-                return claim(&budget.huge_reader) && take(budget.soft_limit);
+            if budget.is_huge(frame) {
+                if !budget.join_huge_readers(connection) {
+                    return false;
+                }
+                let has_taken = take(budget.soft_limit);
+                budget.open_limit.store(budget.soft_limit.saturating_sub(if has_taken { 0 } else { bytes }), SeqCst);
+                return has_taken;
             }
             if take(budget.soft_limit) {
                 return true;
             }
             // The connection that holds the reserve keeps it while it waits. Published messages soon become durable and
             // release their memory, and then it can continue.
-            claim(&budget.reserve_holder) && take(budget.hard_limit)
+            let holder = budget.reserve_holder.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
+            (holder.is_ok() || holder == Err(connection)) && take(budget.hard_limit)
         })
     }
 
@@ -259,7 +302,23 @@ mod tests {
         budget.release_frame(4, 30);
         assert!(budget.poll_acquire(1, 20, 60, cx).is_ready());
         budget.release_frame(1, 60);
+        assert!(budget.poll_acquire(1, 10, 60, cx).is_pending());
         assert!(budget.poll_acquire(2, 10, 60, cx).is_ready());
+    }
+
+    #[test]
+    fn new_frames_leave_a_huge_one_the_bytes_that_it_waits_for() {
+        let cx = &mut Context::from_waker(Waker::noop());
+        let budget = PublishBudget::new(Some(100), 30);
+        budget.charge(60);
+        assert!(budget.poll_acquire(1, 20, 40, cx).is_pending());
+        budget.release(10);
+        assert!(budget.poll_open(cx).is_pending() && budget.poll_begin(2, 30, cx).is_pending());
+        assert!(budget.poll_begin(1, 40, cx).is_ready() && budget.poll_acquire(1, 20, 40, cx).is_ready());
+        assert!(budget.poll_begin(2, 30, cx).is_ready());
+        assert!(budget.poll_acquire(1, 20, 40, cx).is_pending());
+        budget.release_frame(1, 20);
+        assert!(budget.poll_open(cx).is_ready());
     }
 
     #[test]

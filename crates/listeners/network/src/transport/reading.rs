@@ -221,6 +221,9 @@ impl<F: Framing> Transport<F> {
             return Poll::Ready(());
         };
         let frame = self.front_frame_len().unwrap_or(wanted);
+        if reserved == 0 {
+            ready!(self.network.budget().poll_begin(self.outbox.id(), frame, cx));
+        }
         ready!(self.network.budget().poll_acquire(self.outbox.id(), wanted - reserved, frame, cx));
         self.reading.reserved = wanted;
         Poll::Ready(())
