@@ -7,7 +7,9 @@ import decimal
 import http.client
 import itertools
 import json
+import random
 import subprocess
+import zlib
 
 import pulsar
 import pytest
@@ -255,6 +257,38 @@ def test_records_are_decoded_or_fail_however_they_are_stored(server, topic):
     assert last.data()[int(last.properties()["__untranslated_from"]) :] == foreign
     with pytest.raises((EOFError, IndexError)):
         last.value()
+
+
+@pytest.mark.parametrize("server", [SMALL], indirect=True)
+def test_a_record_that_a_pulsar_producer_has_chunked_is_not_misread(server):
+    value = AvroSerializer(registry(server), V1)(TEA | {"item": random.Random(1).randbytes(150_000).hex()}, VALUE)
+    typed, plain = server.app.subscribe("t", "typed", schema=avro(V1)), server.app.subscribe("t", "plain")
+    for codec, name in (pulsar.CompressionType.NONE, None), (pulsar.CompressionType.ZLib, "ZLIB"):
+        server.app.create_producer("t", chunking_enabled=True, compression_type=codec).send(value, partition_key="k")
+        message = typed.receive(SECONDS * 1000)
+        with pytest.raises((EOFError, IndexError)):
+            message.value()
+        kept = message.data()[int(message.properties()["__untranslated_from"]) :]
+        assert (message.partition_key(), message.properties().get("__untranslated_compression")) == ("k", name)
+        assert (zlib.decompress(kept) if name else kept) == plain.receive(SECONDS * 1000).data() == value
+
+
+@pytest.mark.parametrize("server", [SMALL], indirect=True)
+def test_a_batch_that_outgrows_the_size_limit_is_not_misread(server):
+    AvroSerializer(registry(server), V1)(TEA, VALUE)
+    consumer, wire, chance = server.app.subscribe("t", "s", schema=avro(V1)), Wire(server.kafka_port), random.Random(1)
+    for count, size, omitted in (1, 99_700, 0), (32, 3100, 4):
+        values = [b"\0\0\0\0\x63" + chance.randbytes(size) for _ in range(count)]
+        assert wire.produce("t", batch(*values))[0] == 0
+        for index, value in enumerate(values):
+            message = consumer.receive(SECONDS * 1000)
+            with pytest.raises((EOFError, IndexError)):
+                message.value()
+            if index >= count - omitted:
+                assert message.properties() == {"__untranslated_omitted": str(len(value))}
+            else:
+                assert message.data().endswith(value) or base64.b64decode(*message.properties().values()) == value
+    wire.close()
 
 
 def test_a_batch_with_several_schemas_is_read_correctly_or_fails(server):

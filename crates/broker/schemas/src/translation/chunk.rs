@@ -1,11 +1,12 @@
 //! Translates the chunks of a Kafka record above `maxMessageSize`, each by itself. No I/O.
 //!
 //! The schema id is in the first chunk, but clients take the schema version from the last. So every chunk has the *head*
-//! of the value in its metadata, and is translated like a message with that head as its value.
+//! of the value in its metadata, and is translated like a message with that head as its value. The chunks of
+//! Pulsar's producers have no head, so they can only be made undecodable.
 
 use bytes::Bytes;
 use prost::Message as _;
-use pulsar_proto::proto::{KeyValue, MessageMetadata, SingleMessageMetadata};
+use pulsar_proto::proto::{CompressionType, KeyValue, MessageMetadata, SingleMessageMetadata};
 use pulsar_proto::wire::Reader;
 use pulsar_proto::{HulseField, PayloadBlock};
 
@@ -13,14 +14,17 @@ use super::entry::NO_VERSION;
 
 /// A value that cannot be translated does not fit into a property. It stays in the payload, from the offset that this
 /// property has.
-const UNTRANSLATED_FROM: &str = "__untranslated_from";
+pub(super) const UNTRANSLATED_FROM: &str = "__untranslated_from";
 
 /// What precedes it, for clients that take their own schema if a version is unknown, as Python's does. To Avro these are
 /// numbers that fail as the first length, count or index. JSON and Protobuf fail at the first byte.
-const BARRIER: [[u8; 5]; 200] = [[0xfe, 0xff, 0xff, 0xff, 0x0f]; 200];
+pub(super) const BARRIER: [[u8; 5]; 200] = [[0xfe, 0xff, 0xff, 0xff, 0x0f]; 200];
+
+/// The property that names the codec with which such a value is still compressed.
+const UNTRANSLATED_CODEC: &str = "__untranslated_compression";
 
 /// A key stays bytes if it would add more than this, because clients allow a frame only 10 KiB beyond the limit.
-const MAX_GROWTH_BYTES: usize = 4 << 10;
+pub(super) const MAX_GROWTH_BYTES: usize = 4 << 10;
 
 /// Returns the head of the value from the encoded metadata of a chunk.
 pub(super) fn value_head(metadata: &[u8]) -> Option<&[u8]> {
@@ -49,7 +53,12 @@ pub(super) fn rewrite(
         metadata.schema_version = Some(NO_VERSION.to_be_bytes().to_vec().into());
         metadata.properties.push(KeyValue { key: UNTRANSLATED_FROM.to_owned(), value: added.len().to_string() });
     }
-    let size = (metadata.uncompressed_size() as usize + added.len()).saturating_sub(removed);
+    if metadata.compression() != CompressionType::None {
+        let value = metadata.compression().as_str_name().to_owned();
+        metadata.properties.push(KeyValue { key: UNTRANSLATED_CODEC.to_owned(), value });
+        metadata.compression = None;
+    }
+    let size = (metadata.total_chunk_msg_size().max(0) as usize + added.len()).saturating_sub(removed);
     (metadata.uncompressed_size, metadata.total_chunk_msg_size) = (Some(size as u32), Some(size as i32));
     match metadata.chunk_id() {
         0 => PayloadBlock::build(&metadata, &[added, payload.get(removed..).unwrap_or_default()].concat()),

@@ -43,6 +43,9 @@ const LIKELY_IDS: std::ops::Range<i32> = 1..1 << 24;
 const UNTRANSLATED: &str = "__untranslated_value";
 const UNDECODABLE: &[u8] = &[0x80];
 
+/// The property of a message whose content fits nowhere, with the size of its value.
+const OMITTED: &str = "__untranslated_omitted";
+
 /// The version of an entry that would outgrow the limit on messages. No schema has it.
 pub(super) const NO_VERSION: i64 = i64::MAX;
 
@@ -119,6 +122,8 @@ enum Form {
     Kafka,
     /// A [`chunk`]. Only the head of its value is unpacked.
     Chunk,
+    /// A chunk of a Pulsar producer, which does not tell how its value begins.
+    HeadlessChunk,
 }
 
 enum Value {
@@ -139,7 +144,7 @@ pub(crate) fn untyped_bytes(entry: &Bytes) -> Option<usize> {
         return None;
     }
     if peek.num_chunks_from_msg > Some(1) {
-        return chunk::value_head(block.metadata().ok()?).map(|_| entry.len());
+        return Some(entry.len());
     }
     Some(match peek.uncompressed_size_bytes {
         0 if peek.is_batch() => entry.len().saturating_mul(KAFKA_EXPANSION),
@@ -214,6 +219,12 @@ impl Ids {
     }
 }
 
+/// Returns what takes the place of the value.
+fn move_to_property(single: &mut SingleMessageMetadata, value: &[u8]) -> Bytes {
+    single.properties.push(KeyValue { key: UNTRANSLATED.to_owned(), value: BASE64_STANDARD.encode(value) });
+    Bytes::from_static(UNDECODABLE)
+}
+
 fn is_kafka_format(property: &KeyValue) -> bool {
     property.key == "entry.format" && property.value == "kafka"
 }
@@ -234,7 +245,9 @@ impl Unpacked {
         let (size, limit) = (metadata.uncompressed_size() as usize, MAX_EXPANSION * max_bytes);
         let (stored, count) = (block.payload().ok()?, u32::try_from(metadata.num_messages_in_batch.unwrap_or(1)).ok()?);
         let (form, payload) = if metadata.num_chunks_from_msg() > 1 {
-            (Form::Chunk, Bytes::copy_from_slice(chunk::value_head(block.metadata().ok()?)?))
+            let head =
+                chunk::value_head(block.metadata().ok()?).filter(|_| metadata.compression() == CompressionType::None);
+            head.map_or((Form::HeadlessChunk, Bytes::new()), |head| (Form::Chunk, Bytes::copy_from_slice(head)))
         } else if metadata.num_messages_in_batch.is_some()
             && metadata.properties.iter().any(is_kafka_format)
             && let Some(messages) = kafka_records::to_messages(&stored, count, limit)
@@ -248,6 +261,11 @@ impl Unpacked {
     }
 
     pub(crate) fn survey(&self, ids: &Ids, key_ids: &Ids) -> Survey {
+        if self.form == Form::HeadlessChunk {
+            // JSON and Protobuf fail at a prefix by themselves.
+            let needs_rewrite = ids.formats.values().any(|format| *format == Format::Avro);
+            return Survey { needs_rewrite, ..Survey::default() };
+        }
         let mut survey = Survey { needs_rewrite: self.form == Form::Kafka, ..Survey::default() };
         for (metadata, value) in self.messages() {
             let key = key_ids.classify_key(&metadata).map_or(Value::Plain, |(key, _)| key);
@@ -313,7 +331,7 @@ impl Unpacked {
                 single.properties.push(KeyValue { key: ORIGINAL_KEY.to_owned(), value: BASE64_STANDARD.encode(key) });
             }
             let translated = match ids.classify(&single, &value) {
-                _ if foreign.contains(&index) => None,
+                _ if foreign.contains(&index) || self.form == Form::HeadlessChunk => None,
                 Value::Plain | Value::Unknown(_) => Some(value.clone()),
                 Value::Typed(written, bare) if let Some(at) = place(&written) => match &mut converted {
                     Some(values) => values.next().flatten().map(Bytes::from),
@@ -323,22 +341,21 @@ impl Unpacked {
                 .inspect(|_| single.properties.retain(|one| !VALUE_HEADER.contains(&one.key.as_str()))),
                 Value::Typed(..) | Value::Unusable => None,
             };
-            if self.form == Form::Chunk {
+            if self.is_chunk() {
                 let own = self.block.payload().unwrap_or_default();
                 return chunk::rewrite(metadata, &own, single, &value, translated.as_deref());
             }
-            let translated = translated.unwrap_or_else(|| {
-                single
-                    .properties
-                    .push(KeyValue { key: UNTRANSLATED.to_owned(), value: BASE64_STANDARD.encode(&value) });
-                Bytes::from_static(UNDECODABLE)
-            });
+            let translated = translated.unwrap_or_else(|| move_to_property(&mut single, &value));
             match metadata.num_messages_in_batch {
                 Some(_) => batch.push(single, &translated),
                 None => (metadata.properties, payload) = (single.properties, Some(translated)),
             }
         }
-        self.pack(metadata, &payload.unwrap_or_else(|| batch.finish()))
+        self.pack(metadata, &payload.unwrap_or_else(|| batch.finish())).unwrap_or_else(|| self.without_schema())
+    }
+
+    fn is_chunk(&self) -> bool {
+        matches!(self.form, Form::Chunk | Form::HeadlessChunk)
     }
 
     /// The bytes of the value that were not unpacked.
@@ -362,26 +379,59 @@ impl Unpacked {
         unify(&schemas, &Vec::from_iter(values.iter().map(|(schema, value)| (*schema, &value[..]))))
     }
 
-    /// Compresses with the fastest codec that keeps the entry within the limit.
-    fn pack(&self, mut metadata: MessageMetadata, payload: &Bytes) -> Bytes {
-        let codecs = [CompressionType::None, CompressionType::Lz4, CompressionType::Zlib];
+    /// Compresses with the fastest codec that keeps the entry within the limit, if there is one.
+    fn pack(&self, mut metadata: MessageMetadata, payload: &Bytes) -> Option<Bytes> {
+        let mut codecs = [CompressionType::None, CompressionType::Lz4, CompressionType::Zlib];
+        codecs.rotate_left(usize::from(self.metadata.compression() != CompressionType::None));
         metadata.uncompressed_size = Some(payload.len() as u32);
-        for codec in codecs.into_iter().skip(usize::from(self.metadata.compression() != CompressionType::None)) {
+        let max_bytes = self.max_bytes.max(self.block.payload().map_or(0, |stored| stored.len()));
+        codecs.into_iter().find_map(|codec| {
             metadata.compression = (codec != CompressionType::None).then_some(codec as i32);
-            let entry = PayloadBlock::build(&metadata, &compress(codec, payload)).into_bytes();
-            // Clients allow a frame some kilobytes beyond the limit.
-            if entry.len() <= self.max_bytes.max(self.block.bytes().len()) + 64 {
-                return entry;
-            }
-        }
-        self.without_schema()
+            // Clients discard a payload beyond the limit, but allow its frame some kilobytes more.
+            let payload = Some(compress(codec, payload)).filter(|payload| payload.len() <= max_bytes)?;
+            let entry = PayloadBlock::build(&metadata, &payload).into_bytes();
+            (entry.len() <= max_bytes + chunk::MAX_GROWTH_BYTES).then_some(entry)
+        })
     }
 
-    /// Returns the stored entry with a version that no client can decode.
+    /// Returns the entry in a form that no client decodes. An unknown version is not enough, because Python's client then
+    /// takes its own schema. As many messages as fit keep their content.
     fn without_schema(&self) -> Bytes {
         let schema_version = Some(NO_VERSION.to_be_bytes().to_vec().into());
-        let metadata = MessageMetadata { schema_version, ..self.metadata.clone() };
-        PayloadBlock::build(&metadata, &self.block.payload().unwrap_or_default()).into_bytes()
+        let stored = MessageMetadata { schema_version, ..self.metadata.clone() };
+        let with_content = |kept: usize| {
+            let (mut metadata, mut batch, mut payload) = (stored.clone(), BatchBuilder::new(), None);
+            metadata.properties.retain(|one| self.form != Form::Kafka || !is_kafka_format(one));
+            for (index, (mut single, value)) in self.messages().enumerate() {
+                let barrier = chunk::BARRIER.as_flattened();
+                let property = |key: &str, number: usize| KeyValue { key: key.to_owned(), value: number.to_string() };
+                let body = if single.null_value() || single.compacted_out() {
+                    value
+                } else if index >= kept {
+                    single.properties = vec![property(OMITTED, value.len())];
+                    Bytes::from_static(UNDECODABLE)
+                } else if value.len() > chunk::MAX_GROWTH_BYTES {
+                    single.properties.push(property(chunk::UNTRANSLATED_FROM, barrier.len()));
+                    [barrier, &value[..]].concat().into()
+                } else {
+                    move_to_property(&mut single, &value)
+                };
+                match metadata.num_messages_in_batch {
+                    Some(_) => batch.push(single, &body),
+                    None => (metadata.properties, payload) = (single.properties, Some(body)),
+                }
+            }
+            self.pack(metadata, &payload.unwrap_or_else(|| batch.finish()))
+        };
+        let count = self.messages().count();
+        [count, count * 7 / 8, count / 2, 0].into_iter().find_map(with_content).unwrap_or_else(|| {
+            // The keys alone fill the entry.
+            let mut batch = BatchBuilder::new();
+            (0..count).for_each(|_| batch.push(SingleMessageMetadata::default(), UNDECODABLE));
+            let payload = if stored.num_messages_in_batch.is_some() { batch.finish() } else { UNDECODABLE.into() };
+            let bare = MessageMetadata { properties: Vec::new(), partition_key: None, ..stored.clone() };
+            self.pack(bare, &payload).unwrap_or_else(|| self.block.clone().into_bytes())
+        })
     }
 
     pub(crate) fn messages(&self) -> impl Iterator<Item = (SingleMessageMetadata, Bytes)> {
@@ -389,7 +439,7 @@ impl Unpacked {
         let only = count.is_none().then(|| {
             let (properties, null_value) = (properties.clone(), *null_value);
             let mut single = SingleMessageMetadata { properties, null_value, ..Default::default() };
-            if self.form == Form::Chunk {
+            if self.is_chunk() {
                 single.partition_key.clone_from(&self.metadata.partition_key);
                 single.partition_key_b64_encoded = self.metadata.partition_key_b64_encoded;
             }
