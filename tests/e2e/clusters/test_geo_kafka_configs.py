@@ -10,7 +10,7 @@ from hulse import free_port, until
 from kafka_records_wire import batch, keyed
 from kafka_support import SECONDS, result
 from test_geo_replication import start
-from test_kafka_log import alter, config, days, log_start, restart
+from test_kafka_log import alter, config, consumed_by_key, days, log_start, restart, rotating_keys
 from test_kafka_records import Clients, numbered, send
 
 assert start  # A fixture.
@@ -31,6 +31,10 @@ def test_configs_and_partitions_reach_the_other_region(start):
         b.rest("POST", geo.path(topic) + "/trim")
         assert b.wire().read_all(topic) == list(enumerate(numbered(55)))
         assert config(b, topic, "retention.ms") == "604800001"
+
+        by_key = a.topic()
+        with consumed_by_key(b, f"public/geo/{by_key}", 140):
+            rotating_keys(wire, by_key, 140)
 
         result(a.admin.create_partitions([NewPartitions(topic, 3)]))
         until(lambda: b.server.get(geo.path(topic) + "/partitions")["partitions"] == 3, what="the partitions")

@@ -270,19 +270,53 @@ def test_retention_by_size_and_a_purge(clients):
     until(lambda: log_start(wire, topic) == wire.list_offset(topic, LATEST)[1], what="the purge")
 
 
+def listed_ledgers(clients, topic):
+    """It does not load the topic."""
+    info = clients.server.get(f"{TOPICS}{topic}-partition-0/internal-info")
+    return {ledger["ledgerId"] for ledger in info["ledgers"]}
+
+
+def test_partitions_without_clients_are_purged_and_compacted(own):
+    clients = own(kafkaLogRetentionCheckIntervalMs=100)
+    topics = [clients.topic(retention_ms="2000"), clients.topic(**EAGER)]
+    assert [clients.wire().produce(topic, keyed((b"a", b"1"), (b"a", b"2"))) for topic in topics] == [(0, 0)] * 2
+    written = {topic: listed_ledgers(clients, topic) for topic in topics}
+    wire = restart(clients)
+    until(lambda: not any(written[one] & listed_ledgers(clients, one) for one in topics), SECONDS, "the cleanup")
+    assert (log_start(wire, topics[0]), wire.read_all(topics[1])) == (2, [(1, b"2")])
+
+
+def test_the_log_start_is_not_one_that_retention_is_about_to_pass(clients):
+    topic, wire = clients.topic(retention_bytes="10000"), clients.wire()
+    for offset in range(4):
+        until(lambda: wire.produce(topic, batch(bytes(11_000)))[0] == 0, what="the record")
+        clients.rest("PUT", f"{TOPICS}{topic}/unload")
+        assert log_start(wire, topic) == offset
+
+
+def test_an_owner_that_lacks_the_configs_trims_nothing(own):
+    clients = own()
+    clients.rest("PUT", f"{TOPICS}adopted/partitions", 1)
+    topics = [clients.topic(retention_bytes="500000"), "adopted"]
+    assert [clients.wire().produce(topic, batch(b"a")) for topic in topics] == [(0, 0)] * 2
+    info = f"{TOPICS}adopted-partition-0/internal-info"
+    until(lambda: clients.server.get(info)["properties"].get("hulse.has-log-configs") == "1", what="the property")
+    clients.server.stop()
+    clients.server.settings["topicLevelPoliciesEnabled"] = "false"
+    clients.server.start()
+    for topic in topics:
+        clients.rest("POST", f"{TOPICS}{topic}/trim")
+        assert clients.wire().read_all(topic) == [(0, b"a")]
+
+
 def test_a_purge_reaches_a_topic_that_is_not_loaded(own):
     clients = own()
     topic = clients.topic()
     assert clients.wire().produce(topic, batch(b"a")) == (0, 0)
     wire = restart(clients)
-
-    def ledgers():
-        info = clients.server.get(f"{TOPICS}{topic}-partition-0/internal-info")
-        return {ledger["ledgerId"] for ledger in info["ledgers"]}
-
-    written = ledgers()
+    written = listed_ledgers(clients, topic)
     until(lambda: alter(clients, topic, retention_ms="1") == 0, what="the change")
-    until(lambda: not written & ledgers(), what="the purge")
+    until(lambda: not written & listed_ledgers(clients, topic), what="the purge")
     assert alter(clients, topic, retention_ms="-1") == 0
     assert log_start(wire, topic) == 1
 
@@ -435,6 +469,60 @@ def test_each_key_reaches_one_key_shared_consumer(own):
     assert (wire.produce(topic, first), wire.read_all(topic)) == ((0, 0), list(enumerate(numbered(3000))))
     assert wire.produce(topic, keyed((b"a", b"1"), (b"a", b"2"), (None, b"3"))) == (0, 3000)
     assert clients.server.get(f"{path}/internalStats")["numberOfEntries"] == 3002
+
+
+@contextlib.contextmanager
+def consumed_by_key(clients, topic, count):
+    """Checks that two consumers get the first `count` of `rotating_keys`, each key in order and at one of them."""
+    client, received = clients.pulsar(), {}
+    options = {"initial_position": pulsar.InitialPosition.Earliest, "receiver_queue_size": 2}
+    consumers = [
+        client.subscribe(f"{topic}-partition-0", "s", pulsar.ConsumerType.KeyShared, consumer_name=name, **options)
+        for name in "ab"
+    ]
+    yield
+
+    def has_all():
+        for consumer in consumers:
+            with contextlib.suppress(pulsar.Timeout):
+                while message := consumer.receive(50):
+                    received.setdefault(message.partition_key(), []).append((consumer, int(message.data().strip())))
+                    consumer.acknowledge(message)
+        return sum(map(len, received.values())) == count
+
+    until(has_all, SECONDS, "all messages")
+    for key, messages in received.items():
+        assert messages == [(messages[0][0], number) for number in range(int(key), count, 20)]
+
+
+def rotating_keys(wire, topic, count, size=0):
+    """Produces batches of 7 records with 20 keys."""
+    records = [(b"%d" % (number % 20), (b"%d" % number).ljust(size)) for number in range(count)]
+    for first in range(0, count, 7):
+        assert wire.produce(topic, keyed(*records[first : first + 7], codec=first % 2 * (size == 0)))[0] == 0
+
+
+@pytest.mark.parametrize("source", ["backlog", "large batches"])
+def test_each_key_of_unsplit_batches_reaches_one_key_shared_consumer(own, source):
+    clients = own(maxMessageSize=100_000)
+    topic = clients.topic(max_message_bytes="400000")
+    if source == "backlog":
+        rotating_keys(clients.wire(), topic, 141)
+    with consumed_by_key(clients, topic, 141):
+        if source == "large batches":
+            rotating_keys(clients.wire(), topic, 141, 30_000)
+
+
+def test_batches_of_pulsar_producers_go_by_their_first_key(clients):
+    topic, client = clients.topic(), clients.pulsar()
+    for name in "ab":
+        consumer = client.subscribe(topic, "s", pulsar.ConsumerType.KeyShared, consumer_name=name)
+        clients.cleanup.callback(consumer.close)
+    producer = clients.pulsar_producer(topic, batching_enabled=True, batching_max_messages=2)
+    for key in range(100):
+        producer.send_async(b"", None, partition_key=str(key))
+    path = f"{TOPICS}{topic}-partition-0/stats"
+    until(lambda: all(one["msgOutCounter"] for one in clients.server.get(path)["subscriptions"]["s"]["consumers"]))
 
 
 def test_no_offset_is_used_twice_after_the_only_bookie_is_restored(start_cluster, tmp_path):

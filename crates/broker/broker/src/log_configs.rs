@@ -1,12 +1,14 @@
-//! Stores the [log configs](policies::log) of a topic among its policies.
+//! Stores the [log configs](policies::log) of a topic among its policies, and has them applied.
 
 use broker_types::BrokerError;
-use managed_ledger::{Retention, RetentionSize, RetentionTime};
+use managed_ledger::{Retention, RetentionSize, RetentionTime, TrimKeeps};
 use policies::log::LogConfigs;
 use policies::{RetentionPolicies, Scope};
 use pulsar_proto::TopicName;
 use runtime::TaskKind;
+use topics::TopicRequest;
 
+use crate::catalog::Creation;
 use crate::serving::Broker;
 
 impl Broker {
@@ -37,6 +39,24 @@ impl Broker {
                 tracing::debug!(%topic, %error, "cannot open a topic whose configs have changed");
             }
         });
+    }
+
+    /// Loads a stored topic that this broker owns or can acquire. Returns false if there was nothing to load.
+    pub async fn load_topic(&self, topic: &TopicName) -> Result<bool, BrokerError> {
+        let catalog = &self.inner().catalog;
+        catalog.check_served_here(topic, &*catalog.namespace_of(topic).await?)?;
+        if catalog.is_open(topic).await || !catalog.is_stored_or_open(topic).await? {
+            return Ok(false);
+        }
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await.map(|()| true)
+    }
+
+    /// Trims now what the log configs of a partition would trim at its next tick.
+    pub async fn apply_log_retention(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        if self.effective_policies(topic).await?.log.is_none() {
+            return Ok(());
+        }
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Trim { kept: TrimKeeps::Retained, reply }).await
     }
 
     /// Like [`Self::update_log_configs`] for a topic that is about to be created. It replaces whatever is stored.

@@ -166,6 +166,7 @@ keys! {
     "entryFormat" entry_format: EntryFormat = "pulsar", "name", "How the records of Kafka producers are stored: pulsar, which all clients can read, or kafka or mixed_kafka, which keep Kafka's bytes.";
     "kafkaCompressionType" compression: Codec = "none", "name", "The codec of the record batches into which Pulsar entries are converted for Kafka consumers: none, gzip, snappy, lz4 or zstd.";
     "skipMessagesWithoutIndex" skips_messages_without_index: bool = "false", "", "Let Kafka consumers skip entries that a Java broker has stored without an index, instead of failing on them.";
+    "kafkaLogRetentionCheckIntervalMs" log_retention_check_ms: AtLeastOne = "300000", "ms", "Interval at which Kafka partitions without clients are loaded for retention and compaction.";
     "groupMinSessionTimeoutMs" min_session_timeout_ms: u32 = "6000", "ms", "Shortest session timeout that a member of a Kafka group may ask for.";
     "groupMaxSessionTimeoutMs" max_session_timeout_ms: u32 = "1800000", "ms", "Longest session timeout that a member of a Kafka group may ask for.";
     "groupInitialRebalanceDelayMs" initial_rebalance_delay_ms: Optional = "", "ms", "Time for which a new Kafka group waits for more members before its first rebalance. If empty, it is 3000 in a cluster and 0 on a standalone.";
@@ -333,6 +334,7 @@ impl KafkaKeys {
                 entry_format: self.entry_format.0.clone(),
                 compression: self.compression.0.clone(),
                 skips_messages_without_index: self.skips_messages_without_index,
+                retention_check_interval: ms(self.log_retention_check_ms.0),
             },
             groups: GroupSettings {
                 min_session_timeout: ms(self.min_session_timeout_ms),

@@ -197,10 +197,7 @@ impl Shared {
         let cached = self.catalog.0.lock().by_id.get(&id).map(|topic| topic.name.clone());
         let name = match cached {
             Some(name) => name,
-            None => {
-                let (record, _) = stored::read::<Record>(&*self.store, &record_path(id)).await?;
-                record.and_then(|record| TopicName::parse(&record.topic).ok()).ok_or_else(unknown)?
-            }
+            None => self.recorded_name(id).await?.ok_or_else(unknown)?,
         };
         let found = match self.topic(&name).await {
             // The cache may be behind the broker that gave the client the id.
@@ -212,6 +209,12 @@ impl Shared {
             Err(refusal) if refusal.code != Code::UnknownTopicOrPartition => Err(refusal),
             Ok(_) | Err(_) => Err(unknown()),
         }
+    }
+
+    /// Returns the name in the record with this id. That topic may have been deleted.
+    pub(crate) async fn recorded_name(&self, id: Uuid) -> Result<Option<TopicName>, Refusal> {
+        let (record, _) = stored::read::<Record>(&*self.store, &record_path(id)).await?;
+        Ok(record.and_then(|record| TopicName::parse(&record.topic).ok()))
     }
 
     /// Like [`Self::topic`], but checks the existence and the number of partitions in the metadata store.

@@ -11,6 +11,7 @@
 //! | which partitions a Fetch and its answer may leave out | `fetch_session` |
 //! | what a consumer sees of a log | `reading` |
 //! | which converted batches are kept | `cache` |
+//! | when partitions without clients are loaded | `idle` |
 //! | ListOffsets, DeleteRecords and the like | `queries`, `time_search` |
 
 mod appending;
@@ -19,6 +20,7 @@ mod cache;
 mod fetch;
 mod fetch_response;
 mod fetch_session;
+mod idle;
 mod memory;
 mod offsets_topic;
 mod oversized;
@@ -33,6 +35,7 @@ mod sizes;
 mod time_search;
 mod transactional;
 
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use kafka_protocol::messages::ApiKey;
@@ -40,7 +43,7 @@ use kafka_records::{Codec, EntryFormat};
 
 use self::partition::Partitions;
 use self::producer_ids::ProducerIds;
-use crate::{Api, Area, ConnectionState, Sample, Settings, api};
+use crate::{Api, Area, ConnectionState, Sample, Settings, Shared, api};
 
 pub(crate) use self::background::in_background;
 pub(crate) use self::memory::Held;
@@ -90,6 +93,10 @@ impl Area for Records {
             entry_format: settings.records.entry_format.parse().expect("the configuration has checked the format"),
             fetch_codec: Some(codec).filter(|codec| *codec != Codec::None),
         }
+    }
+
+    fn start(shared: &Arc<Shared>) {
+        idle::start(shared);
     }
 
     fn poll_connection(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<&'static str> {

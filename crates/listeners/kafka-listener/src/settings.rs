@@ -49,6 +49,8 @@ pub struct RecordSettings {
     /// `none`, `gzip`, `snappy`, `lz4` or `zstd`.
     pub compression: String,
     pub skips_messages_without_index: bool,
+    /// The pause between two searches for partitions that are not loaded.
+    pub retention_check_interval: Duration,
 }
 
 /// The settings of consumer groups and their offsets.

@@ -78,11 +78,12 @@ impl<G: ShardRuntime> Shard<G> {
             self.next_key += 1;
             let key = self.next_key;
             let (context, completions) = (self.context.clone(), self.completions.clone());
+            let policies = grant.policies.for_topic(&name);
             let options = OpenOptions {
                 owner: key,
                 create_if_missing: grant.create,
-                config: Some(self.ledger_config(&name, &grant.policies.for_topic(&name))),
-                properties: Vec::new(),
+                config: Some(self.ledger_config(&name, &policies)),
+                properties: Topic::initial_properties(&policies),
                 now,
             };
             let has_transactions = self.env.config.transactions.is_some();

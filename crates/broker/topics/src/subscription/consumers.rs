@@ -191,7 +191,7 @@ impl Consumers {
     }
 
     /// The positions of the unacknowledged entries, in arbitrary order.
-    pub(super) fn pending(&self) -> impl Iterator<Item = Position> {
+    pub(super) fn pending(&self) -> impl ExactSizeIterator<Item = Position> {
         self.pending.keys().copied()
     }
 

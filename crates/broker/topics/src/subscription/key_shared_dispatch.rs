@@ -156,11 +156,12 @@ AssignError::OtherBuckets => "entry buckets must cover the hashes 0 to 65535 in 
     /// entries can now go to another consumer.
     pub(super) fn release(&mut self, key: u64, key_slot: Option<Slot>) -> bool {
         let (Some(Mode::KeyShared(keyed)), Some(slot)) = (&mut self.mode, key_slot) else { return false };
+        let may_free_pin = keyed.pin.is_some_and(|pin| pin.consumer != Some(key));
         let free = keyed.release(slot, key) && self.replay.holds(slot);
         if free {
             self.offer(key_slot);
         }
-        free
+        free || may_free_pin
     }
 
     /// Offers the slot's waiting entries to the consumer that may receive them now, if any.
@@ -245,6 +246,9 @@ AssignError::OtherBuckets => "entry buckets must cover the hashes 0 to 65535 in 
     /// Chooses the next read. Waiting entries go before new ones, and entries that cannot be delivered yet are not
     /// read.
     pub(super) fn next_key_shared_read(&mut self, out: &mut Outboxes) -> Option<ReadRequest> {
+        if let Some(pin) = self.pin() {
+            return self.next_pinned_read(pin, out);
+        }
         let most = self.consumers.permits(self.limits.read_entries, 0, self.topic, out);
         if most == 0 {
             return None;
@@ -282,10 +286,16 @@ AssignError::OtherBuckets => "entry buckets must cover the hashes 0 to 65535 in 
         now_ms: u64,
         out: &mut Outboxes,
     ) -> bool {
-        let Some(Mode::KeyShared(keyed)) = &mut self.mode else { return false };
         if self.blocked {
             return false;
         }
+        if self.limits.has_kafka_batches {
+            self.update_pin(&entry);
+        }
+        if let Some(pin) = self.pin() {
+            return self.deliver_pinned(pin, kind, entry, now_ms, out);
+        }
+        let Some(Mode::KeyShared(keyed)) = &mut self.mode else { return false };
         let slot = keyed.selector.slot(entry.key_hash);
         let in_order = match kind {
             ReadKind::Next => !self.replay.holds(slot),
@@ -324,7 +334,7 @@ AssignError::OtherBuckets => "entry buckets must cover the hashes 0 to 65535 in 
 
     /// Whether the consumer can take this entry now. If only its connection is full, the entry's weight is recorded in
     /// the consumer.
-    fn can_take(&mut self, key: u64, entry: &Deliverable, out: &mut Outboxes) -> bool {
+    pub(super) fn can_take(&mut self, key: u64, entry: &Deliverable, out: &mut Outboxes) -> bool {
         let weight = Outgoing::message_weight(entry.payload.len());
         let asked = self.consumers.change(key, |consumer| {
             if !consumer.is_ready() {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use rustc_hash::FxHashMap;
 
+use super::mixed_keys::Pin;
 use super::selector::{OwnedRange, Selector, Slot, ranges_of};
 use crate::consuming::KeySharedPolicy;
 use crate::stats::DrainingHash;
@@ -19,6 +20,8 @@ use crate::stats::DrainingHash;
 pub(super) struct KeySharedState {
     pub policy: KeySharedPolicy,
     pub selector: Selector,
+    /// While it is set, it replaces the selector.
+    pub pin: Option<Pin>,
     holders: FxHashMap<Slot, Holder>,
     /// For each consumer, the number of its slots that have finished draining.
     drained: FxHashMap<u64, u64>,
@@ -56,6 +59,7 @@ impl KeySharedState {
         Self {
             policy: KeySharedPolicy { ranges: Vec::new(), ..policy.clone() },
             selector: Selector::new(policy.mode, ring_points),
+            pin: None,
             holders: FxHashMap::default(),
             drained: FxHashMap::default(),
         }
@@ -69,7 +73,7 @@ impl KeySharedState {
         }
     }
 
-    /// Records that an entry was sent to `consumer`, which must be the slot's [`Self::receiver`].
+    /// Records that an entry was sent to `consumer`, while no other one holds the slot.
     pub(super) fn hold(&mut self, slot: Slot, consumer: u64) {
         if self.policy.allow_out_of_order_delivery {
             return;
@@ -110,6 +114,7 @@ impl KeySharedState {
     /// Forgets the holders of all slots.
     pub(super) fn forget_all(&mut self) {
         self.holders.clear();
+        self.pin = None;
     }
 
     /// Inclusive ranges of slots by consumer.

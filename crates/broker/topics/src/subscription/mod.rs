@@ -17,6 +17,7 @@ mod delayed;
 mod failover;
 mod key_shared_dispatch;
 mod key_shared_state;
+mod mixed_keys;
 mod priorities;
 mod queueing;
 mod replay;
@@ -81,6 +82,8 @@ pub(crate) struct DispatchLimits {
     /// and (next field) in total.
     pub look_ahead_per_consumer: usize,
     pub look_ahead_per_subscription: usize,
+    /// Whether Kafka producers may have written entries with [several keys](mixed_keys).
+    pub has_kafka_batches: bool,
     /// `None` disables delayed delivery.
     pub delays: Option<DelayLimits>,
 }

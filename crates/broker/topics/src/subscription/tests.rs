@@ -2,6 +2,7 @@
 
 mod by_key;
 mod many_consumers;
+mod mixed;
 mod takeover;
 
 use std::cell::Cell;
@@ -25,7 +26,7 @@ thread_local! {
 /// | `+1`, `+1p2` | consumer 1 joins, with priority 0 or 2 |
 /// | `-1` | consumer 1 leaves |
 /// | `f1*3` | consumer 1 sends three permits |
-/// | `e`, `ek` | an entry is published, without a key or with key `k` |
+/// | `e`, `ek`, `e*` | an entry is published, without a key, with key `k` or with all keys |
 /// | `cx1/3` | chunk 1 of 3 of message x is published |
 /// | `a1:4` | consumer 1 acknowledges entry 4 |
 /// | `r1`, `r1:4` | consumer 1 requests redelivery of everything, or of entry 4 |
@@ -66,6 +67,7 @@ fn limits() -> DispatchLimits {
         ring_points: None,
         look_ahead_per_consumer: 2000,
         look_ahead_per_subscription: 20_000,
+        has_kafka_batches: false,
         delays: None,
     }
 }
@@ -127,6 +129,7 @@ impl Fixture {
                 "l" => 20_000,
                 "m" => 40_000,
                 "n" => 59_000,
+                "*" => mixed::MIXED,
                 other => panic!("no such key: {other}"),
             }),
             "c" => {
@@ -185,7 +188,8 @@ impl Fixture {
             }
             let key_hash = self.entries[entry as usize];
             let chunk = self.chunks.get(&entry).copied();
-            let (payload, ack_set, deliver_at_ms) = (Bytes::new(), None, None);
+            let payload = if key_hash == mixed::MIXED { mixed::mixed_entry() } else { Bytes::new() };
+            let (ack_set, deliver_at_ms) = (None, None);
             let entry = Deliverable {
                 position,
                 first_index: None,

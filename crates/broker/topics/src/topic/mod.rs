@@ -15,6 +15,7 @@ mod followers;
 mod idleness;
 mod latencies;
 mod log;
+mod log_configs;
 mod migration;
 mod offloading;
 mod peeks;
@@ -318,9 +319,9 @@ impl Topic {
     ) {
         // A producer learns of the requirement when it is created, so it has to connect again.
         let must_reconnect = policies.encryption_required && !self.policies.encryption_required;
+        self.set_ledger_config(&policies, config, ctx);
         self.policies = policies;
         self.group = group;
-        self.ledger.set_config(config);
         self.apply_settings(ctx);
         if must_reconnect && matches!(self.state, State::Open) {
             self.state = State::DisconnectingProducers;

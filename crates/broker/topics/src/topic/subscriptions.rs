@@ -212,6 +212,7 @@ impl Topic {
             ring_points: config.key_shared_ring_points,
             look_ahead_per_consumer: config.key_shared_look_ahead_per_consumer,
             look_ahead_per_subscription: config.key_shared_look_ahead_per_subscription,
+            has_kafka_batches: policies.log.is_some() || self.has_recorded_log_configs(),
             // A non-persistent topic cannot delay messages.
             delays: (delayed.is_enabled && is_persistent).then_some(delays),
         }

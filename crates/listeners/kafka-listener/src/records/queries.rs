@@ -18,7 +18,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use runtime::{HashMap, HashSet};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::fetch::isolation;
 use super::read_options;
@@ -36,6 +36,9 @@ const LATEST_TIERED: i64 = -5;
 
 /// The partitions of a request that are worked on at the same time. A search by time holds one read for each.
 const MAX_CONCURRENT: usize = 8;
+
+/// How long a question about the log start waits for trimming, which needs the metadata store.
+const TRIM_WAIT: Duration = Duration::from_secs(1);
 
 const TRIM: Permission = Permission::Topic(TopicOperation::TrimTopic);
 
@@ -79,6 +82,9 @@ async fn find(
         LATEST_TIERED => return Ok(None),
         _ => {}
     }
+    // A partition that has just been loaded is trimmed within a second. A consumer that was given the start before that
+    // would be out of range, and by default skip to the end. If trimming fails, the start stays.
+    let _ = timeout(TRIM_WAIT, Box::pin(cx.broker().apply_log_retention(&open.partition.name))).await;
     let start = match open.log.earliest().await {
         Err(FetchError::Unindexed(_)) if cx.shared.settings.records.skips_messages_without_index => {
             open.log.offsets()?.start

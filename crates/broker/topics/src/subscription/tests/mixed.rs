@@ -1,0 +1,90 @@
+//! Key_Shared dispatch of entries with several keys. With two consumers, the key `k` belongs to 2 and `m` to 1.
+
+use proptest::prelude::*;
+use pulsar_proto::PayloadBlock;
+use pulsar_proto::batch::BatchBuilder;
+use pulsar_proto::proto::{MessageMetadata, SingleMessageMetadata};
+
+use super::super::mixed_keys::PLAIN_RUN;
+use super::*;
+
+/// The key hash of the entries that have all keys. It belongs to consumer 1.
+pub(super) const MIXED: u32 = 50_000;
+
+pub(super) fn mixed_entry() -> Bytes {
+    let mut batch = BatchBuilder::new();
+    batch.push(SingleMessageMetadata { partition_key: Some("k".to_owned()), ..Default::default() }, b"");
+    let metadata = MessageMetadata { num_messages_in_batch: Some(1), ..Default::default() };
+    PayloadBlock::build(&metadata, &batch.finish()).into_bytes()
+}
+
+fn played(script: &str) -> Fixture {
+    let limits = DispatchLimits { unacked_per_consumer: 5000, unacked_per_subscription: 5000, ..limits() };
+    let mut fixture = Fixture::new(SubscriptionType::KeyShared, DispatchLimits { has_kafka_batches: true, ..limits });
+    script.split_whitespace().for_each(|word| fixture.run_step(word));
+    fixture
+}
+
+#[test]
+fn a_mixed_entry_brings_all_keys_to_one_consumer() {
+    for (script, expected) in [
+        ("e* ek em d", "1=0 1=1 1=2"),
+        ("ek e* em d", "2=0 2=1 2=2"),
+        ("ek em e* ek d", "1=1 2=0"),
+        ("ek em e* ek d a2:0 d", "1=1 1=2 1=3 2=0"),
+        ("ek em e* d r2 d", "1=1 1=0+1 1=2 2=0"),
+        ("e* ek d em w -1 d", "1=0 1=1 2=0 2=1 2=2"),
+    ] {
+        assert_eq!(played(&format!("+1 +2 f1*9 f2*9 {script}")).output().trim(), expected, "{script}");
+    }
+}
+
+#[test]
+fn keys_return_to_their_owners_once_the_mixed_entries_are_acknowledged() {
+    for (ack, consumer) in [("", 1), ("a1:0", 2)] {
+        let mut fixture = played(&format!("+1 +2 f1*5000 f2*9 e* d {ack}"));
+        for _ in 0..PLAIN_RUN {
+            ["em", "d"].into_iter().for_each(|word| fixture.run_step(word));
+            fixture.taken();
+        }
+        ["ek", "d"].into_iter().for_each(|word| fixture.run_step(word));
+        assert_eq!(fixture.output().trim(), format!("{consumer}={}", PLAIN_RUN + 1));
+    }
+}
+
+proptest! {
+    #[test]
+    fn an_entry_is_sent_only_to_the_holder_of_all_earlier_ones_with_its_keys(
+        steps in prop::collection::vec((0..16u8, 1..4u64), 0..120),
+    ) {
+        let mut fixture = played("+1");
+        // At the end, all consumers take and acknowledge whatever is left.
+        let end = (0..120).flat_map(|_| 1..4).flat_map(|key| [(7, key), (15, key), (9, key)]);
+        for (step, key) in steps.into_iter().chain(end) {
+            let consumers = &fixture.subscription.consumers;
+            let held = consumers.pending().filter(|one| consumers.holder(*one) == Some(key)).min();
+            let word = match (step, held) {
+                (0..=4, _) => ["ek", "el", "em", "en", "e*"][usize::from(step)].to_owned(),
+                _ if consumers.get(key).is_none() => format!("+{key}"),
+                (5, _) => format!("-{key}"),
+                (6, _) => format!("r{key}"),
+                (7 | 8, _) => format!("f{key}*2"),
+                (9 | 10, Some(held)) => format!("a{key}:{}", held.entry.0),
+                (11, _) => "w".to_owned(),
+                _ => "d".to_owned(),
+            };
+            fixture.run_step(&word);
+            for (consumer, item) in fixture.taken() {
+                let Outgoing::Message(message) = item else { continue };
+                let own = fixture.entries[message.position.entry.0 as usize];
+                for earlier in (0..message.position.entry.0).filter(|entry| !fixture.acked.contains(entry)) {
+                    if own == MIXED || [own, MIXED].contains(&fixture.entries[earlier as usize]) {
+                        let holder = fixture.subscription.consumers.holder(Position::new(1, earlier));
+                        prop_assert_eq!(holder, Some(consumer));
+                    }
+                }
+            }
+        }
+        prop_assert_eq!(fixture.acked.len(), fixture.entries.len());
+    }
+}

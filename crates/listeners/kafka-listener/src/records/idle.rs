@@ -1,0 +1,81 @@
+//! Loads the partitions that no client uses, because retention and compaction work only on loaded topics.
+//!
+//! Each broker goes through the records of the catalog and loads its own partitions, one at a time.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use broker::api::TopicName;
+use broker::api::log_configs::LogRules;
+use runtime::{HashMap, TaskKind};
+use tokio::time::{Instant, sleep};
+use tracing::debug;
+use uuid::Uuid;
+
+use crate::catalog::RECORDS;
+use crate::{Refusal, Shared};
+
+/// The pauses after looking at a topic, and after loading a partition.
+const TOPIC_PAUSE: Duration = Duration::from_millis(10);
+const LOAD_PAUSE: Duration = Duration::from_millis(100);
+
+/// A broker with many unused topics closes the partition again. It then rests for an eighth of the shortest time in its
+/// configs, or of this one.
+const LONGEST_TIME_MS: u64 = 8 * 24 * 60 * 60 * 1000;
+
+/// When each partition that was loaded here may be loaded again.
+type Resting = HashMap<TopicName, Instant>;
+
+pub(super) fn start(shared: &Arc<Shared>) {
+    let (weak, interval) = (Arc::downgrade(shared), shared.settings.records.retention_check_interval);
+    shared.broker.spawn_on(0, TaskKind::Critical("idle Kafka partitions"), move || keep_loading(weak, interval));
+}
+
+async fn keep_loading(shared: Weak<Shared>, interval: Duration) {
+    let mut resting = Resting::default();
+    loop {
+        sleep(interval).await;
+        let (Some(shared), now) = (shared.upgrade(), Instant::now()) else { return };
+        resting.retain(|_, until| *until > now);
+        // Whatever fails is tried again in the next round.
+        for id in shared.store.children(RECORDS).await.unwrap_or_default() {
+            let Ok(id) = id.parse::<Uuid>() else { continue };
+            if let Err(refusal) = load_partitions(&shared, id, &mut resting).await {
+                debug!(%id, error = %refusal.message, "cannot check the retention of a Kafka topic");
+            }
+            sleep(TOPIC_PAUSE).await;
+        }
+    }
+}
+
+async fn load_partitions(shared: &Shared, id: Uuid, resting: &mut Resting) -> Result<(), Refusal> {
+    let (Some(topic), broker) = (shared.recorded_name(id).await?, &shared.broker) else { return Ok(()) };
+    let policies = broker.effective_policies(&topic).await?;
+    let Some(rules) = &policies.log else { return Ok(()) };
+    let minutes = policies.retention.as_ref().and_then(|policy| policy.retention_time_in_minutes.try_into().ok());
+    let count = broker.partitioned_metadata(&topic).await?.map_or(0, |metadata| metadata.partitions);
+    let mut owners = broker.owners().bundle_owners();
+    for index in 0..count.max(1) {
+        let partition = if count == 0 { topic.clone() } else { topic.partition(index) };
+        let owner = owners.owner_of(&partition).await?;
+        if owner.as_ref().is_some_and(|owner| *owner != broker.config().broker_id)
+            || owner.is_some() && resting.contains_key(&partition)
+        {
+            continue;
+        }
+        match broker.load_topic(&partition).await {
+            Ok(false) => continue,
+            Ok(true) => _ = resting.insert(partition, Instant::now() + rest(rules, minutes)),
+            Err(error) => debug!(topic = %partition, %error, "cannot load an idle Kafka partition"),
+        }
+        sleep(LOAD_PAUSE).await;
+    }
+    Ok(())
+}
+
+fn rest(rules: &LogRules, retention_minutes: Option<u64>) -> Duration {
+    let compaction = [rules.delete_retention_ms, rules.max_compaction_lag_ms, rules.segment_ms];
+    let retention = retention_minutes.map(|minutes| minutes.saturating_mul(60_000));
+    let times = compaction.into_iter().filter(|_| rules.compacts).chain(retention);
+    Duration::from_millis(times.fold(LONGEST_TIME_MS, u64::min) / 8)
+}
