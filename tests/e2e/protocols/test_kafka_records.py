@@ -526,6 +526,8 @@ def disturbed(clients, topic, disturbances):
 
 def test_unloading_loses_and_repeats_nothing(own):
     clients = own()
+    # On a slow machine, several unloads in a row interrupt the opening of the topic that has the policies.
+    clients.server.announce("cannot read topic-level policies")
     disturbed(clients, clients.topic(), [lambda: clients.rest("PUT", f"{NAMESPACE}/unload")] * 5)
 
 
