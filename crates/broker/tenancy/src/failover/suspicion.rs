@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After this long without a look, the registration may have come and gone, and [`GRACE`] begins again.
 const MAX_GAP: Duration = Duration::from_secs(2);
 
-/// The minimum time between two challenges of the same process.
+/// The minimum time between two challenges of the same process for refusing connections.
 pub const QUIET_TIME: Duration = Duration::from_secs(300);
 
 /// Identifies one process of a broker: the `startTimestamp` of its registration.
@@ -24,18 +24,21 @@ pub(super) type Incarnation = u64;
 /// What this broker has concluded about another one. Times are durations since an origin that the caller chooses.
 ///
 /// Invariant: a process that has been challenged is challenged again only after it has accepted a connection, and for
-/// refusing only after [`QUIET_TIME`]. A firewall therefore causes one challenge, and no cycle of takeovers.
+/// refusing only once in [`QUIET_TIME`]. A firewall therefore causes one challenge, and no cycle of takeovers.
 #[derive(Default)]
 pub(super) struct Suspicion {
     /// The first and the latest time of an unbroken series of observations without a registration.
     absent: Option<(Duration, Duration)>,
     challenge: Option<Challenge>,
+    /// Whether the last observation was a refusal.
+    is_refusing: bool,
 }
 
 /// The last time that this broker deleted the other's registration.
 struct Challenge {
     incarnation: Incarnation,
-    at: Duration,
+    /// The end of the [`QUIET_TIME`]. A challenge for silence begins none, because a process that hung is often killed.
+    quiet_until: Duration,
     /// Whether the other broker has accepted a connection since.
     was_reached: bool,
 }
@@ -72,27 +75,24 @@ pub(super) enum Step {
 impl Suspicion {
     pub(super) fn on_event(&mut self, now: Duration, observation: Observation) -> Step {
         let absent = self.absent.take();
-        let (grace, quiet_time) = match observation {
-            // The heartbeats themselves become more patient after a wrong suspicion.
-            Observation::Unresponsive(_) => (UNRESPONSIVE_GRACE, Duration::ZERO),
-            _ => (GRACE, QUIET_TIME),
-        };
+        let was_refusing = std::mem::replace(&mut self.is_refusing, matches!(observation, Observation::Refused(_)));
+        let grace = if self.is_refusing { GRACE } else { UNRESPONSIVE_GRACE };
+        let last_of = |incarnation| self.challenge.as_ref().filter(|last| last.incarnation == incarnation);
         match observation {
             Observation::Accepted => {
                 self.challenge.iter_mut().for_each(|challenge| challenge.was_reached = true);
                 Step::Trust
             }
             Observation::Silent => Step::Trust,
-            Observation::Refused(Some(incarnation)) | Observation::Unresponsive(Some(incarnation)) => match &self
-                .challenge
-            {
-                Some(last) if last.incarnation == incarnation && !(last.was_reached && now >= last.at + quiet_time) => {
-                    Step::Refuted
-                }
-                Some(_) | None => Step::Challenge(incarnation),
-            },
+            Observation::Refused(Some(incarnation)) | Observation::Unresponsive(Some(incarnation)) => {
+                // Silence needs no quiet time: the heartbeats themselves become more patient after a wrong suspicion.
+                let is_due = |last: &Challenge| last.was_reached && (!self.is_refusing || now >= last.quiet_until);
+                if last_of(incarnation).is_none_or(is_due) { Step::Challenge(incarnation) } else { Step::Refuted }
+            }
             Observation::Challenged(incarnation) => {
-                self.challenge = Some(Challenge { incarnation, at: now, was_reached: false });
+                let earlier = last_of(incarnation).map_or(now, |last| last.quiet_until);
+                let quiet_until = if was_refusing { now + QUIET_TIME } else { earlier };
+                self.challenge = Some(Challenge { incarnation, quiet_until, was_reached: false });
                 self.absent = Some((now, now));
                 Step::Wait(POLL_INTERVAL)
             }
@@ -157,6 +157,12 @@ mod tests {
         check("0A 999_ 1000_", "challenge wait gone");
         check("0A 100A 9000000A", "challenge refuted refuted");
         check("0A 900_ 950+ 5000A 5900_", "challenge wait trust challenge wait");
+    }
+
+    #[test]
+    fn a_broker_that_hung_is_challenged_again_when_it_is_killed() {
+        check("0A 1000_ 2000+ 3000a 3500-", "challenge gone trust challenge gone");
+        check("0a 100+ 200A 300+ 400a", "challenge trust challenge trust refuted");
     }
 
     #[test]
