@@ -42,8 +42,13 @@ pub use self::time_text::{iso, iso_opt, parse_iso};
 /// policies that were lost.
 pub const HOLDING_CURSOR: &str = "hulse-restored";
 
-/// The property of a partitioned topic whose own properties a restore of the metadata could not recover.
+/// The property of a partitioned topic whose own properties a restore of the metadata could not recover. Any other
+/// topic has it in its managed ledger.
 pub const RESTORED_PROPERTY: &str = "hulse.restored-1";
+
+/// The property of a managed ledger with the creation time that its node had in its first metadata store. Kafka's id of a
+/// non-partitioned topic derives from that time, which no other store can be told to keep.
+pub const FIRST_STORED_PROPERTY: &str = "hulse.first-stored-1";
 
 /// The prefix of the producer name of messages published over REST. Deduplication ignores these messages: each request
 /// is a producer of its own, and would evict the state of producers that reconnect or alter that of a producer with the

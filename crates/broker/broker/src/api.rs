@@ -32,14 +32,15 @@ pub use crate::transactions::{
     ActiveTransaction, CoordinatorError, CoordinatorStats, ExternalCoordinator, Transactions, coordinators_topic,
 };
 pub use broker_types::{
-    BrokerError, BrokerErrorKind, Bundle, REST_PRODUCER, RESTORED_PROPERTY, Schema, SchemaCompatibility,
-    SchemaLocation, SchemaType, SchemaVersion, WebAddress, is_coordinator, is_system, is_system_log, iso as iso_time,
+    BrokerError, BrokerErrorKind, Bundle, FIRST_STORED_PROPERTY, REST_PRODUCER, RESTORED_PROPERTY, Schema,
+    SchemaCompatibility, SchemaLocation, SchemaType, SchemaVersion, WebAddress, is_coordinator, is_system,
+    is_system_log, iso as iso_time,
 };
 pub use client::{ClientOptions, Credentials};
 pub use ledger::ErrorChain;
 pub use ledger::OnDamage;
 pub use managed_ledger::audit::{LedgerCheck, ScannedObject};
-pub use managed_ledger::{OffloadStatus, Position, Scanned, node_created_ms};
+pub use managed_ledger::{OffloadStatus, Position, Scanned, node_created_ms, node_property};
 pub use packages::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
 pub use policies::avro::AvroJson;
 pub use policies::log as log_configs;

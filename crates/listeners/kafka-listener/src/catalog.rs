@@ -15,7 +15,7 @@ use std::time::Duration;
 use broker::api::log_configs::{ADOPTED, LogConfigs, has_cleanup_policy, keeps_messages, retention_of};
 use broker::api::{
     BrokerErrorKind, Deleted, DeletingNodes, Domain, NamespaceName, PartitionedTopicMetadata, RetentionPolicies,
-    TopicName, TopicsMode, is_system, node_created_ms,
+    TopicName, TopicsMode, is_system, node_created_ms, node_property,
 };
 use metadata::{Event, Expected, MetadataStore, Node, Watch};
 use parking_lot::Mutex;
@@ -266,8 +266,11 @@ impl Shared {
 
     /// Whether a restore of the metadata has given the topic another id than its recovered offsets have.
     pub(crate) async fn has_lost_its_id(&self, name: &TopicName) -> Result<bool, Refusal> {
-        let properties = self.broker.partitioned_metadata(name).await?.and_then(|topic| topic.properties);
-        Ok(properties.is_some_and(|all| all.contains_key(broker::api::RESTORED_PROPERTY)))
+        if let Some(topic) = self.broker.partitioned_metadata(name).await?.filter(|topic| topic.partitions > 0) {
+            return Ok(topic.properties.is_some_and(|all| all.contains_key(broker::api::RESTORED_PROPERTY)));
+        }
+        let ledger = self.store.get_or_last_known(&ledger_path(name)).await?;
+        Ok(ledger.is_some_and(|node| node_property(&node, broker::api::RESTORED_PROPERTY).is_some()))
     }
 
     /// Returns whether the topic with this id has been deleted, or `None` while its deletion is in progress.
@@ -548,7 +551,8 @@ fn partitioned_topic_at(path: &str) -> Option<TopicName> {
 /// Returns the id of a non-partitioned topic, and the id that it keeps if version 0.3.0 has given it a record. They
 /// differ only on etcd, which stores no times, so that all topics of one name had the same id.
 fn ids_of_ledger(name: &TopicName, ledger: &Node) -> [Uuid; 2] {
-    let stored_ms = ledger.stat.created_ms;
+    let first_ms = node_property(ledger, broker::api::FIRST_STORED_PROPERTY).and_then(|ms| ms.parse().ok());
+    let stored_ms = first_ms.unwrap_or(ledger.stat.created_ms);
     [if stored_ms == 0 { node_created_ms(ledger) } else { stored_ms }, stored_ms]
         .map(|ms| topic_id(name, &ms.to_string()))
 }

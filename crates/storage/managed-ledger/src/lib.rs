@@ -81,7 +81,7 @@ pub use cursor::{Ack, CursorCounts, CursorStats, InitialPosition, NewCursor};
 pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
 pub use entry::Entry;
 pub use find::Scanned;
-pub use managed_ledger::creation::CREATED_MS;
+pub use managed_ledger::creation::{CREATED_MS, node_property};
 pub use managed_ledger::info::NEXT_INDEX;
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};
 pub use managed_ledger::{

@@ -13,10 +13,12 @@ use std::sync::Arc;
 use bookkeeper_proto::label::{LABEL_KEY_PATH, LabelKey};
 use bookkeeper_proto::layout::LEDGERS_ROOT;
 use bookkeeper_proto::ledger_path::parse_ledger_path;
+use broker_types::FIRST_STORED_PROPERTY;
 use bytes::Bytes;
 use ledger::{Ledgers, LedgersConfig};
-use managed_ledger::formats::{ManagedLedgerInfo, decode_node};
+use managed_ledger::formats::{KeyValue, ManagedLedgerInfo, decode_node};
 use managed_ledger::stored_list;
+use managed_ledger::unknown::MANAGED_LEDGER_INFO;
 use metadata::{CreateMode, Expected, MetadataStore};
 use prost::Message;
 use pulsar_proto::TopicName;
@@ -150,11 +152,29 @@ impl Backup {
                     self.versions.insert(path.clone(), node.stat.version);
                 }
                 // A slice would keep the buffer of a whole response alive.
-                self.nodes.insert(path, Bytes::copy_from_slice(&node.value));
+                let value = with_stored_time(&path, &node).unwrap_or_else(|| Bytes::copy_from_slice(&node.value));
+                self.nodes.insert(path, value);
             }
         }
         Ok(())
     }
+}
+
+/// Returns the node's value with [`FIRST_STORED_PROPERTY`], if it is that of a non-partitioned topic and lacks it.
+fn with_stored_time(path: &str, node: &metadata::Node) -> Option<Bytes> {
+    let topic = TopicName::from_managed_ledger_name(topic_at(path)?).ok()?;
+    let mut info: ManagedLedgerInfo = decode_node(&node.value).ok()?;
+    let has_it = info.properties.iter().any(|property| property.key == FIRST_STORED_PROPERTY);
+    (is_non_partitioned(&topic) && !node.value.is_empty() && !has_it).then(|| {
+        info.properties
+            .push(KeyValue { key: FIRST_STORED_PROPERTY.to_owned(), value: node.stat.created_ms.to_string() });
+        MANAGED_LEDGER_INFO.with_unknown(info.encode_to_vec(), &MANAGED_LEDGER_INFO.unknown(&node.value)).into()
+    })
+}
+
+/// Whether clients use this managed ledger as a whole topic.
+pub(crate) fn is_non_partitioned(topic: &TopicName) -> bool {
+    topic.is_classic() && !topic.is_partition() && !broker_types::is_system(topic)
 }
 
 /// Takes the next number of the counter behind [`Backup::broker_starts`].

@@ -17,6 +17,12 @@ pub fn node_created_ms(node: &Node) -> u64 {
     properties_of(&node.value).ok().as_deref().and_then(recorded_ms).unwrap_or(node.stat.created_ms)
 }
 
+/// Returns a property of the managed ledger with this node.
+#[must_use]
+pub fn node_property(node: &Node, key: &str) -> Option<String> {
+    properties_of(&node.value).ok()?.into_iter().find(|property| property.key == key).map(|property| property.value)
+}
+
 /// Returns the creation time of a managed ledger that is being opened, or 0 if Pulsar or an older release has used it on
 /// etcd. A node without a time that has never been opened counts as created now, because it has no older messages.
 pub(super) fn created_ms(info: &ManagedLedgerInfo, stat: &Stat, now_ms: u64) -> u64 {

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::{Labels, Note, Planner};
 use crate::Error;
-use crate::backup::{CLUSTERS, TOPICS, below};
+use crate::backup::{CLUSTERS, TOPICS, below, is_non_partitioned};
 
 /// More than the creation of a topic takes, with the difference between two clocks. Older unlisted ledgers are orphans.
 const CREATION_MS: u64 = 600_000;
@@ -61,6 +61,10 @@ impl Planner<'_> {
         };
         self.append_traced(&mut info, labels, &mut history);
         self.locate_all(name, &mut info, &mut history);
+        let is_new = stored.is_none() || history.replaced_after.is_some();
+        if is_new && is_non_partitioned(&topic) {
+            info.properties.push(KeyValue { key: RESTORED_PROPERTY.to_owned(), value: "true".to_owned() });
+        }
         if stored.as_ref() != Some(&info) {
             let unknown = self.backup.nodes.get(&path).map(|old| MANAGED_LEDGER_INFO.unknown(old)).unwrap_or_default();
             self.plan.nodes.insert(path, MANAGED_LEDGER_INFO.with_unknown(info.encode_to_vec(), &unknown).into());
@@ -68,7 +72,7 @@ impl Planner<'_> {
         if stored.is_none() {
             self.note(Note::Create, format!("topic {topic}"));
         }
-        if stored.is_none() || history.replaced_after.is_some() {
+        if is_new {
             self.create_parents(&history)?;
         }
         self.cursors(&history, labels)
