@@ -56,6 +56,9 @@ pub struct Label {
     /// The number of replicas that the ledger is to have later, if that exceeds its write quorum, and otherwise 0.
     #[prost(uint32, tag = "11")]
     pub wanted_replicas: u32,
+    /// In a compacted ledger, the index of the topic's next message when the compaction began.
+    #[prost(uint64, tag = "12")]
+    pub next_index: u64,
 }
 
 /// What the entries of a ledger are.
@@ -154,6 +157,7 @@ mod tests {
         };
         let (key, ledger) = (LabelKey::new(b"secret"), LedgerId(7));
         assert_eq!(key.encode(ledger, &label), GOLDEN);
+        assert_eq!(Label { next_index: 9, ..Label::default() }.encode_to_vec(), b"\x60\x09");
         for entry in [GOLDEN.to_vec(), insert_label(GOLDEN, &[0; 9], 0), insert_label(GOLDEN, &[0; 9], 2)] {
             assert_eq!(key.find(ledger, &entry).as_ref(), Some(&label));
         }

@@ -42,6 +42,8 @@ pub(crate) struct CompactionJob {
     pub locations: LedgerLocations,
     /// The position of the last entry to compact.
     pub end: Position,
+    /// See [`Label::next_index`].
+    pub next_index: u64,
     pub rules: CompactionRules,
     /// Whether lost entries are skipped instead of failing the job.
     pub skips_lost_entries: bool,
@@ -272,6 +274,7 @@ impl CompactionJob {
                 .map(|previous| previous.ledger.0),
             after: self.previous.as_ref().map(|previous| position(previous.end)),
             compacted_to: Some(position(self.end)),
+            next_index: self.next_index,
             ..Label::new(LedgerKind::Compacted, &self.topic.managed_ledger_name())
         }
     }

@@ -61,6 +61,13 @@ impl Planner<'_> {
         };
         self.append_traced(&mut info, labels, &mut history);
         self.locate_all(name, &mut info, &mut history);
+        // The compacted ledger may be all that is left of the log, and new offsets must follow those in it.
+        if let Some(label) = labels.values().rfind(|label| label.kind() == LedgerKind::Compacted)
+            && info.ledger_info.is_empty()
+            && label.next_index > number(&info, NEXT_INDEX)
+        {
+            set_number(&mut info, NEXT_INDEX, label.next_index);
+        }
         let is_new = stored.is_none() || history.replaced_after.is_some();
         if is_new && is_non_partitioned(&topic) {
             info.properties.push(KeyValue { key: RESTORED_PROPERTY.to_owned(), value: "true".to_owned() });

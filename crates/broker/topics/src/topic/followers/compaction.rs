@@ -563,6 +563,7 @@ impl Compaction {
             ranges,
             later_ranges,
             end,
+            next_index: log.next_index(),
             rules: CompactionRules {
                 retain_keyless: config.compaction.retain_keyless,
                 keys_per_pass: (config.compaction.memory_bytes / BYTES_PER_KEY).max(1),
