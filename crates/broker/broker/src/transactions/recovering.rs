@@ -41,6 +41,8 @@ pub(super) async fn recover(
             properties.await?.get(transaction_log::NEWEST_PROPERTY).and_then(|newest| newest.parse().ok())
         }
     };
+    let stats = router.ask_topic(&topic, Creation::Never, |reply| TopicRequest::InternalStats { reply }).await?;
+    let newest = newest.max(stats.ledgers.last().and_then(|ledger| bound_of_lost_sequences(ledger.ledger_id)));
     let (mut records, mut is_batched) = (Vec::new(), false);
     for Unacked { entry, remaining } in &needed {
         let mut of_entry = read(&entry.payload(), &entry.position)?;
@@ -67,6 +69,12 @@ pub(super) async fn recover(
         forgotten.splice(..0, needed.iter().map(|old| old.entry.position));
     }
     Ok((log, state_machine, forgotten))
+}
+
+/// A restore of the metadata loses the newest sequence of a trimmed log, and topics would take new transactions for ended
+/// ones. Each restore begins a later counter of ledger ids, their upper half, so each counter gets sequences of its own.
+fn bound_of_lost_sequences(ledger: i64) -> Option<u64> {
+    u16::try_from(ledger >> 32).ok().filter(|counter| *counter > 0).map(|counter| u64::from(counter) << 44)
 }
 
 /// Replays records into a coordinator. Returns it with the positions of the records that it does not need.
