@@ -93,6 +93,10 @@ pub struct KeySharedPolicy {
     pub ranges: Vec<HashRange>,
 }
 
+/// The key in a consumer's metadata for the Unix time, in milliseconds, since which its client has been subscribed. If a
+/// restore of the metadata has lost the subscription, it begins again at that time.
+pub const SUBSCRIBED_SINCE: &str = "hulse.subscribed-since";
+
 /// Where a new subscription starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum InitialPosition {

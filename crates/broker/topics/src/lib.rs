@@ -85,7 +85,7 @@ pub use self::consuming::READS_TRIMMED;
 pub use self::consuming::{
     Ack, AckId, AckIds, AckRequest, ConsumerHandle, ConsumerSnapshot, DISPOSABLE_TOPIC, Expiry, HashRange,
     InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, PASSIVE_CONSUMER, RESUMING_READER,
-    Redeliver, SeekTo, SubscriptionStart, SubscriptionType, TransactionalAck,
+    Redeliver, SUBSCRIBED_SINCE, SeekTo, SubscriptionStart, SubscriptionType, TransactionalAck,
 };
 pub use self::deleting::ClosedTopic;
 pub use self::fetching::{

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind};
+use broker_types::{BrokerError, BrokerErrorKind, HOLDING_CURSOR};
 use managed_ledger::{CursorError, InitialPosition as CursorStart, ManagedLedger, NewCursor, Position, ReadError};
 
 use super::delayed::user_properties;
@@ -16,7 +16,8 @@ use super::traced::taken_back;
 use super::work_queues::worker_of;
 use super::{CompactedReader, ShardContext, Topic, answer, is_reserved};
 use crate::consuming::{
-    ConsumerHandle, ConsumerSnapshot, InitialPosition, NewConsumer, RESUMING_READER, Redeliver, SubscriptionType,
+    ConsumerHandle, ConsumerSnapshot, InitialPosition, NewConsumer, RESUMING_READER, Redeliver, SUBSCRIBED_SINCE,
+    SubscriptionType,
 };
 use crate::mailbox::{ConsumerCommand, Reply};
 use crate::outbound::{Outgoing, ReconnectHint};
@@ -26,7 +27,7 @@ use crate::work_queue::Notice;
 impl Topic {
     pub(super) fn subscribe(
         &mut self,
-        request: Box<NewConsumer>,
+        mut request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
         ctx: &mut ShardContext<'_>,
     ) {
@@ -48,6 +49,10 @@ impl Topic {
                 return self.record_queue(cursor, request, reply, ctx);
             }
             return drop(reply.send(self.join(&name, *request, ctx)));
+        }
+        if subscribed_since_ms(&request).is_some() && self.consuming.subscriptions.contains_key(HOLDING_CURSOR) {
+            // A crash before the cursor is at that time must lose nothing.
+            (request.initial_position, request.start_rollback) = (InitialPosition::Earliest, Some(Duration::MAX));
         }
         let new = NewCursor {
             name: name.to_string(),
@@ -150,7 +155,7 @@ impl Topic {
         consumer.worker = worker_of(&request);
         consumer.epoch = request.consumer_epoch;
         consumer.peer = request.peer;
-        consumer.metadata = request.metadata;
+        consumer.metadata = request.metadata.into_iter().filter(|(key, _)| key != SUBSCRIBED_SINCE).collect();
         consumer.takes_any_schema = request.takes_any_schema;
         consumer.connected_since_ms = ctx.now.unix_ms;
         let now_ms = ctx.now.monotonic_ms;
@@ -195,6 +200,7 @@ impl Topic {
             subscription.pending_joins += 1;
         }
         let begin_ms = ctx.now.unix_ms.saturating_sub(u64::try_from(rollback.as_millis()).unwrap_or(u64::MAX));
+        let begin_ms = subscribed_since_ms(&request).unwrap_or(begin_ms);
         let token = self.token(PendingOperation::Find(TimeSearch::Join { request, reply }));
         self.ledger.find_published(begin_ms, Position::EARLIEST, token, ctx.effects);
     }
@@ -414,4 +420,8 @@ fn no_consumer(command: ConsumerCommand) {
         ConsumerCommand::Stats { reply } => drop(reply.send(Err(gone()))),
         ConsumerCommand::Close { reply } => answer(reply),
     }
+}
+
+fn subscribed_since_ms(request: &NewConsumer) -> Option<u64> {
+    request.metadata.get(SUBSCRIBED_SINCE)?.parse().ok()
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use broker::api::{
     Ack, AckRequest, BrokerError, BrokerErrorKind, Consumer, InitialPosition, KeySharedPolicy, NewConsumer, Outbox,
-    OutgoingMessage, PASSIVE_CONSUMER, Peer, Position, RESUMING_READER, Redeliver, SubscriptionType, TopicName,
+    OutgoingMessage, PASSIVE_CONSUMER, Peer, Position, RESUMING_READER, Redeliver, SUBSCRIBED_SINCE, SubscriptionType,
+    TopicName,
 };
 use runtime::TaskKind;
 use tokio::time::Instant;
@@ -234,7 +235,14 @@ fn start_opening(context: &Context, id: Incarnation, request: &NewConsumer, dead
 
 async fn open(context: &Context, request: &NewConsumer) -> Result<OpenedConsumer, BrokerError> {
     let initial_position = initial_position(context, request).await?;
-    let request = &NewConsumer { initial_position, ..request.clone() };
+    let mut decided = NewConsumer { initial_position, ..request.clone() };
+    if let InitialPosition::LatestUnlessCreated { from_ms, .. } = request.initial_position
+        && initial_position == InitialPosition::Latest
+        && request.durable
+    {
+        decided.metadata.insert(SUBSCRIBED_SINCE.to_owned(), from_ms.to_string());
+    }
+    let request = &decided;
     let opened = match context.session.subscribe(request.clone()).await {
         Err(error) if error.redirect_to.is_some() => {
             Opened::Remote(Box::new(RemoteConsumer::open(context, request).await?))
