@@ -50,6 +50,20 @@ def test_clients_behind_the_proxy_leave_a_frozen_broker(start_cluster, proxied, 
         flow.lap()
 
 
+def test_a_broker_that_is_killed_soon_after_a_freeze_loses_its_bundles(start_cluster):
+    running = start_cluster()
+    victim, other = running.broker(**PATIENT), running.broker(**PATIENT)
+    victim.announce("taken over|fenced|write failed|without storing its final state")
+    with freezing(victim.process):
+        until(lambda: other.get("/admin/v2/brokers") == [other.id], 120)
+    until(lambda: len(other.get("/admin/v2/brokers")) == 2, 120)
+    assert victim.call("PUT", NAMESPACE, {"bundles": {"numBundles": 1}})[0] == 204
+    assert victim.get(f"{LOOKUP}?authoritative=true")["brokerUrl"] == victim.url
+    assert other.get(LOOKUP)["brokerUrl"] == victim.url
+    victim.kill9()
+    until(lambda: other.get(LOOKUP)["brokerUrl"] == other.url, 120)
+
+
 def test_the_proxy_keeps_the_clients_of_a_java_broker_that_pauses(server, proxied):
     (listener, java), hulse = listen(), server.url.removeprefix("pulsar://")
     proxy = proxied(brokerServiceURL=f"pulsar://{java},{hulse}", brokerWebServiceURL=server.web)

@@ -23,8 +23,8 @@ pub(super) type Incarnation = u64;
 
 /// What this broker has concluded about another one. Times are durations since an origin that the caller chooses.
 ///
-/// Invariant: a process that has been challenged is challenged again only after it has accepted a connection, and for
-/// refusing only once in [`QUIET_TIME`]. A firewall therefore causes one challenge, and no cycle of takeovers.
+/// Invariant: except at its first refusal, a process is challenged again only after it has accepted a connection, and for
+/// refusing only once in [`QUIET_TIME`]. A firewall therefore causes no cycle of takeovers.
 #[derive(Default)]
 pub(super) struct Suspicion {
     /// The first and the latest time of an unbroken series of observations without a registration.
@@ -38,7 +38,7 @@ pub(super) struct Suspicion {
 struct Challenge {
     incarnation: Incarnation,
     /// The end of the [`QUIET_TIME`]. A challenge for silence begins none, because a process that hung is often killed.
-    quiet_until: Duration,
+    quiet_until: Option<Duration>,
     /// Whether the other broker has accepted a connection since.
     was_reached: bool,
 }
@@ -86,12 +86,15 @@ impl Suspicion {
             Observation::Silent => Step::Trust,
             Observation::Refused(Some(incarnation)) | Observation::Unresponsive(Some(incarnation)) => {
                 // Silence needs no quiet time: the heartbeats themselves become more patient after a wrong suspicion.
-                let is_due = |last: &Challenge| last.was_reached && (!self.is_refusing || now >= last.quiet_until);
+                let is_due = |last: &Challenge| match self.is_refusing {
+                    true => last.quiet_until.is_none_or(|until| last.was_reached && now >= until),
+                    false => last.was_reached,
+                };
                 if last_of(incarnation).is_none_or(is_due) { Step::Challenge(incarnation) } else { Step::Refuted }
             }
             Observation::Challenged(incarnation) => {
-                let earlier = last_of(incarnation).map_or(now, |last| last.quiet_until);
-                let quiet_until = if was_refusing { now + QUIET_TIME } else { earlier };
+                let earlier = last_of(incarnation).and_then(|last| last.quiet_until);
+                let quiet_until = if was_refusing { Some(now + QUIET_TIME) } else { earlier };
                 self.challenge = Some(Challenge { incarnation, quiet_until, was_reached: false });
                 self.absent = Some((now, now));
                 Step::Wait(POLL_INTERVAL)
@@ -162,6 +165,7 @@ mod tests {
     #[test]
     fn a_broker_that_hung_is_challenged_again_when_it_is_killed() {
         check("0A 1000_ 2000+ 3000a 3500-", "challenge gone trust challenge gone");
+        check("0A 100A 200a 300A 9000000a", "challenge refuted challenge refuted refuted");
         check("0a 100+ 200A 300+ 400a", "challenge trust challenge trust refuted");
     }
 
