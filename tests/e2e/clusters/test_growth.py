@@ -12,12 +12,14 @@ import tarfile
 import urllib.request
 
 import cluster
+import confluent_kafka
 import protocol_load
 import pulsar
 import pytest
 import runtimes_support
 from harness import E2E
 from hulse import BINARY, Server, until
+from kafka_support import SECONDS, client_options
 from nodes import AFTER_A_FAULT, refusal, running_nodes
 from runtimes_support import quiet_client
 
@@ -61,6 +63,10 @@ def receive(server, subscription, count, acknowledged=()):
         return [position(message.message_id()) for message in messages]
 
 
+def group(address):
+    return contextlib.closing(confluent_kafka.Consumer(client_options(address, group_id="g")))
+
+
 def destroy(nodes, node):
     nodes.announce(AFTER_A_FAULT)
     node.kill9()
@@ -77,6 +83,8 @@ def test_a_standalone_grows_to_three_nodes_and_loses_its_disk(tmp_path, store):
         with standalone(first) as server:
             ids = publish(server, 200)
             receive(server, "odd", 200, acknowledged=range(0, 200, 2))
+            with group(addresses[0]) as member:
+                member.commit(offsets=[confluent_kafka.TopicPartition("kept", 0, 7)], asynchronous=False)
             cleanup.enter_context(protocol_load.judged(streams))
             assert "in use" in refusal(nodes.command(*grow))
             server.stop()
@@ -87,6 +95,8 @@ def test_a_standalone_grows_to_three_nodes_and_loses_its_disk(tmp_path, store):
 
         first.start()
         assert first.get("/admin/v2/clusters/standalone")["brokerServiceUrl"] == first.url
+        with group(addresses[0]) as member:
+            assert member.committed([confluent_kafka.TopicPartition("kept", 0)], SECONDS)[0].offset == 7
         ids += publish(first, 10)
         assert ids == sorted(set(ids))
         protocol_load.wait_for_traffic(streams)

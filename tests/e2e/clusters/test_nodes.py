@@ -122,12 +122,8 @@ def test_a_ledger_that_a_restore_recovers_still_gains_its_replicas(tmp_path):
         nodes.server.stop()
         shutil.rmtree(nodes.server.folder)
         nodes.server.start()
-        with subprocess.Popen([*first.command(), "--without-metadata"], stdout=subprocess.PIPE) as bookie:
-            try:
-                assert bookie.stdout.readline()
-                metadata("restore", "--yes")
-            finally:
-                bookie.kill()
+        with first.without_metadata():
+            metadata("restore", "--yes")
         first.start()
         second, _ = nodes.start(2, **FEW_PARTITIONS)
         nodes.announce(AFTER_A_FAULT)

@@ -1,16 +1,21 @@
 """Data directories that were written once, with the first version of a format, and must open for ever."""
 
 import contextlib
+import subprocess
 import tarfile
 
+import amqp_support as amqp
 import pulsar
 import runtimes_support
-from confluent_kafka import TopicCollection, TopicPartition
+from confluent_kafka import Consumer, TopicCollection, TopicPartition
 from harness import E2E
-from hulse import until
-from kafka_support import SECONDS, consume, kafka, produce, result
+from hulse import BINARY, until
+from kafka_support import SECONDS, client_options, consume, kafka, produce, result
+from nodes import running_nodes
 
 assert kafka  # A fixture.
+
+FOR_EVER = {"defaultRetentionTimeInMinutes": -1, "defaultRetentionSizeInMB": -1}
 
 
 def unpack(name, directory):
@@ -48,3 +53,44 @@ def test_a_function_with_its_package_and_state(configured, tmp_path):
         results = client.subscribe("golden-out", "fresh", initial_position=pulsar.InitialPosition.Earliest)
         client.create_producer("golden-in").send(b"third")
         until(lambda: results.receive(120_000).data() == b"third 3", what="the third result")
+
+
+def test_priorities_chunks_a_migrated_topic_and_an_unused_subscription(kafka, tmp_path):
+    unpack("properties-1", tmp_path / "kafka0")
+    server = kafka(**FOR_EVER, **amqp.listening())
+    # The last three messages of this quorum queue are urgent.
+    with contextlib.closing(amqp.connect(server)) as connection:
+        assert b"".join(amqp.drain(connection.channel(), "q")) == b"23041"
+    # This record of Confluent's Avro serializer is stored in two chunks.
+    tool = [BINARY, "client", "--url", server.url, "consume", "t", "-s", "cli", "-p", "Earliest"]
+    shown = subprocess.check_output([*tool, "--schema-type", "auto_consume"], text=True, timeout=SECONDS)
+    assert '{"id":42,"item":"' + "x" * 150_000 + '"}' in shown
+    with contextlib.closing(runtimes_support.quiet_client(server)) as client:
+        assert client.subscribe("migrated", "s", pulsar.ConsumerType.Shared).receive(120_000).data() == b"old"
+    stored = server.get("/admin/v2/persistent/public/default/migrated/internal-info")
+    assert stored["properties"]["hulse.segment-1"] == "true"
+
+    def subscriptions():
+        return list(server.get("/admin/v2/scalable/public/default/x/stats")["subscriptions"])
+
+    # It has been unused for more than a minute. Without the stored time, it would outlast the wait.
+    assert subscriptions() == ["left"]
+    unpack("properties-1", tmp_path / "kafka1")
+    server = kafka(subscriptionExpirationTimeMinutes=1, scalableTopicAutoScaleIntervalSeconds=1)
+    until(lambda: subscriptions() == [], 55)
+
+
+def test_the_offsets_of_restored_topics(tmp_path, monkeypatch):
+    """A node, and a backup of its store after restores. Only the topic `old` was in the backup that brought it back."""
+    unpack("restored-1", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    with running_nodes(tmp_path) as nodes:
+        cookie = {"bookieId": "golden", "journalDirectory": "node0", "ledgerDirectories": "node0"}
+        offsets = {"offsetsTopicNumPartitions": 1, "offsetsRetentionMinutes": 100 * 365 * 24 * 60}
+        node = nodes.add("--kafka", **cookie, **offsets, **FOR_EVER)
+        with node.without_metadata():
+            restore = [BINARY, "metadata", "restore", "backup", "--yes", f"--bookie=golden={node.id}"]
+            subprocess.run([*restore, f"--metadata-store={nodes.server.store}"], check=True, timeout=300)
+        with contextlib.closing(Consumer(client_options(node.start().host.address, group_id="g"))) as consumer:
+            asked = [TopicPartition(topic, 0) for topic in ("partitioned", "old", "new")]
+            assert [one.offset for one in consumer.committed(asked, SECONDS)] == [1, 1, 1]

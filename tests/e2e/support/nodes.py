@@ -39,6 +39,16 @@ class Node(Server):
             until(self.healthy, 120, "the health check")
         return self
 
+    @contextlib.contextmanager
+    def without_metadata(self) -> Iterator[None]:
+        """Runs only the bookie, for a restore."""
+        with subprocess.Popen([*self.command(), "--without-metadata"], stdout=subprocess.PIPE) as bookie:
+            try:
+                assert bookie.stdout and bookie.stdout.readline()
+                yield
+            finally:
+                bookie.kill()
+
 
 class Nodes:
     """A metadata store, and the nodes that use it."""
