@@ -105,10 +105,11 @@ pub use self::outbound::{
 };
 pub use self::producing::{
     AccessMode, DroppedPublish, LEGACY_SEGMENT, MAX_BATCH_MESSAGES, NewProducer, Peer, ProducerCreated, ProducerHandle,
-    ProducerOutcome, Publish, SEQUENCE_PROBE, SHADOW_SOURCE, V5_MARK,
+    ProducerOutcome, Publish, RELAYED, SEQUENCE_PROBE, SHADOW_SOURCE, V5_MARK,
 };
 pub use self::shard::{ShardRuntime, run_shard, start_shard};
 pub use self::topic::is_reserved as is_reserved_cursor;
+pub use self::topic::stored_sequence_id;
 pub use self::topic::{
     BrokerUnacked, Env, InactiveTopicDeletion, ProducerNames, PublishLatencies, from_txn_position, is_reserved,
     to_txn_position,

@@ -20,6 +20,9 @@ pub const MAX_BATCH_MESSAGES: u32 = 1 << 20;
 /// A key in the metadata of a producer that only asks for its last sequence id. A terminated topic admits it too.
 pub const SEQUENCE_PROBE: &str = "hulse.sequence-probe";
 
+/// A key in the metadata of a producer that relays a classic client to a segment. A seal need not wait for its resends.
+pub const RELAYED: &str = "hulse.relayed";
+
 /// The metadata by which the V5 client marks its producers and consumers on classic topics.
 pub const V5_MARK: &str = "__pulsar.v5.managed";
 

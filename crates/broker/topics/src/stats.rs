@@ -79,7 +79,7 @@ pub struct TopicStats {
     pub subscriptions: BTreeMap<String, SubscriptionStats>,
     pub replication: BTreeMap<String, ReplicatorStats>,
     pub deduplication_status: String,
-    /// Whether a crash may have cost a segment's producers their receipts, and they have not resent yet. Only Hulse has it.
+    /// Whether a segment's producers may have lost receipts, and have not resent yet. Only Hulse has it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub awaits_resends: bool,
     #[serde(skip_serializing_if = "Option::is_none")]

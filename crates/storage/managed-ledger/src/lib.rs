@@ -47,6 +47,7 @@ pub mod audit;
 pub mod formats;
 #[doc(hidden)]
 pub mod fuzz;
+pub mod stored_backlog;
 pub mod stored_list;
 pub mod unknown;
 

@@ -21,7 +21,7 @@ use crate::serving::Broker;
 const CONCURRENT_CREATIONS: usize = 16;
 
 /// How often, and at which interval, a seal checks whether producers have resent their messages.
-const RESEND_CHECKS: u32 = 800;
+const RESEND_CHECKS: u32 = 1600;
 const RESEND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The statistics that tell a backlog.
@@ -82,14 +82,20 @@ impl Broker {
         }
     }
 
+    /// Reads from storage the last sequence id that a sealed segment has of a producer, or -1. It checks no permission.
+    pub async fn stored_sequence_id(&self, segment: &TopicName, producer: &str) -> Result<i64, BrokerError> {
+        let read = topics::stored_sequence_id(&self.inner().storage, &segment.managed_ledger_name(), producer).await;
+        read.map_err(|error| not_ready(format!("cannot read the sequence ids of {segment}: {}", error.message)))
+    }
+
     /// Deletes a segment's messages and subscriptions. It does not change the layout.
     pub async fn delete_segment(&self, segment: &TopicName, force: bool) -> Result<(), BrokerError> {
         let deleted = self.delete_topic(segment, force).await;
         self.unless_removed(segment, deleted).await.map(drop)
     }
 
-    /// Loads a segment, and gives its producers time to resend after a crash. The V5 client would send those messages to
-    /// the children under new sequence ids, where they do not look like duplicates.
+    /// Loads a segment, and gives its producers time to resend what has no receipt. The V5 client would send that to
+    /// the children under new sequence ids, where it does not look like duplicates.
     pub(super) async fn prepare_seal(&self, segment: &TopicName) -> Result<(), BrokerError> {
         for _ in 0..RESEND_CHECKS {
             let stats = self.unless_removed(segment, self.topic_stats_with(segment, COUNTS_ONLY).await).await?;

@@ -74,6 +74,7 @@ use crate::moves::MoveEnd;
 use crate::outbound::{OutboundBudget, Outboxes};
 
 pub(crate) use self::followers::compaction::{CompactedReader, CountedQuery, TrimmedBacklog};
+pub use self::followers::deduplication::stored_sequence_id;
 pub use self::followers::is_reserved;
 pub use self::followers::transactions::{from_txn_position, to_txn_position};
 pub use self::idleness::InactiveTopicDeletion;

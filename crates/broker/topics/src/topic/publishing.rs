@@ -263,9 +263,9 @@ impl Topic {
             pending: 0,
             state: ProducerState::Open,
         };
+        self.followers.deduplication.producer_joined(&producer, ctx.now.monotonic_ms);
         self.publishing.producers.insert(key, Box::new(producer));
         self.publishing.by_name.insert(name.clone(), key);
-        self.followers.deduplication.producer_joined(&name, ctx.now.monotonic_ms);
         // The producer may leave again before the next tick.
         self.maintenance.idleness.note_producer();
         self.send_limits(key, ctx);
@@ -508,7 +508,10 @@ impl Topic {
         match self.publishing.producers.get_mut(&key) {
             None => answer(reply),
             // The connection is gone, so no receipts are awaited and the name must be free immediately.
-            Some(_) if reply.is_none() => self.remove_producer(key, ctx),
+            Some(producer) if reply.is_none() => {
+                self.followers.deduplication.connection_lost(producer);
+                self.remove_producer(key, ctx);
+            }
             Some(producer) if producer.pending > 0 => producer.state = ProducerState::Closing(reply),
             Some(producer) => {
                 producer.state = ProducerState::Closing(reply);

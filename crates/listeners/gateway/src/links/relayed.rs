@@ -59,7 +59,7 @@ impl<T> Links<T> {
         Ok(ids.into_iter().zip(opened).map(adopt).collect())
     }
 
-    /// Asks a terminated topic for a producer's last sequence id. It is -1 if the topic is gone, or Pulsar owns it.
+    /// Asks a terminated topic for a producer's last sequence id. It is -1 if the topic is gone.
     pub(crate) fn last_sequence_id(
         &mut self,
         topic: TopicName,
@@ -69,13 +69,14 @@ impl<T> Links<T> {
         (probe.metadata, probe.initial_subscription) =
             ([SEQUENCE_PROBE, V5_MARK].map(|key| (key.to_owned(), String::new())).into(), None);
         let context = Context { relayed: Some(Arc::new(probe)), ..self.context.clone() };
-        let opening = open_now(context, Incarnation::first(self.new_id()), topic, name.to_owned());
+        let (broker, name) = (context.gateway.broker.clone(), name.to_owned());
+        let opening = open_now(context, Incarnation::first(self.new_id()), topic.clone(), name.clone());
         async move {
             match opening.await {
-                Err(error)
-                    if matches!(error.kind, BrokerErrorKind::TopicTerminated | BrokerErrorKind::TopicNotFound) =>
-                {
-                    Ok(-1)
+                Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Ok(-1),
+                // Pulsar owns the topic, and does not admit the probe.
+                Err(error) if error.kind == BrokerErrorKind::TopicTerminated => {
+                    Box::pin(broker.stored_sequence_id(&topic, &name)).await
                 }
                 opened => Ok(opened?.1.last_sequence_id),
             }

@@ -12,7 +12,7 @@ use broker::api::{
     AccessMode, BrokerError, BrokerErrorKind, Command, NewProducer, Outgoing, Position, Producer, ProducerCreated,
     Publish, PublishHeader, Session,
 };
-use broker::scalable::{HashRange, Layout, LayoutWatch, Segment, SegmentId};
+use broker::scalable::{HashRange, Layout, LayoutWatch, RELAYED, Segment, SegmentId};
 use futures_util::future::try_join_all;
 use runtime::{TaskKind, random};
 use tokio::sync::oneshot;
@@ -77,7 +77,7 @@ pub(super) async fn start(
     let relayed = Relayed {
         schema: request.schema.clone(),
         encrypted: request.encrypted,
-        metadata: request.metadata.clone(),
+        metadata: request.metadata.clone().into_iter().chain([(RELAYED.to_owned(), "true".to_owned())]).collect(),
         initial_subscription: request.initial_subscription.clone(),
     };
     let client = ClientEnd::new(gateway, &request.outbox);
@@ -97,6 +97,10 @@ pub(super) async fn start(
         paused_until: Instant::now(),
         failure: None,
     };
+    if relay.request.name.is_none() {
+        // No segment knows a new name.
+        relay.sealed.extend(relay.layout.segments.values().filter(|one| !one.is_active()).map(|one| (one.id, (None, -1))));
+    }
     let (last_sequence_id, schema_version) = relay.follow_layout().await?;
     let created = ProducerCreated {
         name: relay.name.clone(),

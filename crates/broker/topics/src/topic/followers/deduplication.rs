@@ -14,7 +14,7 @@ mod tests;
 
 use broker_types::BrokerError;
 use bytes::Bytes;
-use managed_ledger::{Effect, Entry, Position};
+use managed_ledger::{Context, Effect, Entry, Position, StorageError, stored_backlog};
 use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::message_metadata::MetadataPeek;
 
@@ -165,6 +165,17 @@ impl State {
             self.entries += 1;
         }
     }
+}
+
+/// Returns a producer's last sequence id in a terminated managed ledger that another broker may have open, or -1.
+pub async fn stored_sequence_id(context: &Context, name: &str, producer: &str) -> Result<i64, StorageError> {
+    let mut last = None;
+    let mut visit = |entry: &Entry| {
+        let own = |ids: &SequenceIds<'_>| (ids.producer == producer && !ids.is_continued).then_some(ids.last);
+        last = with_sequence_ids(entry.payload(), own).flatten().or(last);
+    };
+    let snapshot = stored_backlog::read(context, name, CURSOR, &mut visit).await?;
+    Ok(last.or(snapshot.iter().find(|one| one.name == producer).map(|one| one.value)).unwrap_or(-1))
 }
 
 /// Calls `what` with the entry's sequence ids. Returns `None` if the entry cannot be a duplicate: it has no readable

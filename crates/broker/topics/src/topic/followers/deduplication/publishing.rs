@@ -6,7 +6,7 @@ use managed_ledger::Position;
 use super::sequences::{MAX_NAME_BYTES, SequenceIds, Verdict};
 use super::{Deduplication, Step, remainder, with_sequence_ids};
 use crate::outbound::Outgoing;
-use crate::producing::{NewProducer, Publish};
+use crate::producing::{NewProducer, Publish, RELAYED};
 use crate::topic::ShardContext;
 use crate::topic::followers::{FollowedTopic, Request};
 use crate::topic::publishing::{Producer, Publishing};
@@ -96,7 +96,7 @@ impl Deduplication {
         self.state.as_ref().map_or(-1, |state| state.sequences.last(producer))
     }
 
-    /// Whether a producer may still resend messages that were stored before a crash.
+    /// Whether a producer may still resend messages that were stored before it lost its connection.
     pub(in crate::topic) fn awaits_resends(&self, publishing: &Publishing, now_ms: u64) -> bool {
         let is_connected = |name: &str| publishing.by_name.contains_key(name);
         self.state.as_ref().is_some_and(|state| {
@@ -104,9 +104,19 @@ impl Deduplication {
         })
     }
 
-    pub(in crate::topic) fn producer_joined(&mut self, producer: &str, now_ms: u64) {
+    pub(in crate::topic) fn producer_joined(&mut self, producer: &Producer, now_ms: u64) {
         if let Some(state) = &mut self.state {
-            state.sequences.producer_connected(producer, now_ms);
+            state.sequences.producer_connected(&producer.name, now_ms);
+            if producer.metadata.contains_key(RELAYED) {
+                state.sequences.set_may_resend(&producer.name, false);
+            }
+        }
+    }
+
+    /// Notes that a producer's connection has ended, perhaps with receipts on their way.
+    pub(in crate::topic) fn connection_lost(&mut self, producer: &Producer) {
+        if let Some(state) = &mut self.state {
+            state.sequences.set_may_resend(&producer.name, !producer.metadata.contains_key(RELAYED));
         }
     }
 

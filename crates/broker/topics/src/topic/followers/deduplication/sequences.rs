@@ -21,14 +21,12 @@ const MAX_SNAPSHOT_BYTES: usize = 768 << 10;
 /// The maximum bytes per producer in a snapshot, in addition to its name.
 const SNAPSHOT_OVERHEAD_BYTES: usize = 24;
 
-/// How long a producer is expected to return after a crash. By default, its sends have timed out by then.
-const RETURN_TIME_MS: u64 = 30_000;
+/// How long a producer is expected to return after it has lost its connection. The client tries at least once a minute,
+/// whatever its send timeout is.
+const RETURN_TIME_MS: u64 = 70_000;
 
 /// How long a silent producer is expected to resend once it has returned.
 const RESEND_TIME_MS: u64 = 10_000;
-
-/// [`ProducerSequence::sent`] of a producer that has sent nothing new since its messages were replayed.
-const REPLAYED: i64 = i64::MIN;
 
 /// The producer and sequence ids of an entry. They are read the same way on publish and on replay after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +92,8 @@ struct ProducerSequence {
     in_flight: usize,
     /// When the producer last published or disconnected, in monotonic milliseconds.
     used_ms: u64,
+    /// Receipts may have been lost, and the producer has sent nothing new since.
+    may_resend: bool,
 }
 
 /// An entry whose outcome is not known yet, with the sequence id of its last message.
@@ -122,7 +122,7 @@ impl Sequences {
         }
         let known = self.producer_state(message.producer);
         known.used_ms = now_ms;
-        known.sent = REPLAYED;
+        known.may_resend = true;
         if !message.is_continued {
             // Do not take the maximum: a producer that was forgotten may have restarted its sequence.
             known.stored = Some(message.last);
@@ -152,6 +152,7 @@ impl Sequences {
         let known = self.producer_state(producer);
         known.sent = if known.in_flight > 0 { known.sent.max(last) } else { last };
         known.in_flight += 1;
+        known.may_resend = false;
         let producer = known.name.clone();
         self.in_flight.push_back(InFlight { token, producer, last });
     }
@@ -186,14 +187,20 @@ impl Sequences {
 
     pub(super) fn awaits_resends(&self, now_ms: u64, is_connected: impl Fn(&str) -> bool) -> bool {
         let patience_ms = |name: &str| if is_connected(name) { RESEND_TIME_MS } else { RETURN_TIME_MS };
-        self.producers.values().any(|known| known.sent == REPLAYED && now_ms < known.used_ms + patience_ms(&known.name))
+        self.producers.values().any(|known| known.may_resend && now_ms < known.used_ms + patience_ms(&known.name))
+    }
+
+    pub(super) fn set_may_resend(&mut self, producer: &str, may_resend: bool) {
+        if let Some(known) = self.producers.get_mut(producer) {
+            known.may_resend = may_resend;
+        }
     }
 
     /// Starts the time in which a producer resends, if it is still expected.
     pub(super) fn producer_connected(&mut self, producer: &str, now_ms: u64) {
-        match self.producers.get_mut(producer).filter(|known| known.sent == REPLAYED) {
+        match self.producers.get_mut(producer).filter(|known| known.may_resend) {
             Some(known) if now_ms < known.used_ms + RETURN_TIME_MS => known.used_ms = now_ms,
-            Some(known) => known.sent = 0,
+            Some(known) => known.may_resend = false,
             None => {}
         }
     }
@@ -259,6 +266,6 @@ impl Sequences {
 
 impl ProducerSequence {
     fn new(name: Arc<str>, stored: Option<i64>, used_ms: u64) -> Self {
-        Self { name, stored, sent: 0, in_flight: 0, used_ms }
+        Self { name, stored, sent: 0, in_flight: 0, used_ms, may_resend: false }
     }
 }

@@ -118,9 +118,9 @@ fn a_producer_continues_after_its_last_message() {
 }
 
 #[test]
-fn a_producer_is_expected_after_a_crash_until_its_sends_time_out() {
+fn a_producer_is_expected_after_a_crash_for_its_longest_back_off() {
     // When it connects, and until when its resends are awaited.
-    for (connects_ms, until_ms) in [(None, 30_000), (Some(1000), 11_000), (Some(29_000), 39_000)] {
+    for (connects_ms, until_ms) in [(None, 70_000), (Some(1000), 11_000), (Some(69_000), 79_000)] {
         let mut sequences = Sequences::default();
         sequences.replay(&single("a", 0), 0);
         connects_ms.into_iter().for_each(|ms| sequences.producer_connected("a", ms));
