@@ -52,7 +52,7 @@ pub use policies::{
     TenantInfo, TopicPolicies,
 };
 pub use pulsar_proto::{Domain, NamespaceName, TopicName};
-pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader};
+pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, source_property};
 pub use schemas::{Translator, subjects};
 pub use tenancy::{BookieInfo, BookieRacks};
 pub use tenant_budget::{Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget};

@@ -15,7 +15,7 @@ use pulsar_proto::proto::MessageIdData;
 use pulsar_proto::transaction::{Role, TxnId, in_transaction, role_of};
 use pulsar_proto::{PayloadBlock, TopicName};
 use rate_limit::Limit;
-use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, shadow};
+use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, shadow, source_property};
 use runtime::clock::since_start;
 use topics::{
     AccessMode, DroppedPublish, Mailbox, NewProducer, Outbox, Peer, ProducerCreated, ProducerHandle, Publish, unpinned,
@@ -194,7 +194,7 @@ impl Producer {
         }
         if metadata.replicated_from.is_some()
             && !self.is_replicator
-            && ReplicationHeader::of(&block).is_some_and(|header| header.source.is_some())
+            && (ReplicationHeader::of(&block).is_some_and(|header| header.source.is_some()) || source_property::original(&block).is_some())
         {
             // Deduplication would take the real copies for duplicates.
             return Err(PublishRefusal::SourcePosition);

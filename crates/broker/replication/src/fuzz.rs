@@ -34,7 +34,9 @@ pub fn replication_markers(input: &[u8]) {
 
 /// The input is a message's metadata. Its copy is a valid frame with a valid checksum and the right source position.
 pub fn replicated_metadata(input: &[u8]) {
-    let entry = Entry::new(Position::new(1, 0), PayloadBlock::build_encoded(input, b"payload").into_bytes());
+    let block = PayloadBlock::build_encoded(input, b"payload");
+    let _ = (crate::source_property::original(&block), crate::source_property::receipt_ids(&block, 0));
+    let entry = Entry::new(Position::new(1, 0), block.into_bytes());
     let route = Route { local: "a".to_owned(), remote: "b".to_owned(), epoch: Some(7) };
     let mut replicator = Replicator::new(route, Window { entries: 1, bytes: 1 }, Position::EARLIEST);
     let mut out = Vec::new();

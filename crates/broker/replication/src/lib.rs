@@ -35,6 +35,7 @@ mod ranges;
 mod replicator;
 pub mod shadow;
 mod snapshots;
+pub mod source_property;
 mod subscriptions;
 
 pub use self::copy::{COPY_OVERHEAD_BYTES, Header, SourcePosition};

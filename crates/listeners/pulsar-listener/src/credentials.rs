@@ -121,6 +121,7 @@ impl Connection {
         let version = connect.client_version.clone();
         Peer {
             renews_credentials: flags.supports_auth_refresh() && !is_asserted_by_proxy,
+            sends_source_positions: flags.supports_repl_dedup_by_lid_and_eid(),
             ..Peer::new(connect.protocol_version(), version, flags.supports_partial_producer())
         }
     }

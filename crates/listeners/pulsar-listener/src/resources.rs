@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use broker::api::{
     BrokerError, Consumer, Grant, Lookup, Producer, ProducerCreated, TopicListChange, TopicWatcher, Translator,
-    ValidPublish, WatcherEnd,
+    ValidPublish, WatcherEnd, source_property,
 };
-use pulsar_proto::Command;
+use pulsar_proto::{Command, PayloadBlock};
 use pulsar_proto::proto::ServerError;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
@@ -53,6 +53,10 @@ impl OpenProducer {
     pub(super) fn send(&mut self, publish: ValidPublish) {
         // A frame is limited to far less than 4 GiB.
         self.in_flight.push((PUBLISH_OVERHEAD + publish.payload.len()) as u32);
+        if let Some(receipts) = &mut self.in_flight.source_receipts {
+            let block = PayloadBlock::parse(publish.payload.clone()).ok();
+            receipts.0.push_back(block.and_then(|block| source_property::receipt_ids(&block, publish.sequence_id)));
+        }
         // The connection's `PublishPause` has charged the rate limits.
         self.handle.send_uncharged(publish);
     }
@@ -73,7 +77,12 @@ pub(super) struct InFlight {
     is_non_persistent: bool,
     sizes: VecDeque<u32>,
     bytes: usize,
+    source_receipts: Option<Box<SourceReceipts>>,
 }
+
+/// For each unanswered publish of a replicator that sends source positions, the two ids that its receipt gets.
+#[derive(Default)]
+struct SourceReceipts(VecDeque<Option<(u64, u64)>>);
 
 /// The state of one consumer id on the connection.
 pub(super) enum ConsumerSlot {
@@ -94,6 +103,8 @@ pub(super) struct Producers {
     attempts: u64,
     /// Number of unanswered publishes to non-persistent topics.
     pub(super) non_persistent: usize,
+    /// Whether any producer has had [`SourceReceipts`].
+    has_source_receipts: bool,
 }
 
 /// The consumers of a connection, keyed by consumer id.
@@ -205,6 +216,9 @@ impl InFlight {
     fn pop(&mut self) -> Option<usize> {
         let bytes = self.sizes.pop_front()? as usize;
         self.bytes -= bytes;
+        if let Some(receipts) = &mut self.source_receipts {
+            receipts.0.pop_front();
+        }
         if self.sizes.is_empty() && self.sizes.capacity() > RETAINED_SIZES_CAPACITY {
             self.sizes = VecDeque::new();
         }
@@ -230,6 +244,19 @@ impl Producers {
 
     fn is_opening(&self, producer_id: u64, attempt: Attempt) -> bool {
         matches!(self.slots.get(&producer_id), Some(ProducerSlot::Opening { attempt: current, .. }) if *current == attempt)
+    }
+
+    /// Returns what replaces the sequence ids in a producer's next receipt.
+    pub(super) fn source_receipt(&self, producer_id: u64) -> Option<(u64, u64)> {
+        if !self.has_source_receipts {
+            return None;
+        }
+        let in_flight = match self.slots.get(&producer_id)? {
+            ProducerSlot::Open(open) => &open.in_flight,
+            ProducerSlot::Closing(closing) => &closing.in_flight,
+            ProducerSlot::Opening { .. } => return None,
+        };
+        *in_flight.source_receipts.as_ref()?.0.front()?
     }
 
     pub(super) fn was_closed_recently(&self, producer_id: u64) -> bool {
@@ -362,7 +389,10 @@ impl Connection {
                 match (is_current, result) {
                     (true, Ok((handle, created))) => {
                         self.answer(replies::producer_success(request_id, &created));
-                        let in_flight = InFlight::new(&created);
+                        let mut in_flight = InFlight::new(&created);
+                        if created.is_replicator && !created.is_non_persistent && self.sends_source_positions() {
+                            (in_flight.source_receipts, self.producers.has_source_receipts) = (Some(Box::default()), true);
+                        }
                         let open = OpenProducer { handle, created, has_refused: false, in_flight };
                         self.producers.slots.insert(producer_id, ProducerSlot::Open(open));
                     }

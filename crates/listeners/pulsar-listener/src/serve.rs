@@ -75,6 +75,7 @@ impl Connection {
             feature_flags: Some(proto::FeatureFlags {
                 supports_topic_watchers: Some(self.shared.broker.config().max_topics_pattern_chars.is_some()),
                 supports_get_partitioned_metadata_without_auto_creation: Some(true),
+                supports_repl_dedup_by_lid_and_eid: Some(peer.sends_source_positions),
                 supports_topic_watcher_reconcile: Some(true),
                 supports_scalable_topics: Some(true),
                 supports_tc_metadata_discovery: Some(true),

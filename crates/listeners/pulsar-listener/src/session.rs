@@ -24,6 +24,8 @@ pub(super) struct Peer {
     pub(super) supports_partial_producer: bool,
     /// Whether the client can be asked to refresh its credentials when they expire.
     pub(super) renews_credentials: bool,
+    /// Whether the client's replicators send source positions, and expect them in receipts.
+    pub(super) sends_source_positions: bool,
 }
 
 impl Peer {
@@ -34,6 +36,7 @@ impl Peer {
             client_version,
             supports_partial_producer,
             renews_credentials: false,
+            sends_source_positions: false,
         }
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use broker::api::{
     Access, AccessMode, DroppedPublish, NewProducer, Producer, PublishHeader, PublishRefusal, REST_PRODUCER,
-    ValidPublish,
+    ValidPublish, source_property,
 };
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::proto::{self, ServerError};
@@ -123,7 +123,7 @@ impl Connection {
             AccessMode::Shared | AccessMode::Exclusive | AccessMode::ExclusiveWithFencing => (None, None),
         };
         let has_transactions = request.txn_enabled();
-        let new = NewProducer {
+        let mut new = NewProducer {
             topic,
             producer_id,
             epoch: request.epoch(),
@@ -140,6 +140,9 @@ impl Connection {
             peer: self.peer.clone(),
             outbox: Arc::clone(self.outbox()),
         };
+        if new.is_replicator() && self.sends_source_positions() {
+            new.metadata.insert(source_property::PRODUCER_MARK.to_owned(), String::new());
+        }
         let (attempt, cancelled) = self.producers.begin(producer_id);
         if let Some(queued_notice) = queued_notice {
             self.start(async move {
@@ -170,6 +173,10 @@ impl Connection {
             }
         });
         Ok(())
+    }
+
+    pub(crate) fn sends_source_positions(&self) -> bool {
+        self.session.peer().is_some_and(|peer| peer.sends_source_positions)
     }
 
     pub(super) fn close_producer(&mut self, close: proto::CommandCloseProducer) {

@@ -181,11 +181,17 @@ pub async fn stored_sequence_id(context: &Context, name: &str, producer: &str) -
 /// Calls `what` with the entry's sequence ids. Returns `None` if the entry cannot be a duplicate: it has no readable
 /// ids, was published over REST, or has an idempotent producer.
 fn with_sequence_ids<T>(payload: Bytes, what: impl FnOnce(&SequenceIds<'_>) -> T) -> Option<T> {
+    with_ids_from(payload, || true, what)
+}
+
+/// Like [`with_sequence_ids`]. `sets_property` tells whether the sender sets Pulsar's property with the source position.
+/// If it does not, the property is left over from another topic.
+fn with_ids_from<T>(payload: Bytes, sets_property: impl FnOnce() -> bool, what: impl FnOnce(&SequenceIds<'_>) -> T) -> Option<T> {
     let block = PayloadBlock::parse(payload).ok()?;
     let metadata = MetadataPeek::parse(block.metadata().ok()?).ok()?;
-    // A copy from a Hulse cluster is recognized by the position of its original, whatever its producer did.
+    // A copy is recognized by the position of its original, whatever its producer did.
     if metadata.replicated_from.is_some()
-        && let Some((cluster, source)) = replication::Header::of(&block).and_then(|header| header.original())
+        && let Some((cluster, source)) = replication::Header::of(&block).and_then(|header| header.original()).or_else(|| replication::source_property::original(&block).filter(|_| sets_property()))
     {
         let (name, entry) = (source.sequence_name(cluster), source.position.entry.0);
         return Some(what(&SequenceIds { producer: &name, first: entry, last: entry, is_continued: false }));

@@ -4,7 +4,7 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::Position;
 
 use super::sequences::{MAX_NAME_BYTES, SequenceIds, Verdict};
-use super::{Deduplication, Step, remainder, with_sequence_ids};
+use super::{Deduplication, Step, remainder, with_ids_from};
 use crate::outbound::Outgoing;
 use crate::producing::{NewProducer, Publish, RELAYED};
 use crate::topic::ShardContext;
@@ -37,7 +37,8 @@ impl Deduplication {
             state.sequences.classify(&message, token, ctx.now.monotonic_ms)
         };
         let (producer_id, sequence_id) = (producer.producer_id, publish.sequence_id);
-        match with_sequence_ids(publish.payload.clone(), judge)? {
+        let sets_property = || producer.metadata.contains_key(replication::source_property::PRODUCER_MARK);
+        match with_ids_from(publish.payload.clone(), sets_property, judge)? {
             Verdict::New => None,
             Verdict::NewAfter(stored) => {
                 // If the batch cannot be split, duplicating some messages is better than losing the others.
