@@ -185,7 +185,7 @@ enum Mode {
 #[serde(rename_all = "camelCase")]
 struct TopicsQuery {
     #[serde(default)]
-    mode: Mode,
+    mode: Option<Mode>,
     #[serde(default, deserialize_with = "flag")]
     include_system_topic: Option<bool>,
 }
@@ -195,12 +195,17 @@ async fn topics(
     Path((tenant, namespace)): Names,
     QueryParams(query): QueryParams<TopicsQuery>,
 ) -> Answer {
-    let mode = match query.mode {
+    // Admin clients that give a mode also say whether they want system topics.
+    let is_for_pattern = query.mode.is_some() && query.include_system_topic.is_none();
+    let mode = match query.mode.unwrap_or_default() {
         Mode::Persistent => TopicsMode::Persistent,
         Mode::NonPersistent => TopicsMode::NonPersistent,
         Mode::All => TopicsMode::All,
     };
     let name = path::namespace(&tenant, &namespace)?;
+    if is_for_pattern && admin.broker.namespace(&name).await?.is_some() {
+        return reply::json(admin.broker.matching_topics(&name, mode, None).await?);
+    }
     let topics = admin.broker.topics(&name, mode, query.include_system_topic.unwrap_or(false)).await;
     reply::json(topics.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?)
 }

@@ -134,9 +134,10 @@ impl Gateway {
     ///
     /// # Errors
     /// `TopicNotFound` if the topic does not exist, unless `create` is set and it may be created automatically.
+    /// `NotAllowed` for a scalable topic.
     pub async fn partitions(&self, topic: &TopicName, create: bool) -> Result<Vec<TopicName>, BrokerError> {
         match self.broker.partitions(topic, create).await? {
-            0 => Ok(vec![topic.clone()]),
+            0 => self.broker.check_has_classic_log(topic).await.map(|()| vec![topic.clone()]),
             count => self.broker.partition_names(topic, count),
         }
     }

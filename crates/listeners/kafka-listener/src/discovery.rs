@@ -169,9 +169,19 @@ async fn describe_topic(cx: &Cx, request: &MetadataRequest, wanted: &MetadataReq
 async fn find_or_create(cx: &Cx, name: &str, may_create: bool) -> Result<Arc<Topic>, Refusal> {
     let name = cx.visible_topic_name(name, DESCRIBE).await?;
     let missing = match cx.shared.current_topic(&name).await {
-        Err(missing) if missing.code == Code::UnknownTopicOrPartition && may_create => missing,
+        Err(missing) if missing.code == Code::UnknownTopicOrPartition => missing,
         found => return found,
     };
+    if let Err(error) = cx.broker().check_has_classic_log(&name).await
+        && error.kind == broker::BrokerErrorKind::NotAllowed
+    {
+        // The response has no field for the reason. After other codes, clients would wait for the topic to appear.
+        tracing::info!(reason = error.message, "a topic is refused to a Kafka client");
+        return Err(Refusal::new(Code::InvalidTopicException, error.message));
+    }
+    if !may_create {
+        return Err(missing);
+    }
     let (partitions, is_allowed) = cx.broker().default_partitions(&name).await?;
     if !is_allowed || names::check_creatable(&name).is_err() {
         return Err(missing);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use broker_types::BrokerError;
+use broker_types::{BrokerError, BrokerErrorKind};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use scalable::Layout;
 
@@ -13,6 +13,16 @@ impl Broker {
     /// Whether this is the name of a migrated topic whose old messages or partitions are still there.
     pub async fn is_migrated(&self, topic: &TopicName) -> bool {
         self.layout_behind(topic).await.is_some_and(|layout| layout.has_classic_parts())
+    }
+
+    /// Fails with `NotAllowed` for the name of a scalable topic, which other protocols than Pulsar's cannot use. They
+    /// can still read what a migrated topic had before.
+    pub async fn check_has_classic_log(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        if self.is_classic_name(topic).await && !Box::pin(self.has_classic_topic(topic)).await? {
+            let message = format!("{topic} is a scalable topic: use a Pulsar client, or another name");
+            return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
+        }
+        Ok(())
     }
 
     /// Whether this broker serves a classic name that it does not own, because the owner may be a Java broker.
