@@ -127,6 +127,8 @@ pub fn broker_config(keys: &ServingKeys, budget: &Budget) -> BrokerConfig {
         rates: rates(keys),
         stats_window: Duration::from_secs(u64::from(keys.stats_update_frequency_in_secs.0)),
         expose_publisher_stats: keys.expose_publisher_stats,
+        expose_backlog_ages: keys.expose_backlog_ages,
+        strict_subscription_names: keys.strict_subscription_names,
         authorization: super::authorization::authorization(keys),
         topic_policies: keys.topic_level_policies_enabled,
         max_message_bytes: keys.max_message_size.0 as usize,

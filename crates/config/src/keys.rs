@@ -337,6 +337,8 @@ keys! {
     "exposeCustomTopicMetricLabelsEnabled" expose_property_labels: bool = "false", "", "Add the topic properties of allowedTopicPropertyKeysForMetrics to a topic's metrics as labels.";
     "allowedTopicPropertyKeysForMetrics" property_labels: super::Names = "", "names", "Comma-separated topic properties that become labels, unless the namespace has a list of its own.";
     "allowAclChangesOnNonExistentTopics" grants_on_missing_topics: bool = "false", "", "Allow permissions to be granted on topics that do not exist yet.";
+    "strictlyVerifySubscriptionName" strict_subscription_names: bool = "false", "", "Allow only letters, digits and _-=:. in the names of subscriptions that Pulsar clients and REST create.";
+    "exposeSubscriptionBacklogAgeInPrometheus" expose_backlog_ages: bool = "false", "", "At each backlog quota check, find the age of each subscription's backlog for its statistics and for pulsar_subscription_storage_backlog_age_seconds.";
     "exposePublisherStats" expose_publisher_stats: bool = "true", "", "Include a topic's producers in its statistics.";
     "topicLevelPoliciesEnabled" topic_level_policies_enabled: bool = "true", "", "Allow topics to have their own policies in addition to those of their namespace.";
     "schemaCompatibilityStrategy" schema_compatibility_strategy: SchemaStrategy = "FULL", "", "Compatibility strategy that a new schema version must satisfy, unless the namespace sets its own.";

@@ -9,6 +9,7 @@ use broker::balancing::{
     SheddingStrategy, SplitAlgorithm, UsageGap,
 };
 
+use super::cluster_keys::Names;
 use super::table::{AtLeastOne, Parse, keys};
 use super::{ConfigError, DYNAMIC_KEYS, Source, Values};
 
@@ -142,6 +143,7 @@ keys! {
     "loadBalancerLoadSheddingStrategy" shedding: SheddingStrategy = "ThresholdShedder", "", "How bundles are chosen to leave a broker: ThresholdShedder, OverloadShedder, UniformLoadShedder or AvgShedder. Pulsar's full class names work too.";
     "loadBalancerSheddingIntervalMinutes" shedding_interval: Minutes = "1", "min", "Pause between two rounds in which the leader moves and splits bundles. With 0, a round follows every load sample.";
     "loadBalancerSheddingGracePeriodMinutes" grace_period: Minutes = "30", "min", "Time for which the leader does not move a bundle again. Shedding by traffic waits only a sixth of it if no other move helps.";
+    "loadBalancerSheddingExcludedNamespaces" excluded_namespaces: Names = "", "", "Comma-separated namespaces whose bundles are not moved for their load.";
     "namespaceBundleUnloadingTimeoutMs" timeout_ms: AtLeastOne = "60000", "ms", "Time that the leader waits for one move or split.";
     "maxUnloadBundleNumPerShedding" max_moves: i64 = "-1", "bundles", "Maximum number of moves in one round. -1 or 0 means five for each broker of the cluster.";
     "loadBalancerTrafficShedderPercentage" traffic_threshold: OrOff = "15", "%", "Distance from the average traffic at which a broker gives up or gets bundles, when the shedding strategy moves none. 0 disables shedding by traffic. Pulsar does not have this key.";
@@ -209,6 +211,7 @@ impl LoadBalancerKeys {
                 strategy: self.shedding,
                 interval: self.shedding_interval.0,
                 grace_period: self.grace_period.0,
+                excluded_namespaces: self.excluded_namespaces.0.clone(),
                 timeout: millis(self.timeout_ms),
                 max_moves: usize::try_from(self.max_moves).ok().filter(|moves| *moves > 0),
                 usage_threshold: percent(self.usage_threshold),

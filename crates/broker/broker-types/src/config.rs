@@ -310,6 +310,10 @@ pub struct BrokerConfig {
     pub stats_window: Duration,
     /// `exposePublisherStats`
     pub expose_publisher_stats: bool,
+    /// `exposeSubscriptionBacklogAgeInPrometheus`
+    pub expose_backlog_ages: bool,
+    /// `strictlyVerifySubscriptionName`
+    pub strict_subscription_names: bool,
     /// `authorizationEnabled` and the related settings; `None`: every request is authorized.
     pub authorization: Option<Authorization>,
 }
@@ -447,6 +451,8 @@ impl Default for BrokerConfig {
             rates: RatesConfig::default(),
             stats_window: Duration::from_secs(60),
             expose_publisher_stats: true,
+            expose_backlog_ages: false,
+            strict_subscription_names: false,
             authorization: None,
         }
     }

@@ -112,6 +112,8 @@ pub struct LoadShedding {
     pub interval: Duration,
     /// `loadBalancerSheddingGracePeriodMinutes`
     pub grace_period: Duration,
+    /// `loadBalancerSheddingExcludedNamespaces`
+    pub excluded_namespaces: Vec<String>,
     /// `namespaceBundleUnloadingTimeoutMs`
     pub timeout: Duration,
     /// `maxUnloadBundleNumPerShedding`
@@ -197,6 +199,7 @@ impl Default for LoadBalancing {
                 strategy: SheddingStrategy::Threshold,
                 interval: minutes(1),
                 grace_period: minutes(30),
+                excluded_namespaces: Vec::new(),
                 timeout: minutes(1),
                 max_moves: None,
                 usage_threshold: 0.1,

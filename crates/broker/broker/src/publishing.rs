@@ -194,7 +194,8 @@ impl Producer {
         }
         if metadata.replicated_from.is_some()
             && !self.is_replicator
-            && (ReplicationHeader::of(&block).is_some_and(|header| header.source.is_some()) || source_property::original(&block).is_some())
+            && (ReplicationHeader::of(&block).is_some_and(|header| header.source.is_some())
+                || source_property::original(&block).is_some())
         {
             // Deduplication would take the real copies for duplicates.
             return Err(PublishRefusal::SourcePosition);

@@ -71,12 +71,19 @@ impl TopicRouter {
         let command = Command::Open { topic: topic.clone(), grant, request: request(reply) };
         self.shards.of(topic).post(command);
         let error = match answer.await.unwrap_or_else(|_| Err(BrokerError::stopping())) {
-            Err(error) if error.kind == BrokerErrorKind::TopicNotFound => error,
+            Err(error) if matches!(error.kind, BrokerErrorKind::TopicNotFound | BrokerErrorKind::TopicTerminated) => {
+                error
+            }
             answer => return answer,
         };
         if matches!(Box::pin(self.catalog.is_taken_by_scalable(topic)).await, Ok(true)) {
-            let message =
-                format!("{topic} names a scalable topic: use a Pulsar client or `hulse admin scalable-topics`");
+            let message = match error.kind {
+                // The V5 client looks for Pulsar's words.
+                BrokerErrorKind::TopicTerminated => {
+                    format!("{}: it is now a scalable topic, for Pulsar clients", error.message)
+                }
+                _ => format!("{topic} names a scalable topic: use a Pulsar client or `hulse admin scalable-topics`"),
+            };
             return Err(BrokerError::new(error.kind, message));
         }
         Err(error)

@@ -50,6 +50,23 @@ impl Broker {
         self.inner().router.ask_subscription(topic, subscription, request).await
     }
 
+    /// Fails with `InvalidArgument` if `strictlyVerifySubscriptionName` rules out a new durable subscription.
+    pub async fn check_subscription_name(&self, topic: &TopicName, name: &str) -> Result<(), BrokerError> {
+        if !self.config().strict_subscription_names
+            || name.chars().all(|one| one.is_ascii_alphanumeric() || "_-=:.".contains(one))
+        {
+            return Ok(());
+        }
+        let oldest_segment =
+            self.layout(topic).await?.and_then(|layout| Some(layout.segments.values().next()?.topic(topic)));
+        let existing = self.inner().tenancy.cursor_names(oldest_segment.as_ref().unwrap_or(topic)).await?;
+        if existing.iter().any(|one| one == name) {
+            return Ok(());
+        }
+        let message = format!("with strictlyVerifySubscriptionName, `{name}` may have only letters, digits and _-=:.");
+        Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message))
+    }
+
     /// Lists the subscription names, sorted. For a partitioned topic this is the union over its partitions.
     pub async fn subscriptions(&self, topic: &TopicName) -> Result<Vec<String>, BrokerError> {
         self.inner().router.subscriptions(topic).await

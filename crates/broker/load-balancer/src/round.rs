@@ -102,7 +102,9 @@ impl<'a> Round<'a> {
                 rules: rules.get(namespace_of(name)),
                 stats,
                 short_term: state.short_term.or(&stats),
-                is_movable: is_settled && now >= state.movable_at,
+                is_movable: is_settled
+                    && now >= state.movable_at
+                    && !config.shedding.excluded_namespaces.iter().any(|one| one == namespace_of(name)),
                 grace: state.grace_until.saturating_sub(now),
                 is_splittable: is_settled && stats.topics >= 2,
                 is_being_split: now < state.splittable_at,

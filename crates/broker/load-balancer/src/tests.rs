@@ -281,6 +281,13 @@ fn a_moved_bundle_stays_for_the_grace_period_unless_nothing_else_helps() {
 }
 
 #[test]
+fn an_excluded_namespace_is_not_shed() {
+    let (mut config, mut balancer) = (LoadBalancing::default(), cluster("x=400 y=400|"));
+    config.shedding.excluded_namespaces = vec!["t/x".to_owned()];
+    assert_eq!([0, 1].map(|minute| round(&mut balancer, &config, minute)), ["", "y>b"]);
+}
+
+#[test]
 fn after_a_failed_move_another_destination_is_tried() {
     let (config, mut balancer) = (LoadBalancing::default(), cluster("x=300 y=300 z=300||"));
     assert_eq!([0, 1].map(|minute| round(&mut balancer, &config, minute)), ["", "x>b y>c"]);

@@ -28,7 +28,8 @@ pub fn original(block: &PayloadBlock) -> Option<(&str, SourcePosition)> {
 /// Returns the sequence id and the highest sequence id for the receipt of a copy, a marker or an announcement.
 pub fn receipt_ids(block: &PayloadBlock, sequence_id: u64) -> Option<(u64, u64)> {
     let header = Header::of(block)?;
-    let markers = MarkerType::ReplicatedSubscriptionSnapshotRequest as i32..=MarkerType::ReplicatedSubscriptionUpdate as i32;
+    let markers =
+        MarkerType::ReplicatedSubscriptionSnapshotRequest as i32..=MarkerType::ReplicatedSubscriptionUpdate as i32;
     if header.marker_type.is_some_and(|marker| markers.contains(&marker)) {
         return Some((sequence_id, i64::MIN as u64));
     }

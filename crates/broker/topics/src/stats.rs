@@ -161,7 +161,7 @@ pub struct SubscriptionStats {
     pub msg_rate_expired: f64,
     pub total_msg_expired: u64,
     pub msg_expired: u64,
-    /// Always -1, as in Pulsar by default.
+    /// It is -1 without a backlog, and without `exposeSubscriptionBacklogAgeInPrometheus`.
     pub oldest_backlog_message_age_seconds: i64,
     pub last_expire_timestamp: u64,
     pub last_consumed_flow_timestamp: u64,
@@ -471,6 +471,7 @@ pub struct SubscriptionMetrics {
     pub transactions: Option<(u64, u64)>,
     pub subscription: String,
     pub backlog: u64,
+    pub backlog_age_seconds: Option<u64>,
     /// Backlog entries whose delivery time has not come.
     pub delayed: u64,
     pub unacked: u64,
@@ -650,6 +651,8 @@ impl SubscriptionStats {
         self.msg_rate_expired += other.msg_rate_expired;
         self.total_msg_expired += other.total_msg_expired;
         self.msg_expired += other.msg_expired;
+        self.oldest_backlog_message_age_seconds =
+            self.oldest_backlog_message_age_seconds.max(other.oldest_backlog_message_age_seconds);
         self.dispatch_throttled_msg_events_by_subscription_limit +=
             other.dispatch_throttled_msg_events_by_subscription_limit;
         self.dispatch_throttled_bytes_events_by_subscription_limit +=

@@ -211,6 +211,7 @@ struct Rows {
     rows: Vec<Row>,
     has_storage: bool,
     has_subscriptions: bool,
+    has_ages: bool,
     has_consumers: bool,
     has_producers: bool,
     has_replication: bool,
@@ -222,6 +223,7 @@ impl Rows {
         Self {
             has_storage: any(|topic| topic.storage.is_some()),
             has_subscriptions: any(|topic| !topic.subscription_metrics.is_empty()),
+            has_ages: any(|topic| topic.subscription_metrics.iter().any(|one| one.backlog_age_seconds.is_some())),
             has_consumers: any(|topic| topic.subscription_metrics.iter().any(|one| !one.consumer_metrics.is_empty())),
             has_producers: any(|topic| !topic.producer_metrics.is_empty()),
             has_replication: any(|topic| !topic.replication.is_empty()),
@@ -235,6 +237,7 @@ impl Rows {
             Family::Topic(..) | Family::Quotas(..) => true,
             Family::Storage(..) => self.has_storage,
             Family::Subscription(..) | Family::Out(..) => self.has_subscriptions,
+            Family::BacklogAge(_) => self.has_ages,
             Family::Consumer(..) => self.has_consumers,
             Family::Producer(..) => self.has_producers,
             Family::Replication(..) => self.has_replication,
@@ -422,6 +425,18 @@ impl Page {
                     self.value_with(name, base, &[("subscription", &one.subscription)], of(one));
                 }
             }
+            Family::BacklogAge(name) => {
+                for one in &topic.subscription_metrics {
+                    if let Some(age) = one.backlog_age_seconds {
+                        self.value_with(
+                            name,
+                            base,
+                            &[("subscription", &one.subscription)],
+                            telemetry::Number::from(age),
+                        );
+                    }
+                }
+            }
             Family::Out(name, of_subscription, of_consumer) => {
                 for one in &topic.subscription_metrics {
                     self.value_with(name, base, &[("subscription", &one.subscription)], of_subscription(one));
@@ -521,7 +536,11 @@ mod tests {
             topic: format!("persistent://public/default/topic-{index}"),
             msg_in: index,
             storage: Some(Box::default()),
-            subscription_metrics: vec![SubscriptionMetrics { subscription: "s".to_owned(), ..Default::default() }],
+            subscription_metrics: vec![SubscriptionMetrics {
+                subscription: "s".to_owned(),
+                backlog_age_seconds: Some(1),
+                ..Default::default()
+            }],
             ..TopicMetrics::default()
         };
         let portion = |first| Rows::new((first..first + 10).map(topic).map(Row::of_topic).collect());

@@ -167,6 +167,7 @@ async fn subscribe(
         return Err(Refusal::precondition("type must be STREAM or QUEUE"));
     };
     let (topic, name) = at_controller(&admin, &params).await?;
+    admin.broker.check_subscription_name(&topic, &name).await?;
     admin.broker.create_scalable_subscription(&topic, &name, kind, Position::EARLIEST).await?;
     reply::no_content()
 }

@@ -176,6 +176,7 @@ async fn create(
         },
         None => SubscriptionStart { position: Position::LATEST, properties: BTreeMap::new() },
     };
+    admin.broker.check_subscription_name(&topic, &name).await?;
     admin.broker.create_subscription_with(&topic, &name, start).await.map_err(|error| {
         // Pulsar responds with 409 when there are too many subscriptions.
         Refusal::from(error).replace_status(StatusCode::METHOD_NOT_ALLOWED, StatusCode::CONFLICT)

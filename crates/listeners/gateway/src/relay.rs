@@ -50,6 +50,14 @@ impl Gateway {
 
     /// Like [`Session::subscribe`], but also takes the classic name of a scalable topic.
     pub async fn subscribe(&self, session: &Session, request: NewConsumer) -> Result<Consumer, BrokerError> {
+        if request.durable && self.broker().config().strict_subscription_names {
+            let (topic, subscription) = (request.topic.clone(), Some(request.subscription.clone()));
+            session.authorize(&Access::Consume { topic, subscription }).await?;
+            // The gateways of other brokers use the names of their protocols.
+            if request.peer.client_version.as_deref().is_none_or(|client| !client.starts_with("hulse-")) {
+                Box::pin(self.broker().check_subscription_name(&request.topic, &request.subscription)).await?;
+            }
+        }
         if request.metadata.contains_key(V5_MARK) {
             return session.subscribe(request).await;
         }

@@ -545,7 +545,8 @@ impl Connection {
         match outgoing {
             Outgoing::Receipt { producer_id, sequence_id, highest_sequence_id, position, .. } => {
                 let (ledger_id, entry_id) = replies::wire_ids(position);
-                let (sequence_id, highest_sequence_id) = self.producers.source_receipt(producer_id).unwrap_or((sequence_id, highest_sequence_id));
+                let (sequence_id, highest_sequence_id) =
+                    self.producers.source_receipt(producer_id).unwrap_or((sequence_id, highest_sequence_id));
                 let highest_sequence_id = Some(highest_sequence_id);
                 let receipt = SendReceipt { producer_id, sequence_id, highest_sequence_id, ledger_id, entry_id };
                 self.transport.encode(|out| encode_send_receipt(&receipt, out));

@@ -8,8 +8,8 @@ use broker::api::{
     BrokerError, Consumer, Grant, Lookup, Producer, ProducerCreated, TopicListChange, TopicWatcher, Translator,
     ValidPublish, WatcherEnd, source_property,
 };
-use pulsar_proto::{Command, PayloadBlock};
 use pulsar_proto::proto::ServerError;
+use pulsar_proto::{Command, PayloadBlock};
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
@@ -391,7 +391,8 @@ impl Connection {
                         self.answer(replies::producer_success(request_id, &created));
                         let mut in_flight = InFlight::new(&created);
                         if created.is_replicator && !created.is_non_persistent && self.sends_source_positions() {
-                            (in_flight.source_receipts, self.producers.has_source_receipts) = (Some(Box::default()), true);
+                            (in_flight.source_receipts, self.producers.has_source_receipts) =
+                                (Some(Box::default()), true);
                         }
                         let open = OpenProducer { handle, created, has_refused: false, in_flight };
                         self.producers.slots.insert(producer_id, ProducerSlot::Open(open));

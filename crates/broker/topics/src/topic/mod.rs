@@ -5,6 +5,7 @@
 //! confirmations, and an acknowledgement is answered when the managed ledger reports it as durable. Each request to the
 //! managed ledger carries a *token*, a number that comes back with its result.
 
+mod backlog_ages;
 mod backlog_quota;
 mod consumers;
 mod delayed;
@@ -206,6 +207,7 @@ pub(crate) struct Topic {
 struct Maintenance {
     idleness: Idleness,
     quota: QuotaChecking,
+    ages: backlog_ages::BacklogAges,
     unacked: Option<Box<unacked_limit::UnackedShare>>,
     /// Times the checks for expired messages.
     expiry_window: rates::Window,
@@ -282,6 +284,7 @@ impl Topic {
                 unacked: None,
                 idleness: Idleness::default(),
                 quota: QuotaChecking::default(),
+                ages: Default::default(),
                 expiry_window: rates::Window::new(ctx.now.monotonic_ms),
                 unused_window: rates::Window::new(ctx.now.monotonic_ms),
             },

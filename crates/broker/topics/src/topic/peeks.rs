@@ -30,6 +30,8 @@ pub(super) enum Peek {
     },
     /// Reads the first entry of the backlog to find its age.
     First(FirstMessagePeek),
+    /// The same for the backlog of this subscription.
+    Oldest(Arc<str>),
     /// Reads a range of entries and returns those that the cursor has not acknowledged.
     Unacked {
         cursor: CursorId,
@@ -182,6 +184,7 @@ impl Topic {
                         tracing::warn!(topic = %self.name, %error, "cannot read the first message of the backlog to determine its age");
                         self.first_message_read(peek, None, ctx);
                     }
+                    Peek::Oldest(name) => self.oldest_message_read(name, None, ctx.now),
                     Peek::LastMessage { reply, .. } => drop(reply.send(Err(error))),
                     Peek::Entry { reply } => drop(reply.send(Err(error))),
                     Peek::Unacked { reply, .. } => drop(reply.send(Err(error))),
@@ -194,6 +197,7 @@ impl Topic {
         let mut entries = entries.into_iter();
         match peek {
             Peek::Entry { reply } => drop(reply.send(Ok(entries.next()))),
+            Peek::Oldest(name) => self.oldest_message_read(name, entries.next(), ctx.now),
             Peek::First(peek) => self.first_message_read(peek, entries.next().as_ref(), ctx),
             Peek::Unacked { cursor, reply } if self.ledger.mark_delete(cursor).is_none() => {
                 let message = format!("a subscription of topic {} was deleted while it was read", self.name);

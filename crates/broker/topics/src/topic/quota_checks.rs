@@ -112,6 +112,7 @@ impl Topic {
         if !matches!(self.state, State::Open) {
             return;
         }
+        self.check_backlog_ages(ctx);
         match self.backlog_start_of_unknown_age() {
             Some(mark_delete) if self.maintenance.quota.is_precise || self.maintenance.quota.quotas.has_age_limit() => {
                 self.read_first_message(mark_delete, None, ctx);

@@ -311,7 +311,9 @@ impl Topic {
             active_consumer_name: subscription.active_consumer().map(|consumer| consumer.name.to_string()),
             total_msg_expired: counters.expired,
             msg_expired: counters.expired,
-            oldest_backlog_message_age_seconds: -1,
+            oldest_backlog_message_age_seconds: self
+                .backlog_age_seconds(subscription, now)
+                .map_or(-1, |age| age as i64),
             dispatch_throttled_msg_events_by_subscription_limit: own[0],
             dispatch_throttled_bytes_events_by_subscription_limit: own[1],
             dispatch_throttled_msg_events_by_topic_limit: topic[0],
@@ -464,6 +466,7 @@ impl Topic {
             }));
         }
         SubscriptionMetrics {
+            backlog_age_seconds: self.backlog_age_seconds(subscription, now),
             subscription: subscription.name.to_string(),
             transactions: subscription.pending_acks.as_ref().map(|pending_acks| pending_acks.outcome_counts()),
             backlog,

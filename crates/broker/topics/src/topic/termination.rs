@@ -106,11 +106,7 @@ impl Topic {
     /// Fails with `TopicTerminated` if the topic is terminated or being terminated.
     pub(super) fn check_not_terminated(&self) -> Result<(), BrokerError> {
         if self.terminating || self.ledger.terminated().is_some() {
-            let message = match self.ledger.property(crate::LEGACY_SEGMENT) {
-                Some(_) => "Topic was already terminated, and is now a scalable topic: use a Pulsar client",
-                None => "Topic was already terminated",
-            };
-            return Err(BrokerError::new(BrokerErrorKind::TopicTerminated, message));
+            return Err(BrokerError::new(BrokerErrorKind::TopicTerminated, "Topic was already terminated"));
         }
         Ok(())
     }

@@ -17,6 +17,8 @@ pub(super) enum Family {
     /// One value for each type of backlog quota: size, then age.
     Quotas(&'static str, fn(&TopicMetrics) -> [u64; 2]),
     Subscription(&'static str, fn(&SubscriptionMetrics) -> Number),
+    /// Has values for the subscriptions whose backlog has a known age.
+    BacklogAge(&'static str),
     /// Has values for subscriptions and for their consumers under the same name.
     Out(&'static str, fn(&SubscriptionMetrics) -> Number, fn(&ConsumerMetrics) -> Number),
     Consumer(&'static str, fn(&ConsumerMetrics) -> Number),
@@ -32,6 +34,7 @@ impl Family {
             | Family::Storage(name, _)
             | Family::Quotas(name, _)
             | Family::Subscription(name, _)
+            | Family::BacklogAge(name)
             | Family::Out(name, ..)
             | Family::Consumer(name, _)
             | Family::Replication(name, _)
@@ -40,7 +43,7 @@ impl Family {
     }
 }
 
-use Family::{Consumer, Out, Producer, Quotas, Replication, Storage, Subscription, Topic};
+use Family::{BacklogAge, Consumer, Out, Producer, Quotas, Replication, Storage, Subscription, Topic};
 
 /// All topic-related metric families. Pulsar declares all of them as gauges, including those that only increase.
 pub(super) const FAMILIES: &[Family] = &[
@@ -103,6 +106,7 @@ pub(super) const FAMILIES: &[Family] = &[
     Replication("pulsar_replication_delay_in_seconds", |one| one.stats.replication_delay_in_seconds.into()),
     Subscription("pulsar_subscription_back_log", |one| one.backlog.into()),
     Subscription("pulsar_subscription_back_log_no_delayed", |one| (one.backlog - one.delayed).into()),
+    BacklogAge("pulsar_subscription_storage_backlog_age_seconds"),
     Subscription("pulsar_subscription_delayed", |one| one.delayed.into()),
     Subscription("pulsar_subscription_in_replay", |one| one.in_replay.into()),
     Subscription("pulsar_subscription_msg_rate_redeliver", |one| one.rate_redeliver.into()),

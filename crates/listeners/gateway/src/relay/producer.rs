@@ -99,7 +99,9 @@ pub(super) async fn start(
     };
     if relay.request.name.is_none() {
         // No segment knows a new name.
-        relay.sealed.extend(relay.layout.segments.values().filter(|one| !one.is_active()).map(|one| (one.id, (None, -1))));
+        relay
+            .sealed
+            .extend(relay.layout.segments.values().filter(|one| !one.is_active()).map(|one| (one.id, (None, -1))));
     }
     let (last_sequence_id, schema_version) = relay.follow_layout().await?;
     let created = ProducerCreated {

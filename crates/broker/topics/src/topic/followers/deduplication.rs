@@ -186,12 +186,18 @@ fn with_sequence_ids<T>(payload: Bytes, what: impl FnOnce(&SequenceIds<'_>) -> T
 
 /// Like [`with_sequence_ids`]. `sets_property` tells whether the sender sets Pulsar's property with the source position.
 /// If it does not, the property is left over from another topic.
-fn with_ids_from<T>(payload: Bytes, sets_property: impl FnOnce() -> bool, what: impl FnOnce(&SequenceIds<'_>) -> T) -> Option<T> {
+fn with_ids_from<T>(
+    payload: Bytes,
+    sets_property: impl FnOnce() -> bool,
+    what: impl FnOnce(&SequenceIds<'_>) -> T,
+) -> Option<T> {
     let block = PayloadBlock::parse(payload).ok()?;
     let metadata = MetadataPeek::parse(block.metadata().ok()?).ok()?;
     // A copy is recognized by the position of its original, whatever its producer did.
     if metadata.replicated_from.is_some()
-        && let Some((cluster, source)) = replication::Header::of(&block).and_then(|header| header.original()).or_else(|| replication::source_property::original(&block).filter(|_| sets_property()))
+        && let Some((cluster, source)) = replication::Header::of(&block)
+            .and_then(|header| header.original())
+            .or_else(|| replication::source_property::original(&block).filter(|_| sets_property()))
     {
         let (name, entry) = (source.sequence_name(cluster), source.position.entry.0);
         return Some(what(&SequenceIds { producer: &name, first: entry, last: entry, is_continued: false }));
