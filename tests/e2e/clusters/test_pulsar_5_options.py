@@ -1,9 +1,11 @@
 """Pulsar 5's options for replication, its fields of functions, and the histograms of managed ledgers."""
 
 import contextlib
+import socket
 
 import pulsar
 import pytest
+import wire
 from functions_support import Functions
 from geo import ask
 from hulse import until
@@ -42,6 +44,69 @@ def test_replicators_can_be_the_only_ones_that_add_schemas(server):
         with pytest.raises(pulsar.IncompatibleSchema):
             client.create_producer("t", schema=text)
         client.create_producer("t", producer_name=replicator, schema=text)
+
+
+class Replicator(wire.Connection):
+    """A producer with or without the feature flag for source positions."""
+
+    def __init__(self, server, has_flag=1, name="pulsar.repl.b-->standalone"):
+        self.socket, self.buffer = socket.create_connection(("127.0.0.1", server.port), 60), bytearray()
+        self.command(wire.CONNECT, field(1, "wire-test") + field(4, 21) + field(10, field(6, has_flag)))
+        assert wire.fields(self.read()[1][4])[6] == has_flag
+        self.command(wire.PRODUCER, field(1, "t") + field(2, 1) + field(3, 1) + field(4, name))
+        assert self.read()[0] == wire.PRODUCER_SUCCESS
+
+    def copy(self, *positions, more=b""):
+        """The ids of the receipt, and whether the message is new. All copies have the same sequence id."""
+        more += b"".join(field(4, field(1, "__MSG_PROP_REPL_SOURCE_POSITION") + field(2, one)) for one in positions)
+        kind, answer = wire.send(self, b"", sequence=3, more=field(5, "b") + more)
+        return kind == wire.SEND_RECEIPT and (answer[2], answer[4], wire.fields(answer[3])[1] < 1 << 63)
+
+
+def test_copies_from_pulsar_are_recognized_by_their_source_position(configured):
+    server = configured(brokerDeduplicationEnabled="true")
+    assert not Replicator(server, name="client").copy("7:9")
+    replicator = Replicator(server)
+    assert [replicator.copy(one) for one in ("7:0", "7:1", "7:1")] == [(7, 0, True), (7, 1, True), (7, 1, False)]
+    assert replicator.copy("7:2", more=field(20, 13)) == (3, 1 << 63, True)
+    # An application has published the first message again, with its properties.
+    assert replicator.copy("7:0", "7:3") == (7, 0, True)
+    server.kill9()
+    server.start()
+    replicator = Replicator(server)
+    assert [replicator.copy(one) for one in ("7:3", "8:0")] == [(7, 3, False), (8, 0, True)]
+    assert Replicator(server, has_flag=0, name="pulsar.repl.b").copy("7:0") == (3, 0, True)
+
+
+def test_subscriptions_report_the_age_of_their_backlog(configured):
+    server = configured(exposeSubscriptionBacklogAgeInPrometheus="true", backlogQuotaCheckIntervalInSeconds=1)
+
+    def age(name):
+        return server.get(f"{TOPICS}/t/stats")["subscriptions"][name]["oldestBacklogMessageAgeSeconds"]
+
+    with contextlib.closing(connect(server)) as client:
+        producer = client.create_producer("t")
+        for name in "old", "new":
+            ask(server, "PUT", f"{TOPICS}/t/subscription/{name}")
+            assert age(name) == -1
+            producer.send(b"x")
+            until(lambda name=name: age(name) >= 1)
+    assert age("new") < age("old")
+    ask(server, "POST", f"{TOPICS}/t/subscription/old/skip_all")
+    assert age("old") == -1
+    assert server.metric("pulsar_subscription_storage_backlog_age_seconds") >= 1
+
+
+def test_strict_names_apply_to_new_subscriptions(server):
+    ask(server, "PUT", f"{TOPICS}/t/subscription/old!")
+    server.stop()
+    server.settings["strictlyVerifySubscriptionName"] = "true"
+    server.start()
+    assert "only letters" in server.call("PUT", f"{TOPICS}/t/subscription/new!")[1]
+    for name in "old!", "a-Z_0=:.":
+        wire.Connection(server.port).subscribe("t", name)
+    with pytest.raises(AssertionError, match="only letters"):
+        wire.Connection(server.port).subscribe("t", "new!")
 
 
 def test_a_function_keeps_the_fields_of_a_later_version(server, tmp_path):

@@ -145,6 +145,16 @@ def test_clients_go_on_after_a_migration(configured, partitions):
     assert order.repeated == 0
 
 
+def test_a_pattern_finds_scalable_topics_over_http(server):
+    create(server, "x", segments=2)
+    with contextlib.closing(pulsar.Client(server.web)) as client:
+        consumer = client.subscribe(re.compile("persistent://public/default/.*"), "s", ConsumerType.KeyShared)
+        client.create_producer("x").send(b"found")
+        assert consumer.receive(30_000).data() == b"found"
+    for query in "", "?mode=ALL&includeSystemTopic=false":
+        assert server.get(f"/admin/v2/namespaces/public/default/topics{query}") == []
+
+
 def test_a_watcher_follows_scalable_topics(configured):
     server, name = configured(scalableTopicAutoScaleIntervalSeconds=1), "persistent://public/default/"
     server.call("PUT", "/admin/v2/persistent/public/default/x")

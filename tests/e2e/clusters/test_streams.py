@@ -260,7 +260,8 @@ def test_a_bucket_moves_as_a_whole_once_it_is_acknowledged(configured):
     second.receive(b"high")
 
 
-def test_a_split_after_a_kill_waits_for_resends(configured):
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_a_split_after_a_lost_connection_waits_for_resends(configured, is_killed):
     server = configured(brokerDeduplicationEnabled="true", **FIXED)
     change(server, "PUT", "x", {})
 
@@ -268,16 +269,20 @@ def test_a_split_after_a_kill_waits_for_resends(configured):
         producer = Client(server)
         assert producer.ask(wire.PRODUCER, PARENT, 1, 1, "wire")[2] == b"wire"
         assert all(wire.send(producer, b"x", sequence=one)[0] == wire.SEND_RECEIPT for one in sequence_ids)
+        return producer
 
-    send(0)
-    server.kill9()
-    server.start()
+    send(0).close()
+    until(lambda: not server.get(f"{REST}/x/stats")["producers"])
+    if is_killed:
+        server.kill9()
+        server.start()
     with ThreadPoolExecutor() as threads:
         split = threads.submit(change, server, "POST", "x/split/0")
         until(lambda: "Split(0)" in server.log_text())
         assert server.get(f"{REST}/x/segments/0/stats")["awaitsResends"]
-        send(0, 1)
+        producer = send(0, 1)
         split.result()
+    producer.close()
 
 
 @pytest.mark.parametrize("aborts", [0, 1])

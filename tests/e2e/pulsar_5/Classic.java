@@ -6,7 +6,7 @@ import java.util.concurrent.TimeUnit;
 import org.apache.pulsar.client.api.*;
 import org.apache.pulsar.common.schema.*;
 
-/** Checks a server with the classic client of Pulsar 5. The argument is a service URL, where `scaled` is scalable. */
+/** Checks a server with the classic client of Pulsar 5. The arguments are a service URL and topics. */
 public class Classic {
     /** A schema of an outside registry. It decodes a message as its schema id and its text. */
     static class External implements Schema<String> {
@@ -22,7 +22,7 @@ public class Classic {
 
     public static void main(String[] arguments) throws Exception {
         try (var client = PulsarClient.builder().serviceUrl(arguments[0]).build()) {
-            for (var topic : List.of("plain", "scaled")) {
+            for (var topic : List.of(arguments).subList(1, arguments.length)) {
                 var producer = client.newProducer(new External()).topic(topic).create();
                 var consumer = client.newConsumer(new External()).topicsPattern("persistent://public/default/" + topic)
                         .subscriptionName("s").subscriptionType(SubscriptionType.Key_Shared).subscribe();

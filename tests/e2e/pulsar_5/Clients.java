@@ -4,8 +4,10 @@ import java.time.*;
 import java.util.*;
 import java.util.concurrent.*;
 import org.apache.pulsar.client.api.v5.*;
+import org.apache.pulsar.client.api.v5.auth.AuthenticationFactory;
 import org.apache.pulsar.client.api.v5.config.*;
 import org.apache.pulsar.client.api.v5.schema.Schema;
+import org.apache.pulsar.client.impl.PulsarClientImpl;
 
 /**
  * Checks a server with the V5 client. The arguments are a service URL and the names of checks, each of which has a
@@ -31,6 +33,10 @@ public class Clients {
             if (name.startsWith("transactions")) {
                 builder.transactionPolicy(TransactionPolicy.builder().timeout(Duration.ofMinutes(5)).build());
             }
+            if (name.equals("lostReceipt")) {
+                var pause = Duration.ofSeconds(40);
+                builder.connectionPolicy(ConnectionPolicy.builder().connectionBackoff(BackoffPolicy.fixed(pause, pause)).build());
+            }
             long start = System.nanoTime();
             try (var opened = builder.build()) {
                 client = opened;
@@ -40,11 +46,137 @@ public class Clients {
                 System.out.printf("! %s: passed in %.1f s%n", name, (System.nanoTime() - start) / 1e9);
             } catch (Exception error) {
                 failures++;
-                System.out.println("! " + name + ": FAILED");
-                Objects.requireNonNullElse(error.getCause(), error).printStackTrace();
+                var cause = Objects.requireNonNullElse(error.getCause(), error);
+                System.out.println("! " + name + ": FAILED, " + cause);
+                cause.printStackTrace();
             }
         }
         System.exit(failures);
+    }
+
+    static void requests() throws Exception {
+        for (var line : """
+                204 PUT persistent/NS/t
+                204 POST persistent/NS/t/subscriptionExpirationTime?subscriptionExpirationTime=9
+                204 DELETE persistent/NS/t/policies
+                200 GET namespaces/NS/allowedTopicPropertyKeysForMetrics
+                200 GET namespaces/NS/scalableTopicAutoScalePolicy
+                200 GET metadata/migration/status
+                404 GET X
+                412 PUT X?numInitialSegments=0 {}
+                204 PUT X {}
+                409 PUT X {}
+                409 POST X/migrate
+                204 PUT X/subscriptions/s
+                204 PUT X/subscriptions/s
+                204 POST X/subscriptions/s/seek?timestamp=1
+                204 POST X/subscriptions/s/skip-all
+                412 POST X/rebucket/0?bucketCount=1025
+                412 POST X/autoScalePolicy {"minSegments":3,"maxSegments":2}
+                200 GET X/stats
+                200 GET X/segments/0/stats
+                204 DELETE X/subscriptions/s
+                204 DELETE X
+                404 DELETE X""".split("\n")) {
+            expect(line, ask(line.substring(4)) + line.substring(3));
+        }
+    }
+
+    static void classicQueue() throws Exception {
+        change("PUT persistent/NS/parts/partitions 3");
+        for (var name : List.of("plain", "parts")) {
+            topic = "persistent://" + namespace + "/" + name;
+            try (var producer = producer(); var queue = client.newQueueConsumer(TEXT).topic(topic).subscriptionName("q").subscribe()) {
+                send(producer, 0).get();
+                expect("0", queue.receive(WAIT).value());
+            }
+        }
+    }
+
+    static void rights() throws Exception {
+        change("PUT X {}");
+        try (var producer = producer(); var app = PulsarClient.builder().serviceUrl(url)
+                .authentication(AuthenticationFactory.token(System.getProperty("token"))).build()) {
+            client = app;
+            var classic = (PulsarClientImpl) field(app, "v4Client").get(app);
+            denied(Clients::producer);
+            denied(() -> stream("a"));
+            denied(() -> classic.newProducer().topic("segment://" + namespace + "/x/0000-ffff-0").create());
+            denied(() -> app.newStreamConsumer(TEXT).namespace(namespace, Map.of()).subscriptionName("s").subscribe());
+            grant("produce");
+            denied(() -> stream("a"));
+            try (var own = producer()) {
+                send(own, 0).get();
+            }
+            grant("consume");
+            denied(() -> send(producer(), 1).get());
+            try (var stream = stream("a")) {
+                inOrder(stream::receive, 1);
+            }
+        }
+    }
+
+    static void grant(String action) throws Exception {
+        change("POST X/permissions/app [\"" + action + "\"]");
+        // Other brokers learn of it a little later.
+        Thread.sleep(SILENCE);
+    }
+
+    static void denied(Callable<?> attempt) throws Exception {
+        try {
+            attempt.call();
+        } catch (Exception error) {
+            if (error.toString().toLowerCase().contains("authoriz")) {
+                return;
+            }
+            throw error;
+        }
+        throw new AssertionError("a role without the permission was admitted");
+    }
+
+    /** Load splits the segment, and idleness merges its children. */
+    static void scaling() throws Exception {
+        long deadline = System.nanoTime() + 2 * WAIT.toNanos();
+        try (var stream = stream("a"); var producer = producer()) {
+            change("POST X/autoScalePolicy {\"enabled\":true,\"maxSegments\":2,\"splitMsgRateInThreshold\":2,"
+                    + "\"mergeMsgRateInThreshold\":1,\"splitCooldownSeconds\":1,\"mergeCooldownSeconds\":1,\"mergeWindowSeconds\":1}");
+            int count = 0;
+            for (int awaited : List.of(1, 3)) {
+                while (ask("GET X/segments/" + awaited + "/stats") != 200) {
+                    expect(true, System.nanoTime() < deadline);
+                    for (int index = 0; awaited == 1 && index < KEYS; index++) {
+                        send(producer, count++).get();
+                    }
+                    Thread.sleep(500);
+                }
+            }
+            inOrder(acknowledging(stream), count);
+        }
+    }
+
+    /** A split begins while a producer that has lost a receipt with its connection waits to reconnect. */
+    static void lostReceipt() throws Exception {
+        change("POST namespaces/NS/deduplication true");
+        try (var producer = producer(); var other = PulsarClient.builder().serviceUrl(url).build()) {
+            send(producer, 0).get();
+            var pool = ((PulsarClientImpl) field(client, "v4Client").get(client)).getCnxPool();
+            var channels = pool.getConnections().stream().map(one -> one.join().ctx().channel()).toList();
+            channels.forEach(channel -> channel.pipeline().addFirst(new io.netty.channel.ChannelInboundHandlerAdapter() {
+                public void channelRead(io.netty.channel.ChannelHandlerContext context, Object dropped) {}
+            }));
+            var unconfirmed = send(producer, 1);
+            client = other;
+            try (var reader = reader().create()) {
+                inOrder(reader::receive, 2);
+            }
+            channels.forEach(channel -> channel.close());
+            Thread.sleep(SILENCE);
+            change("POST X/split/0");
+            unconfirmed.get(WAIT.toSeconds(), TimeUnit.SECONDS);
+            try (var reader = reader().create()) {
+                inOrder(reader::receive, 2);
+            }
+        }
     }
 
     static void classic() throws Exception {

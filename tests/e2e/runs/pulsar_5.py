@@ -1,6 +1,7 @@
-"""Checks Hulse with the V5 client of Pulsar 5.0.1, and in a cluster with its broker. It needs Java 25."""
+"""Checks Hulse with the V5 client of Pulsar 5.0.1, against its broker and in a cluster with it. It needs Java 25."""
 
 import argparse
+import base64
 import contextlib
 import json
 import pathlib
@@ -10,12 +11,15 @@ from collections.abc import Callable
 from functools import partial
 
 import cluster
+import geo
 import languages
 import pulsar
 from harness import E2E, running_cluster
 from hulse import BINARY, Server, until
 from proxies import Proxy
+from scalable_load import pulsar_broker, start
 from scalable_traffic import connect, create
+from test_authentication import CLASSES, SECRET, token
 from zookeeper_wire import Nodes
 
 TOPICS = "/admin/v2/persistent/public/default"
@@ -24,21 +28,26 @@ SCALABLE = "/admin/v2/scalable/public/scaled/x"
 EXTERNAL = {"type": "EXTERNAL", "schema": "", "properties": {}}
 # The methods of `Clients.java`.
 CHECKS = [
-    *("classic", "routing", "changes", "deduplication", "migration", "parents", "buckets", "grace"),
-    *(
-        "checkpointGroup",
-        "namespaces",
-        "transactions",
-        "transactionsKilled",
-        "kills",
-        "lostAcknowledgement",
-        "straggler",
-    ),
+    *("requests", "classicQueue", "classic", "routing", "changes", "deduplication", "migration", "parents", "buckets"),
+    *("grace", "checkpointGroup", "namespaces", "rights", "scaling", "straggler", "lostReceipt", "transactions"),
+    *("transactionsKilled", "kills", "lostAcknowledgement"),
 ]
 CLIENT_SETTINGS = {
     "transactionCoordinatorEnabled": "true",
     "scalableTopicAutoScaleEnabled": "false",
     "scalableTopicConsumerSessionGracePeriodSeconds": 6,
+    "scalableTopicAutoScaleIntervalSeconds": 2,
+    "scalableTopicLoadReportIntervalSeconds": 1,
+    "statsUpdateFrequencyInSecs": 2,
+    # Only the check `rights` has credentials.
+    "authenticationEnabled": "true",
+    "authenticationProviders": f"{CLASSES}Token",
+    "tokenSecretKey": f"data:;base64,{base64.b64encode(SECRET).decode()}",
+    "authorizationEnabled": "true",
+    "anonymousUserRole": "admin",
+    "superUserRoles": "admin",
+    "brokerClientAuthenticationPlugin": "org.apache.pulsar.client.impl.auth.AuthenticationToken",
+    "brokerClientAuthenticationParameters": f"token:{token('admin')}",
 }
 
 
@@ -47,31 +56,36 @@ def change(server: Server, method: str, path: str, body: object = None) -> None:
     assert answer[0] < 300, (path, answer)
 
 
-def run_checks(java: list[str], checks: list[str], entry: Server, servers: list[Server]) -> None:
-    """Runs the V5 client against `entry`, and makes the requests and kills that it asks for."""
-    command = [*java, str(E2E / "pulsar_5/Clients.java"), entry.url, *checks]
+def run_checks(java: list[str], checks: list[str], entry: Server, servers: list[Server]) -> int:
+    """Runs the V5 client against `entry`, and makes the requests and kills that it asks for. Returns the failures."""
+    command = [*java, f"-Dtoken={token('app')}", str(E2E / "pulsar_5/Clients.java"), entry.url, *checks]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
         for line in client.stdout or ():
             match line.split():
                 case ["?", "KILL"]:
                     for server in servers:
                         server.kill9()
-                        server.start()
+                        start(server)
                     print(204, file=client.stdin, flush=True)
                 case ["?", method, path, *body]:
                     status, _ = entry.call(method, f"/admin/v2/{path}", *map(json.loads, body))
                     print(status, file=client.stdin, flush=True)
                 case ["!", *words]:
                     print(" ", *words, flush=True)
-    assert client.returncode == 0, [server.unannounced() for server in servers]
+    return client.returncode
+
+
+def run_classic(java: list[str], server: Server, *topics: str) -> None:
+    command = [*java, str(E2E / "pulsar_5/Classic.java"), server.url, *topics]
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
 
 
 def clients(checks: list[str], java: list[str], folder: pathlib.Path) -> None:
     server = Server(folder / "data", settings=CLIENT_SETTINGS).start()
     try:
         create(server, "scaled")
-        subprocess.run([*java, str(E2E / "pulsar_5/Classic.java"), server.url], check=True, stdout=subprocess.DEVNULL)
-        run_checks(java, checks, server, [server])
+        run_classic(java, server, "plain", "scaled")
+        assert run_checks(java, checks, server, [server]) == 0, server.unannounced()
     finally:
         server.stop()
     assert server.unannounced() == []
@@ -84,9 +98,54 @@ def proxied(checks: list[str], java: list[str], folder: pathlib.Path) -> None:
             broker.announce("connection lost")
         proxy = Proxy(folder / "proxy", settings={"metadataStoreUrl": running.store}).start()
         try:
-            run_checks(java, checks, proxy, brokers)
+            assert run_checks(java, checks, proxy, brokers) == 0
         finally:
             proxy.stop()
+
+
+def on_pulsar(checks: list[str], java: list[str], folder: pathlib.Path) -> None:
+    """The same checks on Pulsar's broker, for comparison. Their failures do not fail the run."""
+    settings = CLIENT_SETTINGS | {"metadataStoreSessionTimeoutMillis": 10_000, "statsUpdateInitialDelayInSecs": 2}
+    with (
+        running_cluster(folder, store=cluster.zookeeper, zkTimeout=10_000) as running,
+        pulsar_broker(java, running, **settings) as theirs,
+    ):
+        run_classic(java, theirs, "plain")
+        print(f"  Pulsar fails {run_checks(java, checks, theirs, [theirs])} of {len(checks)} checks")
+
+
+def replicated(java: list[str], folder: pathlib.Path) -> None:
+    """Pulsar copies messages and markers. Only source positions tell its producer `p` from the one here."""
+    ours = geo.Hulse(folder, "b").start()
+    with contextlib.ExitStack() as stack:
+        stack.callback(ours.stop)
+        running = stack.enter_context(running_cluster(folder, store=cluster.zookeeper, zkTimeout=10_000))
+        theirs = stack.enter_context(pulsar_broker(java, running, metadataStoreSessionTimeoutMillis=10_000))
+        theirs.name = "test"
+        geo.join([theirs, ours], deduplicationEnabled=True)
+        there, here = (stack.enter_context(geo.connected(server)) for server in (theirs, ours))
+        change(ours, "PUT", f"{geo.path('t')}/subscription/audit")
+        change(theirs, "PUT", f"{geo.path('t')}/subscription/s?replicated=true")
+        producer = there.create_producer(geo.topic("t"), producer_name="p")
+        local = here.create_producer(geo.topic("t"), producer_name="p")
+        local.send(b"0", sequence_id=1_000_000, disable_replication=True)
+        for number in range(1, 1000):
+            producer.send(b"%d" % number)
+            if number % 400 == 0:
+                ours.kill9()
+                ours.start()
+        consumer = here.subscribe(geo.topic("t"), "audit")
+        assert [int(consumer.receive(90_000).data()) for _ in range(1000)] == list(range(1000))
+        # The subscription appears here once markers have gone both ways.
+        following = there.subscribe(geo.topic("t"), "s", replicate_subscription_state_enabled=True)
+
+        def has_followed() -> bool:
+            producer.send(b"more")
+            following.acknowledge_cumulative(following.batch_receive()[-1])
+            return "s" in ours.get(f"{geo.path('t')}/subscriptions")
+
+        until(has_followed, seconds=90)
+        until(lambda: geo.caught_up(theirs, "t", "b"))
 
 
 def take_turn(broker: Server, turn: int) -> None:
@@ -114,13 +173,7 @@ def take_turn(broker: Server, turn: int) -> None:
 def mixed(java: list[str], folder: pathlib.Path) -> None:
     with running_cluster(folder, store=cluster.zookeeper, zkTimeout=10_000) as running:
         settings = {"forceDeleteNamespaceAllowed": "true", "metadataStoreSessionTimeoutMillis": 10_000}
-        theirs = cluster.Broker(folder / "java", running.store, loadBalancerEnabled="false", **settings)
-        conf = folder / "java.conf"
-        conf.write_text("".join(f"{key}={value}\n" for key, value in theirs.settings.items()))
-        theirs.command = lambda: [*java, "org.apache.pulsar.PulsarBrokerStarter", "--broker-conf", conf]
-        theirs.start(wait=False)
-        try:
-            until(theirs.healthy, seconds=240, what="the Java broker")
+        with pulsar_broker(java, running, loadBalancerEnabled="false", **settings) as theirs:
             change(theirs, "PUT", f"{TOPICS}/t")
             change(theirs, "POST", f"{TOPICS}/t/subscriptionExpirationTime?subscriptionExpirationTime=9")
             change(theirs, "POST", f"{SCHEMAS}/t/schema", EXTERNAL)
@@ -142,8 +195,7 @@ def mixed(java: list[str], folder: pathlib.Path) -> None:
             take_turn(ours, 1)
             running.stop_brokers()
 
-            theirs.start(wait=False)
-            until(theirs.healthy, seconds=240, what="the Java broker")
+            start(theirs)
             assert [theirs.get(f"{TOPICS}/t/{name}") for name in ("subscriptionExpirationTime", "maxProducers")] == [
                 9,
                 7,
@@ -151,13 +203,13 @@ def mixed(java: list[str], folder: pathlib.Path) -> None:
             assert theirs.get(f"{SCHEMAS}/u/schema")["type"] == "EXTERNAL"
             assert "s" in theirs.get(f"{SCALABLE}/stats")["subscriptions"]
             take_turn(theirs, 2)
-        finally:
-            theirs.kill9()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=("clients", "proxied", "mixed"), help="run one part instead of all")
+    parser.add_argument(
+        "--only", choices=("clients", "proxied", "mixed", "replicated", "pulsar"), help="run one part instead of all"
+    )
     parser.add_argument("--checks", nargs="+", choices=CHECKS, default=CHECKS, help="what the V5 client does")
     arguments = parser.parse_args()
     only, checks = arguments.only, arguments.checks
@@ -165,6 +217,8 @@ def main() -> None:
         "clients": partial(clients, checks),
         "proxied": partial(proxied, checks),
         "mixed": mixed,
+        "replicated": replicated,
+        "pulsar": partial(on_pulsar, checks),
     }
     opened = ("java.nio", "jdk.internal.misc", "sun.nio.ch", "java.io", "java.util.zip")
     options = [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in opened]

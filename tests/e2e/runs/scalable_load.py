@@ -17,9 +17,10 @@ import cluster
 import languages
 from geo import OPENED
 from harness import E2E, running_cluster
-from hulse import until
+from hulse import Server, until
 from scalable_diagnosis import diagnose
 from scalable_traffic import (
+    SCALABLE,
     Order,
     active,
     change,
@@ -107,7 +108,7 @@ def clients(kind: str, brokers: list[cluster.Broker]) -> Iterator[Clients]:
                 raise
 
 
-def start(broker: cluster.Broker) -> None:
+def start(broker: Server) -> None:
     """Pulsar exits if the registration of its killed predecessor has not expired, and is then started again."""
 
     def is_up() -> bool:
@@ -122,6 +123,18 @@ def start(broker: cluster.Broker) -> None:
 
 
 @contextlib.contextmanager
+def pulsar_broker(jvm: list[str], running: cluster.Cluster, **settings: object) -> Iterator[cluster.Broker]:
+    theirs, conf = cluster.Broker(running.folder / "java", running.store, **settings), running.folder / "java.conf"
+    conf.write_text("".join(f"{key}={value}\n" for key, value in theirs.settings.items()))
+    theirs.command = lambda: [*jvm, "org.apache.pulsar.PulsarBrokerStarter", "--broker-conf", conf]
+    try:
+        start(theirs)
+        yield theirs
+    finally:
+        theirs.kill9()
+
+
+@contextlib.contextmanager
 def brokers_of(hulse: int, pulsar: int = 0) -> Iterator[list[cluster.Broker]]:
     with contextlib.ExitStack() as stack:
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hulse-scalable-")))
@@ -130,13 +143,7 @@ def brokers_of(hulse: int, pulsar: int = 0) -> Iterator[list[cluster.Broker]]:
         for server in brokers + running.bookies:
             server.announce('"level":"WARN"')
         if pulsar:
-            theirs, conf = cluster.Broker(folder / "java", running.store, **SETTINGS), folder / "java.conf"
-            conf.write_text("".join(f"{key}={value}\n" for key, value in theirs.settings.items()))
-            command = [*java(), "org.apache.pulsar.PulsarBrokerStarter", "--broker-conf", conf]
-            theirs.command = lambda: command
-            stack.callback(theirs.kill9)
-            start(theirs)
-            brokers.insert(0, theirs)
+            brokers.insert(0, stack.enter_context(pulsar_broker(java(), running, **SETTINGS)))
         yield brokers
 
 
@@ -228,9 +235,31 @@ def split_pause(brokers: list[cluster.Broker], splits: int) -> float:
 
 
 def pause(_: str, options: argparse.Namespace) -> None:
+    pauses = []
     for name, counts in ("Hulse", (1, 0)), ("Pulsar 5.0.1", (0, 1)):
         with brokers_of(*counts) as brokers:
-            print(f"pause: a split holds a send for {split_pause(brokers, options.changes):.1f} ms on {name}")
+            pauses.append(split_pause(brokers, options.changes))
+        print(f"pause: a split holds a send for {pauses[-1]:.1f} ms on {name}", flush=True)
+    assert pauses[0] <= pauses[1]
+
+
+def sealed(_: str, __: argparse.Namespace) -> None:
+    """The first producer's id is in the snapshot of Pulsar's deduplication, and the second's only in the log."""
+    counts = {"early": 10, "late": 2500}
+    with brokers_of(1, 1) as [theirs, ours], contextlib.closing(connect(ours)) as client:
+        create(ours, "x", "s")
+        give_segment(ours, theirs)
+        for is_sealed in False, True:
+            for name, count in counts.items():
+                producer = producer_of(client, "x", producer_name=name, batching_enabled=False)
+                assert producer.last_sequence_id() == (count if is_sealed else -1), producer.last_sequence_id()
+                for number in range(1, count + 1):
+                    producer.send(b"x", sequence_id=number)
+                producer.close()
+            if not is_sealed:
+                change(ours, "x", 0)
+        assert [ours.get(f"{SCALABLE}/x/segments/{child}/stats")["msgInCounter"] for child in (1, 2)] == [0, 0]
+    print("sealed: what a sealed segment on Pulsar has is not stored again")
 
 
 def sql(_: str, __: argparse.Namespace) -> None:
@@ -248,7 +277,7 @@ def sql(_: str, __: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parts = {"v5": history, "python": history, "mixed": history, "pause": pause, "sql": sql}
+    parts = {"v5": history, "python": history, "mixed": history, "sealed": sealed, "pause": pause, "sql": sql}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=parts, help="run one check instead of all")
     for name, default in ("messages", 1_000_000), ("changes", 50), ("kills", 10), ("seed", 0):
