@@ -314,9 +314,9 @@ impl<G: ShardRuntime> Shard<G> {
             }
             was_idle = has_waited && self.has_nothing_else_to_do();
             if was_idle && !self.adds.is_empty() {
-                let began_us = self.runtime.now().monotonic_us;
+                let began_us = self.runtime.monotonic_us();
                 self.adds.send_while_idle().await;
-                mailbox.use_spare_time(self.runtime.now().monotonic_us - began_us);
+                mailbox.use_spare_time(self.runtime.monotonic_us() - began_us);
             } else {
                 self.adds.send();
             }
@@ -567,7 +567,7 @@ impl<G: ShardRuntime> Shard<G> {
             self.mark_dirty(topic);
         }
         if !self.traces.is_empty() {
-            self.traces.flush(self.runtime.now().monotonic_us);
+            self.traces.flush(self.runtime.monotonic_us());
         }
         self.sweep_caches();
         let may_resume = self.out.is_resuming() && self.resumed_reading.len() < RESUMED_READS;
@@ -578,11 +578,15 @@ impl<G: ShardRuntime> Shard<G> {
 
     fn dispatch(&mut self, now: Now) {
         while !self.dirty.is_empty() {
-            for key in std::mem::take(&mut self.dirty) {
+            let mut keys = std::mem::take(&mut self.dirty);
+            for key in keys.drain(..) {
                 self.with_topic(key, now, |topic, ctx| {
                     topic.is_dispatch_queued = false;
                     topic.dispatch(ctx);
                 });
+            }
+            if self.dirty.is_empty() && keys.capacity() <= 4096 {
+                self.dirty = keys;
             }
         }
     }

@@ -266,7 +266,9 @@ impl Connection {
             self.finish_authentication()?;
             self.encode_taken()?;
             self.serve_frames()?;
-            self.encode_taken()?;
+            if !self.taken.is_empty() || self.outbox().has_items() {
+                self.encode_taken()?;
+            }
             let waited = if self.has_producers_or_consumers() {
                 self.wait().await
             } else {
@@ -446,7 +448,9 @@ impl Connection {
         poll_fn(|cx| {
             let mut progress = false;
             // Handle completed requests first, so that their responses are written in this iteration.
-            while let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx) {
+            while !self.requests.is_empty()
+                && let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx)
+            {
                 progress = true;
                 self.on_done(done);
                 if let Some(reason) = self.lost_watcher.take() {

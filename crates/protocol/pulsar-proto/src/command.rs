@@ -63,6 +63,14 @@ pub fn encode_command(command: impl Into<Command>, out: &mut BytesMut) {
 
 /// Returns the command type and the bytes of the sub-message with that field number (the last one, if it is repeated).
 fn split_command(bytes: &[u8]) -> Result<(Type, &[u8]), DecodeError> {
+    // The frequent commands are short, and have the type and its sub-message and nothing else.
+    if let &[0x08, number @ 2..16, key, len @ ..0x80, ref body @ ..] = bytes
+        && key == number << 3 | 2
+        && usize::from(len) == body.len()
+        && let Ok(command) = Type::try_from(i32::from(number))
+    {
+        return Ok((command, body));
+    }
     // All known peers write `type` first, but protobuf allows any field order, so a first pass searches for it.
     let mut type_number = None;
     let mut reader = Reader::new(bytes);

@@ -17,6 +17,9 @@ const ONE: u32 = 1 << 31;
 /// `POWERS[k][n]` is `x^(8 * n * 256^k)`, the factor for a length whose byte `k` is `n`.
 static POWERS: [[u32; 256]; 8] = powers();
 
+/// `SHORT_POWERS[n]` is `x^(8 * n)`, so that the length of a typical message needs no multiplication.
+static SHORT_POWERS: [u32; 4096] = short_powers();
+
 /// `OVERFLOWS[k][n]` is `x^32` times the polynomial whose byte `k` is `n`.
 static OVERFLOWS: [[u32; 256]; 4] = overflows();
 
@@ -29,6 +32,9 @@ pub struct Shift {
 impl Shift {
     /// Computes the shift over `len` bytes.
     pub fn past(len: usize) -> Shift {
+        if let Some(&factor) = SHORT_POWERS.get(len) {
+            return Shift { factor };
+        }
         let bytes = len.to_le_bytes().into_iter().zip(&POWERS).filter(|(byte, _)| *byte != 0);
         Shift { factor: bytes.map(|(byte, powers)| powers[usize::from(byte)]).reduce(multiply).unwrap_or(ONE) }
     }
@@ -96,6 +102,16 @@ const fn powers() -> [[u32; 256]; 8] {
     powers
 }
 
+const fn short_powers() -> [u32; 4096] {
+    let mut powers = [ONE; 4096];
+    let mut len = 1;
+    while len < powers.len() {
+        powers[len] = multiply_by_bits(powers[len - 1], ONE >> 8);
+        len += 1;
+    }
+    powers
+}
+
 const fn overflows() -> [[u32; 256]; 4] {
     let mut overflows = [[0; 256]; 4];
     let mut at = 0;
@@ -123,6 +139,15 @@ mod tests {
         for len in (0..2100).chain([4096, 10_500, 65_537]) {
             let payload = &bytes[len % 67..][..len];
             assert_eq!(super::of_payload(payload), crc32c::crc32c(payload), "{len} bytes");
+        }
+    }
+
+    #[test]
+    fn joining_works_across_the_end_of_the_short_table() {
+        let mut whole = 7;
+        for len in 1..4200 {
+            whole = crc32c::crc32c_append(whole, &[1]);
+            assert_eq!(super::join(7, crc32c::crc32c(&[1; 4200][..len]), len), whole, "{len} bytes");
         }
     }
 

@@ -220,6 +220,12 @@ impl Outbox {
         }
     }
 
+    /// Whether there is something to take.
+    #[inline]
+    pub fn has_items(&self) -> bool {
+        !self.queue.lock().is_empty()
+    }
+
     /// Counts bytes that the connection has queued by itself, until it reports them as [`Self::written`].
     pub fn charge(&self, weight: usize) {
         self.budget.charge(weight);

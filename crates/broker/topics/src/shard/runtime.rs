@@ -17,6 +17,11 @@ pub trait ShardRuntime: 'static {
 
     fn now(&self) -> Now;
 
+    /// One field of [`Self::now`], which may be cheaper to read alone.
+    fn monotonic_us(&self) -> u64 {
+        self.now().monotonic_us
+    }
+
     /// Returns a future that completes after `time`.
     fn sleep(&self, time: Duration) -> Self::Sleep;
 
@@ -36,6 +41,10 @@ impl ShardRuntime for TokioRuntime {
         let unix_ms = clock::unix_ms();
         let since_start = since_start();
         Now { unix_ms, monotonic_ms: since_start.as_millis() as u64, monotonic_us: since_start.as_micros() as u64 }
+    }
+
+    fn monotonic_us(&self) -> u64 {
+        since_start().as_micros() as u64
     }
 
     fn sleep(&self, time: Duration) -> Self::Sleep {
