@@ -254,6 +254,35 @@ def test_bookies_that_failed_and_joined_after_the_backup(start_cluster, tmp_path
         assert read(client, "t") == texts("t", range(35))
 
 
+def test_a_missed_replica_is_repaired_and_a_deleted_one_is_not_asked_for(start_cluster, tmp_path):
+    running, backup = start_cluster(bookies=3, zkTimeout=30_000), tmp_path / "backup"
+    broker, quick = running.broker((3, 3, 2), metadataStoreSessionTimeoutMillis=30_000), running.bookies[0]
+    broker.announce(quick.id)
+    metadata("backup", "--metadata-store", running.store, backup)
+    with connect(broker) as client:
+        client.subscribe("missed", "s").close()
+        [deleted] = publish(client, "deleted", [0])
+        until(lambda: holds(quick, deleted))
+        quick.stop()
+        [missed] = publish(client, "missed", [0])
+    change(broker, "DELETE", "persistent/public/default/deleted")
+    broker.stop()
+    quick.settings["gcWaitTime"] = 500
+    await_collection([quick.start()], deleted)
+    assert not holds(quick, missed)
+    lose_store(running, cluster.etcd)
+    with without_metadata(running.bookies):
+        metadata("restore", "--metadata-store", running.store, backup, "--yes")
+    for bookie in running.bookies:
+        bookie.start()
+    broker = running.broker((3, 3, 2), metadataStoreSessionTimeoutMillis=30_000)
+    repair = [BINARY, "verify", "--admin-url", broker.web, "--replicas", "--repair", "--yes", "public/default"]
+    subprocess.run(repair, check=True, timeout=300)
+    assert holds(quick, missed)
+    with connect(broker) as client:
+        assert read(client, "deleted") == texts("deleted", [0])
+
+
 def test_a_queue_that_is_declared_again_has_its_recovered_messages(start_cluster, tmp_path):
     running, backup = start_cluster(zkTimeout=30_000), tmp_path / "backup"
 

@@ -14,6 +14,7 @@
 //! - No bookie accepts the store before all of it is written, and no ledger id is issued again.
 
 mod backup;
+mod collected;
 mod ensembles;
 #[doc(hidden)]
 pub mod fuzz;

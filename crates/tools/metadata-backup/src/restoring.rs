@@ -11,6 +11,7 @@ use metadata::{Expected, MetadataStore};
 use runtime::clock;
 
 use crate::backup::{CLUSTERS, Nodes, RESTORING, ZOOKEEPER, below, count_broker_start, topic_at};
+use crate::collected::drop_deleted_replicas;
 use crate::{Backup, Error, Objects, Plan, Progress, Survey, for_each};
 
 /// How far the counters of broker starts and of Kafka's transaction logs may have come since the backup. Each step costs
@@ -45,6 +46,7 @@ pub async fn restore(
 ) -> Result<(), Error> {
     let leftovers = check_target(store).await?;
     survey.fence(progress).await?;
+    drop_deleted_replicas(&mut nodes, survey, progress).await?;
     store.put(RESTORING, Bytes::new(), Expected::Any).await?;
     for root in leftovers {
         store.delete_recursive(&format!("/{root}")).await?;

@@ -336,7 +336,7 @@ fn label_of(metadata: &LedgerMetadata) -> Option<Label> {
     Some(Label::new(LedgerKind::Messages, metadata.custom_text("pulsar/managed-ledger").filter(|_| is_of_messages)?))
 }
 
-fn members(metadata: &LedgerMetadata) -> impl Iterator<Item = &BookieId> {
+pub(crate) fn members(metadata: &LedgerMetadata) -> impl Iterator<Item = &BookieId> {
     metadata.segments.iter().flat_map(|segment| &segment.bookies)
 }
 
@@ -348,6 +348,6 @@ fn is_unreadable(error: &BookieError) -> bool {
     error.is_loss() || error.proves_absence() || matches!(error, BookieError::ReadFailed { .. })
 }
 
-fn failed(bookie: &BookieId) -> impl FnOnce(BookieError) -> Error {
+pub(crate) fn failed(bookie: &BookieId) -> impl FnOnce(BookieError) -> Error {
     move |source| Error::Bookie { bookie: bookie.clone(), source }
 }
