@@ -35,7 +35,7 @@ public class Clients {
             }
             if (name.equals("lostReceipt")) {
                 var pause = Duration.ofSeconds(40);
-                builder.connectionPolicy(ConnectionPolicy.builder().connectionBackoff(BackoffPolicy.fixed(pause, pause)).build());
+                builder.connectionPolicy(ConnectionPolicy.builder().connectionBackoff(BackoffPolicy.exponential(pause, pause)).build());
             }
             long start = System.nanoTime();
             try (var opened = builder.build()) {
@@ -101,7 +101,9 @@ public class Clients {
             var classic = (PulsarClientImpl) field(app, "v4Client").get(app);
             denied(Clients::producer);
             denied(() -> stream("a"));
-            denied(() -> classic.newProducer().topic("segment://" + namespace + "/x/0000-ffff-0").create());
+            var segment = new org.apache.pulsar.client.impl.conf.ProducerConfigurationData();
+            segment.setTopicName("segment://" + namespace + "/x/0000-ffff-0");
+            denied(() -> classic.createSegmentProducerAsync(segment, org.apache.pulsar.client.api.Schema.BYTES).get());
             denied(() -> app.newStreamConsumer(TEXT).namespace(namespace, Map.of()).subscriptionName("s").subscribe());
             grant("produce");
             denied(() -> stream("a"));
