@@ -141,7 +141,17 @@ def test_a_sealed_segment_is_assigned_anew_to_a_java_consumer_that_acknowledges_
     ledger, entry = consumer.receive(b"old")
     assert member.join("a") == [PARENT]
     change(server, "POST", "x/split/0")
-    assert [member.assignment() for _ in range(3)] == [[PARENT], [], [PARENT]]
+    assert member.assignment() == [PARENT]
+    # Only a consumer that has reconnected can have lost an acknowledgement.
+    member.socket.settimeout(4)
+    with pytest.raises(TimeoutError):
+        member.assignment()
+    member.socket.settimeout(60)
+    consumer.close()
+    until(lambda: not server.get(f"{REST}/x/segments/0/stats")["subscriptions"]["s"]["consumers"])
+    consumer = consume(server, PARENT, version=JAVA)
+    consumer.receive(b"old")
+    assert [member.assignment() for _ in range(2)] == [[], [PARENT]]
     consumer.ask(wire.ACK, 1, 1, field(1, ledger) + field(2, entry))
     assert server.get(f"{REST}/x/segments/0/stats")["subscriptions"]["s"]["consumers"][0]["lastAckedTimestamp"] > 0
     until(lambda: member.assignment() == [LOW, HIGH])

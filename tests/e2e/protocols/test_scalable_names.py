@@ -33,7 +33,8 @@ def test_they_are_refused_and_create_no_classic_topic(clients, partitions):
         clients.amqp.channel().queue_declare("x", durable=True)
     assert REASON in str(clients.rocketmq.send("x", b"x"))
     assert REASON in publish_over_rest(server, "x")
-    assert clients.mqtt.publish("x-partition-0", b"x") != 0
+    with pytest.raises(pika.exceptions.ChannelClosedByBroker):
+        clients.amqp.channel().queue_declare("x-partition-0", durable=True)
     assert not [name for name in server.get(TOPICS) + server.get(f"{TOPICS}/partitioned") if "/x" in name]
 
 

@@ -63,12 +63,21 @@ impl Broker {
     }
 
     /// Returns how many messages a segment's only consumer has got, if it is a Java client that asks for more and has
-    /// acknowledged nothing since it connected.
+    /// acknowledged nothing since it connected, and may have had them all before.
     pub(super) async fn sent_to_silent_consumer(&self, segment: &TopicName, subscription: &str) -> Option<u64> {
         let detail = StatsDetail { publishers: false, backlog_size: false, ..StatsDetail::default() };
         let stats = self.topic_stats_with(segment, detail).await.ok()?;
-        let consumer =
-            stats.subscriptions.get(subscription).filter(|one| one.sub_type == "Exclusive")?.consumers.first()?;
+        let exclusive = stats.subscriptions.get(subscription).filter(|one| one.sub_type == "Exclusive")?;
+        let consumer = exclusive.consumers.first()?;
+        // The acknowledgement of a new message covers a lost one. A needless restart does harm: the 5.0.1 client hangs
+        // if the release of a segment has waited for its application for about a minute.
+        let has_new_message = stats.msg_in_counter > 0
+            && (exclusive.msg_out_counter == consumer.msg_out_counter
+                || stats.last_publish_time_stamp > consumer.first_consumed_flow_timestamp);
+        // Aborted messages are counted but not delivered, and Pulsar may count duplicates.
+        if has_new_message && stats.aborted_txn_count == 0 && !self.is_beside_java() {
+            return None;
+        }
         let is_silent = consumer.last_acked_timestamp == 0 && consumer.available_permits > 0;
         let is_java = consumer.client_version.as_ref()?.starts_with("Pulsar-Java");
         Some(consumer.msg_out_counter).filter(|sent| is_silent && is_java && *sent > 0)
