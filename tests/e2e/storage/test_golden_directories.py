@@ -5,6 +5,7 @@ import subprocess
 import tarfile
 
 import amqp_support as amqp
+import cluster
 import pulsar
 import runtimes_support
 from confluent_kafka import Consumer, TopicCollection, TopicPartition
@@ -84,7 +85,7 @@ def test_the_offsets_of_restored_topics(tmp_path, monkeypatch):
     """A node, and a backup of its store after restores. Only the topic `old` was in the backup that brought it back."""
     unpack("restored-1", tmp_path)
     monkeypatch.chdir(tmp_path)
-    with running_nodes(tmp_path) as nodes:
+    with running_nodes(tmp_path, cluster.zookeeper) as nodes:
         cookie = {"bookieId": "golden", "journalDirectory": "node0", "ledgerDirectories": "node0"}
         offsets = {"offsetsTopicNumPartitions": 1, "offsetsRetentionMinutes": 100 * 365 * 24 * 60}
         node = nodes.add("--kafka", **cookie, **offsets, **FOR_EVER)
