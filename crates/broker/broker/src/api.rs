@@ -32,14 +32,15 @@ pub use crate::transactions::{
     ActiveTransaction, CoordinatorError, CoordinatorStats, ExternalCoordinator, Transactions, coordinators_topic,
 };
 pub use broker_types::{
-    BrokerError, BrokerErrorKind, Bundle, REST_PRODUCER, RESTORED_PROPERTY, Schema, SchemaCompatibility,
-    SchemaLocation, SchemaType, SchemaVersion, WebAddress, is_coordinator, is_system, is_system_log, iso as iso_time,
+    BrokerError, BrokerErrorKind, Bundle, FIRST_STORED_PROPERTY, REST_PRODUCER, RESTORED_PROPERTY, Schema,
+    SchemaCompatibility, SchemaLocation, SchemaType, SchemaVersion, WebAddress, is_coordinator, is_system,
+    is_system_log, iso as iso_time,
 };
 pub use client::{ClientOptions, Credentials};
 pub use ledger::ErrorChain;
 pub use ledger::OnDamage;
 pub use managed_ledger::audit::{LedgerCheck, ScannedObject};
-pub use managed_ledger::{OffloadStatus, Position, Scanned, node_created_ms};
+pub use managed_ledger::{OffloadStatus, Position, Scanned, node_created_ms, node_property};
 pub use packages::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
 pub use policies::avro::AvroJson;
 pub use policies::log as log_configs;
@@ -52,7 +53,7 @@ pub use policies::{
     TenantInfo, TopicPolicies,
 };
 pub use pulsar_proto::{Domain, NamespaceName, TopicName};
-pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader};
+pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, source_property};
 pub use schemas::{Translator, subjects};
 pub use tenancy::{BookieInfo, BookieRacks};
 pub use tenant_budget::{Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget};
@@ -69,7 +70,7 @@ pub use topics::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, ProducerSequence, ProducerState,
     READS_TRIMMED, Sequencing,
 };
-pub use topics::{PASSIVE_CONSUMER, RESUMING_READER, Traffic, TrafficWatch, work_queue};
+pub use topics::{PASSIVE_CONSUMER, RESUMING_READER, SUBSCRIBED_SINCE, Traffic, TrafficWatch, work_queue};
 pub use transactions::coordinator::{
     Caller as TransactionOwner, CoordinatorRefusal, DURATIONS_MS as TRANSACTION_DURATIONS_MS, Participant,
     Request as CoordinatorRequest,

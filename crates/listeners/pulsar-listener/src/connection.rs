@@ -266,7 +266,9 @@ impl Connection {
             self.finish_authentication()?;
             self.encode_taken()?;
             self.serve_frames()?;
-            self.encode_taken()?;
+            if !self.taken.is_empty() || self.outbox().has_items() {
+                self.encode_taken()?;
+            }
             let waited = if self.has_producers_or_consumers() {
                 self.wait().await
             } else {
@@ -446,7 +448,9 @@ impl Connection {
         poll_fn(|cx| {
             let mut progress = false;
             // Handle completed requests first, so that their responses are written in this iteration.
-            while let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx) {
+            while !self.requests.is_empty()
+                && let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx)
+            {
                 progress = true;
                 self.on_done(done);
                 if let Some(reason) = self.lost_watcher.take() {
@@ -545,6 +549,8 @@ impl Connection {
         match outgoing {
             Outgoing::Receipt { producer_id, sequence_id, highest_sequence_id, position, .. } => {
                 let (ledger_id, entry_id) = replies::wire_ids(position);
+                let (sequence_id, highest_sequence_id) =
+                    self.producers.source_receipt(producer_id).unwrap_or((sequence_id, highest_sequence_id));
                 let highest_sequence_id = Some(highest_sequence_id);
                 let receipt = SendReceipt { producer_id, sequence_id, highest_sequence_id, ledger_id, entry_id };
                 self.transport.encode(|out| encode_send_receipt(&receipt, out));
