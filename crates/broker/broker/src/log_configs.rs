@@ -8,7 +8,6 @@ use pulsar_proto::TopicName;
 use runtime::TaskKind;
 use topics::TopicRequest;
 
-use crate::catalog::Creation;
 use crate::serving::Broker;
 
 impl Broker {
@@ -48,7 +47,7 @@ impl Broker {
         if catalog.is_open(topic).await || !catalog.is_stored_or_open(topic).await? {
             return Ok(false);
         }
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await.map(|()| true)
+        self.inner().router.ask_stored_topic(topic, |reply| TopicRequest::Touch { reply }).await.map(|()| true)
     }
 
     /// Trims now what the log configs of a partition would trim at its next tick.
@@ -56,7 +55,10 @@ impl Broker {
         if self.effective_policies(topic).await?.log.is_none() {
             return Ok(());
         }
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Trim { kept: TrimKeeps::Retained, reply }).await
+        self.inner()
+            .router
+            .ask_stored_topic(topic, |reply| TopicRequest::Trim { kept: TrimKeeps::Retained, reply })
+            .await
     }
 
     /// Like [`Self::update_log_configs`] for a topic that is about to be created. It replaces whatever is stored.

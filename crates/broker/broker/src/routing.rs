@@ -89,6 +89,19 @@ impl TopicRouter {
         Err(error)
     }
 
+    /// Like [`Self::ask_topic`], but does not even create a partition, whose topic may be deleted while this waits.
+    pub(crate) async fn ask_stored_topic<T>(
+        &self,
+        topic: &TopicName,
+        request: impl FnOnce(Reply<T>) -> TopicRequest,
+    ) -> Result<T, BrokerError> {
+        let mut grant = self.grant(topic, Creation::Never).await?;
+        grant.create = false;
+        let (reply, answer) = oneshot::channel();
+        self.shards.of(topic).post(Command::Open { topic: topic.clone(), grant, request: request(reply) });
+        answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
+    }
+
     pub(crate) async fn ask_subscription<T>(
         &self,
         topic: &TopicName,
