@@ -156,7 +156,7 @@ AssignError::OtherBuckets => "entry buckets must cover the hashes 0 to 65535 in 
     /// entries can now go to another consumer.
     pub(super) fn release(&mut self, key: u64, key_slot: Option<Slot>) -> bool {
         let (Some(Mode::KeyShared(keyed)), Some(slot)) = (&mut self.mode, key_slot) else { return false };
-        let may_free_pin = keyed.pin.is_some_and(|pin| pin.consumer != Some(key));
+        let may_free_pin = keyed.pin.is_some();
         let free = keyed.release(slot, key) && self.replay.holds(slot);
         if free {
             self.offer(key_slot);

@@ -24,8 +24,8 @@ const MAX_INSPECTED_BYTES: usize = 2 << 20;
 /// The state of a subscription that sends everything to one consumer.
 #[derive(Clone, Copy)]
 pub(super) struct Pin {
-    /// If it has left, the first consumer takes its place.
-    pub consumer: Option<u64>,
+    /// The preferred consumer; see [`Subscription::pinned_consumer`].
+    consumer: Option<u64>,
     last_mixed: Position,
     /// The entries that were sent since the last mixed one, or since the last attempt to end the pin.
     plain_entries: u32,
@@ -103,10 +103,13 @@ impl Subscription {
         true
     }
 
-    /// Returns `None` while other consumers hold entries, whose keys a mixed entry may have too.
+    /// Returns `None` while several consumers hold entries, whose keys a mixed entry may have too. The last of them
+    /// takes over the pin, so that one message that is never acknowledged does not stop all keys.
     fn pinned_consumer(&self, pin: Pin) -> Option<&Consumer> {
-        let consumer = pin.consumer.and_then(|key| self.consumers.get(key)).or_else(|| self.consumers.iter().next())?;
-        (consumer.pending_entries == self.consumers.pending().len()).then_some(consumer)
+        let is_unordered =
+            matches!(&self.mode, Some(Mode::KeyShared(keyed)) if keyed.policy.allow_out_of_order_delivery);
+        let (preferred, held) = (pin.consumer.and_then(|key| self.consumers.get(key)), self.consumers.pending().len());
+        preferred.into_iter().chain(self.consumers.iter()).find(|one| is_unordered || one.pending_entries == held)
     }
 }
 

@@ -32,11 +32,20 @@ fn a_mixed_entry_brings_all_keys_to_one_consumer() {
         ("ek e* em d", "2=0 2=1 2=2"),
         ("ek em e* ek d", "1=1 2=0"),
         ("ek em e* ek d a2:0 d", "1=1 1=2 1=3 2=0"),
+        ("ek em e* ek d a1:1 d", "1=1 2=0 2=2 2=3"),
         ("ek em e* d r2 d", "1=1 1=0+1 1=2 2=0"),
         ("e* ek d em w -1 d", "1=0 1=1 2=0 2=1 2=2"),
     ] {
         assert_eq!(played(&format!("+1 +2 f1*9 f2*9 {script}")).output().trim(), expected, "{script}");
     }
+}
+
+#[test]
+fn a_mixed_entry_does_not_wait_if_delivery_may_be_out_of_order() {
+    let mut fixture = played("");
+    fixture.keys.allow_out_of_order_delivery = true;
+    "+1 +2 f1*9 f2*9 ek em e* d".split_whitespace().for_each(|word| fixture.run_step(word));
+    assert_eq!(fixture.output(), "1=1 1=2 2=0");
 }
 
 #[test]
