@@ -85,7 +85,7 @@ pub use self::consuming::READS_TRIMMED;
 pub use self::consuming::{
     Ack, AckId, AckIds, AckRequest, ConsumerHandle, ConsumerSnapshot, DISPOSABLE_TOPIC, Expiry, HashRange,
     InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, PASSIVE_CONSUMER, RESUMING_READER,
-    Redeliver, SeekTo, SubscriptionStart, SubscriptionType, TransactionalAck,
+    Redeliver, SUBSCRIBED_SINCE, SeekTo, SubscriptionStart, SubscriptionType, TransactionalAck,
 };
 pub use self::deleting::ClosedTopic;
 pub use self::fetching::{
@@ -105,10 +105,11 @@ pub use self::outbound::{
 };
 pub use self::producing::{
     AccessMode, DroppedPublish, LEGACY_SEGMENT, MAX_BATCH_MESSAGES, NewProducer, Peer, ProducerCreated, ProducerHandle,
-    ProducerOutcome, Publish, SEQUENCE_PROBE, SHADOW_SOURCE, V5_MARK,
+    ProducerOutcome, Publish, RELAYED, SEQUENCE_PROBE, SHADOW_SOURCE, V5_MARK,
 };
 pub use self::shard::{ShardRuntime, run_shard, start_shard};
 pub use self::topic::is_reserved as is_reserved_cursor;
+pub use self::topic::stored_sequence_id;
 pub use self::topic::{
     BrokerUnacked, Env, InactiveTopicDeletion, ProducerNames, PublishLatencies, from_txn_position, is_reserved,
     to_txn_position,

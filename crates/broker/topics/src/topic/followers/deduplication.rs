@@ -14,7 +14,7 @@ mod tests;
 
 use broker_types::BrokerError;
 use bytes::Bytes;
-use managed_ledger::{Effect, Entry, Position};
+use managed_ledger::{Context, Effect, Entry, Position, StorageError, stored_backlog};
 use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::message_metadata::MetadataPeek;
 
@@ -167,14 +167,37 @@ impl State {
     }
 }
 
+/// Returns a producer's last sequence id in a terminated managed ledger that another broker may have open, or -1.
+pub async fn stored_sequence_id(context: &Context, name: &str, producer: &str) -> Result<i64, StorageError> {
+    let mut last = None;
+    let mut visit = |entry: &Entry| {
+        let own = |ids: &SequenceIds<'_>| (ids.producer == producer && !ids.is_continued).then_some(ids.last);
+        last = with_sequence_ids(entry.payload(), own).flatten().or(last);
+    };
+    let snapshot = stored_backlog::read(context, name, CURSOR, &mut visit).await?;
+    Ok(last.or(snapshot.iter().find(|one| one.name == producer).map(|one| one.value)).unwrap_or(-1))
+}
+
 /// Calls `what` with the entry's sequence ids. Returns `None` if the entry cannot be a duplicate: it has no readable
 /// ids, was published over REST, or has an idempotent producer.
 fn with_sequence_ids<T>(payload: Bytes, what: impl FnOnce(&SequenceIds<'_>) -> T) -> Option<T> {
+    with_ids_from(payload, || true, what)
+}
+
+/// Like [`with_sequence_ids`]. `sets_property` tells whether the sender sets Pulsar's property with the source position.
+/// If it does not, the property is left over from another topic.
+fn with_ids_from<T>(
+    payload: Bytes,
+    sets_property: impl FnOnce() -> bool,
+    what: impl FnOnce(&SequenceIds<'_>) -> T,
+) -> Option<T> {
     let block = PayloadBlock::parse(payload).ok()?;
     let metadata = MetadataPeek::parse(block.metadata().ok()?).ok()?;
-    // A copy from a Hulse cluster is recognized by the position of its original, whatever its producer did.
+    // A copy is recognized by the position of its original, whatever its producer did.
     if metadata.replicated_from.is_some()
-        && let Some((cluster, source)) = replication::Header::of(&block).and_then(|header| header.original())
+        && let Some((cluster, source)) = replication::Header::of(&block)
+            .and_then(|header| header.original())
+            .or_else(|| replication::source_property::original(&block).filter(|_| sets_property()))
     {
         let (name, entry) = (source.sequence_name(cluster), source.position.entry.0);
         return Some(what(&SequenceIds { producer: &name, first: entry, last: entry, is_continued: false }));
