@@ -141,7 +141,8 @@ def replicated(java: list[str], folder: pathlib.Path) -> None:
 
         def has_followed() -> bool:
             producer.send(b"more")
-            following.acknowledge_cumulative(following.batch_receive()[-1])
+            for message in following.batch_receive():
+                following.acknowledge_cumulative(message)
             return "s" in ours.get(f"{geo.path('t')}/subscriptions")
 
         until(has_followed, seconds=90)
