@@ -51,6 +51,7 @@ def table(title, text):
 
 def test_the_page_of_metrics_is_current(configured, proxied, tmp_path):
     details = {f"expose{level}LevelMetricsInPrometheus": "true" for level in ("Consumer", "Producer")}
+    details |= {"exposeSubscriptionBacklogAgeInPrometheus": "true", "backlogQuotaCheckIntervalInSeconds": 1}
     server = configured(statsUpdateFrequencyInSecs=1, exposeBundlesMetricsInPrometheus="true", **details)
     client = pulsar.Client(server.url)
     consumer, producer = client.subscribe("t", "s"), client.create_producer("t")
@@ -59,7 +60,7 @@ def test_the_page_of_metrics_is_current(configured, proxied, tmp_path):
         producer.send(b"x")
         consumer.receive(20_000)
         text = server.get("/metrics/", raw=True)
-        return "pulsar_entry_size_count{" in text and text
+        return "pulsar_entry_size_count{" in text and "pulsar_subscription_storage_backlog_age_seconds{" in text and text
 
     page = HEAD + table("Standalone and broker", until(with_traffic))
     client.close()
