@@ -109,16 +109,19 @@ impl Record {
         self.transformed.as_ref().map_or(&self.message, |transformed| &transformed.0)
     }
 
+    #[inline]
     pub fn property(&self, name: &str) -> Option<&str> {
         self.message.properties.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
     }
 
     /// Returns whether the key was written with a schema, so that it may have fields.
+    #[inline]
     pub fn has_typed_key(&self) -> bool {
         self.is_key_value || self.property(confluent::ORIGINAL_KEY).is_some()
     }
 
     /// Returns the table of the change event that the record is, or that a function has made it of.
+    #[inline]
     pub fn source_table(&self) -> Option<&Table> {
         self.table.as_deref()?.as_ref().ok()
     }
@@ -127,6 +130,7 @@ impl Record {
     ///
     /// # Errors
     /// The event's values cannot be read exactly.
+    #[inline]
     pub fn change(&self) -> Result<Option<Change<'_>>, String> {
         let Some(table) = self.table.as_deref() else { return Ok(None) };
         let table = table.as_ref().map_err(String::clone)?;
@@ -140,11 +144,11 @@ impl Record {
     ///
     /// # Errors
     /// As [`Datum::row`].
+    #[inline]
     pub fn row(&self) -> Result<values::Fields<'_>, String> {
+        let Some(exact) = self.property(change::EXACT) else { return self.value.row() };
         let mut row = self.value.row()?;
-        if let Some(exact) = self.property(change::EXACT) {
-            change::mark_unchanged(&mut row, exact)?;
-        }
+        change::mark_unchanged(&mut row, exact)?;
         Ok(row)
     }
 
@@ -220,11 +224,13 @@ impl Datum {
     }
 
     /// Returns whether this is null or, as for compaction, empty. An empty Protobuf message is one of defaults.
+    #[inline]
     pub fn is_tombstone(&self) -> bool {
         self.bytes.as_ref().is_none_or(|bytes| bytes.is_empty() && self.kind() != SchemaType::ProtobufNative)
     }
 
     /// Returns whether the encoding has types that JSON lacks, such as bytes.
+    #[inline]
     pub fn is_binary_record(&self) -> bool {
         matches!(self.kind(), SchemaType::Avro | SchemaType::ProtobufNative)
     }

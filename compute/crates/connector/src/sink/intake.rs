@@ -1,6 +1,6 @@
 //! Makes records of messages: it fetches their schemas and applies the transform function.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -27,14 +27,14 @@ pub(super) struct Intake {
     /// The layouts by topic, ledger and schema version, or why a schema cannot be used. A topic that is deleted and
     /// created again uses the same versions for other schemas, but has other ledgers.
     layouts: HashMap<(String, i64, i64), Result<Arc<Layout>, String>>,
-    /// The tables of change events, by the property that describes them.
-    tables: HashMap<String, Arc<Result<Table, String>>>,
+    /// The tables of change events, by the property that describes them. It is long, and slower to hash than to compare.
+    tables: BTreeMap<String, Arc<Result<Table, String>>>,
     tables_bytes: usize,
 }
 
 impl Intake {
     pub(super) fn new(client: Client, transform: Option<Box<dyn Handler>>, reads: Reads) -> Self {
-        Intake { client, transform, reads, layouts: HashMap::new(), tables: HashMap::new(), tables_bytes: 0 }
+        Intake { client, transform, reads, layouts: HashMap::new(), tables: BTreeMap::new(), tables_bytes: 0 }
     }
 
     /// Takes the messages of one entry, and appends their records.
@@ -76,7 +76,7 @@ impl Intake {
             return known.clone();
         }
         if self.tables_bytes > MAX_TABLES_BYTES {
-            (self.tables, self.tables_bytes) = (HashMap::new(), 0);
+            (self.tables, self.tables_bytes) = (BTreeMap::new(), 0);
         }
         self.tables_bytes += size_of::<Table>() + property.len();
         self.tables.entry(property.to_owned()).or_insert(Arc::new(Table::parse(property))).clone()

@@ -78,17 +78,25 @@ impl Format {
 }
 
 impl Conversion {
+    /// The values that need no conversion are the most frequent, so they do without a call.
+    #[inline]
     pub(super) fn cell<'a>(self, value: &Value<'a>, kind: &Kind) -> Result<Cell<'a>, String> {
+        match (value, kind) {
+            (Value::Int(number), Kind::Integer(_)) => Ok(Cell::Integer(*number)),
+            (Value::Text(text) | Value::Json(text), Kind::Other | Kind::Json | Kind::Array(_)) => {
+                Ok(Cell::Text(text.clone()))
+            }
+            _ => self.converted(value, kind),
+        }
+    }
+
+    fn converted<'a>(self, value: &Value<'a>, kind: &Kind) -> Result<Cell<'a>, String> {
         let times = if self.format == Format::Change { Times::Text } else { Times::Numbers };
         let is_number =
             matches!(value, Value::Int(_) | Value::Float(_) | Value::Double(_) | Value::Decimal(_) | Value::Number(_));
         Ok(match (value, kind) {
             (Value::Null | Value::Absent, _) => Cell::Null,
             (Value::Unchanged, _) => Cell::Omitted,
-            (Value::Int(number), Kind::Integer(_)) => Cell::Integer(*number),
-            (Value::Text(text) | Value::Json(text), Kind::Other | Kind::Json | Kind::Array(_)) => {
-                Cell::Text(text.clone())
-            }
             (Value::Text(text), Kind::Integer(_)) => Cell::text(text.clone(), kind)?,
             (Value::Bytes(bytes), Kind::Binary | Kind::Geometry) => Cell::Bytes(bytes.to_vec()),
             (Value::Geometry { srid, wkb }, Kind::Binary | Kind::Geometry) => {

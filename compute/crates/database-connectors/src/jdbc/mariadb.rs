@@ -222,8 +222,8 @@ fn classify(error: mysql_async::Error) -> Error {
         mysql_async::Error::Server(error) => {
             ["22", "23", "45"].iter().any(|class| error.state.starts_with(class))
                 || matches!(error.code, 1153 | 1118 | 1265 | 1366 | 1526 | 3819)
-// A name or a number of columns that a table cannot have.
-|| matches!(error.code, 1059 | 1060 | 1117 | 1166)
+                // A name or a number of columns that a table cannot have.
+                || matches!(error.code, 1059 | 1060 | 1117 | 1166)
         }
         mysql_async::Error::Driver(error) => matches!(error, DriverError::PacketTooLarge),
         _ => false,

@@ -199,9 +199,11 @@ impl JdbcSink {
     fn check_sources(&mut self, table: &Table, records: &[Record]) -> Result<(), Error> {
         for record in records.iter().filter(|_| self.mapping.source_tables.is_empty()) {
             let Some(source) = record.source_table() else { continue };
-            let known = self.sources.entry(record.message.topic().into());
-            let (schema, name) = known.or_insert_with(|| (source.schema.clone(), source.name.clone()));
-            if (&*schema, &*name) != (&source.schema, &source.name)
+            let Some((schema, name)) = self.sources.get(record.message.topic()) else {
+                self.sources.insert(record.message.topic().into(), (source.schema.clone(), source.name.clone()));
+                continue;
+            };
+            if (schema, name) != (&source.schema, &source.name)
                 && !table.stores_envelopes(source)
                 && matches!(record.change(), Ok(Some(_)))
             {

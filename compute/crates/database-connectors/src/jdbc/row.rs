@@ -132,7 +132,7 @@ impl Row<'_> {
     pub(super) fn joins(&self, next: &Self) -> bool {
         let omits_same = |(a, b): (&Cell<'_>, &Cell<'_>)| matches!(a, Cell::Omitted) == matches!(b, Cell::Omitted);
         (self.action, self.is_change) == (next.action, next.is_change)
-            && self.unchanged == next.unchanged
+            && self.unchanged.iter().eq(&next.unchanged)
             && self.cells.iter().zip(&next.cells).all(omits_same)
     }
 

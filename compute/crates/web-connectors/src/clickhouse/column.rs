@@ -75,6 +75,10 @@ impl Column {
     /// `times` is the form of a time in a column of text.
     pub(crate) fn append(&self, value: &Value<'_>, times: Times, out: &mut Vec<u8>) -> Result<(), &'static str> {
         match (&self.kind, value) {
+            (Kind::Text, Value::Text(text)) => json::write(out, text),
+            (Kind::Integer(range), Value::Int(number)) if range.contains(&i128::from(*number)) => {
+                json::write(out, number)
+            }
             (_, Value::Null) => out.extend_from_slice(b"null"),
             (_, Value::Unchanged) => {
                 return Err("the update lacks this unchanged value: give the source table `REPLICA IDENTITY FULL`");
