@@ -519,26 +519,10 @@ def test_a_truncation_that_is_not_published_is_reported(bench, db):
 
 
 @on(Postgres)
-def test_unlogged_tables_and_the_rows_of_an_attached_partition_are_reported(bench, db):
-    def attach(name, number):
-        db.sql(f"CREATE TABLE {name} (LIKE t INCLUDING ALL)", f"INSERT INTO {name} VALUES ({number}, 'a')")
-        db.sql(f"ALTER TABLE t ATTACH PARTITION {name} FOR VALUES IN ({number})")
-
-    def warned():
-        return set(re.findall(r"the rows that public\.(\w+) had", instance.log_text()))
-
-    db.sql(f"{TABLE} PARTITION BY LIST (id)", *(f"CREATE UNLOGGED TABLE {name} (id int)" for name in "uv"))
-    attach("in_snapshot", 1)
-    configs = {"table.include.list": "public.[tu]"}
-    instance = bench.source(configs)
+def test_unlogged_tables_are_reported(bench, db):
+    db.sql(TABLE, *(f"CREATE UNLOGGED TABLE {name} (id int)" for name in "uv"))
+    instance = bench.source({"table.include.list": "public.[tu]"})
     instance.until(lambda: "unlogged tables cannot be captured: exclude public.u, or" in instance.log_text(), "u")
-    db.sql("CREATE TABLE created PARTITION OF t FOR VALUES IN (2)", "INSERT INTO t VALUES (2, 'a')")
-    attach("while_running", 3)
-    assert instance.until(warned, "the warning") == {"while_running"}
-    instance.stop()
-    attach("while_stopped", 4)
-    instance = bench.source(configs)
-    instance.until(lambda: "while_stopped" in warned(), "the warning after the start")
 
 
 @on(Postgres)
@@ -561,6 +545,8 @@ def test_a_cascading_foreign_key_is_reported(bench, db):
     db.sql("CREATE TABLE u (id int, FOREIGN KEY (id) REFERENCES t (id) ON DELETE CASCADE)")
     instance = bench.source()
     instance.until(lambda: "what foreign keys change in shop.u:" in instance.log_text(), "the warning")
+    db.sql("ALTER TABLE plain ADD FOREIGN KEY (id) REFERENCES t (id) ON UPDATE SET NULL")
+    instance.until(lambda: "change in shop.plain:" in "".join(instance.exceptions), "the key that was added")
 
 
 @on(*ALL)

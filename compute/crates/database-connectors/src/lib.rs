@@ -8,7 +8,7 @@
 //! | `postgres` | The logical decoding source. |
 //!
 //! Batching, retries, dead letters and the offset topic belong to `connector`. The tests against real servers are
-//! `tests/e2e/connectors/test_connector_databases.py`, `test_connector_change_data.py` and
+//! `tests/e2e/connectors/test_connector_databases.py`, `test_connector_change_data.py`, `test_connector_ddl.py` and
 //! `test_connector_round_trip.py`.
 //!
 //! **Invariant:** the values of a record are never part of a statement.

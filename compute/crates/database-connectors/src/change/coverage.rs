@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use connector::{Error, Output};
 use serde::{Deserialize, Serialize};
 
-use super::settings::{Filter, Settings, Snapshot};
+use super::settings::{Filter, Settings};
 
 /// The tables whose rows are in their topics. It has the lists instead of names, because the log has all rows of a
 /// table that is created later.
@@ -28,16 +28,20 @@ struct Stored {
 }
 
 impl Coverage {
-    /// Returns the stored coverage if it differs from the present one, and the source takes snapshots.
+    /// Returns the stored coverage if it differs from the present one.
     pub(crate) fn former(
         settings: &Settings,
         output: &Output,
         published: Option<&Names>,
     ) -> Result<Option<Coverage>, Error> {
         let stored = output.offset(&settings.offset_name("coverage"));
-        let stored =
-            stored.filter(|stored| *stored != present(settings, published) && settings.snapshot != Snapshot::NoData);
+        let stored = stored.filter(|stored| *stored != present(settings, published));
         stored.map(Coverage::parse).transpose().map_err(Error::Unavailable)
+    }
+
+    /// Returns the coverage of a source whose tables have all had their snapshot.
+    pub(crate) fn all() -> Coverage {
+        Coverage { schemas: Filter::default(), tables: Filter::default(), published: None }
     }
 
     /// Notes that all captured tables have had their snapshot.

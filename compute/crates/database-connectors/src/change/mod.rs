@@ -2,6 +2,7 @@
 
 pub(crate) mod coverage;
 mod debezium;
+pub(crate) mod drift;
 mod geometry;
 mod json;
 mod maxwell;

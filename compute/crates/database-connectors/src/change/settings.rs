@@ -39,6 +39,12 @@ pub(crate) const KEYS: &[Key] = &[
         .alias("column.blacklist"),
     Key::text("message.key.columns", "Other key columns than the primary key: `SCHEMA.TABLE:COLUMN,COLUMN;…`."),
     Key::list("skipped.operations", "Which of `c`, `u`, `d` and `t` are not published, or `none`.").default("t"),
+    Key::choice(
+        "ddl.handling.mode",
+        &["warn", "snapshot", "replace"],
+        "What follows [DDL that changes rows](change-data.md#ddl-that-changes-rows). Not in Debezium.",
+    )
+    .default("warn"),
     Key::bool("tombstones.on.delete", "Whether a null value follows each delete.").default("true"),
     Key::choice("decimal.handling.mode", &["precise", "string", "double"], "How decimals are written.")
         .default("precise"),
@@ -131,6 +137,7 @@ pub(crate) struct Settings {
     has_destination: bool,
     pub(super) envelope: Envelope,
     pub snapshot: Snapshot,
+    pub repair: Repair,
     pub(super) schemas: Filter,
     pub(super) tables: Filter,
     columns: Filter,
@@ -162,6 +169,16 @@ pub(crate) enum Snapshot {
     NoData,
 }
 
+/// What follows DDL that has changed rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Repair {
+    Warn,
+    /// The rows of a table with a key are published again.
+    Snapshot,
+    /// Where that is not enough, a truncation comes first.
+    Replace,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Decimals {
     Precise,
@@ -177,6 +194,7 @@ pub(super) enum Times {
     IsoString,
 }
 
+#[derive(Default)]
 pub(super) struct Filter {
     /// The texts of `include` and `exclude`.
     pub lists: [Vec<String>; 2],
@@ -205,7 +223,7 @@ impl Settings {
             Ok::<_, String>((pattern("message.key.columns", table.trim())?, columns))
         };
         let keys = config.text("message.key.columns").split(';').filter(|entry| !entry.trim().is_empty());
-        Ok(Settings {
+        let settings = Settings {
             prefix: prefix.into(),
             offset_topic: config.optional("offset.storage.topic").map(Into::into),
             has_destination: config.instance.output.is_some(),
@@ -215,6 +233,11 @@ impl Settings {
                 "initial_only" => Snapshot::InitialOnly,
                 "when_needed" => Snapshot::WhenNeeded,
                 _ => Snapshot::NoData,
+            },
+            repair: match config.text("ddl.handling.mode") {
+                "snapshot" => Repair::Snapshot,
+                "replace" => Repair::Replace,
+                _ => Repair::Warn,
             },
             schemas: Filter::new(config, schemas)?,
             tables: Filter::new(config, "table")?,
@@ -237,7 +260,16 @@ impl Settings {
             precise_unsigned: false,
             text_intervals: false,
             placeholder: String::new(),
-        })
+        };
+        if settings.repair != Repair::Warn && matches!(settings.snapshot, Snapshot::NoData | Snapshot::InitialOnly) {
+            return Err("ddl.handling.mode takes snapshots, so snapshot.mode must be initial or when_needed".into());
+        }
+        if settings.repair == Repair::Replace
+            && (settings.envelope == Envelope::Maxwell || settings.skips(Change::Truncate))
+        {
+            return Err("ddl.handling.mode=replace needs Debezium's envelope and skipped.operations=none".into());
+        }
+        Ok(settings)
     }
 
     /// How the names of the topics begin, unless everything goes to the destination topic.

@@ -245,7 +245,10 @@ impl JdbcSink {
                 let former = layout.table.columns.len();
                 self.refresh(session, layout).await?;
                 if layout.table.columns.len() > former {
-                    tracing::warn!(statement, "existing rows have NULL in the new columns, whatever their source has");
+                    tracing::warn!(
+                        statement,
+                        "existing rows have NULL in the new columns, until they are published again"
+                    );
                 }
             }
         }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::definition::{Definition, charset_option};
 use super::tokens::{Cursor, SqlMode, Token, tokenize};
+use crate::change::drift::Name;
 
 /// A table that is missing is unknown: it is older than the source and not captured, or its DDL was not understood.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -61,7 +62,7 @@ impl Catalogue {
 
     /// Replaces a definition, and returns the former one.
     pub(super) fn set(&mut self, name: &TableName, definition: Option<Definition>) -> Option<Definition> {
-        let (database, table) = (self.fold(&name.database), self.fold(&name.table));
+        let (database, table) = self.folded(name);
         match definition {
             Some(definition) => {
                 let new = || Database { charset: self.server_charset.clone(), tables: BTreeMap::new() };
@@ -73,6 +74,10 @@ impl Catalogue {
 
     pub(super) fn fold(&self, name: &str) -> String {
         if self.ignores_case { name.to_lowercase() } else { name.into() }
+    }
+
+    pub(super) fn folded(&self, name: &TableName) -> Name {
+        (self.fold(&name.database), self.fold(&name.table))
     }
 
     /// Follows a statement that ran in `database`. New tables are kept only in the databases that are `tracked`.
@@ -208,19 +213,19 @@ pub(super) fn shown_definition(sql: &str) -> Option<Definition> {
     Definition::create(Cursor(&tokens[columns..]), "")
 }
 
-fn table_name(rest: &mut Cursor<'_>, database: &str) -> Option<TableName> {
+pub(super) fn table_name(rest: &mut Cursor<'_>, database: &str) -> Option<TableName> {
     let first = rest.name()?;
     let (database, table) = if rest.symbol('.') { (first, rest.name()?) } else { (database, first) };
     Some(TableName { database: database.into(), table: table.into() })
 }
 
-fn skip_wait(rest: &mut Cursor<'_>) {
+pub(super) fn skip_wait(rest: &mut Cursor<'_>) {
     if !rest.eat("NOWAIT") && rest.eat("WAIT") {
         rest.next();
     }
 }
 
-fn renamed_to(mut item: Cursor<'_>, database: &str) -> Option<TableName> {
+pub(super) fn renamed_to(mut item: Cursor<'_>, database: &str) -> Option<TableName> {
     (item.eat("RENAME") && !item.is_at(&["COLUMN", "INDEX", "KEY"])).then_some(())?;
     item.eat_any(&["TO", "AS"]);
     table_name(&mut item, database)

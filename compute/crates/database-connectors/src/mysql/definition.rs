@@ -53,7 +53,7 @@ enum Place<'a> {
 }
 
 /// How an item begins that is an index, a constraint or something else than a column.
-const NO_COLUMN: &[&str] = &[
+pub(super) const NO_COLUMN: &[&str] = &[
     "CONSTRAINT",
     "PRIMARY",
     "UNIQUE",
@@ -166,7 +166,7 @@ impl Definition {
         Some(table)
     }
 
-    fn position(&self, name: &str) -> Option<usize> {
+    pub(super) fn position(&self, name: &str) -> Option<usize> {
         let name = name.to_lowercase();
         self.columns.iter().position(|column| column.name.to_lowercase() == name)
     }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalogue::{Catalogue, Statement, TableName};
 use super::cells::{self, Decoder};
+use super::ddl::Unlogged;
 use super::definition::Definition;
 use super::event::{self, Event, Header, Operation, Rows};
 use super::gtid::Gtids;
@@ -42,6 +43,8 @@ pub(super) struct Follower<'a> {
     pub catalogue: Catalogue,
     /// The catalogue has changed since the driver has cleared this.
     pub has_new_catalogue: bool,
+    /// What DDL has done to rows since the driver has cleared this.
+    pub unlogged: Unlogged,
     /// The server's character sets, by the ids of their collations.
     pub charsets: HashMap<u16, String>,
     /// The end of the latest event. `None` beyond 4 GiB, which a request cannot name, until the next file.
@@ -157,6 +160,7 @@ impl<'a> Follower<'a> {
             position,
             catalogue,
             has_new_catalogue: false,
+            unlogged: Unlogged::default(),
             charsets: HashMap::new(),
             has_format: false,
             gtid: None,
@@ -206,6 +210,7 @@ impl<'a> Follower<'a> {
                 let is_generated = self.transaction.is_some() && std::str::from_utf8(&sql).is_ok();
                 let charset = collation.filter(|_| !is_generated).and_then(|id| self.charsets.get(&id));
                 let (settings, sql) = (self.settings, cells::statement(&sql, charset.map(String::as_str)));
+                self.unlogged.add(&self.catalogue, &sql, mode, database);
                 let statement = self.catalogue.apply(&sql, mode, database, |database| tracks(settings, database));
                 self.statement(statement, header, out)?;
             }

@@ -3,6 +3,7 @@
 mod catalogue;
 mod cells;
 pub(crate) mod connection;
+mod ddl;
 mod definition;
 mod event;
 mod follower;
@@ -19,10 +20,11 @@ use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use serde::{Deserialize, Serialize};
 
-use self::catalogue::Catalogue;
+use self::catalogue::{Catalogue, TableName};
 use self::connection::{texts, unavailable};
 use self::follower::Position;
 use crate::change::coverage::Coverage;
+use crate::change::drift::Drifts;
 use crate::change::settings::{self, Settings, Snapshot, TIME_MODES, TUNING};
 use crate::endpoint::Endpoint;
 
@@ -189,7 +191,6 @@ impl MysqlSource {
         Err(Error::Unavailable(problem))
     }
 
-    /// The storage engine applies the actions of foreign keys, and the binlog has no rows for them.
     async fn report_cascades(&self, connection: &mut Conn, output: &Output) -> Result<(), Error> {
         let query = "SELECT DISTINCT table_schema, table_name FROM information_schema.key_column_usage
                      WHERE referenced_table_name IS NOT NULL ORDER BY 1, 2";
@@ -202,19 +203,15 @@ impl MysqlSource {
             // must not stop the source.
             let show = format!("SHOW CREATE TABLE {}.{}", connection::quote(&database), connection::quote(&table));
             let [_, definition] = texts(connection, &show).await.unwrap_or_default().pop().unwrap_or_default();
-            let actions = ["ON DELETE CASCADE", "ON DELETE SET", "ON UPDATE CASCADE", "ON UPDATE SET"];
-            if actions.iter().any(|action| definition.contains(action)) {
-                names.push(format!("{database}.{table}"));
+            if ddl::CASCADES.iter().any(|action| definition.contains(action)) {
+                names.push(TableName { database, table });
             }
         }
-        if !names.is_empty() {
-            let names = names.join(", ");
-            output.warn(&format!("the binlog lacks what foreign keys change in {names}: give a copy the same keys"));
-        }
+        warn_of_cascades(output, &names);
         Ok(())
     }
 
-    /// Goes on from `stored`, or starts anew.
+    /// Goes on from `stored`, or starts anew. Returns when another snapshot is due, or after the only one.
     async fn capture(&self, output: &Output, mut stored: Option<Offset>, tables: usize) -> Result<(), Failure> {
         let mut connection = self.connect().await?;
         let server_id = self.check_server(&mut connection).await?;
@@ -230,15 +227,13 @@ impl MysqlSource {
         }
         let is_complete = stored.as_ref().is_some_and(|stored| !stored.in_snapshot);
         let covered = Coverage::former(&self.settings, output, None)?
-            .filter(|_| is_complete && self.settings.snapshot != Snapshot::InitialOnly);
+            .filter(|_| is_complete && matches!(self.settings.snapshot, Snapshot::Initial | Snapshot::WhenNeeded));
+        let is_due = is_complete && !Drifts::due(&self.settings, output)?.is_empty();
+        let covered = covered.or_else(|| is_due.then(Coverage::all));
         let offset = match stored {
             Some(offset) if is_complete && covered.is_none() => offset,
             interrupted => {
                 let mut snapshot = self.begin_snapshot(&mut connection).await?;
-                // A snapshot of only the added tables is repeated until the new coverage is stored.
-                snapshot
-                    .tables
-                    .retain(|name| covered.as_ref().is_none_or(|covered| !covered.has(&name.database, &name.table)));
                 // A row that the interrupted snapshot has published may have been deleted since, and only the binlog
                 // tells of that.
                 let tables = match interrupted {
@@ -248,6 +243,12 @@ impl MysqlSource {
                     None => tables,
                 };
                 output.connected();
+                // A snapshot of only some tables is repeated until the new coverage and drifts are stored.
+                let due = Drifts::due(&self.settings, output)?;
+                snapshot.tables.retain(|name| {
+                    covered.as_ref().is_none_or(|covered| !covered.has(&name.database, &name.table))
+                        || due.get(&snapshot.catalogue.folded(name)).is_some()
+                });
                 let has_rows = self.settings.snapshot != Snapshot::NoData;
                 let mut offset = Offset {
                     server_id,
@@ -257,7 +258,7 @@ impl MysqlSource {
                 };
                 self.store(output, &mut offset, &snapshot.catalogue).await?;
                 if has_rows {
-                    self.publish_snapshot(&mut connection, output, &snapshot).await?;
+                    self.publish_snapshot(&mut connection, output, &snapshot, &due).await?;
                 }
                 connection.query_drop("COMMIT").await.map_err(unavailable)?;
                 offset.in_snapshot = false;
@@ -290,11 +291,16 @@ impl Source for MysqlSource {
             let parsed = output.offset(&self.offset_name).map(serde_json::from_value::<Offset>).transpose();
             parsed.map_err(|error| Error::unavailable("the stored offset is not that of a MySQL source", &error))
         };
+        Drifts::report(&self.settings, output).await?;
         let (mut stored, mut tables) = (latest()?, 0);
         loop {
             let is_new = stored.is_none();
             let cause = match self.capture(output, stored.take(), tables).await {
-                Ok(()) => return Ok(()),
+                Ok(()) if self.settings.snapshot == Snapshot::InitialOnly => return Ok(()),
+                Ok(()) => {
+                    stored = latest()?;
+                    continue;
+                }
                 Err(Failure::Other(error)) => return Err(error),
                 Err(Failure::Gap(cause)) => cause,
             };
@@ -308,6 +314,13 @@ impl Source for MysqlSource {
             output.warn(&format!("{problem}; taking a new snapshot, which does not tell of deleted rows"));
             tables = lost.tables;
         }
+    }
+}
+
+fn warn_of_cascades(output: &Output, tables: &[TableName]) {
+    if !tables.is_empty() {
+        let names = tables.iter().map(TableName::to_string).collect::<Vec<_>>().join(", ");
+        output.warn(&format!("the binlog lacks what foreign keys change in {names}: give a copy the same keys"));
     }
 }
 

@@ -13,6 +13,7 @@ use super::definition::Definition;
 use super::follower::{self, Position};
 use super::gtid::Gtids;
 use super::{MysqlSource, cells};
+use crate::change::drift::Drifts;
 use crate::change::{Change, Origin, Place, Publisher, now_ms};
 use crate::reader::Malformed;
 
@@ -116,6 +117,7 @@ impl MysqlSource {
         connection: &mut Conn,
         output: &Output,
         snapshot: &Snapshot,
+        due: &Drifts,
     ) -> Result<(), Error> {
         let mut publisher = Publisher::new(&self.settings, output);
         let Position { file, offset, .. } = &snapshot.position;
@@ -131,6 +133,9 @@ impl MysqlSource {
             let types: Vec<Type> = described.map(|(column, defined)| storage(column).type_of(&defined.kind)).collect();
             let table =
                 follower::table(&self.settings, name, definition, types.iter().cloned()).map_err(Error::Unavailable)?;
+            if due.get(&snapshot.catalogue.folded(name)).is_some_and(|drift| drift.truncates(self.settings.repair)) {
+                publisher.publish(&table, Change::Truncate, origin).await?;
+            }
             let mut rows = 0_u64;
             while let Some(row) = result.next().await.map_err(unavailable)? {
                 let cells = row.unwrap();
@@ -140,7 +145,9 @@ impl MysqlSource {
             }
             tracing::info!(database = name.database, table = name.table, rows, "snapshot of table read");
         }
-        publisher.end_snapshot().await
+        publisher.end_snapshot().await?;
+        let read = snapshot.tables.iter().map(|name| snapshot.catalogue.folded(name)).collect();
+        due.settle(&self.settings, output, &read).await
     }
 }
 

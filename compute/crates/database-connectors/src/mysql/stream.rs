@@ -8,11 +8,14 @@ use futures_util::StreamExt;
 use mysql_async::prelude::Queryable;
 use mysql_async::{BinlogStream, BinlogStreamRequest, Conn};
 
+use super::catalogue::TableName;
 use super::connection::{describe, texts, unavailable};
+use super::ddl::Unlogged;
 use super::event::{self, Event, Header, Operation};
-use super::follower::{Batch, Effect, Follower, Position, Stop};
+use super::follower::{Batch, Effect, Follower, Position, Stop, captures};
 use super::gtid::Gtids;
-use super::{Failure, MysqlSource, Offset, snapshot};
+use super::{Failure, MysqlSource, Offset, snapshot, warn_of_cascades};
+use crate::change::drift::{Drifts, Name};
 use crate::change::{Change, Origin, Place, Publisher};
 use crate::reader::Reader;
 
@@ -23,7 +26,8 @@ const SILENCE: Duration = Duration::from_secs(120);
 const FATAL_ERROR_READING_BINLOG: u16 = 1236;
 
 impl MysqlSource {
-    /// Publishes the changes after `offset`, up to `until` if that is given. Returns the index of the stored catalogue.
+    /// Publishes the changes after `offset`, up to `until`, or without that until a snapshot is due.
+    /// Returns the index of the stored catalogue.
     pub(super) async fn stream(
         &self,
         mut connection: Conn,
@@ -68,12 +72,13 @@ impl MysqlSource {
                         }
                         offset.position.clone_from(&follower.position);
                         index = 0;
+                        let is_snapshot_due = self.record_ddl(&mut follower, output).await?;
                         if std::mem::take(&mut follower.has_new_catalogue) {
                             self.store(output, &mut offset, &follower.catalogue).await?;
                         } else {
                             self.checkpoint(output, &offset);
                         }
-                        if until.is_some_and(|until| offset.position.reaches(until)) {
+                        if until.map_or(is_snapshot_due, |until| offset.position.reaches(until)) {
                             return Ok(offset.tables);
                         }
                     }
@@ -83,6 +88,24 @@ impl MysqlSource {
                 }
             }
         }
+    }
+
+    /// Stores and reports what DDL has done to captured rows. Returns whether that has made a snapshot due.
+    async fn record_ddl(&self, follower: &mut Follower<'_>, output: &Output) -> Result<bool, Error> {
+        let Unlogged { causes, mut cascades } = std::mem::take(&mut follower.unlogged);
+        cascades.retain(|name| captures(&self.settings, name));
+        warn_of_cascades(output, &cascades);
+        let captured = causes.iter().filter(|(name, _)| captures(&self.settings, name));
+        let found: Vec<_> = captured.map(|(name, cause)| (follower.catalogue.folded(name), *cause)).collect();
+        if found.is_empty() && !follower.has_new_catalogue {
+            return Ok(false);
+        }
+        let has_key = |(database, table): &Name| {
+            let name = TableName { database: database.clone(), table: table.clone() };
+            follower.catalogue.get(&name).map(|definition| !definition.key.is_empty())
+        };
+        Drifts::record(&self.settings, output, &found, has_key).await?;
+        Ok(!Drifts::due(&self.settings, output)?.is_empty())
     }
 
     /// Returns the position on this server of the first transaction that is not among `gtids`.

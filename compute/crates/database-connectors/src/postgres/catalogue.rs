@@ -5,17 +5,25 @@ use connector::values::{Column, Type, Value};
 
 use super::connection::Connection;
 use super::pgoutput::{Attribute, Field, Relation};
-use super::types;
+use super::{PostgresSource, types};
 use crate::change::Table;
-use crate::change::settings::Settings;
 use crate::reader::Malformed;
+
+/// The condition that the table of the column `a` has a primary key without generated columns.
+pub(super) const HAS_LOGGED_KEY: &str = "EXISTS (SELECT FROM pg_index WHERE indrelid = a.attrelid AND indisprimary
+    AND NOT EXISTS (SELECT FROM pg_attribute k
+                    WHERE k.attrelid = indrelid AND k.attnum = ANY (indkey) AND k.attgenerated <> ''))";
 
 /// A captured table.
 pub(super) struct Described {
     pub relation: Relation,
     pub table: Table,
-    /// The indexes of the key's columns if it is `DEFERRABLE`, so that rows can share it within a transaction.
-    pub deferrable_key: Vec<usize>,
+    /// The indexes of the key's columns.
+    pub key: Vec<usize>,
+    /// The key is `DEFERRABLE`, so that rows can share it within a transaction.
+    pub is_deferrable: bool,
+    /// The number of generated columns at the end of the relation, which the log lacks.
+    pub generated: usize,
     kinds: Vec<Type>,
 }
 
@@ -23,10 +31,20 @@ impl Described {
     /// The table is published under `schema` and `name`, which for a partition may be those of its parent.
     pub(super) async fn new(
         connection: &mut Connection,
-        settings: &Settings,
-        relation: Relation,
+        source: &PostgresSource,
+        mut relation: Relation,
         (schema, name): (String, String),
     ) -> Result<Described, Error> {
+        let (settings, logged) = (&source.settings, relation.columns.len());
+        if source.reads_generated {
+            let condition = format!("attgenerated <> '' AND {HAS_LOGGED_KEY}");
+            for column in attributes(connection, relation.id, &condition).await? {
+                let is_logged = relation.columns.iter().any(|other| other.name == column.name);
+                if !is_logged && settings.publishes(&schema, &name, &column.name) {
+                    relation.columns.push(column);
+                }
+            }
+        }
         let mut columns = Vec::new();
         for column in &relation.columns {
             columns.push(typed(connection, column).await?);
@@ -44,8 +62,8 @@ impl Described {
         let kinds = columns.iter().map(|column| column.of.clone()).collect();
         let table = Table::new(settings, (&schema, &name), columns, &key).map_err(Error::Unavailable)?;
         let position = |name: &String| relation.columns.iter().position(|column| column.name == *name);
-        let deferrable_key = key.iter().filter(|_| is_deferrable).filter_map(position).collect();
-        Ok(Described { relation, table, deferrable_key, kinds })
+        let (key, generated) = (key.iter().filter_map(position).collect(), relation.columns.len() - logged);
+        Ok(Described { relation, table, key, is_deferrable, generated, kinds })
     }
 
     pub(super) fn values<'a>(
@@ -62,6 +80,23 @@ impl Described {
         };
         fields.zip(&self.kinds).map(value).collect()
     }
+}
+
+/// Returns the columns `a` of a table that meet a condition.
+pub(super) async fn attributes(
+    connection: &mut Connection,
+    table: u32,
+    condition: &str,
+) -> Result<Vec<Attribute>, Error> {
+    let query = format!(
+        "SELECT attname, atttypid, atttypmod FROM pg_attribute a
+         WHERE attrelid = {table} AND attnum > 0 AND NOT attisdropped AND {condition} ORDER BY attnum"
+    );
+    let attribute = |[name, type_id, modifier]: [String; 3]| {
+        Some(Attribute { name, is_identity: false, type_id: type_id.parse().ok()?, modifier: modifier.parse().ok()? })
+    };
+    let attributes: Option<_> = connection.texts(&query).await?.into_iter().map(attribute).collect();
+    Ok(attributes.ok_or(Malformed("a column's type is not a number"))?)
 }
 
 /// Returns the columns of the index that is the replica identity, or else of the primary key, and whether it is

@@ -16,9 +16,10 @@ use crate::endpoint::{Endpoint, KEEPALIVE, TlsMode};
 use crate::reader::{Malformed, Reader, utf8};
 
 /// These fix the text formats that `types` parses, and keep a snapshot from being cut off or filtered.
+/// Compiling a query of the catalogue would take longer than running it.
 const OPTIONS: &str = "-c DateStyle=ISO -c TimeZone=UTC -c IntervalStyle=iso_8601 -c bytea_output=hex \
     -c extra_float_digits=3 -c lc_monetary=C -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 \
-    -c row_security=off";
+    -c row_security=off -c jit=off";
 
 const READ_BYTES: usize = 64 << 10;
 
@@ -123,6 +124,18 @@ impl Connection {
         Ok(rows)
     }
 
+    /// Like [`texts`](Self::texts), but returns `None` instead of waiting for a lock. No transaction may be open.
+    pub(super) async fn texts_unless_locked<const N: usize>(
+        &mut self,
+        query: &str,
+    ) -> Result<Option<Vec<[String; N]>>, Error> {
+        match self.texts(&format!("SET LOCAL lock_timeout = '100ms'; {query}")).await {
+            // The server ends its answer as usual after this error.
+            Err(error) if is_lock_timeout(&error) => self.row().await.map(|_| None),
+            result => result.map(Some),
+        }
+    }
+
     pub(super) async fn one<const N: usize>(&mut self, query: &str) -> Result<[String; N], Error> {
         self.texts(query).await?.pop().ok_or_else(|| Malformed("a command has returned no row").into())
     }
@@ -180,6 +193,10 @@ pub(super) fn fields(row: &[u8]) -> Result<Vec<Option<&str>>, Malformed> {
         length => Ok(Some(utf8(row.take(length as usize)?)?)),
     };
     (0..count).map(field).collect()
+}
+
+pub(super) fn is_lock_timeout(error: &Error) -> bool {
+    matches!(error, Error::Unavailable(text) if text.ends_with("(55P03)"))
 }
 
 async fn socket(endpoint: &Endpoint, tls: Option<TlsConnector>) -> io::Result<Box<dyn Socket>> {

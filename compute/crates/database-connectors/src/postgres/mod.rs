@@ -6,6 +6,7 @@
 
 mod catalogue;
 mod connection;
+mod ddl;
 pub(crate) mod fuzz;
 mod gaps;
 mod pgoutput;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use self::connection::{Connection, Mode};
 use self::pgoutput::Lsn;
 use crate::change::coverage::Coverage;
+use crate::change::drift::Drifts;
 use crate::change::settings::{self, Settings, Snapshot, TIME_MODES};
 use crate::endpoint::Endpoint;
 
@@ -73,6 +75,8 @@ const KEYS: &[Key] = &[
         "When the existing rows are published.",
     )
     .default("initial"),
+    Key::bool("include.generated.columns", "Whether generated columns are read for each change. Not in Debezium.")
+        .default("false"),
     Key::choice("time.precision.mode", TIME_MODES, "How dates and times are written.").default("adaptive"),
     Key::choice("interval.handling.mode", &["numeric", "string"], "Intervals as microseconds, or in ISO 8601.")
         .default("numeric"),
@@ -89,6 +93,7 @@ struct PostgresSource {
     publication: String,
     autocreate: Autocreate,
     via_root: bool,
+    reads_generated: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -157,6 +162,7 @@ impl PostgresSource {
                 "filtered" => Autocreate::Filtered,
                 _ => Autocreate::Disabled,
             },
+            reads_generated: config.bool("include.generated.columns"),
             via_root: config.bool("publish.via.partition.root"),
         }))
     }
@@ -216,19 +222,9 @@ impl PostgresSource {
         }
         Ok(offset)
     }
-}
 
-#[async_trait(?Send)]
-impl Source for PostgresSource {
-    fn offset_topic(&self) -> Option<String> {
-        self.settings.offset_topic.clone()
-    }
-
-    fn topic_prefix(&self) -> Option<String> {
-        self.settings.topic_prefix()
-    }
-
-    async fn run(&mut self, output: &Output) -> Result<(), Error> {
+    /// Returns when another snapshot is due, or after the only one.
+    async fn capture(&self, output: &Output) -> Result<(), Error> {
         let mut connection = Connection::open(&self.endpoint, Mode::Replication).await?;
         if connection.texts("SHOW wal_level").await? != [["logical"]] {
             return Err(Error::Unavailable("the server needs wal_level=logical, and a restart".into()));
@@ -241,17 +237,19 @@ impl Source for PostgresSource {
         }
         let stored = self.check(&mut connection, output, &system, &mut slot).await?;
         let published = self.prepare_publication(&mut connection, output).await?;
+        let covered = Coverage::former(&self.settings, output, published.as_ref())?;
+        // This comes before a snapshot, so that no DDL after its position is taken as known.
+        self.check_ddl(&mut connection, output, covered.as_ref(), &mut String::new()).await?;
+        let is_due = !Drifts::due(&self.settings, output)?.is_empty();
 
         let offset = match (stored, self.settings.snapshot, slot) {
-            (Some(offset), ..) if !offset.in_snapshot => {
-                match Coverage::former(&self.settings, output, published.as_ref())? {
-                    Some(former) => {
-                        self.snapshot(&mut connection, output, system, Some(offset), true, Some(&former)).await?
-                    }
-                    None => offset,
-                }
-            }
             (Some(offset), Snapshot::NoData, _) => Offset { in_snapshot: false, ..offset },
+            (Some(offset), ..) if !offset.in_snapshot => match covered.or_else(|| is_due.then(Coverage::all)) {
+                Some(former) => {
+                    self.snapshot(&mut connection, output, system, Some(offset), true, Some(&former)).await?
+                }
+                None => offset,
+            },
             (None, Snapshot::NoData, Some(slot)) => Offset { system, lsn: slot.confirmed.0, in_snapshot: false },
             (None, Snapshot::NoData, None) => {
                 let create = format!("CREATE_REPLICATION_SLOT \"{}\" LOGICAL pgoutput NOEXPORT_SNAPSHOT", self.slot);
@@ -277,6 +275,27 @@ impl Source for PostgresSource {
             return Ok(());
         }
         self.stream(connection, output, offset, None).await
+    }
+}
+
+#[async_trait(?Send)]
+impl Source for PostgresSource {
+    fn offset_topic(&self) -> Option<String> {
+        self.settings.offset_topic.clone()
+    }
+
+    fn topic_prefix(&self) -> Option<String> {
+        self.settings.topic_prefix()
+    }
+
+    async fn run(&mut self, output: &Output) -> Result<(), Error> {
+        Drifts::report(&self.settings, output).await?;
+        loop {
+            self.capture(output).await?;
+            if self.settings.snapshot == Snapshot::InitialOnly {
+                return Ok(());
+            }
+        }
     }
 }
 

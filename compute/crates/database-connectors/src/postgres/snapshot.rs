@@ -3,11 +3,12 @@
 use connector::{Error, Output};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
-use super::catalogue::Described;
+use super::catalogue::{Described, attributes};
 use super::connection::{self, Connection, Mode};
-use super::pgoutput::{Attribute, Field, Lsn, Relation};
+use super::pgoutput::{Field, Lsn, Relation};
 use super::{Offset, PostgresSource, quote};
-use crate::change::coverage::Coverage;
+use crate::change::coverage::{Coverage, Names};
+use crate::change::drift::Drifts;
 use crate::change::{Change, Origin, Place, Publisher, now_ms};
 use crate::reader::Malformed;
 
@@ -17,7 +18,8 @@ impl PostgresSource {
     /// If a snapshot was `interrupted`, the changes since then are published first. Without them, a row that the former
     /// snapshot has published and that was deleted afterwards would stay in the topic's view for ever.
     ///
-    /// The tables that are `covered` are left out. Such a snapshot is repeated until the new coverage is stored.
+    /// The tables that are `covered` are left out, unless DDL has made their snapshot due. Such a snapshot is repeated
+    /// until the new coverage and drifts are stored.
     pub(super) async fn snapshot(
         &self,
         connection: &mut Connection,
@@ -34,7 +36,8 @@ impl PostgresSource {
         connection.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ").await?;
         let [_, lsn] = connection.one(&format!("CREATE_REPLICATION_SLOT {slot} LOGICAL pgoutput USE_SNAPSHOT")).await?;
         let lsn = Lsn::parse(&lsn)?;
-        let tables = self.lock_tables(connection, covered).await?;
+        let due = Drifts::due(&self.settings, output)?;
+        let tables = self.lock_tables(connection, covered, &due).await?;
         output.connected();
 
         if let Some(offset) = interrupted {
@@ -48,7 +51,14 @@ impl PostgresSource {
         let mut publisher = Publisher::new(&self.settings, output);
         let place = Place::Wal { database: self.database(), lsn: lsn.0 };
         let origin = Origin { time_ms: now_ms(), transaction: None, index: 0, ends_transaction: false, place };
+        let mut read = Names::new();
         for (described, query) in tables {
+            let name = (described.table.schema.clone(), described.table.name.clone());
+            let truncates = due.get(&name).is_some_and(|drift| drift.truncates(self.settings.repair));
+            // Several partitions may have the name.
+            if read.insert(name) && truncates {
+                publisher.publish(&described.table, Change::Truncate, origin).await?;
+            }
             connection.query(&query).await?;
             let mut rows = 0_u64;
             while let Some(row) = connection.row().await? {
@@ -64,6 +74,7 @@ impl PostgresSource {
             );
         }
         publisher.end_snapshot().await?;
+        due.settle(&self.settings, output, &read).await?;
         connection.execute("COMMIT").await?;
         if has_slot {
             connection.execute(&format!("DROP_REPLICATION_SLOT {temporary}")).await?;
@@ -76,6 +87,7 @@ impl PostgresSource {
         &self,
         connection: &mut Connection,
         covered: Option<&Coverage>,
+        due: &Drifts,
     ) -> Result<Vec<(Described, String)>, Error> {
         // Row filters and column lists exist since PostgreSQL 15.
         let query = format!(
@@ -87,10 +99,20 @@ impl PostgresSource {
         );
         let mut tables = Vec::new();
         for [id, schema, name, kind, row_filter, listed] in connection.texts(&query).await? {
-            let captured = self.captured_name(connection, &id, &schema, &name).await?;
-            let is_new = |(schema, name): &(String, String)| covered.is_none_or(|covered| !covered.has(schema, name));
-            let Some(captured) = captured.filter(is_new) else { continue };
+            let Some(captured) = self.captured_name(connection, &id, &schema, &name).await? else { continue };
             let id: u32 = id.parse().map_err(|_| Malformed("a table's id is not a number"))?;
+            let mut condition = if row_filter.is_empty() { "true".into() } else { format!("({row_filter})") };
+            match due.get(&captured) {
+                _ if covered.is_none_or(|covered| !covered.has(&captured.0, &captured.1)) => {}
+                None => continue,
+                Some(drift) if drift.truncates(self.settings.repair) || drift.parts.contains(&id) => {}
+                Some(drift) if kind == "p" => {
+                    let parts: Vec<String> = drift.parts.iter().map(u32::to_string).collect();
+                    condition += &format!(" AND tableoid = ANY ('{{{}}}')", parts.join(","));
+                }
+                // The table counts as read even if the partitions that had changed are gone.
+                Some(_) => condition = "false".into(),
+            }
             let target = format!("{}{}", if kind == "p" { "" } else { "ONLY " }, quote(&schema, &name));
             connection.execute(&format!("LOCK TABLE {target} IN ACCESS SHARE MODE")).await?;
             // A table that was rewritten between the snapshot and the lock would look empty.
@@ -102,30 +124,17 @@ impl PostgresSource {
                 return Err(Error::Unavailable(format!("{schema}.{name} was rewritten as the snapshot began")));
             }
             let listed: Option<Vec<String>> = serde_json::from_str(&listed).ok();
-            let mut columns = attributes(connection, id).await?;
+            let mut columns = attributes(connection, id, "attgenerated = ''").await?;
             columns.retain(|column| listed.as_ref().is_none_or(|names| names.contains(&column.name)));
-            let names = columns.iter().map(|column| escape_identifier(&column.name)).collect::<Vec<_>>().join(", ");
-            let condition = if row_filter.is_empty() { "true" } else { &row_filter };
-            let query = format!("SELECT {names} FROM {target} WHERE {condition}");
             let relation = Relation { id, schema, name, logs_whole_rows: false, columns };
-            tables.push((Described::new(connection, &self.settings, relation, captured).await?, query));
+            let described = Described::new(connection, self, relation, captured).await?;
+            let names: Vec<_> =
+                described.relation.columns.iter().map(|column| escape_identifier(&column.name)).collect();
+            tables.push((described, format!("SELECT {} FROM {target} WHERE {condition}", names.join(", "))));
         }
         if tables.is_empty() && covered.is_none() {
             tracing::warn!(publication = self.publication, "no table of the publication is captured");
         }
         Ok(tables)
     }
-}
-
-/// Generated columns are left out, because `pgoutput` leaves them out.
-async fn attributes(connection: &mut Connection, table: u32) -> Result<Vec<Attribute>, Error> {
-    let query = format!(
-        "SELECT attname, atttypid, atttypmod FROM pg_attribute
-         WHERE attrelid = {table} AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum"
-    );
-    let attribute = |[name, type_id, modifier]: [String; 3]| {
-        Some(Attribute { name, is_identity: false, type_id: type_id.parse().ok()?, modifier: modifier.parse().ok()? })
-    };
-    let attributes: Option<_> = connection.texts(&query).await?.into_iter().map(attribute).collect();
-    Ok(attributes.ok_or(Malformed("a column's type is not a number"))?)
 }

@@ -14,6 +14,7 @@ use super::connection::{self, Connection, Mode};
 use super::gaps::Seen;
 use super::pgoutput::{self, Field, Lsn, Message, Relation};
 use super::{Offset, PostgresSource, quote};
+use crate::change::drift::{Cause, Drifts};
 use crate::change::{Change, Origin, Place, Publisher, now_ms};
 use crate::reader::Malformed;
 
@@ -25,6 +26,7 @@ const PUBLICATION_INTERVAL: Duration = Duration::from_secs(10);
 const QUIET: Duration = Duration::from_secs(10);
 const SILENCE: Duration = Duration::from_secs(300);
 
+const GENERATED: &str = "the generated columns of a changed row";
 const KEY_HOLDER: &str = "the row that has taken a deferrable key";
 
 struct Stream<'a> {
@@ -41,7 +43,7 @@ struct Stream<'a> {
 }
 
 impl PostgresSource {
-    /// Publishes the transactions that commit after `offset`, and before `until` if that is given.
+    /// Publishes the transactions that commit after `offset`, up to `until`, or without that until a snapshot is due.
     pub(super) async fn stream(
         &self,
         mut connection: Connection,
@@ -71,6 +73,7 @@ impl PostgresSource {
         if until.is_none() {
             self.check_gaps(reopened(&mut stream.catalogue, self).await?, output, &mut seen).await?;
         }
+        let mut is_snapshot_due = false;
         loop {
             let mut must_reply = false;
             match timeout(STATUS_INTERVAL, connection.receive()).await.ok().transpose()? {
@@ -115,7 +118,11 @@ impl PostgresSource {
                 let catalogue = reopened(&mut stream.catalogue, self).await?;
                 self.check_publication(catalogue, output, &mut missing).await?;
                 self.check_gaps(catalogue, output, &mut seen).await?;
+                is_snapshot_due = !Drifts::due(&self.settings, output)?.is_empty();
                 checked_at = Instant::now();
+            }
+            if is_snapshot_due && stream.transaction.is_none() {
+                break;
             }
         }
         connection.close().await;
@@ -154,7 +161,7 @@ impl Stream<'_> {
         let (id, source, Relation { schema, name, .. }) = (relation.id, self.source, &relation);
         let connection = reopened(&mut self.catalogue, source).await?;
         let described = match source.captured_name(connection, &id.to_string(), schema, name).await? {
-            Some(captured) => Some(Described::new(connection, &source.settings, relation, captured).await?),
+            Some(captured) => Some(Described::new(connection, source, relation, captured).await?),
             None => {
                 if source.may_be_dropped_partition(connection, id).await? {
                     self.output.warn(&format!(
@@ -185,9 +192,18 @@ impl Stream<'_> {
         let origin = |at: Lsn| Origin { place: Place::Wal { database: self.source.database(), lsn: at.0 }, ..begun };
         let table = |id| self.tables.get(&id).map(Option::as_ref).ok_or(Malformed("a change is of an unknown table"));
         match pgoutput::parse(&data)? {
-            Message::Row { at, relation, before, after, is_insert } => {
+            Message::Row { at, relation, mut before, mut after, is_insert } => {
                 let Some(described) = table(relation)? else { return Ok(()) };
+                for fields in before.iter_mut().map(|before| &mut before.fields).chain(&mut after) {
+                    fields.resize(fields.len() + described.generated, Field::Null);
+                }
                 let present;
+                let mut generated = None;
+                if let Some(fields) = after.as_ref().filter(|_| described.generated > 0) {
+                    let connection = reopened(&mut self.catalogue, self.source).await?;
+                    let read = generated_fields(connection, described, fields, begun).await;
+                    generated = row_or_warning(read, GENERATED, &mut self.catalogue, self.source, self.output).await?;
+                }
                 let partial = after.as_ref().filter(|fields| fields.contains(&Field::Unchanged)).cloned();
                 let vacated =
                     before.as_ref().filter(|before| vacates_deferrable_key(described, before, after.as_deref()));
@@ -202,6 +218,15 @@ impl Stream<'_> {
                 for (new, old) in after.iter_mut().flatten().zip(before.iter().flatten()) {
                     if *new == Value::Unchanged && *old != Value::Absent {
                         *new = old.clone();
+                    }
+                }
+                if let (Some(after), Some(row)) = (&mut after, &generated) {
+                    match described.values(present_fields(row)?).map_err(Error::from) {
+                        Ok(row) => {
+                            let first = row.len() - described.generated;
+                            after[first..].clone_from_slice(&row[first..]);
+                        }
+                        Err(error) => self.output.warn(&format!("cannot read {GENERATED}: {error}")),
                     }
                 }
                 // A changed key is published as an insert, in which "unchanged" would refer to nothing.
@@ -241,8 +266,8 @@ impl Stream<'_> {
                     if (&relation.schema, &relation.name) == (&table.schema, &table.name) {
                         self.publisher.publish(table, Change::Truncate, origin(at)).await?;
                     } else {
-                        self.output
-                            .warn(&format!("the truncation of the partition {} is not published", relation.name));
+                        let found = [((table.schema.clone(), table.name.clone()), Cause::Removed)];
+                        Drifts::record(&self.source.settings, self.output, &found, |_| None).await?;
                     }
                 }
             }
@@ -262,7 +287,7 @@ async fn reopened<'c>(kept: &'c mut Option<Connection>, source: &PostgresSource)
     Ok(kept.insert(Connection::open(&source.endpoint, Mode::Queries).await?))
 }
 
-/// Turns a failed read into a warning, unless the server cannot be reached at all.
+/// Turns a failed read into a warning, unless the table is locked or the server cannot be reached at all.
 async fn row_or_warning(
     read: Result<Option<Bytes>, Error>,
     what: &str,
@@ -270,7 +295,10 @@ async fn row_or_warning(
     source: &PostgresSource,
     output: &Output,
 ) -> Result<Option<Bytes>, Error> {
-    let Err(error) = read else { return read };
+    let error = match read {
+        Err(error) if !connection::is_lock_timeout(&error) => error,
+        read => return read,
+    };
     *catalogue = None;
     reopened(catalogue, source).await?;
     output.warn(&format!("cannot read {what}: {error}"));
@@ -284,7 +312,7 @@ fn present_fields(row: &[u8]) -> Result<impl ExactSizeIterator<Item = Field<'_>>
 /// Whether a row gives up a key that another row may have taken earlier in the transaction, as in `SET id = id + 1`.
 fn vacates_deferrable_key(described: &Described, before: &pgoutput::Before<'_>, after: Option<&[Field<'_>]>) -> bool {
     let differs = |column: &usize| after.is_none_or(|after| after.get(*column) != before.fields.get(*column));
-    described.deferrable_key.iter().any(differs)
+    described.is_deferrable && described.key.iter().any(differs)
 }
 
 /// Reads the row that has the deferrable key of `former` now. The log cannot tell, because two rows may be equal.
@@ -301,11 +329,8 @@ async fn key_holder(
         [&source.publication, &relation.schema, &relation.name].map(|name| escape_literal(name)).join(", ")
     );
     let row_filter = connection.texts(&query).await?.pop().filter(|[filter]| !filter.is_empty());
-    let mut conditions = key_conditions(relation, former, |column| described.deferrable_key.contains(&column))?;
+    let mut conditions = key_conditions(relation, former, |column| described.key.contains(&column))?;
     conditions.extend(row_filter.map(|[filter]| format!("({filter})")));
-    // A table that inherits from this one has keys of its own.
-    let partitions = "SELECT oid FROM pg_class WHERE relispartition";
-    conditions.push(format!("(tableoid = {} OR tableoid IN ({partitions}))", relation.id));
     let selected: Vec<String> = relation.columns.iter().map(|column| escape_identifier(&column.name)).collect();
     present_row(connection, relation, &selected, &conditions, origin).await
 }
@@ -321,6 +346,20 @@ async fn unchanged_fields(
     let names = relation.columns.iter().map(|column| escape_identifier(&column.name)).zip(fields);
     let selected: Vec<String> =
         names.map(|(name, field)| if *field == Field::Unchanged { name } else { "NULL".into() }).collect();
+    present_row(connection, relation, &selected, &conditions, origin).await
+}
+
+/// Reads the generated fields of a row. The others are null.
+async fn generated_fields(
+    connection: &mut Connection,
+    Described { relation, key, generated, .. }: &Described,
+    fields: &[Field<'_>],
+    origin: Origin<'_>,
+) -> Result<Option<Bytes>, Error> {
+    let conditions = key_conditions(relation, fields, |column| key.contains(&column))?;
+    let logged = relation.columns.len() - generated;
+    let mut selected = vec!["NULL".to_owned(); logged];
+    selected.extend(relation.columns[logged..].iter().map(|column| escape_identifier(&column.name)));
     present_row(connection, relation, &selected, &conditions, origin).await
 }
 
@@ -352,9 +391,11 @@ async fn present_row(
         sleep(Duration::from_millis(5)).await;
     }
     let table = quote(&relation.schema, &relation.name);
-    connection
-        .query(&format!("SELECT {} FROM {table} WHERE {}", selected.join(", "), conditions.join(" AND ")))
-        .await?;
+    // A table that inherits from this one has keys of its own.
+    let is_own = format!("(tableoid = {} OR pg_partition_root(tableoid) IS NOT NULL)", relation.id);
+    let query = format!("SELECT {} FROM {table} WHERE {} AND {is_own}", selected.join(", "), conditions.join(" AND "));
+    // The query may wait behind DDL, that for the source's own snapshot, and the snapshot for this stream.
+    connection.query(&format!("SET LOCAL lock_timeout = '10s'; {query}")).await?;
     let mut found = None;
     while let Some(row) = connection.row().await? {
         found.get_or_insert(row);
@@ -369,5 +410,6 @@ fn former_row<'a>(described: &Described, before: pgoutput::Before<'a>) -> Result
             *value = Value::Absent;
         }
     }
+    values.iter_mut().rev().take(described.generated).for_each(|value| *value = Value::Absent);
     Ok(values)
 }

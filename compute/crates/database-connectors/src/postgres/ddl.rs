@@ -1,0 +1,214 @@
+//! Finds the DDL that has changed rows. The WAL has no DDL, so the catalogue is compared with a stored copy.
+
+use std::collections::BTreeMap;
+
+use connector::{Error, Output};
+use postgres_protocol::escape::escape_literal;
+use serde::{Deserialize, Serialize};
+
+use super::PostgresSource;
+use super::connection::Connection;
+use crate::change::coverage::Coverage;
+use crate::change::drift::{Cause, Drifts, Name};
+
+/// The sum changes with every definition, and is much cheaper than [`SHAPES`].
+const CHECKSUM: &str = "
+    SELECT sum(hashtext(version)) FROM (
+        SELECT c.oid || ' ' || c.xmin || ' ' || a.xmin FROM pg_class c JOIN pg_attribute a ON attrelid = c.oid
+        WHERE attrelid >= 16384 AND attnum > 0 AND relkind IN ('r', 'p') AND relpersistence = 'p'
+        UNION ALL SELECT xmin::text FROM pg_namespace UNION ALL SELECT xmin::text FROM pg_publication_rel
+    ) AS versions(version)";
+
+/// Lists each published table `c` with each table `l` that stores its rows.
+///
+/// The catalogue's row for `ctid` keeps the command that created a table. Renaming the table writes the row of its type
+/// again, and attaching it those of all its columns.
+const SHAPES: &str = "
+    SELECT c.oid, nspname, c.relname, c.relispartition, to_jsonb(p)->>'attnames', puballtables, l.oid, json_build_object(
+        'name', ARRAY[nspname, c.relname], 'file', l.relfilenode::int8, 'width', l.relnatts,
+        'has_key', EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND (indisprimary OR indisreplident)),
+        'was_renamed', EXISTS (SELECT FROM pg_type t JOIN pg_attribute b ON attrelid = c.oid AND attname = 'ctid'
+                               WHERE t.oid = c.reltype AND NOT (t.xmin = b.xmin AND t.cmin = b.cmin)),
+        'attachments', ARRAY(SELECT i.xmin::text::int8 FROM pg_inherits i
+            WHERE inhrelid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(l.oid))) ORDER BY inhrelid),
+        'was_attached', EXISTS (SELECT FROM pg_inherits JOIN pg_attribute b ON attrelid = inhrelid AND attname = 'ctid'
+            WHERE inhrelid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(l.oid))) AND NOT EXISTS (
+                SELECT FROM pg_attribute a
+                WHERE a.attrelid = inhrelid AND a.attnum > 0 AND a.xmin = b.xmin AND a.cmin = b.cmin)),
+        'columns', ARRAY(SELECT json_build_object('number', attnum, 'name', attname, 'version', xmin::text::int8,
+                                                  'is_filled', atthasmissing, 'is_generated', attgenerated <> '')
+                         FROM pg_attribute WHERE attrelid = l.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum))
+    FROM pg_publication_tables p JOIN pg_publication USING (pubname) JOIN pg_namespace n ON nspname = schemaname
+    JOIN pg_class c ON relnamespace = n.oid AND relname = tablename
+    CROSS JOIN LATERAL (SELECT c.oid UNION SELECT relid::oid FROM pg_partition_tree(c.oid) WHERE c.relkind = 'p') AS t(id)
+    JOIN pg_class l ON l.oid = t.id AND l.relkind = 'r'";
+
+/// What is stored in the offset topic: the tables that store captured rows, by their ids.
+type Shapes = BTreeMap<u32, Shape>;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Shape {
+    name: Name,
+    /// It is the table's id at first, and changes when the table is rewritten.
+    file: u32,
+    /// The highest number that a column has had.
+    width: u16,
+    has_key: bool,
+    was_renamed: bool,
+    /// The transactions that made partitions of the table and its ancestors.
+    attachments: Vec<u32>,
+    /// One of these existed before it became a partition.
+    was_attached: bool,
+    /// Only the published ones.
+    columns: Vec<Column>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Column {
+    number: u16,
+    name: String,
+    /// The transaction that has last altered it.
+    version: u32,
+    /// It was added with a default, which the older rows have without storing it.
+    is_filled: bool,
+    #[serde(default, skip_serializing)]
+    is_generated: bool,
+}
+
+impl PostgresSource {
+    /// Records the drifts since the last call, unless the catalogue still has `checksum`. Tables that are not `covered`
+    /// are about to get their first snapshot.
+    pub(super) async fn check_ddl(
+        &self,
+        connection: &mut Connection,
+        output: &Output,
+        covered: Option<&Coverage>,
+        checksum: &mut String,
+    ) -> Result<(), Error> {
+        let [present_checksum] = connection.one(CHECKSUM).await?;
+        if present_checksum == *checksum {
+            return Ok(());
+        }
+        let offset_name = self.settings.offset_name("shapes");
+        let former: Option<Shapes> =
+            output.offset(&offset_name).map(serde_json::from_value).transpose().map_err(unreadable)?;
+        let query = format!("{SHAPES} WHERE pubname = {}", escape_literal(&self.publication));
+        // A locked table must not hold up the changes of the others. Only the first copy cannot be made later.
+        let rows = match former {
+            Some(_) => connection.texts_unless_locked(&query).await?,
+            None => Some(connection.texts(&query).await?),
+        };
+        let Some(rows) = rows else { return Ok(()) };
+        let present = self.shapes(connection, rows).await?;
+        let mut found = Vec::new();
+        for (name, cause) in former.map(|former| compare(&former, &present)).unwrap_or_default() {
+            if !self.settings.captures(&name.0, &name.1) || covered.is_some_and(|old| !old.has(&name.0, &name.1)) {
+                continue;
+            }
+            if let Cause::Changed(Some(id)) = cause {
+                match connection.texts_unless_locked::<1>(&format!("SELECT pg_relation_size({id}::oid)")).await? {
+                    None => return Ok(()),
+                    Some(size) if size == [["0"]] => continue,
+                    Some(_) => {}
+                }
+            }
+            found.push((name, cause));
+        }
+        let keys: BTreeMap<&Name, bool> = present.values().map(|shape| (&shape.name, shape.has_key)).collect();
+        Drifts::record(&self.settings, output, &found, |name| keys.get(name).copied()).await?;
+        output.checkpoint(&offset_name, connector::json!(present));
+        *checksum = present_checksum;
+        output.flush().await
+    }
+
+    async fn shapes(&self, connection: &mut Connection, rows: Vec<[String; 8]>) -> Result<Shapes, Error> {
+        let mut shapes = Shapes::new();
+        for [id, schema, table, is_partition, listed, has_all, leaf, shape] in rows {
+            if is_partition != "t" && !self.settings.captures(&schema, &table) {
+                continue;
+            }
+            let Some(name) = self.captured_name(connection, &id, &schema, &table).await? else { continue };
+            let mut shape: Shape = serde_json::from_str(&shape).map_err(unreadable)?;
+            // Such a table is published in the same way whether it is a partition or not.
+            if has_all == "t" && id == leaf && name == shape.name {
+                (shape.attachments, shape.was_attached) = (Vec::new(), false);
+            }
+            // The name of a parent says nothing about the rows of its new partition.
+            shape.was_renamed &= id == leaf && name == shape.name;
+            let listed: Option<Vec<String>> = serde_json::from_str(&listed).ok();
+            shape.columns.retain(|column| {
+                let is_listed = listed.as_ref().is_none_or(|names| names.contains(&column.name));
+                self.settings.publishes(&name.0, &name.1, &column.name)
+                    && if column.is_generated { self.reads_generated } else { is_listed }
+            });
+            shapes.insert(serde_json::from_str(&leaf).map_err(unreadable)?, Shape { name, ..shape });
+        }
+        Ok(shapes)
+    }
+}
+
+impl Shape {
+    fn continues(&self, former: &Shape) -> bool {
+        (&self.name, &self.attachments) == (&former.name, &former.attachments)
+    }
+
+    fn has_other_values(&self, former: &Shape) -> bool {
+        let is_rewritten = self.file != former.file;
+        self.columns.iter().any(|column| match former.columns.iter().find(|old| old.name == column.name) {
+            Some(old) => old.number != column.number || is_rewritten && old.version != column.version,
+            // It has another name or was not published; or it is new, with a constant default or a computed one.
+            None => column.number <= former.width || column.is_filled || is_rewritten,
+        })
+    }
+
+    /// Whether the log has all rows of a table that has appeared.
+    fn is_as_created(&self, id: u32) -> bool {
+        self.file == id
+            && !self.was_renamed
+            && !self.was_attached
+            && !self.columns.iter().any(|column| column.is_filled)
+    }
+}
+
+fn compare(former: &Shapes, present: &Shapes) -> Vec<(Name, Cause)> {
+    let gone = former.iter().filter(|(id, old)| !present.get(id).is_some_and(|new| new.continues(old)));
+    // `Drifts::record` learns from the present tables which of the names are still in use.
+    let gone = gone.map(|(_, old)| (old.name.clone(), Cause::Dropped));
+    let changed = present.iter().filter(|(id, new)| match former.get(id) {
+        Some(old) => !new.continues(old) || new.has_other_values(old),
+        None => !new.is_as_created(**id),
+    });
+    gone.chain(changed.map(|(id, new)| (new.name.clone(), Cause::Changed(Some(*id))))).collect()
+}
+
+fn unreadable(error: serde_json::Error) -> Error {
+    Error::unavailable("the definitions of the tables cannot be read", &error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOLDEN: &str = r#"{"7":{"name":["s","t"],"file":7,"width":1,"has_key":true,"was_renamed":false,
+        "attachments":[],"was_attached":false,"columns":[{"number":1,"name":"a","version":5,"is_filled":false}]}}"#;
+
+    #[test]
+    fn the_stored_form_and_its_changes() {
+        let check = |edits: &[(&str, &str)], expected: &[Cause]| {
+            let edited = edits.iter().fold(GOLDEN.to_owned(), |text, (old, new)| text.replace(old, new));
+            let found = compare(&serde_json::from_str(GOLDEN).unwrap(), &serde_json::from_str(&edited).unwrap());
+            assert_eq!(found.into_iter().map(|(_, cause)| cause).collect::<Vec<_>>(), expected, "{edits:?}");
+        };
+        let (rewritten, altered, changed) = ((":7", ":9"), (":5", ":6"), Cause::Changed(Some(7)));
+        let added = (r#"1,"name":"a""#, r#"2,"name":"b""#);
+        for harmless in [rewritten, altered, added] {
+            check(&[harmless], &[]);
+        }
+        check(&[altered, rewritten], &[changed]);
+        check(&[added, rewritten], &[changed]);
+        check(&[added, ("false}", "true}")], &[changed]);
+        check(&[(r#""a""#, r#""b""#)], &[changed]);
+        check(&[("7", "8")], &[Cause::Dropped]);
+        check(&[("[]", "[6]")], &[Cause::Dropped, changed]);
+    }
+}
