@@ -126,7 +126,8 @@ def test_redis_and_kafka_get_the_bytes_of_avro_and_aerospike_its_json(bench):
 
 
 @slow
-def test_cassandra_stores_values_exactly_or_not_at_all(bench):
+@on(Postgres)
+def test_cassandra_stores_values_exactly_or_not_at_all(bench, db):
     bench, at = bench(Cassandra), datetime.datetime.fromisoformat(AT)
     columns = {
         "uuid": ("uuid PRIMARY KEY", uuid.UUID(SOME)),
@@ -145,7 +146,19 @@ def test_cassandra_stores_values_exactly_or_not_at_all(bench):
     drain(bench, {"columnFamily": "typed"})
     expected = {name: value for name, (_, value) in columns.items()}
     assert [row._asdict() for row in execute("SELECT * FROM shop.typed")] == [expected]
-    assert reasons(bench) == ["the column `at_micros` cannot hold the value exactly"]
+
+    execute("CREATE TABLE shop.copy (id int PRIMARY KEY, n int, a text, d decimal, at timestamp)")
+    execute("CREATE TABLE shop.unpacked (id int PRIMARY KEY, n int, a text, d text, at timestamp)")
+    changes, topic = {"columnFamily": "copy", "sourceTables": "public.t"}, capture(bench, db)
+    drain(bench, changes, "late")
+    drain(bench, changes, topic)
+    assert list(execute("SELECT id, n, a, d, at FROM shop.copy")) == [(1, 1, LARGE, Decimal(LONG), at)]
+    drain(bench, {"columnFamily": "unpacked"}, "rows")
+    assert list(execute("SELECT n, a FROM shop.unpacked")) == [(1, LARGE)]
+    assert reasons(bench) == [
+        "the column `at_micros` cannot hold the value exactly",
+        "the change lacks its unchanged large values, and the row is missing",
+    ]
 
 
 def test_influxdb_takes_the_unit_of_a_time_from_its_type(bench):

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use connector::changes::{self, Action, Changes};
 use connector::values::time::{DAY_NANOS, unit_nanos};
 use connector::values::{Fields, Times, Value, hex};
 use connector::{Batching, Config, Connector, Error, Key, Record, Rejection, Role, Sink, async_trait};
@@ -10,8 +11,9 @@ use scylla::client::session::Session;
 use scylla::client::session_builder::SessionBuilder;
 use scylla::cluster::metadata::{CollectionType, ColumnType, NativeType, Table};
 use scylla::errors::{DbError, ExecutionError, RequestAttemptError};
-use scylla::statement::Consistency;
+use scylla::response::query_result::QueryResult;
 use scylla::statement::prepared::PreparedStatement;
+use scylla::statement::{Consistency, Statement};
 
 use crate::{Address, converted, not_connected, text_pair};
 
@@ -21,7 +23,7 @@ pub(crate) const SINK: Connector = Connector {
         With `keyname` and `columnName`, the key and the value go to these two text columns, as in Pulsar. A message without a \
         key has its value as its key, and a null value deletes the row. Without them, the fields of a JSON object or record go \
         to the columns of the same names. The connection has no TLS.",
-    keys: &[KEYS],
+    keys: &[KEYS, changes::KEYS],
     role: Role::Sink(new),
 };
 
@@ -40,6 +42,7 @@ const KEYS: &[Key] = &[
 const CONCURRENT_WRITES: usize = 128;
 
 struct Cassandra {
+    changes: Changes,
     nodes: Vec<String>,
     login: Option<(String, String)>,
     keyspace: String,
@@ -55,6 +58,8 @@ struct Cassandra {
 
 struct Connection {
     session: Session,
+    /// The quoted name, with its keyspace.
+    table: String,
     insert: PreparedStatement,
     delete: Option<PreparedStatement>,
 }
@@ -62,13 +67,24 @@ struct Connection {
 enum Row {
     Json(String),
     Pair(String, Option<String>),
+    /// It lacks unchanged values, so the row that the condition finds must exist.
+    Patch {
+        json: String,
+        condition: String,
+    },
+    Delete {
+        condition: String,
+    },
+    Skipped,
 }
 
 fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
     let (keyspace, name) = (identifier(config, "keyspace")?, identifier(config, "columnFamily")?);
     let table = format!(r#""{keyspace}"."{name}""#);
+    let changes = Changes::new(config);
     let (insert, delete) = match (config.is_set("keyname"), config.is_set("columnName")) {
         (false, false) => (format!("INSERT INTO {table} JSON ? DEFAULT UNSET USING TIMESTAMP ?"), None),
+        _ if changes.is_enabled() => return Err("with `sourceTables`, leave out `keyname` and `columnName`".to_owned()),
         (true, true) => {
             let (key, value) = (identifier(config, "keyname")?, identifier(config, "columnName")?);
             let delete = format!(r#"DELETE FROM {table} USING TIMESTAMP ? WHERE "{key}" = ?"#);
@@ -77,6 +93,7 @@ fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
         _ => return Err("the keys `keyname` and `columnName` must be given together".to_owned()),
     };
     Ok(Box::new(Cassandra {
+        changes,
         nodes: Address::list(config, "roots", 9042)?.iter().map(Address::to_string).collect(),
         login: crate::login(config)?,
         keyspace,
@@ -123,7 +140,9 @@ impl Sink for Cassandra {
             Some(text) => Some(self.prepare(&session, text).await?),
             None => None,
         };
-        self.connection = Some(Connection { insert: self.prepare(&session, &self.insert).await?, delete, session });
+        let table = format!(r#""{}"."{}""#, self.keyspace, self.table);
+        self.connection =
+            Some(Connection { insert: self.prepare(&session, &self.insert).await?, delete, session, table });
         Ok(())
     }
 
@@ -141,8 +160,13 @@ impl Sink for Cassandra {
             let (index, row) = &rows[at];
             async move { Ok::<_, Error>(connection.write(row, first + *index as i64).await?.map(|_| at)) }
         };
-        let refused: Vec<Option<usize>> =
-            stream::iter(0..rows.len()).map(write).buffered(CONCURRENT_WRITES).try_collect().await?;
+        // A patch may need a row of the same batch.
+        let (patches, others): (Vec<_>, Vec<_>) =
+            (0..rows.len()).partition(|at| matches!(rows[*at].1, Row::Patch { .. }));
+        let mut refused = Vec::new();
+        for part in [others, patches] {
+            refused.extend(stream::iter(part).map(write).buffered(CONCURRENT_WRITES).try_collect::<Vec<_>>().await?);
+        }
         for (index, row) in refused.into_iter().flatten().map(|at| &rows[at]) {
             // A missing table has the same code as a bad row. The row is at fault if it fails again while the table exists.
             self.prepare(&connection.session, &self.insert).await?;
@@ -163,7 +187,7 @@ impl Cassandra {
         let convert = || {
             let state = session.get_cluster_state();
             let table = state.get_keyspace(&self.keyspace)?.tables.get(&self.table)?;
-            Some(converted(records, |record| json_row(record.value.row()?, table).map(Row::Json)))
+            Some(converted(records, |record| self.row(record, table)))
         };
         if let Some(all) = convert().filter(|(_, rejections)| rejections.is_empty()) {
             return Ok(all);
@@ -172,6 +196,40 @@ impl Cassandra {
         let doing = "cannot use the table in Cassandra";
         session.refresh_metadata().await.map_err(|error| Error::unavailable(doing, &error))?;
         convert().ok_or_else(|| Error::Unavailable(format!("{doing}: it does not exist")))
+    }
+
+    fn row(&self, record: &Record, table: &Table) -> Result<Row, String> {
+        let action = self.changes.action(record)?;
+        let is_delete = matches!(action, Action::Delete { .. });
+        let mut row = match action {
+            Action::Skip => return Ok(Row::Skipped),
+            Action::Store => return json_row(record.value.row()?, table).map(Row::Json),
+            Action::Merge(row) => row,
+            Action::Upsert { key, mut row } | Action::Delete { key, mut row } => {
+                // With another key, an update could move a row, or overwrite another.
+                let is_in_key = |name: &String| key.0.iter().any(|(other, _)| stored_name(other) == *name);
+                if !key.is_empty() && (primary_key(table).count() != key.len() || !primary_key(table).all(is_in_key)) {
+                    return Err("the table's primary key must have the columns of the source table's key".into());
+                }
+                for (name, value) in &mut row.0 {
+                    let column = table.columns.get(&stored_name(name)).map(|column| &column.typ);
+                    if matches!(column, Some(ColumnType::Native(NativeType::Text)))
+                        && !matches!(value, Value::Null | Value::Unchanged | Value::Text(_))
+                    {
+                        *value = Value::Text(value.text().into_owned().into());
+                    }
+                }
+                row
+            }
+        };
+        let is_partial = changes::remove_unchanged(&mut row);
+        Ok(if is_delete {
+            Row::Delete { condition: key_condition(&row, table)? }
+        } else if is_partial {
+            Row::Patch { condition: key_condition(&row, table)?, json: json_row(row, table)? }
+        } else {
+            Row::Json(json_row(row, table)?)
+        })
     }
 
     async fn prepare(&self, session: &Session, text: &str) -> Result<PreparedStatement, Error> {
@@ -183,14 +241,32 @@ impl Cassandra {
     }
 }
 
+fn primary_key(table: &Table) -> impl Iterator<Item = &String> {
+    table.partition_key.iter().chain(&table.clustering_key)
+}
+
+/// Returns the condition of CQL that finds a row by its key.
+fn key_condition(row: &Fields<'_>, table: &Table) -> Result<String, String> {
+    let equality = |column: &String| {
+        let field = row.0.iter().rfind(|(name, _)| stored_name(name) == *column);
+        let (name, mut value) = field.cloned().ok_or_else(|| format!("the key column `{column}` has no value"))?;
+        fit_field(&name, &mut value, table)?;
+        let (column, json) = (column.replace('"', r#""""#), value.to_json(Times::Numbers).replace('\'', "''"));
+        Ok(format!(r#""{column}" = fromJson('{json}')"#))
+    };
+    Ok(primary_key(table).map(equality).collect::<Result<Vec<_>, String>>()?.join(" AND "))
+}
+
 fn json_row(mut row: Fields<'_>, table: &Table) -> Result<String, String> {
-    for (name, value) in &mut row.0 {
-        let column = table.columns.get(&stored_name(name)).ok_or_else(|| format!("there is no column `{name}`"))?;
-        fit(value, &column.typ).ok_or_else(|| format!("the column `{name}` cannot hold the value exactly"))?;
-    }
-    let mut row = Value::Record(row);
-    connector::make_plain(&mut row);
-    Ok(row.to_json(Times::Numbers))
+    row.0.iter_mut().try_for_each(|(name, value)| fit_field(name, value, table))?;
+    Ok(Value::Record(row).to_json(Times::Numbers))
+}
+
+fn fit_field(name: &str, value: &mut Value<'_>, table: &Table) -> Result<(), String> {
+    let column = table.columns.get(&stored_name(name)).ok_or_else(|| format!("there is no column `{name}`"))?;
+    fit(value, &column.typ).ok_or_else(|| format!("the column `{name}` cannot hold the value exactly"))?;
+    connector::make_plain(value);
+    Ok(())
 }
 
 /// Gives a value the form in which Cassandra's JSON has its column's type. Returns `None` if it would change.
@@ -254,21 +330,40 @@ fn stored_name(text: &str) -> String {
 }
 
 impl Connection {
+    async fn query(&self, text: String) -> Result<QueryResult, ExecutionError> {
+        let mut statement = Statement::new(text);
+        statement.set_consistency(self.insert.get_consistency().unwrap_or_default());
+        self.session.query_unpaged(statement, ()).await
+    }
+
     /// Returns the reason if Cassandra calls the request invalid.
     async fn write(&self, row: &Row, timestamp: i64) -> Result<Option<String>, Error> {
         let done = match (row, &self.delete) {
+            (Row::Skipped, _) => return Ok(None),
+            (Row::Delete { condition }, _) => {
+                self.query(format!("DELETE FROM {} USING TIMESTAMP {timestamp} WHERE {condition}", self.table)).await
+            }
+            (Row::Patch { json, condition }, _) => {
+                let found = self.query(format!("SELECT now() FROM {} WHERE {condition}", self.table)).await;
+                match found.map(|found| found.into_rows_result().is_ok_and(|rows| rows.rows_num() > 0)) {
+                    Ok(true) => self.session.execute_unpaged(&self.insert, (json, timestamp)).await,
+                    Ok(false) => {
+                        return Ok(Some("the change lacks its unchanged large values, and the row is missing".into()));
+                    }
+                    Err(error) => Err(error),
+                }
+            }
             (Row::Json(text), _) => self.session.execute_unpaged(&self.insert, (text, timestamp)).await,
             (Row::Pair(key, None), Some(delete)) => self.session.execute_unpaged(delete, (timestamp, key)).await,
             (Row::Pair(key, value), _) => self.session.execute_unpaged(&self.insert, (key, value, timestamp)).await,
         };
         match done {
             Ok(_) => Ok(None),
-            // The guardrail for full disks has this code too.
-            Err(ExecutionError::LastAttemptError(RequestAttemptError::DbError(DbError::Invalid, reason)))
-                if !reason.contains("disk usage") =>
-            {
-                Ok(Some(format!("Cassandra refuses the row: {reason}")))
-            }
+            // The guardrail for full disks is `Invalid` too. A key of the wrong type makes `fromJson` fail.
+            Err(ExecutionError::LastAttemptError(RequestAttemptError::DbError(
+                DbError::Invalid | DbError::FunctionFailure { .. },
+                reason,
+            ))) if !reason.contains("disk usage") => Ok(Some(format!("Cassandra refuses the row: {reason}"))),
             Err(ExecutionError::BadQuery(error @ scylla::errors::BadQuery::ValuesTooLongForKey(..))) => {
                 Ok(Some(error.to_string()))
             }
