@@ -88,6 +88,9 @@ def test_the_status_tells_of_an_added_default_until_a_snapshot_has_published_it(
 def test_a_table_without_a_key_and_a_swapped_one_are_replaced(bench, db):
     db.sql("CREATE TABLE t (id int, a text)", "INSERT INTO t VALUES (1, 'a')")
     copy = Copy(bench)
+    if isinstance(db, Postgres):
+        # The copy is in the publication too, so the server would refuse to delete its rows.
+        db.sql("ALTER TABLE items REPLICA IDENTITY FULL")
     copy.restart(SNAPSHOT, "ALTER TABLE t ADD b int DEFAULT 7")
     assert copy.advice() == "replace"
     copy.wait()
