@@ -119,6 +119,8 @@ def test_attached_and_detached_partitions(bench, db, via_root):
     assert copy.advice() == "replace"
     copy.restart(REPLACE)
     copy.wait()
+    copy.restart({}, "TRUNCATE created")
+    assert copy.advice() == "replace"
 
 
 @on(*MYSQLS)

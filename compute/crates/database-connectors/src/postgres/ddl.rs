@@ -59,6 +59,9 @@ struct Shape {
     attachments: Vec<u32>,
     /// One of these existed before it became a partition.
     was_attached: bool,
+    /// It is a partition that the publication names by its root, so the WAL lacks its truncations.
+    #[serde(skip)]
+    is_via_root: bool,
     /// Only the published ones.
     columns: Vec<Column>,
 }
@@ -141,7 +144,10 @@ impl PostgresSource {
                 self.settings.publishes(&name.0, &name.1, &column.name)
                     && if column.is_generated { self.reads_generated } else { is_listed }
             });
-            shapes.insert(serde_json::from_str(&leaf).map_err(unreadable)?, Shape { name, ..shape });
+            shapes.insert(
+                serde_json::from_str(&leaf).map_err(unreadable)?,
+                Shape { name, is_via_root: id != leaf, ..shape },
+            );
         }
         Ok(shapes)
     }
@@ -174,11 +180,17 @@ fn compare(former: &Shapes, present: &Shapes) -> Vec<(Name, Cause)> {
     let gone = former.iter().filter(|(id, old)| !present.get(id).is_some_and(|new| new.continues(old)));
     // `Drifts::record` learns from the present tables which of the names are still in use.
     let gone = gone.map(|(_, old)| (old.name.clone(), Cause::Dropped));
-    let changed = present.iter().filter(|(id, new)| match former.get(id) {
-        Some(old) => !new.continues(old) || new.has_other_values(old),
-        None => !new.is_as_created(**id),
+    let changed = present.iter().filter_map(|(id, new)| {
+        let cause = match former.get(id) {
+            None if !new.is_as_created(*id) => Cause::Changed(Some(*id)),
+            Some(old) if !new.continues(old) || new.has_other_values(old) => Cause::Changed(Some(*id)),
+            // The catalogue does not tell a truncation from `VACUUM FULL`.
+            Some(old) if new.is_via_root && new.file != old.file => Cause::Removed,
+            _ => return None,
+        };
+        Some((new.name.clone(), cause))
     });
-    gone.chain(changed.map(|(id, new)| (new.name.clone(), Cause::Changed(Some(*id))))).collect()
+    gone.chain(changed).collect()
 }
 
 fn unreadable(error: serde_json::Error) -> Error {
