@@ -199,9 +199,11 @@ impl JdbcSink {
     fn check_sources(&mut self, table: &Table, records: &[Record]) -> Result<(), Error> {
         for record in records.iter().filter(|_| self.mapping.source_tables.is_empty()) {
             let Some(source) = record.source_table() else { continue };
-            let known = self.sources.entry(record.message.topic().into());
-            let (schema, name) = known.or_insert_with(|| (source.schema.clone(), source.name.clone()));
-            if (&*schema, &*name) != (&source.schema, &source.name)
+            let Some((schema, name)) = self.sources.get(record.message.topic()) else {
+                self.sources.insert(record.message.topic().into(), (source.schema.clone(), source.name.clone()));
+                continue;
+            };
+            if (schema, name) != (&source.schema, &source.name)
                 && !table.stores_envelopes(source)
                 && matches!(record.change(), Ok(Some(_)))
             {
@@ -243,7 +245,10 @@ impl JdbcSink {
                 let former = layout.table.columns.len();
                 self.refresh(session, layout).await?;
                 if layout.table.columns.len() > former {
-                    tracing::warn!(statement, "existing rows have NULL in the new columns, whatever their source has");
+                    tracing::warn!(
+                        statement,
+                        "existing rows have NULL in the new columns, until they are published again"
+                    );
                 }
             }
         }
