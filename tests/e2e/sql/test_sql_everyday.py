@@ -102,14 +102,13 @@ def answer(connection, case):
 
 
 def is_same(ours, theirs):
-    """Numbers of any types must be equal, or to 14 digits if PostgreSQL's is a float or a longer fraction."""
+    """Exact numbers must have the same digits, also the zeros at their end. Floats must agree to 14 digits."""
     if isinstance(theirs, list):
         return isinstance(ours, list) and len(ours) == len(theirs) and all(map(is_same, ours, theirs))
-    if {type(ours), type(theirs)} <= {int, float, decimal.Decimal}:
-        is_float = isinstance(theirs, float)
-        ours, theirs = decimal.Decimal(str(ours)), decimal.Decimal(str(theirs))
-        is_rounded = is_float or (len(theirs.normalize().as_tuple().digits) > 14 and theirs != int(theirs))
-        return ours == theirs or (is_rounded and math.isclose(ours, theirs, rel_tol=1e-14))
+    if {type(ours), type(theirs)} <= {int, decimal.Decimal}:
+        return str(ours) == str(theirs)
+    if isinstance(theirs, float) and type(ours) in (int, float, decimal.Decimal):
+        return math.isclose(ours, theirs, rel_tol=1e-14)
     return type(ours) is type(theirs) and str(ours) == str(theirs)
 
 
@@ -158,6 +157,33 @@ def test_rare_forms_are_answered(port, reference):
     assert compare(port, reference, "UTC", cases("corners.txt", "Rare")) == []
 
 
+def test_random_numbers_get_the_digits_of_postgresql(port, reference):
+    dice = random.Random(1)
+
+    def number():
+        digits = dice.choice([1, 9999, 10_001, *(dice.randrange(1, 10**length) for length in (1, 3, 9, 19, 45))])
+        return f"{dice.choice('+-')}{digits}e{dice.randint(-12, 8) - len(str(digits))}"
+
+    lists = ", ".join(f"unnest('{{{','.join(number() for _ in range(150))}}}'::numeric[]) AS {name}" for name in "xy")
+    table = f"(SELECT unnest('{{{','.join(map(str, range(150)))}}}'::int[]) AS n, {lists}) t"
+    frame = "OVER (ORDER BY n ROWS 2 PRECEDING)"
+    columns = [
+        "x + y, x - y, x * y, x / y, x % y, div(x, y), x / y / x, x < y, greatest(x, y), rank() OVER (ORDER BY x)",
+        "round(x, n % 9 - 4), trunc(x, n % 9 - 4), ceil(x), floor(x), x::bigint, x::float8::numeric, x::numeric(30, 6)",
+        "sqrt(abs(x)), ln(abs(x)), ln(1 + abs(x)), log(abs(x)), log(1 + abs(y), abs(x)), exp(x % 99)",
+        "abs(x) ^ (y % 5 + 0.123), width_bucket(x, y, 0, 7)",
+        ", ".join(f"{name}(x) {frame}" for name in ["sum", "avg", "min", "max", "stddev", "var_pop"]),
+        # The port announces version 16, which has changed the places of whole powers.
+        "x ^ (n % 9 - 4)" if reference.info.server_version >= 160_000 else "round(x ^ (n % 3), 0)",
+    ]
+    queries = [f"SELECT {chosen} FROM {table} ORDER BY n" for chosen in columns]
+    queries.append(f"SELECT sum(x), avg(x), variance(x), stddev_pop(y) FROM {table} GROUP BY n / 4 ORDER BY n / 4")
+    with port.connect() as hulse:
+        for query in queries:
+            for ours, theirs in zip(hulse.execute(query), reference.execute(query), strict=True):
+                assert list(map(str, ours)) == list(map(str, theirs)), query[:120]
+
+
 def test_random_regular_expressions_match_the_same_text(port, reference):
     dice = random.Random(1)
 
@@ -197,6 +223,9 @@ def test_parameters_have_the_meaning_of_constants(port, reference):
         for expression, *values in [
             ("%s::int", price),
             ("qty * %s", price),
+            ("price / %b + %b", decimal.Decimal("3.000"), decimal.Decimal("-1e-31")),
+            ("price = ANY(%s) OR price / 2 = ANY(%b)", [price], [decimal.Decimal("0.250"), None]),
+            ("coalesce(price, %s) + price / 3 * %s", decimal.Decimal("0.0"), "1.50"),
             ("qty / %s + %s", 2, 0.5),
             ("qty = %s", decimal.Decimal("3.2")),
             ("round(price / 3, %s)", 1),
@@ -225,7 +254,8 @@ def test_json_without_a_cast_is_compared_with_numbers(port):
 
 def test_binary_results_equal_those_in_text(port):
     query = """SELECT *, price / 3, price * 1000000000000 / 7, at - day, at::time, ARRAY[price], doc::json, doc::jsonb,
-        ARRAY[at], ARRAY[day], ARRAY[at::timestamp], ARRAY[at::time], ARRAY[at - day], ARRAY[name::bytea]
+        ARRAY[at], ARRAY[day], ARRAY[at::timestamp], ARRAY[at::time], ARRAY[at - day], ARRAY[name::bytea],
+        ARRAY[price / 3e40, NULL], '{}'::numeric[]
         FROM sales ORDER BY id"""
     with port.connect() as connection:
         assert connection.execute(query, binary=True).fetchall() == connection.execute(query).fetchall()

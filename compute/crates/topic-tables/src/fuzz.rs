@@ -64,6 +64,7 @@ pub fn postgres_constants(input: &[u8]) {
         DataType::new_list(DataType::Utf8, true),
         DataType::Binary,
         Json::Binary.data_type(),
+        postgres::numeric_type(),
         DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into())),
         DataType::Interval(IntervalUnit::MonthDayNano),
     ] {
@@ -96,6 +97,7 @@ mod tests {
             "31 Jan 26 W\nFMDD Mon YY \"W\"",
             "-1 day +02:03:04\n%Y",
             "\\x00ff",
+            "-012.3450e-12",
             "{\"ü\":[-1.50e1,\"\\n\",{}]}\n(1|1.5)[^]a-c]?",
             "a\\\\\\001",
         ];

@@ -263,7 +263,7 @@ impl Session {
             let mut translated = statement.clone();
             self.translate(&mut translated, parameters)?;
             let mut plan = self.plan_allowed(translated).await?;
-            plan.logical = postgres::with_exact_subqueries(postgres::with_float_unions(plan.logical)?)?;
+            plan.logical = postgres::with_exact_subqueries(postgres::with_number_unions(plan.logical)?)?;
             plan.logical = postgres::with_standard_columns(postgres::with_comparison_keys(plan.logical)?)?;
             postgres::refuse_wrong_plans(&plan.logical, &self.zone)?;
             if self.has_descriptive_names {

@@ -6,7 +6,7 @@ use datafusion::common::ScalarValue;
 use datafusion_postgres::arrow_pg::datatypes::into_pg_type;
 use datafusion_postgres::pgwire::api::Type;
 use postgres_types::Kind;
-use topic_tables::postgres::{NUMERIC, Zone, convert};
+use topic_tables::postgres::{Zone, convert, numeric_type};
 
 use super::error::Refusal;
 
@@ -24,9 +24,9 @@ pub(super) struct Parameter {
 }
 
 impl Parameter {
-    /// Returns the type of a parameter if its declaration settles it. The scale of a `numeric` depends on its use.
+    /// Returns the type of a parameter if its declaration settles it.
     pub(super) fn declared_type(oid: u32) -> Option<DataType> {
-        Type::from_oid(oid).filter(|declared| ![Type::UNKNOWN, Type::NUMERIC].contains(declared))?;
+        Type::from_oid(oid).filter(|declared| *declared != Type::UNKNOWN)?;
         Some(Parameter::new(oid, None).ok()?.data_type)
     }
 
@@ -35,6 +35,8 @@ impl Parameter {
         let declared = Type::from_oid(oid).filter(|declared| *declared != Type::UNKNOWN);
         let suggested = || match implied.as_ref()? {
             DataType::List(items) if *items.data_type() == DataType::UInt32 => Some(Type::OID_ARRAY),
+            DataType::List(items) if *items.data_type() == numeric_type() => Some(Type::NUMERIC_ARRAY),
+            other if *other == numeric_type() => Some(Type::NUMERIC),
             other => into_pg_type(other).ok().filter(|one| *one != Type::UNKNOWN),
         };
         let sent_as = declared.or_else(suggested).unwrap_or(Type::TEXT);
@@ -49,15 +51,7 @@ impl Parameter {
             Type::INT8 | Type::OID => DataType::Int64,
             Type::FLOAT4 => DataType::Float32,
             Type::FLOAT8 => DataType::Float64,
-            Type::NUMERIC => match implied {
-                Some(DataType::Decimal128(precision, scale)) if precision as i8 - scale > 18 || scale > 20 => {
-                    DataType::Decimal128(38, scale.max(12))
-                }
-                Some(DataType::UInt64) => DataType::UInt64,
-                Some(DataType::Int64) => DataType::Decimal128(38, 12),
-                Some(other) if other.is_floating() => DataType::Float64,
-                _ => NUMERIC,
-            },
+            Type::NUMERIC => numeric_type(),
             Type::TEXT | Type::VARCHAR | Type::BPCHAR | Type::NAME | Type::CHAR | Type::JSON => DataType::Utf8,
             Type::BYTEA => DataType::Binary,
             Type::DATE => DataType::Date32,
@@ -118,7 +112,7 @@ impl Parameter {
             Type::INT8 => int64(bytes)?.into(),
             Type::FLOAT4 => f32::from_be_bytes(bytes.try_into().ok()?).into(),
             Type::FLOAT8 => f64::from_be_bytes(bytes.try_into().ok()?).into(),
-            Type::NUMERIC => numeric(bytes)?.into(),
+            Type::NUMERIC => self.text(numeric(bytes)?.as_bytes(), &Zone::default())?,
             Type::BYTEA => ScalarValue::Binary(Some(bytes.to_vec())),
             Type::DATE => ScalarValue::Date32(Some(int32(bytes)?.checked_add(EPOCH_DAYS)?)),
             Type::TIME => ScalarValue::Time64Microsecond(Some(int64(bytes)?)),
@@ -139,12 +133,15 @@ impl Parameter {
 /// one, the sign, the scale, and the digits in base 10 000.
 fn numeric(bytes: &[u8]) -> Option<String> {
     let words: Vec<i16> = bytes.as_chunks().0.iter().map(|word| i16::from_be_bytes(*word)).collect();
-    let &[_, weight @ -20..=20, sign @ (0 | 0x4000), _, ref digits @ ..] = words.as_slice() else { return None };
+    let &[_, weight @ -500..=500, sign @ (0 | 0x4000), scale @ 0..=2000, ref digits @ ..] = words.as_slice() else {
+        return None;
+    };
     let digit =
         |power: i16| usize::try_from(weight - power).ok().and_then(|at| digits.get(at)).map_or(0, |digit| *digit);
     let mut text = String::from(if sign == 0 { "" } else { "-" });
-    for power in (-20..=weight.max(0)).rev() {
+    for power in (-1 - scale / 4..=weight.max(0)).rev() {
         text.push_str(&format!("{:04}{}", digit(power), if power == 0 { "." } else { "" }));
     }
-    Some(text.trim_end_matches('0').trim_end_matches('.').to_owned())
+    text.truncate(text.len() - 4 + scale as usize % 4);
+    Some(text)
 }

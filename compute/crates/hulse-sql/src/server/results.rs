@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{BufMut as _, BytesMut};
-use datafusion::arrow::array::{Array as _, ArrayRef, BinaryArray, RecordBatch};
+use datafusion::arrow::array::{Array as _, ArrayRef, AsArray as _, BinaryArray, RecordBatch, StringArray};
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef};
 use datafusion_postgres::arrow_pg::datatypes::field_into_pg_type;
 use datafusion_postgres::arrow_pg::row_encoder::RowEncoder;
@@ -94,6 +94,10 @@ impl ResultColumns {
             (DataType::Utf8, _) | (_, FieldFormat::Text) => to_text(array, zone)?.into(),
             // The encoder has only 28 digits.
             (DataType::Decimal128(..), _) => to_text(array, zone)?.iter().map(|text| text.map(numeric)).collect(),
+            _ if *info.datatype() == Type::NUMERIC_ARRAY => {
+                let lists = convert(array, &DataType::new_list(DataType::Utf8, true), zone)?;
+                lists.as_list::<i32>().iter().map(|list| list.map(|texts| numeric_array(texts.as_string()))).collect()
+            }
             (sent, _) => {
                 let schema = Arc::new(Schema::new(vec![field.clone()]));
                 let batch = RecordBatch::try_new(schema, vec![convert(array, sent, zone)?])?;
@@ -104,6 +108,19 @@ impl ResultColumns {
             }
         }))
     }
+}
+
+/// Returns the number of dimensions, whether an element is NULL, the elements' type, the length and lower bound of each
+/// dimension, and each element after its size.
+fn numeric_array(texts: &StringArray) -> Vec<u8> {
+    let head =
+        [u32::from(!texts.is_empty()), u32::from(texts.null_count() > 0), Type::NUMERIC.oid(), texts.len() as u32, 1];
+    let mut bytes: Vec<u8> = head[..3 + 2 * head[0] as usize].iter().flat_map(|word| word.to_be_bytes()).collect();
+    for element in texts.iter().map(|text| text.map(numeric)) {
+        bytes.put_i32(element.as_ref().map_or(-1, |element| element.len() as i32));
+        bytes.extend(element.unwrap_or_default());
+    }
+    bytes
 }
 
 /// Returns a binary `numeric`: the number of digits, the weight of the first, the sign, the scale, and the digits in

@@ -2,22 +2,19 @@
 
 use std::sync::Arc;
 
-use chrono::{Datelike as _, NaiveDateTime};
+use chrono::{Datelike as _, Months, NaiveDateTime};
 use datafusion::arrow::array::{AsArray as _, Decimal128Array, Float64Array, IntervalMonthDayNanoArray};
 use datafusion::arrow::compute::kernels::numeric;
 use datafusion::arrow::datatypes::{
-    DataType, Decimal128Type, Float64Type, IntervalMonthDayNano, IntervalMonthDayNanoType, i256,
+    DataType, Decimal128Type, Float64Type, IntervalMonthDayNano, IntervalMonthDayNanoType,
 };
 use datafusion::common::{exec_datafusion_err, exec_err};
 use datafusion::logical_expr::{Expr, Operator};
 
-use super::casts::{INTERVAL, NUMERIC_SCALE, micros, strict};
+use super::casts::{INTERVAL, from_micros, micros, strict, timestamptz};
 use super::intervals::from_fractions;
 use super::kernel::{kernel, pairwise};
-use super::zone::{DAY_MICROS, calendar};
-
-/// A decimal result that has to be rounded must keep at least ten digits.
-const MIN_ROUNDED: u128 = 1_000_000_000;
+use super::zone::{DAY_MICROS, Zone, calendar};
 
 /// Adds, subtracts or multiplies integers of the type `of`.
 pub(super) fn integers(operator: Operator, operands: Vec<Expr>, of: DataType) -> Expr {
@@ -53,66 +50,19 @@ pub(super) fn floats(name: &'static str, operands: Vec<Expr>, compute: fn(f64, f
     })
 }
 
-/// Multiplies or divides decimals or integers with the given scales.
-pub(super) fn decimals(operator: Operator, operands: Vec<Expr>, scales: [i8; 2]) -> Expr {
-    let (is_product, [left_scale, right_scale]) = (operator == Operator::Multiply, scales);
-    let max_scale = NUMERIC_SCALE.max(left_scale).max(right_scale);
-    let scale = if is_product { max_scale.min(left_scale + right_scale) } else { max_scale };
-    let compute = move |a: i128, b: i128| {
-        let (wide_a, wide_b) = (i256::from_i128(a), i256::from_i128(b));
-        if is_product {
-            return rounded_quotient(wide_a * wide_b, power_of_ten(left_scale + right_scale - scale)?);
-        }
-        // A quotient has 16 significant digits or more, which PostgreSQL estimates from groups of four digits.
-        let ((weight_a, first_a), (weight_b, first_b)) = (first_group(a, left_scale), first_group(b, right_scale));
-        let places = 16 - 4 * (weight_a - weight_b - i32::from(first_a <= first_b));
-        let places = places.clamp(left_scale.max(right_scale).into(), scale.into()) as i8;
-        let dividend = wide_a.checked_mul(power_of_ten(places + right_scale - left_scale)?)?;
-        rounded_quotient(dividend, wide_b)?.checked_mul(power_of_ten(scale - places)?)
-    };
-    let is_exact = move |a: i128, b: i128, result: i128| {
-        let [a, b, result] = [a, b, result].map(i256::from_i128);
-        let shifted = |number: i256, places| number.checked_mul(power_of_ten(places)?);
-        match is_product {
-            true => {
-                left_scale + right_scale == scale || shifted(result, left_scale + right_scale - scale) == Some(a * b)
-            }
-            false => shifted(a, scale + right_scale - left_scale) == Some(result * b),
-        }
-    };
-    kernel(if is_product { "multiply" } else { "divide" }, operands, DataType::Decimal128(38, scale), move |arrays| {
+/// Multiplies decimals or integers with the given scales.
+pub(super) fn decimal_product(operands: Vec<Expr>, scales: [i8; 2]) -> Expr {
+    let of = DataType::Decimal128(38, scales[0] + scales[1]);
+    kernel("multiply", operands, of.clone(), move |arrays| {
         let [left, right] = [0, 1].map(|index| strict(&arrays[index], &DataType::Decimal128(38, scales[index])));
-        let checked = |a, b| match compute(a, b).and_then(i256::to_i128) {
-            Some(result) if result.unsigned_abs() < MIN_ROUNDED && !is_exact(a, b, result) => {
-                exec_err!("a numeric result needs more than {scale} decimal places: cast an operand to float8")
-            }
-            Some(result) if result.unsigned_abs() < 10_u128.pow(38) => Ok(result),
-            _ if b == 0 => exec_err!("division by zero"),
-            _ => exec_err!("a numeric result has more than 38 digits: cast an operand to float8"),
+        let checked = |a: i128, b: i128| match a.checked_mul(b) {
+            Some(product) if product.unsigned_abs() < 10_u128.pow(38) => Ok(product),
+            _ => exec_err!("a product has more than 38 digits: cast an operand to plain numeric"),
         };
         let results: Decimal128Array =
             pairwise(left?.as_primitive::<Decimal128Type>(), right?.as_primitive::<Decimal128Type>(), checked)?;
-        Ok(Arc::new(results.with_precision_and_scale(38, scale)?))
+        Ok(Arc::new(results.with_data_type(of.clone())))
     })
-}
-
-fn power_of_ten(exponent: i8) -> Option<i256> {
-    i256::from_i128(10).checked_pow(exponent.try_into().ok()?)
-}
-
-/// Rounds a half away from zero.
-fn rounded_quotient(dividend: i256, divisor: i256) -> Option<i256> {
-    dividend.checked_add((divisor.wrapping_abs() >> 1_u8) * dividend.signum())?.checked_div(divisor)
-}
-
-/// Returns the exponent and the value of the first digit of a decimal in base 10 000.
-fn first_group(unscaled: i128, scale: i8) -> (i32, u128) {
-    let digits = unscaled.unsigned_abs();
-    let Some(magnitude) = digits.checked_ilog10() else { return (0, 0) };
-    let weight = (magnitude as i32 - i32::from(scale)).div_euclid(4);
-    let shift = weight * 4 + i32::from(scale);
-    let factor = 10_u128.pow(shift.unsigned_abs());
-    (weight, if shift < 0 { digits * factor } else { digits / factor })
 }
 
 /// Multiplies or divides an interval by a float.
@@ -126,6 +76,28 @@ pub(super) fn scaled_interval(operator: Operator, interval: Expr, factor: Expr) 
         let (intervals, factors) = (arrays[0].as_primitive::<IntervalMonthDayNanoType>(), &arrays[1]);
         let results: IntervalMonthDayNanoArray = pairwise(intervals, factors.as_primitive::<Float64Type>(), scaled)?;
         Ok(Arc::new(results))
+    })
+}
+
+/// Adds an interval to an instant, or subtracts it. Months and days count by the calendar of the zone.
+pub(super) fn shifted(time: Expr, operator: Operator, interval: Expr, zone: Zone) -> Expr {
+    let name = format!("instant[{operator}, {}]", zone.name());
+    let shift = move |mut time: i64, by: IntervalMonthDayNano| {
+        let by = if operator == Operator::Minus { by.checked_neg()? } else { by };
+        if by.months != 0 {
+            let (local, months) = (calendar(zone.local(time).ok()?).ok()?, Months::new(by.months.unsigned_abs()));
+            let local = if by.months < 0 { local.checked_sub_months(months) } else { local.checked_add_months(months) };
+            time = zone.instant(local?.and_utc().timestamp_micros()).ok()?;
+        }
+        if by.days != 0 {
+            time = zone.instant(zone.local(time).ok()?.checked_add(DAY_MICROS.checked_mul(by.days.into())?)?).ok()?;
+        }
+        time.checked_add(by.nanoseconds / 1000)
+    };
+    kernel(name, vec![time, interval], timestamptz(), move |arrays| {
+        let checked = |time, by| shift(time, by).ok_or_else(|| exec_datafusion_err!("timestamp out of range"));
+        let intervals = arrays[1].as_primitive::<IntervalMonthDayNanoType>();
+        from_micros(pairwise(&micros(&arrays[0])?, intervals, checked)?, &timestamptz())
     })
 }
 

@@ -2,19 +2,23 @@
 
 use std::sync::Arc;
 
+use chrono::Datelike as _;
 use datafusion::arrow::array::{AsArray as _, ListArray};
-use datafusion::arrow::datatypes::DataType::{self, Date32, Int32, Int64, List, Timestamp, Utf8};
+use datafusion::arrow::datatypes::DataType::{self, Date32, Float64, Int32, Int64, List, Timestamp, Utf8};
 use datafusion::arrow::datatypes::{Field, TimeUnit};
-use datafusion::common::{Result, ScalarValue};
+use datafusion::common::{Result, ScalarValue, exec_err};
 use datafusion::functions::expr_fn as built_in;
 use datafusion::functions_nested::expr_fn as arrays;
 use datafusion::logical_expr::Operator::StringConcat;
 use datafusion::logical_expr::{Expr, cast, lit, when};
 
-use super::casts::{INTERVAL, timestamptz};
+use super::casts::{INTERVAL, micros, timestamptz};
+use super::comparisons::By;
 use super::kernel::kernel;
+use super::numeric::{has_numeric, have_own_scales, is_numeric, numeric_type};
 use super::operators::{Scope, constant, take};
 use super::output::to_text;
+use super::zone::{DAY_MICROS, LAST_LISTED_YEAR, calendar};
 use crate::text::is_text;
 
 impl Scope<'_> {
@@ -25,6 +29,11 @@ impl Scope<'_> {
         types: &[DataType],
     ) -> Result<Option<Expr>> {
         let to = |argument: &mut Expr, to: &DataType| self.cast(take(argument), to);
+        if ["||", "array_append", "array_cat", "array_position", "array_prepend", "array_remove", "array_replace"]
+            .contains(&name)
+        {
+            self.unify_elements(arguments, types)?;
+        }
         Ok(Some(match (name, &mut *arguments) {
             ("||", [array, more]) if constant(more).is_some_and(|text| text.starts_with('{')) => {
                 arrays::array_concat(vec![take(array), to(more, &types[0])?])
@@ -34,13 +43,24 @@ impl Scope<'_> {
             }
             ("series_bound", [bound]) => match &types[0] {
                 Timestamp(_, None) => cast(take(bound), Timestamp(TimeUnit::Nanosecond, None)),
-                Timestamp(..) | Date32 => {
-                    cast(to(bound, &timestamptz())?, Timestamp(TimeUnit::Nanosecond, Some(self.zone.name().into())))
-                }
+                Timestamp(..) | Date32 => cast(
+                    self.series_bound(to(bound, &timestamptz())?),
+                    Timestamp(TimeUnit::Nanosecond, Some(self.zone.name().into())),
+                ),
                 Utf8 => to(bound, &INTERVAL)?,
                 Int32 => cast(take(bound), Int64),
                 _ => take(bound),
             },
+            ("array_of" | "item_of", [array, item])
+                if types.iter().any(has_numeric) || types[1].is_decimal() && !matches!(types[0], List(_)) =>
+            {
+                let of = if types.iter().any(|of| element(of).is_floating()) { Float64 } else { numeric_type() };
+                let mut side =
+                    if name == "item_of" { to(item, &of)? } else { to(array, &DataType::new_list(of, true))? };
+                self.use_keys(By::Equality, [&mut side])?;
+                side
+            }
+            ("item_of", [_, item]) => take(item),
             ("array_of", [array, _]) if matches!(array, Expr::Literal(..) | Expr::Placeholder(_)) => {
                 let item = if types[1].is_null() || is_text(&types[1]) { Utf8 } else { types[1].clone() };
                 if let List(_) = types[0] { take(array) } else { to(array, &DataType::new_list(item, true))? }
@@ -68,6 +88,7 @@ impl Scope<'_> {
                 let are_known = array.clone().is_not_null().and(other.clone().is_not_null());
                 when(are_known, test(arrays::array_compact(take(array)), take(other))).end()?
             }
+            ("array_replace", all) => datafusion::functions_nested::replace::array_replace_all_udf().call(all.to_vec()),
             ("array_remove", [array, item]) => match item.as_literal().map(ScalarValue::is_null) {
                 Some(true) => arrays::array_compact(take(array)),
                 Some(false) => arrays::array_remove_all(take(array), take(item)),
@@ -95,8 +116,43 @@ impl Scope<'_> {
             _ => return self.time_function(name, arguments, types),
         }))
     }
+
+    /// Lets the numbers keep their places, both in arrays and beside them.
+    fn unify_elements(&self, arguments: &mut [Expr], types: &[DataType]) -> Result<()> {
+        let elements: Vec<_> = types.iter().map(element).cloned().collect();
+        let common = match have_own_scales(&elements) {
+            true => numeric_type(),
+            false if elements.iter().any(is_numeric) && elements.iter().any(DataType::is_floating) => Float64,
+            false => return Ok(()),
+        };
+        for (argument, of) in arguments.iter_mut().zip(types).filter(|(_, of)| !of.is_null()) {
+            let to = if let List(_) = of { DataType::new_list(common.clone(), true) } else { common.clone() };
+            *argument = self.cast(take(argument), &to)?;
+        }
+        Ok(())
+    }
+
+    /// DataFusion computes the series, and knows summer time only for the listed years.
+    fn series_bound(&self, bound: Expr) -> Expr {
+        let zone = self.zone.clone();
+        kernel("series_bound", vec![bound], timestamptz(), move |arrays| {
+            for time in micros(&arrays[0])?.iter().flatten() {
+                let is_other_season = |days: i64| zone.offset(time + days * DAY_MICROS).ok() != zone.offset(time).ok();
+                if calendar(time)?.year() > LAST_LISTED_YEAR && [90, 180, 270].into_iter().any(is_other_season) {
+                    return exec_err!(
+                        "a series with summer time must end by {LAST_LISTED_YEAR}: cast its bounds to timestamp"
+                    );
+                }
+            }
+            Ok(arrays[0].clone())
+        })
+    }
 }
 
 pub(super) fn is_flat(of: &DataType) -> bool {
-    matches!(of, List(items) if !items.data_type().is_nested())
+    matches!(of, List(items) if !items.data_type().is_nested() || is_numeric(items.data_type()))
+}
+
+fn element(of: &DataType) -> &DataType {
+    if let List(items) = of { items.data_type() } else { of }
 }

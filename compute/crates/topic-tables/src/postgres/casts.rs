@@ -18,14 +18,13 @@ use datafusion::common::{Result, exec_datafusion_err, exec_err};
 use super::intervals::interval_in_words;
 use super::json::{self, Json};
 use super::kernel::each;
+use super::numeric::{self, is_numeric};
+use super::operators::scale;
 use super::output::to_text;
 use super::zone::{DAY_MICROS, SECOND_MICROS, Zone};
 use crate::decode::UTC;
 use crate::text::is_text;
 
-/// Stands for `numeric` without a scale, and is printed without zeros at its end.
-pub const NUMERIC: DataType = DataType::Decimal128(38, NUMERIC_SCALE);
-pub(super) const NUMERIC_SCALE: i8 = 20;
 pub(super) const TIMESTAMP: DataType = DataType::Timestamp(Microsecond, None);
 pub(super) const TIME: DataType = DataType::Time64(Microsecond);
 pub(super) const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
@@ -49,6 +48,11 @@ pub fn convert(array: &ArrayRef, to: &DataType, zone: &Zone) -> Result<ArrayRef>
             }
             if to.is_integer() { strict(&texts, &Decimal128(38, 0))? } else { convert(&texts, to, zone)? }
         }
+        (_, to) if is_numeric(to) => numeric::from(array)?,
+        (from, Decimal128(_, scale)) if from.is_floating() || is_text(from) => {
+            Arc::new(numeric::texts(array, Some(*scale))?)
+        }
+        (from, to) if is_numeric(from) => parse(&numeric::texts(array, scale(to))?, to, zone)?,
         (Float64, Float32) => Arc::new(each::<_, _, Float32Array>(array.as_primitive::<Float64Type>(), |wide| {
             let narrow = wide as f32;
             let fits = (narrow.is_finite(), narrow == 0.0) == (wide.is_finite(), wide == 0.0);
@@ -63,12 +67,6 @@ pub fn convert(array: &ArrayRef, to: &DataType, zone: &Zone) -> Result<ArrayRef>
         (Float32 | Float64, to) if to.is_integer() => {
             let floats = strict(array, &Float64)?;
             Arc::new(floats.as_primitive::<Float64Type>().unary::<_, Float64Type>(f64::round_ties_even))
-        }
-        (from @ (Float32 | Float64), Decimal128(..)) => {
-            // Only the digits count that the type always keeps.
-            let places = if *from == Float32 { 5 } else { 14 };
-            let digits = |number: f64| Ok(format!("{number:.places$e}").parse().unwrap_or(number).to_string());
-            Arc::new(each::<_, _, StringArray>(strict(array, &Float64)?.as_primitive::<Float64Type>(), digits)?)
         }
         (Decimal128(..), to) if to.is_integer() => strict(array, &Decimal128(38, 0))?,
         // Arrow would round twice.

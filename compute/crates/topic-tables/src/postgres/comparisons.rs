@@ -1,7 +1,7 @@
 //! Sorts, groups and joins by a key where Arrow would compare the values themselves in another way.
 //!
-//! An interval counts by its length, and `jsonb` by the values of its numbers. In an array or a row, NULL is greater
-//! than any other element.
+//! An interval counts by its length, and `numeric` and `jsonb` by the values of their numbers. In an array or a row,
+//! NULL is greater than any other element.
 
 use std::sync::Arc;
 
@@ -15,13 +15,17 @@ use datafusion::functions_aggregate::expr_fn::first_value;
 use datafusion::logical_expr::expr::{InSubquery, SetComparison};
 use datafusion::logical_expr::expr_rewriter::NamePreserver;
 use datafusion::logical_expr::utils::merge_schema;
-use datafusion::logical_expr::{Aggregate, Distinct, Expr, LogicalPlan, Operator, Projection};
+use datafusion::logical_expr::{
+    Aggregate, Distinct, Expr, GroupingSet, LogicalPlan, Operator, Projection, Subquery, WindowFrameBound,
+    WindowFrameUnits,
+};
 
 use super::casts::{DURATION, convert};
 use super::json::{self, Json};
 use super::kernel::kernel;
 use super::names::SEPARATOR;
-use super::operators::{Scope, take};
+use super::numeric::{self, has_numeric, is_numeric, numeric_type};
+use super::operators::{Scope, take, with_number_unions};
 use super::zone::Zone;
 
 /// What a comparison asks for.
@@ -40,6 +44,7 @@ impl By {
     pub(super) fn needs_key(self, of: &DataType) -> bool {
         match of {
             Interval(_) => true,
+            _ if is_numeric(of) => true,
             List(_) | Struct(_) if self == By::Order || Json::of(of).is_some() => true,
             List(items) => self.needs_key(items.data_type()),
             Struct(fields) => fields.iter().any(|field| self.needs_key(field.data_type())),
@@ -65,8 +70,14 @@ fn with_keys(mut node: LogicalPlan) -> Result<LogicalPlan> {
         LogicalPlan::Sort(sort) => scope.use_keys(By::Order, sort.expr.iter_mut().map(|key| &mut key.expr))?,
         LogicalPlan::Join(join) => {
             for (left, right) in &mut join.on {
-                for (key, side) in [(left, &join.left), (right, &join.right)] {
-                    Scope { schema: side.schema(), zone: Zone::default() }.use_keys(By::Equality, [key])?;
+                let [of_left, of_right] =
+                    [&join.left, &join.right].map(|side| Scope { schema: side.schema(), zone: Zone::default() });
+                let common = common_number([of_left.type_of(left)?, of_right.type_of(right)?]);
+                for (key, scope) in [(left, of_left), (right, of_right)] {
+                    if let Some(common) = &common {
+                        *key = scope.cast(take(key), common)?;
+                    }
+                    scope.use_keys(By::Equality, [key])?;
                 }
             }
         }
@@ -103,6 +114,12 @@ impl Scope<'_> {
                 of if by == By::Equality && Json::of(&of).is_some() => {
                     kernel("identity", vec![take(value)], Utf8, |arrays| Ok(Arc::new(json::identities(&arrays[0])?)))
                 }
+                of if has_numeric(&of) => {
+                    let of = numeric::replaced(&of, &Utf8);
+                    let mut key = kernel("numeric_key", vec![take(value)], of, |arrays| numeric::keys(&arrays[0]));
+                    self.use_keys(by, [&mut key])?;
+                    key
+                }
                 of if By::Equality.needs_key(&of) => return refuse("this comparison"),
                 _ => kernel("sort_key", vec![take(value)], Binary, |arrays| Ok(Arc::new(sort_keys(&arrays[0])?))),
             };
@@ -116,12 +133,31 @@ impl Scope<'_> {
         self.use_keys(by, operands.iter_mut().map(|operand| &mut **operand))
     }
 
+    /// Prepares the operands of `IN`, `ANY` or `ALL` if one of them is `numeric`.
+    pub(super) fn comparable_with_rows(&self, value: &mut Expr, subquery: &mut Subquery) -> Result<()> {
+        let rows = Arc::new(with_number_unions(LogicalPlan::clone(&subquery.subquery))?);
+        let [field] = &rows.schema().fields()[..] else { return Ok(()) };
+        let Some(common) = common_number([self.type_of(value)?, field.data_type().clone()]) else { return Ok(()) };
+        let (mut item, input) = match &*rows {
+            LogicalPlan::Projection(only) => (only.expr[0].clone().unalias(), &only.input),
+            _ => (Expr::from(rows.schema().qualified_field(0)), &rows),
+        };
+        for (key, schema) in [(value, self.schema), (&mut item, &**input.schema())] {
+            let scope = Scope { schema, zone: Zone::default() };
+            *key = scope.cast(take(key), &common)?;
+            scope.use_keys(By::Order, [key])?;
+        }
+        let keys = Projection::try_new(vec![item.alias(format!("key{SEPARATOR}"))], input.clone())?;
+        subquery.subquery = Arc::new(LogicalPlan::Projection(keys));
+        Ok(())
+    }
+
     /// Plans `greatest` or `least`. Returns `None` if DataFusion's function is right.
     pub(super) fn extreme(&self, name: &str, values: &mut [Expr]) -> Result<Option<Expr>> {
         let mut choices: Vec<_> = values.iter_mut().collect();
         self.unify_choices(&mut choices)?;
         let Some(of) = self.keyed_type(By::Order, &mut choices)? else { return Ok(None) };
-        if of.is_nested() && By::Equality.needs_key(&of) {
+        if of.is_nested() && By::Equality.needs_key(&numeric::replaced(&of, &Utf8)) {
             return refuse(name);
         }
         let is_least = name == "least";
@@ -155,7 +191,15 @@ impl Scope<'_> {
                     return refuse("min or max over a window");
                 }
                 self.use_keys(By::Equality, &mut call.params.partition_by)?;
+                let frame = &call.params.window_frame;
+                let is_offset =
+                    |bound: &WindowFrameBound| !bound.is_unbounded() && *bound != WindowFrameBound::CurrentRow;
+                let has_offset = frame.units == WindowFrameUnits::Range
+                    && (is_offset(&frame.start_bound) || is_offset(&frame.end_bound));
                 for key in &mut call.params.order_by {
+                    if has_offset && is_numeric(&self.type_of(&key.expr)?) {
+                        key.expr = numeric::as_decimal(take(&mut key.expr));
+                    }
                     self.use_keys(By::Order, [&mut key.expr])?;
                     // DataFusion has no frames over durations or bytes.
                     if self.type_of(&key.expr)? == DURATION {
@@ -175,6 +219,19 @@ impl Scope<'_> {
                 self.use_keys(By::Order, call.params.order_by.iter_mut().map(|key| &mut key.expr))
             }
             Expr::ScalarFunction(call)
+                if ["array_remove_all", "array_replace_all"].contains(&call.name())
+                    && is_numeric(&self.type_of(&call.args[1])?) =>
+            {
+                call.args[0] = numeric::with_scale_of(take(&mut call.args[0]), call.args[1].clone());
+                Ok(())
+            }
+            Expr::ScalarFunction(call)
+                if ["array_has", "array_pos"].iter().any(|start| call.name().starts_with(start))
+                    && call.args.iter().take(2).all(|one| self.type_of(one).is_ok_and(|of| has_numeric(&of))) =>
+            {
+                self.use_keys(By::Equality, &mut call.args)
+            }
+            Expr::ScalarFunction(call)
                 if ["array_has", "array_pos", "array_re", "array_m"]
                     .iter()
                     .any(|start| call.name().starts_with(start))
@@ -182,8 +239,19 @@ impl Scope<'_> {
             {
                 refuse("searching an array")
             }
-            Expr::GroupingSet(sets) if sets.distinct_expr().iter().any(|one| self.needs_key(By::Equality, one)) => {
-                refuse("a grouping set")
+            Expr::GroupingSet(sets) => {
+                let keys: Vec<&mut Expr> = match sets {
+                    GroupingSet::Rollup(keys) | GroupingSet::Cube(keys) => keys.iter_mut().collect(),
+                    GroupingSet::GroupingSets(sets) => sets.iter_mut().flatten().collect(),
+                };
+                for key in keys.into_iter().filter(|key| self.needs_key(By::Equality, key)) {
+                    if !is_numeric(&self.type_of(key)?) {
+                        return refuse("a grouping set");
+                    }
+                    let (table, name) = key.qualified_name();
+                    *key = numeric::with_first_scale(take(key).unalias()).alias_qualified(table, name);
+                }
+                Ok(())
             }
             Expr::InSubquery(InSubquery { expr, .. }) if self.needs_key(By::Equality, expr) => refuse("IN (SELECT …)"),
             Expr::SetComparison(SetComparison { expr, op, .. }) if self.needs_key(By::operator(*op), expr) => {
@@ -212,16 +280,26 @@ impl Scope<'_> {
     }
 }
 
+/// Returns the type in which two values are compared if one of them is `numeric`.
+fn common_number(types: [DataType; 2]) -> Option<DataType> {
+    let common = if types.iter().any(DataType::is_floating) { DataType::Float64 } else { numeric_type() };
+    types.iter().any(is_numeric).then_some(common)
+}
+
 /// Returns bytes that have the order of the values.
 fn sort_keys(values: &ArrayRef) -> Result<BinaryArray> {
     if let Interval(_) = values.data_type() {
         return sort_keys(&convert(values, &DURATION, &Zone::default())?);
     }
+    let values = &numeric::keys(values)?;
     let field = SortField::new_with_options(values.data_type().clone(), SortOptions::default().nulls_last());
     let rows = RowConverter::new(vec![field])?.convert_columns(std::slice::from_ref(values))?;
     Ok(rows.iter().enumerate().map(|(index, row)| values.is_valid(index).then_some(row)).collect())
 }
 
 fn refuse<T>(what: &str) -> Result<T> {
-    not_impl_err!("{what} is not supported for this type: use ->> for JSON, and extract(epoch from …) for an interval")
+    not_impl_err!(
+        "{what} is not supported for this type: use ->> for JSON, extract(epoch from …) for an interval, \
+         and a cast such as ::numeric(20, 6) for a number"
+    )
 }

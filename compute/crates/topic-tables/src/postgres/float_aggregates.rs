@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use datafusion::arrow::array::{ArrayRef, AsArray as _, Float64Array};
-use datafusion::arrow::datatypes::DataType::{Float64, Int64};
-use datafusion::arrow::datatypes::{Float64Type, Int64Type};
+use datafusion::arrow::compute::binary;
+use datafusion::arrow::datatypes::DataType::{Float64, Int16, Int64};
+use datafusion::arrow::datatypes::{Float64Type, Int16Type, Int64Type};
 use datafusion::common::{Result, ScalarValue, exec_err, internal_err};
 use datafusion::logical_expr::{Accumulator, AggregateUDF, Expr, Volatility, create_udaf};
 
+use super::casts::strict;
 use super::kernel::{kernel, pairwise};
 
 /// A sum or variance over a moving frame. DataFusion subtracts a value that leaves the frame, so one huge value or NaN
@@ -50,6 +52,32 @@ pub(super) fn moving(name: &str) -> Option<Arc<AggregateUDF>> {
         Arc::new(move |_| Ok(Box::new(empty()))),
         Arc::default(),
     )))
+}
+
+/// Makes an overflow in an aggregate of one or two `values` an error. `max` aggregates the same rows, to tell an
+/// overflow from an infinite input.
+pub(super) fn checked(result: Expr, values: Vec<Expr>, max: impl FnOnce(Expr) -> Expr) -> Expr {
+    /// The biased exponents of the finite floats whose squares can add up to infinity.
+    const HUGE: std::ops::Range<i16> = 1023 + 490..2047;
+    // A statistic of pairs divides by the sums, so it can be finite after an overflow.
+    let is_of_pairs = values.len() > 1;
+    let exponents = kernel("float_exponent", values, Int16, |arrays| {
+        let exponent = |float: f64| (float.to_bits() >> 52) as i16 & 2047;
+        let [x, y] = [0, arrays.len() - 1].map(|index| arrays[index].as_primitive::<Float64Type>());
+        Ok(Arc::new(binary::<_, _, _, Int16Type>(x, y, |x, y| exponent(x).max(exponent(y)))?))
+    });
+    kernel("checked", vec![result, max(exponents)], Float64, move |arrays| {
+        let (results, exponents) = (strict(&arrays[0], &Float64)?, strict(&arrays[1], &Int16)?);
+        let check = |result: f64, exponent: i16| match HUGE.contains(&exponent) {
+            true if is_of_pairs || !result.is_finite() => {
+                exec_err!("an aggregate of floats is out of range: divide the values by a constant")
+            }
+            _ => Ok(if result.is_nan() { f64::NAN } else { result }),
+        };
+        let results: Float64Array =
+            pairwise(results.as_primitive::<Float64Type>(), exponents.as_primitive::<Int16Type>(), check)?;
+        Ok(Arc::new(results))
+    })
 }
 
 /// Applies `min` or `max` to integers that have the order of the floats, in which NaN is the greatest.

@@ -9,7 +9,7 @@ use datafusion::arrow::datatypes::DataType::{
     self, Binary, Date32, Decimal128, Duration, Float64, Int32, Int64, Interval, Time32, Time64, Timestamp, Utf8,
 };
 use datafusion::arrow::datatypes::{Int64Type, IntervalMonthDayNanoType, TimeUnit};
-use datafusion::common::{Result, ScalarValue, plan_err};
+use datafusion::common::{Result, ScalarValue, exec_err, plan_err};
 use datafusion::functions::expr_fn as built_in;
 use datafusion::logical_expr::{Expr, Operator, cast, lit, when};
 use datafusion_postgres::datafusion_pg_catalog::pg_catalog::quote_ident_udf::create_quote_ident_udf;
@@ -19,6 +19,7 @@ use super::casts::{DURATION, INTERVAL, TIME, TIMESTAMP, convert, from_micros, mi
 use super::comparisons::By;
 use super::json::Json;
 use super::kernel::{each, kernel, pairwise};
+use super::numeric::{have_own_scales, is_number, is_numeric};
 use super::operators::{Scope, constant, narrow, scale, take};
 use super::output::to_text;
 use super::patterns::{self, format_number, format_time, parse_time, similar_to};
@@ -29,17 +30,19 @@ use crate::text::is_text;
 /// DataFusion's functions that have a rule here.
 #[rustfmt::skip]
 pub(super) const ADAPTED: &[&str] = &[
-    "acos", "acosh", "array_agg", "array_dims", "array_length", "array_ndims", "array_position", "array_remove",
-    "array_to_string", "asin", "atanh", "avg", "cardinality", "coalesce", "concat", "concat_ws", "date_bin",
-    "date_part", "date_trunc", "dense_rank", "encode", "exp", "greatest", "initcap", "lag", "lead", "least", "length",
-    "ln", "log", "log10", "lower", "make_date", "max", "mean", "min", "nth_value", "ntile", "nullif", "percentile_cont",
-    "pow", "power", "quote_ident", "rank", "regexp_count", "regexp_instr", "regexp_like", "regexp_match",
-    "regexp_replace", "regr_r2", "round", "row_number", "stddev", "stddev_pop", "stddev_samp", "string_agg", "sum",
-    "to_char", "to_date", "to_hex", "to_timestamp", "trunc", "upper", "var_pop", "var_samp",
+    "abs", "acos", "acosh", "array_agg", "array_append", "array_cat", "array_dims", "array_length", "array_ndims",
+    "array_position", "array_prepend", "array_remove", "array_replace", "array_to_string", "asin", "atanh", "avg",
+    "cardinality", "coalesce", "concat", "concat_ws", "corr", "covar_pop", "covar_samp", "date_bin", "date_part",
+    "date_trunc", "dense_rank", "div", "encode", "exp", "factorial", "greatest", "initcap", "lag", "lead", "least",
+    "length", "ln", "log", "log10", "lower", "make_date", "max", "min", "nth_value", "ntile", "nullif",
+    "percentile_cont", "pow", "power", "quote_ident", "rank", "regexp_count", "regexp_instr", "regexp_like",
+    "regexp_match", "regexp_replace", "regr_avgx", "regr_avgy", "regr_intercept", "regr_r2", "regr_slope", "regr_sxx",
+    "regr_sxy", "regr_syy", "round", "row_number", "sign", "sqrt", "stddev", "stddev_pop", "stddev_samp", "string_agg",
+    "sum", "to_char", "to_date", "to_hex", "to_timestamp", "trunc", "upper", "var_pop", "var_samp", "width_bucket",
 ];
 
 /// The functions that exist only here.
-pub(super) const ADDED: &[&str] = &["age", "ceiling", "date", "format", "mod", "quote_literal", "timezone"];
+pub(super) const ADDED: &[&str] = &["age", "ceiling", "date", "format", "mod", "only_row", "quote_literal", "timezone"];
 
 /// DataFusion's type for a sum of decimals with the 19 digits of `bigint`.
 const BIGINT_SUM: DataType = Decimal128(29, 0);
@@ -49,14 +52,32 @@ impl Scope<'_> {
     pub(super) fn function(&self, name: &str, arguments: &mut [Expr]) -> Result<Option<Expr>> {
         let types = arguments.iter().map(|argument| self.type_of(argument)).collect::<Result<Vec<_>>>()?;
         let to = |argument: &mut Expr, to: &DataType| self.cast(take(argument), to);
+        if let Some(result) = self.numeric_function(name, arguments, &types)? {
+            return Ok(Some(result));
+        }
         Ok(Some(match (name, &mut *arguments) {
             ("greatest" | "least", all) => return self.extreme(name, all),
-            ("nullif", [value, other]) if By::Equality.needs_key(&types[0]) || types[0] == DataType::Float32 => {
+            ("nullif", [value, other]) => {
+                if scale(&types[1]) > scale(&types[0]) && types[0] != DataType::Float32 {
+                    self.unify_choices(&mut [&mut *value, &mut *other])?;
+                } else if types[0] != DataType::Float32 {
+                    self.unify(&mut [&mut *value, &mut *other])?;
+                }
+                if types[0] != DataType::Float32 && !self.needs_key(By::Equality, value) {
+                    return Ok(None);
+                }
                 when(self.binary(value.clone(), Operator::IsDistinctFrom, take(other))?, take(value)).end()?
             }
             (_, [value]) if let Some(json) = Json::named(name) => to(value, &json.data_type())?,
-            ("nullif", [value, other]) => return self.unify(&mut [value, other]).map(|()| None),
-            ("array" | "coalesce", all) => {
+            ("first", [first, ..]) => take(first),
+            ("only_row", [value, count]) => kernel(name, vec![take(value), take(count)], types[0].clone(), |arrays| {
+                match arrays[1].as_primitive::<Int64Type>().iter().any(|count| count > Some(1)) {
+                    true => exec_err!("more than one row returned by a subquery used as an expression"),
+                    false => Ok(arrays[0].clone()),
+                }
+            }),
+            ("constant_array", _) if !have_own_scales(&types) && !types.iter().any(is_numeric) => return Ok(None),
+            ("array" | "constant_array" | "coalesce", all) => {
                 return self.unify_choices(&mut all.iter_mut().collect::<Vec<_>>()).map(|()| None);
             }
 
@@ -93,12 +114,9 @@ impl Scope<'_> {
                 floats("log", vec![to(base, &Float64)?, to(x, &Float64)?], |base, x| x.log10() / base.log10())
             }
             ("pow" | "power", [x, exponent]) => {
-                let power = floats("power", vec![to(x, &Float64)?, to(exponent, &Float64)?], f64::powf);
-                let is_numeric = types.iter().any(DataType::is_decimal) && !types.iter().any(DataType::is_floating);
-                // This removes the error of the binary operands, so that 1.1 ^ 2 is 1.21.
-                let rounded = |x: f64, _| format!("{x:.14e}").parse().ok().filter(|_| x.fract() != 0.0).unwrap_or(x);
-                if is_numeric { floats("significant", vec![power], rounded) } else { power }
+                floats("power", vec![to(x, &Float64)?, to(exponent, &Float64)?], f64::powf)
             }
+            ("width_bucket", [value, start, end, _]) => return self.unify(&mut [value, start, end]).map(|()| None),
             _ => return self.text_function(name, arguments, &types),
         }))
     }
@@ -157,7 +175,7 @@ impl Scope<'_> {
                 })
             }
             ("to_char", [number, pattern])
-                if types[0].is_numeric()
+                if is_number(&types[0])
                     && let Some(pattern) = constant(pattern) =>
             {
                 let pattern = pattern.to_ascii_uppercase();
@@ -218,10 +236,10 @@ impl Scope<'_> {
                 })
             }
             ("date_trunc", [unit, time]) if matches!(types[1], Date32 | Timestamp(_, Some(_))) => {
-                self.in_zone(take(time), |time| built_in::date_trunc(take(unit), time))?
+                self.truncated(take(unit), to(time, &timestamptz())?)?
             }
             ("date_trunc", [unit, time, zone]) if let Some(zone) = constant(zone) => {
-                within(zone)?.in_zone(to(time, &timestamptz())?, |time| built_in::date_trunc(take(unit), time))?
+                within(zone)?.truncated(take(unit), to(time, &timestamptz())?)?
             }
             ("date_bin", [_, time, origin]) => return self.unify(&mut [time, origin]).map(|()| None),
             ("extract" | "date_part", [field, time]) if types[1].is_temporal() => {
@@ -251,11 +269,29 @@ impl Scope<'_> {
                     convert(&from_micros(times, &TIMESTAMP)?, &of, &zone)
                 })
             }
-            ("to_timestamp", [seconds]) if types[0].is_numeric() => {
+            ("to_timestamp", [seconds]) if is_number(&types[0]) => {
                 cast(self.cast(to(seconds, &Float64)? * lit(1e6), &Int64)?, timestamptz())
             }
             _ if ADDED.contains(&name) => return plan_err!("{name} is not supported with these arguments"),
             _ => return Ok(None),
+        }))
+    }
+
+    /// Below a day, the result keeps the offset of `time`, so the two hours at the end of summer time stay apart.
+    fn truncated(&self, unit: Expr, time: Expr) -> Result<Expr> {
+        if self.zone.is_utc() {
+            return Ok(built_in::date_trunc(unit, time));
+        }
+        let (unit, zone) = (self.cast(unit, &Utf8)?, self.zone.clone());
+        let local = built_in::date_trunc(unit.clone(), self.cast(time.clone(), &TIMESTAMP)?);
+        Ok(kernel("truncated", vec![unit, time, local], timestamptz(), move |arrays| {
+            // DataFusion accepts only a constant unit.
+            let units = strict(&arrays[0], &Utf8)?;
+            let unit = units.as_string::<i32>().iter().flatten().next().unwrap_or_default().to_ascii_lowercase();
+            let is_short = ["second", "minute", "hour"].iter().any(|short| unit.contains(short));
+            let instant =
+                |time, local: i64| if is_short { Ok(local - zone.offset(time)?) } else { zone.instant(local) };
+            from_micros(pairwise(&micros(&arrays[1])?, &micros(&arrays[2])?, instant)?, &timestamptz())
         }))
     }
 

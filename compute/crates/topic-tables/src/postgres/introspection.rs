@@ -4,10 +4,12 @@
 use std::ops::ControlFlow;
 
 use datafusion::common::{Result, TableReference};
+use datafusion::functions_aggregate::all_default_aggregate_functions;
 use datafusion::sql::sqlparser::ast::{
-    BinaryOperator, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Select, SelectItem,
-    SetExpr, Statement, VisitMut as _, VisitorMut, visit_expressions_mut, visit_relations,
+    BinaryOperator, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Join, JoinOperator, Select,
+    SelectItem, SetExpr, Statement, TableFactor, VisitMut as _, VisitorMut, visit_expressions, visit_expressions_mut,
 };
+use datafusion_postgres::datafusion_pg_catalog::pg_catalog::PG_CATALOG_TABLES;
 
 use super::names::{of_item, unqualified};
 use super::syntax::{column_name, flow, parser, template};
@@ -19,6 +21,13 @@ const ARRAY_TYPES: &str = "SELECT t.oid, 'pg_catalog' AS ns, t.typname AS name, 
     t.typelem AS elemtype, ','::bytea AS elemdelim, NULL AS range_subtype, NULL AS attrtypoids, NULL AS attrnames,
     0 AS depth, NULL AS basetype_name, e.typname AS elemtype_name, NULL AS range_subtype_name
     FROM pg_catalog.pg_type t JOIN pg_catalog.pg_type e ON e.oid = t.typelem WHERE t.oid = ANY($1::int unsigned[])";
+
+/// Catalogs without rows.
+const EMPTY: [&str; 7] =
+    ["pg_attrdef", "pg_enum", "pg_inherits", "pg_partitioned_table", "pg_policy", "pg_sequence", "pg_trigger"];
+
+/// psql asks with this condition whether a column has a collation of its own.
+const OWN_COLLATION: &str = "AND a.attcollation <> t.typcollation)";
 
 /// `tables` are those that the statement names.
 pub(crate) fn simplify(statement: &mut Statement, tables: &[TableReference]) -> Result<()> {
@@ -71,20 +80,50 @@ impl VisitorMut for KeptSubqueries {
     type Break = ();
 
     fn post_visit_select(&mut self, select: &mut Select) -> ControlFlow<()> {
-        const FILLED: [&str; 5] = ["pg_attribute", "pg_class", "pg_namespace", "pg_tables", "pg_type"];
         for item in &mut select.projection {
             let (SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. }) = item else { continue };
-            let reads_others = visit_relations(expr, |table| match unqualified(table) {
-                name if name.starts_with("pg_") && !FILLED.contains(&&*name) => ControlFlow::Break(()),
-                _ => ControlFlow::Continue(()),
-            });
-            if matches!(expr, Expr::Subquery(_)) && reads_others.is_continue() {
-                *expr = Expr::Nested(Box::new(expr.clone()));
-                self.0 += 1;
+            let is_answered = of_catalog(expr).is_some() || expr.to_string().contains(OWN_COLLATION);
+            let Expr::Subquery(query) = expr else { continue };
+            let is_cut = query.order_by.is_some() || query.limit_clause.is_some() || query.fetch.is_some();
+            if let SetExpr::Select(inner) = &mut *query.body
+                && let Some(catalog) = looked_up_catalog(inner)
+            {
+                if is_answered || EMPTY.contains(&&*catalog) {
+                    continue;
+                }
+                // DataFusion plans a correlated subquery only if it is an aggregate.
+                if let ([column], None, false) = (&mut inner.projection[..], &inner.distinct, is_cut)
+                    && let Some(name) = of_item(column)
+                    && let SelectItem::UnnamedExpr(value) | SelectItem::ExprWithAlias { expr: value, .. } = column
+                    && let Ok(expr) = template("only_row(min(_0), count(*))", vec![value.clone()])
+                {
+                    *column = SelectItem::ExprWithAlias { expr, alias: Ident::with_quote('"', name) };
+                }
             }
+            *expr = Expr::Nested(Box::new(expr.clone()));
+            self.0 += 1;
         }
         ControlFlow::Continue(())
     }
+}
+
+/// Returns the catalog that a query reads first, if the query has no row without one of that catalog.
+fn looked_up_catalog(select: &Select) -> Option<String> {
+    let (first, aggregates) = (select.from.first()?, all_default_aggregate_functions());
+    let TableFactor::Table { name, .. } = &first.relation else { return None };
+    let is_aggregate = |name: String| {
+        ["every", "variance"].contains(&&*name)
+            || aggregates.iter().any(|one| one.name() == name || one.aliases().contains(&name))
+    };
+    let aggregate = visit_expressions(&select.projection, |expr| match expr {
+        Expr::Function(call) if is_aggregate(unqualified(&call.name)) => ControlFlow::Break(()),
+        _ => ControlFlow::Continue(()),
+    });
+    let adds_rows = |join: &Join| {
+        matches!(join.join_operator, JoinOperator::Right(_) | JoinOperator::RightOuter(_) | JoinOperator::FullOuter(_))
+    };
+    let is_plain = aggregate.is_continue() && select.having.is_none() && !first.joins.iter().any(adds_rows);
+    Some(unqualified(name)).filter(|name| is_plain && PG_CATALOG_TABLES.contains(&name.as_str()))
 }
 
 fn of_function(call: &Function) -> Option<&'static str> {

@@ -9,24 +9,25 @@ use datafusion::arrow::datatypes::{Field, TimeUnit};
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode as _};
 use datafusion::common::{DFSchema, Result, ScalarValue, not_impl_err};
-use datafusion::logical_expr::expr_rewriter::coerce_plan_expr_for_schema;
+use datafusion::logical_expr::expr::{InSubquery, SetComparison};
 use datafusion::logical_expr::planner::{
     ExprPlanner, PlannedRelation, PlannerResult, RawBinaryExpr, RelationPlanner, RelationPlannerContext,
     RelationPlanning,
 };
 use datafusion::logical_expr::type_coercion::binary::comparison_coercion;
 use datafusion::logical_expr::{
-    BinaryExpr, Expr, ExprSchemable as _, LogicalPlan, Operator, Union, binary_expr, cast, lit,
+    BinaryExpr, Expr, ExprSchemable as _, LogicalPlan, Operator, Projection, Union, binary_expr, cast, lit,
 };
 use datafusion::optimizer::AnalyzerRule as _;
 use datafusion::optimizer::analyzer::type_coercion::TypeCoercion;
 use datafusion::sql::sqlparser::ast::{BinaryOperator, TableFactor};
 
-use super::casts::{INTERVAL, NUMERIC, TIME, TIMESTAMP, convert, strict, timestamptz};
-use super::comparisons::By;
+use super::casts::{INTERVAL, TIME, TIMESTAMP, convert, strict, timestamptz};
+use super::comparisons::{By, with_comparison_keys};
 use super::json::Json;
 use super::kernel::kernel;
-use super::syntax::MARKER;
+use super::numeric::{self, have_own_scales, is_exact, is_number, is_numeric, numeric_type};
+use super::syntax::{FOREIGN, MARKER};
 use super::zone::Zone;
 use super::{arithmetic, refusals, using};
 use crate::text::is_text;
@@ -34,6 +35,9 @@ use crate::text::is_text;
 /// The function that makes an instant more precise, which push-down recognizes. DataFusion would remove its own cast
 /// from a comparison, and cut the constant on the other side instead.
 pub(crate) const TO_MICROSECONDS: &str = "to_microseconds";
+
+/// With more places, a product would soon exceed the 38 digits of a decimal.
+const MAX_PRODUCT_SCALE: i8 = 12;
 
 /// Plans what `syntax` has marked.
 #[derive(Debug)]
@@ -81,7 +85,7 @@ impl RelationPlanner for Planner {
         }
         match table {
             TableFactor::NestedJoin { table_with_joins, alias } if table_with_joins.joins.is_empty() => {
-                let plan = with_float_unions(context.plan(table_with_joins.relation)?)?;
+                let plan = with_comparison_keys(with_number_unions(context.plan(table_with_joins.relation)?)?)?;
                 let plan = TypeCoercion::new().analyze(plan, &ConfigOptions::default())?;
                 Ok(RelationPlanning::Planned(Box::new(PlannedRelation::new(plan, alias))))
             }
@@ -90,22 +94,31 @@ impl RelationPlanner for Planner {
     }
 }
 
-/// Makes a numeric column of a union a float if it is one on any side. DataFusion would round it to a decimal.
-pub(crate) fn with_float_unions(plan: LogicalPlan) -> Result<LogicalPlan> {
+/// Makes a column of a union a float if it is one on any side, and `numeric` if its scales differ. DataFusion would choose
+/// one decimal type.
+pub(crate) fn with_number_unions(plan: LogicalPlan) -> Result<LogicalPlan> {
     let widen = |node: LogicalPlan| {
         let LogicalPlan::Union(union @ Union { inputs, .. }) = &node else { return Ok(Transformed::no(node)) };
         refusals::check_union(union)?;
-        let widened = |(field, index): (&Arc<Field>, usize)| {
-            let mut types = inputs.iter().map(|side| side.schema().field(index).data_type());
-            match types.find(|of| of.is_floating()).filter(|_| scale(field.data_type()).is_some()) {
-                Some(float) => Field::new(index.to_string(), float.clone(), true),
-                None => Field::new(index.to_string(), field.data_type().clone(), true),
-            }
+        let common = |index: usize| {
+            let types: Vec<_> = inputs.iter().map(|side| side.schema().field(index).data_type().clone()).collect();
+            let float = [Float64, Float32].into_iter().find(|float| types.contains(float));
+            float.or_else(|| have_own_scales(&types).then(numeric_type))
         };
         let side = |side: &Arc<LogicalPlan>| {
-            let fields = side.schema().fields().iter().zip(0..).map(widened).collect();
-            let schema = DFSchema::from_unqualified_fields(fields, Default::default())?;
-            coerce_plan_expr_for_schema(LogicalPlan::clone(side), &schema).map(Arc::new)
+            let scope = Scope { schema: side.schema(), zone: Zone::default() };
+            let mut columns = Vec::new();
+            for (index, (table, field)) in side.schema().iter().enumerate() {
+                let (column, of) = (Expr::from((table, field)), field.data_type());
+                columns.push(match common(index).filter(|common| common != of && (is_exact(of) || of.is_null())) {
+                    Some(common) => scope.cast(column, &common)?.alias_qualified(table.cloned(), field.name()),
+                    None => column,
+                });
+            }
+            if columns.iter().all(|column| matches!(column, Expr::Column(_))) {
+                return Ok(side.clone());
+            }
+            Ok(Arc::new(LogicalPlan::Projection(Projection::try_new(columns, side.clone())?)))
         };
         let sides = inputs.iter().map(side).collect::<Result<Vec<_>>>()?;
         if sides == *inputs {
@@ -119,7 +132,21 @@ pub(crate) fn with_float_unions(plan: LogicalPlan) -> Result<LogicalPlan> {
 impl Scope<'_> {
     fn plan(&self, rule: &str, mut expr: Expr) -> Result<Expr> {
         match &mut expr {
+            _ if rule == FOREIGN => {
+                for argument in arguments(&mut expr).into_iter().flatten() {
+                    if let Some(of) = self.type_of(argument).ok().filter(numeric::has_numeric) {
+                        *argument = self.cast(take(argument), &numeric::replaced(&of, &Float64))?;
+                    }
+                }
+            }
+            Expr::Placeholder(_) if rule == "numeric" => return self.cast(expr, &numeric_type()),
+            Expr::Placeholder(_) if rule == "numeric[]" => {
+                return self.cast(expr, &DataType::new_list(numeric_type(), true));
+            }
             Expr::Placeholder(_) => return self.cast(expr, &rule.parse()?),
+            Expr::Negative(value) if is_numeric(&self.type_of(value)?) => return Ok(numeric::negated(take(value))),
+            Expr::InSubquery(InSubquery { expr, subquery, .. })
+            | Expr::SetComparison(SetComparison { expr, subquery, .. }) => self.comparable_with_rows(expr, subquery)?,
             Expr::Literal(..) => narrow(&mut expr),
             Expr::BinaryExpr(BinaryExpr { left, op, right }) => return self.binary(take(left), *op, take(right)),
             Expr::Cast(written) => return self.written_cast(rule, take(&mut written.expr), written.field.data_type()),
@@ -129,7 +156,7 @@ impl Scope<'_> {
             Expr::InList(list) => {
                 let mut operands: Vec<_> = list.list.iter_mut().chain([&mut *list.expr]).collect();
                 if operands.len() > 2 {
-                    self.unify_choices(&mut operands)?;
+                    self.unify_with_reals(&mut operands)?;
                 }
                 self.comparable(By::Equality, &mut operands)?;
                 if self.type_of(&list.expr)?.is_floating() {
@@ -205,12 +232,9 @@ impl Scope<'_> {
     fn written_cast(&self, rule: &str, expr: Expr, to: &DataType) -> Result<Expr> {
         let from = self.type_of(&expr)?;
         let to = match to {
-            Decimal128(..) if rule == "numeric" => match constant(&expr).map(str::trim) {
-                Some(text) => Decimal128(38, text.split_once('.').map_or(0, |(_, places)| places.len().min(38) as i8)),
-                None if from.is_integer() => Decimal128(20, 0),
-                None if from.is_decimal() => from,
-                None => NUMERIC,
-            },
+            Decimal128(..) if rule == "numeric" => numeric_type(),
+            List(_) if rule == "numeric" => DataType::new_list(numeric_type(), true),
+            to if is_numeric(&from) && to.is_temporal() => return Ok(cast(self.cast(expr, &Float64)?, to.clone())),
             // PostgreSQL has no casts between numbers and times, so they keep DataFusion's meaning.
             to if from.is_numeric() && to.is_temporal() || from.is_temporal() && to.is_numeric() => {
                 return Ok(cast(expr, to.clone()));
@@ -231,7 +255,9 @@ impl Scope<'_> {
             common = match (common, self.type_of(operand)?) {
                 (Null, one) | (one, Null) => one,
                 (a, b) if a == b => a,
-                (Float32 | Float64, other) | (other, Float32 | Float64) if other.is_numeric() => Float64,
+                (Float32 | Float64, other) | (other, Float32 | Float64) if is_number(&other) => Float64,
+                (a, b) if is_exact(&a) && is_exact(&b) && (is_numeric(&a) || is_numeric(&b)) => numeric_type(),
+                (List(items), List(_)) | (List(_), List(items)) if is_numeric(items.data_type()) => List(items),
                 (Timestamp(_, Some(_)), Timestamp(..) | Date32) | (Timestamp(..) | Date32, Timestamp(_, Some(_))) => {
                     timestamptz()
                 }
@@ -247,16 +273,32 @@ impl Scope<'_> {
         }
         Ok(match common {
             Null => None,
+            Decimal128(..) if operands.iter().any(|operand| constant(operand).is_some()) => Some(numeric_type()),
             Timestamp(_, zone) => Some(zone.map_or(TIMESTAMP, |_| timestamptz())),
             other => Some(other),
         })
     }
 
-    /// Gives a common type to values of which one is chosen. Here, exact numbers do not widen `real`.
+    /// Gives a common type to values of which one is chosen. Each keeps its decimal places.
     pub(super) fn unify_choices(&self, values: &mut [&mut Expr]) -> Result<()> {
+        let typed = values.iter().filter(|value| constant(value).is_none());
+        let mut types = typed.map(|value| self.type_of(value)).collect::<Result<Vec<_>>>()?;
+        if types.len() < values.len() && types.iter().any(DataType::is_decimal) {
+            types.push(numeric_type());
+        }
+        if have_own_scales(&types) {
+            for value in values.iter_mut() {
+                **value = self.cast(take(value), &numeric_type())?;
+            }
+        }
+        self.unify_with_reals(values)
+    }
+
+    /// Here, exact numbers do not widen `real`.
+    fn unify_with_reals(&self, values: &mut [&mut Expr]) -> Result<()> {
         let has = |of: DataType| values.iter().any(|value| self.type_of(value).is_ok_and(|own| own == of));
         if has(Float32) && !has(Float64) {
-            for value in values.iter_mut().filter(|value| self.type_of(value).is_ok_and(|of| of.is_numeric())) {
+            for value in values.iter_mut().filter(|value| self.type_of(value).is_ok_and(|of| is_number(&of))) {
                 **value = self.cast(take(value), &Float32)?;
             }
         }
@@ -272,7 +314,8 @@ impl Scope<'_> {
         if operands.iter().any(|operand| is_untyped(operand)) {
             // Only DataFusion mixes text and JSON with numbers. It would round them to the scale of a decimal.
             for operand in operands {
-                if matches!(operand, Expr::Literal(..) | Expr::Placeholder(_)) && self.type_of(operand)?.is_decimal() {
+                let of = self.type_of(operand)?;
+                if is_numeric(&of) || matches!(operand, Expr::Literal(..)) && of.is_decimal() {
                     **operand = self.cast(take(operand), &Float64)?;
                 }
             }
@@ -282,7 +325,6 @@ impl Scope<'_> {
         for operand in operands {
             let expr = take(operand);
             **operand = match &common {
-                Decimal128(..) if constant(&expr).is_some() => self.written_cast("numeric", expr, &common)?,
                 _ if common.is_integer() && self.type_of(&expr)?.is_integer() => expr.cast_to(&common, self.schema)?,
                 _ => self.cast(expr, &common)?,
             };
@@ -326,7 +368,7 @@ impl Scope<'_> {
     fn numbers(&self, mut left: Expr, operator: Operator, mut right: Expr, types: [DataType; 2]) -> Result<Expr> {
         use Operator::{Divide, Minus, Multiply, Plus};
         // Decimals keep their own scales, from which that of the result follows.
-        if !(types.iter().any(DataType::is_decimal) && types.iter().all(|of| scale(of).is_some())) {
+        if types.iter().all(DataType::is_integer) || !types.iter().all(is_exact) {
             self.unify(&mut [&mut left, &mut right])?;
         }
         let (a, b) = (self.type_of(&left)?, self.type_of(&right)?);
@@ -343,9 +385,13 @@ impl Scope<'_> {
                 };
                 self.cast(arithmetic::floats(name, vec![left, right], compute), &a)?
             }
-            (Multiply | Divide, Some(scales)) if a.is_decimal() || b.is_decimal() => {
-                arithmetic::decimals(operator, vec![left, right], scales.into())
+            _ if !is_exact(&a) || !is_exact(&b) || a.is_integer() && b.is_integer() => {
+                binary_expr(left, operator, right)
             }
+            (Multiply, Some((a, b))) if a + b <= MAX_PRODUCT_SCALE => {
+                arithmetic::decimal_product(vec![left, right], [a, b])
+            }
+            (Multiply | Divide, _) | (_, None) => numeric::arithmetic(left, operator, right),
             _ => binary_expr(left, operator, right),
         })
     }
@@ -366,7 +412,10 @@ impl Scope<'_> {
             (Timestamp(..) | Date32, Plus | Minus, Interval(_) | Duration(_)) | (Timestamp(..), Plus, Utf8 | Null) => {
                 let interval = self.cast(right, &INTERVAL)?;
                 match a {
-                    Timestamp(_, Some(_)) => self.in_zone(left, |time| binary_expr(time, operator, interval))?,
+                    Timestamp(_, Some(_)) if self.zone.is_utc() => {
+                        binary_expr(self.cast(left, &timestamptz())?, operator, interval)
+                    }
+                    Timestamp(_, Some(_)) => arithmetic::shifted(left, operator, interval, self.zone.clone()),
                     _ => binary_expr(self.cast(left, &TIMESTAMP)?, operator, interval),
                 }
             }
@@ -377,19 +426,19 @@ impl Scope<'_> {
             }
         })
     }
-
-    /// Computes an instant from another by the calendar of the zone.
-    pub(super) fn in_zone(&self, time: Expr, compute: impl FnOnce(Expr) -> Expr) -> Result<Expr> {
-        let time = self.cast(time, &timestamptz())?;
-        if self.zone.is_utc() {
-            return Ok(compute(time));
-        }
-        self.cast(compute(cast(time, Timestamp(TimeUnit::Microsecond, Some(self.zone.name().into())))), &timestamptz())
-    }
 }
 
 pub(super) fn take(expr: &mut Expr) -> Expr {
     std::mem::take(expr)
+}
+
+pub(super) fn arguments(call: &mut Expr) -> Option<&mut Vec<Expr>> {
+    match call {
+        Expr::ScalarFunction(call) => Some(&mut call.args),
+        Expr::AggregateFunction(call) => Some(&mut call.params.args),
+        Expr::WindowFunction(call) => Some(&mut call.params.args),
+        _ => None,
+    }
 }
 
 /// Returns the text of a quoted constant.

@@ -9,9 +9,11 @@ use datafusion::arrow::datatypes::{
 };
 use datafusion::common::Result;
 
-use super::casts::{INTERVAL, NUMERIC, convert, micros, strict};
+use super::arrays::is_flat;
+use super::casts::{INTERVAL, convert, micros, strict};
 use super::json::{self, Json};
 use super::kernel::each;
+use super::numeric::{self, is_numeric};
 use super::types::{is_row, textual_type};
 use super::zone::{DAY_MICROS, SECOND_MICROS, Zone, calendar};
 use crate::text;
@@ -23,7 +25,7 @@ pub fn to_text(array: &ArrayRef, zone: &Zone) -> Result<StringArray> {
         DataType::Boolean => each(array.as_boolean(), |flag| Ok(if flag { "t" } else { "f" })),
         DataType::Float32 => each(array.as_primitive::<Float32Type>(), |number| Ok(float(number, 6))),
         DataType::Float64 => each(array.as_primitive::<Float64Type>(), |number| Ok(float(number, 15))),
-        &NUMERIC => each(&text::to_text(array)?, |digits| Ok(without_zeros(digits))),
+        of if is_numeric(of) || matches!(of, DataType::Decimal128(..)) => numeric::texts(array, None),
         DataType::Date32 => each(&micros(array)?, |time| Ok(timestamp(time, "")?.replace(" 00:00:00", ""))),
         DataType::Timestamp(_, None) => each(&micros(array)?, |time| timestamp(time, "")),
         DataType::Timestamp(..) => {
@@ -42,7 +44,7 @@ pub fn to_text(array: &ArrayRef, zone: &Zone) -> Result<StringArray> {
                 Ok(format!("({})", fields.collect::<Vec<_>>().join(",")))
             })
         }
-        of @ DataType::List(items) if !items.data_type().is_nested() || textual_type(of).is_some() => {
+        of @ DataType::List(_) if is_flat(of) || textual_type(of).is_some() => {
             each(array.as_list::<i32>().iter(), |items| {
                 Ok(format!("{{{}}}", to_text(&items, zone)?.iter().map(element).collect::<Vec<_>>().join(",")))
             })

@@ -10,6 +10,7 @@ use datafusion::logical_expr::{
 };
 
 use super::arrays::is_flat;
+use super::numeric::is_number;
 use super::operators::{constant, scale};
 use super::zone::Zone;
 
@@ -56,7 +57,7 @@ pub(super) fn check_union(union: &Union) -> Result<()> {
             matches!(side, LogicalPlan::Projection(all)
                 if constant(&all.expr[index].clone().unalias()).is_some())
         };
-        let needs_type = types.iter().any(|of| of.is_numeric() || matches!(of, Timestamp(_, Some(_))));
+        let needs_type = types.iter().any(|of| is_number(of) || matches!(of, Timestamp(_, Some(_))));
         if needs_type && union.inputs.iter().any(|side| is_quoted(side)) {
             return not_impl_err!("a quoted constant in UNION needs a cast to the type of its column");
         }
@@ -169,7 +170,7 @@ fn check_recursion(step: &LogicalPlan) -> Result<()> {
                 scale(&cast.expr.get_type(step.input.schema())?).zip(scale(cast.field.data_type()))
             && from > to
         {
-            return not_impl_err!("a recursive column cannot gain places: cast both sides, as in ::numeric(38, 10)");
+            return not_impl_err!("a recursive column cannot gain places: cast both sides to plain numeric");
         }
     }
     Ok(())

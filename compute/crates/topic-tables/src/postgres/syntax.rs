@@ -1,5 +1,6 @@
 //! Rewrites a parsed statement: directly where types do not matter, and otherwise by marking it for the planner.
 
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use datafusion::arrow::datatypes::DataType as ArrowType;
@@ -17,6 +18,7 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
 use super::functions::{ADAPTED, ADDED};
 use super::intervals::{interval_in_words, whole_count};
 use super::names::{self, Naming, folded, unqualified};
+use super::numeric::{has_numeric, is_numeric};
 use super::zone::Zone;
 use super::{using, windows};
 
@@ -26,6 +28,15 @@ pub(super) const MARKER: &str = "postgres ";
 
 /// A function that takes any arguments. It brings those of a function that DataFusion lacks to the planner.
 const CARRIER: &str = "coalesce";
+
+/// The rule for all other functions. They get floats instead of `numeric`.
+pub(super) const FOREIGN: &str = "foreign";
+
+/// The functions that take any type and need no rule.
+const GENERIC: [&str; 6] = ["count", "first_value", "grouping", "last_value", "row", "unnest"];
+
+/// How many kinds of values decide the type of a column of `VALUES`.
+const MAX_SAMPLES: usize = 8;
 
 /// Translates one statement.
 pub(crate) struct Translator<'a> {
@@ -102,8 +113,8 @@ impl<'a> Translator<'a> {
                 }
             }
             SetExpr::Values(values) => {
-                for expr in values.rows.iter_mut().flat_map(|row| row.iter_mut()) {
-                    *expr = self.result_column(take(expr))?;
+                for index in 0..values.rows.first().map_or(0, |row| row.len()) {
+                    self.values_column(values.rows.iter_mut().filter_map(|row| row.get_mut(index)).collect())?;
                 }
             }
             // DataFusion does not count the duplicates.
@@ -158,14 +169,42 @@ impl<'a> Translator<'a> {
         Ok(())
     }
 
-    /// Sums and averages of integers are `numeric` within an expression, but existing clients read them as `bigint` and
-    /// `float8`.
+    /// A sum of `bigint` is `numeric` within an expression, but existing clients read it as `bigint`.
     fn keep_result_type(&self, column: &mut Expr) -> Result<()> {
-        let Expr::Function(call) = column else { return Ok(()) };
-        match unqualified(&call.name).as_str() {
-            "sum" => *column = self.call("sum_result", vec![take(column)])?,
-            "avg" => call.name = vec![Ident::new("mean")].into(),
-            _ => {}
+        if matches!(column, Expr::Function(call) if unqualified(&call.name) == "sum") {
+            *column = self.call("sum_result", vec![take(column)])?;
+        }
+        Ok(())
+    }
+
+    /// Gives the values of a column of `VALUES` their common type, by planning each as a choice between it and samples.
+    fn values_column(&self, column: Vec<&mut Expr>) -> Result<()> {
+        // Values that differ only in their texts or whole digits have the same kind of type.
+        let shape = |value: &Expr| {
+            let mut value = value.clone();
+            let _: ControlFlow<()> = visit_expressions_mut(&mut value, |part| {
+                if let Expr::Value(constant) = part {
+                    match &mut constant.value {
+                        Value::SingleQuotedString(text) => text.clear(),
+                        Value::Number(digits, _) if !digits.contains(['e', 'E']) => {
+                            *digits =
+                                format!("{:?}", (digits.len() > 18, digits.find('.').map(|at| digits.len() - at)));
+                        }
+                        _ => {}
+                    }
+                }
+                ControlFlow::Continue(())
+            });
+            value.to_string()
+        };
+        let mut shapes = HashSet::new();
+        let samples = column.iter().filter(|value| shapes.insert(shape(value))).take(MAX_SAMPLES);
+        let samples: Vec<Expr> = samples.map(|value| self.result_column(Expr::clone(value))).collect::<Result<_>>()?;
+        for value in column {
+            *value = self.result_column(take(value))?;
+            if samples.len() > 1 {
+                *value = self.call("first", [take(value)].into_iter().chain(samples.iter().cloned()).collect())?;
+            }
         }
         Ok(())
     }
@@ -185,18 +224,11 @@ impl<'a> Translator<'a> {
     fn expression(&self, mut expr: Expr) -> Result<Expr> {
         Ok(match &mut expr {
             Expr::Value(value) => match &value.value {
-                Value::Number(digits, _) if digits.contains(['e', 'E']) || digits.len() > 38 => {
-                    // With a large exponent, results would soon exceed the digits of `numeric`.
-                    match without_exponent(digits, 9).filter(|plain| plain.len() <= 38) {
+                Value::Number(digits, _) if digits.contains(['e', 'E']) || digits.len() > 28 => {
+                    // With a large exponent, results would soon exceed the digits of a decimal.
+                    match without_exponent(digits, 9).filter(|plain| plain.len() <= 28) {
                         Some(plain) => Expr::value(Value::Number(plain, false)),
-                        None if digits
-                            .split(['e', 'E'])
-                            .next()
-                            .is_some_and(|all| all.trim_matches(['0', '.']).len() > 18) =>
-                        {
-                            return not_impl_err!("{digits} has too many digits: write '{digits}'::float8 to round it");
-                        }
-                        None => self.cast(quoted(digits), DataType::Float8)?,
+                        None => self.cast(quoted(digits), DataType::Numeric(ExactNumberInfo::None))?,
                     }
                 }
                 Value::HexStringLiteral(digits) => {
@@ -205,6 +237,9 @@ impl<'a> Translator<'a> {
                 Value::Placeholder(name) => {
                     let index = name.get(1..).and_then(|digits| digits.parse::<usize>().ok()?.checked_sub(1));
                     match index.and_then(|index| self.parameters.get(index)?.as_ref()) {
+                        Some(of) if has_numeric(of) => {
+                            self.mark(if is_numeric(of) { "numeric" } else { "numeric[]" }, expr)
+                        }
                         Some(of) => self.mark(&of.to_string(), expr),
                         None => expr,
                     }
@@ -248,16 +283,20 @@ impl<'a> Translator<'a> {
                 template("NOT _0", vec![self.expression(all)?])?
             }
             Expr::AnyOp { left, right, .. } | Expr::AllOp { left, right, .. } => {
-                **right = match take(right) {
+                match take(right) {
                     // DataFusion confuses the two sides if their columns have the same name.
                     Expr::Subquery(query) => {
                         let mut alias = None;
                         name_only_column(&mut alias, "compared");
-                        over_subquery("*", query, alias)?
+                        **right = over_subquery("*", query, alias)?;
+                        self.mark("", expr)
                     }
-                    array => self.call("array_of", vec![array, Expr::clone(left)])?,
-                };
-                expr
+                    array => {
+                        let both = vec![array, take(left)];
+                        (**left, **right) = (self.call("item_of", both.clone())?, self.call("array_of", both)?);
+                        expr
+                    }
+                }
             }
             Expr::Like { pattern, escape_char, .. } | Expr::ILike { pattern, escape_char, .. } => {
                 if let Some(escape) = escape_char.take() {
@@ -299,12 +338,12 @@ impl<'a> Translator<'a> {
                     "current_catalog" => "current_database",
                     "current_date" => return self.cast(function("now", Vec::new())?, DataType::Date),
                     "localtimestamp" if is_bare => return self.expression(template("now()::timestamp", Vec::new())?),
-                    "array_replace" => "array_replace_all",
                     "every" => "bool_and",
                     "variance" => "var_samp",
                     name if ADDED.contains(&name) => CARRIER,
                     name if ADAPTED.contains(&name) => return Ok(self.mark(name, expr)),
-                    _ => return Ok(expr),
+                    name if GENERIC.contains(&name) || unnamed(&call.args).next().is_none() => return Ok(expr),
+                    _ => return Ok(self.mark(FOREIGN, expr)),
                 };
                 call.name = vec![Ident::new(other_name)].into();
                 if other_name == CARRIER || ADAPTED.contains(&other_name) { self.mark(&name, expr) } else { expr }
@@ -313,6 +352,13 @@ impl<'a> Translator<'a> {
                 function("current_schema", Vec::new())?
             }
             Expr::Array(array) if array.elem.iter().any(|item| column_name(item).is_some()) => self.mark("array", expr),
+            Expr::Array(_) => self.mark("constant_array", expr),
+            Expr::UnaryOp { op: UnaryOperator::Plus, expr } => take(expr),
+            Expr::UnaryOp { op: UnaryOperator::Minus, expr: value }
+                if !matches!(**value, Expr::Value(_) | Expr::Interval(_)) =>
+            {
+                self.mark("", expr)
+            }
             Expr::Ceil { .. } => self.mark("ceiling", expr),
             Expr::Floor { .. } => self.mark("floor", expr),
             Expr::Extract { .. } => self.mark("extract", expr),
@@ -320,6 +366,7 @@ impl<'a> Translator<'a> {
             Expr::CompoundFieldAccess { .. } => self.mark("subscript", expr),
             Expr::Between { .. }
             | Expr::InList { .. }
+            | Expr::InSubquery { .. }
             | Expr::Case { .. }
             | Expr::IsDistinctFrom(..)
             | Expr::IsNotDistinctFrom(..) => self.mark("", expr),
@@ -343,6 +390,9 @@ impl<'a> Translator<'a> {
                 self.mark("", cast(DataType::Float8))
             }
             DataType::Numeric(ExactNumberInfo::None) | DataType::Decimal(ExactNumberInfo::None) => {
+                self.mark("numeric", cast(to))
+            }
+            DataType::Array(_) if ["NUMERIC[]", "DECIMAL[]"].contains(&&*to.to_string()) => {
                 self.mark("numeric", cast(to))
             }
             DataType::Varchar(limit) | DataType::CharacterVarying(limit) => {
@@ -559,7 +609,11 @@ fn name_only_column(alias: &mut Option<TableAlias>, function: &str) {
 
 /// Returns the items of `ARRAY[…]` if it has any.
 fn items(expr: &Expr) -> Option<Vec<Expr>> {
-    if let Expr::Array(array) = expr { Some(array.elem.clone()).filter(|items| !items.is_empty()) } else { None }
+    match expr {
+        Expr::Array(array) => Some(array.elem.clone()).filter(|items| !items.is_empty()),
+        Expr::BinaryOp { left, op: Op::Custom(rule), .. } if rule.starts_with(MARKER) => items(left),
+        _ => None,
+    }
 }
 
 pub(super) fn column_name(expr: &Expr) -> Option<String> {

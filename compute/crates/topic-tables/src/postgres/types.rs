@@ -13,12 +13,14 @@ use datafusion_postgres::pgwire::api::Type;
 use super::casts::{INTERVAL, TIME, TIMESTAMP, strict, timestamptz};
 use super::json::Json;
 use super::kernel::{each, kernel};
+use super::numeric::is_numeric;
 use crate::text::is_text;
 
 /// What PostgreSQL has no type for is sent as text, and nested values as JSON.
 pub fn sent_type(planned: &DataType) -> DataType {
     match planned {
         DataType::Dictionary(_, values) => sent_type(values),
+        _ if is_numeric(planned) => Decimal128(38, 0),
         // The encoder would announce two bytes and send one.
         DataType::Int8 => DataType::Int16,
         DataType::FixedSizeBinary(_) => DataType::Binary,

@@ -16,6 +16,8 @@ use datafusion::sql::sqlparser::ast::{
 };
 
 use super::names::{self, folded, unqualified};
+use super::operators::Scope;
+use super::zone::Zone;
 
 /// The names that one `SELECT` uses.
 #[derive(Default)]
@@ -96,15 +98,19 @@ pub(super) fn merge(plan: LogicalPlan, is_natural: bool) -> Result<LogicalPlan> 
     let merged = |(left, right): &(&Column, &Column)| {
         let sides = [left, right].map(|side| logical_expr::Expr::Column(Column::clone(side)));
         let key = match (join.join_type, sides) {
-            (JoinType::Full, sides) => coalesce(sides.into()),
+            (JoinType::Full, mut sides) => {
+                Scope { schema: &join.schema, zone: Zone::default() }.unify_choices(&mut sides.each_mut())?;
+                coalesce(sides.into())
+            }
             (JoinType::Right, [_, key]) => key,
-            (_, [key, _]) => return key,
+            (_, [key, _]) => return Ok(key),
         };
-        key.alias_qualified(left.relation.clone(), &left.name)
+        Ok(key.alias_qualified(left.relation.clone(), &left.name))
     };
     let is_key = |column: &Column| keys.iter().any(|(left, right)| column == *left || column == *right);
     let others = join.schema.columns().into_iter().filter(|column| !is_key(column));
-    let columns = keys.iter().map(merged).chain(others.map(logical_expr::Expr::Column)).collect();
+    let columns =
+        keys.iter().map(merged).chain(others.map(logical_expr::Expr::Column).map(Ok)).collect::<Result<_>>()?;
     join.join_constraint = Planned::On;
     Ok(LogicalPlan::Projection(Projection::try_new(columns, Arc::new(LogicalPlan::Join(join)))?))
 }

@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
-use chrono::{DateTime, NaiveDateTime, Offset as _, TimeZone as _};
+use chrono::{DateTime, Datelike as _, NaiveDate, NaiveDateTime, Offset as _, TimeZone as _};
 use datafusion::arrow::array::timezone::Tz;
 use datafusion::common::{Result, exec_datafusion_err, plan_datafusion_err};
 
 pub(super) const SECOND_MICROS: i64 = 1_000_000;
 pub(super) const DAY_MICROS: i64 = 86_400 * SECOND_MICROS;
+
+/// The last year for which the library lists the changes to and from summer time.
+pub(super) const LAST_LISTED_YEAR: i32 = 2099;
 
 /// A zone of the IANA database.
 #[derive(Debug, Clone)]
@@ -59,7 +62,7 @@ impl Zone {
     /// Returns how many microseconds the local time is ahead at an instant.
     pub(super) fn offset(&self, instant: i64) -> Result<i64> {
         let Some(rules) = self.rules else { return Ok(0) };
-        Ok(i64::from(rules.offset_from_utc_datetime(&calendar(instant)?).fix().local_minus_utc()) * SECOND_MICROS)
+        Ok(i64::from(rules.offset_from_utc_datetime(&listed(instant)?).fix().local_minus_utc()) * SECOND_MICROS)
     }
 
     pub(super) fn local(&self, instant: i64) -> Result<i64> {
@@ -69,8 +72,8 @@ impl Zone {
     /// A time that occurs twice is the later one. A time that is skipped has the offset from before the change.
     pub(super) fn instant(&self, local: i64) -> Result<i64> {
         let Some(rules) = self.rules else { return Ok(local) };
-        match rules.from_local_datetime(&calendar(local)?).latest() {
-            Some(time) => Ok(time.timestamp_micros()),
+        match rules.offset_from_local_datetime(&listed(local)?).latest() {
+            Some(offset) => Ok(local - i64::from(offset.fix().local_minus_utc()) * SECOND_MICROS),
             None => Ok(local - self.offset(local - DAY_MICROS)?),
         }
     }
@@ -80,4 +83,15 @@ impl Zone {
 pub(super) fn calendar(micros: i64) -> Result<NaiveDateTime> {
     let time = DateTime::from_timestamp_micros(micros).ok_or_else(|| exec_datafusion_err!("timestamp out of range"))?;
     Ok(time.naive_utc())
+}
+
+/// Returns a time in a listed year that has the same offset. The rules depend only on the month, the day and the weekday.
+fn listed(micros: i64) -> Result<NaiveDateTime> {
+    let time = calendar(micros)?;
+    if time.year() <= LAST_LISTED_YEAR {
+        return Ok(time);
+    }
+    let day = if time.month() == 2 { time.day().min(28) } else { time.day() };
+    let mut dates = (0..=LAST_LISTED_YEAR).rev().filter_map(|year| NaiveDate::from_ymd_opt(year, time.month(), day));
+    Ok(dates.find(|date| date.weekday() == time.weekday()).map_or(time, |date| date.and_time(time.time())))
 }
