@@ -179,9 +179,10 @@ def test_random_numbers_get_the_digits_of_postgresql(port, reference):
     queries = [f"SELECT {chosen} FROM {table} ORDER BY n" for chosen in columns]
     queries.append(f"SELECT sum(x), avg(x), variance(x), stddev_pop(y) FROM {table} GROUP BY n / 4 ORDER BY n / 4")
     with port.connect() as hulse:
-        for query in queries:
-            for ours, theirs in zip(hulse.execute(query), reference.execute(query), strict=True):
-                assert list(map(str, ours)) == list(map(str, theirs)), query[:120]
+        rows = [row for one in queries for row in zip(hulse.execute(one), reference.execute(one), strict=True)]
+    different = [pair for row in rows for pair in zip(*row, strict=True) if not is_same(*pair)]
+    print(f"{sum(len(ours) for ours, _ in rows)} values, {len(different)} different", *different, sep="\n")
+    assert not different
 
 
 def test_random_regular_expressions_match_the_same_text(port, reference):

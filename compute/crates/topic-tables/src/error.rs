@@ -56,7 +56,13 @@ pub(crate) fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a s
 
 /// Adds the way out to DataFusion's messages about common mistakes.
 fn with_hint(message: String) -> String {
-    const HINTS: [(&str, &str); 3] = [
+    const HINTS: [(&str, &str); 6] = [
+        (
+            "Arguments must be literals",
+            "a series needs valid constants, and after 2099 a timestamp without summer time",
+        ),
+        ("Cannot cast to Decimal128(38", "on the PostgreSQL port, a cast to plain numeric allows more digits"),
+        ("Struct(\"numeric", "cast the numbers to one type, such as float8 or numeric(38, 10)"),
         ("found: - at", "a name with a hyphen needs double quotes, as in \"my-topic\""),
         (
             "Error parsing timestamp",

@@ -49,6 +49,9 @@ pub fn convert(array: &ArrayRef, to: &DataType, zone: &Zone) -> Result<ArrayRef>
             if to.is_integer() { strict(&texts, &Decimal128(38, 0))? } else { convert(&texts, to, zone)? }
         }
         (_, to) if is_numeric(to) => numeric::from(array)?,
+        (_, Decimal128(_, scale @ ..0)) => {
+            strict(&(Arc::new(numeric::texts(array, Some(*scale))?) as ArrayRef), &Decimal128(38, 0))?
+        }
         (from, Decimal128(_, scale)) if from.is_floating() || is_text(from) => {
             Arc::new(numeric::texts(array, Some(*scale))?)
         }

@@ -210,6 +210,12 @@ impl Scope<'_> {
                 }
                 Ok(())
             }
+            Expr::AggregateFunction(call) if call.func.name() == "grouping" => {
+                for key in call.params.args.iter_mut().filter(|key| self.needs_key(By::Equality, key)) {
+                    *key = grouping_key(take(key));
+                }
+                Ok(())
+            }
             Expr::AggregateFunction(call) if call.params.distinct => match call.func.name() {
                 "count" => self.use_keys(By::Equality, &mut call.params.args),
                 name if any(By::Equality, &call.params.args) => refuse(&format!("{name}(DISTINCT …)")),
@@ -223,6 +229,10 @@ impl Scope<'_> {
                     && is_numeric(&self.type_of(&call.args[1])?) =>
             {
                 call.args[0] = numeric::with_scale_of(take(&mut call.args[0]), call.args[1].clone());
+                let texts =
+                    call.args.iter().map(|one| self.cast(one.clone(), &numeric::replaced(&self.type_of(one)?, &Utf8)));
+                call.args = texts.collect::<Result<_>>()?;
+                *expr = self.cast(take(expr), &DataType::new_list(numeric_type(), true))?;
                 Ok(())
             }
             Expr::ScalarFunction(call)
@@ -248,8 +258,7 @@ impl Scope<'_> {
                     if !is_numeric(&self.type_of(key)?) {
                         return refuse("a grouping set");
                     }
-                    let (table, name) = key.qualified_name();
-                    *key = numeric::with_first_scale(take(key).unalias()).alias_qualified(table, name);
+                    *key = grouping_key(take(key));
                 }
                 Ok(())
             }
@@ -278,6 +287,12 @@ impl Scope<'_> {
         let grouped = Arc::new(LogicalPlan::Aggregate(Aggregate::try_new(aggregate.input.clone(), keys, calls)?));
         Projection::try_new(columns.into_iter().map(Expr::Column).collect(), grouped).map(LogicalPlan::Projection)
     }
+}
+
+/// Prepares a `numeric` key of a grouping set.
+fn grouping_key(key: Expr) -> Expr {
+    let (table, name) = key.qualified_name();
+    numeric::with_first_scale(key.unalias()).alias_qualified(table, name)
 }
 
 /// Returns the type in which two values are compared if one of them is `numeric`.

@@ -19,7 +19,7 @@ use super::casts::{DURATION, INTERVAL, TIME, TIMESTAMP, convert, from_micros, mi
 use super::comparisons::By;
 use super::json::Json;
 use super::kernel::{each, kernel, pairwise};
-use super::numeric::{have_own_scales, is_number, is_numeric};
+use super::numeric::{have_own_scales, is_number, is_numeric, negated, numeric_type};
 use super::operators::{Scope, constant, narrow, scale, take};
 use super::output::to_text;
 use super::patterns::{self, format_number, format_time, parse_time, similar_to};
@@ -69,7 +69,10 @@ impl Scope<'_> {
                 when(self.binary(value.clone(), Operator::IsDistinctFrom, take(other))?, take(value)).end()?
             }
             (_, [value]) if let Some(json) = Json::named(name) => to(value, &json.data_type())?,
-            ("first", [first, ..]) => take(first),
+            ("negate", [x]) if is_numeric(&types[0]) => negated(take(x)),
+            ("negate", [x]) => Expr::Negative(Box::new(take(x))),
+            ("recursive", [x]) if types[0].is_decimal() => to(x, &numeric_type())?,
+            ("first" | "recursive", [first, ..]) => take(first),
             ("only_row", [value, count]) => kernel(name, vec![take(value), take(count)], types[0].clone(), |arrays| {
                 match arrays[1].as_primitive::<Int64Type>().iter().any(|count| count > Some(1)) {
                     true => exec_err!("more than one row returned by a subquery used as an expression"),
@@ -312,6 +315,7 @@ impl Scope<'_> {
             _ => part("microsecond"),
         };
         let (count, places) = match field {
+            "epoch" if *of == Date32 => (cast(cast(time.clone(), Int32), Int64) * lit(86_400_i64), 0),
             "epoch" => {
                 let count = cast(self.cast(time.clone(), &with_count)?, Int64);
                 // A year counts as 365.25 days here, which is 5.25 more than twelve months.

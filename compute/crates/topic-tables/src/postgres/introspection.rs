@@ -6,12 +6,13 @@ use std::ops::ControlFlow;
 use datafusion::common::{Result, TableReference};
 use datafusion::functions_aggregate::all_default_aggregate_functions;
 use datafusion::sql::sqlparser::ast::{
-    BinaryOperator, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Join, JoinOperator, Select,
-    SelectItem, SetExpr, Statement, TableFactor, VisitMut as _, VisitorMut, visit_expressions, visit_expressions_mut,
+    BinaryOperator, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Join, JoinOperator, Query,
+    Select, SelectItem, SetExpr, Statement, TableFactor, VisitMut as _, VisitorMut, visit_expressions,
+    visit_expressions_mut,
 };
 use datafusion_postgres::datafusion_pg_catalog::pg_catalog::PG_CATALOG_TABLES;
 
-use super::names::{of_item, unqualified};
+use super::names::{aliased, of_item, unqualified};
 use super::syntax::{column_name, flow, parser, template};
 use crate::catalog::PG_CATALOG;
 use crate::complexity;
@@ -82,29 +83,34 @@ impl VisitorMut for KeptSubqueries {
     fn post_visit_select(&mut self, select: &mut Select) -> ControlFlow<()> {
         for item in &mut select.projection {
             let (SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. }) = item else { continue };
-            let is_answered = of_catalog(expr).is_some() || expr.to_string().contains(OWN_COLLATION);
-            let Expr::Subquery(query) = expr else { continue };
-            let is_cut = query.order_by.is_some() || query.limit_clause.is_some() || query.fetch.is_some();
-            if let SetExpr::Select(inner) = &mut *query.body
-                && let Some(catalog) = looked_up_catalog(inner)
-            {
-                if is_answered || EMPTY.contains(&&*catalog) {
-                    continue;
-                }
-                // DataFusion plans a correlated subquery only if it is an aggregate.
-                if let ([column], None, false) = (&mut inner.projection[..], &inner.distinct, is_cut)
-                    && let Some(name) = of_item(column)
-                    && let SelectItem::UnnamedExpr(value) | SelectItem::ExprWithAlias { expr: value, .. } = column
-                    && let Ok(expr) = template("only_row(min(_0), count(*))", vec![value.clone()])
-                {
-                    *column = SelectItem::ExprWithAlias { expr, alias: Ident::with_quote('"', name) };
-                }
+            let Expr::Subquery(query) = &*expr else { continue };
+            let catalog = query.body.as_select().and_then(looked_up_catalog);
+            let is_empty = catalog.as_ref().is_some_and(|name| EMPTY.contains(&name.as_str()));
+            if is_empty || of_catalog(expr).is_some() || expr.to_string().contains(OWN_COLLATION) {
+                continue;
             }
-            *expr = Expr::Nested(Box::new(expr.clone()));
-            self.0 += 1;
+            let kept =
+                catalog.and_then(|_| as_aggregates(query)).unwrap_or_else(|| Expr::Nested(Box::new(expr.clone())));
+            if let Some(expr) = aliased(item) {
+                *expr = kept;
+                self.0 += 1;
+            }
         }
         ControlFlow::Continue(())
     }
+}
+
+/// DataFusion plans a correlated subquery only if it is an aggregate.
+fn as_aggregates(query: &Query) -> Option<Expr> {
+    let is_cut = query.order_by.is_some() || query.limit_clause.is_some() || query.fetch.is_some();
+    let with = |aggregate: &str| {
+        let mut query = query.clone();
+        let SetExpr::Select(select) = &mut *query.body else { return None };
+        let ([column], None, false) = (&mut select.projection[..], &select.distinct, is_cut) else { return None };
+        *column = SelectItem::UnnamedExpr(template(aggregate, vec![aliased(column)?.clone()]).ok()?);
+        Some(Expr::Subquery(Box::new(query)))
+    };
+    template("only_row(_0, _1)", vec![with("min(_0)")?, with("count(*)")?]).ok()
 }
 
 /// Returns the catalog that a query reads first, if the query has no row without one of that catalog.

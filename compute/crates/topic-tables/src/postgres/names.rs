@@ -73,6 +73,14 @@ pub(super) fn of_item(item: &SelectItem) -> Option<String> {
     }
 }
 
+/// Writes out the name of a column, and returns its expression, which can then be replaced.
+pub(super) fn aliased(item: &mut SelectItem) -> Option<&mut Expr> {
+    if let SelectItem::UnnamedExpr(expr) = &*item {
+        *item = SelectItem::ExprWithAlias { expr: expr.clone(), alias: Ident::with_quote('"', of_item(item)?) };
+    }
+    if let SelectItem::ExprWithAlias { expr, .. } = item { Some(expr) } else { None }
+}
+
 /// Returns the name of a column or function, which a cast keeps.
 fn own_name(expr: &Expr) -> Option<String> {
     let name = match expr {

@@ -26,7 +26,7 @@ use super::casts::{INTERVAL, TIME, TIMESTAMP, convert, strict, timestamptz};
 use super::comparisons::{By, with_comparison_keys};
 use super::json::Json;
 use super::kernel::kernel;
-use super::numeric::{self, have_own_scales, is_exact, is_number, is_numeric, numeric_type};
+use super::numeric::{self, is_exact, is_number, is_numeric, numeric_type, with_own_scales};
 use super::syntax::{FOREIGN, MARKER};
 use super::zone::Zone;
 use super::{arithmetic, refusals, using};
@@ -66,7 +66,9 @@ impl ExprPlanner for Planner {
         let rule = if let BinaryOperator::Custom(name) = &raw.op { name.strip_prefix(MARKER) } else { None };
         let (Some(rule), Some(zone)) = (rule, constant(&raw.right)) else { return Ok(PlannerResult::Original(raw)) };
         let scope = Scope { schema, zone: Zone::parse(zone)? };
-        Ok(PlannerResult::Planned(scope.plan(rule, scope.with_input_columns(raw.left.unalias())?)?))
+        Ok(PlannerResult::Planned(
+            scope.plan(rule, scope.with_input_columns(with_final_subqueries(raw.left.unalias())?)?)?,
+        ))
     }
 }
 
@@ -103,17 +105,19 @@ pub(crate) fn with_number_unions(plan: LogicalPlan) -> Result<LogicalPlan> {
         let common = |index: usize| {
             let types: Vec<_> = inputs.iter().map(|side| side.schema().field(index).data_type().clone()).collect();
             let float = [Float64, Float32].into_iter().find(|float| types.contains(float));
-            float.or_else(|| have_own_scales(&types).then(numeric_type))
+            float.or_else(|| with_own_scales(&types))
         };
         let side = |side: &Arc<LogicalPlan>| {
             let scope = Scope { schema: side.schema(), zone: Zone::default() };
             let mut columns = Vec::new();
             for (index, (table, field)) in side.schema().iter().enumerate() {
                 let (column, of) = (Expr::from((table, field)), field.data_type());
-                columns.push(match common(index).filter(|common| common != of && (is_exact(of) || of.is_null())) {
-                    Some(common) => scope.cast(column, &common)?.alias_qualified(table.cloned(), field.name()),
-                    None => column,
-                });
+                columns.push(
+                    match common(index).filter(|common| common != of && (is_exact(of) || !common.is_floating())) {
+                        Some(common) => scope.cast(column, &common)?.alias_qualified(table.cloned(), field.name()),
+                        None => column,
+                    },
+                );
             }
             if columns.iter().all(|column| matches!(column, Expr::Column(_))) {
                 return Ok(side.clone());
@@ -127,6 +131,19 @@ pub(crate) fn with_number_unions(plan: LogicalPlan) -> Result<LogicalPlan> {
         Ok(Transformed::yes(LogicalPlan::Union(Union::try_new_with_loose_types(sides)?)))
     };
     Ok(plan.transform_up_with_subqueries(widen)?.data)
+}
+
+/// The type of a scalar subquery can depend on a union within it.
+fn with_final_subqueries(expr: Expr) -> Result<Expr> {
+    let settle = |mut part: Expr| {
+        if let Expr::ScalarSubquery(query) = &mut part
+            && query.subquery.exists(|node| Ok(matches!(node, LogicalPlan::Union(_))))?
+        {
+            query.subquery = Arc::new(with_number_unions(LogicalPlan::clone(&query.subquery))?);
+        }
+        Ok(Transformed::yes(part))
+    };
+    Ok(expr.transform(settle)?.data)
 }
 
 impl Scope<'_> {
@@ -144,7 +161,6 @@ impl Scope<'_> {
                 return self.cast(expr, &DataType::new_list(numeric_type(), true));
             }
             Expr::Placeholder(_) => return self.cast(expr, &rule.parse()?),
-            Expr::Negative(value) if is_numeric(&self.type_of(value)?) => return Ok(numeric::negated(take(value))),
             Expr::InSubquery(InSubquery { expr, subquery, .. })
             | Expr::SetComparison(SetComparison { expr, subquery, .. }) => self.comparable_with_rows(expr, subquery)?,
             Expr::Literal(..) => narrow(&mut expr),
@@ -286,9 +302,9 @@ impl Scope<'_> {
         if types.len() < values.len() && types.iter().any(DataType::is_decimal) {
             types.push(numeric_type());
         }
-        if have_own_scales(&types) {
+        if let Some(common) = with_own_scales(&types) {
             for value in values.iter_mut() {
-                **value = self.cast(take(value), &numeric_type())?;
+                **value = self.cast(take(value), &common)?;
             }
         }
         self.unify_with_reals(values)

@@ -89,6 +89,16 @@ impl<'a> Translator<'a> {
                 *count = template("_0::bigint", vec![take(count)])?;
             }
         }
+        for table in query.with.iter_mut().filter(|with| with.recursive).flat_map(|with| &mut with.cte_tables) {
+            // Each step can add decimal places.
+            if let SetExpr::SetOperation { left, right, .. } = &mut *table.query.body
+                && let Some((first, step)) = written_columns(left).zip(written_columns(right))
+            {
+                for column in first.into_iter().chain(step) {
+                    *column = self.call("recursive", vec![self.result_column(take(column))?])?;
+                }
+            }
+        }
         let order = match query.order_by.as_mut().map(|order| &mut order.kind) {
             Some(OrderByKind::Expressions(keys)) => &mut keys[..],
             _ => &mut [],
@@ -357,7 +367,7 @@ impl<'a> Translator<'a> {
             Expr::UnaryOp { op: UnaryOperator::Minus, expr: value }
                 if !matches!(**value, Expr::Value(_) | Expr::Interval(_)) =>
             {
-                self.mark("", expr)
+                self.call("negate", vec![take(value)])?
             }
             Expr::Ceil { .. } => self.mark("ceiling", expr),
             Expr::Floor { .. } => self.mark("floor", expr),
@@ -491,6 +501,17 @@ pub(crate) fn tokens(sql: &str) -> Result<Vec<TokenWithSpan>> {
         }
     }
     Ok(tokens)
+}
+
+/// Gives the columns of a query their names, and returns their expressions, unless it has a `*`.
+fn written_columns(body: &mut SetExpr) -> Option<Vec<&mut Expr>> {
+    match body {
+        SetExpr::Values(values) => Some(values.rows.iter_mut().flat_map(|row| row.iter_mut()).collect()),
+        SetExpr::Select(select) if select.projection.iter().all(|item| names::of_item(item).is_some()) => {
+            select.projection.iter_mut().map(names::aliased).collect()
+        }
+        _ => None,
+    }
 }
 
 /// Applies the rules that need the operands as they were written.

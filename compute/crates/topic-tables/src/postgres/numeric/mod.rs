@@ -56,6 +56,15 @@ pub(super) fn have_own_scales(types: &[DataType]) -> bool {
     known().all(is_exact) && (known().any(is_numeric) || known().map(scale).min() != known().map(scale).max())
 }
 
+/// Returns the common type of such numbers, or of arrays of them.
+pub(super) fn with_own_scales(types: &[DataType]) -> Option<DataType> {
+    let element = |of: &DataType| if let List(items) = of { Some(items.data_type().clone()) } else { None };
+    match types.iter().filter(|of| !of.is_null()).map(element).collect::<Option<Vec<_>>>() {
+        Some(elements) => have_own_scales(&elements).then(|| DataType::new_list(numeric_type(), true)),
+        None => have_own_scales(types).then(numeric_type),
+    }
+}
+
 /// Converts numbers or their texts.
 pub(super) fn from(array: &ArrayRef) -> Result<ArrayRef> {
     stored(numbers(array)?)

@@ -92,7 +92,7 @@ impl Number {
             sum = &sum + &term;
         }
         let power = (0..halvings).fold(sum, |power, _| (&power * &power).truncated(finer));
-        if self.signum() < 0 { one.divided_to(&power, scale) } else { Ok(power.rounded(scale)) }
+        Ok(if self.signum() < 0 { one.divided_to(&power, scale + GUARD_DIGITS)? } else { power }.rounded_twice(scale))
     }
 
     /// Improves a float by Halley's method, each step of which triples the correct places. The number must be positive.
@@ -104,7 +104,12 @@ impl Number {
             let half_step = (self - &power).divided_to(&(self + &power), correct + 3)?;
             guess = &guess + &(&half_step + &half_step);
         }
-        Ok(guess.rounded(scale))
+        Ok(guess.rounded_twice(scale))
+    }
+
+    /// PostgreSQL computes eight more places than it shows, so it takes what is nearly a half for one.
+    fn rounded_twice(&self, scale: i32) -> Number {
+        self.rounded(scale + 8).rounded(scale)
     }
 
     /// Estimates the power of ten of the natural logarithm.

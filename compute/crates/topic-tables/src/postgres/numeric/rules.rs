@@ -88,7 +88,7 @@ pub(in crate::postgres) fn with_first_scale(value: Expr) -> Expr {
     })
 }
 
-/// Gives the elements that equal `item` its scale, so that DataFusion finds them by their bytes.
+/// Gives the elements that equal `item` its scale, so that DataFusion finds them by their texts.
 pub(in crate::postgres) fn with_scale_of(list: Expr, item: Expr) -> Expr {
     kernel("scale_of", vec![list, item], DataType::new_list(numeric_type(), true), |arrays| {
         let (field, offsets, elements, nulls) = arrays[0].as_list::<i32>().clone().into_parts();
