@@ -171,11 +171,12 @@ def test_random_numbers_get_the_digits_of_postgresql(port, reference):
         "x + y, x - y, x * y, x / y, x % y, div(x, y), x / y / x, x < y, greatest(x, y), rank() OVER (ORDER BY x)",
         "round(x, n % 9 - 4), trunc(x, n % 9 - 4), ceil(x), floor(x), x::bigint, x::float8::numeric, x::numeric(30, 6)",
         "sqrt(abs(x)), ln(abs(x)), ln(1 + abs(x)), log(abs(x)), log(1 + abs(y), abs(x)), exp(x % 99)",
-        "abs(x) ^ (y % 5 + 0.123), width_bucket(x, y, 0, 7)",
+        "abs(x) ^ (y % 5 + 0.123), round(x ^ (n % 3), 0)",
         ", ".join(f"{name}(x) {frame}" for name in ["sum", "avg", "min", "max", "stddev", "var_pop"]),
-        # The port announces version 16, which has changed the places of whole powers.
-        "x ^ (n % 9 - 4)" if reference.info.server_version >= 160_000 else "round(x ^ (n % 3), 0)",
     ]
+    # The port announces version 16. Before it, whole powers had other places, and a bucket could be rounded up.
+    if reference.info.server_version >= 160_000:
+        columns.append("x ^ (n % 9 - 4), width_bucket(x, y, 0, 7)")
     queries = [f"SELECT {chosen} FROM {table} ORDER BY n" for chosen in columns]
     queries.append(f"SELECT sum(x), avg(x), variance(x), stddev_pop(y) FROM {table} GROUP BY n / 4 ORDER BY n / 4")
     with port.connect() as hulse:
