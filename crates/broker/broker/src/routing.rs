@@ -67,10 +67,7 @@ impl TopicRouter {
         request: impl FnOnce(Reply<T>) -> TopicRequest,
     ) -> Result<T, BrokerError> {
         let grant = self.grant(topic, creation).await?;
-        let (reply, answer) = oneshot::channel();
-        let command = Command::Open { topic: topic.clone(), grant, request: request(reply) };
-        self.shards.of(topic).post(command);
-        let error = match answer.await.unwrap_or_else(|_| Err(BrokerError::stopping())) {
+        let error = match self.ask_granted_topic(topic, grant, request).await {
             Err(error) if matches!(error.kind, BrokerErrorKind::TopicNotFound | BrokerErrorKind::TopicTerminated) => {
                 error
             }
@@ -97,9 +94,19 @@ impl TopicRouter {
     ) -> Result<T, BrokerError> {
         let mut grant = self.grant(topic, Creation::Never).await?;
         grant.create = false;
+        self.ask_granted_topic(topic, grant, request).await
+    }
+
+    /// Posts the request at once, so that the future holds neither it nor the grant.
+    fn ask_granted_topic<T>(
+        &self,
+        topic: &TopicName,
+        grant: OwnershipGrant,
+        request: impl FnOnce(Reply<T>) -> TopicRequest,
+    ) -> impl Future<Output = Result<T, BrokerError>> {
         let (reply, answer) = oneshot::channel();
         self.shards.of(topic).post(Command::Open { topic: topic.clone(), grant, request: request(reply) });
-        answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
+        async move { answer.await.unwrap_or_else(|_| Err(BrokerError::stopping())) }
     }
 
     pub(crate) async fn ask_subscription<T>(
