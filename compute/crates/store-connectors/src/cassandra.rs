@@ -80,7 +80,7 @@ enum Row {
 
 fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
     let (keyspace, name) = (identifier(config, "keyspace")?, identifier(config, "columnFamily")?);
-    let table = format!(r#""{keyspace}"."{name}""#);
+    let table = quoted_table(&keyspace, &name);
     let changes = Changes::new(config);
     let (insert, delete) = match (config.is_set("keyname"), config.is_set("columnName")) {
         (false, false) => (format!("INSERT INTO {table} JSON ? DEFAULT UNSET USING TIMESTAMP ?"), None),
@@ -140,7 +140,7 @@ impl Sink for Cassandra {
             Some(text) => Some(self.prepare(&session, text).await?),
             None => None,
         };
-        let table = format!(r#""{}"."{}""#, self.keyspace, self.table);
+        let table = quoted_table(&self.keyspace, &self.table);
         self.connection =
             Some(Connection { insert: self.prepare(&session, &self.insert).await?, delete, session, table });
         Ok(())
@@ -239,6 +239,10 @@ impl Cassandra {
         statement.set_is_idempotent(true);
         Ok(statement)
     }
+}
+
+fn quoted_table(keyspace: &str, name: &str) -> String {
+    format!(r#""{keyspace}"."{name}""#)
 }
 
 fn primary_key(table: &Table) -> impl Iterator<Item = &String> {
