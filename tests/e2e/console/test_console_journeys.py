@@ -26,7 +26,8 @@ def publish_timed(server):
 
 
 def test_the_console_agrees_with_clients_and_tools(browse, configured):
-    server = configured(tracingSampleRatio=1)
+    # The producer `timed` answers no ping while the browser works.
+    server = configured(tracingSampleRatio=1, keepAliveIntervalSeconds=3600)
     app = client(server)
     consumer = app.subscribe("written", "s")
     timed, now = publish_timed(server)
