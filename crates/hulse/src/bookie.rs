@@ -364,6 +364,7 @@ pub(crate) async fn serve(
         warn!("the bookie port did not shut down cleanly; no acknowledged entry is lost");
     }
     web.stop().await;
+    checked.record_stop().await;
     drop(pages);
     storage.close();
     if let Some(export) = export {

@@ -129,6 +129,7 @@ pub(crate) async fn open(
     let (bookie, recovered) = opened_log.unwrap_or_else(open_log)?;
     recovery_report::report(&recovered, "subscriptions stop where messages may be missing");
     check(&bookie, &metadata, &ledger_client, accepted).await.map_err(mismatch)?;
+    check_log_was_not_replaced(root, &*metadata, &ledger_client).await.map_err(mismatch)?;
     Ok((metadata, Arc::new(bookie)))
 }
 
@@ -214,6 +215,29 @@ async fn check_log_is_there(
 async fn record_lost_entries(metadata: &dyn MetadataStore, ledgers: &Ledgers) -> Result<(), MismatchError> {
     let next = ledgers.allocate_id().await?;
     metadata.put(&LedgersRoot::default().lost_before(), next.0.to_string().into(), Expected::Any).await?;
+    Ok(())
+}
+
+/// Notices a log whose directory alone was replaced, by its creation time. A copy from the last second before a crash is
+/// not behind the recorded end, and may still lack entries.
+async fn check_log_was_not_replaced(
+    root: &Path,
+    metadata: &dyn MetadataStore,
+    ledgers: &Ledgers,
+) -> Result<(), MismatchError> {
+    let Some(node) = metadata.get(NODE).await? else { return Ok(()) };
+    let first_recorded = std::time::UNIX_EPOCH + Duration::from_millis(node.stat.created_ms + 1);
+    let is_newer =
+        |name| root.join(name).metadata().and_then(|found| found.created()).is_ok_and(|at| at > first_recorded);
+    if is_newer("log") {
+        if !is_newer(STORE_FOLDER) {
+            tracing::info!("the directory of the log was replaced, and may lack entries");
+            record_lost_entries(metadata, ledgers).await?;
+        }
+        // The node becomes newer than both directories again.
+        metadata.delete(NODE, Expected::Any).await?;
+        metadata.put(NODE, node.value, Expected::Any).await?;
+    }
     Ok(())
 }
 

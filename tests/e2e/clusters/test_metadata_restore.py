@@ -325,6 +325,11 @@ def test_the_offsets_of_groups_are_recovered_also_for_new_topics(start_cluster, 
 
     commit("old", 1)
     commit("again", 3)
+    # Nothing tells this topic from one whose later records have all expired.
+    change(broker, "PUT", "persistent/public/default/empty")
+    with member() as consumer:
+        assert consumer.get_watermark_offsets(confluent_kafka.TopicPartition("empty", 0), 60) == (0, 0)
+    until(lambda: "read-by-offset" in broker.get("/admin/v2/persistent/public/default/empty/internal-info", True))
     metadata("backup", "--metadata-store", running.store, backup)
     change(broker, "DELETE", "persistent/public/default/again/partitions?force=true")
     for topic in topics:
@@ -335,6 +340,11 @@ def test_the_offsets_of_groups_are_recovered_also_for_new_topics(start_cluster, 
     running.bookies[0].start()
     broker = running.broker(**settings)
     assert committed() == [2, 2, 2]
+    (offset,) = produce(confluent_kafka.Producer(client_options(kafka)), "empty", [b"0"])
+    with member() as consumer:
+        assert consumer.get_watermark_offsets(confluent_kafka.TopicPartition("empty", 0), 60) == (0, offset + 1)
+        consumer.assign([confluent_kafka.TopicPartition("empty", 0, 20)])
+        assert consume(consumer, 1)[0].offset() == offset > 2**40
     assert broker.get("/admin/v2/persistent/public/default/new/properties")["hulse.restored-1"] == "true"
     change(broker, "DELETE", "persistent/public/default/new/partitions?force=true")
     produce(confluent_kafka.Producer(client_options(kafka)), "new", [b"0"])

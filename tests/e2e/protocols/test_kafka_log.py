@@ -2,8 +2,10 @@
 
 import contextlib
 import os
+import pathlib
 import shutil
 import struct
+import subprocess
 import time
 
 import pulsar
@@ -17,6 +19,7 @@ from test_kafka_records import TOPICS, Clients, clients, common, numbered, own, 
 
 assert clients and common and kafka and own  # Fixtures.
 
+FUTURE_MS = 2**42
 EAGER = {"cleanup_policy": "compact", "segment_ms": "100", "min_cleanable_dirty_ratio": "0"}
 
 
@@ -181,16 +184,22 @@ def test_what_pulsars_compaction_dropped_is_taken_from_the_log(clients):
     assert wire.read_all(topic) == [(1, b""), (2, b"1")]
 
 
-def test_pulsars_compacted_ledger_is_read_only_as_far_as_the_log_is_trimmed(clients):
-    topic, wire = clients.topic(), clients.wire()
+def test_pulsars_compacted_ledger_is_read_only_as_far_as_the_log_is_trimmed_and_until_a_purge(clients):
+    topic, wire = clients.topic(retention_bytes="0"), clients.wire()
     wire.produce(topic, keyed((b"a", b"0"), (b"a", b"1")))
     compact(clients, topic)
-    assert alter(clients, topic, retention_ms="1") == 0
+    clients.rest("PUT", f"{TOPICS}{topic}/unload")
     until(lambda: clients.server.get(f"{TOPICS}{topic}-partition-0/internalStats")["totalSize"] == 0, what="the expiry")
-    assert alter(clients, topic, retention_ms="-1") == 0
+    assert alter(clients, topic, retention_bytes="-1") == 0
+    wire = clients.wire()
     wire.produce(topic, keyed((b"b", b"2"), (b"b", b"3")))
     compact(clients, topic)
     assert wire.read_all(topic) == [(1, b"1"), (2, b"2"), (3, b"3")]
+    assert alter(clients, topic, retention_ms="1") == 0
+    until(lambda: log_start(wire, topic) == 4, what="the purge")
+    reader = clients.pulsar().create_reader(f"{topic}-partition-0", pulsar.MessageId.earliest, is_read_compacted=True)
+    # This client also delivers the empty place of each message that was compacted out of a batch.
+    assert [reader.read_next(60_000).data() for _ in range(4)][1::2] == [b"1", b"3"]
 
 
 def test_pulsars_compaction_runs_again_when_the_compacted_records_have_expired(clients):
@@ -216,7 +225,7 @@ def test_pulsars_compaction_keeps_the_log_start(clients):
     until(lambda: log_start(wire, topic) == 2, what="the expiry")
     clients.rest("PUT", f"{TOPICS}{topic}/subscription/keeps")
     for _ in range(2):
-        wire.produce(topic, keyed((b"a", b"new")))
+        wire.produce(topic, keyed((b"a", b"new"), time_ms=FUTURE_MS))
         compact(clients, topic)
         assert log_start(wire, topic) == 2
         clients.rest("PUT", f"{TOPICS}{topic}/unload")
@@ -249,13 +258,59 @@ def test_retention_removes_compacted_keys_but_not_the_backlog_of_a_subscription(
     wire.produce(topic, keyed((b"a", b"1"), (b"a", b"2")))
     compact(clients, topic)
     assert alter(clients, topic, cleanup_policy=policy, retention_ms="1") == 0
-    until(lambda: log_start(wire, topic) == 50, what="the expiry")
-    assert wire.read_all(topic, 50) == [(51, b"2")]
+    until(lambda: log_start(wire, topic) == 52, what="the expiry")
+    stats = f"{TOPICS}{topic}-partition-0/internalStats"
+    until(lambda: clients.server.get(stats)["compactedLedger"]["entries"] == 1, what="the removal of the old keys")
+    assert wire.fetch(topic, 51).error == KafkaError.OFFSET_OUT_OF_RANGE
     wire.produce(topic, keyed((b"b", b"3")))
     consumer = clients.pulsar().subscribe(topic, "s")
     assert [consumer.receive(60_000).data() for _ in range(3)] == [b"1", b"2", b"3"]
     consumer.unsubscribe()
     until(lambda: (log_start(wire, topic), stored_bytes(clients, topic)) == (53, 0), what="the expiry of the rest")
+
+
+@pytest.mark.parametrize("limit", ["retention_ms", "retention_bytes"])
+def test_what_only_a_subscription_keeps_is_gone_for_kafka_clients(own, limit):
+    clients = own()
+    topic, wire = clients.topic(), clients.wire()
+    clients.rest("PUT", f"{TOPICS}{topic}/subscription/s")
+    wire.produce(topic, batch(b"0", b"1"))
+    clients.rest("PUT", f"{TOPICS}{topic}/unload")
+    wire = clients.wire()
+    assert wire.read_all(topic) == [(0, b"0"), (1, b"1")]
+    assert alter(clients, topic, **{limit: "0"}) == 0
+    until(lambda: wire.fetch(topic, 0).error == KafkaError.OFFSET_OUT_OF_RANGE, what="the purge")
+    assert alter(clients, topic, **{limit: "-1"}) == 0
+    wire = restart(clients)
+    assert wire.produce(topic, batch(b"2")) == (0, 2)
+    assert (log_start(wire, topic), wire.list_offset(topic, 0)[1], wire.read_all(topic, 2)) == (2, 2, [(2, b"2")])
+    assert wire.fetch(topic, 1).error == KafkaError.OFFSET_OUT_OF_RANGE
+    consumer = clients.pulsar().subscribe(topic, "s")
+    assert [consumer.receive(60_000).data() for _ in range(3)] == numbered(3)
+
+
+@pytest.mark.parametrize(("policy", "size"), [("delete", 1), ("delete", 150_000), ("compact,delete", 1)])
+def test_a_record_stays_until_its_timestamp_has_expired(own, policy, size):
+    clients = own(maxMessageSize=100_000)
+    topic, records = clients.topic(cleanup_policy=policy, max_message_bytes="400000"), []
+    for key, time_ms in (b"a", 1), (b"b", FUTURE_MS), (b"c", 1):
+        records.append((clients.wire().produce(topic, keyed((key, key * size), time_ms=time_ms))[1], key * size))
+        wire = restart(clients)
+    if policy != "delete":
+        compact(clients, topic)
+    until(lambda: alter(clients, topic, retention_ms="1") == 0, what="the change")
+    until(lambda: log_start(wire, topic) > 0, what="the expiry")
+    for _ in range(2):
+        clients.rest("POST", f"{TOPICS}{topic}/trim")
+        assert (log_start(wire, topic), wire.read_all(topic, records[1][0])) == (records[0][0] + 1, records[1:])
+        wire = restart(clients)
+
+    soon_ms = int(time.time() * 1000) + 3000
+    _, last = wire.produce(topic, keyed((b"d", b""), time_ms=soon_ms))
+    assert wire.delete_records(topic, records[1][0] + 1)[0] == 0
+    until(lambda: log_start(wire, topic) > last, what="the expiry of the rest")
+    assert time.time() * 1000 > soon_ms
+    until(lambda: stored_bytes(clients, topic) == 0, what="the space")
 
 
 def test_retention_by_size_and_a_purge(clients):
@@ -289,7 +344,7 @@ def test_partitions_without_clients_are_purged_and_compacted(own):
 def test_the_log_start_is_not_one_that_retention_is_about_to_pass(clients):
     topic, wire = clients.topic(retention_bytes="10000"), clients.wire()
     for offset in range(4):
-        until(lambda: wire.produce(topic, batch(bytes(11_000)))[0] == 0, what="the record")
+        until(lambda: wire.produce(topic, batch(bytes(11_000), time_ms=FUTURE_MS))[0] == 0, what="the record")
         clients.rest("PUT", f"{TOPICS}{topic}/unload")
         assert log_start(wire, topic) == offset
 
@@ -556,3 +611,32 @@ def test_no_offset_is_used_twice_after_the_only_bookie_is_restored(start_cluster
         assert "the offsets skip ahead" in broker.log_text()
         clients.rest("PUT", f"{TOPICS}{topic}/unload")
         assert produce([b"next"]) == (0, after_gap + 1)
+
+        # After a crash, nothing tells the disks from a copy of their last second.
+        empty = clients.topic()
+        until(lambda: clients.wire().fetch(empty, 0).error == 0, SECONDS, "the topic")
+        for stop, offset in (bookie.stop, after_gap + 2), (bookie.kill9, after_gap + 3 + 2**40):
+            broker.stop()
+            stop()
+            bookie.start()
+            broker.start()
+            assert produce([b"more"]) == (0, offset)
+        topic = empty
+        assert (produce([b"first"]), clients.wire().read_all(topic)) == ((0, 2**40), [(2**40, b"first")])
+
+
+def test_offsets_skip_ahead_if_only_the_log_of_a_standalone_is_replaced(own, tmp_path):
+    clients = own()
+    server, topic = clients.server, clients.topic()
+    if subprocess.run(["stat", "-c", "%W", server.folder], capture_output=True).stdout.strip() == b"0":
+        pytest.skip("the file system has no creation times")
+    server.announce("the offsets skip ahead")
+    for folder, offset in (pathlib.Path(server.folder), 0), (pathlib.Path(server.folder, "log"), 1):
+        assert clients.wire().produce(topic, batch(b"a")) == (0, offset)
+        server.stop()
+        # File times are coarser than the clock.
+        time.sleep(0.05)
+        shutil.copytree(folder.rename(tmp_path / f"old{offset}"), folder)
+        server.start()
+    assert clients.wire().produce(topic, batch(b"a")) == (0, 2 + 2**40)
+    assert restart(clients).produce(topic, batch(b"a")) == (0, 3 + 2**40)

@@ -1,8 +1,9 @@
 """Plays seeded histories on Apache Kafka and on Hulse, and compares what consumers see once both have settled.
 
 A history has unusual keys, values, headers and timestamps, transactions, deletions of records, and changes of the
-cleanup policy, of the lifetime of tombstones and of the retention. It ends with commits, and with the requests of a
-user whose ACLs change.
+cleanup policy, of the lifetime of tombstones and of the retention. Records that are dated in the future then meet
+that retention. It ends with commits, and with the requests of a user whose ACLs change. On Hulse, a Pulsar subscription
+keeps all records of every second topic.
 """
 
 import argparse
@@ -255,6 +256,23 @@ def play(pairs: list[tuple[Side, Side]]) -> None:
     for side in sides:
         side.alter({"cleanup.policy": side.random.choice(["delete", "compact,delete"]), "retention.ms": "1000"})
     compare("expired", pairs, lambda found: not found)
+    # The second record keeps itself and the third, until it is deleted.
+    for key in b"before", b"future", b"after":
+        now_ms = int(time.time() * 1000)
+        for side in sides:
+            side.end_segment(key, now_ms + (side.random.randrange(600_000, 3_000_000) if key == b"future" else 0))
+        if key == b"before":
+            compare("before the future", pairs, lambda found: not found)
+    time.sleep(6 * SEGMENT_MS / 1000)
+    compare("dated in the future", pairs, lambda found: [one[1] for one in found] == [b"future", b"after"])
+    soon_ms = int(time.time() * 1000) + 5000
+    for side in sides:
+        result(side.admin.delete_records([TopicPartition(side.topic, 0, LATEST)]))
+    # Kafka must drop its segment before that gets another record.
+    time.sleep(2 * SEGMENT_MS / 1000)
+    for side in sides:
+        side.end_segment(b"soon", soon_ms)
+    compare("the future has passed", pairs, lambda found: not found)
     for side in sides:
         side.commit()
         side.change_acls()
@@ -290,12 +308,13 @@ def main() -> None:
         try:
             server.start()
             now_ms = int(time.time() * 1000)
-            play(
-                [
-                    (Side(kafka, at_kafka, seed, now_ms), Side(server.bootstrap, at_hulse, seed, now_ms))
-                    for seed in seeds
-                ]
-            )
+            pairs = [
+                (Side(kafka, at_kafka, seed, now_ms), Side(server.bootstrap, at_hulse, seed, now_ms)) for seed in seeds
+            ]
+            for _, hulse in pairs[::2]:
+                path = f"/admin/v2/persistent/public/default/{hulse.topic}/subscription/keeps"
+                assert server.call("PUT", path)[0] == 204
+            play(pairs)
         finally:
             server.stop()
         assert server.unannounced() == [], server.unannounced()[:5]

@@ -20,12 +20,15 @@ def batch(*values: bytes, producer: tuple[int, int, int] = (-1, -1, -1), codec: 
 
 
 def keyed(
-    *records: tuple[bytes | None, bytes | None], producer: tuple[int, int, int] = (-1, -1, -1), codec: int = 0
+    *records: tuple[bytes | None, bytes | None],
+    producer: tuple[int, int, int] = (-1, -1, -1),
+    codec: int = 0,
+    time_ms: int = 1,
 ) -> bytes:
     """Like `batch`, for pairs of a key and a value."""
     builder = DefaultRecordBatchBuilder(2, codec, False, *producer, 1 << 30)
     for index, (key, value) in enumerate(records):
-        builder.append(index, 1, key, value, [])
+        builder.append(index, time_ms, key, value, [])
     return bytes(builder.build())
 
 

@@ -69,6 +69,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ledger",
             "managed-ledger",
             "policies",
+            "kafka-records",
             "compaction",
             "delayed-delivery",
             "replication",

@@ -2,11 +2,12 @@
 //! the topic.
 //!
 //! [`compacting`] writes a topic's compacted ledger and [`compacted`] reads it. [`delayed`] does the I/O for delayed
-//! delivery.
+//! delivery, and [`expiring`] finds the records that Kafka's retention has passed.
 
 pub(crate) mod compacted;
 pub(crate) mod compacting;
 pub(crate) mod delayed;
+pub(crate) mod expiring;
 
 use bookkeeper_proto::LedgerId;
 use ledger::LedgerError;
@@ -15,6 +16,7 @@ use managed_ledger::{Context, Position};
 use self::compacted::{CompactedEntries, CompactedError, CompactedLedger, CountCompacted, Counted, ReadCompacted};
 use self::compacting::{CompactingError, CompactionJob, CompactionResult};
 use self::delayed::{DelayTask, DelayTaskResult};
+use self::expiring::{ExpiryJob, ExpiryResult};
 
 /// Work that a topic asks its shard to run in the background.
 pub(crate) enum BackgroundTask {
@@ -24,6 +26,8 @@ pub(crate) enum BackgroundTask {
     AllocateLedgerId,
     /// Compacts the topic. This is slow and runs on a thread of its own.
     Compact(Box<CompactionJob>),
+    /// Reads the timestamps of old records, also on a thread of its own.
+    Expire(Box<ExpiryJob>),
     /// Opens a compacted ledger.
     Open {
         ledger: LedgerId,
@@ -43,6 +47,7 @@ pub(crate) enum BackgroundTaskResult {
     Delays(Box<DelayTaskResult>),
     LedgerIdAllocated(Result<LedgerId, LedgerError>),
     Compacted(Result<Box<CompactionResult>, CompactingError>),
+    Expired(Result<Box<ExpiryResult>, CompactingError>),
     Opened { ledger: LedgerId, result: Result<CompactedLedger, CompactedError> },
     Read { reader: u64, from: Position, result: Result<CompactedEntries, CompactedError> },
     Counted { task: Box<CountCompacted>, result: Result<Vec<Counted>, CompactedError> },
@@ -56,6 +61,7 @@ impl BackgroundTask {
             BackgroundTask::Delays(task) => BackgroundTaskResult::Delays(Box::new(task.run(context).await)),
             BackgroundTask::AllocateLedgerId => BackgroundTaskResult::LedgerIdAllocated(ledgers.allocate_id().await),
             BackgroundTask::Compact(job) => BackgroundTaskResult::Compacted(job.run(context).await.map(Box::new)),
+            BackgroundTask::Expire(job) => BackgroundTaskResult::Expired(job.run(context).await.map(Box::new)),
             BackgroundTask::Open { ledger, mark_delete } => {
                 BackgroundTaskResult::Opened { ledger, result: compacted::open(ledgers, ledger, mark_delete).await }
             }

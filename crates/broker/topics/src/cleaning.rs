@@ -4,6 +4,9 @@
 //! The compacted ledger of a cleaned topic is the *head* of its log: it replaces the ledgers that it covers, and
 //! retention applies to it too. The entries after it are *dirty*. A ledger plays the part of Kafka's segment, so the
 //! open one is cleaned only on request.
+//!
+//! Retention takes two steps on all topics with such rules. Records first *expire* by an [`ExpiryPlan`], which hides them
+//! from Kafka's clients. Trimming or a cleaning removes them once no subscription needs them.
 
 use std::time::Duration;
 
@@ -28,6 +31,9 @@ const MAX_DIRTY_LEDGERS: usize = 256;
 
 /// A ledger is not cleaned for this long after its close, so that consumers that keep up see every message.
 const GRACE_MS: u64 = 2000;
+
+/// One check for expired records takes no further ledger beyond this size, so that it stores its progress.
+const MAX_CHECKED_BYTES: u64 = 256 << 20;
 
 /// What the next cleaning must know about a head.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,8 +73,10 @@ pub(crate) struct LogState<'a> {
     pub head: Head,
     pub head_bytes: u64,
     pub head_end: Position,
-    /// All durable subscriptions have acknowledged the entries up to here. No later one expires.
+    /// All durable subscriptions have acknowledged the entries up to here. No later one is removed.
     pub consumed: Position,
+    /// The entries up to here have expired.
+    pub expired: Position,
     pub last: Position,
     pub now_ms: u64,
 }
@@ -81,14 +89,34 @@ pub(crate) struct Plan {
     /// The entries of the log after `after` and up to `end` become part of the head.
     pub after: Position,
     pub end: Position,
-    /// The end of the last dirty ledger that has expired as a whole.
+    /// The end of the last dirty ledger that retention removes as a whole.
     pub expired_through: Option<Position>,
-    pub expired_before_ms: u64,
-    /// The oldest entries expire as far as they fit into this size.
-    pub excess_bytes: u64,
-    pub consumed: Position,
+    /// Retention removes the entries up to here.
+    pub removed_through: Position,
     /// The tombstones up to here are removed.
     pub tombstones_through: Option<Position>,
+}
+
+/// What one check for expired records covers: the compacted ledger, and then some dirty ledgers.
+#[derive(Debug)]
+pub(crate) struct ExpiryPlan {
+    pub ledger_ends: Vec<Position>,
+    /// The entries up to here expire whatever their timestamps.
+    pub certain_through: Position,
+    /// So do the oldest entries of the head, as far as they fit into this size.
+    pub excess_bytes: u64,
+    /// The others expire if they are older than this, in Unix milliseconds.
+    pub before_ms: u64,
+}
+
+/// The dirty ledger or the compacted entry that expires next.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unexpired {
+    pub end: Position,
+    /// Its age counts from this time, or from a later one.
+    pub time_ms: u64,
+    /// For a compacted entry, its size together with those before it.
+    pub head_bytes: Option<u64>,
 }
 
 /// Returns the size of the ledgers in which a topic is cleaned.
@@ -121,46 +149,57 @@ pub(crate) fn ledger_limits(policies: &Effective, rounded: Retention) -> (Retent
 }
 
 impl LogState<'_> {
-    /// Plans a cleaning of the closed ledgers.
-    pub(crate) fn plan(&self) -> Plan {
-        let Self { rules, head, .. } = *self;
-        let dirty = || self.ledgers.iter().filter(|ledger| ledger.entries > 0 && end_of(ledger) > self.head_end);
-        let age_ms = |ledger: &LedgerStats| ledger.closed_ms.map(|closed_ms| self.since(closed_ms));
-
-        let lag_ms = rules.min_compaction_lag_ms.max(GRACE_MS);
-        let cleanable = || dirty().take_while(|ledger| rules.compacts && age_ms(ledger) >= Some(lag_ms));
-        let cleanable_bytes: u64 = cleanable().map(|ledger| ledger.bytes).sum();
-        let waited_ms = cleanable().next().and_then(age_ms);
-        let has_segment = cleanable_bytes >= self.segment_bytes.max(1) || waited_ms >= Some(rules.segment_ms);
-        let has_ratio = cleanable_bytes as f64 >= rules.min_dirty_ratio * (cleanable_bytes + self.head_bytes) as f64;
-        // The other half of the maximum lag may have passed in the open ledger.
-        let must_compact = has_segment && has_ratio
-            || waited_ms >= Some(rules.max_compaction_lag_ms / 2)
-            || cleanable().count() >= MAX_DIRTY_LEDGERS;
-
-        let time_ms = match self.retention.time {
-            RetentionTime::For(time) if rules.deletes => u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
-            RetentionTime::For(_) | RetentionTime::Unlimited => u64::MAX,
-        };
+    /// Plans a check for expired records, if any may have expired. `next` is what the last check has left.
+    pub(crate) fn plan_expiry(&self, next: Option<Unexpired>) -> Option<ExpiryPlan> {
+        let before_ms = self.now_ms.saturating_sub(self.retention_ms());
         let excess_bytes = match self.retention.size {
             // Compaction comes first, because it may bring the topic below the limit.
-            RetentionSize::Bytes(limit) if rules.deletes && !must_compact => {
-                (self.head_bytes + dirty().map(|ledger| ledger.bytes).sum::<u64>()).saturating_sub(limit)
+            RetentionSize::Bytes(limit) if self.rules.deletes && !self.must_compact() => {
+                (self.head_bytes + self.dirty().map(|ledger| ledger.bytes).sum::<u64>()).saturating_sub(limit)
             }
             RetentionSize::Bytes(_) | RetentionSize::Unlimited => 0,
         };
         let mut passed_bytes = self.head_bytes;
-        let expired = dirty().take_while(|ledger| {
+        let excess = self.dirty().take_while(|ledger| {
             passed_bytes += ledger.bytes;
-            let is_excess = passed_bytes <= excess_bytes && age_ms(ledger) >= Some(GRACE_MS);
-            end_of(ledger) <= self.consumed && (is_excess || age_ms(ledger) > Some(time_ms))
+            passed_bytes <= excess_bytes && self.age_ms(ledger) >= Some(GRACE_MS)
         });
-        let expired_through = expired.last().map(end_of);
-        // Each cleaning copies the whole head, so entries expire from it in portions.
-        let must_expire = head.oldest.filter(|oldest| oldest.position <= self.consumed).is_some_and(|oldest| {
-            self.since(oldest.stored_ms) > time_ms && self.since(head.cleaned_ms) >= time_ms / 8
-                || excess_bytes >= oldest.bytes.max(self.segment_bytes.clamp(self.head_bytes / 8, self.head_bytes))
+        let certain_through = excess.map(end_of).fold(self.expired, Position::max);
+        let is_waiting = next.is_some_and(|next| next.end > certain_through && next.time_ms >= before_ms);
+        let is_old = |ledger: &LedgerStats| !is_waiting && ledger.closed_ms.is_some_and(|ms| ms < before_ms);
+        let mut checked_bytes = 0;
+        let ledgers = self.dirty().filter(|ledger| end_of(ledger) > self.expired).take_while(|ledger| {
+            let has_room = checked_bytes < MAX_CHECKED_BYTES;
+            checked_bytes += ledger.bytes;
+            has_room && (end_of(ledger) <= certain_through || is_old(ledger))
         });
+        let ledger_ends = Vec::from_iter(ledgers.map(end_of));
+        // Each check reads the head from its start, and each cleaning copies it, so its entries expire in portions.
+        let portion_bytes = self.segment_bytes.clamp(self.head_bytes / 8, self.head_bytes);
+        let is_head_due = next.and_then(|next| Some((next.time_ms, next.head_bytes?))).is_some_and(|(ms, bytes)| {
+            let is_first = self.head.oldest.is_none_or(|oldest| oldest.position > self.expired);
+            let due_bytes = if is_first { portion_bytes } else { (bytes + portion_bytes).min(self.head_bytes) };
+            ms.saturating_add(self.retention_ms() / 8) < before_ms
+                || excess_bytes.min(self.head_bytes) >= due_bytes.max(bytes).max(1)
+        });
+        let excess_bytes = excess_bytes.min(self.head_bytes);
+        (is_head_due || !ledger_ends.is_empty()).then_some(ExpiryPlan {
+            ledger_ends,
+            certain_through,
+            excess_bytes,
+            before_ms,
+        })
+    }
+
+    /// Plans a cleaning of the closed ledgers.
+    pub(crate) fn plan(&self) -> Plan {
+        let Self { rules, head, .. } = *self;
+        let removed_through = self.expired.min(self.consumed);
+        let expired_through = self.dirty().map(end_of).take_while(|end| *end <= removed_through).last();
+        // A slow subscription must not cause a cleaning with each acknowledgement.
+        let must_expire = head.oldest.is_some_and(|oldest| oldest.position <= removed_through)
+            && (self.expired.min(self.head_end) <= self.consumed
+                || self.since(head.cleaned_ms) >= self.retention_ms() / 8);
 
         // As in Kafka, the last entry always stays. Some clients wait for a record at the end of the log.
         let before_last = Position { entry: self.last.entry.previous(), ..self.last };
@@ -170,13 +209,11 @@ impl LogState<'_> {
             .filter(|all| self.since(all.since_ms) >= rules.delete_retention_ms)
             .map(|all| all.through.min(before_last));
         Plan {
-            is_due: must_compact || must_expire || expired_through.is_some() || tombstones_through.is_some(),
+            is_due: self.must_compact() || must_expire || expired_through.is_some() || tombstones_through.is_some(),
             after: self.head_end,
-            end: cleanable().last().map(end_of).max(expired_through).unwrap_or(self.head_end),
+            end: self.cleanable().last().map(end_of).max(expired_through).unwrap_or(self.head_end),
             expired_through,
-            expired_before_ms: self.now_ms.saturating_sub(time_ms),
-            excess_bytes: if expired_through.is_some() { 0 } else { excess_bytes.min(self.head_bytes) },
-            consumed: self.consumed,
+            removed_through,
             tombstones_through,
         }
     }
@@ -186,6 +223,37 @@ impl LogState<'_> {
         let (plan, takes_all) = (self.plan(), self.rules.compacts && self.rules.min_compaction_lag_ms == 0);
         let end = if takes_all && !self.last.entry.is_none() { self.last.max(plan.end) } else { plan.end };
         Plan { is_due: plan.is_due || end > plan.after, end, ..plan }
+    }
+
+    fn must_compact(&self) -> bool {
+        let bytes: u64 = self.cleanable().map(|ledger| ledger.bytes).sum();
+        let waited_ms = self.cleanable().next().and_then(|ledger| self.age_ms(ledger));
+        let has_segment = bytes >= self.segment_bytes.max(1) || waited_ms >= Some(self.rules.segment_ms);
+        let has_ratio = bytes as f64 >= self.rules.min_dirty_ratio * (bytes + self.head_bytes) as f64;
+        // The other half of the maximum lag may have passed in the open ledger.
+        has_segment && has_ratio
+            || waited_ms >= Some(self.rules.max_compaction_lag_ms / 2)
+            || self.cleanable().count() >= MAX_DIRTY_LEDGERS
+    }
+
+    fn dirty(&self) -> impl Iterator<Item = &LedgerStats> {
+        self.ledgers.iter().filter(|ledger| ledger.entries > 0 && end_of(ledger) > self.head_end)
+    }
+
+    fn cleanable(&self) -> impl Iterator<Item = &LedgerStats> {
+        let lag_ms = self.rules.min_compaction_lag_ms.max(GRACE_MS);
+        self.dirty().take_while(move |ledger| self.rules.compacts && self.age_ms(ledger) >= Some(lag_ms))
+    }
+
+    fn retention_ms(&self) -> u64 {
+        match self.retention.time {
+            RetentionTime::For(time) if self.rules.deletes => u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+            RetentionTime::For(_) | RetentionTime::Unlimited => u64::MAX,
+        }
+    }
+
+    fn age_ms(&self, ledger: &LedgerStats) -> Option<u64> {
+        ledger.closed_ms.map(|closed_ms| self.since(closed_ms))
     }
 
     fn since(&self, time_ms: u64) -> u64 {
@@ -251,13 +319,13 @@ mod tests {
     };
 
     /// The time is 100 s. The head has 300 bytes. Ledgers 2 and 3 were closed at 60 s and 90 s, and 4 is open; each has
-    /// 100 bytes. Subscriptions have consumed the ledgers up to `consumed`.
-    fn check(text: &str, consumed: i64, expected: &str) {
+    /// 100 bytes.
+    fn with_state<T>(text: &str, plan: impl FnOnce(LogState<'_>) -> T) -> T {
         let pairs = ["cleanup.policy=compact,delete"].into_iter().chain(text.split_whitespace());
         let configs = pairs.filter_map(|pair| pair.split_once('=')).map(|(name, value)| (name.into(), value.into()));
         let rules = LogRules::new(LogConfigs { revision: 0, configs: configs.collect() });
         let limit = |name: &str| rules.source.configs.get(name).map_or(u64::MAX, |value| value.parse().unwrap());
-        let state = LogState {
+        plan(LogState {
             rules: &rules,
             segment_bytes: rules.segment_bytes,
             retention: Retention {
@@ -273,15 +341,24 @@ mod tests {
             head: HEAD,
             head_bytes: 300,
             head_end: Position::new(1, 9),
-            consumed: Position::new(consumed, 9),
+            consumed: Position::LATEST,
+            expired: Position::EARLIEST,
             last: Position::new(4, 9),
             now_ms: 100_000,
-        };
-        let plan = state.plan();
+        })
+    }
+
+    fn check(text: &str, consumed: i64, expected: &str) {
+        check_expired(text, (0, consumed), expected);
+    }
+
+    /// The ledgers up to the first number have expired, and subscriptions have consumed those up to the second.
+    fn check_expired(text: &str, (expired, consumed): (i64, i64), expected: &str) {
+        let [expired, consumed] = [expired, consumed].map(|ledger| Position::new(ledger, 9));
+        let plan = with_state(text, |state| LogState { expired, consumed, ..state }.plan());
         let shown = [
             Some(format!("to {}", plan.end)),
             plan.expired_through.map(|end| format!("expired {end}")),
-            (plan.excess_bytes > 0).then(|| format!("excess {}", plan.excess_bytes)),
             plan.tombstones_through.map(|end| format!("tombstones {end}")),
         ];
         let shown: Vec<_> = shown.into_iter().flatten().filter(|_| plan.is_due).collect();
@@ -302,16 +379,34 @@ mod tests {
     }
 
     #[test]
-    fn retention_removes_only_what_is_consumed() {
-        check("retention.ms=90000", 9, "");
-        check("retention.ms=89999 cleanup.policy=delete", 9, "to 1:9");
-        check("retention.ms=1", 9, "to 3:9, expired 3:9");
-        check("retention.ms=1", 2, "to 3:9, expired 2:9");
-        check("retention.ms=1 retention.bytes=1", 0, "");
-        check("retention.ms=1 retention.bytes=1 cleanup.policy=compact", 9, "");
-        check("retention.bytes=500", 9, "");
-        check("retention.bytes=500 segment.bytes=100", 9, "to 3:9, excess 100");
-        check("retention.bytes=200 cleanup.policy=delete", 9, "to 2:9, expired 2:9");
+    fn retention_removes_only_what_has_expired_and_is_consumed() {
+        check_expired("retention.ms=1 retention.bytes=1", (0, 9), "");
+        check_expired("retention.ms=1 retention.bytes=1", (3, 0), "");
+        check_expired("cleanup.policy=delete", (1, 9), "to 1:9");
+        check_expired("cleanup.policy=delete", (2, 9), "to 2:9, expired 2:9");
+        check_expired("", (3, 9), "to 3:9, expired 3:9");
+        check_expired("", (3, 2), "to 3:9, expired 2:9");
+    }
+
+    #[test]
+    fn records_are_checked_when_they_are_old_or_in_excess() {
+        // Each result has the number of ledgers, the last one that expires unread, and the excess of the head.
+        for (text, time_ms, expected) in [
+            ("retention.ms=80000", 10_000, None),
+            ("retention.ms=79999", 10_000, Some((0, -1, 0))),
+            ("retention.ms=10000", 10_000, Some((1, -1, 0))),
+            ("retention.ms=1", 10_000, Some((2, -1, 0))),
+            ("retention.ms=1", 200_000, None),
+            ("retention.ms=1 retention.bytes=1 cleanup.policy=compact", 10_000, None),
+            ("retention.bytes=500", 10_000, None),
+            ("retention.bytes=500 segment.bytes=100", 200_000, Some((0, -1, 100))),
+            ("retention.bytes=200 cleanup.policy=delete", 200_000, Some((1, 2, 300))),
+        ] {
+            let next = Unexpired { end: Position::new(1, 2), time_ms, head_bytes: Some(50) };
+            let plan = with_state(text, |state| state.plan_expiry(Some(next)));
+            let found = plan.map(|plan| (plan.ledger_ends.len(), plan.certain_through.ledger.0, plan.excess_bytes));
+            assert_eq!(found, expected, "{text}");
+        }
     }
 
     #[test]

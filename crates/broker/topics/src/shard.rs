@@ -198,6 +198,8 @@ struct Shard<G> {
     background_tasks: Vec<BackgroundTask>,
     /// Lets one topic be compacted at a time, with all of this shard's compaction memory.
     compacting: Rc<Semaphore>,
+    /// Limits the topics whose expired records are being read.
+    expiring: Rc<Semaphore>,
     /// The number of shards in the broker.
     shard_count: usize,
     /// The least recently used topics without clients are closed beyond this number.
@@ -254,6 +256,7 @@ impl<G: ShardRuntime> Shard<G> {
             performing: Effects::new(),
             background_tasks: Vec::new(),
             compacting: Rc::new(Semaphore::new(1)),
+            expiring: Rc::new(Semaphore::new(2)),
             shard_count,
             session_left_ms,
             term: 0,
@@ -450,11 +453,11 @@ impl<G: ShardRuntime> Shard<G> {
             self.dirty.push(key);
         }
         for task in self.background_tasks.drain(..) {
-            let (context, completions, compacting) =
-                (self.context.clone(), self.completions.clone(), self.compacting.clone());
+            let turns = if matches!(task, BackgroundTask::Expire(_)) { &self.expiring } else { &self.compacting };
+            let (context, completions, turns) = (self.context.clone(), self.completions.clone(), turns.clone());
             // The task ends by itself or with the runtime. Its result is dropped if the topic is closed.
             self.runtime.spawn(TaskKind::Critical("background task of a topic"), async move {
-                let done = run(task, context, &compacting).await;
+                let done = run(task, context, &turns).await;
                 completions.push(Completion::BackgroundTask { topic: key, done });
             });
         }
@@ -649,11 +652,15 @@ impl<G: ShardRuntime> Shard<G> {
     }
 }
 
-async fn run(task: BackgroundTask, context: Context, compacting: &Semaphore) -> BackgroundTaskResult {
-    let BackgroundTask::Compact(_) = &task else { return task.run(&context).await };
-    let _permit = compacting.acquire().await.expect("the semaphore is never closed");
-    // Compaction is CPU-heavy, so it must not run on the thread that serves the other topics. That thread keeps driving
+async fn run(task: BackgroundTask, context: Context, turns: &Semaphore) -> BackgroundTaskResult {
+    let (name, failed): (_, fn(CompactingError) -> BackgroundTaskResult) = match task {
+        BackgroundTask::Compact(_) => ("topic compaction", |error| BackgroundTaskResult::Compacted(Err(error))),
+        BackgroundTask::Expire(_) => ("expiry of records", |error| BackgroundTaskResult::Expired(Err(error))),
+        _ => return task.run(&context).await,
+    };
+    let _permit = turns.acquire().await.expect("the semaphore is never closed");
+    // These are CPU-heavy, so they must not run on the thread that serves the other topics. That thread keeps driving
     // the sockets and timers for both.
-    let done = ::runtime::blocking_future("topic compaction", async move { task.run(&context).await });
-    done.await.unwrap_or_else(|error| BackgroundTaskResult::Compacted(Err(CompactingError::Broken(error.to_string()))))
+    let done = ::runtime::blocking_future(name, async move { task.run(&context).await });
+    done.await.unwrap_or_else(|error| failed(CompactingError::Broken(error.to_string())))
 }

@@ -111,8 +111,8 @@ pub(super) async fn remove(
         return Err(RemovalError::StillNeeded(id.clone()).into());
     }
     // A new node at the same address must not be taken for one whose disk went back in time.
-    let progress = node_path(&cluster, &format!("progress/{id}"));
-    for path in [progress, format!("{}/{id}", broker::NODE_BROKERS), cluster.root.cookie(id)] {
+    let [progress, running] = ["progress", "running"].map(|parent| node_path(&cluster, &format!("{parent}/{id}")));
+    for path in [progress, running, format!("{}/{id}", broker::NODE_BROKERS), cluster.root.cookie(id)] {
         match store.delete(&path, Expected::Any).await {
             Err(error) if !error.is_not_found() => return Err(error.into()),
             _ => {}

@@ -45,6 +45,8 @@ pub(crate) mod entry {
     pub(crate) const TRANSACTION_SEQUENCE: u32 = 22;
     pub(crate) const TRANSACTION_COORDINATOR: u32 = 23;
     pub(crate) const NULL_KEY: u32 = 30;
+    /// Hulse's own field, in each chunk of a Kafka record.
+    pub(crate) const VALUE_HEAD: u32 = pulsar_proto::HulseField::ValueHead as u32;
 }
 
 /// Field numbers of `SingleMessageMetadata`.
@@ -56,6 +58,7 @@ pub(crate) mod single {
     pub(crate) const EVENT_TIME: u32 = 5;
     pub(crate) const KEY_IS_BASE64: u32 = 6;
     pub(crate) const ORDERING_KEY: u32 = 7;
+    pub(crate) const SEQUENCE_ID: u32 = 8;
     pub(crate) const NULL_VALUE: u32 = 9;
     pub(crate) const NULL_KEY: u32 = 10;
     /// Hulse's own field, a zigzag varint. Pulsar's clients skip it.

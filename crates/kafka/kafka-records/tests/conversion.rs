@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 use kafka_records::{
-    Batch, Codec, Converted, EntryFormat, EntryOptions, OffsetRange, ReadOptions, cover, join_chunks, producer_id_of,
-    to_batch, visit_timestamps,
+    Batch, Codec, Converted, EntryFormat, EntryOptions, OffsetRange, ReadOptions, cover, join_chunks,
+    largest_timestamp, producer_id_of, to_batch, visit_timestamps,
 };
 use proptest::prelude::*;
 use prost::Message as _;
@@ -228,4 +228,21 @@ proptest! {
         prop_assert_eq!(Some(header.max_timestamp_ms), records.iter().map(|record| record.time).max());
         prop_assert_eq!((header.codec, fetched), (codec, records));
     }
+}
+
+#[test]
+fn retention_goes_by_the_timestamps_of_kafka_producers() {
+    let records = [5, i64::MAX, -1].map(|time| Owned { time, ..value("v") });
+    for (format, has_append_time, expected) in [
+        (EntryFormat::Pulsar, false, Some(i64::MAX)),
+        (EntryFormat::Kafka, false, Some(i64::MAX)),
+        (EntryFormat::Pulsar, true, None),
+        (EntryFormat::Kafka, true, Some(NOW as i64)),
+    ] {
+        let entry = store(&write(Codec::Lz4, &records), &EntryOptions { format, has_append_time, ..options() });
+        assert_eq!(largest_timestamp(entry.unwrap().bytes(), LIMIT), expected);
+    }
+    let numbered = SingleMessageMetadata { event_time: Some(7), sequence_id: Some(0), ..Default::default() };
+    let single = PayloadBlock::build(&MessageMetadata { event_time: Some(7), ..metadata() }, b"v");
+    assert_eq!([pulsar_batch(vec![numbered]), single].map(|one| largest_timestamp(one.bytes(), LIMIT)), [None; 2]);
 }

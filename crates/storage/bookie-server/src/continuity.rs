@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `marks/<bookie>` | The serial number of the bookie's mark. |
 //! | `progress/<bookie>` | How far the bookie's disks have come, to notice that they went back in time. |
+//! | `running/<bookie>` | The bookie has not stopped cleanly, so its disks may have come further than that. |
 //! | `requests/<bookie>` | A process waits for this bookie's check. The bookie deletes the node if the check passes. |
 //! | `older` | A bookie found that the store went back in time. The value is its evidence. |
 //! | `accepted` | Rewritten whenever an operator accepts an older store. |

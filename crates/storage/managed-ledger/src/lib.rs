@@ -90,7 +90,7 @@ pub use managed_ledger::{
     StoredCursor, StoredManagedLedger, TrimKeeps, WriteState, node_created_ms,
 };
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
-pub use next_index::READ_BY_OFFSET;
+pub use next_index::{HAS_LOG_CONFIGS, MAX_MESSAGES_PER_LEDGER, READ_BY_OFFSET, has_offsets, record_skipped};
 pub use node_identity::{NodeIdentity, SessionKeys};
 pub use offload::deletions::{finish_deletions, has_deletions};
 pub use offload::{

@@ -88,6 +88,8 @@ pub struct ManagedLedger {
     trim_requests: OnDemand<Vec<(TrimKeeps, u64)>>,
     /// See [`ManagedLedger::keep_after`].
     kept_after: Option<Box<(Position, Retention)>>,
+    /// See [`ManagedLedger::limit_expiry`].
+    expiry_limit: Position,
     /// See [`ManagedLedger::allow_gaps`].
     gaps: Option<Box<gaps::Gaps>>,
     /// The last ledger that may hold the marker of a transaction. Those of earlier owners all may.

@@ -3,19 +3,29 @@
 //! Readers use the index as an offset, so no value may be given out twice. If the last value cannot be read, the index
 //! continues at an upper bound of it and leaves a gap.
 
+use std::ops::Range;
+
 use bookkeeper_proto::{EntryId, LedgerId, LedgersRoot};
 use ledger::LedgerError;
 
 use crate::config::ManagedLedgerConfig;
 use crate::effect;
+use crate::formats::{KeyValue, ManagedLedgerInfo};
 use crate::ledger_list::LedgerList;
 use crate::task::{self, Context};
 
 /// Hulse's property that marks a log whose indexes readers may have stored as their offsets.
 pub const READ_BY_OFFSET: &str = "hulse.read-by-offset";
 
+/// Hulse's property that marks a log with Kafka's topic configs.
+pub const HAS_LOG_CONFIGS: &str = "hulse.has-log-configs";
+
+/// Hulse's property with the latest ranges of indexes that were skipped after a possible loss.
+pub(crate) const SKIPPED: &str = "hulse.skipped-1";
+const MAX_SKIPPED_RANGES: usize = 16;
+
 /// More messages than one ledger ever holds: ten million a second for a whole day.
-const MAX_MESSAGES_PER_LEDGER: u64 = 1 << 40;
+pub const MAX_MESSAGES_PER_LEDGER: u64 = 1 << 40;
 
 /// How many ledgers without an index are passed in the search for the last one that has it.
 const MAX_SEARCHED_LEDGERS: usize = 16;
@@ -60,6 +70,27 @@ impl LedgerTail {
     }
 }
 
+/// Returns whether clients may know the indexes of a log as offsets.
+#[must_use]
+pub fn has_offsets(info: &ManagedLedgerInfo) -> bool {
+    info.properties.iter().any(|property| [READ_BY_OFFSET, HAS_LOG_CONFIGS].contains(&&*property.key))
+}
+
+/// Records that the index skips `range`. A log that begins after it counts as beginning with it, because a reader in it
+/// would otherwise be out of range, and by default skip to the end.
+pub fn record_skipped(info: &mut ManagedLedgerInfo, range: Range<u64>) {
+    let old = info.properties.extract_if(.., |property| property.key == SKIPPED).last().unwrap_or_default().value;
+    let new = format!("{}..{}", before_skipped(&old, range.start), range.end);
+    let all = Vec::from_iter([&*new].into_iter().chain(old.split_terminator(',')).take(MAX_SKIPPED_RANGES));
+    info.properties.push(KeyValue { key: SKIPPED.to_owned(), value: all.join(",") });
+}
+
+/// Returns the start of the range in `skipped` that ends at `index`, or else `index`.
+pub(crate) fn before_skipped(skipped: &str, index: u64) -> u64 {
+    let mut ranges = skipped.split(',').filter_map(|range| range.split_once(".."));
+    ranges.find(|(_, end)| end.parse() == Ok(index)).and_then(|(start, _)| start.parse().ok()).unwrap_or(index)
+}
+
 /// Returns the index that follows entries without one, which a Pulsar broker added after Hulse had stored `stored`.
 ///
 /// The last ledger that Hulse wrote may go beyond `stored`. If it is not found although the Pulsar broker was the
@@ -85,7 +116,7 @@ pub(crate) async fn after_unindexed(
 }
 
 /// Returns how many values to skip after the previous owner's open ledgers. If one bookie alone confirmed the entries of
-/// one, and has since returned from an older copy of its disks, nothing shows how many values it had used.
+/// one, and may since have returned from an older copy of its disks, nothing shows how many values it had used.
 pub(crate) async fn gap_after(context: &Context, name: &str, open: [Option<LedgerId>; 2]) -> Result<u64, LedgerError> {
     let path = LedgersRoot::default().lost_before();
     let node = context.ledgers.store().get(&path).await;
@@ -106,4 +137,17 @@ pub(crate) async fn gap_after(context: &Context, name: &str, open: [Option<Ledge
 async fn index_after(context: &Context, ledger: LedgerId, entry: EntryId) -> Result<Option<u64>, LedgerError> {
     let entries = task::read(context, ledger, entry, entry, 0).await?;
     Ok(entries.first().and_then(|entry| entry.indexes()).map(|indexes| indexes.end))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skipped_ranges_are_stored_and_joined() {
+        let (mut info, golden) = (ManagedLedgerInfo::default(), "25..30,5..20,5..10");
+        [5..10, 10..20, 25..30].into_iter().for_each(|range| record_skipped(&mut info, range));
+        assert_eq!(info.properties, [KeyValue { key: "hulse.skipped-1".into(), value: golden.into() }]);
+        assert_eq!([0, 20, 21, 30].map(|index| before_skipped(golden, index)), [0, 5, 21, 25]);
+    }
 }

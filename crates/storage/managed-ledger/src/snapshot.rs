@@ -6,6 +6,7 @@ use crate::ReadLimit;
 use crate::effect::{Lost, ReadError};
 use crate::entry::Entry;
 use crate::find::Span;
+use crate::next_index::before_skipped;
 use crate::position::Position;
 use crate::source::LedgerLocations;
 use crate::task::Context;
@@ -16,6 +17,7 @@ use crate::task::Context;
 pub struct LogSnapshot {
     pub(crate) locations: LedgerLocations,
     pub(crate) span: Span,
+    pub(crate) skipped: String,
     /// The position before the first entry.
     pub start: Position,
     /// The position after the last entry.
@@ -27,7 +29,8 @@ pub struct LogSnapshot {
 /// Where the index of a log begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FirstIndex {
-    /// The lowest index that a readable entry has, or the index of the next message if there is none.
+    /// The lowest index that a readable entry has, or the index of the next message if there is none. Values
+    /// that were [skipped](crate::record_skipped) just before it count as part of the log.
     pub index: u64,
     /// The first of the entries before it that were stored without an index, if there are any.
     pub unindexed: Option<Position>,
@@ -47,7 +50,7 @@ impl LogSnapshot {
     /// Reads where the index begins.
     pub async fn first_index(&self, context: &Context) -> Result<FirstIndex, ReadError> {
         let probe = self.probe(context, 0).await?;
-        Ok(FirstIndex { index: probe.indexes.start, unindexed: probe.unindexed })
+        Ok(FirstIndex { index: before_skipped(&self.skipped, probe.indexes.start), unindexed: probe.unindexed })
     }
 
     /// Returns the position of the entry that holds the message with this index, or else of the next entry.

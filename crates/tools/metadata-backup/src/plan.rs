@@ -58,6 +58,8 @@ struct Planner<'a> {
     plan: Plan,
     /// The ledgers that get metadata, if bookies have them. Garbage collection deletes all others.
     kept: BTreeSet<i64>,
+    /// A bookie was left out or a new ledger has no label, so any topic may lack its last ledgers.
+    has_unknown_ledgers: bool,
 }
 
 impl Plan {
@@ -71,7 +73,9 @@ impl Plan {
             backup.nodes.clone().into_iter().partition(|(path, _)| parse_ledger_path(path).is_some());
         let kept = ledgers.keys().filter_map(|path| parse_ledger_path(path)).map(|ledger| ledger.0).collect();
         let plan = Plan { nodes, notes: Vec::new(), held_topics: 0 };
-        let mut planner = Planner { backup, survey, objects, options, plan, kept };
+        let has_unknown_ledgers = !survey.left_out.is_empty()
+            || survey.ledgers.iter().any(|(ledger, found)| found.label.is_none() && backup.is_new(*ledger));
+        let mut planner = Planner { backup, survey, objects, options, plan, kept, has_unknown_ledgers };
         let mut topics: BTreeMap<_, _> = backup.topics().map(|name| (name, Labels::new())).collect();
         let mut schemas: BTreeMap<_, _> = below(&backup.nodes, "/schemas").map(|(id, _)| (id, Labels::new())).collect();
         let on_bookies = survey.ledgers.iter().map(|(ledger, found)| (ledger, &found.label));

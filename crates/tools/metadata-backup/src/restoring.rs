@@ -98,6 +98,8 @@ fn make_current(nodes: &mut Nodes, survey: &Survey) -> String {
     // A Java bookie has no mark, and brokers would wait for its answer if it got one.
     for bookie in survey.bookies.keys().chain(survey.left_out.iter().filter(|bookie| marked.contains(&bookie.0))) {
         nodes.insert(node_path(&cluster, &format!("marks/{bookie}")), mark.clone());
+        // The plan has moved the offsets that may have been used.
+        nodes.remove(&node_path(&cluster, &format!("running/{bookie}")));
     }
     nodes.remove(&node_path(&cluster, "older"));
     node_path(&cluster, "accepted")

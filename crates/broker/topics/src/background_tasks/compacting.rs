@@ -21,7 +21,7 @@ use crate::topic::{from_txn_position, to_txn_position};
 
 /// Limit on the bytes of one read, and on the bytes written but not yet acknowledged. A single larger entry is always
 /// allowed.
-const IO_WINDOW_BYTES: usize = 1 << 20;
+pub(super) const IO_WINDOW_BYTES: usize = 1 << 20;
 
 /// The input of one compaction run.
 #[derive(Debug)]
@@ -77,6 +77,12 @@ pub(crate) struct EntryRange {
 /// Tells a compaction job whether to continue. The flag becomes false when its [`CancelOnDrop`] is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct CancellationToken(Arc<AtomicBool>);
+
+impl CancellationToken {
+    pub(super) fn is_cancelled(&self) -> bool {
+        !self.0.load(Ordering::Relaxed)
+    }
+}
 
 /// Cancels a compaction job when dropped.
 #[derive(Debug)]
@@ -184,15 +190,11 @@ impl CompactionJob {
                 .filter(|range| range.ledger == through.ledger)
                 .for_each(|last| last.first = last.last);
         }
-        let (mut source, mut start, mut passed_bytes) = (InputReader::new(self, context), self.start, 0);
+        let (mut source, mut start) = (InputReader::new(self, context), self.start);
         'reading: while let Some(entries) = source.next().await? {
             for entry in &entries {
-                let Some((indexes, stored_ms)) = entry.indexes().zip(stored_ms(entry)) else { continue };
-                passed_bytes += compaction::entry::encode(&self.id_of(entry.position), &entry.data).len() as u64;
-                let is_expired = Some(entry.position) <= plan.expired_through
-                    || stored_ms < plan.expired_before_ms
-                    || passed_bytes <= plan.excess_bytes;
-                if !is_expired || entry.position > plan.consumed {
+                let Some(indexes) = entry.indexes() else { continue };
+                if entry.position > plan.removed_through {
                     start.get_or_insert(indexes.start);
                     break 'reading;
                 }
@@ -291,7 +293,7 @@ impl CompactionJob {
     }
 }
 
-fn stored_ms(entry: &Entry) -> Option<u64> {
+pub(super) fn stored_ms(entry: &Entry) -> Option<u64> {
     entry.broker_metadata()?.broker_timestamp
 }
 
@@ -322,7 +324,7 @@ impl<'a> InputReader<'a> {
     }
 
     async fn read(&mut self) -> Result<Option<Vec<Entry>>, CompactingError> {
-        if !self.job.cancellation.0.load(Ordering::Relaxed) {
+        if self.job.cancellation.is_cancelled() {
             return Err(CompactingError::Cancelled);
         }
         if let Some(previous) = self.job.previous.as_ref().filter(|previous| self.compacted <= previous.last) {

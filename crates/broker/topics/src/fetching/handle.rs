@@ -48,6 +48,7 @@ pub struct LogHandle {
     /// The log as [`LogHandle::scan`] has seen it, and where that continues.
     scanning: Option<Box<(LogSnapshot, Place)>>,
     is_counted: bool,
+    hides_expired: bool,
     /// Returns false once the reader has lost its permission.
     is_allowed: Option<Box<dyn Fn() -> bool + Send + Sync>>,
 }
@@ -73,6 +74,7 @@ impl OpenedLog {
             compacted: None,
             scanning: None,
             is_counted: true,
+            hides_expired: false,
             is_allowed: None,
         }
     }
@@ -110,6 +112,13 @@ impl LogHandle {
         self
     }
 
+    /// Starts the log after the records that Kafka's retention has passed, even while a subscription keeps them.
+    #[must_use]
+    pub fn without_expired(mut self) -> Self {
+        self.hides_expired = true;
+        self
+    }
+
     /// The mailbox of the topic's shard.
     pub fn mailbox(&self) -> &Mailbox {
         &self.log.mailbox
@@ -120,7 +129,7 @@ impl LogHandle {
         if self.is_allowed.as_ref().is_some_and(|is_allowed| !is_allowed()) {
             return Err(FetchError::Moved);
         }
-        self.log.shared.offsets()
+        if self.hides_expired { self.log.shared.unexpired_offsets() } else { self.log.shared.offsets() }
     }
 
     /// Ready when a fetch at `offset` has something to return or the topic is closed. A handle stores one waker, that
@@ -239,10 +248,10 @@ impl LogHandle {
     /// that is later. Returns `None` if there is no such entry.
     pub async fn offset_at_time(&mut self, unix_ms: u64) -> Result<Option<u64>, FetchError> {
         let view = self.view().await?;
-        let first = self.first_index(&view.log).await?;
+        self.first_index(&view.log).await?;
         let mut found = view.log.find_time(&self.storage, unix_ms).await.map_err(storage_error)?;
-        // If the log has nothing earlier, the compacted ledger may have a match that was trimmed from it.
-        if let Some(ledger) = view.compacted.filter(|_| found.is_none_or(|found| found <= first.index)) {
+        // The compacted ledger may have an earlier match that was trimmed from the log.
+        if let Some(ledger) = view.compacted {
             let stored_ms = |entry: &Entry| entry.broker_metadata().and_then(|metadata| metadata.broker_timestamp);
             let id = self.search(&ledger, |entry| stored_ms(entry).is_none_or(|stored| stored < unix_ms)).await?;
             let entry = self.read_compacted(&ledger, id, id, 0).await?.pop();

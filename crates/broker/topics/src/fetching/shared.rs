@@ -34,6 +34,8 @@ pub(crate) struct SharedLog(Mutex<State>);
 struct State {
     /// `None` once the topic is closed.
     status: Option<LogStatus>,
+    /// The records before this offset have [expired](crate::cleaning).
+    expired_before: u64,
     /// The last result of reading where the index begins, with the [`LogStatus::first`] that it is for.
     first_index: Option<(Position, FirstIndex)>,
     /// The last [`LogStatus::first`] for which a fetch has tried to read that.
@@ -62,7 +64,7 @@ impl State {
 impl SharedLog {
     pub(crate) fn new(status: LogStatus) -> Self {
         let wakers = FxHashMap::default();
-        Self(Mutex::new(State { status: Some(status), first_index: None, attempted: None, wakers }))
+        Self(Mutex::new(State { status: Some(status), expired_before: 0, first_index: None, attempted: None, wakers }))
     }
 
     /// Replaces the status, with `None` when the topic closes, and wakes the waiting tasks.
@@ -74,6 +76,17 @@ impl SharedLog {
 
     pub(super) fn offsets(&self) -> Result<LogOffsets, FetchError> {
         self.0.lock().offsets()
+    }
+
+    pub(super) fn unexpired_offsets(&self) -> Result<LogOffsets, FetchError> {
+        let state = self.0.lock();
+        let LogOffsets { start, stable, end } = state.offsets()?;
+        let start = state.expired_before.clamp(start, end);
+        Ok(LogOffsets { start, stable: stable.max(start), end })
+    }
+
+    pub(crate) fn set_expired_before(&self, offset: u64) {
+        self.0.lock().expired_before = offset;
     }
 
     pub(super) fn status(&self) -> Result<LogStatus, FetchError> {

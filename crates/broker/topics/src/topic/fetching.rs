@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 
 use super::followers::transactions::Visibility;
 use super::followers::{Follower, Followers};
+use super::retention::Expired;
 use super::tokens::TokenOwner;
 use super::{ShardContext, Topic};
 use crate::fetching::{
@@ -84,6 +85,7 @@ impl Topic {
         fetching.keeps_offsets |= keeps_offsets;
         fetching.opening.retain(|waiting| !waiting.is_closed());
         fetching.opening.push(reply);
+        self.publish_expiry();
         self.advance_fetching(ctx);
     }
 
@@ -162,6 +164,13 @@ impl Topic {
         }
     }
 
+    /// Tells the handles how far records have expired.
+    pub(super) fn publish_expiry(&self) {
+        if let (Some(fetching), Some(log)) = (&self.fetching, self.ledger.managed()) {
+            fetching.shared.set_expired_before(Expired::of(log).offset);
+        }
+    }
+
     /// Notices trimming, and frees the state once no handle is left.
     pub(super) fn tick_fetching(&mut self, ctx: &mut ShardContext<'_>) {
         self.advance_fetching(ctx);
@@ -178,12 +187,11 @@ impl Topic {
         let end = self.ledger.managed().map_or(0, |log| log.next_index());
         let transactions = &self.followers.transactions;
         let (cleaned_start, head) = self.followers.compaction.head().unzip();
+        let compacted_start = cleaned_start.filter(|start| *start > 0).max(self.followers.compaction.log_start);
+        let compacted_start = compacted_start.zip(self.ledger.managed()).map(|(start, log)| log.before_skipped(start));
         LogStatus {
             first: self.ledger.start(),
-            stored_start: self
-                .stored_log_start()
-                .max(cleaned_start.filter(|start| *start > 0))
-                .max(self.followers.compaction.log_start),
+            stored_start: self.stored_log_start().max(compacted_start),
             head,
             prefers_log: self.policies.log.is_some(),
             is_compacted: self.followers.compaction.has_ledger(),
@@ -203,7 +211,7 @@ impl Topic {
         self.charge_fetch(traffic, ctx);
     }
 
-    fn stored_log_start(&self) -> Option<u64> {
+    pub(super) fn stored_log_start(&self) -> Option<u64> {
         self.ledger.property(LOG_START)?.parse().ok()
     }
 

@@ -6,24 +6,23 @@
 
 use std::sync::Arc;
 
-use managed_ledger::{ManagedLedgerConfig, Retention};
+use managed_ledger::{HAS_LOG_CONFIGS, ManagedLedgerConfig, Retention};
 use policies::Effective;
 use tokio::sync::oneshot;
 
 use super::{ShardContext, State, Topic};
 
-/// The managed ledger property, and its version. This is a Hulse extension.
-const PROPERTY: &str = "hulse.has-log-configs";
+/// The value of the property.
 const VERSION: &str = "1";
 
 impl Topic {
     /// Returns the properties of a new managed ledger, which save a write of its node.
     pub(crate) fn initial_properties(policies: &Effective) -> Vec<(String, String)> {
-        policies.log.iter().map(|_| (PROPERTY.to_owned(), VERSION.to_owned())).collect()
+        policies.log.iter().map(|_| (HAS_LOG_CONFIGS.to_owned(), VERSION.to_owned())).collect()
     }
 
     pub(super) fn has_recorded_log_configs(&self) -> bool {
-        self.ledger.property(PROPERTY).is_some()
+        self.ledger.property(HAS_LOG_CONFIGS).is_some()
     }
 
     /// Applies the settings of the policies that are about to replace the current ones.
@@ -40,7 +39,7 @@ impl Topic {
             Arc::make_mut(&mut config).retention = Retention::from_policy(-1, -1);
         } else if is_known != is_recorded && matches!(self.state, State::Open) && self.ledger.managed().is_some() {
             // The result is ignored. If the write fails, the topic is opened again.
-            let change = (PROPERTY.to_owned(), is_known.then(|| VERSION.to_owned()));
+            let change = (HAS_LOG_CONFIGS.to_owned(), is_known.then(|| VERSION.to_owned()));
             self.change_properties(vec![change], oneshot::channel().0, ctx);
         }
         self.ledger.set_config(config);

@@ -27,6 +27,7 @@ mod publishing;
 mod quota_checks;
 mod rates;
 mod resuming_readers;
+mod retention;
 mod stats;
 mod storage_metrics;
 mod subscriptions;
@@ -184,6 +185,7 @@ pub(crate) struct Topic {
     reported_epoch: u64,
     /// `None` while nobody reads by offset.
     fetching: Option<Box<Fetching>>,
+    retention: Option<Box<retention::RetentionChecks>>,
     /// The components that read the log on behalf of the topic.
     followers: Followers,
     /// The operations in flight in the managed ledger, by token.
@@ -274,6 +276,7 @@ impl Topic {
             resuming_readers: None,
             reported_epoch: 0,
             fetching: None,
+            retention: None,
             followers: Followers::default(),
             waiting: OnDemand::default(),
             peeks: OnDemand::default(),
@@ -326,6 +329,7 @@ impl Topic {
         self.set_ledger_config(&policies, config, ctx);
         self.policies = policies;
         self.group = group;
+        self.advance_retention(ctx);
         self.apply_settings(ctx);
         if must_reconnect && matches!(self.state, State::Open) {
             self.state = State::DisconnectingProducers;
@@ -443,10 +447,7 @@ impl Topic {
                 Some(_) => self.follow(Followers::compaction, ctx, |one, topic, ctx| one.truncate(reply, topic, ctx)),
                 None => drop(reply.send(Ok(()))),
             },
-            TopicRequest::Trim { kept, reply } => {
-                let token = self.token(PendingOperation::Moved { reply });
-                self.ledger.request_trim(ctx.now, kept, token, ctx.effects);
-            }
+            TopicRequest::Trim { kept, reply } => self.trim(kept, reply, ctx),
             TopicRequest::Compact { reply } => {
                 drop(reply.send(self.follow(Followers::compaction, ctx, |one, topic, ctx| one.request(topic, ctx))));
             }
@@ -552,6 +553,7 @@ impl Topic {
     pub(crate) fn on_background_task(&mut self, done: BackgroundTaskResult, ctx: &mut ShardContext<'_>) {
         match done {
             BackgroundTaskResult::Delays(done) => self.delay_done(*done, ctx),
+            BackgroundTaskResult::Expired(result) => self.on_expired(result, ctx),
             BackgroundTaskResult::Read { reader, result, .. } if TokenOwner::of(reader) == TokenOwner::Replication => {
                 let result = result.map(|read| read.entries).map_err(|error| ErrorChain(&error).to_string());
                 self.follow(Followers::replication, ctx, |one, topic, ctx| {
@@ -611,6 +613,7 @@ impl Topic {
         self.drop_abandoned(ctx);
         self.store_properties(ctx);
         self.store_keyed_subscription(ctx);
+        self.advance_retention(ctx);
         self.tell_followers(ctx, Follower::tick);
         self.release_held_publishes(ctx);
         self.tick_fetching(ctx);
@@ -713,7 +716,7 @@ impl Topic {
         match &mut self.state {
             State::Open | State::Interrupted(_) | State::DisconnectingProducers => {
                 self.state = State::Draining { replies: vec![reply], until_ms: ctx.now.monotonic_ms + DRAIN_MS };
-                self.fetching = None;
+                (self.fetching, self.retention) = (None, None);
                 self.refuse_all_waiting_producers();
                 if self.publishing.pending.is_empty() {
                     self.disconnect_producers(ctx);
@@ -736,7 +739,7 @@ impl Topic {
         }
         // Callers still waiting for a cursor operation learn from the dropped reply that the topic is closed.
         self.waiting.clear();
-        self.fetching = None;
+        (self.fetching, self.retention) = (None, None);
         self.followers.closed();
         self.consuming.waiting_for_reset.clear();
         self.peeks.clear();

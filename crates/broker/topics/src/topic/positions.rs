@@ -135,6 +135,7 @@ impl Topic {
                 self.continue_migration(ctx);
                 self.continue_sealing(ctx);
                 self.store_properties(ctx);
+                self.advance_retention(ctx);
             }
             Some(_) | None => {}
         }

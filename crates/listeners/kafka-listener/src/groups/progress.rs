@@ -56,7 +56,7 @@ pub(crate) async fn answer(shared: &Arc<Shared>, question: &Question) -> Result<
     let failed = |error: FetchError| BrokerError::new(BrokerErrorKind::ServiceNotReady, error.to_string());
     let name = question.topic("topic")?;
     let id = shared.topic(&name.partitioned_topic()).await.map_err(to_broker_error)?.id;
-    let mut log = shared.broker.internal_session().inspect_log(&name).await?;
+    let mut log = shared.broker.internal_session().inspect_log(&name).await?.without_expired();
     // This only refreshes the start. The end is known even if the oldest entry cannot be read.
     let _ = log.earliest().await;
     let bounds = log.offsets().map_err(failed)?;

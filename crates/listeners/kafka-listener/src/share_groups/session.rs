@@ -389,7 +389,7 @@ impl OpenPartition {
         let (topic, session) = (cx.topic_by_id(topic, CONSUME).await?.partition(index)?, &cx.client.session);
         let grant =
             session.grant(Access::Consume { topic: topic.clone(), subscription: Some(group.to_string()) }).await?;
-        let log = session.open_log(&topic).await?;
+        let log = session.open_log(&topic).await?.without_expired();
         let peer = Peer {
             address: format!("/{}", cx.client.address).into(),
             client_version: None,

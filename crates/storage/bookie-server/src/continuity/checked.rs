@@ -12,7 +12,7 @@ use metadata::{
     SessionWatch, Stat, Watch,
 };
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{ContinuityError, Mark, ask_bookies, check_cluster, delete_if_present, node_path, read_text};
 use crate::cluster::Cluster;
@@ -21,6 +21,8 @@ use crate::cluster::Cluster;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A check that takes this long may have waited for a restart of the store.
 const SLOW_CHECK: Duration = Duration::from_millis(100);
+/// How long a bookie that stops waits for the store.
+const STOP_WAIT: Duration = Duration::from_secs(5);
 /// Stands for no session generation.
 const UNCHECKED: u64 = u64::MAX;
 
@@ -91,6 +93,19 @@ impl CheckedStore {
                 () = sleep(CHECK_INTERVAL) => {}
                 Some(_) = async { requests.as_mut()?.next().await } => {}
             }
+        }
+    }
+
+    /// Records the clean stop of a bookie that takes no more entries. If that fails, the stop counts as a crash.
+    pub async fn record_stop(&self) {
+        let recording = async {
+            match &mut *self.role.lock().await {
+                Role::Bookie { mark, .. } if self.is_checked() => mark.record_stop(&*self.inner).await.is_ok(),
+                Role::Bookie { .. } | Role::Client { .. } => false,
+            }
+        };
+        if self.session.current().state != SessionState::Alive || timeout(STOP_WAIT, recording).await != Ok(true) {
+            tracing::info!("cannot record the clean stop in the metadata store");
         }
     }
 

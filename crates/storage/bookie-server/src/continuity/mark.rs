@@ -178,20 +178,36 @@ impl Mark {
         Ok(())
     }
 
-    /// Tells the brokers if the disks were behind their record at startup, so that no offset is given out twice.
+    /// Tells the brokers if the disks may lack entries at startup, so that no offset is given out twice. After a crash
+    /// they always may, because nothing tells them from a copy that was taken since their last record.
     async fn check_progress(&self, store: &dyn MetadataStore) -> Result<(), MetadataError> {
-        if self.progress.is_none()
-            && read_text(store, &self.path("progress")).await?.is_some_and(|text| self.disk_progress().is_behind(&text))
+        if self.progress.is_some() {
+            return Ok(());
+        }
+        let Some(recorded) = read_text(store, &self.path("progress")).await? else { return Ok(()) };
+        let is_behind = self.disk_progress().is_behind(&recorded);
+        if (is_behind || store.exists(&self.path("running")).await?)
             && let Some(next) = self.take_id(store).await?
         {
             store.put(&self.cluster.root.lost_before(), next.0.to_string().into(), Expected::Any).await?;
-            tracing::info!(before_ledger = %next, "the directories were replaced or restored, and may lack entries");
+            if is_behind {
+                tracing::info!(before_ledger = %next, "the directories were replaced or restored, and may lack entries");
+            }
         }
         Ok(())
     }
 
+    /// Records that the disks come no further. The bookie must take no more entries.
+    pub(super) async fn record_stop(&mut self, store: &dyn MetadataStore) -> Result<(), MetadataError> {
+        self.record_progress(store).await?;
+        delete_if_present(store, &self.path("running")).await
+    }
+
     /// Records how far the disks have come, if that has changed. It must follow [`Self::raise`].
     pub(super) async fn record_progress(&mut self, store: &dyn MetadataStore) -> Result<(), MetadataError> {
+        if self.progress.is_none() {
+            store.put(&self.path("running"), Bytes::new(), Expected::Any).await?;
+        }
         let now = self.disk_progress();
         if self.progress.as_ref() != Some(&now) {
             store.put(&self.path("progress"), now.encode().into(), Expected::Any).await?;

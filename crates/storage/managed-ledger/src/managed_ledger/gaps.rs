@@ -122,6 +122,9 @@ impl ManagedLedger {
             .skip(1)
             .take_while(|(ledger, part)| *ledger <= end && is_released(part))
             .take_while(|(ledger, _)| self.kept_after.as_deref().is_none_or(|(kept, _)| *ledger < kept.ledger))
+            .take_while(|(ledger, part)| {
+                keeps_nothing || Position::new(ledger.0, part.entries as i64 - 1) <= self.expiry_limit
+            })
             .filter(|(ledger, part)| all_acks().all(|acks| acks.covers(*ledger, part.entries)))
             .map(|(ledger, _)| ledger)
             .collect()

@@ -9,7 +9,7 @@ use prost::Message;
 use super::creation::CREATED_MS;
 use super::offloading::run_offload;
 use super::*;
-use crate::config::Retention;
+use crate::config::{Retention, RetentionTime};
 use crate::effect::CursorError;
 use crate::formats::{LedgerInfo, ManagedLedgerInfo, NestedPositionInfo, OffloadContext};
 use crate::ledger_list::LedgerSummary;
@@ -227,6 +227,12 @@ impl ManagedLedger {
         self.kept_after = (position != Position::LATEST).then(|| Box::new((position, limit)));
     }
 
+    /// Keeps the entries after `position` from being trimmed for their age, unless the topic is truncated. It replaces
+    /// the previous position, and is not stored.
+    pub fn limit_expiry(&mut self, position: Position) {
+        self.expiry_limit = position;
+    }
+
     /// Deletes the consumed ledgers that are outside the retention policy, or all consumed ledgers if a trim request
     /// asks for that.
     pub(super) fn trim(&mut self, now: Now, out: &mut Effects) {
@@ -245,12 +251,13 @@ impl ManagedLedger {
         let retention = if is_truncated { Retention::default() } else { self.config.retention };
         let slowest = self.slowest_durable();
         let mut ledgers = trimmable(&self.ledger_list, slowest, retention, now.unix_ms);
-        if let Some(&(position, limit)) = self.kept_after.as_deref()
-            && !is_truncated
-            && !ledgers.is_empty()
-        {
+        if !is_truncated && !ledgers.is_empty() {
             let count = |slowest, retention| trimmable(&self.ledger_list, slowest, retention, now.unix_ms).len();
-            ledgers.truncate(count(Some(position), Retention::default()).max(count(None, limit)));
+            let by_size = Retention { time: RetentionTime::Unlimited, ..retention };
+            let unexpired = (self.expiry_limit != Position::LATEST).then_some((self.expiry_limit, by_size));
+            for (position, limit) in self.kept_after.as_deref().copied().into_iter().chain(unexpired) {
+                ledgers.truncate(count(Some(position), Retention::default()).max(count(None, limit)));
+            }
         }
         if let Some(kept) = self.property(RELEASED_BEFORE).and_then(|ledger| ledger.parse().ok()).map(LedgerId)
             && self.start().ledger < kept

@@ -19,7 +19,7 @@ use crate::effect::{self, ReadError};
 use crate::entry::Entry;
 use crate::formats::{FormatError, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
 use crate::ledger_list::LedgerSummary;
-use crate::next_index::{LedgerTail, READ_BY_OFFSET, after_unindexed, gap_after};
+use crate::next_index::{LedgerTail, after_unindexed, gap_after, has_offsets, record_skipped};
 use crate::offload::deletions::{self, Deletion};
 use crate::offload::{StoreSettings, WRITTEN_BY};
 use crate::source::LedgerLocations;
@@ -248,11 +248,15 @@ impl ManagedLedger {
             }
             Some(_) | None => tail.continue_from(stored_index.unwrap_or(0), &config),
         };
-        let has_readers = terminated.is_none() && info.properties.iter().any(|property| property.key == READ_BY_OFFSET);
+        let has_readers = terminated.is_none() && has_offsets(&info);
         let next_index = match newest.filter(|_| has_readers && tail.lost_entries == 0) {
             Some(newest) => {
                 let gap = gap_after(context, name, [listed_open, Some(newest)]);
-                next_index + Box::pin(gap).await.map_err(ledger_error)?
+                let after = next_index + Box::pin(gap).await.map_err(ledger_error)?;
+                if after > next_index {
+                    record_skipped(&mut info, next_index..after);
+                }
+                after
             }
             None => next_index,
         };
@@ -281,6 +285,7 @@ impl ManagedLedger {
             listed_ahead: None,
             trim_requests: OnDemand::default(),
             kept_after: None,
+            expiry_limit: Position::LATEST,
             gaps: None,
             markers_up_to: last.ledger,
             offloader: None,

@@ -3,6 +3,7 @@
 use super::*;
 use crate::effect::ReadError;
 use crate::find::{Scanned, Span};
+use crate::next_index::{SKIPPED, before_skipped};
 use crate::snapshot::LogSnapshot;
 use crate::task::Purpose;
 
@@ -46,7 +47,14 @@ impl ManagedLedger {
             start: self.start(),
             end: self.last_confirmed().next_entry(),
             next_index: self.confirmed_index,
+            skipped: self.property(SKIPPED).unwrap_or_default().to_owned(),
         }
+    }
+
+    /// Returns where a log whose first message has this index counts as beginning; see [`crate::record_skipped`].
+    #[must_use]
+    pub fn before_skipped(&self, index: u64) -> u64 {
+        self.property(SKIPPED).map_or(index, |skipped| before_skipped(skipped, index))
     }
 
     fn search(&mut self, query: SearchQuery, token: u64, out: &mut Effects) {

@@ -82,6 +82,25 @@ fn a_topic_without_listed_ledgers_gets_its_own_and_none_of_a_deleted_one() {
     }
 }
 
+#[test]
+fn offsets_skip_ahead_unless_the_end_of_the_topic_is_found() {
+    // Ledger 2 is open, and the index is 5. The last property is stored by the topics of Kafka's clients.
+    let plain = &b"\x0a\x02\x08\x02\x1a\x15\x0a\x10hulse.next-index\x12\x015"[..];
+    let golden = &[plain, b"\x1a\x1a\x0a\x15hulse.has-log-configs\x12\x011"].concat()[..];
+    for (node, held, expected) in [
+        (golden, vec![], 5 + (1u64 << 40)),
+        (golden, vec![(2, None), (10, None)], 5 + (1 << 40)),
+        (golden, vec![(2, None)], 5),
+        (golden, vec![(12, messages(1, 11))], 5),
+        (plain, vec![], 5),
+    ] {
+        let plan = plan_from([(PATH.into(), node.to_vec().into())].into(), held);
+        let properties = ManagedLedgerInfo::decode(&*plan.nodes[PATH]).unwrap().properties;
+        let next = properties.iter().find(|one| one.key == managed_ledger::NEXT_INDEX).unwrap();
+        assert_eq!(next.value, expected.to_string());
+    }
+}
+
 fn listed_in(plan: &Plan) -> Vec<i64> {
     ManagedLedgerInfo::decode(&*plan.nodes[PATH]).unwrap().ledger_info.iter().map(|info| info.ledger_id).collect()
 }

@@ -8,7 +8,7 @@ use bookkeeper_proto::{LedgerId, LedgerState};
 use broker_types::{Bundles, RESTORED_PROPERTY};
 use managed_ledger::formats::{KeyValue, LedgerInfo, ManagedLedgerInfo};
 use managed_ledger::unknown::MANAGED_LEDGER_INFO;
-use managed_ledger::{CREATED_MS, NEXT_INDEX};
+use managed_ledger::{CREATED_MS, MAX_MESSAGES_PER_LEDGER, NEXT_INDEX, has_offsets, record_skipped};
 use policies::{PartitionedTopicMetadata, Policies, TenantInfo};
 use prost::Message;
 use pulsar_proto::TopicName;
@@ -20,6 +20,9 @@ use crate::backup::{CLUSTERS, TOPICS, below, is_non_partitioned};
 
 /// More than the creation of a topic takes, with the difference between two clocks. Older unlisted ledgers are orphans.
 const CREATION_MS: u64 = 600_000;
+
+/// More messages than one topic takes in a millisecond.
+const MAX_MESSAGES_PER_MS: u64 = 10_000;
 
 /// What has become of a topic since the backup.
 pub(super) struct History {
@@ -68,6 +71,15 @@ impl Planner<'_> {
         {
             set_number(&mut info, NEXT_INDEX, label.next_index);
         }
+        if has_offsets(&info) && info.terminated_position.is_none() && self.may_lack_its_end(&info, labels) {
+            // With the time, the offsets also pass those that followed an earlier restore of this backup.
+            let elapsed_ms = self.options.now_ms.unsigned_abs().saturating_sub(self.backup.taken_ms);
+            let known = number(&info, NEXT_INDEX);
+            let next = known + MAX_MESSAGES_PER_LEDGER + elapsed_ms * MAX_MESSAGES_PER_MS;
+            set_number(&mut info, NEXT_INDEX, next);
+            record_skipped(&mut info, known..next);
+            self.note(Note::Recover, format!("{topic}: its last offset is unknown, so offsets continue at {next}"));
+        }
         let is_new = stored.is_none() || history.replaced_after.is_some();
         if is_new && is_non_partitioned(&topic) {
             info.properties.push(KeyValue { key: RESTORED_PROPERTY.to_owned(), value: "true".to_owned() });
@@ -83,6 +95,15 @@ impl Planner<'_> {
             self.create_parents(&history)?;
         }
         self.cursors(&history, labels)
+    }
+
+    /// Whether a topic may have had entries after those that were found. Its oldest ones are trimmed first, so any that
+    /// is known to exist shows that the later ones do too.
+    fn may_lack_its_end(&self, info: &ManagedLedgerInfo, labels: &Labels<'_>) -> bool {
+        let exists = |ledger: &LedgerInfo| self.is_whole(ledger.ledger_id) || self.objects.unchecked.is_empty();
+        let has_entries = info.ledger_info.iter().any(|ledger| ledger.entries() > 0 && exists(ledger))
+            || info.ledger_info.is_empty() && labels.values().any(|label| label.kind() == LedgerKind::Compacted);
+        !has_entries || self.has_unknown_ledgers
     }
 
     /// Leaves out the ledgers of a topic with this name that was deleted before the backup, which bookies keep for a

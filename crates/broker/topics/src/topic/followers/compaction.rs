@@ -614,7 +614,9 @@ impl Compaction {
             return;
         }
         match (done, &self.step) {
-            (BackgroundTaskResult::Delays(_), _) => unreachable!("the topic handles these"),
+            (BackgroundTaskResult::Delays(_) | BackgroundTaskResult::Expired(_), _) => {
+                unreachable!("the topic handles these")
+            }
             (BackgroundTaskResult::LedgerIdAllocated(Ok(ledger)), Step::AllocatingId) => {
                 self.step = Step::RecordingId(ledger);
                 self.obsolete.push(ObsoleteLedger { ledger, held: None, is_deleting: false });

@@ -89,6 +89,10 @@ async fn read_all(broker: IpAddr) -> Attempt<Vec<Bytes>> {
         }
         let batches = RecordBatchDecoder::decode_all(&mut answer.records.unwrap_or_default())?;
         let records: Vec<_> = batches.into_iter().flat_map(|batch| batch.records).collect();
+        // The offsets of a region skip ahead when its only bookie has crashed.
+        if answer.high_watermark - offset >= 1 << 40 && records.iter().all(|record| record.control) {
+            return Ok(values);
+        }
         offset = records.last().filter(|last| last.offset >= offset).ok_or("the answer has no record")?.offset + 1;
         values.extend(records.into_iter().filter_map(|record| record.value));
     }

@@ -3,13 +3,15 @@
 
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind};
-use managed_ledger::{Position, RELEASED_BEFORE};
+use managed_ledger::{LedgerStats, ManagedLedger, Position, RELEASED_BEFORE};
+use policies::Effective;
 
 use super::{CompactedLedgerState, Compaction};
 use crate::cleaning::{Head, LogState, Plan, segment_bytes};
 use crate::subscription::Subscription;
 use crate::topic::ShardContext;
 use crate::topic::followers::{FollowedTopic, Request};
+use crate::topic::retention::Expired;
 
 /// The state of a topic that is cleaned.
 #[derive(Default)]
@@ -63,14 +65,15 @@ impl Compaction {
         Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message))
     }
 
-    /// Returns the result of `plan` if there is something to do.
-    pub(super) fn due_cleaning(
+    /// Returns the state of a topic with log configs as if it had no subscriptions, unless its compacted ledger is not open.
+    pub(in crate::topic) fn log_state<'a>(
         &self,
-        plan: impl FnOnce(&LogState<'_>) -> Plan,
-        topic: &FollowedTopic<'_>,
+        log: &ManagedLedger,
+        ledgers: &'a [LedgerStats],
+        policies: &'a Effective,
         now_ms: u64,
-    ) -> Option<Plan> {
-        let (rules, log) = (topic.policies.log.as_ref()?, topic.log.managed()?);
+    ) -> Option<LogState<'a>> {
+        let rules = policies.log.as_ref()?;
         let (head_end, head_bytes) = match &self.latest {
             CompactedLedgerState::Open(head) if self.cleaning.head.is_some() || !self.has_ledger() => {
                 (head.end, head.bytes)
@@ -86,23 +89,36 @@ impl Compaction {
             }
             (_, last) => last,
         };
+        Some(LogState {
+            rules,
+            segment_bytes: segment_bytes(rules, policies),
+            retention: log.config().retention,
+            ledgers,
+            head: self.cleaning.head.unwrap_or_default(),
+            head_bytes,
+            head_end,
+            consumed: Position::LATEST,
+            expired: Expired::of(log).through,
+            last,
+            now_ms,
+        })
+    }
+
+    /// Returns the result of `plan` if there is something to do.
+    pub(super) fn due_cleaning(
+        &self,
+        plan: impl FnOnce(&LogState<'_>) -> Plan,
+        topic: &FollowedTopic<'_>,
+        now_ms: u64,
+    ) -> Option<Plan> {
+        let log = topic.log.managed()?;
         let consumed_by = |subscription: &Subscription| {
             let has_trimmed_backlog = subscription.trimmed.as_ref().is_some_and(|trimmed| trimmed.is_pending());
             topic.log.mark_delete(subscription.cursor).filter(|_| !has_trimmed_backlog).unwrap_or(Position::EARLIEST)
         };
         let durable = topic.consuming.subscriptions.values().filter(|subscription| subscription.durable);
-        let plan = plan(&LogState {
-            rules,
-            segment_bytes: segment_bytes(rules, topic.policies),
-            retention: log.config().retention,
-            ledgers: &log.stats().ledgers,
-            head: self.cleaning.head.unwrap_or_default(),
-            head_bytes,
-            head_end,
-            consumed: durable.map(|one| consumed_by(one)).min().unwrap_or(Position::LATEST),
-            last,
-            now_ms,
-        });
+        let consumed = durable.map(|one| consumed_by(one)).min().unwrap_or(Position::LATEST);
+        let plan = plan(&LogState { consumed, ..self.log_state(log, &log.stats().ledgers, topic.policies, now_ms)? });
         // The cursor cannot go back, so the new compacted ledger must cover all that the old one did.
         let covers_old = log.entries_after(plan.end) <= log.entries_after(self.end());
         (plan.is_due && covers_old).then_some(Plan { end: plan.end.max(self.end()), ..plan })

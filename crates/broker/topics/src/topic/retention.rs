@@ -1,0 +1,217 @@
+//! Kafka's retention, for topics with log configs: checks how far records have [expired](crate::cleaning), and stores that.
+//!
+//! **Invariant:** nothing is trimmed for its age before it has expired, and expiry moves no cursor.
+
+use bookkeeper_proto::LedgerId;
+use broker_types::is_system;
+use ledger::ErrorChain;
+use managed_ledger::{ManagedLedger, Position, Retention, TrimKeeps};
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+use super::subscriptions::PendingOperation;
+use super::{ShardContext, Topic};
+use crate::background_tasks::BackgroundTask;
+use crate::background_tasks::compacted::MAX_BATCH_BYTES;
+use crate::background_tasks::compacting::{CancelOnDrop, CompactingError};
+use crate::background_tasks::expiring::{ExpiryJob, ExpiryResult};
+use crate::backoff::Backoff;
+use crate::cleaning::{LogState, Unexpired};
+use crate::mailbox::Reply;
+
+/// The managed ledger property for [`Expired`]. This is a Hulse extension.
+const PROPERTY: &str = "hulse.expired-1";
+
+/// How far the records of a topic have expired. Kafka's clients get none before `offset`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Expired {
+    pub through: Position,
+    pub offset: u64,
+}
+
+/// The state of a topic whose records have been checked.
+#[derive(Default)]
+pub(super) struct RetentionChecks {
+    step: Step,
+    /// What the last check has left. It holds while the basis stays the same.
+    unexpired: Option<(Basis, Option<Unexpired>)>,
+    /// How far the log of a [table](Basis::is_table) has expired, which is not stored.
+    table_expired: Option<Position>,
+    /// Requests to trim, which wait for the checks that are due.
+    trims: Vec<Reply<()>>,
+    backoff: Backoff,
+}
+
+#[derive(Default)]
+enum Step {
+    #[default]
+    Idle,
+    Reading(Basis, #[expect(dead_code, reason = "it is held only to cancel the job when dropped")] CancelOnDrop),
+    Storing(oneshot::Receiver<Result<(), broker_types::BrokerError>>),
+}
+
+/// What the result of a check depends on, besides the entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Basis {
+    compacted: Option<LedgerId>,
+    deleted_before: u64,
+    /// Pulsar's rules compact the topic and no Kafka client has set a retention time, so its keys outlive its log.
+    is_table: bool,
+}
+
+impl Expired {
+    pub(super) fn of(log: &ManagedLedger) -> Self {
+        log.property(PROPERTY).and_then(Self::parse).unwrap_or(Self { through: Position::EARLIEST, offset: 0 })
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let (position, offset) = text.split_once(',')?;
+        let (ledger, entry) = position.split_once(':')?;
+        Some(Self { through: Position::new(ledger.parse().ok()?, entry.parse().ok()?), offset: offset.parse().ok()? })
+    }
+
+    fn to_property(self) -> (String, Option<String>) {
+        (PROPERTY.to_owned(), Some(format!("{},{}", self.through, self.offset)))
+    }
+}
+
+impl Topic {
+    pub(super) fn is_checking_retention(&self) -> bool {
+        self.retention.as_ref().is_some_and(|checks| !matches!(checks.step, Step::Idle))
+    }
+
+    pub(super) fn trim(&mut self, kept: TrimKeeps, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
+        self.advance_retention(ctx);
+        match &mut self.retention {
+            Some(checks) if kept == TrimKeeps::Retained && !matches!(checks.step, Step::Idle) => {
+                checks.trims.retain(|waiting| !waiting.is_closed());
+                checks.trims.push(reply);
+            }
+            Some(_) | None => {
+                let token = self.token(PendingOperation::Moved { reply });
+                self.ledger.request_trim(ctx.now, kept, token, ctx.effects);
+            }
+        }
+    }
+
+    /// Lets the log trim what has expired, and starts the next check if it is due.
+    pub(super) fn advance_retention(&mut self, ctx: &mut ShardContext<'_>) {
+        let applies = self.policies.log.is_some() && !is_system(&self.name) && self.ledger.shadow_source().is_none();
+        let table_expired = self.retention.as_ref().and_then(|checks| checks.table_expired).filter(|_| self.is_table());
+        let Some(log) = self.ledger.managed_mut() else { return };
+        let expired = Expired::of(log).through.max(table_expired.unwrap_or(Position::EARLIEST));
+        log.limit_expiry(if applies { expired } else { Position::LATEST });
+        if let Some(checks) = &mut self.retention
+            && let Step::Storing(stored) = &mut checks.step
+        {
+            match stored.try_recv() {
+                Err(TryRecvError::Empty) => return,
+                Ok(Ok(())) => {}
+                Ok(Err(_)) | Err(TryRecvError::Closed) => {
+                    checks.unexpired = None;
+                    checks.backoff.failed(ctx.now.monotonic_ms);
+                }
+            }
+            checks.step = Step::Idle;
+            self.publish_expiry();
+        }
+        if self.is_checking_retention() {
+            return;
+        }
+        if applies && let Some((job, step)) = self.due_check(expired, ctx) {
+            ctx.background_tasks.push(BackgroundTask::Expire(Box::new(job)));
+            self.retention.get_or_insert_default().step = step;
+        } else if let Some(checks) = &mut self.retention {
+            std::mem::take(&mut checks.trims).into_iter().for_each(|reply| self.trim(TrimKeeps::Retained, reply, ctx));
+        }
+    }
+
+    pub(super) fn on_expired(
+        &mut self,
+        result: Result<Box<ExpiryResult>, CompactingError>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        let current = self.basis();
+        let (Some(checks), Some(log)) = (&mut self.retention, self.ledger.managed()) else { return };
+        let Step::Reading(basis, _) = std::mem::take(&mut checks.step) else { return };
+        match result {
+            Err(error) => {
+                tracing::info!(topic = %self.name, error = %ErrorChain(&error), "cannot check which records have expired, trying again");
+                checks.backoff.failed(ctx.now.monotonic_ms);
+            }
+            // A compaction may have moved the records that were not found.
+            Ok(found) if found.has_skipped && basis != current => {}
+            Ok(found) => {
+                (checks.unexpired, checks.backoff) = (Some((basis, found.unexpired)), Backoff::default());
+                if let Some(next) = found.unexpired.filter(|next| next.time_ms > ctx.now.unix_ms) {
+                    tracing::info!(topic = %self.name, ledger = %next.end.ledger, timestamp_ms = next.time_ms, "a timestamp in the future delays retention");
+                }
+                let old = Expired::of(log);
+                let new = Expired { through: old.through.max(found.through), offset: old.offset.max(found.offset) };
+                if basis.is_table {
+                    checks.table_expired = checks.table_expired.max(Some(new.through));
+                } else if new != old {
+                    let (reply, stored) = oneshot::channel();
+                    checks.step = Step::Storing(stored);
+                    self.change_properties(vec![new.to_property()], reply, ctx);
+                }
+            }
+        }
+        self.advance_retention(ctx);
+    }
+
+    fn due_check(&self, expired: Position, ctx: &ShardContext<'_>) -> Option<(ExpiryJob, Step)> {
+        let (checks, compaction) = (self.retention.as_deref(), &self.followers.compaction);
+        let log = self.ledger.managed().filter(|log| log.config().retention != Retention::from_policy(-1, -1))?;
+        if !self.is_serving() || checks.is_some_and(|checks| !checks.backoff.is_due(ctx.now.monotonic_ms)) {
+            return None;
+        }
+        let (ledgers, basis) = (log.stats().ledgers, self.basis());
+        let state = LogState { expired, ..compaction.log_state(log, &ledgers, &self.policies, ctx.now.unix_ms)? };
+        let compacted = compaction.readable_ledger()?.ok()?.filter(|_| !basis.is_table);
+        let compacted = compacted.filter(|ledger| ledger.last_message.is_some_and(|(last, _)| last > expired));
+        let next = match checks.and_then(|checks| checks.unexpired).filter(|(known, _)| *known == basis) {
+            Some((_, next)) => next.filter(|next| next.head_bytes.is_some() || log.contains(next.end)),
+            None => compacted.as_ref().map(|_| {
+                let oldest = state.head.oldest.map(|oldest| (oldest.position, oldest.stored_ms, oldest.bytes));
+                let (end, time_ms, bytes) = oldest.unwrap_or((Position::EARLIEST, 0, 0));
+                Unexpired { end, time_ms, head_bytes: Some(bytes) }
+            }),
+        };
+        let (plan, cancel_on_drop) = (state.plan_expiry(next)?, CancelOnDrop::new());
+        let takes_large_batches = state.rules.source.configs.contains_key("max.message.bytes");
+        let max_batch_bytes = if takes_large_batches { 4 * MAX_BATCH_BYTES } else { MAX_BATCH_BYTES };
+        let job = ExpiryJob {
+            compacted: compacted.map(|ledger| (ledger, state.head_end.max(log.start()))),
+            locations: log.locations(plan.ledger_ends.iter().map(|end| end.ledger)),
+            plan,
+            deleted_before: basis.deleted_before,
+            max_batch_bytes: max_batch_bytes.max(8 * ctx.env.config.max_message_bytes),
+            cancellation: cancel_on_drop.token(),
+        };
+        Some((job, Step::Reading(basis, cancel_on_drop)))
+    }
+
+    fn basis(&self) -> Basis {
+        let compacted = self.followers.compaction.readable_ledger().and_then(|ledger| Some(ledger.ok()??.ledger));
+        Basis { compacted, deleted_before: self.stored_log_start().unwrap_or(0), is_table: self.is_table() }
+    }
+
+    fn is_table(&self) -> bool {
+        let (compaction, rules) = (&self.followers.compaction, self.policies.log.as_ref());
+        (compaction.has_ledger() || self.policies.compaction_threshold_bytes.is_some())
+            && compaction.head().is_none()
+            && rules.is_some_and(|rules| !rules.compacts && !rules.source.configs.contains_key("retention.ms"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_form_is_stable() {
+        let expired = Expired { through: Position::new(7, 3), offset: 50 };
+        assert_eq!(expired.to_property(), ("hulse.expired-1".to_owned(), Some("7:3,50".to_owned())));
+        assert_eq!(["7:3,50", "7:3", ""].map(Expired::parse), [Some(expired), None, None]);
+    }
+}
