@@ -274,6 +274,21 @@ def test_a_record_that_a_pulsar_producer_has_chunked_is_not_misread(server):
 
 
 @pytest.mark.parametrize("server", [SMALL], indirect=True)
+def test_without_a_subject_only_a_chunked_record_with_an_id_is_undecodable(server):
+    typed = server.app.subscribe("t", "typed", schema=avro(V1))
+    order = TEA | {"item": random.Random(1).randbytes(150_000).hex()}
+    value = AvroSerializer(registry(server), V1)(order, SerializationContext("u", MessageField.VALUE))
+    for codec in pulsar.CompressionType.__members__.values():
+        producer = server.app.create_producer("t", chunking_enabled=True, compression_type=codec)
+        producer.send(value)
+        producer.send(value[5:])
+        framed, plain = (typed.receive(SECONDS * 1000) for _ in range(2))
+        with pytest.raises((EOFError, IndexError)):
+            framed.value()
+        assert ("__untranslated_from" in framed.properties(), plain.value() == order) == (True, True), codec
+
+
+@pytest.mark.parametrize("server", [SMALL], indirect=True)
 def test_a_batch_that_outgrows_the_size_limit_is_not_misread(server):
     AvroSerializer(registry(server), V1)(TEA, VALUE)
     consumer, wire, chance = server.app.subscribe("t", "s", schema=avro(V1)), Wire(server.kafka_port), random.Random(1)

@@ -9,7 +9,8 @@ mod chunk;
 pub(crate) mod entry;
 pub(crate) mod keys;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, OnceLock};
 
 use broker_types::{BrokerError, SchemaType};
@@ -42,6 +43,8 @@ pub struct Translator {
     known: Mutex<Option<Arc<Known>>>,
     /// The translator of a shadow topic's source, which does the work for Pulsar's consumers.
     source: Mutex<Option<Arc<Translator>>>,
+    /// The hashed UUIDs of the latest chunked messages that begin with a schema id, which only their first chunk shows.
+    framed: Mutex<VecDeque<u64>>,
 }
 
 /// What is known about the topic's subject, until the index or the topic's schema changes.
@@ -73,7 +76,14 @@ pub struct Prefix {
 
 impl Translator {
     pub fn new(subjects: Arc<Subjects>, topic: TopicName, max_message_bytes: usize) -> Self {
-        Self { subjects, topic, max_message_bytes, known: Mutex::default(), source: Mutex::default() }
+        Self {
+            subjects,
+            topic,
+            max_message_bytes,
+            known: Mutex::default(),
+            source: Mutex::default(),
+            framed: Mutex::default(),
+        }
     }
 
     /// Tells whether the topic is a shadow, and of which partitioned topic.
@@ -135,7 +145,7 @@ impl Translator {
     async fn translate(&self, entry: &Bytes) -> Result<Option<Bytes>, BrokerError> {
         let Some(size) = entry::untyped_bytes(entry) else { return Ok(None) };
         let mut known = self.known().await?;
-        self.avro(&known).await?;
+        let has_avro = !self.avro(&known).await?.is_empty();
         if known.changes_nothing() {
             return Ok(None);
         }
@@ -166,7 +176,7 @@ impl Translator {
             let bytes = avro.iter().map(|schema| size + schema.len()).sum::<usize>().max(size);
             foreign = self.run(bytes, move || unpacked.foreign(&known.ids, &avro)).await?;
         }
-        if !found.needs_rewrite && foreign.is_empty() {
+        if !found.needs_rewrite && foreign.is_empty() && (!has_avro || !self.is_framed_chunk(&unpacked)) {
             return Ok(None);
         }
         let mut keys = BTreeMap::new();
@@ -184,6 +194,19 @@ impl Translator {
         }
         let rewrite = move || Some(unpacked.rewrite(&known.ids, &known.key_ids, Plan { targets, keys, foreign }));
         self.run(if is_mixed { usize::MAX } else { size }, rewrite).await
+    }
+
+    /// A consumer gets the chunks of a message in order, and from the first one again after it has reconnected.
+    fn is_framed_chunk(&self, entry: &Unpacked) -> bool {
+        let Some((uuid, has_id)) = entry.headless_chunk() else { return false };
+        let (hash, mut framed) = (BuildHasherDefault::<DefaultHasher>::new().hash_one(uuid), self.framed.lock());
+        let is_framed = has_id || framed.contains(&hash);
+        if is_framed {
+            framed.retain(|other| *other != hash);
+            framed.push_front(hash);
+            framed.truncate(MAX_CACHED);
+        }
+        is_framed
     }
 
     async fn avro<'a>(&self, known: &'a Known) -> Result<&'a [Bytes], BrokerError> {

@@ -6,11 +6,12 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use pulsar_proto::compression::decompress;
 use pulsar_proto::proto::{CompressionType, KeyValue, MessageMetadata, SingleMessageMetadata};
 use pulsar_proto::wire::Reader;
 use pulsar_proto::{HulseField, PayloadBlock};
 
-use super::entry::NO_VERSION;
+use super::entry::{LIKELY_IDS, NO_VERSION};
 
 /// A value that cannot be translated does not fit into a property. It stays in the payload, from the offset that this
 /// property has.
@@ -33,6 +34,42 @@ pub(super) fn value_head(metadata: &[u8]) -> Option<&[u8]> {
         let field = fields.next_field().ok()??;
         if field.number == HulseField::ValueHead as u32 {
             return field.bytes().ok();
+        }
+    }
+}
+
+/// Returns whether the value of a Pulsar producer may begin with a schema id, given its first chunk.
+pub(super) fn may_begin_with_id(codec: CompressionType, first: &Bytes) -> bool {
+    match first_bytes(codec, first).unwrap_or_default()[..] {
+        [0, a, b, c, d, ..] => LIKELY_IDS.contains(&i32::from_be_bytes([a, b, c, d])),
+        [] | [0] | [0, 0, ..] => true,
+        _ => false,
+    }
+}
+
+/// Returns some of the first bytes of a value. Producers compress it before they cut it into chunks.
+fn first_bytes(codec: CompressionType, first: &Bytes) -> Option<Bytes> {
+    const ZSTD_BLOCK_BYTES: usize = 128 << 10;
+    let literals = |at: usize, count: u8| first.get(at..at + usize::from(count)).map(Bytes::copy_from_slice);
+    match codec {
+        CompressionType::None | CompressionType::Zlib => decompress(codec, first, 5, 5).ok(),
+        // Both begin with the number of their first literals, which takes further bytes if it is large.
+        CompressionType::Lz4 => match first.first()? >> 4 {
+            15 => literals(first[1..].iter().position(|byte| *byte < 0xff)? + 2, 15),
+            count => literals(1, count),
+        },
+        CompressionType::Snappy => {
+            let after_size = first.iter().position(|byte| *byte < 0x80)? + 1;
+            let count = (first.get(after_size)? >> 2) + 1;
+            literals(after_size + 1 + usize::from(count.saturating_sub(60)), count.min(60))
+        }
+        // The first block becomes the last one of a frame with a small window (RFC 8878, 3.1.1).
+        CompressionType::Zstd => {
+            let flags = usize::from(*first.get(4)?);
+            let is_single = flags >> 5 & 1;
+            let block = first.get(6 - is_single + [0, 1, 2, 4][flags & 3] + [is_single, 2, 4, 8][flags >> 6]..)?;
+            let frame = [&first[..4], &[0, 7 << 3, block.first()? | 1], &block[1..]].concat();
+            decompress(codec, &frame.into(), ZSTD_BLOCK_BYTES, ZSTD_BLOCK_BYTES).ok()
         }
     }
 }

@@ -36,7 +36,7 @@ const KEY_HEADER: [&str; 2] = ["__key_schema_id", "__kafka_encoding.__key_schema
 const ORIGINAL_KEY: &str = "__original_key";
 
 /// On a topic without a subject, only these count as the ids of another registry.
-const LIKELY_IDS: std::ops::Range<i32> = 1..1 << 24;
+pub(super) const LIKELY_IDS: std::ops::Range<i32> = 1..1 << 24;
 
 /// A value that cannot be translated moves into this property, in Base64. Its place is taken by an unfinished varint,
 /// which no format decodes, whereas Avro reads a prefix as zeros.
@@ -258,6 +258,13 @@ impl Unpacked {
         };
         Some(Self { block, metadata, payload, form, max_bytes })
             .filter(|unpacked| unpacked.messages().count() == count as usize)
+    }
+
+    /// For a chunk of a Pulsar producer, returns the UUID of its message, and whether it is the first and may have an id.
+    pub(crate) fn headless_chunk(&self) -> Option<(&str, bool)> {
+        let (metadata, payload) =
+            (&self.metadata, self.block.payload().ok().filter(|_| self.form == Form::HeadlessChunk)?);
+        Some((metadata.uuid(), metadata.chunk_id() == 0 && chunk::may_begin_with_id(metadata.compression(), &payload)))
     }
 
     pub(crate) fn survey(&self, ids: &Ids, key_ids: &Ids) -> Survey {
