@@ -4,12 +4,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use authentication::{Authenticator, BadSettings, KeyCacheSettings, OpenIdSettings, ProxySettings, TokenSettings};
+use authentication::{
+    Authenticator, BadSettings, KeyCacheSettings, OpenIdSettings, ProxySettings, RoleAnonymizer, TokenSettings,
+};
 use client::{Credentials, PluginError};
 use thiserror::Error;
 
 use super::cluster_keys::Names;
-use super::table::{AtLeastOne, keys};
+use super::table::{AtLeastOne, Parse, keys};
 use super::{ConfigError, Values};
 
 keys! {
@@ -19,6 +21,8 @@ keys! {
     "authenticationProviders" providers: Names = "", "classes", "Comma-separated authentication providers, by Pulsar's class names: org.apache.pulsar.broker.authentication. followed by AuthenticationProviderToken (JWT), AuthenticationProviderBasic (password), AuthenticationProviderTls (mTLS) or oidc.AuthenticationProviderOpenID (OpenID Connect).";
     "authenticationRefreshCheckSeconds" renewal_seconds: AtLeastOne = "60", "s", "How long before a client's token expires the client is asked for a new one.";
     "anonymousUserRole" anonymous_role: String = "", "role", "Role given to clients that present no credentials. If empty, such clients are rejected.";
+    "strictAuthMethod" is_strict: bool = "false", "", "Never give anonymousUserRole to an HTTP request or WebSocket. Unlike in Pulsar, valid credentials need no X-Pulsar-Auth-Method-Name header, because their kind names the method.";
+    "authenticationRoleLoggingAnonymizer" anonymizer: RoleAnonymizer = "NONE", "", "What replaces a client's role in log lines and audit records: NONE, REDACTED, SHA256 or MD5. Names of objects, such as the path of a grant, stay as they are.";
     "authenticateMetricsEndpoint" guards_metrics: bool = "false", "", "Require authentication for /metrics as well.";
     "proxyRoles" proxy_roles: Names = "", "roles", "Comma-separated roles of proxies. A client with such a role names the original principal on whose behalf it acts.";
     "authenticateOriginalAuthData" original_proves_itself: bool = "false", "", "Require proxies to forward the original client's credentials, and authenticate those too.";
@@ -43,6 +47,13 @@ keys! {
     "openIDKeyIdCacheMissRefreshSeconds" issuer_unknown_key_seconds: AtLeastOne = "300", "s", "Minimum interval between requests to an OpenID Connect issuer that are caused by tokens with an unknown key id.";
     "brokerClientAuthenticationPlugin" own_plugin: String = "", "class", "Plugin with which this process authenticates to the brokers of its cluster: org.apache.pulsar.client.impl.auth.AuthenticationToken, AuthenticationBasic or AuthenticationOAuth2.";
     "brokerClientAuthenticationParameters" own_parameters: String = "", "", "Parameters of brokerClientAuthenticationPlugin, such as token:… or file:///path.";
+}
+
+impl Parse for RoleAnonymizer {
+    const EXPECTED: &'static str = "NONE, REDACTED, SHA256 or MD5";
+    fn parse(text: &str) -> Option<Self> {
+        Self::from_name(text)
+    }
 }
 
 /// The authentication configuration of a broker or proxy.
@@ -81,15 +92,17 @@ impl AuthenticationConfig {
     }
 
     /// Loads signing keys and password files and builds the authenticator for both listeners. Call it after logging has
-    /// started.
+    /// started. From then on, the process anonymizes roles in its log as configured.
     pub fn listener_authentication(&self) -> Result<ListenerAuthentication, BadSettings> {
         if !self.keys.is_enabled {
             return Ok(None);
         }
+        telemetry::anonymize_roles(self.keys.anonymizer.0);
         let authenticator = self.keys.authenticator(self.is_authorization_on)?;
         let renewal_time = Duration::from_secs(self.keys.renewal_seconds.0.into());
         let pulsar = pulsar_listener::Authentication { authenticator: authenticator.clone(), renewal_time };
-        Ok(Some((pulsar, admin::Authentication { authenticator, authenticates_metrics: self.keys.guards_metrics })))
+        let (authenticates_metrics, is_strict) = (self.keys.guards_metrics, self.keys.is_strict);
+        Ok(Some((pulsar, admin::Authentication { authenticator, authenticates_metrics, is_strict })))
     }
 }
 

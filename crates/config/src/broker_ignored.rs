@@ -8,8 +8,6 @@ const REASONS: &[(&[&str], &str)] = &[
         "blocks in tiered storage have the size of one range read, which is below every valid maximum",
     ),
     (&["coordinatorscalabletopics"], "transactions on scalable topics use the ordinary coordinators"),
-    (&["strictauthmethod"], "a request that names no method is checked only by the kind of credentials that it has"),
-    (&["enableshadowtopics"], "shadow topics are always available"),
     (&["topiclistinflight", "pulsarchannel"], "the buffers of connections are bounded by --memory-limit"),
     (&["offloadprefetchrounds"], "read-ahead from tiered storage adapts to its readers, within --memory-limit"),
     (&["offloadontopicload"], "a topic is always checked against the offload thresholds while it is open"),

@@ -337,6 +337,8 @@ keys! {
     "exposeCustomTopicMetricLabelsEnabled" expose_property_labels: bool = "false", "", "Add the topic properties of allowedTopicPropertyKeysForMetrics to a topic's metrics as labels.";
     "allowedTopicPropertyKeysForMetrics" property_labels: super::Names = "", "names", "Comma-separated topic properties that become labels, unless the namespace has a list of its own.";
     "allowAclChangesOnNonExistentTopics" grants_on_missing_topics: bool = "false", "", "Allow permissions to be granted on topics that do not exist yet.";
+    "enableBrokerTopicListWatcher" topic_list_watchers: bool = "true", "", "Notify the clients of pattern subscriptions of new topics. If false, they poll the list of topics.";
+    "enableShadowTopics" shadow_topics: bool = "true", "", "Allow creating shadow topics and attaching them to their sources. Existing ones keep working if this is false.";
     "strictlyVerifySubscriptionName" strict_subscription_names: bool = "false", "", "Allow only letters, digits and _-=:. in the names of subscriptions that Pulsar clients and REST create.";
     "exposeSubscriptionBacklogAgeInPrometheus" expose_backlog_ages: bool = "false", "", "At each backlog quota check, find the age of each subscription's backlog for its statistics and for pulsar_subscription_storage_backlog_age_seconds.";
     "exposePublisherStats" expose_publisher_stats: bool = "true", "", "Include a topic's producers in its statistics.";
@@ -344,6 +346,7 @@ keys! {
     "schemaCompatibilityStrategy" schema_compatibility_strategy: SchemaStrategy = "FULL", "", "Compatibility strategy that a new schema version must satisfy, unless the namespace sets its own.";
     "isAllowAutoUpdateSchemaEnabled" is_allow_auto_update_schema_enabled: bool = "true", "", "Allow producers to register new schema versions, unless the namespace has its own setting.";
     "encryptionRequireOnProducer" encryption_required: bool = "false", "", "Accept only encrypted messages on all topics, regardless of namespace policies.";
+    "schemaJsonAllowLegacyJacksonFormat" legacy_json_schemas: bool = "true", "", "Accept new JSON schemas that are a JSON Schema instead of an Avro schema, as clients before Pulsar 2.1 send them. Stored versions and Confluent's API are not affected.";
     "isSchemaValidationEnforced" is_schema_validation_enforced: bool = "false", "", "Reject producers without a schema on topics that have a schema.";
     "maxActiveTransactionsPerCoordinator" max_active_transactions: u32 = "0", "transactions", "Maximum number of open transactions per transaction coordinator. 0 means no limit.";
     "acknowledgmentAtBatchIndexLevelEnabled" batch_index_acks: bool = "false", "", "Track the acknowledgements of individual messages within a batch.";

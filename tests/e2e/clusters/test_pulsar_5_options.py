@@ -1,6 +1,9 @@
 """Pulsar 5's options for replication, its fields of functions, and the histograms of managed ledgers."""
 
+import base64
 import contextlib
+import hashlib
+import json
 import socket
 
 import pulsar
@@ -10,8 +13,11 @@ from functions_support import Functions
 from geo import ask
 from hulse import until
 from scalable_traffic import connect
+from test_authentication import guarded, token
 from test_pulsar_5 import FUTURE, TOPICS, admin
 from wire import field
+
+assert guarded  # A fixture.
 
 NAMESPACE = "/admin/v2/namespaces/public/default"
 
@@ -162,3 +168,59 @@ def test_pauses_of_dispatch_are_counted_by_their_cause(configured, key, member):
             return [name for name, count in stats.items() if name.startswith("dispatchThrottled") and count]
 
         assert until(counted) == [f"dispatchThrottled{member}Limit"]
+
+
+@pytest.mark.parametrize(
+    ("anonymizer", "logged"),
+    [
+        ("REDACTED", "[REDACTED]"),
+        ("SHA256", "SHA-256:" + base64.b64encode(hashlib.sha256(b"alice").digest()).decode()),
+        ("MD5", "MD5:Y4TishhLy/WOzPEMp6ZWPA=="),
+    ],
+)
+def test_roles_are_anonymized_in_the_log(guarded, anonymizer, logged):
+    server = guarded(
+        authorizationEnabled="true", superUserRoles="admin", authenticationRoleLoggingAnonymizer=anonymizer
+    )
+    server.headers = {"Authorization": f"Bearer {token('alice')}"}
+    for method, path in ("PUT", "t"), ("GET", "t/examinemessage"):
+        assert server.call(method, f"{TOPICS}/{path}")[0] in (401, 403)
+    server.stop()
+    lines = map(json.loads, server.log_text().splitlines())
+    expected = {"administrative change", "message view", "authorization failed: permission denied"}
+    assert {line["message"] for line in lines if line.get("role") == logged} == expected
+    assert "alice" not in server.log_text()
+
+
+def test_strict_authentication_gives_no_request_the_anonymous_role(guarded):
+    server = guarded(anonymousUserRole="guest", strictAuthMethod="true")
+    for headers, status in (server.headers, 200), ({}, 401), ({"Authorization": "Bearer x.y.z"}, 401):
+        server.headers = headers
+        assert server.call("GET", TOPICS)[0] == status
+    wire.Connection(server.port).subscribe("t", "s")
+
+
+def test_legacy_schemas_shadow_topics_and_watchers_can_be_disabled(server):
+    def upload(topic, definition):
+        body = {"type": "JSON", "schema": json.dumps(definition), "properties": {}}
+        return server.call("POST", f"/admin/v2/schemas/public/default/{topic}/schema", body)
+
+    legacy, shadow = {"type": "object"}, {"PULSAR.SHADOW_SOURCE": "persistent://public/default/t"}
+    accepted = upload("old", legacy)
+    assert accepted[0] < 300
+    ask(server, "PUT", f"{TOPICS}/t")
+    ask(server, "PUT", f"{TOPICS}/shadow", shadow)
+    server.stop()
+    for key in "schemaJsonAllowLegacyJacksonFormat", "enableShadowTopics", "enableBrokerTopicListWatcher":
+        server.settings[key] = "false"
+    server.start()
+
+    status, text = upload("new", legacy)
+    assert status == 422 and "schemaJsonAllowLegacyJacksonFormat" in text
+    assert upload("old", legacy) == upload("new", {"type": "record", "name": "R", "fields": []}) == accepted
+    for path, body in ("other", shadow), ("t/shadowTopics", ["persistent://public/default/shadow"]):
+        status, text = server.call("PUT", f"{TOPICS}/{path}", body)
+        assert status == 405 and "enableShadowTopics" in text
+    connection = wire.Connection(server.port)
+    connection.command(64, field(1, 8) + field(2, 1) + field(3, "public/default") + field(4, ".*"))
+    assert b"enableBrokerTopicListWatcher" in connection.read()[1][3]

@@ -314,6 +314,12 @@ pub struct BrokerConfig {
     pub expose_backlog_ages: bool,
     /// `strictlyVerifySubscriptionName`
     pub strict_subscription_names: bool,
+    /// `enableBrokerTopicListWatcher`
+    pub topic_list_watchers: bool,
+    /// `enableShadowTopics`: shadow topics may be created and attached to their sources.
+    pub shadow_topics: bool,
+    /// `schemaJsonAllowLegacyJacksonFormat`: a new JSON schema need not be in Avro's notation.
+    pub legacy_json_schemas: bool,
     /// `authorizationEnabled` and the related settings; `None`: every request is authorized.
     pub authorization: Option<Authorization>,
 }
@@ -453,6 +459,9 @@ impl Default for BrokerConfig {
             expose_publisher_stats: true,
             expose_backlog_ages: false,
             strict_subscription_names: false,
+            topic_list_watchers: true,
+            shadow_topics: true,
+            legacy_json_schemas: true,
             authorization: None,
         }
     }

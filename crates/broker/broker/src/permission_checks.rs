@@ -138,7 +138,11 @@ impl Broker {
     pub fn log_denial(&self, caller: &Caller, permission: Permission, object: Resource<'_>, denied: &Denied) {
         if self.inner().denial_log_limit.lock().allow(since_start(), &()) {
             let (from, object) = (caller.address().map(tracing::field::display), format!("{:.500}", object.name()));
-            tracing::info!(right = %permission, role = caller.role(), from, object, %denied, "authorization failed: permission denied");
+            let (role, mut denied) = (caller.role().map(telemetry::logged_role), denied.clone());
+            if let Denied::NoPermission { role } | Denied::Prefix { role } = &mut denied {
+                *role = telemetry::logged_role(role);
+            }
+            tracing::info!(right = %permission, role, from, object, %denied, "authorization failed: permission denied");
         }
     }
 

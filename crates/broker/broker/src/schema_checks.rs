@@ -310,6 +310,7 @@ impl TopicSchemas {
         Ok(SchemaRules {
             compatibility: own.unwrap_or(self.settings.current().schema_compatibility),
             auto_update: policies.schema_auto_update,
+            legacy_json: self.settings.current().legacy_json_schemas,
         })
     }
 

@@ -221,7 +221,8 @@ impl Session {
             () = verdict.closed() => return,
             reason = self.wait_for_revocation(&access, changes) => reason,
         };
-        let (role, from) = (self.caller().role(), self.caller().address().map(tracing::field::display));
+        let role = self.caller().role().map(telemetry::logged_role);
+        let from = self.caller().address().map(tracing::field::display);
         tracing::info!(role, from, object = access.object(), %reason, "closing a producer, consumer or watcher because its permission was revoked");
         verdict.send_replace(Some(reason));
         if let Ok(closer) = closer.await {
@@ -248,9 +249,11 @@ impl Session {
 fn refusal(error: AuthorizationError, resource: Resource<'_>, what: &str) -> BrokerError {
     let message = match (error, resource) {
         (AuthorizationError::Undecided(error), _) => return error,
+        // Listeners log this message.
         (AuthorizationError::Denied(Denied::Prefix { role }), Resource::Subscription(topic, _)) => format!(
             "Failed to create consumer - The subscription name needs to be prefixed by the authentication role, like \
-             {role}-xxxx for topic: {topic}"
+             {}-xxxx for topic: {topic}",
+            telemetry::logged_role(&role)
         ),
         (AuthorizationError::Denied(_), _) => format!("Client is not authorized to {what}"),
     };

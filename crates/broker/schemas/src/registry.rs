@@ -30,6 +30,8 @@ pub struct SchemaRules {
     pub compatibility: SchemaCompatibility,
     /// If true, producers may register new versions.
     pub auto_update: bool,
+    /// If false, a JSON schema must be in Avro's notation.
+    pub legacy_json: bool,
 }
 
 fn incompatible(message: impl Into<String>) -> BrokerError {
@@ -129,6 +131,9 @@ impl SchemaRegistry {
             let live = live(found.as_ref());
             if let Some(version) = self.find_among(id, &live, schema).await? {
                 return Ok(version);
+            }
+            if !schema_rules.legacy_json {
+                rules::check_not_legacy(schema).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidSchema, why))?;
             }
             if !schema_rules.auto_update {
                 return Err(incompatible("Schema not found and schema auto updating is disabled."));

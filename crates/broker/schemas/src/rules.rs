@@ -52,6 +52,25 @@ pub(super) fn validate(schema: &Schema) -> Result<(), String> {
     }
 }
 
+/// Refuses the JSON Schema of an old client, which [`validate`] accepts.
+pub(super) fn check_not_legacy(schema: &Schema) -> Result<(), String> {
+    match schema.kind {
+        SchemaType::Json => {
+            Json::parse(&schema.data).and_then(|json| Avro::parse(&json).map(drop)).map_err(|problem| {
+                format!(
+                    "Invalid schema definition data for JSON schema: {}; write it as an Avro schema, or set \
+                 schemaJsonAllowLegacyJacksonFormat=true",
+                    problem.into_text()
+                )
+            })
+        }
+        SchemaType::KeyValue => {
+            key_and_value(schema).and_then(|(key, value)| [key, value].iter().try_for_each(check_not_legacy))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Returns a value that is equal for two schemas that are the same version although their data differs. `None` if only
 /// identical data counts.
 pub(super) fn identity(schema: &Schema) -> Option<[u8; 32]> {

@@ -30,7 +30,8 @@ use crate::limits::{MAX_IMPORTS, MAX_RESOLVED_BYTES, Problem, Work};
 use crate::{SchemaRegistry, SchemaRules, rules};
 
 /// The rules for a version that its subject has already accepted.
-const UNCHECKED: SchemaRules = SchemaRules { compatibility: SchemaCompatibility::AlwaysCompatible, auto_update: true };
+const UNCHECKED: SchemaRules =
+    SchemaRules { compatibility: SchemaCompatibility::AlwaysCompatible, auto_update: true, legacy_json: true };
 
 /// The subjects of all namespaces.
 pub struct Subjects {

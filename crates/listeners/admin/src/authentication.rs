@@ -23,6 +23,8 @@ pub struct Authentication {
     pub authenticator: Authenticator,
     /// Whether the metrics endpoint also requires authentication (`authenticateMetricsEndpoint`).
     pub authenticates_metrics: bool,
+    /// Whether requests never get the anonymous role (`strictAuthMethod`).
+    pub is_strict: bool,
 }
 
 /// The header in which Pulsar's clients name their authentication method. If it is present, no other method is tried.
@@ -78,7 +80,8 @@ impl Authentication {
             }
         }
         // As in Pulsar, a request without valid credentials gets the anonymous role.
-        authenticator.anonymous().cloned().ok_or_else(|| refused.unwrap_or_else(AuthenticationError::no_credentials))
+        let anonymous = authenticator.anonymous().filter(|_| !self.is_strict);
+        anonymous.cloned().ok_or_else(|| refused.unwrap_or_else(AuthenticationError::no_credentials))
     }
 
     pub(crate) async fn caller(

@@ -67,8 +67,8 @@ pub(crate) async fn audited<F: Future<Output = Response>>(
     };
     info!(
         target: TARGET,
-        role = caller.role(),
-        original = caller.original_principal(),
+        role = caller.role().map(telemetry::logged_role),
+        original = caller.original_principal().map(telemetry::logged_role),
         from = caller.address().map(|address| address.to_string()),
         method = method.as_str(),
         // The query of a WebSocket may contain credentials.

@@ -131,7 +131,7 @@ async fn list_partitioned(
 
 async fn create(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) -> Answer {
     let properties = reply::body::<BTreeMap<String, String>>(&body)?.unwrap_or_default();
-    check_new_properties(&topic, &properties)?;
+    check_new_properties(&admin, &topic, &properties)?;
     check_lone_partition(&admin, &topic).await?;
     // Pulsar responds with 409 when there are too many topics.
     let refusal = |error| Refusal::from(error).replace_status(StatusCode::TOO_MANY_REQUESTS, StatusCode::CONFLICT);
@@ -162,10 +162,24 @@ async fn check_lone_partition(admin: &Admin, topic: &TopicName) -> Result<(), Re
 }
 
 /// Refuses reserved or too large properties of a new topic, and an invalid source of a shadow topic.
-fn check_new_properties(topic: &TopicName, properties: &BTreeMap<String, String>) -> Result<(), Refusal> {
+fn check_new_properties(
+    admin: &Admin,
+    topic: &TopicName,
+    properties: &BTreeMap<String, String>,
+) -> Result<(), Refusal> {
     broker::api::check_topic_properties(properties)?;
-    properties.get(SHADOW_SOURCE).map(|source| broker::api::parse_shadow_source(topic, source)).transpose()?;
+    if let Some(source) = properties.get(SHADOW_SOURCE) {
+        check_shadows_enabled(admin)?;
+        broker::api::parse_shadow_source(topic, source)?;
+    }
     Ok(())
+}
+
+pub(crate) fn check_shadows_enabled(admin: &Admin) -> Result<(), Refusal> {
+    if admin.broker.config().shadow_topics {
+        return Ok(());
+    }
+    Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "Shadow topics are disabled: set enableShadowTopics=true"))
 }
 
 fn set(properties: BTreeMap<String, String>) -> PropertyChanges {
@@ -266,7 +280,7 @@ async fn create_partitions(
         }
         None => PartitionedTopicMetadata::default(),
     };
-    metadata.properties.iter().try_for_each(|properties| check_new_properties(&topic, properties))?;
+    metadata.properties.iter().try_for_each(|properties| check_new_properties(&admin, &topic, properties))?;
     if topic.is_partition() {
         let reason = "Partitioned Topic Name should not contain '-partition-'";
         return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, reason));

@@ -276,7 +276,8 @@ fn finish(state: &mut ConnectionState, outcome: Outcome) -> Option<Bytes> {
     match &login.identity {
         // The producers and readers of the connection were opened with the first role.
         Some(first) if first.role != identity.role => {
-            info!(role = &*first.role, "authentication failed: the role has changed in a re-authentication");
+            let role = telemetry::logged_role(&first.role);
+            info!(role, "authentication failed: the role has changed in a re-authentication");
             return None;
         }
         Some(_) => {}

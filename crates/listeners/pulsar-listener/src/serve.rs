@@ -73,7 +73,7 @@ impl Connection {
             protocol_version: Some(peer.protocol_version),
             max_message_size: i32::try_from(self.shared.broker.config().max_message_bytes).ok(),
             feature_flags: Some(proto::FeatureFlags {
-                supports_topic_watchers: Some(self.shared.broker.config().max_topics_pattern_chars.is_some()),
+                supports_topic_watchers: Some(self.may_watch("").is_ok()),
                 supports_get_partitioned_metadata_without_auto_creation: Some(true),
                 supports_repl_dedup_by_lid_and_eid: Some(peer.sends_source_positions),
                 supports_topic_watcher_reconcile: Some(true),

@@ -18,6 +18,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod anonymizer;
 mod authenticator;
 #[doc(hidden)]
 pub mod fuzz;
@@ -34,6 +35,7 @@ mod token;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+pub use anonymizer::RoleAnonymizer;
 pub use authenticator::{Authenticator, ProviderStats, Settings};
 pub use internal::{INTERNAL_ROLE_PREFIX, InternalKey, InternalKeySource};
 pub use open_id::{KeyCacheSettings, OpenIdSettings};

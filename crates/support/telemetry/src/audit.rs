@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 
 use tracing::info;
 
+use crate::logged_role;
+
 /// The most that is logged of the path of a refused request. Such a request needs no permission.
 const MAX_REFUSED_PATH_BYTES: usize = 256;
 
@@ -38,6 +40,7 @@ impl AuditRecord<'_> {
             path.truncate(path.floor_char_boundary(MAX_REFUSED_PATH_BYTES));
             path.push('…');
         }
+        let (role, original) = (role.map(logged_role), original.map(logged_role));
         info!(target: "audit", role, original, from, protocol, method, path, status, error, "administrative change");
     }
 }

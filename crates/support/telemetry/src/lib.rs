@@ -10,8 +10,10 @@ mod latencies;
 pub mod log_filter;
 mod page;
 mod readings;
+mod roles;
 
 pub use audit::AuditRecord;
 pub use latencies::{Latencies, LocalLatencies};
 pub use page::{Labels, Number, Page, Sample};
 pub use readings::{LatencyCounts, Window};
+pub use roles::{anonymize_roles, logged_role};

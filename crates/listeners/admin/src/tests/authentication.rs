@@ -29,7 +29,10 @@ fn settings_with_authentication(anonymous: Option<&str>, authenticates_metrics: 
         ..Default::default()
     };
     let authenticator = Authenticator::new(&settings).unwrap();
-    Settings { authentication: Some(Authentication { authenticator, authenticates_metrics }), ..Settings::default() }
+    Settings {
+        authentication: Some(Authentication { authenticator, authenticates_metrics, is_strict: false }),
+        ..Settings::default()
+    }
 }
 
 fn token(role: &str) -> String {

@@ -17,6 +17,7 @@ pub(super) fn accept(body: Option<Value>) -> Result<Option<Value>, Refusal> {
 
 /// Refuses a list that names the source itself or a topic that does not exist.
 pub(super) async fn check(admin: &Admin, source: &TopicName, list: Option<Value>) -> Result<(), Refusal> {
+    crate::topics::check_shadows_enabled(admin)?;
     for shadow in parse(list)? {
         admin.broker.check_not_scalable(source).await?;
         admin.broker.check_not_scalable(&shadow).await?;

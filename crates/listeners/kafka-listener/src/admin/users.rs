@@ -106,7 +106,8 @@ async fn alter_user(cx: &Cx, name: &str, changes: &[Change]) -> Result<(), Refus
         Ok(Some(user).filter(|user| !user.credentials.is_empty()))
     };
     stored::update(&*cx.shared.store, &scram::path(name), apply).await?;
-    info!(user = name, by = cx.client.caller.role(), "SCRAM credentials changed");
+    let by = cx.client.caller.role().map(telemetry::logged_role);
+    info!(user = name, by, "SCRAM credentials changed");
     Ok(())
 }
 

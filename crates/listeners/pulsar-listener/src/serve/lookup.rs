@@ -150,12 +150,19 @@ impl Connection {
         }
     }
 
+    pub(super) fn may_watch(&self, pattern: &str) -> Result<(), String> {
+        if !self.shared.broker.config().topic_list_watchers {
+            return Err("Topic list watchers are disabled by enableBrokerTopicListWatcher.".to_owned());
+        }
+        self.may_evaluate(pattern)
+    }
+
     pub(super) fn watch_topic_list(&mut self, request: proto::CommandWatchTopicList) -> Result<(), CloseReason> {
         let proto::CommandWatchTopicList { request_id, watcher_id, .. } = request;
         let Ok(namespace) = NamespaceName::parse(&request.namespace) else {
             return Err(CloseReason::BadNamespace(request.namespace));
         };
-        let refusal = match self.may_evaluate(&request.topics_pattern) {
+        let refusal = match self.may_watch(&request.topics_pattern) {
             Err(reason) => Some((ServerError::NotAllowedError, reason)),
             // The client reconciles its list. The new watcher replaces the old one.
             Ok(()) if self.watchers.contains_key(&(Watched::TopicList, watcher_id)) => None,
