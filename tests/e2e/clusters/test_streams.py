@@ -20,7 +20,7 @@ FIXED = {"scalableTopicAutoScaleEnabled": "false", "defaultRetentionTimeInMinute
 END_OF_TOPIC, LAST_MESSAGE_ID, NEW_TXN, ADD_PARTITION, END_TXN, CONNECT_COORDINATOR = 27, 29, 50, 52, 56, 62
 LAYOUT, JOIN, WATCH_TOPICS, WATCH_COORDINATORS, LEAVE = 70, 73, 76, 79, 82
 UNAUTHORIZED, TOPIC_NOT_FOUND, TERMINATED = 4, 11, 15
-CLOSE_PRODUCER, JAVA = 15, "Pulsar-Java-v5.0.1"
+CLOSE_PRODUCER, CLOSE_CONSUMER, JAVA = 15, 16, "Pulsar-Java-v5.0.1"
 
 
 class Client(wire.Connection):
@@ -142,6 +142,10 @@ def test_a_sealed_segment_is_assigned_anew_to_a_java_consumer_that_acknowledges_
     assert member.join("a") == [PARENT]
     change(server, "POST", "x/split/0")
     assert member.assignment() == [PARENT]
+    # The application is restarted.
+    consumer.ask(CLOSE_CONSUMER, 1, 2)
+    consumer = consume(server, PARENT, version=JAVA)
+    consumer.receive(b"old")
     # Only a consumer that has reconnected can have lost an acknowledgement.
     member.socket.settimeout(4)
     with pytest.raises(TimeoutError):

@@ -224,6 +224,9 @@ pub struct ConsumerStats {
     pub blocked_consumer_on_unacked_msgs: bool,
     pub first_messages_sent_timestamp: u64,
     pub first_consumed_flow_timestamp: u64,
+    /// Hulse extension for segments: no consumer of this name has been disconnected since the segment was opened.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub never_disconnected: bool,
     pub draining_hashes_count: u32,
     pub draining_hashes_cleared_total: u64,
     pub draining_hashes_unacked_messages: u32,

@@ -72,7 +72,8 @@ impl Broker {
         // The acknowledgement of a new message covers a lost one. A needless restart does harm: the 5.0.1 client hangs
         // if the release of a segment has waited for its application for about a minute.
         let has_new_message = stats.msg_in_counter > 0
-            && (exclusive.msg_out_counter == consumer.msg_out_counter
+            && (consumer.never_disconnected
+                || exclusive.msg_out_counter == consumer.msg_out_counter
                 || stats.last_publish_time_stamp > consumer.first_consumed_flow_timestamp);
         // Aborted messages are counted but not delivered, and Pulsar may count duplicates.
         if has_new_message && stats.aborted_txn_count == 0 && !self.is_beside_java() {

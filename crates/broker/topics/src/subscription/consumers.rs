@@ -79,7 +79,7 @@ impl Consumers {
         &self.order[..self.order.partition_point(|key| Some(self.by_key[key].priority) == best)]
     }
 
-    pub(super) fn get(&self, key: u64) -> Option<&Consumer> {
+    pub(crate) fn get(&self, key: u64) -> Option<&Consumer> {
         self.by_key.get(&key).map(Box::as_ref)
     }
 

@@ -324,6 +324,7 @@ impl Topic {
             self.consuming.consumers.remove(&key);
             ctx.out.release(slot);
         }
+        subscription.consumers().iter().for_each(|consumer| self.consuming.disconnected.insert(&consumer.name));
         taken_back(subscription, None, None, "the broker closed the consumer", ctx);
         subscription.leave_all();
         self.dirty = true;
@@ -380,6 +381,9 @@ impl Topic {
             ConsumerCommand::LastMessageId { reply } => self.last_message_id(Some(name), reply, ctx),
             ConsumerCommand::Stats { reply } => drop(reply.send(self.consumer_snapshot(key, &name))),
             ConsumerCommand::Close { reply } => {
+                if let Some(consumer) = subscription.consumers().get(key).filter(|_| reply.is_none()) {
+                    self.consuming.disconnected.insert(&consumer.name);
+                }
                 self.remove_consumer(key, ctx);
                 answer(reply);
             }

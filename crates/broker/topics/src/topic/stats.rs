@@ -283,6 +283,9 @@ impl Topic {
         if !detail.consumers {
             consumers.clear();
         }
+        for consumer in consumers.iter_mut().filter(|_| self.name.is_segment()) {
+            consumer.never_disconnected = !self.consuming.disconnected.may_contain(&consumer.consumer_name);
+        }
         let [own, topic, broker] = subscription.throttle.as_ref().map(|throttle| throttle.pauses).unwrap_or_default();
         SubscriptionStats {
             msg_rate_out: messages_out,

@@ -154,6 +154,26 @@ pub(super) struct Consuming {
     pub creating: OnDemand<FxHashMap<Arc<str>, Vec<PendingJoin>>>,
     /// The consumers that arrived while their subscription's cursor was being reset.
     pub waiting_for_reset: OnDemand<FxHashMap<Arc<str>, Vec<PendingJoin>>>,
+    pub disconnected: DisconnectedNames,
+}
+
+/// The names of the consumers that were removed without having asked for it, and whose clients therefore reconnect.
+/// It is a Bloom filter, so that it does not grow.
+#[derive(Default)]
+pub(super) struct DisconnectedNames(u64);
+
+impl DisconnectedNames {
+    pub(super) fn insert(&mut self, name: &str) {
+        self.0 |= Self::bit(name);
+    }
+
+    pub(super) fn may_contain(&self, name: &str) -> bool {
+        self.0 & Self::bit(name) != 0
+    }
+
+    fn bit(name: &str) -> u64 {
+        1 << (pulsar_proto::hash::murmur3(name.as_bytes()) % u64::BITS)
+    }
 }
 
 impl Consuming {
