@@ -7,9 +7,10 @@ import re
 import pulsar
 import pytest
 import wire
+from functions_support import PYTHON, Functions
 from hulse import until
 from pulsar import ConsumerType
-from scalable_traffic import SCALABLE, change, change_at_random, connect, consuming, create, producer_of, send
+from scalable_traffic import SCALABLE, active, change, change_at_random, connect, consuming, create, producer_of, send
 from test_authentication import guarded, token
 from wire import field
 
@@ -48,6 +49,26 @@ def test_each_message_comes_once_and_in_order_across_splits_and_merges(configure
         order.wait_for(3000)
         until(lambda: backlog(server) == 0)
     assert order.repeated == 0
+
+
+def test_surplus_key_shared_consumers_get_entry_buckets(configured):
+    intervals = {f"scalableTopic{name}IntervalSeconds": 1 for name in ("AutoScale", "LoadReport")}
+    server = configured(statsUpdateFrequencyInSecs=1, scalableTopicMaxSegments=1, **intervals)
+    create(server, "x")
+    with contextlib.closing(connect(server)) as client, consuming(client, "x", "s", consumers=6) as order:
+        producer = producer_of(client, "x")
+
+        def all_work():
+            end = order.count + 100
+            send(producer, range(order.count, end))
+            order.wait_for(end)
+            if active(server, "x") == [0]:
+                return False
+            consumers = server.get(f"{SCALABLE}/x/segments/1/stats")["subscriptions"]["s"]["consumers"]
+            return sum(one["msgOutCounter"] > 0 for one in consumers) == 6
+
+        until(all_work, 120)
+    assert len(server.get(f"{SCALABLE}/x")["segments"]["1"]["entryBucketSplits"]) == 7
 
 
 def test_children_wait_for_the_acknowledgement_of_their_ancestors(server, client):
@@ -216,3 +237,34 @@ def test_the_rights_of_the_topic_apply(guarded):
             client.subscribe("x", "s", ConsumerType.Shared)
         assert server.call("DELETE", f"{SCALABLE}/x/permissions/app")[0] == 204
         until(lambda: not server.get(f"{SCALABLE}/x/stats")["producers"])
+
+
+def test_the_statistics_list_a_consumer_once(server, client):
+    create(server, "x", segments=2)
+    with contextlib.closing(client.subscribe("x", "s", ConsumerType.KeyShared, consumer_name="c")):
+        consumers = server.get(f"{SCALABLE}/x/stats")["subscriptions"]["s"]["consumers"]
+    assert [(one["consumerName"], one["segmentIds"]) for one in consumers] == [("c", [0, 1])]
+
+
+def test_the_subscriptions_of_a_function_come_and_go_with_it(configured, tmp_path):
+    def subscriptions(topic):
+        return list(server.get(f"{SCALABLE}/{topic}/stats")["subscriptions"])
+
+    server = configured(**PYTHON)
+    functions = Functions(server, tmp_path)
+    for topic in "in", "out", "dead":
+        create(server, topic)
+    assert "use retainKeyOrdering" in functions.refused(*functions.up("--retain-ordering"))
+    assert "as persistent://public/default/in" in functions.refused(*functions.up(inputs="topic://public/default/in"))
+    with contextlib.closing(connect(server)) as client:
+        consumer, producer = client.subscribe("out", "s", ConsumerType.KeyShared), client.create_producer("in")
+        producer.send(b"earlier", partition_key="k")
+        functions.run(*functions.up("--retain-key-ordering", "--max-message-retries", 1, "--dead-letter-topic", "dead"))
+        assert subscriptions("in") == ["public/default/up"]
+        producer.send(b"a", partition_key="k")
+        change(server, "in", 0)
+        producer.send(b"b", partition_key="k")
+        assert [consumer.receive(120_000).data() for _ in range(2)] == [b"A", b"B"]
+    until(lambda: subscriptions("dead"))
+    functions.run("delete", "--name", "up")
+    until(lambda: subscriptions("in") == [], 120)

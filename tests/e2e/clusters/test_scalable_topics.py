@@ -2,13 +2,14 @@
 
 import contextlib
 import json
+import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import cluster
 import offloading
 import wire
-from hulse import until
+from hulse import BINARY, until
 from test_metadata_restore import change, lose_store, metadata, without_metadata
 from test_pulsar_5 import admin
 from zookeeper_wire import Nodes
@@ -271,3 +272,12 @@ def test_a_restore_finds_the_segments_after_the_backup(start_cluster, tmp_path):
     assert active(broker) == [3]
     assert [publish(broker, names(broker)[one]) for one in (0, 2, 3)] == [TERMINATED, TERMINATED, None]
     assert {key: count for key, count in backlogs(broker).items() if count} == {0: 2, 2: 3, 3: 1}
+
+
+def test_hints_do_not_point_to_a_list_without_scalable_topics(server):
+    def refusal(*words):
+        return subprocess.run([BINARY, "admin", "--admin-url", server.web, *words], capture_output=True).stderr
+
+    change(server, "PUT", X)
+    assert b"scalable-topics list public/default" in refusal("namespaces", "delete", "public/default")
+    assert refusal("topics", "stats", "x").strip().endswith(b"`hulse admin scalable-topics`")

@@ -20,3 +20,6 @@ mod lifecycle;
 mod segments;
 mod subscriptions;
 mod upkeep;
+
+/// The metadata key under which a relay tells the name of a classic consumer, which it changes for each segment.
+pub const CLASSIC_NAME: &str = "hulse.classic-name";

@@ -25,7 +25,7 @@ pub struct Survey {
     pub max_buckets: u32,
     /// A segment that is missing here is idle.
     pub loads: BTreeMap<SegmentId, Load>,
-    /// The number of stream consumers of the subscription that has most.
+    /// The number of stream or Key_Shared consumers of the subscription that has most.
     pub consumers: usize,
     /// The sealed segments that are drained and past their retention, as are all their ancestors.
     pub expired: Vec<SegmentId>,

@@ -5,11 +5,10 @@
 
 use authorization::{DEAD_LETTER_SUBSCRIPTION, Permission, TopicOperation};
 use broker::api::Resource;
+use function_model::proto::SubscriptionPosition;
 use pulsar_proto::TopicName;
 use tracing::warn;
 
-use crate::api::topics::from_earliest;
-use crate::http::topic_path;
 use crate::logs::Function;
 use crate::refusal::Refusal;
 use crate::{Worker, creator};
@@ -35,7 +34,7 @@ impl Worker {
     }
 
     async fn subscribe_to_dead_letters(&self, function: &Function, topic: &TopicName) -> Result<(), Refusal> {
-        let existing: Option<Vec<String>> = self.find(&topic_path(topic, "/subscriptions")).await?;
+        let existing = self.subscriptions(topic).await?;
         // A subscription holds back all messages of a topic, so the right to produce suffices only for a new topic.
         if let Some(existing) = existing {
             if existing.iter().any(|name| name == DEAD_LETTER_SUBSCRIPTION) {
@@ -51,6 +50,6 @@ impl Worker {
                 }
             }
         }
-        self.create(&topic_path(topic, &format!("/subscription/{DEAD_LETTER_SUBSCRIPTION}")), from_earliest()).await
+        self.create_subscription(topic, DEAD_LETTER_SUBSCRIPTION, SubscriptionPosition::Earliest).await
     }
 }

@@ -40,6 +40,7 @@ mod patterns;
 mod refusal;
 mod rights;
 mod routes;
+mod subscriptions;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use pulsar_proto::TopicName;
 use runtime::HashSet;
 use tracing::debug;
 
-use crate::api::topics::{create_subscription, matching_inputs, unsubscribe};
+use crate::api::topics::{matching_inputs, unsubscribe};
 use crate::logs::Function;
 use crate::member::Member;
 use crate::refusal::Refusal;
@@ -68,7 +68,10 @@ impl Member {
         let exists = || self.logs.tables.borrow().functions.contains_key(&function.name);
         for topic in matching_inputs(self, details).await? {
             if !known.contains(&topic) && exists() {
-                let created = create_subscription(self, &topic, details, SubscriptionPosition::Earliest).await;
+                let created = self
+                    .worker
+                    .create_subscription(&topic, &details.subscription(), SubscriptionPosition::Earliest)
+                    .await;
                 // The deletion of the function may have passed this topic before it had the subscription.
                 if !exists() {
                     return unsubscribe(self, details).await.map(|()| HashSet::default());

@@ -73,6 +73,9 @@ struct Options {
     bucket_count: Option<i64>,
     #[serde(rename = "type")]
     kind: Option<String>,
+    /// Hulse extension: a new subscription begins at the end.
+    #[serde(default, deserialize_with = "crate::request::flag")]
+    latest: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -168,7 +171,8 @@ async fn subscribe(
     };
     let (topic, name) = at_controller(&admin, &params).await?;
     admin.broker.check_subscription_name(&topic, &name).await?;
-    admin.broker.create_scalable_subscription(&topic, &name, kind, Position::EARLIEST).await?;
+    let at = if options.latest == Some(true) { Position::LATEST } else { Position::EARLIEST };
+    admin.broker.create_scalable_subscription(&topic, &name, kind, at).await?;
     reply::no_content()
 }
 

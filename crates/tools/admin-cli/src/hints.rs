@@ -83,6 +83,7 @@ async fn refusal_hint(
         Some(format!("To list the {what}, run `hulse admin {command} {}`.", shell_word(name)))
     };
     match &topic {
+        Some(_) if is_missing && reason.contains("names a scalable topic") => None,
         Some(topic) if is_missing && reason.contains("subscription") => {
             list("subscriptions", "topics subscriptions", topic.as_str())
         }
@@ -95,7 +96,14 @@ async fn refusal_hint(
         None if reason.contains("has active namespaces") => {
             list("namespaces that must be deleted first", "namespaces list", invocation.text("tenant"))
         }
-        None if reason.contains("non empty") => list("topics that must be deleted first", "topics list", namespace),
+        None if reason.contains("non empty") => {
+            let classic = list("topics that must be deleted first", "topics list", namespace)?;
+            let scalable = server.request(Request::get(format!("/admin/v2/scalable/{namespace}"))).await;
+            if scalable.is_ok_and(|reply| reply.json().is_ok_and(|names| names.get(0).is_some())) {
+                return Some(format!("{classic} {}", list("scalable ones", "scalable-topics list", namespace)?));
+            }
+            Some(classic)
+        }
         None if reason.contains("cluster") && reason.contains("not exist") => list("clusters", "clusters", "list"),
         None if is_missing && reason.contains("tenant") => list("tenants", "tenants", "list"),
         _ => None,

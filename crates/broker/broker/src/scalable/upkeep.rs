@@ -13,6 +13,8 @@ use scalable::{Layout, Load, Segment, SegmentId, Survey, overridden};
 use serde_json::{Value, json};
 use tenancy::metadata_error;
 use tokio::time::sleep;
+use topics::SubscriptionType;
+use topics::stats::StatsDetail;
 use tracing::debug;
 
 use super::layouts::metadata_path;
@@ -116,7 +118,23 @@ impl Broker {
         let policy = self.auto_scale_policy(topic, layout.rest.get(TOPIC_POLICY)).await;
         let policy = policy.unwrap_or_else(|_| AutoScalePolicy { enabled: false, ..config.auto_scale.clone() });
         let consumers = self.stream_consumers(topic).await?.values().map(Vec::len).max().unwrap_or(0);
+        let consumers = consumers.max(self.key_shared_consumers(topic, layout, &loads).await.unwrap_or(0));
         Ok(Survey { policy, max_buckets: config.max_buckets, loads, consumers, expired })
+    }
+
+    /// Returns the most consumers that share a subscription's entry buckets. Classic ones join no group, but each is on
+    /// every segment. Only a segment with traffic is asked, so that an idle topic is not opened.
+    async fn key_shared_consumers(
+        &self,
+        topic: &TopicName,
+        layout: &Layout,
+        loads: &BTreeMap<SegmentId, Load>,
+    ) -> Option<usize> {
+        let (id, _) = loads.iter().find(|(_, load)| load.msg_rate_in > 0.0)?;
+        let segment = layout.segment(*id).ok()?.topic(topic);
+        let stats = self.topic_stats_with(&segment, StatsDetail { consumers: true, ..COUNTS_ONLY }).await.ok()?;
+        let ordered = stats.subscriptions.values().filter(|one| !one.allow_out_of_order_delivery);
+        ordered.filter(|one| one.sub_type == SubscriptionType::KeyShared.name()).map(|one| one.consumers.len()).max()
     }
 
     /// Deletes a sealed segment with its load, and a migrated topic's count of partitions with the last of them.

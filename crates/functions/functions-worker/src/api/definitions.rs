@@ -237,6 +237,7 @@ fn file_name(details: &FunctionDetails, package: &Package, content: &[u8]) -> St
 async fn save(call: &Call, draft: Draft, old: Option<&Function>) -> Answer {
     let Draft { details, package, transform, needs, .. } = draft;
     let (worker, name) = (&call.worker, details.function_name()?);
+    topics::check_scalable(worker, &details).await?;
     topics::deduplicate_output(call, &details).await?;
     let member = worker.join().await?;
     // With a pattern, a topic that lacked the subscription would be taken for new and read from its first message.

@@ -4,21 +4,18 @@ use std::time::Duration;
 
 use authorization::{Access, Permission, PolicyName};
 use broker::api::{Resource, is_system};
-use function_model::proto::{FunctionDetails, ProcessingGuarantees, SourceSpec, SubscriptionPosition};
+use function_model::proto::{
+    FunctionDetails, ProcessingGuarantees, SourceSpec, SubscriptionPosition, SubscriptionType,
+};
 use http_client::{Method, StatusCode};
 use pulsar_proto::TopicName;
-use pulsar_proto::topic_name::encode_form;
 use serde_json::{Value, json};
 
 use crate::http::{Body, topic_path};
 use crate::member::Member;
 use crate::refusal::Refusal;
-use crate::rights;
 use crate::routes::Call;
-
-fn subscription_path(topic: &TopicName, details: &FunctionDetails) -> String {
-    topic_path(topic, &format!("/subscription/{}", http_client::escaped(&encode_form(&details.subscription()))))
-}
+use crate::{Worker, rights};
 
 /// Returns the persistent topics that match the function's patterns now.
 pub(crate) async fn matching_inputs(member: &Member, details: &FunctionDetails) -> Result<Vec<TopicName>, Refusal> {
@@ -49,7 +46,7 @@ pub(super) async fn subscribe(member: &Member, details: &FunctionDetails) -> Res
     let position = details.source.as_ref().map_or(SubscriptionPosition::Latest, SourceSpec::subscription_position);
     let mut outcome = Ok(());
     for topic in stored_inputs(member, details).await? {
-        if let Err(refusal) = create_subscription(member, &topic, details, position).await
+        if let Err(refusal) = member.worker.create_subscription(&topic, &details.subscription(), position).await
             && !refusal.is_missing()
         {
             outcome = Err(Refusal::new(refusal.status, format!("Cannot subscribe to {topic}: {}", refusal.reason)));
@@ -58,23 +55,24 @@ pub(super) async fn subscribe(member: &Member, details: &FunctionDetails) -> Res
     outcome
 }
 
-/// Creates the function's subscription on a topic, unless it exists.
-pub(crate) async fn create_subscription(
-    member: &Member,
-    topic: &TopicName,
-    details: &FunctionDetails,
-    position: SubscriptionPosition,
-) -> Result<(), Refusal> {
-    let start = match position {
-        SubscriptionPosition::Earliest => from_earliest(),
-        SubscriptionPosition::Latest => Body::default(),
-    };
-    member.worker.create(&subscription_path(topic, details), start).await
-}
-
-/// The body of a request for a subscription that starts at the first message.
-pub(crate) fn from_earliest() -> Body {
-    Body::json(json!({"ledgerId": -1, "entryId": -1}))
+/// Refuses what the classic clients of the instances cannot do with a scalable topic.
+pub(super) async fn check_scalable(worker: &Worker, details: &FunctionDetails) -> Result<(), Refusal> {
+    let scope = rights::scope(details, &Default::default())?;
+    let names = scope.consume.iter().map(String::as_str).chain(details.output());
+    if let Some(topic) = names.flat_map(rights::topic).find(TopicName::is_scalable) {
+        return Err(Refusal::invalid(format!("Name the scalable topic {topic} as {}", topic.partitioned_topic())));
+    }
+    if details.source.as_ref().is_some_and(|source| source.subscription_type() == SubscriptionType::Failover) {
+        for name in &scope.consume {
+            if worker.scalable_subscriptions(&rights::topic(name)?).await?.is_some() {
+                return Err(Refusal::invalid(format!(
+                    "{name} is a scalable topic, which is ordered only by key: use retainKeyOrdering instead of \
+                     retainOrdering or EFFECTIVELY_ONCE"
+                )));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Deletes the subscriptions, unless the function asked to keep them.
@@ -86,7 +84,7 @@ pub(crate) async fn unsubscribe(member: &Member, details: &FunctionDetails) -> R
     for topic in stored_inputs(member, details).await? {
         // The broker may not have noticed yet that the consumers are gone.
         for attempts_left in (0..25).rev() {
-            match member.worker.admin(Method::DELETE, &subscription_path(&topic, details), Body::default()).await {
+            match member.worker.delete_subscription(&topic, &details.subscription()).await {
                 Err(refusal) if refusal.status == StatusCode::PRECONDITION_FAILED && attempts_left > 0 => {
                     tokio::time::sleep(Duration::from_millis(200)).await;
                     continue;

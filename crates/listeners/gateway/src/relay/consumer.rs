@@ -12,7 +12,7 @@ use broker::api::{
     InitialPosition, KeySharedMode, NewConsumer, Outgoing, OutgoingMessage, Position, ReconnectHint, Redeliver,
     Session, SubscriptionType, unpinned,
 };
-use broker::scalable::{Layout, LayoutWatch, Segment, SegmentId, V5_MARK};
+use broker::scalable::{CLASSIC_NAME, Layout, LayoutWatch, Segment, SegmentId, V5_MARK};
 use pulsar_proto::EntryFacts;
 use pulsar_proto::hash::murmur3;
 use runtime::{TaskKind, random};
@@ -208,6 +208,7 @@ impl Relay {
             let (start, end) = (u32::from(segment.hash_range.start), u32::from(segment.hash_range.end));
             let place = start / (end - start + 1);
             let rank = murmur3(&(self.rank_seed ^ (place / 2)).to_le_bytes()) as u16;
+            request.metadata.insert(CLASSIC_NAME.to_owned(), request.name.clone());
             request.name = format!("{:04x}-{}", if place.is_multiple_of(2) { rank } else { !rank }, request.name);
         }
         self.sources.insert(self.links.subscribe(request), Source { segment: segment.id, permits: 0 });
