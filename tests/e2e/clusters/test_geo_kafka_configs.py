@@ -33,6 +33,7 @@ def test_configs_and_partitions_reach_the_other_region(start):
         assert config(b, topic, "retention.ms") == "604800001"
 
         by_key = a.topic()
+        until(lambda: b.server.call("GET", geo.path(f"{by_key}-partition-0") + "/stats")[0] == 200, what="the topic")
         with consumed_by_key(b, f"public/geo/{by_key}", 140):
             rotating_keys(wire, by_key, 140)
 
