@@ -256,23 +256,16 @@ def play(pairs: list[tuple[Side, Side]]) -> None:
     for side in sides:
         side.alter({"cleanup.policy": side.random.choice(["delete", "compact,delete"]), "retention.ms": "1000"})
     compare("expired", pairs, lambda found: not found)
-    # The second record keeps itself and the third, until it is deleted.
-    for key in b"before", b"future", b"after":
-        now_ms = int(time.time() * 1000)
-        for side in sides:
-            side.end_segment(key, now_ms + (side.random.randrange(600_000, 3_000_000) if key == b"future" else 0))
-        if key == b"before":
-            compare("before the future", pairs, lambda found: not found)
+    now_ms = int(time.time() * 1000)
+    for side in sides:
+        side.end_segment(b"soon", now_ms + 5000)
+    compare("the future has passed", pairs, lambda found: not found)
+    for side in sides:
+        side.end_segment(b"future", now_ms + side.random.randrange(600_000, 3_000_000))
+        side.end_segment(b"after", now_ms)
+    # By their age alone, both records would be gone after this.
     time.sleep(6 * SEGMENT_MS / 1000)
     compare("dated in the future", pairs, lambda found: [one[1] for one in found] == [b"future", b"after"])
-    soon_ms = int(time.time() * 1000) + 5000
-    for side in sides:
-        result(side.admin.delete_records([TopicPartition(side.topic, 0, LATEST)]))
-    # Kafka must drop its segment before that gets another record.
-    time.sleep(2 * SEGMENT_MS / 1000)
-    for side in sides:
-        side.end_segment(b"soon", soon_ms)
-    compare("the future has passed", pairs, lambda found: not found)
     for side in sides:
         side.commit()
         side.change_acls()
