@@ -22,6 +22,10 @@ BINARY = os.environ.get("HULSE_BIN", "target/release/hulse")
 # For hangs, not for speed: one request may delete sixteen topics one after the other, and others may have the machine.
 ANSWER_SECONDS = 300
 
+# The operation timeout of a Python client that must outlast an outage. If a producer or consumer connects very quickly,
+# the C++ client 4.2 leaves its creation timer running, which cancels for good a reconnection that waits when it fires.
+OUTAGE_SECONDS = 600
+
 
 # Below those that the system gives to clients: one of them could take the port before the server does. Tests that run beside each
 # other share none, and none comes twice soon.

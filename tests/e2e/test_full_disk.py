@@ -9,7 +9,7 @@ import pulsar
 import pytest
 
 import wire
-from hulse import Server, until
+from hulse import OUTAGE_SECONDS, Server, until
 
 MB = 1 << 20
 EARLIEST = pulsar.InitialPosition.Earliest
@@ -39,7 +39,7 @@ def server(small_disk, tmp_path):
 def connected(server):
     logger = logging.getLogger("pulsar-client")
     logger.setLevel(logging.CRITICAL)
-    client = pulsar.Client(server.url, operation_timeout_seconds=10, logger=logger)
+    client = pulsar.Client(server.url, operation_timeout_seconds=OUTAGE_SECONDS, logger=logger)
     try:
         yield client
     finally:
@@ -108,14 +108,16 @@ def assert_full_is_told(server, topic=TOPIC):
     return kind
 
 
-def until_taken(producer, acknowledged, number):
+def until_taken(server, producer, acknowledged, number):
     """The official client waits longer and longer between its attempts to come back."""
     for number in range(number, number + 20):
         with contextlib.suppress(pulsar.Timeout):
             producer.send(message(number))
             acknowledged.append(number)
             return number + 1
-    raise AssertionError("writing does not resume")
+    stats = "/admin/v2/" + TOPIC.replace("://", "/")
+    state, producers = server.get(f"{stats}/internalStats")["state"], server.get(f"{stats}/stats")["publishers"]
+    raise AssertionError(f"writing does not resume: {state}, {producer.is_connected()=}, {producers}")
 
 
 def lines(server):
@@ -179,7 +181,7 @@ def test_a_full_disk_is_told_and_room_is_used_again(server, small_disk):
         # Somebody makes room: the same producer goes on.
         ballast.unlink()
         until(server_is_healthy(server), 10, "writing to resume")
-        number = until_taken(producer, acknowledged, number)
+        number = until_taken(server, producer, acknowledged, number)
         number, _ = fill(producer, acknowledged, number)
         assert_full_is_told(server)
 
@@ -192,7 +194,7 @@ def test_a_full_disk_is_told_and_room_is_used_again(server, small_disk):
         # What was given up may be there, too.
         assert [number for number in dict.fromkeys(seen) if number in acknowledged] == acknowledged
         until(server_is_healthy(server), 30, "writing to resume")
-        number = until_taken(producer, acknowledged, number)
+        number = until_taken(server, producer, acknowledged, number)
         for _ in range(60):
             producer.send(message(number))
             acknowledged.append(number)
@@ -244,7 +246,7 @@ def test_a_disk_that_others_fill_to_the_last_byte(server, small_disk):
         assert_full_is_told(server)
         os.unlink(small_disk / "ballast")
         until(server_is_healthy(server), 30, "writing to resume")
-        number = until_taken(producer, acknowledged, number)
+        number = until_taken(server, producer, acknowledged, number)
         assert read_everything(client) == acknowledged
     # Acknowledgements that had to wait are stored by now.
     server.stop()
