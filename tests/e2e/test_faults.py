@@ -89,6 +89,14 @@ def drain(consumer, quiet_ms=500):
         consumer.acknowledge(message)
 
 
+def take(consumer, count):
+    """Unlike `drain`, it does not mistake a slow machine for the end."""
+    messages = [consumer.receive(30_000) for _ in range(count)]
+    for message in messages:
+        consumer.acknowledge(message)
+    return [number_of(message) for message in messages]
+
+
 def read_all(server, topic, name="audit", quiet_ms=500):
     with connected(server) as client:
         return drain(client.subscribe(topic, name, initial_position=EARLIEST), quiet_ms)
@@ -231,7 +239,7 @@ def test_damage_in_the_middle_is_reported_and_never_skipped(serve, where):
 
     with connected(server) as client:
         consumer = client.subscribe("hurt", "sub")
-        assert drain(consumer, 1000) == list(range(10)), "up to the damage"
+        assert take(consumer, 10) + drain(consumer, 1000) == list(range(10)), "up to the damage"
         before, errors, began = cpu_seconds(server), len(server.log_text().splitlines()), time.monotonic()
         with pytest.raises(pulsar.Timeout):
             consumer.receive(3000)
@@ -245,12 +253,14 @@ def test_damage_in_the_middle_is_reported_and_never_skipped(serve, where):
         assert [number_of(reader.read_next(5000)) for _ in range(count - 11)] == list(range(11, count))
         publish(client, "hurt", [count])
         assert number_of(reader.read_next(5000)) == count
-        assert drain(client.subscribe("sound", "sub")) == list(range(1000, 1000 + count))
+        sound = client.subscribe("sound", "sub")
+        assert take(sound, count) + drain(sound) == list(range(1000, 1000 + count))
         stats = server.get(TENANT + "hurt/stats")
         assert stats["subscriptions"]["sub"]["msgBacklog"] == count + 1 - 10, "it still counts"
         # An operator decides to go on without it.
         consumer.seek(ids[11])
-        assert drain(client.subscribe("hurt", "sub") if not consumer.is_connected() else consumer, 1500)[-1] == count
+        until(lambda: take(consumer, 1) == [count], what="the last message")
+        assert drain(consumer) == []
     server.stop()
 
 
