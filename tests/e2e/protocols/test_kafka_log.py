@@ -580,6 +580,29 @@ def test_batches_of_pulsar_producers_go_by_their_first_key(clients):
     until(lambda: all(one["msgOutCounter"] for one in clients.server.get(path)["subscriptions"]["s"]["consumers"]))
 
 
+def test_an_unreadable_ledger_only_delays_retention(own, tmp_path):
+    store = tmp_path / "objects"
+    store.mkdir()
+    offload = {"managedLedgerOffloadDriver": "filesystem", "fileSystemURI": f"file://{store}"}
+    clients = own(
+        **offload,
+        managedLedgerOffloadDeletionLagMs=0,
+        managedLedgerOffloadAutoTriggerSizeThresholdBytes=0,
+        brokerServiceCompactionMonitorIntervalInSeconds=1,
+    )
+    clients.server.announce("cannot check which records|cannot read the timestamps")
+    topic = clients.topic()
+    assert clients.wire().produce(topic, batch(b"a")) == (0, 0)
+    assert restart(clients).produce(topic, batch(b"b")) == (0, 1)
+    written = listed_ledgers(clients, topic)
+    until(lambda: "deleting it from its bookies" in clients.server.log_text(), SECONDS, "the offloading")
+    for file in filter(pathlib.Path.is_file, list(store.rglob("*"))):
+        file.unlink()
+    until(lambda: alter(clients, topic, retention_ms="1") == 0, what="the change")
+    until(lambda: not written & listed_ledgers(clients, topic), 2 * SECONDS, "the expiry")
+    assert "it expires by its age" in clients.server.log_text()
+
+
 def test_no_offset_is_used_twice_after_the_only_bookie_is_restored(start_cluster, tmp_path):
     running, port = start_cluster(), free_port()
     (bookie,), broker = running.bookies, running.broker(kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}")
@@ -605,7 +628,9 @@ def test_no_offset_is_used_twice_after_the_only_bookie_is_restored(start_cluster
         shutil.move(tmp_path / "copy", bookie.folder)
         bookie.start()
         broker.start()
-        after_gap = 10 + 2**40
+        after_gap, wire = 10 + 2**40, clients.wire()
+        until(lambda: wire.fetch(topic, 0).error == 0, SECONDS, "the topic")
+        assert (wire.list_offset(topic, LATEST)[1], wire.fetch(topic, 20).error) == (10, 0)
         assert produce([b"new"]) == (0, after_gap)
         assert clients.wire().read_all(topic, 20) == [(after_gap, b"new")]
         assert "the offsets skip ahead" in broker.log_text()

@@ -35,6 +35,9 @@ const GRACE_MS: u64 = 2000;
 /// One check for expired records takes no further ledger beyond this size, so that it stores its progress.
 const MAX_CHECKED_BYTES: u64 = 256 << 20;
 
+/// Entries that have expired and are consumed stay in a head for at most this long.
+const MAX_REST_MS: u64 = 24 * 60 * 60 * 1000;
+
 /// What the next cleaning must know about a head.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Head {
@@ -152,13 +155,7 @@ impl LogState<'_> {
     /// Plans a check for expired records, if any may have expired. `next` is what the last check has left.
     pub(crate) fn plan_expiry(&self, next: Option<Unexpired>) -> Option<ExpiryPlan> {
         let before_ms = self.now_ms.saturating_sub(self.retention_ms());
-        let excess_bytes = match self.retention.size {
-            // Compaction comes first, because it may bring the topic below the limit.
-            RetentionSize::Bytes(limit) if self.rules.deletes && !self.must_compact() => {
-                (self.head_bytes + self.dirty().map(|ledger| ledger.bytes).sum::<u64>()).saturating_sub(limit)
-            }
-            RetentionSize::Bytes(_) | RetentionSize::Unlimited => 0,
-        };
+        let excess_bytes = self.excess_bytes();
         let mut passed_bytes = self.head_bytes;
         let excess = self.dirty().take_while(|ledger| {
             passed_bytes += ledger.bytes;
@@ -191,15 +188,23 @@ impl LogState<'_> {
         })
     }
 
+    /// The end of the last dirty ledger that was closed more than twice the retention time ago.
+    pub(crate) fn overdue_through(&self) -> Option<Position> {
+        let is_overdue = |ledger: &&LedgerStats| self.age_ms(ledger) > Some(self.retention_ms().saturating_mul(2));
+        self.dirty().take_while(is_overdue).last().map(end_of)
+    }
+
     /// Plans a cleaning of the closed ledgers.
     pub(crate) fn plan(&self) -> Plan {
         let Self { rules, head, .. } = *self;
         let removed_through = self.expired.min(self.consumed);
         let expired_through = self.dirty().map(end_of).take_while(|end| *end <= removed_through).last();
-        // A slow subscription must not cause a cleaning with each acknowledgement.
-        let must_expire = head.oldest.is_some_and(|oldest| oldest.position <= removed_through)
-            && (self.expired.min(self.head_end) <= self.consumed
-                || self.since(head.cleaned_ms) >= self.retention_ms() / 8);
+        // Each cleaning copies the whole head, so it must not follow every acknowledgement or timestamp that passes.
+        let has_rested = self.since(head.cleaned_ms) >= (self.retention_ms() / 8).min(MAX_REST_MS);
+        let must_expire = head.oldest.is_some_and(|oldest| {
+            let must_shrink = self.excess_bytes() >= oldest.bytes && self.expired.min(self.head_end) <= self.consumed;
+            oldest.position <= removed_through && (has_rested || must_shrink)
+        });
 
         // As in Kafka, the last entry always stays. Some clients wait for a record at the end of the log.
         let before_last = Position { entry: self.last.entry.previous(), ..self.last };
@@ -223,6 +228,16 @@ impl LogState<'_> {
         let (plan, takes_all) = (self.plan(), self.rules.compacts && self.rules.min_compaction_lag_ms == 0);
         let end = if takes_all && !self.last.entry.is_none() { self.last.max(plan.end) } else { plan.end };
         Plan { is_due: plan.is_due || end > plan.after, end, ..plan }
+    }
+
+    fn excess_bytes(&self) -> u64 {
+        match self.retention.size {
+            // Compaction comes first, because it may bring the topic below the limit.
+            RetentionSize::Bytes(limit) if self.rules.deletes && !self.must_compact() => {
+                (self.head_bytes + self.dirty().map(|ledger| ledger.bytes).sum::<u64>()).saturating_sub(limit)
+            }
+            RetentionSize::Bytes(_) | RetentionSize::Unlimited => 0,
+        }
     }
 
     fn must_compact(&self) -> bool {
@@ -382,7 +397,9 @@ mod tests {
     fn retention_removes_only_what_has_expired_and_is_consumed() {
         check_expired("retention.ms=1 retention.bytes=1", (0, 9), "");
         check_expired("retention.ms=1 retention.bytes=1", (3, 0), "");
-        check_expired("cleanup.policy=delete", (1, 9), "to 1:9");
+        check_expired("cleanup.policy=delete retention.ms=400000", (1, 9), "to 1:9");
+        check_expired("cleanup.policy=delete retention.ms=400008", (1, 9), "");
+        check_expired("cleanup.policy=delete retention.bytes=500", (1, 9), "to 1:9");
         check_expired("cleanup.policy=delete", (2, 9), "to 2:9, expired 2:9");
         check_expired("", (3, 9), "to 3:9, expired 3:9");
         check_expired("", (3, 2), "to 3:9, expired 2:9");

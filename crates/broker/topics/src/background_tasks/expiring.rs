@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bookkeeper_proto::EntryId;
+use ledger::ErrorChain;
 use managed_ledger::{Context, Entry, LedgerLocations, Lost, Position};
 
 use super::compacted::{self, CompactedLedger};
@@ -21,6 +22,8 @@ pub(crate) struct ExpiryJob {
     pub locations: LedgerLocations,
     /// The records before this offset have been deleted on request, so their timestamps keep nothing.
     pub deleted_before: u64,
+    /// A ledger up to here expires even if it cannot be read.
+    pub overdue_through: Option<Position>,
     pub max_batch_bytes: usize,
     pub cancellation: CancellationToken,
 }
@@ -33,17 +36,20 @@ pub(crate) struct ExpiryResult {
     pub offset: u64,
     /// `None` if all that the plan covers has expired.
     pub unexpired: Option<Unexpired>,
-    /// Some entries were lost or had just been trimmed.
+    /// Some entries were lost or unreadable, or had just been trimmed.
     pub has_skipped: bool,
+    /// Why the check has stopped early.
+    pub error: Option<CompactingError>,
 }
 
 impl ExpiryJob {
     pub(super) async fn run(self, context: &Context) -> Result<ExpiryResult, CompactingError> {
-        let mut result = ExpiryResult { through: Position::EARLIEST, offset: 0, unexpired: None, has_skipped: false };
+        let mut result =
+            ExpiryResult { through: Position::EARLIEST, offset: 0, unexpired: None, has_skipped: false, error: None };
         self.check_compacted(&mut result, context).await?;
         for &end in &self.plan.ledger_ends {
-            if result.unexpired.is_none() {
-                self.check_ledger(end, &mut result, context).await?;
+            if result.unexpired.is_none() && result.error.is_none() {
+                result.error = self.check_ledger(end, &mut result, context).await.err();
             }
         }
         Ok(result)
@@ -95,6 +101,11 @@ impl ExpiryJob {
                     time_ms = entries.iter().map(|entry| self.time_of(entry)).fold(time_ms, u64::max);
                     offset = entries.last().and_then(Entry::indexes).map_or(offset, |indexes| indexes.end);
                     next.0 += entries.len().max(1) as i64;
+                }
+                Err(error) if error.lost().is_none() && Some(end) <= self.overdue_through => {
+                    tracing::warn!(ledger = %end.ledger, error = %ErrorChain(&error), "cannot read the timestamps of a ledger; it expires by its age");
+                    result.has_skipped = true;
+                    break;
                 }
                 Err(error) => {
                     let lost = error.lost().ok_or(CompactingError::Read(error))?;

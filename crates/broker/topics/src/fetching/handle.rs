@@ -132,6 +132,13 @@ impl LogHandle {
         if self.hides_expired { self.log.shared.unexpired_offsets() } else { self.log.shared.offsets() }
     }
 
+    /// Whether a reader may be at `offset`. One that has read messages that are lost waits for the next one.
+    #[inline]
+    pub fn is_in_range(&self, offset: u64, offsets: LogOffsets) -> bool {
+        offsets.start <= offset
+            && (offset <= offsets.end || self.log.shared.status().is_ok_and(|now| offset <= now.next))
+    }
+
     /// Ready when a fetch at `offset` has something to return or the topic is closed. A handle stores one waker, that
     /// of the last call.
     pub fn poll_beyond(&self, offset: u64, isolation: IsolationLevel, cx: &mut task::Context<'_>) -> Poll<()> {
@@ -157,7 +164,7 @@ impl LogHandle {
         }
         loop {
             let offsets = self.offsets()?;
-            if !(offsets.start..=offsets.end).contains(&fetch.offset) {
+            if !self.is_in_range(fetch.offset, offsets) {
                 return Err(FetchError::OutOfRange(offsets));
             }
             let (limit, status) = (offsets.limit(fetch.isolation), self.log.shared.status()?);

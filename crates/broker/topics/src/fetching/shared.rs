@@ -26,6 +26,8 @@ pub(crate) struct LogStatus {
     pub is_throttled: bool,
     pub stable: u64,
     pub end: u64,
+    /// The offset of the next message. It is beyond `end` if offsets have just been skipped.
+    pub next: u64,
 }
 
 /// The state that a topic shares with its handles.

@@ -184,7 +184,9 @@ impl Topic {
     /// `stable_before` stays the last stable offset while the transaction buffer is behind the end of the log.
     fn log_status(&mut self, stable_before: u64, ctx: &ShardContext<'_>) -> LogStatus {
         let is_throttled = self.are_fetches_throttled(ctx);
-        let end = self.ledger.managed().map_or(0, |log| log.next_index());
+        let next = self.ledger.managed().map_or(0, |log| log.next_index());
+        // Skipped offsets count only once a message follows, because some clients wait for a record at the end.
+        let end = self.ledger.managed().map_or(0, |log| log.before_skipped(next));
         let transactions = &self.followers.transactions;
         let (cleaned_start, head) = self.followers.compaction.head().unzip();
         let compacted_start = cleaned_start.filter(|start| *start > 0).max(self.followers.compaction.log_start);
@@ -202,6 +204,7 @@ impl Topic {
                 stable_before
             },
             end,
+            next,
         }
     }
 

@@ -6,6 +6,7 @@ use bookkeeper_proto::LedgerId;
 use broker_types::is_system;
 use ledger::ErrorChain;
 use managed_ledger::{ManagedLedger, Position, Retention, TrimKeeps};
+use pulsar_proto::TopicName;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::subscriptions::PendingOperation;
@@ -20,6 +21,13 @@ use crate::mailbox::Reply;
 
 /// The managed ledger property for [`Expired`]. This is a Hulse extension.
 const PROPERTY: &str = "hulse.expired-1";
+
+/// After checks have failed for this many intervals of the compaction monitor, overdue ledgers expire unread. One lost
+/// bookie or object would otherwise stop retention for good.
+const FAILED_INTERVALS: u64 = 10;
+
+/// A failure this long after the last one begins a new series.
+const FAILURES_APART_MS: u64 = 60 * 60 * 1000;
 
 /// How far the records of a topic have expired. Kafka's clients get none before `offset`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +47,8 @@ pub(super) struct RetentionChecks {
     /// Requests to trim, which wait for the checks that are due.
     trims: Vec<Reply<()>>,
     backoff: Backoff,
+    /// The first and the last of a series of failures, in monotonic milliseconds.
+    failed_ms: Option<(u64, u64)>,
 }
 
 #[derive(Default)]
@@ -71,6 +81,26 @@ impl Expired {
 
     fn to_property(self) -> (String, Option<String>) {
         (PROPERTY.to_owned(), Some(format!("{},{}", self.through, self.offset)))
+    }
+}
+
+impl RetentionChecks {
+    fn failed(&mut self, topic: &TopicName, error: &CompactingError, ctx: &ShardContext<'_>) {
+        let now_ms = ctx.now.monotonic_ms;
+        self.failed_ms = Some((self.recent_failures(ctx).map_or(now_ms, |(first, _)| first), now_ms));
+        self.backoff.failed(now_ms);
+        if self.has_failed_for(1, ctx) {
+            tracing::warn!(%topic, error = %ErrorChain(error), "cannot check which records have expired; retention waits");
+        }
+    }
+
+    fn has_failed_for(&self, intervals: u64, ctx: &ShardContext<'_>) -> bool {
+        let interval_ms = ctx.env.config.compaction.check_interval.as_millis() as u64;
+        self.recent_failures(ctx).is_some_and(|(first, last)| (last - first) / intervals >= interval_ms)
+    }
+
+    fn recent_failures(&self, ctx: &ShardContext<'_>) -> Option<(u64, u64)> {
+        self.failed_ms.filter(|(_, last)| ctx.now.monotonic_ms < last + FAILURES_APART_MS)
     }
 }
 
@@ -134,14 +164,15 @@ impl Topic {
         let (Some(checks), Some(log)) = (&mut self.retention, self.ledger.managed()) else { return };
         let Step::Reading(basis, _) = std::mem::take(&mut checks.step) else { return };
         match result {
-            Err(error) => {
-                tracing::info!(topic = %self.name, error = %ErrorChain(&error), "cannot check which records have expired, trying again");
-                checks.backoff.failed(ctx.now.monotonic_ms);
-            }
+            Err(error) => checks.failed(&self.name, &error, ctx),
             // A compaction may have moved the records that were not found.
             Ok(found) if found.has_skipped && basis != current => {}
             Ok(found) => {
-                (checks.unexpired, checks.backoff) = (Some((basis, found.unexpired)), Backoff::default());
+                checks.unexpired = Some((basis, found.unexpired));
+                match &found.error {
+                    Some(error) => checks.failed(&self.name, error, ctx),
+                    None => checks.backoff = Backoff::default(),
+                }
                 if let Some(next) = found.unexpired.filter(|next| next.time_ms > ctx.now.unix_ms) {
                     tracing::info!(topic = %self.name, ledger = %next.end.ledger, timestamp_ms = next.time_ms, "a timestamp in the future delays retention");
                 }
@@ -180,7 +211,9 @@ impl Topic {
         let (plan, cancel_on_drop) = (state.plan_expiry(next)?, CancelOnDrop::new());
         let takes_large_batches = state.rules.source.configs.contains_key("max.message.bytes");
         let max_batch_bytes = if takes_large_batches { 4 * MAX_BATCH_BYTES } else { MAX_BATCH_BYTES };
+        let gives_up = checks.is_some_and(|checks| checks.has_failed_for(FAILED_INTERVALS, ctx));
         let job = ExpiryJob {
+            overdue_through: state.overdue_through().max(Some(plan.certain_through)).filter(|_| gives_up),
             compacted: compacted.map(|ledger| (ledger, state.head_end.max(log.start()))),
             locations: log.locations(plan.ledger_ends.iter().map(|end| end.ledger)),
             plan,

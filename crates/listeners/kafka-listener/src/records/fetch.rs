@@ -439,8 +439,7 @@ impl Reader {
         // A partition that was closed may be open here again, and if not, opening it finds its owner.
         let Ok(offsets) = open.log.offsets() else { return (ReaderState::Closed, Poll::Ready(())) };
         self.offsets = Some(offsets);
-        let Some(offset) = u64::try_from(slot.offset).ok().filter(|at| (offsets.start..=offsets.end).contains(at))
-        else {
+        let Some(offset) = u64::try_from(slot.offset).ok().filter(|at| open.log.is_in_range(*at, offsets)) else {
             slot.fail(open.refusal(&FetchError::OutOfRange(offsets)).into(), request);
             return (ReaderState::Idle(open), Poll::Ready(()));
         };

@@ -19,7 +19,7 @@ use crate::effect::{self, ReadError};
 use crate::entry::Entry;
 use crate::formats::{FormatError, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
 use crate::ledger_list::LedgerSummary;
-use crate::next_index::{LedgerTail, after_unindexed, gap_after, has_offsets, record_skipped};
+use crate::next_index::{LedgerTail, SKIPPED, after_unindexed, before_skipped, gap_after, has_offsets, record_skipped};
 use crate::offload::deletions::{self, Deletion};
 use crate::offload::{StoreSettings, WRITTEN_BY};
 use crate::source::LedgerLocations;
@@ -248,6 +248,12 @@ impl ManagedLedger {
             }
             Some(_) | None => tail.continue_from(stored_index.unwrap_or(0), &config),
         };
+        // A restore of the metadata skips from the stored index, which the last entries may have passed.
+        if let Some(skipped) = info.properties.iter().find(|property| property.key == SKIPPED)
+            && let Some(used) = tail.next_index.filter(|used| *used > before_skipped(&skipped.value, next_index))
+        {
+            record_skipped(&mut info, used..next_index);
+        }
         let has_readers = terminated.is_none() && has_offsets(&info);
         let next_index = match newest.filter(|_| has_readers && tail.lost_entries == 0) {
             Some(newest) => {

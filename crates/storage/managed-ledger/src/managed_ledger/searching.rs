@@ -51,7 +51,7 @@ impl ManagedLedger {
         }
     }
 
-    /// Returns where a log whose first message has this index counts as beginning; see [`crate::record_skipped`].
+    /// Returns the start of the skipped range that ends at `index`, or else `index`; see [`crate::record_skipped`].
     #[must_use]
     pub fn before_skipped(&self, index: u64) -> u64 {
         self.property(SKIPPED).map_or(index, |skipped| before_skipped(skipped, index))
