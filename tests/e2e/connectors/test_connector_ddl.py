@@ -85,6 +85,25 @@ def test_the_status_tells_of_an_added_default_until_a_snapshot_has_published_it(
 
 
 @on(*ALL)
+def test_a_column_that_is_dropped_and_added_again_is_reported_and_repaired(bench, db):
+    db.sql(TABLE, "INSERT INTO t VALUES (1, 'old')")
+    copy = Copy(bench)
+    # The name must outlast a restart and a snapshot.
+    copy.restart(SNAPSHOT, "ALTER TABLE t DROP a", "ALTER TABLE t ADD b int DEFAULT 7")
+    copy.wait("id, b")
+    db.sql("INSERT INTO t (id) VALUES (2)")
+    copy.wait("id, b")
+    copy.restart({}, "ALTER TABLE t ADD other int")
+    assert copy.warnings() == []
+    unseen = ["ALTER TABLE t ADD c int", "UPDATE t SET c = 1", "ALTER TABLE t DROP c", "ALTER TABLE t ADD c int"]
+    for column, statements in (("a", ["ALTER TABLE t ADD a text"]), ("c", unseen)):
+        copy.restart({}, *statements)
+        assert copy.advice() == "snapshot"
+        copy.restart(SNAPSHOT)
+        copy.wait(f"id, {column}")
+
+
+@on(*ALL)
 def test_a_table_without_a_key_and_a_swapped_one_are_replaced(bench, db):
     db.sql("CREATE TABLE t (id int, a text)", "INSERT INTO t VALUES (1, 'a')")
     copy = Copy(bench)

@@ -72,6 +72,17 @@ impl Catalogue {
         }
     }
 
+    /// Takes over the names of dropped columns, which the server's own catalogue lacks.
+    pub(super) fn remember_columns(&mut self, former: &Catalogue) {
+        for (name, database) in &mut self.databases {
+            for (table, definition) in &mut database.tables {
+                if let Some(former) = former.databases.get(name).and_then(|former| former.tables.get(table)) {
+                    definition.remember_columns(former);
+                }
+            }
+        }
+    }
+
     pub(super) fn fold(&self, name: &str) -> String {
         if self.ignores_case { name.to_lowercase() } else { name.into() }
     }
@@ -354,5 +365,9 @@ mod tests {
             {"t":{"columns":[{"name":"id","type":"signed"},{"name":"a","type":{"text":"latin1"}},
             {"name":"b","type":"temporal"}],"key":["id"],"charset":"latin1","hidden":0}}}}}"#;
         assert_eq!(serde_json::from_str::<Catalogue>(golden).unwrap(), catalogue);
+        apply(&mut catalogue, "alter table t add c int");
+        apply(&mut catalogue, "alter table t drop c");
+        let golden = golden.replace(":0}", r#":0,"former_names":["c"]}"#);
+        assert_eq!(serde_json::from_str::<Catalogue>(&golden).unwrap(), catalogue);
     }
 }

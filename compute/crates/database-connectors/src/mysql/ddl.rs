@@ -71,8 +71,10 @@ impl Unlogged {
             self.causes.push((name.clone(), Cause::Removed));
         }
         let definitions = catalogue.get(&name).and_then(|before| Some((before, before.altered(rest)?)));
-        let changes =
-            definitions.is_none_or(|(before, after)| rest.items().any(|item| sets_values(item, before, &after)));
+        let changes = definitions.is_none_or(|(before, after)| {
+            !before.former_names.is_subset(&after.former_names)
+                || rest.items().any(|item| sets_values(item, before, &after))
+        });
         if replaces || changes || has(&["CONVERT TABLE"]) {
             self.causes.push((name.clone(), CHANGED));
         }
@@ -144,8 +146,10 @@ mod tests {
     #[test]
     fn statements_that_change_rows() {
         let (mut catalogue, mode) = (Catalogue::default(), SqlMode::default());
-        catalogue.apply("create table t (id int primary key, a text, d decimal(9,3))", mode, "d", |_| true);
+        catalogue.apply("create table t (id int primary key, a text, d decimal(9,3), gone int)", mode, "d", |_| true);
+        catalogue.apply("alter table t drop Gone", mode, "d", |_| true);
         for (sql, expected) in [
+            ("alter table t add GONE int", "t+"),
             ("alter table t add b int, add (c int default null, key (c)), drop d, modify id bigint", ""),
             ("alter table t alter a set default 'x', change a a longtext, add if not exists d int default 1", ""),
             ("alter table t add b int default 1", "t+"),

@@ -1,5 +1,7 @@
 //! The definition of a table, as far as it gives the values in the binlog their names and meaning.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::tokens::{Cursor, Token};
@@ -12,6 +14,9 @@ pub(super) struct Definition {
     pub charset: String,
     /// The number of columns after the last one that MariaDB keeps for unique hash indexes.
     pub hidden: usize,
+    /// The names that columns have lost, in lower case. Copies still have their values.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub former_names: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -163,7 +168,17 @@ impl Definition {
                 }
             }
         }
+        table.remember_columns(self);
         Some(table)
+    }
+
+    /// Notes the columns that an earlier definition has or had, and that this one lacks.
+    pub(super) fn remember_columns(&mut self, former: &Definition) {
+        self.former_names.clone_from(&former.former_names);
+        self.former_names.extend(former.columns.iter().map(|column| column.name.to_lowercase()));
+        for column in &self.columns {
+            self.former_names.remove(&column.name.to_lowercase());
+        }
     }
 
     pub(super) fn position(&self, name: &str) -> Option<usize> {

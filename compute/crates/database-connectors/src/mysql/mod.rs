@@ -256,6 +256,8 @@ impl MysqlSource {
                     in_snapshot: has_rows && !is_complete,
                     tables,
                 };
+                // Before the first snapshot there is no stored catalogue.
+                snapshot.catalogue.remember_columns(&self.catalogue(output, &offset).unwrap_or_default());
                 self.store(output, &mut offset, &snapshot.catalogue).await?;
                 if has_rows {
                     self.publish_snapshot(&mut connection, output, &snapshot, &due).await?;

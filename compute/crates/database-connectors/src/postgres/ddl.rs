@@ -1,6 +1,6 @@
 //! Finds the DDL that has changed rows. The WAL has no DDL, so the catalogue is compared with a stored copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use connector::{Error, Output};
 use postgres_protocol::escape::escape_literal;
@@ -26,6 +26,7 @@ const CHECKSUM: &str = "
 const SHAPES: &str = "
     SELECT c.oid, nspname, c.relname, c.relispartition, to_jsonb(p)->>'attnames', puballtables, l.oid, json_build_object(
         'name', ARRAY[nspname, c.relname], 'file', l.relfilenode::int8, 'width', l.relnatts,
+        'last_dropped', (SELECT max(attnum) FROM pg_attribute WHERE attrelid = l.oid AND attisdropped),
         'has_key', EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND (indisprimary OR indisreplident)),
         'was_renamed', EXISTS (SELECT FROM pg_type t JOIN pg_attribute b ON attrelid = c.oid AND attname = 'ctid'
                                WHERE t.oid = c.reltype AND NOT (t.xmin = b.xmin AND t.cmin = b.cmin)),
@@ -64,6 +65,15 @@ struct Shape {
     is_via_root: bool,
     /// Only the published ones.
     columns: Vec<Column>,
+    /// The highest number of a dropped column.
+    #[serde(default, skip_serializing)]
+    last_dropped: Option<u16>,
+    /// The names that published columns have lost. Copies still have their values.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    former_names: BTreeSet<String>,
+    /// A column came and went between two looks at the catalogue, so that its name is unknown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    had_unseen_column: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -102,9 +112,9 @@ impl PostgresSource {
             None => Some(connection.texts(&query).await?),
         };
         let Some(rows) = rows else { return Ok(()) };
-        let present = self.shapes(connection, rows).await?;
+        let mut present = self.shapes(connection, rows).await?;
         let mut found = Vec::new();
-        for (name, cause) in former.map(|former| compare(&former, &present)).unwrap_or_default() {
+        for (name, cause) in former.map(|former| compare(&former, &mut present)).unwrap_or_default() {
             if !self.settings.captures(&name.0, &name.1) || covered.is_some_and(|old| !old.has(&name.0, &name.1)) {
                 continue;
             }
@@ -158,10 +168,20 @@ impl Shape {
         (&self.name, &self.attachments) == (&former.name, &former.attachments)
     }
 
+    /// `former` is `None` for a table that has appeared.
+    fn remember_columns(&mut self, former: Option<&Shape>) {
+        self.had_unseen_column = self.last_dropped > former.map(|former| former.width);
+        let Some(former) = former else { return };
+        self.had_unseen_column |= former.had_unseen_column;
+        let names = former.columns.iter().map(|column| &column.name).chain(&former.former_names);
+        self.former_names = names.filter(|name| self.columns.iter().all(|new| new.name != **name)).cloned().collect();
+    }
+
     fn has_other_values(&self, former: &Shape) -> bool {
         let is_rewritten = self.file != former.file;
         self.columns.iter().any(|column| match former.columns.iter().find(|old| old.name == column.name) {
             Some(old) => old.number != column.number || is_rewritten && old.version != column.version,
+            None if self.had_unseen_column || former.former_names.contains(&column.name) => true,
             // It has another name or was not published; or it is new, with a constant default or a computed one.
             None => column.number <= former.width || column.is_filled || is_rewritten,
         })
@@ -172,11 +192,14 @@ impl Shape {
         self.file == id
             && !self.was_renamed
             && !self.was_attached
+            && !self.had_unseen_column
             && !self.columns.iter().any(|column| column.is_filled)
     }
 }
 
-fn compare(former: &Shapes, present: &Shapes) -> Vec<(Name, Cause)> {
+/// Also passes on to `present` which columns its tables once had.
+fn compare(former: &Shapes, present: &mut Shapes) -> Vec<(Name, Cause)> {
+    present.iter_mut().for_each(|(id, new)| new.remember_columns(former.get(id)));
     let gone = former.iter().filter(|(id, old)| !present.get(id).is_some_and(|new| new.continues(old)));
     // `Drifts::record` learns from the present tables which of the names are still in use.
     let gone = gone.map(|(_, old)| (old.name.clone(), Cause::Dropped));
@@ -208,7 +231,7 @@ mod tests {
     fn the_stored_form_and_its_changes() {
         let check = |edits: &[(&str, &str)], expected: &[Cause]| {
             let edited = edits.iter().fold(GOLDEN.to_owned(), |text, (old, new)| text.replace(old, new));
-            let found = compare(&serde_json::from_str(GOLDEN).unwrap(), &serde_json::from_str(&edited).unwrap());
+            let found = compare(&serde_json::from_str(GOLDEN).unwrap(), &mut serde_json::from_str(&edited).unwrap());
             assert_eq!(found.into_iter().map(|(_, cause)| cause).collect::<Vec<_>>(), expected, "{edits:?}");
         };
         let (rewritten, altered, changed) = ((":7", ":9"), (":5", ":6"), Cause::Changed(Some(7)));
@@ -222,5 +245,16 @@ mod tests {
         check(&[(r#""a""#, r#""b""#)], &[changed]);
         check(&[("7", "8")], &[Cause::Dropped]);
         check(&[("[]", "[6]")], &[Cause::Dropped, changed]);
+    }
+
+    #[test]
+    fn a_column_takes_the_name_of_a_dropped_one() {
+        let added = GOLDEN.replace(r#"1,"name":"a""#, r#"2,"name":"b""#);
+        for (stored, count) in
+            [(r#""former_names":["b"]"#, 1), (r#""former_names":["c"]"#, 0), (r#""had_unseen_column":true"#, 1)]
+        {
+            let former = serde_json::from_str(&GOLDEN.replace("]}}", &format!("],{stored}}}}}"))).unwrap();
+            assert_eq!(compare(&former, &mut serde_json::from_str(&added).unwrap()).len(), count, "{stored}");
+        }
     }
 }
