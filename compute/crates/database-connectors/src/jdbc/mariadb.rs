@@ -6,7 +6,7 @@ use mysql_async::{Conn, DriverError, Value};
 
 use super::cell::{Cell, Kind};
 use super::ddl::Shape;
-use super::row::{Action, Column, Layout, Mapping, NO_ROW_TO_PATCH, Row, Table};
+use super::row::{Action, Column, Layout, Mapping, Row, Table};
 use super::rows::Rows;
 use super::{Dialect, LOCK_TIMEOUT_SECONDS, Session};
 use crate::endpoint::Endpoint;
@@ -69,7 +69,8 @@ impl Mariadb {
         Ok(())
     }
 
-    async fn change(&mut self, layout: &Layout, rows: &[Row<'_>]) -> Result<(), Error> {
+    async fn change<'a>(&mut self, batch: &mut Rows<'a>, rows: &[Row<'a>]) -> Result<(), Error> {
+        let layout = batch.layout;
         let (table, updated) = (&layout.table.quoted, layout.updated(&rows[0]));
         let matches = layout.list(&layout.key, " AND ", |name, _| format!("{name} = ?"))
             + &layout.list(&rows[0].unchanged, "", |name, _| format!(" AND {name} IS NOT NULL"));
@@ -88,7 +89,7 @@ impl Mariadb {
                 .await
                 .map_err(classify)?;
             if row.action == Action::Patch && self.connection.affected_rows() == 0 {
-                return Err(Error::Rejected(NO_ROW_TO_PATCH.into()));
+                batch.reject_patch(row)?;
             }
         }
         Ok(())
@@ -137,8 +138,8 @@ impl Session for Mariadb {
         self.connection.query_drop(statement).await.map_err(classify)
     }
 
-    async fn apply<'a>(&mut self, first: Row<'a>, rows: &mut Rows<'a>) -> Result<(), Error> {
-        let (layout, rows) = (rows.layout, &rows.take_run(first));
+    async fn apply<'a>(&mut self, first: Row<'a>, batch: &mut Rows<'a>) -> Result<(), Error> {
+        let (layout, rows) = (batch.layout, &batch.take_run(first));
         if std::mem::replace(&mut self.keeps_zero, rows[0].is_change) != self.keeps_zero {
             let keep = "SET @mode = @@sql_mode, sql_mode = CONCAT(@@sql_mode, ',NO_AUTO_VALUE_ON_ZERO')";
             self.execute(if self.keeps_zero { keep } else { "SET sql_mode = @mode" }).await?;
@@ -155,7 +156,7 @@ impl Session for Mariadb {
                     _ => classify(error),
                 }
             }),
-            Action::Update | Action::Patch | Action::Delete => self.change(layout, rows).await,
+            Action::Update | Action::Patch | Action::Delete => self.change(batch, rows).await,
         }
     }
 }

@@ -289,7 +289,8 @@ impl JdbcSink {
         if self.uses_transactions {
             session.execute("BEGIN").await?;
         }
-        let position = apply_all(session, Rows::while_fitting(layout, &self.mapping, records)).await?.position;
+        let fitting = apply_all(session, Rows::while_fitting(layout, &self.mapping, records)).await?;
+        let (position, mut rejections) = (fitting.position, fitting.into_rejections());
         // A field is dropped, or a record rejected, only after a look at the table, which may have been altered.
         if position < records.len() {
             self.refresh(session, layout).await?;
@@ -298,7 +299,8 @@ impl JdbcSink {
         if self.uses_transactions {
             session.execute("COMMIT").await?;
         }
-        Ok(rows.rejections.unwrap_or_default())
+        rejections.extend(rows.into_rejections());
+        Ok(rejections)
     }
 }
 

@@ -19,7 +19,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::cell::{Cell, Kind};
 use super::ddl::Shape;
-use super::row::{Action, Column, Layout, Mapping, NO_ROW_TO_PATCH, Row, Table};
+use super::row::{Action, Column, Layout, Mapping, Row, Table};
 use super::rows::Rows;
 use super::url::JdbcUrl;
 use super::{Dialect, LOCK_TIMEOUT_SECONDS, Session};
@@ -101,29 +101,37 @@ impl Postgres {
         sink.finish().await.map(drop)
     }
 
-    async fn unnest(&self, layout: &Layout, rows: &[&Row<'_>]) -> Result<(), Error> {
+    async fn unnest<'a>(&self, batch: &mut Rows<'a>, rows: &[&Row<'a>]) -> Result<(), Error> {
+        let layout = batch.layout;
         if let Some(query) = other_identities(layout, rows[0])
-            && self.count(query, rows).await? > 0
+            && !self.query(query, rows).await?.is_empty()
         {
             return Err(Error::Rejected(
                 "the row has another value in a column that is GENERATED ALWAYS AS IDENTITY".into(),
             ));
         }
         let Some(statement) = statement(layout, rows[0]) else { return Ok(()) };
-        let count = self.count(statement, rows).await?;
-        let keys = rows.iter().map(|row| layout.key.iter().map(|column| &row.cells[*column]).collect::<Vec<_>>());
-        if rows[0].action == Action::Patch && count < keys.collect::<HashSet<_>>().len() as u64 {
-            return Err(Error::Rejected(NO_ROW_TO_PATCH.into()));
+        let returned = self.query(statement, rows).await?;
+        if rows[0].action == Action::Patch {
+            let patched = returned.iter().filter_map(|number| rows.get(number.get::<_, i64>(0) as usize - 1));
+            let patched: HashSet<_> = patched.map(|row| layout.key_of(row)).collect();
+            for row in rows.iter().filter(|row| !patched.contains(&layout.key_of(row))) {
+                batch.reject_patch(row)?;
+            }
         }
         Ok(())
     }
 
-    /// Runs a statement whose parameters are the arrays of `columns`, and returns the number of its rows.
-    async fn count(&self, (statement, columns): (String, Vec<usize>), rows: &[&Row<'_>]) -> Result<u64, Error> {
+    /// Runs a statement whose parameters are the arrays of `columns`.
+    async fn query(
+        &self,
+        (statement, columns): (String, Vec<usize>),
+        rows: &[&Row<'_>],
+    ) -> Result<Vec<tokio_postgres::Row>, Error> {
         let array = |column: &usize| rows.iter().map(|row| text(&row.cells[*column])).collect::<Vec<_>>();
         let arrays: Vec<_> = columns.iter().map(array).collect();
         let parameters: Vec<_> = arrays.iter().map(|array| (array as &(dyn ToSql + Sync), Type::TEXT_ARRAY)).collect();
-        self.client.execute_typed(&statement, &parameters).await.map_err(classify)
+        self.client.query_typed(&statement, &parameters).await.map_err(classify)
     }
 }
 
@@ -181,7 +189,7 @@ impl Session for Postgres {
             return self.copy(&first, rows).await.map_err(classify);
         }
         for part in without_repeated_keys(layout, &rows.take_run(first)) {
-            self.unnest(layout, &part).await?;
+            self.unnest(rows, &part).await?;
         }
         Ok(())
     }
@@ -274,9 +282,10 @@ fn statement(layout: &Layout, row: &Row<'_>) -> Option<(String, Vec<usize>)> {
         Action::Update | Action::Patch => {
             let changes = layout.list(&updated, ", ", |name, column| format!("{name} = r.{}", cast(column)));
             let key = layout.list(&layout.key, ", ", |_, column| cast(column));
+            let returning = if row.action == Action::Patch { " RETURNING r.n" } else { "" };
             let latest = format!("SELECT DISTINCT ON ({key}) * FROM {input} ORDER BY {key}, n DESC");
             let has_values = layout.list(&row.unchanged, "", |name, _| format!(" AND num_nonnulls(t.{name}) = 1"));
-            format!("UPDATE {table} AS t SET {changes} FROM ({latest}) AS r WHERE {matches}{has_values}")
+            format!("UPDATE {table} AS t SET {changes} FROM ({latest}) AS r WHERE {matches}{has_values}{returning}")
         }
         Action::Delete => format!("DELETE FROM {table} AS t USING {input} WHERE {matches}"),
     };
@@ -395,7 +404,14 @@ mod tests {
 
     fn row(id: i64, name: &'static str) -> Row<'static> {
         let cells = vec![Cell::Integer(id), Cell::Text(name.into()), Cell::Integer(0)];
-        Row { action: Action::Upsert, cells, has_other_fields: false, is_change: false, unchanged: Vec::new() }
+        Row {
+            action: Action::Upsert,
+            cells,
+            has_other_fields: false,
+            is_change: false,
+            unchanged: Vec::new(),
+            record: None,
+        }
     }
 
     #[test]

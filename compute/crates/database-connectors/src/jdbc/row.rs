@@ -81,6 +81,8 @@ pub(super) struct Row<'a> {
     pub is_change: bool,
     /// The columns whose values a patch lacks. No such value is NULL, so a row that has NULL there is not the same.
     pub unchanged: Vec<usize>,
+    /// The index of the record in its batch, unless another row has been written for that record.
+    pub record: Option<usize>,
 }
 
 /// Why a [`Action::Patch`] is rejected.
@@ -172,6 +174,10 @@ impl Layout {
         Ok(Layout { table, key, inserted, updated })
     }
 
+    pub(super) fn key_of<'a>(&self, row: &Row<'a>) -> Vec<Cell<'a>> {
+        self.key.iter().map(|column| row.cells[*column].clone()).collect()
+    }
+
     /// The columns that `row` writes if it is new.
     pub(super) fn inserted(&self, row: &Row<'_>) -> Vec<usize> {
         row.written(&self.inserted)
@@ -214,7 +220,14 @@ impl Layout {
             Operation::Tombstone => return Ok([None, None]),
             Operation::Truncate => {
                 let cells = vec![Cell::Omitted; self.table.columns.len()];
-                Row { action: Action::Delete, cells, has_other_fields: false, is_change: true, unchanged: Vec::new() }
+                Row {
+                    action: Action::Delete,
+                    cells,
+                    has_other_fields: false,
+                    is_change: true,
+                    unchanged: Vec::new(),
+                    record: None,
+                }
             }
             Operation::Insert if self.key.is_empty() => convert(&change.row, Action::Insert)?,
             Operation::Insert | Operation::Update => convert(&change.row, write)?,
@@ -288,6 +301,7 @@ impl Layout {
             is_change,
             cells,
             unchanged,
+            record: None,
         };
         if matches!(action, Action::Update | Action::Patch | Action::Delete) || is_change && action == Action::Upsert {
             if let Some(missing) = self.key.iter().find(|column| row.cells[**column].is_absent()) {

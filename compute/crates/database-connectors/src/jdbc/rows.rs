@@ -1,9 +1,11 @@
 //! Converts the records of a batch one at a time, so that the database can store the first rows meanwhile.
 
-use connector::{Record, Rejection};
+use std::collections::HashMap;
 
-use super::cell::Format;
-use super::row::{Layout, Mapping, Row};
+use connector::{Error, Record, Rejection};
+
+use super::cell::{Cell, Format};
+use super::row::{Action, Layout, Mapping, NO_ROW_TO_PATCH, Row};
 
 /// The rows of some records.
 pub(super) struct Rows<'a> {
@@ -17,18 +19,38 @@ pub(super) struct Rows<'a> {
     /// The second row of the latest record.
     second: Option<Row<'a>>,
     /// `None` if the rows end before the first record that does not fit the layout entirely.
-    pub rejections: Option<Vec<Rejection>>,
+    rejections: Option<Vec<Rejection>>,
+    /// For each key, the indexes of the patches that have found no row and that no later row has replaced.
+    unpatched: HashMap<Vec<Cell<'a>>, Vec<usize>>,
 }
 
 impl<'a> Rows<'a> {
     /// Returns the rows before the first record that would be rejected or lose a field.
     pub(super) fn while_fitting(layout: &'a Layout, mapping: &'a Mapping, records: &'a [Record]) -> Self {
-        Rows { layout, mapping, records, position: 0, ahead: None, second: None, rejections: None }
+        Rows {
+            layout,
+            mapping,
+            records,
+            position: 0,
+            ahead: None,
+            second: None,
+            rejections: None,
+            unpatched: HashMap::new(),
+        }
     }
 
     /// Returns the rows of all records from `position` on that are not rejected.
     pub(super) fn rest(layout: &'a Layout, mapping: &'a Mapping, records: &'a [Record], position: usize) -> Self {
-        Rows { layout, mapping, records, position, ahead: None, second: None, rejections: Some(Vec::new()) }
+        Rows {
+            layout,
+            mapping,
+            records,
+            position,
+            ahead: None,
+            second: None,
+            rejections: Some(Vec::new()),
+            unpatched: HashMap::new(),
+        }
     }
 
     pub(super) fn take(&mut self) -> Option<Row<'a>> {
@@ -51,7 +73,26 @@ impl<'a> Rows<'a> {
         while let Some(row) = self.take_like(&run[0]) {
             run.push(row);
         }
+        // A crash repeats the patches of rows that were deleted since. They are no loss, so they need no dead letter.
+        let replaces = run[0].action == Action::Delete || run[0].action == Action::Upsert && run[0].is_change;
+        if replaces && !self.unpatched.is_empty() {
+            for row in &run {
+                self.unpatched.remove(&self.layout.key_of(row));
+            }
+        }
         run
+    }
+
+    /// Notes that a patch has found no row. It has changed nothing, so the rest of the batch can go on.
+    pub(super) fn reject_patch(&mut self, row: &Row<'a>) -> Result<(), Error> {
+        let index = row.record.ok_or_else(|| Error::Rejected(NO_ROW_TO_PATCH.into()))?;
+        self.unpatched.entry(self.layout.key_of(row)).or_default().push(index);
+        Ok(())
+    }
+
+    pub(super) fn into_rejections(self) -> Vec<Rejection> {
+        let rejected = |index| Rejection { index, reason: NO_ROW_TO_PATCH.into() };
+        self.unpatched.into_values().flatten().map(rejected).chain(self.rejections.unwrap_or_default()).collect()
     }
 
     fn convert(&mut self) -> Option<Row<'a>> {
@@ -65,9 +106,9 @@ impl<'a> Rows<'a> {
                     rejections.push(Rejection { index, reason });
                     self.position += 1;
                 }
-                (Ok(row), _) => {
+                (Ok(Some(row)), _) => {
                     self.position += 1;
-                    return row;
+                    return Some(Row { record: Some(index), ..row });
                 }
             }
         }
