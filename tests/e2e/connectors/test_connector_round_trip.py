@@ -17,6 +17,7 @@ from round_trip import RoundTrip
 from sql_support import SqlServer
 from test_connector_change_data import MAXWELL, Changes
 from test_connector_databases import reasons, record
+from wasm_support import PASS_THROUGH
 
 # ruff: noqa: F811
 
@@ -63,6 +64,32 @@ def test_each_logical_type_of_avro_is_read_back(bench, db):
     bench.sink({"autoEvolve": True})
     bench.settle()
     assert (reasons(bench), db.sql("SELECT * FROM items")) == ([], [tuple(case[2] for case in cases)])
+
+
+@on(*ALL)
+def test_the_fields_that_a_transform_function_passes_on_keep_their_types(bench, db, tmp_path):
+    price = {"type": "bytes", "logicalType": "decimal", "precision": 5, "scale": 2}
+    types = {"price": price, "at": {"type": "long", "logicalType": "local-timestamp-micros"}}
+    fields = [{"name": name, "type": of} for name, of in types.items()]
+    schema = pulsar.schema.AvroSchema(None, {"type": "record", "name": "R", "fields": fields})
+    db.sql("CREATE TABLE items (price double precision, at timestamp)")
+    bench.send([{"content": {"price": decimal.Decimal("128.50"), "at": 86_400 * 10**6}}], schema=schema)
+    (tmp_path / "same.wasm").write_bytes(PASS_THROUGH)
+    bench.sink(transform=tmp_path / "same.wasm")
+    bench.settle()
+    assert db.sql("SELECT * FROM items") == [(128.5, datetime.datetime(1970, 1, 2))]
+
+
+@on(*ALL)
+def test_a_partial_update_of_a_missing_row_is_a_dead_letter_unless_its_delete_follows(bench, db):
+    db.sql("CREATE TABLE items (id int PRIMARY KEY, n int, a text)", "INSERT INTO items VALUES (1, 0, 'large')")
+    partial = {"properties": {"hulse.exact": '{"a":[0,true]}'}}
+    updates = [record(id=key, n=n) | partial for n, key in enumerate([2, 1, 3, 1, 2])]
+    bench.send([*updates, record(id=2) | {"properties": {"ACTION": "DELETE"}}])
+    bench.sink({"insertMode": "UPSERT", "batchSize": 6, "timeoutMs": 600_000})
+    bench.settle()
+    assert db.sql("SELECT * FROM items") == [(1, 3, "large")]
+    assert [json.loads(letter.data())["id"] for letter in bench.dead_letters()] == [3]
 
 
 @on(*ALL)

@@ -7,6 +7,7 @@ import struct
 import uuid
 from decimal import Decimal
 
+import aerospike_mock
 import connector_targets_web as web
 import pulsar.schema
 import pytest
@@ -66,14 +67,14 @@ def drain(bench, configs, topic="in"):
     instance.stop()
 
 
-def capture(bench, db, topic="db.public.t"):
+def capture(bench, db, topic="db.public.t", number=LONG):
     """Publishes two rows, an update of the first that leaves a large value unchanged, and a delete of the second.
 
     The topic `rows` gets what a function would make of the first row's events, and `late` gets only the update.
     """
     db.sql("CREATE TABLE t (id int PRIMARY KEY, n int, a text, d numeric(38, 18), at timestamp(3))")
     db.sql("ALTER TABLE t ALTER a SET STORAGE EXTERNAL")
-    db.sql(*(f"INSERT INTO t VALUES ({key}, 0, '{LARGE}', {LONG}, '{AT}')" for key in (1, 2)))
+    db.sql(*(f"INSERT INTO t VALUES ({key}, 0, '{LARGE}', {number}, '{AT}')" for key in (1, 2)))
     consumer, configs = bench.listen(topic), db.source_configs() | {"table.include.list": "public.t"}
     bench.instances.append(Instance(bench.server, "source", db.source, configs, bench.target.folder, name="source"))
     with contextlib.closing(consumer):
@@ -159,6 +160,36 @@ def test_cassandra_stores_values_exactly_or_not_at_all(bench, db):
         "the column `at_micros` cannot hold the value exactly",
         "the change lacks its unchanged large values, and the row is missing",
     ]
+
+
+@on(Postgres)
+def test_redis_aerospike_and_influxdb_take_change_events(bench, db, monkeypatch):
+    monkeypatch.setattr(aerospike_mock, "MAX_RECORD_BYTES", 2 * len(LARGE))
+    redis, aerospike, influx = (bench(kind) for kind in (Redis, AerospikeMock, web.InfluxDb))
+    for name in ("redis", "aerospike", "history", "timed"):
+        for topic in ("late", "db.public.t"):
+            redis.listen(topic, name).close()
+    topic = capture(redis, db, number="19.99")
+
+    def apply(one, name, topic, **configs):
+        details = {"name": name, "inputs": [topic], "retryDetails": {"deadLetterTopic": "c-DLQ"}}
+        instance = one.start({"sourceTables": "t"} | configs, **details)
+        instance.until(lambda: one.backlog(topic, name) == 0, "an empty backlog")
+        instance.stop()
+
+    for one, name in ((redis, "redis"), (aerospike, "aerospike")):
+        apply(one, name, "late")
+        apply(one, name, topic)
+    row = f'{{"id":1,"n":1,"a":"{LARGE}","d":19.990000000000000000,"at":"2023-11-14T22:13:20"}}'
+    assert (redis.target.call("DBSIZE"), redis.target.call("GET", '{"id":1}')) == (["1"], [row])
+    assert list(aerospike.target.records.values()) == [{"row": row.encode()}]
+
+    apply(influx, "history", topic, measurement="history")
+    apply(influx, "timed", topic, measurement="timed", timestampField="at")
+    history, timed = influx.target.query("SELECT n, a, d FROM history, timed WHERE id = '1'")["series"]
+    assert sorted(point[1:] for point in history["values"]) == [[0, LARGE, 19.99], [1, None, 19.99]]
+    assert timed["values"] == [["2023-11-14T22:13:20Z", 0, LARGE, 19.99]]
+    assert [reason.split()[-1] for reason in reasons(redis)] == ["missing"] * 2 + ["yourself"] * 3
 
 
 def test_influxdb_takes_the_unit_of_a_time_from_its_type(bench):

@@ -1,4 +1,4 @@
-"""A mock of one Aerospike node, as far as a client needs it to log in and to write and delete records."""
+"""A mock of one Aerospike node, as far as a client needs it to log in and to read, write and delete records."""
 
 import base64
 import contextlib
@@ -70,11 +70,20 @@ class Connection(socketserver.StreamRequestHandler):
             code = NO_NAMESPACE
         elif len(rest) > MAX_RECORD_BYTES:
             code = TOO_BIG
+        elif request[1] & 1:
+            return self.read(key)
         elif request[2] & 2:
             code = 0 if self.server.records.pop(key, None) else NOT_FOUND
         else:
             self.server.records[key] = bins
         return bytes([22, 0, 0, 0, 0, code]) + bytes(16)
+
+    def read(self, key: tuple[str, bytes]) -> bytes:
+        bins = self.server.records.get(key, {})
+        # Each operation is a read (1) of a string (3).
+        operations = [bytes([1, 3, 0, len(name)]) + name.encode() + value for name, value in bins.items()]
+        head = bytes([22, 0, 0, 0, 0, 0 if bins else NOT_FOUND]) + bytes(14) + struct.pack(">H", len(bins))
+        return head + b"".join(struct.pack(">I", len(one)) + one for one in operations)
 
 
 class Node(socketserver.ThreadingTCPServer):

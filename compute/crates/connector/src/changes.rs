@@ -1,10 +1,11 @@
 //! Decides what a change event means for a sink that can store either whole events or the rows in them.
 
+use std::borrow::Cow;
 use std::cell::Cell;
 
 use tracing::warn;
 use values::change::{EXACT, Operation};
-use values::{Fields, Value};
+use values::{Fields, Times, Value};
 
 use crate::{Config, Key, Record};
 
@@ -37,6 +38,17 @@ pub enum Action<'a> {
     },
     Skip,
 }
+
+/// What a record does to a store that has one value for each key.
+pub enum Write<'a> {
+    Set(Cow<'a, [u8]>),
+    /// The value is the [`patched`] row.
+    Patch(Fields<'a>),
+    Delete,
+}
+
+/// A key, and what is done to it.
+pub type KeyedWrite<'a> = (Cow<'a, [u8]>, Write<'a>);
 
 impl Changes {
     pub fn new(config: &Config) -> Self {
@@ -83,6 +95,47 @@ impl Changes {
             Operation::Delete => Ok(Action::Delete { key: change.key()?, row: change.row }),
         }
     }
+
+    /// Makes JSON objects of a change's key and row. `plain` converts other records. Returns `None` for a skipped one.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    #[inline]
+    pub fn keyed_write<'a>(
+        &self,
+        record: &'a Record,
+        plain: impl FnOnce() -> Result<KeyedWrite<'a>, String>,
+    ) -> Result<Option<KeyedWrite<'a>>, String> {
+        if !self.is_enabled() {
+            return plain().map(Some);
+        }
+        Ok(Some(match self.action(record)? {
+            Action::Skip => return Ok(None),
+            Action::Store => plain()?,
+            Action::Merge(row) => (plain()?.0, Write::Patch(row)),
+            Action::Upsert { key, .. } if key.is_empty() => return Err("the source table has no key".into()),
+            Action::Upsert { key, row } if row.0.iter().any(|field| is_unchanged(&field.1)) => {
+                (json(key).into(), Write::Patch(row))
+            }
+            Action::Upsert { key, row } => (json(key).into(), Write::Set(json(row).into())),
+            Action::Delete { key, .. } => (json(key).into(), Write::Delete),
+        }))
+    }
+}
+
+/// Returns the JSON of a row, with its unchanged values taken from the `stored` JSON.
+///
+/// # Errors
+/// One of them is not stored.
+pub fn patched<'a>(mut row: Fields<'a>, stored: &'a [u8]) -> Result<Vec<u8>, String> {
+    let stored = values::json::members(stored).unwrap_or_default();
+    for (name, value) in row.0.iter_mut().filter(|field| is_unchanged(&field.1)) {
+        let found = stored.iter().find(|(other, text)| other == name && *text != "null");
+        let missing =
+            || format!("the change lacks the unchanged large value of `{name}`, and the stored one is missing");
+        *value = Value::Json(found.ok_or_else(missing)?.1.into());
+    }
+    Ok(json(row))
 }
 
 /// Removes the fields whose stored values must stay. Returns whether there were any.
@@ -94,4 +147,8 @@ pub fn remove_unchanged(row: &mut Fields<'_>) -> bool {
 
 fn is_unchanged(value: &Value<'_>) -> bool {
     matches!(value, Value::Unchanged)
+}
+
+fn json(fields: Fields<'_>) -> Vec<u8> {
+    Value::Record(fields).to_json(Times::Text).into_bytes()
 }

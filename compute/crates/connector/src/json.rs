@@ -1,6 +1,7 @@
 //! Parses the JSON of records. `serde_json` itself reads about one double in ten with a wrong last bit.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 
 use jiter::{Jiter, JiterError, Peek};
 use serde_json::{Map, Number, Value};
@@ -79,6 +80,36 @@ pub(crate) fn of_avro(value: values::Value<'_>) -> Result<Value, &'static str> {
         }
         other => other.text().into(),
     })
+}
+
+/// Replaces the values of `output` that `plain` has in the same place with those of `typed`, which is `plain` with its
+/// logical types. Returns whether that has changed any.
+pub(crate) fn restore_types<'a>(output: &mut Typed<'a>, plain: &Value, typed: Typed<'a>) -> bool {
+    let mut has_changed = false;
+    match (output, typed) {
+        (Typed::Record(fields), Typed::Record(typed)) => {
+            let mut typed: HashMap<_, _> = typed.0.into_iter().collect();
+            for (name, field) in &mut fields.0 {
+                has_changed |= typed.remove(&**name).is_some_and(|typed| restore_types(field, &plain[&**name], typed));
+            }
+        }
+        (Typed::Array(items), Typed::Array(typed)) => {
+            for (index, (item, typed)) in items.iter_mut().zip(typed).enumerate() {
+                has_changed |= restore_types(item, &plain[index], typed);
+            }
+        }
+        (output, typed) => {
+            let is_passed_on = match output {
+                Typed::Int(number) => plain.as_i64() == Some(*number),
+                Typed::Text(text) => plain.as_str() == Some(&**text),
+                _ => false,
+            };
+            if is_passed_on && *output != typed {
+                (*output, has_changed) = (typed, true);
+            }
+        }
+    }
+    has_changed
 }
 
 fn value(parser: &mut Jiter<'_>, first: Peek, depth: usize) -> Result<Value, Invalid> {

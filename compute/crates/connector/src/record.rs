@@ -68,6 +68,8 @@ enum Decoder {
     Json(Option<avro::Schema>),
     Protobuf(protobuf::MessageDescriptor),
     Primitive(Codec),
+    /// JSON that a transform function has made of this Avro record.
+    Transformed(Datum),
 }
 
 /// Where the messages of one schema have their key and their value, and in which formats.
@@ -235,6 +237,22 @@ impl Datum {
         matches!(self.kind(), SchemaType::Avro | SchemaType::ProtobufNative)
     }
 
+    /// Returns whether the value has Avro's types, which its [`text`](Self::text) lacks.
+    #[inline]
+    pub fn has_avro_types(&self) -> bool {
+        matches!(&self.format, Format::Typed(typed) if matches!(typed.decoder, Decoder::Avro { .. } | Decoder::Transformed(_)))
+    }
+
+    /// Gives the fields that a function has passed on from `input` their types again. In the function's JSON, the
+    /// decimal 128.50 is the text `22`, which a sink would take for a number.
+    pub(crate) fn keep_types_of(&mut self, input: &Datum) {
+        let restores = || Some(json::restore_types(&mut self.value().ok()?, input.json().ok()?, input.value().ok()?));
+        if input.has_avro_types() && restores() == Some(true) {
+            let decoder = Decoder::Transformed(input.clone());
+            self.format = Format::Typed(Arc::new(Typed { kind: SchemaType::None, decoder, columns: Vec::new() }));
+        }
+    }
+
     /// Returns the fields that the schema declares, which are none unless it is that of a record.
     pub fn columns(&self) -> &[Column] {
         match &self.format {
@@ -302,7 +320,7 @@ impl Datum {
     /// # Errors
     /// As [`text`](Self::text).
     pub fn exact_text(&self) -> Result<Cow<'_, str>, String> {
-        if self.kind() != SchemaType::Avro || self.is_null() {
+        if !self.has_avro_types() || self.is_null() {
             return self.text();
         }
         let mut value = self.value()?;
@@ -361,6 +379,11 @@ impl Typed {
         let primitive = match (&self.decoder, self.kind) {
             (Decoder::Avro { logical, .. }, _) => return logical.decode(bytes).map_err(undecodable),
             (Decoder::Protobuf(message), _) => return protobuf::decode(message, bytes).map_err(undecodable),
+            (Decoder::Transformed(input), _) => {
+                let mut value = values::json::parse(bytes)?;
+                json::restore_types(&mut value, input.json()?, input.value()?);
+                return Ok(value);
+            }
             (Decoder::Json(schema), _) => {
                 let mut value = values::json::parse(bytes)?;
                 if let Some(schema) = schema {
@@ -383,7 +406,7 @@ impl Typed {
     fn json(&self, bytes: &[u8]) -> Result<Value, String> {
         match &self.decoder {
             Decoder::Avro { plain, .. } => plain.decode(bytes).and_then(json::of_avro).map_err(undecodable),
-            Decoder::Json(_) => parse(bytes),
+            Decoder::Json(_) | Decoder::Transformed(_) => parse(bytes),
             Decoder::Protobuf(_) => parse(self.value(bytes)?.to_json(values::Times::Text).as_bytes()),
             Decoder::Primitive(codec) => codec.decode(None, Some(bytes)).map_err(undecodable),
         }

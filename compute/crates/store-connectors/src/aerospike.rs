@@ -3,7 +3,8 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use aerospike::{AuthMode, Bin, Client, ClientPolicy, Host, ResultCode, WritePolicy};
+use aerospike::{AuthMode, Bin, Client, ClientPolicy, Host, ReadPolicy, ResultCode, Value, WritePolicy};
+use connector::changes::{self, Changes, Write};
 use connector::{Batching, Config, Connector, Error, Key, Record, Rejection, Role, Sink, async_trait};
 use futures_util::{StreamExt as _, stream};
 
@@ -14,7 +15,7 @@ pub(crate) const SINK: Connector = Connector {
     description: "Writes the value of each message as text to one bin of the Aerospike record with the message's key. A \
         message without a key has its value as its key, and a null value deletes the record. The connection has no TLS.\n\n\
         This sink is tested only against a mock of Aerospike's protocol, not against a server.",
-    keys: &[KEYS],
+    keys: &[KEYS, changes::KEYS],
     role: Role::Sink(new),
 };
 
@@ -40,6 +41,7 @@ struct Aerospike {
     namespace: String,
     set: String,
     bin: String,
+    changes: Changes,
     concurrency: usize,
     client: Option<Client>,
 }
@@ -68,6 +70,7 @@ fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
         set: config.text("keySet").to_owned(),
         bin: config.text("columnName").to_owned(),
         concurrency,
+        changes: Changes::new(config),
         client: None,
     }))
 }
@@ -90,15 +93,24 @@ impl Sink for Aerospike {
     }
 
     async fn write(&mut self, records: &[Record]) -> Result<Vec<Rejection>, Error> {
-        let (pairs, mut rejections) = converted(records, text_pair);
-        let mut by_key = BTreeMap::<String, Vec<(usize, Option<String>)>>::new();
-        for (index, (key, value)) in pairs {
-            by_key.entry(key).or_default().push((index, value));
+        let (pairs, mut rejections) = converted(records, |record| {
+            self.changes.keyed_write(record, || {
+                let (key, value) = text_pair(record)?;
+                Ok((
+                    key.into_bytes().into(),
+                    value.map_or(Write::Delete, |value| Write::Set(value.into_bytes().into())),
+                ))
+            })
+        });
+        let mut by_key = BTreeMap::<_, Vec<_>>::new();
+        for (index, pair) in pairs {
+            let Some((key, write)) = pair else { continue };
+            by_key.entry(key).or_default().push((index, write));
         }
         // After a failure no write begins. None is abandoned, because it could overtake the one that repeats it.
         let has_failed = Cell::new(false);
         let keys = by_key.into_iter().take_while(|_| !has_failed.get());
-        let writes = stream::iter(keys).map(|(key, values)| self.write_key(key, values));
+        let writes = stream::iter(keys).map(|(key, values)| self.write_key(string(&key), values));
         let outcomes = writes
             .buffer_unordered(self.concurrency)
             .inspect(|outcome| has_failed.set(has_failed.get() || outcome.is_err()));
@@ -111,14 +123,36 @@ impl Sink for Aerospike {
 }
 
 impl Aerospike {
-    async fn write_key(&self, key: String, values: Vec<(usize, Option<String>)>) -> Result<Vec<Rejection>, Error> {
+    /// Returns the text in the bin, which is empty if there is none.
+    async fn stored(&self, client: &Client, key: &aerospike::Key) -> Result<String, Error> {
+        match client.get(&ReadPolicy::default(), key, [self.bin.as_str()]).await.map(|mut record| record.bins.pop()) {
+            Ok(Some((_, Value::String(text)))) => Ok(text),
+            Err(error) if error.server_result_code() != Some(ResultCode::KeyNotFoundError) => {
+                Err(Error::Unavailable(format!("cannot read from Aerospike: {error}")))
+            }
+            _ => Ok(String::new()),
+        }
+    }
+
+    async fn write_key(&self, key: Value, values: Vec<(usize, Write<'_>)>) -> Result<Vec<Rejection>, Error> {
         let text = |error: &aerospike::Error| format!("cannot write to Aerospike: {error}");
         let (client, mut rejections) = (self.client.as_ref().ok_or_else(not_connected)?, Vec::new());
-        let key = aerospike::Key::new(&self.namespace, &self.set, key.into())
-            .map_err(|error| Error::Rejected(text(&error)))?;
-        for (index, value) in values {
+        let key =
+            aerospike::Key::new(&self.namespace, &self.set, key).map_err(|error| Error::Rejected(text(&error)))?;
+        for (index, write) in values {
+            let value = match write {
+                Write::Set(value) => Some(string(&value)),
+                Write::Delete => None,
+                Write::Patch(row) => match changes::patched(row, self.stored(client, &key).await?.as_bytes()) {
+                    Ok(value) => Some(string(&value)),
+                    Err(reason) => {
+                        rejections.push(Rejection { index, reason });
+                        continue;
+                    }
+                },
+            };
             let done = match value {
-                Some(value) => client.put(&self.write_policy, &key, &[Bin::new(&self.bin, value.into())]).await,
+                Some(value) => client.put(&self.write_policy, &key, &[Bin::new(&self.bin, value)]).await,
                 None => client.delete(&self.write_policy, &key).await.map(drop),
             };
             match done {
@@ -131,4 +165,8 @@ impl Aerospike {
         }
         Ok(rejections)
     }
+}
+
+fn string(text: &[u8]) -> Value {
+    Value::String(String::from_utf8_lossy(text).into_owned())
 }

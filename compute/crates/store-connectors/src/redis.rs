@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use connector::changes::{self, Changes, Write};
 use connector::tls::Tls;
 use connector::{Batching, Config, Connector, Error, Key, Record, Rejection, Role, Sink, async_trait, rustls};
 use futures_util::future::try_join_all;
@@ -21,7 +22,7 @@ pub(crate) const SINK: Connector = Connector {
     description: "Sets each message's key to its value in Redis. A null value deletes the key, and a message without a key \
         goes to the dead letter topic.\n\n\
         A message is acknowledged when Redis has answered. It then survives a crash of Redis only with `appendfsync always`.",
-    keys: &[KEYS, connector::tls::KEYS],
+    keys: &[KEYS, changes::KEYS, connector::tls::KEYS],
     role: Role::Sink(new),
 };
 
@@ -55,6 +56,7 @@ struct Redis {
     connect_time: Duration,
     operation_time: Duration,
     batching: Batching,
+    changes: Changes,
     nodes: Vec<Node>,
     /// The tasks that drive the connections. They end when this is dropped.
     drivers: JoinSet<()>,
@@ -95,6 +97,7 @@ fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
             ..Batching::default()
         },
         seeds,
+        changes: Changes::new(config),
         login,
         is_cluster,
         tls: config.bool("redisUseTls").then_some(tls),
@@ -131,28 +134,52 @@ impl Sink for Redis {
     }
 
     async fn write(&mut self, records: &[Record]) -> Result<Vec<Rejection>, Error> {
-        let (keyed, rejections) =
-            converted(records, |record| Ok((record.key.bytes().ok_or("the record has no key")?, record.value.bytes())));
+        let (keyed, mut rejections) = converted(records, |record| {
+            self.changes.keyed_write(record, || {
+                let key = record.key.bytes().ok_or("the record has no key")?;
+                Ok((key[..].into(), record.value.bytes().map_or(Write::Delete, |value| Write::Set(value[..].into()))))
+            })
+        });
         let mut pipelines = vec![redis::pipe(); self.nodes.len()];
-        for (_, (key, value)) in keyed {
-            let slot = if self.is_cluster { slot_of(key) } else { 0 };
+        for (index, keyed) in keyed {
+            let Some((key, write)) = keyed else { continue };
+            let slot = if self.is_cluster { slot_of(&key) } else { 0 };
             let node = self.nodes.iter().position(|node| node.slots.iter().any(|slots| slots.contains(&slot)));
             let node = node.ok_or_else(|| Error::Unavailable(format!("no node of Redis serves the slot {slot}")))?;
-            match value {
-                Some(value) => pipelines[node].cmd("SET").arg(&key[..]).arg(&value[..]),
-                None => pipelines[node].cmd("DEL").arg(&key[..]),
-            };
+            let (node, pipeline) = (&mut self.nodes[node], &mut pipelines[node]);
+            match write {
+                Write::Set(value) => _ = pipeline.cmd("SET").arg(&key[..]).arg(&value[..]),
+                Write::Delete => _ = pipeline.cmd("DEL").arg(&key[..]),
+                Write::Patch(row) => {
+                    // The earlier commands may write this key. Unlike GET, MGET does not fail for a key of another type.
+                    let replies =
+                        pipeline.cmd("MGET").arg(&key[..]).query_async::<Vec<Value>>(&mut node.connection).await;
+                    let replies = replies.map_err(|error| node.unavailable(&error))?;
+                    pipeline.clear();
+                    let stored = match replies.last().and_then(Value::as_sequence) {
+                        Some([Value::BulkString(stored)]) => &stored[..],
+                        _ => &[],
+                    };
+                    match changes::patched(row, stored) {
+                        Ok(value) => _ = pipeline.cmd("SET").arg(&key[..]).arg(&value[..]),
+                        Err(reason) => rejections.push(Rejection { index, reason }),
+                    }
+                }
+            }
         }
         // A redirection fails the batch too. The slots are read again before it is repeated.
         let writes = self.nodes.iter_mut().zip(&pipelines).filter(|(_, pipeline)| !pipeline.is_empty());
         try_join_all(writes.map(|(node, pipeline)| async move {
-            let done = pipeline.exec_async(&mut node.connection).await;
-            done.map_err(|error| {
-                Error::Unavailable(format!("cannot write to Redis at {}: {:.500}", node.address, error.to_string()))
-            })
+            pipeline.exec_async(&mut node.connection).await.map_err(|error| node.unavailable(&error))
         }))
         .await?;
         Ok(rejections)
+    }
+}
+
+impl Node {
+    fn unavailable(&self, error: &redis::RedisError) -> Error {
+        Error::Unavailable(format!("cannot write to Redis at {}: {:.500}", self.address, error.to_string()))
     }
 }
 

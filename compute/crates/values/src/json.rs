@@ -40,7 +40,10 @@ pub fn parse(bytes: &[u8]) -> Result<Value<'_>, String> {
 }
 
 /// Returns the names of an object's members, each with the JSON text of its value.
-pub(crate) fn members(bytes: &[u8]) -> Result<Vec<(Cow<'_, str>, &str)>, String> {
+///
+/// # Errors
+/// The bytes are not one valid object.
+pub fn members(bytes: &[u8]) -> Result<Vec<(Cow<'_, str>, &str)>, String> {
     Parser::whole(bytes, |parser| {
         parser.object(|Parser { text, tokens }, first| {
             let start = tokens.current_index();

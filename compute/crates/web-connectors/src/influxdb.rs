@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use connector::changes::{self, Action, Changes};
+use connector::values::change::{Change, Operation};
 use connector::values::{Fields, Times, Value};
-use connector::{Batching, Config, Connector, Datum, Error, Key, Record, Rejection, Role, Sink, async_trait};
+use connector::{Batching, Config, Connector, Error, Key, Record, Rejection, Role, Sink, async_trait};
 use pulsar_proto::TopicName;
 use reqwest::header::HeaderValue;
 use reqwest::{Method, RequestBuilder};
@@ -22,7 +24,7 @@ pub(crate) const SINK: Connector = Connector {
         so use the series as the message key. So can batches with one event time that are many entries apart. \
         A JSON number without a fraction is an integer: write `20.0` for a field \
         that can be `20.5`.",
-    keys: &[KEYS, connector::tls::KEYS],
+    keys: &[KEYS, changes::KEYS, connector::tls::KEYS],
     role: Role::Sink(InfluxDb::make),
 };
 
@@ -60,6 +62,7 @@ struct InfluxDb {
     authorization: Option<HeaderValue>,
     is_gzip: bool,
     mapping: Mapping,
+    changes: Changes,
     batching: Batching,
 }
 
@@ -108,6 +111,7 @@ impl InfluxDb {
             database: config.optional("database").map(str::to_owned),
             authorization: authorization.transpose()?,
             is_gzip: config.bool("gzipEnable"),
+            changes: Changes::new(config),
             mapping: Mapping {
                 measurement: config.optional("measurement").map(str::to_owned),
                 tag_fields: config.list("tagFields"),
@@ -148,12 +152,17 @@ impl Sink for InfluxDb {
         let topics: BTreeSet<&str> = records.iter().map(|record| record.message.topic()).collect();
         let shifts: BTreeMap<&str, i64> = topics.into_iter().map(|topic| (topic, shift(topic))).collect();
         let (body, rejected) = crate::lines(records, |record, body| {
-            let key = record.has_typed_key().then(|| row(&record.key).ok()).flatten();
-            let line = self.mapping.line(
-                &row(&record.value)?,
-                key.as_ref(),
-                time_ns(record, shifts[record.message.topic()]),
-            )?;
+            let time_ns = time_ns(record, shifts[record.message.topic()]);
+            let key = record.has_typed_key().then(|| record.key.row().ok().map(plain)).flatten();
+            let point = match self.changes.action(record)? {
+                Action::Skip => return Ok(()),
+                Action::Store => record.value.row()?,
+                Action::Merge(row) => row,
+                Action::Upsert { .. } | Action::Delete { .. } => {
+                    self.mapping.point(record.change()?.expect("only a change has these actions"))?
+                }
+            };
+            let line = self.mapping.line(&plain(point), key.as_ref(), time_ns)?;
             body.extend_from_slice(line.as_bytes());
             Ok(())
         });
@@ -207,6 +216,36 @@ fn shift(topic: &str) -> i64 {
 }
 
 impl Mapping {
+    /// Returns a change as a record that has `measurement`, `tags` and `fields`.
+    fn point<'a>(&self, change: Change<'a>) -> Result<Fields<'a>, String> {
+        let measurement = self.measurement.as_ref().unwrap_or(&change.table.name).clone();
+        let (mut point, mut tags, mut fields) = (Vec::new(), Vec::new(), Vec::new());
+        let mut has_time = false;
+        for (name, value) in change.row.0 {
+            let is_among = |names: &[String]| names.iter().any(|other| *other == name);
+            if self.timestamp_field.as_deref() == Some(&name) {
+                has_time = true;
+                point.push((name, value));
+            } else if name == "time" {
+                return Err("InfluxDB reserves the name of the column `time`: make it the `timestampField`".into());
+            } else if is_among(&self.tag_fields) {
+                point.push((name, value));
+            } else if self.tag_fields.is_empty() && is_among(&change.table.key) {
+                tags.push((name, value));
+            } else {
+                fields.push((name, value));
+            }
+        }
+        // Writing a point again would neither remove a field that is null now, nor the point at a former time.
+        if change.operation == Operation::Delete || change.operation == Operation::Update && has_time {
+            return Err("this sink only adds points: change or delete the row's point yourself".into());
+        }
+        point.push(("measurement".into(), Value::Text(measurement.into())));
+        point.push(("tags".into(), Value::Record(Fields(tags))));
+        point.push(("fields".into(), Value::Record(Fields(fields))));
+        Ok(Fields(point))
+    }
+
     fn line<'a>(&self, record: &Fields<'a>, key: Option<&Fields<'a>>, default_time_ns: i64) -> Result<String, String> {
         let present = |name: &str| record.get(name).filter(|value| !matches!(value, Value::Null));
         let measurement = present("measurement").map(text).or_else(|| self.measurement.clone());
@@ -219,6 +258,9 @@ impl Mapping {
         for (name, value) in
             tags.into_iter().flat_map(|tags| &tags.0).map(|(name, value)| (&**name, value)).chain(further)
         {
+            if matches!(value, Value::Unchanged) {
+                return Err(format!("the change lacks the unchanged large value of the tag `{name}`"));
+            }
             // The protocol has no empty tags.
             let tag = text(value);
             if !matches!(value, Value::Null) && !tag.is_empty() {
@@ -234,7 +276,7 @@ impl Mapping {
         let mut separator = ' ';
         for (name, value) in own.unwrap_or(record).0.iter().filter(|(name, _)| is_field(name)) {
             let value = match value {
-                Value::Null => continue,
+                Value::Null | Value::Unchanged => continue,
                 Value::Int(number) => format!("{number}i"),
                 Value::Number(_) | Value::Bool(_) => text(value),
                 Value::Double(_) | Value::Decimal(_) => {
@@ -268,10 +310,9 @@ impl Mapping {
     }
 }
 
-fn row(datum: &Datum) -> Result<Fields<'_>, String> {
-    let mut row = datum.row()?;
+fn plain(mut row: Fields<'_>) -> Fields<'_> {
     row.0.iter_mut().for_each(|(_, value)| connector::make_plain(value));
-    Ok(row)
+    row
 }
 
 fn members<'v, 'a>(value: &'v Value<'a>) -> Option<&'v Fields<'a>> {

@@ -140,11 +140,9 @@ fn transform(function: &mut dyn Handler, record: &Record) -> Result<Vec<Record>,
         changed.properties.extend(properties);
         (changed.is_null, changed.schema_version) = (payload.is_empty(), None);
         (changed.payload, changed.key, changed.key_is_base64) = (payload, key, key_is_base64);
-        Record {
-            transformed: Some(Box::new((message.clone(), index))),
-            table: record.table.clone(),
-            ..Record::new(changed, &Layout::default())
-        }
+        let mut made = Record::new(changed, &Layout::default());
+        made.value.keep_types_of(value);
+        Record { transformed: Some(Box::new((message.clone(), index))), table: record.table.clone(), ..made }
     };
     Ok(outputs.iter().enumerate().map(record).collect())
 }

@@ -268,6 +268,10 @@ fn identified(
     let key = key.map(key_id).transpose()?;
     let mut fields = match value.kind() {
         SchemaType::Avro | SchemaType::ProtobufNative => typed::document(&value.row()?, Times::Numbers)?,
+        // A transform function that writes Extended JSON chooses the types itself.
+        _ if value.has_avro_types() && !value.text()?.contains("\"$") => {
+            typed::document(&value.row()?, Times::Numbers)?
+        }
         _ => match typed::extended(Value::from(value.object()?.clone()))? {
             Bson::Document(fields) => fields,
             _ => return Err(OPERATOR.to_owned()),

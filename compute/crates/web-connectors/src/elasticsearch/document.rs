@@ -60,8 +60,10 @@ impl Documents {
     ) -> Result<(Option<String>, Cow<'a, str>), String> {
         let key_row = (self.copies_key_fields && is_key_value).then(|| key.row().ok()).flatten();
         let has_key_fields = key_row.is_some();
-        let is_rewritten =
-            has_key_fields || value.is_binary_record() || (self.strips_nulls && value.text()?.contains("null"));
+        let is_rewritten = has_key_fields
+            || value.is_binary_record()
+            || value.has_avro_types()
+            || (self.strips_nulls && value.text()?.contains("null"));
         // Text that needs no change is passed on, which is faster.
         let mut text = if is_rewritten {
             let mut document = self.rewritten(key_row.unwrap_or_default(), value.row()?);
