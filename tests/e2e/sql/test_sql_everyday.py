@@ -254,6 +254,14 @@ def test_json_without_a_cast_is_compared_with_numbers(port):
         assert connection.execute(query).fetchall() == [(True, "q", None)]
 
 
+def test_forms_that_only_datafusion_has_take_numerics(port):
+    casts = ", ".join(f"TRY_CAST(price / 0.1 AS {of})" for of in ("int", "tinyint", "float8", "decimal(5, 2)"))
+    halves = "WITH RECURSIVE t(x) AS (SELECT 1.0 UNION ALL SELECT x / 2::float8 FROM t WHERE x > 0.3) SELECT x FROM t"
+    with port.connect() as connection:
+        assert answer(connection, casts)[1] == [199, None, 199.9, decimal.Decimal("199.90")]
+        assert sorted(connection.execute(halves)) == [(0.25,), (0.5,), (1,)]
+
+
 def test_binary_results_equal_those_in_text(port):
     query = """SELECT *, price / 3, price * 1000000000000 / 7, at - day, at::time, ARRAY[price], doc::json, doc::jsonb,
         ARRAY[at], ARRAY[day], ARRAY[at::timestamp], ARRAY[at::time], ARRAY[at - day], ARRAY[name::bytea],

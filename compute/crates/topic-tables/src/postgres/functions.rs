@@ -71,7 +71,9 @@ impl Scope<'_> {
             (_, [value]) if let Some(json) = Json::named(name) => to(value, &json.data_type())?,
             ("negate", [x]) if is_numeric(&types[0]) => negated(take(x)),
             ("negate", [x]) => Expr::Negative(Box::new(take(x))),
-            ("recursive", [x]) if types[0].is_decimal() => to(x, &numeric_type())?,
+            ("recursive", [x, _]) if types[1].is_decimal() || is_numeric(&types[1]) => to(x, &numeric_type())?,
+            ("recursive", [x, _]) if types[1].is_floating() => to(x, &types[1])?,
+            ("recursive", [x, ..]) if types[0].is_decimal() => to(x, &numeric_type())?,
             ("first" | "recursive", [first, ..]) => take(first),
             ("only_row", [value, count]) => kernel(name, vec![take(value), take(count)], types[0].clone(), |arrays| {
                 match arrays[1].as_primitive::<Int64Type>().iter().any(|count| count > Some(1)) {

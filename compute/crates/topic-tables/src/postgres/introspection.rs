@@ -6,9 +6,9 @@ use std::ops::ControlFlow;
 use datafusion::common::{Result, TableReference};
 use datafusion::functions_aggregate::all_default_aggregate_functions;
 use datafusion::sql::sqlparser::ast::{
-    BinaryOperator, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Join, JoinOperator, Query,
-    Select, SelectItem, SetExpr, Statement, TableFactor, VisitMut as _, VisitorMut, visit_expressions,
-    visit_expressions_mut,
+    BinaryOperator, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Join, JoinOperator,
+    OrderByKind, Query, Select, SelectItem, SetExpr, Statement, TableFactor, VisitMut as _, VisitorMut,
+    visit_expressions, visit_expressions_mut,
 };
 use datafusion_postgres::datafusion_pg_catalog::pg_catalog::PG_CATALOG_TABLES;
 
@@ -89,8 +89,9 @@ impl VisitorMut for KeptSubqueries {
             if is_empty || of_catalog(expr).is_some() || expr.to_string().contains(OWN_COLLATION) {
                 continue;
             }
-            let kept =
-                catalog.and_then(|_| as_aggregates(query)).unwrap_or_else(|| Expr::Nested(Box::new(expr.clone())));
+            let kept = catalog
+                .and_then(|_| as_aggregates(query).or_else(|| as_first_value(query)))
+                .unwrap_or_else(|| Expr::Nested(Box::new(expr.clone())));
             if let Some(expr) = aliased(item) {
                 *expr = kept;
                 self.0 += 1;
@@ -111,6 +112,27 @@ fn as_aggregates(query: &Query) -> Option<Expr> {
         Some(Expr::Subquery(Box::new(query)))
     };
     template("only_row(_0, _1)", vec![with("min(_0)")?, with("count(*)")?]).ok()
+}
+
+/// Like [`as_aggregates`], for a query with `LIMIT 1`.
+fn as_first_value(query: &Query) -> Option<Expr> {
+    let (text, mut query) = (query.to_string().to_lowercase(), query.clone());
+    let changes_rows = [" group by ", " over ", "unnest(", "distinct on "].iter().any(|words| text.contains(words));
+    if changes_rows || query.limit_clause.take()?.to_string().trim() != "LIMIT 1" {
+        return None;
+    }
+    let SetExpr::Select(select) = &mut *query.body else { return None };
+    let [column] = &mut select.projection[..] else { return None };
+    let (name, value) = (of_item(column), aliased(column)?.clone());
+    if let Some(OrderByKind::Expressions(keys)) = query.order_by.as_mut().map(|order| &mut order.kind) {
+        let names_result =
+            |key: &Expr| key.to_string() == "1" || matches!(key, Expr::Identifier(_)) && column_name(key) == name;
+        keys.iter_mut().filter(|key| names_result(&key.expr)).for_each(|key| key.expr = value.clone());
+    }
+    let order = query.order_by.take().map(|order| order.to_string()).unwrap_or_default();
+    *column = parser(&format!("first_value({value} {order})")).ok()?.parse_select_item().ok()?;
+    select.distinct = None;
+    Some(Expr::Nested(Box::new(Expr::Subquery(Box::new(query)))))
 }
 
 /// Returns the catalog that a query reads first, if the query has no row without one of that catalog.

@@ -166,6 +166,14 @@ impl Scope<'_> {
             Expr::Literal(..) => narrow(&mut expr),
             Expr::BinaryExpr(BinaryExpr { left, op, right }) => return self.binary(take(left), *op, take(right)),
             Expr::Cast(written) => return self.written_cast(rule, take(&mut written.expr), written.field.data_type()),
+            // PostgreSQL has no TRY_CAST, so it keeps DataFusion's meaning, which cuts off a fraction.
+            Expr::TryCast(tried) if is_numeric(&self.type_of(&tried.expr)?) => {
+                let (mut value, to) = (take(&mut tried.expr), tried.field.data_type());
+                if to.is_integer() {
+                    value = self.function("trunc", std::slice::from_mut(&mut value))?.unwrap_or(value);
+                }
+                *tried.expr = self.cast(value, if to.is_numeric() || to.is_string() { &Utf8 } else { &Float64 })?;
+            }
             Expr::Between(range) => {
                 self.comparable(By::Order, &mut [&mut range.expr, &mut range.low, &mut range.high])?
             }

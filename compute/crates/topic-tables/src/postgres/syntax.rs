@@ -6,10 +6,10 @@ use std::ops::ControlFlow;
 use datafusion::arrow::datatypes::DataType as ArrowType;
 use datafusion::common::{DataFusionError, Result, not_impl_err};
 use datafusion::sql::sqlparser::ast::{
-    BinaryOperator as Op, CastKind, CharacterLength, DataType, ExactNumberInfo, Expr, FunctionArg, FunctionArgExpr,
-    FunctionArguments, Ident, LimitClause, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, SetOperator,
-    SetQuantifier, Statement, TableAlias, TableAliasColumnDef, TableFactor, TableWithJoins, UnaryOperator, Value,
-    VisitMut as _, VisitorMut, visit_expressions, visit_expressions_mut,
+    BinaryOperator as Op, CastKind, CharacterLength, Cte, DataType, ExactNumberInfo, Expr, FunctionArg,
+    FunctionArgExpr, FunctionArguments, Ident, LimitClause, OrderByExpr, OrderByKind, Query, Select, SelectItem,
+    SetExpr, SetOperator, SetQuantifier, Statement, TableAlias, TableAliasColumnDef, TableFactor, TableWithJoins,
+    UnaryOperator, Value, VisitMut as _, VisitorMut, visit_expressions, visit_expressions_mut, visit_relations,
 };
 use datafusion::sql::sqlparser::dialect::PostgreSqlDialect;
 use datafusion::sql::sqlparser::parser::{Parser, ParserError};
@@ -37,6 +37,9 @@ const GENERIC: [&str; 6] = ["count", "first_value", "grouping", "last_value", "r
 
 /// How many kinds of values decide the type of a column of `VALUES`.
 const MAX_SAMPLES: usize = 8;
+
+/// Bounds the work of planning a recursive query.
+const MAX_COPIED_BYTES: usize = 64 << 10;
 
 /// Translates one statement.
 pub(crate) struct Translator<'a> {
@@ -90,14 +93,7 @@ impl<'a> Translator<'a> {
             }
         }
         for table in query.with.iter_mut().filter(|with| with.recursive).flat_map(|with| &mut with.cte_tables) {
-            // Each step can add decimal places.
-            if let SetExpr::SetOperation { left, right, .. } = &mut *table.query.body
-                && let Some((first, step)) = written_columns(left).zip(written_columns(right))
-            {
-                for column in first.into_iter().chain(step) {
-                    *column = self.call("recursive", vec![self.result_column(take(column))?])?;
-                }
-            }
+            self.recursion(table)?;
         }
         let order = match query.order_by.as_mut().map(|order| &mut order.kind) {
             Some(OrderByKind::Expressions(keys)) => &mut keys[..],
@@ -105,6 +101,35 @@ impl<'a> Translator<'a> {
         };
         let naming = std::mem::replace(&mut self.naming, Naming::Inner);
         self.body(&mut query.body, order, naming)
+    }
+
+    /// Makes decimals `numeric`, because each step can add places, and gives a step's numbers the types of the first rows.
+    fn recursion(&self, table: &mut Cte) -> Result<()> {
+        let SetExpr::SetOperation { left, right, .. } = &mut *table.query.body else { return Ok(()) };
+        let own = folded(&table.alias.name);
+        let reads_itself = visit_relations(right, |name| {
+            if unqualified(name) == own { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        let (mut start, text) = (parser("SELECT 1")?.parse_query()?, left.to_string());
+        start.body.clone_from(left);
+        let Some((first, step)) = written_columns(left).zip(written_columns(right)) else { return Ok(()) };
+        for column in first {
+            *column = self.call("recursive", vec![self.result_column(take(column))?])?;
+        }
+        // The planner learns each type from a copy of the first part, which it never runs.
+        let has_copies =
+            reads_itself.is_break() && text.len() * step.len() <= MAX_COPIED_BYTES && !text.contains("RECURSIVE");
+        let columns = (0..step.len()).map(|index| TableAliasColumnDef::from_name(format!("c{index}"))).collect();
+        let alias = TableAlias { columns, ..table.alias.clone() };
+        for (index, column) in step.into_iter().enumerate() {
+            let mut arguments = vec![self.result_column(take(column))?];
+            if has_copies {
+                arguments.push(over_subquery(&format!("c{index}"), start.clone(), Some(alias.clone()))?);
+            }
+            // The usual carrier would be translated later, which gives its arguments a common type.
+            *column = self.mark("recursive", function("row", arguments)?);
+        }
+        Ok(())
     }
 
     fn body(&mut self, body: &mut SetExpr, order: &mut [OrderByExpr], naming: Naming) -> Result<()> {
@@ -374,7 +399,8 @@ impl<'a> Translator<'a> {
             Expr::Extract { .. } => self.mark("extract", expr),
             Expr::Substring { .. } => self.mark("substring", expr),
             Expr::CompoundFieldAccess { .. } => self.mark("subscript", expr),
-            Expr::Between { .. }
+            Expr::Cast { kind: CastKind::TryCast | CastKind::SafeCast, .. }
+            | Expr::Between { .. }
             | Expr::InList { .. }
             | Expr::InSubquery { .. }
             | Expr::Case { .. }
