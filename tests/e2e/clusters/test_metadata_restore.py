@@ -351,6 +351,31 @@ def test_the_offsets_of_groups_are_recovered_also_for_new_topics(start_cluster, 
     assert committed() == [2, 2, confluent_kafka.OFFSET_INVALID]
 
 
+def test_offsets_skip_ahead_after_the_recovered_records_if_a_bookie_is_left_out(start_cluster, tmp_path):
+    running, backup, kafka = start_cluster(bookies=2, zkTimeout=30_000), tmp_path / "backup", f"127.0.0.1:{free_port()}"
+    settings = {"kafkaListeners": f"PLAINTEXT://{kafka}", "metadataStoreSessionTimeoutMillis": 30_000}
+    kept, absent = running.bookies
+    absent.stop()
+    broker = running.broker(**settings)
+
+    def send():
+        return produce(confluent_kafka.Producer(client_options(kafka)), "t", [b""])[0]
+
+    assert send() == 0
+    until(lambda: "log-configs" in broker.get("/admin/v2/persistent/public/default/t-partition-0/internal-info", True))
+    metadata("backup", "--metadata-store", running.store, backup)
+    assert send() == 1
+    lose_store(running, cluster.etcd)
+    with without_metadata([kept]):
+        metadata("restore", "--metadata-store", running.store, backup, "--yes", "--without-bookie", absent.id)
+    kept.start()
+    running.broker(**settings)
+    with contextlib.closing(confluent_kafka.Consumer(client_options(kafka, group_id="g"))) as consumer:
+        consumer.assign([confluent_kafka.TopicPartition("t", 0, 0)])
+        assert [one.offset() for one in consume(consumer, 2)] == [0, 1]
+        assert send() == consume(consumer, 1)[0].offset() > 2**40
+
+
 def test_a_list_of_ledgers_that_outgrows_one_node(start_cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("ETCD_MAX_REQUEST_BYTES", "15728")
     running, backup = start_cluster(zkTimeout=30_000), tmp_path / "backup"
