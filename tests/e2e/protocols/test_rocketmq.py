@@ -102,6 +102,8 @@ def test_the_java_client(configured, guarded, tmp_path):
     with_tls = secured(guarded, tmp_path, "rocketmq+ssl", **tls_settings(Authority(tmp_path / "tls")))
     addresses = [f"127.0.0.1:{each.rocketmq}" for each in (server, with_tls)]
     command = [*rocketmq.java(tmp_path, addresses[0], "Checks"), *addresses]
+    # Loading the classes of TLS can take longer than the default of 3 seconds on a busy machine.
+    command.insert(1, "-Dcom.rocketmq.remoting.client.connect.timeout=30000")
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-2000:]
     with pulsar_client(server) as client:
