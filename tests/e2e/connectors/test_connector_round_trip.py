@@ -93,6 +93,20 @@ def test_a_partial_update_of_a_missing_row_is_a_dead_letter_unless_its_delete_fo
 
 
 @on(*ALL)
+def test_repeated_partial_updates_end_with_the_same_row(bench, db):
+    db.sql("CREATE TABLE items (id int PRIMARY KEY, a text, b text)", "INSERT INTO items VALUES (1, 'old', 'old')")
+    steps = [({"a": "new"}, "b"), ({"b": None}, "a")]
+    updates = [record(id=1, **new) | {"properties": {"hulse.exact": f'{{"{kept}":[0,true]}}'}} for new, kept in steps]
+    # The copy is ahead in one column.
+    db.sql("UPDATE items SET b = NULL")
+    bench.send(updates)
+    bench.sink({"insertMode": "UPSERT"})
+    bench.settle()
+    assert db.sql("SELECT * FROM items") == [(1, "new", None)]
+    assert ["has NULL" in reason for reason in reasons(bench)] == [True]
+
+
+@on(*ALL)
 def test_a_value_is_rounded_only_on_request(bench, db):
     db.sql("CREATE TABLE items (price decimal(5, 2), at time(0))")
     for configs, expected in (({}, 0), ({"roundValues": True}, 2)):

@@ -72,8 +72,8 @@ impl Mariadb {
     async fn change<'a>(&mut self, batch: &mut Rows<'a>, rows: &[Row<'a>]) -> Result<(), Error> {
         let layout = batch.layout;
         let (table, updated) = (&layout.table.quoted, layout.updated(&rows[0]));
-        let matches = layout.list(&layout.key, " AND ", |name, _| format!("{name} = ?"))
-            + &layout.list(&rows[0].unchanged, "", |name, _| format!(" AND {name} IS NOT NULL"));
+        let matches = layout.list(&layout.key, " AND ", |name, _| format!("{name} = ?"));
+        let has_values = layout.list(&rows[0].unchanged, "", |name, _| format!(" AND {name} IS NOT NULL"));
         let statement = match rows[0].action {
             Action::Delete => format!("DELETE FROM {table} WHERE {matches}"),
             _ if updated.is_empty() => return Ok(()),
@@ -83,13 +83,13 @@ impl Mariadb {
             }
         };
         let columns = [updated.as_slice(), &layout.key].concat();
+        let guarded = format!("{statement}{has_values}");
         for row in rows {
-            self.connection
-                .exec_drop(statement.as_str(), parameters(row, &columns).collect::<Vec<_>>())
-                .await
-                .map_err(classify)?;
+            let values = || parameters(row, &columns).collect::<Vec<_>>();
+            self.connection.exec_drop(guarded.as_str(), values()).await.map_err(classify)?;
             if row.action == Action::Patch && self.connection.affected_rows() == 0 {
                 batch.reject_patch(row)?;
+                self.connection.exec_drop(statement.as_str(), values()).await.map_err(classify)?;
             }
         }
         Ok(())

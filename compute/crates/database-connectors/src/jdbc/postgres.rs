@@ -113,7 +113,8 @@ impl Postgres {
         let Some(statement) = statement(layout, rows[0]) else { return Ok(()) };
         let returned = self.query(statement, rows).await?;
         if rows[0].action == Action::Patch {
-            let patched = returned.iter().filter_map(|number| rows.get(number.get::<_, i64>(0) as usize - 1));
+            let complete = returned.iter().filter(|row| row.get(1));
+            let patched = complete.filter_map(|number| rows.get(number.get::<_, i64>(0) as usize - 1));
             let patched: HashSet<_> = patched.map(|row| layout.key_of(row)).collect();
             for row in rows.iter().filter(|row| !patched.contains(&layout.key_of(row))) {
                 batch.reject_patch(row)?;
@@ -282,10 +283,11 @@ fn statement(layout: &Layout, row: &Row<'_>) -> Option<(String, Vec<usize>)> {
         Action::Update | Action::Patch => {
             let changes = layout.list(&updated, ", ", |name, column| format!("{name} = r.{}", cast(column)));
             let key = layout.list(&layout.key, ", ", |_, column| cast(column));
-            let returning = if row.action == Action::Patch { " RETURNING r.n" } else { "" };
             let latest = format!("SELECT DISTINCT ON ({key}) * FROM {input} ORDER BY {key}, n DESC");
             let has_values = layout.list(&row.unchanged, "", |name, _| format!(" AND num_nonnulls(t.{name}) = 1"));
-            format!("UPDATE {table} AS t SET {changes} FROM ({latest}) AS r WHERE {matches}{has_values}{returning}")
+            let returning =
+                if row.action == Action::Patch { format!(" RETURNING r.n, true{has_values}") } else { String::new() };
+            format!("UPDATE {table} AS t SET {changes} FROM ({latest}) AS r WHERE {matches}{returning}")
         }
         Action::Delete => format!("DELETE FROM {table} AS t USING {input} WHERE {matches}"),
     };

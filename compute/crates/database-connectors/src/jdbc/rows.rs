@@ -20,7 +20,7 @@ pub(super) struct Rows<'a> {
     second: Option<Row<'a>>,
     /// `None` if the rows end before the first record that does not fit the layout entirely.
     rejections: Option<Vec<Rejection>>,
-    /// For each key, the indexes of the patches that have found no row and that no later row has replaced.
+    /// For each key, the indexes of the patches that are rejected and that no later row has replaced.
     unpatched: HashMap<Vec<Cell<'a>>, Vec<usize>>,
 }
 
@@ -83,7 +83,10 @@ impl<'a> Rows<'a> {
         run
     }
 
-    /// Notes that a patch has found no row. It has changed nothing, so the rest of the batch can go on.
+    /// Notes that a patch has found no row, or NULL for an unchanged value. The rest of the batch goes on.
+    ///
+    /// In the second case its other values must still be written. The NULL may be that of a later change, as after a
+    /// crash, and that change lacks the large values which this one sets.
     pub(super) fn reject_patch(&mut self, row: &Row<'a>) -> Result<(), Error> {
         let index = row.record.ok_or_else(|| Error::Rejected(NO_ROW_TO_PATCH.into()))?;
         self.unpatched.entry(self.layout.key_of(row)).or_default().push(index);
