@@ -337,10 +337,13 @@ def faust(server: KafkaServer, folder: pathlib.Path) -> None:
         eventually(lambda: len(values_of("count-counts-changelog")) == 101, "the changelog")
     compact_and_crash(server, 1)
     assert values_of("count-counts-changelog") == [b"50", None]
-    with running(folder / "faust.log", *command):
+    with running(folder / "restarted.log", *command):
+        # Faust resumes its input before it seeks to the commit, and would count a word that is already there twice.
+        eventually(lambda: b"OK ^" in (folder / "restarted.log").read_bytes(), "the end of the recovery")
         produce(server.producer(), "words", [b"a", b"b"])
         eventually(lambda: len(values_of("counts")) >= 102, "the counts after the restart")
-    assert values_of("counts")[100:] == [b"51", b"1"]
+    counts = values_of("counts")
+    assert counts[100:] == [b"51", b"1"], counts
 
 
 def mirror_maker(server: KafkaServer, folder: pathlib.Path) -> None:
