@@ -159,7 +159,8 @@ def test_a_quota_holds_producers_back_and_an_operator_can_expire_the_backlog(sta
     # The other direction is not held back, or two clusters could wait for each other.
     send(b, "t", ["arrives"])
     until(lambda: "arrives" in stored(a, "t"))
-    until(lambda: replicator(a, "t", "b")["replicationDelayInSeconds"] >= 1)
+    # A message that is exactly one second old does not expire yet.
+    until(lambda: replicator(a, "t", "b")["replicationDelayInSeconds"] > 1)
     ask(a, "POST", path("t") + "/subscription/pulsar.repl.b/expireMessages/1")
     until(lambda: replicator(a, "t", "b")["replicationBacklog"] == 0)
     send(a, "t", ["accepted"])
