@@ -55,11 +55,7 @@ def connected(server, **options):
 
 
 def silent():
-    import logging
-
-    logger = logging.getLogger("pulsar-client")
-    logger.setLevel(logging.CRITICAL)
-    return logger
+    return pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)
 
 
 def numbered(number, size=200):

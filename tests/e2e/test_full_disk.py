@@ -1,7 +1,6 @@
 """A disk that runs full under the server, and gets room again."""
 
 import contextlib
-import logging
 import os
 import time
 
@@ -37,8 +36,7 @@ def server(small_disk, tmp_path):
 
 @contextlib.contextmanager
 def connected(server):
-    logger = logging.getLogger("pulsar-client")
-    logger.setLevel(logging.CRITICAL)
+    logger = pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)
     client = pulsar.Client(server.url, operation_timeout_seconds=OUTAGE_SECONDS, logger=logger)
     try:
         yield client

@@ -1,7 +1,6 @@
 """Clusters that replicate to each other: standalone servers of both kinds, and the links between them."""
 
 import contextlib
-import logging
 import pathlib
 import queue
 import socket
@@ -173,8 +172,7 @@ def caught_up(server: Server, name: str, remote: str) -> bool:
 
 @contextlib.contextmanager
 def connected(server: Server, **options: object) -> Iterator[pulsar.Client]:
-    logger = logging.getLogger("pulsar-client")
-    logger.setLevel(logging.CRITICAL)
+    logger = pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)
     client = pulsar.Client(server.url, operation_timeout_seconds=60, logger=logger, **options)
     try:
         yield client
