@@ -13,6 +13,8 @@ use super::Dialect;
 
 const INEXACT: &str = "the column cannot hold the value exactly: widen the column, or set roundValues";
 const NO_INTEGER: &str = "expected an integer";
+const NO_MILLISECONDS: &str = "a number without a type counts milliseconds, and this one is outside the years 0 to \
+    9999: if it counts microseconds, convert it to text";
 
 /// The types of columns for which a field needs a conversion or a check. The database parses the text of all others.
 /// The number of a time is that of its digits after the second.
@@ -169,7 +171,10 @@ impl Conversion {
                 } else {
                     Type::Instant(3)
                 };
-                self.temporal(&of.counted(*count).ok_or("the number is out of range for a date or time")?, kind, unit)
+                match of.counted(*count).ok_or("the number is out of range for a date or time")? {
+                    Value::Instant { at, .. } if !(0..=9999).contains(&at.year) => Err(NO_MILLISECONDS.into()),
+                    counted => self.temporal(&counted, kind, unit),
+                }
             }
             (Value::Text(text), Kind::Date) => {
                 self.check(Civil::parse(text).is_none_or(|at| at.nanos == 0)).map(|()| text.clone())
@@ -274,6 +279,8 @@ mod tests {
                 Kind::Array(Box::new(Kind::Integer(32))),
                 "Array([Array([Integer(1)]), Array([Null])])",
             ),
+            ("", "1769821323456789", Kind::Timestamp(6), NO_MILLISECONDS),
+            ("", "253402300799000", Kind::Timestamp(6), r#"Text("9999-12-31 23:59:59")"#),
             ("", "45015000000", Kind::Time(6), "the value is not a time of day"),
             ("", "1.123456789012345678", Kind::Decimal(Some((38, 18))), r#"Text("1.123456789012345678")"#),
             ("", "1.255", Kind::Decimal(Some((5, 2))), INEXACT),
