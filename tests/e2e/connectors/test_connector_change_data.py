@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import datetime
 import json
 import pathlib
 import random
@@ -621,3 +622,15 @@ def test_positions_in_their_first_format_are_read(configured, db, tmp_path):
         assert changes.take(1)[0]["data"] == {"id": 3, "size": "large", "a": "é", "added": 4294967295}
         bench.instances.append(Instance(server, "source", db.source, db.source_configs(), tmp_path, "postgres"))
         assert "the changes after 0/19417B0 cannot be read" in bench.wait_for_error("another server")
+
+
+@on(Postgres)
+def test_the_delay_grows_while_a_snapshot_keeps_failing(bench, db):
+    db.sql(TABLE, "ALTER TABLE t ENABLE ROW LEVEL SECURITY", "CREATE PUBLICATION dbz_publication FOR ALL TABLES")
+    db.sql(f"CREATE ROLE restricted LOGIN REPLICATION PASSWORD '{PASSWORD}'")
+    db.sql("GRANT USAGE ON SCHEMA public TO restricted; GRANT SELECT ON t TO restricted")
+    source = bench.source({"database.user": "restricted"})
+    source.until(lambda: source.log_text().count("row-level security") >= 6, "six attempts")
+    failures = re.findall(r"^(\S+)Z .*row-level security", source.log_text(), re.MULTILINE)
+    fifth, sixth = map(datetime.datetime.fromisoformat, failures[4:6])
+    assert (sixth - fifth).total_seconds() > 1.5

@@ -211,6 +211,26 @@ def copy_of_t(bench, db, configs=None):
 
 
 @on(Postgres)
+def test_a_changed_key_that_is_read_late_gives_no_dead_letter_but_a_missing_row_does(bench, db):
+    db.sql(*(f"CREATE TABLE {name} (id int PRIMARY KEY, n int, a text)" for name in ("t", "items")))
+    db.sql("ALTER TABLE t ALTER a SET STORAGE EXTERNAL")
+    db.sql("INSERT INTO t SELECT id, 0, repeat('x', 4096) FROM generate_series(1, 3) id")
+    wait = copy_of_t(bench, db, {"batchSize": 1})
+    # The source reads one transaction only after all its changes.
+    db.sql(
+        """UPDATE t SET id = id + 10; UPDATE t SET n = 1; DELETE FROM t WHERE id = 11;
+           UPDATE t SET id = 22 WHERE id = 12; UPDATE t SET a = NULL WHERE id = 13"""
+    )
+    wait()
+    db.sql("INSERT INTO t VALUES (11), (12); UPDATE t SET a = repeat('y', 4096)")
+    wait()
+    db.sql("DELETE FROM items", "UPDATE t SET n = 2", "INSERT INTO t VALUES (0)")
+    bench.instances[0].until(lambda: db.sql("SELECT * FROM items"), "the later row")
+    lost = [json.loads(letter.data())["after"] for letter in bench.dead_letters()]
+    assert sorted((row["id"], row["n"]) for row in lost) == [(11, 2), (12, 2), (13, 2), (22, 2)]
+
+
+@on(Postgres)
 def test_rows_that_pass_a_deferrable_key_on_are_all_copied(bench, db):
     db.sql("CREATE TABLE t (id int PRIMARY KEY DEFERRABLE, a text)", "ALTER TABLE t REPLICA IDENTITY FULL")
     db.sql("CREATE TABLE items (id int PRIMARY KEY, a text)", "INSERT INTO t VALUES (1, 'a'), (2, 'a'), (3, 'c')")

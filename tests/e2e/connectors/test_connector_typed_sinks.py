@@ -192,6 +192,20 @@ def test_redis_aerospike_and_influxdb_take_change_events(bench, db, monkeypatch)
     assert [reason.split()[-1] for reason in reasons(redis)] == ["missing"] * 2 + ["yourself"] * 3
 
 
+@pytest.mark.parametrize("kind", [Redis, AerospikeMock])
+def test_a_partial_update_is_written_also_where_an_unchanged_value_is_null(bench, kind):
+    def change(row, kept=None, **properties):
+        properties |= {"hulse.exact": f'{{"{kept}":[0,true]}}'} if kept else {}
+        return {"content": json.dumps(row).encode(), "partition_key": "k", "properties": properties}
+
+    bench, superseded = bench(kind), change({"a": "next"}, "b", **{"hulse.superseded": "true"})
+    bench.send([change({"a": "old", "b": None}), superseded, change({"a": "new"}, "b"), change({"b": None}, "a")])
+    drain(bench, {"sourceTables": "t"})
+    rows = bench.target.call("GET", "k") if kind is Redis else [bins["row"] for bins in bench.target.records.values()]
+    assert [json.loads(row) for row in rows] == [{"a": "new", "b": None}]
+    assert [json.loads(letter.data()) for letter in bench.dead_letters()] == [{"a": "new"}]
+
+
 def test_influxdb_takes_the_unit_of_a_time_from_its_type(bench):
     bench = bench(web.InfluxDb)
     send_avro(bench)

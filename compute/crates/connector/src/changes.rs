@@ -9,6 +9,9 @@ use values::{Fields, Times, Value};
 
 use crate::{Config, Key, Record};
 
+/// This property is `true` in an event whose unchanged values no copy can have, and which a later event deletes or overwrites.
+pub const SUPERSEDED: &str = "hulse.superseded";
+
 pub const KEYS: &[Key] = &[Key::list(
     "sourceTables",
     "Apply the change events of these tables, each `SCHEMA.TABLE` or `TABLE`, as rows, and skip those of others. \
@@ -123,19 +126,21 @@ impl Changes {
     }
 }
 
-/// Returns the JSON of a row, with its unchanged values taken from the `stored` JSON.
+/// Returns the JSON of a row with its unchanged values taken from the `stored` JSON, unless no row is stored; and the
+/// reason for a dead letter if one of them is missing.
 ///
-/// # Errors
-/// One of them is not stored.
-pub fn patched<'a>(mut row: Fields<'a>, stored: &'a [u8]) -> Result<Vec<u8>, String> {
-    let stored = values::json::members(stored).unwrap_or_default();
+/// The row must be written even then: the next change may lack the large values that this one sets.
+pub fn patched<'a>(record: &Record, mut row: Fields<'a>, stored: &'a [u8]) -> (Option<Vec<u8>>, Option<String>) {
+    let (stored, mut reason) = (values::json::members(stored).unwrap_or_default(), None);
     for (name, value) in row.0.iter_mut().filter(|field| is_unchanged(&field.1)) {
-        let found = stored.iter().find(|(other, text)| other == name && *text != "null");
-        let missing =
-            || format!("the change lacks the unchanged large value of `{name}`, and the stored one is missing");
-        *value = Value::Json(found.ok_or_else(missing)?.1.into());
+        let text = stored.iter().find(|(other, _)| other == name).map_or("null", |found| found.1);
+        if text == "null" && !record.is_superseded() {
+            reason =
+                Some(format!("the change lacks the unchanged large value of `{name}`, and the stored one is missing"));
+        }
+        *value = Value::Json(text.into());
     }
-    Ok(json(row))
+    ((!stored.is_empty()).then(|| json(row)), reason)
 }
 
 /// Removes the fields whose stored values must stay. Returns whether there were any.

@@ -154,6 +154,11 @@ impl Record {
         Ok(row)
     }
 
+    /// Returns whether it is no loss if the target lacks the record's unchanged values, because a later change removes them.
+    pub fn is_superseded(&self) -> bool {
+        self.property(crate::changes::SUPERSEDED) == Some("true")
+    }
+
     /// Returns a text that no other record has, and that stays the same when the message is delivered again.
     pub fn unique_id(&self) -> String {
         let message = &self.message;

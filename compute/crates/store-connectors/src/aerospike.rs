@@ -110,7 +110,7 @@ impl Sink for Aerospike {
         // After a failure no write begins. None is abandoned, because it could overtake the one that repeats it.
         let has_failed = Cell::new(false);
         let keys = by_key.into_iter().take_while(|_| !has_failed.get());
-        let writes = stream::iter(keys).map(|(key, values)| self.write_key(string(&key), values));
+        let writes = stream::iter(keys).map(|(key, values)| self.write_key(records, string(&key), values));
         let outcomes = writes
             .buffer_unordered(self.concurrency)
             .inspect(|outcome| has_failed.set(has_failed.get() || outcome.is_err()));
@@ -134,7 +134,12 @@ impl Aerospike {
         }
     }
 
-    async fn write_key(&self, key: Value, values: Vec<(usize, Write<'_>)>) -> Result<Vec<Rejection>, Error> {
+    async fn write_key(
+        &self,
+        records: &[Record],
+        key: Value,
+        values: Vec<(usize, Write<'_>)>,
+    ) -> Result<Vec<Rejection>, Error> {
         let text = |error: &aerospike::Error| format!("cannot write to Aerospike: {error}");
         let (client, mut rejections) = (self.client.as_ref().ok_or_else(not_connected)?, Vec::new());
         let key =
@@ -143,13 +148,13 @@ impl Aerospike {
             let value = match write {
                 Write::Set(value) => Some(string(&value)),
                 Write::Delete => None,
-                Write::Patch(row) => match changes::patched(row, self.stored(client, &key).await?.as_bytes()) {
-                    Ok(value) => Some(string(&value)),
-                    Err(reason) => {
-                        rejections.push(Rejection { index, reason });
-                        continue;
-                    }
-                },
+                Write::Patch(row) => {
+                    let (value, reason) =
+                        changes::patched(&records[index], row, self.stored(client, &key).await?.as_bytes());
+                    rejections.extend(reason.map(|reason| Rejection { index, reason }));
+                    let Some(value) = value else { continue };
+                    Some(string(&value))
+                }
             };
             let done = match value {
                 Some(value) => client.put(&self.write_policy, &key, &[Bin::new(&self.bin, value)]).await,

@@ -160,9 +160,10 @@ impl Sink for Redis {
                         Some([Value::BulkString(stored)]) => &stored[..],
                         _ => &[],
                     };
-                    match changes::patched(row, stored) {
-                        Ok(value) => _ = pipeline.cmd("SET").arg(&key[..]).arg(&value[..]),
-                        Err(reason) => rejections.push(Rejection { index, reason }),
+                    let (value, reason) = changes::patched(&records[index], row, stored);
+                    rejections.extend(reason.map(|reason| Rejection { index, reason }));
+                    if let Some(value) = value {
+                        pipeline.cmd("SET").arg(&key[..]).arg(&value[..]);
                     }
                 }
             }

@@ -112,6 +112,11 @@ impl Output {
         self.status.available();
     }
 
+    /// Clears the error in the status before a snapshot. That may fail again, so the delay between attempts keeps growing.
+    pub fn clear_error(&self) {
+        self.status.available();
+    }
+
     /// Shows an error in the status after which the source goes on.
     pub fn warn(&self, text: &str) {
         self.status.warn(text);

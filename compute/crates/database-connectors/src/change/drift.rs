@@ -183,6 +183,7 @@ mod tests {
         let golden = r#"[{"name":["s","t"],"has_changed_rows":true,"parts":[7],"has_removed_rows":false,
             "has_key":true,"is_dropped":false}]"#;
         let (mut drifts, name) = (serde_json::from_str::<Drifts>(golden).unwrap(), ("s".into(), "t".into()));
+        assert_eq!(connector::json!(drifts), golden.parse::<connector::Value>().unwrap());
         for (cause, due, truncates) in [
             (Cause::Changed(Some(8)), [false, true, true], false),
             (Cause::Removed, [false, true, true], true),

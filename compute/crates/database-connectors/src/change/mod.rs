@@ -170,10 +170,27 @@ impl<'a> Publisher<'a> {
     }
 
     pub(crate) async fn publish(&mut self, table: &Table, change: Change<'_>, origin: Origin<'_>) -> Result<(), Error> {
+        self.publish_with(table, change, origin, None).await
+    }
+
+    /// Like [`publish`](Self::publish), and sets the property `flag` to `true` in the change's last message.
+    pub(crate) async fn publish_with(
+        &mut self,
+        table: &Table,
+        change: Change<'_>,
+        origin: Origin<'_>,
+        flag: Option<&str>,
+    ) -> Result<(), Error> {
         if matches!(change, Change::Truncate) {
             self.report_truncation(table);
         }
-        for mut message in messages(self.settings, table, change, origin, now_ms()).into_iter().flatten() {
+        let mut messages = messages(self.settings, table, change, origin, now_ms());
+        if let Some(flag) = flag
+            && let Some(last) = messages.iter_mut().flatten().next_back()
+        {
+            last.properties.push((flag.into(), "true".into()));
+        }
+        for mut message in messages.into_iter().flatten() {
             message.event_time_ms = u64::try_from(origin.time_ms).ok();
             let record = SourceRecord { topic: table.topic.clone(), schema: self.schema.clone(), message };
             let ready = if matches!(change, Change::Read(_)) { self.held.replace(record) } else { Some(record) };

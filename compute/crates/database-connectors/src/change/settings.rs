@@ -305,6 +305,11 @@ impl Settings {
         self.keys.iter().find(|(pattern, _)| pattern.is_match(&name)).map(|(_, columns)| columns.as_slice())
     }
 
+    /// Whether every insert, update and delete is published.
+    pub(crate) fn publishes_all_rows(&self) -> bool {
+        !self.skipped.iter().any(|skipped| matches!(skipped.as_str(), "c" | "u" | "d"))
+    }
+
     pub(super) fn skips(&self, change: Change<'_>) -> bool {
         let operation = match change {
             Change::Read(_) => return false,

@@ -41,16 +41,7 @@ impl<'a> Rows<'a> {
 
     /// Returns the rows of all records from `position` on that are not rejected.
     pub(super) fn rest(layout: &'a Layout, mapping: &'a Mapping, records: &'a [Record], position: usize) -> Self {
-        Rows {
-            layout,
-            mapping,
-            records,
-            position,
-            ahead: None,
-            second: None,
-            rejections: Some(Vec::new()),
-            unpatched: HashMap::new(),
-        }
+        Rows { position, rejections: Some(Vec::new()), ..Rows::while_fitting(layout, mapping, records) }
     }
 
     pub(super) fn take(&mut self) -> Option<Row<'a>> {
@@ -89,7 +80,9 @@ impl<'a> Rows<'a> {
     /// crash, and that change lacks the large values which this one sets.
     pub(super) fn reject_patch(&mut self, row: &Row<'a>) -> Result<(), Error> {
         let index = row.record.ok_or_else(|| Error::Rejected(NO_ROW_TO_PATCH.into()))?;
-        self.unpatched.entry(self.layout.key_of(row)).or_default().push(index);
+        if !self.records[index].is_superseded() {
+            self.unpatched.entry(self.layout.key_of(row)).or_default().push(index);
+        }
         Ok(())
     }
 

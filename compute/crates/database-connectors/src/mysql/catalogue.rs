@@ -369,5 +369,6 @@ mod tests {
         apply(&mut catalogue, "alter table t drop c");
         let golden = golden.replace(":0}", r#":0,"former_names":["c"]}"#);
         assert_eq!(serde_json::from_str::<Catalogue>(&golden).unwrap(), catalogue);
+        assert_eq!(connector::json!(catalogue), golden.parse::<connector::Value>().unwrap());
     }
 }

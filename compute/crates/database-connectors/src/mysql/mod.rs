@@ -242,7 +242,7 @@ impl MysqlSource {
                     }
                     None => tables,
                 };
-                output.connected();
+                output.clear_error();
                 // A snapshot of only some tables is repeated until the new coverage and drifts are stored.
                 let due = Drifts::due(&self.settings, output)?;
                 snapshot.tables.retain(|name| {

@@ -68,7 +68,7 @@ impl MysqlSource {
                     Effect::Checkpoint => {
                         // Only progress or rest clears the error, which an unreadable event would raise again at once.
                         if !offset.position.reaches(&follower.position) {
-                            output.connected();
+                            if until.is_some() { output.clear_error() } else { output.connected() }
                         }
                         offset.position.clone_from(&follower.position);
                         index = 0;

@@ -253,7 +253,9 @@ mod tests {
         for (stored, count) in
             [(r#""former_names":["b"]"#, 1), (r#""former_names":["c"]"#, 0), (r#""had_unseen_column":true"#, 1)]
         {
-            let former = serde_json::from_str(&GOLDEN.replace("]}}", &format!("],{stored}}}}}"))).unwrap();
+            let golden: connector::Value = GOLDEN.replace("]}}", &format!("],{stored}}}}}")).parse().unwrap();
+            let former: Shapes = serde_json::from_value(golden.clone()).unwrap();
+            assert_eq!(connector::json!(former), golden);
             assert_eq!(compare(&former, &mut serde_json::from_str(&added).unwrap()).len(), count, "{stored}");
         }
     }

@@ -13,6 +13,7 @@ mod pgoutput;
 mod publication;
 mod snapshot;
 mod stream;
+mod superseded;
 pub(crate) mod types;
 
 use connector::{Config, Connector, Error, Key, Output, Role, Source, async_trait};

@@ -38,7 +38,7 @@ impl PostgresSource {
         let lsn = Lsn::parse(&lsn)?;
         let due = Drifts::due(&self.settings, output)?;
         let tables = self.lock_tables(connection, covered, &due).await?;
-        output.connected();
+        output.clear_error();
 
         if let Some(offset) = interrupted {
             let changes = Connection::open(&self.endpoint, Mode::Replication).await?;

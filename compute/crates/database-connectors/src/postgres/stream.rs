@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use connector::changes::SUPERSEDED;
 use connector::values::Value;
 use connector::{Error, Output};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
@@ -13,6 +14,7 @@ use super::catalogue::Described;
 use super::connection::{self, Connection, Mode};
 use super::gaps::Seen;
 use super::pgoutput::{self, Field, Lsn, Message, Relation};
+use super::superseded::Superseded;
 use super::{Offset, PostgresSource, quote};
 use crate::change::drift::{Cause, Drifts};
 use crate::change::{Change, Origin, Place, Publisher, now_ms};
@@ -40,6 +42,7 @@ struct Stream<'a> {
     transaction: Option<Origin<'a>>,
     /// The latest change. It waits for the next message, which tells whether it ends its transaction.
     held: Option<Bytes>,
+    superseded: Superseded,
 }
 
 impl PostgresSource {
@@ -67,6 +70,7 @@ impl PostgresSource {
             catalogue: None,
             transaction: None,
             held: None,
+            superseded: Superseded::default(),
         };
         let (mut heard_at, mut told_at) = (Instant::now(), Instant::now());
         let (mut checked_at, mut missing, mut seen) = (Instant::now(), String::new(), Seen::default());
@@ -74,6 +78,7 @@ impl PostgresSource {
             self.check_gaps(reopened(&mut stream.catalogue, self).await?, output, &mut seen).await?;
         }
         let mut is_snapshot_due = false;
+        let works = if until.is_some() { Output::clear_error } else { Output::connected };
         loop {
             let mut must_reply = false;
             match timeout(STATUS_INTERVAL, connection.receive()).await.ok().transpose()? {
@@ -93,7 +98,7 @@ impl PostgresSource {
                     if let Some(reached) = reached.filter(|reached| reached.0 > offset.lsn) {
                         offset.lsn = reached.min(until.unwrap_or(reached)).0;
                         self.checkpoint(output, &offset);
-                        output.connected();
+                        works(output);
                     }
                     if until.is_some_and(|until| offset.lsn >= until.0) {
                         break;
@@ -103,7 +108,7 @@ impl PostgresSource {
                 Some((b'c' | b'C', _)) => return Err(Error::Unavailable("PostgreSQL has ended replication".into())),
                 Some(_) => {}
                 // Only progress or rest clears the error, which a change that cannot be read would raise again at once.
-                None => output.connected(),
+                None => works(output),
             }
             if heard_at.elapsed() > SILENCE {
                 return Err(Error::Unavailable(format!("PostgreSQL has sent nothing for {SILENCE:?}")));
@@ -197,6 +202,8 @@ impl Stream<'_> {
                 for fields in before.iter_mut().map(|before| &mut before.fields).chain(&mut after) {
                     fields.resize(fields.len() + described.generated, Field::Null);
                 }
+                let former = before.as_ref().map(|before| &before.fields[..]);
+                let mut is_superseded = self.superseded.follow(&described.relation, former, after.as_deref());
                 let present;
                 let mut generated = None;
                 if let Some(fields) = after.as_ref().filter(|_| described.generated > 0) {
@@ -236,6 +243,13 @@ impl Stream<'_> {
                 {
                     let connection = reopened(&mut self.catalogue, self.source).await?;
                     let read = unchanged_fields(connection, &described.relation, &fields, begun).await;
+                    if let Ok(row) = &read
+                        && self.source.settings.publishes_all_rows()
+                    {
+                        let row: Option<Vec<_>> =
+                            row.as_deref().map(present_fields).transpose()?.map(Iterator::collect);
+                        is_superseded = self.superseded.add(&described.relation, &fields, row.as_deref());
+                    }
                     let what = "the large values of a row whose key has changed";
                     present = row_or_warning(read, what, &mut self.catalogue, self.source, self.output).await?;
                     // A later change may have deleted the row or moved it again.
@@ -251,7 +265,8 @@ impl Stream<'_> {
                     (None, None) => return Err(Malformed("a change has no row").into()),
                 };
                 let ends_transaction = begun.ends_transaction && holder.is_none();
-                self.publisher.publish(&described.table, change, Origin { ends_transaction, ..origin(at) }).await?;
+                let (own, flag) = (Origin { ends_transaction, ..origin(at) }, is_superseded.then_some(SUPERSEDED));
+                self.publisher.publish_with(&described.table, change, own, flag).await?;
                 if let Some(row) = holder {
                     // The type of a column may have changed since this transaction.
                     match described.values(present_fields(&row)?).map_err(Error::from) {
@@ -262,6 +277,7 @@ impl Stream<'_> {
             }
             Message::Truncate { at, relations } => {
                 for relation in relations {
+                    self.superseded.forget_table(relation);
                     let Some(Described { relation, table, .. }) = table(relation)? else { continue };
                     if (&relation.schema, &relation.name) == (&table.schema, &table.name) {
                         self.publisher.publish(table, Change::Truncate, origin(at)).await?;
@@ -387,7 +403,10 @@ async fn present_row(
     // A commit is sent a moment before other sessions see it.
     let running = format!("SELECT FROM pg_locks WHERE transactionid = '{}'", origin.transaction.unwrap_or(0));
     let began = Instant::now();
-    while began.elapsed() < QUIET && !connection.texts::<0>(&running).await?.is_empty() {
+    while !connection.texts::<0>(&running).await?.is_empty() {
+        if began.elapsed() > QUIET {
+            return Err(Error::Unavailable(format!("its transaction is not visible after {QUIET:?}")));
+        }
         sleep(Duration::from_millis(5)).await;
     }
     let table = quote(&relation.schema, &relation.name);
