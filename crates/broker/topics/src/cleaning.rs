@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use managed_ledger::{EarlyRollover, LedgerStats, Position, Retention, RetentionSize, RetentionTime};
+use managed_ledger::{EarlyRollover, LedgerIter, LedgerStats, Position, Retention, RetentionSize, RetentionTime};
 use policies::Effective;
 use policies::log::{COMPACTION_THRESHOLD_BYTES, DEFAULT_RETENTION_MINUTES, LogRules};
 
@@ -68,11 +68,11 @@ pub(crate) struct Tombstones {
 }
 
 /// The facts that decide about a cleaning.
-pub(crate) struct LogState<'a> {
+pub(crate) struct LogState<'a, L = LedgerIter<'a>> {
     pub rules: &'a LogRules,
     pub segment_bytes: u64,
     pub retention: Retention,
-    pub ledgers: &'a [LedgerStats],
+    pub ledgers: L,
     pub head: Head,
     pub head_bytes: u64,
     pub head_end: Position,
@@ -151,7 +151,7 @@ pub(crate) fn ledger_limits(policies: &Effective, rounded: Retention) -> (Retent
     (retention, (bytes.min(age_ms) < u64::MAX).then_some(rollover))
 }
 
-impl LogState<'_> {
+impl<L: Iterator<Item = LedgerStats> + Clone> LogState<'_, L> {
     /// Plans a check for expired records, if any may have expired. `next` is what the last check has left.
     pub(crate) fn plan_expiry(&self, next: Option<Unexpired>) -> Option<ExpiryPlan> {
         let before_ms = self.now_ms.saturating_sub(self.retention_ms());
@@ -165,10 +165,10 @@ impl LogState<'_> {
         let is_waiting = next.is_some_and(|next| next.end > certain_through && next.time_ms >= before_ms);
         let is_old = |ledger: &LedgerStats| !is_waiting && ledger.closed_ms.is_some_and(|ms| ms < before_ms);
         let mut checked_bytes = 0;
-        let ledgers = self.dirty().filter(|ledger| end_of(ledger) > self.expired).take_while(|ledger| {
+        let ledgers = self.dirty().filter(|ledger| end_of(*ledger) > self.expired).take_while(|ledger| {
             let has_room = checked_bytes < MAX_CHECKED_BYTES;
             checked_bytes += ledger.bytes;
-            has_room && (end_of(ledger) <= certain_through || is_old(ledger))
+            has_room && (end_of(*ledger) <= certain_through || is_old(ledger))
         });
         let ledger_ends = Vec::from_iter(ledgers.map(end_of));
         // Each check reads the head from its start, and each cleaning copies it, so its entries expire in portions.
@@ -190,7 +190,7 @@ impl LogState<'_> {
 
     /// The end of the last dirty ledger that was closed more than twice the retention time ago.
     pub(crate) fn overdue_through(&self) -> Option<Position> {
-        let is_overdue = |ledger: &&LedgerStats| self.age_ms(ledger) > Some(self.retention_ms().saturating_mul(2));
+        let is_overdue = |ledger: &LedgerStats| self.age_ms(ledger) > Some(self.retention_ms().saturating_mul(2));
         self.dirty().take_while(is_overdue).last().map(end_of)
     }
 
@@ -242,7 +242,7 @@ impl LogState<'_> {
 
     fn must_compact(&self) -> bool {
         let bytes: u64 = self.cleanable().map(|ledger| ledger.bytes).sum();
-        let waited_ms = self.cleanable().next().and_then(|ledger| self.age_ms(ledger));
+        let waited_ms = self.cleanable().next().and_then(|ledger| self.age_ms(&ledger));
         let has_segment = bytes >= self.segment_bytes.max(1) || waited_ms >= Some(self.rules.segment_ms);
         let has_ratio = bytes as f64 >= self.rules.min_dirty_ratio * (bytes + self.head_bytes) as f64;
         // The other half of the maximum lag may have passed in the open ledger.
@@ -251,11 +251,11 @@ impl LogState<'_> {
             || self.cleanable().count() >= MAX_DIRTY_LEDGERS
     }
 
-    fn dirty(&self) -> impl Iterator<Item = &LedgerStats> {
-        self.ledgers.iter().filter(|ledger| ledger.entries > 0 && end_of(ledger) > self.head_end)
+    fn dirty(&self) -> impl Iterator<Item = LedgerStats> {
+        self.ledgers.clone().filter(|ledger| ledger.entries > 0 && end_of(*ledger) > self.head_end)
     }
 
-    fn cleanable(&self) -> impl Iterator<Item = &LedgerStats> {
+    fn cleanable(&self) -> impl Iterator<Item = LedgerStats> {
         let lag_ms = self.rules.min_compaction_lag_ms.max(GRACE_MS);
         self.dirty().take_while(move |ledger| self.rules.compacts && self.age_ms(ledger) >= Some(lag_ms))
     }
@@ -315,7 +315,7 @@ impl Head {
     }
 }
 
-fn end_of(ledger: &LedgerStats) -> Position {
+fn end_of(ledger: LedgerStats) -> Position {
     Position::new(ledger.ledger.0, ledger.entries as i64 - 1)
 }
 
@@ -335,11 +335,17 @@ mod tests {
 
     /// The time is 100 s. The head has 300 bytes. Ledgers 2 and 3 were closed at 60 s and 90 s, and 4 is open; each has
     /// 100 bytes.
-    fn with_state<T>(text: &str, plan: impl FnOnce(LogState<'_>) -> T) -> T {
+    fn with_state<T>(text: &str, plan: impl FnOnce(LogState<'_, std::array::IntoIter<LedgerStats, 3>>) -> T) -> T {
         let pairs = ["cleanup.policy=compact,delete"].into_iter().chain(text.split_whitespace());
         let configs = pairs.filter_map(|pair| pair.split_once('=')).map(|(name, value)| (name.into(), value.into()));
         let rules = LogRules::new(LogConfigs { revision: 0, configs: configs.collect() });
         let limit = |name: &str| rules.source.configs.get(name).map_or(u64::MAX, |value| value.parse().unwrap());
+        let ledgers = [(2, Some(60_000)), (3, Some(90_000)), (4, None)].map(|(id, closed_ms)| LedgerStats {
+            ledger: LedgerId(id),
+            entries: 10,
+            bytes: 100,
+            closed_ms,
+        });
         plan(LogState {
             rules: &rules,
             segment_bytes: rules.segment_bytes,
@@ -347,12 +353,7 @@ mod tests {
                 time: RetentionTime::For(Duration::from_millis(limit("retention.ms"))),
                 size: RetentionSize::Bytes(limit("retention.bytes")),
             },
-            ledgers: &[(2, Some(60_000)), (3, Some(90_000)), (4, None)].map(|(id, closed_ms)| LedgerStats {
-                ledger: LedgerId(id),
-                entries: 10,
-                bytes: 100,
-                closed_ms,
-            }),
+            ledgers: ledgers.into_iter(),
             head: HEAD,
             head_bytes: 300,
             head_end: Position::new(1, 9),

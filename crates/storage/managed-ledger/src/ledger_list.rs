@@ -1,14 +1,19 @@
 //! The ordered list of a managed ledger's ledgers, with position arithmetic: which positions exist, which comes next,
 //! and how many lie between two positions.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, vec_deque};
 use std::sync::Arc;
 
 use bookkeeper_proto::{EntryId, LedgerId};
 
 use crate::find::Span;
 use crate::formats::{LedgerInfo, OffloadContext};
+use crate::managed_ledger::LedgerStats;
 use crate::position::Position;
+
+/// An iterator over the ledgers of a managed ledger, oldest first.
+#[derive(Clone, Debug)]
+pub struct LedgerIter<'a>(vec_deque::Iter<'a, (LedgerId, LedgerSummary)>);
 
 /// The ledgers in order. The last one is open unless the managed ledger is terminated; only confirmed entries count.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +30,20 @@ pub(crate) struct LedgerSummary {
     /// When the ledger was closed, in Unix milliseconds; `None` while it is open.
     pub closed_ms: Option<u64>,
     pub offload_context: Option<Arc<OffloadContext>>,
+}
+
+impl Iterator for LedgerIter<'_> {
+    type Item = LedgerStats;
+
+    #[inline]
+    fn next(&mut self) -> Option<LedgerStats> {
+        let (ledger, part) = self.0.next()?;
+        Some(LedgerStats { ledger: *ledger, entries: part.entries, bytes: part.bytes, closed_ms: part.closed_ms })
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.0.size_hint()
+    }
 }
 
 impl LedgerList {
@@ -56,6 +75,10 @@ impl LedgerList {
 
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (LedgerId, &LedgerSummary)> {
         self.ledgers.iter().map(|(ledger, part)| (*ledger, part))
+    }
+
+    pub(crate) fn stats(&self) -> LedgerIter<'_> {
+        LedgerIter(self.ledgers.iter())
     }
 
     /// Returns the index of the ledger, or the index at which it would be inserted.

@@ -61,6 +61,7 @@ mod cursor_ledger;
 mod effect;
 mod entry;
 mod entry_set;
+mod expired;
 mod find;
 mod ledger_list;
 mod limits;
@@ -81,7 +82,9 @@ pub use config::{
 pub use cursor::{Ack, CursorCounts, CursorStats, InitialPosition, NewCursor};
 pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
 pub use entry::Entry;
+pub use expired::Expired;
 pub use find::Scanned;
+pub use ledger_list::LedgerIter;
 pub use managed_ledger::creation::{CREATED_MS, node_property};
 pub use managed_ledger::info::NEXT_INDEX;
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};

@@ -9,6 +9,7 @@
 //! a ledger that lacks bookies), `overlap` (rollover without waiting), `offloading`, `shadow` and `closing`.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,10 +23,12 @@ use crate::appender::{Appender, WriterResponse};
 use crate::cache::{CacheBudget, EntryCache};
 use crate::config::{ManagedLedgerConfig, Retention};
 use crate::effect::{AddError, CursorError, CursorId, Effect, Effects, Event, NewEntry, Now};
+use crate::expired::{EXPIRED, Expired};
 use crate::formats::KeyValue;
-use crate::ledger_list::LedgerList;
+use crate::ledger_list::{LedgerIter, LedgerList};
 use crate::limits::rollover_is_due;
 use crate::log_throttle::LogThrottle;
+use crate::next_index::{SKIPPED, parse_skipped};
 use crate::position::Position;
 use crate::stored_list::format::Head;
 use crate::task::{Outcome, Purpose, Recovered, Task, TaskResult, Work};
@@ -73,6 +76,10 @@ pub struct ManagedLedger {
 
     ledger_list: LedgerList,
     properties: OnDemand<Vec<KeyValue>>,
+    /// The parsed property [`SKIPPED`], which every append needs while the topic has readers by offset.
+    skipped: OnDemand<Vec<Range<u64>>>,
+    /// The parsed property [`EXPIRED`], which every tick needs.
+    expired: Option<Box<Expired>>,
     /// The position at which the topic was terminated, if it was.
     terminated: Option<Position>,
     /// Protobuf fields that another version wrote into the node; see [`unknown`](crate::unknown).
@@ -330,6 +337,18 @@ impl ManagedLedger {
         self.properties.iter().map(|property| (property.key.as_str(), property.value.as_str()))
     }
 
+    /// Returns how far records have expired, as far as that is durable.
+    #[must_use]
+    pub fn expired(&self) -> Expired {
+        self.expired.as_deref().copied().unwrap_or(Expired { through: Position::EARLIEST, offset: 0 })
+    }
+
+    /// Updates the fields that repeat a property.
+    fn parse_properties(&mut self) {
+        self.skipped = parse_skipped(self.property(SKIPPED).unwrap_or_default()).into();
+        self.expired = self.property(EXPIRED).and_then(Expired::parse).map(Box::new);
+    }
+
     /// Returns the position at which the topic was terminated, if it was.
     #[must_use]
     pub fn terminated(&self) -> Option<Position> {
@@ -347,12 +366,6 @@ impl ManagedLedger {
     /// Returns the sizes, write state and ledgers for topic statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let ledgers = self.ledger_list.iter().map(|(ledger, part)| LedgerStats {
-            ledger,
-            entries: part.entries,
-            bytes: part.bytes,
-            closed_ms: part.closed_ms,
-        });
         Stats {
             entries: self.ledger_list.entries(),
             bytes: self.ledger_list.bytes(),
@@ -367,8 +380,14 @@ impl ManagedLedger {
                 Writing::Fenced { .. } => WriteState::Fenced,
             },
             ledger_created_ms: self.ledger_created_ms,
-            ledgers: ledgers.collect(),
+            ledgers: self.ledgers().collect(),
         }
+    }
+
+    /// Returns the ledgers of [`Self::stats`] without copying the list.
+    #[must_use]
+    pub fn ledgers(&self) -> LedgerIter<'_> {
+        self.ledger_list.stats()
     }
 
     /// Appends an entry. [`Effect::Added`] or [`Effect::AddFailed`] follows, in the order of the adds, now or later.

@@ -80,15 +80,20 @@ pub fn has_offsets(info: &ManagedLedgerInfo) -> bool {
 /// would otherwise be out of range, and by default skip to the end.
 pub fn record_skipped(info: &mut ManagedLedgerInfo, range: Range<u64>) {
     let old = info.properties.extract_if(.., |property| property.key == SKIPPED).last().unwrap_or_default().value;
-    let new = format!("{}..{}", before_skipped(&old, range.start), range.end);
+    let new = format!("{}..{}", before_skipped(&parse_skipped(&old), range.start), range.end);
     let all = Vec::from_iter([&*new].into_iter().chain(old.split_terminator(',')).take(MAX_SKIPPED_RANGES));
     info.properties.push(KeyValue { key: SKIPPED.to_owned(), value: all.join(",") });
 }
 
 /// Returns the start of the range in `skipped` that ends at `index`, or else `index`.
-pub(crate) fn before_skipped(skipped: &str, index: u64) -> u64 {
-    let mut ranges = skipped.split(',').filter_map(|range| range.split_once(".."));
-    ranges.find(|(_, end)| end.parse() == Ok(index)).and_then(|(start, _)| start.parse().ok()).unwrap_or(index)
+pub(crate) fn before_skipped(skipped: &[Range<u64>], index: u64) -> u64 {
+    skipped.iter().find(|range| range.end == index).map_or(index, |range| range.start)
+}
+
+/// Parses the value of [`SKIPPED`].
+pub(crate) fn parse_skipped(text: &str) -> Vec<Range<u64>> {
+    let ranges = text.split(',').filter_map(|range| range.split_once(".."));
+    ranges.filter_map(|(start, end)| Some(start.parse().ok()?..end.parse().ok()?)).collect()
 }
 
 /// Returns the index that follows entries without one, which a Pulsar broker added after Hulse had stored `stored`.
@@ -117,6 +122,9 @@ pub(crate) async fn after_unindexed(
 
 /// Returns how many values to skip after the previous owner's open ledgers. If one bookie alone confirmed the entries of
 /// one, and may since have returned from an older copy of its disks, nothing shows how many values it had used.
+///
+/// That also holds if the ledger is closed by now. Its metadata do not say whether its writer closed it, or a recovery
+/// that saw only the older copy.
 pub(crate) async fn gap_after(context: &Context, name: &str, open: [Option<LedgerId>; 2]) -> Result<u64, LedgerError> {
     let path = LedgersRoot::default().lost_before();
     let node = context.ledgers.store().get(&path).await;
@@ -148,6 +156,6 @@ mod tests {
         let (mut info, golden) = (ManagedLedgerInfo::default(), "25..30,5..20,5..10");
         [5..10, 10..20, 25..30].into_iter().for_each(|range| record_skipped(&mut info, range));
         assert_eq!(info.properties, [KeyValue { key: "hulse.skipped-1".into(), value: golden.into() }]);
-        assert_eq!([0, 20, 21, 30].map(|index| before_skipped(golden, index)), [0, 5, 21, 25]);
+        assert_eq!([0, 20, 21, 30].map(|index| before_skipped(&parse_skipped(golden), index)), [0, 5, 21, 25]);
     }
 }

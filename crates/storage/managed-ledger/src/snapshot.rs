@@ -17,7 +17,7 @@ use crate::task::Context;
 pub struct LogSnapshot {
     pub(crate) locations: LedgerLocations,
     pub(crate) span: Span,
-    pub(crate) skipped: String,
+    pub(crate) skipped: Vec<Range<u64>>,
     /// The position before the first entry.
     pub start: Position,
     /// The position after the last entry.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::{EntryId, LedgerId};
+use futures_util::FutureExt;
 use ledger::Quorums;
 use managed_ledger::formats::{ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
 use managed_ledger::{
@@ -486,6 +487,31 @@ fn the_creation_time_is_kept_by_every_owner() {
         assert_eq!((ml.created_ms(), ml.properties().count()), (created_ms, 0));
         fixture.advance_clock(1000);
     }
+}
+
+#[test]
+fn an_opening_gives_way_to_another_owner_but_not_to_the_creation_of_its_node() {
+    let open_during = |rival: fn(&Fixture)| {
+        let fixture = Fixture::new(1, small());
+        let options =
+            OpenOptions { owner: 7, create_if_missing: true, config: None, properties: vec![], now: fixture.now };
+        let mut opening = Box::pin(ManagedLedger::open(&fixture.context, NAME, options));
+        // The second poll finds that there is no node.
+        *fixture.store.yields.lock() = true;
+        (0..2).for_each(|_| assert!(opening.as_mut().now_or_never().is_none()));
+        *fixture.store.yields.lock() = false;
+        rival(&fixture);
+        let opened = block_on(opening);
+        assert_eq!(block_on(fixture.context.ledgers.list()).unwrap().len(), 1);
+        opened.map_err(Box::new)
+    };
+    let created = open_during(|fixture| {
+        let node = managed_ledger::new_node([("a".to_owned(), "1".to_owned())].into());
+        fixture.put(&format!("/managed-ledgers/{NAME}"), node.into());
+    });
+    assert_eq!(created.unwrap().property("a"), Some("1"));
+    let refused = open_during(|fixture| drop(fixture.open())).err().unwrap();
+    assert!(matches!(*refused, OpenError::Contended { .. }), "{refused:?}");
 }
 
 #[test]

@@ -89,7 +89,7 @@ impl<G: ShardRuntime> Shard<G> {
             let has_transactions = self.env.config.transactions.is_some();
             self.runtime.spawn(TaskKind::Critical("opening a topic"), async move {
                 let opened = async {
-                    let ledger = Box::new(open_ledger(&context, &name.managed_ledger_name(), options).await?);
+                    let ledger = Box::new(ManagedLedger::open(&context, &name.managed_ledger_name(), options).await?);
                     if ledger.version() == 0 {
                         Box::pin(yield_to_scalable(&context, &name)).await?;
                     }
@@ -239,17 +239,4 @@ async fn yield_to_scalable(context: &Context, topic: &TopicName) -> Result<(), O
     let name = topic.managed_ledger_name();
     ManagedLedger::delete_closed(context, &name, 0, &context.config.offload.store).await?;
     Err(OpenError::NotFound { name })
-}
-
-/// Opens a managed ledger, and does so again if the creation of its topic has written the empty node meanwhile.
-async fn open_ledger(context: &Context, name: &str, options: OpenOptions) -> Result<ManagedLedger, OpenError> {
-    match ManagedLedger::open(context, name, options.clone()).await {
-        Err(error @ OpenError::Contended { .. }) => match ManagedLedger::stored(&*context.metadata, name).await {
-            Ok(Some(stored)) if stored.stat.version == 0 && stored.info.ledger_info.is_empty() => {
-                ManagedLedger::open(context, name, options).await
-            }
-            Ok(_) | Err(_) => Err(error),
-        },
-        opened => opened,
-    }
 }

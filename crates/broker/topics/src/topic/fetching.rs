@@ -12,7 +12,6 @@ use tokio::sync::oneshot;
 
 use super::followers::transactions::Visibility;
 use super::followers::{Follower, Followers};
-use super::retention::Expired;
 use super::tokens::TokenOwner;
 use super::{ShardContext, Topic};
 use crate::fetching::{
@@ -167,7 +166,7 @@ impl Topic {
     /// Tells the handles how far records have expired.
     pub(super) fn publish_expiry(&self) {
         if let (Some(fetching), Some(log)) = (&self.fetching, self.ledger.managed()) {
-            fetching.shared.set_expired_before(Expired::of(log).offset);
+            fetching.shared.set_expired_before(log.expired().offset);
         }
     }
 

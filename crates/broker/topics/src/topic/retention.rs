@@ -5,7 +5,7 @@
 use bookkeeper_proto::LedgerId;
 use broker_types::is_system;
 use ledger::ErrorChain;
-use managed_ledger::{ManagedLedger, Position, Retention, TrimKeeps};
+use managed_ledger::{Expired, Position, Retention, TrimKeeps};
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
@@ -19,22 +19,12 @@ use crate::backoff::Backoff;
 use crate::cleaning::{LogState, Unexpired};
 use crate::mailbox::Reply;
 
-/// The managed ledger property for [`Expired`]. This is a Hulse extension.
-const PROPERTY: &str = "hulse.expired-1";
-
 /// After checks have failed for this many intervals of the compaction monitor, overdue ledgers expire unread. One lost
 /// bookie or object would otherwise stop retention for good.
 const FAILED_INTERVALS: u64 = 10;
 
 /// A failure this long after the last one begins a new series.
 const FAILURES_APART_MS: u64 = 60 * 60 * 1000;
-
-/// How far the records of a topic have expired. Kafka's clients get none before `offset`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Expired {
-    pub through: Position,
-    pub offset: u64,
-}
 
 /// The state of a topic whose records have been checked.
 #[derive(Default)]
@@ -66,22 +56,6 @@ struct Basis {
     deleted_before: u64,
     /// Pulsar's rules compact the topic and no Kafka client has set a retention time, so its keys outlive its log.
     is_table: bool,
-}
-
-impl Expired {
-    pub(super) fn of(log: &ManagedLedger) -> Self {
-        log.property(PROPERTY).and_then(Self::parse).unwrap_or(Self { through: Position::EARLIEST, offset: 0 })
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        let (position, offset) = text.split_once(',')?;
-        let (ledger, entry) = position.split_once(':')?;
-        Some(Self { through: Position::new(ledger.parse().ok()?, entry.parse().ok()?), offset: offset.parse().ok()? })
-    }
-
-    fn to_property(self) -> (String, Option<String>) {
-        (PROPERTY.to_owned(), Some(format!("{},{}", self.through, self.offset)))
-    }
 }
 
 impl RetentionChecks {
@@ -128,7 +102,7 @@ impl Topic {
         let applies = self.policies.log.is_some() && !is_system(&self.name) && self.ledger.shadow_source().is_none();
         let table_expired = self.retention.as_ref().and_then(|checks| checks.table_expired).filter(|_| self.is_table());
         let Some(log) = self.ledger.managed_mut() else { return };
-        let expired = Expired::of(log).through.max(table_expired.unwrap_or(Position::EARLIEST));
+        let expired = log.expired().through.max(table_expired.unwrap_or(Position::EARLIEST));
         log.limit_expiry(if applies { expired } else { Position::LATEST });
         if let Some(checks) = &mut self.retention
             && let Step::Storing(stored) = &mut checks.step
@@ -176,7 +150,7 @@ impl Topic {
                 if let Some(next) = found.unexpired.filter(|next| next.time_ms > ctx.now.unix_ms) {
                     tracing::info!(topic = %self.name, ledger = %next.end.ledger, timestamp_ms = next.time_ms, "a timestamp in the future delays retention");
                 }
-                let old = Expired::of(log);
+                let old = log.expired();
                 let new = Expired { through: old.through.max(found.through), offset: old.offset.max(found.offset) };
                 if basis.is_table {
                     checks.table_expired = checks.table_expired.max(Some(new.through));
@@ -196,8 +170,8 @@ impl Topic {
         if !self.is_serving() || checks.is_some_and(|checks| !checks.backoff.is_due(ctx.now.monotonic_ms)) {
             return None;
         }
-        let (ledgers, basis) = (log.stats().ledgers, self.basis());
-        let state = LogState { expired, ..compaction.log_state(log, &ledgers, &self.policies, ctx.now.unix_ms)? };
+        let basis = self.basis();
+        let state = LogState { expired, ..compaction.log_state(log, &self.policies, ctx.now.unix_ms)? };
         let compacted = compaction.readable_ledger()?.ok()?.filter(|_| !basis.is_table);
         let compacted = compacted.filter(|ledger| ledger.last_message.is_some_and(|(last, _)| last > expired));
         let next = match checks.and_then(|checks| checks.unexpired).filter(|(known, _)| *known == basis) {
@@ -234,17 +208,5 @@ impl Topic {
         (compaction.has_ledger() || self.policies.compaction_threshold_bytes.is_some())
             && compaction.head().is_none()
             && rules.is_some_and(|rules| !rules.compacts && !rules.source.configs.contains_key("retention.ms"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn stored_form_is_stable() {
-        let expired = Expired { through: Position::new(7, 3), offset: 50 };
-        assert_eq!(expired.to_property(), ("hulse.expired-1".to_owned(), Some("7:3,50".to_owned())));
-        assert_eq!(["7:3,50", "7:3", ""].map(Expired::parse), [Some(expired), None, None]);
     }
 }

@@ -584,6 +584,7 @@ impl ManagedLedger {
             }
             InfoChange::Properties { changes, token } => {
                 change(&mut self.properties, &changes);
+                self.parse_properties();
                 out.push(Effect::AckDone { token, result: Ok(()) });
             }
         }

@@ -19,7 +19,7 @@ use crate::effect::{self, ReadError};
 use crate::entry::Entry;
 use crate::formats::{FormatError, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
 use crate::ledger_list::LedgerSummary;
-use crate::next_index::{LedgerTail, SKIPPED, after_unindexed, before_skipped, gap_after, has_offsets, record_skipped};
+use crate::next_index::{LedgerTail, after_unindexed, before_skipped, gap_after, has_offsets, record_skipped};
 use crate::offload::deletions::{self, Deletion};
 use crate::offload::{StoreSettings, WRITTEN_BY};
 use crate::source::LedgerLocations;
@@ -147,6 +147,20 @@ impl ManagedLedger {
     /// # Errors
     /// After an error the managed ledger is not open, and it is safe to try again.
     pub async fn open(context: &Context, name: &str, options: OpenOptions) -> Result<ManagedLedger, OpenError> {
+        let error = match Self::open_once(context, name, options.clone()).await {
+            Err(error @ OpenError::Contended { .. }) => error,
+            opened => return opened,
+        };
+        match stored_list::read(&*context.metadata, name).await {
+            // The creation of the topic has written its empty node meanwhile, so there is no other owner.
+            Ok(Some(node)) if node.stat.version == 0 && node.info.ledger_info.is_empty() => {
+                Self::open_once(context, name, options).await
+            }
+            Ok(_) | Err(_) => Err(error),
+        }
+    }
+
+    async fn open_once(context: &Context, name: &str, options: OpenOptions) -> Result<ManagedLedger, OpenError> {
         let path = path_of(name);
         let metadata_error = |source| OpenError::Metadata { path: path.clone(), source };
         let ledger_error = |source| OpenError::Ledger { name: name.to_owned(), source };
@@ -250,7 +264,8 @@ impl ManagedLedger {
         };
         // A restore of the metadata skips from the stored index, which the last entries may have passed.
         if let Some(skipped) = info.properties.iter().find(|property| property.key == SKIPPED)
-            && let Some(used) = tail.next_index.filter(|used| *used > before_skipped(&skipped.value, next_index))
+            && let skipped = parse_skipped(&skipped.value)
+            && let Some(used) = tail.next_index.filter(|used| *used > before_skipped(&skipped, next_index))
         {
             record_skipped(&mut info, used..next_index);
         }
@@ -283,6 +298,8 @@ impl ManagedLedger {
             budget: Arc::clone(&context.cache),
             ledger_list,
             properties: info.properties.into(),
+            skipped: OnDemand::default(),
+            expired: None,
             terminated,
             unknown: unknown.into(),
             info_version: 0,
@@ -319,6 +336,7 @@ impl ManagedLedger {
             failed_ledgers: LogThrottle::default(),
             failed_puts: LogThrottle::default(),
         };
+        opened.parse_properties();
         if let Some(appender) = &mut appender {
             appender.cleanup.naming(version);
             opened.ledger_list.insert(appender.ledger(), LedgerSummary::default());

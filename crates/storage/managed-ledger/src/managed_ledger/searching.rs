@@ -3,7 +3,7 @@
 use super::*;
 use crate::effect::ReadError;
 use crate::find::{Scanned, Span};
-use crate::next_index::{SKIPPED, before_skipped};
+use crate::next_index::before_skipped;
 use crate::snapshot::LogSnapshot;
 use crate::task::Purpose;
 
@@ -47,14 +47,14 @@ impl ManagedLedger {
             start: self.start(),
             end: self.last_confirmed().next_entry(),
             next_index: self.confirmed_index,
-            skipped: self.property(SKIPPED).unwrap_or_default().to_owned(),
+            skipped: self.skipped.to_vec(),
         }
     }
 
     /// Returns the start of the skipped range that ends at `index`, or else `index`; see [`crate::record_skipped`].
     #[must_use]
     pub fn before_skipped(&self, index: u64) -> u64 {
-        self.property(SKIPPED).map_or(index, |skipped| before_skipped(skipped, index))
+        before_skipped(&self.skipped, index)
     }
 
     fn search(&mut self, query: SearchQuery, token: u64, out: &mut Effects) {

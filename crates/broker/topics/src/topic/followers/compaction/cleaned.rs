@@ -3,7 +3,7 @@
 
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind};
-use managed_ledger::{LedgerStats, ManagedLedger, Position, RELEASED_BEFORE};
+use managed_ledger::{ManagedLedger, Position, RELEASED_BEFORE};
 use policies::Effective;
 
 use super::{CompactedLedgerState, Compaction};
@@ -11,7 +11,6 @@ use crate::cleaning::{Head, LogState, Plan, segment_bytes};
 use crate::subscription::Subscription;
 use crate::topic::ShardContext;
 use crate::topic::followers::{FollowedTopic, Request};
-use crate::topic::retention::Expired;
 
 /// The state of a topic that is cleaned.
 #[derive(Default)]
@@ -68,8 +67,7 @@ impl Compaction {
     /// Returns the state of a topic with log configs as if it had no subscriptions, unless its compacted ledger is not open.
     pub(in crate::topic) fn log_state<'a>(
         &self,
-        log: &ManagedLedger,
-        ledgers: &'a [LedgerStats],
+        log: &'a ManagedLedger,
         policies: &'a Effective,
         now_ms: u64,
     ) -> Option<LogState<'a>> {
@@ -93,12 +91,12 @@ impl Compaction {
             rules,
             segment_bytes: segment_bytes(rules, policies),
             retention: log.config().retention,
-            ledgers,
+            ledgers: log.ledgers(),
             head: self.cleaning.head.unwrap_or_default(),
             head_bytes,
             head_end,
             consumed: Position::LATEST,
-            expired: Expired::of(log).through,
+            expired: log.expired().through,
             last,
             now_ms,
         })
@@ -118,7 +116,7 @@ impl Compaction {
         };
         let durable = topic.consuming.subscriptions.values().filter(|subscription| subscription.durable);
         let consumed = durable.map(|one| consumed_by(one)).min().unwrap_or(Position::LATEST);
-        let plan = plan(&LogState { consumed, ..self.log_state(log, &log.stats().ledgers, topic.policies, now_ms)? });
+        let plan = plan(&LogState { consumed, ..self.log_state(log, topic.policies, now_ms)? });
         // The cursor cannot go back, so the new compacted ledger must cover all that the old one did.
         let covers_old = log.entries_after(plan.end) <= log.entries_after(self.end());
         (plan.is_due && covers_old).then_some(Plan { end: plan.end.max(self.end()), ..plan })
