@@ -129,7 +129,7 @@ pub(crate) async fn open(
     let (bookie, recovered) = opened_log.unwrap_or_else(open_log)?;
     recovery_report::report(&recovered, "subscriptions stop where messages may be missing");
     check(&bookie, &metadata, &ledger_client, accepted).await.map_err(mismatch)?;
-    check_log_was_not_replaced(root, &*metadata, &ledger_client).await.map_err(mismatch)?;
+    check_log_was_not_replaced(root, &metadata, &ledger_client).await.map_err(mismatch)?;
     Ok((metadata, Arc::new(bookie)))
 }
 
@@ -222,7 +222,7 @@ async fn record_lost_entries(metadata: &dyn MetadataStore, ledgers: &Ledgers) ->
 /// not behind the recorded end, and may still lack entries.
 async fn check_log_was_not_replaced(
     root: &Path,
-    metadata: &dyn MetadataStore,
+    metadata: &EmbeddedStore,
     ledgers: &Ledgers,
 ) -> Result<(), MismatchError> {
     let Some(node) = metadata.get(NODE).await? else { return Ok(()) };
@@ -234,9 +234,8 @@ async fn check_log_was_not_replaced(
             tracing::info!("the directory of the log was replaced, and may lack entries");
             record_lost_entries(metadata, ledgers).await?;
         }
-        // The node becomes newer than both directories again.
-        metadata.delete(NODE, Expected::Any).await?;
-        metadata.put(NODE, node.value, Expected::Any).await?;
+        // The node becomes newer than both directories again. After a crash before this, the next start repeats the check.
+        metadata.reset_creation_time(NODE).await?;
     }
     Ok(())
 }

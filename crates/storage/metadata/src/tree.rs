@@ -31,6 +31,10 @@ pub(crate) enum Op {
     DeleteRecursive {
         path: String,
     },
+    /// Sets the creation time of a node to now.
+    ResetCreationTime {
+        path: String,
+    },
     /// Deletes the ephemeral nodes of a session that has ended.
     EndSession {
         session: u64,
@@ -66,7 +70,7 @@ impl Op {
         OVERHEAD
             + match self {
                 Op::Put { path, value, .. } | Op::Create { path, value, .. } => path.len() + value.len(),
-                Op::Delete { path, .. } | Op::DeleteRecursive { path } => path.len(),
+                Op::Delete { path, .. } | Op::DeleteRecursive { path } | Op::ResetCreationTime { path } => path.len(),
                 Op::EndSession { .. } => 0,
             }
     }
@@ -197,6 +201,14 @@ pub(crate) fn apply<S: NodeStorage>(
             for path in to_delete.iter().rev() {
                 remove(storage, path, events)?;
             }
+            Ok(Reply::Done)
+        }
+        Op::ResetCreationTime { path } => {
+            let Some(found) = storage.get(path)? else {
+                return Err(ApplyError::Refused(MetadataError::NotFound { path: path.clone() }));
+            };
+            storage.put(path, &Record { created_ms: context.unix_ms, modified_ms: context.unix_ms, ..found })?;
+            events.push(Event::Modified { path: path.as_str().into() });
             Ok(Reply::Done)
         }
         Op::EndSession { session } => {

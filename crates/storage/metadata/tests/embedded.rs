@@ -167,6 +167,20 @@ fn the_golden_history_still_runs() {
 }
 
 #[test]
+fn a_creation_time_is_reset_in_one_durable_commit() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = open(folder.path(), Mode::Inline).unwrap();
+    let before = now(store.put("/a", "value".into(), Expected::Absent)).unwrap();
+    store.set_witness(Witness { own_node: "/own", record: Box::new(|_| {}) });
+    now(store.reset_creation_time("/a")).unwrap();
+    assert_eq!(store.commits().unwrap(), 1);
+    assert!(now(store.reset_creation_time("/b")).unwrap_err().is_not_found());
+    let copy = killed(folder.path());
+    let after = now(open(copy.path(), Mode::Inline).unwrap().get("/a")).unwrap().unwrap();
+    assert!(after.value == "value" && after.stat.created_ms > before.created_ms, "{after:?}");
+}
+
+#[test]
 fn a_store_that_was_killed_opens_with_everything() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path(), Mode::Threaded).unwrap();

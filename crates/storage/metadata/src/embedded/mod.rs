@@ -189,6 +189,12 @@ impl EmbeddedStore {
         self.submit(Op::EndSession { session }).await.map(drop)
     }
 
+    /// Sets the creation time of a node to now. Unlike a deletion and a put, this cannot lose the node in a crash.
+    pub async fn reset_creation_time(&self, path: &str) -> Result<(), MetadataError> {
+        path::check_writable(path)?;
+        self.submit(Op::ResetCreationTime { path: path.into() }).await.map(drop)
+    }
+
     /// Returns the number of commits reported to a witness over the whole life of the store.
     ///
     /// # Errors
