@@ -170,7 +170,8 @@ impl PublishBudget {
     /// Ready when `bytes` more have been acquired for the large frame that a connection is reading. A connection reads
     /// one such frame at a time and releases all of its bytes with [`Self::release_frame`]. `frame` is its whole size.
     pub(crate) fn poll_acquire(&self, connection: u64, bytes: usize, frame: usize, cx: &mut Context<'_>) -> Poll<()> {
-        self.poll_when(cx, |budget| {
+        let mut has_reopened = false;
+        let polled = self.poll_when(cx, |budget| {
             let take = |limit: usize| {
                 let within = |used: usize| used.checked_add(bytes).filter(|after| *after <= limit);
                 budget.used.fetch_update(SeqCst, SeqCst, within).is_ok()
@@ -180,7 +181,8 @@ impl PublishBudget {
                     return false;
                 }
                 let has_taken = take(budget.soft_limit);
-                budget.open_limit.store(budget.soft_limit.saturating_sub(if has_taken { 0 } else { bytes }), SeqCst);
+                let limit = budget.soft_limit.saturating_sub(if has_taken { 0 } else { bytes });
+                has_reopened |= budget.open_limit.swap(limit, SeqCst) < limit;
                 return has_taken;
             }
             if take(budget.soft_limit) {
@@ -190,7 +192,12 @@ impl PublishBudget {
             // release their memory, and then it can continue.
             let holder = budget.reserve_holder.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
             (holder.is_ok() || holder == Err(connection)) && take(budget.hard_limit)
-        })
+        });
+        // The attempt itself cannot do this, because it may run under the lock of the waiters.
+        if has_reopened {
+            self.wake_waiters();
+        }
+        polled
     }
 
     #[inline]
@@ -308,13 +315,17 @@ mod tests {
 
     #[test]
     fn new_frames_leave_a_huge_one_the_bytes_that_it_waits_for() {
-        let cx = &mut Context::from_waker(Waker::noop());
+        let woken = Arc::new(Counter::default());
+        let waker = Waker::from(Arc::clone(&woken));
+        let cx = &mut Context::from_waker(&waker);
         let budget = PublishBudget::new(Some(100), 30);
         budget.charge(60);
         assert!(budget.poll_acquire(1, 20, 40, cx).is_pending());
         budget.release(10);
         assert!(budget.poll_open(cx).is_pending() && budget.poll_begin(2, 30, cx).is_pending());
+        assert_eq!(woken.0.load(SeqCst), 1);
         assert!(budget.poll_begin(1, 40, cx).is_ready() && budget.poll_acquire(1, 20, 40, cx).is_ready());
+        assert_eq!(woken.0.load(SeqCst), 2);
         assert!(budget.poll_begin(2, 30, cx).is_ready());
         assert!(budget.poll_acquire(1, 20, 40, cx).is_pending());
         budget.release_frame(1, 20);
