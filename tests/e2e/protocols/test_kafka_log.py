@@ -656,6 +656,8 @@ def test_offsets_skip_ahead_if_only_the_log_of_a_standalone_is_replaced(own, tmp
     if subprocess.run(["stat", "-c", "%W", server.folder], capture_output=True).stdout.strip() == b"0":
         pytest.skip("the file system has no creation times")
     server.announce("the offsets skip ahead")
+    undecided = clients.topic()
+    assert clients.wire().produce(undecided, batch(b"a")) == (0, 0)
     for folder, offset in (pathlib.Path(server.folder), 0), (pathlib.Path(server.folder, "log"), 1):
         assert clients.wire().produce(topic, batch(b"a")) == (0, offset)
         server.stop()
@@ -665,3 +667,12 @@ def test_offsets_skip_ahead_if_only_the_log_of_a_standalone_is_replaced(own, tmp
         server.start()
     assert clients.wire().produce(topic, batch(b"a")) == (0, 2 + 2**40)
     assert restart(clients).produce(topic, batch(b"a")) == (0, 3 + 2**40)
+
+    # No readable record follows this gap. The hundreds of fetches that cross it must not wait for one.
+    producer, wire, offset = clients.producer(transactional_id="t", transaction_timeout_ms=600_000), clients.wire(), 1
+    producer.init_transactions(SECONDS)
+    producer.begin_transaction()
+    assert send(producer, undecided, b"open").offset() == 1 + 2**40
+    for _ in range(512):
+        offset = wire.fetch(undecided, offset, isolation=1, min_bytes=10_000, wait_ms=600_000).next_offset
+    assert wire.fetch(undecided, offset, isolation=1).next_offset == 1 + 2**40

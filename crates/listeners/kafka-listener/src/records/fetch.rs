@@ -515,6 +515,8 @@ impl Slot {
         // A read gets nowhere if a dispatch rate was exceeded meanwhile, or if it needs more memory. It is repeated
         // once, so that nothing can spin.
         self.is_done = std::mem::replace(&mut self.was_empty, read.batches.is_empty()) && self.was_empty;
+        // Skipped offsets take hundreds of covers, one for each answer, so none may wait for `min_bytes`.
+        request.is_final |= read.is_cover && read.next_offset as i64 - self.offset >= i64::from(i32::MAX);
         self.offset = read.next_offset as i64;
         self.bytes += read.bytes;
         request.bytes += read.bytes;
