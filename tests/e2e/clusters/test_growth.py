@@ -9,7 +9,6 @@ import shutil
 import socket
 import subprocess
 import tarfile
-import urllib.request
 
 import cluster
 import confluent_kafka
@@ -138,11 +137,7 @@ def test_golden_directories_open_with_their_store(tmp_path, monkeypatch, stage):
         archive.extractall(tmp_path)
     monkeypatch.chdir(tmp_path / stage)
     with running_nodes(tmp_path / stage) as nodes:
-        for key, value, version in json.loads(pathlib.Path("etcd.json").read_text()):
-            url, body = f"http://127.0.0.1:{nodes.server.port}/v3/kv/put", json.dumps({"key": key, "value": value})
-            # Counters are the versions of keys.
-            for _ in range(version):
-                urllib.request.urlopen(url, body.encode(), timeout=120).close()
+        nodes.fill_etcd()
         cookie = {"bookieId": "golden", "journalDirectory": "node0", "ledgerDirectories": "node0"}
         (first,) = nodes.start(1, **(cookie if stage == "node" else {}))
         second, _ = nodes.start(2)

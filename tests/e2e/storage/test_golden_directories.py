@@ -10,9 +10,10 @@ import pulsar
 import runtimes_support
 from confluent_kafka import Consumer, TopicCollection, TopicPartition
 from harness import E2E
-from hulse import BINARY, until
+from hulse import BINARY, free_port, until
+from kafka_records_wire import EARLIEST, Wire, batch
 from kafka_support import SECONDS, client_options, consume, kafka, produce, result
-from nodes import running_nodes
+from nodes import AFTER_A_FAULT, running_nodes
 
 assert kafka  # A fixture.
 
@@ -95,3 +96,28 @@ def test_the_offsets_of_restored_topics(tmp_path, monkeypatch):
         with contextlib.closing(Consumer(client_options(node.start().host.address, group_id="g"))) as consumer:
             asked = [TopicPartition(topic, 0) for topic in ("partitioned", "old", "new")]
             assert [one.offset for one in consumer.committed(asked, SECONDS)] == [1, 1, 1]
+
+
+def test_expired_and_skipped_offsets_of_a_killed_node(tmp_path, monkeypatch):
+    """Two records expired before the retention became unlimited, and a subscription keeps them. The other topic got its
+    only record between two kills."""
+    unpack("kafka-offsets-1", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    with running_nodes(tmp_path) as nodes, contextlib.ExitStack() as cleanup:
+        nodes.fill_etcd()
+        cookie, port = {"bookieId": "golden", "journalDirectory": "node0", "ledgerDirectories": "node0"}, free_port()
+        node = nodes.add(**cookie, kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}").start()
+        node.announce(AFTER_A_FAULT)
+        wire = cleanup.enter_context(contextlib.closing(Wire(port)))
+        for topic, start, record in ("expired", 2, (2, b"c")), ("skipped", 0, (2**40, b"a")):
+            stored = node.get(f"/admin/v2/persistent/public/default/{topic}-partition-0/internal-info")
+            assert stored["properties"]["hulse.has-log-configs"] == "1"
+            until(lambda topic=topic: wire.list_offset(topic, EARLIEST)[0] == 0, SECONDS, "the topic")
+            assert (wire.list_offset(topic, EARLIEST)[1], wire.read_all(topic, start)) == (start, [record])
+        # Only the node `running/golden` tells of the second kill.
+        assert wire.produce("skipped", batch(b"b")) == (0, 2 * 2**40 + 1)
+        consumer = cleanup.enter_context(
+            contextlib.closing(Consumer(client_options(f"127.0.0.1:{port}", group_id="g")))
+        )
+        consumer.assign([TopicPartition("skipped", 0, 0)])
+        assert [one.offset() for one in consume(consumer, 2)] == [2**40, 2 * 2**40 + 1]

@@ -1,9 +1,11 @@
 """`hulse node` as processes. Each has a loopback address to itself, so that all can open the usual ports."""
 
 import contextlib
+import json
 import os
 import pathlib
 import subprocess
+import urllib.request
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -56,6 +58,14 @@ class Nodes:
     def __init__(self, folder: pathlib.Path, server: Any) -> None:
         self.folder, self.server = folder, server
         self.all: list[Node] = []
+
+    def fill_etcd(self) -> None:
+        """Writes the keys of a golden directory, from its file `etcd.json`."""
+        for key, value, version in json.loads((self.folder / "etcd.json").read_text()):
+            url, body = f"http://127.0.0.1:{self.server.port}/v3/kv/put", json.dumps({"key": key, "value": value})
+            # Counters are the versions of keys.
+            for _ in range(version):
+                urllib.request.urlopen(url, body.encode(), timeout=120).close()
 
     def add(self, *arguments: str, **settings: object) -> Node:
         """Returns a node that is not started yet."""
