@@ -3,9 +3,11 @@
 //! An interval counts by its length, and `numeric` and `jsonb` by the values of their numbers. In an array or a row,
 //! NULL is greater than any other element.
 
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, BinaryArray};
+use datafusion::arrow::array::{Array, ArrayRef, BinaryArray, BooleanArray};
 use datafusion::arrow::compute::{SortOptions, interleave};
 use datafusion::arrow::datatypes::DataType::{self, Binary, Interval, List, Struct, Utf8};
 use datafusion::arrow::row::{RowConverter, SortField};
@@ -16,9 +18,10 @@ use datafusion::logical_expr::expr::{InSubquery, SetComparison};
 use datafusion::logical_expr::expr_rewriter::NamePreserver;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
-    Aggregate, Distinct, Expr, GroupingSet, LogicalPlan, Operator, Projection, Subquery, WindowFrameBound,
+    Aggregate, Distinct, Expr, Filter, GroupingSet, LogicalPlan, Operator, Projection, Subquery, WindowFrameBound,
     WindowFrameUnits,
 };
+use parking_lot::Mutex;
 
 use super::casts::{DURATION, convert};
 use super::json::{self, Json};
@@ -96,9 +99,38 @@ fn with_keys(mut node: LogicalPlan) -> Result<LogicalPlan> {
         LogicalPlan::Aggregate(all) if all.group_expr.iter().any(|one| scope.needs_key(By::Equality, one)) => {
             return scope.grouped_by_keys(all);
         }
+        LogicalPlan::RecursiveQuery(query)
+            if query.is_distinct && query.schema.fields().iter().any(|one| By::Equality.needs_key(one.data_type())) =>
+        {
+            return refusing_equal_rows(node);
+        }
         _ => {}
     }
     Ok(node)
+}
+
+/// Makes a recursive `UNION` fail on a duplicate that it has kept. DataFusion cannot give it keys.
+fn refusing_equal_rows(query: LogicalPlan) -> Result<LogicalPlan> {
+    let columns: Vec<Expr> = query.schema().columns().into_iter().map(Expr::Column).collect();
+    let mut keys = columns.clone();
+    Scope { schema: query.schema(), zone: Zone::default() }.use_keys(By::Equality, &mut keys)?;
+    let (hasher, seen) = (RandomState::new(), Mutex::new(HashMap::new()));
+    let hashes = move |arrays: &[ArrayRef]| -> Result<Vec<u64>> {
+        let fields = arrays.iter().map(|array| SortField::new(array.data_type().clone())).collect();
+        Ok(RowConverter::new(fields)?.convert_columns(arrays)?.iter().map(|row| hasher.hash_one(row)).collect())
+    };
+    let check = kernel("is_unique", [keys, columns].concat(), DataType::Boolean, move |arrays| {
+        let (keys, values) = arrays.split_at(arrays.len() / 2);
+        let (mut rows, mut seen) = (hashes(keys)?.into_iter().zip(hashes(values)?), seen.lock());
+        if rows.any(|(key, row)| *seen.entry(key).or_insert(row) != row) {
+            return not_impl_err!(
+                "a recursive UNION has equal rows in different forms, such as 1.0 and 1.00: \
+                 give them one form, for example with round(x, 2)"
+            );
+        }
+        Ok(Arc::new(BooleanArray::from(vec![true; keys[0].len()])))
+    });
+    Filter::try_new(check, Arc::new(query)).map(LogicalPlan::Filter)
 }
 
 impl Scope<'_> {
