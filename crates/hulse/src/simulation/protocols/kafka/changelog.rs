@@ -4,12 +4,13 @@ use std::cell::Cell;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::records::RecordBatchDecoder;
+use runtime::net::TcpStream;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -53,8 +54,9 @@ impl<'a> Changelog<'a> {
         let latest = (0..sent).filter(|number| number % 2 == 0 || number + 2 >= sent);
         let latest: Vec<Bytes> = latest.map(|number| checker::payload(TOPIC, number)).collect();
         for (index, region) in self.0.regions().enumerate() {
+            let mut reader = Reader::default();
             let compacted = retry(region, async |broker| {
-                let read = read_all(broker).await?;
+                let read = reader.read_all(broker).await?;
                 // Copies may still be on their way to the other region.
                 let lost = latest.iter().find(|payload| index == 0 && !read.contains(payload));
                 require(lost.is_none(), format_args!("reading the changelog: {lost:?} is lost"))?;
@@ -64,7 +66,7 @@ impl<'a> Changelog<'a> {
         }
         in_time("changing the changelog's configs", self.configure(3, "compact,delete")).await?;
         let expired = retry(&self.0.home, async |broker| {
-            let answer = fetch(broker, sent as i64 - 1).await?;
+            let answer = fetch(&mut connect(broker, PORT).await?, sent as i64 - 1).await?;
             expect(answer.error_code == ResponseError::OffsetOutOfRange.code(), answer)
         });
         in_time("expiring the changelog", expired).await?
@@ -79,29 +81,42 @@ impl<'a> Changelog<'a> {
     }
 }
 
-async fn read_all(broker: IpAddr) -> Attempt<Vec<Bytes>> {
-    let (mut offset, mut values) = (0, Vec::new());
-    loop {
-        let answer = fetch(broker, offset).await?;
-        expect(answer.error_code == 0, &answer)?;
-        if offset == answer.high_watermark {
-            return Ok(values);
+/// A consumer that keeps its position when a broker fails.
+#[derive(Default)]
+struct Reader {
+    offset: i64,
+    values: Vec<Bytes>,
+}
+
+impl Reader {
+    /// Reads to the end of the log and returns all values. The next call starts over.
+    async fn read_all(&mut self, broker: IpAddr) -> Attempt<Vec<Bytes>> {
+        let mut socket = connect(broker, PORT).await?;
+        loop {
+            let answer = fetch(&mut socket, self.offset).await?;
+            expect(answer.error_code == 0, &answer)?;
+            if self.offset == answer.high_watermark {
+                return Ok(std::mem::take(self).values);
+            }
+            let mut batches = answer.records.unwrap_or_default();
+            expect(!batches.is_empty(), "the answer has no batch")?;
+            while !batches.is_empty() {
+                // The base offset and the last offset delta. They lead past a gap that no record follows.
+                let end = (&batches[..8]).get_i64() + i64::from((&batches[23..27]).get_i32()) + 1;
+                require(end > self.offset, format_args!("reading the changelog: stuck at offset {}", self.offset))?;
+                let records = RecordBatchDecoder::decode(&mut batches)?.records.into_iter();
+                let new = records.filter(|record| !record.control && record.offset >= self.offset);
+                self.values.extend(new.filter_map(|record| record.value));
+                self.offset = end;
+            }
         }
-        let batches = RecordBatchDecoder::decode_all(&mut answer.records.unwrap_or_default())?;
-        let records: Vec<_> = batches.into_iter().flat_map(|batch| batch.records).collect();
-        // The offsets of a region skip ahead when its only bookie has crashed.
-        if answer.high_watermark - offset >= 1 << 40 && records.iter().all(|record| record.control) {
-            return Ok(values);
-        }
-        offset = records.last().filter(|last| last.offset >= offset).ok_or("the answer has no record")?.offset + 1;
-        values.extend(records.into_iter().filter_map(|record| record.value));
     }
 }
 
-async fn fetch(broker: IpAddr, offset: i64) -> Attempt<PartitionData> {
+async fn fetch(socket: &mut TcpStream, offset: i64) -> Attempt<PartitionData> {
     let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
     let topic = FetchTopic::default().with_topic(Kafka::new(TOPIC).topic).with_partitions(vec![partition]);
     let request = FetchRequest::default().with_topics(vec![topic]);
-    let mut response = call(&mut connect(broker, PORT).await?, 11, request).await?;
+    let mut response = call(socket, 11, request).await?;
     Ok(response.responses.pop().and_then(|mut topic| topic.partitions.pop()).ok_or("the answer has no partition")?)
 }
