@@ -27,6 +27,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// How often to check, while no message arrives from another broker, whether that broker still owns the topic.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// After this many checks without a message, that broker must answer a request within [`PROBE_TIMEOUT`].
+const CHECKS_PER_PROBE: u32 = 5;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The known policies count as outdated after an interruption of this length. A move of the topic takes less.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 
@@ -251,8 +255,8 @@ impl EventSource {
                 }
             },
             EventSource::Remote { reader, owner } => loop {
-                match tokio::time::timeout(OWNER_CHECK_INTERVAL, reader.next()).await {
-                    Ok(message) => {
+                for _ in 0..CHECKS_PER_PROBE {
+                    if let Ok(message) = tokio::time::timeout(OWNER_CHECK_INTERVAL, reader.next()).await {
                         let message = message.map_err(|error| cannot_read(owner, &error))?;
                         let at = position(message.id().id());
                         let (key, value) = (message.key, (!message.is_null).then_some(message.payload));
@@ -260,11 +264,14 @@ impl EventSource {
                         return Ok(Some((at, event.into_iter().collect())));
                     }
                     // Check the owner, because the reader would look the topic up at a broker that may be gone.
-                    Err(_) => match store.owners.owner(topic).await? {
+                    match store.owners.owner(topic).await? {
                         (_, Owner::Other(now)) if now.native_url == owner.native_url => {}
                         _ => return Ok(None),
-                    },
+                    }
                 }
+                // Silence means that nothing has changed only if the owner still answers.
+                let answer = tokio::time::timeout(PROBE_TIMEOUT, reader.last_message_id()).await;
+                answer.map_err(|error| cannot_read(owner, &error))?.map_err(|error| cannot_read(owner, &error))?;
             },
         }
     }

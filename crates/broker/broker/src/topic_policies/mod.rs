@@ -301,6 +301,8 @@ impl TopicPolicyStore {
             return Ok(());
         }
         let followed = self.followed.loaded_policy_state(topic, &namespace).await?;
+        // Another broker may just have set policies. Those that are known are removed even if this fails.
+        let caught_up = self.catch_up(&topic.namespace(), &followed).await;
         let _write_guard = followed.write_lock.lock().await;
         followed.effective.set_log_record(topic, None);
         let (name, cluster) = (topic.namespace(), &self.config.cluster);
@@ -320,7 +322,7 @@ impl TopicPolicyStore {
             let event = event.map_err(|error| BrokerError::new(BrokerErrorKind::Unknown, error.to_string()))?;
             self.write_event(&name, event, SCHEMA_TEXT, &followed).await?;
         }
-        Ok(())
+        caught_up
     }
 
     fn check_topic_policies_enabled(&self) -> Result<(), BrokerError> {
