@@ -128,7 +128,8 @@ def test_a_restore_names_what_it_could_not_look_at(offloaded, tmp_path):
 
 def test_a_repair_attaches_offloaded_ledgers_and_never_deletes_them(offloaded, tmp_path):
     site, objects = offloaded, set(tmp_path.glob("*/*-ledger-*"))
-    site.restore("--without-tiered-storage")
+    port = free_port()
+    site.restore("--without-tiered-storage", kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}")
     site.broker.announce("fenced|closed without storing its final state")
     # The subscription passes the place of the missing ledgers.
     with connect(site.broker) as client:
@@ -147,6 +148,8 @@ def test_a_repair_attaches_offloaded_ledgers_and_never_deletes_them(offloaded, t
     with connect(site.broker) as client:
         assert receive(client, "t", 11) == texts("t", range(11))
         assert receive(client, "own", 10) == texts("own", range(10))
+    with contextlib.closing(Wire(port)) as wire:
+        assert [value.decode() for _, value in wire.read_all("t")] == texts("t", range(11))
     assert verify(site.broker)[0] == 0
 
 
@@ -258,11 +261,11 @@ def test_what_is_added_to_a_held_topic_is_held(start):
     assert held() == []
 
 
-def test_a_restore_names_the_namespaces_whose_policies_apply_to_new_topics(start):
+def test_a_restore_names_the_namespaces_without_topics_too(start):
     site = start()
     change(site.broker, "PUT", "namespaces/public/empty")
     site.back_up()
-    assert "the restored policies of public/empty apply to new topics" in site.plan()
+    assert "unsubscribe -s hulse-restored public/empty" in site.plan()
 
 
 CHECKS = {"backlogQuotaCheckIntervalInSeconds": 1, "preciseTimeBasedBacklogQuotaCheck": "true"}
@@ -288,17 +291,21 @@ def test_no_policy_removes_messages_until_the_restore_is_accepted(start, policy,
         publish(client, "t", range(50))
     site.restore(**CHECKS, messageExpiryCheckIntervalInMinutes=1)
     assert (site.backlog("idle"), site.backlog("t")) == (5, 50)
-    # A new topic shows that the checks have run.
+    assert site.broker.get(f"{NAMESPACE}/properties") == {"hulse.held-1": "true"}
     with connect(site.broker) as client:
-        client.subscribe("control", "s").close()
-        publish(client, "control", range(3))
+        for name in "new", "control":
+            client.subscribe(name, "s").close()
+            publish(client, name, range(3))
+        # A policy that is newer than the restore shows that the checks have run.
+        own = policy if value == EVICTION else f"{policy}?{policy}={value}"
+        change(site.broker, "POST", f"{site.topic('control').path}/{own}", value)
         until(lambda: site.backlog("control") == 0, 120)
-        assert (site.backlog("idle"), site.backlog("t")) == (5, 50)
+        assert (site.backlog("idle"), site.backlog("t"), site.backlog("new")) == (5, 50, 3)
         assert len(read(client, "t", is_read_compacted=True)) == 50
     # The next check of the TTL is a minute away.
     if value == EVICTION:
         site.accept()
-        until(lambda: (site.backlog("idle"), site.backlog("t")) == (0, 0))
+        until(lambda: (site.backlog("idle"), site.backlog("t"), site.backlog("new")) == (0, 0, 0))
 
 
 def test_the_limits_of_queues_and_kafka_topics_wait_too(start):

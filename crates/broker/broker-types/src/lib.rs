@@ -44,6 +44,9 @@ pub use self::time_text::{iso, iso_opt, parse_iso};
 /// none of them removes anything until the operator accepts the restore by deleting this subscription.
 pub const HOLDING_CURSOR: &str = "hulse-restored";
 
+/// The property of a namespace whose restore is not accepted yet. It protects new topics, which lack [`HOLDING_CURSOR`].
+pub const HOLDING_PROPERTY: &str = "hulse.held-1";
+
 /// The cursors whose properties have state that is derived from the log. The last one is a Hulse extension.
 pub const COMPACTION_CURSOR: &str = "__compaction";
 pub const DEDUPLICATION_CURSOR: &str = "pulsar.dedup";

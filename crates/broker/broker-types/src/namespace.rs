@@ -29,7 +29,15 @@ impl Namespace {
 
     /// The effective policies of topics that have no topic-level policies.
     pub fn effective_policies(&self, defaults: &Defaults) -> Effective {
-        Effective { bookie_affinity: self.local.bookie_affinity_group.clone(), ..defaults.in_namespace(&self.policies) }
+        let bookie_affinity = self.local.bookie_affinity_group.clone();
+        let all = Effective { bookie_affinity, ..defaults.in_namespace(&self.policies) };
+        if self.policies.rest.get("properties").is_none_or(|all| all.get(crate::HOLDING_PROPERTY).is_none()) {
+            return all;
+        }
+        // No restored policy removes a message that is not acknowledged.
+        let Effective { message_ttl, subscription_expiration, backlog_size, backlog_age, .. } =
+            all.discarding_nothing();
+        Effective { message_ttl, subscription_expiration, backlog_size, backlog_age, ..all }
     }
 
     /// The permissions granted in the namespace; `None` if they cannot be parsed, in which case nothing is granted.

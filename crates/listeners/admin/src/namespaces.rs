@@ -8,7 +8,7 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::api::{NamespaceName, Resource, TopicName, TopicsMode};
+use broker::api::{HOLDING_CURSOR, NamespaceName, Resource, TopicName, TopicsMode};
 use pulsar_proto::topic_name::decode_form;
 use serde::Deserialize;
 use serde_json::{Map, json};
@@ -351,6 +351,9 @@ async fn unsubscribe(
     }
     for (topic, subscription) in selection.subscriptions(&admin, &caller, TopicOperation::Unsubscribe).await? {
         ignore_not_found(admin.broker.delete_subscription(&topic, &subscription, false).await)?;
+    }
+    if selection.subscription.as_deref() == Some(HOLDING_CURSOR) && selection.bundle.is_none() {
+        policies::properties::accept_restore(&admin, &selection.tenant, &selection.namespace).await?;
     }
     reply::no_content()
 }

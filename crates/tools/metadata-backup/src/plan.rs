@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bookkeeper_proto::LedgerId;
 use bookkeeper_proto::label::{Label, LedgerKind};
 use bookkeeper_proto::ledger_path::{ledger_path, parse_ledger_path};
-use broker_types::{COMPACTION_CURSOR, HOLDING_CURSOR};
+use broker_types::{COMPACTION_CURSOR, HOLDING_CURSOR, HOLDING_PROPERTY};
+use serde_json::Value;
 
 use crate::backup::{Nodes, below};
 use crate::{Backup, Error, Objects, Survey};
@@ -90,6 +91,9 @@ impl Plan {
         topics.iter().try_for_each(|(name, labels)| planner.topic(name, labels))?;
         planner.layouts()?;
         planner.unused_partitions();
+        if options.holds {
+            planner.hold_namespaces();
+        }
         schemas.iter().for_each(|(id, labels)| planner.schema(id, labels));
         Ok(planner.finish())
     }
@@ -100,12 +104,7 @@ impl Plan {
         let mut lines: Vec<String> = self.notes.iter().map(line).collect();
         for (namespace, topics) in &self.held_topics {
             lines.push(format!(
-                "nothing expires in {topics} topics until you accept the restore: hulse admin namespaces unsubscribe -s {HOLDING_CURSOR} {namespace}"
-            ));
-        }
-        for (namespace, _) in below(&self.nodes, "/admin/policies").filter(|(name, _)| name.contains('/')) {
-            lines.push(format!(
-                "the restored policies of {namespace} apply to new topics at once: correct them before clients connect"
+                "nothing expires in {topics} topics and in new ones until you accept the restore: hulse admin namespaces unsubscribe -s {HOLDING_CURSOR} {namespace}"
             ));
         }
         let searched = if self.searched.is_empty() { "none".to_owned() } else { self.searched.join(", ") };
@@ -167,6 +166,22 @@ impl Planner<'_> {
             self.note(Note::Recover, format!("schema {id}: {} versions", whole.len()));
         }
         self.kept.extend(whole);
+    }
+
+    /// Keeps the restored policies of namespaces from removing the backlogs of topics that are created later.
+    fn hold_namespaces(&mut self) {
+        for (path, node) in &mut self.plan.nodes {
+            if let Some(name) = path.strip_prefix("/admin/policies/")
+                && name.contains('/')
+                && name != "pulsar/system"
+                && let Ok(mut policies @ Value::Object(_)) = serde_json::from_slice(node)
+                && let properties @ (Value::Null | Value::Object(_)) = &mut policies["properties"]
+            {
+                properties[HOLDING_PROPERTY] = "true".into();
+                *node = policies.to_string().into();
+                self.plan.held_topics.entry(name.to_owned()).or_default();
+            }
+        }
     }
 
     fn note_unchecked(&mut self) {

@@ -8,7 +8,7 @@ mod backlog;
 pub(crate) mod clusters;
 pub(crate) mod offload;
 mod policy_set;
-mod properties;
+pub(crate) mod properties;
 mod table;
 pub(crate) mod values;
 

@@ -6,7 +6,7 @@ use authorization::Permission;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::api::Policies;
+use broker::api::{HOLDING_PROPERTY, Policies};
 use serde_json::{Map, Value};
 
 use super::{Names, of};
@@ -94,4 +94,9 @@ async fn remove_property(
     Path((tenant, namespace, key)): Path<(String, String, String)>,
 ) -> Answer {
     text(change(&admin, &tenant, &namespace, |properties| properties.remove(&key)).await?.as_ref())
+}
+
+/// Lets the restored policies of a namespace apply to its new topics.
+pub(crate) async fn accept_restore(admin: &Admin, tenant: &str, namespace: &str) -> Result<(), Refusal> {
+    change(admin, tenant, namespace, |properties| drop(properties.remove(HOLDING_PROPERTY))).await
 }

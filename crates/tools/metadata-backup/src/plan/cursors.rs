@@ -128,7 +128,7 @@ impl Planner<'_> {
     }
 }
 
-fn is_of_users(topic: &TopicName) -> bool {
+pub(super) fn is_of_users(topic: &TopicName) -> bool {
     !broker_types::is_system(topic) && !is_heartbeat(topic)
 }
 

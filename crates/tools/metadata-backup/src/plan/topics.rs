@@ -72,7 +72,12 @@ impl Planner<'_> {
         {
             set_number(&mut info, NEXT_INDEX, label.next_index);
         }
-        if has_offsets(&info) && info.terminated_position.is_none() && self.may_lack_its_end(&info, labels) {
+        // Ledgers in a store that was not searched can be attached later, and any topic may then be read by offset.
+        let may_get_ledgers = !self.objects.unchecked.is_empty() && super::cursors::is_of_users(&topic);
+        if (has_offsets(&info) || may_get_ledgers)
+            && info.terminated_position.is_none()
+            && self.may_lack_its_end(&info, labels)
+        {
             // With the time, the offsets also pass those that followed an earlier restore of this backup.
             let elapsed_ms = self.options.now_ms.unsigned_abs().saturating_sub(self.backup.taken_ms);
             let known = number(&info, NEXT_INDEX);
