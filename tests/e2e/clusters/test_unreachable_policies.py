@@ -16,5 +16,5 @@ def test_policies_are_in_doubt_while_their_owner_is_silent(start_cluster):
     name = next(one for one in names if other.get(f"{LOOKUP}/{one}?authoritative=true")["brokerUrl"] == other.url)
     assert other.call("PUT", f"{TOPICS}/{name}")[0] == 204
     assert other.call("POST", f"{TOPICS}/{name}/messageTTL?messageTTL=60")[0] == 204
-    with frozen(owner):
+    with frozen(owner.process):
         until(lambda: "topics discard nothing until they are read again" in other.log_text(), 40)
