@@ -92,6 +92,10 @@ impl BrokerError {
     pub fn stopping() -> Self {
         Self::new(BrokerErrorKind::ServiceNotReady, "the broker is stopping")
     }
+
+    pub fn is_stopping(&self) -> bool {
+        self.message == Self::stopping().message
+    }
 }
 
 /// The `TopicNotFound` error, with Pulsar's message.

@@ -121,6 +121,7 @@ impl TopicPolicyStore {
             failures = if result.is_ok() { 0 } else { failures + 1 };
             if let Err(error) = result
                 && failures % 10 == 3
+                && !error.is_stopping()
             {
                 // Brief failures are normal when brokers restart, so only lasting ones are logged.
                 tracing::error!(%topic, error = %ErrorChain(&error), "cannot read topic-level policies: the last known ones stay in effect");
