@@ -48,6 +48,9 @@ pub struct BookieConfig {
     /// Whether to give up the data in corrupt ranges of the log. Entries that are not found elsewhere are then reported
     /// as absent, and ledger recovery closes ledgers before them. Only an operator can make this decision.
     pub accept_corruption: bool,
+    /// Whether a recovery add brings a deleted ledger back, fenced. The bookie of a cluster deletes its surplus copy of a
+    /// ledger that lives on, and may have to store it again. Entries from before the deletion may then reappear.
+    pub revives_ledgers: bool,
     /// See [`CompactionConfig`].
     pub compaction: CompactionConfig,
     /// Called after each commit of a [`Bookie`](crate::Bookie), on the thread that made it. It must be quick.
@@ -73,6 +76,7 @@ impl Default for BookieConfig {
             pool_segments: 4,
             log_number: None,
             accept_corruption: false,
+            revives_ledgers: false,
             compaction: CompactionConfig::default(),
             on_commit: None,
         }

@@ -178,6 +178,7 @@ pub(crate) fn open(
         loaded.apply(&state_machine, &superseded)?;
     }
     check_for_missing_segments(&state_machine, tail.as_ref())?;
+    shared.state.write().drop_runs_of_deleted();
     shared.state.write().fence_suspects();
     recovered.segments = found.len();
     recovered.sorted_segments = shared.state.read().segment_set().sorted.len();

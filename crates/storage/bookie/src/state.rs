@@ -77,6 +77,13 @@ impl Ledger {
         }
     }
 
+    /// Undoes a deletion. `last` and `overlap` stay, because the active segment or a merge in progress may still have
+    /// earlier entries, which the ledger then lists again.
+    pub(crate) fn revive(&mut self, key: MasterKey) {
+        (self.key, self.fenced, self.deleted) = (Some(key), true, false);
+        (self.explicit_lac, self.entries, self.saved_in) = (None, 0, None);
+    }
+
     /// The highest LAC known: explicit, or from the headers of the entries.
     pub(crate) fn lac(&self) -> EntryId {
         let explicit = self.explicit_lac.as_deref().and_then(|blob| lac_of_blob(blob));
@@ -336,18 +343,24 @@ impl LogState {
 
     /// Applies a ledger's last state record in a segment found at startup. The segment must already be in `segments`.
     pub(crate) fn apply_state(&mut self, segment: SegmentId, record: &StateRecord) {
+        if record.deleted {
+            self.mark_deleted(record.ledger);
+        }
         let Some(ledger) = self.ledgers.get_mut(&record.ledger) else { return };
-        if ledger.deleted && !record.deleted {
-            // The ledger id was reused after the former ledger's tombstone was no longer needed.
+        if record.deleted {
             *ledger = Ledger { holders: ledger.holders, ..Ledger::new(None) };
         }
         ledger.key = Some(record.key);
         ledger.fenced = record.fenced;
+        ledger.deleted = record.deleted;
         ledger.explicit_lac = record.explicit_lac.clone().map(Box::new);
         ledger.saved_in = Some(segment);
-        if record.deleted {
-            self.mark_deleted(record.ledger);
-        }
+    }
+
+    /// Makes the runs dead that follow the last tombstone of a ledger that was not revived. It ends a replay.
+    pub(crate) fn drop_runs_of_deleted(&mut self) {
+        let listing = self.ledgers.iter().filter(|(_, ledger)| ledger.deleted && ledger.segments.last().is_some());
+        Vec::from_iter(listing.map(|(id, _)| *id)).into_iter().for_each(|id| self.mark_deleted(id));
     }
 
     /// Makes the ledger's entries dead. The caller must write the tombstone.
@@ -396,19 +409,18 @@ impl LogState {
                 found.live.add_bytes(record_bytes);
             } else {
                 ledger.segments.push(segment);
-                found.live.add_run(record_bytes);
+                found.live.add_run(run.bytes);
             }
         }
     }
 
     /// Applies a whole run found at startup. The segment must already be in `segments` and be newer than all segments
     /// applied before.
+    ///
+    /// A run that follows a tombstone counts, because the record that revived the ledger may have moved to a later segment.
     pub(crate) fn apply_run(&mut self, segment: SegmentId, id: LedgerId, run: FoundRun) {
         let ledger = self.ledgers.entry(id).or_insert_with(|| Ledger::new(None));
         let Some(found) = self.segments.get_mut(&segment) else { return };
-        if ledger.deleted {
-            return;
-        }
         ledger.overlap.note(run.first, ledger.last);
         if run.last >= ledger.last {
             ledger.last = run.last;

@@ -614,3 +614,46 @@ fn a_few_records_do_not_keep_a_segment_until_the_next_compaction() {
         assert_eq!(read(&bookie, 2, 0).unwrap(), entry_bytes(2, 0, -1, live_len, 0));
     }
 }
+
+#[test]
+fn a_ledger_that_is_copied_back_after_its_deletion_survives_merges_and_crashes() {
+    use rand::{Rng as _, SeedableRng as _};
+    for seed in 0..40 {
+        let (mut disk, mut random) = (SimDisk::new(seed), rand::rngs::SmallRng::seed_from_u64(seed));
+        let config = || BookieConfig { revives_ledgers: true, ..with_aggressive_compaction(config()) };
+        let (mut bookie, mut compactor, _) = open_with(&disk, config());
+        // The number of entries that each ledger has received since its last deletion.
+        let mut counts = [0; 4];
+        for second in 1..120 {
+            let ledger = random.random_range(0..4_i64);
+            let count = &mut counts[ledger as usize];
+            match random.random_range(0..10) {
+                0..4 => {
+                    let entries = *count..*count + random.random_range(1..40);
+                    *count = entries.end;
+                    let copies = entries.map(|entry| AddOp { recovery: true, ..add_op(ledger, entry, 700) });
+                    assert!(add_all(&mut bookie, copies.collect()).iter().all(Result::is_ok), "seed {seed}");
+                }
+                4..6 => {
+                    delete(&mut bookie, ledger).unwrap();
+                    *count = 0;
+                }
+                6..9 => (0..random.random_range(1..12)).for_each(|_| _ = compactor.step(at(second))),
+                _ => {
+                    disk = disk.after_crash(random.random());
+                    (bookie, compactor, _) = open_with(&disk, config());
+                }
+            }
+            for (ledger, count) in (0..).zip(counts) {
+                assert_eq!(bookie.reader().ledgers().contains(&LedgerId(ledger)), count > 0, "seed {seed}");
+                for entry in (0..count).step_by(7) {
+                    assert_eq!(
+                        read(&bookie, ledger, entry),
+                        Ok(entry_bytes(ledger, entry, entry - 1, 700, 0)),
+                        "seed {seed}"
+                    );
+                }
+            }
+        }
+    }
+}

@@ -190,7 +190,15 @@ impl BookieStateMachine {
         }
         let refused = self.refuses(id, priority);
         match state.ledgers.get_mut(&id) {
-            Some(ledger) if ledger.deleted => Err(BookieError::NoLedger { ledger: id }),
+            Some(ledger) if ledger.deleted => {
+                if !(op.recovery && self.shared.config.revives_ledgers && ledger.saved_in.is_some()) {
+                    return Err(BookieError::NoLedger { ledger: id });
+                }
+                refused.map_or(Ok(()), Err)?;
+                ledger.revive(op.key);
+                plan.push_state_if_any(ledger.record(id));
+                Ok(())
+            }
             Some(Ledger { key: None, .. }) => {
                 let detail = "the record with the ledger's master key is lost".into();
                 Err(BookieError::UnknownLedgerState { ledger: id, detail })
