@@ -96,7 +96,7 @@ keys! {
     Bookie;
     "bookiePort" bookie_port: u16 = "3181", "port", "Port on which the bookie serves BookKeeper clients. 0 picks a free port and requires allowEphemeralPorts.";
     "allowEphemeralPorts" allow_ephemeral_ports: bool = "false", "", "Allow bookiePort=0. Requires bookieId, because the port changes with every start.";
-    "bookieId" bookie_id: String = "", "id", "Permanent id of this bookie, made of letters, digits and the characters -.:_ only. If empty, the id is the bookie's address and port, which then must not change.";
+    "bookieId" bookie_id: String = "", "id", "Permanent id of this bookie, made of letters, digits and the characters -.:_ only. If empty, the id is the bookie's address and port, which then must not change, except on a node.";
     "advertisedAddress" advertised_address: Host = "", "host", "Host name or IP address that the bookie advertises to clients. If empty, the address of listeningInterface is used, or else the address of this machine's host name.";
     "listeningInterface" listening_interface: String = "", "interface", "Network interface on which the bookie listens, for example eth0. If empty, it listens on all interfaces.";
     "useHostNameAsBookieID" use_host_name_as_bookie_id: bool = "false", "", "Build the bookie id from the host name of the bookie's address instead of the IP address.";
@@ -192,6 +192,7 @@ keys! {
     "clientKeyStorePasswordPath" client_key_password_file: String = "", "file", "File with the password of clientKeyStore, if that is a key store.";
     "clientTrustStorePasswordPath" client_trust_password_file: String = "", "file", "File with the password of clientTrustStore, if that is a key store.";
     "tlsClientAuthentication" tls_client_authentication: bool = "false", "", "Reject clients that have no certificate issued by a CA in tlsTrustStore (mTLS).";
+    "bookieAuthenticationEnabled" authenticates_clients: OptionalBool = "", "", "Admit to the bookie port only Hulse's servers and tools that can read the metadata store, and clients that tlsClientAuthentication has verified. If empty, this is on if a node with authentication has formed the cluster, or any of its bookies has started with true. Not in BookKeeper.";
     "onlySecureClientsAllowed" only_secure_clients: OptionalBool = "", "", "Reject clients that do not upgrade their connection to TLS. If empty, the value of tlsClientAuthentication is used. Not in BookKeeper.";
     "tlsEnabledProtocols" tls_protocols: String = "", "", "Comma-separated TLS versions that the bookie port accepts: TLSv1.3, TLSv1.2. If empty, both are accepted.";
     "tlsEnabledCipherSuites" tls_ciphers: String = "", "", "Comma-separated TLS cipher suites that the bookie port accepts. If empty, all without known weaknesses are accepted.";

@@ -4,9 +4,13 @@
 //! directory to this bookie), log, port. Registration comes last, so that clients only learn of a bookie that is
 //! serving. [`settings`] converts the keys into typed settings,
 //! [`folders`] locks the directories, [`web`] serves the HTTP ports, and [`peers`] connects to other bookies for the
-//! admin API.
+//! admin API. [`moving`] keeps the identity of a node that has moved, [`admission`] decides who may use the port, and
+//! [`doubts`] keeps a bookie that may have lost entries from being believed.
 
+mod admission;
+mod doubts;
 mod folders;
+mod moving;
 mod peers;
 mod self_repair;
 mod settings;
@@ -22,16 +26,17 @@ use std::time::Duration;
 use auto_recovery::Stats;
 use bookie::{DiskUseConfig, Storage, StorageConfig};
 use bookie_server::cluster::{self, Cluster};
-use bookie_server::continuity::{CheckedStore, Mark};
+use bookie_server::continuity::{CheckedStore, Mark, Vacancy};
 use bookie_server::cookies;
 use bookie_server::garbage::{Collector, GarbageConfig, GarbageTask, Intervals};
 use bookie_server::health::{Health, HealthConfig, State};
 use bookie_server::http::{self, BookieHttpContext, Lifecycle};
 use bookie_server::identity::{Identity, ThisMachine};
 use bookie_server::registration::{Registrar, RegistrationConfig};
-use bookie_server::wire::{Server, WireStats};
+use bookie_server::wire::{Server, WireConfig, WireStats};
+use bookkeeper_proto::identity::{Greeting, PLUGIN};
 use bookkeeper_proto::service_info::{BOOKIE_RPC, Endpoint};
-use bookkeeper_proto::{BookieId, ServiceInfo};
+use bookkeeper_proto::{BookieId, Cookie, ServiceInfo};
 use clap::Parser;
 use hulse_config::memory::ByteSize;
 use hulse_config::{Bookie as Keys, IgnoredKey, ProcessKind, TracingKeys, Values};
@@ -113,6 +118,7 @@ pub(crate) struct InNode {
     pub(crate) address: IpAddr,
     /// The size of the adds that the broker may have in progress.
     pub(crate) publish_bytes: usize,
+    pub(crate) has_authentication: bool,
 }
 
 /// A bookie that is registered and serves its port.
@@ -216,7 +222,7 @@ pub(crate) async fn serve(
     let address = reserved.address;
     // Bind the ports before opening the storage, so that a port conflict fails before a lengthy log recovery.
     let web = web::HttpPorts::bind(keys)?;
-    let identity = cluster_settings.identity.identity(&ThisMachine, address.port())?;
+    let mut identity = cluster_settings.identity.identity(&ThisMachine, address.port())?;
     let store = machine.connect_store(&cluster_settings.metadata.store, &cluster_settings.connect_options).await?;
     let checking = Starting::default();
     let store = checking.wrap(store);
@@ -224,13 +230,34 @@ pub(crate) async fn serve(
         warn!("metadata is kept in memory only; this single-bookie cluster is lost when the process exits");
         cluster::initialize(&*store, &cluster_settings.root, &random::uuid().to_string()).await?;
     }
+    if setup.node.is_some() && keys.bookie_id.is_empty() {
+        identity.id = moving::node_id(keys, &*store, &cluster_settings.root, &identity.id).await?;
+    }
+    let (is_secured, members) =
+        (setup.node.is_some_and(|node| node.has_authentication), cluster_settings.root.cookies());
+    let is_first = is_secured && !has_cookie(keys) && store.children(&members).await?.is_empty();
     prepare(&store, &identity).await?;
     let cluster = cluster::join(&*store, &cluster_settings.root, cluster_settings.layout).await?;
+    // The store may have been empty only because it was being restored.
+    let is_first = is_first && store.children(&members).await?.iter().all(|member| *member == identity.id.0);
+    let port_key = admission::port_key(keys, &*store, &cluster.root, is_first).await?;
+    if is_secured {
+        admission::warn_of_open_access(keys, &cluster_settings, port_key.as_ref());
+    }
 
     let mut folders = Folders::open(keys, machine, repairs.without_lost_folders || repairs.accept_lost_folders)?;
     let cookie = cookie(keys, &identity.id, cluster.instance_id.clone());
+    let vacancy = Vacancy::check(&*store, &cluster, &identity.id, folders.fingerprint()).await?;
+    if setup.node.is_some() {
+        moving::follow_path(keys, &*store, &cluster.root, &cookie).await?;
+    }
     let (settings, port) = (cluster_settings.identity.clone(), address.port());
+    // The id of a node does not tell where it is now.
+    let is_renamed = identity.id.0 != format!("{}:{port}", identity.host);
     let other_ids = async move {
+        if is_renamed {
+            return Vec::new();
+        }
         let asking = runtime::blocking("looking up the bookie's names", move || settings.other_ids(&ThisMachine, port));
         // An unresponsive DNS resolver must not block startup: the cookies in the directories give the same
         // information.
@@ -247,7 +274,9 @@ pub(crate) async fn serve(
     let budget = Budget::divide(setup.memory);
     let tiers = folders.tiers(keys, machine)?;
     let storage = open_storage(setup, &folders, tiers, &budget).await?;
-    let mut mark = Mark::open(cluster.clone(), identity.id.clone(), Arc::clone(&storage), &folders.paths())?;
+    let claim = vacancy.claim(&*store, format!("{}:{port}", identity.host)).await?;
+    let mut mark =
+        Mark::open(cluster.clone(), identity.id.clone(), claim.generation, Arc::clone(&storage), &folders.paths())?;
     if repairs.accept_older_store {
         mark.accept_older(&*store).await?;
     }
@@ -263,7 +292,10 @@ pub(crate) async fn serve(
             read_only_mode_enabled: keys.read_only_mode_enabled,
         },
     ));
-    let wire_config = settings::wire(keys, address, &budget)?;
+    admission::save(port_key.as_ref(), &folders.paths())?;
+    let comparing = Box::pin(doubts::start(setup, &store, (&cluster, &identity.id), &storage, &remote)).await?;
+    let (greeting, has_port_key) = (Some(greeting(cookie, claim.generation)), port_key.is_some());
+    let wire_config = WireConfig { greeting, port_key, ..settings::wire(keys, address, &budget)? };
     let has_tls = wire_config.tls.is_some();
     let wire_stats = Arc::new(WireStats::default());
     let space = Arc::new(bookie_server::wire::Folders(folders.paths()));
@@ -281,9 +313,9 @@ pub(crate) async fn serve(
         // The metadata store expires a session up to two ticks late, and this restart may have taken only milliseconds.
         session_timeout: cluster_settings.connect_options.session_timeout + Duration::from_secs(5),
     };
-    // This process has the directories and the address, so a registration is that of its dead predecessor. Waiting for
+    // This process has the claim, so a registration is that of a predecessor. Waiting for
     // it to expire would keep the broker away too.
-    if setup.node.is_some() && keys.bookie_id.is_empty() {
+    if setup.node.is_some() {
         // After a failure, the registrar waits.
         let _ = store.delete(&cluster.root.writable_bookie(&identity.id), Expected::Any).await;
     }
@@ -329,11 +361,10 @@ pub(crate) async fn serve(
         folders: folders.paths().into(),
         more_metrics: Arc::new(more_metrics),
     };
+    let api = http::bookie_router(pages.clone()).merge(admin::bookie_trace_routes());
     // `pages` owns the tasks of garbage collection and health, so it must outlive routers that no port serves.
-    let web = web.serve(
-        http::bookie_router(pages.clone()).merge(admin::bookie_trace_routes()),
-        http::bookie_metrics(pages.clone()),
-    )?;
+    let web =
+        web.serve(if has_port_key { http::without_ledgers(api) } else { api }, http::bookie_metrics(pages.clone()))?;
     lifecycle.is_ready.store(true, Ordering::Relaxed);
 
     if machine.has_output() && setup.node.is_none() {
@@ -353,7 +384,7 @@ pub(crate) async fn serve(
     };
     lifecycle.is_stopping.store(true, Ordering::Relaxed);
     // Stop auto-recovery first: a process that is shutting down must not copy entries.
-    self_repair.abort();
+    comparing.iter().chain([&self_repair]).for_each(|task| task.abort());
     if let Some(recovery) = recovery {
         recovery.stop().await;
     }
@@ -391,7 +422,12 @@ pub(crate) async fn serve_without_metadata(
     let tiers = folders.tiers(keys, machine)?;
     let storage = open_storage(setup, &folders, tiers, &budget).await?;
     storage.set_read_only(true);
-    let (config, served) = (settings::wire(keys, reserved.address, &budget)?, Arc::clone(&storage));
+    let config = WireConfig {
+        greeting: moving::stored_cookie(keys).map(|cookie| greeting(cookie, 0)),
+        port_key: admission::saved_key(keys, &folders.paths())?,
+        ..settings::wire(keys, reserved.address, &budget)?
+    };
+    let served = Arc::clone(&storage);
     let space = Arc::new(bookie_server::wire::Folders(folders.paths()));
     let start = move || Server::start(config, served, &Arc::<WireStats>::default(), space);
     let server = runtime::blocking("starting the bookie port", start).await??;
@@ -401,6 +437,15 @@ pub(crate) async fn serve_without_metadata(
     runtime::blocking("stopping the bookie port", move || server.shutdown()).await?;
     storage.close();
     Ok(())
+}
+
+fn greeting(cookie: Cookie, generation: u64) -> Greeting {
+    Greeting {
+        cluster: cookie.instance_id.unwrap_or_default(),
+        bookie: cookie.bookie.0,
+        generation,
+        challenge: Vec::new(),
+    }
 }
 
 /// Keeps the registration in step with the bookie's mode (writable or read-only). Returns the reason when the bookie
@@ -472,6 +517,7 @@ async fn open_storage(
         allow_inline_commits: keys.commit_on_io_threads,
         prefill: keys.prefill_segments,
         accept_corruption: repairs.accept_log_loss,
+        revives_ledgers: true,
         compaction: settings::compaction(keys, budget, tiers.on_separate_disks),
         on_commit: Some(tracer::on_commit),
         ..bookie::BookieConfig::default()
@@ -517,5 +563,5 @@ fn service_info(keys: &Keys, host: &str, port: u16, has_tls: bool) -> ServiceInf
     let extensions = if has_tls { vec!["tls".to_owned()] } else { Vec::new() };
     let bookie = Endpoint { extensions, ..endpoint("bookie", host, port, BOOKIE_RPC) };
     let endpoints = keys.http_server_enabled.then_some(http).into_iter().chain([bookie]).collect();
-    ServiceInfo { endpoints, properties: Default::default() }
+    ServiceInfo { endpoints, properties: [(PLUGIN.to_owned(), "true".to_owned())].into() }
 }

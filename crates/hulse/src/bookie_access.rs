@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::vec::Drain;
 
 use async_trait::async_trait;
-use bookie::{Bookie, BookieReader, Priority, Request, Storage};
+use bookie::{Bookie, BookieReader, Doubts, Priority, Request, Storage};
 use bookkeeper_proto::wire::Availability;
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryId, Fenced, LedgerId, MasterKey};
 use bytes::Bytes;
@@ -19,6 +19,10 @@ pub(crate) trait Logs: Send + Sync + 'static {
     fn add_all_maybe_inline(&self, ops: Drain<'_, AddOp>, sink: &Arc<dyn AddSink>);
     fn is_read_only(&self) -> bool;
     fn reader_of(&self, ledger: LedgerId) -> Result<BookieReader, BookieError>;
+
+    fn doubts(&self) -> Option<&Doubts> {
+        None
+    }
 }
 
 /// A bookie in this process.
@@ -98,7 +102,12 @@ impl<L: Logs> BookieAccess for InProcess<L> {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError> {
-        self.read_blocking(ledger, max_bytes, move |bookie| bookie.read_many(ledger, first, last, max_bytes)).await
+        let reading =
+            self.read_blocking(ledger, max_bytes, move |bookie| bookie.read_many(ledger, first, last, max_bytes));
+        match self.bookie.doubts().map(|doubts| doubts.before_read(ledger, first)) {
+            Some(with_doubt) => reading.await.map_err(with_doubt),
+            None => reading.await,
+        }
     }
 
     async fn fence(&self, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError> {
@@ -173,5 +182,9 @@ impl Logs for Storage {
 
     fn reader_of(&self, ledger: LedgerId) -> Result<BookieReader, BookieError> {
         Storage::reader_of(self, ledger)
+    }
+
+    fn doubts(&self) -> Option<&Doubts> {
+        Some(Storage::doubts(self))
     }
 }

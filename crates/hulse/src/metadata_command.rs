@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bookie::{Bookie, BookieConfig};
-use bookkeeper_proto::BookieId;
+use bookkeeper_proto::identity::{Claim, Expectation, PortKey};
+use bookkeeper_proto::{BookieId, LedgersRoot};
 use clap::Subcommand;
 use disk::Disk;
 use hulse_config::{BookieTls, Cluster, OffloadKeys, ProcessKind, ServingKeys, Values};
@@ -92,7 +93,9 @@ struct Store {
 
 pub(crate) fn run(command: &Command) -> Result<(), AnyError> {
     let (Command::Backup(common) | Command::Restore(Restore { common, .. })) = command;
-    let values = Values::read(listeners::known_keys(), ProcessKind::Broker, common.conf.as_deref(), &common.sets)?;
+    let read = |kind| Values::read(listeners::known_keys(), kind, common.conf.as_deref(), &common.sets);
+    // A broker would refuse the keys that secure the bookie of a node.
+    let values = read(ProcessKind::Broker).or_else(|error| read(ProcessKind::Node).map_err(|_| error))?;
     let progress = throttled(cli_tools::print_error);
     if let (Command::Backup(_), Some(root)) = (command, &common.data_dir)
         && !root.join(consistency::store_file()).exists()
@@ -255,13 +258,19 @@ async fn ask_bookies(
         max_frame_bytes: RemoteConfig::default().max_frame_bytes + max_message_bytes,
         ..RemoteConfig::default()
     };
+    let root = LedgersRoot::default();
+    *remote.port_key.lock() = backup.nodes.get(&PortKey::path(&root)).cloned().map(PortKey);
+    let cluster = backup.nodes.get(&root.instance_id()).map(|id| String::from_utf8_lossy(id).into_owned());
     let addresses = BTreeMap::from_iter(args.bookie.clone());
     let connect = |bookie: &BookieId| -> Option<Arc<dyn Inventory>> {
         if let Some(log) = log.filter(|_| bookie.0 == standalone::BOOKIE) {
             return Some(Arc::new(InProcess::new(log.clone(), READ_BYTES, max_message_bytes)));
         }
-        let address = addresses.get(bookie).or(bookie.host_and_port().map(|_| &bookie.0))?;
-        Some(Arc::new(RemoteBookie::new(address, remote.clone(), &Handle::current())))
+        let claim = backup.nodes.get(&Claim::path(&root, bookie)).and_then(|value| Claim::parse(value));
+        let known = claim.as_ref().map_or(&bookie.0, |claim| &claim.address);
+        let address = addresses.get(bookie).or(bookie.host_and_port().map(|_| known))?;
+        let expected = Expectation { bookie: Some(bookie.clone()), cluster: cluster.clone(), ..Expectation::default() };
+        Some(Arc::new(RemoteBookie::expecting(address, expected, remote.clone(), &Handle::current())))
     };
     let options = SurveyOptions {
         connect: &connect,

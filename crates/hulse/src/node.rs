@@ -178,6 +178,7 @@ async fn serve(
         node: Some(bookie::InNode {
             address: settings.broker.keys.bind_address.0,
             publish_bytes: settings.budget.publish_buffer,
+            has_authentication: settings.has_authentication,
         }),
     };
     if args.repairs.without_metadata {

@@ -29,8 +29,9 @@ pub(crate) fn run(args: Args) -> ExitCode {
 fn serve(args: Args) -> Result<(), (String, u8)> {
     let failed = |failure: Failure| (cli_tools::chain(&failure), failure.exit_code());
     let invocation = Invocation::parse(args.arguments).map_err(failed)?;
-    let values =
-        Values::read(crate::listeners::known_keys(), ProcessKind::Bookie, invocation.conf.as_deref(), &invocation.sets);
+    let read = |kind| Values::read(crate::listeners::known_keys(), kind, invocation.conf.as_deref(), &invocation.sets);
+    // A bookie would refuse the keys that secure the broker of a node.
+    let values = read(ProcessKind::Bookie).or_else(|error| read(ProcessKind::Node).map_err(|_| error));
     let mut values = values.map_err(|error| (cli_tools::chain(&error), 1))?;
     // The configuration of a node names the store with a broker's keys.
     let text = |key: &str| values.text(key).filter(|text| !text.is_empty()).map(str::to_owned);

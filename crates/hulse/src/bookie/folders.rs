@@ -42,7 +42,7 @@ pub(super) struct Tiers {
 
 /// The file next to a log that names the ledger directory of its sorted tier, as configured. It is written only once,
 /// because adding ledger directories must not move the tier.
-const TIER_FILE: &str = "TIER";
+pub(super) const TIER_FILE: &str = "TIER";
 
 /// The reason why the configured directories cannot be used.
 #[derive(Debug, Error)]
@@ -128,6 +128,15 @@ impl Folders {
             tiers.disks.push((!is_in_log_folder).then_some(disk));
         }
         Ok(tiers)
+    }
+
+    /// Returns a value that no copy of the directories has, on this machine or another.
+    pub(super) fn fingerprint(&self) -> String {
+        let first = self.all.first().and_then(|folder| std::fs::metadata(&folder.home).ok());
+        match platform::machine::boot_id().zip(first) {
+            Some((boot, found)) => format!("{boot}/{}/{}", found.dev(), found.ino()),
+            None => runtime::random::uuid().to_string(),
+        }
     }
 
     /// Returns the paths of all directories.

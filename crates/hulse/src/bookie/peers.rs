@@ -6,7 +6,8 @@ use async_trait::async_trait;
 use bookie_server::http::{PeerError, Peers, Space};
 use bookkeeper_proto::{BookieId, DigestType, EntryId, LedgerId, LedgerMetadata, LedgersRoot};
 use bytes::Bytes;
-use ledger::remote::{RemoteBookie, RemoteConfig, resolve};
+use ledger::directory::RemoteBookies;
+use ledger::remote::{RemoteBookie, RemoteConfig};
 use ledger::{BookieAccess, Ledgers, LedgersConfig, Verify};
 use metadata::MetadataStore;
 use runtime::random;
@@ -35,7 +36,7 @@ impl RemotePeers {
             if bookies.iter().all(|(known, _)| known != id)
                 && let Ok(found) = self.connect(id).await
             {
-                bookies.push((id.clone(), Arc::new(found)));
+                bookies.push((id.clone(), found));
             }
         }
         let config = LedgersConfig {
@@ -47,11 +48,11 @@ impl RemotePeers {
         Ok(Ledgers::new(Arc::clone(&self.store), bookies, config, random::generator()))
     }
 
-    async fn connect(&self, bookie: &BookieId) -> Result<RemoteBookie, PeerError> {
-        let found = resolve(&*self.store, &self.root, bookie).await;
-        let (host, port) = found.map_err(unavailable)?;
+    async fn connect(&self, bookie: &BookieId) -> Result<Arc<RemoteBookie>, PeerError> {
         let remote = self.remote.clone().map_err(|reason| PeerError::Unavailable { reason })?;
-        Ok(RemoteBookie::new(&format!("{host}:{port}"), remote, &Handle::current()))
+        let bookies = RemoteBookies::new(self.store.clone(), self.root.clone(), remote, Handle::current());
+        let unknown = || PeerError::Unavailable { reason: format!("cannot find the address of bookie {bookie}") };
+        bookies.find(bookie).await.ok_or_else(unknown)
     }
 
     async fn metadata(&self, ledger: LedgerId) -> Result<LedgerMetadata, PeerError> {

@@ -28,6 +28,7 @@ pub(super) struct Settings {
     pub(super) folder: String,
     /// Whether the configuration store and BookKeeper's store are the metadata store.
     pub(super) has_one_store: bool,
+    pub(super) has_authentication: bool,
     pub(super) narrowing: Narrowing,
     /// The limit of the whole process. The bookie has a quarter of it, and `budget` divides the rest.
     pub(super) memory: ByteSize,
@@ -70,6 +71,7 @@ impl Settings {
             host,
             folder,
             has_one_store,
+            has_authentication: hulse_config::AuthenticationKeys::parse(values)?.is_enabled,
             narrowing: if has_ack_quorum { Narrowing::ToAckQuorum } else { Narrowing::ToOnlyBookie },
             memory,
             bookie_memory: ByteSize(memory.0 / 4),

@@ -145,6 +145,7 @@ async fn check_ledger(admin: &Admin, topic: &TopicName, query: &VerifyQuery, rep
         "damage": check.damage,
         "badReplicas": check.bad_replicas,
         "unchecked": check.unchecked,
+        "notes": check.notes,
     }))
 }
 

@@ -35,6 +35,7 @@ pub fn bookkeeper_formats(input: &[u8]) {
         let _ = ServiceInfo::decode(&info.encode());
     }
     let _ = crate::label::LabelKey::new(b"secret").find(crate::LedgerId(7), input);
+    let _ = (crate::identity::Greeting::parse(input), crate::identity::Claim::parse(input));
     let _ = LedgerManager::of_layout(input);
     let _ = std::str::from_utf8(input).map(|text| (parse_ledger_path(text), BookieId::parse(text)));
 }

@@ -23,6 +23,7 @@ pub mod entry;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod id_counter;
+pub mod identity;
 pub mod label;
 pub mod layout;
 pub mod ledger_metadata;

@@ -26,6 +26,7 @@
 //! - Which ledger a worker tries next: `worker::candidates`; how long a ledger waits: `worker::deferrals`.
 //! - How a ledger gains or loses replicas when nodes join or leave: `widening` and `worker::resize`.
 //! - How a node gets the entries that it missed while it was away: `gaps`.
+//! - When a bookie that may have lost entries is believed again: `comparison`.
 //! - How large a batch of copies is, and when it is written: `worker::throttle`.
 //! - Markers and settings in the metadata store: `nodes`; ledger locks: `locks`. Their encoding is in
 //!   `bookkeeper_proto::under_replication`.
@@ -35,6 +36,7 @@
 pub mod auditor;
 pub mod bookies;
 pub mod catalog;
+mod comparison;
 mod daemon;
 mod decommission;
 pub mod fragments;
@@ -51,6 +53,7 @@ pub mod worker;
 pub use auditor::{Auditor, AuditorConfig, AuditorDriver, Candidate};
 pub use bookies::Bookies;
 pub use catalog::{Catalog, CatalogError};
+pub use comparison::Comparison;
 pub use daemon::{Daemon, DaemonConfig};
 pub use decommission::{Decommission, DecommissionError, Survey};
 pub use gaps::{GapSearch, Gaps, fill_gaps};

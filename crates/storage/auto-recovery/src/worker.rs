@@ -25,6 +25,7 @@ use tracing::{debug, info, warn};
 
 pub use self::candidates::Candidates;
 pub use self::copy::CopyError;
+pub(crate) use self::copy::write_entries;
 pub use self::deferrals::{DeferralConfig, Deferrals, Due, LockAction, Outcome};
 pub use self::repair::{RepairError, Repairer};
 use crate::locks::Locks;

@@ -10,11 +10,13 @@
 //! | `marks/<bookie>` | The serial number of the bookie's mark. |
 //! | `progress/<bookie>` | How far the bookie's disks have come, to notice that they went back in time. |
 //! | `running/<bookie>` | The bookie has not stopped cleanly, so its disks may have come further than that. |
+//! | `doubt/<bookie>` | The bookie has not compared its ledgers with the other replicas yet; see [`Doubt`]. |
 //! | `requests/<bookie>` | A process waits for this bookie's check. The bookie deletes the node if the check passes. |
 //! | `older` | A bookie found that the store went back in time. The value is its evidence. |
 //! | `accepted` | Rewritten whenever an operator accepts an older store. |
 
 mod checked;
+mod claim;
 mod mark;
 mod progress;
 
@@ -27,7 +29,9 @@ use metadata::{Expected, MetadataError, MetadataStore};
 use tokio::time::{Instant, sleep};
 
 pub use self::checked::CheckedStore;
+pub use self::claim::Vacancy;
 pub use self::mark::Mark;
+pub use self::progress::Doubt;
 use crate::cluster::Cluster;
 
 /// Interval at which a process looks for the answer of a bookie.
@@ -52,6 +56,15 @@ pub enum ContinuityError {
     Older { evidence: String },
     #[error("an older metadata store was accepted while this process was running; start it again")]
     Accepted,
+    #[error(
+        "bookie {bookie} is running already, in another process. If this directory is a copy of its disk, empty it: every \
+         bookie needs its own data and its own id"
+    )]
+    Running { bookie: BookieId },
+    #[error(
+        "a copy of this bookie's directories has started at {address}, and serves in its place; keep only one of the two"
+    )]
+    Replaced { address: String },
     #[error("cannot use `{}`; if the file is corrupt and the metadata store is current, delete it", path.display())]
     File { path: PathBuf, source: std::io::Error },
     #[error("cannot check that the metadata store is current")]

@@ -200,6 +200,12 @@ pub fn bookie_router(context: BookieHttpContext) -> Router {
         .with_state(RouterState { context, window: Arc::default() })
 }
 
+/// Closes the endpoints that read or delete ledgers, which would bypass the authentication of the bookie port.
+pub fn without_ledgers(router: Router) -> Router {
+    let refusal = (axum::http::StatusCode::FORBIDDEN, "this bookie authenticates its clients: use `hulse shell`");
+    Router::new().route("/api/v1/ledger/{*rest}", any(move || std::future::ready(refusal))).fallback_service(router)
+}
+
 /// Builds a router with only `/metrics`, like BookKeeper's separate metrics port.
 pub fn bookie_metrics(context: BookieHttpContext) -> Router {
     Router::new()

@@ -20,6 +20,7 @@
 //! - The response to a request: `wire::serve`; reads and limits: `wire::reads`, `wire::connection` and `wire::budget`.
 //! - Whether a bookie may start with its directories: `cookies::decide`.
 //! - How a replaced or restored metadata store is noticed: `continuity`.
+//! - How a copied or reverted disk is noticed: `continuity::claim` and `continuity::progress`.
 //! - When and as what a bookie is registered: `registration::state_machine`.
 //! - Which ledgers a bookie deletes: `garbage::candidates` and `garbage`.
 //! - Read-only mode by configuration or by an operator's request: `health`. (Disk usage is checked in the `bookie`

@@ -10,6 +10,7 @@
 
 mod config;
 mod disk_use;
+mod doubts;
 mod health;
 mod maintenance;
 pub(crate) mod members;
@@ -30,6 +31,7 @@ use runtime::{TaskKind, Worker};
 
 pub use self::config::{FoundFolder, LogFolder, OpenStorageError, StorageConfig};
 pub use self::disk_use::{DiskLevel, DiskSpace, DiskUseConfig, DiskUseError, FolderState, StorageState};
+pub use self::doubts::Doubts;
 use self::health::Health;
 use self::maintenance::{NewLedgers, WaitResult};
 pub use self::members::SYNC_MEMBERS;
@@ -56,6 +58,7 @@ pub struct Storage {
     shared: Arc<Shared>,
     /// The maintenance thread, and the scrubbing thread of each directory.
     threads: Mutex<Vec<Worker>>,
+    doubts: Doubts,
 }
 
 /// A read handle that can outlive its [`Storage`]. It is cheap to clone; calls block while they read from disk.
@@ -161,7 +164,7 @@ impl Storage {
         let maintain = async move || maintenance::run(&for_thread, members, interval).await;
         let maintenance_thread = Worker::start("bookie-storage", TaskKind::Critical("storage maintenance"), maintain)
             .map_err(|source| OpenStorageError::Log(OpenError::Thread { source }))?;
-        let storage = Storage { shared, threads: Mutex::new(vec![maintenance_thread]) };
+        let storage = Storage { shared, threads: Mutex::new(vec![maintenance_thread]), doubts: Doubts::default() };
         if let Some(scrub) = &config.scrub {
             for folder in &storage.shared.folders {
                 let thread = scrubbing::spawn(folder.scrubbing.clone(), folder.reader.clone(), scrub.clone());
@@ -200,6 +203,11 @@ impl Storage {
     /// No directory has the ledger, or it may have been in a lost one.
     pub fn reader_of(&self, ledger: LedgerId) -> Result<BookieReader, BookieError> {
         self.shared.reader(ledger).cloned()
+    }
+
+    /// The entries that must not be reported to clients as absent. The reads of this type do not consider them.
+    pub fn doubts(&self) -> &Doubts {
+        &self.doubts
     }
 
     /// Posts any request; see [`Bookie::post`].

@@ -26,6 +26,11 @@ use crate::{BookieAccess, ErrorChain, LedgerError, Ledgers, Recovery, RecoveryEf
 /// How often an unanswered add checks whether its bookie has been found slow.
 const SLOW_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How often, and at which interval, a bookie that answers "unknown" is asked again. After a crash, it needs a moment to
+/// compare the ledger with the other replicas.
+const UNKNOWN_RETRIES: u32 = 150;
+const UNKNOWN_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The end of a ledger, as found by recovery.
 pub(crate) struct RecoveredEnd {
     pub(crate) last_entry: EntryId,
@@ -131,7 +136,15 @@ async fn read_one(
     if let Some(key) = fence {
         fence_one(ledgers, id, ledger, key).await?;
     }
-    let entries = access_to(ledgers, ledger, id).await?.read(ledger, entry, entry, usize::MAX).await?;
+    // A client that never waits for bookies may have no timers.
+    let mut retries = if ledgers.bookie_wait().is_zero() { 0 } else { UNKNOWN_RETRIES };
+    let entries = loop {
+        match access_to(ledgers, ledger, id).await?.read(ledger, entry, entry, usize::MAX).await {
+            Err(BookieError::UnknownLedgerState { .. }) if retries > 0 => retries -= 1,
+            read => break read?,
+        }
+        tokio::time::sleep(UNKNOWN_INTERVAL).await;
+    };
     // An empty result breaks the contract of `read`, so it is not a proof of absence.
     entries.into_iter().next().ok_or_else(|| BookieError::UnknownLedgerState { ledger, detail: "empty answer".into() })
 }

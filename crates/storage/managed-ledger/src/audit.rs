@@ -35,6 +35,8 @@ pub struct LedgerCheck {
     pub damage: Vec<String>,
     /// What could not be checked now.
     pub unchecked: Vec<String>,
+    /// What may be harmless.
+    pub notes: Vec<String>,
     /// The entries of which bookies returned a good replica.
     pub readable: Range<u64>,
     /// The replicas of those entries that are missing or corrupt; see [`check_replicas`].
@@ -153,13 +155,23 @@ async fn check_copies(
 
 /// Reads entries from bookies, which checks their ids and checksums. It stops at the first that cannot be read.
 async fn check_bookies(context: &Context, ledger: LedgerId, expected: Option<u64>, from: u64, check: &mut LedgerCheck) {
-    let entries = match context.ledgers.open_read_only(ledger).await {
-        Ok(handle) => (handle.last_confirmed.0 + 1) as u64,
+    let handle = match context.ledgers.open_read_only(ledger).await {
+        Ok(handle) => handle,
         Err(error @ (LedgerError::NotFound { .. } | LedgerError::BadMetadata { .. })) => {
             return check.damage.push(format!("on bookies: {}", ErrorChain(&error)));
         }
         Err(error) => return check.unchecked.push(ErrorChain(&error).to_string()),
     };
+    let (end, entries) = (handle.last_confirmed, (handle.last_confirmed.0 + 1) as u64);
+    if from == 0 {
+        for (bookie, lac) in context.ledgers.replicas_beyond_end(ledger, &handle.metadata).await {
+            let finding = format!("bookie {bookie} holds entries beyond the recorded end at entry {end}");
+            match lac > end {
+                true => check.damage.push(format!("{finding}, and those up to {lac} were confirmed")),
+                false => check.notes.push(format!("{finding}; nothing shows that they were confirmed")),
+            }
+        }
+    }
     if let Some(expected) = expected.filter(|expected| *expected != entries && from == 0) {
         check.damage.push(format!("it has {entries} entries on bookies, but its topic lists {expected}"));
     }

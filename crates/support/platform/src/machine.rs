@@ -27,6 +27,11 @@ pub fn network() -> Network {
     on_linux("/sys/class/net").map(interfaces_in).unwrap_or_default()
 }
 
+/// Returns a value that changes whenever the machine starts. It is known only on Linux.
+pub fn boot_id() -> Option<String> {
+    Some(crate::read_on_linux("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
+}
+
 /// Returns a time that is the same in all processes, and that goes on while the machine is suspended.
 pub fn uptime() -> Duration {
     #[cfg(target_os = "linux")]

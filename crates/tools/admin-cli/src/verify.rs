@@ -63,6 +63,7 @@ struct Report {
     unchecked: Vec<String>,
     orphans: Vec<String>,
     detached: Vec<String>,
+    notes: Vec<String>,
     plan: Plan,
     /// When progress was last printed, in Unix milliseconds.
     shown_ms: i64,
@@ -270,6 +271,7 @@ impl Report {
                 damage.extend(items(&check["damage"]).map(finding));
                 replicas.extend(items(&check["badReplicas"]).map(|text| (path.clone(), finding(text))));
                 self.unchecked.extend(items(&check["unchecked"]).map(finding));
+                self.notes.extend(items(&check["notes"]).map(finding));
                 next = check["nextEntry"].as_u64();
                 self.show_progress(&format!(
                     "topic {} of {topics}, ledger {} of {}",
@@ -315,6 +317,7 @@ impl Report {
             ("UNCHECKED", &self.unchecked),
             ("ORPHAN", &self.orphans),
             ("DETACHED", &self.detached),
+            ("NOTE", &self.notes),
         ] {
             lines.extend(findings.iter().map(|finding| format!("{label:<10}{}", cli_tools::escape_value(finding))));
         }
@@ -342,6 +345,7 @@ impl Report {
             "unchecked": self.unchecked,
             "orphans": self.orphans,
             "detached": self.detached,
+            "notes": self.notes,
         })
     }
 }

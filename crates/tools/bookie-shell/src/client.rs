@@ -3,28 +3,45 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bookkeeper_proto::identity::PortKey;
 use bookkeeper_proto::{BookieId, DigestType, EntryId, LedgerMetadata, LedgersRoot};
 use bytes::Bytes;
-use ledger::remote::{Protocol, RemoteBookie, RemoteConfig, RemoteTlsFiles, ResolveError, resolve};
+use ledger::remote::{Protocol, RemoteBookie, RemoteConfig, RemoteTlsFiles, ResolveError, locate};
 use ledger::{BookieAccess, Ledgers, LedgersConfig, OpenLedger, Quorums, Verify, WriteError};
 use metadata::MetadataStore;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::runtime::Handle;
 
+use crate::failure::metadata as failed;
 use crate::{Failure, Settings};
 
 /// The maximum number of adds in flight when a command writes many entries.
 const MAX_ADDS_IN_FLIGHT: usize = 64;
 
-/// Resolves a bookie's id and returns a client for that bookie.
+/// Returns a client for the bookie that an operator has named, by its id or by any of its addresses.
 pub(crate) async fn bookie(
     store: &dyn MetadataStore,
     settings: &Settings,
     id: &BookieId,
 ) -> Result<RemoteBookie, Failure> {
-    let (host, port) = resolve(store, &LedgersRoot::default(), id).await?;
-    Ok(RemoteBookie::new(&format!("{host}:{port}"), config(settings)?, &Handle::current()))
+    let cookie = LedgersRoot::default().cookie(id);
+    let is_id = store.exists(&cookie).await.map_err(failed("read", &cookie))?;
+    connect(store, settings, id, is_id.then(|| id.clone())).await
+}
+
+async fn connect(
+    store: &dyn MetadataStore,
+    settings: &Settings,
+    name: &BookieId,
+    must_be: Option<BookieId>,
+) -> Result<RemoteBookie, Failure> {
+    let (root, config) = (LedgersRoot::default(), config(settings)?);
+    let ((address, mut expected), path) = (locate(store, &root, name).await?, PortKey::path(&root));
+    let key = store.get(&path).await.map_err(failed("read", &path))?;
+    *config.port_key.lock() = key.map(|node| PortKey(node.value));
+    expected.bookie = must_be;
+    Ok(RemoteBookie::expecting(&address, expected, config, &Handle::current()))
 }
 
 /// Returns the protocol, TLS and timeout settings for connections to bookies.
@@ -49,7 +66,7 @@ pub(crate) async fn for_bookies(
 ) -> Result<Ledgers, Failure> {
     let mut reached: Vec<(BookieId, Arc<dyn BookieAccess>)> = Vec::new();
     for id in bookies {
-        match bookie(&**store, settings, id).await {
+        match connect(&**store, settings, id, Some(id.clone())).await {
             Ok(found) => reached.push((id.clone(), Arc::new(found))),
             Err(Failure::Resolve(ResolveError::NotRegistered { .. })) => {}
             Err(error) => return Err(error),

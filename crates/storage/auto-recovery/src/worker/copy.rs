@@ -192,34 +192,43 @@ impl Copier<'_> {
         access: &Arc<dyn BookieAccess>,
         views: Vec<EntryView>,
     ) -> Result<(), CopyError> {
-        let key = MasterKey::from_password(&self.metadata.password.clone().unwrap_or_default());
-        let (sender, mut completions) = mpsc::unbounded_channel();
-        let sink: Arc<dyn AddSink> = Arc::new(CompletionSink(sender));
         let (wanted, bytes) = (views.len(), total_bytes(&views));
-        let first = views.first().map_or(EntryId::NONE, |view| view.header.entry);
-        for view in views {
-            let entry = view.header.entry;
-            let bytes = EntryBuf::verbatim(view.bytes().clone()).expect("a parsed entry has a header");
-            access.add(
-                AddOp { ledger: self.ledger, entry, key, recovery: true, bytes, owner: 0, slot: EnsembleSlotId(0) },
-                &sink,
-            );
-        }
-        // If the bookie drops its reference without answering, the receiver notices only if this reference is gone too.
-        drop(sink);
-        let mut written = 0;
-        while let Some(AddDone { entry, result, .. }) = completions.recv().await {
-            result.map_err(|source| CopyError::Write { entry, bookie: target.clone(), source })?;
-            written += 1;
-        }
-        if written < wanted {
-            let source = BookieError::Gone { ledger: self.ledger };
-            return Err(CopyError::Write { entry: first, bookie: target.clone(), source });
-        }
+        write_entries(self.ledger, self.metadata, (target, access), views).await?;
         count(&self.stats.entries_written, wanted);
         count(&self.stats.bytes_written, bytes);
         Ok(())
     }
+}
+
+/// Writes entries with recovery adds. On return they are durable.
+pub(crate) async fn write_entries(
+    ledger: LedgerId,
+    metadata: &LedgerMetadata,
+    (target, access): (&BookieId, &Arc<dyn BookieAccess>),
+    views: Vec<EntryView>,
+) -> Result<(), CopyError> {
+    let key = MasterKey::from_password(&metadata.password.clone().unwrap_or_default());
+    let (sender, mut completions) = mpsc::unbounded_channel();
+    let sink: Arc<dyn AddSink> = Arc::new(CompletionSink(sender));
+    let wanted = views.len();
+    let first = views.first().map_or(EntryId::NONE, |view| view.header.entry);
+    for view in views {
+        let entry = view.header.entry;
+        let bytes = EntryBuf::verbatim(view.bytes().clone()).expect("a parsed entry has a header");
+        access.add(AddOp { ledger, entry, key, recovery: true, bytes, owner: 0, slot: EnsembleSlotId(0) }, &sink);
+    }
+    // If the bookie drops its reference without answering, the receiver notices only if this reference is gone too.
+    drop(sink);
+    let mut written = 0;
+    while let Some(AddDone { entry, result, .. }) = completions.recv().await {
+        result.map_err(|source| CopyError::Write { entry, bookie: target.clone(), source })?;
+        written += 1;
+    }
+    if written < wanted {
+        let source = BookieError::Gone { ledger };
+        return Err(CopyError::Write { entry: first, bookie: target.clone(), source });
+    }
+    Ok(())
 }
 
 fn total_bytes(views: &[EntryView]) -> usize {

@@ -80,7 +80,11 @@ impl CheckedStore {
                 SessionState::Suspended | SessionState::Lost => self.check_on_new_connection().await,
             };
             match result {
-                Err(error @ (ContinuityError::Older { .. } | ContinuityError::Accepted)) => return error,
+                Err(
+                    error @ (ContinuityError::Older { .. }
+                    | ContinuityError::Accepted
+                    | ContinuityError::Replaced { .. }),
+                ) => return error,
                 Ok(()) | Err(ContinuityError::Metadata(_)) => {}
                 Err(problem) => {
                     if !self.is_refusal_logged.swap(true, Ordering::Relaxed) {

@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use bookie::Storage;
 use bookkeeper_proto::id_counter::IdCounter;
+use bookkeeper_proto::identity::Claim;
 use bookkeeper_proto::{BookieId, LedgerId};
 use bytes::Bytes;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::progress::Progress;
+use super::progress::{Doubt, Progress};
 use super::{ContinuityError, check_cluster, delete_if_present, node_path, read_text};
 use crate::cluster::Cluster;
 use crate::garbage::LocalLedgers;
@@ -27,6 +28,8 @@ const FORMAT_VERSION: u32 = 1;
 pub struct Mark {
     pub(super) cluster: Cluster,
     bookie: BookieId,
+    /// That of this process's claim.
+    generation: u64,
     storage: Arc<Storage>,
     files: Vec<PathBuf>,
     stored: Option<StoredMark>,
@@ -53,6 +56,7 @@ impl Mark {
     pub fn open(
         cluster: Cluster,
         bookie: BookieId,
+        generation: u64,
         storage: Arc<Storage>,
         folders: &[PathBuf],
     ) -> Result<Mark, ContinuityError> {
@@ -61,8 +65,17 @@ impl Mark {
         for path in &files {
             found.extend(read_file(path).map_err(|source| ContinuityError::File { path: path.clone(), source })?);
         }
-        let mut mark =
-            Mark { cluster, bookie, storage, files, stored: None, ledger_count: None, cookie: None, progress: None };
+        let mut mark = Mark {
+            cluster,
+            bookie,
+            generation,
+            storage,
+            files,
+            stored: None,
+            ledger_count: None,
+            cookie: None,
+            progress: None,
+        };
         found.retain(|stored| stored.node == mark.path("marks"));
         mark.stored = found.into_iter().max_by_key(|stored| stored.serial);
         Ok(mark)
@@ -101,8 +114,15 @@ impl Mark {
     }
 
     pub(super) async fn check_serial(&self, store: &dyn MetadataStore) -> Result<(), ContinuityError> {
+        let paths = (self.path("marks"), Claim::path(&self.cluster.root, &self.bookie));
         check_cluster(store, &self.cluster).await?;
-        let found = read_text(store, &self.path("marks")).await?.and_then(|text| text.parse().ok()).unwrap_or(0);
+        let (found, claim) = tokio::join!(read_text(store, &paths.0), store.get(&paths.1));
+        if let Some(claim) = claim?.and_then(|node| Claim::parse(&node.value))
+            && claim.generation > self.generation
+        {
+            return Err(ContinuityError::Replaced { address: claim.address });
+        }
+        let found = found?.and_then(|text| text.parse().ok()).unwrap_or(0);
         match self.stored {
             Some(StoredMark { serial, .. }) if found < serial => {
                 self.report(store, format!("wrote mark {serial}, but the store has mark {found}")).await
@@ -186,9 +206,12 @@ impl Mark {
         }
         let Some(recorded) = read_text(store, &self.path("progress")).await? else { return Ok(()) };
         let is_behind = self.disk_progress().is_behind(&recorded);
-        if (is_behind || store.exists(&self.path("running")).await?)
-            && let Some(next) = self.take_id(store).await?
-        {
+        if !is_behind && !store.exists(&self.path("running")).await? {
+            return Ok(());
+        }
+        let doubt = if is_behind { Doubt::Behind } else { Doubt::Crashed };
+        doubt.raise(store, &self.cluster, &self.bookie).await?;
+        if let Some(next) = self.take_id(store).await? {
             store.put(&self.cluster.root.lost_before(), next.0.to_string().into(), Expected::Any).await?;
             if is_behind {
                 tracing::info!(before_ledger = %next, "the directories were replaced or restored, and may lack entries");

@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use bookkeeper_proto::identity::{Greeting, PortKey};
 use bookkeeper_proto::wire::DEFAULT_MAX_FRAME_BYTES;
 
 use super::TlsConfig;
@@ -55,6 +56,10 @@ pub struct WireConfig {
     pub drain_timeout: Duration,
     /// TLS settings. With `None`, START_TLS is refused.
     pub tls: Option<TlsConfig>,
+    /// What the bookie tells Hulse's clients about itself. With `None`, it answers as a Java bookie does.
+    pub greeting: Option<Greeting>,
+    /// If set, only clients that prove this key, or whose certificate was verified, are served.
+    pub port_key: Option<PortKey>,
 }
 
 impl Default for WireConfig {
@@ -78,6 +83,8 @@ impl Default for WireConfig {
             handshake_timeout: Duration::from_secs(30),
             drain_timeout: Duration::from_secs(10),
             tls: None,
+            greeting: None,
+            port_key: None,
         }
     }
 }

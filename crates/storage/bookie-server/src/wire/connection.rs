@@ -20,6 +20,7 @@ use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
+use super::handshake::Handshake;
 use super::input::Input;
 use super::outbox::{Outbox, OutboxEvent, Token};
 use super::serve::Pending;
@@ -62,6 +63,10 @@ pub(super) enum CloseReason {
     PlaintextAfterStartTls,
     #[error("the peer sent a request without TLS; set onlySecureClientsAllowed=false to allow plaintext clients")]
     TlsRequired,
+    #[error(
+        "the peer has not proved the cluster's key; Java clients and Hulse 0.4.0 need tlsClientAuthentication=true or bookieAuthenticationEnabled=false"
+    )]
+    NotAdmitted,
     #[error("TLS handshake failed")]
     Handshake(#[source] io::Error),
     #[error("the peer neither sends nor reads, and holds memory that other connections wait for")]
@@ -115,6 +120,7 @@ pub(super) struct Connection {
     /// Bytes charged for the received part of a large frame.
     reserved_frame_bytes: usize,
 
+    pub(super) handshake: Handshake,
     pub(super) is_starting_tls: bool,
     is_stopping: bool,
     /// Whether a limit, the TLS upgrade or shutdown has paused serving, so that complete frames may remain in the
@@ -166,6 +172,7 @@ impl Connection {
             estimated_response_bytes: INITIAL_ANSWER_BYTES,
             charged: Charged::default(),
             reserved_frame_bytes: 0,
+            handshake: Handshake::new(&shared.config),
             is_starting_tls: false,
             is_stopping: false,
             is_serving_paused: false,
@@ -187,7 +194,7 @@ impl Connection {
             CloseReason::Broken(_) | CloseReason::PlaintextAfterStartTls => increment(&counts.connections_broken, 1),
             CloseReason::Stalled => increment(&counts.connections_stalled, 1),
             CloseReason::Handshake(_) | CloseReason::TlsRequired => increment(&counts.tls_failures, 1),
-            CloseReason::ByPeer | CloseReason::Lost(_) | CloseReason::Stopping => {}
+            CloseReason::ByPeer | CloseReason::Lost(_) | CloseReason::Stopping | CloseReason::NotAdmitted => {}
         }
         // Responses that are already encoded are still sent if the socket accepts them immediately.
         poll_fn(|cx| {
@@ -201,6 +208,7 @@ impl Connection {
             | CloseReason::PlaintextAfterStartTls
             | CloseReason::Stalled
             | CloseReason::Handshake(_)
+            | CloseReason::NotAdmitted
             | CloseReason::TlsRequired => {
                 tracing::warn!(cnx = self.id, reason = %end, cause, "connection closed");
             }
@@ -365,6 +373,9 @@ impl Connection {
         let stream = accepted.map_err(io::Error::from).and_then(|accepted| accepted).map_err(CloseReason::Handshake)?;
         self.stream = Stream::Tls(Box::new(stream));
         self.is_starting_tls = false;
+        if self.shared.config.tls.as_ref().is_some_and(|tls| tls.require_client_certificate) {
+            self.handshake = Handshake::Admitted;
+        }
         Ok(())
     }
 

@@ -112,7 +112,13 @@ impl Read {
     fn answer_from(&self, storage: &Storage, read: ReadEntry<'_>) -> Option<Response> {
         match *self {
             Read::Entry { ledger, entry, with } => {
-                let found = if entry.is_none() { read_last(storage, ledger, read)? } else { read(ledger, entry)? };
+                // No ledger is closed on the word of a last entry, and bookies that are in doubt compare theirs.
+                let found = if entry.is_none() {
+                    read_last(storage, ledger, read)?
+                } else {
+                    let with_doubt = storage.doubts().before_read(ledger, entry);
+                    read(ledger, entry)?.map_err(with_doubt)
+                };
                 let (mut max_lac, mut updated) = (None, None);
                 // As in BookKeeper, the LAC is included only if the entry was found.
                 if let (Ok(_), Piggyback::Lac { updated_ms }) = (&found, with) {
@@ -197,7 +203,8 @@ fn read_batch(
 ) -> Result<Vec<Bytes>, BookieError> {
     let last = if max_count > 0 { first.0.saturating_add(i64::from(max_count) - 1) } else { i64::MAX };
     let capacity = max_bytes.saturating_sub(BATCH_OVERHEAD);
-    let mut entries = storage.read_many(ledger, first, EntryId(last), capacity)?;
+    let with_doubt = storage.doubts().before_read(ledger, first);
+    let mut entries = storage.read_many(ledger, first, EntryId(last), capacity).map_err(with_doubt)?;
     let mut bytes = 0;
     let fits = entries.iter().take_while(|entry| {
         bytes += LENGTH_LEN + entry.len();

@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use bookie::Priority;
 use bookkeeper_proto::wire::{
-    AUTH_DISABLED_PLUGIN, AddRequest, AuthMessage, BatchReadRequest, Envelope, Fence, LongPoll, ReadMode, ReadRequest,
-    Request, RequestFrame, Response, Status, WriteLacRequest, decode_request, encode_response,
+    AddRequest, BatchReadRequest, Envelope, Fence, LongPoll, ReadMode, ReadRequest, Request, RequestFrame, Response,
+    Status, WriteLacRequest, decode_request, encode_response,
 };
 use bookkeeper_proto::{AddOp, EnsembleSlotId, EntryBuf, EntryId, LedgerId, MasterKey};
 use bytes::Bytes;
-use runtime::clock;
+use runtime::{clock, random};
 use tokio::time::Instant;
 
 use super::connection::{CloseReason, Connection};
+use super::handshake::Handshake;
 use super::outbox::Token;
 use super::reads::{Job, Piggyback, Read, Urgency, entry_bytes};
 use super::stats::{Op, decrement, increment};
@@ -91,6 +92,9 @@ impl Connection {
         if lacks_tls && !matches!(request, Request::StartTls) {
             return Err(CloseReason::TlsRequired);
         }
+        if !matches!(self.handshake, Handshake::Admitted) && !matches!(request, Request::StartTls | Request::Auth(_)) {
+            return self.refuse_stranger(context, &request);
+        }
         match request {
             Request::Add(add) => self.serve_add(context, add),
             Request::Read(read) => self.serve_read(context, read),
@@ -108,10 +112,10 @@ impl Connection {
                 let done = Box::new(move |result| outbox.write_completed(token, &result));
                 self.storage_requests.push(bookie::Request::Force { ledger, done });
             }
-            Request::Auth(_) => {
-                let message = AuthMessage { plugin: AUTH_DISABLED_PLUGIN.to_owned(), payload: Bytes::new() };
-                self.respond(context, &Response::Auth { status: Status::Ok, message });
-            }
+            Request::Auth(ref asked) => match self.handshake.on_auth(&self.shared.config, asked, random::value()) {
+                Some(message) => self.respond(context, &Response::Auth { status: Status::Ok, message }),
+                None => return self.refuse_stranger(context, &request),
+            },
             Request::StartTls => {
                 let may_start = self.shared.tls.is_some() && !self.stream.is_tls();
                 if may_start {
@@ -124,6 +128,12 @@ impl Connection {
             Request::Unknown { .. } => self.respond(context, &request.refusal(Status::BadRequest)),
         }
         Ok(())
+    }
+
+    #[cold]
+    fn refuse_stranger(&mut self, context: RequestContext, request: &Request) -> Result<(), CloseReason> {
+        self.respond(context, &request.refusal(Status::Unauthorized));
+        Err(CloseReason::NotAdmitted)
     }
 
     fn serve_add(&mut self, context: RequestContext, add: AddRequest) {

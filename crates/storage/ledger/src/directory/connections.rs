@@ -93,6 +93,7 @@ impl RemoteBookies {
             Ok((host, port)) => {
                 let address = format!("{host}:{port}");
                 // If the address changed, new connections are used: those to the old address may hang for a long time.
+                known.iter().filter(|route| route.address != address).for_each(|route| route.access.has_started());
                 let same = known.filter(|route| route.address == address).map(|route| route.access);
                 let access = same.unwrap_or_else(|| Arc::new(self.connect(bookie, &address)));
                 let target = ResolvedBookie { access, address, as_of };
@@ -112,8 +113,7 @@ impl RemoteBookies {
 
     fn connect(&self, bookie: &BookieId, address: &str) -> RemoteBookie {
         let (store, root, bookie) = (self.store.clone(), self.root.clone(), bookie.clone());
-        let id_is_address = bookie.0 == address;
-        let source = AddressSource::Registered(Registration { store, root, bookie, id_is_address });
+        let source = AddressSource::registered(Registration { store, root, bookie }, address);
         RemoteBookie::with_address_source(source, self.config.clone(), &self.runtime)
     }
 }

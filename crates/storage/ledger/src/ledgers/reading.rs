@@ -201,7 +201,7 @@ impl Layout {
 }
 
 /// Awaits `answer`, or returns `None` after `limit`. A tokio runtime is needed only if there is a limit.
-async fn within<T>(limit: Option<Duration>, answer: impl Future<Output = T>) -> Option<T> {
+pub(super) async fn within<T>(limit: Option<Duration>, answer: impl Future<Output = T>) -> Option<T> {
     match limit {
         Some(limit) => tokio::time::timeout(limit, answer).await.ok(),
         None => Some(answer.await),

@@ -1,18 +1,24 @@
 //! Checks the replica that one bookie has of a ledger, and repairs it from the others.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bookkeeper_proto::{
-    AddOp, AddSink, BookieError, BookieId, EnsembleSlotId, EntryBuf, EntryId, LedgerId, LedgerState,
+    AddOp, AddSink, BookieError, BookieId, EnsembleSlotId, EntryBuf, EntryId, LedgerId, LedgerMetadata, LedgerState,
 };
 use tokio::sync::mpsc;
 
+use super::reading::within;
 use super::{Layout, Ledgers};
 use crate::LedgerError;
 use crate::open_ledger::CompletionSink;
 
 const READ_BYTES: usize = 1 << 20;
+
+/// A remote bookie that takes longer to tell its end counts as slow, and is not asked for a while.
+const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a check does about an entry that a bookie should have and cannot return.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,6 +84,26 @@ impl Ledgers {
             }
         }
         Ok(check)
+    }
+
+    /// Returns the bookies that hold entries beyond the end of a closed ledger, each with its LAC. Only the entries up to
+    /// that LAC are known to have been confirmed. Bookies that do not answer are left out.
+    pub async fn replicas_beyond_end(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Vec<(BookieId, EntryId)> {
+        let mut found = Vec::new();
+        let LedgerState::Closed { last_entry, .. } = metadata.state else { return found };
+        let bookies = BTreeSet::from_iter(metadata.segments.iter().flat_map(|segment| &segment.bookies));
+        for id in bookies {
+            let Some(bookie) = self.bookies.reach(id).await.filter(|_| self.bookies.is_healthy(id)) else { continue };
+            let asking = async {
+                let (lac, next) = (bookie.read_lac(ledger).await.ok()?, last_entry.next());
+                (lac > last_entry || bookie.read(ledger, next, next, READ_BYTES).await.is_ok()).then_some(lac)
+            };
+            match within(bookie.is_remote().then_some(END_TIMEOUT), asking).await {
+                Some(lac) => found.extend(lac.map(|lac| (id.clone(), lac))),
+                None => self.bookies.note_slow(id),
+            }
+        }
+        found
     }
 
     async fn write_again(

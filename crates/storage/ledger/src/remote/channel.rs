@@ -105,7 +105,7 @@ impl Channel {
         health: Arc<Health>,
         runtime: Handle,
     ) -> Channel {
-        let (name, state, wake) = (source.name(), Mutex::default(), Notify::new());
+        let (name, state, wake) = (source.name.clone(), Mutex::default(), Notify::new());
         Channel { shared: Arc::new(Shared { source, name, protocol, config, health, runtime, state, wake }) }
     }
 

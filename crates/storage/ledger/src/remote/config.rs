@@ -1,8 +1,11 @@
 //! Settings for connections to remote bookies.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use bookkeeper_proto::identity::PortKey;
 use bookkeeper_proto::wire::DEFAULT_MAX_FRAME_BYTES;
+use parking_lot::Mutex;
 use runtime::{Backoff, Cutoff};
 
 use super::ClientTls;
@@ -42,6 +45,8 @@ pub struct RemoteConfig {
     pub max_frame_bytes: usize,
     /// While this is set, connections close and their requests fail.
     pub cutoff: Cutoff,
+    /// The cluster's key as it was last read. Clones share it, so that it outlasts an outage of the metadata store.
+    pub port_key: Arc<Mutex<Option<PortKey>>>,
 }
 
 impl Default for RemoteConfig {
@@ -60,6 +65,7 @@ impl Default for RemoteConfig {
             tls: None,
             max_frame_bytes: DEFAULT_MAX_FRAME_BYTES,
             cutoff: Cutoff::default(),
+            port_key: Arc::default(),
         }
     }
 }

@@ -16,7 +16,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::channel::{Activity, Shared};
 use super::frame_pool::{POOLED_BYTES, PooledFrame};
+use super::handshake::identify;
 use super::pending::Key;
+use super::{AddressSource, RemoteConfig};
 
 /// Bytes reserved in the read buffer when its free space runs low.
 const READ_BYTES: usize = 64 << 10;
@@ -39,18 +41,18 @@ pub(super) async fn serve(shared: Arc<Shared>) {
 
 /// Returns whether the connection was opened.
 async fn connect_and_serve(shared: &Shared) -> bool {
-    let connecting = async { shared.config.cutoff.run(connect(shared)).await? };
+    let connecting = async { shared.config.cutoff.run(Box::pin(connect(&shared.source, &shared.config))).await? };
     match timeout(shared.config.connect_timeout, connecting).await {
-        Ok(Ok(stream)) => {
+        Ok(Ok((stream, generation))) => {
             shared.connected();
             let error = match stream {
                 Stream::Plaintext(stream) => {
                     let (read, write) = stream.into_split();
-                    serve_halves(shared, read, write).await
+                    serve_halves(shared, generation, read, write).await
                 }
                 Stream::Tls(stream) => {
                     let (read, write) = tokio::io::split(stream);
-                    serve_halves(shared, read, write).await
+                    serve_halves(shared, generation, read, write).await
                 }
             };
             tracing::debug!(bookie = %shared.name, error = %error, "connection to bookie closed");
@@ -80,28 +82,43 @@ async fn watch_latency(shared: &Shared) {
 }
 
 /// A connected socket, with or without TLS.
-enum Stream {
+pub(super) enum Stream {
     Plaintext(TcpStream),
     Tls(Box<TlsStream<LargeReads<TcpStream>>>),
 }
 
-async fn connect(shared: &Shared) -> io::Result<Stream> {
-    let address = shared.source.address().await?;
-    let stream = TcpStream::connect(&*address).await?;
+/// Returns a connection to the right bookie, and its generation if it has greeted.
+pub(super) async fn connect(source: &AddressSource, config: &RemoteConfig) -> io::Result<(Stream, Option<u64>)> {
+    let (address, expected) = source.locate().await?;
+    let mut stream = TcpStream::connect(&*address).await?;
     stream.set_nodelay(true)?;
-    match &shared.config.tls {
-        None => Ok(Stream::Plaintext(stream)),
-        Some(tls) => Ok(Stream::Tls(Box::new(super::tls::start(tls, stream, &address).await?))),
+    let (identified, stream) = match &config.tls {
+        None => (identify(&mut stream, &expected, source, config).await, Stream::Plaintext(stream)),
+        Some(tls) => {
+            let mut stream = Box::new(super::tls::start(tls, stream, &address).await?);
+            (identify(&mut stream, &expected, source, config).await, Stream::Tls(stream))
+        }
+    };
+    let refusal = identified.as_ref().err().filter(|error| error.kind() == ErrorKind::PermissionDenied);
+    let reason = refusal.map(ToString::to_string);
+    if std::mem::replace(&mut *source.refusal.lock(), reason.clone()) != reason && reason.is_some() {
+        tracing::warn!(bookie = %source.name, %address, reason, "handshake failed at the address of a bookie; it counts as down");
     }
+    Ok((stream, identified?))
 }
 
 /// Serves both halves of the connection and returns the error that ended it.
-async fn serve_halves(shared: &Shared, read: impl AsyncRead + Unpin, write: impl AsyncWrite + Unpin) -> io::Error {
+async fn serve_halves(
+    shared: &Shared,
+    generation: Option<u64>,
+    read: impl AsyncRead + Unpin,
+    write: impl AsyncWrite + Unpin,
+) -> io::Error {
     // The first branch to finish ends the connection, and the work of the others is discarded with it.
     runtime::select! {
         error = receive(shared, read) => error,
         error = send(shared, write) => error,
-        error = enforce_timeouts(shared) => error,
+        error = enforce_timeouts(shared, generation) => error,
     }
 }
 
@@ -197,13 +214,14 @@ async fn send(shared: &Shared, mut write: impl AsyncWrite + Unpin) -> io::Error 
     }
 }
 
-async fn enforce_timeouts(shared: &Shared) -> io::Error {
+/// Also ends the connection when a later generation of the bookie is known.
+async fn enforce_timeouts(shared: &Shared, generation: Option<u64>) -> io::Error {
     let mut ticks = interval(TIMEOUT_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         // Checking here, instead of waiting for the switch, keeps it off the path of every response.
-        if shared.config.cutoff.is_set() {
+        if shared.config.cutoff.is_set() || generation.is_some_and(|own| own < shared.source.generation()) {
             return ErrorKind::ConnectionAborted.into();
         }
         shared.fail_timed_out(Instant::now());

@@ -3,7 +3,8 @@
 //! [`RemoteBookie`] owns the connections to one bookie and turns calls into requests. `channel` manages one connection,
 //! which is opened on first use and reopened with backoff after a failure. `pending` matches responses to requests,
 //! `connection` does the socket I/O, `tls` sets up TLS, `answers` maps status codes to errors, `resolve` finds a
-//! bookie's address, and `health` records whether the bookie is unreachable or slow.
+//! bookie's address, `handshake` checks who answers there, and `health` records
+//! whether the bookie is unreachable or slow.
 //!
 //! Ordinary requests use the configured protocol version. Requests that exist only in version 3 (reading the LAC,
 //! forcing, listing entries, …) and fences use a separate connection, because a Java bookie that has seen version 2 on
@@ -20,6 +21,7 @@ mod channel;
 mod config;
 mod connection;
 mod frame_pool;
+mod handshake;
 mod health;
 mod pending;
 mod resolve;
@@ -31,6 +33,7 @@ use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bookkeeper_proto::identity::Expectation;
 use bookkeeper_proto::wire::{
     AddRequest, Availability, BatchReadRequest, BookieInfo, Fence, HIGH_PRIORITY, InfoRequest, LongPoll, ReadMode,
     ReadRequest, Request, Response, WriteLacRequest,
@@ -39,14 +42,13 @@ use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryHeader, EntryId, Fenced
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use runtime::TaskKind;
-use runtime::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 pub use self::config::{Protocol, RemoteConfig};
 pub(crate) use self::resolve::{AddressSource, Registration, resolve_or_last_known};
-pub use self::resolve::{ResolveError, resolve};
+pub use self::resolve::{ResolveError, locate, resolve};
 pub use self::tls::{ClientTls, RemoteTlsFiles, TlsError};
 
 use self::answers::{check_read_status, check_write_status, copy_if_small};
@@ -96,15 +98,20 @@ enum BatchReads {
 }
 
 impl RemoteBookie {
-    /// Creates a client for the bookie at `address` (`host:port`). Connections are opened on the first request and run
+    /// Creates a client for whichever bookie is at `address` (`host:port`). Connections are opened on the first request and run
     /// on `runtime`.
     pub fn new(address: &str, config: RemoteConfig, runtime: &Handle) -> RemoteBookie {
-        RemoteBookie::with_address_source(AddressSource::Fixed(address.into()), config, runtime)
+        RemoteBookie::expecting(address, Expectation::default(), config, runtime)
+    }
+
+    /// Like [`Self::new`], but only the expected bookie is used; see [`locate`].
+    pub fn expecting(address: &str, expected: Expectation, config: RemoteConfig, runtime: &Handle) -> RemoteBookie {
+        RemoteBookie::with_address_source(AddressSource::fixed(address, expected), config, runtime)
     }
 
     /// Like [`Self::new`], but `source` supplies the bookie's current address for each new connection.
     pub(crate) fn with_address_source(source: AddressSource, config: RemoteConfig, runtime: &Handle) -> RemoteBookie {
-        let (name, source) = (source.name(), Arc::new(source));
+        let (name, source) = (source.name.clone(), Arc::new(source));
         let config = config.checked();
         let health = Arc::<Health>::default();
         let open = |protocol| Channel::new(source.clone(), protocol, config.clone(), health.clone(), runtime.clone());
@@ -139,12 +146,10 @@ impl RemoteBookie {
         let mut probed = self.probed.lock();
         if probed.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
             *probed = Some(Instant::now());
-            let (source, health, limit) = (self.source.clone(), self.health.clone(), self.config.connect_timeout);
+            let (source, health, config) = (self.source.clone(), self.health.clone(), self.config.clone());
             // The task ends by itself, at the latest after the timeout.
-            let probe = tokio::time::timeout(limit, async move {
-                if let Ok(address) = source.address().await
-                    && TcpStream::connect(&*address).await.is_ok()
-                {
+            let probe = tokio::time::timeout(config.connect_timeout, async move {
+                if Box::pin(connection::connect(&source, &config)).await.is_ok() {
                     health.set_unreachable(false);
                 }
             });
@@ -153,9 +158,15 @@ impl RemoteBookie {
         false
     }
 
-    /// Records that the bookie has just started.
+    /// Records that the bookie has just started. Connections to an earlier generation, which may still run, then close.
     pub(crate) fn has_started(&self) {
         self.health.set_unreachable(false);
+        let source = self.source.clone();
+        runtime::spawn_on(
+            &self.runtime,
+            TaskKind::Job("locating a bookie"),
+            async move { drop(source.locate().await) },
+        );
     }
 
     /// Makes everything that the bookie has journalled for `ledger` so far durable.

@@ -8,13 +8,8 @@ use ::tls::rustls::pki_types::ServerName;
 use ::tls::tokio_rustls::client::TlsStream;
 use ::tls::{ClientSettings, Identity, LargeReads};
 pub use ::tls::{ClientTls, TlsError};
-use bookkeeper_proto::wire::{Envelope, FrameSplitter, Output, Request, RequestFrame, decode_response, encode_request};
-use bytes::BytesMut;
+use bookkeeper_proto::wire::Request;
 use runtime::net::TcpStream;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-/// Maximum size of the response to START_TLS, which is only a few bytes long.
-const ANSWER_BYTES: usize = 1024;
 
 /// The PEM files for TLS connections to bookies.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,22 +38,7 @@ pub(super) async fn start(
     mut stream: TcpStream,
     address: &str,
 ) -> io::Result<TlsStream<LargeReads<TcpStream>>> {
-    let frame = RequestFrame { envelope: Envelope::v3(0), priority: 0, request: Request::StartTls };
-    let mut out = Output::default();
-    encode_request(&frame, &mut out).map_err(io::Error::other)?;
-    stream.write_all(&out.to_bytes()).await?;
-    let splitter = FrameSplitter::new(ANSWER_BYTES);
-    let mut buffer = BytesMut::new();
-    let answer = loop {
-        // Nothing beyond the response can be read here, because the client sends the first message of the handshake.
-        if let Some(frame) = splitter.next_frame(&mut buffer).map_err(io::Error::other)? {
-            break decode_response(frame).map_err(io::Error::other)?;
-        }
-        if stream.read_buf(&mut buffer).await? == 0 {
-            return Err(ErrorKind::UnexpectedEof.into());
-        }
-    };
-    if !answer.response.status().is_ok() {
+    if !super::handshake::exchange(&mut stream, Request::StartTls).await?.status().is_ok() {
         return Err(io::Error::new(ErrorKind::Unsupported, "the bookie does not offer TLS"));
     }
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);

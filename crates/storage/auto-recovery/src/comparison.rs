@@ -1,0 +1,286 @@
+//! Compares the ledgers of a bookie that may have lost entries with their other replicas.
+//!
+//! Recovery ends a ledger where bookies say "no such entry", so such a bookie first answers "unknown" for all ledgers.
+//! Those that are closed, or have gone on without it, need nothing more. For each of the others, it asks the rest of the
+//! ensemble for their last entries. Those tell the highest LAC, and it copies what they hold beyond that. The entries up
+//! to that LAC are known to exist, so they stay in doubt until they are here.
+//!
+//! **Invariant:** a bookie tells its last entry also while it is in doubt. So bookies that have all lost power do not
+//! wait for each other's comparisons.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bookkeeper_proto::{BookieError, BookieId, EntryId, LedgerId, LedgerMetadata, LedgerState, MasterKey};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
+use ledger::directory::{LocalBookie, RemoteBookies};
+use ledger::remote::RemoteBookie;
+use ledger::{BookieAccess as _, ErrorChain, Quorums};
+use parking_lot::Mutex;
+use runtime::Backoff;
+use tokio::time::{Instant, timeout};
+use tracing::{debug, warn};
+
+use crate::catalog::CONCURRENT_READS;
+use crate::inspect::{ENTRY_BYTES, Verifier};
+use crate::worker::write_entries;
+use crate::{Catalog, CatalogError, GapSearch, RepairError, Repairer, UnderReplication};
+
+/// A bookie that takes longer is asked again in the next round.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// After this time, a comparison that need not wait for all replicas ends, and any other says what it waits for.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The number of entries of one ledger that are copied at a time.
+const CONCURRENT_COPIES: usize = 4;
+
+/// The comparison that follows the start of one bookie.
+pub struct Comparison {
+    pub catalog: Catalog,
+    pub bookies: RemoteBookies,
+    pub local: LocalBookie,
+    /// Sets the highest entry of a ledger for which the bookie answers "unknown".
+    pub doubt_up_to: Box<dyn Fn(LedgerId, EntryId) + Send + Sync>,
+    /// Whether the disks are known to have lost something. Otherwise the bookie has only crashed.
+    pub is_behind: bool,
+    /// Whether a replica that is down is waited for. After every crash, that would make one lost machine and one
+    /// restart an outage.
+    pub waits_for_all: bool,
+    /// Whether the comparison also copies confirmed entries. On a node, [`crate::fill_gaps`] does.
+    pub fills_gaps: bool,
+}
+
+/// What one attempt at all remaining ledgers knows of the other bookies.
+struct Round {
+    awaited: BTreeSet<BookieId>,
+    silent: Mutex<BTreeSet<BookieId>>,
+}
+
+impl Comparison {
+    /// Puts the ledgers in doubt, and restores the fences that disks which are behind may have lost. The bookie must not
+    /// serve before this returns.
+    pub async fn begin(&self, ledgers: &[LedgerId]) -> Result<(), CatalogError> {
+        ledgers.iter().for_each(|ledger| (self.doubt_up_to)(*ledger, EntryId(i64::MAX)));
+        let fence = |ledger: LedgerId| async move {
+            if let Some(metadata) = self.metadata(ledger).await?
+                && metadata.state != LedgerState::Open
+            {
+                self.fence_here(ledger, &metadata).await;
+            }
+            Ok::<_, CatalogError>(())
+        };
+        if self.is_behind {
+            let mut fences = stream::iter(ledgers.to_vec()).map(fence).buffer_unordered(CONCURRENT_READS);
+            while fences.next().await.transpose()?.is_some() {}
+        }
+        Ok(())
+    }
+
+    /// Returns when none of the ledgers, which are in ascending order, is in doubt any more.
+    pub async fn finish(&self, mut ledgers: Vec<LedgerId>, mut repairer: Repairer) {
+        // The newest ledgers are the likeliest to be open.
+        ledgers.reverse();
+        let (mut incomplete, mut backoff) = (self.compare_all(ledgers).await, Backoff::from_millis(1000, 60_000));
+        while !incomplete.is_empty() {
+            backoff.wait().await;
+            for (ledger, confirmed) in std::mem::take(&mut incomplete) {
+                let filled = self.fill(ledger, confirmed, &mut repairer).await;
+                match filled.inspect_err(|error| debug!(%ledger, error = %ErrorChain(error), "cannot copy entries yet"))
+                {
+                    Ok(true) => (self.doubt_up_to)(ledger, EntryId::NONE),
+                    Ok(false) | Err(_) => incomplete.push((ledger, confirmed)),
+                }
+            }
+        }
+    }
+
+    /// Returns the ledgers of which confirmed entries may be missing, each with the last of those.
+    async fn compare_all(&self, mut ledgers: Vec<LedgerId>) -> Vec<(LedgerId, EntryId)> {
+        let (began, mut has_warned, mut incomplete) = (Instant::now(), false, Vec::new());
+        let mut backoff = Backoff::from_millis(50, 1000);
+        while !ledgers.is_empty() {
+            let is_late = began.elapsed() >= PATIENCE;
+            if let Some(awaited) = self.awaited().await {
+                let round = &Round { awaited, silent: Mutex::default() };
+                let compare = |ledger: LedgerId| async move { (ledger, self.compare(ledger, round).await) };
+                let mut results =
+                    stream::iter(std::mem::take(&mut ledgers)).map(compare).buffer_unordered(CONCURRENT_READS);
+                while let Some((ledger, confirmed)) = results.next().await {
+                    match confirmed.or((is_late && !self.waits_for_all).then_some(EntryId::NONE)) {
+                        Some(confirmed) => {
+                            (self.doubt_up_to)(ledger, confirmed);
+                            incomplete.extend((!confirmed.is_none()).then_some((ledger, confirmed)));
+                        }
+                        None => ledgers.push(ledger),
+                    }
+                }
+                if is_late && !ledgers.is_empty() && !std::mem::replace(&mut has_warned, true) {
+                    warn!(
+                        ledgers = ledgers.len(),
+                        silent_bookies = ?round.silent.lock(),
+                        "this bookie has lost entries, and cannot compare open ledgers with all their replicas, so their \
+                         topics may be unavailable; start the other bookies, or give up what only they have by starting \
+                         this one with --accept-log-loss"
+                    );
+                }
+            }
+            backoff.wait().await;
+        }
+        incomplete
+    }
+
+    /// Returns the bookies without which no ledger is compared.
+    async fn awaited(&self) -> Option<BTreeSet<BookieId>> {
+        let Catalog { store, root } = &self.catalog;
+        match self.waits_for_all {
+            true => Some(store.children(&root.cookies()).await.ok()?.into_iter().map(BookieId).collect()),
+            false => Some(self.catalog.registered().await.ok()?.all()),
+        }
+    }
+
+    /// Returns the highest entry that stays in doubt, or `None` if the ledger cannot be compared yet.
+    async fn compare(&self, ledger: LedgerId, round: &Round) -> Option<EntryId> {
+        let Some(metadata) = self.metadata(ledger).await.ok()? else { return Some(EntryId::NONE) };
+        let segment = metadata.last_segment();
+        let position = segment.bookies.iter().position(|bookie| *bookie == self.local.id);
+        let if_lost = |last| Some(if self.is_behind && self.fills_gaps { last } else { EntryId::NONE });
+        let position = match (metadata.state, position) {
+            (LedgerState::Closed { last_entry, .. }, _) => return if_lost(last_entry),
+            (_, None) => return if_lost(segment.first_entry.previous()),
+            (_, Some(position)) => position,
+        };
+        if metadata.state == LedgerState::InRecovery {
+            self.fence_here(ledger, &metadata).await;
+        }
+        let others = Vec::from_iter(segment.bookies.iter().filter(|bookie| **bookie != self.local.id));
+        let mut answers = Vec::new();
+        for other in &others {
+            answers.push(self.last_entry(other, ledger, round));
+        }
+        let mut replicas = Vec::new();
+        for (answer, other) in join_all(answers).await.into_iter().zip(others) {
+            if answer.is_none() && round.awaited.contains(other) {
+                return None;
+            }
+            replicas.extend(answer);
+        }
+        timeout(PATIENCE, self.copy_tail(ledger, &metadata, position, replicas)).await.ok()?
+    }
+
+    /// Returns `None` if the bookie does not tell which entry is its last.
+    async fn last_entry(
+        &self,
+        id: &BookieId,
+        ledger: LedgerId,
+        round: &Round,
+    ) -> Option<(Arc<RemoteBookie>, Option<Bytes>)> {
+        if round.silent.lock().contains(id) {
+            return None;
+        }
+        if let Some(bookie) = self.bookies.find(id).await {
+            // This ends the backoff of the connection to a bookie that has returned.
+            bookie.is_responsive();
+            match timeout(ANSWER_TIMEOUT, bookie.last_entry(ledger)).await {
+                Ok(Ok(entry)) => return Some((bookie, Some(entry))),
+                Ok(Err(BookieError::Gone { .. })) | Err(_) => {}
+                Ok(Err(error)) => return error.proves_absence().then_some((bookie, None)),
+            }
+        }
+        round.silent.lock().insert(id.clone());
+        None
+    }
+
+    /// Copies the entries beyond the highest LAC of `replicas`, and returns that LAC.
+    async fn copy_tail(
+        &self,
+        ledger: LedgerId,
+        metadata: &LedgerMetadata,
+        position: usize,
+        mut replicas: Vec<(Arc<RemoteBookie>, Option<Bytes>)>,
+    ) -> Option<EntryId> {
+        let (verifier, quorums) = (&Verifier::new(ledger, metadata), Quorums::of(metadata)?);
+        let (mut confirmed, mut last) = (metadata.last_segment().first_entry.previous(), EntryId::NONE);
+        for (bookie, last_entry) in &mut replicas {
+            // The writer may still count an acknowledgement of the lost disk for an entry that is on its way to the others.
+            if self.is_behind {
+                *last_entry = bookie.fence(ledger, key_of(metadata)).await.ok()?.last_entry;
+            }
+            if let Some(bytes) = last_entry.take() {
+                let header = bookkeeper_proto::EntryHeader::decode(&bytes).ok()?;
+                verifier.view(header.entry, bytes).ok()?;
+                (confirmed, last) = (confirmed.max(header.last_add_confirmed), last.max(header.entry));
+            }
+        }
+        let (replicas, LocalBookie { id, access }) = (&replicas, &self.local);
+        let copy = |entry: EntryId| async move {
+            let belongs_here = quorums.write_set(entry).any(|member| member == position);
+            if !belongs_here || access.read(ledger, entry, entry, ENTRY_BYTES).await.is_ok() {
+                return Some(());
+            }
+            let mut is_nowhere = true;
+            for (bookie, _) in replicas {
+                match bookie.read(ledger, entry, entry, ENTRY_BYTES).await {
+                    Ok(mut read) => {
+                        let view = verifier.view(entry, read.pop()?).ok()?;
+                        return write_entries(ledger, metadata, (id, access), vec![view]).await.ok();
+                    }
+                    // That bookie is in doubt too, and does not have the entry.
+                    Err(BookieError::UnknownLedgerState { .. }) => {}
+                    Err(error) => is_nowhere &= error.proves_absence(),
+                }
+            }
+            is_nowhere.then_some(())
+        };
+        let tail = (confirmed.0.saturating_add(1)..=last.0).map(EntryId);
+        let mut copies = stream::iter(tail).map(copy).buffer_unordered(CONCURRENT_COPIES);
+        while let Some(copied) = copies.next().await {
+            copied?;
+        }
+        Some(confirmed)
+    }
+
+    /// Returns whether the entries up to `confirmed` are here, or no recovery will ask for them any more.
+    async fn fill(&self, ledger: LedgerId, confirmed: EntryId, repairer: &mut Repairer) -> Result<bool, RepairError> {
+        let Some(mut metadata) = self.metadata(ledger).await? else { return Ok(true) };
+        let is_closed = matches!(metadata.state, LedgerState::Closed { .. });
+        let settings = UnderReplication::new(self.catalog.store.clone(), &self.catalog.root);
+        let may_copy = self.fills_gaps && settings.is_enabled().await?;
+        if !is_closed {
+            let last_entry = confirmed.max(metadata.last_segment().first_entry.previous());
+            metadata.state = LedgerState::Closed { last_entry, length: 0 };
+        } else if !may_copy {
+            return Ok(true);
+        }
+        match GapSearch::new(&self.bookies).gaps(ledger, &metadata, &self.local.id).await {
+            Some(gaps) if gaps.is_empty() => Ok(true),
+            Some(gaps) if may_copy && metadata.write_quorum > 1 => {
+                repairer.fill(ledger, &metadata, gaps).await.map(|_| true)
+            }
+            Some(_) | None => Ok(is_closed),
+        }
+    }
+
+    /// Returns the metadata of a ledger that names this bookie. Nobody can recover a ledger whose metadata is unreadable.
+    async fn metadata(&self, ledger: LedgerId) -> Result<Option<LedgerMetadata>, CatalogError> {
+        let found = match self.catalog.find(ledger).await {
+            Err(CatalogError::BadMetadata { .. }) => None,
+            found => found?.map(|found| found.metadata),
+        };
+        Ok(found.filter(|found| found.segments.iter().any(|segment| segment.bookies.contains(&self.local.id))))
+    }
+
+    async fn fence_here(&self, ledger: LedgerId, metadata: &LedgerMetadata) {
+        // A log that cannot store the fence stores no entry of that ledger either.
+        if let Err(error) = self.local.access.fence(ledger, key_of(metadata)).await {
+            debug!(%ledger, %error, "cannot fence a ledger again");
+        }
+    }
+}
+
+fn key_of(metadata: &LedgerMetadata) -> MasterKey {
+    MasterKey::from_password(&metadata.password.clone().unwrap_or_default())
+}

@@ -1,0 +1,256 @@
+"""Who answers at a bookie's port, what it may have lost, and who may ask."""
+
+import base64
+import contextlib
+import json
+import signal
+import socket
+import struct
+import subprocess
+import urllib.error
+import urllib.request
+
+import pulsar
+import pytest
+from certificates import Authority
+from hulse import BINARY, free_port, until
+from machines import running_site
+from nodes import AFTER_A_FAULT, refusal, running_nodes
+from runtimes_support import quiet_client
+from test_authentication import CLASSES, SECRET, token
+from test_nodes import FEW_PARTITIONS, QUICK, check_backlog, holders, quorums, shell, unload, write
+
+# No ledger is closed or copied before the fault.
+UNREPAIRED = FEW_PARTITIONS | {"lostBookieRecoveryDelay": 600, "managedLedgerDefaultAckQuorum": 2, "zkTimeout": 60_000}
+MESSAGES = 50
+
+
+def owner_first(site):
+    """Starts three nodes, which all have the open ledger of the topic `t`."""
+    first, *_ = site.start(3, **UNREPAIRED)
+    site.announce(AFTER_A_FAULT)
+    ledger, owner = write(first, "t"), site.owner(first, "t")
+    assert quorums(site, ledger) == "3/3/2"
+    shell(site, "autorecovery", "-d")
+    return ledger, owner, *(node for node in site.all if node is not owner)
+
+
+def publish(node):
+    with contextlib.closing(quiet_client(node)) as client:
+        producer = client.create_producer("t", send_timeout_millis=120_000)
+        for number in range(5, MESSAGES):
+            producer.send(b"%d" % number)
+
+
+def check_nothing_is_lost(node):
+    with contextlib.closing(quiet_client(node)) as client:
+        client.create_producer("t", send_timeout_millis=120_000).send(b"end")
+        reader = client.create_reader("t", pulsar.MessageId.earliest)
+        assert [int(body) for body in iter(lambda: reader.read_next(120_000).data(), b"end")] == list(range(MESSAGES))
+
+
+@contextlib.contextmanager
+def frozen(node):
+    node.process.send_signal(signal.SIGSTOP)
+    yield
+    node.process.send_signal(signal.SIGCONT)
+
+
+def start_bookie(node):
+    """Does not wait for the broker, which needs other nodes."""
+    before = node.log_text().count("bookie registered")
+    node.start(wait=False)
+    until(lambda: node.log_text().count("bookie registered") > before, 120)
+
+
+def try_to_recover(site, ledger):
+    """Does what a new owner does first. The only bookie with all entries is frozen, so this must not end the ledger."""
+    command = [BINARY, "shell", "--set", f"metadataStoreUrl={site.server.store}", "readledger", "-l", str(ledger), "-r"]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as recovery:
+        until(lambda: "state=OPEN" not in shell(site, "ledgermetadata", "-l", str(ledger)), 120)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            recovery.wait(1.5)
+        recovery.kill()
+
+
+def test_a_node_at_the_address_of_another_is_not_believed(tmp_path):
+    with running_site(tmp_path) as site:
+        ledger, victim, absent, holder = owner_first(site)
+        absent.stop()
+        publish(victim)
+        victim.kill9()
+        address = victim.machine.address
+        victim.machine.move_to(site.new_address())
+        absent.machine.move_to(address)
+        absent.machine.publish()
+        with frozen(holder):
+            start_bookie(absent)
+            try_to_recover(site, ledger)
+        victim.machine.publish()
+        victim.start()
+        until(absent.healthy, 120)
+        check_nothing_is_lost(holder)
+
+
+def test_a_node_with_a_reverted_disk_is_not_believed(tmp_path):
+    with running_site(tmp_path) as site:
+        ledger, victim, absent, holder = owner_first(site)
+        absent.stop()
+        with frozen(victim):
+            snapshot = victim.machine.snapshot()
+        publish(victim)
+        victim.kill9()
+        victim.machine.replace_disk(snapshot)
+        with frozen(holder):
+            # The doubt outlasts a restart.
+            start_bookie(victim)
+            victim.kill9()
+            start_bookie(victim)
+            start_bookie(absent)
+            try_to_recover(site, ledger)
+        until(lambda: victim.healthy() and absent.healthy(), 120)
+        check_nothing_is_lost(holder)
+
+
+def test_a_node_moves_but_its_copy_does_not_serve_beside_it(tmp_path):
+    with running_site(tmp_path) as site:
+        (original,), copy = site.start(1, **FEW_PARTITIONS), site.add(**FEW_PARTITIONS)
+        site.announce(AFTER_A_FAULT)
+        write(original, "t")
+        with frozen(original):
+            copy.machine.replace_disk(original.machine.snapshot())
+        (copy.machine.disk / "node").rename(copy.machine.disk / "elsewhere")
+        copy.data_dir = site.mount_point / "elsewhere"
+        assert "n0:3181 is running already" in refusal(copy.command())
+        check_backlog(original, "t")
+
+        original.stop()
+        copy.start()
+        check_backlog(copy, "t")
+        assert "n0:3181 is running already" in refusal(original.command())
+        # The address is free for a new node, although its id is not.
+        original.machine.replace_disk()
+        original.start()
+        status = site.run("status")
+        assert "2 of 2 nodes" in status and "n0:3181.2" in status, status
+
+
+def test_a_node_takes_back_a_ledger_that_it_has_collected(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        first, *_ = nodes.start(4, **FEW_PARTITIONS, **QUICK, gcWaitTime=500, gcOverreplicatedLedgerWaitTime=300)
+        nodes.announce(AFTER_A_FAULT)
+        ledger = write(first, "t")
+        unload(first, "t")
+        returning, lost, kept = holders(nodes, ledger)
+        returning.stop()
+        until(lambda: returning not in holders(nodes, ledger), 120)
+        returning.start()
+        until(lambda: "deleted over-replicated ledgers" in returning.log_text(), 120)
+        lost.stop()
+        until(lambda: returning in holders(nodes, ledger), 120)
+        returning.kill9()
+        returning.start()
+        stored = shell(nodes, "readledger", "-l", str(ledger), "-b", returning.id, "-fe", "0", "-le", "4")
+        assert stored.count("Eid=") == 5
+        check_backlog(kept, "t")
+
+
+def test_verify_reports_entries_beyond_the_recorded_end(tmp_path):
+    def etcd(verb, **fields):
+        body = json.dumps({name: base64.b64encode(value).decode() for name, value in fields.items()}).encode()
+        with urllib.request.urlopen(f"http://127.0.0.1:{nodes.server.port}/v3/kv/{verb}", body, timeout=120) as answer:
+            return json.load(answer)
+
+    with running_nodes(tmp_path) as nodes:
+        (node,) = nodes.start(1, **FEW_PARTITIONS)
+        key = b"/ledgers/00/0000/L%04d" % write(node, "t")
+        unload(node, "t")
+        stored = base64.b64decode(etcd("range", key=key)["kvs"][0]["value"])
+        for end, expected in [(4, []), (3, ["NOTE"]), (2, ["DAMAGED"])]:
+            # These are the fields with the last entry and the state.
+            etcd("put", key=key, value=stored.replace(b"\x20\x04\x28\x03", b"\x20%c\x28\x03" % end))
+            done = subprocess.run([BINARY, "verify", "--admin-url", node.web, "t"], capture_output=True, text=True)
+            found = [line.split()[0] for line in done.stdout.splitlines() if "beyond the recorded end" in line]
+            assert found == expected
+
+
+def admits_strangers(node):
+    """Reads an entry as a Java client does, in version 2 of the protocol."""
+    with socket.create_connection((node.host.address, node.settings["bookiePort"]), 120) as connection:
+        connection.sendall(struct.pack(">IBBHqq", 20, 2, 2, 0, 0, 0))
+        unauthorized = 102
+        return struct.unpack(">8xI", connection.recv(12, socket.MSG_WAITALL)) != (unauthorized,)
+
+
+def secure(folder, *nodes):
+    (folder / "secret").write_bytes(SECRET)
+    for node in nodes:
+        node.headers = {"Authorization": f"Bearer {token('admin')}"}
+        node.settings |= FEW_PARTITIONS | {"authenticationEnabled": True, "authenticationProviders": f"{CLASSES}Token"}
+        node.settings |= {"tokenSecretKey": f"file://{folder}/secret"}
+        node.announce("anyone who reaches the metadata store")
+
+
+def tool(node, *words):
+    """Runs a command with the node's configuration file."""
+    with open(f"{node.folder}.conf", "w") as conf:
+        conf.writelines(f"{key}={value}\n" for key, value in node.settings.items())
+    at = 1 if words[0] == "shell" else 2
+    command = [BINARY, *words[:at], "--conf", conf.name, *words[at:]]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_a_new_cluster_with_authentication_closes_its_bookie_ports(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        port = free_port()
+        first, second = nodes.add(httpServerEnabled=True, httpServerHost="127.0.0.1", httpServerPort=port), nodes.add()
+        secure(tmp_path, first, second)
+        first.start()
+        second.start()
+        assert "anyone who reaches the metadata store" in first.log_text()
+        assert not admits_strangers(first) and not admits_strangers(second)
+        urllib.request.urlopen(f"http://127.0.0.1:{port}/api/v1/bookie/state", timeout=120).close()
+        with pytest.raises(urllib.error.HTTPError, match="403"):
+            urllib.request.urlopen(f"http://127.0.0.1:{port}/api/v1/ledger/read?ledger_id=0", timeout=120)
+        nodes.announce(AFTER_A_FAULT)
+        tool(first, "shell", "simpletest", "-e", "2", "-w", "2", "-a", "2", "-n", "3")
+        assert "does not list" not in tool(first, "node", "status")
+        tool(first, "metadata", "backup", tmp_path / "backup")
+        first.kill9()
+        second.kill9()
+        with first.without_metadata(), second.without_metadata():
+            assert not admits_strangers(first)
+            assert "nothing was changed" in tool(first, "metadata", "restore", tmp_path / "backup")
+
+
+def test_an_existing_cluster_warns_and_closes_its_ports_one_by_one(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        first, second = nodes.start(2, **FEW_PARTITIONS)
+        nodes.announce(AFTER_A_FAULT)
+        secure(tmp_path, first, second)
+        second.stop()
+        first.stop()
+        second.start(wait=False)
+        until(lambda: "anyone who reaches the bookie port" in second.log_text(), 120)
+        first.settings["bookieAuthenticationEnabled"] = True
+        first.start()
+        until(second.healthy, 120)
+        assert admits_strangers(second) and not admits_strangers(first)
+
+
+def test_the_tools_take_the_configuration_of_a_node_whose_bookie_has_tls(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        node, authority = nodes.add(), Authority(tmp_path / "keys")
+        certificate, key = authority.sign("node", f"IP:{node.host.address}")
+        trusted = authority.certificate(authority.name)
+        node.settings |= {"tlsProviderFactoryClass": "org.apache.bookkeeper.tls.TLSContextFactory"}
+        node.settings |= {"tlsKeyStoreType": "PEM"}
+        node.settings |= {"tlsCertificatePath": certificate, "tlsKeyStore": key, "tlsTrustStore": trusted}
+        node.settings |= {"bookkeeperTLSClientAuthentication": True, "bookkeeperTLSTrustCertsFilePath": trusted}
+        secure(tmp_path, node)
+        node.start()
+        tool(node, "shell", "simpletest", "-e", "1", "-w", "1", "-a", "1", "-n", "3")
+        tool(node, "metadata", "backup", tmp_path / "backup")
+        assert "nothing was changed" in tool(node, "metadata", "restore", tmp_path / "backup")
