@@ -2,6 +2,7 @@
 
 import json
 import random
+import signal
 import socket
 import subprocess
 import threading
@@ -166,6 +167,23 @@ def test_effectively_once_does_not_pass_an_output_that_its_topic_refuses(bench):
     bench.client.subscribe("in", "f").close()
     bench.send(texts, batching=False)
     assert bench.start(processingGuarantees="EFFECTIVELY_ONCE").process.wait(120) != 0
+    assert bench.server.call("DELETE", f"{ADMIN}out/maxMessageSize")[0] in (200, 204)
+    bench.start(processingGuarantees="EFFECTIVELY_ONCE").ready()
+    assert bench.drain(out) == texts
+
+
+def test_effectively_once_loses_nothing_when_the_size_limit_is_lowered(bench):
+    assert bench.server.call("POST", "/admin/v2/namespaces/public/default/deduplication", True)[0] == 204
+    out, large = bench.listen(), random.Random(1).randbytes(9000).hex()
+    instance, texts = bench.start(processingGuarantees="EFFECTIVELY_ONCE").ready(), [large[100:], *"abcdefgh"]
+    bench.send([large])
+    assert receive(out, 1) == [large]
+    assert bench.server.call("POST", f"{ADMIN}out/maxMessageSize", 5000)[0] in (200, 204)
+    # The instance finds all inputs at once, and sends their outputs before it hears of the refusal.
+    instance.process.send_signal(signal.SIGSTOP)
+    bench.send(texts, batching=False)
+    instance.process.send_signal(signal.SIGCONT)
+    assert instance.process.wait(120) != 0
     assert bench.server.call("DELETE", f"{ADMIN}out/maxMessageSize")[0] in (200, 204)
     bench.start(processingGuarantees="EFFECTIVELY_ONCE").ready()
     assert bench.drain(out) == texts

@@ -184,6 +184,17 @@ def test_a_limit_that_is_set_later_does_not_block_the_function(worker, way):
     assert function.drain()[-2:] == ["x" * 200_000, "b"]
 
 
+def test_an_effectively_once_result_survives_a_lowered_limit(worker):
+    body = 'return os.urandom(9000).hex() if value == "large" else value'
+    function = python(worker(), body, processingGuarantees="EFFECTIVELY_ONCE")
+    assert function.ask("a") == "a"
+    limit(function.server, "f-out")
+    function.send(["large", *"bcdefgh"])
+    function.status_when(lambda status: status["numRestarts"], "the restart")
+    assert function.server.call("DELETE", f"{support.TOPICS}/f-out/maxMessageSize")[0] in (200, 204)
+    assert [len(result) for result in function.drain()] == [18_000] + [1] * 7
+
+
 def test_a_result_above_the_limit_of_its_topic_becomes_a_dead_letter(worker):
     function = with_limited_output(worker, retainOrdering=True, maxMessageRetries=1, deadLetterTopic="dead")
     # These do not fit in one batch.

@@ -122,6 +122,10 @@ impl<H: Handler> Instance<H> {
             outcome = self.work(&is_stopping) => outcome,
             () = stop => Ok(()),
         };
+        if outcome.is_err() {
+            // After a reconnection, the broker would store the outputs that follow a refused one.
+            self.outputs.start_over();
+        }
         // What is not stored in time stays unacknowledged, so neither a timeout nor an error loses anything.
         let _ = timeout(STOP_STEP, self.outputs.flush()).await;
         let _ = self.take_receipts();

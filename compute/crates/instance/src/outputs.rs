@@ -24,6 +24,9 @@ use crate::settings::Settings;
 const MAX_TOPICS: usize = 256;
 /// The limit on the key and properties of one output. Brokers close a connection that sends much larger ones.
 const MAX_METADATA_BYTES: usize = 1 << 20;
+/// The property of a producer that makes the broker refuse all messages after a refused one. If it stored one, it would
+/// take the repetition of the refused one for a duplicate.
+const GAPLESS: &str = "hulse.gapless";
 
 /// The receipts that have arrived since they were last taken. The state machine's window limits their number.
 #[derive(Default)]
@@ -212,9 +215,9 @@ impl Outputs {
 
     async fn open_producer(&self, topic: usize, name: Option<String>) -> Result<Producer, OpenError> {
         let schema = self.schema.clone().filter(|_| topic == 0);
-        self.client
-            .producer(self.topics[topic].as_str(), ProducerOptions { name, schema, ..self.options.clone() })
-            .await
+        let mut options = ProducerOptions { name, schema, ..self.options.clone() };
+        options.properties.extend(self.exact.is_some().then(|| (GAPLESS.to_owned(), "true".to_owned())));
+        self.client.producer(self.topics[topic].as_str(), options).await
     }
 
     /// Returns the input partitions whose producer names this instance holds or waits for.
@@ -290,8 +293,7 @@ impl Exact {
             opened(producers, topic)
                 .queue_entry(partition, part.sequence_id, part.outputs)
                 .map_err(|error| failed(&error))?;
-            // The topic may have a size limit of its own. If it refused this entry and stored a later one, the broker
-            // would take the repetition of this one for a duplicate.
+            // The topic may have a size limit of its own, and an older broker does not know `GAPLESS`.
             let largest = self.largest_bytes.entry(topic).or_default();
             if part.bytes > *largest {
                 opened(producers, topic).flush().await;

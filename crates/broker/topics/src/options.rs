@@ -42,6 +42,8 @@ pub struct PublishOptions {
     pub follows_layout: bool,
     /// A replicator puts the position of each message into a [property](replication::source_property).
     pub sends_source_positions: bool,
+    /// Once the topic refuses a message, it refuses all later ones, so that the first can be sent again with its sequence id.
+    pub is_gapless: bool,
 }
 
 /// An option that is stored with a subscription.

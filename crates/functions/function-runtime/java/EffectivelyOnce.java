@@ -41,6 +41,7 @@ import org.apache.pulsar.functions.proto.Function.FunctionDetails;
  *       Here the id includes the batch index. It has no room for the high bits of the ledger id, which go into the
  *       producer's name.
  *   <li>The broker drops a whole batch if its first message is a duplicate, so outputs are not batched.
+ *   <li>An output that is stored after a refused one would make that a duplicate, so the broker is asked to refuse it too.
  *   <li>Pulsar names a producer after its input alone, so two functions with the same input and output would share it.
  *   <li>A cumulative acknowledgement covers earlier inputs whose outputs are still on their way, so each input is
  *       acknowledged individually.
@@ -130,7 +131,7 @@ final class EffectivelyOnce extends PulsarClientImpl {
             MessageRouter byKey = settings.getCustomMessageRouter();
             this.name = name;
             this.topic = settings.getTopicName();
-            this.builder = builder.enableBatching(false).messageRouter(new MessageRouter() {
+            this.builder = builder.enableBatching(false).property("hulse.gapless", "true").messageRouter(new MessageRouter() {
                 @Override
                 public int choosePartition(Message<?> message, TopicMetadata metadata) {
                     if (message.hasKey()) {

@@ -26,6 +26,7 @@ const CANCELLED: &str = "hulse.queue.cancelled";
 const SEQUENCE_PROBE: &str = "hulse.sequence-probe";
 const RELAYED: &str = "hulse.relayed";
 const SOURCE_POSITIONS: &str = "hulse.source-positions";
+const GAPLESS: &str = "hulse.gapless";
 
 /// The keys in both. The first is that of Pulsar's V5 client.
 const V5_MARK: &str = "__pulsar.v5.managed";
@@ -131,6 +132,7 @@ impl PublishOptions {
             is_relayed: metadata.contains_key(RELAYED),
             follows_layout: follows_layout(metadata),
             sends_source_positions: metadata.contains_key(SOURCE_POSITIONS),
+            is_gapless: metadata.contains_key(GAPLESS),
         }
     }
 
@@ -140,6 +142,7 @@ impl PublishOptions {
         set_flag(&mut metadata, RELAYED, self.is_relayed.then_some("true"));
         set_flag(&mut metadata, V5_MARK, self.follows_layout.then_some(""));
         set_flag(&mut metadata, SOURCE_POSITIONS, self.sends_source_positions.then_some(""));
+        set_flag(&mut metadata, GAPLESS, self.is_gapless.then_some("true"));
         metadata
     }
 }
@@ -253,6 +256,7 @@ mod tests {
             ("hulse.relayed=true", PublishOptions { is_relayed: true, ..none }),
             ("__pulsar.v5.managed=", PublishOptions { follows_layout: true, ..none }),
             ("hulse.source-positions=", PublishOptions { sends_source_positions: true, ..none }),
+            ("hulse.gapless=true", PublishOptions { is_gapless: true, ..none }),
         ] {
             assert_eq!(options.to_metadata(Metadata::new()), metadata(golden));
             assert_eq!(PublishOptions::from_metadata(&metadata(golden)), options);

@@ -68,8 +68,8 @@ pub(super) struct Producer {
     pub supports_partial_producer: bool,
     /// The producer is another cluster's replicator.
     pub is_replicator: bool,
-    /// A message of this replicator was refused. If a later one were stored, the messages would be out of order, and
-    /// deduplication would take the refused one for a duplicate when it is sent again.
+    /// A message of this replicator or gapless producer was refused. If a later one were stored, the messages would be
+    /// out of order, and deduplication would take the refused one for a duplicate when it is sent again.
     has_refused: bool,
     pub connected_since_ms: u64,
     pub messages_in: u64,
@@ -319,7 +319,7 @@ impl Topic {
         let sent_messages = publish.messages.max(1);
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         if producer.has_refused {
-            return self.refuse_publish(key, &publish, "an earlier message of this replicator was refused", ctx);
+            return self.refuse_publish(key, &publish, "an earlier message of this producer was refused", ctx);
         }
         if producer.is_replicator && self.ledger.shadow_source().is_some() {
             let receipt = shadows::take_announcement(producer, &publish, &mut self.ledger, ctx);
@@ -472,7 +472,10 @@ impl Topic {
     pub(super) fn answer_in_order(&mut self, key: u64, answer: Outgoing, ctx: &mut ShardContext<'_>) {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         producer.pending += 1;
-        producer.has_refused |= producer.is_replicator && matches!(answer, Outgoing::SendError { .. });
+        if let Outgoing::SendError { kind, .. } = &answer {
+            let is_final = matches!(kind, BrokerErrorKind::NotAllowed);
+            producer.has_refused |= producer.is_replicator || producer.options.is_gapless && is_final;
+        }
         let after = self.publishing.last_token().unwrap_or(0);
         self.publishing.queued_responses.push_back(QueuedResponse { after, producer: key, answer });
         self.send_queued_responses(ctx);

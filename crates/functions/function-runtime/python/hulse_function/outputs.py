@@ -112,7 +112,9 @@ class Deduplicated:
 
     def __init__(self, client: Any, topic: str, function: str, options: dict[str, Any]) -> None:
         self._client, self._function = client, function
-        self._options = {**options, "batching_enabled": False}
+        # An output that is stored after a refused one would make the broker take that for a duplicate.
+        properties = {**options["properties"], "hulse.gapless": "true"}
+        self._options = {**options, "batching_enabled": False, "properties": properties}
         self._partitions: list[str] = client.get_topic_partitions(topic)
         # By input partition: the high bits of its ledger id, the time of its last output, and the producers.
         self._open: dict[str, tuple[int, float, dict[str, Any]]] = {}
