@@ -11,9 +11,10 @@ import pulsar.schema
 import pytest
 from connector_suite import Instance, assert_same
 from connector_targets_database import Mariadb, Postgres
-from database_support import ALL, bench, databases, db, on  # noqa: F401
+from database_support import ALL, DatabaseBench, bench, databases, db, on  # noqa: F401
 from hulse import until
 from round_trip import RoundTrip
+from runtimes_support import SETTINGS, Function
 from sql_support import SqlServer
 from test_connector_change_data import MAXWELL, Changes
 from test_connector_databases import reasons, record
@@ -179,6 +180,41 @@ def test_an_unwrapped_time_is_that_of_the_source_or_of_the_function_or_a_dead_le
     bench.settle()
     assert db.sql("SELECT span::text, coalesce(at, renamed)::text FROM items") == [("01:30:00", "00:01:00")] * 5
     assert [json.loads(letter.data())["id"] for letter in bench.dead_letters()] == [4, 5, 6, 7]
+
+
+@on(Postgres)
+def test_a_function_that_drops_the_properties_causes_no_wrong_time(configured, db, tmp_path):
+    code = """
+import json, pulsar
+class F(pulsar.Function):
+    def process(self, event, context):
+        row = json.loads(event)["after"]
+        converted = {"span": row["span"] // 10**6, "at": row["at"] // 1000, "micros": row["at"]}
+        for n, fields in enumerate([converted, {"span": row["span"]}, {"born": row["born"]}]):
+            context.publish("in", json.dumps(fields | {"id": n}))
+        return json.dumps({"id": 3, "at": row["at"]})
+"""
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, span interval, at time, born timestamp)")
+    db.sql("INSERT INTO t VALUES (1, '1 min', '00:01:10', '1971-01-01')", "CREATE TABLE items (LIKE t, micros bigint)")
+    bench = DatabaseBench(configured(**SETTINGS), db, tmp_path)
+    try:
+        sink = bench.sink()
+        changes = Changes(bench)
+        bench.source({"table.include.list": "public.t"}, name="source")
+        options = {"className": "f.F", "output": "in", "forwardSourceMessageProperty": False}
+        event, function = changes.message(), Function(bench.server, bench.client, "f", "f.py", code, **options)
+        function.send([event.data()], properties=event.properties())
+        sink.until(lambda: sink.count("received") == 4 and bench.backlog() == 0, "the outputs")
+        sink.stop()
+        bench.send([record(id=4, at=70_000_000)])
+        bench.sink({"untypedTimes": False})
+        bench.settle()
+        assert db.sql("SELECT span::text, at::text, micros FROM items") == [("00:01:00", "00:01:10", 70_000_000)]
+        assert sorted(json.loads(letter.data())["id"] for letter in bench.dead_letters()) == [1, 2, 3, 4]
+    finally:
+        for instance in bench.instances:
+            instance.kill()
+        bench.client.close()
 
 
 @on(Postgres)

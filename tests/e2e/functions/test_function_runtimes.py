@@ -582,7 +582,7 @@ def test_java_functions(worker):
     with pytest.raises(Refused, match="the package has no Absent.class"):
         create("absent", "f.jar", jar, className="Absent")
 
-    config = {"secrets": {"password": SECRET}, "logTopic": "logs"}
+    config = {"secrets": {"password": SECRET}, "logTopic": "logs", "forwardSourceMessageProperty": False}
     function = create("context", "f.jar", jar, className="Functions$UsesContext", **config, **quick)
     logs = function.subscribe("logs")
     # A consumer cannot give a schema to a topic that has messages without one.
@@ -597,6 +597,9 @@ def test_java_functions(worker):
     assert 'fqfn="public/default/context",quantile="0.99"} ' in function.metrics()
     log = next(pathlib.Path(function.server.folder).rglob("context-0.log")).read_text()
     assert SECRET not in log + support.command_line(status["pid"])
+    function.send(["three"], properties={"hulse.ambiguous": "7", "other": "x"})
+    properties = function.results.receive(120_000).properties()
+    assert (properties["hulse.ambiguous"], properties.get("other")) == ("7", None)
     function.delete()
 
     config = {"windowConfig": {"windowLengthCount": 10}}

@@ -136,13 +136,13 @@ impl Outputs {
                 message.payload = encode(codec, &message.payload).map_err(OutputError::Attempt)?;
             }
             let own = std::mem::take(&mut message.properties);
-            let forwarded = if self.forwards_properties { &input.properties[..] } else { &[] };
             let is_kept = |(name, _): &&(String, String)| {
-                name != INPUT_TOPIC_PROPERTY
+                (self.forwards_properties || name == values::change::AMBIGUOUS)
+                    && name != INPUT_TOPIC_PROPERTY
                     && name != INPUT_MESSAGE_ID_PROPERTY
                     && own.iter().all(|(other, _)| other != name)
             };
-            message.properties.extend(forwarded.iter().filter(is_kept).cloned());
+            message.properties.extend(input.properties.iter().filter(is_kept).cloned());
             message.properties.extend(own);
             message.properties.extend([
                 (INPUT_TOPIC_PROPERTY.to_owned(), input.topic().to_owned()),

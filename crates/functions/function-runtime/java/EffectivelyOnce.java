@@ -73,7 +73,7 @@ final class EffectivelyOnce extends PulsarClientImpl {
                 var output = new Output<T>(clone(), function + "-" + input);
                 return CompletableFuture.completedFuture(proxy(Producer.class, output));
             }
-        };
+        }.intercept(FunctionClient.MARKING);
     }
 
     @Override

@@ -14,7 +14,6 @@ import org.apache.pulsar.client.api.PulsarClient;
 import org.apache.pulsar.client.api.PulsarClientException;
 import org.apache.pulsar.client.api.Schema;
 import org.apache.pulsar.client.impl.ClientBuilderImpl;
-import org.apache.pulsar.client.impl.PulsarClientImpl;
 import org.apache.pulsar.functions.instance.AuthenticationConfig;
 import org.apache.pulsar.functions.instance.InstanceConfig;
 import org.apache.pulsar.functions.instance.InstanceUtils;
@@ -100,7 +99,7 @@ public final class Launcher {
     }
 
     private static void supervise(JavaInstanceRunnable instance, Reporter reporter) throws Exception {
-        var thread = new Thread(instance, "function");
+        var thread = new Thread(FunctionClient.following(instance), "function");
         thread.start();
         Runtime.getRuntime().addShutdownHook(new Thread(() -> {
             isStopping = true;
@@ -156,7 +155,7 @@ public final class Launcher {
             case EFFECTIVELY_ONCE -> details.getComponentType() == FunctionDetails.ComponentType.SOURCE
                     ? builder.build() : new EffectivelyOnce(settings, details);
             // An acknowledgement that waits for others, or for the rest of its batch, would be lost in a crash.
-            case ATMOST_ONCE -> new PulsarClientImpl(settings) {
+            case ATMOST_ONCE -> new FunctionClient(settings) {
                 @Override
                 public <T> ConsumerBuilder<T> newConsumer(Schema<T> schema) {
                     return super.newConsumer(schema)
@@ -164,7 +163,8 @@ public final class Launcher {
                             .enableBatchIndexAcknowledgment(true);
                 }
             };
-            default -> builder.build();
+            default -> details.getComponentType() == FunctionDetails.ComponentType.SOURCE
+                    ? builder.build() : new FunctionClient(settings);
         };
     }
 

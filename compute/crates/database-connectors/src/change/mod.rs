@@ -49,6 +49,7 @@ struct Column {
     is_published: bool,
     /// The property `hulse.encoded` has the fingerprint of the value.
     needs_type: bool,
+    encoding: change::Encoding,
 }
 
 /// Each row has one value for each column of its table.
@@ -126,6 +127,7 @@ impl Table {
                 label,
                 is_published: is_published(column),
                 needs_type: encoding.needs_type(&column.of),
+                encoding,
             }
         };
         let columns: Vec<Column> = typed.iter().map(column).collect();
@@ -156,7 +158,7 @@ impl Table {
     /// Adds the types to a message, and those values of its row that the payload does not have exactly.
     fn with_properties(&self, settings: &Settings, mut message: OutgoingMessage, row: &[Value<'_>]) -> OutgoingMessage {
         let (mut exact, mut encoded, mut published) = (ExactValues::default(), Vec::new(), Vec::new());
-        let mut commas = 0;
+        let (mut commas, mut ambiguous) = (0, Vec::new());
         for (_, column, value) in self.published(row) {
             let is_inexact = is_inexact(settings, &column.of, value);
             if is_inexact || column.needs_type {
@@ -164,6 +166,9 @@ impl Table {
                 match settings.envelope {
                     Envelope::Debezium => debezium::write(settings, &mut published, &column.of, value),
                     Envelope::Maxwell => maxwell::write(&mut published, &column.of, value),
+                }
+                if column.encoding.is_misread(&column.of, &published) {
+                    ambiguous.push(change::encoded_fingerprint(&published).to_string());
                 }
             }
             if is_inexact {
@@ -178,6 +183,7 @@ impl Table {
         if !encoded.is_empty() {
             message.properties.push((change::ENCODED.into(), String::from_utf8(encoded).expect("it has only ASCII")));
         }
+        message.properties.extend((!ambiguous.is_empty()).then(|| (change::AMBIGUOUS.into(), ambiguous.join(","))));
         message.properties.push((change::TYPES.into(), self.types.clone()));
         message.properties.extend(exact.into_property().map(|text| (change::EXACT.into(), text)));
         message

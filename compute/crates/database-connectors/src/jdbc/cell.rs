@@ -63,6 +63,7 @@ pub(super) struct Conversion {
     pub dialect: Dialect,
     pub format: Format,
     pub may_round: bool,
+    pub takes_untyped_times: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -129,6 +130,15 @@ impl Conversion {
             (Value::Bool(flag), _) => Cell::Bool(*flag),
             (Value::Bits(bits), Kind::Integer(_)) => Cell::integer(i128::from_str_radix(bits, 2).ok())?,
             (Value::Bits(_), Kind::Float | Kind::Double | Kind::Decimal(_)) => self.cell(value, &Kind::Integer(65))?,
+            (
+                Value::Int(_) | Value::Number(_),
+                Kind::Interval
+                | Kind::Time(_)
+                | Kind::Duration(_)
+                | Kind::ZonedTime(_)
+                | Kind::Timestamp(_)
+                | Kind::Instant(_),
+            ) if !self.takes_untyped_times => return Err("the number has no type that tells its unit".into()),
             (Value::Int(seconds), Kind::Interval) if seconds.unsigned_abs() >= 1_000_000_000 => {
                 return Err(NO_SECONDS.into());
             }
@@ -311,8 +321,13 @@ mod tests {
             ("date", "-0043-03-15", Kind::Date, r#"Text("0044-03-15 BC")"#),
         ] {
             let value = Type::named(of).map_or_else(|| json::parse(field.as_bytes()).ok(), |of| of.parse(field.into()));
-            let cell = Conversion { dialect: Dialect::Postgres, format: Format::Json, may_round: false }
-                .cell(&value.unwrap(), &kind);
+            let cell = Conversion {
+                dialect: Dialect::Postgres,
+                format: Format::Json,
+                may_round: false,
+                takes_untyped_times: true,
+            }
+            .cell(&value.unwrap(), &kind);
             assert_eq!(cell.map_or_else(|error| error, |cell| format!("{cell:?}")), expected, "{field}");
         }
     }

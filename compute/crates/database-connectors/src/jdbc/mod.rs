@@ -64,6 +64,8 @@ const KEYS: &[Key] = &[
         .default("false"),
     Key::bool("roundValues", "Whether a number or time that its column cannot hold is rounded, and not a dead letter.")
         .default("false"),
+    Key::bool("untypedTimes", "Whether a number without a type can be a time or an interval, and is not a dead letter.")
+        .default("true"),
     Key::list(
         "sourceTables",
         "The only captured tables whose change events are written, as `SCHEMA.TABLE` or `TABLE`.",
@@ -179,6 +181,7 @@ impl JdbcSink {
             dialect,
             copies_database: config.text("tableName").rsplit('.').next() == Some("*"),
             may_round: config.bool("roundValues"),
+            takes_untyped_times: config.bool("untypedTimes"),
             source_tables: config.list("sourceTables"),
             has_one_source: match config.list("sourceTables").len() {
                 0 => config.instance.has_one_input,

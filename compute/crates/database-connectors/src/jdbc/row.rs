@@ -49,6 +49,7 @@ pub(super) struct Mapping {
     pub null_deletes: bool,
     pub dialect: Dialect,
     pub may_round: bool,
+    pub takes_untyped_times: bool,
     /// Each change arrives once and in order, so an insert replaces no row.
     pub copies_database: bool,
     /// The tables whose change events are applied, unless all are.
@@ -106,6 +107,11 @@ pub(super) const NO_ROW_TO_PATCH: &str = "the change lacks its unchanged large v
     or has NULL for them: unless a later change explains that, copy the row, or give the source's table REPLICA IDENTITY FULL";
 
 impl Mapping {
+    fn conversion(&self, format: Format) -> Conversion {
+        let Mapping { dialect, may_round, takes_untyped_times, .. } = *self;
+        Conversion { dialect, format, may_round, takes_untyped_times }
+    }
+
     /// Whether the record comes from a captured table that is not for this sink.
     pub(super) fn skips(&self, record: &Record) -> bool {
         record.source_table().filter(|_| !self.source_tables.is_empty()).is_some_and(|table| {
@@ -301,7 +307,7 @@ impl Layout {
         change: &Change<'a>,
         exact: Option<&'a str>,
     ) -> Result<Edit<'a>, String> {
-        let conversion = Conversion { dialect: mapping.dialect, format: Format::Change, may_round: mapping.may_round };
+        let conversion = mapping.conversion(Format::Change);
         let cells = |row: &Fields<'a>| {
             let fields = self.table.columns.iter().enumerate().filter_map(|(index, column)| {
                 let cell =
@@ -334,7 +340,7 @@ impl Layout {
         let key = key.filter(|key| !key.is_null());
         let key_fields = key.and_then(|key| Some((Format::of(key), key.row().ok()?)));
         let key_fields = key_fields.as_ref().map(|(format, fields)| (*format, fields));
-        let conversion = |format| Conversion { dialect: mapping.dialect, format, may_round: mapping.may_round };
+        let conversion = |format| mapping.conversion(format);
 
         let mut cells: Vec<_> = self.table.columns.iter().map(|_| Cell::Omitted).collect();
         let (mut taken, is_change) = (0, matches!(value, Some((Format::Change, _))));
@@ -416,6 +422,7 @@ pub(super) mod tests {
             null_deletes: true,
             dialect: Dialect::Postgres,
             may_round: false,
+            takes_untyped_times: true,
             copies_database: false,
             source_tables: vec![],
             has_one_source: true,

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use connector::changes::{NEEDS_TRANSACTIONS, TRANSACTION};
-use connector::values::{Type, Value};
+use connector::values::{Type, Value, change};
 use connector::{Error, Record, Rejection};
 
 use super::cell::{Cell, Format};
@@ -139,6 +139,10 @@ impl<'a> Rows<'a> {
         let mut fields = (!record.value.is_tombstone()).then(|| record.row()).transpose()?;
         let key = (record.has_typed_key() || fields.is_none()).then_some(&record.key);
         let takes = |name: &str, of: &Type| self.layout.table.takes(name, of);
+        if let Some(marks) = record.property(change::AMBIGUOUS).filter(|_| record.source_table().is_none()) {
+            let key = key.and_then(|key| key.row().ok());
+            fields.as_ref().or(key.as_ref()).map(|row| change::refuse_ambiguous(row, marks, takes)).transpose()?;
+        }
         match (&mut fields, record.source_table()) {
             (Some(fields), Some(_)) => record.restore(fields, takes)?,
             // A misread key would delete another row.

@@ -8,6 +8,7 @@
 //! | [`TYPES`] | A [`Table`]. Each column is `[name, type]` or `[name, type, native type]`. |
 //! | [`EXACT`] | An object with the columns whose value the payload cannot hold, each as `[fingerprint, value]`. The value is text or an array of texts, `true` if it is unchanged, and `false` if it is too large. |
 //! | [`ENCODED`] | No JSON, but an item for each column, with commas between: the fingerprint of a value that [needs its type](Encoding::needs_type), or nothing. |
+//! | [`AMBIGUOUS`] | No JSON, but the fingerprints of the values that [would be misread](Encoding::is_misread), with commas between. |
 //!
 //! A function passes the properties on, whatever it does to the payload. So an exact value counts only while the
 //! payload's value has the fingerprint.
@@ -20,6 +21,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
+pub use self::unwrapped::refuse_ambiguous;
 use crate::time::parse_time;
 use crate::{Column, Fields, Times, Type, Value, decimal, hex, json};
 
@@ -28,6 +30,8 @@ pub const EXACT: &str = "hulse.exact";
 /// Like [`EXACT`], for the former row of an update.
 pub const EXACT_BEFORE: &str = "hulse.exact.before";
 pub const ENCODED: &str = "hulse.encoded";
+/// The runtimes of functions pass this property on even if they pass on no other.
+pub const AMBIGUOUS: &str = "hulse.ambiguous";
 
 /// A decimal with more zeros after its point needs an exact value, so that a few bytes cannot expand to a long text.
 pub const MAX_ZEROS: usize = 100;

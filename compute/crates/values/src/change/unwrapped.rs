@@ -21,6 +21,20 @@ impl Encoding {
         }
     }
 
+    /// Whether a database sink that does not know the type could store another value for `json`, and not refuse it.
+    pub fn is_misread(self, of: &Type, json: &[u8]) -> bool {
+        let Ok(json) = std::str::from_utf8(json) else { return false };
+        let mut items = json.split(['[', ']', ',', '"']);
+        self.is_ambiguous(of, json)
+            && match of.element() {
+                // More digits are beyond the year 9999 in milliseconds.
+                Type::DateTime(_) => items.any(|item| (1..=15).contains(&item.len())),
+                Type::Decimal(_) | Type::Unsigned => items.any(|item| item.parse::<f64>().is_ok()),
+                Type::Bits(Some(..=8)) => false,
+                _ => items.any(|item| !item.is_empty()),
+            }
+    }
+
     /// Whether `json` would mean one thing from the source, and another from a function that has converted it.
     fn is_ambiguous(self, of: &Type, json: &str) -> bool {
         self != Encoding::Maxwell
@@ -32,6 +46,29 @@ impl Encoding {
                 _ => false,
             }
     }
+}
+
+/// Checks a row that has the property [`AMBIGUOUS`](super::AMBIGUOUS) of a change event, but not its types. `is_wanted`
+/// says whether the target of a field takes values of a type.
+///
+/// # Errors
+/// The function has passed on a value that its target would misread.
+pub fn refuse_ambiguous(row: &Fields<'_>, marks: &str, is_wanted: impl Fn(&str, &Type) -> bool) -> Result<(), String> {
+    let marks: Vec<i64> = marks.split(',').take(MAX_COLUMNS).filter_map(|mark| mark.parse().ok()).collect();
+    for (name, value) in row.0.iter().take(MAX_COLUMNS) {
+        let json = value.to_json(Times::Text);
+        let takes = |of: Type| is_wanted(name, &of) || is_wanted(name, &Type::Array(Box::new(of)));
+        let is_converted = || match is_count(&json) {
+            true => takes(Type::Time(6)),
+            false => takes(Type::Bytes) || takes(Type::Decimal(None)) && !takes(Type::Text),
+        };
+        if marks.contains(&encoded_fingerprint(json.as_bytes())) && is_converted() {
+            return Err(format!(
+                "field `{name}` has Debezium's encoding: pass on the properties of the change event, or convert it to text"
+            ));
+        }
+    }
+    Ok(())
 }
 
 impl Table {
@@ -137,6 +174,16 @@ fn is_count(json: &str) -> bool {
 mod tests {
     use super::*;
     use crate::json;
+
+    #[test]
+    fn without_its_type_a_published_count_is_refused_for_a_time() {
+        for (fields, is_refused) in
+            [(r#"{"at":60000000}"#, true), (r#"{"at":60000}"#, false), (r#"{"n":60000000}"#, false)]
+        {
+            let Ok(Value::Record(row)) = json::parse(fields.as_bytes()) else { panic!("{fields}") };
+            assert_eq!(refuse_ambiguous(&row, "7,692987194", |name, _| name == "at").is_err(), is_refused, "{fields}");
+        }
+    }
 
     #[test]
     fn only_what_the_source_has_published_gets_its_type() {

@@ -13,7 +13,7 @@ import pulsar
 
 from . import codecs
 from .control import Control, StateError
-from .outputs import Pending, Redeliveries
+from .outputs import AMBIGUOUS, Pending, Redeliveries
 from .size_limits import SizeLimit, SizeLimits
 from .stats import Stats
 
@@ -156,6 +156,8 @@ class Context(pulsar.Context):  # type: ignore[misc]
         pending = Pending()
         if threading.get_ident() == self._caller:
             pending = self.pending = self.pending or pending
+            if self.message is not None and (marks := self.message.properties().get(AMBIGUOUS)):
+                options["properties"].setdefault(AMBIGUOUS, marks)
 
         def sent(result: Any, message_id: Any) -> None:
             if result != pulsar.Result.Ok:

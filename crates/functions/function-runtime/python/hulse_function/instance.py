@@ -29,7 +29,7 @@ from .context import Context
 from .control import Control
 from .crashes import Crashes
 from .loading import SetupError, load_function
-from .outputs import Deduplicated, LogTopic, Pending, PrintToLog, Redeliveries, producer_options
+from .outputs import AMBIGUOUS, Deduplicated, LogTopic, Pending, PrintToLog, Redeliveries, producer_options
 from .size_limits import SizeLimit, SizeLimits
 from .stats import Stats
 
@@ -277,6 +277,8 @@ class Instance:
                 for name, value in message.properties().items():
                     if not name.startswith("__pfn_input_"):
                         output.property(name, value)
+            elif marks := message.properties().get(AMBIGUOUS):
+                output.property(AMBIGUOUS, marks)
             output.property("__pfn_input_topic__", topic)
             output.property("__pfn_input_msg_id__", b2a_base64(message.message_id().serialize(), newline=False))
             if self._deduplicated:

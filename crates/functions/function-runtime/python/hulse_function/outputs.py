@@ -18,6 +18,8 @@ from .stats import Stats
 COMPRESSION = {"LZ4": "LZ4", "NONE": "NONE", "ZLIB": "ZLib", "ZSTD": "ZSTD", "SNAPPY": "SNAPPY"}
 IDLE_SECONDS = 2
 MAX_LINE_BYTES = 1 << 20
+# Every output gets this property of its input. Without it, a sink would misread the values of a change event.
+AMBIGUOUS = "hulse.ambiguous"
 
 
 def producer_options(spec: dict[str, Any], properties: dict[str, str]) -> dict[str, Any]:

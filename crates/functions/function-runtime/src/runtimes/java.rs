@@ -25,12 +25,13 @@ macro_rules! sources {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("../../java/", $name)))),*] };
 }
 
-const LAUNCHER: [(&str, &str); 10] = sources!(
+const LAUNCHER: [(&str, &str); 11] = sources!(
     "ApiLoader.java",
     "ConfigFields.java",
     "ConnectorTypes.java",
     "Control.java",
     "EffectivelyOnce.java",
+    "FunctionClient.java",
     "Launcher.java",
     "Redacting.java",
     "Reporter.java",
