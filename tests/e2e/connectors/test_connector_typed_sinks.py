@@ -349,3 +349,35 @@ def test_the_schema_and_not_the_first_value_makes_a_field_a_float(bench):
     search.target.configs = lambda: {"elasticSearchUrl": f"http://127.0.0.1:{search.target.port}", "token": PASSWORD}
     _, _, body = search.start(inputs=["documents"]).until(lambda: search.target.requests, "a request")[0]
     assert body.splitlines()[1] == b'{"degrees":20.0,"n":1}'
+
+
+def event(table, operation, columns=(("id", "int(32)"), ("v", "text")), **row):
+    types = {"version": 1, "envelope": "debezium", "schema": "s", "table": table, "key": ["id"], "columns": columns}
+    envelope = {"source": {}, "op": operation, "before" if operation == "d" else "after": row}
+    return {"content": json.dumps(envelope).encode(), "properties": {"hulse.types": json.dumps(types)}}
+
+
+@pytest.mark.parametrize(
+    "kind", [Redis, AerospikeMock, *(pytest.param(kind, marks=slow) for kind in (MongoSink, web.OpenSearch))]
+)
+def test_rows_of_two_tables_with_one_key_do_not_replace_each_other(bench, kind):
+    bench = bench(kind)
+    target = bench.target
+    rows = {
+        Redis: lambda: map(json.loads, target.call("MGET", *target.call("KEYS", "*"))),
+        AerospikeMock: lambda: (json.loads(bins["row"]) for bins in target.records.values()),
+        MongoSink: lambda: target.client.shop.both.find(),
+        web.OpenSearch: lambda: target.documents("both").values(),
+    }[kind]
+    place = {MongoSink: {"collection": "both"}, web.OpenSearch: {"indexName": "both"}}.get(kind, {})
+
+    def apply(*events, **configs):
+        bench.send(events)
+        drain(bench, {"sourceTables": "a,b"} | place | configs)
+        return "".join(sorted(row["v"] for row in rows()))
+
+    assert apply(event("a", "c", id=1, v="A"), event("b", "c", id=1, v="x"), event("b", "c", id=2, v="B")) == "AB"
+    assert len(bench.dead_letters()) == 1
+    moved = [event("b", "d", id=2), event("a", "c", id=2, v="C")]
+    assert apply(event("b", "u", id=1, v="x"), event("b", "d", id=1), *moved) == "AC"
+    assert apply(event("a", "c", id=3, v="D"), event("b", "c", id=3, v="E"), keyCollisions="QUALIFY") == "ACDE"

@@ -23,11 +23,34 @@ pub const KEYS: &[Key] = &[Key::list(
     Without it, a change event is an ordinary record. Not in Pulsar.",
 )];
 
+/// The further keys of a sink that stores the rows of all tables under their keys in one place.
+pub const COLLISION_KEYS: &[Key] = &[Key::choice(
+    "keyCollisions",
+    &["CHECK", "QUALIFY", "IGNORE"],
+    "For rows of two `sourceTables` with one key: keep the first and make a dead letter of the other, put the table's \
+    name into every key, or overwrite. The default is `CHECK` for several tables. Not in Pulsar.",
+)];
+
+/// The field of a stored row or key that names its source table.
+pub const TABLE_FIELD: &str = "__table";
+
 /// The tables whose changes a sink applies.
 pub struct Changes {
     tables: Vec<String>,
     has_warned: Cell<bool>,
+    collisions: Collisions,
 }
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Collisions {
+    Check,
+    Qualify,
+    Ignore,
+}
+
+/// The table whose row a key has, if the stored row names one.
+#[derive(Default)]
+pub struct Owner(pub Option<String>);
 
 /// What a sink does with a record.
 pub enum Action<'a> {
@@ -58,9 +81,71 @@ pub enum Write<'a> {
 /// A key, and what is done to it.
 pub type KeyedWrite<'a> = (Cow<'a, [u8]>, Write<'a>);
 
+impl Owner {
+    pub fn of_json(stored: &[u8]) -> Self {
+        let members = values::json::members(stored).unwrap_or_default();
+        Owner(
+            members.iter().rfind(|(name, _)| name == TABLE_FIELD).and_then(|(_, text)| serde_json::from_str(text).ok()),
+        )
+    }
+
+    /// Notes that a change of `table` is about to be written.
+    ///
+    /// # Errors
+    /// It would overwrite or delete the row of another table.
+    pub fn claim(&mut self, table: &str, is_delete: bool) -> Result<(), String> {
+        if let Some(other) = self.0.as_ref().filter(|other| *other != table) {
+            return Err(format!("a row of {other} has the key of this row of {table}: see `keyCollisions`"));
+        }
+        self.0 = (!is_delete).then(|| table.to_owned());
+        Ok(())
+    }
+}
+
 impl Changes {
     pub fn new(config: &Config) -> Self {
-        Changes { tables: config.list("sourceTables"), has_warned: Cell::new(false) }
+        Changes { tables: config.list("sourceTables"), has_warned: Cell::new(false), collisions: Collisions::Ignore }
+    }
+
+    /// Also reads [`COLLISION_KEYS`].
+    ///
+    /// # Errors
+    /// They are given without tables.
+    pub fn keyed(config: &Config) -> Result<Self, String> {
+        let changes = Self::new(config);
+        let collisions = match (config.optional("keyCollisions"), changes.tables.len()) {
+            (Some(_), 0) => return Err("the key `keyCollisions` needs `sourceTables`".into()),
+            (Some("CHECK"), _) | (None, 2..) => Collisions::Check,
+            (Some("QUALIFY"), _) => Collisions::Qualify,
+            _ => Collisions::Ignore,
+        };
+        Ok(Changes { collisions, ..changes })
+    }
+
+    /// Returns the table of a change that must [claim](Owner::claim) its key.
+    #[inline]
+    pub fn claimant(&self, record: &Record) -> Option<String> {
+        let table = (self.collisions == Collisions::Check).then(|| record.change().ok()?)??.table;
+        Some(format!("{}.{}", table.schema, table.name))
+    }
+
+    /// Like [`action`](Self::action), with the table's name in the key or the row if `keyCollisions` asks for it.
+    ///
+    /// # Errors
+    /// As [`action`](Self::action).
+    pub fn keyed_action<'a>(&self, record: &'a Record) -> Result<Action<'a>, String> {
+        let mut action = self.action(record)?;
+        if let Some(table) = record.source_table().filter(|_| self.collisions != Collisions::Ignore)
+            && let Action::Upsert { key, row } | Action::Delete { key, row } = &mut action
+            && !key.is_empty()
+        {
+            let fields = if self.collisions == Collisions::Qualify { key } else { row };
+            if fields.get(TABLE_FIELD).is_some() {
+                return Err(format!("the source table has a column `{TABLE_FIELD}`: see `keyCollisions`"));
+            }
+            fields.0.insert(0, (TABLE_FIELD.into(), Value::Text(format!("{}.{}", table.schema, table.name).into())));
+        }
+        Ok(action)
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -120,7 +205,7 @@ impl Changes {
         if !self.is_enabled() {
             return plain().map(Some);
         }
-        Ok(Some(match self.action(record)? {
+        Ok(Some(match self.keyed_action(record)? {
             Action::Skip => return Ok(None),
             Action::Store => plain()?,
             Action::Merge(row) => (plain()?.0, Write::Patch(row)),

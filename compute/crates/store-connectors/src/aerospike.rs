@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use aerospike::{AuthMode, Bin, Client, ClientPolicy, Host, ReadPolicy, ResultCode, Value, WritePolicy};
-use connector::changes::{self, Changes, Write};
+use connector::changes::{self, Changes, Owner, Write};
 use connector::{Batching, Config, Connector, Error, Key, Record, Rejection, Role, Sink, async_trait};
 use futures_util::{StreamExt as _, stream};
 
@@ -15,7 +15,7 @@ pub(crate) const SINK: Connector = Connector {
     description: "Writes the value of each message as text to one bin of the Aerospike record with the message's key. A \
         message without a key has its value as its key, and a null value deletes the record. The connection has no TLS.\n\n\
         This sink is tested only against a mock of Aerospike's protocol, not against a server.",
-    keys: &[KEYS, changes::KEYS],
+    keys: &[KEYS, changes::KEYS, changes::COLLISION_KEYS],
     role: Role::Sink(new),
 };
 
@@ -70,7 +70,7 @@ fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
         set: config.text("keySet").to_owned(),
         bin: config.text("columnName").to_owned(),
         concurrency,
-        changes: Changes::new(config),
+        changes: Changes::keyed(config)?,
         client: None,
     }))
 }
@@ -145,6 +145,13 @@ impl Aerospike {
         let key =
             aerospike::Key::new(&self.namespace, &self.set, key).map_err(|error| Error::Rejected(text(&error)))?;
         for (index, write) in values {
+            if let Some(table) = self.changes.claimant(&records[index]) {
+                let mut owner = Owner::of_json(self.stored(client, &key).await?.as_bytes());
+                if let Err(reason) = owner.claim(&table, matches!(write, Write::Delete)) {
+                    rejections.push(Rejection { index, reason });
+                    continue;
+                }
+            }
             let value = match write {
                 Write::Set(value) => Some(string(&value)),
                 Write::Delete => None,

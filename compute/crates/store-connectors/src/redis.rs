@@ -1,10 +1,11 @@
 //! The sink `redis`.
 
+use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use connector::changes::{self, Changes, Write};
+use connector::changes::{self, Changes, KeyedWrite, Owner, Write};
 use connector::tls::Tls;
 use connector::{Batching, Config, Connector, Error, Key, Record, Rejection, Role, Sink, async_trait, rustls};
 use futures_util::future::try_join_all;
@@ -22,7 +23,7 @@ pub(crate) const SINK: Connector = Connector {
     description: "Sets each message's key to its value in Redis. A null value deletes the key, and a message without a key \
         goes to the dead letter topic.\n\n\
         A message is acknowledged when Redis has answered. It then survives a crash of Redis only with `appendfsync always`.",
-    keys: &[KEYS, changes::KEYS, connector::tls::KEYS],
+    keys: &[KEYS, changes::KEYS, changes::COLLISION_KEYS, connector::tls::KEYS],
     role: Role::Sink(new),
 };
 
@@ -97,7 +98,7 @@ fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
             ..Batching::default()
         },
         seeds,
-        changes: Changes::new(config),
+        changes: Changes::keyed(config)?,
         login,
         is_cluster,
         tls: config.bool("redisUseTls").then_some(tls),
@@ -134,18 +135,17 @@ impl Sink for Redis {
     }
 
     async fn write(&mut self, records: &[Record]) -> Result<Vec<Rejection>, Error> {
-        let (keyed, mut rejections) = converted(records, |record| {
+        let (mut keyed, mut rejections) = converted(records, |record| {
             self.changes.keyed_write(record, || {
                 let key = record.key.bytes().ok_or("the record has no key")?;
                 Ok((key[..].into(), record.value.bytes().map_or(Write::Delete, |value| Write::Set(value[..].into()))))
             })
         });
+        self.reject_collisions(records, &mut keyed, &mut rejections).await?;
         let mut pipelines = vec![redis::pipe(); self.nodes.len()];
         for (index, keyed) in keyed {
             let Some((key, write)) = keyed else { continue };
-            let slot = if self.is_cluster { slot_of(&key) } else { 0 };
-            let node = self.nodes.iter().position(|node| node.slots.iter().any(|slots| slots.contains(&slot)));
-            let node = node.ok_or_else(|| Error::Unavailable(format!("no node of Redis serves the slot {slot}")))?;
+            let node = self.node_of(&key)?;
             let (node, pipeline) = (&mut self.nodes[node], &mut pipelines[node]);
             match write {
                 Write::Set(value) => _ = pipeline.cmd("SET").arg(&key[..]).arg(&value[..]),
@@ -185,6 +185,42 @@ impl Node {
 }
 
 impl Redis {
+    fn node_of(&self, key: &[u8]) -> Result<usize, Error> {
+        let slot = if self.is_cluster { slot_of(key) } else { 0 };
+        let node = self.nodes.iter().position(|node| node.slots.iter().any(|slots| slots.contains(&slot)));
+        node.ok_or_else(|| Error::Unavailable(format!("no node of Redis serves the slot {slot}")))
+    }
+
+    /// Removes the writes whose keys have the rows of other tables.
+    async fn reject_collisions(
+        &self,
+        records: &[Record],
+        writes: &mut [(usize, Option<KeyedWrite<'_>>)],
+        rejections: &mut Vec<Rejection>,
+    ) -> Result<(), Error> {
+        let claims = writes.iter_mut().filter_map(|(index, write)| {
+            Some((self.changes.claimant(&records[*index])?, write.as_ref()?.0.to_vec(), *index, write))
+        });
+        let claims: Vec<_> = claims.collect();
+        let reads = claims.iter().map(|(_, key, ..)| async move {
+            let node = &self.nodes[self.node_of(key)?];
+            let read = redis::cmd("MGET").arg(&key[..]).query_async::<Value>(&mut node.connection.clone()).await;
+            Ok::<_, Error>(match read.map_err(|error| node.unavailable(&error))?.as_sequence() {
+                Some([Value::BulkString(stored)]) => Owner::of_json(stored),
+                _ => Owner::default(),
+            })
+        });
+        let (stored, mut owners) = (try_join_all(reads).await?, HashMap::new());
+        for ((table, key, index, write), stored) in claims.into_iter().zip(stored) {
+            let is_delete = matches!(write, Some((_, Write::Delete)));
+            if let Err(reason) = owners.entry(key).or_insert(stored).claim(&table, is_delete) {
+                rejections.push(Rejection { index, reason });
+                *write = None;
+            }
+        }
+        Ok(())
+    }
+
     async fn find_nodes(&mut self, seed: Address) -> Result<Vec<Node>, Error> {
         let mut connection = self.open(&seed).await?;
         if !self.is_cluster {

@@ -22,7 +22,7 @@ pub(crate) const SINK: Connector = Connector {
         that a repeated delivery adds no copy. Writes wait for the write concern of `mongoUri`, or else for a majority.\n\n\
         A time series collection is only appended to, so a failure can repeat documents. Its time field takes a `$date` or a \
         timestamp of Avro. The user needs the action `listCollections` for it.",
-    keys: &[KEYS, changes::KEYS],
+    keys: &[KEYS, changes::KEYS, changes::COLLISION_KEYS],
     role: Role::Sink(new),
 };
 
@@ -86,7 +86,7 @@ fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
         collection: config.text("collection").to_owned(),
         write_concern: bson::to_bson(&concern).map_err(|error| error.to_string())?,
         uses_key: !config.bool("keyIgnore"),
-        changes: Changes::new(config),
+        changes: Changes::keyed(config)?,
         time_field: None,
         batching: Batching {
             max_records: config.count("batchSize"),
@@ -147,7 +147,8 @@ impl Sink for MongoSink {
 impl MongoSink {
     fn statement(&self, record: &Record) -> Result<Option<Statement>, String> {
         let (key, unique_id) = (self.uses_key.then_some(&record.key), || record.unique_id());
-        let action = self.changes.action(record)?;
+        let action =
+            if self.time_field.is_some() { self.changes.action(record) } else { self.changes.keyed_action(record) }?;
         let statement = match (action, &self.time_field) {
             (Action::Skip, _) => return Ok(None),
             (Action::Store, None) => statement(key, &record.value, unique_id),
@@ -180,7 +181,15 @@ impl MongoSink {
             (Action::Delete { key, .. }, None) => Statement::deletion(row_id(&key)?),
             (Action::Delete { .. }, Some(_)) => Err("a time series collection takes no deletes".to_owned()),
         };
-        statement.map(Some)
+        let mut statement = statement?;
+        if let Some(table) = self.changes.claimant(record).filter(|_| statement.command != Command::Insert)
+            && let Ok(filter) = statement.document.get_document_mut("q")
+        {
+            // The document of another table does not match, so an upsert fails for its duplicate `_id`.
+            statement.bytes += table.len() + 64;
+            filter.insert(changes::TABLE_FIELD, doc! {"$in": [table, Bson::Null]});
+        }
+        Ok(Some(statement))
     }
 
     /// Executes statements of one kind in order. Returns the position of the first that can never succeed, and why.

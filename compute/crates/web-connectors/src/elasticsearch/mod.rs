@@ -3,6 +3,7 @@
 mod document;
 pub(crate) mod index_name;
 mod mapping;
+mod owners;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -29,7 +30,7 @@ pub(crate) const SINK: Connector = Connector {
         with `keyIgnore: false` from the record's key. Otherwise it comes from the message id, so that a message that is \
         delivered twice is still one document. An empty payload counts as a null value. A data stream is only \
         appended to, and there the `_id` always comes from the message id.",
-    keys: &[KEYS, changes::KEYS, connector::tls::KEYS],
+    keys: &[KEYS, changes::KEYS, changes::COLLISION_KEYS, connector::tls::KEYS],
     role: Role::Sink(Elasticsearch::make),
 };
 
@@ -230,7 +231,7 @@ impl Elasticsearch {
             "FAIL" => OnNull::DeadLetter,
             _ => OnNull::Ignore,
         };
-        let changes = Changes::new(config);
+        let changes = Changes::keyed(config)?;
         if changes.is_enabled() && !config.list("primaryFields").is_empty() {
             return Err("with `sourceTables` the `_id` is the table's key: remove `primaryFields`".to_owned());
         }
@@ -369,10 +370,14 @@ impl Elasticsearch {
         }))
     }
 
-    fn prepare(&self, records: &[Record]) -> Bulk {
+    /// `collisions` are left out. They are in the order of their records.
+    fn prepare(&self, records: &[Record], collisions: &[Rejection]) -> Bulk {
         let mut bulk = Bulk::default();
         for (index, record) in records.iter().enumerate() {
-            let action = self.changes.action(record);
+            if collisions.binary_search_by_key(&index, |rejection| rejection.index).is_ok() {
+                continue;
+            }
+            let action = self.action(record);
             if self.on_null == OnNull::DeadLetter && record.value.is_tombstone() && matches!(action, Ok(Action::Store))
             {
                 bulk.nulls.push(Rejection { index, reason: "the value is null: see `nullValueAction`".to_owned() });
@@ -499,8 +504,9 @@ impl Sink for Elasticsearch {
         if self.mappings.len() > MAX_KNOWN_INDEXES {
             self.mappings.clear();
         }
+        let collisions = self.collisions(records).await?;
         let (mut nulls, malformed) = loop {
-            let Bulk { body, sent, nulls, mut malformed, mapped } = self.prepare(records);
+            let Bulk { body, sent, nulls, mut malformed, mapped } = self.prepare(records, &collisions);
             if self.index_settings.is_some() {
                 for record in sent.iter().map(|index| &records[*index]) {
                     let name = self.index.of(record.message.topic(), record.time_ms()).into_owned();
@@ -518,6 +524,7 @@ impl Sink for Elasticsearch {
                 break (nulls, malformed);
             }
         };
+        nulls.extend(collisions);
         match self.on_malformed {
             OnMalformed::DeadLetter => nulls.extend(malformed),
             OnMalformed::Ignore => {}
