@@ -381,3 +381,34 @@ def test_rows_of_two_tables_with_one_key_do_not_replace_each_other(bench, kind):
     moved = [event("b", "d", id=2), event("a", "c", id=2, v="C")]
     assert apply(event("b", "u", id=1, v="x"), event("b", "d", id=1), *moved) == "AC"
     assert apply(event("a", "c", id=3, v="D"), event("b", "c", id=3, v="E"), keyCollisions="QUALIFY") == "ACDE"
+
+
+def send_declared(bench):
+    inner = {"type": "record", "name": "I", "fields": [{"name": "all", "type": {"type": "array", "items": "long"}}]}
+    types = {"small": "int", "large": "long", "ratio": "double", "note": "string", "inner": inner}
+    fields = [{"name": name, "type": of} for name, of in types.items()]
+    schema = pulsar.schema.AvroSchema(None, {"type": "record", "name": "R", "fields": fields})
+    row = {"small": 1, "large": 1, "ratio": 1, "inner": {"all": [1]}}
+    notes = ("2026-01-01", "soon")
+    bench.send([{"content": row | {"note": note}, "partition_key": note} for note in notes], schema=schema)
+    columns = [["id", "int(32)"], ["count", "int(64)"], ["price", "decimal"]]
+    bench.send([event("t", "c", columns, id=1, count=1, price=20)])
+
+
+@slow
+def test_the_schema_decides_the_width_of_an_integer_in_mongo(bench):
+    bench = bench(MongoSink)
+    send_declared(bench)
+    drain(bench, {"collection": "widths", "sourceTables": "t"})
+    count, names = bench.target.client.shop.widths.count_documents, ("small", "large", "inner.all", "id", "count")
+    assert [count({name: {"$type": "long"}}) for name in names] == [0, 2, 2, 0, 1]
+
+
+@slow
+def test_the_schema_decides_the_mapping_of_a_new_field(bench):
+    bench = bench(web.OpenSearch)
+    send_declared(bench)
+    drain(bench, {"indexName": "new", "createIndexIfNeeded": False, "sourceTables": "t"})
+    fields = bench.target.call("GET", "/new/_mapping")["new"]["mappings"]["properties"]
+    assert [fields[name]["type"] for name in ("note", "ratio", "price")] == ["text", "double", "double"]
+    assert (len(bench.target.documents("new")), reasons(bench)) == (3, [])

@@ -10,7 +10,7 @@ use client::Message;
 use client::schema::{self, Codec, Schema, SchemaType};
 use serde_json::{Map, Value};
 use values::change::{self, Change, Table};
-use values::{Column, Type, avro, confluent, protobuf};
+use values::{Column, Shape, Type, avro, confluent, protobuf};
 
 use crate::json::{self, parse};
 
@@ -55,6 +55,7 @@ struct Typed {
     kind: SchemaType,
     decoder: Decoder,
     columns: Vec<Column>,
+    shape: Option<Arc<Shape>>,
     /// The schema of JSON, if it has floats or decimals.
     fractions: Option<avro::Schema>,
 }
@@ -275,6 +276,7 @@ impl Datum {
                 kind: SchemaType::None,
                 decoder,
                 columns: Vec::new(),
+                shape: None,
                 fractions: None,
             }));
         }
@@ -286,6 +288,12 @@ impl Datum {
             Format::Bytes | Format::String => &[],
             Format::Typed(typed) => &typed.columns,
         }
+    }
+
+    /// Returns the nested types that a schema of Avro, JSON or Protobuf declares.
+    #[inline]
+    pub fn shape(&self) -> Option<&Arc<Shape>> {
+        if let Format::Typed(typed) = &self.format { typed.shape.as_ref() } else { None }
     }
 
     /// Returns the value with the logical types of its schema. Plain bytes are parsed as JSON text. Nothing is kept.
@@ -391,6 +399,7 @@ impl Format {
         let is_record = matches!(kind, SchemaType::Avro | SchemaType::Json);
         let parsed = is_record.then(|| avro::Schema::parse(definition)).flatten();
         let mut columns = parsed.as_ref().map(avro::Schema::columns).unwrap_or_default();
+        let mut shape = parsed.as_ref().map(Shape::of_avro);
         let fractions = parsed.as_ref().filter(|schema| kind == SchemaType::Json && schema.has_fractions()).cloned();
         let decoder = match kind {
             SchemaType::Avro => {
@@ -400,6 +409,7 @@ impl Format {
             SchemaType::Json => Decoder::Json(parsed.filter(avro::Schema::has_logical_numbers)),
             SchemaType::ProtobufNative if let Some(message) = protobuf::native_descriptor(definition) => {
                 columns = protobuf::columns(&message);
+                shape = Some(Shape::of_protobuf(&message));
                 Decoder::Protobuf(message)
             }
             _ => {
@@ -409,7 +419,7 @@ impl Format {
                 )
             }
         };
-        Ok(Format::Typed(Arc::new(Typed { kind, decoder, columns, fractions })))
+        Ok(Format::Typed(Arc::new(Typed { kind, decoder, columns, shape: shape.map(Arc::new), fractions })))
     }
 }
 

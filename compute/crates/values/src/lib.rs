@@ -14,11 +14,13 @@ pub mod fuzz;
 pub mod hex;
 pub mod json;
 pub mod protobuf;
+mod shape;
 pub mod time;
 mod types;
 mod value;
 
 pub use self::json::Times;
+pub use self::shape::Shape;
 pub use self::time::Civil;
 pub use self::types::{Column, Type};
 pub use self::value::{Fields, Value};

@@ -33,21 +33,25 @@ pub fn native_descriptor(definition: &[u8]) -> Option<MessageDescriptor> {
 /// Returns a column for each field. Maps and nested messages are JSON.
 pub fn columns(message: &MessageDescriptor) -> Vec<Column> {
     let column = |field: FieldDescriptor| {
-        let of = match field.kind() {
-            Kind::Double => Type::Double,
-            Kind::Float => Type::Float,
-            Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => Type::Int(32),
-            Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 | Kind::Uint32 | Kind::Fixed32 => Type::Int(64),
-            Kind::Uint64 | Kind::Fixed64 => Type::Unsigned,
-            Kind::Bool => Type::Bool,
-            Kind::String | Kind::Enum(_) => Type::Text,
-            Kind::Bytes => Type::Bytes,
-            Kind::Message(inner) if inner.full_name() == TIMESTAMP => Type::Instant(TIMESTAMP_DIGITS),
-            Kind::Message(_) => return Column::new(field.name(), Type::Json),
-        };
-        Column::new(field.name(), if field.is_list() { Type::Array(Box::new(of)) } else { of })
+        let of = scalar_type(&field.kind());
+        Column::new(field.name(), if field.is_list() && of != Type::Json { Type::Array(Box::new(of)) } else { of })
     };
     message.fields().map(column).collect()
+}
+
+pub(crate) fn scalar_type(kind: &Kind) -> Type {
+    match kind {
+        Kind::Double => Type::Double,
+        Kind::Float => Type::Float,
+        Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => Type::Int(32),
+        Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 | Kind::Uint32 | Kind::Fixed32 => Type::Int(64),
+        Kind::Uint64 | Kind::Fixed64 => Type::Unsigned,
+        Kind::Bool => Type::Bool,
+        Kind::String | Kind::Enum(_) => Type::Text,
+        Kind::Bytes => Type::Bytes,
+        Kind::Message(inner) if inner.full_name() == TIMESTAMP => Type::Instant(TIMESTAMP_DIGITS),
+        Kind::Message(_) => Type::Json,
+    }
 }
 
 /// Decodes a message. A field that is not set is null if Protobuf can tell that, and otherwise has its default.

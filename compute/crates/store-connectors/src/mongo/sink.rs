@@ -1,7 +1,7 @@
 //! The sink `mongo`. Except in a time series, every write is an upsert or a deletion by `_id`, so it can be repeated.
 
 use connector::changes::{self, Action, Changes};
-use connector::values::{Fields, Times};
+use connector::values::{Fields, Shape, Times};
 use connector::{
     Batching, Config, Connector, Datum, Error, Key, Reads, Record, Rejection, Role, SchemaType, Sink, Value,
     async_trait,
@@ -170,6 +170,9 @@ impl MongoSink {
                 if fields.remove("_id").is_some_and(|own| own != id) {
                     return Err("the source table has a column `_id` that is not its key".to_owned());
                 }
+                if let Some(table) = record.source_table() {
+                    typed::widen(&mut fields, &Shape::of_columns(&table.columns));
+                }
                 match time {
                     Some(time) => Statement::measurement(id, fields, time, &row),
                     None if is_partial => {
@@ -286,6 +289,9 @@ fn identified(
             _ => return Err(OPERATOR.to_owned()),
         },
     };
+    if let Some(shape) = value.shape() {
+        typed::widen(&mut fields, shape);
+    }
     let id = match (key, fields.remove("_id")) {
         (Some(key), _) => key,
         // Stored documents have their ids without Avro's logical types, and must still be replaced.

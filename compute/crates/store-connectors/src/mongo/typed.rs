@@ -1,6 +1,6 @@
 //! Converts typed values to BSON.
 
-use connector::values::{Fields, Times, Value};
+use connector::values::{Fields, Shape, Times, Type, Value};
 use mongodb::bson::spec::BinarySubtype;
 use mongodb::bson::{Binary, Bson, DateTime, Document};
 
@@ -35,6 +35,42 @@ pub(super) fn convert(value: &Value<'_>, times: Times) -> Result<Bson, String> {
         Value::DateTime { digits: 4.., .. } | Value::Instant { digits: 4.., .. } => text(),
         _ => date(value).unwrap_or_else(text),
     })
+}
+
+/// Gives numbers the types that `shape` declares, so that a field's type does not depend on its value.
+pub(super) fn widen(document: &mut Document, shape: &Shape) {
+    match shape {
+        Shape::Record(fields) => {
+            fields
+                .iter()
+                .for_each(|(name, of)| document.get_mut(name).into_iter().for_each(|value| widen_value(value, of)));
+        }
+        Shape::Map(of) => document.iter_mut().for_each(|(_, value)| widen_value(value, of)),
+        Shape::Scalar(_) | Shape::List(_) => {}
+    }
+}
+
+fn widen_value(value: &mut Bson, shape: &Shape) {
+    let (number, of) = match (&mut *value, shape) {
+        (Bson::Document(document), _) => return widen(document, shape),
+        (Bson::Array(items), _) => {
+            // The array of a database may have several dimensions.
+            let of = if let Shape::List(of) = shape { of } else { shape };
+            return items.iter_mut().for_each(|item| widen_value(item, of));
+        }
+        (Bson::Int32(number), Shape::Scalar(of)) => (i64::from(*number), of),
+        (Bson::Int64(number), Shape::Scalar(of)) => (*number, of),
+        _ => return,
+    };
+    *value = match of {
+        Type::Int(33..) | Type::Unsigned | Type::Time(4..) | Type::DateTime(_) | Type::Instant(_) => {
+            Bson::Int64(number)
+        }
+        Type::Float | Type::Double | Type::Decimal(_) if let Some(exact) = Value::Int(number).exact_f64() => {
+            Bson::Double(exact)
+        }
+        _ => return,
+    };
 }
 
 pub(super) fn extended(json: connector::Value) -> Result<Bson, String> {

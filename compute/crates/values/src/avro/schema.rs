@@ -95,7 +95,7 @@ impl Schema {
         }
     }
 
-    fn scalar_type(&self, index: usize) -> Option<Type> {
+    pub(crate) fn scalar_type(&self, index: usize) -> Option<Type> {
         Some(match &self.nodes[self.without_null(index)] {
             Node::Boolean => Type::Bool,
             Node::Integer(of) | Node::String(of) | Node::Bytes(_, of) => of.clone(),

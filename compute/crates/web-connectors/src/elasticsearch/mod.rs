@@ -1,5 +1,6 @@
 //! The sink `elastic_search`, which writes to Elasticsearch and OpenSearch through `_bulk`.
 
+mod declared;
 mod document;
 pub(crate) mod index_name;
 mod mapping;
@@ -142,6 +143,8 @@ struct Elasticsearch {
     /// The request body that creates an index, if the sink does that.
     index_settings: Option<String>,
     known_indexes: HashSet<String>,
+    /// The hashes of the pairs of an index and a schema whose fields are mapped.
+    declared: HashSet<u64>,
     /// The names that the server has reported to be data streams.
     data_streams: HashSet<String>,
     /// The mappings of the indexes that get Avro's times, and when each was read.
@@ -255,6 +258,7 @@ impl Elasticsearch {
             index: IndexName::new(config.optional("indexName"))?,
             index_settings: config.bool("createIndexIfNeeded").then(|| settings.to_string()),
             known_indexes: HashSet::new(),
+            declared: HashSet::new(),
             data_streams: HashSet::new(),
             mappings: HashMap::new(),
             changes,
@@ -492,6 +496,7 @@ impl Sink for Elasticsearch {
 
     async fn connect(&mut self) -> Result<(), Error> {
         self.urls.rotate_left(1);
+        self.declared.clear();
         self.known_indexes.clear();
         self.mappings.clear();
         self.transport.reset(&self.urls[0])?;
@@ -512,6 +517,9 @@ impl Sink for Elasticsearch {
                     let name = self.index.of(record.message.topic(), record.time_ms()).into_owned();
                     self.create_index_if_needed(&name).await?;
                 }
+            }
+            for index in &sent {
+                self.declare(&records[*index]).await?;
             }
             if self.read_mappings(&mapped, None).await? {
                 continue;
