@@ -8,6 +8,7 @@ import json
 import os
 import pathlib
 import pty
+import re
 import select
 import signal
 import socket
@@ -22,6 +23,7 @@ import pulsar
 import pytest
 import sql_support
 from certificates import Authority
+from harness import E2E
 from hulse import Server, free_port, until
 from psycopg import errors
 from sql_support import TOPICS, Producer, SqlServer, avro_long, avro_text, record, shell, upload
@@ -412,6 +414,18 @@ def test_grafana_finds_tables_and_their_columns(rows):
         AND quote_ident(table_name) = (parse_ident('orders'))[2]
         ELSE quote_ident(table_name) = 'orders' AND {is_in_path} END""")
     assert {"id", "item", "price"} <= {name for name, _ in columns}
+
+
+def test_no_error_shows_the_internals_of_the_engine(rows):
+    internals = r"DataFusion|Internal|[Pp]lan|[{\u2063]|signature|Utf8|(Int|Float|Decimal|Date)\d|(Timestamp|List)\("
+    for sql in (E2E / "sql/mistakes.txt").read_text().splitlines():
+        with pytest.raises(psycopg.DatabaseError) as refused:
+            rows(sql)
+        assert not re.search(internals, str(refused.value)), (sql, refused.value)
+    with pytest.raises(psycopg.DatabaseError, match=r"^function avg\(timestamptz\) does not exist"):
+        rows("SELECT avg(now())")
+    with pytest.raises(psycopg.DatabaseError, match="'Int32 DataFusion' to value of integer"):
+        rows("SELECT 'Int32 DataFusion'::int")
 
 
 def test_common_mistakes_get_a_way_out(rows):

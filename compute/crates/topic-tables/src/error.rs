@@ -7,6 +7,8 @@ use datafusion::common::{DataFusionError, SchemaError};
 use pulsar_proto::proto::ServerError;
 use thiserror::Error;
 
+use crate::wording::plain;
+
 /// Why a statement failed.
 #[derive(Debug, Clone, Error)]
 #[error("{message}")]
@@ -54,7 +56,7 @@ pub(crate) fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a s
     found.map(|found| format!("; the nearest name is \"{found}\"")).unwrap_or_default()
 }
 
-/// Adds the way out to DataFusion's messages about common mistakes.
+/// Rewords a message of DataFusion, and adds the way out of common mistakes.
 fn with_hint(message: String) -> String {
     const HINTS: [(&str, &str); 6] = [
         (
@@ -71,8 +73,8 @@ fn with_hint(message: String) -> String {
         ("Dot access not supported", "after an index, name a field in brackets, as in items[1]['price']"),
     ];
     match HINTS.iter().find(|(sign, _)| message.contains(sign)) {
-        Some((_, hint)) => format!("{message}; {hint}"),
-        None => message,
+        Some((_, hint)) => format!("{}; {hint}", plain(&message)),
+        None => plain(&message),
     }
 }
 
@@ -135,7 +137,7 @@ impl From<DataFusionError> for QueryError {
 
 impl From<ArrowError> for QueryError {
     fn from(error: ArrowError) -> Self {
-        QueryError::new(ErrorKind::Other, error.to_string())
+        QueryError::new(ErrorKind::Other, plain(&error.to_string()))
     }
 }
 

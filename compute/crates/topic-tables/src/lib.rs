@@ -31,6 +31,7 @@ mod scan;
 mod session;
 mod staging;
 pub mod text;
+mod wording;
 
 pub use self::error::{ErrorKind, QueryError};
 pub use self::listing::AdminApi;

@@ -89,8 +89,8 @@ impl From<ArrowError> for Refusal {
 }
 
 impl From<PgWireError> for Refusal {
-    fn from(error: PgWireError) -> Self {
-        Refusal::new("0A000", format!("cannot send a value; cast it to text: {error}"))
+    fn from(_: PgWireError) -> Self {
+        Refusal::new("0A000", "cannot send a value; cast it to text")
     }
 }
 
