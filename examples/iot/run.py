@@ -1,4 +1,4 @@
-"""Runs the sensor example until Ctrl+C: Hulse, its SQL server, PostgreSQL, a function, a sink and the sensors.
+"""Runs the sensor example until Ctrl+C: Hulse, its SQL server, PostgreSQL, a function, two sinks and the sensors.
 
 Everything listens on loopback, and all data is deleted at the end. docs/start/iot.md is the tutorial."""
 
@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import importlib.util
 import json
+import os
 import shutil
 import signal
 import socket
@@ -47,6 +48,10 @@ def background(command: list[str], log: Path, port: int | None = None) -> Iterat
 
 def run(options: argparse.Namespace, stack: contextlib.ExitStack) -> None:
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hulse-iot-")))
+    lake = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hulse-lake-")))
+    if os.geteuid() == 0:
+        # A server that runs as root gives each sink a user of its own.
+        lake.chmod(0o1777)
     url, web = f"pulsar://localhost:{options.port}", f"http://localhost:{options.web_port}"
 
     def call(*command: str | Path) -> None:
@@ -58,6 +63,7 @@ def run(options: argparse.Namespace, stack: contextlib.ExitStack) -> None:
         f"webServicePort={options.web_port}",
         f"sqlServiceUrl=postgresql://127.0.0.1:{options.sql_port}",
         f"functionPython={sys.executable}",
+        f"connectorFileDirectories={lake}",
         # Messages that are acknowledged stay for a day, so that SQL can read them.
         "defaultRetentionTimeInMinutes=1440",
         "defaultRetentionSizeInMB=1024",
@@ -76,7 +82,7 @@ def run(options: argparse.Namespace, stack: contextlib.ExitStack) -> None:
     login = f"postgresql://postgres:{password}@{postgres}"
     call("psql", "-X", login, "-c", TABLE)
 
-    print("Starting the sensors, the function and the sink", flush=True)
+    print("Starting the sensors, the function and the sinks", flush=True)
     sensors = stack.enter_context(
         background([sys.executable, f"{HERE}/sensors.py", f"--url={url}"], folder / "sensors.log")
     )
@@ -89,11 +95,15 @@ def run(options: argparse.Namespace, stack: contextlib.ExitStack) -> None:
     config = json.dumps(sink | {"userName": "postgres", "password": password})
     store = ["--name", "store", "--sink-type", "jdbc-postgres", "--inputs", "readings", "--subs-position", "Earliest"]
     call(*admin, "sinks", "create", *store, "--sink-config", config)
+    config = json.dumps({"directory": str(lake), "tableName": "readings", "partitionBy": "DAY", "batchTimeMs": 5000})
+    files = ["--name", "lake", "--sink-type", "iceberg", "--inputs", "readings", "--subs-position", "Earliest"]
+    call(*admin, "sinks", "create", *files, "--sink-config", config)
 
     print(f"\nConsole:   {web}/console/#/query")
     print(f"Live:      {web}/console/#/iot")
     print(f"Topics:    psql -h localhost -p {options.sql_port}")
     print(f"Database:  psql {login}")
+    print(f"Lake:      {lake}")
     print(f"Logs:      {folder}")
     print("Ctrl+C stops everything.", flush=True)
     sensors.wait()

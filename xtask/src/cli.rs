@@ -89,6 +89,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("connectors", Script("connectors_run"), "Run the conformance suite against every built-in connector, and measure rate and memory"),
         ("sql", Script("sql_run"), "Measure the rate and memory of SQL queries, and their effect on other topics"),
         ("change-data", Script("change_data_run"), "Keep a search index equal to a table while the source, the broker and the database are killed"),
+        ("iceberg", Script("iceberg_run"), "Land five million records in an Iceberg table through kills, and read them with three engines"),
         ("outage", Script("outage"), "Measure add latency while a bookie is killed"),
         ("replication", Script("replication"), "Measure how fast auto-recovery replicates the data of a killed bookie"),
     ]),

@@ -28,6 +28,13 @@ const TEST_PACKAGES: &[&str] = &[
     "psycopg[binary]==3.3.11",
     "pymongo==4.20.3",
     "pymysql==1.2.4",
+    // Readers of Iceberg tables.
+    "duckdb==1.5.5",
+    "duckdb-extension-avro==1.5.5",
+    "duckdb-extension-iceberg==1.5.5",
+    "pyiceberg==0.12.0",
+    "pyiceberg-core==0.11.0",
+    "pytz==2026.6",
 ];
 
 /// The S3 server of the tests of tiered storage. It is large, so it has an environment that only pytest waits for.

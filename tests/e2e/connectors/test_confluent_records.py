@@ -2,6 +2,7 @@
 
 import json
 
+import lake
 import pytest
 import runtimes_support
 from confluent_kafka import TopicPartition
@@ -9,7 +10,7 @@ from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.schema_registry.json_schema import JSONSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
 from confluent_kafka.serialization import SerializationContext
-from connector_suite import Instance
+from connector_suite import Bench, Instance
 from connector_targets_database import Postgres
 from database_support import bench, databases, db, on
 from google.protobuf import descriptor_pb2, message_factory
@@ -87,6 +88,17 @@ def test_the_kafka_sink_keeps_the_schema_ids(server, tmp_path):
     finally:
         consumer.close()
         sink.kill()
+
+
+def test_all_formats_land_in_one_table_of_parquet_files(server, tmp_path):
+    for kind in FORMATS:
+        write(server, kind, kind, (100, TEA), (0, EMPTY), (4, UNKNOWN))
+    with Bench(server, lake.Files(tmp_path / "lake")) as files:
+        sink = files.start(inputs=FORMATS)
+        sink.until(lambda: sink.count("processed") == 6 and len(sink.exceptions) == 3, "the commits")
+        rows = sorted((row["__key__"], row["item"], row["n"]) for row in files.target.rows())
+        assert rows == [('{"id":0}', "", 0)] * 3 + [('{"id":100}', "tea", -42)] * 3
+        assert all("import the id" in text for text in sink.exceptions)
 
 
 def test_sql(server):

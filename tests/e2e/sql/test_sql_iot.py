@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 
+import lake
 import languages
 import psycopg
 import sql_support
@@ -22,7 +23,7 @@ HISTORY = 180
 
 def test_the_tutorial(browse, tmp_path):
     languages.need("psql")
-    stations, trend, alerts, stored = re.findall(
+    stations, trend, alerts, stored, landed = re.findall(
         r"```sql\n(.*?)\n```", (ROOT / "docs/start/iot.md").read_text(), re.DOTALL
     )
     ports = {name: free_port() for name in ("port", "web-port", "sql-port", "postgres-port")}
@@ -55,6 +56,10 @@ def test_the_tutorial(browse, tmp_path):
         command = ["node", "iot.js", web, shutil.which("chromium"), screenshots, trend, alerts]
         done = subprocess.run(command, cwd=CHECKS, capture_output=True, text=True, timeout=600, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
+        files = pathlib.Path(re.search(r"Lake: +(\S+)", said)[1])
+        until(lambda: any(files.rglob("*.parquet")), 120, "the first file")
+        duckdb = lake.duckdb().execute(f"SET file_search_path = '{files}'")
+        until(lambda: sum(row[1] > HISTORY for row in duckdb.sql(landed).fetchall()) == 4, 120, "the lake")
     finally:
         example.terminate()
         assert example.wait(120) == 0

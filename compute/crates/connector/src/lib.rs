@@ -47,7 +47,9 @@ pub use self::json::{for_each_scalar, make_plain, text_of};
 pub use self::key::Key;
 pub use self::plan::{Needs, clear_text_secrets, run, validate};
 pub use self::record::{Datum, Record};
-pub use self::sink::{Batching, NO_FIELD_IS_A_COLUMN, Reads, Rejection, Sink, TransactionalSink};
+pub use self::sink::{
+    AppendingSink, Batching, NO_FIELD_IS_A_COLUMN, Positions, Reads, Rejection, Sink, TransactionalSink,
+};
 pub use self::source::{Output, Source, SourceRecord};
 
 /// A kind of sink or source.
@@ -67,6 +69,7 @@ pub struct Connector {
 #[derive(Clone, Copy)]
 pub enum Role {
     Sink(fn(&Config) -> Result<Box<dyn Sink>, String>),
+    AppendingSink(fn(&Config) -> Result<Box<dyn AppendingSink>, String>),
     Source(fn(&Config) -> Result<Box<dyn Source>, String>),
 }
 
@@ -78,7 +81,7 @@ impl Connector {
     /// Returns `sink` or `source`.
     fn kind(&self) -> &'static str {
         match self.role {
-            Role::Sink(_) => "sink",
+            Role::Sink(_) | Role::AppendingSink(_) => "sink",
             Role::Source(_) => "source",
         }
     }

@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 
 use crate::config::nearest;
 use crate::key::Kind;
-use crate::sink::{self, Sink};
+use crate::sink::{self, AppendingSink, Sink};
 use crate::source::{self, Source};
 use crate::status::{Redactor, Status};
 use crate::{Config, Connector, Identity, Role};
@@ -43,6 +43,7 @@ struct Plan {
 
 enum Work {
     Sink { sink: Box<dyn Sink>, dead_letter_topic: TopicName },
+    AppendingSink { sink: Box<dyn AppendingSink>, dead_letter_topic: TopicName },
     Source { source: Box<dyn Source>, offset_topic: TopicName },
 }
 
@@ -90,6 +91,10 @@ pub fn run<H: Handler + 'static>(
                 let parts = sink::Parts { sink, transform, dead_letter_topic, settings, status };
                 sink::serve(process, client, parts).await
             }
+            Work::AppendingSink { sink, dead_letter_topic } => {
+                let parts = sink::Parts { sink, transform, dead_letter_topic, settings, status };
+                sink::appending::serve(process, client, parts).await
+            }
             Work::Source { source, offset_topic } => {
                 let parts = source::Parts { source, identity, offset_topic, producer: settings.producer, status };
                 source::serve(process, client, parts).await
@@ -134,20 +139,37 @@ impl Plan {
         let mut needs =
             Needs { readable: config.paths(Kind::File), writable: config.paths(Kind::Directory), ..Needs::default() };
         let parse = |topic: &str| TopicName::parse(topic).map_err(|error| error.to_string());
+        let mut dead_letter_topic = || {
+            let named = details.retry_details.as_ref().map(|retry| retry.dead_letter_topic.clone());
+            let default = || identity.topic(&format!("{}-DLQ", identity.name));
+            let dead_letter_topic = parse(&named.filter(|name| !name.is_empty()).unwrap_or_else(default))?;
+            if settings.inputs.names.iter().any(|name| parse(name).as_ref() == Ok(&dead_letter_topic)) {
+                return Err("the dead letter topic must not be one of the inputs".to_owned());
+            }
+            needs.produce.push(dead_letter_topic.to_string());
+            Ok(dead_letter_topic)
+        };
         let work = match connector.role {
             Role::Sink(make) => {
-                let named = details.retry_details.as_ref().map(|retry| retry.dead_letter_topic.clone());
-                let default = || identity.topic(&format!("{}-DLQ", identity.name));
-                let dead_letter_topic = parse(&named.filter(|name| !name.is_empty()).unwrap_or_else(default))?;
-                if settings.inputs.names.iter().any(|name| parse(name).as_ref() == Ok(&dead_letter_topic)) {
-                    return Err("the dead letter topic must not be one of the inputs".to_owned());
-                }
-                needs.produce.push(dead_letter_topic.to_string());
+                let dead_letter_topic = dead_letter_topic()?;
                 let mut sink = make(&config).map_err(|error| redactor.clean(&error))?;
                 if sink.transactional().is_some() {
                     check_transactional(start, &identity, &settings)?;
                 }
                 Work::Sink { sink, dead_letter_topic }
+            }
+            Role::AppendingSink(make) => {
+                let is_volatile = input.input_specs.keys().any(|topic| topic.starts_with("non-persistent:"));
+                if is_volatile
+                    || settings.skips_to_latest
+                    || details.processing_guarantees() == ProcessingGuarantees::AtmostOnce
+                {
+                    return Err(
+                        "this sink writes each message once: it needs persistent topics, and skips nothing".into()
+                    );
+                }
+                let sink = make(&config).map_err(|error| redactor.clean(&error))?;
+                Work::AppendingSink { sink, dead_letter_topic: dead_letter_topic()? }
             }
             Role::Source(make) => {
                 let source = make(&config).map_err(|error| redactor.clean(&error))?;

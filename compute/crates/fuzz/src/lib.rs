@@ -53,6 +53,8 @@ pub fn targets() -> Vec<Target> {
             hex("06a4 0002 0000 4000 0002 000c 1388"), hex("04a2 0000000000000001 00000002 00000003"),
             hex("03ef 00000001 00000000 00000017 00000002 00000001 00000004 00000007 ffffffff"),
             b"\x04\xa02020-02-29 01:02:03.5+01", b"\x04\xcf{1.5,NULL}"),
+        target!(iceberg_sink::manifest_lists, &include_bytes!("../../iceberg-sink/golden/manifest-list.avro")[..]),
+        target!(iceberg_sink::parquet_rows, format!("{RECORD}\n{AVRO}"), format!("{RECORD}\n{JSON}")),
         Target { seeds: store_connectors::fuzz::kafka_seeds().into(), ..target!(store_connectors::kafka_responses, b"") },
         target!(store_connectors::store_settings, r#"a.Module required username='a' password="b\"";"#, "[::1]:2", "a.b:2"),
         target!(topic_tables::messages_to_columns, messages(4, AVRO), messages(2, JSON)),

@@ -64,6 +64,7 @@ fn main() -> ExitCode {
 fn connectors() -> Vec<Connector> {
     let mut all = [
         database_connectors::CONNECTORS,
+        iceberg_sink::CONNECTORS,
         local_connectors::CONNECTORS,
         store_connectors::CONNECTORS,
         web_connectors::CONNECTORS,

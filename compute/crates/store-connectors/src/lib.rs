@@ -102,6 +102,7 @@ fn not_connected() -> Error {
 fn refusal(connector: &Connector, configs: connector::Value) -> String {
     let made = Config::for_test(connector, configs).and_then(|config| match connector.role {
         connector::Role::Sink(make) => make(&config).map(drop),
+        connector::Role::AppendingSink(make) => make(&config).map(drop),
         connector::Role::Source(make) => make(&config).map(drop),
     });
     made.err().unwrap_or_default()

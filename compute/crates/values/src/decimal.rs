@@ -54,10 +54,15 @@ pub(crate) fn same(one: &str, other: &str) -> bool {
 }
 
 pub(crate) fn integer(text: &str) -> Option<i128> {
+    scaled_integer(text, 0)
+}
+
+/// Returns a number times 10 to the power of `places`, if that has no fraction.
+pub fn scaled_integer(text: &str, places: i64) -> Option<i128> {
     let (digits, scale) = significant(text)?;
     let append = |number: i128, digit: u8| number.checked_mul(10)?.checked_add((digit - b'0').into());
     let number = digits.bytes().filter(u8::is_ascii_digit).try_fold(0, append)?;
-    let number = number.checked_mul(10_i128.checked_pow(u32::try_from(-scale).ok()?)?)?;
+    let number = number.checked_mul(10_i128.checked_pow(u32::try_from(places - scale).ok()?)?)?;
     Some(if text.starts_with('-') { -number } else { number })
 }
 

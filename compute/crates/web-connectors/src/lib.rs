@@ -15,7 +15,7 @@ mod elasticsearch;
 pub mod fuzz;
 mod influxdb;
 mod kinesis;
-mod transport;
+pub mod transport;
 mod webhook;
 
 use connector::{Connector, Record, Rejection};

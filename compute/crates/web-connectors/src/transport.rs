@@ -16,27 +16,27 @@ const MAX_REPLY_BYTES: usize = 32 << 20;
 /// How much of an answer an error quotes.
 const QUOTED_BYTES: usize = 1000;
 
-pub(crate) struct Transport {
+pub struct Transport {
     pub(crate) tls: Tls,
     pub(crate) connect_timeout: Duration,
     pub(crate) idle_timeout: Duration,
     client: Option<Client>,
 }
 
-pub(crate) struct Reply {
-    pub(crate) status: StatusCode,
-    pub(crate) body: Vec<u8>,
+pub struct Reply {
+    pub status: StatusCode,
+    pub body: Vec<u8>,
 }
 
 impl Transport {
     /// Reads the keys of `connector::tls`.
-    pub(crate) fn new(config: &Config) -> Result<Self, String> {
+    pub fn new(config: &Config) -> Result<Self, String> {
         let (connect_timeout, idle_timeout) = (Duration::from_secs(10), Duration::from_secs(30));
         Ok(Transport { tls: Tls::new(config)?, connect_timeout, idle_timeout, client: None })
     }
 
     /// Drops the connections, and prepares for requests to the server of `url`.
-    pub(crate) fn reset(&mut self, url: &Url) -> Result<(), Error> {
+    pub fn reset(&mut self, url: &Url) -> Result<(), Error> {
         let tls = match url.scheme() {
             "https" => self.tls.client_config()?,
             // A machine without CA certificates can still use plain HTTP.
@@ -55,35 +55,35 @@ impl Transport {
         Ok(())
     }
 
-    pub(crate) fn request(&self, method: Method, url: Url) -> RequestBuilder {
+    pub fn request(&self, method: Method, url: Url) -> RequestBuilder {
         self.client.as_ref().expect("a connector connects before it sends").request(method, url)
     }
 }
 
 impl Reply {
     /// Returns the status and the beginning of the body.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let text = String::from_utf8_lossy(&self.body[..self.body.len().min(QUOTED_BYTES)]);
         format!("the server has answered {} {}", self.status, text.trim())
     }
 
-    pub(crate) fn contains(&self, phrase: &str) -> bool {
+    pub fn contains(&self, phrase: &str) -> bool {
         String::from_utf8_lossy(&self.body).contains(phrase)
     }
 
     /// Turns every status but success into [`Error::Unavailable`].
-    pub(crate) fn successful(self) -> Result<Self, Error> {
+    pub fn successful(self) -> Result<Self, Error> {
         if self.status.is_success() { Ok(self) } else { Err(Error::Unavailable(self.describe())) }
     }
 
-    pub(crate) fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, Error> {
+    pub fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, Error> {
         serde_json::from_slice(&self.body)
             .map_err(|error| Error::unavailable("cannot parse the server's answer", &error))
     }
 }
 
 /// Sends a request and reads the whole answer. An error names the server, but not the rest of the URL.
-pub(crate) async fn send(request: RequestBuilder) -> Result<Reply, Error> {
+pub async fn send(request: RequestBuilder) -> Result<Reply, Error> {
     let (client, request) = request.build_split();
     let request = request.map_err(|error| Error::unavailable("cannot make the request", &error.without_url()))?;
     let server = request.url().origin().ascii_serialization();
@@ -113,20 +113,20 @@ pub(crate) fn with_body(request: RequestBuilder, body: Vec<u8>, is_gzip: bool) -
 }
 
 /// Parses the value of a key as a URL.
-pub(crate) fn parse_url(key: &str, text: &str) -> Result<Url, String> {
+pub fn parse_url(key: &str, text: &str) -> Result<Url, String> {
     let url = Url::parse(text.trim()).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     url.ok_or_else(|| format!("the key `{key}` must be a URL that begins with http:// or https://"))
 }
 
 /// Returns `base` with further segments of its path.
-pub(crate) fn join(base: &Url, segments: &[&str]) -> Url {
+pub fn join(base: &Url, segments: &[&str]) -> Url {
     let mut url = base.clone();
     url.path_segments_mut().expect("an HTTP URL has a path").pop_if_empty().extend(segments);
     url
 }
 
 /// Returns the value of a header that comes from a key.
-pub(crate) fn secret_header(key: &str, text: &str) -> Result<HeaderValue, String> {
+pub fn secret_header(key: &str, text: &str) -> Result<HeaderValue, String> {
     let mut value = HeaderValue::from_bytes(text.trim().as_bytes())
         .map_err(|_| format!("the key `{key}` has a character that an HTTP header cannot have"))?;
     value.set_sensitive(true);
@@ -140,7 +140,7 @@ pub(crate) fn basic(user: &str, password: &str) -> Result<HeaderValue, String> {
 }
 
 /// Adds the `Authorization` header, if there is one.
-pub(crate) fn authorized(request: RequestBuilder, value: Option<&HeaderValue>) -> RequestBuilder {
+pub fn authorized(request: RequestBuilder, value: Option<&HeaderValue>) -> RequestBuilder {
     match value {
         Some(value) => request.header(reqwest::header::AUTHORIZATION, value),
         None => request,

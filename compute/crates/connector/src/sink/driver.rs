@@ -31,11 +31,11 @@ pub(super) const RECEIVER_QUEUE_BYTES: usize = 8 << 20;
 /// The number of messages after which the receiving loop lets the other loop and the connections work.
 const MESSAGES_PER_TURN: usize = 256;
 /// The time without a record after which the memory for batches is freed.
-const IDLE_TIME: Duration = Duration::from_secs(1);
+pub(super) const IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// What a sink's instance is made of.
-pub(crate) struct Parts {
-    pub(crate) sink: Box<dyn Sink>,
+pub(crate) struct Parts<S: ?Sized> {
+    pub(crate) sink: Box<S>,
     pub(crate) transform: Option<Box<dyn Handler>>,
     pub(crate) dead_letter_topic: TopicName,
     pub(crate) settings: Settings,
@@ -55,15 +55,15 @@ struct Shared {
     is_stopping: Cell<bool>,
 }
 
-struct DeadLetterTopic {
+pub(super) struct DeadLetterTopic {
     client: Client,
-    name: TopicName,
+    pub(super) name: TopicName,
     subscription: String,
     letters: DeadLetters,
 }
 
 /// Runs a sink until SIGTERM or a fatal error.
-pub(crate) async fn serve(process: &Process, client: Client, parts: Parts) -> Result<(), Fatal> {
+pub(crate) async fn serve(process: &Process, client: Client, parts: Parts<dyn Sink>) -> Result<(), Fatal> {
     let Parts { mut sink, mut transform, dead_letter_topic, settings, status } = parts;
     if let Some(transactional) = sink.transactional() {
         return super::transactional::serve(process, client, transactional, sink.batching(), settings, status).await;
@@ -148,8 +148,7 @@ impl Shared {
                 }
             }
             // A pattern may match the sink's own dead letter topic.
-            let rest = entry.first().and_then(|first| first.topic().strip_prefix(dead_letter_topic.as_str()));
-            if rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("-partition-")) {
+            if entry.first().is_some_and(|first| is_part_of(first.topic(), dead_letter_topic)) {
                 entry.clear();
             }
             self.status.stats.lock().received(entry.len());
@@ -227,8 +226,7 @@ impl Shared {
                 self.status.available();
             }
             (Task::DeadLetter(record, reason), Ok(_)) => {
-                let (id, from, to) = (record.message.id(), record.message.topic(), &dead_letters.name);
-                self.status.warn(&format!("message {id} of {from} has been moved to {to}: {reason}"));
+                self.status.warn(&dead_letters.notice(record, reason));
                 self.status.available();
             }
             (_, Err(error)) => self.status.unavailable(&error.to_string()),
@@ -241,7 +239,7 @@ impl Shared {
 }
 
 impl DeadLetterTopic {
-    fn new(client: &Client, name: TopicName, subscription: String) -> Self {
+    pub(super) fn new(client: &Client, name: TopicName, subscription: String) -> Self {
         let policy = DeadLetterPolicy {
             topic: Some(name.to_string()),
             initial_subscription: Some(DEAD_LETTER_SUBSCRIPTION.to_owned()),
@@ -251,7 +249,12 @@ impl DeadLetterTopic {
         DeadLetterTopic { client: client.clone(), name, subscription, letters }
     }
 
-    async fn publish(&mut self, message: &Message, reason: String) -> Result<(), DeadLetterError> {
+    pub(super) fn notice(&self, record: &Record, reason: &str) -> String {
+        let (id, from, to) = (record.message.id(), record.message.topic(), &self.name);
+        format!("message {id} of {from} has been moved to {to}: {reason}")
+    }
+
+    pub(super) async fn publish(&mut self, message: &Message, reason: String) -> Result<(), DeadLetterError> {
         let mut message = message.clone();
         message.properties.retain(|(name, _)| name != REASON_PROPERTY);
         message.properties.push((REASON_PROPERTY.to_owned(), reason));
@@ -271,6 +274,11 @@ impl DeadLetterTopic {
             other => other,
         }
     }
+}
+
+/// Returns whether `name` is that of `topic`, or of one of its partitions.
+pub(super) fn is_part_of(name: &str, topic: &TopicName) -> bool {
+    name.strip_prefix(topic.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with("-partition-"))
 }
 
 fn origin(message: &Message) -> (MessageId, u64) {

@@ -1,18 +1,23 @@
 //! Sinks: `delivery` decides what is written and acknowledged, `intake` makes the records, and `driver` does the I/O.
-//! `transactional` runs the sinks whose transactions outlast a batch.
+//! `transactional` runs the sinks whose transactions outlast a batch, and `appending` those that write each
+//! message once by its `positions`.
 
+pub(crate) mod appending;
 mod delivery;
 mod driver;
 #[cfg(test)]
 mod histories;
 mod intake;
+mod positions;
 mod transactional;
 
 use std::time::Duration;
 
 use async_trait::async_trait;
 
+pub use self::appending::AppendingSink;
 pub(crate) use self::driver::{Parts, serve};
+pub use self::positions::Positions;
 pub use self::transactional::TransactionalSink;
 use crate::{Error, Record};
 

@@ -29,10 +29,22 @@ impl Schema {
     /// # Errors
     /// The bytes are truncated, continue after the value, or contain something that the schema does not allow.
     pub fn decode<'a>(&'a self, bytes: &'a [u8]) -> Result<Value<'a>, Corrupt> {
+        let mut input = Input(bytes);
+        let value = self.decode_next(&mut input)?;
+        if input.0.is_empty() { Ok(value) } else { Err("bytes follow the Avro data") }
+    }
+
+    /// Like [`decode`](Self::decode), for the first of several values.
+    ///
+    /// # Errors
+    /// The bytes are truncated, or contain something that the schema does not allow.
+    #[inline]
+    pub fn decode_next<'a>(&'a self, input: &mut Input<'a>) -> Result<Value<'a>, Corrupt> {
         let mut decoder =
-            Decoder { nodes: &self.nodes, input: Input(bytes), values_left: 2 * bytes.len() + SPARE_VALUES };
-        let value = decoder.value(self.root, 0)?;
-        if decoder.input.0.is_empty() { Ok(value) } else { Err("bytes follow the Avro data") }
+            Decoder { nodes: &self.nodes, input: Input(input.0), values_left: 2 * input.0.len() + SPARE_VALUES };
+        let value = decoder.value(self.root, 0);
+        *input = decoder.input;
+        value
     }
 
     /// Returns whether [`annotate`](Self::annotate) can change anything.

@@ -1,0 +1,195 @@
+//! Runs a sink that appends each message exactly once, by committing its [`Positions`] together with the records.
+//!
+//! The sink converts records as they come, so only their ids wait for the commit. After a failure the broker delivers
+//! all that is unacknowledged again, and the stored positions tell what the target has.
+//!
+//! **Invariant:** a message is acknowledged only when a stored position covers it. Its dead letter is stored before that.
+
+use std::convert::Infallible;
+
+use async_trait::async_trait;
+use client::{Client, Consumer, Message, SubscriptionType};
+use instance::{Fatal, Process, STOP_STEP, chain};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::info;
+
+use super::driver::{DeadLetterTopic, IDLE_TIME, Parts, RECEIVER_QUEUE_BYTES, is_part_of};
+use super::intake::Intake;
+use super::positions::Positions;
+use super::{Batching, Reads, Rejection};
+use crate::status::Status;
+use crate::{Error, Record, backoff};
+
+/// Appends records to a target that has atomic commits. The sink limits the time of its own requests.
+#[async_trait(?Send)]
+pub trait AppendingSink {
+    /// Returns the limits on the records and on the time of one commit.
+    fn batching(&self) -> Batching;
+
+    /// Replaces the connections. It is called first, and after each error.
+    fn connect(&mut self) -> Result<(), Error>;
+
+    /// Forgets the records that are not committed, and returns the stored positions.
+    async fn begin(&mut self) -> Result<Option<String>, Error>;
+
+    /// Adds records to the next commit, and returns those that can never be written.
+    async fn append(&mut self, records: &[Record]) -> Result<Vec<Rejection>, Error>;
+
+    /// Returns whether the commit should not wait for more records.
+    fn is_full(&self) -> bool;
+
+    /// Stores the records and [the new positions](Positions::after) in one step, which must fail if the stored positions
+    /// have changed since they were read. Returns false if there are no new positions, and nothing is stored.
+    ///
+    /// # Errors
+    /// The outcome is unknown.
+    async fn commit(&mut self, positions: &Positions) -> Result<bool, Error>;
+}
+
+struct Driver {
+    sink: Box<dyn AppendingSink>,
+    consumer: Consumer,
+    intake: Intake,
+    dead_letters: DeadLetterTopic,
+    status: Status,
+    /// The number of failures since the last commit.
+    failures: u32,
+}
+
+/// Why the work on a commit has ended without one.
+enum Interruption {
+    /// Another instance has written some of the messages.
+    Overtaken,
+    Failed(Error),
+    Fatal(Fatal),
+}
+
+impl From<Error> for Interruption {
+    fn from(error: Error) -> Self {
+        Interruption::Failed(error)
+    }
+}
+
+/// Runs a sink until SIGTERM or a fatal error.
+pub(crate) async fn serve(process: &Process, client: Client, parts: Parts<dyn AppendingSink>) -> Result<(), Fatal> {
+    let Parts { sink, mut transform, dead_letter_topic, settings, status } = parts;
+    if let Some(function) = &mut transform {
+        function.context().log_topic = process.log_topic(&client).await?;
+    }
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let (subscription, mut options) = (process.start.details.subscription(), settings.consumer);
+    // A position covers all earlier messages, so they must come in order.
+    options.subscription_type = SubscriptionType::Failover;
+    options.batch_index_ack = false;
+    options.receiver_queue_bytes = Some(RECEIVER_QUEUE_BYTES);
+    options.schema = Some(client::schema::auto_consume());
+    let mut driver = Driver {
+        sink,
+        consumer: client.subscribe_all(settings.inputs, &subscription, options).await?,
+        intake: Intake::new(client.clone(), transform, Reads::Bytes),
+        dead_letters: DeadLetterTopic::new(&client, dead_letter_topic, subscription),
+        status,
+        failures: 0,
+    };
+    info!(sink = settings.function, instance = process.start.instance_id, "instance started");
+    process.report_ready();
+    // The messages of dropped work are not acknowledged, and come again.
+    let outcome = tokio::select! {
+        fatal = driver.run() => Err(fatal),
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+    };
+    let _ = timeout(STOP_STEP, driver.consumer.close()).await;
+    let _ = timeout(STOP_STEP, client.close()).await;
+    outcome
+}
+
+impl Driver {
+    async fn run(&mut self) -> Fatal {
+        loop {
+            match self.attempt().await {
+                Err(Interruption::Fatal(fatal)) => return fatal,
+                Err(Interruption::Overtaken) => info!("another instance has written the messages first"),
+                Err(Interruption::Failed(error)) => {
+                    self.status.unavailable(&error.to_string());
+                    self.failures = self.failures.saturating_add(1);
+                    sleep(backoff::delay(self.failures)).await;
+                }
+            }
+            self.consumer.redeliver_unacknowledged();
+        }
+    }
+
+    async fn attempt(&mut self) -> Result<Infallible, Interruption> {
+        self.sink.connect()?;
+        // The status shows an unusable target before there is a message.
+        self.sink.begin().await?;
+        loop {
+            let mut entry = Vec::new();
+            if !self.receive(&mut entry, Instant::now() + IDLE_TIME).await? {
+                self.status.available();
+                allocator::release_free_pages();
+                self.consumer.receive_entry(&mut entry).await.map_err(|error| Interruption::Fatal(error.into()))?;
+            }
+            self.commit_from(entry).await?;
+            self.status.available();
+            self.failures = 0;
+        }
+    }
+
+    /// Returns false if no entry has come in time.
+    async fn receive(&self, entry: &mut Vec<Message>, due: Instant) -> Result<bool, Interruption> {
+        let Ok(received) = timeout_at(due, self.consumer.receive_entry(entry)).await else { return Ok(false) };
+        received.map(|()| true).map_err(|error| Interruption::Fatal(error.into()))
+    }
+
+    /// Writes and acknowledges an entry, and those that follow it until the commit is due.
+    async fn commit_from(&mut self, mut entry: Vec<Message>) -> Result<(), Interruption> {
+        let mut positions = Positions::parse(self.sink.begin().await?.as_deref()).map_err(Error::Unavailable)?;
+        let Batching { max_records, max_delay, .. } = self.sink.batching();
+        let (mut ids, mut new, mut written, due) = (Vec::new(), Vec::new(), 0, Instant::now() + max_delay);
+        loop {
+            for message in entry.drain(..) {
+                ids.push(message.id());
+                let (topic, id) = (message.topic(), message.id().id());
+                let at = (id.ledger_id, id.entry_id, id.batch_index);
+                if !is_part_of(topic, &self.dead_letters.name)
+                    && positions.admit(topic, at, message.publish_time_ms()).map_err(Error::Unavailable)?
+                {
+                    new.push(message);
+                }
+            }
+            written += self.append(&mut new).await?;
+            let is_due = ids.len() >= max_records || self.sink.is_full() || Instant::now() >= due;
+            if is_due || !self.receive(&mut entry, due).await? {
+                break;
+            }
+        }
+        if positions.has_new() && !self.sink.commit(&positions).await? {
+            return Err(Interruption::Overtaken);
+        }
+        self.status.stats.lock().processed(written);
+        // A cumulative acknowledgement could cover the first chunks of a later message. A lost one does no harm.
+        ids.into_iter().for_each(|id| _ = self.consumer.acknowledge(id));
+        self.consumer.flush_acknowledgements();
+        Ok(())
+    }
+
+    /// Takes messages of one entry, and returns the number of records that the sink has accepted.
+    async fn append(&mut self, messages: &mut Vec<Message>) -> Result<usize, Error> {
+        let mut records = Vec::with_capacity(messages.len());
+        self.status.stats.lock().received(messages.len());
+        self.intake.convert(messages, &mut records, &self.status).await;
+        let defective: Vec<Record> = records.extract_if(.., |record| record.defect.is_some()).collect();
+        let rejected = self.sink.append(&records).await?;
+        let letters = defective.iter().filter_map(|record| Some((record, record.defect.as_ref()?)));
+        for (record, reason) in letters.chain(rejected.iter().map(|one| (&records[one.index], &one.reason))) {
+            let published = self.dead_letters.publish(record.original(), self.status.clean(reason)).await;
+            published.map_err(|error| Error::Unavailable(chain(&error)))?;
+            self.status.warn(&self.dead_letters.notice(record, reason));
+        }
+        Ok(records.len() - rejected.len())
+    }
+}

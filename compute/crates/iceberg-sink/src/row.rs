@@ -1,0 +1,170 @@
+//! Makes a row of a record: its fields, and columns about its message, which have the names that they have in SQL.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use connector::values::change::{self, Operation};
+use connector::values::{Fields, Shape, Type, Value};
+use connector::{Record, SchemaType};
+
+pub(crate) const PUBLISH_TIME: &str = "__publish_time__";
+const MESSAGE_COLUMNS: [&str; 6] =
+    ["__topic__", "__message_id__", PUBLISH_TIME, "__event_time__", "__key__", "__properties__"];
+const VALUE: &str = "__value__";
+const TEXT: &str = "__text__";
+const BYTES: &str = "__bytes__";
+const OPERATION: &str = "__operation__";
+const UNCHANGED: &str = "__unchanged__";
+
+pub(crate) struct Row<'a> {
+    pub fields: Fields<'a>,
+    pub declared: Declared<'a>,
+}
+
+/// What tells the types of a row's fields.
+#[derive(Clone, PartialEq)]
+pub(crate) enum Declared<'a> {
+    Nothing,
+    Schema(Arc<Shape>),
+    /// The property of a change event that describes its table.
+    Change(Cow<'a, str>),
+    Column(&'static str, Type),
+}
+
+impl<'a> Row<'a> {
+    /// Returns the row with the record's own types, or with its payload in one column if it has none.
+    pub(crate) fn of(record: &'a Record) -> Result<Self, String> {
+        let single = |name: &'static str, value| Fields(vec![(name.into(), value)]);
+        let column = |name, of, value| (single(name, value), Declared::Column(name, of));
+        let (datum, change) = (&record.value, record.change()?);
+        let (fields, declared) = match (change, datum.bytes(), datum.shape()) {
+            (Some(change), ..) => {
+                let types = record.property(change::TYPES).unwrap_or_default();
+                (changed(change.row, change.operation), Declared::Change(types.into()))
+            }
+            (_, None, _) => (Fields::default(), Declared::Nothing),
+            (_, _, Some(shape)) => {
+                let fields = match **shape {
+                    _ if datum.is_tombstone() => Fields::default(),
+                    Shape::Record(_) => record.row()?,
+                    _ => single(VALUE, datum.value()?),
+                };
+                (fields, Declared::Schema(shape.clone()))
+            }
+            (_, Some(bytes), None) if is_untyped(record) => match std::str::from_utf8(bytes) {
+                Ok(text) => column(TEXT, Type::Text, Value::Text(text.into())),
+                Err(_) => column(BYTES, Type::Bytes, Value::Bytes(bytes[..].into())),
+            },
+            _ => column(VALUE, primitive_type(datum.kind()), datum.value()?),
+        };
+        Self::with_message(record, fields, declared)
+    }
+
+    /// Returns the fields of a JSON object that has no schema. The table may have columns for them.
+    pub(crate) fn of_untyped(record: &'a Record) -> Option<Self> {
+        let fields = (is_untyped(record) && matches!(record.change(), Ok(None))).then(|| record.value.row().ok())??;
+        // The numbers and strings that are taken from a change event do not mean what they seem to.
+        let is_plain = record.source_table().is_none() && record.property(change::AMBIGUOUS).is_none();
+        let has_value = fields.0.iter().any(|(_, value)| *value != Value::Null);
+        Self::with_message(record, fields, Declared::Nothing).ok().filter(|_| is_plain && has_value)
+    }
+
+    fn with_message(record: &'a Record, mut fields: Fields<'a>, declared: Declared<'a>) -> Result<Self, String> {
+        if let Some((name, _)) =
+            fields.0.iter().find(|(name, _)| name.starts_with("__") && MESSAGE_COLUMNS.contains(&&**name))
+        {
+            return Err(format!("the name of the field `{name}` is reserved"));
+        }
+        let (message, id) = (&record.message, record.message.id().id());
+        let time = |ms: u64| {
+            let time = i64::try_from(ms).ok().and_then(|ms| Type::Instant(3).counted(ms));
+            if ms == 0 { Ok(Value::Null) } else { time.ok_or("a time of the message is out of range") }
+        };
+        let key = match (record.key.bytes(), record.key.kind()) {
+            (None, _) => Value::Null,
+            (Some(bytes), SchemaType::None) => Value::Text(Value::Bytes(bytes[..].into()).text().into_owned().into()),
+            _ => record.key.value()?,
+        };
+        let is_change = matches!(declared, Declared::Change(_));
+        let properties = message.properties.iter().filter(|(name, _)| !(is_change && name.starts_with("hulse.")));
+        let values = [
+            Value::Text(message.topic().into()),
+            Value::Text(format!("({},{},{})", id.ledger_id, id.entry_id, id.batch_index.max(0)).into()),
+            time(message.publish_time_ms())?,
+            time(message.event_time_ms)?,
+            key,
+            Value::Record(Fields(properties.map(|(name, value)| (name.into(), Value::Text(value.into()))).collect())),
+        ];
+        fields.0.extend(MESSAGE_COLUMNS.map(Cow::Borrowed).into_iter().zip(values));
+        Ok(Row { fields, declared })
+    }
+}
+
+impl Declared<'_> {
+    /// Like `==`, but it does not look into schemas.
+    pub(crate) fn is(&self, other: &Declared<'_>) -> bool {
+        if let (Declared::Schema(one), Declared::Schema(other)) = (self, other) {
+            Arc::ptr_eq(one, other)
+        } else {
+            self == other
+        }
+    }
+
+    pub(crate) fn into_owned(self) -> Declared<'static> {
+        match self {
+            Declared::Nothing => Declared::Nothing,
+            Declared::Schema(shape) => Declared::Schema(shape),
+            Declared::Change(types) => Declared::Change(types.into_owned().into()),
+            Declared::Column(name, of) => Declared::Column(name, of),
+        }
+    }
+
+    /// Returns the columns that such rows need.
+    pub(crate) fn columns(&self) -> Result<Vec<(String, Shape)>, String> {
+        let (text, time) = (|| Shape::Scalar(Type::Text), || Shape::Scalar(Type::Instant(3)));
+        let fields = |shape| if let Shape::Record(fields) = shape { fields } else { vec![(VALUE.into(), shape)] };
+        let mut columns = match self {
+            Declared::Nothing => Vec::new(),
+            Declared::Schema(shape) => fields(Shape::clone(shape)),
+            Declared::Change(types) => {
+                let own = vec![(OPERATION.into(), text()), (UNCHANGED.into(), Shape::List(text().into()))];
+                [fields(Shape::of_columns(&change::Table::parse(types)?.columns)), own].concat()
+            }
+            Declared::Column(name, of) => vec![((*name).into(), Shape::Scalar(of.clone()))],
+        };
+        columns.retain(|(name, _)| !MESSAGE_COLUMNS.contains(&name.as_str()));
+        let shapes = [text(), text(), time(), time(), text(), Shape::Map(text().into())];
+        columns.extend(MESSAGE_COLUMNS.map(String::from).into_iter().zip(shapes));
+        Ok(columns)
+    }
+}
+
+fn is_untyped(record: &Record) -> bool {
+    record.value.shape().is_none() && matches!(record.value.kind(), SchemaType::None | SchemaType::Json)
+}
+
+fn primitive_type(kind: SchemaType) -> Type {
+    match kind {
+        SchemaType::String => Type::Text,
+        SchemaType::Bool => Type::Bool,
+        SchemaType::Int8 | SchemaType::Int16 | SchemaType::Int32 => Type::Int(32),
+        SchemaType::Float => Type::Float,
+        SchemaType::Double => Type::Double,
+        SchemaType::Date | SchemaType::Timestamp => Type::Instant(3),
+        _ => Type::Int(64),
+    }
+}
+
+fn changed(mut row: Fields<'_>, operation: Operation) -> Fields<'_> {
+    let operation = match operation {
+        Operation::Insert => "insert",
+        Operation::Update => "update",
+        Operation::Delete => "delete",
+        Operation::Truncate => "truncate",
+        Operation::Tombstone => "tombstone",
+    };
+    let unchanged = row.0.iter().filter(|(_, value)| *value == Value::Unchanged);
+    let unchanged = Value::Array(unchanged.map(|(name, _)| Value::Text(name.clone())).collect());
+    row.0.extend([(OPERATION.into(), Value::Text(operation.into())), (UNCHANGED.into(), unchanged)]);
+    row
+}

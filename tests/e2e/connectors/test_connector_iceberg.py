@@ -1,0 +1,197 @@
+"""The sink `iceberg`, read back by pyiceberg and DuckDB. `iceberg_run.py` adds Iceberg's own catalog, and Spark."""
+
+import io
+import json
+import os
+import re
+import threading
+from decimal import Decimal
+
+import fastavro
+import lake
+import languages
+import pytest
+from connector_suite import ADMIN, PATIENCE
+from lake import Catalog, Files, record
+from object_stores import Moto, Seaweed
+from pulsar.schema import AvroSchema, BytesSchema
+from test_connector_records import reasons
+from test_connector_typed_sinks import event
+from test_connectors import bench, plain  # noqa: F401
+
+# ruff: noqa: F811
+
+NUMBERED = record(n="int")
+# A commit of plain files in its first format. Its sink was killed before it moved the file.
+GOLDEN = """{"version":1,"uuid":"u","schema":{"fields":[{"id":1,"name":"__publish_time__","required":false,
+"type":"timestamptz"}],"last-column-id":1},"partitioning":{"source-id":1,"field-id":1000,"name":"publish_time_year",
+"transform":"year"},"positions":{"t/n/other":"{}"},"files":["publish_time_year=2026/a.parquet"]}"""
+
+
+def send(bench, rows, schema=NUMBERED, topic="in"):
+    rows = [{"content": row if type(row) is dict else {"n": row}} for row in rows]
+    bench.send(rows, topic, schema=AvroSchema(None, schema))
+
+
+def numbers(rows):
+    return sorted(row["n"] for row in rows)
+
+
+@pytest.mark.parametrize("kind", [Catalog, Files])
+def test_every_type_is_exact_through_a_change_of_the_schema(bench, kind):
+    bench, expected = bench(kind), []
+    lake.allow_widening(bench.server)
+    bench.start({"partitionBy": "DAY", "partitionColumn": "seen"})
+    for version in (0, 1, 0):
+        rows = [lake.sent(len(expected) + n, version) for n in range(12)]
+        send(bench, rows, lake.SCHEMAS[version])
+        expected += map(lake.comparable, rows)
+    bench.settle()
+    assert reasons(bench) == []
+    target, readings = bench.target, [bench.target.rows()]
+    if kind is Catalog:
+        (path := target.folder / "v1.metadata.json").write_text(target.metadata.model_dump_json())
+        readings.append(lake.duckdb("avro", "iceberg").sql(f"FROM iceberg_scan('{path}')").to_arrow_table().to_pylist())
+        condition = "seen < '1970-01-01T00:00:00+00:00' AND n >= 30"
+        assert numbers(target.rows(row_filter=condition)) == [30, 33]
+        assert len(list(target.table().scan(condition).plan_files())) <= 2
+    for rows in readings:
+        assert sorted(map(lake.comparable, rows), key=lambda row: row["n"]) == expected
+    assert len(list(target.folder.rglob("seen_day=1969-12-31"))) == 1
+    bench.assert_no_secret()
+
+
+@pytest.mark.parametrize("kind", [Catalog, Files])
+def test_competing_instances_and_kills_write_each_message_once(bench, kind):
+    bench = bench(kind)
+    assert bench.server.call("PUT", f"{ADMIN}in/partitions", 2)[0] == 204
+
+    def start(index):
+        # The last has a subscription of its own, so it gets all that the others get.
+        source = {"subscriptionName": "aab"[index]}
+        return bench.start({"batchSize": 100}, instance_id=index, parallelism=3, source=source)
+
+    instances, topics = [start(index) for index in range(3)], ["in-partition-0", "in-partition-1"]
+    for turn in range(6):
+        send(bench, range(300 * turn, 300 * turn + 300), topic=topics[turn % 2])
+        instances[turn % 3].kill()
+        instances[turn % 3] = start(turn % 3)
+    instances[0].until(lambda: not any(bench.backlog(topic, name) for topic in topics for name in "ab"), "the end")
+    assert numbers(bench.target.rows()) == list(range(1800))
+
+
+def test_a_lost_answer_a_late_commit_and_maintenance_repeat_nothing(bench):
+    bench, held, release, statuses = bench(Catalog), threading.Event(), threading.Event(), []
+    catalog, first = bench.target, bench.start()
+    catalog.around_append = lambda commit: (502, commit()[1])
+    send(bench, [0, 1])
+    bench.settle()
+
+    def hold(commit):
+        del catalog.around_append
+        held.set()
+        release.wait(PATIENCE)
+        statuses.append(commit()[0])
+        return statuses[0], {}
+
+    catalog.around_append, catalog.token = hold, "renewed"
+    send(bench, [2, 3])
+    assert held.wait(PATIENCE)
+    first.kill()
+    second = bench.start()
+    bench.settle()
+    release.set()
+    assert second.until(lambda: statuses, "the late commit") == [409]
+
+    table = catalog.table()
+    table.overwrite(table.scan().to_arrow())
+    table.maintenance.expire_snapshots().by_ids([one.snapshot_id for one in table.snapshots()[:-1]]).commit()
+    second.stop()
+    send(bench, [4])
+    again = bench.start(source={"subscriptionName": "again"})
+    again.until(lambda: bench.backlog("in", "again") == 0, "the replay")
+    assert numbers(catalog.rows()) == list(range(5))
+
+
+def test_a_bad_record_is_a_dead_letter_and_an_impossible_schema_pauses_the_table(bench):
+    class Unchecked(AvroSchema):
+        def encode(self, row):
+            return row if type(row) is bytes else super().encode(row)
+
+    bench, schema = bench(Catalog), record(n="int", uid=lake.TYPES["uid"])
+    instance, good = bench.start(inputs=["in", "other"]), {"n": 1, "uid": "0" * 32}
+    bench.send(plain(b"\x02", {"n": 9, "uid": "none"}, good), schema=Unchecked(None, schema))
+    bench.settle()
+    assert [reason.split(":")[0] for reason in reasons(bench)] == ["cannot decode the record", "field `uid`"]
+    send(bench, [2.5], record(n="double"), "other")
+    instance.until(lambda: "column `n`: int cannot become double" in instance.error(), "the reason")
+    bench.target.table().update_schema().rename_column("n", "former").commit()
+    instance.until(lambda: bench.backlog("other") == 0, "the new column")
+    assert {(row["former"], row["n"]) for row in bench.target.rows()} == {(1, None), (None, 2.5)}
+
+
+def test_changes_untyped_payloads_and_chunks_are_kept(bench):
+    bench, large = bench(Files), os.urandom(6 << 20)
+    bench.start()
+    change = event("t", "d", [["id", "int(32)"], ["price", "decimal(5,2)"]], id=1, price="BOI=")
+    about = {"partition_key": "k", "properties": {"a": "b"}, "event_timestamp": 7}
+    messages = [change, {"content": b'{"id":2}'} | about, *plain(b'{"id":3,"new":1}', large)]
+    bench.send(messages, schema=BytesSchema(), batching_enabled=False, chunking_enabled=True)
+    bench.settle()
+    changed, fitting, text, binary = sorted(bench.target.rows(), key=lambda row: row["__message_id__"])
+    assert (changed["price"], changed["__operation__"]) == (Decimal("12.50"), "delete")
+    columns = ("id", "__key__", "__properties__", "__event_time__")
+    assert [fitting[name] for name in columns] == [2, "k", [("a", "b")], lake.utc(7000)]
+    assert (text["id"], text["__text__"], binary["__bytes__"] == large) == (None, '{"id":3,"new":1}', True)
+
+
+def test_a_commit_of_plain_files_is_completed_after_a_kill_unless_its_version_is_unknown(bench):
+    bench = bench(Files)
+    (log := bench.target.folder / "lake/t/_hulse").mkdir(parents=True)
+    (log / "a.parquet.staged").write_text("rows")
+    (log / "000000000001.json").write_text(GOLDEN.replace('"version":1', '"version":2'))
+    instance = bench.start()
+    instance.until(lambda: "a newer version" in instance.error(), "the reason")
+    (log / "000000000001.json").write_text(GOLDEN)
+    send(bench, [1])
+    bench.settle()
+    assert (log.parent / "publish_time_year=2026/a.parquet").read_text() == "rows"
+    assert set(json.loads(max(log.glob("*.json")).read_text())["positions"]) == {"t/n/other", "public/default/c"}
+
+
+def test_a_table_outside_the_directory_is_not_written(bench):
+    bench = bench(Catalog)
+    bench.start()
+    send(bench, [1])
+    bench.settle()
+    instance = bench.start({"pathPrefix": "la"}, name="other")
+    instance.until(lambda: "outside" in instance.error(), "the reason")
+
+
+def test_a_bucket_takes_a_table_and_plain_files(bench, tmp_path, request):
+    import pyarrow.parquet
+
+    if not Moto.PYTHON:
+        languages.missing("moto")
+    # SeaweedFS also checks the signatures.
+    store = Seaweed(tmp_path / "s3", weed) if (weed := os.environ.get("HULSE_WEED")) else Moto(tmp_path / "s3")
+    request.addfinalizer(store.stop)
+    for kind in (Files, Catalog):
+        one, name = bench(kind), kind.__name__.lower()
+        bucket = one.target.bucket = store.bucket(name)
+        for n in range(2):
+            instance = one.start({"partitionBy": "HOUR"}, inputs=[name])
+            send(one, [n], topic=name)
+            instance.until(lambda one=one, name=name: one.backlog(name) == 0, "the commit")
+            instance.stop()
+
+        def read(location, bucket=bucket):
+            return io.BytesIO(bucket.get(location.removeprefix(f"s3://{bucket.name}/")))
+
+        files = re.findall(r"<Key>([^<]*\.parquet[^<]*)", bucket.call("GET").decode())
+        if kind is Catalog:
+            manifests = fastavro.reader(read(one.target.metadata.current_snapshot().manifest_list))
+            entries = [entry for listed in manifests for entry in fastavro.reader(read(listed["manifest_path"]))]
+            files = [entry["data_file"]["file_path"] for entry in entries]
+        assert all("/publish_time_hour=" in file for file in files)
+        assert numbers(row for file in files for row in pyarrow.parquet.read_table(read(file)).to_pylist()) == [0, 1]

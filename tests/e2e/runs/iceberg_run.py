@@ -1,0 +1,200 @@
+"""Lands records in an Iceberg table through a schema change and kills of two instances. Reads them with pyiceberg,
+DuckDB and Spark, and compares the sink's CPU time with that of a Python consumer that appends with pyiceberg."""
+
+import argparse
+import io
+import os
+import pathlib
+import random
+import sys
+import tempfile
+import time
+import urllib.request
+
+import fastavro
+import lake
+import languages
+import pyarrow
+import pyarrow.dataset
+import sql_support
+import wasm_support
+from connector_suite import ADMIN, PATIENCE, Bench, Process
+from harness import E2E, ROOT
+from hulse import Server
+from pyiceberg.catalog.rest import RestCatalog
+from runtimes_support import cpu_seconds
+from sql_engines import JVM_OPTIONS, output
+
+# The runtime in iceberg/pom.xml is for this version.
+PYSPARK = "pyspark==4.1.4"
+MAX_MB, MAX_CPU_SHARE = 256, 0.5
+TOPICS, BATCH = ["in-partition-0", "in-partition-1"], 500
+SCHEMAS = [fastavro.parse_schema(schema) for schema in lake.SCHEMAS]
+
+
+class JavaCatalog(lake.Files):
+    def start(self):
+        self.url = f"http://127.0.0.1:{self.port}"
+        command = [*languages.jvm("iceberg", *JVM_OPTIONS, "hulse.Catalog"), self.port, self.folder]
+        self.process = Process(command, self.folder / "log", lambda: urllib.request.urlopen(f"{self.url}/v1/config"))
+        self.client = RestCatalog("test", uri=self.url)
+
+    def configs(self):
+        return super().configs() | {"catalogUri": self.url, "partitionBy": "DAY", "partitionColumn": "seen"}
+
+    def table(self):
+        return self.client.load_table(lake.TABLE)
+
+
+def encoded(n, version):
+    fastavro.schemaless_writer(out := io.BytesIO(), SCHEMAS[version], lake.sent(n, version))
+    return out.getvalue()
+
+
+def publish(server, numbers, version):
+    assert sql_support.upload(server, "in", "AVRO", lake.SCHEMAS[version]) == version
+    producers = [sql_support.Producer(server, topic) for topic in TOPICS]
+    for start in range(0, len(numbers), BATCH):
+        messages = [encoded(n, version) for n in numbers[start : start + BATCH]]
+        producers[start // BATCH % 2].send(messages, version=version)
+    for producer in producers:
+        producer.close()
+
+
+def backlog(bench, subscription="c"):
+    return sum(bench.backlog(topic, subscription) for topic in TOPICS)
+
+
+def peak_mb(instance):
+    return int(pathlib.Path(f"/proc/{instance.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024
+
+
+def land_through_kills(bench, options):
+    """Returns the number of kills at which there was a backlog."""
+    rng, whole, busy = random.Random(options.seed), backlog(bench), 0
+    configs = {"batchSize": max(1, options.records // (8 * options.kills + 1)), "batchTimeMs": 1000}
+    instances = [bench.start(configs, instance_id=index, parallelism=2) for index in range(2)]
+    for kill in range(options.kills):
+        left = whole * (1 - (kill + 1) / (options.kills + 2))
+        instances[0].until(lambda left=left: backlog(bench) < left, "progress")
+        time.sleep(rng.random() / 10)
+        busy += backlog(bench) > 0
+        instances[index := rng.randrange(2)].kill()
+        instances[index] = bench.start(configs, instance_id=index, parallelism=2)
+    instances[0].until(lambda: backlog(bench) == 0, "an empty backlog")
+    for instance in instances:
+        instance.stop()
+    return busy
+
+
+def spark(catalog):
+    home, copy = languages.BUILD / PYSPARK.replace("==", "-"), catalog.folder / "copy"
+    if not (home / "bin/spark-submit").exists():
+        output([sys.executable, "-m", "venv", home])
+        output([home / "bin/pip", "install", "--quiet", PYSPARK])
+    settings = ["ui.enabled=false", "sql.shuffle.partitions=1", "sql.session.timeZone=UTC", "driver.host=127.0.0.1"]
+    settings += ["sql.catalog.c=org.apache.iceberg.spark.SparkCatalog", "sql.catalog.c.type=rest"]
+    settings += [f"sql.catalog.c.uri={catalog.url}", "sql.parquet.outputTimestampType=TIMESTAMP_MICROS"]
+    command = [home / "bin/spark-submit", "--master=local[1]", f"--jars={languages.BUILD}/iceberg/spark/*.jar"]
+    command += [f"--driver-java-options={' '.join(JVM_OPTIONS)}", *(f"--conf=spark.{one}" for one in settings)]
+    variables = os.environ | {"PATH": f"{home}/bin:{os.environ['PATH']}", "SPARK_LOCAL_IP": "127.0.0.1"}
+    output([*command, E2E / "iceberg/spark.py", copy], cwd=catalog.folder, env=variables)
+    return pyarrow.dataset.dataset(copy).to_batches()
+
+
+def duckdb(catalog):
+    connection = lake.duckdb("avro", "iceberg")
+    yield from connection.sql(f"FROM iceberg_scan('{catalog.table().metadata_location}')").to_arrow_reader(10_000)
+
+
+READERS = {
+    "pyiceberg": lambda catalog: catalog.table().scan().to_arrow_batch_reader(),
+    "duckdb": duckdb,
+    "spark": spark,
+}
+
+
+def check(batches, count, options):
+    seen = bytearray(count)
+    for batch in batches:
+        for n in batch["n"].to_pylist():
+            seen[n] += 1
+        for row in batch.select([*lake.FIELDS, "added"])[:: options.compare_every].to_pylist():
+            expected = lake.comparable(lake.sent(row["n"], row["n"] >= options.records // 2))
+            assert lake.comparable(row) == expected, (row, expected)
+    assert seen.count(1) == count, f"{seen.count(0)} records are missing, and {seen.count(1)} are there once"
+
+
+def python_seconds(bench, count):
+    """Returns the CPU time for appending the fields of that many records, without partitions and further columns."""
+    schema = bench.target.table().schema().select(*lake.FIELDS, "added")
+    table, consumer = bench.target.client.create_table("lake.python", schema), bench.listen("in", "python")
+    began, columns = time.process_time(), table.schema().as_arrow()
+    for start in range(0, count, 100_000):
+        messages = [consumer.receive(PATIENCE * 1000) for _ in range(min(100_000, count - start))]
+        rows = [
+            fastavro.schemaless_reader(io.BytesIO(one.data()), SCHEMAS[one._message.int_schema_version()])
+            for one in messages
+        ]
+        for row in rows:
+            row["uid"], row["clock"] = row["uid"].bytes, str(row["clock"])
+        table.append(pyarrow.Table.from_pylist(rows, columns))
+        for message in messages:
+            consumer.acknowledge(message)
+    return time.process_time() - began
+
+
+def run(bench, options):
+    server, count = bench.server, options.records
+    assert server.call("PUT", f"{ADMIN}in/partitions", 2)[0] == 204
+    lake.allow_widening(server)
+    for name in ("c", "again", "measured", "python"):
+        assert server.call("PUT", f"{ADMIN}in/subscription/{name}")[0] == 204
+    publish(server, range(count // 2), 0)
+    publish(server, range(count // 2, count), 1)
+    print(f"{land_through_kills(bench, options)} of {options.kills} kills came during the work", flush=True)
+    assert bench.dead_letters() == []
+    for name in options.readers:
+        check(READERS[name](bench.target), count, options)
+        print(f"{name}: {count} records, each once; exact values in 1 of every {options.compare_every}", flush=True)
+
+    publish(server, range(count, count + 1), 1)
+    again = bench.start({"batchTimeMs": 1000}, source={"subscriptionName": "again"})
+    again.until(lambda: backlog(bench, "again") == 0, "the replay")
+    again.stop()
+    assert bench.target.table().scan().count() == count + 1
+    print("a replay of the whole topic has added only the new record", flush=True)
+
+    measured = bench.start({"tableName": "lake.measured", "batchTimeMs": 10_000}, name="measured")
+    measured.until(lambda: time.sleep(0.5) or backlog(bench, "measured") == 0, "an empty backlog")
+    own, megabytes, sample = cpu_seconds(measured.process.pid) / count, peak_mb(measured), min(count, 500_000)
+    other = python_seconds(bench, sample) / sample
+    print(f"CPU for a record: {own * 1e6:.1f} µs, against {other * 1e6:.1f} µs in Python; at most {megabytes:.0f} MB")
+    if megabytes > MAX_MB or own > MAX_CPU_SHARE * other:
+        sys.exit(f"the sink may take {MAX_MB} MB, and {MAX_CPU_SHARE:.0%} of Python's CPU time")
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="cargo xtask iceberg", description=__doc__)
+    parser.add_argument("--records", type=int, default=5_000_000, help="default: %(default)s")
+    parser.add_argument("--kills", type=int, default=20, help="default: %(default)s")
+    parser.add_argument("--seed", type=int, default=1, help="of the kills")
+    parser.add_argument("--compare-every", type=int, default=1, metavar="N", help="compare the values of every Nth row")
+    parser.add_argument("--readers", nargs="+", choices=READERS, default=list(READERS), help="default: all")
+    parser.add_argument("--hulse-io", metavar="PROGRAM", help="the program to test (default: a release build)")
+    options = parser.parse_args()
+    if not options.hulse_io:
+        build = ["cargo", "build", "--release", "--locked", "--target-dir", str(wasm_support.BUILD), "-p", "hulse-io"]
+        languages.build(build, ROOT / "compute")
+    os.environ["HULSE_IO_BIN"] = options.hulse_io or str(wasm_support.BUILD / "release/hulse-io")
+    with tempfile.TemporaryDirectory() as folder:
+        server = Server(pathlib.Path(folder) / "broker").start()
+        try:
+            with Bench(server, JavaCatalog(pathlib.Path(folder) / "lake")) as bench:
+                run(bench, options)
+        finally:
+            server.stop()
+
+
+if __name__ == "__main__":
+    main()
