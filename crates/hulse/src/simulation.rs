@@ -7,6 +7,8 @@
 //! ([`store`]) and the object store ([`objects`]) are models. The bookies' logs are on simulated disks, and their cookies
 //! in a temporary directory.
 //!
+//! Even seeds play nodes instead ([`node_clusters`]), which also get the [`machine_faults`].
+//!
 //! Each history runs in a process of its own ([`isolation`]).
 //! `SIM_SEEDS=FIRST..END` chooses the seeds, and `SIM_LOG=info` prints the log of all processes.
 
@@ -16,6 +18,7 @@ mod cluster;
 mod faults;
 mod groups;
 mod isolation;
+mod machine_faults;
 mod mqtt_moves;
 mod mqtt_sessions;
 mod node;
@@ -72,8 +75,10 @@ async fn history(seed: u64, bug: &'static str) -> Verdict {
     if bug == scaling::NAME {
         return Box::pin(scaling::history(seed)).await;
     }
-    if bug == node_clusters::NAME {
-        return Box::pin(node_clusters::history(seed)).await;
+    if let Some(bug) =
+        bug.strip_prefix(node_clusters::PREFIX).or((bug.is_empty() && seed.is_multiple_of(2)).then_some(""))
+    {
+        return Box::pin(node_clusters::history(seed, bug)).await;
     }
     if bug == protocols::queue_moves::NAME {
         return Box::pin(protocols::queue_moves::history()).await;
@@ -177,7 +182,7 @@ fn clients_lose_nothing_whatever_fails() {
     let (happened, failed) = (happened.into_inner(), failed.into_inner());
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
     // The last two are offloading and replication.
-    let all = Workload::ALL.len() + groups::KINDS.len() + faults::KINDS + 2;
+    let all = Workload::ALL.len() + groups::KINDS.len() + faults::KINDS + machine_faults::FAULTS.len() + 2;
     assert!(chosen.is_some() || happened.len() == all, "only {happened:?} happened");
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use disk::simulated::SimDisk;
 use futures_util::future::join_all;
 use metadata::MetadataStore as _;
 use rand::rngs::SmallRng;
@@ -128,19 +129,24 @@ async fn disturb(cluster: &Cluster, nodes: &[&Node], mut random: SmallRng, end: 
 
 /// Kills the process and starts it again after `downtime`. Its session lasts until the timeout.
 async fn crash(node: &Node, fault: Fault, seed: u64, downtime: Duration) {
+    let disk = match fault {
+        Fault::PowerLoss => kill(node).after_crash(seed),
+        _ => kill(node).after_kill(seed),
+    };
+    // The ports are free as soon as any time has passed.
+    sleep(downtime + Duration::from_millis(1)).await;
+    node.restart(disk);
+}
+
+/// Kills the process, and returns its disk.
+pub(super) fn kill(node: &Node) -> SimDisk {
     let machine = node.machine();
     node.process().kill();
-    let disk = match fault {
-        Fault::PowerLoss => machine.disk.after_crash(seed),
-        _ => machine.disk.after_kill(seed),
-    };
     runtime::spawn(TaskKind::Job("session expiry"), async move {
         sleep(SESSION_TIMEOUT).await;
         machine.store.close().await;
     });
-    // The ports are free as soon as any time has passed.
-    sleep(downtime + Duration::from_millis(1)).await;
-    node.restart(disk);
+    machine.disk
 }
 
 pub(super) async fn cut_from_store(node: &Node, time: Duration) {

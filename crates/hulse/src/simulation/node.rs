@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -23,10 +23,13 @@ use crate::data_folder::DataFolderError;
 use crate::machine::{Machine, OpenFolder};
 use crate::process::{AnyError, ShutdownSignal};
 
+const DATA_DIR: &str = "--data-dir=";
+const BOOKIE_ID: &str = "--set=bookieId=";
+
 /// A machine with one process.
 pub(super) struct Node {
     pub(super) host: IpAddr,
-    command_line: Vec<String>,
+    command_line: RefCell<Vec<String>>,
     life: RefCell<Life>,
 }
 
@@ -47,7 +50,11 @@ pub(super) struct SimulatedMachine {
 
 impl Node {
     pub(super) fn start(host: IpAddr, command_line: Vec<String>, machine: SimulatedMachine) -> Node {
-        Node { host, life: RefCell::new(Life::start(host, command_line.clone(), machine)), command_line }
+        Node {
+            host,
+            life: RefCell::new(Life::start(host, command_line.clone(), machine)),
+            command_line: command_line.into(),
+        }
     }
 
     /// Fails if the process has ended.
@@ -75,7 +82,33 @@ impl Node {
     pub(super) fn restart(&self, disk: SimDisk) {
         let SimulatedMachine { store, objects, .. } = self.machine();
         let machine = SimulatedMachine::new(&store.0, objects, disk);
-        self.life.replace(Life::start(self.host, self.command_line.clone(), machine));
+        self.life.replace(Life::start(self.host, self.command_line.borrow().clone(), machine));
+    }
+
+    /// The directory with the cookie and the store mark of `hulse node`.
+    pub(super) fn folder(&self) -> PathBuf {
+        self.command_line.borrow().iter().find_map(|word| word.strip_prefix(DATA_DIR)).unwrap().into()
+    }
+
+    /// Gives each of two machines the directory of the other, from their next start on.
+    pub(super) fn swap_folders(&self, other: &Node) {
+        for (ours, theirs) in self.command_line.borrow_mut().iter_mut().zip(&mut *other.command_line.borrow_mut()) {
+            if ours.starts_with(DATA_DIR) || ours.starts_with(BOOKIE_ID) {
+                std::mem::swap(ours, theirs);
+            }
+        }
+    }
+
+    /// Starts another machine with a copy of the disk, and with `folder` as its directory.
+    pub(super) fn start_clone(&self, host: IpAddr, folder: &Path) -> Node {
+        let adapt = |word: &String| match word {
+            _ if word.starts_with(DATA_DIR) => format!("{DATA_DIR}{}", folder.display()),
+            _ if word.starts_with(BOOKIE_ID) => word.clone(),
+            _ => word.replace(&self.host.to_string(), &host.to_string()),
+        };
+        let SimulatedMachine { store, objects, disk } = self.machine();
+        let machine = SimulatedMachine::new(&store.0, objects, disk.after_kill(0));
+        Node::start(host, self.command_line.borrow().iter().map(adapt).collect(), machine)
     }
 }
 

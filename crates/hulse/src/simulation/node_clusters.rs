@@ -1,5 +1,5 @@
 //! Histories of `hulse node`: three or four nodes start at once on an empty store, and then get the usual clients and
-//! faults.
+//! faults, after one of the [`machine_faults`].
 
 use std::cell::Cell;
 use std::net::IpAddr;
@@ -9,8 +9,8 @@ use std::time::Duration;
 use disk::simulated::SimDisk;
 use futures_util::future::try_join_all;
 use metadata::MemoryStore;
-use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
 use runtime::{clock, random};
 use tokio::time::sleep;
 
@@ -19,24 +19,35 @@ use super::cluster::{BROKER_KEYS, Cluster, Region};
 use super::isolation::play;
 use super::node::{Node, SimulatedMachine};
 use super::objects::Objects;
-use super::{Verdict, faults, in_time, run_all};
+use super::{Verdict, faults, in_time, machine_faults, run_all};
 
-/// Takes the place of a bug's name.
-pub(super) const NAME: &str = "nodes";
+/// Takes the place of a bug's name, followed by that of a bug.
+pub(super) const PREFIX: &str = "nodes: ";
 
 const KEYS: &str = "clusterName=home advertisedAddress=HOST bookieId=HOST:3181 localScrubInterval=0
     journalPrefillSegments=false openLedgerRereplicationGracePeriod=3000 managedLedgerMaxEntriesPerLedger=30";
 
-pub(super) async fn history(seed: u64) -> Verdict {
-    let cluster =
-        Cluster { home: start(3 + (seed % 2) as u8).await, remote: None, deduplicates: false, offloads: false };
+pub(super) async fn history(seed: u64, bug: &'static str) -> Verdict {
+    runtime::simulation::inject_bug(bug);
+    let (turn, kinds) = ((seed / 2) as usize, machine_faults::FAULTS.len());
+    let (fault, count) = (machine_faults::FAULTS[turn % kinds], 3 + (turn / kinds % 2) as u8);
+    let cluster = Cluster { home: start(count).await, remote: None, deduplicates: false, offloads: false };
     cluster.check_processes()?;
     in_time("creating the namespace", cluster.create_namespace()).await?;
-    let opening = Workload::ALL.map(|workload| Stream::open(&cluster, workload));
-    let streams = in_time("subscribing", try_join_all(opening)).await??;
     let (is_calm, mut random) = (Cell::new(false), SmallRng::seed_from_u64(seed));
-    let faults = async { faults::inject(&cluster, &mut random).await.inspect(|_| is_calm.set(true)) };
-    let (happened, _) = tokio::try_join!(faults, run_all(streams.iter().map(|stream| stream.run(&is_calm))))?;
+    let workloads = Workload::ALL.into_iter().filter(|workload| *workload == Workload::Pulsar || random.random());
+    let workloads = Vec::from_iter(workloads);
+    let opening = workloads.iter().map(|workload| Stream::open(&cluster, *workload));
+    let streams = in_time("subscribing", try_join_all(opening)).await??;
+    let faults = async {
+        machine_faults::inject(fault, &cluster.home, &mut random).await?;
+        // The injected bugs need no other fault.
+        let happened = if bug.is_empty() { faults::inject(&cluster, &mut random).await? } else { Default::default() };
+        is_calm.set(true);
+        Ok(happened)
+    };
+    let (mut happened, _) = tokio::try_join!(faults, run_all(streams.iter().map(|stream| stream.run(&is_calm))))?;
+    happened.extend(workloads.into_iter().map(Workload::topic).chain([format!("{fault:?}")]));
     run_all(streams.into_iter().map(Stream::audit)).await?;
     cluster.check_processes()?;
     Ok(happened)
@@ -64,12 +75,17 @@ fn a_broken_node_is_replaced_as_soon_as_a_broker() {
 }
 
 #[test]
-fn clients_lose_nothing_on_nodes() {
-    let chosen = std::env::var("SIM_SEEDS").ok();
-    let (first, end) = chosen.as_deref().unwrap_or("0..1").split_once("..").unwrap();
-    for seed in first.parse::<u64>().unwrap()..end.parse().unwrap() {
-        let outcome = play(seed, NAME);
-        println!("seed {seed}: {outcome:?}");
-        assert!(outcome.result.is_ok() && outcome.failures.is_empty(), "seed {seed}");
+fn believing_the_wrong_bookie_is_found() {
+    for (bug, first_seed) in [("any bookie is believed", 0), ("a reverted disk is believed", 2)] {
+        let is_found = |seed| {
+            let outcome = play(seed, &format!("{PREFIX}{bug}"));
+            println!("{bug}, seed {seed}: {outcome:?}");
+            outcome.result.is_err_and(|violation| violation.contains("is lost"))
+        };
+        // These seeds have the same fault, on three nodes.
+        assert!(
+            (first_seed..).step_by(4 * machine_faults::FAULTS.len()).take(5).any(is_found),
+            "`{bug}` was not found"
+        );
     }
 }

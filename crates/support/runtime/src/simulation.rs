@@ -91,9 +91,15 @@ pub fn partition(one: IpAddr, other: IpAddr) {
     World::entered().network.lock().cuts.extend([(one, other), (other, one)]);
 }
 
-/// Ends all partitions.
+/// Makes new connections from other hosts to this one fail as a lookup of its name would, until [`heal`].
+pub fn remove_name(host: IpAddr) {
+    World::entered().network.lock().nameless.insert(host);
+}
+
+/// Ends all partitions, and brings all names back.
 pub fn heal() {
     World::entered().network.lock().cuts.clear();
+    World::entered().network.lock().nameless.clear();
 }
 
 /// Switches on the code behind [`has_injected_bug`](crate::has_injected_bug) with this name, in all processes.

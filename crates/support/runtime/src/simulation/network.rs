@@ -31,6 +31,8 @@ const RETRANSMISSION: Duration = Duration::from_millis(200);
 pub(super) struct Network {
     /// The pairs of sender and receiver between which nothing passes.
     pub(super) cuts: BTreeSet<(IpAddr, IpAddr)>,
+    /// The hosts whose names do not resolve.
+    pub(super) nameless: BTreeSet<IpAddr>,
     backlogs: BTreeMap<SocketAddr, mpsc::UnboundedSender<Arc<End>>>,
     last_port: u16,
     random: SmallRng,
@@ -54,6 +56,10 @@ pub struct End {
 
 pub(crate) async fn connect(world: Arc<World>, to: SocketAddr) -> io::Result<Arc<End>> {
     let from = SocketAddr::new(world.with_running(|process| process.host), world.network.lock().free_port());
+    if from.ip() != to.ip() && world.network.lock().nameless.contains(&to.ip()) {
+        sleep(Duration::from_millis(1)).await;
+        return Err(io::Error::other("failed to lookup address information: Name or service not known"));
+    }
     travel(&world, from, to).await;
     let backlog = world.network.lock().backlogs.get(&to).cloned().ok_or(ErrorKind::ConnectionRefused)?;
     let (client, (from_client, to_client)) = End::new(from, to);
@@ -97,7 +103,13 @@ async fn travel(world: &World, from: SocketAddr, to: SocketAddr) {
 
 impl Network {
     pub(super) fn new(random: SmallRng) -> Self {
-        Network { cuts: BTreeSet::new(), backlogs: BTreeMap::new(), last_port: FIRST_FREE_PORT, random }
+        Network {
+            cuts: BTreeSet::new(),
+            nameless: BTreeSet::new(),
+            backlogs: BTreeMap::new(),
+            last_port: FIRST_FREE_PORT,
+            random,
+        }
     }
 
     fn free_port(&mut self) -> u16 {
