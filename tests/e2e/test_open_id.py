@@ -34,9 +34,9 @@ class Issuer(http.server.ThreadingHTTPServer):
         modulus = subprocess.check_output(["openssl", "rsa", "-in", self.key, "-noout", "-modulus"], text=True).split("=")[1]
         self.public = {"kty": "RSA", "alg": "RS256", "kid": name, "e": "AQAB", "n": encode(bytes.fromhex(modulus))}
 
-    def token(self, audience="hulse"):
+    def token(self, audience="hulse", **more):
         now = int(time.time())
-        claims = {"iss": self.url, "sub": "app", "aud": audience, "iat": now, "exp": now + 3600}
+        claims = {"iss": self.url, "sub": "app", "aud": audience, "iat": now, "exp": now + 3600} | more
         signed = ".".join(encode(json.dumps(part).encode()) for part in ({"alg": "RS256", "kid": self.key.name}, claims))
         return f"{signed}.{encode(subprocess.check_output(['openssl', 'dgst', '-sha256', '-sign', self.key], input=signed.encode()))}"
 

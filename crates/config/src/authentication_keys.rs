@@ -10,6 +10,7 @@ use authentication::{
 use client::{Credentials, PluginError};
 use thiserror::Error;
 
+use super::authorization::Provider;
 use super::cluster_keys::Names;
 use super::table::{AtLeastOne, Parse, keys};
 use super::{ConfigError, Values};
@@ -29,7 +30,7 @@ keys! {
     "tokenSecretKey" token_secret_key: String = "", "key", "Secret key that verifies JWTs signed with a symmetric algorithm: file:///path, data:;base64,… or base64 text.";
     "tokenPublicKey" token_public_key: String = "", "key", "Public key, in DER or PEM, that verifies JWTs signed with a private key: file:///path, data:;base64,… or base64 text.";
     "tokenPublicAlg" token_public_algorithm: String = "", "", "JWT signature algorithm of tokenPublicKey, such as RS256 or ES256. If empty, it is derived from the key.";
-    "tokenAuthClaim" token_role_claim: String = "sub", "claim", "JWT claim that holds the client's role. If the claim is a list, its first element is used.";
+    "tokenAuthClaim" token_role_claim: String = "sub", "claim", "JWT claim that holds the client's role. If the claim is a list, its first element is used. Under MultiRolesTokenAuthorizationProvider all count, also in OpenID Connect tokens.";
     "tokenAudienceClaim" token_audience_claim: String = "", "claim", "JWT claim that holds the token's audience. If empty, the audience is not checked.";
     "tokenAudience" token_audience: String = "", "", "Audience that a JWT must list in the claim named by tokenAudienceClaim.";
     "tokenAllowedClockSkewSeconds" token_clock_skew_seconds: u32 = "0", "s", "Clock skew that is tolerated when the validity period of a JWT is checked.";
@@ -61,6 +62,8 @@ pub struct AuthenticationConfig {
     pub keys: AuthenticationKeys,
     /// Whether authorization is enabled, in which case it matters on whose behalf a proxy acts.
     is_authorization_on: bool,
+    /// `None` in a process that does not authorize.
+    provider: Option<Provider>,
 }
 
 /// The authentication settings of the Pulsar listener and of the HTTP listener. `None` if authentication is disabled.
@@ -79,7 +82,8 @@ impl AuthenticationConfig {
         let keys = AuthenticationKeys::parse(values)?;
         let is_authorization_on =
             values.text("authorizationEnabled").is_some_and(|text| text.eq_ignore_ascii_case("true"));
-        Ok(AuthenticationConfig { keys, is_authorization_on })
+        let provider = values.text("authorizationProvider").and_then(Provider::parse).filter(|_| is_authorization_on);
+        Ok(AuthenticationConfig { keys, is_authorization_on, provider })
     }
 
     /// Returns the credentials that this process presents to other brokers. If authentication is disabled, leftover
@@ -98,7 +102,7 @@ impl AuthenticationConfig {
             return Ok(None);
         }
         telemetry::anonymize_roles(self.keys.anonymizer.0);
-        let authenticator = self.keys.authenticator(self.is_authorization_on)?;
+        let authenticator = self.keys.authenticator(self.is_authorization_on, self.provider)?;
         let renewal_time = Duration::from_secs(self.keys.renewal_seconds.0.into());
         let pulsar = pulsar_listener::Authentication { authenticator: authenticator.clone(), renewal_time };
         let (authenticates_metrics, is_strict) = (self.keys.guards_metrics, self.keys.is_strict);
@@ -126,7 +130,12 @@ impl AuthenticationKeys {
         }
     }
 
-    fn authenticator(&self, is_authorization_on: bool) -> Result<Authenticator, BadSettings> {
+    fn authenticator(
+        &self,
+        is_authorization_on: bool,
+        provider: Option<Provider>,
+    ) -> Result<Authenticator, BadSettings> {
+        let claim = Some(self.token_role_claim.trim()).filter(|claim| !claim.is_empty()).unwrap_or("sub");
         Authenticator::new(&authentication::Settings {
             providers: self.providers.0.clone(),
             anonymous: Some(self.anonymous_role.clone()),
@@ -139,6 +148,7 @@ impl AuthenticationKeys {
                 audience: self.token_audience.clone(),
                 clock_skew: Duration::from_secs(self.token_clock_skew_seconds.into()),
             },
+            roles_claim: (provider == Some(Provider::MultiRoles)).then(|| claim.to_owned()),
             basic: self.users.clone(),
             open_id: self.open_id_settings(),
             proxies: ProxySettings {

@@ -21,22 +21,30 @@ impl Parse for Roles {
 }
 
 const PROVIDER: &str = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider";
+const MULTI_ROLES_PROVIDER: &str = "org.apache.pulsar.broker.authorization.MultiRolesTokenAuthorizationProvider";
 
-/// The value of `authorizationProvider`. Only Pulsar's default provider is supported.
+/// The value of `authorizationProvider`. The two differ only in the roles that authentication takes from a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Provider;
+pub enum Provider {
+    SingleRole,
+    MultiRoles,
+}
 
 impl Parse for Provider {
-    const EXPECTED: &'static str =
-        "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider, the only supported provider";
+    const EXPECTED: &'static str = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider, or \
+        MultiRolesTokenAuthorizationProvider of the same package";
     fn parse(text: &str) -> Option<Self> {
-        (text == PROVIDER).then_some(Self)
+        match text {
+            PROVIDER => Some(Self::SingleRole),
+            MULTI_ROLES_PROVIDER => Some(Self::MultiRoles),
+            _ => None,
+        }
     }
 }
 
 /// Returns the authorization settings, or `None` if authorization is disabled.
 pub(crate) fn authorization(keys: &ServingKeys) -> Option<Authorization> {
-    let Provider = keys.authorization_provider;
+    let (Provider::SingleRole | Provider::MultiRoles) = keys.authorization_provider;
     keys.authorization_enabled.then(|| Authorization {
         super_users: keys.super_user_roles.0.clone(),
         wildcards: keys.authorization_allow_wildcards_matching,

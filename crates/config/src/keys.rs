@@ -387,7 +387,7 @@ keys! {
     "defaultRetentionSizeInMB" default_retention_size_in_mb: i64 = "0", "MiB", "Default retention size: how much acknowledged data is kept. -1 means no size limit.";
     "brokerShutdownTimeoutMs" broker_shutdown_timeout_ms: AtLeastOne = "60000", "ms", "Timeout for a graceful shutdown, after which the shutdown is cut short.";
     "authorizationEnabled" authorization_enabled: bool = "false", "", "Enable authorization: a client may do only what namespace and topic grants, tenant admin roles or superUserRoles permit. Requires authenticationEnabled.";
-    "authorizationProvider" authorization_provider: Provider = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider", "class", "Authorization provider class. Only Pulsar's default provider is supported.";
+    "authorizationProvider" authorization_provider: Provider = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider", "class", "Authorization provider class. With org.apache.pulsar.broker.authorization.MultiRolesTokenAuthorizationProvider, a client has all roles in its tokenAuthClaim. No other class is supported.";
     "superUserRoles" super_user_roles: Roles = "", "role,…", "Comma-separated superuser roles, which have all permissions.";
     "authorizationAllowWildcardsMatching" authorization_allow_wildcards_matching: bool = "false", "", "Allow wildcards in granted roles: a grant to `abc*` or `*abc` applies to every role that starts or ends with abc.";
     "webSocketMaxTextFrameSize" web_socket_max_frame_bytes: AtLeastOne = "1048576", "bytes", "Maximum size of a WebSocket text message.";

@@ -26,7 +26,7 @@ struct Creator {
 /// Returns what is stored about the caller, or `None` if callers are not authenticated.
 pub(crate) fn stored(caller: &Caller) -> Option<FunctionAuthenticationSpec> {
     let creator =
-        Creator { role: caller.role()?.to_owned(), original_principal: caller.original_principal().map(str::to_owned) };
+        Creator { role: caller.roles()?.to_owned(), original_principal: caller.original_roles().map(str::to_owned) };
     Some(FunctionAuthenticationSpec { data: serde_json::to_vec(&creator).ok()?, provider: PROVIDER.to_owned() })
 }
 

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use authentication::{AuthenticationError, Authenticator, Identity, PresentedCredentials, SelfAsPrincipal};
-use authorization::Caller;
+use authorization::{Caller, role_list};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
@@ -95,7 +95,10 @@ impl Authentication {
         let original = original.as_deref().filter(|name| !name.is_empty());
         self.authenticator.check_original_principal(&identity.role, original, SelfAsPrincipal::Allowed)?;
         let address = remote.map(|remote| remote.address);
-        Ok((Caller::new(Some(identity.role.clone()), original.map(Arc::from), address), identity))
+        let roles = role_list(&identity.role, &identity.other_roles);
+        // A proxy that forwards a client's token names that client too.
+        let original = original.map(|name| if name == &*identity.role { roles.clone() } else { Arc::from(name) });
+        Ok((Caller::new(Some(roles), original, address), identity))
     }
 }
 

@@ -408,7 +408,7 @@ impl Connection {
                 let (authenticator, from) = (self.shared.settings.authenticator.as_ref(), self.transport.remote());
                 let renewed =
                     gateway::authenticate(authenticator, Credentials { user, password, certificate: None }, from);
-                let renewed = renewed.await.ok().filter(|renewed| renewed.role == self.terms.principal.role);
+                let renewed = renewed.await.ok().filter(|renewed| renewed.roles() == self.terms.principal.roles());
                 let refused = || Code::NotAllowed.because("the new secret is not valid, or is that of another role");
                 self.terms.principal = renewed.ok_or_else(refused)?;
                 self.send(

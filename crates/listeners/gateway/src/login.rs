@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use authentication::{Authenticator, Identity, PresentedCredentials, SelfAsPrincipal};
-use authorization::Caller;
+use authorization::{Caller, first_role, role_list};
 use broker::api::Peer;
 use tracing::info;
 
@@ -51,8 +51,16 @@ impl Credentials<'_> {
 }
 
 impl Principal {
-    pub fn new(role: Option<Arc<str>>, expires_at_ms: Option<u64>, address: SocketAddr) -> Principal {
-        Principal { caller: Caller::new(role.clone(), None, Some(address)), role, expires_at_ms }
+    /// `roles` is the role list of the client.
+    pub fn new(roles: Option<Arc<str>>, expires_at_ms: Option<u64>, address: SocketAddr) -> Principal {
+        let role =
+            roles.as_ref().map(|list| if first_role(list) == &**list { list.clone() } else { first_role(list).into() });
+        Principal { caller: Caller::new(roles, None, Some(address)), role, expires_at_ms }
+    }
+
+    /// Returns the role list. Renewed credentials must have the same, because the permissions were checked for it.
+    pub fn roles(&self) -> Option<&str> {
+        self.caller.roles()
     }
 
     /// Describes the client for the statistics of producers and consumers.
@@ -70,7 +78,9 @@ pub async fn authenticate(
 ) -> Result<Principal, Refused> {
     let Some(authenticator) = authenticator else { return Ok(Principal::new(None, None, address)) };
     match identify(authenticator, credentials).await {
-        Ok(Identity { role, expires }) => Ok(Principal::new(Some(role), expires.map(unix_ms), address)),
+        Ok(Identity { role, other_roles, expires }) => {
+            Ok(Principal::new(Some(role_list(&role, &other_roles)), expires.map(unix_ms), address))
+        }
         Err(reason) => {
             info!(peer = %address, reason, "authentication failed");
             tokio::time::sleep(FAILURE_DELAY).await;

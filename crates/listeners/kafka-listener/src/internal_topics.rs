@@ -64,7 +64,8 @@ impl Cx {
             return Ok(true);
         }
         let acls = self.broker().acls(namespace).await?;
-        if self.client.caller.principals().all(|own| acls.as_slice().iter().any(|acl| acl.allows && acl.names(own))) {
+        let is_named = |own| acls.as_slice().iter().any(|acl| acl.allows && acl.names(own));
+        if self.client.caller.principals().all(|mut roles| roles.any(is_named)) {
             return Ok(true);
         }
         let Some(policies) = self.broker().namespace(namespace).await? else { return Ok(false) };

@@ -33,7 +33,8 @@ impl Cx {
             return Ok(Verdict::Allowed);
         }
         let acls = self.broker().acls(namespace).await?;
-        let verdicts = self.client.caller.principals().map(|principal| acls.verdict(principal, operation, kind, name));
+        let verdict = |principal| acls.verdict(principal, operation, kind, name);
+        let verdicts = self.client.caller.principals().filter_map(|roles| roles.map(verdict).max());
         Ok(verdicts.min_by_key(|verdict| (*verdict != Verdict::Denied, *verdict)).unwrap_or(Verdict::Denied))
     }
 

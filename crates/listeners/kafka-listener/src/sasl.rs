@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use authentication::{Identity, PresentedCredentials, SelfAsPrincipal};
-use authorization::Caller;
+use authorization::{Caller, role_list};
 use broker::api::NamespaceName;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -206,7 +206,7 @@ pub(crate) fn serve_token(state: &mut ConnectionState, token: Bytes) -> Reply {
         }
         Step::AwaitingProof(challenged) => checking(&state.shared, "SCRAM", async move {
             let (role, last_token) = challenged.verify(&token)?;
-            accept(&shared, Identity { role, expires: None }, None, last_token.into()).await
+            accept(&shared, Identity { role, other_roles: Vec::new(), expires: None }, None, last_token.into()).await
         }),
         Step::AwaitingAcknowledgement => Step::Checking(Box::pin(std::future::ready(Outcome::Refused))),
         Step::Idle | Step::Checking(_) | Step::Failed => return Reply::Close("a SASL token is out of order"),
@@ -240,6 +240,14 @@ fn poll_check(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply> 
         return Poll::Ready(Reply::Close("a SASL token is out of order"));
     };
     let outcome = std::task::ready!(check.as_mut().poll(cx));
+    if let (Outcome::Accepted { identity, .. }, Some(first)) = (&outcome, &state.areas.sasl.identity)
+        && identity.role == first.role
+        && identity.other_roles != first.other_roles
+    {
+        // Clients give up after a failed authentication, whereas after a close they connect again with their new roles.
+        state.areas.sasl.step = Step::Failed;
+        return Poll::Ready(Reply::Close("the roles have changed in a re-authentication"));
+    }
     let token = finish(state, outcome);
     let (login, response) = (&state.areas.sasl, SaslAuthenticateResponse::default());
     Poll::Ready(match (token, login.version) {
@@ -282,7 +290,8 @@ fn finish(state: &mut ConnectionState, outcome: Outcome) -> Option<Bytes> {
         }
         Some(_) => {}
         None => {
-            let caller = Caller::new(Some(Arc::clone(&identity.role)), None, Some(client.address));
+            let caller =
+                Caller::new(Some(role_list(&identity.role, &identity.other_roles)), None, Some(client.address));
             let listener = Arc::clone(&client.listener);
             state.client = Arc::new(Client::new(&state.shared, caller, client.address, listener, namespace));
         }

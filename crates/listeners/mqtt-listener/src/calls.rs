@@ -201,6 +201,9 @@ pub(crate) struct Lend {
     /// As in [`Relay`].
     #[prost(bytes = "bytes", tag = 4)]
     pub(crate) connect: Bytes,
+    /// The role list of the client.
+    #[prost(string, optional, tag = 15)]
+    pub(crate) roles: Option<String>,
 }
 
 #[derive(Clone, Message)]
@@ -562,7 +565,13 @@ mod tests {
         let cases: [(Request, &[u8]); 12] = [
             (Request::FindSession(name.clone().unwrap()), b"\x72\x03\x12\x01c"),
             (
-                Request::Lend(Lend { name: name.clone(), connection: 1, host: text("h"), connect: "c".into() }),
+                Request::Lend(Lend {
+                    roles: None,
+                    name: name.clone(),
+                    connection: 1,
+                    host: text("h"),
+                    connect: "c".into(),
+                }),
                 b"\x62\x14\x0a\x03\x12\x01c\x11\x01\0\0\0\0\0\0\0\x1a\x01h\x22\x01c",
             ),
             (

@@ -549,7 +549,7 @@ impl Connection {
             Done::Prepared { id, start, filters } => self.on_prepared(session, id, start, filters),
             Done::Unsubscribed { id, filters, deleted: Ok(()) } => self.on_unsubscribed(session, id, &filters),
             Done::Unsubscribed { deleted: Err(error), .. } => self.give_up(&error),
-            Done::Authenticated(Ok(principal)) if principal.role == self.client.principal.role => {
+            Done::Authenticated(Ok(principal)) if principal.roles() == self.client.principal.roles() => {
                 self.client.principal = principal;
                 let mut properties = Properties::default();
                 properties

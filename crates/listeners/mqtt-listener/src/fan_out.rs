@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use authorization::first_role;
 use broker::api::{
     Ack, AckId, AckIds, BrokerError, BrokerErrorKind, InitialPosition, NewConsumer, Outbox, OutgoingMessage, Passive,
     Peer, Position, SubscribeOptions, SubscriptionType, TopicName, Traffic, unpinned,
@@ -59,6 +60,7 @@ pub(crate) enum Command {
 
 /// The way to a connection with fanned filters.
 pub(crate) struct Member {
+    /// The role list of the client. Only clients with the same one share a fan-out.
     pub(crate) role: Option<Arc<str>>,
     items: mpsc::Sender<Item>,
     outbox: Arc<Outbox>,
@@ -120,7 +122,8 @@ struct Source {
 impl FanOut {
     pub(crate) fn start(shared: &Arc<Shared>, namespace: Weak<Watched>, role: Option<Arc<str>>) -> FanOut {
         let (outbox, (commands, inbox)) = (OwnOutbox::new(shared), mpsc::unbounded_channel());
-        let peer = Peer { client_version: Some("MQTT".into()), role: role.clone(), ..Peer::default() };
+        let name = role.as_deref().map(|list| first_role(list).into());
+        let peer = Peer { client_version: Some("MQTT".into()), role: name, ..Peer::default() };
         let task = Task {
             shared: Arc::clone(shared),
             namespace,
@@ -265,7 +268,7 @@ impl Task {
                 continue;
             };
             // A namespace may require the role as a prefix.
-            let prefix = self.role.as_ref().map(|role| format!("{role}:")).unwrap_or_default();
+            let prefix = self.role.as_ref().map(|list| format!("{}:", first_role(list))).unwrap_or_default();
             let name = format!("{prefix}mqtt.wildcards-{:016x}", random::value::<u64>());
             let consumer = self.links.subscribe(NewConsumer {
                 sub_type: SubscriptionType::Exclusive,

@@ -55,10 +55,16 @@ impl Members {
 }
 
 /// Takes a shared filter of a session out of its group. After a failure the subscriptions stay, which loses nothing.
-pub(crate) async fn leave(shared: &Arc<Shared>, key: &SessionKey, filter: &Filter, topics: &[TopicName]) {
+pub(crate) async fn leave(
+    shared: &Arc<Shared>,
+    session: &Session,
+    key: &SessionKey,
+    filter: &Filter,
+    topics: &[TopicName],
+) {
     // The members are asked again for each part, because one may join meanwhile.
     for part in topics.chunks(CONCURRENT_TOPICS) {
-        let outcome = timeout(PATIENCE, leave_topics(shared, key, filter, part)).await;
+        let outcome = timeout(PATIENCE, leave_topics(shared, session, key, filter, part)).await;
         match outcome.unwrap_or_else(|_| Err(unavailable("there was no answer in time"))) {
             Ok(true) => {}
             Ok(false) => return,
@@ -72,6 +78,7 @@ pub(crate) async fn leave(shared: &Arc<Shared>, key: &SessionKey, filter: &Filte
 /// Returns false if another member has the same filter, so that no topic needs a look.
 async fn leave_topics(
     shared: &Arc<Shared>,
+    session: &Session,
     key: &SessionKey,
     filter: &Filter,
     topics: &[TopicName],
@@ -90,11 +97,11 @@ async fn leave_topics(
             return Ok(false);
         }
     }
-    let (rules, session, mut deletions) = (&shared.settings.rules, shared.session_of(key.role.clone()), Vec::new());
+    let (rules, mut deletions) = (&shared.settings.rules, Vec::new());
     for topic in topics {
         let name = rules.group_of(filter, topic);
         if !others.iter().any(|other| rules.reads(other.path(), topic) && rules.group_of(other, topic) == name) {
-            deletions.extend(name.map(|name| delete_group(shared, &session, topic, name)));
+            deletions.extend(name.map(|name| delete_group(shared, session, topic, name)));
         }
     }
     use BrokerErrorKind::{SubscriptionNotFound, TopicNotFound, Unauthorized};

@@ -239,7 +239,7 @@ async fn log_in(
     let (key, keep_alive_s, mut packet) = (key_of(&connect.client_id), connect.keep_alive_s, BytesMut::new());
     let version = connect.version;
     Packet::Connect(Box::new(connect)).encode(version, &mut packet);
-    let (role, expires_at_ms) = (principal.role.as_deref().map(str::to_owned), principal.expires_at_ms);
+    let (role, expires_at_ms) = (principal.roles().map(str::to_owned), principal.expires_at_ms);
     let client = Relay { role, expires_at_ms, address: peer.to_string(), connect: packet.freeze(), is_id_assigned };
     Ok((client, key, keep_alive_s))
 }
@@ -306,7 +306,8 @@ pub(crate) async fn accept_relayed(shared: Arc<Shared>, opening: Opening<Packets
     let Ok(Connect { client_id, .. }) = connect_of(client.connect.clone()) else {
         return opening.refuse("the relayed client is malformed".to_owned()).await;
     };
-    let key = SessionKey { role: client.role.as_deref().map(Arc::from), client_id: client_id.into() };
+    let role = client.role.as_deref().map(|list| authorization::first_role(list).into());
+    let key = SessionKey { role, client_id: client_id.into() };
     match shared.partitions.of_session(&key).open(&shared).await {
         Ok(partition) => admit(&shared, &partition, opening.accept().await, &client).await,
         Err(error) => opening.refuse(error.message).await,

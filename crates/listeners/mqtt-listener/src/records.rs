@@ -48,6 +48,8 @@ pub(crate) struct Header {
     pub(crate) has_prefix: bool,
     /// `u32::MAX` means never.
     pub(crate) expiry_s: u32,
+    /// The role list of the last connection, if it had several roles.
+    pub(crate) roles: Option<Arc<str>>,
     /// `None` while the client is connected.
     pub(crate) disconnected_ms: Option<u64>,
     pub(crate) will: Option<Box<Will>>,
@@ -113,6 +115,8 @@ struct HeaderValue {
     will: Option<Bytes>,
     #[prost(uint32, tag = 5)]
     will_delay_s: u32,
+    #[prost(string, optional, tag = 15)]
+    roles: Option<String>,
     #[prost(bool, tag = 6)]
     has_prefix: bool,
     /// Earlier releases neither write nor need it.
@@ -226,6 +230,7 @@ impl SessionKey {
     pub(crate) fn header(&self, header: Option<&Header>) -> LogRecord {
         let value = header.map(|header| HeaderValue {
             expiry_s: header.expiry_s,
+            roles: header.roles.as_deref().map(str::to_owned),
             is_persistent: header.is_persistent,
             disconnected_ms: header.disconnected_ms,
             will: header.will.as_deref().map(Will::encode),
@@ -341,6 +346,7 @@ impl Contents {
                     disconnected_ms,
                     will,
                     will_delay_s,
+                    roles,
                     has_prefix,
                     tenant,
                     connection,
@@ -349,9 +355,9 @@ impl Contents {
                     Some(packet) => Some(Will::decode(will_delay_s, packet)?),
                     None => None,
                 };
-                let tenant = tenant.map(Arc::from);
+                let (tenant, roles) = (tenant.map(Arc::from), roles.map(Arc::from));
                 session.header =
-                    Header { is_persistent, has_prefix, expiry_s, disconnected_ms, will, tenant, connection };
+                    Header { is_persistent, has_prefix, expiry_s, roles, disconnected_ms, will, tenant, connection };
             }
             SUBSCRIPTION => {
                 let SubscriptionValue { options, identifier, since_ms, scope } = parsed(value)?;

@@ -200,6 +200,11 @@ impl Session {
         self.header.as_ref().is_some_and(|header| header.is_persistent)
     }
 
+    /// The role list with which the session acts, also while its client is away.
+    fn roles(&self) -> Option<Arc<str>> {
+        self.header.as_ref().and_then(|header| header.roles.clone()).or_else(|| self.key.role.clone())
+    }
+
     /// The name of the session's own Pulsar subscriptions.
     pub(crate) fn subscription_name(&self) -> String {
         match self.key.role.is_some() || self.has_prefix() {
@@ -336,7 +341,7 @@ impl Session {
         &self,
         topics: Vec<TopicName>,
     ) -> impl Future<Output = Result<(), BrokerError>> + Send + use<> {
-        let (session, name) = (self.shared.session_of(self.key.role.clone()), self.subscription_name());
+        let (session, name) = (self.shared.session_of(self.roles()), self.subscription_name());
         let (shared, partition) = (Arc::clone(&self.shared), self.partition.clone());
         let connection = self.journal.presence.as_ref().map(|presence| (self.key.clone(), presence.connection));
         let delete = move |topic: TopicName| {
@@ -366,10 +371,10 @@ impl Session {
         let known = filters.iter().filter_map(|text| Some(&self.subscription(text)?.filter));
         let filters: Vec<Filter> = known.filter(|filter| filter.group.is_some()).cloned().collect();
         let topics: Vec<_> = filters.iter().map(|filter| self.topics_of(filter.text())).collect();
-        let (shared, key) = (Arc::clone(&self.shared), self.key.clone());
+        let (shared, key, roles) = (Arc::clone(&self.shared), self.key.clone(), self.roles());
         async move {
             for (filter, topics) in filters.into_iter().zip(topics) {
-                Box::pin(groups::leave(&shared, &key, &filter, &topics)).await;
+                Box::pin(groups::leave(&shared, &shared.session_of(roles.clone()), &key, &filter, &topics)).await;
             }
         }
     }
@@ -391,7 +396,7 @@ impl Session {
         let resumed = async {
             self.end_absence(&arrival.connect).await?;
             let topics = self.find_topics(true).await?;
-            let is_present = self.resume(&mut arrival.connect, connection).await?;
+            let is_present = self.resume(&mut arrival.connect, arrival.principal.roles(), connection).await?;
             let partition = self.partition.as_ref().ok_or_else(moved)?;
             let presence = partition.enter(&self.key, connection, self.is_logged, self.handle.clone());
             self.journal.presence = Some(presence.ok_or_else(moved)?);
@@ -423,7 +428,12 @@ impl Session {
     }
 
     /// Makes the session that of a new connection, after [`Self::end_absence`]. Returns whether it existed.
-    async fn resume(&mut self, connect: &mut Connect, connection: u64) -> Result<bool, BrokerError> {
+    async fn resume(
+        &mut self,
+        connect: &mut Connect,
+        roles: Option<&str>,
+        connection: u64,
+    ) -> Result<bool, BrokerError> {
         // A repeated request for a loan may find the session that it has created.
         let has_state = !self.subscriptions.is_empty() || self.flights.removals().next().is_some();
         let is_present = self.header.as_ref().is_some_and(|header| header.connection != connection || has_state);
@@ -451,6 +461,7 @@ impl Session {
             is_persistent,
             has_prefix: self.has_prefix(),
             expiry_s,
+            roles: roles.filter(|list| Some(*list) != self.key.role.as_deref()).map(Arc::from),
             disconnected_ms: None,
             will,
             tenant,

@@ -79,8 +79,8 @@ impl Question {
             inspector: inspector.to_owned(),
             verb: verb.to_owned(),
             parameters: BTreeMap::new(),
-            role: caller.role().map(str::to_owned),
-            original_principal: caller.original_principal().map(str::to_owned),
+            role: caller.roles().map(str::to_owned),
+            original_principal: caller.original_roles().map(str::to_owned),
             address: caller.address(),
         }
     }

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use authentication::{AuthenticationError, Authenticator, Identity, PresentedCredentials, SelfAsPrincipal};
-use authorization::Caller;
+use authorization::{Caller, first_role, role_list};
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{Command, NO_REQUEST};
 use runtime::clock;
@@ -41,9 +41,9 @@ const GRACE: Duration = Duration::from_secs(5);
 
 /// The result of a successful authentication.
 pub(super) struct Authenticated {
-    /// The role of the peer itself, which may be a proxy.
+    /// The role list of the peer itself, which may be a proxy.
     role: Arc<str>,
-    /// The role of the client on whose behalf a proxy connects.
+    /// The role list of the client on whose behalf a proxy connects.
     original_principal: Option<Arc<str>>,
     /// The identity whose credentials are refreshed: the original principal's if it authenticates itself, otherwise the
     /// peer's.
@@ -157,7 +157,7 @@ impl Connection {
                 let credentials = RawCredentials { method: self.credentials.method.clone(), data: data.to_vec() };
                 let caller = self.broker_session.caller();
                 let (role, original_principal) =
-                    (caller.role().map(Arc::from), caller.original_principal().map(Arc::from));
+                    (caller.roles().map(Arc::from), caller.original_roles().map(Arc::from));
                 self.start(async move {
                     // Certificates need no refresh, because TLS checks their validity period.
                     let renewed = credentials.identity(&authenticator, None).await;
@@ -179,7 +179,8 @@ impl Connection {
     pub(super) fn finish_authentication(&mut self) -> Result<(), CloseReason> {
         let Some(result) = self.authentication_result.take() else { return Ok(()) };
         let authenticated = result.map_err(|why| self.reject_authentication(&why))?;
-        let verdict = self.session.on_authenticated(authenticated.refreshable.role.clone());
+        let Identity { role, other_roles, .. } = &authenticated.refreshable;
+        let verdict = self.session.on_authenticated(role_list(role, other_roles));
         if let Verdict::Close(violation) = verdict {
             info!(reason = %violation, "closing the connection: the client's credentials are no longer valid");
             return Err(CloseReason::Session(violation));
@@ -190,7 +191,7 @@ impl Connection {
         self.credentials.schedule_refresh(authenticated.refreshable.expires, lead, clock::wall());
         if verdict == Verdict::SendConnected {
             self.peer.role =
-                Some(authenticated.original_principal.clone().unwrap_or_else(|| authenticated.role.clone()));
+                Some(first_role(authenticated.original_principal.as_ref().unwrap_or(&authenticated.role)).into());
             let caller =
                 Caller::new(Some(authenticated.role), authenticated.original_principal, Some(self.transport.remote()));
             self.broker_session = self.shared.broker.session(caller);
@@ -295,7 +296,8 @@ async fn authenticate_connect(
     let credentials = RawCredentials { method, data: connect.auth_data.unwrap_or_default().to_vec() };
     let identity =
         credentials.identity(authenticator, certificate).await.map_err(AuthenticationFailure::Credentials)?;
-    let role = identity.role.clone();
+    let (role, roles) = (identity.role.clone(), role_list(&identity.role, &identity.other_roles));
+    let mut original_others = Vec::new();
     let (original_principal, refreshable, proxy_expiry) = match connect.original_principal {
         Some(_) if authenticator.authenticates_original_principal() => {
             let original = RawCredentials {
@@ -304,6 +306,7 @@ async fn authenticate_connect(
             };
             // The TLS certificate belongs to the proxy, not to the original principal.
             let original = original.identity(authenticator, None).await.map_err(AuthenticationFailure::Credentials)?;
+            original_others.clone_from(&original.other_roles);
             (Some(original.role.clone()), original, identity.expires)
         }
         original => (original.filter(|name| !name.is_empty()).map(Arc::from), identity, None),
@@ -314,7 +317,8 @@ async fn authenticate_connect(
     if connect.proxy_version.is_some() && authenticator.lacks_proxy_role(&role) {
         return Err(AuthenticationFailure::Version);
     }
-    Ok(Authenticated { role, original_principal, refreshable, proxy_expiry })
+    let original_principal = original_principal.map(|first| role_list(&first, &original_others));
+    Ok(Authenticated { role: roles, original_principal, refreshable, proxy_expiry })
 }
 
 #[cfg(test)]

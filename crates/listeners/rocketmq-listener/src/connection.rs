@@ -302,7 +302,7 @@ impl Connection {
                 self.admit(login, request, None);
                 return Ok(());
             }
-            (Some(login), Some((_, current))) if login.principal.role == current.principal.role => {
+            (Some(login), Some((_, current))) if login.principal.roles() == current.principal.roles() => {
                 *current = login;
                 return Ok(());
             }

@@ -125,7 +125,7 @@ impl Client {
         let mut hello = Command { language, version, ..Command::new(request::ACT_FOR_CLIENT) }
             .with("address", caller.address().unwrap_or(self.origin.host))
             .with("host", self.origin.host);
-        caller.role().into_iter().for_each(|role| hello.fields.push("role", role));
+        caller.roles().into_iter().for_each(|role| hello.fields.push("role", role));
         hello
     }
 }

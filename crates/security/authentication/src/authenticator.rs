@@ -13,7 +13,7 @@ use crate::internal::{INTERNAL_ROLE_PREFIX, InternalKeySource, InternalTokens};
 use crate::open_id::{OpenId, OpenIdSettings};
 use crate::passwords::Passwords;
 use crate::proxies::{ProxySettings, SelfAsPrincipal};
-use crate::token::{IssueError, TokenProvider, TokenSettings};
+use crate::token::{IssueError, TokenProvider, TokenSettings, other_roles};
 use crate::{AuthenticationError, BadSettings, Identity, MAX_CREDENTIALS, PresentedCredentials};
 
 /// The enabled providers and their settings.
@@ -28,6 +28,9 @@ pub struct Settings {
     pub basic: String,
     pub open_id: OpenIdSettings,
     pub proxies: ProxySettings,
+    /// The claim of a JWT or an OpenID Connect token in which every role counts. It is `tokenAuthClaim` under
+    /// `MultiRolesTokenAuthorizationProvider`.
+    pub roles_claim: Option<String>,
 }
 
 /// Authenticates clients with the enabled providers. Cheap to clone.
@@ -59,6 +62,7 @@ struct Inner {
     counts: BTreeMap<(&'static str, &'static str), Counts>,
     anonymous: Option<Identity>,
     proxies: ProxySettings,
+    roles_claim: Option<String>,
     internal: InternalTokens,
 }
 
@@ -141,6 +145,7 @@ impl Authenticator {
                 providers,
                 anonymous: anonymous.map(Identity::without_expiry),
                 proxies: settings.proxies.clone(),
+                roles_claim: settings.roles_claim.clone(),
                 internal: InternalTokens::default(),
             }),
         })
@@ -212,7 +217,7 @@ impl Authenticator {
         let mut refused = None;
         for provider in self.inner.providers.iter().filter(|provider| provider.method() == presented.method) {
             let counts = &self.inner.counts[&(provider.class(), provider.method())];
-            match provider.authenticate(presented).await {
+            match provider.authenticate(presented).await.and_then(|found| self.with_other_roles(found, presented)) {
                 Ok(identity) if identity.role.starts_with(INTERNAL_ROLE_PREFIX) => {
                     refused = Some((AuthenticationError::new("the role is reserved for internal tokens"), counts));
                 }
@@ -254,6 +259,17 @@ impl Authenticator {
         self.token_provider().ok_or(IssueError::Disabled)?.issue(role, expires)
     }
 
+    fn with_other_roles(
+        &self,
+        identity: Identity,
+        presented: PresentedCredentials<'_>,
+    ) -> Result<Identity, AuthenticationError> {
+        let Some(claim) = self.inner.roles_claim.as_ref().filter(|_| presented.method == "token") else {
+            return Ok(identity);
+        };
+        Ok(Identity { other_roles: other_roles(presented.data, claim, &identity.role)?, ..identity })
+    }
+
     fn token_provider(&self) -> Option<&TokenProvider> {
         self.inner.providers.iter().find_map(|one| if let Provider::Token(tokens) = one { Some(tokens) } else { None })
     }
@@ -286,6 +302,7 @@ mod tests {
             basic: "data:,user:abNANd1rDfiNc".to_owned(),
             open_id: OpenIdSettings::default(),
             proxies: ProxySettings::default(),
+            roles_claim: None,
         }
     }
 

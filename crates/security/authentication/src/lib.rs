@@ -63,6 +63,8 @@ pub struct PresentedCredentials<'a> {
 pub struct Identity {
     /// The client's role, which is never empty.
     pub role: Arc<str>,
+    /// The further roles in [`Settings::roles_claim`], sorted.
+    pub other_roles: Vec<String>,
     /// The time at which the credentials expire, if they do.
     pub expires: Option<SystemTime>,
 }
@@ -70,7 +72,7 @@ pub struct Identity {
 impl Identity {
     /// Creates an identity whose credentials never expire.
     fn without_expiry(role: &str) -> Self {
-        Self { role: role.into(), expires: None }
+        Self { role: role.into(), other_roles: Vec::new(), expires: None }
     }
 }
 

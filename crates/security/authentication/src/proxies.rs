@@ -1,6 +1,6 @@
 //! The rules for proxies, which act on behalf of another client, the original principal.
 
-use crate::AuthenticationError;
+use crate::{AuthenticationError, INTERNAL_ROLE_PREFIX};
 
 /// The settings for clients that connect through a proxy.
 #[derive(Clone, Debug, Default)]
@@ -40,6 +40,9 @@ impl ProxySettings {
             (true, None) => Err(AuthenticationError::new("a proxy must name the original principal")),
             (true, Some(original)) if self.is_proxy(original) => {
                 Err(AuthenticationError::new("the original principal must not be a proxy role"))
+            }
+            (true, Some(original)) if original.starts_with(INTERNAL_ROLE_PREFIX) => {
+                Err(AuthenticationError::new("the original principal is reserved for internal tokens"))
             }
             (true, Some(_)) | (false, None) => Ok(()),
             (false, Some(original)) if original == role && self_as_principal == SelfAsPrincipal::Allowed => Ok(()),

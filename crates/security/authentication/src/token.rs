@@ -1,5 +1,6 @@
 //! JWT authentication: parses a JSON Web Token, verifies its signature and claims, and extracts the role.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -19,6 +20,9 @@ const BASE64URL: GeneralPurpose = GeneralPurpose::new(
     &alphabet::URL_SAFE,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
+
+/// The size of all roles of a token. Sessions and queues store them, and 400 UUIDs fit.
+const MAX_ROLES_BYTES: usize = 16 << 10;
 
 /// The JWT settings as they are configured. An empty string means that the key is not set.
 #[derive(Clone, Debug, Default)]
@@ -244,10 +248,29 @@ impl ClaimRules {
             role => role,
         };
         match role.and_then(Value::as_str) {
-            Some(role) if !role.trim().is_empty() => Ok(Identity { role: role.into(), expires }),
+            Some(role) if !role.trim().is_empty() => {
+                Ok(Identity { role: role.into(), other_roles: Vec::new(), expires })
+            }
             _ => Err(AuthenticationError::new(format!("the token names no role in its claim `{}`", self.role))),
         }
     }
+}
+
+/// Returns the roles other than `first` in a claim of a token that has been verified.
+pub(crate) fn other_roles(token: &[u8], claim: &str, first: &str) -> Result<Vec<String>, AuthenticationError> {
+    let claims = Token::parse(token)?.claims()?;
+    let values = claims.get(claim).map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
+    let named = values.into_iter().flatten().filter_map(Value::as_str);
+    let roles = BTreeSet::from_iter(named.filter(|role| *role != first && !role.trim().is_empty()));
+    // Leaving a role out would also leave out what is denied to it.
+    let is_unusable = |role: &&str| role.starts_with(INTERNAL_ROLE_PREFIX) || role.contains('\n');
+    if !roles.is_empty() && roles.iter().chain([&first]).any(is_unusable) {
+        return Err(AuthenticationError::new("a role of the token is reserved, or contains a line feed"));
+    }
+    if roles.iter().map(|role| role.len() + 1).sum::<usize>() > MAX_ROLES_BYTES {
+        return Err(AuthenticationError::new(format!("the roles in `{claim}` exceed {MAX_ROLES_BYTES} bytes")));
+    }
+    Ok(roles.into_iter().map(str::to_owned).collect())
 }
 
 /// Checks the `exp` and `nbf` claims against `now`. Returns the token's expiration time including the clock skew, if it

@@ -1,9 +1,19 @@
 //! The authenticated principal on whose behalf a request is made.
+//!
+//! A client may have several roles. The first is its name, which logs show and which owns sessions and transactions.
+//! All of them together are a *role list*: one text, which is stored and passed between brokers wherever a role is. A
+//! single role is its own list.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use policies::acls::Principal;
+
+/// Begins a list of several roles. No client can authenticate with such a role, and earlier releases find no grant for it.
+const LIST_PREFIX: &str = "hulse-internal:roles-1:";
+
+/// Separates the roles of a list. Authentication refuses a list with a role that contains it.
+const SEPARATOR: char = '\n';
 
 /// The sender of a request. The listeners create one for each connection or request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -14,8 +24,8 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Creates a caller. `role` is the authenticated role, or `None` if authentication is disabled.
-    /// `original_principal` is the client on whose behalf a proxy acts.
+    /// Creates a caller. `role` is the authenticated role list, or `None` if authentication is disabled.
+    /// `original_principal` is that of the client on whose behalf a proxy acts.
     #[must_use]
     pub fn new(role: Option<Arc<str>>, original_principal: Option<Arc<str>>, address: Option<SocketAddr>) -> Caller {
         Caller { role, original_principal, address }
@@ -25,24 +35,70 @@ impl Caller {
     /// role.
     #[must_use]
     pub fn role(&self) -> Option<&str> {
-        self.role.as_deref()
+        self.role.as_deref().map(first_role)
     }
 
     /// Returns the role of the client behind a proxy. Both it and [`Caller::role`] must have a permission.
     #[must_use]
     pub fn original_principal(&self) -> Option<&str> {
+        self.original_principal.as_deref().map(first_role)
+    }
+
+    /// Returns the role list that begins with [`Caller::role`]. Whatever acts for the caller later or elsewhere needs it.
+    #[must_use]
+    pub fn roles(&self) -> Option<&str> {
+        self.role.as_deref()
+    }
+
+    /// Returns the role list that begins with [`Caller::original_principal`].
+    #[must_use]
+    pub fn original_roles(&self) -> Option<&str> {
         self.original_principal.as_deref()
     }
 
-    /// Returns everyone who must have a permission: the authenticated role, and the client behind a proxy.
-    pub fn principals(&self) -> impl Iterator<Item = Principal<'_>> {
-        let own = self.role().map(|role| Principal { role, host: self.address.map(|address| address.ip()) });
-        own.into_iter().chain(self.original_principal().map(|role| Principal { role, host: None }))
+    /// Returns everyone who must have a permission, each with all its roles: the peer, and the client behind a proxy.
+    pub fn principals(&self) -> impl Iterator<Item = impl Iterator<Item = Principal<'_>> + Clone> {
+        let lists = [(self.roles(), self.address.map(|address| address.ip())), (self.original_roles(), None)];
+        lists.into_iter().filter_map(|(list, host)| Some(roles_in(list?).map(move |role| Principal { role, host })))
     }
 
     /// Returns the peer address of the caller's connection, if it is known.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         self.address
+    }
+}
+
+/// Returns the role list of a client.
+#[must_use]
+pub fn role_list(first: &Arc<str>, others: &[String]) -> Arc<str> {
+    if others.is_empty() {
+        return Arc::clone(first);
+    }
+    format!("{LIST_PREFIX}{first}{SEPARATOR}{}", others.join(&SEPARATOR.to_string())).into()
+}
+
+/// Returns the name of the client that has a role list.
+#[must_use]
+pub fn first_role(list: &str) -> &str {
+    roles_in(list).next().unwrap_or(list)
+}
+
+fn roles_in(list: &str) -> impl Iterator<Item = &str> + Clone {
+    let several = list.strip_prefix(LIST_PREFIX);
+    several.unwrap_or(list).splitn(if several.is_some() { usize::MAX } else { 1 }, SEPARATOR)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_role_list_has_its_golden_text() {
+        for (roles, golden) in [(&["a\nb"][..], "a\nb"), (&["c", "a", "b"], "hulse-internal:roles-1:c\na\nb")] {
+            let others = Vec::from_iter(roles[1..].iter().map(ToString::to_string));
+            assert_eq!(&*role_list(&roles[0].into(), &others), golden);
+            assert_eq!(Vec::from_iter(roles_in(golden)), roles);
+        }
     }
 }

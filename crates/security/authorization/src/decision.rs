@@ -129,7 +129,26 @@ impl Authorization {
             return Ok(());
         }
         caller.role().ok_or(Denied::NoRole)?;
-        caller.principals().try_for_each(|principal| self.decide_for(principal, permission, resource))
+        caller.principals().try_for_each(|roles| self.decide_for_any(roles, permission, resource))
+    }
+
+    /// One role must have the permission. An ACL that denies it to any of them overrides that, except for superusers.
+    fn decide_for_any<'a>(
+        &self,
+        mut roles: impl Iterator<Item = Principal<'a>> + Clone,
+        permission: Permission,
+        resource: ResourceContext<'_>,
+    ) -> Result<(), Denied> {
+        if roles.clone().nth(1).is_some()
+            && !roles.clone().any(|one| self.super_users.contains(one.role))
+            && let Some(one) =
+                roles.clone().find(|one| acl_verdict(*one, permission, resource) == Some(Verdict::Denied))
+        {
+            return Err(Denied::NoPermission { role: one.role.to_owned() });
+        }
+        let decide = |principal| self.decide_for(principal, permission, resource);
+        let of_first = decide(roles.next().ok_or(Denied::NoRole)?);
+        of_first.or_else(|denied| roles.find_map(|other| decide(other).ok()).ok_or(denied))
     }
 
     fn decide_for(

@@ -20,7 +20,7 @@ mod decision;
 mod permission;
 mod scope;
 
-pub use self::caller::Caller;
+pub use self::caller::{Caller, first_role, role_list};
 pub use self::decision::{Authorization, Denied, ResourceContext};
 pub use self::permission::{
     Access, BrokerOperation, NamespaceOperation, Permission, PolicyName, TenantOperation, TopicOperation,

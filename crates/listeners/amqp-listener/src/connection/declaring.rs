@@ -183,7 +183,7 @@ impl Connection {
             exclusive: declare.exclusive.then(|| self.holder.clone()),
             created_topic: false,
             joined_subscription: false,
-            role: self.terms.principal.role.as_deref().map(str::to_owned),
+            role: self.terms.principal.roles().map(str::to_owned),
             arguments: QueueArguments::parse(&declare.arguments)?,
             before_policy: None,
         };

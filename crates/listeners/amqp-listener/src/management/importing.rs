@@ -132,7 +132,7 @@ impl Call {
             let difference = other.map(|present| present.difference(wanted).unwrap_or("policy"));
             report.warnings.extend(difference.map(|what| kept(Name::Exchange(name.clone()), what)));
         }
-        let role = self.caller.original_principal().or(self.caller.role()).map(str::to_owned);
+        let role = self.caller.original_roles().or(self.caller.roles()).map(str::to_owned);
         for (done, (name, wanted)) in file.queues.iter().enumerate() {
             if done.is_multiple_of(PROGRESS_INTERVAL) {
                 info!(%namespace, done, queues = file.queues.len(), "importing AMQP definitions");

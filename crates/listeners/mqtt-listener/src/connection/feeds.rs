@@ -217,7 +217,7 @@ impl Connection {
 
     /// Returns what a new fanned filter is registered with. The feeds are not settled until the fan-out is ready.
     pub(super) fn join_fan_out(&mut self) -> (Arc<Member>, Waiting) {
-        let new = || Member::new(self.client.principal.role.clone(), Arc::clone(self.transport.outbox()));
+        let new = || Member::new(self.client.principal.roles().map(Arc::from), Arc::clone(self.transport.outbox()));
         let (subscriber, joined) = Waiting::new();
         self.feeds.joining.push(joined);
         (Arc::clone(&self.feeds.member.get_or_insert_with(new).0), subscriber)

@@ -415,8 +415,12 @@ impl Connection {
     }
 
     pub(super) fn append(&mut self, batch: Vec<Append<Incoming>>) {
-        let append =
-            appending::append(Arc::clone(&self.shared), self.client.principal.role.clone(), self.client.version, batch);
+        let append = appending::append(
+            Arc::clone(&self.shared),
+            self.client.principal.roles().map(Arc::from),
+            self.client.version,
+            batch,
+        );
         self.publishing.appending = Some(Box::pin(append));
     }
 

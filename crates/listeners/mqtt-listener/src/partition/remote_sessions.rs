@@ -165,7 +165,7 @@ impl Partition {
         self: Arc<Self>,
         shared: &'a Arc<Shared>,
         key: &'a SessionKey,
-        Lend { connection, host, connect, .. }: &'a Lend,
+        Lend { connection, host, connect, roles, .. }: &'a Lend,
     ) -> BoxFuture<'a, Result<Answer, BrokerError>> {
         Box::pin(async move {
             if let Some(answer) = self.remote.lock().repeat_loan(key, *connection) {
@@ -177,7 +177,7 @@ impl Partition {
             };
             let connect = connect_of(connect.clone()).map_err(|violation| unavailable(violation.why))?;
             let (reply, answer) = oneshot::channel();
-            let loan = Box::new(Loan { host, connection: *connection, connect, reply });
+            let loan = Box::new(Loan { host, connection: *connection, connect, roles: roles.clone(), reply });
             drop(self.admit(shared, key, Newcomer::Elsewhere(loan)).await);
             answer.await.map_err(|_| unavailable("the session cannot be lent at the moment"))
         })

@@ -161,7 +161,7 @@ impl Session {
     pub(super) fn publish_will(&self) -> BoxFuture<'static, Result<(), BrokerError>> {
         let will = self.header.as_ref().and_then(|header| header.will.as_ref()).map(|will| will.publish.clone());
         let (shared, key, origin) = (Arc::clone(&self.shared), self.key.clone(), self.origin);
-        let partition = self.partition.clone().filter(|_| shared.peers.is_some());
+        let (partition, roles) = (self.partition.clone().filter(|_| shared.peers.is_some()), self.roles());
         Box::pin(async move {
             // The ACL may have changed with a restart.
             let will = will.filter(|will| shared.rights_of(&key).may_write(&will.topic, &shared.settings.scope));
@@ -170,7 +170,7 @@ impl Session {
             if let Some(partition) = partition {
                 partition.check_tenure(&shared).await?;
             }
-            match publish(&shared, shared.session_of(key.role), origin, will).await {
+            match publish(&shared, shared.session_of(roles), origin, will).await {
                 Err(error) if !is_transient(&error) => {
                     info!(client_id = &*key.client_id, %error, "the will of an MQTT client is refused");
                     Ok(())
@@ -183,7 +183,7 @@ impl Session {
     /// Returns a future that creates a subscription by opening a consumer, and returns its argument if that must be
     /// tried again.
     fn reserve(&self, (new, start): Reservation) -> BoxFuture<'static, Option<Reservation>> {
-        let (outbox, session) = (OwnOutbox::new(&self.shared), self.shared.session_of(self.key.role.clone()));
+        let (outbox, session) = (OwnOutbox::new(&self.shared), self.shared.session_of(self.roles()));
         let mut links = Links::<()>::new(&self.shared.gateway, session, Peer::default(), outbox.0.clone());
         let group = self.shared.settings.rules.group_of(&new.subscription.filter, &new.topic);
         let (name, sub_type) = match &group {

@@ -31,6 +31,7 @@ pub(crate) struct Loan {
     pub(crate) host: Host,
     pub(crate) connection: u64,
     pub(crate) connect: Connect,
+    pub(crate) roles: Option<String>,
     pub(crate) reply: oneshot::Sender<Answer>,
 }
 
@@ -42,7 +43,8 @@ impl Session {
         // An owner takes back what this broker does not list, so the connection is listed before it is asked for.
         session.journal.presence = Some(slot.expect_loan(key, connection, session.handle.clone()));
         let host = shared.broker.config().broker_id.clone();
-        let request = Request::Lend(Lend { name: Some(key.into()), connection, host, connect });
+        let roles = arrival.principal.roles().map(str::to_owned);
+        let request = Request::Lend(Lend { name: Some(key.into()), connection, host, connect, roles });
         let ask = || async {
             match calls::ask_owner_once(shared, &slot.topic, &request).await {
                 Err(error) if error.message.contains(calls::UNKNOWN_REQUEST) => Ok(Answer::default()),
@@ -124,9 +126,9 @@ impl Session {
 
     /// Returns whether the session has been lent, which ends its task here.
     pub(super) async fn lend(&mut self, loan: Box<Loan>) -> bool {
-        let Loan { host, connection, mut connect, reply } = *loan;
+        let Loan { host, connection, mut connect, roles, reply } = *loan;
         let resumed = match self.end_absence(&connect).await {
-            Ok(()) => self.resume(&mut connect, connection).await,
+            Ok(()) => self.resume(&mut connect, roles.as_deref(), connection).await,
             Err(error) => Err(error),
         };
         let (Some(partition), Ok(is_present)) = (self.open_partition().cloned(), resumed) else {

@@ -50,7 +50,7 @@ async fn forward(shared: &Arc<Shared>, caller: Caller, topic: TopicName, body: V
         .await?;
     check_group_id(&cx, &update.group, Operation::Read).await?;
     let log = shared.areas.groups.log_of(shared, &cx.client.metadata_namespace, &update.group).await?;
-    let [role, original] = [caller.role(), caller.original_principal()].map(|role| role.map(str::to_owned));
+    let [role, original] = [caller.roles(), caller.original_roles()].map(|role| role.map(str::to_owned));
     ask(
         shared,
         &log,
