@@ -447,6 +447,61 @@ def test_individual_acknowledgements_follow_and_an_idle_topic_stays_idle(start):
         until(stays_the_same, what="the markers to end")
 
 
+@pytest.mark.parametrize("killed", ["standby", "replicator", "reporter"])
+def test_acknowledgements_follow_through_a_kill(start, killed):
+    a = start("a", replicatedSubscriptionsSnapshotFrequencyMillis=8000 if killed == "reporter" else 100)
+    b = start("b", replicatedSubscriptionsSnapshotFrequencyMillis=100)
+    join([a, b], deduplicationEnabled=killed != "replicator")
+    options = {"consumer_type": SHARED, "replicate_subscription_state_enabled": True}
+
+    def backlog(server):
+        return subscription(server, "t").get("msgBacklog")
+
+    def acknowledge(consumer):
+        # The first message stays, so that no snapshot makes up for a lost report.
+        for message in receive(consumer, 99 if killed == "replicator" else 100)[1:]:
+            consumer.acknowledge(message)
+        consumer.close()
+
+    with connected(a) as client:
+        consumer = client.subscribe(topic("t"), "s", **options)
+        until(lambda: subscription(b, "t").get("isReplicated"))
+        send(a, "t", numbers(100))
+        until(lambda: backlog(b) == 100)
+        if killed == "replicator":
+            # The standby reads the first copies for this report. The next owner sends them again.
+            consumer.acknowledge(receive(consumer, 100)[-1])
+            consumer.close()
+            until(lambda: backlog(b) == 99)
+        else:
+            acknowledge(consumer)
+    if killed == "standby":
+        until(lambda: backlog(b) == 1 and caught_up(a, "t", "b"))
+        b.kill9()
+        b.start()
+        until(lambda: backlog(b) == 1)
+        # The reports that were applied do not undo a seek.
+        ask(b, "POST", path("t") + "/subscription/s/resetcursor/0")
+        b.kill9()
+        b.start()
+        with connected(b) as client:
+            consumer = client.subscribe(topic("t"), "s", receiver_queue_size=1, **options)
+            assert [message.data().decode() for message in receive(consumer, 100)] == numbers(100)
+        return
+    if killed == "reporter":
+        until(lambda: backlog(a) == 1)
+        ask(a, "PUT", path("t") + "/unload")
+    a.kill9()
+    a.start()
+    until(lambda: caught_up(a, "t", "b"))
+    with connected(a) as client:
+        consumer = client.subscribe(topic("t"), "s", **options)
+        if killed == "replicator":
+            acknowledge(consumer)
+        copies = stored(b, "t").count("0")
+        until(lambda: backlog(b) == copies)
+
+
 def test_what_the_standby_drops_stays_in_the_active_cluster(start):
     a, b = (start(name, replicatedSubscriptionsSnapshotFrequencyMillis=100) for name in "ab")
     join([a, b])

@@ -21,6 +21,7 @@ pub fn replication_markers(input: &[u8]) {
     subscriptions.observe("s", Position::EARLIEST, at);
     subscriptions.on_entry(&Entry::new(at, Bytes::new()));
     let state = CursorState {
+        handled_before: Position::LATEST,
         mark_delete: Position::EARLIEST,
         ranges: Vec::new(),
         horizon: Position::LATEST,

@@ -43,6 +43,8 @@ pub(crate) struct Run {
     entries: u32,
     /// An index into `origins`. `None` for copies from Pulsar, which do not say where their original is.
     origin: Option<u8>,
+    /// The log has these messages at an earlier position too.
+    is_repeat: bool,
 }
 
 impl OriginIndex {
@@ -88,6 +90,7 @@ impl OriginIndex {
             (Some(cluster), Some(source)) => (self.origin_index(cluster, source.epoch), source.position),
             (Some(_), None) => (None, entry.position),
         };
+        let is_repeat = origin.is_some_and(|index| original < self.origins[usize::from(index)].1);
         if let Some(index) = origin {
             let end = &mut self.origins[usize::from(index)].1;
             *end = original.next_entry().max(*end);
@@ -97,6 +100,7 @@ impl OriginIndex {
         }
         if let Some(last) = self.runs.back_mut()
             && (last.origin, last.local().end, last.original().end) == (origin, entry.position, original)
+            && last.is_repeat == is_repeat
             && last.entries < u32::MAX
         {
             last.entries += 1;
@@ -105,7 +109,7 @@ impl OriginIndex {
         if self.runs.len() == MAX_RUNS {
             self.runs.pop_front();
         }
-        self.runs.push_back(Run { local: entry.position, original, entries: 1, origin });
+        self.runs.push_back(Run { local: entry.position, original, entries: 1, origin, is_repeat });
     }
 
     fn origin_index(&mut self, cluster: &str, epoch: u64) -> Option<u8> {
@@ -139,6 +143,17 @@ impl OriginIndex {
         let index = self.origins.iter().position(|(known, _)| known == origin);
         let runs = self.runs.iter().filter(move |run| index.is_some() && run.origin.map(usize::from) == index);
         runs.flat_map(|run| at.within(run.original()).map(|part| (part.clone(), moved(part, run.original, run.local))))
+    }
+
+    /// The local ranges of the repeated copies of the messages that have these positions at `origin`.
+    pub(crate) fn repeats<'a>(&'a self, origin: &'a Origin, at: &'a Ranges) -> impl Iterator<Item = Range<Position>> {
+        let is_from_there = move |index: u8| self.origins[usize::from(index)].0 == *origin;
+        let runs = self.runs.iter().filter(move |run| run.is_repeat && run.origin.is_some_and(is_from_there));
+        runs.flat_map(|run| at.within(run.original()).map(|part| moved(part, run.original, run.local)))
+    }
+
+    pub(crate) fn runs(&self) -> usize {
+        self.runs.len()
     }
 
     /// Drops the runs whose local range nobody will ask about again.

@@ -2,8 +2,12 @@
 //!
 //! Acknowledgements reach the other clusters in two ways. *Snapshots* carry the mark-delete position, as in Pulsar.
 //! *Reports* name the entries that were acknowledged since the previous report, by their positions at their origins;
-//! only Hulse understands them. A report that a crash loses is not repeated, but the next snapshot covers it once the
-//! mark-delete position has passed its entries.
+//! only Hulse understands them. Three rules make up for crashes:
+//!
+//! - The cursor records up to where the reports in the log are applied, and the next owner reads the later ones again.
+//!   The earlier ones would undo a seek.
+//! - The next owner reports the individual acknowledgements again when a consumer connects.
+//! - A report also covers the copies that a replicator sends twice to a topic without deduplication.
 //!
 //! Only a subscription that is being consumed sends anything. What a standby drops by itself, for example because of
 //! its TTL, must stay in the cluster where the consumer is.
@@ -17,6 +21,7 @@ use std::ops::Range;
 use managed_ledger::{Entry, Position};
 use pulsar_proto::PayloadBlock;
 
+use crate::copy::Header;
 use crate::markers::{Marker, Update};
 use crate::origins::{Origin, OriginIndex, positions};
 use crate::ranges::{FIRST, Ranges};
@@ -37,6 +42,13 @@ const BATCH_WORDS: usize = 8;
 /// The most origins for each subscription whose ranges wait.
 const MAX_WAITING_ORIGINS: usize = 64;
 
+/// The most applied ranges for each subscription and origin that are kept for repeated copies.
+const MAX_APPLIED_RANGES: usize = 4096;
+
+/// How far the log is read beyond the reported messages, to find their repeated copies.
+const MAX_BYTES_AHEAD: usize = 64 << 20;
+const MAX_RUNS_AHEAD: usize = 4096;
+
 /// Keeps the subscriptions of a topic in step with those of the same names in other clusters.
 pub struct Subscriptions {
     settings: SnapshotSettings,
@@ -45,6 +57,12 @@ pub struct Subscriptions {
     tracked: BTreeMap<String, Tracked>,
     /// The markers that were read since the last [`Self::finish_steps`]. No consumer acknowledges them.
     markers: Vec<Range<Position>>,
+    /// The rest of the log that is read for the reports that an earlier owner may not have applied.
+    replay: Option<Range<Position>>,
+    /// Where the latest report of another cluster is stored.
+    last_report: Option<Position>,
+    /// What has been read since a subscription last needed an entry.
+    bytes_ahead: usize,
 }
 
 /// What the driver must do, in order.
@@ -56,6 +74,8 @@ pub enum Action {
     Acknowledge { subscription: String, ranges: Ranges },
     /// Acknowledge the messages of a batch whose bits are not set in `remaining`.
     AcknowledgePart { subscription: String, position: Position, remaining: Vec<i64> },
+    /// Store with the cursor, but not ahead of its acknowledgements, that the reports before this position are applied.
+    RecordApplied { subscription: String, before: Position },
 }
 
 /// The current state of a subscription.
@@ -73,6 +93,8 @@ pub struct CursorState<'a> {
     pub consumer_acks: u64,
     /// Whether the subscription is marked as replicated. If not, it only follows the other clusters.
     pub is_replicated: bool,
+    /// Every marker of another cluster that is stored before this position has been handled.
+    pub handled_before: Position,
 }
 
 /// A subscription that is replicated, or about which another cluster has sent an update.
@@ -97,13 +119,28 @@ struct Tracked {
     waiting: BTreeMap<Origin, Ranges>,
     waiting_batches: BTreeMap<(Origin, Position), Vec<i64>>,
     waiting_mark_delete: Option<Position>,
+    /// The latest ranges that other clusters have acknowledged since the last seek.
+    applied: BTreeMap<Origin, Ranges>,
+    /// The reports before this position are applied. `None` if the subscription has never had one.
+    applied_before: Option<Position>,
+    /// The individual acknowledgements that the topic was opened with, until a consumer connects.
+    inherited: Option<Ranges>,
 }
 
 impl Subscriptions {
     /// `instance` must differ from that of the topic's earlier owners; the time is good enough.
     pub fn new(local: Origin, settings: SnapshotSettings, instance: u64) -> Self {
         let rounds = Rounds::new(settings, format!("{}-{instance}", local.cluster));
-        Self { settings, rounds, index: OriginIndex::new(local), tracked: BTreeMap::new(), markers: Vec::new() }
+        Self {
+            settings,
+            rounds,
+            index: OriginIndex::new(local),
+            tracked: BTreeMap::new(),
+            markers: Vec::new(),
+            replay: None,
+            last_report: None,
+            bytes_ahead: 0,
+        }
     }
 
     /// Starts to track a subscription, unless it is tracked already.
@@ -158,23 +195,29 @@ impl Subscriptions {
             }
             // A snapshot means nothing outside its own cluster.
             Marker::Snapshot { .. } => {}
-            Marker::Update(Update { subscription, mark_deletes, acknowledged, batches }) => {
-                self.track(&subscription);
-                let tracked = self.tracked.entry(subscription).or_default();
-                // A position after the update itself belongs to another topic of this name.
-                let mark_delete = mark_deletes.get(&local).copied().filter(|position| *position < at);
-                tracked.waiting_mark_delete = tracked.waiting_mark_delete.max(mark_delete);
-                if tracked.waiting_batches.values().map(|bits| words(bits)).sum::<usize>() < MAX_WAITING_WORDS {
-                    // A later report of a batch includes the earlier ones.
-                    tracked.waiting_batches.extend(batches);
-                }
-                for (origin, ranges) in acknowledged {
-                    if tracked.waiting.len() < MAX_WAITING_ORIGINS || tracked.waiting.contains_key(&origin) {
-                        let waiting = tracked.waiting.entry(origin).or_default();
-                        waiting.add(ranges.as_slice().iter().cloned());
-                        waiting.keep_last(MAX_WAITING_RANGES);
-                    }
-                }
+            Marker::Update(update) => self.on_update(at, update),
+        }
+    }
+
+    fn on_update(&mut self, at: Position, Update { subscription, mark_deletes, acknowledged, batches }: Update) {
+        self.track(&subscription);
+        let tracked = self.tracked.entry(subscription).or_default();
+        if !acknowledged.is_empty() || !batches.is_empty() {
+            tracked.applied_before.get_or_insert(at);
+            self.last_report = self.last_report.max(Some(at));
+        }
+        // A position after the update itself belongs to another topic of this name.
+        let mark_delete = mark_deletes.get(&self.index.local().cluster).copied().filter(|position| *position < at);
+        tracked.waiting_mark_delete = tracked.waiting_mark_delete.max(mark_delete);
+        if tracked.waiting_batches.values().map(|bits| words(bits)).sum::<usize>() < MAX_WAITING_WORDS {
+            // A later report of a batch includes the earlier ones.
+            tracked.waiting_batches.extend(batches);
+        }
+        for (origin, ranges) in acknowledged {
+            if tracked.waiting.len() < MAX_WAITING_ORIGINS || tracked.waiting.contains_key(&origin) {
+                let waiting = tracked.waiting.entry(origin).or_default();
+                waiting.add(ranges.as_slice().iter().cloned());
+                waiting.keep_last(MAX_WAITING_RANGES);
             }
         }
     }
@@ -197,6 +240,20 @@ impl Subscriptions {
         self.rounds.due_ms()
     }
 
+    /// Whether a subscription is tracked, and [`Self::observe`] has not been called for it yet.
+    pub fn is_unobserved(&self, subscription: &str) -> bool {
+        self.tracked.get(subscription).is_some_and(|tracked| tracked.known.is_none())
+    }
+
+    /// Applies the reports from the position that [`Action::RecordApplied`] has stored to the end of the log. Call it
+    /// before a subscription is first observed.
+    pub fn recover(&mut self, subscription: &str, reports: Range<Position>) {
+        let Some(tracked) = self.tracked.get_mut(subscription) else { return };
+        tracked.applied_before = Some(reports.start);
+        let start = self.replay.as_ref().map_or(reports.start, |replay| replay.start.min(reports.start));
+        self.replay = Some(start..reports.end);
+    }
+
     /// Notes how far a subscription has got, which decides how far the log is read before its next step.
     pub fn observe(&mut self, subscription: &str, mark_delete: Position, read_position: Position) {
         if let Some(tracked) = self.tracked.get_mut(subscription) {
@@ -207,6 +264,10 @@ impl Subscriptions {
 
     /// The position from which entries are needed, if any are.
     pub fn next_read(&mut self) -> Option<Position> {
+        self.replay.take_if(|replay| Range::is_empty(replay));
+        if let Some(replay) = &self.replay {
+            return Some(replay.start);
+        }
         // While a subscription has not been observed, it is not known where reading must begin.
         let gaps = self.tracked.values().map(|tracked| tracked.known.as_ref().map(Ranges::first_gap));
         self.index.skip_to(gaps.min()??);
@@ -215,11 +276,37 @@ impl Subscriptions {
                 || tracked.waiting_batches.keys().any(|(origin, position)| *position >= self.index.end_at(origin))
                 || tracked.waiting.iter().any(|(origin, ranges)| ranges.end() > self.index.end_at(origin))
         };
-        self.tracked.values().any(needs_more).then(|| self.index.end())
+        let is_needed = self.tracked.values().any(needs_more);
+        if is_needed {
+            self.bytes_ahead = 0;
+        }
+        (is_needed || self.looks_for_repeats()).then(|| self.index.end())
+    }
+
+    fn looks_for_repeats(&self) -> bool {
+        self.last_report >= Some(self.index.end())
+            && self.bytes_ahead < MAX_BYTES_AHEAD
+            && self.index.runs() < MAX_RUNS_AHEAD
+    }
+
+    /// Notes that the log has no entry where [`Self::next_read`] has asked. Returns whether to call that again.
+    pub fn on_end(&mut self) -> bool {
+        self.replay.take().is_some()
     }
 
     /// Takes the first entry at or after the position that [`Self::next_read`] returned, or the one after the last.
     pub fn on_entry(&mut self, entry: &Entry) {
+        if let Some(replay) = &mut self.replay {
+            replay.start = entry.position.next_entry();
+            let is_due = |tracked: &Tracked| tracked.applied_before.is_some_and(|before| before <= entry.position);
+            if let Some(update) = copied_update(entry)
+                && self.tracked.get(&update.subscription).is_some_and(is_due)
+            {
+                self.on_update(entry.position, update);
+            }
+            return;
+        }
+        self.bytes_ahead += entry.payload().len();
         self.index.push(entry);
         if !entry.facts.is_marker {
             return;
@@ -234,11 +321,15 @@ impl Subscriptions {
 
     /// Continues at `position` because the entries before it cannot be read.
     pub fn skip_to(&mut self, position: Position) {
-        self.index.skip_to(position);
+        match &mut self.replay {
+            Some(replay) => replay.start = position,
+            None => self.index.skip_to(position),
+        }
     }
 
     /// Tells the other clusters what is new in a subscription, and applies what they have acknowledged.
     pub fn step(&mut self, subscription: &str, state: CursorState<'_>, out: &mut Vec<Action>) {
+        let looks_for_repeats = self.looks_for_repeats();
         let Some(tracked) = self.tracked.get_mut(subscription) else { return };
         let Some(mut known) = tracked.known.take() else { return };
         let through = FIRST..state.mark_delete.next_entry();
@@ -247,16 +338,22 @@ impl Subscriptions {
         if !revoked.is_empty() {
             // After a seek, entries are acknowledged again whose runs have been dropped.
             known = known.without(&revoked);
+            tracked.applied.clear();
             self.index.clear();
         }
 
         let acks_before = tracked.consumer_acks.replace(state.consumer_acks);
         let is_consumed = state.has_consumers || acks_before.unwrap_or(0) != state.consumer_acks;
         if !is_consumed {
-            known.add(acked.without(&tracked.unreported).as_slice().iter().cloned());
             if acks_before.is_none() {
+                tracked.inherited = Some(acked.without(&known));
                 tracked.known_batches = state.batches.iter().map(|(at, bits)| (*at, messages_left(bits))).collect();
             }
+            known.add(acked.without(&tracked.unreported).as_slice().iter().cloned());
+        } else if let Some(inherited) = tracked.inherited.take_if(|_| state.has_consumers) {
+            known = known.without(&inherited.within(through.end..Position::LATEST).collect());
+            tracked.known_batches.clear();
+            self.index.clear();
         }
 
         let unreported = acked.without(&known);
@@ -290,7 +387,13 @@ impl Subscriptions {
 
         let mut remote: Vec<Range<Position>> = self.markers.clone();
         remote.extend(tracked.waiting_mark_delete.take().map(|position| FIRST..position.next_entry()));
+        remote.extend(tracked.applied.iter().flat_map(|(origin, ranges)| self.index.repeats(origin, ranges)));
         tracked.waiting.retain(|origin, ranges| {
+            if tracked.applied.len() < MAX_WAITING_ORIGINS || tracked.applied.contains_key(origin) {
+                let applied = tracked.applied.entry(origin.clone()).or_default();
+                applied.add(ranges.as_slice().iter().cloned());
+                applied.keep_last(MAX_APPLIED_RANGES);
+            }
             remote.extend(self.index.locals(origin, ranges).map(|(_, local)| local));
             *ranges = ranges.within(self.index.end_at(origin)..Position::LATEST).collect();
             !ranges.is_empty()
@@ -301,6 +404,14 @@ impl Subscriptions {
             out.push(Action::Acknowledge { subscription: subscription.to_owned(), ranges });
         }
         tracked.known = Some(known);
+
+        // A report names only entries before itself, unless a third cluster is late.
+        let is_pending = looks_for_repeats || !tracked.waiting.is_empty() || !tracked.waiting_batches.is_empty();
+        let before = if is_pending { state.handled_before.min(self.index.end()) } else { state.handled_before };
+        if self.replay.is_none() && tracked.applied_before.is_some_and(|earlier| earlier < before) {
+            tracked.applied_before = Some(before);
+            out.push(Action::RecordApplied { subscription: subscription.to_owned(), before });
+        }
     }
 
     /// Frees what all subscriptions are done with. To be called after a step for each of them.
@@ -366,6 +477,13 @@ impl Tracked {
     }
 }
 
+/// Returns the update in an entry, if another cluster has sent it.
+fn copied_update(entry: &Entry) -> Option<Update> {
+    let block = entry.facts.is_marker.then(|| PayloadBlock::parse(entry.payload()))?.ok()?;
+    Header::of(&block)?.replicated_from?;
+    if let Marker::Update(update) = Marker::of(&block)? { Some(update) } else { None }
+}
+
 fn messages_left(remaining: &[i64]) -> u32 {
     remaining.iter().map(|word| word.count_ones()).sum()
 }
@@ -417,6 +535,7 @@ mod tests {
             has_consumers: false,
             consumer_acks,
             is_replicated: true,
+            handled_before: at(10),
         };
         let mut actions = Vec::new();
         subscriptions.observe("s", at(-1), at(10));

@@ -152,6 +152,27 @@ impl CursorRecord for HeadCopied {
     }
 }
 
+/// The position before which a replicated subscription has applied the reports of other clusters.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ReportsApplied(pub Position);
+
+/// `LEDGER:ENTRY` follows.
+const REPORTS_APPLIED: &str = "hulse.reports-applied.";
+
+impl CursorRecord for ReportsApplied {
+    fn owns(name: &str) -> bool {
+        name.starts_with(REPORTS_APPLIED)
+    }
+
+    fn decode(properties: &[Property]) -> Option<Self> {
+        names_after(properties, REPORTS_APPLIED).find_map(|text| position(text, ':')).map(Self)
+    }
+
+    fn encode(&self) -> Vec<Property> {
+        vec![(format!("{REPORTS_APPLIED}{}", self.0), VERSION)]
+    }
+}
+
 /// The topic's epoch, in the cursor of a replicator; see [`replication::SourcePosition::epoch`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReplicationEpoch(pub u64);
@@ -196,6 +217,11 @@ mod tests {
         let golden = Vec::from_iter(golden.iter().map(|(name, number)| (name.to_string(), *number)));
         assert_eq!(record.encode(), golden);
         assert_eq!((R::decode(&golden), R::decode(&golden[1..])), (Some(record), None));
+    }
+
+    #[test]
+    fn applied_reports_of_version_1_are_read_and_written() {
+        check(&[("hulse.reports-applied.3:4", 1)], ReportsApplied(Position::new(3, 4)));
     }
 
     #[test]

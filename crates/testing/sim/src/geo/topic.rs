@@ -55,6 +55,8 @@ struct Cursors {
     replicated: BTreeMap<usize, usize>,
     /// Whether each entry of the log is acknowledged. Entries beyond the end are not.
     acked: Vec<bool>,
+    /// See [`Action::RecordApplied`].
+    applied_before: Option<Position>,
 }
 
 fn name(cluster: usize) -> String {
@@ -64,7 +66,7 @@ fn name(cluster: usize) -> String {
 impl Topic {
     pub(super) fn new(index: usize, clusters: usize, world: &World) -> Self {
         let replicated = (0..clusters).filter(|other| *other != index).map(|other| (other, 0)).collect();
-        let cursors = Cursors { replicated, acked: Vec::new() };
+        let cursors = Cursors { replicated, ..Cursors::default() };
         let mut topic = Self {
             index,
             log: Vec::new(),
@@ -98,6 +100,9 @@ impl Topic {
         let origin = Origin { cluster: name(self.index), epoch: 1 };
         self.subscriptions = Subscriptions::new(origin, SNAPSHOTS, self.next.ledger.0 as u64);
         self.subscriptions.track(SUBSCRIPTION);
+        if let Some(before) = self.cursors.applied_before {
+            self.subscriptions.recover(SUBSCRIPTION, before..self.next);
+        }
     }
 
     pub(super) fn publish(&mut self) {
@@ -210,10 +215,12 @@ impl Topic {
             mark_delete,
             self.position_before(sent.map_or(0, |at| at + 1)).next_entry(),
         );
-        while let Some(from) = self.subscriptions.next_read()
-            && let Some(stored) = self.log.get(self.index_of(from))
-        {
-            self.subscriptions.on_entry(&stored.entry);
+        while let Some(from) = self.subscriptions.next_read() {
+            match self.log.get(self.index_of(from)) {
+                Some(stored) => self.subscriptions.on_entry(&stored.entry),
+                None if self.subscriptions.on_end() => {}
+                None => break,
+            }
         }
         let individual =
             (passed..acked.len()).filter(|index| acked[*index]).map(|index| self.log[index].entry.position);
@@ -225,6 +232,7 @@ impl Topic {
             has_consumers: self.has_consumer,
             consumer_acks: 0,
             is_replicated: true,
+            handled_before: self.next,
         };
         let mut actions = Vec::new();
         self.subscriptions.step(SUBSCRIPTION, state, &mut actions);
@@ -246,6 +254,7 @@ impl Topic {
                     }
                     self.append(marker.to_entry(only_for.as_deref(), world.now_ms), None);
                 }
+                Action::RecordApplied { before, .. } => self.cursors.applied_before = Some(before),
                 Action::AcknowledgePart { .. } => unreachable!("no message is a batch"),
                 Action::Acknowledge { ranges, .. } => {
                     let indexes =

@@ -14,6 +14,7 @@ use replication::{Action, CursorState, Marker, Origin, Ranges, SnapshotCounts, S
 
 use super::Replication;
 use crate::backoff::Backoff;
+use crate::formats::cursors::ReportsApplied;
 use crate::stats::SnapshotStats;
 use crate::topic::ShardContext;
 use crate::topic::followers::{FollowedTopic, Request};
@@ -276,6 +277,9 @@ impl Markers {
         for name in &names {
             let Some(mut state) = cursor_state(name, topic) else { continue };
             state.is_replicated &= has_replicators;
+            if !self.arriving.is_empty() {
+                state.handled_before = Position::EARLIEST;
+            }
             is_any_replicated |= state.is_replicated;
             let mut actions = Vec::new();
             tracking.machine.step(name, state, &mut actions);
@@ -338,7 +342,15 @@ impl Tracking {
         names.retain(|name| {
             let subscription = topic.consuming.subscriptions.get(name.as_str()).filter(|found| found.durable);
             match subscription.and_then(|found| Some((found, topic.log.mark_delete(found.cursor)?))) {
-                Some((found, mark_delete)) => self.machine.observe(name, mark_delete, found.read_position()),
+                Some((found, mark_delete)) => {
+                    if self.machine.is_unobserved(name)
+                        && let Some(ReportsApplied(before)) = topic.log.record(found.cursor)
+                    {
+                        let end = topic.log.last_confirmed().next_entry();
+                        self.machine.recover(name, before.max(mark_delete.next_entry())..end);
+                    }
+                    self.machine.observe(name, mark_delete, found.read_position());
+                }
                 None if self.creating.contains(name) => {}
                 None => self.machine.forget(name),
             }
@@ -362,6 +374,7 @@ impl Tracking {
             match topic.log.read(self.reader, from, READ_LIMIT, ctx.effects) {
                 Read::Ready(entries) => entries.iter().for_each(|entry| self.machine.on_entry(entry)),
                 Read::Pending => self.reading = Some(from),
+                Read::AtEnd if self.machine.on_end() => {}
                 Read::AtEnd => return,
             }
         }
@@ -383,6 +396,7 @@ fn cursor_state<'a>(name: &str, topic: &'a FollowedTopic<'_>) -> Option<CursorSt
         has_consumers: !subscription.consumers().is_empty(),
         consumer_acks: subscription.counters.acked + subscription.counters.individual_acks,
         is_replicated: subscription.is_replicated,
+        handled_before: topic.log.last_confirmed().next_entry(),
     })
 }
 
@@ -406,6 +420,13 @@ fn perform(actions: Vec<Action>, topic: &mut FollowedTopic<'_>, ctx: &mut ShardC
                         ctx.effects,
                     );
                 }
+            }
+            Action::RecordApplied { subscription, before } => {
+                let Some(subscription) = topic.consuming.subscriptions.get(subscription.as_str()) else { continue };
+                // The first record is stored at once, because without one the next owner reads no report again.
+                let is_first = topic.log.record::<ReportsApplied>(subscription.cursor).is_none();
+                let token = is_first.then(|| topic.tokens.next(TokenOwner::Replication));
+                topic.log.set_record(ctx.now, subscription.cursor, Some(ReportsApplied(before)), token, ctx.effects);
             }
             Action::Acknowledge { subscription, ranges } => acknowledge(&subscription, &ranges, topic, ctx),
         }
