@@ -199,6 +199,32 @@ def test_the_ledgers_of_an_interrupted_deletion_go_only_if_their_topic_has(store
     assert [name for name in ledgers if f"persistent/{name}".encode() in left] == ["kept"]
 
 
+def test_orphaned_cursor_ledgers_go_with_their_namespace(store):
+    broker, names = store.broker(**FORCE), ["foreign", "kept", "gone"]
+
+    def with_cursor_ledger():
+        ledgers = [value for path, value in nodes(store).items() if path.startswith("/ledgers/")]
+        ledgers = b"".join(value for value in ledgers if b"pulsar/cursor" in value)
+        return [name for name in names if f"public/{name}/persistent/t".encode() in ledgers]
+
+    for name in names:
+        ask(broker, "PUT", f"/admin/v2/namespaces/public/{name}")
+        ask(broker, "PUT", subscription := f"/admin/v2/persistent/public/{name}/t/subscription/s")
+        ask(broker, "POST", f"/topics/persistent/public/{name}/t", {"messages": [{"payload": "m"}]})
+        ask(broker, "POST", f"{subscription}/skip_all")
+        if name != "kept":
+            broker.kill9()
+            # As after a kill during the replacement of a cursor ledger, no node names it.
+            etcdctl(store, "del", f"/managed-ledgers/public/{name}/persistent/t/s")
+            # The first ledger then has the label of another cluster.
+            etcdctl(store, "put", "/hulse/label-key-1", "another secret")
+            broker.start()
+    assert with_cursor_ledger() == names
+    for name in ("foreign", "gone"):
+        ask(broker, "DELETE", f"/admin/v2/namespaces/public/{name}?force=true")
+    until(lambda: with_cursor_ledger() == ["foreign", "kept"], what="the deletion of the orphan")
+
+
 def test_a_new_tenant_gets_no_retained_message_and_no_subscriber(configured):
     mqtt, address = listener()
     server = configured(mqttListeners=address, **FORCE)

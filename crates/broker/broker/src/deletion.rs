@@ -30,7 +30,7 @@ use crate::peer_brokers::ForwardedRequest;
 use crate::serving::Broker;
 
 pub use self::disposable::DisposableSweep;
-pub(crate) use self::ledgers::delete_leftover_ledgers;
+pub(crate) use self::ledgers::{delete_leftover_ledgers, finish_recorded_deletions};
 pub use self::notices::{Deletion, Deletions, DeletionsOf};
 
 /// The number of inactive topics that are deleted at once.

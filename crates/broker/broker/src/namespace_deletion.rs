@@ -50,7 +50,10 @@ impl Broker {
             self.mark_deleted(namespace, false).await?;
             return Err(error);
         }
-        self.inner().tenancy.delete_namespace(namespace).await
+        self.inner().tenancy.delete_namespace(namespace).await?;
+        // If too many namespaces wait, the orphans of this one stay. They cost only space.
+        let _ = self.inner().deleted_namespaces.try_send(namespace.clone());
+        Ok(())
     }
 
     async fn mark_deleted(&self, namespace: &NamespaceName, deleted: bool) -> Result<(), BrokerError> {

@@ -6,6 +6,7 @@
 
 mod abandoned;
 pub(crate) mod detached;
+mod of_deleted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,6 +26,7 @@ use pulsar_proto::topic_name::encode_form;
 use tracing::info;
 
 pub(crate) use self::abandoned::delete_abandoned_ledgers;
+pub(crate) use self::of_deleted::{MAX_WAITING_NAMESPACES, delete_orphans_of_namespaces};
 
 /// Data counts as an orphan only if it still is one after this time, because it is unnamed for a moment while it is
 /// created or deleted.

@@ -41,7 +41,7 @@ use crate::load_manager::{HostSample, LoadManager, Rebalancer, check_load_manage
 use crate::log_rules::{LogRecords, LogRulesStore};
 use crate::migration::Migration;
 use crate::moves::BundleMoves;
-use crate::orphans::delete_abandoned_ledgers;
+use crate::orphans::{MAX_WAITING_NAMESPACES, delete_abandoned_ledgers, delete_orphans_of_namespaces};
 use crate::owners::{BrokerChoice, Owners};
 use crate::parts::Resources;
 use crate::peer_brokers::PeerBrokers;
@@ -146,6 +146,8 @@ pub(crate) struct Inner {
     pub(crate) ownership: Arc<OwnershipDriver>,
     pub(crate) packages: Packages,
     pub(crate) delete_nodes: Mutex<Vec<DeleteNodes>>,
+    /// Takes the namespaces whose orphaned ledgers are to be deleted.
+    pub(crate) deleted_namespaces: mpsc::Sender<pulsar_proto::NamespaceName>,
     pub(crate) ledgers: Arc<Ledgers>,
     pub(crate) storage: Context,
     pub(crate) registration: Arc<Registration>,
@@ -233,6 +235,7 @@ impl Broker {
         ));
         let limits = SharedLimits::new(config.rates.publish, config.rates.dispatch, count);
         let (deletions_tx, deletions_rx) = mpsc::channel(MAX_PENDING_DELETIONS);
+        let (deleted_namespaces, namespaces_to_sweep) = mpsc::channel(MAX_WAITING_NAMESPACES);
         let (remotes, remote_tasks) = Remotes::new();
         let unacked = Arc::new(topics::BrokerUnacked::default());
         let mut threads = Vec::new();
@@ -305,6 +308,7 @@ impl Broker {
             tenancy,
             ownership: ownership.clone(),
             delete_nodes: Mutex::new(vec![crate::scalable::delete_nodes as DeleteNodes]),
+            deleted_namespaces,
             packages: Packages::new(storage.metadata.clone(), storage.ledgers.clone()),
             ledgers: storage.ledgers.clone(),
             storage: storage.clone(),
@@ -345,6 +349,10 @@ impl Broker {
         });
         let context = storage.clone();
         broker.spawn_on(0, TaskKind::Critical("deleting abandoned ledgers"), move || delete_abandoned_ledgers(context));
+        let context = storage.clone();
+        broker.spawn_on(0, TaskKind::Duty("deleting orphaned ledgers"), move || {
+            delete_orphans_of_namespaces(context, namespaces_to_sweep)
+        });
         broker.spawn_on(0, TaskKind::Critical("deleting leftover ledgers"), move || delete_leftover_ledgers(storage));
         broker.inner.migration.start();
         let tending = broker.scalable().clone();

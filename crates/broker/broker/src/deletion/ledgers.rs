@@ -84,13 +84,17 @@ pub(crate) async fn delete_leftover_ledgers(storage: Context) {
         {
             tiered.retry_deletions(&storage);
         }
-        // After a failure the next round tries again.
-        for name in storage.metadata.children(ROOT).await.unwrap_or_default() {
-            if let Err(error) = finish(&storage, &format!("{ROOT}/{name}")).await {
-                debug!(name, %error, "cannot delete the ledgers of a deleted topic, will try again");
-            }
-        }
+        finish_recorded_deletions(&storage).await;
         let _ = tokio::time::timeout(INTERVAL, departure(&mut brokers)).await;
+    }
+}
+
+/// Deletes the recorded ledgers whose topics are gone. After a failure the next round tries again.
+pub(crate) async fn finish_recorded_deletions(storage: &Context) {
+    for name in storage.metadata.children(ROOT).await.unwrap_or_default() {
+        if let Err(error) = finish(storage, &format!("{ROOT}/{name}")).await {
+            debug!(name, %error, "cannot delete the ledgers of a deleted topic, will try again");
+        }
     }
 }
 
