@@ -64,6 +64,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("rocketmq", Script("rocketmq_crash"), "Kill the server under RocketMQ's Java client, and check that no confirmed message is lost"),
         ("rolling-upgrade", Script("rolling_upgrade"), "Upgrade a cluster from an earlier release under load in all five protocols"),
         ("disk-use", Script("disk_use"), "Write ten times a bookie's disk quota to the compose cluster, across a rolling restart"),
+        ("registry-import", Script("registry_import"), "Import 20 000 subjects into etcd, and check that their cost is linear"),
         ("ledgers", Devtools, "Test Hulse's BookKeeper client against a running cluster"),
     ]),
     ("Comparison with Pulsar", &[

@@ -47,6 +47,19 @@ def matching(kind="any", name=None, pattern="any"):
     return AclBindingFilter(kind, name, pattern, None, None, "any", "any")
 
 
+def test_many_acls_of_one_request_are_stored_and_each_gets_its_result(guarded):
+    server = guarded()
+    admin = server.admin(**plain("admin"))
+    server.create_topic("t", **plain("admin"))
+    lines = [f"allow r{number} write topic t..." for number in range(300)]
+    created = admin.create_acls([acl(line) for line in ["allow ann read topic no/such/t", *lines]])
+    assert [one.exception(SECONDS) is None for one in created.values()] == [False] + [True] * 300
+    add(server, "deny r7 write topic t")
+    server.kill9()
+    server.start()
+    assert [Flexible(server, role).produce("t", batch(b"x"))[0] for role in ("r7", "r8", "ann")] == [TOPIC, 0, TOPIC]
+
+
 def test_a_group_with_an_acl_is_closed_to_other_readers_of_its_topic(guarded):
     server = guarded()
     server.create_topic("t", **plain("admin"))

@@ -44,7 +44,7 @@ SMALL = {"maxMessageSize": 100_000}
 
 
 def record(*fields, name="Order"):
-    return json.dumps({"type": "record", "name": name, "fields": fields})
+    return json.dumps({"type": "record", "name": name, "fields": fields}, separators=(",", ":"))
 
 
 ID, ITEM = {"name": "id", "type": "long"}, {"name": "item", "type": "string"}
@@ -503,6 +503,48 @@ def test_a_subject_obeys_its_topic_and_outlives_it(server):
     assert received(subscribe(server, avro(V1))) == [TEA]
     assert server.call("PUT", strategy, "FORWARD")[0] == 204
     assert ask(server, register, record(ID)) == 40901
+
+
+def test_the_rules_of_a_subject_apply_to_pulsar_producers(server):
+    register, renamed = "POST /subjects/t-value/versions", record(ID, ITEM, name="Purchase")
+    check(server, [(register, V1, {"id": 1}), ("PUT /config/t-value", {"compatibility": "FULL_TRANSITIVE"}, {})])
+    assert ask(server, register, renamed) == 40901
+    with pytest.raises(pulsar.IncompatibleSchema):
+        server.app.create_producer("t", schema=avro(renamed))
+    upload = {"type": "AVRO", "schema": renamed}
+    assert server.call("POST", TOPIC_SCHEMA, upload)[0] == 409
+    assert "false" in server.call("POST", TOPIC_SCHEMA.removesuffix("schema") + "compatibility", upload)[1]
+    ask(server, "PUT /mode", {"mode": "READONLY"})
+    server.app.create_producer("t", schema=avro(V1))
+    with pytest.raises(pulsar.IncompatibleSchema):
+        server.app.create_producer("t", schema=avro(V2))
+    ask(server, "PUT /mode", {"mode": "READWRITE"})
+    server.app.create_producer("t", schema=avro(V2))
+    assert ask(server, register, record(ID, ITEM, {"name": "n", "type": "int", "default": 0}))["version"] == 3
+
+
+def test_protobuf_texts_are_confluents_and_can_be_normalized(server):
+    def file(*fields):
+        return {"schemaType": "PROTOBUF", "schema": f"syntax='proto3'; message M {{ {' '.join(fields)} }} // note"}
+
+    a, b, c = "int32 a=1 [(confluent.field_meta).doc='d'];", "M b=2;", "oneof o { bool c=3; }"
+    text = 'syntax = "proto3";\n\nmessage M {\n  M b = 2;\n\n  oneof o {\n    bool c = 3;\n  }\n}\n'
+    rows = [
+        ("POST /subjects/x/versions", file(c, b), {"id": 1, "schema": text}),
+        ("POST /subjects/x", {"schemaType": "PROTOBUF", "schema": text}, {"id": 1}),
+        ("POST /subjects/x", file(c, b), {"id": 1}),
+        ("POST /subjects/y/versions?normalize=true", file(b, a), {"id": 2}),
+        ("POST /subjects/y?normalize=true", file(a, b), {"id": 2}),
+        ("POST /subjects/y", file(b, a), 40403),
+        ("POST /subjects/z/versions", file(b, a), {"id": 3}),
+        ("PUT /config", {"normalize": True}, {"normalize": True, "compatibility": None}),
+        ("GET /config", None, {"normalize": True, "compatibilityLevel": "BACKWARD"}),
+        ("POST /subjects/y", file(b, a), {"id": 2}),
+        ("POST /subjects/z/versions", file(b, a), {"id": 3}),
+        ("PUT /config/y", {"normalize": False}, {"normalize": False}),
+        ("POST /subjects/y", file(b, a), 40403),
+    ]
+    check(server, rows)
 
 
 def test_tenants_and_grants_guard_the_subjects(kafka, tmp_path):

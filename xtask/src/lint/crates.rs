@@ -262,6 +262,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "broker-types",
             "scalable",
             "schemas",
+            "tenancy",
         ],
     ),
     (

@@ -5,7 +5,7 @@
 use std::sync::{Arc, Weak};
 
 use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaCompatibility, SchemaLocation, SchemaVersion};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::HashMap;
@@ -19,6 +19,9 @@ use crate::dynamic_settings::Settings;
 use crate::parts::Resources;
 use crate::routing::TopicRouter;
 use crate::topic_policies::FollowedNamespaces;
+
+/// The number of schemas of a namespace that are deleted at once.
+const CONCURRENT_DELETIONS: usize = 64;
 
 /// The schema registry, under the policies of each topic.
 pub struct TopicSchemas {
@@ -93,7 +96,11 @@ impl TopicSchemas {
         schema: &Schema,
     ) -> Result<(SchemaCompatibility, bool), BrokerError> {
         let strategy = self.schema_rules(topic).await?.compatibility;
-        Ok((strategy, self.schemas.may_follow(&topic.schema_id(), schema, strategy).await?))
+        match Box::pin(self.subjects.check_for_topic(topic, schema)).await {
+            Ok(()) => Ok((strategy, self.schemas.may_follow(&topic.schema_id(), schema, strategy).await?)),
+            Err(error) if error.kind == BrokerErrorKind::IncompatibleSchema => Ok((strategy, false)),
+            Err(error) => Err(error),
+        }
     }
 
     /// Registers a schema as an administrator: the topic need not exist, and the auto-update policy for producers does
@@ -108,6 +115,7 @@ impl TopicSchemas {
             let message = format!("topic {topic} is a shadow of {source} and has its schemas: upload the schema there");
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
+        Box::pin(self.subjects.check_for_topic(topic, schema)).await?;
         self.schemas.put(&topic.schema_id(), schema, rules).await
     }
 
@@ -191,8 +199,11 @@ impl TopicSchemas {
     /// Removes the schemas of a namespace, which may belong to topics that never existed.
     pub(crate) async fn delete_all(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
         self.subjects.delete_index(namespace).await?;
-        for id in self.tenancy.schema_ids(namespace).await? {
-            self.schemas.delete(&id).await?;
+        for ids in self.tenancy.schema_ids(namespace).await?.chunks(CONCURRENT_DELETIONS) {
+            join_all(ids.iter().map(|id| self.schemas.delete(id)))
+                .await
+                .into_iter()
+                .try_for_each(|one| one.map(drop))?;
         }
         Ok(())
     }
@@ -206,6 +217,7 @@ impl TopicSchemas {
         {
             rules.compatibility = SchemaCompatibility::AlwaysCompatible;
         }
+        Box::pin(self.subjects.check_for_topic(topic, schema)).await?;
         self.schemas.put(&topic.schema_id(), schema, rules).await
     }
 

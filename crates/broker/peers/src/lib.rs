@@ -91,7 +91,8 @@ impl Peers {
         liveness: PeerLiveness,
     ) -> Peers {
         let identity = Identity::new(config.broker_id.clone(), runtime::random::value());
-        let own = Record::new(config, identity.public_key());
+        let mut own = Record::new(config, identity.public_key());
+        own.formats.push(broker::PAGES_FORMAT.to_owned());
         let urls = [Some(&config.service_url), config.service_url_tls.as_ref()];
         let mut pulsar_ports: Vec<_> = urls.into_iter().flatten().filter_map(|url| PeerPort::of_url(url)).collect();
         pulsar_ports.dedup();

@@ -64,6 +64,9 @@ pub(crate) struct Record {
     /// An Ed25519 key in Base64.
     pub(crate) public_key: String,
     pub(crate) services: BTreeMap<String, Offered>,
+    /// The stored formats that it reads, of those that are written only when all brokers do.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) formats: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -132,6 +135,7 @@ impl Record {
             web_service_url_tls: config.web_service_url_tls.clone(),
             public_key: BASE64_STANDARD.encode(public_key),
             services: BTreeMap::new(),
+            formats: Vec::new(),
         }
     }
 

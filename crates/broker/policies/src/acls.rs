@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::stored::Policies;
 
 /// The name of the policies field that holds the ACLs. This is a Hulse extension.
-const FIELD: &str = "hulse_kafka_acls";
+pub const FIELD: &str = "hulse_kafka_acls";
 const VERSION: u32 = 1;
 
 /// The literal name that matches every name, and the role that matches every role.

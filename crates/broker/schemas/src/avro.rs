@@ -5,6 +5,7 @@
 
 mod aliases;
 mod defaults;
+mod java_layout;
 mod printing;
 mod resolution;
 mod rewriting;
@@ -18,6 +19,7 @@ use std::fmt;
 use runtime::{HashMap, HashSet};
 use sha2::{Digest as _, Sha256};
 
+pub(crate) use self::java_layout::in_java_layout;
 pub(crate) use self::printing::self_contained;
 pub(crate) use self::rewriting::{put_long, take_long, unify};
 use super::json::{Json, hash_text};

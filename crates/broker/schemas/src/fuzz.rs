@@ -15,8 +15,9 @@ use pulsar_proto::proto::{MessageMetadata, SingleMessageMetadata};
 use crate::formats::{SchemaEntry, SchemaInfo, SchemaLocator};
 use crate::limits::Work;
 use crate::rules::{check, identity, validate};
+use crate::subjects::changes::Changes;
 use crate::subjects::definition::{Resolved, Root, convert};
-use crate::subjects::{Definition, Format, Index};
+use crate::subjects::{Definition, Format, Index, Style};
 use crate::translation::entry::{Ids, Plan, Target, Unpacked};
 use crate::translation::keys::KeySchema;
 
@@ -53,7 +54,9 @@ pub fn schema_formats(input: &[u8]) {
     check_round_trip::<SchemaLocator>(input);
     check_round_trip::<SchemaEntry>(input);
     check_round_trip::<SchemaInfo>(input);
-    check_round_trip::<Index>(input);
+    check_round_trip::<Changes>(input);
+    let mut index = Index::default();
+    [input, &input[input.len() / 2..]].into_iter().flat_map(Changes::decode).for_each(|changes| index.apply(changes));
 }
 
 /// Registers two versions of a subject, and translates a batch. The input is their format, where 3 means an encoded
@@ -70,6 +73,7 @@ pub fn schema_subjects(input: &[u8]) {
     if versions.iter().any(|version| version.guid().is_err()) {
         return;
     }
+    [Style::Canonical, Style::Normalized].into_iter().for_each(|style| drop(versions[0].in_style(style)));
     let _ = versions[1].follows(&versions[0], Full, &mut Work::for_check());
     let keys =
         (1..).zip(&versions).filter_map(|(id, one)| Some((id, std::sync::Arc::new(KeySchema::new(one)?)))).collect();

@@ -109,7 +109,7 @@ pub(super) fn hash_text(tag: u8, text: &str, hash: &mut Sha256) {
 }
 
 /// Replaces `//` and `/* */` comments with spaces. An unterminated `/*` is left for the parser to refuse.
-fn without_comments(data: &[u8]) -> Cow<'_, [u8]> {
+pub(super) fn without_comments(data: &[u8]) -> Cow<'_, [u8]> {
     let (mut result, mut at, mut is_in_string) = (Cow::Borrowed(data), 0, false);
     while let Some(rest) = data.get(at..).filter(|rest| !rest.is_empty()) {
         let comment_bytes = match (is_in_string, rest) {

@@ -22,6 +22,7 @@ pub mod fuzz;
 mod json;
 mod json_schema;
 mod json_text;
+mod json_tokens;
 mod limits;
 mod locators;
 mod protobuf;
@@ -31,6 +32,6 @@ mod storage;
 pub mod subjects;
 mod translation;
 
-pub use self::locators::{ledgers_of_locator, locator_of_entry, skip_subject_ids};
+pub use self::locators::{ledgers_of_locator, locator_of_entry, newest_subject_page, skip_subject_ids};
 pub use self::registry::{SchemaRegistry, SchemaRules};
 pub use self::translation::{Prefix, Translator};

@@ -28,8 +28,11 @@ pub(super) const MAX_RESOLVED_BYTES: usize = 1 << 20;
 /// Maximum number of other schemas that a subject's schema uses, directly or not.
 pub(super) const MAX_IMPORTS: usize = 100;
 
-/// Maximum size of the index of a namespace's subjects. With every version soft-deleted, ZooKeeper still takes it.
-pub(super) const MAX_INDEX_BYTES: usize = 800_000;
+/// Maximum size of the index of a namespace's subjects, which a broker holds in memory.
+pub(super) const MAX_INDEX_BYTES: usize = 10_000_000;
+
+/// Maximum size of one subject, and of an index without pages. With every version soft-deleted, ZooKeeper still takes it.
+pub(super) const MAX_NODE_BYTES: usize = 800_000;
 
 /// Why a definition cannot be used.
 #[derive(Debug, PartialEq, Eq)]

@@ -3,10 +3,12 @@
 use bookkeeper_proto::LedgerId;
 use bytes::Bytes;
 use prost::Message;
+use pulsar_proto::NamespaceName;
+use pulsar_proto::topic_name::decode_form;
 use sha2::{Digest, Sha256};
 
 use crate::formats::{IndexEntry, PositionInfo, SchemaEntry, SchemaInfo, SchemaLocator};
-use crate::subjects::Index;
+use crate::subjects::changes::{Changes, PAGED};
 
 /// Returns the ledgers that the node of a schema names, or `None` if the value is no such node.
 pub fn ledgers_of_locator(value: &[u8]) -> Option<Vec<LedgerId>> {
@@ -30,7 +32,13 @@ pub fn locator_of_entry(ledger: LedgerId, entry: Bytes) -> Option<Bytes> {
 
 /// Returns the node of a namespace's subjects with the next `count` ids marked as used.
 pub fn skip_subject_ids(value: &[u8], count: i32) -> Option<Bytes> {
-    let mut index = Index::decode(value).ok().filter(|_| !value.is_empty())?;
+    let mut index = Changes::decode(value).ok().filter(|_| !value.is_empty())?;
     index.last_id = index.last_id.checked_add(count)?;
     Some(index.encode_to_vec().into())
+}
+
+/// Returns the namespace and the newest page, if the node is that of subjects with pages.
+pub fn newest_subject_page(path: &str, value: &[u8]) -> Option<(NamespaceName, u64)> {
+    let namespace = NamespaceName::parse(&decode_form(path.strip_prefix("/schema-subjects/")?)?).ok()?;
+    Some((namespace, Changes::decode(value).ok().filter(|head| head.format_version == PAGED)?.page))
 }

@@ -1,8 +1,15 @@
 //! Protobuf files, given as `.proto` text or as a `FileDescriptorProto` in Base64, and Pulsar's `PROTOBUF_NATIVE` form of
 //! them. `protox` parses and links them, and this module adds the limits that it lacks.
+//!
+//! `printing` writes the text from which a GUID is derived. Confluent's texts keep more of the spelling, so `syntax` parses
+//! a file again, `normalizing` rearranges it, and `layout` writes it.
 
 mod evolution;
+mod layout;
+mod leniency;
+mod normalizing;
 mod printing;
+mod syntax;
 mod to_json;
 
 use base64::Engine as _;
@@ -14,6 +21,7 @@ use protox::prost_reflect::{DescriptorPool, FileDescriptor, MessageDescriptor, R
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{MAX_IMPORTS, Problem, check_name_size};
+use crate::subjects::Style;
 
 /// The files that Confluent's serializers import without registering them, beside those of `google/protobuf`. A line has
 /// a name and the declarations.
@@ -31,6 +39,12 @@ const MAX_FILE_BYTES: usize = 256 << 10;
 
 /// A file that is linked with its imports.
 pub(crate) struct Protobuf(FileDescriptor);
+
+/// Whether a file needed [`leniency`].
+enum Linked {
+    AsGiven,
+    Repaired,
+}
 
 /// The data of a `PROTOBUF_NATIVE` schema.
 #[derive(Serialize, Deserialize)]
@@ -51,7 +65,41 @@ struct FileSet {
 
 impl Protobuf {
     pub(crate) fn parse(text: &str, imports: &[(String, String)]) -> Result<Self, Problem> {
-        link(&mut DescriptorPool::new(), ROOT_FILE, Some(text), imports, &mut Vec::new()).map(Self)
+        link(&mut DescriptorPool::new(), ROOT_FILE, Some(text), imports, &mut Vec::new()).map(|(file, _)| Self(file))
+    }
+
+    /// Returns a text that is the same for all spellings of a file.
+    pub(crate) fn identity(text: &str, imports: &[(String, String)]) -> Result<String, Problem> {
+        match link(&mut DescriptorPool::new(), ROOT_FILE, Some(text), imports, &mut Vec::new())? {
+            (file, Linked::AsGiven) => Ok(Self(file).text()),
+            // The descriptor may lack options, in which two versions can differ.
+            (file, Linked::Repaired) => {
+                Ok(Self(file).text() + &syntax::parse(text).map_or(text.to_owned(), |file| layout::write(&file)))
+            }
+        }
+    }
+
+    /// Returns Confluent's text of a file, unless its message types would have other indexes there.
+    pub(crate) fn in_style(text: &str, imports: &[(String, String)], style: Style) -> Option<String> {
+        let linked = Self::parse(text, imports).ok()?;
+        let mut file = if is_serialized(text) { normalizing::of_descriptor(&linked)? } else { syntax::parse(text)? };
+        if style == Style::Normalized {
+            normalizing::normalize(&mut file, linked.0.package_name(), linked.0.parent_pool());
+        }
+        let text = layout::write(&file);
+        (Self::parse(&text, imports).ok()?.message_paths() == linked.message_paths()).then_some(text)
+    }
+
+    /// Returns a text that does not depend on the order of fields either.
+    pub(crate) fn sorted_text(&self) -> Option<String> {
+        let mut file = syntax::parse(&self.text())?;
+        normalizing::normalize(&mut file, self.0.package_name(), self.0.parent_pool());
+        Some(layout::write(&file))
+    }
+
+    fn message_paths(&self) -> Vec<(String, Vec<i32>)> {
+        let own = self.0.parent_pool().all_messages().filter(|one| one.parent_file() == self.0 && !one.is_map_entry());
+        own.map(|message| (message.full_name().to_owned(), message.path().to_vec())).collect()
     }
 
     /// Returns the file that has the root message.
@@ -115,6 +163,11 @@ impl Protobuf {
     }
 }
 
+/// Whether a file is given as a descriptor.
+pub(crate) fn is_serialized(text: &str) -> bool {
+    BASE64_STANDARD.decode(text).is_ok()
+}
+
 /// Adds a file to the pool after its imports. `opened` has the names of all files that were begun.
 fn link(
     pool: &mut DescriptorPool,
@@ -122,9 +175,9 @@ fn link(
     text: Option<&str>,
     imports: &[(String, String)],
     opened: &mut Vec<String>,
-) -> Result<FileDescriptor, Problem> {
+) -> Result<(FileDescriptor, Linked), Problem> {
     if let Some(linked) = pool.get_file_by_name(name) {
-        return Ok(linked);
+        return Ok((linked, Linked::AsGiven));
     }
     if opened.iter().any(|other| other == name) || opened.len().max(pool.files().len()) > 2 * MAX_IMPORTS {
         return Err(format!("`{name:.200}` imports itself, or there are too many imports").into());
@@ -156,12 +209,29 @@ fn link(
     for import in &file.dependency {
         link(pool, import, None, imports, opened)?;
     }
-    match encoded {
+    let added = match &encoded {
         Some(encoded) => pool.decode_file_descriptor_proto(&encoded[..]),
-        None => pool.add_file_descriptor_proto(file),
-    }
-    .map_err(|error| error.to_string())?;
-    Ok(pool.get_file_by_name(name).expect("the file was just added"))
+        None => pool.add_file_descriptor_proto(file.clone()),
+    };
+    let linked = match added {
+        Ok(()) => Linked::AsGiven,
+        Err(error) if encoded.is_some() => return Err(error.to_string().into()),
+        Err(_) => {
+            // All that a reference may use comes before it.
+            let earlier = imports.iter().map(|(import, _)| &**import).take_while(|import| *import != name);
+            for import in earlier.chain(leniency::built_in_files_used_by(&file)) {
+                if !opened.iter().any(|other| other == import) {
+                    link(pool, import, None, imports, opened)?;
+                }
+                if pool.get_file_by_name(import).is_some() && !file.dependency.iter().any(|other| other == import) {
+                    file.dependency.push(import.to_owned());
+                }
+            }
+            leniency::add_with_valid_options(pool, &file)?;
+            Linked::Repaired
+        }
+    };
+    Ok((pool.get_file_by_name(name).expect("the file was just added"), linked))
 }
 
 fn built_in(name: &str) -> Option<FileDescriptorProto> {

@@ -1,12 +1,15 @@
 //! The registry as Confluent's clients know it: in each namespace, subjects whose versions name schemas by id.
 //!
-//! `index` has the rules, `store` makes them durable, and `topics` keeps the subject `T-value` and the schema of the
-//! topic `T` in step.
+//! `index` has the rules, `changes` their stored form, and `store` and `indexes` make them durable. `topics` keeps the
+//! subject `T-value` and the schema of the topic `T` in step.
 
+pub(crate) mod changes;
 pub(crate) mod definition;
 mod index;
+pub(crate) mod indexes;
 mod record_names;
-pub(crate) mod store;
+mod shared_map;
+mod store;
 #[cfg(test)]
 mod tests;
 mod topics;
@@ -15,15 +18,17 @@ use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind, SchemaCompatibility};
 use metadata::MetadataStore;
-use parking_lot::Mutex;
 use pulsar_proto::NamespaceName;
 use tokio::sync::Semaphore;
 
+use self::changes::StoredSchema;
+pub use self::changes::{Mode, Reference, Version};
 use self::definition::Resolved;
-pub use self::definition::{Definition, Format};
-use self::index::StoredSchema;
-pub use self::index::{Imported, Index, Mode, Reference, Removal, Version, Visible};
-use self::store::{Cache, Draft};
+pub use self::definition::{Definition, Format, Style};
+pub use self::index::{Imported, Index, Removal, Visible};
+pub use self::indexes::SUBJECT_PAGES;
+use self::indexes::{Indexes, Turns};
+use self::store::Draft;
 pub use self::topics::topic_of;
 pub(crate) use self::topics::{if_possible, subject_of};
 use crate::limits::{MAX_IMPORTS, MAX_RESOLVED_BYTES, Problem, Work};
@@ -37,16 +42,20 @@ const UNCHECKED: SchemaRules =
 pub struct Subjects {
     pub(crate) store: Arc<dyn MetadataStore>,
     pub(crate) schemas: Arc<SchemaRegistry>,
-    cache: Mutex<Cache>,
+    indexes: Arc<Indexes>,
+    /// The writers of one broker take turns, so that only brokers race.
+    writers: Turns,
     /// Limits the schemas and batches that are unpacked at the same time.
     computing: Arc<Semaphore>,
 }
 
-/// A request to add a version to a subject.
+/// A request to find or add a version of a subject.
 pub struct Registration {
     pub subject: String,
     pub definition: Definition,
     pub imported: Imported,
+    /// The settings of the subject may ask for normalization too.
+    pub style: Style,
 }
 
 /// The form in which a Protobuf schema is returned.
@@ -96,7 +105,8 @@ impl From<Problem> for SubjectError {
 
 impl Subjects {
     pub fn new(store: Arc<dyn MetadataStore>, schemas: Arc<SchemaRegistry>) -> Self {
-        Self { store, schemas, cache: Mutex::default(), computing: Arc::new(Semaphore::new(2)) }
+        let (indexes, writers) = (Indexes::new(store.clone()), Turns::default());
+        Self { store, schemas, indexes, writers, computing: Arc::new(Semaphore::new(2)) }
     }
 
     /// Returns the index with every change that any broker has confirmed.
@@ -126,15 +136,16 @@ impl Subjects {
         rendering: Rendering,
     ) -> Result<Definition, SubjectError> {
         let draft = Draft::new(namespace, index);
-        let stored = self.stored(&draft, id).await?;
-        // Base64 has no semicolon. Text is returned as it was registered, with its comments.
-        if stored.format != Format::Protobuf || (rendering == Rendering::Text && stored.text.contains(';')) {
-            return Ok(stored);
-        }
-        let schema = self.resolve(&draft, stored).await?;
+        let (schema, guid) = (self.resolved(&draft, id).await?, index.guid(id).unwrap_or_default().to_vec());
         self.compute(move || {
-            let file = schema.protobuf()?;
-            let text = if rendering == Rendering::Text { file.text() } else { file.serialized() };
+            let text = match (schema.definition.format, rendering) {
+                (Format::Protobuf, Rendering::Serialized) => schema.protobuf()?.serialized(),
+                // A client that sends the text back must get the same id.
+                _ => match schema.in_style(Style::Canonical).filter(|(_, other)| guid == other) {
+                    Some((canonical, _)) => canonical.definition.text,
+                    None => schema.as_text()?,
+                },
+            };
             Ok(Definition { text, ..schema.definition })
         })
         .await?
@@ -145,13 +156,12 @@ impl Subjects {
         &self,
         namespace: &NamespaceName,
         index: &Arc<Index>,
-        subject: &str,
-        definition: Definition,
+        request: &Registration,
         visible: Visible,
     ) -> Result<Version, SubjectError> {
-        index.versions(subject, visible)?;
-        let (_, guid) = self.validate(&Draft::new(namespace, index), definition).await?;
-        index.find(subject, &guid, visible)
+        index.versions(&request.subject, visible)?;
+        let (_, guid) = self.identify(&Draft::new(namespace, index), request, visible).await?;
+        index.find(&request.subject, &guid, visible)
     }
 
     /// Checks a schema against one version of a subject, or against those that a registration is checked against.
@@ -216,7 +226,7 @@ impl Subjects {
     }
 
     async fn add(&self, draft: &mut Draft, request: &Registration) -> Result<(Arc<Resolved>, Version), SubjectError> {
-        let (schema, guid) = self.validate(draft, request.definition.clone()).await?;
+        let (schema, guid) = self.identify(draft, request, Visible::Live).await?;
         let Definition { format, text, references } = schema.definition.clone();
         let stored =
             StoredSchema { guid: guid.into(), text: runtime::random::value(), format: format as i32, references };
@@ -242,6 +252,35 @@ impl Subjects {
             work = verdict.map_err(explain).map_err(SubjectError::Incompatible)?;
         }
         Ok(())
+    }
+
+    /// Returns the form in which a schema is stored, and its GUID. That is Confluent's form, unless the schema is known
+    /// as it is given, as those are that earlier releases have stored.
+    async fn identify(
+        &self,
+        draft: &Draft,
+        request: &Registration,
+        visible: Visible,
+    ) -> Result<(Arc<Resolved>, [u8; 16]), SubjectError> {
+        let ((given, guid), index) = (self.validate(draft, request.definition.clone()).await?, &draft.index);
+        let normalizes = request.imported.id.is_none()
+            && (request.style == Style::Normalized || index.normalizing(&request.subject) == Some(true));
+        let is_version = |guid: &[u8]| index.find(&request.subject, guid, visible).is_ok();
+        if is_version(&guid) {
+            return Ok((given, guid));
+        }
+        let in_style = |style| {
+            let given = given.clone();
+            self.compute(move || given.in_style(style).map(|(schema, guid)| (Arc::new(schema), guid)))
+        };
+        let canonical = in_style(Style::Canonical).await?.filter(|(_, other)| *other != guid);
+        let normalized = if normalizes { in_style(Style::Normalized).await? } else { None };
+        Ok(match (canonical, normalized) {
+            (Some(canonical), _) if is_version(&canonical.1) => canonical,
+            (_, Some(normalized)) => normalized,
+            (Some(canonical), None) if index.id_of(&guid).is_none() => canonical,
+            (_, None) => (given, guid),
+        })
     }
 
     async fn validate(&self, draft: &Draft, definition: Definition) -> Result<(Arc<Resolved>, [u8; 16]), SubjectError> {

@@ -23,7 +23,7 @@ use pulsar_proto::TopicName;
 use self::entry::{Ids, Plan, Target, Unpacked, Written};
 use self::keys::KeySchema;
 use crate::avro::Avro;
-use crate::subjects::store::{ChangeWatch, Snapshot};
+use crate::subjects::indexes::{ChangeWatch, Snapshot};
 use crate::subjects::{Format, Subjects, if_possible, subject_of};
 
 /// An entry that is larger when decompressed is translated on another thread.
@@ -279,7 +279,7 @@ impl Translator {
             let named = index.record_subjects(&self.topic).enumerate();
             let named = named.flat_map(|(number, (_, versions))| versions.iter().map(move |one| (one.id, number)));
             let record_types: BTreeMap<_, _> = named.filter(|(id, _)| !own.contains(id)).collect();
-            let schemas = own.iter().chain(record_types.keys()).filter_map(|id| index.schemas.get_key_value(id));
+            let schemas = own.iter().chain(record_types.keys()).filter_map(|id| Some((id, index.schemas.get(id)?)));
             Ids {
                 formats: schemas.clone().map(|(id, schema)| (*id, schema.format())).collect(),
                 by_guid: schemas.map(|(id, schema)| (schema.guid.clone(), *id)).collect(),

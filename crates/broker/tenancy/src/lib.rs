@@ -12,13 +12,16 @@
 //! - To change the metadata of a new cluster, start in `init`.
 //! - To change how bundles are acquired, unloaded and released, start in `ownership`.
 //! - To change when the bundles of a broker whose process has ended are freed, start in `failover`.
+//! - To change how many subjects or ACLs are stored, start in `pages` and `acl_pages`.
 //! - To change resource groups, start in `resource_groups`.
 
+mod acl_pages;
 mod failover;
 mod init;
 mod migration;
 mod namespaces;
 mod ownership;
+pub mod pages;
 mod placement;
 mod racks;
 mod resource_groups;
@@ -42,6 +45,7 @@ use serde::de::DeserializeOwned;
 
 use self::resource_groups::GroupLimits;
 
+pub use self::acl_pages::{ACL_PAGES, newest_acl_page};
 pub use self::failover::{FAILOVER_GRACE, FAILOVER_QUIET_TIME, Failover, Probe, Prober};
 pub use self::init::{ClusterUrls, NewCluster, clusters_in, initialize_cluster, is_initialized};
 pub use self::namespaces::ChangedNamespaces;
@@ -59,6 +63,8 @@ pub struct Tenancy {
     namespaces: RwLock<FxHashMap<String, Arc<Namespace>>>,
     /// Cache of the tenants that were read for authorization checks.
     cached_tenants: RwLock<FxHashMap<String, Arc<TenantInfo>>>,
+    /// Cache of the pages of ACLs, by namespace. Pages never change, so it needs no invalidation.
+    paged_acls: Mutex<FxHashMap<String, acl_pages::PagedAcls>>,
     /// The rate limiters of each resource group, by group name.
     groups: Mutex<FxHashMap<String, GroupLimits>>,
     /// Counts cache invalidations. A value that was read before an invalidation must not be cached after it.
@@ -86,6 +92,7 @@ impl Tenancy {
             limits: RwLock::new(limits),
             namespaces: RwLock::default(),
             cached_tenants: RwLock::default(),
+            paged_acls: Mutex::default(),
             groups: Mutex::default(),
             cache_epoch: AtomicU64::new(0),
             has_no_scalable_topics: AtomicBool::new(false),

@@ -43,7 +43,7 @@ pub(crate) fn local_policies_path(namespace: impl std::fmt::Display) -> String {
     format!("/admin/local-policies/{namespace}")
 }
 
-fn policies_path(namespace: &NamespaceName) -> String {
+pub(crate) fn policies_path(namespace: &NamespaceName) -> String {
     format!("/admin/policies/{}", namespace.as_str())
 }
 
@@ -92,7 +92,8 @@ impl Tenancy {
     ) -> BoxFuture<'a, Result<Option<Arc<Namespace>>, BrokerError>> {
         Box::pin(async move {
             let epoch = self.cache_epoch.load(Ordering::Acquire);
-            let Some((policies, _)) = self.read_or_last_known::<Policies>(&policies_path(name)).await? else {
+            let found = self.read_or_last_known(&policies_path(name)).await?;
+            let Some((policies, ..)) = self.with_all_acls(name, found).await? else {
                 return Ok(None);
             };
             let (local, bundles) = self.local_policies(name, &policies).await?;
@@ -507,17 +508,14 @@ impl Tenancy {
     ) -> Result<(), E> {
         let path = policies_path(namespace);
         loop {
-            let Some((mut policies, version)) = self.read::<Policies>(&path).await? else {
+            let Some((mut policies, version, paged)) = self.with_all_acls(namespace, self.read(&path).await?).await?
+            else {
                 return Err(not_found("namespace", namespace.as_str()).into());
             };
             change(&mut policies)?;
-            match self.store.put(&path, super::encode(&policies), Expected::Version(version)).await {
-                Ok(_) => {
-                    self.invalidate_namespace(namespace);
-                    return Ok(());
-                }
-                Err(error) if error.is_bad_version() => {}
-                Err(error) => return Err(metadata_error(&path, error).into()),
+            if Box::pin(self.write_policies(namespace, (policies, version, paged))).await? {
+                self.invalidate_namespace(namespace);
+                return Ok(());
             }
         }
     }
@@ -548,7 +546,8 @@ impl Tenancy {
             self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))?;
         }
         self.invalidate_namespace(namespace);
-        Ok(())
+        // Policies without their pages would be corrupt, whereas a later namespace ignores pages that a crash has left.
+        self.delete_acl_pages(namespace).await
     }
 }
 

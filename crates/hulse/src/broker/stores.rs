@@ -138,7 +138,8 @@ struct SplitStore {
 }
 
 /// The root paths that belong in the configuration store, because several clusters may share them.
-const SHARED: [&str; 4] = ["/admin/clusters", "/admin/policies", "/admin/partitioned-topics", "/admin/resourcegroups"];
+const SHARED: [&str; 5] =
+    ["/admin/clusters", "/admin/policies", "/admin/partitioned-topics", "/admin/resourcegroups", broker::ACL_PAGES];
 
 impl SplitStore {
     fn store_for(&self, path: &str) -> &dyn MetadataStore {

@@ -23,6 +23,9 @@ use metadata::{CreateMode, Expected, MetadataStore};
 use prost::Message;
 use pulsar_proto::TopicName;
 use runtime::{clock, random};
+use schemas::subjects::SUBJECT_PAGES;
+use tenancy::ACL_PAGES;
+use tenancy::pages::{Page, Pages};
 
 use crate::{Error, Progress, for_each};
 
@@ -148,7 +151,7 @@ impl Backup {
         progress: Progress<'_>,
     ) -> Result<(), Error> {
         let read = async |path: String| {
-            let mut node = store.get(&path).await?;
+            let (mut node, pages) = read_with_pages(store, &path).await?;
             if let Some(name) = topic_at(&path)
                 && node.as_ref().is_some_and(|node| stored_list::is_paged(&node.value))
             {
@@ -156,13 +159,16 @@ impl Backup {
                 node = list.map(|list| metadata::Node { value: list.value, stat: list.stat });
             }
             let children = if parse_ledger_path(&path).is_some() { Vec::new() } else { store.children(&path).await? };
-            Ok((path, node, children))
+            Ok((path, node, children, pages))
         };
         while !level.is_empty() {
-            level.retain(|path| ![ZOOKEEPER, RESTORING, stored_list::PAGES_ROOT].contains(&&**path));
-            for (path, node, children) in
+            level.retain(|path| {
+                ![ZOOKEEPER, RESTORING, stored_list::PAGES_ROOT, SUBJECT_PAGES, ACL_PAGES].contains(&&**path)
+            });
+            for (path, node, children, pages) in
                 for_each((progress, "reading nodes"), std::mem::take(&mut level), &read).await?
             {
+                self.nodes.extend(pages.into_iter().map(|page| (page.path, page.value)));
                 level.extend(children.iter().map(|child| format!("{path}/{child}")));
                 let Some(node) = node.filter(|node| !node.stat.ephemeral) else { continue };
                 if node.value.is_empty() && node.stat.version > 0 {
@@ -175,6 +181,24 @@ impl Backup {
         }
         Ok(())
     }
+}
+
+/// Reads a node together with the pages of subjects or ACLs that it names, because a later write may delete them.
+async fn read_with_pages(store: &dyn MetadataStore, path: &str) -> Result<(Option<metadata::Node>, Vec<Page>), Error> {
+    let mut node = store.get(path).await?;
+    while let Some(value) = node.as_ref().map(|node| &node.value) {
+        let of_subjects = schemas::newest_subject_page(path, value).zip(Some(SUBJECT_PAGES));
+        let newest = of_subjects.or_else(|| tenancy::newest_acl_page(path, value).zip(Some(ACL_PAGES)));
+        let Some(((namespace, page), root)) = newest else { break };
+        if let Some(pages) = Pages::new(store, root, &namespace).read(page, 0).await? {
+            return Ok((node, pages));
+        }
+        // One corrupt namespace must not prevent the backup of the others. It is copied, and stays corrupt.
+        if std::mem::replace(&mut node, store.get(path).await?) == node {
+            break;
+        }
+    }
+    Ok((node, Vec::new()))
 }
 
 /// Returns the node's value with [`FIRST_STORED_PROPERTY`], if it is that of a non-partitioned topic and lacks it.

@@ -185,7 +185,7 @@ fn declaration(label: &str, kind: &str, field: &FieldDescriptorProto, options: &
     format!("{label}{kind} {} = {}{};", field.name(), field.number(), bracketed(&options))
 }
 
-fn type_name(kind: Kind) -> String {
+pub(super) fn type_name(kind: Kind) -> String {
     let dot = if matches!(kind, Kind::Message(_) | Kind::Enum(_)) { "." } else { "" };
     format!("{dot}{kind:?}")
 }

@@ -1,16 +1,19 @@
 //! A schema as Confluent's clients send it, what can be said about one in any of its three formats, and its conversion
 //! to and from the schema of a topic. No I/O.
 
+use std::collections::BTreeSet;
+
 use broker_types::{Schema, SchemaCompatibility, SchemaType};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::index::Reference;
-use crate::avro::{Avro, self_contained};
+use super::Reference;
+use crate::avro::{Avro, in_java_layout, self_contained};
 use crate::json::{Json, hash_text};
 use crate::json_schema::JsonSchema;
+use crate::json_tokens::Tokens;
 use crate::limits::{MAX_RESOLVED_BYTES, Problem, Work};
-use crate::protobuf::{Native, Protobuf};
+use crate::protobuf::{Native, Protobuf, is_serialized};
 
 /// The property of a topic's schema version that was copied from its subject.
 pub(crate) const COPIED: &str = "__from_subject";
@@ -22,6 +25,15 @@ pub enum Format {
     Avro = 0,
     Json = 1,
     Protobuf = 2,
+}
+
+/// How Confluent's registry writes a schema.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Style {
+    /// Without comments, and with one layout.
+    Canonical,
+    /// Also with full names, and sorted wherever the order has no meaning.
+    Normalized,
 }
 
 /// A schema, with the versions of other subjects that it uses.
@@ -75,7 +87,7 @@ impl Resolved {
         let canonical = match self.definition.format {
             Format::Avro => self.avro()?,
             Format::Json => self.json_schema()?.canonical(),
-            Format::Protobuf => self.protobuf()?.text(),
+            Format::Protobuf => Protobuf::identity(&self.definition.text, &self.imports)?,
         };
         let mut hash = Sha256::new();
         hash_text(self.definition.format as u8, &canonical, &mut hash);
@@ -85,6 +97,37 @@ impl Resolved {
             [name, subject, &version.to_string()].into_iter().for_each(|part| hash_text(b'r', part, &mut hash));
         }
         Ok(*hash.finalize().first_chunk().expect("the hash has 32 bytes"))
+    }
+
+    /// Returns this valid schema as Confluent writes it, and its GUID. Returns `None` if that would exceed a limit, or
+    /// change the indexes by which records name their Protobuf type.
+    pub(crate) fn in_style(&self, style: Style) -> Option<(Resolved, [u8; 16])> {
+        let Definition { format, text, mut references } = self.definition.clone();
+        let text = match format {
+            Format::Avro => in_java_layout(Tokens::parse(&text)?, style).to_string(),
+            Format::Json if style == Style::Normalized => Tokens::parse(&text)?.sorted().to_string(),
+            Format::Json => Tokens::parse(&text)?.to_string(),
+            Format::Protobuf => Protobuf::in_style(&text, &self.imports, style)?,
+        };
+        if style == Style::Normalized && format != Format::Avro {
+            references.sort_by(|one, other| (&one.subject, one.version).cmp(&(&other.subject, other.version)));
+            references.dedup();
+        }
+        let schema = Resolved { definition: Definition { format, text, references }, imports: self.imports.clone() };
+        let guid = schema.guid().ok().filter(|_| schema.bytes() <= MAX_RESOLVED_BYTES)?;
+        Some((schema, guid))
+    }
+
+    /// Returns the text as it was registered, or that of a Protobuf descriptor.
+    pub(crate) fn as_text(&self) -> Result<String, Problem> {
+        let Definition { format, text, .. } = &self.definition;
+        Ok(if *format == Format::Protobuf && is_serialized(text) { self.protobuf()?.text() } else { text.clone() })
+    }
+
+    /// Returns the Protobuf files of this schema in a form that does not depend on the subjects that have them.
+    pub(crate) fn protobuf_files(&self) -> Option<BTreeSet<String>> {
+        let root = (self.definition.format == Format::Protobuf).then(|| self.protobuf())?.ok()?;
+        root.earlier_files().iter().chain([&root]).map(Protobuf::sorted_text).collect()
     }
 
     /// Checks this schema as a successor of `before`.

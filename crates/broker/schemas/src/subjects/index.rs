@@ -1,93 +1,44 @@
-//! The subjects and ids of one namespace, and the rules for changing them. No I/O. The messages are a stored format.
+//! The subjects and ids of one namespace, and the rules for changing them. No I/O.
 //!
 //! **Invariant:** every version names a schema, every reference names a version, and `last_id` never falls.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use broker_types::SchemaCompatibility;
-use serde::{Deserialize, Serialize};
+use prost::Message as _;
 
-use super::{Format, SubjectError};
+use super::SubjectError;
+use super::changes::{Changes, Mode, Reference, StoredSchema, Subject, UNSET, Version};
+use super::record_names::is_record_name;
+use super::shared_map::SharedMap;
 
-pub(crate) const FORMAT_VERSION: u32 = 1;
+/// What an entry counts for besides its name and its value.
+const ENTRY_BYTES: usize = 16;
 
-/// All that a namespace's registry has, except for the texts of the schemas.
-#[derive(Clone, PartialEq, prost::Message)]
+/// All that a namespace's registry has, except for the texts of the schemas. See [`Changes`] for the stored fields.
+///
+/// Only [`Self::apply`] changes the maps. Nothing but a listing looks at all their entries.
+#[derive(Clone, Default)]
 pub struct Index {
-    #[prost(uint32, tag = "1")]
-    pub(crate) format_version: u32,
-    /// The highest id that was ever given out or imported.
-    #[prost(int32, tag = "2")]
     pub(crate) last_id: i32,
-    #[prost(btree_map = "int32, message", tag = "3")]
-    pub(crate) schemas: BTreeMap<i32, StoredSchema>,
+    pub(crate) schemas: SharedMap<i32, StoredSchema>,
     /// Each has at least one version, which may be soft-deleted.
-    #[prost(btree_map = "string, message", tag = "4")]
-    pub(crate) subjects: BTreeMap<String, Subject>,
-    /// The names of compatibility strategies by subject. The empty name stands for the namespace.
-    #[prost(btree_map = "string, string", tag = "5")]
-    levels: BTreeMap<String, String>,
-    /// Keyed like `levels`.
-    #[prost(btree_map = "string, int32", tag = "6")]
-    modes: BTreeMap<String, i32>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct StoredSchema {
-    #[prost(bytes = "vec", tag = "1")]
-    pub(crate) guid: Vec<u8>,
-    /// The random name of the text. No later schema has it, so deleting a text cannot race with a registration.
-    #[prost(fixed64, tag = "2")]
-    pub(crate) text: u64,
-    #[prost(enumeration = "Format", tag = "3")]
-    pub(crate) format: i32,
-    #[prost(message, repeated, tag = "4")]
-    pub(crate) references: Vec<Reference>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Subject {
-    /// Ordered by number.
-    #[prost(message, repeated, tag = "1")]
-    pub(crate) versions: Vec<Version>,
-    /// The ids of the schemas of the subject's topic, by their `link_key`.
-    #[prost(btree_map = "fixed64, int32", tag = "2")]
-    pub(crate) links: BTreeMap<u64, i32>,
-}
-
-/// One version of a subject.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Version {
-    /// Counts from 1.
-    #[prost(int32, tag = "1")]
-    pub number: i32,
-    #[prost(int32, tag = "2")]
-    pub id: i32,
-    /// The version is soft-deleted: it is not listed, but its id still resolves.
-    #[prost(bool, tag = "3")]
-    pub is_deleted: bool,
-}
-
-/// A version of another subject, and the type name, URL or file name under which a schema uses it.
-#[derive(Clone, PartialEq, Serialize, Deserialize, prost::Message)]
-pub struct Reference {
-    #[prost(string, tag = "1")]
-    pub name: String,
-    #[prost(string, tag = "2")]
-    pub subject: String,
-    /// In a request, -1 means the latest.
-    #[prost(int32, tag = "3")]
-    pub version: i32,
-}
-
-/// Which changes a subject accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, prost::Enumeration)]
-#[serde(rename_all = "UPPERCASE")]
-pub enum Mode {
-    ReadWrite = 0,
-    ReadOnly = 1,
-    /// Registrations bring their own ids, and are not checked for compatibility.
-    Import = 2,
+    pub(crate) subjects: SharedMap<String, Subject>,
+    levels: SharedMap<String, String>,
+    modes: SharedMap<String, i32>,
+    normalizing: SharedMap<String, i32>,
+    /// Each GUID with its ids.
+    guids: SharedMap<(Vec<u8>, i32), ()>,
+    /// Each id with the subjects that have it, and with those of them that are named like records.
+    users: SharedMap<(i32, String), ()>,
+    pub(super) record_users: SharedMap<(i32, String), ()>,
+    /// Each subject with the ids that refer to it.
+    referring: SharedMap<(String, i32), ()>,
+    pub(super) live_versions: usize,
+    /// About its stored size.
+    pub(super) bytes: usize,
+    /// What has changed since it was read.
+    pub(super) unsaved: Changes,
 }
 
 /// Which versions a request sees.
@@ -119,11 +70,20 @@ impl Visible {
 }
 
 impl Index {
-    /// Returns the versions of all subjects, ordered by subject and number.
-    pub fn all_versions(&self, visible: Visible) -> impl Iterator<Item = (&str, Version)> {
-        let all =
-            self.subjects.iter().flat_map(|(name, one)| one.versions.iter().map(move |version| (&**name, *version)));
+    /// Returns the versions of all subjects with a prefix, ordered by subject and number.
+    pub fn all_versions(&self, prefix: String, visible: Visible) -> impl Iterator<Item = (&str, Version)> {
+        let subjects = self.subjects.iter_from(prefix.clone()).take_while(move |(name, _)| name.starts_with(&prefix));
+        let all = subjects.flat_map(|(name, one)| one.versions.iter().map(move |version| (&**name, *version)));
         all.filter(move |(_, version)| visible.shows(version))
+    }
+
+    /// Returns the versions that have an id, ordered by subject and number.
+    pub fn uses(&self, id: i32) -> Box<dyn Iterator<Item = (&str, Version)> + Send + '_> {
+        let names = self.users.iter_from((id, String::new())).take_while(move |((used, _), ())| *used == id);
+        Box::new(names.flat_map(move |((_, name), ())| {
+            let versions = self.subjects.get(name).into_iter().flat_map(|subject| &subject.versions);
+            versions.filter(move |version| version.id == id).map(move |version| (&**name, *version))
+        }))
     }
 
     /// Returns at least one version, oldest first.
@@ -144,12 +104,13 @@ impl Index {
     }
 
     pub fn id_of(&self, guid: &[u8]) -> Option<i32> {
-        self.schemas.iter().find(|(_, schema)| schema.guid == guid).map(|(id, _)| *id)
+        let ((found, id), ()) = self.guids.iter_from((guid.to_vec(), i32::MIN)).next()?;
+        (found == guid).then_some(*id)
     }
 
     /// Returns the ids of the schemas that refer to a version.
     pub fn referrers(&self, subject: &str, number: i32) -> BTreeSet<i32> {
-        let found = self.references(Visible::Live).filter(|(.., to)| to.subject == subject && to.version == number);
+        let found = self.references_to(subject, Visible::Live).filter(|(.., to)| to.version == number);
         found.map(|(_, from, _)| from.id).collect()
     }
 
@@ -164,8 +125,29 @@ impl Index {
 
     pub fn set_level(&mut self, subject: &str, level: Option<SchemaCompatibility>) -> Result<(), SubjectError> {
         self.check_writable(subject)?;
-        self.levels.remove(subject);
-        self.levels.extend(level.map(|level| (subject.to_owned(), level.name().to_owned())));
+        if level != self.own_level(subject) {
+            let levels = [(subject.to_owned(), level.map_or("", SchemaCompatibility::name).to_owned())].into();
+            self.change(Changes { levels, ..Changes::default() });
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::own_level`].
+    pub fn own_normalizing(&self, subject: &str) -> Option<bool> {
+        self.normalizing.get(subject).map(|stored| *stored == 1)
+    }
+
+    /// Returns whether the schemas of all requests are normalized, if that is set.
+    pub fn normalizing(&self, subject: &str) -> Option<bool> {
+        self.own_normalizing(subject).or(self.own_normalizing(""))
+    }
+
+    pub fn set_normalizing(&mut self, subject: &str, is_on: Option<bool>) -> Result<(), SubjectError> {
+        self.check_writable(subject)?;
+        if is_on != self.own_normalizing(subject) {
+            let normalizing = [(subject.to_owned(), is_on.map_or(UNSET, i32::from))].into();
+            self.change(Changes { normalizing, ..Changes::default() });
+        }
         Ok(())
     }
 
@@ -179,12 +161,14 @@ impl Index {
     }
 
     pub fn set_mode(&mut self, subject: &str, mode: Option<Mode>, force: bool) -> Result<(), SubjectError> {
-        let is_in_use = self.all_versions(Visible::Live).any(|(name, _)| subject.is_empty() || name == subject);
+        let is_in_use = subject.is_empty() && self.live_versions > 0 || self.versions(subject, Visible::Live).is_ok();
         if mode == Some(Mode::Import) && self.mode(subject) != Mode::Import && is_in_use && !force {
             return Err(SubjectError::NotPermitted("there are schemas already: add `?force=true` to import".into()));
         }
-        self.modes.remove(subject);
-        self.modes.extend(mode.map(|mode| (subject.to_owned(), mode as i32)));
+        if mode != self.own_mode(subject) {
+            let modes = [(subject.to_owned(), mode.map_or(UNSET, i32::from))].into();
+            self.change(Changes { modes, ..Changes::default() });
+        }
         Ok(())
     }
 
@@ -205,21 +189,23 @@ impl Index {
         let numbers: Vec<_> = doomed.iter().map(|version| version.number).collect();
         let is_doomed = |name: &str, number: i32| name == subject && numbers.binary_search(&number).is_ok();
         let referrer = self
-            .references(remaining)
+            .references_to(subject, remaining)
             .find(|(name, from, to)| is_doomed(&to.subject, to.version) && !is_doomed(name, from.number));
         if let Some((name, from, _)) = referrer {
             return Err(SubjectError::Referenced { subject: name.to_owned(), version: from.number });
         }
-        let versions = &mut self.subjects.get_mut(subject).expect("it has versions").versions;
-        versions.iter_mut().for_each(|version| version.is_deleted |= is_doomed(subject, version.number));
-        versions.retain(|version| removal == Removal::Soft || !is_doomed(subject, version.number));
-        if versions.iter().all(|version| version.is_deleted) {
-            self.levels.remove(subject);
-            self.modes.remove(subject);
+        self.change_subject(subject, |Subject { versions, .. }| {
+            versions.iter_mut().for_each(|version| version.is_deleted |= is_doomed(subject, version.number));
+            versions.retain(|version| removal == Removal::Soft || !is_doomed(subject, version.number));
+        });
+        if self.versions(subject, Visible::Live).is_err() {
+            self.set_level(subject, None)?;
+            self.set_normalizing(subject, None)?;
+            self.set_mode(subject, None, false)?;
         }
-        self.subjects.retain(|_, subject| !subject.versions.is_empty());
-        let used: BTreeSet<_> = self.all_versions(Visible::All).map(|(_, version)| version.id).collect();
-        self.schemas.retain(|id, _| used.contains(id));
+        let unused = doomed.iter().filter(|version| self.uses(version.id).next().is_none());
+        let schemas = unused.map(|version| (version.id, StoredSchema::default())).collect();
+        self.change(Changes { schemas, ..Changes::default() });
         Ok(numbers)
     }
 
@@ -267,21 +253,101 @@ impl Index {
         if place.is_ok_and(|at| versions[at].id != id) {
             return refuse(format!("version {number} of subject `{subject}` is another schema"));
         }
-        self.last_id = self.last_id.max(id);
-        self.schemas.entry(id).or_insert(schema);
+        if self.guid(id).is_none() {
+            self.change(Changes { last_id: id, schemas: [(id, schema)].into(), ..Changes::default() });
+        }
         let version = Version { number, id, is_deleted: false };
-        let versions = &mut self.subjects.entry(subject.to_owned()).or_default().versions;
-        match place {
+        self.change_subject(subject, |Subject { versions, .. }| match place {
             Ok(at) => versions[at] = version,
             Err(at) => versions.insert(at, version),
-        }
+        });
         Ok(version)
     }
 
-    /// Returns each reference with the subject and the version that have it.
-    fn references(&self, visible: Visible) -> impl Iterator<Item = (&str, Version, &Reference)> {
-        self.all_versions(visible).flat_map(|(name, from)| {
-            self.schemas.get(&from.id).into_iter().flat_map(|one| &one.references).map(move |to| (name, from, to))
+    /// Notes the id that a schema of the subject's topic has.
+    pub(crate) fn link(&mut self, subject: &str, key: u64, id: i32) {
+        self.change_subject(subject, |subject| _ = subject.links.insert(key, id));
+    }
+
+    /// Takes in changes that are stored already.
+    pub(crate) fn apply(&mut self, changes: Changes) {
+        self.last_id = self.last_id.max(changes.last_id);
+        for (id, schema) in changes.schemas {
+            let schema = Some(schema).filter(|schema| !schema.guid.is_empty());
+            for (one, presence) in [(self.schemas.get(&id), None), (schema.as_ref(), Some(()))] {
+                let Some(one) = one else { continue };
+                self.guids.set((one.guid.clone(), id), presence);
+                one.references.iter().for_each(|to| self.referring.set((to.subject.clone(), id), presence));
+            }
+            put(&mut self.schemas, id, schema, &mut self.bytes);
+        }
+        for (name, subject) in changes.subjects {
+            let before = self.subjects.get(&name).map_or(&[][..], |before| &before.versions);
+            let [old, new] = [before, &subject.versions].map(|all| BTreeSet::from_iter(all.iter().map(|one| one.id)));
+            for id in old.symmetric_difference(&new) {
+                self.users.set((*id, name.clone()), new.contains(id).then_some(()));
+                if is_record_name(&name) {
+                    self.record_users.set((*id, name.clone()), new.contains(id).then_some(()));
+                }
+            }
+            let live = |all: &[Version]| all.iter().filter(|version| !version.is_deleted).count();
+            self.live_versions = self.live_versions + live(&subject.versions) - live(before);
+            put(&mut self.subjects, name, (!new.is_empty()).then_some(subject), &mut self.bytes);
+        }
+        for (name, level) in changes.levels {
+            put(&mut self.levels, name, (!level.is_empty()).then_some(level), &mut self.bytes);
+        }
+        for (map, changed) in [(&mut self.modes, changes.modes), (&mut self.normalizing, changes.normalizing)] {
+            changed
+                .into_iter()
+                .for_each(|(name, value)| put(map, name, (value != UNSET).then_some(value), &mut self.bytes));
+        }
+    }
+
+    /// Encodes the whole index in at least one part. Only a part with a single entry exceeds `max_bytes`.
+    pub(super) fn encode(&self, max_bytes: usize) -> Vec<Vec<u8>> {
+        let none = Changes::default;
+        let entries = (self.schemas.iter().map(|one| Changes { schemas: [one.clone()].into(), ..none() }))
+            .chain(self.subjects.iter().map(|one| Changes { subjects: [one.clone()].into(), ..none() }))
+            .chain(self.levels.iter().map(|one| Changes { levels: [one.clone()].into(), ..none() }))
+            .chain(self.modes.iter().map(|one| Changes { modes: [one.clone()].into(), ..none() }))
+            .chain(self.normalizing.iter().map(|one| Changes { normalizing: [one.clone()].into(), ..none() }));
+        let mut parts = vec![Changes { last_id: self.last_id, ..none() }.encode_to_vec()];
+        // Protobuf messages that follow each other are read as one.
+        for entry in entries.map(|entry| entry.encode_to_vec()) {
+            match parts.last_mut().filter(|part| part.len() + entry.len() <= max_bytes) {
+                Some(part) => part.extend(entry),
+                None => parts.push(entry),
+            }
+        }
+        parts
+    }
+
+    fn change(&mut self, changes: Changes) {
+        self.unsaved.extend(changes.clone());
+        self.apply(changes);
+    }
+
+    fn change_subject(&mut self, name: &str, change: impl FnOnce(&mut Subject)) {
+        let mut subject = self.subjects.get(name).cloned().unwrap_or_default();
+        change(&mut subject);
+        if self.subjects.get(name) != Some(&subject) {
+            self.change(Changes { subjects: [(name.to_owned(), subject)].into(), ..Changes::default() });
+        }
+    }
+
+    /// Returns each reference to a subject, with the subject and the version that have it.
+    fn references_to<'a>(
+        &'a self,
+        subject: &'a str,
+        visible: Visible,
+    ) -> impl Iterator<Item = (&'a str, Version, &'a Reference)> {
+        let ids =
+            self.referring.iter_from((subject.to_owned(), i32::MIN)).take_while(move |((to, _), ())| to == subject);
+        let versions = ids.flat_map(|((_, id), ())| self.uses(*id)).filter(move |(_, from)| visible.shows(from));
+        versions.flat_map(move |(name, from)| {
+            let references = self.schemas.get(&from.id).into_iter().flat_map(|one| &one.references);
+            references.filter(move |to| to.subject == subject).map(move |to| (name, from, to))
         })
     }
 
@@ -291,4 +357,16 @@ impl Index {
             Mode::ReadWrite | Mode::Import => Ok(()),
         }
     }
+}
+
+/// Sets an entry, and updates the size of its index.
+fn put<K: Ord + prost::Message, V: prost::Message>(
+    map: &mut SharedMap<K, V>,
+    key: K,
+    value: Option<V>,
+    bytes: &mut usize,
+) {
+    let size = |value: Option<&V>| value.map_or(0, |value| ENTRY_BYTES + key.encoded_len() + value.encoded_len());
+    *bytes = *bytes + size(value.as_ref()) - size(map.get(&key));
+    map.set(key, value);
 }

@@ -16,7 +16,7 @@ impl Index {
     /// Returns the record name and the versions of each subject `TOPIC-RECORD`.
     pub(crate) fn record_subjects(&self, topic: &TopicName) -> impl Iterator<Item = (&str, &[Version])> {
         let prefix = format!("{}-", topic.partitioned_topic().local_name());
-        let following = self.subjects.range(prefix.clone()..);
+        let following = self.subjects.iter_from(prefix.clone());
         following
             .map_while(move |(name, subject)| Some((name.strip_prefix(prefix.as_str())?, &subject.versions[..])))
             .filter(|(name, _)| is_record_name(name))
@@ -26,9 +26,11 @@ impl Index {
     pub(crate) fn ids_with_record_names(&self, subject: &str) -> BTreeSet<i32> {
         let Some(own) = self.subjects.get(subject) else { return BTreeSet::new() };
         let own: BTreeSet<_> = own.versions.iter().map(|version| version.id).collect();
-        let named = self.subjects.iter().filter(|(name, _)| is_record_name(name)).map(|(_, one)| &one.versions);
-        let linked = named.filter(|versions| versions.iter().any(|version| own.contains(&version.id)));
-        linked.flatten().map(|version| version.id).chain(own.iter().copied()).collect()
+        let users =
+            |id: i32| self.record_users.iter_from((id, String::new())).take_while(move |((used, _), ())| *used == id);
+        let named: BTreeSet<_> = own.iter().copied().flat_map(users).map(|((_, name), ())| name).collect();
+        let linked = named.into_iter().filter_map(|name| self.subjects.get(name)).flat_map(|subject| &subject.versions);
+        linked.map(|version| version.id).chain(own).collect()
     }
 }
 
@@ -59,7 +61,7 @@ impl Subjects {
     }
 }
 
-fn is_record_name(name: &str) -> bool {
+pub(super) fn is_record_name(name: &str) -> bool {
     !name.contains(['-', '/']) && !["key", "value"].contains(&name)
 }
 

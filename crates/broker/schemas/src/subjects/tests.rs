@@ -1,6 +1,9 @@
+use metadata::{Expected, MemoryStore};
 use prost::Message as _;
 
+use super::changes::{Changes, PAGED, WHOLE};
 use super::definition::{Root, link_key};
+use super::indexes::{Freshness, check_size};
 use super::*;
 use crate::avro::unify;
 
@@ -163,24 +166,165 @@ fn a_full_index_takes_no_version_but_can_be_emptied() {
     let (mut added, mut deleted) = (full.clone(), full.clone());
     added.add("t", stored(2, Vec::new()), Imported::default()).unwrap();
     deleted.delete("t", None, Removal::Soft).unwrap();
-    assert!(store::check_size(&full, &added).is_err() && store::check_size(&full, &deleted).is_ok());
+    for format in [WHOLE, PAGED] {
+        assert!(check_size(&full, &added, format).is_err() && check_size(&full, &deleted, format).is_ok());
+    }
 }
 
-#[test]
-fn the_stored_index_has_its_golden_bytes() {
+#[tokio::test]
+async fn the_stored_index_has_its_golden_bytes() {
     let golden = b"\x08\x01\x10\x01\x1a\x1c\x08\x01\x12\x18\x0a\x01g\x11\x07\0\0\0\0\0\0\0\x18\x01\x22\x08\x0a\x01n\x12\x01r\x18\x03\
         \x22\x1a\x0a\x01s\x12\x15\x0a\x06\x08\x01\x10\x01\x18\x01\x12\x0b\x09\x09\0\0\0\0\0\0\0\x10\x01\
         \x2a\x06\x12\x04FULL\x32\x05\x0a\x01s\x10\x02";
     let mut index = Index::default();
     let reference = Reference { name: "n".into(), subject: "r".into(), version: 3 };
     index.add("s", stored(b'g', vec![reference]), Imported::default()).unwrap();
-    index.format_version = index::FORMAT_VERSION;
-    index.subjects.get_mut("s").unwrap().links.insert(9, 1);
+    index.link("s", 9, 1);
     index.delete("s", None, Removal::Soft).unwrap();
     index.set_level("", Some(SchemaCompatibility::Full)).unwrap();
     index.set_mode("s", Some(Mode::Import), false).unwrap();
-    assert_eq!(Index::decode(&golden[..]).as_ref(), Ok(&index));
-    assert_eq!(index.encode_to_vec(), golden);
+    let store = Arc::new(MemoryStore::new());
+    let (indexes, namespace) = (Indexes::new(store.clone()), "t/n".parse().unwrap());
+    let read = async || indexes.load(&namespace, Freshness::Current).await;
+    assert!(indexes.write(&namespace, &read().await.unwrap(), &index, WHOLE).await.unwrap());
+    assert_eq!(store.get(NODE).await.unwrap().unwrap().value, &golden[..]);
+    assert_eq!(read().await.unwrap().index.encode(0), index.encode(0));
+
+    // The same as a page, and a node that removes the level and sets `normalize`.
+    let head = b"\x08\x02\x10\x01\x2a\0\x3a\x02\x10\x01\x41\x07\0\0\0\0\0\0\0\x48\x09";
+    assert_eq!(Changes::decode(&head[..]).unwrap().encode_to_vec(), head);
+    store.put(NODE, head[..].into(), Expected::Any).await.unwrap();
+    assert!(read().await.is_err(), "the page is missing");
+    let page = [&[0; 8], &golden[2..]].concat();
+    store.put(&format!("{PAGES}/0000000000000007"), page.into(), Expected::Any).await.unwrap();
+    index.set_level("", None).and(index.set_normalizing("", Some(true))).unwrap();
+    assert_eq!(read().await.unwrap().index.encode(0), index.encode(0));
+}
+
+const NODE: &str = "/schema-subjects/t%2Fn";
+const PAGES: &str = "/hulse/subject-pages-1/t%2Fn";
+
+#[tokio::test]
+async fn racing_brokers_move_an_index_into_pages_once_all_can_read_them() {
+    let (store, namespace, mut model) = (Arc::new(MemoryStore::new()), &"t/n".parse().unwrap(), Index::default());
+    let brokers = [Indexes::new(store.clone()), Indexes::new(store.clone())];
+    for step in 0..400_usize {
+        let registration = if step < 100 { "{}" } else { r#"{"formats":["pages-1"]}"# };
+        store.put("/hulse/brokers/b", registration.into(), Expected::Any).await.unwrap();
+        let name = format!("{:0300}", step * 7919 % 149);
+        let change = |index: &mut Index, guid: u8| {
+            index.add(&name, stored(guid, Vec::new()), Imported::default()).unwrap();
+            index.set_normalizing(&name, Some(step % 2 == 0)).unwrap();
+            for removal in [Removal::Soft, Removal::Permanent].into_iter().take((step % 7).saturating_sub(4)) {
+                index.delete(&name, None, removal).unwrap();
+            }
+        };
+        change(&mut model, step as u8);
+        let mut racers = Vec::new();
+        for broker in [&brokers[step % 2], &brokers[1 - step % 2]] {
+            racers.push((broker, broker.load(namespace, Freshness::Current).await.unwrap()));
+        }
+        // The loser leaves its pages behind, as a crash does.
+        for (place, (broker, before)) in racers.into_iter().enumerate() {
+            let mut index = Index::clone(&before.index);
+            change(&mut index, (step + place) as u8);
+            let format = broker.format_for(&before, &index).await.unwrap();
+            assert_eq!(format, if step < 100 { WHOLE } else { PAGED });
+            assert_eq!(broker.write(namespace, &before, &index, format).await.unwrap(), place == 0);
+        }
+        assert!(step < 100 || store.get(NODE).await.unwrap().unwrap().value.len() <= 2048);
+        assert!(store.children(PAGES).await.unwrap().len() < 50);
+        for reader in [&brokers[0], &Indexes::new(store.clone())].into_iter().filter(|_| step % 21 == 0) {
+            let index = reader.load(namespace, Freshness::Current).await.unwrap().index;
+            assert_eq!((index.encode(0), index.bytes), (model.encode(0), model.bytes));
+            let all = Vec::from_iter(model.all_versions(String::new(), Visible::All));
+            for id in 0..=model.last_id {
+                assert!(index.uses(id).eq(all.iter().copied().filter(|(_, version)| version.id == id)));
+                assert_eq!(index.guid(id).and_then(|guid| index.id_of(guid)), index.uses(id).next().map(|_| id));
+            }
+        }
+    }
+    brokers[0].delete(namespace).await.unwrap();
+    assert!(!store.exists(PAGES).await.unwrap());
+    assert_eq!(brokers[1].load(namespace, Freshness::Current).await.unwrap().index.bytes, 0);
+}
+
+#[test]
+fn protobuf_needs_no_import_for_built_in_types_and_takes_any_option() {
+    let fields = [
+        "int32 a = 1;",
+        "int32 a = 1 [(confluent.field_meta) = { params: [{ key: 'connect.type', value: 'int16' }] }];",
+        ".confluent.type.Decimal a = 1 [(confluent.field_meta).params = { value: '2', key: 'scale' }];",
+        "google.protobuf.Timestamp a = 1;",
+        "int32 a = 1 [(unknown.rule).min = 1];",
+        "int32 a = 1 [(unknown.rule).min = 2];",
+        "int32 a = 1 [unknown = true, (confluent.field_meta).unknown = 1];",
+    ];
+    let file = |field: &str| schema(Format::Protobuf, &format!("syntax = 'proto3'; message M {{ {field} }}"));
+    let guids = fields.map(|field| {
+        assert!(definition::convert(&file(field).for_topic(&Root::At(vec![0])).unwrap().unwrap()).is_some());
+        assert_eq!(Ok(file(field).in_style(Style::Canonical).unwrap().1), file(field).guid());
+        file(field).guid().unwrap()
+    });
+    assert_eq!(std::collections::BTreeSet::from(guids).len(), fields.len());
+    assert!(file(fields[1]).protobuf().unwrap().text().contains("int16") && file("Unknown a = 1;").guid().is_err());
+}
+
+/// Each case has a schema, its canonical text and its normalized text.
+#[test]
+fn schemas_are_written_as_confluent_writes_them() {
+    let cases = [
+        (
+            Format::Json,
+            [
+                "{ 'type': 'number', 'maximum': 1.10 }",
+                "{'type':'number','maximum':1.10}",
+                "{'maximum':1.10,'type':'number'}",
+            ],
+        ),
+        (
+            Format::Avro,
+            [
+                "{'z':1, 'aliases':['Y','X'], 'b':2, 'fields':[{'type':[{'type':'int'},'n.R'],'name':'a'}], 'name':'n.R', 'type':'record'}",
+                "{'type':'record','name':'R','namespace':'n','fields':[{'name':'a','type':['int','R']}],'z':1,'b':2,'aliases':['Y','X']}",
+                "{'type':'record','name':'R','namespace':'n','fields':[{'name':'a','type':['int','R']}],'b':2,'z':1,'aliases':['X','Y']}",
+            ],
+        ),
+        (
+            Format::Protobuf,
+            [
+                "syntax='proto3'; package p; enum E {Z=0;} /* c */ message M { oneof o {E e=3;} map<string,M> b=0x2;
+             bool a=1 [(confluent.field_meta).tags='t', (confluent.field_meta).doc='d']; reserved 9, 5 to 6; }",
+                "syntax = 'proto3';\npackage p;\n\nmessage M {\n  reserved 9, 5 to 6;\n\n  map<string, M> b = 2;\n  \
+             bool a = 1 [\n    (confluent.field_meta).tags = 't',\n    (confluent.field_meta).doc = 'd'\n  ];\n\n  \
+             oneof o {\n    E e = 3;\n  }\n}\nenum E {\n  Z = 0;\n}\n",
+                "syntax = 'proto3';\npackage p;\n\nmessage M {\n  reserved 5 to 6;\n  reserved 9;\n\n  \
+             bool a = 1 [(confluent.field_meta) = {\n    doc: 'd',\n    tags: 't'\n  }];\n  map<string, .p.M> b = 2;\n\n  \
+             oneof o {\n    .p.E e = 3;\n  }\n}\nenum E {\n  Z = 0;\n}\n",
+            ],
+        ),
+    ];
+    for (format, [given, canonical, normalized]) in cases {
+        for (style, expected) in [(Style::Canonical, canonical), (Style::Normalized, normalized)] {
+            let written = |text: &str| schema(format, text).in_style(style).map(|(one, _)| one.definition.text);
+            assert_eq!(written(given).unwrap(), expected.replace('\'', "\""));
+            assert_eq!(written(expected), written(given));
+            // Whatever a missing character leaves is refused, or has a text that is written the same way again.
+            for text in (0..given.len()).step_by(5).map(|at| [&given[..at], &given[at + 1..]].concat()) {
+                assert!(written(&text).is_none_or(|once| written(&once) == Some(once.clone())), "{text}");
+            }
+        }
+    }
+}
+
+#[test]
+fn no_text_moves_a_nested_protobuf_type() {
+    let given = schema(Format::Protobuf, "syntax = 'proto3'; message M { message N {} map<string, N> a_b = 1; }");
+    assert!(given.in_style(Style::Canonical).is_none());
+    let (served, guid) =
+        schema(Format::Protobuf, &given.protobuf().unwrap().serialized()).in_style(Style::Canonical).unwrap();
+    assert!(served.definition.text.contains("repeated .M.ABEntry a_b = 1;\n\n  message N {}\n  message ABEntry {\n"));
+    assert_eq!(Ok(guid), given.guid());
 }
 
 /// The index stores both hashes, so a change would make registered schemas look new.

@@ -5,15 +5,19 @@
 
 use std::sync::Arc;
 
-use broker_types::{BrokerError, Schema, SchemaCompatibility};
+use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaCompatibility};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 
-use super::definition::{COPIED, Resolved, Root, convert, link_key, native};
+use super::definition::{COPIED, Converted, Resolved, Root, convert, link_key, native};
 use super::store::Draft;
 use super::{
-    Definition, Format, Imported, Index, Mode, Reference, Registration, SubjectError, Subjects, UNCHECKED, Visible,
+    Definition, Format, Imported, Index, Mode, Reference, Registration, Style, SubjectError, Subjects, UNCHECKED,
+    Version, Visible,
 };
 use crate::avro::put_long;
+
+/// The number of latest versions among which the Protobuf files of a Pulsar client are looked for.
+const MAX_COMPARED_VERSIONS: usize = 32;
 
 /// Returns the topic whose values a subject describes.
 pub fn topic_of(namespace: &NamespaceName, subject: &str) -> Option<TopicName> {
@@ -53,6 +57,44 @@ impl Subjects {
         let index = self.read_cached(&topic.namespace()).await?.index;
         Ok(if_possible(self.copy_to_topic(topic, &index).await)?.is_some()
             || if_possible(Box::pin(self.copy_record_subjects(topic, &index)).await)? == Some(true))
+    }
+
+    /// Checks a schema that a Pulsar client wants to give a topic like a registration under the topic's subject, which
+    /// would adopt it. Fails with `IncompatibleSchema`.
+    pub async fn check_for_topic(&self, topic: &TopicName, schema: &Schema) -> Result<(), BrokerError> {
+        let subject = subject_of(topic);
+        let has_subject = |index: &Index| index.versions(&subject, Visible::Live).is_ok();
+        if Format::of(schema.kind).is_none()
+            || !has_subject(&self.read_cached(&topic.namespace()).await?.index)
+            || self.schemas.find(&topic.schema_id(), schema).await?.is_some()
+        {
+            return Ok(());
+        }
+        let mut draft = self.draft_of(topic).await?;
+        let is_linked = draft.index.subjects.get(&subject).is_some_and(|one| one.links.contains_key(&link_key(schema)));
+        if is_linked || draft.index.mode(&subject) == Mode::Import {
+            return Ok(());
+        }
+        let check = async {
+            self.adopt_all(&mut draft, topic).await?;
+            let earlier = draft.index.versions(&subject, Visible::Live)?;
+            let version = self.adopt_one(&mut draft, &subject, schema).await?;
+            // Pulsar cannot close a JSON schema, so the default level would refuse every new field.
+            let has_level = [&*subject, ""].iter().any(|name| draft.index.own_level(name).is_some());
+            if earlier.contains(&version) || Format::of(schema.kind) == Some(Format::Json) && !has_level {
+                return Ok(());
+            }
+            let adopted = Arc::new(self.resolved(&draft, version.id).await?);
+            self.check_against(&draft, &adopted, &earlier, draft.index.level(&subject)).await
+        };
+        match check.await {
+            Err(SubjectError::Incompatible(why) | SubjectError::NotPermitted(why)) => {
+                let message = format!("the subject `{subject}` of the schema registry refuses the schema: {why}");
+                Err(BrokerError::new(BrokerErrorKind::IncompatibleSchema, message))
+            }
+            // A schema that has no counterpart is never adopted.
+            other => if_possible(other).map(drop),
+        }
     }
 
     /// Returns whether a consumer's Protobuf message type is one of those in the latest version of the topic's subject.
@@ -139,7 +181,7 @@ impl Subjects {
                 return Err(SubjectError::Incompatible(format!("topic {topic} has the strategy {}", strategy.name())));
             }
         }
-        draft.index_mut().subjects.entry(subject).or_default().links.insert(link_key(&copy), id);
+        draft.index_mut().link(&subject, link_key(&copy), id);
         Ok(())
     }
 
@@ -148,7 +190,7 @@ impl Subjects {
         let (subject, draft) = (subject_of(topic), Draft::new(&topic.namespace(), index));
         let versions = index.versions(&subject, Visible::Live)?;
         let present = self.topic_schemas(topic).await?;
-        let links = &index.subjects[&subject].links;
+        let links = &index.subjects.get(&subject).expect("it has versions").links;
         let ids: runtime::HashSet<_> = present.iter().filter_map(|schema| links.get(&link_key(schema))).collect();
         let first = versions.iter().rposition(|version| ids.contains(&version.id)).map_or(0, |last| last + 1);
         for version in &versions[first..] {
@@ -189,31 +231,48 @@ impl Subjects {
     }
 
     /// The files that a Protobuf schema imports get the subjects `SUBJECT/FILE`.
-    async fn adopt_one(&self, draft: &mut Draft, subject: &str, schema: &Schema) -> Result<(), SubjectError> {
+    async fn adopt_one(&self, draft: &mut Draft, subject: &str, schema: &Schema) -> Result<Version, SubjectError> {
         let owned = schema.clone();
         let files = self.compute(move || convert(&owned)).await?.ok_or(SubjectError::NoSchema)?;
         let (count, mut added) = (files.len(), Vec::<Reference>::new());
-        for file in files {
-            let is_root = added.len() + 1 == count;
+        let mut found = self.version_with_files(draft, subject, &files).await?;
+        for file in if found.is_none() { files } else { Vec::new() } {
             let references = file.imports.iter().filter_map(|index| added.get(*index).cloned()).collect();
             let request = Registration {
-                subject: if is_root { subject.to_owned() } else { format!("{subject}/{}", file.name) },
+                subject: if added.len() + 1 == count { subject.to_owned() } else { format!("{subject}/{}", file.name) },
                 definition: Definition { format: file.format, text: file.text, references },
                 imported: Imported::default(),
+                style: Style::Canonical,
             };
-            let (_, version) = self.add(draft, &request).await?;
-            if is_root {
-                draft
-                    .index_mut()
-                    .subjects
-                    .entry(subject.into())
-                    .or_default()
-                    .links
-                    .insert(link_key(schema), version.id);
-            }
+            let version = found.insert(self.add(draft, &request).await?.1);
             added.push(Reference { name: file.name, subject: request.subject, version: version.number });
         }
-        Ok(())
+        let version = found.ok_or(SubjectError::NoSchema)?;
+        draft.index_mut().link(subject, link_key(schema), version.id);
+        Ok(version)
+    }
+
+    /// Finds a version with the same Protobuf files. Its GUID differs if it has its imports under other subjects.
+    async fn version_with_files(
+        &self,
+        draft: &Draft,
+        subject: &str,
+        files: &[Converted],
+    ) -> Result<Option<Version>, SubjectError> {
+        let [imports @ .., root @ Converted { format: Format::Protobuf, .. }] = files else { return Ok(None) };
+        let definition = Definition { format: root.format, text: root.text.clone(), references: Vec::new() };
+        let imports = imports.iter().map(|file| (file.name.clone(), file.text.clone())).collect();
+        let Some(wanted) = self.compute(move || Resolved { definition, imports }.protobuf_files()).await? else {
+            return Ok(None);
+        };
+        let versions = draft.index.versions(subject, Visible::Live).unwrap_or_default();
+        for version in versions.into_iter().rev().take(MAX_COMPARED_VERSIONS) {
+            let schema = self.resolved(draft, version.id).await?;
+            if self.compute(move || schema.protobuf_files()).await?.as_ref() == Some(&wanted) {
+                return Ok(Some(version));
+            }
+        }
+        Ok(None)
     }
 
     async fn message_indexes(&self, draft: &Draft, id: i32, name: String) -> Result<Vec<i64>, SubjectError> {

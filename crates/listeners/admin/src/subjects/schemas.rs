@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use broker::api::subjects::{
-    Definition, Format, Imported, Index, Reference, Registration, Removal, Rendering, SubjectError, Version, Visible,
-    topic_of,
+    Definition, Format, Imported, Index, Reference, Registration, Removal, Rendering, Style, SubjectError, Version,
+    Visible, topic_of,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -65,8 +65,11 @@ pub(super) async fn by_id(call: &Call<'_>, name: &str, view: &str) -> Answer {
     let index = call.subjects().index(&call.namespace).await?;
     let id = name.parse().ok().or_else(|| index.id_of(Uuid::parse_str(name).ok()?.as_bytes()));
     let mut uses = Vec::new();
-    for (subject, version) in Vec::from_iter(index.all_versions(Visible::All).filter(|(_, one)| Some(one.id) == id)) {
+    for (subject, version) in index.uses(id.unwrap_or_default()) {
         uses.extend(call.may_read(subject).await?.then_some((subject, version)));
+        if !uses.is_empty() && !matches!(view, "subjects" | "versions") {
+            break;
+        }
     }
     let Some(id) = id.filter(|_| !uses.is_empty()) else {
         call.require("", Need::Read).await?;
@@ -100,19 +103,18 @@ pub(super) async fn referrers(call: &Call<'_>, subject: &str, number: &str) -> A
 }
 
 pub(super) async fn look_up(call: &Call<'_>, subject: &str) -> Answer {
-    let (definition, _) = payload(call).await?;
+    let request = payload(call, subject).await?;
     let index = call.subjects().index_for(&call.namespace, subject).await?;
-    let version = call.subjects().look_up(&call.namespace, &index, subject, definition, call.visible()).await?;
+    let version = call.subjects().look_up(&call.namespace, &index, &request, call.visible()).await?;
     describe_version(call, &index, subject, version).await
 }
 
 pub(super) async fn register(call: &Call<'_>, subject: &str) -> Answer {
-    let (definition, imported) = payload(call).await?;
-    if imported.id.is_some() {
+    let request = payload(call, subject).await?;
+    if request.imported.id.is_some() {
         // The highest id would leave none for anybody else.
         call.require(subject, Need::Manage).await?;
     }
-    let request = Registration { subject: subject.to_owned(), definition, imported };
     let version = call.broker.topic_schemas().register_subject(&call.namespace, &request).await?;
     describe_version(call, &call.subjects().index(&call.namespace).await?, subject, version).await
 }
@@ -129,14 +131,14 @@ pub(super) async fn adopt(call: &Call<'_>, subject: &str) -> Answer {
 }
 
 pub(super) async fn check(call: &Call<'_>, subject: &str, number: Option<&str>) -> Answer {
-    let (definition, _) = payload(call).await?;
+    let request = payload(call, subject).await?;
     let index = call.subjects().index_for(&call.namespace, subject).await?;
     let version = match number.map(parse_number).transpose()? {
         // Anything may be the first version.
         Some(-1) => index.version(subject, -1, Visible::Live).ok(),
         number => number.map(|number| index.version(subject, number, Visible::Live)).transpose()?,
     };
-    let messages = match call.subjects().check(&call.namespace, &index, subject, definition, version).await {
+    let messages = match call.subjects().check(&call.namespace, &index, subject, request.definition, version).await {
         Err(SubjectError::Incompatible(why)) => vec![why],
         verdict => verdict.map(|()| Vec::new())?,
     };
@@ -153,11 +155,11 @@ pub(super) async fn delete(call: &Call<'_>, subject: &str, number: Option<&str>)
 fn listed<'a>(call: &Call<'_>, index: &'a Index) -> Vec<(&'a str, Version)> {
     // These stand for all contexts and for the default one.
     let prefix = call.text("subjectPrefix").trim_start_matches(":*:").trim_start_matches(":.:");
-    index.all_versions(call.visible()).filter(|(name, _)| name.starts_with(prefix)).collect()
+    index.all_versions(prefix.to_owned(), call.visible()).collect()
 }
 
 /// Reads the schema in the body, and checks that the caller may read what it refers to.
-async fn payload(call: &Call<'_>) -> Result<(Definition, Imported), Failure> {
+async fn payload(call: &Call<'_>, subject: &str) -> Result<Registration, Failure> {
     let body: Payload = call.body(INVALID_SCHEMA)?;
     if [body.metadata, body.rule_set].iter().flatten().any(has_content) {
         return Err(Failure::new(INVALID_SCHEMA, "data contracts are not supported: remove `metadata` and `ruleSet`"));
@@ -168,7 +170,9 @@ async fn payload(call: &Call<'_>) -> Result<(Definition, Imported), Failure> {
     }
     // Clients send -1 or 0 for a number that they leave to the registry.
     let imported = Imported { id: body.id.filter(|id| *id > 0), version: body.version.filter(|number| *number > 0) };
-    Ok((Definition { format: body.schema_type.unwrap_or_default(), text: body.schema, references }, imported))
+    let definition = Definition { format: body.schema_type.unwrap_or_default(), text: body.schema, references };
+    let style = if call.flag("normalize") { Style::Normalized } else { Style::Canonical };
+    Ok(Registration { subject: subject.to_owned(), definition, imported, style })
 }
 
 fn has_content(value: &Value) -> bool {

@@ -1,4 +1,4 @@
-//! The compatibility level and the mode of a subject, or for the empty name of the namespace.
+//! The compatibility level, the normalization and the mode of a subject, or for the empty name of the namespace.
 
 use std::collections::BTreeMap;
 
@@ -11,24 +11,46 @@ use super::failure::{INVALID_LEVEL, INVALID_MODE, NO_LEVEL, NO_MODE};
 use super::{Answer, Call, Failure};
 
 pub(super) async fn level(call: &Call<'_>, method: &Method, subject: &str) -> Answer {
-    let set = |level| call.subjects().update(&call.namespace, move |index| index.set_level(subject, level));
     if method == Method::PUT {
-        let name = word(call, "compatibility", INVALID_LEVEL)?;
-        let level = match &*name {
-            "NONE" => Some(SchemaCompatibility::AlwaysCompatible),
-            name => SchemaCompatibility::from_name(name).filter(|_| !name.starts_with("ALWAYS")),
-        };
-        let expected = "expected NONE, or BACKWARD, FORWARD or FULL, optionally with _TRANSITIVE";
-        set(Some(level.ok_or_else(|| Failure::new(INVALID_LEVEL, expected))?)).await?;
-        return Ok(json!({"compatibility": name}));
+        return set_level(call, subject).await;
     }
     let index = call.subjects().index(&call.namespace).await?;
-    check_set(call, method, subject, index.own_level(subject).is_some(), NO_LEVEL)?;
+    let has_own = index.own_level(subject).is_some() || index.own_normalizing(subject).is_some();
+    check_set(call, method, subject, has_own, NO_LEVEL)?;
     if method == Method::DELETE {
-        set(None).await?;
+        let unset = |index: &mut Index| index.set_level(subject, None).and(index.set_normalizing(subject, None));
+        call.subjects().update(&call.namespace, unset).await?;
     }
     let level = Some(index.level(subject)).filter(|level| *level != SchemaCompatibility::AlwaysCompatible);
-    Ok(json!({"compatibilityLevel": level.map_or("NONE", SchemaCompatibility::name)}))
+    let name = level.map_or("NONE", SchemaCompatibility::name);
+    Ok(without_nulls(json!({"compatibilityLevel": name, "normalize": index.normalizing(subject)})))
+}
+
+/// Sets the level, `normalize`, or both.
+async fn set_level(call: &Call<'_>, subject: &str) -> Answer {
+    let name = word(call, "compatibility", INVALID_LEVEL)?;
+    let normalizing = call.body::<Value>(INVALID_LEVEL)?["normalize"].as_bool();
+    let level = match &*name {
+        "NONE" => Some(SchemaCompatibility::AlwaysCompatible),
+        name => SchemaCompatibility::from_name(name).filter(|_| !name.starts_with("ALWAYS")),
+    };
+    if level.is_none() && (normalizing.is_none() || !name.is_empty()) {
+        return Err(Failure::new(
+            INVALID_LEVEL,
+            "expected NONE, or BACKWARD, FORWARD or FULL, optionally with _TRANSITIVE",
+        ));
+    }
+    let set = |index: &mut Index| {
+        index.set_level(subject, level.or(index.own_level(subject)))?;
+        index.set_normalizing(subject, normalizing.or(index.own_normalizing(subject)))
+    };
+    call.subjects().update(&call.namespace, set).await?;
+    Ok(without_nulls(json!({"compatibility": level.map(|_| name), "normalize": normalizing})))
+}
+
+fn without_nulls(mut object: Value) -> Value {
+    object.as_object_mut().into_iter().for_each(|members| members.retain(|_, value| !value.is_null()));
+    object
 }
 
 pub(super) async fn mode(call: &Call<'_>, method: &Method, subject: &str) -> Answer {
@@ -49,7 +71,7 @@ pub(super) async fn mode(call: &Call<'_>, method: &Method, subject: &str) -> Ans
     Ok(json!({"mode": index.mode(subject)}))
 }
 
-/// Returns the one member of the body in upper case. Schemas are always normalized, so that may be asked for too.
+/// Returns a member of the body in upper case. The only other one may be `normalize`.
 fn word(call: &Call<'_>, member: &str, code: u16) -> Result<String, Failure> {
     let mut body: BTreeMap<String, Value> = call.body(code)?;
     let word = body.remove(member).unwrap_or_default();

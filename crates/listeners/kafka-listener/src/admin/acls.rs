@@ -127,16 +127,30 @@ pub(super) async fn describe(cx: Cx, request: DescribeAclsRequest) -> DescribeAc
     response
 }
 
+/// The ACLs of one namespace are stored together, because each write has all of its grants.
 pub(super) async fn create(cx: Cx, request: CreateAclsRequest) -> CreateAclsResponse {
-    let mut results = vec![AclCreationResult::default(); request.creations.len()];
-    for (creation, result) in request.creations.iter().zip(&mut results) {
+    let (mut checked, mut by_namespace) = (Vec::new(), runtime::HashMap::<_, Vec<Acl>>::default());
+    for creation in &request.creations {
         let audit = cx.audit("CreateAcls", format!("acls/{}/{}", creation.principal, creation.resource_name));
-        (result.error_code, result.error_message) = outcome(audit.end(create_one(&cx, creation).await));
+        let namespace = prepare(&cx, creation).await.map(|(namespace, acl)| {
+            by_namespace.entry(namespace.clone()).or_default().push(acl);
+            namespace
+        });
+        checked.push((audit, namespace));
     }
-    CreateAclsResponse::default().with_results(results)
+    let mut stored = runtime::HashMap::default();
+    for (namespace, acls) in &by_namespace {
+        stored.insert(namespace, storage::store(&cx, namespace, acls, Presence::Granted).await);
+    }
+    let results = checked.into_iter().map(|(audit, namespace)| {
+        let (code, message) = outcome(audit.end(namespace.and_then(|namespace| stored[&namespace].clone())));
+        AclCreationResult::default().with_error_code(code).with_error_message(message)
+    });
+    CreateAclsResponse::default().with_results(results.collect())
 }
 
-async fn create_one(cx: &Cx, creation: &AclCreation) -> Result<(), Refusal> {
+/// Returns an ACL that the client may create, and its namespace, which then exists.
+async fn prepare(cx: &Cx, creation: &AclCreation) -> Result<(NamespaceName, Acl), Refusal> {
     check_enabled(cx)?;
     if ![ALLOW, DENY].contains(&creation.permission_type) {
         return Err(invalid_request("an ACL must allow or deny"));
@@ -159,7 +173,7 @@ async fn create_one(cx: &Cx, creation: &AclCreation) -> Result<(), Refusal> {
             created => created?,
         }
     }
-    storage::store(cx, &namespace, &[acl], Presence::Granted).await
+    Ok((namespace, acl))
 }
 
 pub(super) async fn delete(cx: Cx, request: DeleteAclsRequest) -> DeleteAclsResponse {

@@ -1,0 +1,75 @@
+//! Links the files that Confluent's registry accepts and `protoc` does not. It finds built-in and indirectly imported
+//! types without an import, and takes options as they are written.
+
+use std::sync::LazyLock;
+
+use protox::prost_reflect::prost_types::{FileDescriptorProto, UninterpretedOption};
+use protox::prost_reflect::{DescriptorPool, ReflectMessage as _, Value};
+
+use super::{BUILT_IN, built_in};
+use crate::limits::Problem;
+
+const WELL_KNOWN: &str = "any api descriptor duration empty field_mask source_context struct timestamp type wrappers";
+
+/// The options without which records would be read differently, or a file would be invalid.
+const ESSENTIAL: [&str; 5] = ["allow_alias", "default", "json_name", "map_entry", "packed"];
+
+/// Each built-in file, with the full names of its outermost types and extensions.
+static DECLARED: LazyLock<Vec<(String, Vec<String>)>> = LazyLock::new(|| {
+    let names = BUILT_IN.lines().filter_map(|line| Some(line.split_once('\t')?.0.to_owned()));
+    let names = names.chain(WELL_KNOWN.split(' ').map(|name| format!("google/protobuf/{name}.proto")));
+    let declared = |file: FileDescriptorProto| {
+        let types = file.message_type.iter().map(|one| one.name()).chain(file.enum_type.iter().map(|one| one.name()));
+        let all = types.chain(file.extension.iter().map(|one| one.name()));
+        (file.name().to_owned(), all.map(|name| format!("{}.{name}", file.package())).collect())
+    };
+    names.filter_map(|name| built_in(&name)).map(declared).collect()
+});
+
+pub(super) fn built_in_files_used_by<'a>(file: &FileDescriptorProto) -> Vec<&'a str> {
+    let mut used = std::collections::BTreeSet::new();
+    visit(&mut Value::Message(file.transcode_to_dynamic()), &mut |field, value| {
+        if let ("type_name" | "extendee" | "input_type" | "output_type" | "name_part", Value::String(name)) =
+            (field, value)
+        {
+            // No built-in package has more than two parts.
+            used.insert(Vec::from_iter(name.trim_start_matches('.').split('.').take(3)).join("."));
+        }
+    });
+    DECLARED.iter().filter(|(_, names)| names.iter().any(|name| used.contains(name))).map(|(file, _)| &**file).collect()
+}
+
+/// Adds a file with all its options, or else without the custom ones that are not Confluent's, or with the essential ones.
+pub(super) fn add_with_valid_options(pool: &mut DescriptorPool, file: &FileDescriptorProto) -> Result<(), Problem> {
+    let mut add = |keeps: fn(&str, bool) -> bool| {
+        let is_kept = |option: &Value| {
+            let option = option.as_message().and_then(|option| option.transcode_to::<UninterpretedOption>().ok());
+            option.unwrap_or_default().name.first().is_some_and(|first| keeps(&first.name_part, first.is_extension))
+        };
+        let mut file = Value::Message(file.transcode_to_dynamic());
+        visit(&mut file, &mut |field, value| {
+            if let ("uninterpreted_option", Value::List(options)) = (field, value) {
+                options.retain(is_kept);
+            }
+        });
+        let file = file.as_message().and_then(|file| file.transcode_to().ok()).ok_or("it is nested too deeply")?;
+        pool.add_file_descriptor_proto(file).map_err(|error| Problem::from(error.to_string()))
+    };
+    add(|_, _| true)
+        .or_else(|_| add(|name, is_custom| !is_custom || name.trim_start_matches('.').starts_with("confluent.")))
+        .or_else(|_| add(|name, is_custom| !is_custom && ESSENTIAL.contains(&name)))
+}
+
+/// Calls `act` with the name and the value of each field in a part of a descriptor.
+fn visit(part: &mut Value, act: &mut dyn FnMut(&str, &mut Value)) {
+    match part {
+        Value::List(items) => items.iter_mut().for_each(|item| visit(item, act)),
+        Value::Message(message) => {
+            for (field, value) in message.fields_mut() {
+                act(field.name(), value);
+                visit(value, act);
+            }
+        }
+        _ => {}
+    }
+}
