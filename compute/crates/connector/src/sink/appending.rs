@@ -8,7 +8,7 @@
 use std::convert::Infallible;
 
 use async_trait::async_trait;
-use client::{Client, Consumer, Message, SubscriptionType};
+use client::{Client, Consumer, Message, MessageId, SubscriptionType};
 use instance::{Fatal, Process, STOP_STEP, chain};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -55,6 +55,9 @@ struct Driver {
     status: Status,
     /// The number of failures since the last commit.
     failures: u32,
+    /// The first message of the entry that last failed to be appended. The earlier ones get a commit of their own: if
+    /// they came again after a repair of the table, they would bring back the column that this entry conflicts with.
+    refused: Option<MessageId>,
 }
 
 /// Why the work on a commit has ended without one.
@@ -92,6 +95,7 @@ pub(crate) async fn serve(process: &Process, client: Client, parts: Parts<dyn Ap
         dead_letters: DeadLetterTopic::new(&client, dead_letter_topic, subscription),
         status,
         failures: 0,
+        refused: None,
     };
     info!(sink = settings.function, instance = process.start.instance_id, "instance started");
     process.report_ready();
@@ -126,14 +130,14 @@ impl Driver {
         self.sink.connect()?;
         // The status shows an unusable target before there is a message.
         self.sink.begin().await?;
+        let mut entry = Vec::new();
         loop {
-            let mut entry = Vec::new();
-            if !self.receive(&mut entry, Instant::now() + IDLE_TIME).await? {
+            if entry.is_empty() && !self.receive(&mut entry, Instant::now() + IDLE_TIME).await? {
                 self.status.available();
                 allocator::release_free_pages();
                 self.consumer.receive_entry(&mut entry).await.map_err(|error| Interruption::Fatal(error.into()))?;
             }
-            self.commit_from(entry).await?;
+            self.commit_from(&mut entry).await?;
             self.status.available();
             self.failures = 0;
         }
@@ -145,12 +149,17 @@ impl Driver {
         received.map(|()| true).map_err(|error| Interruption::Fatal(error.into()))
     }
 
-    /// Writes and acknowledges an entry, and those that follow it until the commit is due.
-    async fn commit_from(&mut self, mut entry: Vec<Message>) -> Result<(), Interruption> {
+    /// Writes and acknowledges an entry, and those that follow it until the commit is due. It may leave the first
+    /// entry of the next commit in `entry`.
+    async fn commit_from(&mut self, entry: &mut Vec<Message>) -> Result<(), Interruption> {
         let mut positions = Positions::parse(self.sink.begin().await?.as_deref()).map_err(Error::Unavailable)?;
         let Batching { max_records, max_delay, .. } = self.sink.batching();
         let (mut ids, mut new, mut written, due) = (Vec::new(), Vec::new(), 0, Instant::now() + max_delay);
         loop {
+            let first = entry.first().map(Message::id);
+            if first == self.refused && !ids.is_empty() {
+                break;
+            }
             for message in entry.drain(..) {
                 ids.push(message.id());
                 let (topic, id) = (message.topic(), message.id().id());
@@ -161,9 +170,9 @@ impl Driver {
                     new.push(message);
                 }
             }
-            written += self.append(&mut new).await?;
+            written += self.append(&mut new).await.inspect_err(|_| self.refused = first)?;
             let is_due = ids.len() >= max_records || self.sink.is_full() || Instant::now() >= due;
-            if is_due || !self.receive(&mut entry, due).await? {
+            if is_due || !self.receive(entry, due).await? {
                 break;
             }
         }
