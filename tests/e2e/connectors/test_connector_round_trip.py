@@ -18,6 +18,7 @@ from runtimes_support import SETTINGS, Function
 from sql_support import SqlServer
 from test_connector_change_data import MAXWELL, Changes
 from test_connector_databases import reasons, record
+from test_connector_typed_sinks import event
 from wasm_support import PASS_THROUGH
 
 # ruff: noqa: F811
@@ -307,6 +308,14 @@ def test_a_truncation_spares_the_rows_that_come_from_another_table(bench, db):
     sink.until(lambda: (2,) in db.sql("SELECT * FROM items") and bench.backlog("db.public.t") == 0, "the later row")
     assert db.sql("SELECT * FROM items ORDER BY id") == [(1,), (2,)]
     assert ["truncation" in reason for reason in reasons(bench)] == [True]
+
+
+@on(Postgres)
+def test_source_tables_with_one_key_fill_one_row(bench, db):
+    db.sql("CREATE TABLE items (id int PRIMARY KEY, a text, b text)")
+    bench.send([event(name, "c", [["id", "int(32)"], [name, "text"]], id=1, **{name: name}) for name in "ab"])
+    bench.sink({"sourceTables": "a,b"}).until(lambda: bench.backlog() == 0, "both rows")
+    assert db.sql("SELECT * FROM items") == [(1, "a", "b")]
 
 
 def copy_of_t(bench, db, configs=None):

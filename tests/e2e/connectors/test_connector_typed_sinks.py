@@ -383,6 +383,17 @@ def test_rows_of_two_tables_with_one_key_do_not_replace_each_other(bench, kind):
     assert apply(event("a", "c", id=3, v="D"), event("b", "c", id=3, v="E"), keyCollisions="QUALIFY") == "ACDE"
 
 
+def test_a_target_that_forbids_reads_is_written_unless_the_check_is_asked_for(bench):
+    bench = bench(Redis)
+    bench.target.call("ACL", "SETUSER", "default", "-mget")
+    bench.send([event("a", "c", id=1, v="A")])
+    strict = bench.start({"sourceTables": "a,b", "keyCollisions": "CHECK"})
+    strict.until(lambda: "mget" in strict.error(), "the reason")
+    strict.kill()
+    drain(bench, {"sourceTables": "a,b"})
+    assert bench.target.call("GET", '{"id":1}') == ['{"id":1,"v":"A"}']
+
+
 def send_declared(bench):
     inner = {"type": "record", "name": "I", "fields": [{"name": "all", "type": {"type": "array", "items": "long"}}]}
     types = {"small": "int", "large": "long", "ratio": "double", "note": "string", "inner": inner}

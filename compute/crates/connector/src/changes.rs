@@ -38,12 +38,14 @@ pub const TABLE_FIELD: &str = "__table";
 pub struct Changes {
     tables: Vec<String>,
     has_warned: Cell<bool>,
-    collisions: Collisions,
+    collisions: Cell<Collisions>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Collisions {
     Check,
+    /// The configuration may be older than the check, and its target may not allow it.
+    CheckIfAllowed,
     Qualify,
     Ignore,
 }
@@ -104,7 +106,11 @@ impl Owner {
 
 impl Changes {
     pub fn new(config: &Config) -> Self {
-        Changes { tables: config.list("sourceTables"), has_warned: Cell::new(false), collisions: Collisions::Ignore }
+        Changes {
+            tables: config.list("sourceTables"),
+            has_warned: Cell::new(false),
+            collisions: Collisions::Ignore.into(),
+        }
     }
 
     /// Also reads [`COLLISION_KEYS`].
@@ -115,17 +121,31 @@ impl Changes {
         let changes = Self::new(config);
         let collisions = match (config.optional("keyCollisions"), changes.tables.len()) {
             (Some(_), 0) => return Err("the key `keyCollisions` needs `sourceTables`".into()),
-            (Some("CHECK"), _) | (None, 2..) => Collisions::Check,
+            (Some("CHECK"), _) => Collisions::Check,
+            (None, 2..) => Collisions::CheckIfAllowed,
             (Some("QUALIFY"), _) => Collisions::Qualify,
             _ => Collisions::Ignore,
         };
-        Ok(Changes { collisions, ..changes })
+        Ok(Changes { collisions: collisions.into(), ..changes })
+    }
+
+    /// Notes that the target forbids reading, or [`TABLE_FIELD`]. Returns whether the sink goes on without the check.
+    pub fn waive_check(&self) -> bool {
+        let is_waived = self.collisions.get() == Collisions::CheckIfAllowed;
+        if is_waived {
+            warn!(
+                "the target forbids reads or `__table`, so rows with one key replace each other: set `keyCollisions`"
+            );
+            self.collisions.set(Collisions::Ignore);
+        }
+        is_waived
     }
 
     /// Returns the table of a change that must [claim](Owner::claim) its key.
     #[inline]
     pub fn claimant(&self, record: &Record) -> Option<String> {
-        let table = (self.collisions == Collisions::Check).then(|| record.change().ok()?)??.table;
+        let checks = matches!(self.collisions.get(), Collisions::Check | Collisions::CheckIfAllowed);
+        let table = checks.then(|| record.change().ok()?)??.table;
         Some(format!("{}.{}", table.schema, table.name))
     }
 
@@ -135,11 +155,11 @@ impl Changes {
     /// As [`action`](Self::action).
     pub fn keyed_action<'a>(&self, record: &'a Record) -> Result<Action<'a>, String> {
         let mut action = self.action(record)?;
-        if let Some(table) = record.source_table().filter(|_| self.collisions != Collisions::Ignore)
+        if let Some(table) = record.source_table().filter(|_| self.collisions.get() != Collisions::Ignore)
             && let Action::Upsert { key, row } | Action::Delete { key, row } = &mut action
             && !key.is_empty()
         {
-            let fields = if self.collisions == Collisions::Qualify { key } else { row };
+            let fields = if self.collisions.get() == Collisions::Qualify { key } else { row };
             if fields.get(TABLE_FIELD).is_some() {
                 return Err(format!("the source table has a column `{TABLE_FIELD}`: see `keyCollisions`"));
             }

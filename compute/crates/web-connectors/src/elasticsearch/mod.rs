@@ -527,6 +527,11 @@ impl Sink for Elasticsearch {
             if !sent.is_empty() {
                 malformed.extend(self.bulk(body, records, &sent).await?);
             }
+            let is_for_table_field =
+                |one: &Rejection| one.reason.starts_with("strict_dynamic_") && one.reason.contains("[__table]");
+            if malformed.iter().any(is_for_table_field) && self.changes.waive_check() {
+                continue;
+            }
             // If the write has mapped a time as a date, writing the batch again replaces the misread numbers.
             if !self.read_mappings(&mapped, Some(Dependence::NewField)).await? {
                 break (nulls, malformed);

@@ -48,10 +48,16 @@ impl Elasticsearch {
         let body = json!({"docs": claims.iter().map(|claim| &claim.0).collect::<Vec<_>>()}).to_string();
         let request = self.request(Method::POST, &["_mget"], &[("_source_includes", TABLE_FIELD)]);
         let reply = transport::send(request.header(CONTENT_TYPE, "application/json").body(body)).await?;
+        if reply.status == 403 && self.changes.waive_check() {
+            return Ok(Vec::new());
+        }
         let reply: Value = reply.successful().map_err(|error| unknown(error.to_string()))?.json()?;
         let (mut owners, mut rejections) = (HashMap::new(), Vec::new());
         for (number, (document, index, table, is_delete)) in claims.into_iter().enumerate() {
             let stored = &reply["docs"][number];
+            if stored["error"]["type"] == "security_exception" && self.changes.waive_check() {
+                return Ok(Vec::new());
+            }
             if !stored["found"].is_boolean() && stored["error"]["type"] != "index_not_found_exception" {
                 return Err(unknown(stored["error"]["reason"].to_string()));
             }
