@@ -144,3 +144,13 @@ def send(connection, payload, producer=1, sequence=0, more=b"", transaction=None
     frame = struct.pack(">I", len(message)) + message + block
     connection.socket.sendall(struct.pack(">I", len(frame)) + frame)
     return connection.read()[:2]
+
+
+def send_halves(server, topic, index, texts):
+    """Publishes chunk `index` of two of each text, as if each text had its own producer."""
+    connection = Connection(server.port)
+    with connection.socket:
+        assert create_producer(connection, f"persistent://public/default/{topic}")[0] == PRODUCER_SUCCESS
+        for text in texts:
+            chunk = field(26, text) + field(27, 2) + field(28, len(text)) + field(29, index)
+            assert send(connection, (text[:1], text[1:])[index].encode(), more=chunk)[0] == SEND_RECEIPT

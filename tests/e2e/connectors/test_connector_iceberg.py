@@ -11,6 +11,7 @@ import fastavro
 import lake
 import languages
 import pytest
+import wire
 from connector_suite import ADMIN, PATIENCE
 from lake import Catalog, Files, record
 from object_stores import Moto, Seaweed
@@ -128,6 +129,31 @@ def test_a_bad_record_is_a_dead_letter_and_an_impossible_schema_pauses_the_table
     bench.target.table().update_schema().rename_column("n", "former").commit()
     instance.until(lambda: bench.backlog("other") == 0, "the new column")
     assert {(row["former"], row["n"]) for row in bench.target.rows()} == {(1, None), (None, 2.5)}
+
+
+def test_a_renamed_column_ends_a_pause_within_a_backlog(bench):
+    bench = bench(Catalog)
+    changes = [event("t", "c", [["id", of]], id=value) for of, value in (("int(32)", 1), ("double", 2.5))]
+    bench.send(changes, batching_enabled=False)
+    instance = bench.start({"batchTimeMs": 3_600_000, "batchSize": 2})
+    instance.until(lambda: "int cannot become double" in instance.error() and bench.backlog() == 1, "the pause")
+    bench.target.table().update_schema().rename_column("id", "former").commit()
+    bench.send(changes[1:])
+    bench.settle()
+    assert {(row["former"], row["id"]) for row in bench.target.rows()} == {(1, None), (None, 2.5)}
+
+
+def test_interleaved_chunks_are_joined_or_stop_the_sink(bench):
+    bench, texts = bench(Files), [f"m{n:04}" for n in range(1055)]
+    instance = bench.start()
+    for index in (0, 1):
+        wire.send_halves(bench.server, "in", index, texts[:30])
+    instance.until(lambda: instance.count("processed") and texts[29] in str(bench.target.rows()), "the last row")
+    assert sorted(row["__text__"] for row in bench.target.rows()) == texts[:30]
+    wire.send_halves(bench.server, "in", 0, texts[30:])
+    wire.send_halves(bench.server, "in", 1, texts[30:32])
+    assert instance.process.wait(PATIENCE) != 0
+    assert "too many other chunked messages" in instance.log_text() and len(bench.target.rows()) == 30
 
 
 def test_changes_untyped_payloads_and_chunks_are_kept(bench):

@@ -10,6 +10,7 @@ import threading
 import pulsar
 import pulsar.schema
 import pytest
+import wire
 from hulse import until
 from wasm_support import BUILD, PASS_THROUGH, module
 
@@ -187,6 +188,19 @@ def test_effectively_once_loses_nothing_when_the_size_limit_is_lowered(bench):
     assert bench.server.call("DELETE", f"{ADMIN}out/maxMessageSize")[0] in (200, 204)
     bench.start(processingGuarantees="EFFECTIVELY_ONCE").ready()
     assert bench.drain(out) == texts
+
+
+def test_effectively_once_keeps_the_first_chunk_of_a_later_input(bench):
+    assert bench.server.call("POST", "/admin/v2/namespaces/public/default/deduplication", True)[0] == 204
+    out, instance = bench.listen(), bench.start(processingGuarantees="EFFECTIVELY_ONCE").ready()
+    wire.send_halves(bench.server, "in", 0, ["chunked"])
+    bench.send(["a", "b"])
+    until(lambda: bench.backlog() <= 1, seconds=120, what="the acknowledgement")
+    instance.kill()
+    wire.send_halves(bench.server, "in", 1, ["chunked"])
+    bench.send(["c"])
+    bench.start(processingGuarantees="EFFECTIVELY_ONCE").ready()
+    assert bench.drain(out) == ["a", "b", "chunked", "c"]
 
 
 def test_effectively_once_drops_the_outputs_of_a_replay(bench):

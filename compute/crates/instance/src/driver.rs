@@ -200,7 +200,7 @@ impl<H: Handler> Instance<H> {
 
     fn check_received(&self, received: Result<(), ReceiveError>) -> Result<(), Fatal> {
         match received {
-            // Going on would break the order, and a cumulative acknowledgement would cover the message.
+            // Going on would break the order, and later outputs would make those of the message duplicates.
             Err(error @ ReceiveError::Unreadable { .. }) if !self.is_ordered => {
                 self.system_exception(&chain(&error));
                 Ok(())
@@ -356,7 +356,7 @@ impl<H: Handler> Instance<H> {
             // An error means that the topic is deleted, or that the consumer has ended, which receiving reports.
             let _ = match effect {
                 Effect::Acknowledge(id) => self.consumer.acknowledge(id),
-                Effect::AcknowledgeThrough(id) => self.consumer.acknowledge_cumulative(id),
+                Effect::AcknowledgeEntry(id) => self.consumer.acknowledge(id.whole_entry()),
                 Effect::Redeliver(id) => self.consumer.negative_acknowledge(id),
             };
         }

@@ -86,8 +86,9 @@ pub(crate) struct Sent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect<Id> {
     Acknowledge(Id),
-    /// Acknowledge this message and all earlier ones of its partition.
-    AcknowledgeThrough(Id),
+    /// Acknowledge this message and the rest of its batch. A cumulative acknowledgement could also cover the first
+    /// chunks of a later message.
+    AcknowledgeEntry(Id),
     /// Ask the broker to redeliver the message after the retry delay.
     Redeliver(Id),
 }
@@ -303,7 +304,7 @@ impl<M: Input> Flow<M> {
                 Guarantee::AtLeastOnce => out.push(Effect::Acknowledge(job.message.id())),
                 // The outputs of an entry are sent together, with the ticket of its last message.
                 Guarantee::EffectivelyOnce => {
-                    out.extend(job.ends_entry.then(|| Effect::AcknowledgeThrough(job.message.id())))
+                    out.extend(job.ends_entry.then(|| Effect::AcknowledgeEntry(job.message.id())))
                 }
                 Guarantee::Manual => out.extend(slot.acknowledges.into_iter().map(|(_, id)| Effect::Acknowledge(id))),
             }
@@ -364,7 +365,7 @@ mod tests {
             }
             seen.extend(out.iter().map(|effect| match effect {
                 Effect::Acknowledge(id) => format!("ack{id}"),
-                Effect::AcknowledgeThrough(id) => format!("through{id}"),
+                Effect::AcknowledgeEntry(id) => format!("entry{id}"),
                 Effect::Redeliver(id) => format!("nack{id}"),
             }));
         }
@@ -397,7 +398,7 @@ mod tests {
     fn the_other_guarantees() {
         check(Guarantee::AtMostOnce, false, None, "e1,2 - +1 x1 @5 +0", "1 2 .");
         check(Guarantee::AtMostOnce, true, Some(3), "e1 - - @5 +0", "1 d1 .");
-        check(Guarantee::EffectivelyOnce, true, None, "e1,2 +0 +2 e3 +0 s1 s1", "1 2 3 through2 through3");
+        check(Guarantee::EffectivelyOnce, true, None, "e1,2 +0 +2 e3 +0 s1 s1", "1 2 3 entry2 entry3");
         let manual = |events, expected| check(Guarantee::Manual, false, Some(0), events, expected);
         manual("e1,2 +0 +0", "1 2");
         manual("e1,2 +0 +1/0/1/7 s1", "1 2 ack1 ack2");

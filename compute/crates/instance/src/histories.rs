@@ -158,7 +158,7 @@ impl History {
     fn apply(&mut self, effect: Effect<Message>) {
         match effect {
             Effect::Acknowledge(message) => _ = self.unacknowledged.remove(&message),
-            Effect::AcknowledgeThrough(message) => self.unacknowledged.retain(|other| *other > message),
+            Effect::AcknowledgeEntry(message) => self.unacknowledged.retain(|other| other.0 != message.0),
             Effect::Redeliver(message) => self.cursor = self.cursor.min(message.0),
         }
     }

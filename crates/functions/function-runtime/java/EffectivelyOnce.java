@@ -42,6 +42,7 @@ import org.apache.pulsar.functions.proto.Function.FunctionDetails;
  *       producer's name.
  *   <li>The broker drops a whole batch if its first message is a duplicate, so outputs are not batched.
  *   <li>An output that is stored after a refused one would make that a duplicate, so the broker is asked to refuse it too.
+ *   <li>The client drops the oldest of eleven incomplete chunked inputs, whose late output would count as a duplicate.
  *   <li>Pulsar names a producer after its input alone, so two functions with the same input and output would share it.
  *   <li>A cumulative acknowledgement covers earlier inputs whose outputs are still on their way, so each input is
  *       acknowledged individually.
@@ -88,7 +89,7 @@ final class EffectivelyOnce extends PulsarClientImpl {
             public ConsumerBuilder<T> messageListener(MessageListener<T> listener) {
                 return super.messageListener((from, message) -> listener.received(acknowledgingIndividually(from), message));
             }
-        };
+        }.maxPendingChunkedMessage(1024);
     }
 
     @SuppressWarnings("unchecked")

@@ -71,6 +71,11 @@ impl MessageId {
         self.id
     }
 
+    /// Returns the id that acknowledges this message together with the rest of its batch.
+    pub fn whole_entry(self) -> MessageId {
+        MessageId { id: Id { batch_index: -1, ..self.id }, batch_size: 0, ..self }
+    }
+
     /// Returns whether the message comes from a cluster to which its topic has been migrated.
     pub fn is_migrated(&self) -> bool {
         self.migrations > 0

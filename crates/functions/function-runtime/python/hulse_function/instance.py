@@ -197,6 +197,8 @@ class Instance:
                 initial_position=pulsar.InitialPosition.Earliest if is_earliest else pulsar.InitialPosition.Latest,
                 properties={**spec.get("consumerProperties", {}), **labels},
                 batch_index_ack_enabled=True,
+                # The client drops the oldest beyond this. Its output would come late, and count as a duplicate.
+                max_pending_chunked_message=1024,
             )
             if source.get("skipToLatest"):
                 consumer.seek(pulsar.MessageId.latest)

@@ -1,10 +1,11 @@
 //! Reassembles messages that were split into chunks because they were too large for one entry. This module does no I/O.
 
 use std::collections::VecDeque;
+use std::hash::BuildHasher as _;
 
 use bytes::{Bytes, BytesMut};
 use pulsar_proto::MessageId as Id;
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 
 use super::acks::Entry;
 
@@ -31,11 +32,17 @@ pub(super) enum ChunkOutcome {
     OutOfOrder,
     /// The message would exceed the size limit and has been discarded.
     TooLarge,
+    /// The chunk is the last of a message whose earlier chunks were dropped to make room for other messages.
+    Evicted,
 }
 
-/// The maximum number of messages being reassembled at once, as in Pulsar's clients. Beyond it, the oldest is dropped
-/// and later redelivered.
-const MAX_PARTIAL_MESSAGES: usize = 10;
+/// The number of incomplete messages that are kept whatever their size, as in Pulsar's clients. More are kept while all
+/// together are no larger than two of the largest messages.
+const MIN_PARTIAL_MESSAGES: usize = 10;
+/// A producer that dies between two chunks leaves an incomplete message for ever, so the oldest is evicted beyond this.
+const MAX_PARTIAL_MESSAGES: usize = 1024;
+/// Once this many evicted messages are remembered, every message without its beginning counts as one.
+const MAX_EVICTED: usize = 1 << 14;
 
 /// The reassembly buffer of one partition's consumer.
 #[derive(Debug)]
@@ -43,6 +50,8 @@ pub(super) struct Chunks {
     limit_bytes: usize,
     /// The incomplete messages, oldest first.
     incomplete: VecDeque<PartialMessage>,
+    /// The hashes of the uuids of evicted messages. A consumer that relies on the order must not pass one unawares.
+    evicted: FxHashSet<u64>,
     /// The ids of the earlier chunks of each complete message, keyed by the entry of its last chunk. They are
     /// acknowledged together.
     complete: FxHashMap<Entry, Vec<Id>>,
@@ -59,7 +68,12 @@ struct PartialMessage {
 impl Chunks {
     /// Creates an empty buffer. `limit_bytes` is the maximum size of a reassembled message.
     pub(super) fn new(limit_bytes: usize) -> Self {
-        Chunks { limit_bytes, incomplete: VecDeque::new(), complete: FxHashMap::default() }
+        Chunks {
+            limit_bytes,
+            incomplete: VecDeque::new(),
+            evicted: FxHashSet::default(),
+            complete: FxHashMap::default(),
+        }
     }
 
     /// Adds a chunk. The ids of entries that duplicate another entry, because the producer resent them, are appended to
@@ -73,13 +87,16 @@ impl Chunks {
                     copies.extend(ids);
                 }
             }
-            if self.incomplete.len() == MAX_PARTIAL_MESSAGES {
-                self.incomplete.pop_front();
-            }
             let uuid = chunk.uuid.to_owned();
             self.incomplete.push_back(PartialMessage { uuid, payload: BytesMut::new(), ids: Vec::new() });
         }
-        let Some(position) = self.index_of(chunk.uuid) else { return ChunkOutcome::OutOfOrder };
+        self.make_room();
+        let Some(position) = self.index_of(chunk.uuid) else {
+            let is_evicted =
+                self.evicted.len() == MAX_EVICTED || self.evicted.contains(&FxBuildHasher.hash_one(chunk.uuid));
+            let is_last = chunk.index == chunk.count - 1;
+            return if is_evicted && is_last { ChunkOutcome::Evicted } else { ChunkOutcome::OutOfOrder };
+        };
         let joining = &mut self.incomplete[position];
         if usize::try_from(chunk.index) != Ok(joining.ids.len()) {
             let is_known = usize::try_from(chunk.index).is_ok_and(|index| index < joining.ids.len());
@@ -102,6 +119,20 @@ impl Chunks {
             Some(PartialMessage { payload, ids, .. }) => {
                 self.complete.insert((chunk.id.ledger_id, chunk.id.entry_id), ids);
                 ChunkOutcome::Whole(payload.freeze())
+            }
+        }
+    }
+
+    fn make_room(&mut self) {
+        let size = |joining: &PartialMessage| joining.uuid.len() + joining.payload.len();
+        let mut bytes: usize = self.incomplete.iter().map(size).sum();
+        while self.incomplete.len() > MIN_PARTIAL_MESSAGES
+            && (self.incomplete.len() > MAX_PARTIAL_MESSAGES || bytes / 2 > self.limit_bytes)
+            && let Some(oldest) = self.incomplete.pop_front()
+        {
+            bytes -= size(&oldest);
+            if self.evicted.len() < MAX_EVICTED {
+                self.evicted.insert(FxBuildHasher.hash_one(oldest.uuid.as_str()));
             }
         }
     }
@@ -129,6 +160,7 @@ impl Chunks {
     /// Discards all incomplete messages, which will be redelivered from their first chunk.
     pub(super) fn restart(&mut self) {
         self.incomplete.clear();
+        self.evicted.clear();
     }
 }
 
@@ -139,7 +171,7 @@ mod tests {
     use super::{Chunk, ChunkOutcome, Chunks};
 
     /// Input: `a0/3` is chunk 0 of 3 of message `a`, each in its own entry. Expected: `=` with the reassembled payload,
-    /// `.` for more to come, `?` for out of order, `!` for too large; `-N` lists the entries that are duplicates.
+    /// `.` for more to come, `?` for out of order, `!` for too large, `x` for evicted; `-N` lists duplicate entries.
     fn check(chunks: &str, expected: &str) {
         let mut joiner = Chunks::new(8);
         let outcomes: Vec<String> = chunks
@@ -160,6 +192,7 @@ mod tests {
                     ChunkOutcome::More => ".".to_owned(),
                     ChunkOutcome::OutOfOrder => "?".to_owned(),
                     ChunkOutcome::TooLarge => "!".to_owned(),
+                    ChunkOutcome::Evicted => "x".to_owned(),
                 };
                 copies.iter().fold(outcome, |outcome, copy| format!("{outcome}-{}", copy.entry_id))
             })
@@ -186,6 +219,6 @@ mod tests {
     #[test]
     fn memory_is_bounded() {
         check("a0/9 a1/9 a2/9 a3/9 a4/9 a5/9", ". . . . ! ?");
-        check("a0/2 b0/2 c0/2 d0/2 e0/2 f0/2 g0/2 h0/2 i0/2 j0/2 k0/2 a1/2 k1/2", ". . . . . . . . . . . ? =k0k1");
+        check("a0/2 b0/2 c0/2 d0/2 e0/2 f0/2 g0/2 h0/2 i0/2 j0/2 k0/2 a1/2 k1/2", ". . . . . . . . . . . x =k0k1");
     }
 }

@@ -553,6 +553,11 @@ impl ConsumerStateMachine {
             payload = match joined {
                 ChunkOutcome::Whole(payload) => payload,
                 ChunkOutcome::More | ChunkOutcome::OutOfOrder => return Ok(DecodedEntry::Chunk),
+                ChunkOutcome::Evicted => {
+                    return Err(Unreadable::Unsupported(
+                        "too many other chunked messages lie between its chunks".into(),
+                    ));
+                }
                 ChunkOutcome::TooLarge => {
                     return Err(Unreadable::Unsupported(format!("its chunks together are larger than {limit} bytes")));
                 }
