@@ -227,6 +227,9 @@ fn link(
                     file.dependency.push(import.to_owned());
                 }
             }
+            if file.syntax() == "proto3" {
+                leniency::begin_enums_with_zero(&mut file.enum_type, &mut file.message_type);
+            }
             leniency::add_with_valid_options(pool, &file)?;
             Linked::Repaired
         }
@@ -242,7 +245,8 @@ fn built_in(name: &str) -> Option<FileDescriptorProto> {
 }
 
 fn parse_text(name: &str, text: &str) -> Result<FileDescriptorProto, Problem> {
-    Ok(File::from_source(name, &bounded(text)?).map_err(|error| format!("{error:?}"))?.into())
+    let text = bounded(&syntax::with_wrapped_lists(&bounded(text)?))?;
+    Ok(File::from_source(name, &text).map_err(|error| format!("{error:?}"))?.into())
 }
 
 /// Returns the text without its comments, and refuses deep brackets and long tokens. The parser recurses for each

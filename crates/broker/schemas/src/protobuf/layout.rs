@@ -64,7 +64,10 @@ fn bracketed(options: &[Setting]) -> String {
 }
 
 fn assignment((name, value): &Setting) -> String {
-    format!("{name} = {}", literal(value))
+    match value {
+        Literal::List(items) if items.len() == 1 => format!("{name} = [{}]", literal(&items[0])),
+        _ => format!("{name} = {}", literal(value)),
+    }
 }
 
 fn literal(value: &Literal) -> String {

@@ -1,9 +1,11 @@
 //! Links the files that Confluent's registry accepts and `protoc` does not. It finds built-in and indirectly imported
-//! types without an import, and takes options as they are written.
+//! types without an import, and takes options and enums as they are written.
 
 use std::sync::LazyLock;
 
-use protox::prost_reflect::prost_types::{FileDescriptorProto, UninterpretedOption};
+use protox::prost_reflect::prost_types::{
+    DescriptorProto, EnumDescriptorProto, EnumValueDescriptorProto, FileDescriptorProto, UninterpretedOption,
+};
 use protox::prost_reflect::{DescriptorPool, ReflectMessage as _, Value};
 
 use super::{BUILT_IN, built_in};
@@ -37,6 +39,18 @@ pub(super) fn built_in_files_used_by<'a>(file: &FileDescriptorProto) -> Vec<&'a 
         }
     });
     DECLARED.iter().filter(|(_, names)| names.iter().any(|name| used.contains(name))).map(|(file, _)| &**file).collect()
+}
+
+/// Gives all enums the first value that proto3 requires.
+pub(super) fn begin_enums_with_zero(enums: &mut [EnumDescriptorProto], messages: &mut [DescriptorProto]) {
+    for one in enums {
+        let name = Some(format!("{}__ZERO", one.name()));
+        let zero = one.value.iter().position(|value| value.number() == 0).map(|at| one.value.remove(at));
+        one.value.insert(0, zero.unwrap_or(EnumValueDescriptorProto { name, number: Some(0), options: None }));
+    }
+    for message in messages {
+        begin_enums_with_zero(&mut message.enum_type, &mut message.nested_type);
+    }
 }
 
 /// Adds a file with all its options, or else without the custom ones that are not Confluent's, or with the essential ones.

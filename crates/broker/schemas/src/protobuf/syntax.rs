@@ -56,6 +56,23 @@ pub(super) fn parse(text: &str) -> Option<Statement> {
     Parser(&text).body(&mut file, "").map(|()| file)
 }
 
+/// Puts a message around each list that is assigned to an option, which only Confluent's parser accepts. The text must
+/// have no comments.
+pub(super) fn with_wrapped_lists(text: &str) -> String {
+    let (mut parser, mut out, mut wrapped, mut last) = (Parser(text), String::new(), Vec::new(), "");
+    loop {
+        let before = parser.0;
+        let Some(token) = parser.next() else { return out + before };
+        if token == "[" {
+            wrapped.push(last == "=");
+            out += if last == "=" { "{wrapped_list:" } else { "" };
+        }
+        out += &before[..before.len() - parser.0.len()];
+        out += if token == "]" && wrapped.pop() == Some(true) { "}" } else { "" };
+        last = token;
+    }
+}
+
 /// Makes one list of the values of each name that occurs several times.
 pub(super) fn with_lists(members: Vec<Setting>) -> Vec<Setting> {
     let (mut merged, mut places) = (Vec::<Setting>::new(), runtime::HashMap::default());

@@ -214,7 +214,7 @@ async fn racing_brokers_move_an_index_into_pages_once_all_can_read_them() {
         let name = format!("{:0300}", step * 7919 % 149);
         let change = |index: &mut Index, guid: u8| {
             index.add(&name, stored(guid, Vec::new()), Imported::default()).unwrap();
-            index.set_normalizing(&name, Some(step % 2 == 0)).unwrap();
+            index.set_normalizing(&name, Some(step.is_multiple_of(2))).unwrap();
             for removal in [Removal::Soft, Removal::Permanent].into_iter().take((step % 7).saturating_sub(4)) {
                 index.delete(&name, None, removal).unwrap();
             }
@@ -234,7 +234,7 @@ async fn racing_brokers_move_an_index_into_pages_once_all_can_read_them() {
         }
         assert!(step < 100 || store.get(NODE).await.unwrap().unwrap().value.len() <= 2048);
         assert!(store.children(PAGES).await.unwrap().len() < 50);
-        for reader in [&brokers[0], &Indexes::new(store.clone())].into_iter().filter(|_| step % 21 == 0) {
+        for reader in [&brokers[0], &Indexes::new(store.clone())].into_iter().filter(|_| step.is_multiple_of(21)) {
             let index = reader.load(namespace, Freshness::Current).await.unwrap().index;
             assert_eq!((index.encode(0), index.bytes), (model.encode(0), model.bytes));
             let all = Vec::from_iter(model.all_versions(String::new(), Visible::All));
@@ -256,6 +256,9 @@ fn protobuf_needs_no_import_for_built_in_types_and_takes_any_option() {
         "int32 a = 1 [(confluent.field_meta) = { params: [{ key: 'connect.type', value: 'int16' }] }];",
         ".confluent.type.Decimal a = 1 [(confluent.field_meta).params = { value: '2', key: 'scale' }];",
         "google.protobuf.Timestamp a = 1;",
+        "int32 a = 1 [(confluent.field_meta).tags = ['x', 'y']];",
+        "int32 a = 1 [(confluent.field_meta).tags = ['x']];",
+        "E a = 1; enum E { X = 1; } enum F { Y = 1; Z = 0; }",
         "int32 a = 1 [(unknown.rule).min = 1];",
         "int32 a = 1 [(unknown.rule).min = 2];",
         "int32 a = 1 [unknown = true, (confluent.field_meta).unknown = 1];",
