@@ -87,7 +87,7 @@ pub fn bookie_at(metadata: &LedgerMetadata, fragment: Fragment) -> &BookieId {
 }
 
 /// Returns the entry ids of a segment. The result is empty for the last segment of a ledger that is not closed, whose
-/// end is unknown.
+/// end is unknown. Entries that are [given up](ledger::given_up_entries) are left out.
 pub fn entries_of(
     metadata: &LedgerMetadata,
     segment: usize,
@@ -98,7 +98,8 @@ pub fn entries_of(
         (None, LedgerState::Closed { last_entry, .. }) => last_entry.next(),
         (None, LedgerState::Open | LedgerState::InRecovery) => first,
     };
-    (first.0..end.0).map(EntryId)
+    let given_up = ledger::given_up_entries(metadata).unwrap_or_default();
+    (first.0..end.0).map(EntryId).filter(move |entry| !given_up.contains(*entry))
 }
 
 /// Returns the entries of a fragment in ascending order.

@@ -25,6 +25,7 @@
 //! - Which fragments of a ledger are missing: `fragments`; which bookies receive the copies: `replica_placement`.
 //! - Which ledger a worker tries next: `worker::candidates`; how long a ledger waits: `worker::deferrals`.
 //! - How a ledger gains or loses replicas when nodes join or leave: `widening` and `worker::resize`.
+//! - What is left of a ledger when too many of its bookies are lost: `worker::salvage`.
 //! - How a node gets the entries that it missed while it was away: `gaps`.
 //! - When a bookie that may have lost entries is believed again: `comparison`.
 //! - How large a batch of copies is, and when it is written: `worker::throttle`.

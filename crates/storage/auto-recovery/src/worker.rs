@@ -8,6 +8,7 @@ mod copy;
 mod deferrals;
 mod repair;
 mod resize;
+mod salvage;
 mod throttle;
 
 use std::sync::Arc;
@@ -28,6 +29,7 @@ pub use self::copy::CopyError;
 pub(crate) use self::copy::write_entries;
 pub use self::deferrals::{DeferralConfig, Deferrals, Due, LockAction, Outcome};
 pub use self::repair::{RepairError, Repairer};
+pub use self::salvage::{Loss, SalvageError};
 use crate::locks::Locks;
 use crate::nodes::{NodeError, UnderReplication};
 use crate::stats::{Stats, count};

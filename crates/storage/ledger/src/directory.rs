@@ -83,7 +83,7 @@ struct State {
     racks: Option<Bytes>,
     /// Whether the most recently chosen ensemble adhered to the placement policy, kept so that only changes are logged.
     adheres: bool,
-    /// See [`Bookies::is_alone`]. Once it is false, it stays so.
+    /// See [`Bookies::is_alone`]. Only the deletion of the other cookies makes it true again.
     is_alone: bool,
 }
 
@@ -272,6 +272,7 @@ impl Directory {
     /// down.
     async fn follow(self: Arc<Self>, mut registrations: Watch, mut racks: Watch) {
         let mut is_current = true;
+        let mut cookies = self.stores.ledgers.watch(&self.stores.root.cookies());
         loop {
             let retry = if is_current { Duration::MAX } else { RETRY_DELAY };
             // Any branch order is correct because everything is read again; events of the other branches stay in their
@@ -279,6 +280,7 @@ impl Directory {
             let event = runtime::select! {
                 event = registrations.next() => event,
                 event = racks.next() => event,
+                event = cookies.next() => event,
                 () = tokio::time::sleep(retry) => Some(Event::Resync),
             };
             let Some(event) = event else { return };
@@ -314,11 +316,13 @@ impl Directory {
         let bookies =
             |names: Vec<String>| names.into_iter().filter(|name| name != LedgersRoot::READ_ONLY).map(BookieId);
         let listing = Listing { writable: bookies(writable).collect(), read_only: bookies(read_only).collect() };
+        let may_be_alone = self.local.is_some() && listing.writable.len() + listing.read_only.len() == 1;
         self.update_listing(listing);
         // A bookie writes its cookie before it registers, and keeps it while it is down.
         let was_alone = self.state.lock().is_alone;
-        if was_alone && ledgers.children(&root.cookies()).await?.len() > 1 {
-            self.state.lock().is_alone = false;
+        if was_alone || may_be_alone {
+            let members = ledgers.children(&root.cookies()).await?.len();
+            self.state.lock().is_alone = members == 1 || (members == 0 && was_alone);
         }
         let value = racks.get(RACKS_PATH).await?.map(|node| node.value).unwrap_or_default();
         self.update_racks(value);

@@ -32,6 +32,8 @@ pub enum LedgerError {
     Bookie { doing: &'static str, ledger: LedgerId, bookie: BookieId, source: BookieError },
     #[error("bookie {bookie} returned a wrong entry of ledger {ledger}")]
     BadEntry { ledger: LedgerId, bookie: BookieId, source: EntryError },
+    #[error("entry {entry} of ledger {ledger} was given up with `hulse node abandon`")]
+    GivenUp { ledger: LedgerId, entry: EntryId },
     /// The bookie broke the contract of `BookieAccess::read`: it returned no entries, or more than `wanted`.
     #[error("bookie {bookie} returned {got} entries of ledger {ledger} when asked for {wanted}")]
     WrongCount { ledger: LedgerId, bookie: BookieId, got: usize, wanted: u64 },
@@ -72,6 +74,7 @@ impl LedgerError {
             | LedgerError::Quorums { .. }
             | LedgerError::WrongPassword { .. }
             | LedgerError::BadEntry { .. }
+            | LedgerError::GivenUp { .. }
             | LedgerError::WrongCount { .. }
             | LedgerError::IdsExhausted
             | LedgerError::UnexpectedNode { .. }
@@ -86,7 +89,7 @@ impl LedgerError {
             LedgerError::Bookie { source, .. } => {
                 source.is_loss() || matches!(source, BookieError::UnknownLedgerState { .. })
             }
-            LedgerError::BadEntry { .. } => true,
+            LedgerError::BadEntry { .. } | LedgerError::GivenUp { .. } => true,
             _ => false,
         }
     }

@@ -5,6 +5,7 @@
 
 pub(crate) mod abandoned;
 mod following;
+pub(crate) mod given_up;
 mod ids;
 pub(crate) mod narrowing;
 mod reading;
@@ -143,6 +144,7 @@ pub(crate) struct Layout {
     pub(crate) segments: Vec<Segment>,
     pub(crate) digester: Digester,
     pub(crate) groups: Option<Box<Groups>>,
+    given_up: Option<Box<bookkeeper_proto::wire::Availability>>,
     /// The position, modulo the ensemble size, of the bookie that sticky reads ask first: the one that answered last.
     /// The initial value differs between ledgers.
     sticky_read_position: AtomicI64,
@@ -680,6 +682,7 @@ impl Ledgers {
             quorums,
             segments: metadata.segments.clone(),
             groups: Groups::of(&metadata.custom).map(Box::new),
+            given_up: given_up::given_up_entries(metadata).map(Box::new),
             digester: Digester::new(digest, &self.config.password),
             sticky_read_position: known
                 .map_or(ledger.0, |known| known.sticky_read_position.load(Ordering::Relaxed))

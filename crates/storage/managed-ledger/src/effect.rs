@@ -226,6 +226,13 @@ pub enum Lost {
 }
 
 impl ReadError {
+    /// Whether an operator has accepted this loss, so that readers skip it without `autoSkipNonRecoverableData`.
+    #[must_use]
+    pub fn is_given_up(&self) -> bool {
+        let is_given_up = |error: &LedgerError| matches!(error, LedgerError::GivenUp { .. });
+        matches!(self, ReadError::Ledger { source, .. } if is_given_up(source))
+    }
+
     /// Returns what is permanently lost, or `None` if a later read may succeed.
     #[must_use]
     pub fn lost(&self) -> Option<Lost> {

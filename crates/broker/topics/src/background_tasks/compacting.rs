@@ -341,7 +341,7 @@ impl<'a> InputReader<'a> {
         let at = self.next.unwrap_or(first);
         let mut entries = match self.job.locations.read(self.context, ledger, at, last, IO_WINDOW_BYTES).await {
             Ok(entries) => entries,
-            Err(error) => match error.lost().filter(|_| self.job.skips_lost_entries) {
+            Err(error) => match error.lost().filter(|_| self.job.skips_lost_entries || error.is_given_up()) {
                 None => return Err(CompactingError::Read(error)),
                 Some(managed_ledger::Lost::Entry) => Vec::new(),
                 Some(managed_ledger::Lost::Ledger) => {

@@ -261,7 +261,8 @@ impl TopicLog {
 
     /// Whether `error` reports lost entries and readers are configured to skip them.
     pub(super) fn skips_lost(&self, error: &ReadError) -> bool {
-        error.lost().is_some() && self.managed().is_some_and(|ledger| ledger.config().skips_lost_entries)
+        error.is_given_up()
+            || error.lost().is_some() && self.managed().is_some_and(|ledger| ledger.config().skips_lost_entries)
     }
 
     pub(super) fn is_acked(&self, id: CursorId, position: Position) -> bool {

@@ -33,6 +33,9 @@ impl Ledgers {
         assert!(EntryId(0) <= first && first <= last, "read of entries {first}..={last} of ledger {ledger}");
         let mut layout = self.layout_of(ledger).await?;
         loop {
+            if layout.is_given_up(first) {
+                return Err(LedgerError::GivenUp { ledger, entry: first });
+            }
             match self.read_replicas(ledger, &layout, (first, last), max_bytes).await {
                 Ok(mut entries) => {
                     if layout.is_striped() && first < last {
@@ -134,7 +137,7 @@ impl Ledgers {
     async fn newer_layout(&self, ledger: LedgerId, old: &Layout) -> Option<Arc<Layout>> {
         let found = self.metadata_of(ledger).await.ok()?;
         let newer = self.cache_layout(ledger, &found.metadata).ok()?;
-        (newer.segments != old.segments).then_some(newer)
+        (newer.segments != old.segments || newer.given_up != old.given_up).then_some(newer)
     }
 
     pub(super) async fn read_from(
@@ -175,6 +178,10 @@ impl Ledgers {
 }
 
 impl Layout {
+    pub(super) fn is_given_up(&self, entry: EntryId) -> bool {
+        self.given_up.as_ref().is_some_and(|entries| entries.contains(entry))
+    }
+
     /// Returns the segment of `first`, and the last entry up to `last` that a single bookie of it can return without
     /// gaps.
     pub(super) fn run_from(&self, first: EntryId, last: EntryId) -> (&Segment, EntryId) {

@@ -61,7 +61,9 @@ impl Ledgers {
         while next < end {
             let (entry, (segment, last)) = (next, layout.run_from(next, end.previous()));
             next = entry.next();
-            if layout.quorums.write_set(entry).all(|position| segment.bookies[position] != *bookie) {
+            if layout.is_given_up(entry)
+                || layout.quorums.write_set(entry).all(|position| segment.bookies[position] != *bookie)
+            {
                 continue;
             }
             let repaired = match self.read_from(ledger, bookie, &layout, (entry, last), READ_BYTES).await {

@@ -310,7 +310,7 @@ impl ManagedLedger {
         error: &ReadError,
         out: &mut Effects,
     ) -> Option<Position> {
-        let lost = error.lost().filter(|_| self.config.skips_lost_entries)?;
+        let lost = error.lost().filter(|_| self.config.skips_lost_entries || error.is_given_up())?;
         let last = match lost {
             Lost::Entry => from,
             Lost::Ledger => {
