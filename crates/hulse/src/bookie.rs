@@ -493,6 +493,7 @@ fn bind(setup: &Setup<'_>, cluster_settings: &ClusterSettings) -> Result<Reserve
     if !platform::is_linux() {
         return Err("the bookie of a cluster needs Linux; on this system, use `hulse standalone`".into());
     }
+    crate::ipv6::listen_if_needed_for(&setup.keys.advertised_address);
     let listening = cluster_settings.identity.listening_address(&ThisMachine)?.or(setup.node.map(|node| node.address));
     let address = SocketAddr::new(listening.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into()), setup.keys.bookie_port);
     Ok(ReservedPort::bind(address).map_err(|source| StartError::Listen { key: "bookiePort", address, source })?)

@@ -107,6 +107,20 @@ impl Config {
         })
     }
 
+    /// Returns each key with its effective value. Secrets are hidden.
+    pub(crate) fn runtime(&self) -> Vec<(&'static str, String)> {
+        let Config { serving, keys, port_config, bookie_tls, offload_keys, load_balancer, .. } = self;
+        [
+            &serving.runtime[..],
+            &port_config.runtime(),
+            &bookie_tls.runtime,
+            &offload_keys.runtime,
+            &load_balancer.runtime,
+            &keys.runtime,
+        ]
+        .concat()
+    }
+
     /// Runs the checks with which [`serve`] begins, and releases the ports again.
     pub(crate) fn try_ports(&self) -> Result<(), AnyError> {
         outbound_tls::to_bookies(&self.bookie_tls)?;
@@ -171,8 +185,9 @@ pub(crate) async fn serve(
     let cluster_settings = ClusterSettings::named(node.map_or(&keys.cluster_name, |node| &node.cluster), keys)?;
     let tls_to_bookies = outbound_tls::to_bookies(bookie_tls)?;
     let (offloading, budget) = Offloading::new(offload_keys, budget, machine)?;
+    let host = advertised_host(&keys.advertised_address, keys.bind_address.0)?;
+    crate::ipv6::listen_if_needed_for(&host);
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
-    let host = advertised_host(&keys.advertised_address, ports.address)?;
     let starting = Starting::default();
     let stores = Stores::connect(&cluster_settings, keys, machine, &starting).await?;
     stores.check_cluster(&cluster_settings).await?;
@@ -211,15 +226,7 @@ pub(crate) async fn serve(
         configuration_url: cluster_settings.configuration.to_string(),
         bookies: Vec::new(),
         own_bookie: node.map(|node| node.bookie.id.0.clone()),
-        runtime: [
-            &serving.runtime[..],
-            &port_config.runtime(),
-            &bookie_tls.runtime,
-            &offload_keys.runtime,
-            &load_balancer.runtime,
-            &keys.runtime,
-        ]
-        .concat(),
+        runtime: config.runtime(),
     };
     if let Some((_, name)) = deployment.runtime.iter_mut().find(|(key, _)| *key == "clusterName") {
         name.clone_from(&cluster_settings.cluster);
@@ -234,7 +241,8 @@ pub(crate) async fn serve(
         }
     }
     drop(starting);
-    let failover = keys.fast_failover.then(|| running.broker.enable_fast_failover());
+    let heartbeats = running.peers.as_ref().filter(|_| keys.fast_failover).map(peers::Peers::dial_heartbeats);
+    let failover = heartbeats.map(|heartbeats| running.broker.enable_fast_failover(heartbeats));
     let failover = failover.map(|watching| runtime::spawn(TaskKind::Critical("fast failover"), watching));
     let (memory_limit, probe) = (memory_limit.0, machine.usage_probe());
     let load_manager = runtime::spawn(
@@ -279,5 +287,7 @@ pub(crate) fn advertised_host(configured: &Host, bind: IpAddr) -> Result<String,
         settings.identity(&ThisMachine, 0).map(|identity| identity.host)
     };
     // If the machine's address has no host name, the address itself is used.
-    of_machine(true).or_else(|_| of_machine(false))
+    of_machine(true)
+        .or_else(|_| of_machine(false))
+        .map(|host| if host.contains(':') { format!("[{host}]") } else { host })
 }

@@ -24,6 +24,7 @@ use runtime::TaskKind;
 use runtime::net::BoundPort;
 use thiserror::Error;
 use tls::ServerTls;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tracing::warn;
@@ -258,6 +259,13 @@ fn sockets(
     ))
 }
 
+/// In a cluster, a long request must hold up neither heartbeats nor the metadata session, which the main thread serves.
+/// The new thread ends with the process, because the shutdown waits for tasks that requests have started on it.
+fn start_web_thread() -> std::io::Result<Handle> {
+    let thread = runtime::Thread::start_with_pool("http", TaskKind::Critical("HTTP thread"), 4, std::future::pending)?;
+    Ok(thread.handle().clone())
+}
+
 impl Frontend {
     /// Starts the broker and its listeners. `on_initialized` is called once the cluster's initial metadata exists and
     /// before any client is served. `more_samples` provides the storage metrics for `/metrics`.
@@ -442,7 +450,11 @@ impl Frontend {
         let advertised = keys.advertised_listeners.by_name.values();
         let advertised = advertised.flat_map(|listener| [&listener.broker_http_url, &listener.broker_https_url]);
         let origins = origins.with_hosts(advertised.filter_map(Option::as_deref));
-        let listener = |(socket, tls)| admin::Listener::new(socket, tls, &origins);
+        let web_thread = if is_standalone { Handle::current() } else { start_web_thread()? };
+        let listener = |(socket, tls)| {
+            let _entered = web_thread.enter();
+            admin::Listener::new(socket, tls, &origins)
+        };
         let web_ports = http_port
             .into_iter()
             .chain(https_port)
@@ -450,7 +462,7 @@ impl Frontend {
             .map(listener)
             .collect::<std::io::Result<_>>()?;
         let (stop_web, web_stopped) = oneshot::channel::<()>();
-        let web = runtime::spawn(TaskKind::Critical("HTTP server"), async move {
+        let web = runtime::spawn_on(&web_thread, TaskKind::Critical("HTTP server"), async move {
             admin::serve(web_ports, web_limits, admin, async {
                 // Dropping the sender also stops the HTTP listener.
                 let _ = web_stopped.await;

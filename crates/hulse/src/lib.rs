@@ -67,6 +67,7 @@ mod embedded;
 mod frontend;
 mod functions;
 mod garbage;
+mod ipv6;
 mod java_runtime;
 mod listeners;
 mod logging;

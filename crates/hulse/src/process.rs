@@ -82,6 +82,7 @@ pub(crate) fn plain_runtime() -> std::io::Result<Runtime> {
 }
 
 fn runtime() -> std::io::Result<Runtime> {
+    crate::ipv6::listen_if_needed();
     let runtime = plain_runtime()?;
     // The task ends with the runtime.
     runtime::spawn_on(runtime.handle(), TaskKind::Critical("memory release"), release_memory_when_idle());

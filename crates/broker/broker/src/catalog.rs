@@ -103,7 +103,9 @@ impl Catalog {
 
     /// Returns whether this is the heartbeat namespace that this broker uses for its health check.
     pub(crate) fn is_heartbeat(&self, name: &NamespaceName) -> bool {
-        name.tenant() == HEARTBEAT_TENANT && name.local_name() == self.config.broker_id
+        // A name cannot have the brackets of an IPv6 address.
+        let own = self.config.broker_id.bytes().filter(|byte| !b"[]".contains(byte));
+        name.tenant() == HEARTBEAT_TENANT && name.local_name().bytes().eq(own)
     }
 
     pub(crate) async fn existing_namespace(&self, namespace: &NamespaceName) -> Result<Arc<Namespace>, BrokerError> {

@@ -1,8 +1,16 @@
 //! Watches the other brokers with heartbeats, so that one that is frozen, or whose machine is gone, is replaced long
 //! before its session expires. Silence only raises the suspicion: [`Failover`] decides.
+//!
+//! The brokers form a ring, in which each watches the next [`WATCHERS`]. A watcher deletes the registration of a silent
+//! broker, and all brokers watch one whose registration is gone. [`listening`] receives the heartbeats of one broker, and
+//! [`own_shards`] decides whether this broker sends any.
+
+mod listening;
+mod own_shards;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -11,28 +19,38 @@ use ledger::Ledgers;
 use load_balancer::LoadReport;
 use metadata::{Event, MetadataStore};
 use parking_lot::Mutex;
-use runtime::{Cutoff, Heartbeat, Liveness};
+use runtime::{Cutoff, Liveness, Silence};
 use tenancy::{Failover, NamespaceEphemeralData};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::own_shards::watch_shards;
 use crate::load_manager::LoadManager;
-use crate::probing::host_and_port;
 use crate::registration::REGISTRATIONS;
 
-/// The pause between two probes of a broker, and between two looks at the registration of a silent one.
-const INTERVAL: Duration = Duration::from_millis(500);
+/// The pause between two heartbeats, and between two looks at the registration of a silent broker.
+const INTERVAL: Duration = PeerLiveness::HEARTBEAT_INTERVAL;
 
-/// A broker is suspected when its last answer is this old.
+/// A broker is suspected when its last heartbeat is this old.
 const TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// Silence is counted in ticks and not read from the clock, so that a pause of this process counts as one tick.
+const TICK: Duration = Duration::from_millis(250);
+
+/// The number of brokers that watch a registered one.
+const WATCHERS: usize = 3;
 
 /// What this broker has found out about the others, each by the URL of its admin REST API. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct PeerLiveness(Arc<Mutex<BTreeMap<String, Peer>>>);
+pub struct PeerLiveness {
+    peers: Arc<Mutex<BTreeMap<String, Peer>>>,
+    has_hanging_shard: Arc<AtomicBool>,
+}
 
 #[derive(Default)]
 struct Peer {
-    is_silent: bool,
+    /// `None` unless the broker is watched from here.
+    is_silent: Option<bool>,
     cutoff: Cutoff,
 }
 
@@ -40,11 +58,24 @@ struct Peer {
 #[derive(Clone, Copy)]
 struct Watched {
     started_ms: u64,
-    unregistered_at: Option<Instant>,
+    role: Role,
+}
+
+/// Why a broker is watched from here.
+#[derive(Clone, Copy, PartialEq)]
+enum Role {
+    NextInRing,
+    UnregisteredSince(Instant),
+    /// Other brokers watch it now.
+    None,
 }
 
 /// Runs the heartbeats of one broker.
 pub(crate) struct PeerMonitor<'a> {
+    /// The URL of this broker's admin REST API.
+    pub(crate) own_name: &'a str,
+    /// Opens the stream of heartbeats of the broker with such a name.
+    pub(crate) dial: &'a client::Dial,
     pub(crate) liveness: &'a PeerLiveness,
     pub(crate) failover: &'a Failover,
     /// Is told whether all brokers are Hulse's.
@@ -54,20 +85,35 @@ pub(crate) struct PeerMonitor<'a> {
 }
 
 impl PeerLiveness {
+    pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+
+    /// Whether this broker must send no heartbeats.
+    pub fn has_hanging_shard(&self) -> bool {
+        self.has_hanging_shard.load(Ordering::Relaxed)
+    }
+
     /// Returns the switch that is set while a silent broker is taken for dead. Whatever waits for that broker uses it.
     pub fn cutoff(&self, url: &str, url_tls: Option<&str>) -> Cutoff {
-        let mut peers = self.0.lock();
+        let mut peers = self.peers.lock();
         peers.retain(|_, peer| peer.cutoff.is_shared());
         peers.entry(url_tls.filter(|_| url.is_empty()).unwrap_or(url).to_owned()).or_default().cutoff.clone()
     }
 
     pub(crate) fn is_silent(&self, name: &str) -> bool {
-        self.0.lock().get(name).is_some_and(|peer| peer.is_silent)
+        self.silence_of(name) == Some(true)
+    }
+
+    /// Returns whether a broker is silent, if it is watched from here.
+    pub(crate) fn silence_of(&self, name: &str) -> Option<bool> {
+        self.peers.lock().get(name)?.is_silent
     }
 
     /// Returns whether this is a change. The caller must hold the broker's cutoff.
-    fn set_silent(&self, name: &str, is_silent: bool) -> bool {
-        self.0.lock().get_mut(name).is_some_and(|peer| std::mem::replace(&mut peer.is_silent, is_silent) != is_silent)
+    fn set_silent(&self, name: &str, is_silent: Option<bool>) -> bool {
+        self.peers
+            .lock()
+            .get_mut(name)
+            .is_some_and(|peer| std::mem::replace(&mut peer.is_silent, is_silent) != is_silent)
     }
 }
 
@@ -77,6 +123,7 @@ impl PeerMonitor<'_> {
         let (registered, mut latest) = watch::channel(Vec::new());
         let heartbeats = async {
             let (mut running, mut all) = (FuturesUnordered::new(), BTreeMap::<String, watch::Sender<Watched>>::new());
+            let mut known = BTreeMap::<String, Arc<LoadReport>>::new();
             loop {
                 // Both branches are cancel-safe.
                 runtime::select! {
@@ -84,19 +131,23 @@ impl PeerMonitor<'_> {
                     Some(()) = running.next() => {}
                 }
                 all.retain(|_, watched| !watched.is_closed());
-                for watched in all.values() {
-                    watched.send_modify(|watched| _ = watched.unregistered_at.get_or_insert_with(Instant::now));
-                }
-                let reports: Vec<Arc<LoadReport>> = latest.borrow().clone();
-                for report in reports {
-                    let (broker, now) =
-                        (addresses(&report), Watched { started_ms: report.start_timestamp, unregistered_at: None });
-                    let watched = all.entry(broker.name().to_owned()).or_insert_with(|| {
+                let named = |report: &Arc<LoadReport>| (addresses(report).name().to_owned(), report.clone());
+                let before = std::mem::replace(&mut known, latest.borrow().iter().map(named).collect());
+                let next = next_in_ring(self.own_name, known.keys().map(String::as_str));
+                for (name, report) in before.iter().filter(|(name, _)| !known.contains_key(*name)).chain(&known) {
+                    let role = match known.contains_key(name) {
+                        true if next.contains(&name.as_str()) => Role::NextInRing,
+                        true => Role::None,
+                        false => Role::UnregisteredSince(Instant::now()),
+                    };
+                    let now = Watched { started_ms: report.start_timestamp, role };
+                    if let Some(watched) = all.get(name) {
+                        watched.send_replace(now);
+                    } else if role != Role::None {
                         let (sender, receiver) = watch::channel(now);
-                        running.push(self.watch_broker(broker, receiver));
-                        sender
-                    });
-                    watched.send_replace(now);
+                        running.push(self.watch_broker(addresses(report), receiver));
+                        all.insert(name.clone(), sender);
+                    }
                 }
             }
         };
@@ -129,22 +180,34 @@ impl PeerMonitor<'_> {
         }
     }
 
-    /// Returns when the broker has left the cluster.
+    /// Returns when the broker has left the cluster or restarted, or is for others to watch.
     async fn watch_broker(&self, broker: NamespaceEphemeralData, watched: watch::Receiver<Watched>) {
         let (name, changed) = (broker.name(), tokio::sync::Notify::new());
-        let (cutoff, started_ms) = (self.liveness.cutoff(name, None), watched.borrow().started_ms);
-        let probing = async {
-            let mut heartbeat = Heartbeat::new(host_and_port(name).unwrap_or_default(), INTERVAL, TIMEOUT);
+        let (cutoff, first, mut updates) = (self.liveness.cutoff(name, None), *watched.borrow(), watched.clone());
+        let (heard, mut answers) = watch::channel(Liveness::Alive);
+        self.liveness.set_silent(name, Some(false));
+        let timing = async {
+            // The watchers of an unregistered broker have waited already.
+            let (mut silence, mut is_suspected) = (Silence::new(TIMEOUT), first.role != Role::NextInRing);
+            let mut wait = INTERVAL + TICK;
             loop {
-                let (found, now) = (heartbeat.check().await, *watched.borrow());
-                // The bundles of a broker stay in its name until its session expires.
-                let has_left = |at: Instant| {
-                    found == Liveness::Refused || at.elapsed() / 2 > self.store.session().current().timeout
+                let found = if timeout(wait, answers.changed()).await.is_ok() {
+                    silence.end();
+                    silence.age(INTERVAL);
+                    (wait, is_suspected) = (INTERVAL + TICK, false);
+                    *answers.borrow()
+                } else if silence.tick(std::mem::replace(&mut wait, TICK)) || is_suspected {
+                    Liveness::Silent
+                } else {
+                    Liveness::Alive
                 };
-                if now.started_ms != started_ms || now.unregistered_at.is_some_and(has_left) {
+                // The bundles of a broker stay in its name until its session expires.
+                if let Role::UnregisteredSince(at) = watched.borrow().role
+                    && (found == Liveness::Refused || at.elapsed() / 2 > self.store.session().current().timeout)
+                {
                     return;
                 }
-                if self.liveness.set_silent(name, found == Liveness::Silent) {
+                if self.liveness.set_silent(name, Some(found == Liveness::Silent)) {
                     cutoff.set(false);
                     changed.notify_one();
                 }
@@ -152,21 +215,37 @@ impl PeerMonitor<'_> {
         };
         let judging = async {
             loop {
-                // A timeout and a change lead to the same check.
-                if timeout(INTERVAL, changed.notified()).await.is_ok() || self.liveness.is_silent(name) {
-                    let is_gone = self.failover.examine(&broker).await;
-                    cutoff.set(is_gone && self.liveness.is_silent(name));
+                match self.liveness.is_silent(name) {
+                    // A timeout and a change lead to the same check.
+                    true => drop(timeout(INTERVAL, changed.notified()).await),
+                    false => changed.notified().await,
                 }
+                let is_gone = self.failover.examine(&broker).await;
+                cutoff.set(is_gone && self.liveness.is_silent(name));
             }
         };
-        // A check that is dropped concerns a process that has ended.
+        let is_over = |now: &Watched| now.started_ms != first.started_ms || now.role == Role::None;
+        // A heartbeat that has arrived comes before its timeout. A check that is dropped concerns a process that has
+        // ended, or is repeated by the next watcher.
         runtime::select! {
-            () = probing => {}
+            biased;
+            () = async { drop(updates.wait_for(is_over).await) } => {}
+            () = listening::listen(name, self.dial, &heard) => {}
+            () = timing => {}
             () = judging => {}
         }
-        self.liveness.set_silent(name, false);
+        self.liveness.set_silent(name, None);
         cutoff.set(false);
     }
+}
+
+/// Returns the brokers that `own` watches. The ring is ordered by a hash, because similar names often share a rack.
+fn next_in_ring<'a>(own: &str, others: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let place = |name: &str| crc32c::crc32c(name.as_bytes());
+    let mut others = Vec::from_iter(others);
+    others.sort_by_cached_key(|name| place(name).wrapping_sub(place(own)));
+    others.truncate(WATCHERS);
+    others
 }
 
 pub(crate) fn addresses(report: &LoadReport) -> NamespaceEphemeralData {
@@ -176,5 +255,20 @@ pub(crate) fn addresses(report: &LoadReport) -> NamespaceEphemeralData {
         http_url: report.web_service_url.clone().unwrap_or_default(),
         http_url_tls: report.web_service_url_tls.clone(),
         ..NamespaceEphemeralData::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_broker_has_the_same_few_watchers() {
+        for count in [1, 2, 4, 5, 100] {
+            let names = Vec::from_iter((0..count).map(|number| format!("http://broker-{number}:8080")));
+            let all = || names.iter().map(String::as_str);
+            let watched = Vec::from_iter(all().flat_map(|own| next_in_ring(own, all().filter(move |it| *it != own))));
+            assert!(all().all(|name| watched.iter().filter(|it| **it == name).count() == WATCHERS.min(count - 1)));
+        }
     }
 }

@@ -4,6 +4,7 @@
 //! into its backoff, which soon lasts much longer than the change.
 
 mod assigning;
+mod pauses;
 mod searches;
 
 use std::future::Future;
@@ -14,11 +15,13 @@ use std::time::Duration;
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, Bundle, Namespace, WebAddress};
 use futures_util::future::BoxFuture;
 use managed_ledger::Context;
+use parking_lot::Mutex;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::{HashMap, TaskKind};
 use tenancy::{Failover, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy};
 use tokio::time::{sleep, timeout};
 
+use self::pauses::Pauses;
 use self::searches::Searches;
 use crate::catalog::Catalog;
 use crate::dynamic_settings::Settings;
@@ -85,6 +88,7 @@ pub struct Owners {
     is_leaving: AtomicBool,
     /// Set while this broker cannot reach the bookies although another one can.
     is_without_bookies: AtomicBool,
+    pauses: Mutex<Pauses>,
     searches: Searches<Result<Option<Arc<NamespaceEphemeralData>>, BrokerError>>,
     config: Arc<BrokerConfig>,
     settings: Arc<Settings>,
@@ -111,6 +115,7 @@ impl Owners {
             failover: OnceLock::new(),
             is_leaving: AtomicBool::new(false),
             is_without_bookies: AtomicBool::new(false),
+            pauses: Mutex::default(),
             searches: Searches::new(),
             config: resources.config.clone(),
             settings: resources.settings.clone(),
@@ -148,9 +153,14 @@ impl Owners {
         self.ownership.give_up_until_reconnected();
     }
 
-    /// Fails if a topic of an owned bundle is not open, and cannot be opened without a metadata session.
+    /// Fails if a topic of an owned bundle is not open, and cannot be opened without a metadata session or after a pause.
     pub(crate) async fn check_servable(&self, topic: &TopicName, namespace: &Namespace) -> Result<(), BrokerError> {
         let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
+        if let Some(pause) = self.pause_of(&bundle)
+            && !Box::pin(self.confirm_after_pause(topic, &bundle, pause)).await
+        {
+            return Err(not_ready(format!("this broker has paused, and may no longer own {topic}")));
+        }
         if self.ownership.may_open_topics(&bundle) || self.catalog.is_open(topic).await {
             return Ok(());
         }

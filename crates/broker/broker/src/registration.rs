@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use broker_types::{BrokerConfig, Listener};
@@ -37,6 +38,8 @@ pub(super) struct Registration {
     report: Mutex<Arc<LoadReport>>,
     /// Locked while the node is created, so that it does not come back after [`Self::unregister`].
     is_withdrawn: tokio::sync::Mutex<bool>,
+    /// The number of running calls of [`Self::without_restoring`].
+    absences: AtomicUsize,
 }
 
 impl Registration {
@@ -68,6 +71,7 @@ impl Registration {
             path: format!("{REGISTRATIONS}/{}", config.broker_id),
             report: Mutex::new(Arc::new(report)),
             is_withdrawn: tokio::sync::Mutex::new(false),
+            absences: AtomicUsize::new(0),
         }
     }
 
@@ -94,7 +98,7 @@ impl Registration {
 
     async fn create(&self) -> Result<(), MetadataError> {
         let is_withdrawn = self.is_withdrawn.lock().await;
-        if *is_withdrawn {
+        if *is_withdrawn || self.absences.load(Ordering::Relaxed) > 0 {
             return Ok(());
         }
         self.store.create(&self.path, self.report().encode().into(), CreateMode::Ephemeral).await.map(drop)
@@ -140,6 +144,26 @@ impl Registration {
                     }
                 }
             }
+        }
+    }
+
+    /// Lets a deleted node stay away until `work` has ended. Brokers that get no heartbeats from this one then take it for
+    /// dead. Must not be cancelled while the broker keeps running.
+    pub(super) async fn without_restoring(&self, work: impl Future<Output = ()>) {
+        self.absences.fetch_add(1, Ordering::Relaxed);
+        work.await;
+        self.absences.fetch_sub(1, Ordering::Relaxed);
+        while !self.restore().await {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Deletes the node, with as many attempts as that takes.
+    pub(super) async fn delete(&self) {
+        // A creation that is under way ends first.
+        drop(self.is_withdrawn.lock().await);
+        while self.store.delete(&self.path, Expected::Any).await.is_err_and(|error| !error.is_not_found()) {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 

@@ -36,7 +36,7 @@ use crate::bookie_cluster::BookieCluster;
 use crate::catalog::{Catalog, Creation, Existence};
 use crate::deletion::{DeleteNodes, delete_leftover_ledgers};
 use crate::dynamic_settings::{DynamicSettings, Settings};
-use crate::liveness::PeerMonitor;
+use crate::liveness::{PeerMonitor, watch_shards};
 use crate::load_manager::{HostSample, LoadManager, Rebalancer, check_load_managers};
 use crate::log_rules::{LogRecords, LogRulesStore};
 use crate::migration::Migration;
@@ -379,22 +379,30 @@ impl Broker {
     /// Runs the load manager until the future is dropped. Call this once, after [`Self::set_peer_brokers`]. `probe`
     /// measures the resources of this process and machine. For a standalone broker it returns at once.
     pub async fn manage_load(self, probe: impl Fn() -> HostSample + Send + Sync) {
-        self.inner.load_manager.run(&self.inner.rebalancer, probe).await;
+        // The second branch never ends, and is cancel-safe.
+        runtime::select! {
+            () = self.inner.load_manager.run(&self.inner.rebalancer, probe) => {}
+            () = self.inner.owners.watch_for_pauses() => {}
+        }
     }
 
     /// From now on, takes the bundles of a broker that has ended or stands still, and gives the own ones away while the
-    /// bookies are out of reach. The returned future watches for both until it is dropped.
-    pub fn enable_fast_failover(&self) -> BoxFuture<'static, ()> {
+    /// bookies are out of reach. The returned future watches for both until it is dropped. `heartbeats` opens the stream
+    /// of heartbeats of a broker, given the URL of its admin REST API.
+    pub fn enable_fast_failover(&self, heartbeats: client::Dial) -> BoxFuture<'static, ()> {
         let (inner, failover) = (self.inner.clone(), self.inner.owners.enable_fast_failover());
         Box::pin(async move {
             let monitor = PeerMonitor {
+                own_name: &inner.config.web_service_url,
+                dial: &heartbeats,
                 liveness: &inner.peers.liveness,
                 failover: &failover,
                 ledgers: &inner.storage.ledgers,
                 load_manager: &inner.load_manager,
                 store: &*inner.storage.metadata,
             };
-            tokio::join!(monitor.run(), inner.bundle_moves.watch_bookies(&inner.ledgers));
+            let shards = watch_shards(&inner.shards, &inner.peers.liveness, &inner.registration);
+            tokio::join!(monitor.run(), shards, inner.bundle_moves.watch_bookies(&inner.ledgers));
         })
     }
 

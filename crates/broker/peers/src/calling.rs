@@ -21,7 +21,7 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time for connecting and for both handshakes.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most unused connections to one service of one broker. Hundreds of calls can wait for one commit, and would
 /// each need a handshake for the next.
@@ -104,12 +104,22 @@ impl Peers {
     }
 
     async fn connect(&self, service: &Service, member: &Member, opening: &[u8]) -> Result<Box<dyn Socket>, Problem> {
-        let port = member.port(service, self.0.tls.is_some())?;
         let cutoff =
             self.0.liveness.cutoff(&member.record.web_service_url, member.record.web_service_url_tls.as_deref());
+        self.connect_unless(&cutoff, service, member, opening).await
+    }
+
+    pub(crate) async fn connect_unless(
+        &self,
+        cutoff: &Cutoff,
+        service: &Service,
+        member: &Member,
+        opening: &[u8],
+    ) -> Result<Box<dyn Socket>, Problem> {
+        let port = member.port(service, self.0.tls.is_some())?;
         let connect = async {
             let failed = |error| Problem::Connect { address: port.address.clone(), error };
-            let mut socket = self.open_socket(port, &cutoff).await.map_err(failed)?;
+            let mut socket = self.open_socket(port, cutoff).await.map_err(failed)?;
             self.0.identity.introduce(&mut *socket, service, &member.public_key(), random::value()).await?;
             Ok::<_, Problem>(socket)
         };

@@ -19,6 +19,7 @@ mod error;
 #[doc(hidden)]
 pub mod fuzz;
 mod handshake;
+mod heartbeats;
 mod legacy;
 mod member;
 mod registry;
@@ -39,6 +40,7 @@ pub use self::calling::{CALL_TIMEOUT, IDLE_TIMEOUT};
 pub use self::error::{PeerError, Problem};
 pub use self::handshake::Accepted;
 use self::handshake::Identity;
+pub use self::heartbeats::HEARTBEATS;
 pub use self::member::{Address, Member, Offer, Owner, PeerPort};
 use self::member::{Offered, Record};
 pub use self::registry::Registration;

@@ -33,7 +33,7 @@ pub(crate) async fn check(broker: &Broker) -> Result<(), Refusal> {
 
 /// Publishes one message to `persistent://pulsar/<broker id>/healthcheck` and returns once it is durable.
 async fn publish(broker: &Broker) -> Result<(), Refusal> {
-    let name = format!("persistent://pulsar/{}/healthcheck", broker.config().broker_id);
+    let name = format!("persistent://pulsar/{}/healthcheck", broker.config().broker_id.replace(['[', ']'], ""));
     let topic =
         TopicName::parse(&name).map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let outbox = broker.new_outbox();

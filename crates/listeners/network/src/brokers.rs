@@ -11,8 +11,10 @@ use broker::api::BrokerError;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use parking_lot::Mutex;
-use peers::{Accepted, CALL_TIMEOUT, IDLE_TIMEOUT, Offer, Peers, Problem, Service};
+use peers::{Accepted, CALL_TIMEOUT, HEARTBEATS, IDLE_TIMEOUT, Offer, Peers, Problem, Service};
+use runtime::TaskKind;
 use rustc_hash::FxHashMap;
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tracing::{debug, info};
 
@@ -40,6 +42,7 @@ pub struct Opening<F: Framing> {
 pub(crate) struct Brokers {
     pub(crate) peers: Peers,
     services: Mutex<FxHashMap<&'static str, Handler>>,
+    heartbeat_thread: Handle,
 }
 
 /// Takes the opening request, the connection, its remote address and its shard.
@@ -96,8 +99,10 @@ impl<F: Framing> Opening<F> {
 }
 
 impl Brokers {
+    /// Heartbeats are sent from the calling thread, so that they wait for no request on a shard.
     pub(crate) fn new(peers: Peers) -> Brokers {
-        Brokers { peers, services: Mutex::default() }
+        peers.offer(&HEARTBEATS, Offer::default());
+        Brokers { peers, services: Mutex::default(), heartbeat_thread: Handle::current() }
     }
 
     pub(crate) fn end_service(&self, name: &str) {
@@ -130,6 +135,16 @@ impl Brokers {
                 return info!(peer = %remote, %reason, "connection refused: it is not from a broker that can be served");
             }
         };
+        if service == HEARTBEATS.name {
+            let peers = self.peers.clone();
+            // The task ends with its connection, which the watcher opens again after an error.
+            runtime::spawn_on(&self.heartbeat_thread, TaskKind::Connection("heartbeats"), async move {
+                if stream.register_with_current_runtime().is_ok() {
+                    let _ = peers.send_heartbeats(&mut stream).await;
+                }
+            });
+            return;
+        }
         let handler = self.services.lock().get(&*service).cloned();
         if let Some(serving) = handler.map(|handler| handler(opening, stream, remote, shard)) {
             serving.await;

@@ -79,7 +79,7 @@ impl BrokerLiveness {
     }
 
     async fn watch(self: Arc<Self>, address: SocketAddr) {
-        let (mut heartbeat, mut used_at) = (Heartbeat::new(address.to_string(), INTERVAL, TIMEOUT), Instant::now());
+        let (mut heartbeat, mut used_at) = (Heartbeat::new(address, INTERVAL, TIMEOUT), Instant::now());
         loop {
             let mut found = heartbeat.check().await;
             let mut watched = self.watched.lock();

@@ -4,6 +4,7 @@
 //! frozen process, but only the process can close them. This needs no protocol, no TLS and no credentials.
 
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -26,7 +27,7 @@ const STALL_MEMORY: Duration = Duration::from_secs(300);
 
 /// Probes one address again and again.
 pub struct Heartbeat {
-    address: String,
+    address: SocketAddr,
     interval: Duration,
     probe: Option<BoxFuture<'static, Liveness>>,
     silence: Silence,
@@ -47,7 +48,7 @@ pub enum Liveness {
 ///
 /// Invariant: after a stall, none of up to twice its length counts. So a peer that keeps stalling does not flap.
 #[derive(Default)]
-struct Silence {
+pub struct Silence {
     timeout: Duration,
     length: Duration,
     /// Twice the longest recent stall, and the time for which it still applies.
@@ -56,19 +57,19 @@ struct Silence {
 
 impl Heartbeat {
     /// `interval` lies between an answer and the next probe, and is part of `timeout`.
-    pub fn new(address: String, interval: Duration, timeout: Duration) -> Self {
-        Heartbeat { address, interval, probe: None, silence: Silence { timeout, ..Silence::default() } }
+    pub fn new(address: SocketAddr, interval: Duration, timeout: Duration) -> Self {
+        Heartbeat { address, interval, probe: None, silence: Silence::new(timeout) }
     }
 
     /// Returns after an answer, and at the latest after a quarter of a second. Call it in a loop.
     pub async fn check(&mut self) -> Liveness {
-        let running = self.probe.get_or_insert_with(|| Box::pin(probe(self.address.clone(), self.interval)));
+        let running = self.probe.get_or_insert_with(|| Box::pin(until_answered(self.address, self.interval)));
         match timeout(TICK, running).await {
             Ok(found) => {
                 self.note_answer();
                 found
             }
-            Err(_) if self.silence.tick() => Liveness::Silent,
+            Err(_) if self.silence.tick(TICK) => Liveness::Silent,
             Err(_) => Liveness::Alive,
         }
     }
@@ -81,14 +82,24 @@ impl Heartbeat {
 }
 
 impl Silence {
-    /// Returns whether the silence is too long.
-    fn tick(&mut self) -> bool {
-        self.length += TICK;
-        self.extended = self.extended.1.checked_sub(TICK).map(|left| (self.extended.0, left)).unwrap_or_default();
+    pub fn new(timeout: Duration) -> Self {
+        Silence { timeout, ..Silence::default() }
+    }
+
+    /// Counts a wait without an answer, and returns whether the silence is too long.
+    pub fn tick(&mut self, waited: Duration) -> bool {
+        self.length += waited;
+        self.age(waited);
         self.length >= self.timeout.max(self.extended.0)
     }
 
-    fn end(&mut self) {
+    /// Counts time that has passed without silence.
+    pub fn age(&mut self, time: Duration) {
+        self.extended = self.extended.1.checked_sub(time).map(|left| (self.extended.0, left)).unwrap_or_default();
+    }
+
+    /// Records an answer.
+    pub fn end(&mut self) {
         let length = std::mem::take(&mut self.length);
         if 2 * length > self.timeout && length <= LONGEST_STALL {
             self.extended = (self.extended.0.max(2 * length), STALL_MEMORY);
@@ -96,20 +107,28 @@ impl Silence {
     }
 }
 
-/// Returns only when the peer is not silent.
-async fn probe(address: String, interval: Duration) -> Liveness {
+/// Probes the first of a host's addresses that accepts a connection, once.
+pub async fn probe(addresses: &[SocketAddr]) -> Liveness {
+    let attempt = async {
+        let mut socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(addresses)).await??;
+        socket.shutdown().await?;
+        timeout(LONGEST_STALL, socket.read(&mut [0])).await?
+    };
+    match attempt.await.map_err(|error| error.kind()) {
+        _ if addresses.is_empty() => Liveness::Silent,
+        Err(ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable) => Liveness::Silent,
+        Err(ErrorKind::ConnectionRefused) => Liveness::Refused,
+        // A reset is an answer, and a lack of file descriptors here says nothing about the peer.
+        Ok(_) | Err(_) => Liveness::Alive,
+    }
+}
+
+async fn until_answered(address: SocketAddr, interval: Duration) -> Liveness {
     loop {
         sleep(interval).await;
-        let attempt = async {
-            let mut socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await??;
-            socket.shutdown().await?;
-            timeout(LONGEST_STALL, socket.read(&mut [0])).await?
-        };
-        match attempt.await.map_err(|error| error.kind()) {
-            Err(ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable) => {}
-            Err(ErrorKind::ConnectionRefused) => return Liveness::Refused,
-            // A reset is an answer, and a lack of file descriptors here says nothing about the peer.
-            Ok(_) | Err(_) => return Liveness::Alive,
+        match probe(&[address]).await {
+            Liveness::Silent => {}
+            found => return found,
         }
     }
 }
@@ -120,9 +139,9 @@ mod tests {
 
     /// Returns which of these silences, given in seconds, are too long for a timeout of three seconds.
     fn too_long(silences: &[u32]) -> Vec<u32> {
-        let mut silence = Silence { timeout: Duration::from_secs(3), ..Silence::default() };
+        let mut silence = Silence::new(Duration::from_secs(3));
         let is_too_long = |seconds: &u32| {
-            let late_ticks = (0..4 * seconds).filter(|_| silence.tick()).count();
+            let late_ticks = (0..4 * seconds).filter(|_| silence.tick(TICK)).count();
             silence.end();
             late_ticks > 0
         };

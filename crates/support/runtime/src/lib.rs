@@ -53,7 +53,7 @@ mod worker;
 pub use backoff::{Backoff, RetryTimer};
 pub use cutoff::{Cutoff, GuardedSocket};
 pub use hashing::{HashMap, HashSet, RandomState};
-pub use heartbeat::{Heartbeat, Liveness};
+pub use heartbeat::{Heartbeat, Liveness, Silence, probe};
 pub use spawning::{
     Task, blocking, blocking_future, spawn, spawn_in, spawn_local, spawn_local_in, spawn_on, spawn_with_result,
 };

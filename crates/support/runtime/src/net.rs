@@ -1,9 +1,10 @@
 //! TCP sockets. Methods without a comment do what those of tokio do.
 
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use futures_util::FutureExt as _;
@@ -12,6 +13,8 @@ use tokio::net::{ToSocketAddrs, tcp};
 
 #[cfg(simulation)]
 use crate::simulation::network;
+
+static LISTENS_ON_IPV6: AtomicBool = AtomicBool::new(false);
 
 /// A connection.
 pub type TcpStream = Stream<tokio::net::TcpStream>;
@@ -81,11 +84,11 @@ impl TcpStream {
     }
 
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        either!(self, socket => socket.local_addr(), end => Ok(end.local))
+        either!(self, socket => socket.local_addr().map(unmapped), end => Ok(end.local))
     }
 
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
-        either!(self, socket => socket.peer_addr(), end => Ok(end.peer))
+        either!(self, socket => socket.peer_addr().map(unmapped), end => Ok(end.peer))
     }
 
     pub fn set_nodelay(&self, is_on: bool) -> io::Result<()> {
@@ -221,7 +224,7 @@ impl TcpListener {
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         either!(
             self,
-            socket => socket.accept().await.map(|(stream, peer)| (Stream::Real(stream), peer)),
+            socket => socket.accept().await.map(|(stream, peer)| (Stream::Real(stream), unmapped(peer))),
             port => port.accept().await.map(|end| (Stream::Simulated(end.clone()), end.peer))
         )
     }
@@ -241,8 +244,26 @@ impl ReservedPort {
     }
 }
 
-fn bound_socket(address: SocketAddr) -> io::Result<socket2::Socket> {
+/// From now on, a port of this process that is bound to `0.0.0.0` accepts connections over IPv6 as well.
+pub fn listen_on_ipv6_too() {
+    LISTENS_ON_IPV6.store(true, Ordering::Relaxed);
+}
+
+/// An IPv6 socket reports an IPv4 address in the form `::ffff:10.0.0.1`.
+fn unmapped(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
+}
+
+fn bound_socket(mut address: SocketAddr) -> io::Result<socket2::Socket> {
+    let is_dual_stack = address.ip().is_unspecified() && LISTENS_ON_IPV6.load(Ordering::Relaxed);
+    if is_dual_stack {
+        address.set_ip(Ipv6Addr::UNSPECIFIED.into());
+    }
     let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None)?;
+    if is_dual_stack {
+        socket.set_only_v6(false)?;
+    }
     // A restart must not wait for the last run's connections to leave TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;

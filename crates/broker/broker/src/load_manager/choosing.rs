@@ -102,7 +102,7 @@ impl LoadManager {
             return None;
         }
         self.registered_broker(&leader).await.ok()??;
-        let address = view.address_of(&leader)?;
+        let address = view.address_of(&leader).filter(|address| !self.peers.liveness.is_silent(&address.url))?;
         let (peers, url) = self.peers.reach(&address).ok()?;
         let asking = peers.ask_leader(url, topic, &self.config.broker_id);
         match timeout(LEADER_TIMEOUT, self.peers.unless_gone(&address, asking)).await {

@@ -11,7 +11,6 @@ use tokio::time::Instant;
 use topics::stats::TopicTraffic;
 
 use super::LoadManager;
-use crate::catalog::HEARTBEAT_TENANT;
 use crate::registration::unix_ms;
 
 /// The pause between two measurements is at least this long for each open topic, which bounds their share of the CPU.
@@ -97,8 +96,8 @@ impl LoadManager {
 
     /// Returns the load of each bundle that this broker owns, except for that of its heartbeat namespace.
     async fn measure_bundles(&self) -> HashMap<Bundle, BundleStats> {
-        let heartbeat = format!("{HEARTBEAT_TENANT}/{}", self.config.broker_id);
-        let owned = self.ownership.owned_bundles().into_iter().filter(|name| namespace_of(name) != heartbeat);
+        let is_heartbeat = |name: &str| NamespaceName::parse(name).is_ok_and(|it| self.catalog.is_heartbeat(&it));
+        let owned = self.ownership.owned_bundles().into_iter().filter(|name| !is_heartbeat(namespace_of(name)));
         let mut bundles: HashMap<Bundle, BundleStats> =
             owned.filter_map(|name| Some((Bundle::parse(&name)?, BundleStats::default()))).collect();
         for batch in self.stats_collector.open_topics().await {

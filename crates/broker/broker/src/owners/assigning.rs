@@ -2,6 +2,7 @@
 //! bundle, so that the client is always given an actual owner.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broker_types::{BrokerError, Bundle, Namespace, WebAddress};
@@ -10,7 +11,8 @@ use tenancy::NamespaceEphemeralData;
 use tokio::time::timeout;
 
 use super::{BrokerChoice, Owners, not_ready, with_metadata_timeout};
-use crate::load_manager::NONE_ALLOWED;
+use crate::liveness::addresses;
+use crate::load_manager::{NONE_ALLOWED, web_address};
 use crate::peer_brokers::LeaderAnswer;
 
 /// After this many brokers have failed to take a bundle, this broker takes it if it may.
@@ -89,7 +91,19 @@ impl Owners {
     ) -> Result<Arc<NamespaceEphemeralData>, BrokerError> {
         let mut offered = Vec::new();
         while let Some(to) = self.next_successor(bundle, &mut offered).await? {
-            if self.ask_to_take_bundle(&to, topic).await.is_ok() {
+            // The client may reach a broker that this one does not. Its request there gives the bundle an owner.
+            if self
+                .peers
+                .liveness
+                .silence_of(&to.url)
+                .unwrap_or_else(|| self.is_without_bookies.load(Ordering::Relaxed))
+            {
+                let reports = self.load_manager.other_reports().await?;
+                if let Some(report) = reports.iter().find(|report| web_address(report) == to) {
+                    let advertised_listeners = report.advertised_listeners.clone();
+                    return Ok(Arc::new(NamespaceEphemeralData { advertised_listeners, ..addresses(report) }));
+                }
+            } else if self.ask_to_take_bundle(&to, topic).await.is_ok() {
                 return self.owner_that_was_asked(bundle).await;
             }
         }
