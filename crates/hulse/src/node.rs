@@ -3,7 +3,12 @@
 //! The bookie starts first and stops last, and the broker runs in between. [`settings`] derives the keys of both from one
 //! configuration, [`joining`] finds or initializes the cluster, [`growth`] turns a standalone server into the first node,
 //! [`removal`] drains a node, [`status`] reports on the replicas, and [`watchdog`] notices a disk that hangs.
+//! [`checks`] asks the running nodes on behalf of [`admission`] and [`diagnosis`], and [`abandoning`] gives up lost nodes.
 
+mod abandoning;
+mod admission;
+mod checks;
+mod diagnosis;
 mod growth;
 mod joining;
 mod removal;
@@ -92,7 +97,7 @@ enum Command {
         #[command(flatten)]
         sources: Sources,
     },
-    /// List the nodes, and count the ledgers that lack replicas
+    /// List the nodes, count the ledgers that lack replicas, and show each problem with its remedy
     Status {
         /// Show the progress until no ledger lacks a replica
         #[arg(long)]
@@ -111,6 +116,17 @@ enum Command {
         #[command(flatten)]
         sources: Sources,
     },
+    /// Go on without nodes whose disks are lost, even if confirmed messages are lost with them
+    Abandon {
+        /// The ids of all lost nodes, as `hulse node status` shows them
+        #[arg(value_name = "HOST:PORT", required = true, value_parser = BookieId::parse)]
+        nodes: Vec<BookieId>,
+        /// Carry the plan out; without this, only print what may be missing
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        sources: Sources,
+    },
 }
 
 /// Runs a subcommand, or the node until SIGTERM or SIGINT.
@@ -125,7 +141,10 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
 }
 
 async fn administer(command: &Command) -> Result<(), AnyError> {
-    let (Command::Grow { sources, .. } | Command::Status { sources, .. } | Command::Remove { sources, .. }) = command;
+    let (Command::Grow { sources, .. }
+    | Command::Status { sources, .. }
+    | Command::Remove { sources, .. }
+    | Command::Abandon { sources, .. }) = command;
     let mut values = Values::read(listeners::known_keys(), ProcessKind::Node, sources.conf.as_deref(), &sources.sets)?;
     let has_one_store = settings::derive_bookie_keys(&mut values)?;
     let keys = BookieKeys::parse(&values)?;
@@ -137,6 +156,7 @@ async fn administer(command: &Command) -> Result<(), AnyError> {
             Command::Grow { data_dir, .. } => growth::grow(data_dir, &values, &store).await,
             Command::Status { wait: false, .. } => status::print(&catalog(&store), &bookies(&store, &keys)?).await,
             Command::Status { wait: true, .. } => status::wait(&catalog(&store), &bookies(&store, &keys)?).await,
+            Command::Abandon { nodes, yes, .. } => abandoning::abandon(&store, &keys, nodes, *yes).await,
             Command::Remove { node, accept_fewer_replicas, .. } => {
                 removal::remove(&store, &keys, node, *accept_fewer_replicas).await
             }
@@ -191,6 +211,9 @@ async fn serve(
     let prepare = async |store: &Arc<dyn MetadataStore>, identity: &Identity| {
         growth::adopt(&args.data_dir, settings, store, &identity.id).await?;
         let name = joining::join(settings, store, &identity.id).await?;
+        if !bookie::has_cookie(&settings.bookie) {
+            Box::pin(admission::check(settings, store, identity)).await?;
+        }
         cluster.get_or_init(|| name);
         Ok(())
     };
@@ -208,6 +231,13 @@ async fn serve_broker(
     machine: &dyn Machine,
     shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
+    let answerer = checks::Answerer {
+        store: store.clone(),
+        bookies: bookies(&store, &settings.bookie)?,
+        id: id.clone(),
+        settings: diagnosis::shared_settings(settings.broker.runtime()),
+    };
+    let answering = runtime::spawn(TaskKind::Critical("answering checks"), answerer.run());
     let ((repairer, locks), narrow_ledgers) =
         (repair_tools(&store, &settings.bookie, &id)?, Arc::<AtomicU64>::default());
     let widener = Widener { catalog: catalog(&store), repairer, locks, narrow_ledgers: narrow_ledgers.clone() };
@@ -239,7 +269,7 @@ async fn serve_broker(
     };
     let result =
         broker::serve(&settings.broker, (settings.budget, settings.memory), Some(node), machine, shutdown).await;
-    for task in [widening, filling, watching, draining] {
+    for task in [widening, filling, watching, draining, answering] {
         task.abort();
     }
     result

@@ -60,6 +60,10 @@ pub(super) enum GrowthError {
         "this directory has begun to join as the node {0}: start it with that address and port, and the same --data-dir"
     )]
     OtherId(BookieId),
+    #[error(
+        "this node would advertise `{0}`, which leads every other machine to itself: remove advertisedAddress and bindAddress, or set them to an address that all nodes reach. If all nodes run on this machine, set allowLoopback=true"
+    )]
+    Loopback(String),
 }
 
 /// `hulse node grow`.
@@ -121,6 +125,9 @@ pub(super) async fn adopt(
 ) -> Result<(), AnyError> {
     if !root.join(TICKET_FILE).exists() {
         return Ok(());
+    }
+    if settings.has_doubtful_address && !crate::bookie::has_cookie(&settings.bookie) {
+        return Err(GrowthError::Loopback(settings.host.clone()).into());
     }
     let _lock = RealDisk::open(root)?;
     let (ticket, ledgers) = (fs::read(root.join(TICKET_FILE))?, LedgersRoot::default());

@@ -37,7 +37,7 @@ pub(super) enum JoinError {
     )]
     EmptyStore,
     #[error(
-        "the cluster knows the node {0}, but its data directory is empty: mount its disk, or check --data-dir. If the disk is lost, run `hulse node remove {0}`, and start the node again"
+        "the cluster knows the node {0}, but its data directory is empty: mount its disk, or check --data-dir. If this is a further node, give it an advertisedAddress of its own. If the disk is lost, run `hulse node remove {0}`, or `hulse node abandon` if several are, and start the node again"
     )]
     EmptyFolder(BookieId),
 }

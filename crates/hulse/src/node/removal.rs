@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use auto_recovery::fragments::Presence;
 use auto_recovery::{Catalog, Decommission, Locks, Repairer, UnderReplication};
-use bookie_server::cluster::{self, LayoutMode};
+use bookie_server::cluster::{self, Cluster, LayoutMode};
 use bookie_server::continuity::node_path;
 use bookie_server::health::Health;
 use bookkeeper_proto::BookieId;
@@ -30,18 +30,20 @@ use crate::process::{self, AnyError};
 /// Has the children `drain-<bookie>` and `stop-<bookie>`.
 const REQUESTS: &str = "/hulse/nodes-1/requests";
 /// Exists while a removal runs. Two at once could each count on the other's node.
-const LOCK: &str = "/hulse/nodes-1/removal";
+pub(super) const LOCK: &str = "/hulse/nodes-1/removal";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a step may make no progress.
-const PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const PATIENCE: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Error)]
 enum RemovalError {
     #[error("the cluster has no node {0}: `hulse node status` lists them")]
     Unknown(BookieId),
-    #[error("at least two other nodes must be up and writable: add a node first")]
+    #[error(
+        "at least two other nodes must be up and writable: add a node first, or go on with fewer by naming all lost nodes to `hulse node abandon`"
+    )]
     TooFew,
     #[error(
         "ledgers have {replicas} replicas, and only {others} other nodes are up: add a node first, or pass --accept-fewer-replicas"
@@ -51,7 +53,9 @@ enum RemovalError {
     NoReaction(BookieId),
     #[error("{0} has started again, or ledgers still need it: run the command again")]
     StillNeeded(BookieId),
-    #[error("cannot move {count} ledgers, so the node stays in the cluster; ledger {ledger}")]
+    #[error(
+        "cannot move {count} ledgers, so the node stays in the cluster (if several disks are lost, use `hulse node abandon`); ledger {ledger}"
+    )]
     Stuck { count: usize, ledger: i64, source: Box<auto_recovery::RepairError> },
 }
 
@@ -110,20 +114,26 @@ pub(super) async fn remove(
     if survey.is_running || survey.ledgers_named > 0 {
         return Err(RemovalError::StillNeeded(id.clone()).into());
     }
+    forget(&**store, &cluster, id).await?;
+    cli_tools::print_line(&format!("removed {id}; its data directory may be deleted"));
+    Ok(())
+}
+
+/// Deletes what the store has about a node that no ledger names.
+pub(super) async fn forget(store: &dyn MetadataStore, cluster: &Cluster, id: &BookieId) -> Result<(), AnyError> {
     // A new node at the same address must not be taken for one whose disk went back in time.
-    let [progress, running] = ["progress", "running"].map(|parent| node_path(&cluster, &format!("{parent}/{id}")));
+    let [progress, running] = ["progress", "running"].map(|parent| node_path(cluster, &format!("{parent}/{id}")));
     for path in [progress, running, format!("{}/{id}", broker::NODE_BROKERS), cluster.root.cookie(id)] {
         match store.delete(&path, Expected::Any).await {
             Err(error) if !error.is_not_found() => return Err(error.into()),
             _ => {}
         }
     }
-    cli_tools::print_line(&format!("removed {id}; its data directory may be deleted"));
     Ok(())
 }
 
 /// Creates an ephemeral node, as soon as no other session has it.
-async fn hold(store: &dyn MetadataStore, path: &str) -> Result<(), MetadataError> {
+pub(super) async fn hold(store: &dyn MetadataStore, path: &str) -> Result<(), MetadataError> {
     if store.exists(path).await? {
         cli_tools::print_error("waiting for another removal to end");
     }

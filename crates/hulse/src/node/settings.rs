@@ -24,6 +24,8 @@ pub(super) struct Settings {
     pub(super) bookie: BookieKeys,
     /// The advertised host, as it is written before a port.
     pub(super) host: String,
+    /// Whether the node advertises a loopback address without `allowLoopback`, although the store is on another machine.
+    pub(super) has_doubtful_address: bool,
     /// The absolute path of the data directory.
     pub(super) folder: String,
     /// Whether the configuration store and BookKeeper's store are the metadata store.
@@ -56,7 +58,11 @@ impl Settings {
         let host = broker::advertised_host(&keys.advertised_address, keys.bind_address.0)?;
         // Only a loopback address that nobody chose is a mistake, and only if the cluster has other machines.
         let is_chosen = !keys.advertised_address.is_empty() || !keys.bind_address.0.is_unspecified();
-        if is_chosen || !is_loopback(&host) || keys.metadata_store_url.split([':', '/', ',']).any(is_loopback) {
+        let has_local_store = [&keys.metadata_store_url, &keys.zookeeper_servers]
+            .iter()
+            .any(|url| url.contains("[::1]") || url.split([':', '/', ',']).any(is_loopback));
+        let has_doubtful_address = is_loopback(&host) && !has_local_store && !BookieKeys::parse(values)?.allow_loopback;
+        if is_chosen || !has_doubtful_address {
             values.set_default("allowLoopback", "true");
         }
         values.set_default("advertisedAddress", &host);
@@ -69,6 +75,7 @@ impl Settings {
             broker: broker::Config::parse(values, functions)?,
             bookie,
             host,
+            has_doubtful_address,
             folder,
             has_one_store,
             has_authentication: hulse_config::AuthenticationKeys::parse(values)?.is_enabled,
@@ -106,6 +113,6 @@ pub(super) fn derive_bookie_keys(values: &mut Values) -> Result<bool, AnyError> 
     Ok(own.store == stores.metadata && own.store == stores.configuration)
 }
 
-fn is_loopback(host: &str) -> bool {
-    host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+pub(super) fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }

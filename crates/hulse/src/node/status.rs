@@ -1,4 +1,4 @@
-//! `hulse node status`: the nodes of a cluster and the replicas of its ledgers.
+//! `hulse node status`: the nodes of a cluster, the replicas of its ledgers, and what is wrong with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -11,9 +11,14 @@ use futures_util::TryStreamExt as _;
 use ledger::directory::RemoteBookies;
 use runtime::clock;
 
+use super::checks::{self, Expects, Member, Target};
+use super::diagnosis::{self, Finding, Reports};
 use crate::process::AnyError;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// After this long without progress, `--wait` shows the findings.
+const STALLED: Duration = Duration::from_secs(20);
 
 const CONCURRENT_LEDGERS: usize = 64;
 
@@ -31,22 +36,22 @@ struct Status {
 }
 
 pub(super) async fn print(catalog: &Catalog, bookies: &RemoteBookies) -> Result<(), AnyError> {
-    Status::read(catalog, bookies).await?.print();
-    Ok(())
+    Status::read(catalog, bookies).await?.print(catalog).await
 }
 
 pub(super) async fn wait(catalog: &Catalog, bookies: &RemoteBookies) -> Result<(), AnyError> {
-    let mut shown = String::new();
+    let (mut shown, mut shown_at) = (String::new(), None);
     loop {
         let began = clock::now();
         let status = Status::read(catalog, bookies).await?;
         if status.lacking == 0 {
-            status.print();
-            return Ok(());
+            return status.print(catalog).await;
         }
         if shown != status.summary() {
-            shown = status.summary();
+            (shown, shown_at) = (status.summary(), Some(began));
             cli_tools::print_error(&shown);
+        } else if shown_at.take_if(|at| began - *at > STALLED).is_some() {
+            print_findings(status.diagnose(catalog, &Member::all(catalog).await?).await?.1, cli_tools::print_error);
         }
         // A scan of many ledgers must leave the store to the cluster most of the time.
         tokio::time::sleep(POLL_INTERVAL.max((clock::now() - began) * 4)).await;
@@ -104,16 +109,44 @@ impl Status {
         format!("{up} of {nodes} nodes are up; {lacking} of {ledgers} ledgers lack replicas ({size} MB)")
     }
 
-    fn print(&self) {
+    async fn diagnose(&self, catalog: &Catalog, members: &[Member]) -> Result<(Reports, Vec<Finding>), AnyError> {
+        let (reports, mut found) = match checks::ask(&*catalog.store, members, &targets(catalog, members).await?).await
+        {
+            Ok(reports) => {
+                let found = diagnosis::findings(members, &reports);
+                (reports, found)
+            }
+            Err(error) => {
+                let remedy = "Check that the metadata store has space, and lets this user write".to_owned();
+                (Reports::new(), vec![(format!("the nodes cannot be asked: {error}"), remedy)])
+            }
+        };
+        if !UnderReplication::new(catalog.store.clone(), &catalog.root).is_enabled().await? {
+            found.push(("no replicas are being restored".to_owned(), "Run `hulse shell autorecovery -e`".to_owned()));
+        } else if self.lacking > 0 {
+            let remedy = "The nodes copy them once the other problems are solved. If the number stays, run `hulse verify --replicas`";
+            found.push((format!("replicas of {} ledgers are missing", self.lacking), remedy.to_owned()));
+        }
+        Ok((reports, found))
+    }
+
+    async fn print(&self, catalog: &Catalog) -> Result<(), AnyError> {
+        let members = Member::all(catalog).await?;
+        let (reports, found) = self.diagnose(catalog, &members).await?;
         let width = self.nodes.keys().map(|id| id.0.len()).fold(4, usize::max);
-        cli_tools::print_line(&format!("{:width$}  STATE      LEDGERS", "NODE"));
+        cli_tools::print_line(&format!("{:width$}  STATE      LEDGERS  DISK  RELEASE  ADDRESS", "NODE"));
         for (id, (presence, ledgers)) in &self.nodes {
             let state = match presence {
                 Presence::Writable => "up",
                 Presence::ReadOnly => "read-only",
                 Presence::Gone => "down",
             };
-            cli_tools::print_line(&format!("{:width$}  {state:9}  {ledgers}", id.0));
+            let (report, member) = (reports.get(id), members.iter().find(|member| member.id == *id));
+            let disk = report.and_then(|it| it.disk_used_percent).map_or("-".to_owned(), |used| format!("{used}%"));
+            let release = report.map_or("-", |report| &report.release);
+            let address = member.and_then(|member| member.address.as_deref()).unwrap_or("-");
+            let row = format!("{:width$}  {state:9}  {ledgers:<7}  {disk:4}  {release:7}  {address}", id.0);
+            cli_tools::print_line(&cli_tools::escape_value(&row));
         }
         cli_tools::print_line(&self.summary());
         for node in &self.unchecked {
@@ -126,5 +159,38 @@ impl Status {
                 "{count} open ledgers have at least two replicas, and gain the rest when they are closed"
             ));
         }
+        if reports.len() > 1 && reports.values().all(|report| report.failures.is_empty()) {
+            cli_tools::print_line(&format!("{} nodes have answered, and each reaches all that are up", reports.len()));
+        }
+        print_findings(found, cli_tools::print_line);
+        Ok(())
+    }
+}
+
+/// Returns the ports of the running members that the others need.
+async fn targets(catalog: &Catalog, members: &[Member]) -> Result<Vec<Target>, AnyError> {
+    let mut all = Vec::new();
+    for member in members.iter().filter(|member| member.presence != Presence::Gone) {
+        let target =
+            |address: &str, expects| Target { node: member.id.0.clone(), address: address.to_owned(), expects };
+        all.extend(member.address.as_ref().map(|address| target(address, Expects::Bookie)));
+        let Some(broker) = &member.broker else { continue };
+        let Some(node) = catalog.store.get(&format!("/loadbalance/brokers/{broker}")).await? else { continue };
+        let report: serde_json::Value = serde_json::from_slice(&node.value).unwrap_or_default();
+        let urls = ["pulsarServiceUrl", "pulsarServiceUrlTls", "webServiceUrl", "webServiceUrlTls"];
+        let addresses = urls.iter().filter_map(|url| Some(report[url].as_str()?.split_once("://")?.1));
+        all.extend(addresses.map(|address| target(address.trim_end_matches('/'), Expects::Nothing)));
+    }
+    all.dedup();
+    Ok(all)
+}
+
+fn print_findings<R>(found: Vec<Finding>, print: fn(&str) -> R) {
+    for (problem, remedy) in found {
+        print(&format!(
+            "PROBLEM  {}\n         {}.",
+            cli_tools::escape_value(&problem),
+            cli_tools::escape_value(&remedy)
+        ));
     }
 }

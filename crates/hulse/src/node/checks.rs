@@ -1,0 +1,263 @@
+//! Asks the running nodes what they reach and how they are set up.
+//!
+//! Questions and answers are ephemeral nodes of the metadata store, so they pass where the network between the nodes is
+//! broken, and need no further credentials. Releases up to 0.4.0 do not answer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use auto_recovery::Catalog;
+use auto_recovery::fragments::Presence;
+use bookkeeper_proto::BookieId;
+use futures_util::future::join_all;
+use ledger::directory::RemoteBookies;
+use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
+use runtime::net::{self, TcpStream};
+use runtime::{TaskKind, clock, random};
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt as _;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::process::AnyError;
+
+/// Each child has a random name, and a list of [`Target`] as JSON.
+const QUESTIONS: &str = "/hulse/nodes-1/questions";
+/// Has a [`Report`] as JSON in `<question>-<bookie>`, for as long as the question exists.
+const ANSWERS: &str = "/hulse/nodes-1/answers";
+
+/// The time for a lookup, for connecting, and for a response.
+const STEP_TIMEOUT: Duration = Duration::from_millis(1500);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A member of the cluster.
+pub(super) struct Member {
+    pub(super) id: BookieId,
+    pub(super) presence: Presence,
+    /// The `host:port` of its bookie. One that is down may have none.
+    pub(super) address: Option<String>,
+    /// The id of its broker. A separate bookie has none.
+    pub(super) broker: Option<String>,
+}
+
+/// A port that the nodes are asked to connect to.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Target {
+    pub(super) node: String,
+    pub(super) address: String,
+    pub(super) expects: Expects,
+}
+
+/// What shows that a connection has reached its target.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Expects {
+    Nothing,
+    Bookie,
+    /// A node that wants to join sends this number.
+    Greeting(u32),
+}
+
+/// Why a node has not reached a target.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Failure {
+    #[error("the name does not resolve")]
+    Unresolved,
+    #[error("no connection to {0}: {1}")]
+    Unconnected(SocketAddr, String),
+    #[error("what listens at {0} does not answer as that node")]
+    Stranger(SocketAddr),
+}
+
+/// The answer of a node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Report {
+    pub(super) release: String,
+    /// When the node saw the question, in Unix milliseconds.
+    pub(super) clock_ms: u64,
+    pub(super) disk_used_percent: Option<u8>,
+    /// The settings that must be the same on all nodes.
+    pub(super) settings: BTreeMap<String, String>,
+    pub(super) failures: Vec<(Target, Failure)>,
+}
+
+/// The side of a running node.
+pub(super) struct Answerer {
+    pub(super) store: Arc<dyn MetadataStore>,
+    pub(super) bookies: RemoteBookies,
+    pub(super) id: BookieId,
+    pub(super) settings: BTreeMap<String, String>,
+}
+
+impl Member {
+    pub(super) async fn all(catalog: &Catalog) -> Result<Vec<Member>, AnyError> {
+        let (Catalog { store, root }, registered, mut all) = (catalog, catalog.registered().await?, Vec::new());
+        for id in BTreeSet::from_iter(store.children(&root.cookies()).await?).into_iter().map(BookieId) {
+            let address = ledger::remote::resolve(&**store, root, &id).await.ok();
+            let broker = store.get(&format!("{}/{id}", broker::NODE_BROKERS)).await?;
+            all.push(Member {
+                presence: registered.presence(&id),
+                address: address.map(|(host, port)| format!("{host}:{port}")),
+                broker: broker.map(|node| String::from_utf8_lossy(&node.value).into_owned()),
+                id,
+            });
+        }
+        Ok(all)
+    }
+
+    pub(super) fn is_running_node(&self) -> bool {
+        self.presence != Presence::Gone && self.broker.is_some()
+    }
+
+    pub(super) fn has_loopback_address(&self) -> Option<bool> {
+        Some(super::settings::is_loopback(self.address.as_ref()?.rsplit_once(':')?.0))
+    }
+}
+
+impl Failure {
+    pub(super) fn remedy(&self) -> &'static str {
+        match self {
+            Failure::Unresolved => "Add the name to DNS, or set advertisedAddress to one that all nodes resolve",
+            Failure::Unconnected(at, _) | Failure::Stranger(at) if at.ip().is_loopback() => {
+                "On several machines, set advertisedAddress and bindAddress to addresses that all of them reach"
+            }
+            Failure::Unconnected(..) => "Check the firewall, bindAddress, and that the name has the present address",
+            Failure::Stranger(_) => {
+                "Check that the name has the present address, that the node is not frozen, and its keys for TLS"
+            }
+        }
+    }
+}
+
+/// Returns the reports of the nodes that answer in time.
+pub(super) async fn ask(
+    store: &dyn MetadataStore,
+    members: &[Member],
+    targets: &[Target],
+) -> Result<BTreeMap<BookieId, Report>, AnyError> {
+    let (name, mut reports) = (random::uuid(), BTreeMap::new());
+    let path = format!("{QUESTIONS}/{name}");
+    store.create(&path, serde_json::to_vec(targets)?.into(), CreateMode::Ephemeral).await?;
+    let began = Instant::now();
+    for Member { id, .. } in members.iter().filter(|member| member.is_running_node()) {
+        loop {
+            match store.get(&format!("{ANSWERS}/{name}-{id}")).await? {
+                Some(node) => {
+                    break reports.extend(serde_json::from_slice(&node.value).ok().map(|it| (id.clone(), it)));
+                }
+                None if began.elapsed() > ANSWER_TIMEOUT => break,
+                None => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+    // The node also disappears with the session.
+    let _ = store.delete(&path, Expected::Any).await;
+    Ok(reports)
+}
+
+impl Answerer {
+    /// Runs until the store is closed.
+    pub(super) async fn run(self) {
+        let (own, mut seen, mut running) = (Arc::new(self), Vec::new(), JoinSet::new());
+        let mut changes = own.store.watch(QUESTIONS);
+        loop {
+            let Ok(questions) = own.store.children(QUESTIONS).await else {
+                sleep(STEP_TIMEOUT).await;
+                continue;
+            };
+            while running.try_join_next().is_some() {}
+            for question in questions.iter().filter(|question| !seen.contains(*question)) {
+                // After a failure, the node counts as one that does not answer.
+                runtime::spawn_in(
+                    &mut running,
+                    TaskKind::Job("answering a check"),
+                    own.clone().answer(question.clone()),
+                );
+            }
+            seen = questions;
+            if changes.next().await.is_none() {
+                return;
+            }
+        }
+    }
+
+    async fn answer(self: Arc<Self>, name: String) -> Result<(), MetadataError> {
+        let (question, answer) = (format!("{QUESTIONS}/{name}"), format!("{ANSWERS}/{name}-{}", self.id));
+        let (clock_ms, store) = (clock::unix_ms(), &self.store);
+        let targets =
+            store.get(&question).await?.and_then(|node| serde_json::from_slice::<Vec<Target>>(&node.value).ok());
+        let Some(mut targets) = targets else { return Ok(()) };
+        targets.retain(|target| target.node != self.id.0);
+        let (results, disk) =
+            tokio::join!(join_all(targets.iter().map(|it| self.reach(it))), disk_of(&self.bookies, &self.id));
+        let report = Report {
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            clock_ms,
+            disk_used_percent: disk.ok().flatten(),
+            settings: self.settings.clone(),
+            failures: targets
+                .into_iter()
+                .zip(results)
+                .filter_map(|(target, result)| Some((target, result.err()?)))
+                .collect(),
+        };
+        let value = serde_json::to_vec(&report).expect("a struct of strings and numbers encodes");
+        store.create(&answer, value.into(), CreateMode::Ephemeral).await?;
+        while store.exists(&question).await? {
+            sleep(STEP_TIMEOUT).await;
+        }
+        store.delete(&answer, Expected::Any).await
+    }
+
+    async fn reach(&self, target: &Target) -> Result<(), Failure> {
+        let (mut socket, at) = connect(&target.address).await?;
+        let is_reached = match target.expects {
+            Expects::Nothing => true,
+            Expects::Bookie => disk_of(&self.bookies, &BookieId(target.node.clone())).await.is_ok(),
+            Expects::Greeting(number) => in_time(socket.read_u32()).await.is_ok_and(|read| read == number),
+        };
+        if is_reached { Ok(()) } else { Err(Failure::Stranger(at)) }
+    }
+}
+
+/// Returns a connection and its remote address.
+pub(super) async fn connect(address: &str) -> Result<(TcpStream, SocketAddr), Failure> {
+    let found = in_time(net::resolve(address)).await.unwrap_or_default();
+    let first = *found.first().ok_or(Failure::Unresolved)?;
+    let socket = in_time(TcpStream::connect(&found[..]))
+        .await
+        .map_err(|error| Failure::Unconnected(first, error.to_string()))?;
+    let at = socket.peer_addr().unwrap_or(first);
+    Ok((socket, at))
+}
+
+/// Asks a bookie what percentage of its disks is used.
+pub(super) async fn disk_of(bookies: &RemoteBookies, id: &BookieId) -> io::Result<Option<u8>> {
+    let asking =
+        async { bookies.find(id).await.ok_or(io::ErrorKind::NotFound)?.info().await.map_err(io::Error::other) };
+    let info = in_time(asking).await?;
+    let used = |(total, free): (i64, i64)| (100.0 - 100.0 * free as f64 / total as f64) as u8;
+    Ok(info.total_disk_bytes.zip(info.free_disk_bytes).map(used))
+}
+
+async fn in_time<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(STEP_TIMEOUT, step).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Nodes and tools of different releases exchange these.
+    #[test]
+    fn golden_report() {
+        let golden = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"settings":{"k":"v"},"failures":[[{"node":"a","address":"a:1","expects":{"greeting":9}},"unresolved"],[{"node":"b","address":"b:1","expects":"bookie"},{"stranger":"10.0.0.1:1"}],[{"node":"b","address":"b:2","expects":"nothing"},{"unconnected":["10.0.0.1:2","timed out"]}]]}"#;
+        assert_eq!(serde_json::to_string(&serde_json::from_str::<Report>(golden).unwrap()).unwrap(), golden);
+    }
+}
