@@ -62,6 +62,7 @@ const GROUPS: [(&str, &[Row]); 5] = [
         ("mqtt", Script("mqtt_load"), "Check MQTT at scale: QoS 1 and 2 under kills, many names and connections, and Paho's conformance tests"),
         ("mqtt-differential", Script("mqtt_differential"), "Compare what MQTT clients see with mosquitto in seeded histories, also while bundles move"),
         ("rocketmq", Script("rocketmq_crash"), "Kill the server under RocketMQ's Java client, and check that no confirmed message is lost"),
+        ("machines", Script("machines_run"), "Break the names, addresses, networks and disks of nodes on machines made of namespaces"),
         ("rolling-upgrade", Script("rolling_upgrade"), "Upgrade a cluster from an earlier release under load in all five protocols"),
         ("disk-use", Script("disk_use"), "Write ten times a bookie's disk quota to the compose cluster, across a rolling restart"),
         ("registry-import", Script("registry_import"), "Import 20 000 subjects into etcd, and check that their cost is linear"),

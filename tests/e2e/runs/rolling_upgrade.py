@@ -19,6 +19,7 @@ import amqp_support as amqp
 import bookies
 import cluster
 import confluent_kafka.admin
+import node_upgrade
 import pulsar
 import rocketmq_support as rocketmq
 from harness import running_cluster
@@ -190,7 +191,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="cargo xtask rolling-upgrade", description=__doc__)
     parser.add_argument("old", metavar="PROGRAM", help="the `hulse` of the earlier release")
     parser.add_argument("--pause", type=float, default=10, help="seconds after each server (default: %(default)s)")
+    parser.add_argument("--nodes", action="store_true", help="three secured nodes on machines instead; needs root")
     options = parser.parse_args()
+    if options.nodes:
+        with tempfile.TemporaryDirectory() as folder:
+            return node_upgrade.run(pathlib.Path(folder), options.old, options.pause)
     cluster.BINARY = bookies.BINARY = options.old
     with tempfile.TemporaryDirectory() as folder, running_cluster(pathlib.Path(folder), bookies=3) as running:
         first, *_ = [start_broker(running) for _ in range(3)]

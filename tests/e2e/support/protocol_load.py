@@ -40,6 +40,10 @@ class Stream:
     A subclass has `publish`, which calls `send_all`, and `consume`, which sets `is_subscribed` and calls `received`.
     """
 
+    # For a server with authentication, whose ports for Pulsar and Kafka have TLS.
+    token: str | None = None
+    trusted_certificates: str | None = None
+
     def __init__(self, topic: str, addresses: list[str]) -> None:
         self.topic, self.addresses = topic, addresses
         self.sent, self.confirmed, self.seen, self.altered = 0, set(), [], []
@@ -101,7 +105,9 @@ class Stream:
 
 class Pulsar(Stream):
     def client(self, url: str):
-        return contextlib.closing(pulsar.Client(url, logger=pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull)))
+        logger = pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull)
+        login, trusted = self.token and pulsar.AuthenticationToken(self.token), self.trusted_certificates
+        return contextlib.closing(pulsar.Client(url, login, tls_trust_certs_file_path=trusted, logger=logger))
 
     def publish(self, url: str) -> None:
         with self.client(url) as client:
@@ -125,6 +131,9 @@ class Kafka(Stream):
 
     def options(self, **more) -> dict:
         servers = ",".join(f"{address}:{PORTS['kafka']}" for address in self.addresses)
+        if self.token:
+            more |= {"security_protocol": "SASL_SSL", "ssl_ca_location": self.trusted_certificates}
+            more |= {"sasl_mechanism": "PLAIN", "sasl_username": "public", "sasl_password": f"token:{self.token}"}
         return client_options(servers, socket_timeout_ms=KEEP_ALIVE_SECONDS * 1000, **more) | {"log_level": 0}
 
     def start(self) -> None:
@@ -152,12 +161,34 @@ class Kafka(Stream):
                     self.received(message.value())
 
 
+class KafkaTransactions(Kafka):
+    """Each message is a transaction. Every fifth follows an aborted one, which the group must never get."""
+
+    def publish(self, _address: str) -> None:
+        producer = confluent_kafka.Producer(self.options(transactional_id=self.topic, linger_ms=0))
+        producer.init_transactions(60)
+
+        def send(body: bytes) -> None:
+            if self.sent % 5 == 0:
+                producer.begin_transaction()
+                producer.produce(self.topic, b"aborted")
+                producer.flush()
+                producer.abort_transaction(60)
+            producer.begin_transaction()
+            producer.produce(self.topic, body)
+            producer.commit_transaction(60)
+
+        self.send_all(send)
+
+
 class Mqtt(Stream):
     @contextlib.contextmanager
     def client(self, address: str, name: str):
         client = paho.Client(paho.CallbackAPIVersion.VERSION2, f"{self.topic}-{name}", clean_session=False)
         client.on_message = lambda _client, _data, message: self.received(message.payload)
         client.on_subscribe = lambda *_: self.is_subscribed.set()
+        if self.token:
+            client.username_pw_set("any", self.token)
         client.connect(address, PORTS["mqtt"], KEEP_ALIVE_SECONDS)
         with contextlib.closing(client.socket()):
             self.serve(client, client.is_connected)
@@ -181,7 +212,8 @@ class Mqtt(Stream):
 
 class Amqp(Stream):
     def connection(self, address: str):
-        return pika.BlockingConnection(pika.ConnectionParameters(address, heartbeat=KEEP_ALIVE_SECONDS))
+        login = {"credentials": pika.PlainCredentials("any", self.token)} if self.token else {}
+        return pika.BlockingConnection(pika.ConnectionParameters(address, heartbeat=KEEP_ALIVE_SECONDS, **login))
 
     def publish(self, address: str) -> None:
         with self.connection(address) as connection:
@@ -207,7 +239,7 @@ class RocketMq(Stream):
     def __init__(self, topic: str, addresses: list[str], folder) -> None:
         super().__init__(topic, addresses)
         servers = ";".join(f"{address}:{PORTS['rocketmq']}" for address in addresses)
-        command = [*rocketmq_support.java(folder, servers, "Pipe"), servers, topic]
+        command = [*rocketmq_support.java(folder, servers, "Pipe"), servers, topic, *filter(None, [self.token])]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self.outcomes = queue.Queue()
 

@@ -7,7 +7,7 @@ import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
 /** Sends each line of its input to the first queue of a topic, and prints the outcome and what it consumes. */
 public final class Pipe {
     public static void main(String[] arguments) throws Exception {
-        var clients = new Clients(arguments[0], false, null, null);
+        var clients = new Clients(arguments[0], false, arguments.length > 2 ? arguments[2] : null, "unused");
         var topic = arguments[1];
         var producer = clients.producer();
         producer.setSendMsgTimeout(3000);
