@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bookkeeper_proto::{BookieId, LedgersRoot};
-use metadata::{MetadataStore, Watch};
+use metadata::{Event, MetadataStore, Watch};
 use parking_lot::Mutex;
 use runtime::HashMap;
 use tokio::runtime::Handle;
@@ -120,8 +120,15 @@ impl RemoteBookies {
 
 impl AddressCache {
     fn drain_changes(&mut self) {
-        while self.changes.try_next().is_some() {
+        while let Some(change) = self.changes.try_next() {
             self.change_count += 1;
+            // Its name may have another IP address now, and nothing would ever answer on the old connections.
+            if let Event::Created { path } = change
+                && let Some((_, name)) = path.rsplit_once('/')
+                && let Some(known) = self.bookies.get(&BookieId::from(name))
+            {
+                known.access.has_started();
+            }
         }
     }
 }
