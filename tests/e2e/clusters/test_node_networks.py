@@ -188,6 +188,8 @@ def test_machines_with_only_ipv6_form_a_cluster(tmp_path):
         for node in [site.add("--kafka", "--mqtt", "--amqp", **PATIENT) for _ in range(3)]:
             node.settings |= {"advertisedAddress": node.machine.address} if node is not site.all[0] else {}
             node.start()
+        # The ledgers of the first node are closed when the second joins.
+        site.all[0].announce("is fenced")
         until(lambda: "3 nodes have answered, and each reaches all" in site.run("status", "--wait"), 120)
         kinds = {protocol_load.Kafka: "n0", protocol_load.Mqtt: "n1", protocol_load.Amqp: "n2"}
         streams = [kind(kind.__name__, [name]) for kind, name in kinds.items()]
