@@ -77,9 +77,10 @@ impl Ledger {
         }
     }
 
-    /// Undoes a deletion. `last` and `overlap` stay, because the active segment or a merge in progress may still have
-    /// earlier entries, which the ledger then lists again.
+    /// Undoes a deletion. The active segment or a merge in progress may still have earlier entries, which the ledger then
+    /// lists again. So until the next start, any of its segments may hold any entry.
     pub(crate) fn revive(&mut self, key: MasterKey) {
+        self.overlap.note(EntryId(0), EntryId(i64::MAX));
         (self.key, self.fenced, self.deleted) = (Some(key), true, false);
         (self.explicit_lac, self.entries, self.saved_in) = (None, 0, None);
     }
