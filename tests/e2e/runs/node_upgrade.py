@@ -45,7 +45,7 @@ def secured(folder: pathlib.Path) -> dict[str, object]:
 def roll(site, streams, binary: str, pause: float) -> list[float]:
     """Returns the longest pause of each stream."""
     for stream in streams:
-        stream.longest_pause = 0.0
+        stream.last_confirmed, stream.longest_pause = time.monotonic(), 0.0
     for node in site.all:
         node.process.terminate()
         assert node.process.wait(120) == 0
