@@ -24,6 +24,7 @@ use runtime::HashSet;
 use tracing::debug;
 
 use crate::admin::operation;
+use crate::area::serve_async;
 use crate::context::DESCRIBE;
 use crate::topic_config::Configs;
 use crate::{
@@ -41,12 +42,23 @@ const BROKER_ENDPOINTS: i8 = 1;
 
 pub(crate) struct Discovery;
 
+/// The brokers that a connection's Metadata responses list.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum Listed {
+    /// Admin clients wait for every listed broker, for example to list groups.
+    #[default]
+    Serving,
+    /// librdkafka looks for a new group coordinator only while it tries to reach the old one. If that leaves the list too
+    /// soon, `send_offsets_to_transaction` hangs.
+    AlsoDeparted,
+}
+
 impl Area for Discovery {
-    type Connection = ();
+    type Connection = Listed;
 
     const APIS: &'static [Api] = &[
         Api::raw(ApiKey::ApiVersions, 0..=4, api_versions),
-        api!(Metadata, 0..=13, metadata),
+        Api::raw(ApiKey::Metadata, 0..=13, serve_metadata),
         api!(FindCoordinator, 0..=6, find_coordinator),
         api!(DescribeCluster, 0..=2, describe_cluster),
     ];
@@ -57,8 +69,12 @@ impl Area for Discovery {
 }
 
 fn api_versions(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
-    if let Err(close) = call.decode::<ApiVersionsRequest>(body) {
-        return close;
+    let software = match call.decode::<ApiVersionsRequest>(body) {
+        Ok(request) => request.client_software_name,
+        Err(close) => return close,
+    };
+    if ["rdkafka", "confluent"].iter().any(|name| software.contains(name)) {
+        state.areas.discovery = Listed::AlsoDeparted;
     }
     let (mut response, features) = (api_keys(&state.shared), &state.shared.offered.features);
     if call.version >= 3 && !features.is_empty() {
@@ -87,7 +103,16 @@ fn api_keys(shared: &Shared) -> ApiVersionsResponse {
     ApiVersionsResponse::default().with_api_keys(shared.offered.apis().map(row).collect())
 }
 
-async fn metadata(cx: Cx, mut request: MetadataRequest) -> MetadataResponse {
+fn serve_metadata(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
+    match state.areas.discovery {
+        Listed::Serving => serve_async(state, &call, body, |cx, request| metadata(cx, request, Listed::Serving)),
+        Listed::AlsoDeparted => {
+            serve_async(state, &call, body, |cx, request| metadata(cx, request, Listed::AlsoDeparted))
+        }
+    }
+}
+
+async fn metadata(cx: Cx, mut request: MetadataRequest, listed: Listed) -> MetadataResponse {
     let mut response = MetadataResponse::default()
         .with_cluster_id(Some(text(&cx.broker().config().cluster)))
         .with_controller_id(cx.shared.nodes.own_id().into());
@@ -109,7 +134,11 @@ async fn metadata(cx: Cx, mut request: MetadataRequest) -> MetadataResponse {
         response.topics.retain(|topic| !is_gone(topic.error_code));
     }
     // The brokers are read last, so that they include an owner that has just registered.
-    for Node { id, host, port, .. } in cx.shared.nodes.all(&cx.client.listener).await {
+    let brokers = match listed {
+        Listed::Serving => cx.shared.nodes.all(&cx.client.listener).await,
+        Listed::AlsoDeparted => cx.shared.nodes.all_and_departed(&cx.client.listener).await,
+    };
+    for Node { id, host, port, .. } in brokers {
         response.brokers.push(
             MetadataResponseBroker::default().with_node_id(id.into()).with_host(host).with_port(port).with_rack(None),
         );

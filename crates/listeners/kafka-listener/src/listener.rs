@@ -6,6 +6,7 @@ use std::sync::Arc;
 use metadata::MetadataStore;
 use network::{Listener, ListenerStats, Network, Port, Protocol, SizePrefixed, Transport};
 use peers::{Address, Offer};
+use runtime::TaskKind;
 use tokio::sync::Semaphore;
 
 use crate::catalog::Catalog;
@@ -71,6 +72,11 @@ impl KafkaListener {
             requests,
             large_requests,
         });
+        if shared.nodes.peers.is_some() {
+            shared.nodes.refresh().await;
+            let weak = Arc::downgrade(&shared);
+            shared.broker.spawn_on(0, TaskKind::Critical("Kafka brokers"), move || crate::nodes::follow(weak));
+        }
         let serve = |Endpoint { name, port, accepts_certificates, .. }| {
             let protocol = KafkaPort { shared: Arc::clone(&shared), name: name.into(), accepts_certificates };
             Listener::serve(network, Arc::new(protocol), vec![port])

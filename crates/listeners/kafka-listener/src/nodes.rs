@@ -1,15 +1,29 @@
 //! The brokers of the cluster as Kafka clients know them: a node id, and an address for each listener name.
 
+use std::collections::BTreeMap;
+use std::sync::Weak;
+use std::time::Duration;
+
 use broker::api::Lookup;
 use kafka_protocol::protocol::StrBytes;
 use network::Network;
+use parking_lot::Mutex;
 use peers::{Address, Member, Offer, Owner, Peers, Service};
+use tokio::time::{Instant, sleep};
 
-use crate::{Code, Refusal, text};
+use crate::{Code, Refusal, Shared, text};
 
 /// It advertises the addresses for clients, and answers calls about transactions on the ports of Pulsar's protocol.
 pub(crate) const SERVICE: Service =
     Service { name: "kafka", version: 1, key: "kafkaListeners", allows_plaintext: false };
+
+/// Nobody calls this service. A broker offers it to say that it knows `transaction.version` 2 and leader epochs.
+const EPOCHS: Service = Service { name: "kafka-epochs", ..SERVICE };
+
+/// How long a broker that has left is remembered. librdkafka caches a coordinator for 15 s after its last use.
+const REMEMBERED: Duration = Duration::from_secs(20);
+
+const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A broker with its address for one listener name.
 #[derive(Clone, Debug)]
@@ -26,12 +40,55 @@ pub(crate) struct Nodes {
     pub(crate) peers: Option<Peers>,
     own_id: i32,
     own: Offer,
+    /// The other brokers with Kafka ports by node id, each with the time until which it is remembered. `None` until the
+    /// registry has been read.
+    recent: Mutex<Option<BTreeMap<i32, (Member, Instant)>>>,
+}
+
+/// Keeps track of the other brokers, also while no client asks for them.
+pub(crate) async fn follow(shared: Weak<Shared>) {
+    loop {
+        sleep(LOOK_INTERVAL).await;
+        let Some(shared) = shared.upgrade() else { return };
+        shared.nodes.refresh().await;
+    }
 }
 
 impl Nodes {
     pub(crate) fn new(network: &Network, own: Offer) -> Nodes {
         let peers = network.peers().cloned();
-        Nodes { own_id: peers.as_ref().map_or(0, |_| node_id(&network.broker().config().broker_id)), peers, own }
+        peers.iter().for_each(|peers| peers.offer(&EPOCHS, Offer::default()));
+        let own_id = peers.as_ref().map_or(0, |_| node_id(&network.broker().config().broker_id));
+        Nodes { recent: Mutex::new(peers.is_none().then(BTreeMap::new)), own_id, peers, own }
+    }
+
+    /// Notes the brokers that are registered now, and forgets those that left long ago.
+    pub(crate) async fn refresh(&self) {
+        let Some(peers) = &self.peers else { return };
+        let Ok(members) = peers.members().await else { return };
+        let (mut recent, now) = (self.recent.lock(), Instant::now());
+        let recent = recent.get_or_insert_default();
+        for member in members.iter().filter(|member| member.is_serving && member.offer(&SERVICE).is_some()) {
+            recent.insert(node_id(&member.id), (member.clone(), now + REMEMBERED));
+        }
+        recent.retain(|_, (_, until)| now < *until);
+    }
+
+    /// Whether all brokers offer [`EPOCHS`]. A client applies what one broker tells it to all.
+    pub(crate) fn all_know_epochs(&self) -> bool {
+        self.recent.lock().as_ref().is_some_and(|all| all.values().all(|(member, _)| member.offer(&EPOCHS).is_some()))
+    }
+
+    /// Like [`Self::all`], followed by the brokers that have just left, unless another has taken their address.
+    pub(crate) async fn all_and_departed(&self, listener: &str) -> Vec<Node> {
+        self.refresh().await;
+        let mut all = self.all(listener).await;
+        for node in self.recent.lock().iter().flatten().filter_map(|(_, (member, _))| self.other(member, listener)) {
+            if all.iter().all(|listed| listed.id != node.id && (&listed.host, listed.port) != (&node.host, node.port)) {
+                all.push(node);
+            }
+        }
+        all
     }
 
     pub(crate) fn own_id(&self) -> i32 {
