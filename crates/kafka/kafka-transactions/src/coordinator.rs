@@ -91,6 +91,8 @@ pub enum Action {
     Add { producer: Producer, participants: Vec<Participant> },
     /// Answered when all participants have the outcome.
     End { producer: Producer, outcome: Outcome },
+    /// Like [`Action::End`], and starts a new epoch, which fences the late requests of this transaction (KIP-890).
+    EndEpoch { producer: Producer, outcome: Outcome },
     /// Asks for the open transaction, which must have this participant.
     Verify { producer: Producer, participant: Participant },
 }
@@ -295,6 +297,9 @@ impl<R> Coordinator<R> {
         }
         let state = match action {
             Action::Init { timeout_ms, was } => return self.init(&request, *timeout_ms, *was, now_ms, out),
+            Action::EndEpoch { producer, outcome } => {
+                return self.end_epoch(&request, *producer, *outcome, now_ms, out);
+            }
             Action::Add { producer, .. } | Action::End { producer, .. } | Action::Verify { producer, .. } => {
                 let state = known.filter(|state| state.producer.id == producer.id).ok_or(Refusal::UnknownProducer)?;
                 (state.producer.epoch == producer.epoch).then_some(state).ok_or(Refusal::Fenced)?
@@ -319,7 +324,7 @@ impl<R> Coordinator<R> {
             }
             (Action::End { outcome, .. }, Status::Ended(is)) if is == outcome => Ok(Progress::Done),
             (Action::End { .. } | Action::Verify { .. }, _) => Err(Refusal::InvalidState),
-            (Action::Init { .. }, _) => unreachable!("it is handled above"),
+            (Action::Init { .. } | Action::EndEpoch { .. }, _) => unreachable!("they are handled above"),
         }
     }
 
@@ -354,13 +359,50 @@ impl<R> Coordinator<R> {
             Status::Ongoing(open) => (Status::Ending(open, Outcome::Aborted), Progress::Waits(Waiting::Answer)),
             Status::Empty | Status::Ended(_) => (Status::Empty, Progress::Done),
         };
-        // No client gets the highest epoch, which is kept for fencing it after a timeout.
-        let producer = match state.producer {
-            Producer { id, epoch } if epoch < i16::MAX - 1 => Producer { id, epoch: epoch + 1 },
-            Producer { .. } => self.new_producer(out),
-        };
+        let producer = self.successor(state.producer, out);
         self.store(id, IdState { producer, previous: was, timeout_ms, status, ..state }, now_ms, out);
         Ok(progress)
+    }
+
+    fn end_epoch(
+        &mut self,
+        request: &Request,
+        was: Producer,
+        outcome: Outcome,
+        now_ms: u64,
+        out: &mut Vec<Effect<R>>,
+    ) -> Result<Progress, Refusal> {
+        let state = self.get(&request.id).cloned().ok_or(Refusal::UnknownProducer)?;
+        // The answer was lost, or the transaction has timed out.
+        if state.previous == Some(was) && state.producer.epoch < i16::MAX {
+            return match state.status {
+                Status::Ending(_, is) if is == outcome => Ok(Progress::Waits(Waiting::Answer)),
+                Status::Ended(is) if is == outcome => Ok(Progress::Done),
+                Status::Ending(_, Outcome::Committed) | Status::Ended(Outcome::Committed) => Err(Refusal::InvalidState),
+                Status::Ending(..) | Status::Ended(_) | Status::Empty | Status::Ongoing(_) => Err(Refusal::Fenced),
+            };
+        }
+        if was != state.producer {
+            return Err(if was.id == state.producer.id { Refusal::Fenced } else { Refusal::UnknownProducer });
+        }
+        let (status, progress) = match (state.status, outcome) {
+            (Status::Ending(..), _) => return Ok(Progress::Waits(Waiting::Retry(request.clone()))),
+            (Status::Ongoing(open), _) => (Status::Ending(open, outcome), Progress::Waits(Waiting::Answer)),
+            // The producer cannot know whether a write that has failed began a transaction, or will yet.
+            (Status::Empty | Status::Ended(_), Outcome::Aborted) => (Status::Ended(outcome), Progress::Done),
+            (Status::Empty | Status::Ended(_), Outcome::Committed) => return Err(Refusal::InvalidState),
+        };
+        let producer = self.successor(was, out);
+        self.store(&request.id, IdState { producer, previous: Some(was), status, ..state }, now_ms, out);
+        Ok(progress)
+    }
+
+    /// Returns the next epoch. No client gets the highest one, which is kept for fencing it after a timeout.
+    fn successor(&mut self, producer: Producer, out: &mut Vec<Effect<R>>) -> Producer {
+        match producer {
+            Producer { id, epoch } if epoch < i16::MAX - 1 => Producer { id, epoch: epoch + 1 },
+            Producer { .. } => self.new_producer(out),
+        }
     }
 
     fn add(

@@ -78,11 +78,16 @@ fn api_versions(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
     }
     let (mut response, features) = (api_keys(&state.shared), &state.shared.offered.features);
     if call.version >= 3 && !features.is_empty() {
-        response.finalized_features_epoch = 1;
+        // Clients take the features from the answer with the highest epoch.
+        let is_upgraded = state.shared.nodes.all_know_epochs();
+        response.finalized_features_epoch = 1 + i64::from(is_upgraded);
         for &(name, level) in features {
             let supported = SupportedFeatureKey::default().with_name(name.into()).with_max_version(level);
             // Clients that ask with version 3 cannot parse a minimum of 0.
             response.supported_features.push(supported.with_min_version(i16::from(call.version < 4)));
+            if name == crate::transactions::FEATURE && !is_upgraded {
+                continue;
+            }
             let finalized = FinalizedFeatureKey::default().with_name(name.into());
             response.finalized_features.push(finalized.with_min_version_level(level).with_max_version_level(level));
         }

@@ -16,7 +16,7 @@ mod views;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use broker::api::{BrokerError, BrokerErrorKind, Domain, NamespaceName, TopicName};
+use broker::api::{BrokerError, BrokerErrorKind, Domain, NamespaceName, TopicName, is_system};
 use broker::coordinator::Coordinators;
 use kafka_protocol::protocol::StrBytes;
 use kafka_transactions::{Action, Caller, Granted, Request};
@@ -34,6 +34,10 @@ use crate::{Api, Area, Code, Cx, FindCoordinator, Refusal, Settings, Shared, api
 pub(crate) use self::participants::{transaction_of, verify_offsets};
 pub(crate) use self::requests::init_producer;
 pub(crate) use self::views::list_open;
+
+/// At level 2 (KIP-890), each transaction has its own epoch, and a write adds its partition to the transaction. The version
+/// of a request tells whether its client follows these rules.
+pub(crate) const FEATURE: &str = "transaction.version";
 
 const LOG: &str = "__transaction_state";
 
@@ -58,14 +62,16 @@ pub(crate) struct Transactions {
 impl Area for Transactions {
     type Connection = ();
 
-    // The later versions belong to `transaction.version` 2, which is not offered.
+    // Only Kafka's brokers send the later versions of AddPartitionsToTxn.
     const APIS: &'static [Api] = &[
         api!(AddPartitionsToTxn, 0..=3, requests::add_partitions),
         api!(AddOffsetsToTxn, 0..=4, requests::add_offsets),
-        api!(EndTxn, 0..=4, requests::end),
+        api!(EndTxn, 0..=5, requests::end),
         api!(DescribeTransactions, 0..=0, requests::describe),
         api!(ListTransactions, 0..=1, requests::list),
     ];
+
+    const FEATURES: &'static [(&'static str, i16)] = &[(FEATURE, 2)];
 
     const COORDINATORS: &'static [(i8, FindCoordinator)] =
         &[(KEY_TYPE, |cx: Cx, id: StrBytes| Box::pin(async move { log_of(&cx, &id, Operation::Describe).await }))];
@@ -119,6 +125,13 @@ fn check_id(cx: &Cx, id: &str) -> Result<(), Refusal> {
     }
     if id.is_empty() || id.len() > MAX_ID_BYTES {
         return Err(Refusal::new(Code::InvalidRequest, format!("a transactional id has 1 to {MAX_ID_BYTES} bytes")));
+    }
+    Ok(())
+}
+
+fn check_participant(topic: &TopicName) -> Result<(), Refusal> {
+    if is_system(topic) || !topic.is_persistent() {
+        return Err(Refusal::new(Code::InvalidTopicException, "the topic takes part in no transactions"));
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! Seeded histories: producers that share transactional ids, a log that loses its unconfirmed tail in crashes, lost
-//! answers, and deliveries that fail or arrive long after their coordinator has died.
+//! answers, late requests, and deliveries that fail or arrive long after their coordinator has died.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -42,6 +42,8 @@ struct World {
     /// The deliveries under way, each with whether its coordinator is still running.
     deliveries: Vec<(Effect<Reply>, bool)>,
     clients: Vec<Client>,
+    /// Copies of the requests of epochs that have ended.
+    late: Vec<(usize, Action)>,
     /// The participants at which each transaction has messages and no outcome.
     open: BTreeSet<(TransactionId, Participant)>,
     outcomes: BTreeMap<TransactionId, Outcome>,
@@ -66,6 +68,7 @@ impl World {
             confirmed: 0,
             deliveries: Vec::new(),
             clients: (0..5).map(|_| Client::default()).collect(),
+            late: Vec::new(),
             open: BTreeSet::new(),
             outcomes: BTreeMap::new(),
             epochs: BTreeMap::new(),
@@ -75,6 +78,11 @@ impl World {
 
     fn step(&mut self) {
         match self.random.random_range(0..100) {
+            0..2 if !self.late.is_empty() => {
+                let (index, action) = self.late.swap_remove(self.random.random_range(0..self.late.len()));
+                let request = Request { id: (index % 4).to_string().into(), caller: Caller::default(), action };
+                self.feed(Event::Requested(request, (index, 0)));
+            }
             0..45 => self.send(),
             45..70 => {
                 let count = self.random.random_range(0..=self.unconfirmed.len());
@@ -99,6 +107,8 @@ impl World {
                 Action::Add { producer, participants: vec![Participant::Messages(topic.to_string().into())] }
             }
             (Some(producer), Some(added), 5..12) => Action::Verify { producer, participant: added.clone() },
+            (Some(producer), _, 12..14) if index < 2 => Action::EndEpoch { producer, outcome: Outcome::Aborted },
+            (Some(producer), ..) if index < 2 => Action::EndEpoch { producer, outcome: Outcome::Committed },
             (Some(producer), _, 12..14) => Action::End { producer, outcome: Outcome::Aborted },
             (Some(producer), ..) => Action::End { producer, outcome: Outcome::Committed },
         });
@@ -196,7 +206,13 @@ impl World {
                 assert_eq!(*client.written.get_or_insert(transaction), transaction, "a transaction has one id");
                 self.open.insert((transaction, participant));
             }
-            (Action::End { outcome, .. }, Ok(_)) => {
+            (action @ (Action::End { outcome, .. } | Action::EndEpoch { outcome, .. }), Ok(granted)) => {
+                if let Action::EndEpoch { producer, .. } = action {
+                    assert_eq!(self.epochs.insert((granted.producer.id, granted.producer.epoch), index), None);
+                    let add = Action::Add { producer, participants: client.added.clone() };
+                    self.late.extend([(index, add), (index, action)]);
+                    client.producer = Some(granted.producer);
+                }
                 client.added.clear();
                 if let Some(written) = client.written.take() {
                     assert_eq!(self.outcomes.get(&written), Some(&outcome));

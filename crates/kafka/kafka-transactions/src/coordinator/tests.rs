@@ -35,6 +35,8 @@ impl Fixture {
             "write" => Action::Verify { producer: producer(), participant: participant() },
             "commit" => Action::End { producer: producer(), outcome: Outcome::Committed },
             "abort" => Action::End { producer: producer(), outcome: Outcome::Aborted },
+            "commit+" => Action::EndEpoch { producer: producer(), outcome: Outcome::Committed },
+            "abort+" => Action::EndEpoch { producer: producer(), outcome: Outcome::Aborted },
             _ => {
                 self.now_ms += parts[1].parse::<u64>().unwrap();
                 return self.run(Event::Tick);
@@ -89,6 +91,13 @@ fn requests_follow_kafkas_rules() {
         // An instance that asks for a new epoch may repeat that until the epoch is used or taken.
         ("init init:0 init:0 add:1:a init:0", "0 1 1 1 Fenced"),
         ("init init:0 init init:0 init:1", "0 1 2 Fenced Fenced"),
+        // An end with a new epoch may be repeated until that epoch is used or taken.
+        ("init add:0:a commit+:0 commit+:0 abort+:0 add:0:a", "0 0 +a 1 1 InvalidState Fenced"),
+        ("init add:0:a commit+:0 add:1:b commit+:0 abort+:1", "0 0 +a 1 1 Fenced -b 2"),
+        ("init add:0:a abort+:0 add:1:b abort+:0 commit+:1", "0 0 -a 1 1 Fenced +b 2"),
+        ("init commit+:0 abort+:0 abort+:0 abort+:1 abort+:0", "0 InvalidState 1 1 2 Fenced"),
+        ("init add:0:a init abort+:0", "0 0 -a 1 Fenced"),
+        ("init add:0:a wait:1000 commit+:0 abort+:0 add:1:a", "0 0 -a Fenced 1 1"),
         // The timeout counts from the start of the transaction.
         ("init wait:5000 add:0:a wait:999 add:0:b wait:1 commit:0 init:0", "0 0 0 -a -b Fenced 1"),
         ("init wait:49999 init wait:50000 add:1:a other", "0 1 UnknownProducer 0"),
@@ -101,6 +110,7 @@ fn requests_follow_kafkas_rules() {
 fn the_last_epoch_leads_to_a_new_producer_id() {
     for (steps, expected) in [
         ("add:32766:a init:32766", "32766 -a 0"),
+        ("add:32766:a commit+:32766", "32766 +a 0"),
         ("add:32766:a wait:1000 commit:32766 init:32766", "32766 -a Fenced 0"),
     ] {
         let producer = Producer { id: 7, epoch: i16::MAX - 1 };

@@ -33,6 +33,9 @@ enum PeerRequest {
         epoch: i16,
         participant: String,
         is_of_offsets: bool,
+        /// The participant is added to the transaction. Brokers of 0.4.0 ignore this.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        adds: bool,
     },
     /// From the coordinator to the owner of a log of groups. The answer is null.
     EndOffsets { log: String, transaction: (u64, u64), producer_id: i64, is_committed: bool },
@@ -46,14 +49,17 @@ enum PeerAnswer<T> {
     Refused(i16, String),
 }
 
-/// Sends an [`Action::Verify`] to the owner of `log`. Returns `None` if that is this broker.
+/// Sends a participant's request to the owner of `log`. Returns `None` if that is this broker.
 pub(super) async fn verify(
     shared: &Shared,
     log: &TopicName,
     request: &Request,
 ) -> Result<Option<TransactionId>, Refusal> {
-    let Request { id, caller, action: Action::Verify { producer, participant } } = request else {
-        unreachable!("clients send their other requests to the coordinator themselves");
+    let Request { id, caller, action } = request;
+    let (producer, participant) = match action {
+        Action::Verify { producer, participant } => (producer, participant),
+        Action::Add { producer, participants } if participants.len() == 1 => (producer, &participants[0]),
+        _ => unreachable!("clients send their other requests to the coordinator themselves"),
     };
     let request = || PeerRequest::Verify {
         log: log.to_string(),
@@ -64,6 +70,7 @@ pub(super) async fn verify(
         epoch: producer.epoch,
         participant: participant.topic().to_string(),
         is_of_offsets: matches!(participant, Participant::Offsets(_)),
+        adds: matches!(action, Action::Add { .. }),
     };
     Ok(ask(shared, log, request).await?.map(|(coordinator, sequence)| TransactionId { coordinator, sequence }))
 }
@@ -128,12 +135,16 @@ async fn serve(shared: &Arc<Shared>, request: PeerRequest) -> Result<Value, Refu
             epoch,
             participant,
             is_of_offsets,
+            adds,
         } => {
             let kind = if is_of_offsets { Participant::Offsets } else { Participant::Messages };
             let (producer, participant) = (Producer { id: producer_id, epoch }, kind(participant.into()));
             let caller = Caller { role: role.map(Arc::from), is_restricted };
-            let request =
-                Request { id: transactional_id.into(), caller, action: Action::Verify { producer, participant } };
+            let action = match adds {
+                true => Action::Add { producer, participants: vec![participant] },
+                false => Action::Verify { producer, participant },
+            };
+            let request = Request { id: transactional_id.into(), caller, action };
             let transaction = verify_here(shared, &partition_of(&log, LOG)?, request).await?;
             Ok(json!([transaction.coordinator, transaction.sequence]))
         }

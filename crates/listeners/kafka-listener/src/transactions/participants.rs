@@ -11,7 +11,7 @@ use runtime::HashMap;
 use runtime::clock::since_start;
 use tracing::debug;
 
-use super::{ask_here, caller_of, calls, existing_log_of, unavailable};
+use super::{ask_here, caller_of, calls, check_participant, existing_log_of, unavailable};
 use crate::{Code, Cx, Refusal, Shared};
 
 /// How long a verification is remembered. No transaction is open for longer.
@@ -46,7 +46,7 @@ struct Verification {
     at: Duration,
 }
 
-/// Returns the open transaction of a producer that has added `partition` to it. The refusal is one for Produce.
+/// Returns the open transaction of a producer in which it may write to `partition`. The refusal is one for Produce.
 pub(crate) async fn transaction_of(
     cx: &Cx,
     transactional_id: &str,
@@ -71,6 +71,7 @@ pub(crate) async fn transaction_of(
         {
             return Ok(known);
         }
+        check_participant(partition)?;
         shared.broker.transactions().announce_once(partition).await.map_err(unavailable)?;
         let Some(transaction) = calls::verify(shared, &log, &request).await? else {
             return verify_here(shared, &log, request).await.map(pulsar_id);
@@ -82,7 +83,7 @@ pub(crate) async fn transaction_of(
     found.await.map_err(|refusal| for_participant(refusal, Code::NotEnoughReplicas))
 }
 
-/// Checks that the producer has an open transaction to which it has added `log`, a partition of `__consumer_offsets`.
+/// Checks that the producer has an open transaction in which it may write to `log`, a partition of `__consumer_offsets`.
 pub(crate) async fn verify_offsets(
     cx: &Cx,
     transactional_id: &str,
@@ -104,7 +105,7 @@ pub(crate) async fn verify_offsets(
     found.await.map_err(|refusal| for_participant(refusal, Code::CoordinatorNotAvailable))
 }
 
-/// Asks the coordinator on this broker for the transaction of an [`Action::Verify`].
+/// Asks the coordinator on this broker for the transaction of a [`verification`].
 pub(super) async fn verify_here(
     shared: &Arc<Shared>,
     log: &TopicName,
@@ -145,6 +146,7 @@ pub(super) async fn end_offsets_here(shared: &Arc<Shared>, log: &TopicName, endi
     ended.map_err(|error| Refusal::new(Code::CoordinatorNotAvailable, format!("cannot write to {log}: {error:?}")))
 }
 
+/// Returns the coordinator's log, and what to ask it before a Produce or TxnOffsetCommit writes to `participant`.
 async fn verification(
     cx: &Cx,
     id: &str,
@@ -152,14 +154,20 @@ async fn verification(
     participant: Participant,
 ) -> Result<(TopicName, Request), Refusal> {
     let (log, caller) = (existing_log_of(cx, id).await?, caller_of(cx, id, Operation::Write).await?);
-    Ok((log, Request { id: id.into(), caller, action: Action::Verify { producer, participant } }))
+    let action = match (&participant, cx.version) {
+        (Participant::Messages(_), 12..) | (Participant::Offsets(_), 5..) => {
+            Action::Add { producer, participants: vec![participant] }
+        }
+        (Participant::Messages(_) | Participant::Offsets(_), _) => Action::Verify { producer, participant },
+    };
+    Ok((log, Request { id: id.into(), caller, action }))
 }
 
 /// Translates a coordinator's refusal for a client that has asked a participant.
 fn for_participant(refusal: Refusal, retried: Code) -> Refusal {
     let code = match refusal.code {
         Code::ProducerFenced => Code::InvalidProducerEpoch,
-        Code::NotCoordinator | Code::CoordinatorNotAvailable => retried,
+        Code::NotCoordinator | Code::CoordinatorNotAvailable | Code::ConcurrentTransactions => retried,
         code => code,
     };
     Refusal { code, ..refusal }

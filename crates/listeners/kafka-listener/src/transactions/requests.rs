@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broker::api::{Resource, TopicName, is_system};
+use broker::api::{Resource, TopicName};
 use kafka_protocol::messages::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
 };
@@ -20,7 +20,7 @@ use runtime::HashSet;
 use runtime::clock::unix_ms;
 
 use super::machine::{Command, Reply};
-use super::{ask, caller_of, log_of, own_logs, send, unavailable};
+use super::{ask, caller_of, check_participant, log_of, own_logs, send, unavailable};
 use crate::context::{DESCRIBE, PRODUCE};
 use crate::rights::Admission;
 use crate::{Code, Cx, Refusal, Topic, text};
@@ -115,8 +115,16 @@ pub(super) async fn add_offsets(cx: Cx, request: AddOffsetsToTxnRequest) -> AddO
 pub(super) async fn end(cx: Cx, request: EndTxnRequest) -> EndTxnResponse {
     let producer = Producer { id: request.producer_id.0, epoch: request.producer_epoch };
     let outcome = if request.committed { Outcome::Committed } else { Outcome::Aborted };
-    let ended = ask(&cx, &request.transactional_id, Action::End { producer, outcome }).await;
-    EndTxnResponse::default().with_error_code(code_of(&ended, cx.version >= 2))
+    let action =
+        if cx.version >= 5 { Action::EndEpoch { producer, outcome } } else { Action::End { producer, outcome } };
+    let ended = ask(&cx, &request.transactional_id, action).await;
+    let response = EndTxnResponse::default().with_error_code(code_of(&ended, cx.version >= 2));
+    match ended {
+        Ok(Granted { producer, .. }) if cx.version >= 5 => {
+            response.with_producer_id(ProducerId(producer.id)).with_producer_epoch(producer.epoch)
+        }
+        Ok(_) | Err(_) => response,
+    }
 }
 
 pub(super) async fn describe(cx: Cx, request: DescribeTransactionsRequest) -> DescribeTransactionsResponse {
@@ -223,10 +231,7 @@ async fn writable_topic(cx: &Cx, name: &str) -> Result<Arc<Topic>, Refusal> {
     let writable = async {
         let topic = cx.topic_for(name, PRODUCE).await?;
         cx.authorize(PRODUCE, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
-        if is_system(&topic.name) || !topic.name.is_persistent() {
-            return Err(Refusal::new(Code::InvalidTopicException, "the topic takes part in no transactions"));
-        }
-        Ok(topic)
+        check_participant(&topic.name).map(|()| topic)
     };
     writable.await.map_err(|refusal| refusal.retried_as(Code::CoordinatorNotAvailable))
 }
