@@ -86,7 +86,7 @@ pub struct FetchedEntry {
     pub payload: Bytes,
     /// When the broker stored the entry, in Unix milliseconds.
     pub stored_ms: Option<u64>,
-    /// `None` in a compacted ledger, which has only committed messages and no markers.
+    /// `None` for the messages of a compacted ledger, which are all committed.
     pub transaction: Option<Role>,
     /// Set only under [`IsolationLevel::ReadCommitted`].
     pub is_aborted: bool,

@@ -19,8 +19,11 @@ pub(crate) const MAX_BATCH_BYTES: usize = 32 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CompactedLedger {
     pub ledger: LedgerId,
-    /// The id of the last entry in the compacted ledger itself.
+    /// The id of the last entry with messages in the compacted ledger itself.
     pub last: EntryId,
+    /// The topic position of the transaction marker that follows `last`, if a cleaning has kept one. Subscriptions and
+    /// replicators do not see it.
+    pub marker: Option<Position>,
     pub bytes: u64,
     /// The last topic position that the compaction covers.
     pub end: Position,
@@ -34,7 +37,17 @@ impl CompactedLedger {
 
     /// What is left of a compacted topic that was truncated at `end`.
     pub(crate) fn truncated(end: Position) -> Self {
-        Self { ledger: Self::NOT_STORED, last: EntryId::NONE, bytes: 0, end, last_message: None }
+        Self { ledger: Self::NOT_STORED, last: EntryId::NONE, marker: None, bytes: 0, end, last_message: None }
+    }
+
+    /// The id of the last entry, including the marker.
+    pub(crate) fn last_stored(&self) -> EntryId {
+        if self.marker.is_some() { self.last.next() } else { self.last }
+    }
+
+    /// The topic position of that entry.
+    pub(crate) fn last_position(&self) -> Option<Position> {
+        self.marker.or(self.last_message.map(|(position, _)| position))
     }
 
     /// Finds the first entry at or after the topic position `from` by binary search. It is not before `first`.
@@ -97,18 +110,21 @@ pub(crate) async fn open(
     mark_delete: Position,
 ) -> Result<CompactedLedger, CompactedError> {
     let handle = ledgers.open_read_only(ledger).await?;
-    let last = handle.last_confirmed;
+    let mut last = handle.last_confirmed;
     let bytes = match handle.metadata.state {
         LedgerState::Closed { length, .. } => length,
         LedgerState::Open | LedgerState::InRecovery => 0,
     };
-    let mut compacted = CompactedLedger { ledger, last, bytes, end: mark_delete, last_message: None };
-    if let Some(entry) = read(ledgers, ledger, last, last, 0).await?.pop() {
-        // The cursor moves only after the ledger is recorded, so after a crash it may be before the ledger's end.
-        compacted.end = mark_delete.max(entry.position);
-        compacted.last_message = Some((entry.position, compaction::last_message(&entry.data, MAX_BATCH_BYTES)));
+    let mut entry = read(ledgers, ledger, last, last, 0).await?.pop();
+    // The cursor moves only after the ledger is recorded, so after a crash it may be before the ledger's end.
+    let end = entry.as_ref().map_or(mark_delete, |entry| mark_delete.max(entry.position));
+    let marker = entry.as_ref().filter(|entry| entry.facts.is_marker).map(|entry| entry.position);
+    if marker.is_some() {
+        last = last.previous();
+        entry = read(ledgers, ledger, last, last, 0).await?.pop();
     }
-    Ok(compacted)
+    let last_message = entry.map(|entry| (entry.position, compaction::last_message(&entry.data, MAX_BATCH_BYTES)));
+    Ok(CompactedLedger { ledger, last, marker, bytes, end, last_message })
 }
 
 /// Reads entries `first..=last` and returns them with their topic positions. An empty range returns nothing.

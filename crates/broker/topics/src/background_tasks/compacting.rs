@@ -135,18 +135,23 @@ impl CompactionJob {
             self.expire(plan, context).await?;
         }
         let mut first = FirstPass::new(self.rules);
-        let mut first_offset = None;
+        let (mut first_offset, mut marker) = (None, None);
         let second = 'passes: loop {
             let mut source = InputReader::new(&self, context);
             while let Some(entries) = source.next().await? {
                 first_offset = first_offset.or_else(|| Some(entries.first()?.indexes().map_or(0, |all| all.start)));
                 if self.transactions.is_none() && entries.iter().any(|entry| entry.facts.is_transactional) {
                     self.read_transactions(context).await?;
-                    first = FirstPass::new(self.rules);
+                    (first, marker) = (FirstPass::new(self.rules), None);
                     continue 'passes;
                 }
                 for entry in &entries {
                     first.process(self.id_of(entry.position), &entry.data)?;
+                    if !entry.facts.is_marker {
+                        marker = None;
+                    } else if entry.facts.is_transactional && self.plan.is_some() {
+                        marker = Some(entry.position);
+                    }
                 }
             }
             match first.finish()? {
@@ -156,7 +161,7 @@ impl CompactionJob {
         };
         let created = ledgers.write_with(self.ledger, self.quorums, DigestType::Crc32, self.custom_metadata()).await;
         let mut output = created.map_err(CompactingError::Create)?;
-        let copied = self.copy(second, &mut output, context).await;
+        let copied = self.copy(second, marker, &mut output, context).await;
         let closed = output.close().await.map_err(CompactingError::Write);
         let result = match (copied, closed) {
             // The error from closing explains why entries were rejected.
@@ -209,7 +214,7 @@ impl CompactionJob {
     async fn read_transactions(&mut self, context: &Context) -> Result<(), CompactingError> {
         let mut buffer = Buffer::default();
         let ranges = [&self.ranges[..], &self.later_ranges].concat();
-        // The previous compacted ledger has only committed messages and no markers, so it is skipped.
+        // The previous compacted ledger has only committed messages, so it is skipped.
         let mut source =
             InputReader { compacted: EntryId(i64::MAX), ranges: &ranges, ..InputReader::new(self, context) };
         while let Some(entries) = source.next().await? {
@@ -230,9 +235,12 @@ impl CompactionJob {
         Ok(())
     }
 
+    /// Writes the entries that stay. `marker` is a transaction marker that no message follows. Without it, the position of
+    /// librdkafka's consumers would never reach the end of the log.
     async fn copy(
         &self,
         mut second: SecondPass,
+        marker: Option<Position>,
         output: &mut OpenLedger<'_>,
         context: &Context,
     ) -> Result<(Summary, Head), CompactingError> {
@@ -242,7 +250,10 @@ impl CompactionJob {
         while let Some(entries) = source.next().await? {
             for entry in &entries {
                 // The broker entry metadata is kept, because it has the offsets.
-                let Some(kept) = second.process(self.id_of(entry.position), &entry.data)? else { continue };
+                let id = self.id_of(entry.position);
+                let as_marker =
+                    || (marker == Some(entry.position)).then(|| compaction::entry::encode(&id, &entry.data));
+                let Some(kept) = second.process(id, &entry.data)?.or_else(as_marker) else { continue };
                 if oldest.is_none() && entry.indexes().is_some() {
                     let (position, bytes) = (entry.position, kept.len() as u64);
                     oldest = stored_ms(entry).map(|stored_ms| OldestEntry { position, stored_ms, bytes });
@@ -272,7 +283,7 @@ impl CompactionJob {
             replaces: self
                 .previous
                 .as_ref()
-                .filter(|previous| !previous.last.is_none())
+                .filter(|previous| !previous.last_stored().is_none())
                 .map(|previous| previous.ledger.0),
             after: self.previous.as_ref().map(|previous| position(previous.end)),
             compacted_to: Some(position(self.end)),
@@ -327,9 +338,14 @@ impl<'a> InputReader<'a> {
         if self.job.cancellation.is_cancelled() {
             return Err(CompactingError::Cancelled);
         }
-        if let Some(previous) = self.job.previous.as_ref().filter(|previous| self.compacted <= previous.last) {
-            let read =
-                compacted::read(&self.context.ledgers, previous.ledger, self.compacted, previous.last, IO_WINDOW_BYTES);
+        if let Some(previous) = self.job.previous.as_ref().filter(|previous| self.compacted <= previous.last_stored()) {
+            let read = compacted::read(
+                &self.context.ledgers,
+                previous.ledger,
+                self.compacted,
+                previous.last_stored(),
+                IO_WINDOW_BYTES,
+            );
             let mut entries = read.await.map_err(CompactingError::Previous)?;
             self.compacted.0 += entries.len() as i64;
             if let Some(range) = self.ranges.first() {

@@ -59,11 +59,11 @@ impl ExpiryJob {
     async fn check_compacted(&self, result: &mut ExpiryResult, context: &Context) -> Result<(), CompactingError> {
         let Some((ledger, end)) = &self.compacted else { return Ok(()) };
         let (mut next, mut bytes) = (EntryId(0), 0);
-        while next <= ledger.last {
+        while next <= ledger.last_stored() {
             if self.cancellation.is_cancelled() {
                 return Err(CompactingError::Cancelled);
             }
-            let read = compacted::read(&context.ledgers, ledger.ledger, next, ledger.last, IO_WINDOW_BYTES);
+            let read = compacted::read(&context.ledgers, ledger.ledger, next, ledger.last_stored(), IO_WINDOW_BYTES);
             for entry in read.await.map_err(CompactingError::Previous)? {
                 if entry.position > *end {
                     return Ok(());

@@ -242,7 +242,7 @@ impl LogRetention {
         let basis = topic.basis();
         let state = LogState { expired, ..compaction.log_state(log, topic.policies, ctx.now.unix_ms)? };
         let compacted = compaction.readable_ledger()?.ok()?.filter(|_| !basis.is_table);
-        let compacted = compacted.filter(|ledger| ledger.last_message.is_some_and(|(last, _)| last > expired));
+        let compacted = compacted.filter(|ledger| ledger.last_position() > Some(expired));
         let next = match checks.and_then(|checks| checks.unexpired).filter(|(known, _)| *known == basis) {
             Some((_, next)) => next.filter(|next| next.head_bytes.is_some() || log.contains(next.end)),
             None => compacted.as_ref().map(|_| {

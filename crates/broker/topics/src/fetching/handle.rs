@@ -374,12 +374,14 @@ impl LogHandle {
         fetch: Fetch,
     ) -> Result<Option<Vec<FetchedEntry>>, FetchError> {
         let mut read =
-            self.read_compacted(&ledger, first, ledger.last, fetch.max_bytes.min(MAX_COMPACTED_BYTES)).await?;
+            self.read_compacted(&ledger, first, ledger.last_stored(), fetch.max_bytes.min(MAX_COMPACTED_BYTES)).await?;
         let status = self.log.shared.status()?;
         read.retain(|entry| !status.log_replaces_compacted() || entry.position <= status.first);
         let with_offsets = |entry: Entry| {
             let first_offset = entry.indexes().ok_or(FetchError::Unindexed(entry.position))?.start;
-            Ok(FetchedEntry { transaction: None, is_compacted: true, ..FetchedEntry::new(entry, first_offset) })
+            let entry = FetchedEntry::new(entry, first_offset);
+            let transaction = entry.transaction.filter(|_| entry.facts.is_marker);
+            Ok(FetchedEntry { transaction, is_compacted: true, ..entry })
         };
         let entries = read.into_iter().map(with_offsets).collect::<Result<Vec<_>, FetchError>>()?;
         if entries.is_empty() {
@@ -397,13 +399,14 @@ impl LogHandle {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Entry>, FetchError> {
-        let read = compacted::read(&self.storage.ledgers, ledger.ledger, first, last.min(ledger.last), max_bytes);
+        let read =
+            compacted::read(&self.storage.ledgers, ledger.ledger, first, last.min(ledger.last_stored()), max_bytes);
         read.await.map_err(storage_error)
     }
 
     /// Returns the id of the first entry of a compacted ledger that is not `earlier`.
     async fn search(&self, ledger: &CompactedLedger, earlier: impl Fn(&Entry) -> bool) -> Result<EntryId, FetchError> {
-        let (mut first, mut end) = (0, ledger.last.0 + 1);
+        let (mut first, mut end) = (0, ledger.last_stored().0 + 1);
         while first < end {
             // Most searches are for the beginning.
             let middle = EntryId(if first == 0 { 0 } else { first + (end - first) / 2 });

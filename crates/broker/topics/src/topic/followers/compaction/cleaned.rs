@@ -104,7 +104,7 @@ impl Compaction {
         let last = match (&self.latest, log.last_confirmed()) {
             // A log that was opened without entries ends at the start of its new ledger.
             (CompactedLedgerState::Open(head), end) if end.entry.is_none() && self.cleaning.head.is_some() => {
-                head.last_message.map_or(end, |(last, _)| last)
+                head.last_position().unwrap_or(end)
             }
             (_, last) => last,
         };
