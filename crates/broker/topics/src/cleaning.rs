@@ -200,12 +200,6 @@ impl<L: Iterator<Item = LedgerStats> + Clone> LogState<'_, L> {
         })
     }
 
-    /// The end of the last dirty ledger that was closed more than twice the retention time ago.
-    pub(crate) fn overdue_through(&self) -> Option<Position> {
-        let is_overdue = |ledger: &LedgerStats| self.age_ms(ledger) > Some(self.retention_ms().saturating_mul(2));
-        self.dirty().take_while(is_overdue).last().map(end_of)
-    }
-
     /// Plans a cleaning of the closed ledgers.
     pub(crate) fn plan(&self) -> Plan {
         let Self { rules, head, .. } = *self;

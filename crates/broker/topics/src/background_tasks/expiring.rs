@@ -22,8 +22,10 @@ pub(crate) struct ExpiryJob {
     pub locations: LedgerLocations,
     /// The records before this offset have been deleted on request, so their timestamps keep nothing.
     pub deleted_before: u64,
-    /// A ledger up to here expires even if it cannot be read.
-    pub overdue_through: Option<Position>,
+    /// A ledger beyond the size limit expires even if it cannot be read.
+    pub passes_unread_excess: bool,
+    /// The operator has given up the entries that are lost or corrupt, so they do not keep their ledger.
+    pub skips_lost_entries: bool,
     pub max_batch_bytes: usize,
     pub cancellation: CancellationToken,
 }
@@ -102,13 +104,14 @@ impl ExpiryJob {
                     offset = entries.last().and_then(Entry::indexes).map_or(offset, |indexes| indexes.end);
                     next.0 += entries.len().max(1) as i64;
                 }
-                Err(error) if error.lost().is_none() && Some(end) <= self.overdue_through => {
-                    tracing::warn!(ledger = %end.ledger, error = %ErrorChain(&error), "cannot read the timestamps of a ledger; it expires by its age");
+                Err(error) if error.lost().is_none() && is_certain && self.passes_unread_excess => {
+                    tracing::warn!(ledger = %end.ledger, error = %ErrorChain(&error), "cannot read a ledger; it expires because it is beyond the size limit");
                     result.has_skipped = true;
                     break;
                 }
                 Err(error) => {
-                    let lost = error.lost().ok_or(CompactingError::Read(error))?;
+                    let may_pass = |lost: &Lost| *lost == Lost::Ledger || is_certain || self.skips_lost_entries;
+                    let lost = error.lost().filter(may_pass).ok_or(CompactingError::Read(error))?;
                     result.has_skipped = true;
                     next = if lost == Lost::Entry { next.next() } else { end.entry.next() };
                 }

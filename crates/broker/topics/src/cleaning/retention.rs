@@ -22,8 +22,8 @@ use crate::formats::cleaning::{deleted_before, has_rules};
 use crate::mailbox::Reply;
 use crate::topic::{Compaction, ShardContext};
 
-/// After checks have failed for this many intervals of the compaction monitor, overdue ledgers expire unread. One lost
-/// bookie or object would otherwise stop retention for good.
+/// After checks have failed for this many intervals of the compaction monitor, the ledgers beyond the size limit expire
+/// even if their last offset cannot be read.
 const FAILED_INTERVALS: u64 = 10;
 
 /// A failure this long after the last one begins a new series.
@@ -102,7 +102,7 @@ impl RetentionChecks {
         self.failed_ms = Some((self.recent_failures(ctx).map_or(now_ms, |(first, _)| first), now_ms));
         self.backoff.failed(now_ms);
         if self.has_failed_for(1, ctx) {
-            tracing::warn!(%topic, error = %ErrorChain(error), "cannot check which records have expired; retention waits");
+            tracing::warn!(%topic, error = %ErrorChain(error), "cannot check which records have expired; they are kept until they can be read");
         }
     }
 
@@ -255,7 +255,8 @@ impl LogRetention {
         let max_batch_bytes = if state.rules.has_size_limit { 4 * MAX_BATCH_BYTES } else { MAX_BATCH_BYTES };
         let gives_up = checks.is_some_and(|checks| checks.has_failed_for(FAILED_INTERVALS, ctx));
         let job = ExpiryJob {
-            overdue_through: state.overdue_through().max(Some(plan.certain_through)).filter(|_| gives_up),
+            passes_unread_excess: gives_up,
+            skips_lost_entries: log.config().skips_lost_entries,
             compacted: compacted.map(|ledger| (ledger, state.head_end.max(log.start()))),
             locations: log.locations(plan.ledger_ends.iter().map(|end| end.ledger)),
             plan,
