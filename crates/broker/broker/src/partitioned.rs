@@ -18,6 +18,9 @@ use crate::serving::Broker;
 /// The number of partitions whose nodes are written at a time.
 const CONCURRENT_WRITES: usize = 64;
 
+/// Of a topic with more partitions, only the first is opened when it is created. Opening one takes several writes.
+const MAX_OPENED_PARTITIONS: u32 = 200;
+
 impl Broker {
     /// Fails with `InvalidArgument` unless a topic may be given this number of partitions.
     pub fn check_partitions(&self, partitions: u32) -> Result<(), BrokerError> {
@@ -85,7 +88,8 @@ impl Broker {
     }
 
     async fn create_partitions(&self, topic: &TopicName, count: u32) -> Result<(), BrokerError> {
-        for partition in self.store_partitions(topic, count).await? {
+        let opened = if count > MAX_OPENED_PARTITIONS { 1 } else { count as usize };
+        for partition in self.store_partitions(topic, count).await?.into_iter().take(opened) {
             match self.ask_topic(&partition, Creation::IfAllowed, |reply| TopicRequest::Touch { reply }).await {
                 // Another broker owns the partition or is about to, and opens it for its first client.
                 Err(error) if error.kind == BrokerErrorKind::ServiceNotReady => {}
