@@ -8,8 +8,8 @@ mod records;
 
 use std::sync::Arc;
 
-use broker_types::{BrokerConfig, BrokerError, topic_not_found};
-use managed_ledger::TrimKeeps;
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, topic_not_found};
+use managed_ledger::{Context, TrimKeeps, stored_list};
 use metadata::Expected;
 use policies::log::{LogConfigs, LogRecord};
 use policies::{RetentionPolicies, Scope};
@@ -31,6 +31,7 @@ pub use self::records::LogRecords;
 /// Changes the rules by which Kafka's topics are trimmed and cleaned. Any broker takes a change.
 pub struct LogRulesStore {
     config: Arc<BrokerConfig>,
+    storage: Context,
     shards: Arc<Shards>,
     catalog: Arc<Catalog>,
     followed: Arc<FollowedNamespaces>,
@@ -50,6 +51,7 @@ impl LogRulesStore {
     ) -> Self {
         Self {
             config: resources.config.clone(),
+            storage: resources.storage.clone(),
             shards: resources.shards.clone(),
             catalog: catalog.clone(),
             followed: followed.clone(),
@@ -172,14 +174,22 @@ impl LogRulesStore {
         Ok(retention.unwrap_or_else(|| self.followed.default_retention.clone()))
     }
 
-    /// Loads a stored topic that this broker owns or can acquire, because rules work only on loaded topics. Returns
-    /// false if there was nothing to load.
-    pub async fn load_topic(&self, topic: &TopicName) -> Result<bool, BrokerError> {
-        self.catalog.check_served_here(topic, &*self.catalog.namespace_of(topic).await?)?;
-        if self.catalog.is_open(topic).await || !self.catalog.is_stored_or_open(topic).await? {
-            return Ok(false);
+    /// Returns the size that the node of a topic lists. `None` if the topic is loaded here, or has never been.
+    pub async fn unloaded_bytes(&self, topic: &TopicName) -> Result<Option<i64>, BrokerError> {
+        if self.catalog.is_open(topic).await {
+            return Ok(None);
         }
-        self.router.ask_stored_topic(topic, |reply| TopicRequest::Touch { reply }).await.map(|()| true)
+        let list = stored_list::read(&*self.storage.metadata, &topic.managed_ledger_name()).await;
+        let list = list.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.to_string()))?;
+        let ledgers = list.map(|list| list.info.ledger_info).filter(|ledgers| !ledgers.is_empty());
+        Ok(ledgers.map(|ledgers| ledgers.iter().filter_map(|ledger| ledger.size).sum()))
+    }
+
+    /// Loads a stored topic that this broker owns or can acquire, because rules work only on loaded topics. It is trimmed
+    /// at once, because a broker with many unused topics soon closes it again.
+    pub async fn load_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        self.catalog.check_served_here(topic, &*self.catalog.namespace_of(topic).await?)?;
+        self.apply_retention(topic).await
     }
 
     /// Trims now what the log configs of a partition would trim at its next tick.

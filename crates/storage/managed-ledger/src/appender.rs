@@ -110,6 +110,11 @@ impl Appender {
         self.writer.confirmed_length()
     }
 
+    /// The bytes of all entries, including those that are not confirmed.
+    pub(crate) fn sent_length(&self) -> u64 {
+        self.writer.sent_length()
+    }
+
     pub(crate) fn has_many_fragments(&self) -> bool {
         self.ensemble_changes >= MAX_ENSEMBLE_CHANGES && !self.last_confirmed().is_none()
     }

@@ -122,6 +122,8 @@ pub struct ManagedLedger {
     sent_index: u64,
     /// Index of the next message to be confirmed.
     confirmed_index: u64,
+    /// Set once an add has not fitted into the open ledger: until when adds wait for the next, in monotonic milliseconds.
+    held_until_ms: Option<std::num::NonZeroU64>,
 
     cursors: SmallMap<CursorId, Box<CursorSlot>>,
     /// The most recently assigned [`CursorId`].
@@ -411,6 +413,10 @@ impl ManagedLedger {
                 return self.queued.push_back(entry);
             }
             Writing::Switching => return self.queued.push_back(entry),
+            Writing::Open { .. } if !self.queued.is_empty() || !self.has_room_for(now, &entry) => {
+                self.queued.push_back(entry);
+                return self.send_queued(now, out);
+            }
             Writing::Open { .. } => return self.send(now, entry, out),
             Writing::Recovering { cause, .. } | Writing::Refusing { cause, .. } => {
                 AddError::Recovering((**cause).clone())
@@ -634,6 +640,7 @@ impl ManagedLedger {
             self.trim(now, out);
         }
         self.drive_writing(now, out);
+        self.drive_held(now, out);
         self.drive_cursors(now, out);
         self.drive_terminating(now, out);
         self.drive_closing(now, out);
@@ -793,9 +800,8 @@ impl ManagedLedger {
         self.ledger_created_ms = now.unix_ms;
         self.gaps.iter_mut().for_each(|gaps| gaps.count_rollover(now));
         self.writing = Writing::Open { appender, opened_ms: now.monotonic_ms, roll: Roll::NotDue };
-        for entry in self.queued.take_all() {
-            self.send(now, entry, out);
-        }
+        self.held_until_ms = None;
+        self.send_queued(now, out);
     }
 
     /// Checks that no add is in flight, which must hold whenever writing moves from one ledger to another or ends.

@@ -9,7 +9,7 @@ use broker::api::TopicName;
 use broker::api::log_configs::LogRules;
 use broker::log_rules::RECORDS;
 use runtime::{HashMap, TaskKind};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 use uuid::Uuid;
 
@@ -23,8 +23,11 @@ const LOAD_PAUSE: Duration = Duration::from_millis(100);
 /// configs, or of this one.
 const LONGEST_TIME_MS: u64 = 8 * 24 * 60 * 60 * 1000;
 
-/// When each partition that was loaded here may be loaded again.
-type Resting = HashMap<TopicName, Instant>;
+/// The longest time before the first round, as in Kafka, and the longest wait for one partition.
+const MAX_WAIT: Duration = Duration::from_secs(30);
+
+/// When each partition that was loaded here may be loaded again, and the size that it had.
+type Resting = HashMap<TopicName, (Instant, i64)>;
 
 pub(super) fn start(shared: &Arc<Shared>) {
     let (weak, interval) = (Arc::downgrade(shared), shared.settings.records.retention_check_interval);
@@ -33,10 +36,10 @@ pub(super) fn start(shared: &Arc<Shared>) {
 
 async fn keep_loading(shared: Weak<Shared>, interval: Duration) {
     let mut resting = Resting::default();
-    loop {
-        sleep(interval).await;
+    for pause in std::iter::once(interval.min(MAX_WAIT)).chain(std::iter::repeat(interval)) {
+        sleep(pause).await;
         let (Some(shared), now) = (shared.upgrade(), Instant::now()) else { return };
-        resting.retain(|_, until| *until > now);
+        resting.retain(|_, (until, _)| *until > now);
         // Whatever fails is tried again in the next round.
         for id in shared.store.children(RECORDS).await.unwrap_or_default() {
             let Ok(id) = id.parse::<Uuid>() else { continue };
@@ -56,19 +59,26 @@ async fn load_partitions(shared: &Shared, id: Uuid, resting: &mut Resting) -> Re
     let policies = broker.effective_policies(&topic).await?;
     let Some(rules) = &policies.log else { return Ok(()) };
     let minutes = policies.retention.as_ref().and_then(|policy| policy.retention_time_in_minutes.try_into().ok());
+    let limits_size = policies.retention.as_ref().is_some_and(|policy| policy.retention_size_in_mb > 0);
     let count = broker.partitioned_metadata(&topic).await?.map_or(0, |metadata| metadata.partitions);
     let mut owners = broker.owners().bundle_owners();
     for index in 0..count.max(1) {
         let partition = if count == 0 { topic.clone() } else { topic.partition(index) };
         let owner = owners.owner_of(&partition).await?;
-        if owner.as_ref().is_some_and(|owner| *owner != broker.config().broker_id)
-            || owner.is_some() && resting.contains_key(&partition)
-        {
+        let rested_bytes = resting.get(&partition).filter(|_| owner.is_some()).map(|(_, bytes)| *bytes);
+        if owner.is_some_and(|owner| owner != broker.config().broker_id) || rested_bytes.is_some() && !limits_size {
             continue;
         }
-        match broker.log_rules().load_topic(&partition).await {
-            Ok(false) => continue,
-            Ok(true) => _ = resting.insert(partition, Instant::now() + rest(rules, minutes)),
+        let load = async {
+            // A partition can outgrow its size limit at any time, so it rests only while its size stays the same.
+            let bytes = broker.log_rules().unloaded_bytes(&partition).await?;
+            let Some(bytes) = bytes.filter(|_| bytes != rested_bytes) else { return Ok(None) };
+            // The work goes on after the timeout.
+            timeout(MAX_WAIT, broker.log_rules().load_topic(&partition)).await.unwrap_or(Ok(())).map(|()| Some(bytes))
+        };
+        match load.await {
+            Ok(None) => continue,
+            Ok(Some(bytes)) => _ = resting.insert(partition, (Instant::now() + rest(rules, minutes), bytes)),
             Err(error) => debug!(topic = %partition, %error, "cannot load an idle Kafka partition"),
         }
         sleep(LOAD_PAUSE).await;

@@ -1,10 +1,19 @@
 //! Rollovers before the broker's limits are reached. Space is freed in whole ledgers, so a topic with a short retention
 //! needs small ones.
 
+use std::num::NonZeroU64;
+
 use super::*;
+use crate::config::RetentionSize;
 
 /// With this many ledgers only the broker's limits apply, so that no topic's settings make its node too large.
 const MAX_LEDGERS: usize = 1000;
+
+/// Adds do not wait for the rollover of a smaller ledger, because that would limit their rate too much.
+const MIN_HELD_BYTES: u64 = 256 << 10;
+
+/// Adds wait for a rollover only this long, so that they go on while the metadata store is away.
+const MAX_HELD_MS: u64 = 1000;
 
 impl ManagedLedger {
     /// Starts a rollover, unless the open ledger is empty or none is possible now.
@@ -23,8 +32,52 @@ impl ManagedLedger {
     /// Whether an open ledger of this size and age has reached [`ManagedLedgerConfig::early_rollover`].
     #[inline]
     pub(super) fn rolls_early(&self, bytes: u64, age: Duration) -> bool {
-        self.config.early_rollover.is_some_and(|at| bytes > 0 && (bytes >= at.bytes || age >= at.age))
+        self.config
+            .early_rollover
+            .is_some_and(|at| bytes > 0 && (bytes >= at.bytes || age >= at.age || self.held_until_ms.is_some()))
             && self.has_few_ledgers()
+    }
+
+    /// Whether the open ledger takes `entry` now. With a retention by size, a full ledger does not grow while the next is
+    /// created, because all of it stays until its last entry is beyond the limit.
+    #[inline]
+    pub(super) fn has_room_for(&self, now: Now, entry: &NewEntry) -> bool {
+        let (Some(at), Writing::Open { appender, .. }) = (self.config.early_rollover, &self.writing) else {
+            return true;
+        };
+        let bytes = appender.sent_length();
+        bytes + entry.payload.len() as u64 <= at.bytes.max(MIN_HELD_BYTES)
+            || bytes == 0
+            || self.config.retention.size == RetentionSize::Unlimited
+            || self.held_until_ms.is_some_and(|until_ms| until_ms.get() <= now.monotonic_ms)
+            || self.closing.is_some()
+            || !self.terminating.is_empty()
+            || !self.has_few_ledgers()
+    }
+
+    /// Sends the queued adds for which the open ledger has room, and starts a rollover for the others.
+    pub(super) fn send_queued(&mut self, now: Now, out: &mut Effects) {
+        let mut queued = self.queued.take_all();
+        while let Some(entry) = queued.pop_front_if(|entry| self.has_room_for(now, entry)) {
+            self.send(now, entry, out);
+        }
+        if !queued.is_empty() {
+            self.queued = queued.into();
+            self.held_until_ms = self.held_until_ms.or(NonZeroU64::new(now.monotonic_ms + MAX_HELD_MS));
+            if !self.is_sealing() {
+                self.request_rollover(out);
+            }
+        }
+    }
+
+    /// Ends the wait of adds for a rollover that is late, unless the open ledger is only draining.
+    pub(super) fn drive_held(&mut self, now: Now, out: &mut Effects) {
+        if self.held_until_ms.is_some()
+            && let Writing::Open { roll, .. } = &self.writing
+            && (self.info_put.is_some() || !matches!(roll, Roll::Ready(_)))
+        {
+            self.send_queued(now, out);
+        }
     }
 
     fn has_few_ledgers(&self) -> bool {

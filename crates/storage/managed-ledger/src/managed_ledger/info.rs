@@ -238,7 +238,7 @@ impl ManagedLedger {
     pub(super) fn trim(&mut self, now: Now, out: &mut Effects) {
         if self.info_put.is_some()
             || self.closing.is_some()
-            || !self.queued.is_empty()
+            || !self.queued.is_empty() && self.held_until_ms.is_none()
             || self.listed_ahead.is_some()
             || !matches!(
                 self.writing,

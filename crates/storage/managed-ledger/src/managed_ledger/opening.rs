@@ -320,6 +320,7 @@ impl ManagedLedger {
             opened_unix_ms: options.now.unix_ms,
             adding: VecDeque::new(),
             queued: OnDemand::default(),
+            held_until_ms: None,
             sent_index: next_index,
             confirmed_index: next_index,
             cursors: SmallMap::default(),
