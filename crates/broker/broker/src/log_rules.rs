@@ -192,6 +192,13 @@ impl LogRulesStore {
         self.apply_retention(topic).await
     }
 
+    /// Whether one bookie alone confirms the new entries of a topic.
+    pub async fn has_single_copies(&self, topic: &TopicName) -> Result<bool, BrokerError> {
+        let policies = self.followed.effective_policies(topic).await?;
+        let by_policy = policies.persistence.as_ref().is_some_and(|policy| policy.bookkeeper_ack_quorum == 1);
+        Ok(by_policy || self.storage.ledgers.has_single_copies())
+    }
+
     /// Trims now what the log configs of a partition would trim at its next tick.
     pub async fn apply_retention(&self, topic: &TopicName) -> Result<(), BrokerError> {
         if self.followed.effective_policies(topic).await?.log.is_none() {

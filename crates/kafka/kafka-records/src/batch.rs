@@ -28,7 +28,7 @@ use crate::{BatchError, Codec};
 /// The size of a batch without its records.
 pub const HEADER_BYTES: usize = 61;
 
-const SIZE_END: usize = 12;
+pub(crate) const SIZE_END: usize = 12;
 const MAGIC_AT: usize = 16;
 const MAGIC: u8 = 2;
 const CHECKED_FROM: usize = 21;
@@ -43,6 +43,8 @@ const CONTROL: u16 = 1 << 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     pub base_offset: i64,
+    /// -1 for none. It is only written, because what a producer sends here means nothing.
+    pub leader_epoch: i32,
     pub last_offset_delta: i32,
     pub codec: Codec,
     /// Every record has `max_timestamp_ms` as its time, which is when the broker received it.
@@ -103,6 +105,7 @@ impl Header {
     pub fn at(base_offset: i64) -> Header {
         Header {
             base_offset,
+            leader_epoch: -1,
             last_offset_delta: 0,
             codec: Codec::None,
             has_append_time: false,
@@ -130,7 +133,7 @@ impl Header {
         let mut out = &mut batch[..HEADER_BYTES];
         out.put_i64(self.base_offset);
         out.put_u32(size);
-        out.put_i32(-1);
+        out.put_i32(self.leader_epoch);
         out.put_u8(MAGIC);
         out.put_u32(0);
         out.put_u16(attributes);
@@ -168,6 +171,7 @@ impl<'a> Batch<'a> {
         let codec = attributes & CODEC_BITS;
         let header = Header {
             base_offset,
+            leader_epoch: -1,
             codec: *Codec::ALL.get(usize::from(codec)).ok_or(BatchError::UnknownCodec(codec))?,
             has_append_time: attributes & APPEND_TIME != 0,
             is_transactional: attributes & TRANSACTIONAL != 0,

@@ -55,7 +55,7 @@ pub fn join_chunks(chunks: Vec<Bytes>, offset: u64, options: &ReadOptions) -> Op
     let offsets = OffsetRange { first: offset, count: 1 };
     let bytes = chunks.iter().map(Bytes::len).sum();
     if chunks.len() != ChunkedMessage::of(&metadata)?.0.count as usize || bytes > options.limit_bytes {
-        return Some(undecoded(&metadata, &last, offsets, "too large"));
+        return Some(undecoded(&metadata, &last, offsets, options, "too large"));
     }
     if metadata.peek.encrypted {
         // Each chunk is encrypted on its own, with the parameters in its own metadata, so they go out as they are.
@@ -65,7 +65,7 @@ pub fn join_chunks(chunks: Vec<Bytes>, offset: u64, options: &ReadOptions) -> Op
             payload.extend_from_slice(&(chunk.len() as u32).to_be_bytes());
             payload.extend_from_slice(&chunk);
         }
-        return Some(undecoded(&metadata, &payload, offsets, "encrypted chunks"));
+        return Some(undecoded(&metadata, &payload, offsets, options, "encrypted chunks"));
     }
     let mut payload = Vec::with_capacity(bytes);
     for chunk in chunks {

@@ -8,8 +8,13 @@ use crate::{
 };
 
 const LIMIT_BYTES: usize = 1 << 20;
-const READ: ReadOptions =
-    ReadOptions { codec: Some(Codec::None), reads_zstd: true, limit_bytes: LIMIT_BYTES, value_prefix: None };
+const READ: ReadOptions = ReadOptions {
+    codec: Some(Codec::None),
+    reads_zstd: true,
+    limit_bytes: LIMIT_BYTES,
+    value_prefix: None,
+    leader_epoch: -1,
+};
 
 /// Converts in both directions. The input is a whole batch; it is also a codec, a count and the body of a batch with a
 /// right checksum; and it is also a stored entry.

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use pulsar_proto::PayloadBlock;
 
-use crate::batch::strip_producer;
+use crate::batch::{SIZE_END, strip_producer};
 use crate::{Codec, Header, ReadOptions, buffers};
 
 /// A copy of a batch whose entry has the same records, timestamps and codec.
@@ -41,8 +41,9 @@ impl Original {
 
     /// Returns the batch for a consumer, unless that needs another codec or a prefix.
     pub fn into_batch(mut self, first_offset: u64, options: &ReadOptions) -> Option<Bytes> {
-        // The checksum does not cover the base offset.
+        // The checksum does not cover the base offset and the leader epoch.
         *self.batch.first_chunk_mut()? = first_offset.to_be_bytes();
+        *self.batch.get_mut(SIZE_END..)?.first_chunk_mut()? = options.leader_epoch.to_be_bytes();
         let is_unchanged = options.codec_for(self.codec) == self.codec && options.value_prefix.is_none();
         is_unchanged.then(|| buffers::freeze(self.batch))
     }

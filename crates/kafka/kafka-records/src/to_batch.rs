@@ -31,6 +31,8 @@ pub struct ReadOptions {
     pub limit_bytes: usize,
     /// Goes before each value that is decoded and not null.
     pub value_prefix: Option<ValuePrefix>,
+    /// The leader epoch of the batch, or -1.
+    pub leader_epoch: i32,
 }
 
 /// What a Kafka consumer sees of an entry.
@@ -59,12 +61,12 @@ pub fn producer_id_of(transaction: TxnId) -> i64 {
 ///
 /// Neither sarama nor kafka-go gets past an empty batch, and kafka-go delivers control records. So the batch has one
 /// control record before the gap, which every client skips. It must therefore be the first batch of an answer.
-pub fn cover(gap: Range<u64>) -> Bytes {
+pub fn cover(gap: Range<u64>, leader_epoch: i32) -> Bytes {
     let first = gap.start.saturating_sub(1);
     let offsets = OffsetRange { first, count: (gap.end - first).min(i32::MAX as u64) as u32 };
     match gap.start {
-        0 => BatchWriter::new(offsets.header(), 0).finish(),
-        _ => control_batch(offsets.header(), COVER_PRODUCER_ID, 0, COMMIT),
+        0 => BatchWriter::new(offsets.header(leader_epoch), 0).finish(),
+        _ => control_batch(offsets.header(leader_epoch), COVER_PRODUCER_ID, 0, COMMIT),
     }
 }
 
@@ -75,7 +77,7 @@ pub fn cover(gap: Range<u64>) -> Bytes {
 pub fn to_batch(entry: &Bytes, offsets: OffsetRange, options: &ReadOptions) -> Converted {
     let parts = stored::split(entry).and_then(|(metadata, payload)| Some((Metadata::parse(metadata)?, payload)));
     let Some((metadata, payload)) = parts else {
-        let mut batch = BatchWriter::new(offsets.header(), entry.len());
+        let mut batch = BatchWriter::new(offsets.header(options.leader_epoch), entry.len());
         batch.header(UNDECODED, Some(MALFORMED.as_bytes()));
         batch.record(offsets.last_delta(), -1, None, Some(entry));
         return Converted::Batch(batch.finish());
@@ -87,7 +89,8 @@ pub fn to_batch(entry: &Bytes, offsets: OffsetRange, options: &ReadOptions) -> C
             _ => return Converted::Hidden,
         };
         let (offset, time) = (offsets.end() - 1, metadata.publish_time_ms());
-        return Converted::Batch(control_batch(Header::at(offset as i64), producer_id_of(transaction), time, kind));
+        let header = Header { leader_epoch: options.leader_epoch, ..Header::at(offset as i64) };
+        return Converted::Batch(control_batch(header, producer_id_of(transaction), time, kind));
     }
     if let Some((message, index)) = ChunkedMessage::of(&metadata) {
         return if index + 1 == message.count() { Converted::LastChunk(message) } else { Converted::Hidden };
@@ -97,7 +100,8 @@ pub fn to_batch(entry: &Bytes, offsets: OffsetRange, options: &ReadOptions) -> C
 
 /// Calls `visit` with the offset and the timestamp of each record that a consumer sees of an entry, in order.
 pub fn visit_timestamps(entry: &Bytes, offsets: OffsetRange, limit_bytes: usize, mut visit: impl FnMut(u64, i64)) {
-    let options = ReadOptions { codec: Some(Codec::None), reads_zstd: true, limit_bytes, value_prefix: None };
+    let options =
+        ReadOptions { codec: Some(Codec::None), reads_zstd: true, limit_bytes, value_prefix: None, leader_epoch: -1 };
     match to_batch(entry, offsets, &options) {
         Converted::Batch(batches) => {
             let mut rest = &batches[..];
@@ -123,8 +127,8 @@ impl OffsetRange {
         self.count.saturating_sub(1) as i32
     }
 
-    fn header(self) -> Header {
-        Header { last_offset_delta: self.last_delta(), ..Header::at(self.first as i64) }
+    fn header(self, leader_epoch: i32) -> Header {
+        Header { last_offset_delta: self.last_delta(), leader_epoch, ..Header::at(self.first as i64) }
     }
 }
 
@@ -166,7 +170,8 @@ pub(crate) fn convert(
     {
         return Some(batches);
     }
-    decode(metadata, payload, offsets, options).unwrap_or_else(|why| Some(undecoded(metadata, payload, offsets, why)))
+    decode(metadata, payload, offsets, options)
+        .unwrap_or_else(|why| Some(undecoded(metadata, payload, offsets, options, why)))
 }
 
 fn decode(
@@ -190,7 +195,8 @@ fn decode(
     let codec = options.codec_for(Codec::of_pulsar(peek.compression));
     // A record is about as large as a message in a batch. Outside a batch, the metadata has the key and the headers.
     let expected_bytes = plain.len() + if peek.is_batch() { plain.len() / 128 + 16 } else { metadata.encoded.len() };
-    let mut writer = MessageWriter::new(metadata, Header { codec, ..offsets.header() }, expected_bytes);
+    let mut writer =
+        MessageWriter::new(metadata, Header { codec, ..offsets.header(options.leader_epoch) }, expected_bytes);
     writer.prefix = options.value_prefix.map(|prefix| (prefix, Vec::new()));
     if peek.is_batch() {
         let mut rest = &plain[..];
@@ -206,8 +212,15 @@ fn decode(
     Ok((!writer.batch.is_empty()).then(|| writer.batch.finish()))
 }
 
-pub(crate) fn undecoded(metadata: &Metadata<'_>, payload: &[u8], offsets: OffsetRange, reason: &str) -> Bytes {
-    let mut writer = MessageWriter::new(metadata, offsets.header(), payload.len() + 2 * metadata.encoded.len());
+pub(crate) fn undecoded(
+    metadata: &Metadata<'_>,
+    payload: &[u8],
+    offsets: OffsetRange,
+    options: &ReadOptions,
+    reason: &str,
+) -> Bytes {
+    let mut writer =
+        MessageWriter::new(metadata, offsets.header(options.leader_epoch), payload.len() + 2 * metadata.encoded.len());
     writer.batch.header(UNDECODED, Some(reason.as_bytes()));
     writer.batch.header(b"__pulsar_metadata", Some(metadata.encoded));
     writer.push(offsets.last_delta(), metadata.message(payload));
@@ -235,7 +248,8 @@ fn renumber(metadata: &Metadata<'_>, mut rest: &[u8], offsets: OffsetRange, opti
             room = room.checked_sub(records.len())?;
             codec.compress(&records, &mut out);
         }
-        with_transaction(Header { base_offset: next as i64, codec, ..stored }, metadata).write(&mut out[start..]);
+        let header = Header { base_offset: next as i64, leader_epoch: options.leader_epoch, codec, ..stored };
+        with_transaction(header, metadata).write(&mut out[start..]);
         next += u64::from(stored.count);
     }
     (next == offsets.end()).then(|| buffers::freeze(out))

@@ -106,9 +106,9 @@ fn compacted_out_messages_leave_gaps() {
 fn markers_between_brokers_are_covered_without_a_record_at_their_offsets() {
     let marker = PayloadBlock::build(&MessageMetadata { marker_type: Some(10), ..metadata() }, b"snapshot");
     assert_eq!(to_batch(marker.bytes(), ONE, &READ), Converted::Hidden);
-    let (header, offsets, _) = read(&cover(100..103));
+    let (header, offsets, _) = read(&cover(100..103, -1));
     assert_eq!((header.is_control, header.last_offset_delta, offsets), (true, 3, vec![99]));
-    let (header, offsets, _) = read(&cover(0..3));
+    let (header, offsets, _) = read(&cover(0..3, -1));
     assert_eq!((header.last_offset_delta, offsets), (2, vec![]));
 }
 

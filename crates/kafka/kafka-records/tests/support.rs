@@ -12,7 +12,7 @@ use pulsar_proto::PayloadBlock;
 pub(crate) const LIMIT: usize = 1 << 20;
 pub(crate) const NOW: u64 = 1_800_000_000_000;
 pub(crate) const READ: ReadOptions =
-    ReadOptions { codec: None, reads_zstd: true, limit_bytes: LIMIT, value_prefix: None };
+    ReadOptions { codec: None, reads_zstd: true, limit_bytes: LIMIT, value_prefix: None, leader_epoch: -1 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Owned {

@@ -189,6 +189,7 @@ async fn describe_topic(cx: &Cx, request: &MetadataRequest, wanted: &MetadataReq
     };
     described.name = Some(name.cloned().unwrap_or_else(|| messages::TopicName(text(cx.kafka_name(&topic.name)))));
     (described.topic_id, described.is_internal) = (topic.id, topic.is_internal());
+    crate::epochs::enable_for(&cx.shared, &topic.name).await;
     let count = i32::try_from(topic.partitions).unwrap_or(i32::MAX).min(MAX_DESCRIBED_PARTITIONS);
     for first in (0..count).step_by(CONCURRENT_LOOKUPS) {
         let some = (first..count).take(CONCURRENT_LOOKUPS);
@@ -231,7 +232,9 @@ async fn find_or_create(cx: &Cx, name: &str, may_create: bool) -> Result<Arc<Top
 }
 
 async fn describe_partition(cx: &Cx, topic: &Topic, index: i32) -> MetadataResponsePartition {
-    let described = MetadataResponsePartition::default().with_partition_index(index).with_leader_epoch(-1);
+    let described = MetadataResponsePartition::default()
+        .with_partition_index(index)
+        .with_leader_epoch(cx.shared.leader_epoch.get());
     match async { cx.owner(&topic.partition(index)?).await }.await {
         Ok(Node { id, .. }) => {
             described.with_leader_id(id.into()).with_replica_nodes(vec![id.into()]).with_isr_nodes(vec![id.into()])

@@ -20,6 +20,7 @@
 //! | topic ids, and the creation and deletion of topics | `catalog` |
 //! | what a topic config means | `topic_config` |
 //! | the addresses that clients are given | `nodes`, `discovery` |
+//! | leader epochs | `epochs` |
 //! | transactions | `transactions`; the decisions are in `kafka-transactions` |
 //! | authentication | `sasl` |
 //! | what an ACL allows | `rights`; how it is stored in `admin::acls` |
@@ -39,6 +40,7 @@ mod connection;
 mod context;
 mod decode;
 mod discovery;
+mod epochs;
 #[doc(hidden)]
 pub mod fuzz;
 mod groups;
@@ -100,6 +102,7 @@ pub(crate) struct Shared {
     offered: area::Offered,
     catalog: catalog::Catalog,
     nodes: nodes::Nodes,
+    leader_epoch: epochs::LeaderEpoch,
     requests: metrics::Requests,
     /// One permit for each byte that unanswered large requests other than Produce may hold.
     large_requests: Arc<tokio::sync::Semaphore>,

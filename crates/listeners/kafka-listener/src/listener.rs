@@ -69,11 +69,13 @@ impl KafkaListener {
             offered,
             catalog,
             nodes,
+            leader_epoch: crate::epochs::LeaderEpoch::new(),
             requests,
             large_requests,
         });
         if shared.nodes.peers.is_some() {
             shared.nodes.refresh().await;
+            crate::epochs::start(&shared).await;
             let weak = Arc::downgrade(&shared);
             shared.broker.spawn_on(0, TaskKind::Critical("Kafka brokers"), move || crate::nodes::follow(weak));
         }

@@ -59,6 +59,12 @@ impl LedgersRoot {
         format!("{self}/underreplication/hulse-lost-before")
     }
 
+    /// Like [`Self::lost_before`], for the last start of a bookie after a crash. Nothing shows that entries are lost, but
+    /// its disks may be a copy from just before the crash. This is a Hulse extension.
+    pub fn crashed_before(&self) -> String {
+        format!("{self}/underreplication/hulse-crashed-before-1")
+    }
+
     /// The node that holds a bookie's [`Cookie`](crate::Cookie).
     pub fn cookie(&self, bookie: &BookieId) -> String {
         format!("{self}/cookies/{bookie}")

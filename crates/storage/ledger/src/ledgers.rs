@@ -484,6 +484,11 @@ impl Ledgers {
         self.config.quorums
     }
 
+    /// Whether one bookie alone confirms the entries of a new ledger with the default quorums.
+    pub fn has_single_copies(&self) -> bool {
+        self.config.quorums.ack() == 1 || self.config.narrowing != Narrowing::Never && self.bookies.is_alone()
+    }
+
     /// Whether one of the cluster's bookies shares this process.
     pub fn has_local_bookie(&self) -> bool {
         self.bookies.local().is_some()

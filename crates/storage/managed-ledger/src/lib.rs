@@ -48,6 +48,7 @@ pub mod detached;
 pub mod formats;
 #[doc(hidden)]
 pub mod fuzz;
+pub mod leader_epoch;
 pub mod stored_backlog;
 pub mod stored_list;
 pub mod unknown;

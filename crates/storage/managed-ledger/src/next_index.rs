@@ -1,11 +1,11 @@
 //! Where the message index continues after a ledger that another owner wrote, or whose write failed.
 //!
 //! Readers use the index as an offset, so no value may be given out twice. If the last value cannot be read, the index
-//! continues at an upper bound of it and leaves a gap.
+//! continues at an upper bound of it and leaves a gap. A loss of which there is no sign is left to [`crate::leader_epoch`].
 
 use std::ops::Range;
 
-use bookkeeper_proto::{EntryId, LedgerId, LedgersRoot};
+use bookkeeper_proto::{EntryId, LedgerId};
 use ledger::LedgerError;
 
 use crate::config::ManagedLedgerConfig;
@@ -120,26 +120,28 @@ pub(crate) async fn after_unindexed(
     Ok(if is_taken_over { stored + MAX_MESSAGES_PER_LEDGER } else { stored })
 }
 
-/// Returns how many values to skip after the previous owner's open ledgers. If one bookie alone confirmed the entries of
-/// one, and may since have returned from an older copy of its disks, nothing shows how many values it had used.
+/// Returns whether one of the previous owner's open ledgers is older than the ledger id in the node at `path`, and had its
+/// entries confirmed by one bookie alone. If that bookie has lost some, nothing shows how many values they had used.
 ///
 /// That also holds if the ledger is closed by now. Its metadata do not say whether its writer closed it, or a recovery
 /// that saw only the older copy.
-pub(crate) async fn gap_after(context: &Context, name: &str, open: [Option<LedgerId>; 2]) -> Result<u64, LedgerError> {
-    let path = LedgersRoot::default().lost_before();
+pub(crate) async fn had_single_copy_before(
+    context: &Context,
+    path: String,
+    open: [Option<LedgerId>; 2],
+) -> Result<bool, LedgerError> {
     let node = context.ledgers.store().get(&path).await;
     let node = node.map_err(|source| LedgerError::Metadata { doing: "read", path, source })?;
-    let lost_before = node.and_then(|node| str::from_utf8(&node.value).ok()?.parse().ok()).map(LedgerId);
+    let before = node.and_then(|node| str::from_utf8(&node.value).ok()?.parse().ok()).map(LedgerId);
     for ledger in open {
         if let Some(ledger) = ledger
-            && Some(ledger) < lost_before
+            && Some(ledger) < before
             && context.ledgers.metadata(ledger).await?.is_none_or(|one| one.ack_quorum <= 1)
         {
-            tracing::warn!(managed_ledger = name, %ledger, "a bookie may have lost the last entries; the offsets skip ahead, so that none is used twice");
-            return Ok(MAX_MESSAGES_PER_LEDGER);
+            return Ok(true);
         }
     }
-    Ok(0)
+    Ok(false)
 }
 
 async fn index_after(context: &Context, ledger: LedgerId, entry: EntryId) -> Result<Option<u64>, LedgerError> {

@@ -7,6 +7,7 @@ use std::task::{self, Poll};
 use bookkeeper_proto::EntryId;
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
+use managed_ledger::leader_epoch::OffsetHistory;
 use managed_ledger::{Context, Entry, FirstIndex, LogSnapshot, ReadLimit};
 use tokio::sync::oneshot;
 
@@ -34,6 +35,7 @@ pub struct OpenedLog {
     pub(crate) shared: Arc<SharedLog>,
     /// The end of the log when it was opened.
     pub(crate) end: Place,
+    pub(crate) history: OffsetHistory,
 }
 
 /// Reads a topic by offset. The topic stays loaded while a handle exists. All futures are cancel-safe.
@@ -122,6 +124,10 @@ impl LogHandle {
     /// The mailbox of the topic's shard.
     pub fn mailbox(&self) -> &Mailbox {
         &self.log.mailbox
+    }
+
+    pub fn history(&self) -> &OffsetHistory {
+        &self.log.history
     }
 
     /// Returns the current offsets without asking the topic.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
+use managed_ledger::leader_epoch::OffsetHistory;
 use managed_ledger::{Entry, Lost, Position, READ_BY_OFFSET, Read, ReadError, ReadLimit};
 use policies::Effective;
 use pulsar_proto::TopicName;
@@ -248,9 +249,9 @@ impl Fetching {
             for reply in self.opening.drain(..) {
                 self.handles += 1;
                 let (mailbox, shared) = (ctx.env.mailbox.clone(), self.shared.clone());
-                let reader = topic.tokens.next(TokenOwner::Fetching);
+                let (reader, history) = (topic.tokens.next(TokenOwner::Fetching), OffsetHistory::of(log));
                 // If the caller has stopped waiting, dropping the handle closes it.
-                drop(reply.send(Ok(OpenedLog { mailbox, topic: topic.key, reader, shared, end })));
+                drop(reply.send(Ok(OpenedLog { mailbox, topic: topic.key, reader, shared, end, history })));
             }
         }
         if !self.viewing.is_empty()

@@ -292,7 +292,7 @@ impl PartitionLag {
             "Stable" => Some("notCommitting"),
             _ => Some("rebalancing"),
         };
-        let (lag, lag_seconds) = (Some(log.end.saturating_sub(offset)), waited_ms.map(|ms| ms / 1000));
+        let (lag, lag_seconds) = (Some(log.lag(offset)), waited_ms.map(|ms| ms / 1000));
         PartitionLag { end: Some(log.end), lag, lag_seconds, stall, ..unknown }
     }
 }
@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn a_stall_has_its_reason() {
         let stored_ms = [(5, Some(0)), (20, Some(0)), (25, Some(99_000)), (30, Some(0)), (39, None)].into();
-        let log = Progress { start: 10, stable: 30, end: 40, stored_ms, at_time: None };
+        let log = Progress { start: 10, stable: 30, end: 40, stored_ms, ..Progress::default() };
         for (state, protocol, offset, commit_ms, expected) in [
             ("Empty", "consumer", 40, 0, (0, None)),
             ("Empty", "consumer", 39, 0, (0, None)),

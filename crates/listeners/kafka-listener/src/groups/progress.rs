@@ -1,6 +1,7 @@
 //! Asks the owner of a partition how far its log goes, and since when the records at some offsets have been waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use authorization::Caller;
@@ -37,6 +38,17 @@ pub(crate) struct Progress {
     pub(super) stored_ms: BTreeMap<u64, Option<u64>>,
     /// The first offset that was stored at or after the time in the question.
     pub(super) at_time: Option<u64>,
+    /// The offsets that were skipped after a loss. Brokers of 0.4.0 do not send them.
+    #[serde(default)]
+    pub(super) skipped: Vec<Range<u64>>,
+}
+
+impl Progress {
+    /// Counts the offsets from `offset` to the end, except for the skipped ones.
+    pub(super) fn lag(&self, offset: u64) -> u64 {
+        let skipped = self.skipped.iter().map(|gap| gap.end.min(self.end).saturating_sub(gap.start.max(offset)));
+        skipped.fold(self.end.saturating_sub(offset), u64::saturating_sub)
+    }
 }
 
 pub(super) async fn ask(
@@ -61,6 +73,7 @@ pub(crate) async fn answer(shared: &Arc<Shared>, question: &Question) -> Result<
     let _ = log.earliest().await;
     let bounds = log.offsets().map_err(failed)?;
     let mut progress = Progress { start: bounds.start, stable: bounds.stable, end: bounds.end, ..Progress::default() };
+    progress.skipped = log.history().skipped().to_vec();
     if let Some(time_ms) = question.number("time")? {
         progress.at_time = log.offset_at_time(time_ms).await.map_err(failed)?;
     }

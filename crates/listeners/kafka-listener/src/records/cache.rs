@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use broker::api::{FetchedEntry, Outbox, Position};
 use bytes::Bytes;
-use kafka_records::Original;
+use kafka_records::{Original, ReadOptions};
 use rustc_hash::FxHashMap;
 
 use super::memory::Held;
@@ -44,6 +44,7 @@ pub(super) struct CacheKey {
     entry_bytes: usize,
     is_compacted: bool,
     reads_zstd: bool,
+    leader_epoch: i32,
 }
 
 /// The most recently converted batches of one partition.
@@ -73,9 +74,10 @@ impl CacheBudget {
 }
 
 impl CacheKey {
-    pub(super) fn of(entry: &FetchedEntry, reads_zstd: bool) -> CacheKey {
+    pub(super) fn of(entry: &FetchedEntry, options: &ReadOptions) -> CacheKey {
         let (position, is_compacted) = (entry.position, entry.is_compacted);
-        CacheKey { position, entry_bytes: entry.payload.len(), is_compacted, reads_zstd }
+        let ReadOptions { reads_zstd, leader_epoch, .. } = *options;
+        CacheKey { position, entry_bytes: entry.payload.len(), is_compacted, reads_zstd, leader_epoch }
     }
 }
 
@@ -176,7 +178,13 @@ mod tests {
     const WEIGHT: usize = 1 << 20;
 
     fn key(number: usize) -> CacheKey {
-        CacheKey { position: Position::EARLIEST, entry_bytes: number, is_compacted: false, reads_zstd: true }
+        CacheKey {
+            position: Position::EARLIEST,
+            entry_bytes: number,
+            is_compacted: false,
+            reads_zstd: true,
+            leader_epoch: -1,
+        }
     }
 
     /// Inserts ten batches, and returns the numbers of those that are kept.

@@ -24,7 +24,7 @@ use super::partition::{Failure, MAX_OPENING, PartitionKey, TopicKey};
 use super::read_options;
 use super::reading::{OpenLog, Read};
 use crate::quotas::Direction;
-use crate::{Body, Call, ConnectionState, Cx, Reply, Shared};
+use crate::{Body, Call, Code, ConnectionState, Cx, Reply, Shared};
 
 /// The most bytes of one answer, unless its first batch is larger.
 const MAX_ANSWER_BYTES: usize = 8 << 20;
@@ -120,6 +120,8 @@ struct Slot {
     reader: usize,
     /// The offset after what has been read.
     offset: i64,
+    /// The leader epoch in which the client has checked its position.
+    leader_epoch: i32,
     max_bytes: usize,
     bytes: usize,
     batches: Vec<Bytes>,
@@ -219,6 +221,7 @@ impl Fetching {
                 self.slots.push(Slot {
                     reader: index,
                     offset: partition.fetch_offset,
+                    leader_epoch: partition.current_leader_epoch,
                     max_bytes: at_least_one(partition.partition_max_bytes),
                     bytes: 0,
                     batches: Vec::new(),
@@ -439,6 +442,10 @@ impl Reader {
         // A partition that was closed may be open here again, and if not, opening it finds its owner.
         let Ok(offsets) = open.log.offsets() else { return (ReaderState::Closed, Poll::Ready(())) };
         self.offsets = Some(offsets);
+        if open.log.history().end_of(slot.leader_epoch).is_some() {
+            slot.fail(Failure::new(Code::FencedLeaderEpoch, "the log may have been truncated"), request);
+            return (ReaderState::Idle(open), Poll::Ready(()));
+        }
         let Some(offset) = u64::try_from(slot.offset).ok().filter(|at| open.log.is_in_range(*at, offsets)) else {
             slot.fail(open.refusal(&FetchError::OutOfRange(offsets)).into(), request);
             return (ReaderState::Idle(open), Poll::Ready(()));

@@ -57,7 +57,10 @@ pub(super) async fn list_offsets(cx: Cx, request: ListOffsetsRequest) -> ListOff
                     found.map_err(|error| open.refusal(&error))
                 });
                 match found.await {
-                    Ok(Some(found)) => answer.with_offset(found.offset as i64).with_timestamp(found.timestamp_ms),
+                    Ok(Some(found)) => answer
+                        .with_offset(found.offset as i64)
+                        .with_timestamp(found.timestamp_ms)
+                        .with_leader_epoch(if cx.version >= 4 { cx.shared.leader_epoch.get() } else { -1 }),
                     Ok(None) => answer,
                     Err(refusal) => answer.with_error_code(refusal.code()),
                 }
@@ -103,7 +106,7 @@ async fn find(
     }
 }
 
-/// A log is never truncated, so every epoch ends where the log ends.
+/// An epoch ends where the log may have been truncated since, or else where the log ends.
 pub(super) async fn offset_for_leader_epoch(
     cx: Cx,
     request: OffsetForLeaderEpochRequest,
@@ -115,12 +118,13 @@ pub(super) async fn offset_for_leader_epoch(
         let partitions = for_each(topic.partitions, |partition| {
             Box::pin(async move {
                 let answer = EpochEndOffset::default().with_partition(partition.partition);
-                let offsets = within(deadline, async {
+                let end = within(deadline, async {
                     let open = open(cx, name, partition.partition, DESCRIBE).await?;
-                    open.log.offsets().map_err(|error| open.refusal(&error))
+                    let offsets = open.log.offsets().map_err(|error| open.refusal(&error))?;
+                    Ok(open.log.history().end_of(partition.leader_epoch).unwrap_or(offsets.end))
                 });
-                match offsets.await {
-                    Ok(offsets) => answer.with_leader_epoch(partition.leader_epoch).with_end_offset(offsets.end as i64),
+                match end.await {
+                    Ok(end) => answer.with_leader_epoch(partition.leader_epoch).with_end_offset(end as i64),
                     Err(refusal) => answer.with_error_code(refusal.code()),
                 }
             })

@@ -54,8 +54,8 @@ pub(super) struct Read {
 
 /// Returns how entries are converted for a consumer.
 pub(crate) fn read_options(shared: &Shared, reads_zstd: bool) -> ReadOptions {
-    let limit_bytes = shared.fetch_limit_bytes();
-    ReadOptions { codec: shared.areas.records.fetch_codec, reads_zstd, limit_bytes, value_prefix: None }
+    let (limit_bytes, leader_epoch) = (shared.fetch_limit_bytes(), shared.leader_epoch.get());
+    ReadOptions { codec: shared.areas.records.fetch_codec, reads_zstd, limit_bytes, value_prefix: None, leader_epoch }
 }
 
 impl OpenLog {
@@ -72,6 +72,8 @@ impl OpenLog {
 
     pub(super) fn new(cx: &Cx, log: LogHandle, partition: Arc<Partition>) -> OpenLog {
         let log = log.without_expired();
+        cx.shared.leader_epoch.observe(log.history().last_epoch());
+        partition.spans.lock().forget_if_truncated(log.history().last_epoch());
         partition.readers.fetch_add(1, Relaxed);
         let is_offsets = is_system_log(&partition.name) && partition.name.local_name().starts_with(OFFSETS_TOPIC);
         let monitor = is_offsets.then(|| Arc::clone(&cx.client));
@@ -89,6 +91,9 @@ impl OpenLog {
     /// Reads about `fetch.max_bytes`, and at least one batch if the log has anything at or after the offset. It
     /// reads nothing if it sets [`Self::joining_bytes`].
     pub(super) async fn read(&mut self, fetch: Fetch, options: ReadOptions) -> Result<Read, FetchError> {
+        // The log may have been opened after the request came.
+        let options =
+            ReadOptions { leader_epoch: options.leader_epoch.max(self.log.history().last_epoch()), ..options };
         let (mut offset, reserved_bytes) = (fetch.offset, std::mem::take(&mut self.joining_bytes));
         let mut read = loop {
             let read = self.read_once(Fetch { offset, ..fetch }, options, reserved_bytes).await?;
@@ -102,7 +107,7 @@ impl OpenLog {
             offset = read.next_offset;
         };
         if read.batches.is_empty() && read.next_offset > fetch.offset {
-            read.batches.push(cover(fetch.offset..read.next_offset));
+            read.batches.push(cover(fetch.offset..read.next_offset, options.leader_epoch));
             (read.bytes, read.is_cover) = (read.batches[0].len(), true);
         }
         Ok(read)
@@ -133,7 +138,7 @@ impl OpenLog {
             converted.await.ok_or(FetchError::Moved)?
         };
         if let Some(client) = self.monitor.clone() {
-            let rewrite = move || super::offsets_topic::rewrite(read, fetch.offset, &client, options.limit_bytes);
+            let rewrite = move || super::offsets_topic::rewrite(read, fetch.offset, &client, &options);
             read = in_background(rewrite).await.ok_or(FetchError::Moved)?;
         }
         if let Some((entry, message)) = last_chunk {
@@ -254,7 +259,7 @@ impl Conversion {
         let mut read = Read { batches, bytes: 0, messages: 0, is_cover: false, next_offset: self.next_offset };
         // Aborted messages are left out, which spares the client from filtering them.
         for entry in self.entries.into_iter().filter(|entry| !entry.is_aborted) {
-            let cached = partition.cache.lock().get(&CacheKey::of(&entry, self.options.reads_zstd));
+            let cached = partition.cache.lock().get(&CacheKey::of(&entry, &self.options));
             let options = self.prefixes.options(&entry, &self.options);
             let cached = cached.filter(|_| options.value_prefix.is_none());
             let batch = match cached.ok_or_else(|| batch_of(partition, &entry, &options)) {
@@ -293,7 +298,7 @@ fn keep(partition: &Partition, entry: &FetchedEntry, batch: &Bytes, options: &Re
     if options.value_prefix.is_some() {
         return;
     }
-    let (key, readers) = (CacheKey::of(entry, options.reads_zstd), partition.readers.load(Relaxed));
+    let (key, readers) = (CacheKey::of(entry, options), partition.readers.load(Relaxed));
     partition.cache.lock().insert(key, batch, readers, since_start());
 }
 

@@ -27,7 +27,11 @@ pub(super) struct Found {
 
 /// The stretches of a log that have been searched, by their first offset.
 #[derive(Default)]
-pub(super) struct Spans(BTreeMap<u64, Span>);
+pub(super) struct Spans {
+    by_offset: BTreeMap<u64, Span>,
+    /// The epoch of the log's last truncation.
+    epoch: i32,
+}
 
 #[derive(Clone, Copy)]
 struct Span {
@@ -42,6 +46,14 @@ pub(super) struct TimeSearch<'a> {
     pub(super) start: u64,
     pub(super) end: u64,
     pub(super) options: ReadOptions,
+}
+
+impl Spans {
+    pub(super) fn forget_if_truncated(&mut self, epoch: i32) {
+        if epoch > self.epoch {
+            *self = Spans { by_offset: BTreeMap::new(), epoch };
+        }
+    }
 }
 
 impl TimeSearch<'_> {
@@ -93,7 +105,7 @@ impl TimeSearch<'_> {
 
     fn known_span(&self, offset: u64) -> Option<Span> {
         let spans = self.open.partition.spans.lock();
-        spans.0.range(..=offset).next_back().map(|(_, span)| *span).filter(|span| span.end > offset)
+        spans.by_offset.range(..=offset).next_back().map(|(_, span)| *span).filter(|span| span.end > offset)
     }
 
     /// Reads one stretch, and returns it with its first message whose timestamp is at least `time_ms`.
@@ -123,7 +135,7 @@ impl TimeSearch<'_> {
         let (span, first) = searched.await.ok_or(FetchError::Moved)?;
         // The stretch at the end is still growing.
         if span.end < self.end {
-            let spans = &mut self.open.partition.spans.lock().0;
+            let spans = &mut self.open.partition.spans.lock().by_offset;
             if spans.len() == MAX_SPANS {
                 spans.pop_first();
             }

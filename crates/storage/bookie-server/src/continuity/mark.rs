@@ -198,7 +198,7 @@ impl Mark {
         Ok(())
     }
 
-    /// Tells the brokers if the disks may lack entries at startup, so that no offset is given out twice. After a crash
+    /// Tells the brokers if the disks may lack entries at startup, so that consumers notice a truncation. After a crash
     /// they always may, because nothing tells them from a copy that was taken since their last record.
     async fn check_progress(&self, store: &dyn MetadataStore) -> Result<(), MetadataError> {
         if self.progress.is_some() {
@@ -212,7 +212,8 @@ impl Mark {
         let doubt = if is_behind { Doubt::Behind } else { Doubt::Crashed };
         doubt.raise(store, &self.cluster, &self.bookie).await?;
         if let Some(next) = self.take_id(store).await? {
-            store.put(&self.cluster.root.lost_before(), next.0.to_string().into(), Expected::Any).await?;
+            let path = if is_behind { self.cluster.root.lost_before() } else { self.cluster.root.crashed_before() };
+            store.put(&path, next.0.to_string().into(), Expected::Any).await?;
             if is_behind {
                 tracing::info!(before_ledger = %next, "the directories were replaced or restored, and may lack entries");
             }

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 
+use bookkeeper_proto::LedgersRoot;
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use ledger::LedgerError;
@@ -18,8 +19,12 @@ use crate::cursor_ledger::{Replay, acks_of_info};
 use crate::effect::{self, ReadError};
 use crate::entry::Entry;
 use crate::formats::{FormatError, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
+use crate::leader_epoch::record_truncation;
 use crate::ledger_list::LedgerSummary;
-use crate::next_index::{LedgerTail, after_unindexed, before_skipped, gap_after, has_offsets, record_skipped};
+use crate::next_index::{
+    LedgerTail, MAX_MESSAGES_PER_LEDGER, after_unindexed, before_skipped, had_single_copy_before, has_offsets,
+    record_skipped,
+};
 use crate::offload::deletions::{self, Deletion};
 use crate::offload::{StoreSettings, WRITTEN_BY};
 use crate::source::LedgerLocations;
@@ -255,7 +260,7 @@ impl ManagedLedger {
             }
         };
         let is_unique = config.adds_entry_metadata && config.max_messages_per_entry.is_some();
-        let next_index = match stored_index {
+        let mut next_index = match stored_index {
             Some(stored) if is_unique && tail == LedgerTail::default() => {
                 let after = after_unindexed(context, &ledger_list, &config, stored, recovered.is_some());
                 Box::pin(after).await.map_err(ledger_error)?
@@ -270,17 +275,22 @@ impl ManagedLedger {
             record_skipped(&mut info, used..next_index);
         }
         let has_readers = terminated.is_none() && has_offsets(&info);
-        let next_index = match newest.filter(|_| has_readers && tail.lost_entries == 0) {
-            Some(newest) => {
-                let gap = gap_after(context, name, [listed_open, Some(newest)]);
-                let after = next_index + Box::pin(gap).await.map_err(ledger_error)?;
-                if after > next_index {
-                    record_skipped(&mut info, next_index..after);
-                }
-                after
+        if has_readers && newest.is_some() && tail.lost_entries == 0 {
+            let is_before = |path| Box::pin(had_single_copy_before(context, path, [listed_open, newest]));
+            let has_lost = is_before(LedgersRoot::default().lost_before()).await.map_err(ledger_error)?;
+            if has_lost || is_before(LedgersRoot::default().crashed_before()).await.map_err(ledger_error)? {
+                let recorded = record_truncation(&*context.metadata, &mut info, next_index, options.now.unix_ms);
+                Box::pin(recorded).await.map_err(metadata_error)?;
             }
-            None => next_index,
-        };
+            if has_lost {
+                tracing::warn!(
+                    managed_ledger = name,
+                    "a bookie may have lost the last entries; the offsets skip ahead, so that none is used twice"
+                );
+                record_skipped(&mut info, next_index..next_index + MAX_MESSAGES_PER_LEDGER);
+                next_index += MAX_MESSAGES_PER_LEDGER;
+            }
+        }
 
         let mut appender = match terminated {
             Some(_) => None,
