@@ -57,6 +57,7 @@ pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, source_p
 pub use schemas::{Translator, subjects};
 pub use tenancy::{BookieInfo, BookieRacks};
 pub use tenant_budget::{Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget};
+pub use topics::formats::dated_ahead::DatedAhead;
 pub use topics::formats::wire;
 pub use topics::mailbox::{Command, ConsumerCommand, Mailbox};
 pub use topics::options::{Passive, PublishOptions, SubscribeOptions, SubscriptionFlag};

@@ -20,6 +20,7 @@ use pulsar_proto::transaction::{Role, role_of};
 use tokio::sync::oneshot;
 
 use crate::background_tasks::compacted::CompactedLedger;
+use crate::formats::dated_ahead::DatedAhead;
 use crate::idempotence::ProducerState;
 use crate::mailbox::Reply;
 
@@ -125,6 +126,8 @@ pub(crate) enum LogRequest {
         ledger: LedgerId,
         reply: Reply<()>,
     },
+    DatedAhead(oneshot::Sender<DatedAhead>),
+    NoteDatedAhead(DatedAhead, Reply<()>),
     /// Reports a read of the compacted ledger.
     Count(Traffic),
     Producers(Reply<Vec<ProducerState>>),

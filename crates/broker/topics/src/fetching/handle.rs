@@ -16,6 +16,7 @@ use super::{
     Place, ReadOutcome, SharedLog, Traffic,
 };
 use crate::background_tasks::compacted::{self, CompactedLedger};
+use crate::formats::dated_ahead::DatedAhead;
 use crate::idempotence::ProducerState;
 use crate::mailbox::{Command, Mailbox};
 
@@ -291,6 +292,15 @@ impl LogHandle {
         // The topic publishes its offsets before it answers this.
         self.view().await?;
         Ok(self.offsets()?.start)
+    }
+
+    pub async fn dated_ahead(&self) -> Result<DatedAhead, FetchError> {
+        self.log.ask(LogRequest::DatedAhead).await
+    }
+
+    /// Adds to the stored notes, and returns when that is durable. `notes` must include those of unfinished calls.
+    pub async fn note_dated_ahead(&self, notes: DatedAhead) -> Result<(), FetchError> {
+        self.log.ask(|reply| LogRequest::NoteDatedAhead(notes, reply)).await?.map_err(refusal)
     }
 
     pub async fn replication(&self) -> Result<super::LogReplication, FetchError> {

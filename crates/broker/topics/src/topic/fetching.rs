@@ -27,6 +27,7 @@ use crate::fetching::{
     ReadOutcome, SharedLog, Traffic,
 };
 use crate::formats::cleaning::deleted_before;
+use crate::formats::dated_ahead::DatedAhead;
 use crate::mailbox::{PropertyChanges, Reply};
 
 /// The most entries of one fetch.
@@ -135,6 +136,11 @@ impl Topic {
             LogRequest::DeleteBefore { offset, ledger, reply } => {
                 let changes = fetching.delete_before(offset, ledger, topic.ledger);
                 self.change_properties(changes, reply, ctx);
+            }
+            LogRequest::DatedAhead(reply) => drop(reply.send(DatedAhead::default().with_stored(self.ledger.managed()))),
+            LogRequest::NoteDatedAhead(notes, reply) => {
+                let change = notes.with_stored(self.ledger.managed()).to_property();
+                self.change_properties(vec![change], reply, ctx);
             }
             LogRequest::Count(traffic) => topic.count_fetch(traffic, ctx),
             LogRequest::Producers(reply) => self.followers.idempotence.list(reply),

@@ -74,6 +74,8 @@ pub(super) struct Part {
     /// The timestamp that the topic gives the records in place of their own.
     pub(super) append_time_ms: Option<u64>,
     pub(super) stage: Stage,
+    /// [`Part::connect`] has done all that the batch must wait for.
+    is_connected: bool,
 }
 
 /// How far a part has come.
@@ -111,14 +113,14 @@ impl Part {
             Ok(_) => Stage::Received { records, transaction: None },
             Err(error) => Stage::failed(batch_refusal(&error)),
         };
-        Part { key, ticket, target: None, header, bytes, append_time_ms: None, stage }
+        Part { key, ticket, target: None, header, bytes, append_time_ms: None, stage, is_connected: false }
     }
 
     pub(super) fn is_received(&self) -> bool {
         matches!(self.stage, Stage::Received { .. })
     }
 
-    /// Converts the batch, unless it needs more than `limit_bytes` for that.
+    /// Converts the batch, unless it must wait for something or needs more than `limit_bytes`.
     fn convert(&mut self, limit_bytes: usize) -> Result<(), BatchError> {
         let (Some(target), Some(header), Stage::Received { records, transaction }) =
             (&self.target, self.header, &self.stage)
@@ -138,6 +140,9 @@ impl Part {
         });
         let idempotent_name = sequence.map(|sequence| sequence.producer_name());
         let now_ms = clock::unix_ms();
+        if target.partition.needs_note(&header, now_ms) && !self.is_connected {
+            return Ok(());
+        }
         let options = EntryOptions {
             producer_name: idempotent_name.as_deref().unwrap_or(&target.name),
             sequence_id: sequence.map_or(target.next_sequence.load(Relaxed), |sequence| sequence.first.into()),
@@ -187,7 +192,7 @@ impl Part {
         Ok(())
     }
 
-    /// Opens the producer and finds the transaction, as far as the part needs them.
+    /// Opens the producer, finds the transaction and notes the timestamps, as far as the part needs that.
     async fn connect(&mut self, request: &Preparation) -> Result<(), Failure> {
         let target = match &self.target {
             Some(target) => target,
@@ -201,6 +206,10 @@ impl Part {
             *transaction =
                 Some(transactional::transaction_of(&request.cx, id, producer, &target.partition.name).await?);
         }
+        if let Some(header) = self.header.filter(|header| target.partition.needs_note(header, clock::unix_ms())) {
+            Box::pin(target.partition.note_timestamps(&request.cx, &header)).await?;
+        }
+        self.is_connected = true;
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use authorization::Permission;
-use broker::api::{Broker, Outbox, TopicName, Translator};
+use broker::api::{Broker, DatedAhead, Outbox, TopicName, Translator};
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 use runtime::HashMap;
@@ -81,6 +81,8 @@ pub(super) struct Partition {
     /// The size of the last read, which is the estimate for the next.
     pub(super) read_bytes: AtomicUsize,
     pub(super) spans: Mutex<Spans>,
+    /// What this broker has noted in the log. It is locked while a note is stored.
+    pub(super) dated_ahead: tokio::sync::Mutex<DatedAhead>,
     pub(super) has_warned: AtomicBool,
 }
 
@@ -191,6 +193,7 @@ impl Partitions {
             clients: Default::default(),
             read_bytes: AtomicUsize::new(FIRST_READ_BYTES),
             spans: Mutex::default(),
+            dated_ahead: Default::default(),
             has_warned: AtomicBool::new(false),
         });
         by_name.insert(name, (Arc::clone(&partition), now));

@@ -1,15 +1,21 @@
 //! Finds messages by their Kafka timestamps.
 //!
 //! Producers choose the timestamps, so they are in no order, and the log has no index of them. A search reads messages,
-//! and remembers the highest timestamp of each stretch, so that the next one can skip it.
+//! and remembers the highest timestamp of each stretch, so that the next one can skip it. It begins near the messages that
+//! arrived at the time in question, and also reads where Produce has noted records that were [dated ahead](DatedAhead).
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
 
-use broker::api::{FetchError, search_from};
-use kafka_records::{ReadOptions, visit_timestamps};
+use broker::api::{DatedAhead, FetchError, search_from};
+use kafka_records::{Header, ReadOptions, visit_timestamps};
+use runtime::clock::unix_ms;
 
 use super::in_background;
+use super::partition::{Failure, Partition};
 use super::reading::{OpenLog, limit_work, offsets_of};
+use crate::Cx;
 
 /// A search for a time begins this many offsets before the first message that arrived at that time. An earlier match
 /// would be dated in the future.
@@ -17,6 +23,9 @@ const LOOK_BACK: u64 = 100_000;
 
 /// The most stretches that a partition remembers. Each is one read long.
 const MAX_SPANS: usize = 1 << 14;
+
+/// How long a batch waits for its note. The topic goes on storing that, but the metadata store may be away for long.
+const NOTE_WAIT: Duration = Duration::from_secs(2);
 
 /// A message that a search has found.
 #[derive(Clone, Copy)]
@@ -48,6 +57,31 @@ pub(super) struct TimeSearch<'a> {
     pub(super) options: ReadOptions,
 }
 
+impl Partition {
+    /// Whether [`Self::note_timestamps`] must precede a batch.
+    #[inline]
+    pub(super) fn needs_note(&self, header: &Header, now_ms: u64) -> bool {
+        lead_ms(header, now_ms)
+            .is_some_and(|lead_ms| !self.dated_ahead.try_lock().is_ok_and(|notes| notes.covers(lead_ms, now_ms)))
+    }
+
+    /// Notes in the log that a batch is dated ahead, unless that is known or it is not.
+    pub(super) async fn note_timestamps(&self, cx: &Cx, header: &Header) -> Result<(), Failure> {
+        let now_ms = unix_ms();
+        let Some(lead_ms) = lead_ms(header, now_ms) else { return Ok(()) };
+        let mut known = self.dated_ahead.lock().await;
+        if !known.covers(lead_ms, now_ms) {
+            let mut notes = known.clone();
+            notes.note(lead_ms, now_ms);
+            let log = cx.broker().internal_session().inspect_log(&self.name).await.map_err(|_| Failure::moved())?;
+            let stored = tokio::time::timeout(NOTE_WAIT, log.note_dated_ahead(notes.clone())).await;
+            stored.unwrap_or(Ok(())).map_err(|_| Failure::moved())?;
+            *known = notes;
+        }
+        Ok(())
+    }
+}
+
 impl Spans {
     pub(super) fn forget_if_truncated(&mut self, epoch: i32) {
         if epoch > self.epoch {
@@ -60,13 +94,27 @@ impl TimeSearch<'_> {
     /// Returns the first message whose timestamp is at least `time_ms`.
     pub(super) async fn first_from(&mut self, time_ms: i64) -> Result<Option<Found>, FetchError> {
         if self.end <= self.start + LOOK_BACK {
-            return self.scan(self.start, time_ms).await;
+            return self.scan(self.start..self.end, time_ms).await;
         }
-        let arrived = self.open.log.offset_at_time(time_ms.max(0) as u64).await?.unwrap_or(self.end).min(self.end);
+        let mut first = self.first_near_arrival(time_ms).await?;
+        for arrivals in self.open.log.dated_ahead().await?.arrivals_for(time_ms.max(0) as u64) {
+            let end = self.arrived_at(arrivals.end).await?.min(first.map_or(self.end, |first| first.offset));
+            let start = self.arrived_at(arrivals.start).await?;
+            first = self.scan(start..end, time_ms).await?.or(first);
+        }
+        Ok(first)
+    }
+
+    async fn arrived_at(&mut self, unix_ms: u64) -> Result<u64, FetchError> {
+        Ok(self.open.log.offset_at_time(unix_ms).await?.unwrap_or(self.end).min(self.end))
+    }
+
+    async fn first_near_arrival(&mut self, time_ms: i64) -> Result<Option<Found>, FetchError> {
+        let arrived = self.arrived_at((time_ms.max(0) as u64).saturating_sub(DatedAhead::TOLERATED_MS)).await?;
         let mut look_back = LOOK_BACK;
         loop {
             let from = arrived.saturating_sub(look_back).max(self.start);
-            let found = self.scan(from, time_ms).await?;
+            let found = self.scan(from..self.end, time_ms).await?;
             // A match this early shows that the producers' clocks are ahead, so there may be one before it.
             if from == self.start || found.is_none_or(|found| found.offset >= from + look_back / 2) {
                 return Ok(found);
@@ -89,8 +137,9 @@ impl TimeSearch<'_> {
         Ok(latest)
     }
 
-    async fn scan(&mut self, mut offset: u64, time_ms: i64) -> Result<Option<Found>, FetchError> {
-        while offset < self.end {
+    async fn scan(&mut self, offsets: Range<u64>, time_ms: i64) -> Result<Option<Found>, FetchError> {
+        let mut offset = offsets.start;
+        while offset < offsets.end {
             let is_earlier = |span: &Span| span.latest.is_none_or(|latest| latest.timestamp_ms < time_ms);
             offset = match self.known_span(offset).filter(is_earlier) {
                 Some(span) => span.end,
@@ -143,6 +192,12 @@ impl TimeSearch<'_> {
         }
         Ok((span, first))
     }
+}
+
+/// How far a batch is dated ahead, unless that is tolerated. Not every producer fills in the largest timestamp.
+fn lead_ms(header: &Header, now_ms: u64) -> Option<u64> {
+    let largest_ms = u64::try_from(header.max_timestamp_ms.max(header.base_timestamp_ms)).ok()?;
+    largest_ms.checked_sub(now_ms).filter(|lead_ms| *lead_ms > DatedAhead::TOLERATED_MS)
 }
 
 fn later(latest: Option<Found>, next: Found) -> Option<Found> {

@@ -1,0 +1,82 @@
+//! When a log has got records whose timestamps were ahead of the broker's clock. A search by time looks there too.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use managed_ledger::ManagedLedger;
+
+/// The managed ledger property: `lead:from..to` for each lead, in milliseconds. This is a Hulse extension.
+const PROPERTY: &str = "hulse.dated-ahead-1";
+
+/// One note covers the records of this time.
+const NOTED_MS: u64 = 10 * 60 * 1000;
+
+/// The time that may pass between the check of a record and its arrival in the log.
+const ARRIVAL_MS: u64 = 60 * 1000;
+
+/// For each *lead*, a power of two, the Unix times at which records have arrived that were dated up to that far ahead.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DatedAhead(BTreeMap<u64, Range<u64>>);
+
+impl DatedAhead {
+    /// A lead up to this is not noted, and every search allows for it.
+    pub const TOLERATED_MS: u64 = 1000;
+
+    /// Whether a record with this lead that is sent now needs no further note.
+    pub fn covers(&self, lead_ms: u64, now_ms: u64) -> bool {
+        self.0.range(lead_ms..).any(|(_, times)| times.start <= now_ms && now_ms + ARRIVAL_MS < times.end)
+    }
+
+    pub fn note(&mut self, lead_ms: u64, now_ms: u64) {
+        let lead_ms = lead_ms.checked_next_power_of_two().unwrap_or(u64::MAX);
+        self.add(lead_ms, now_ms.saturating_sub(Self::TOLERATED_MS)..now_ms + NOTED_MS);
+    }
+
+    /// The times of arrival at which a noted record may have had a timestamp of `time_ms` or later.
+    pub fn arrivals_for(&self, time_ms: u64) -> Vec<Range<u64>> {
+        let all = self.0.iter().map(|(lead_ms, times)| times.start.max(time_ms.saturating_sub(*lead_ms))..times.end);
+        all.filter(|times| !times.is_empty()).collect()
+    }
+
+    /// Adds the notes that a log has stored.
+    pub(crate) fn with_stored(self, log: Option<&ManagedLedger>) -> Self {
+        self.with_text(log.and_then(|log| log.property(PROPERTY)).unwrap_or_default())
+    }
+
+    pub(crate) fn to_property(&self) -> (String, Option<String>) {
+        let notes = self.0.iter().map(|(lead_ms, times)| format!("{lead_ms}:{}..{}", times.start, times.end));
+        (PROPERTY.to_owned(), Some(Vec::from_iter(notes).join(",")))
+    }
+
+    fn with_text(mut self, text: &str) -> Self {
+        let parse = |note: &str| {
+            let (lead_ms, times) = note.split_once(':')?;
+            let (from, to) = times.split_once("..")?;
+            Some((lead_ms.parse().ok()?, from.parse().ok()?..to.parse().ok()?))
+        };
+        text.split(',').filter_map(parse).for_each(|(lead_ms, times)| self.add(lead_ms, times));
+        self
+    }
+
+    fn add(&mut self, lead_ms: u64, times: Range<u64>) {
+        let known = self.0.entry(lead_ms).or_insert(times.clone());
+        *known = known.start.min(times.start)..known.end.max(times.end);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_are_stored_and_joined() {
+        let (mut notes, golden) = (DatedAhead::default(), "2048:4000..609000,1048576:6000..607000");
+        [(2000, 5000), (1_000_000, 7000), (1500, 9000)].into_iter().for_each(|(lead, now)| notes.note(lead, now));
+        assert_eq!(notes.to_property(), ("hulse.dated-ahead-1".to_owned(), Some(golden.to_owned())));
+        assert_eq!(DatedAhead::default().with_text(golden), notes);
+        let asked = [(3000, 8000), (2_000_000, 8000), (3000, 600_000)];
+        assert_eq!(asked.map(|(lead, now)| notes.covers(lead, now)), [true, false, false]);
+        assert_eq!(notes.arrivals_for(12_048), [10_000..609_000, 6000..607_000]);
+        assert!(notes.arrivals_for(2_000_000).is_empty());
+    }
+}
