@@ -7,6 +7,9 @@ use crate::work_queue::Worker;
 pub struct SubscribeOptions {
     /// A Shared consumer also gets the messages which only the compacted ledger still has.
     pub reads_trimmed: bool,
+    /// The consumer also gets the messages of open and aborted transactions, while all consumers of its subscription ask
+    /// for them. This has no wire form.
+    pub reads_uncommitted: bool,
     /// A non-durable consumer subscribes again at its last position when it is closed. The topic keeps what it has not
     /// acknowledged, also while it moves.
     pub resumes: bool,

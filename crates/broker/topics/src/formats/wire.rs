@@ -77,6 +77,7 @@ impl SubscribeOptions {
         let is_meant = |passive: &Passive| text(PASSIVE) == Some(passive.to_wire());
         Self {
             reads_trimmed: metadata.contains_key(READS_TRIMMED),
+            reads_uncommitted: false,
             resumes: metadata.contains_key(RESUMING),
             passive: [Passive::Always, Passive::IfTemporary].into_iter().find(is_meant),
             subscribed_since_ms: text(SUBSCRIBED_SINCE).and_then(|text| text.parse().ok()),

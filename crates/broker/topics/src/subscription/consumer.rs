@@ -30,6 +30,7 @@ pub(crate) struct Consumer {
     pub metadata: BTreeMap<String, String>,
     /// See [`SubscribeOptions::resumes`](crate::options::SubscribeOptions::resumes).
     pub resumes: bool,
+    pub reads_uncommitted: bool,
     pub passive: Option<Passive>,
     /// Set if the consumer treats its subscription as a work queue.
     pub worker: Option<Worker>,
@@ -101,6 +102,7 @@ impl Consumer {
             peer: Peer::default(),
             metadata: BTreeMap::new(),
             resumes: false,
+            reads_uncommitted: false,
             passive: None,
             worker: None,
             is_standby: false,

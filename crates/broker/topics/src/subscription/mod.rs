@@ -450,6 +450,7 @@ impl Subscription {
         }
         let order = self.order();
         self.consumers.insert(consumer, order);
+        self.resume_after_transaction();
         self.worker_joined(key);
         self.move_chunks_with_keys();
         self.reassign_slots(self.waiting_slots_of(key));
@@ -485,6 +486,7 @@ impl Subscription {
         self.release_chunks(key);
         let (order, moving) = (self.order(), self.waiting_slots_of(key));
         let consumer = self.consumers.remove(key, order)?;
+        self.resume_after_transaction();
         match &mut self.mode {
             Some(Mode::KeyShared(keyed)) => keyed.remove(key),
             Some(Mode::Failover(failover)) => failover.remove(&consumer, topic),
@@ -575,6 +577,11 @@ impl Subscription {
     pub(crate) fn pause_for_transaction(&mut self, kind: ReadKind, now_ms: u64) {
         self.paused_by_transaction = true;
         self.read_failed(kind, now_ms);
+    }
+
+    /// See [`SubscribeOptions::reads_uncommitted`](crate::options::SubscribeOptions::reads_uncommitted).
+    pub(crate) fn reads_uncommitted(&self) -> bool {
+        !self.consumers.is_empty() && self.consumers.iter().all(|consumer| consumer.reads_uncommitted)
     }
 
     /// Undoes [`Self::pause_for_transaction`]. Returns true if dispatch was paused.

@@ -157,6 +157,7 @@ impl Topic {
         let slot = ctx.out.register(&request.outbox);
         let mut consumer =
             Consumer::new(key, request.consumer_id, slot, request.name.as_str().into(), request.priority_level);
+        consumer.reads_uncommitted = request.options.reads_uncommitted;
         consumer.resumes = !subscription.durable && request.options.resumes;
         let resumes_at = self.ledger.mark_delete(subscription.cursor).filter(|_| consumer.resumes);
         consumer.passive = request.options.passive;

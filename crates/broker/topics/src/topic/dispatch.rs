@@ -259,7 +259,11 @@ fn deliver(
             subscription.skip(kind, position);
             continue;
         }
-        if entry.facts.is_transactional && !entry.facts.is_marker && ledger.managed().is_some() {
+        if entry.facts.is_transactional
+            && !entry.facts.is_marker
+            && ledger.managed().is_some()
+            && !subscription.reads_uncommitted()
+        {
             match transactions.visibility(ledger, &entry) {
                 Visibility::Committed => {}
                 Visibility::Aborted => {

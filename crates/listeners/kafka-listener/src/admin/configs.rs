@@ -57,7 +57,7 @@ const GROUP_CONFIGS: &[Definition] = &[
     define(crate::groups::REPLICATE_OFFSETS, "true", Kind::OneOf(&["true", "false"])),
     define("share.auto.offset.reset", "latest", Kind::OneOf(&["latest", "earliest"])),
     define("share.heartbeat.interval.ms", "5000", Kind::Int { min: 1 }),
-    define("share.isolation.level", "read_committed", Kind::OneOf(&["read_committed"])),
+    define("share.isolation.level", "read_committed", Kind::OneOf(&["read_committed", "read_uncommitted"])),
     define("share.record.lock.duration.ms", "30000", Kind::Int { min: 1000 }),
     define("share.session.timeout.ms", "45000", Kind::Int { min: 1 }),
 ];

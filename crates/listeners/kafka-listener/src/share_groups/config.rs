@@ -9,6 +9,8 @@ use broker::api::InitialPosition;
 pub(super) struct GroupConfig {
     /// Where the group starts on a partition that has no subscription of its name.
     pub(super) initial_position: InitialPosition,
+    /// Unlike in Kafka, this is off by default: groups that exist must not begin to get aborted records.
+    pub(super) reads_uncommitted: bool,
     pub(super) lock_duration: Duration,
     pub(super) session_timeout: Duration,
     pub(super) heartbeat_interval: Duration,
@@ -23,6 +25,7 @@ impl GroupConfig {
         let starts_earliest = changed.get("share.auto.offset.reset").is_some_and(|reset| reset == "earliest");
         Self {
             initial_position: if starts_earliest { InitialPosition::Earliest } else { InitialPosition::Latest },
+            reads_uncommitted: changed.get("share.isolation.level").is_some_and(|level| level == "read_uncommitted"),
             lock_duration: duration("share.record.lock.duration.ms", 30_000),
             session_timeout: duration("share.session.timeout.ms", 45_000),
             heartbeat_interval: duration("share.heartbeat.interval.ms", 5_000),

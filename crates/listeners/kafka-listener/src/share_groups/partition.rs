@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckId, AckIds, AckRequest, Broker, ConsumerHandle, InitialPosition, NewConsumer, Outbox, Outgoing,
-    OutgoingMessage, Peer, Position, SubscribeOptions, SubscriptionType, TopicName,
+    Ack, AckId, AckIds, AckRequest, Broker, ConsumerHandle, NewConsumer, Outbox, Outgoing, OutgoingMessage, Peer,
+    Position, SubscribeOptions, SubscriptionType, TopicName,
 };
 use parking_lot::Mutex;
 use pulsar_proto::PayloadBlock;
@@ -22,6 +22,7 @@ use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
+use super::config::GroupConfig;
 use super::window::{Acquired, Allowance, Dispatched, Lock, MAX_DELIVERIES, NotLocked, Progress, Verdict, Window};
 use crate::{Code, Refusal};
 
@@ -47,6 +48,7 @@ struct SharePartition {
     state: Mutex<State>,
     /// Notified when records may have become available, or the partition has closed.
     changed: Arc<Notify>,
+    reads_uncommitted: bool,
     outbox: Arc<Outbox>,
 }
 
@@ -93,11 +95,14 @@ impl SharePartitions {
         broker: &Broker,
         topic: &TopicName,
         group: &Arc<str>,
-        start: InitialPosition,
+        config: GroupConfig,
         peer: Peer,
     ) -> Holder {
         let key = (topic.clone(), Arc::clone(group));
         let mut partitions = self.0.lock();
+        if let Some(outdated) = partitions.get(&key).filter(|open| open.reads_uncommitted != config.reads_uncommitted) {
+            outdated.close(&mut outdated.state.lock(), closed());
+        }
         if let Some(holder) = partitions.get(&key).and_then(SharePartition::new_holder) {
             return holder;
         }
@@ -110,13 +115,17 @@ impl SharePartitions {
             holders: 1,
             unused_since: Duration::ZERO,
         };
-        let partition =
-            Arc::new(SharePartition { state: Mutex::new(state), changed: Arc::default(), outbox: broker.new_outbox() });
+        let partition = Arc::new(SharePartition {
+            state: Mutex::new(state),
+            changed: Arc::default(),
+            reads_uncommitted: config.reads_uncommitted,
+            outbox: broker.new_outbox(),
+        });
         partitions.insert(key.clone(), Arc::clone(&partition));
         let (all, broker, driven) = (self.clone(), broker.clone(), Arc::clone(&partition));
         // The task ends when the topic closes the consumer, which it does at the latest when the broker stops.
         runtime::spawn(TaskKind::Critical("Kafka share partition"), async move {
-            match Box::pin(subscribe(&broker, &key, start, peer, Arc::clone(&driven.outbox))).await {
+            match Box::pin(subscribe(&broker, &key, config, peer, Arc::clone(&driven.outbox))).await {
                 Ok(consumer) => driven.run(consumer).await,
                 Err(refusal) => driven.close(&mut driven.state.lock(), refusal),
             }
@@ -138,7 +147,7 @@ impl SharePartitions {
 async fn subscribe(
     broker: &Broker,
     (topic, group): &Key,
-    start: InitialPosition,
+    config: GroupConfig,
     peer: Peer,
     outbox: Arc<Outbox>,
 ) -> Result<ConsumerHandle, Refusal> {
@@ -152,14 +161,18 @@ async fn subscribe(
         durable: true,
         replicated: false,
         start_at: None,
-        initial_position: start,
+        initial_position: config.initial_position,
         start_rollback: None,
         read_compacted: false,
         force_topic_creation: false,
         consumer_epoch: None,
         key_shared: Default::default(),
         metadata: Default::default(),
-        options: SubscribeOptions { reads_trimmed: true, ..Default::default() },
+        options: SubscribeOptions {
+            reads_trimmed: true,
+            reads_uncommitted: config.reads_uncommitted,
+            ..Default::default()
+        },
         schema: None,
         takes_any_schema: true,
         subscription_properties: Default::default(),
@@ -181,7 +194,10 @@ impl SharePartition {
 
     /// Takes what the subscription sends and releases expired locks, until the partition closes.
     async fn run(&self, consumer: ConsumerHandle) {
-        self.state.lock().phase = Phase::Open(consumer);
+        match &mut self.state.lock().phase {
+            phase @ Phase::Opening => *phase = Phase::Open(consumer),
+            Phase::Open(_) | Phase::Closed(_) => return,
+        }
         // Everything that is sent is taken at once.
         self.outbox.mark_reading();
         let mut items = Vec::new();

@@ -18,7 +18,7 @@ use super::window::{Acquired, Verdict};
 use crate::records::{Prefixes, in_background, joined_batch, read_options};
 use crate::{Code, Cx, Refusal};
 
-/// The subscription has already left out aborted messages and held back those of open transactions.
+/// The subscription has already applied the group's isolation level.
 const ISOLATION: IsolationLevel = IsolationLevel::ReadUncommitted;
 
 /// How long records stay locked while a dispatch rate keeps them from being read.

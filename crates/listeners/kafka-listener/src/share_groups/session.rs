@@ -291,7 +291,7 @@ impl Session {
             return found;
         }
         for (id, open) in self.partitions.iter_mut().filter(|(_, open)| open.is_none()) {
-            match Box::pin(OpenPartition::open(cx, *id, &self.group, self.config)).await {
+            match Box::pin(OpenPartition::open(cx, *id, &self.group)).await {
                 Ok(opened) => *open = Some(opened),
                 Err(refusal) => found.push((*id, Err(refusal))),
             }
@@ -380,12 +380,7 @@ impl Session {
 }
 
 impl OpenPartition {
-    async fn open(
-        cx: &Cx,
-        (topic, index): PartitionId,
-        group: &Arc<str>,
-        config: GroupConfig,
-    ) -> Result<Self, Refusal> {
+    async fn open(cx: &Cx, (topic, index): PartitionId, group: &Arc<str>) -> Result<Self, Refusal> {
         let (topic, session) = (cx.topic_by_id(topic, CONSUME).await?.partition(index)?, &cx.client.session);
         let grant =
             session.grant(Access::Consume { topic: topic.clone(), subscription: Some(group.to_string()) }).await?;
@@ -395,8 +390,9 @@ impl OpenPartition {
             client_version: None,
             role: session.caller().role().map(Arc::from),
         };
-        let holder =
-            cx.shared.areas.share_groups.partitions.join(cx.broker(), &topic, group, config.initial_position, peer);
+        // The session's copy may be outdated, and would change the isolation level back.
+        let config = GroupConfig::of(&cx.group_config(group).await?);
+        let holder = cx.shared.areas.share_groups.partitions.join(cx.broker(), &topic, group, config, peer);
         Ok(Self { grant, holder, log, translator: cx.broker().topic_schemas().translator(&topic) })
     }
 
