@@ -157,6 +157,7 @@ AssignError::OtherBuckets => "entry buckets must cover the hashes 0 to 65535 in 
     pub(super) fn release(&mut self, key: u64, key_slot: Option<Slot>) -> bool {
         let (Some(Mode::KeyShared(keyed)), Some(slot)) = (&mut self.mode, key_slot) else { return false };
         let may_free_pin = keyed.pin.is_some();
+        keyed.pin.iter_mut().for_each(|pin| pin.waits = None);
         let free = keyed.release(slot, key) && self.replay.holds(slot);
         if free {
             self.offer(key_slot);
@@ -292,11 +293,11 @@ AssignError::OtherBuckets => "entry buckets must cover the hashes 0 to 65535 in 
         if self.blocked {
             return false;
         }
-        if self.limits.has_kafka_batches {
-            self.update_pin(&entry);
-        }
-        if let Some(pin) = self.pin() {
-            return self.deliver_pinned(pin, kind, entry, now_ms, out);
+        if self.limits.has_kafka_batches || self.pin().is_some() {
+            let keys = self.update_pin(&entry);
+            if self.pin().is_some() {
+                return self.deliver_pinned(&keys, kind, entry, now_ms, out);
+            }
         }
         let Some(Mode::KeyShared(keyed)) = &mut self.mode else { return false };
         let slot = keyed.selector.slot(entry.key_hash);

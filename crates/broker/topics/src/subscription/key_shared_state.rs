@@ -21,7 +21,7 @@ pub(super) struct KeySharedState {
     pub policy: KeySharedPolicy,
     pub selector: Selector,
     /// While it is set, it replaces the selector.
-    pub pin: Option<Pin>,
+    pub pin: Option<Box<Pin>>,
     holders: FxHashMap<Slot, Holder>,
     /// For each consumer, the number of its slots that have finished draining.
     drained: FxHashMap<u64, u64>,
@@ -75,6 +75,10 @@ impl KeySharedState {
             }
             (Some(consumer), _) => Receiver::Consumer(consumer),
         }
+    }
+
+    pub(super) fn holder(&self, slot: Slot) -> Option<u64> {
+        self.holders.get(&slot).map(|holder| holder.consumer)
     }
 
     /// Records that an entry was sent to `consumer`, while no other one holds the slot.

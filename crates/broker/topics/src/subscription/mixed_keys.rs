@@ -1,17 +1,22 @@
 //! Key_Shared dispatch of *mixed* entries: batches of Kafka producers that were stored without being split by key.
 //!
 //! Such an entry cannot be divided by ack sets: by default, the C++ and Go clients acknowledge a batch only when they
-//! have had all its messages. So it *pins* the subscription to one consumer, which gets all entries in their order once
-//! the others hold none. Slots are tracked as usual, so they drain to their owners when the pin ends.
+//! have had all its messages. So it *pins* the subscription: all entries go out in their order, each to the consumer that
+//! holds one of its keys, or else to the pinned consumer. An entry waits only while two consumers hold keys of it.
+//!
+//! An entry is tracked as usual by the slot of its first key, so slots drain to their owners when the pin ends. Its other
+//! keys are not tracked. **Invariant:** only the pinned consumer holds mixed entries, and no other holds any of their keys.
 
 use bytes::Bytes;
 use managed_ledger::Position;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::batch::BatchReader;
 use pulsar_proto::compression::decompress;
+use pulsar_proto::hash::murmur3;
 use pulsar_proto::message_metadata::MetadataPeek;
 
-use super::{Consumer, Deliverable, Mode, ReadKind, ReadRequest, Subscription};
+use super::key_shared_state::KeySharedState;
+use super::{Deliverable, Mode, ReadKind, ReadRequest, Subscription};
 use crate::outbound::Outboxes;
 
 /// The end of a pin is tried after each run of this many entries that are not mixed. Keys would otherwise move back and
@@ -21,26 +26,43 @@ pub(super) const PLAIN_RUN: u32 = 1000;
 /// A batch that decompresses to more counts as mixed, because reading it would stall the shard.
 const MAX_INSPECTED_BYTES: usize = 2 << 20;
 
-/// The state of a subscription that sends everything to one consumer.
-#[derive(Clone, Copy)]
+/// The state of a subscription that has met a mixed entry.
 pub(super) struct Pin {
-    /// The preferred consumer; see [`Subscription::pinned_consumer`].
+    /// The pinned consumer, which may have left.
     consumer: Option<u64>,
     last_mixed: Position,
+    /// The mixed entries that it has been sent. It may no longer hold them.
+    sent_mixed: Vec<Position>,
     /// The entries that were sent since the last mixed one, or since the last attempt to end the pin.
     plain_entries: u32,
+    /// Why the next entry was not sent. It is reset whenever a consumer releases an entry.
+    pub(super) waits: Option<Wait>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Wait {
+    ForRelease,
+    ForConsumer(u64),
+}
+
+/// The keys of an entry besides the one in its metadata.
+pub(super) enum OtherKeys {
+    Hashes(Vec<u32>),
+    Unknown,
 }
 
 impl Subscription {
     /// Begins, extends or ends the pin, before an entry is dispatched.
-    pub(super) fn update_pin(&mut self, entry: &Deliverable) {
-        let Some(Mode::KeyShared(keyed)) = &mut self.mode else { return };
-        if is_mixed(&entry.payload) {
+    pub(super) fn update_pin(&mut self, entry: &Deliverable) -> OtherKeys {
+        let keys = OtherKeys::of(&entry.payload);
+        let Some(Mode::KeyShared(keyed)) = &mut self.mode else { return keys };
+        if keys.is_mixed() {
             let pin = keyed.pin.get_or_insert_with(|| {
                 // The consumer that holds the most leaves the least to wait for.
                 let owner = keyed.selector.select(keyed.selector.slot(entry.key_hash));
                 let best = self.consumers.iter().max_by_key(|one| (one.pending_entries, Some(one.key) == owner));
-                Pin { consumer: best.map(|one| one.key), last_mixed: entry.position, plain_entries: 0 }
+                let (consumer, last_mixed) = (best.map(|one| one.key), entry.position);
+                Box::new(Pin { consumer, last_mixed, sent_mixed: Vec::new(), plain_entries: 0, waits: None })
             });
             (pin.last_mixed, pin.plain_entries) = (pin.last_mixed.max(entry.position), 0);
         } else if let Some(pin) = &mut keyed.pin
@@ -53,86 +75,132 @@ impl Subscription {
                 keyed.pin = None;
             }
         }
+        keys
     }
 
     #[inline]
-    pub(super) fn pin(&self) -> Option<Pin> {
-        if let Some(Mode::KeyShared(keyed)) = &self.mode { keyed.pin } else { None }
+    pub(super) fn pin(&self) -> Option<&Pin> {
+        if let Some(Mode::KeyShared(keyed)) = &self.mode { keyed.pin.as_deref() } else { None }
     }
 
-    pub(super) fn next_pinned_read(&self, pin: Pin, out: &mut Outboxes) -> Option<ReadRequest> {
-        let consumer = self.pinned_consumer(pin).filter(|consumer| consumer.can_receive(0, self.topic, out))?;
-        let entries = self.limits.read_entries.min(usize::try_from(consumer.permits).unwrap_or(usize::MAX));
+    pub(super) fn next_pinned_read(&self, pin: &Pin, out: &mut Outboxes) -> Option<ReadRequest> {
+        let is_waiting = pin.waits.is_some_and(|wait| match wait {
+            Wait::ForRelease => true,
+            Wait::ForConsumer(key) => self.consumers.get(key).is_some_and(|one| !one.can_receive(0, self.topic, out)),
+        });
+        let entries = self.consumers.permits(self.limits.read_entries, 0, self.topic, out);
         let (kind, from, must_wait) = match self.replay.first() {
             Some(first) => (ReadKind::Replay, first, self.failed_replay.is_backing_off),
             None => (ReadKind::Next, self.read_position, self.failed_next.is_backing_off || self.waits_for_index()),
         };
         let entries = if kind == ReadKind::Replay { entries.min(self.replay.len()) } else { entries };
-        (!must_wait).then_some(ReadRequest { kind, from, entries })
+        (entries > 0 && !is_waiting && !must_wait).then_some(ReadRequest { kind, from, entries })
     }
 
     /// Returns false if dispatch must stop at this entry.
     pub(super) fn deliver_pinned(
         &mut self,
-        pin: Pin,
+        keys: &OtherKeys,
         kind: ReadKind,
         entry: Deliverable,
         now_ms: u64,
         out: &mut Outboxes,
     ) -> bool {
-        let slot = match &self.mode {
-            Some(Mode::KeyShared(keyed)) => keyed.selector.slot(entry.key_hash),
-            _ => return false,
-        };
+        let Some(Mode::KeyShared(keyed)) = &self.mode else { return false };
+        let slot = keyed.selector.slot(entry.key_hash);
         if self.replay.first().is_some_and(|first| first != entry.position) {
             // It waits behind the earlier entries, which the next read brings.
             self.skip(kind, entry.position);
             self.replay.insert(entry.position, Some(slot));
             return true;
         }
-        let Some(key) = self.pinned_consumer(pin).map(|consumer| consumer.key) else { return false };
-        if !self.can_take(key, &entry, out) {
-            return false;
+        let pinned = self.pin().and_then(|pin| self.consumers.get(pin.consumer?));
+        let Some(pinned) = pinned.or(self.consumers.iter().next()).map(|one| one.key) else { return false };
+        let receiver = self
+            .receiver_during_pin(keyed, pinned, entry.key_hash, keys)
+            .and_then(|key| if self.can_take(key, &entry, out) { Ok(key) } else { Err(Wait::ForConsumer(key)) });
+        let Some(Mode::KeyShared(keyed)) = &mut self.mode else { return false };
+        let Some(pin) = &mut keyed.pin else { return false };
+        pin.waits = receiver.err();
+        let Ok(key) = receiver else { return false };
+        pin.plain_entries = pin.plain_entries.saturating_add(1);
+        if keys.is_mixed() {
+            if pin.sent_mixed.len() > 2 * self.consumers.pending().len() {
+                pin.sent_mixed.retain(|sent| self.consumers.holder(*sent).is_some());
+                pin.sent_mixed.sort_unstable();
+                pin.sent_mixed.dedup();
+            }
+            pin.sent_mixed.push(entry.position);
+            pin.consumer = Some(key);
         }
-        if let Some(Mode::KeyShared(keyed)) = &mut self.mode {
-            keyed.hold(slot, key);
-            keyed.pin = Some(Pin { consumer: Some(key), plain_entries: pin.plain_entries.saturating_add(1), ..pin });
-        }
+        keyed.hold(slot, key);
         self.skip(kind, entry.position);
         self.send(key, entry, Some(slot), now_ms, out);
         true
     }
 
-    /// Returns `None` while several consumers hold entries, whose keys a mixed entry may have too. The last of them
-    /// takes over the pin, so that one message that is never acknowledged does not stop all keys.
-    fn pinned_consumer(&self, pin: Pin) -> Option<&Consumer> {
-        let is_unordered =
-            matches!(&self.mode, Some(Mode::KeyShared(keyed)) if keyed.policy.allow_out_of_order_delivery);
-        let (preferred, held) = (pin.consumer.and_then(|key| self.consumers.get(key)), self.consumers.pending().len());
-        preferred.into_iter().chain(self.consumers.iter()).find(|one| is_unordered || one.pending_entries == held)
+    fn receiver_during_pin(
+        &self,
+        keyed: &KeySharedState,
+        pinned: u64,
+        hash: u32,
+        keys: &OtherKeys,
+    ) -> Result<u64, Wait> {
+        let holder_of = |hash: &u32| keyed.holder(keyed.selector.slot(*hash));
+        let holder = match keys {
+            _ if keyed.policy.allow_out_of_order_delivery => None,
+            OtherKeys::Hashes(others) => only_one(others.iter().chain([&hash]).filter_map(holder_of))?,
+            OtherKeys::Unknown => {
+                only_one(self.consumers.iter().filter(|one| one.pending_entries > 0).map(|one| one.key))?
+            }
+        };
+        let mut sent_mixed = keyed.pin.iter().flat_map(|pin| &pin.sent_mixed);
+        match holder.filter(|holder| *holder != pinned) {
+            Some(_) if keys.is_mixed() && sent_mixed.any(|sent| self.consumers.holder(*sent).is_some()) => {
+                Err(Wait::ForRelease)
+            }
+            other => Ok(other.unwrap_or(pinned)),
+        }
     }
 }
 
-/// Returns whether an entry is a batch of a Kafka producer that may have other keys than the one in its metadata.
-fn is_mixed(entry: &Bytes) -> bool {
-    let Ok(block) = PayloadBlock::parse(entry.clone()) else { return false };
-    let peek = block.metadata().ok().and_then(|metadata| MetadataPeek::parse(metadata).ok());
-    let Some(peek) = peek.filter(|peek| peek.is_batch() && !peek.encrypted && peek.schema_version.is_none()) else {
-        return false;
-    };
-    let (payload, size) = (block.payload().unwrap_or_default(), peek.uncompressed_size_bytes as usize);
-    let Ok(batch) = decompress(peek.compression, &payload, size, MAX_INSPECTED_BYTES) else { return true };
-    for message in BatchReader::new(batch, peek.messages()) {
-        // A batch that is stored in Kafka's format cannot be read this way.
-        let Ok(single) = message.map(|message| message.metadata) else { return true };
-        // Only Pulsar's producers number their messages. They can batch by key, so Pulsar's rule stays for them.
-        if single.sequence_id.is_some() {
-            return false;
+impl OtherKeys {
+    /// Only the batches of Kafka producers count.
+    fn of(entry: &Bytes) -> OtherKeys {
+        let mut hashes = Vec::new();
+        let Ok(block) = PayloadBlock::parse(entry.clone()) else { return OtherKeys::Hashes(hashes) };
+        let peek = block.metadata().ok().and_then(|metadata| MetadataPeek::parse(metadata).ok());
+        let Some(peek) = peek.filter(|peek| peek.is_batch() && !peek.encrypted && peek.schema_version.is_none()) else {
+            return OtherKeys::Hashes(hashes);
+        };
+        let (payload, size) = (block.payload().unwrap_or_default(), peek.uncompressed_size_bytes as usize);
+        let Ok(batch) = decompress(peek.compression, &payload, size, MAX_INSPECTED_BYTES) else {
+            return OtherKeys::Unknown;
+        };
+        for message in BatchReader::new(batch, peek.messages()) {
+            // A batch that is stored in Kafka's format cannot be read this way.
+            let Ok(single) = message.map(|message| message.metadata) else { return OtherKeys::Unknown };
+            // Only Pulsar's producers number their messages. They can batch by key, so Pulsar's rule stays for them.
+            if single.sequence_id.is_some() {
+                break;
+            }
+            let key = (single.partition_key.as_deref(), single.partition_key_b64_encoded());
+            if key.0.is_some() && key != (peek.partition_key, peek.partition_key_b64_encoded) {
+                let alone =
+                    MetadataPeek { partition_key: key.0, partition_key_b64_encoded: key.1, ..Default::default() };
+                hashes.push(murmur3(&alone.sticky_key()));
+            }
         }
-        let key = (single.partition_key.as_deref(), single.partition_key_b64_encoded());
-        if key.0.is_some() && key != (peek.partition_key, peek.partition_key_b64_encoded) {
-            return true;
-        }
+        OtherKeys::Hashes(hashes)
     }
-    false
+
+    fn is_mixed(&self) -> bool {
+        !matches!(self, OtherKeys::Hashes(hashes) if hashes.is_empty())
+    }
+}
+
+/// Returns the consumer that all `holders` are, if there are any.
+fn only_one(mut holders: impl Iterator<Item = u64>) -> Result<Option<u64>, Wait> {
+    let first = holders.next();
+    if holders.all(|other| Some(other) == first) { Ok(first) } else { Err(Wait::ForRelease) }
 }

@@ -130,6 +130,8 @@ impl Fixture {
                 "m" => 40_000,
                 "n" => 59_000,
                 "*" => mixed::MIXED,
+                "x" => mixed::WITH_K,
+                "y" => mixed::WITH_M,
                 other => panic!("no such key: {other}"),
             }),
             "c" => {
@@ -188,7 +190,7 @@ impl Fixture {
             }
             let key_hash = self.entries[entry as usize];
             let chunk = self.chunks.get(&entry).copied();
-            let payload = if key_hash == mixed::MIXED { mixed::mixed_entry() } else { Bytes::new() };
+            let payload = mixed::payload(key_hash);
             let (ack_set, deliver_at_ms) = (None, None);
             let entry = Deliverable {
                 position,

@@ -11,11 +11,32 @@ use super::*;
 /// The key hash of the entries that have all keys. It belongs to consumer 1.
 pub(super) const MIXED: u32 = 50_000;
 
-pub(super) fn mixed_entry() -> Bytes {
+/// The first keys of the entries `x` and `y`, which also have the keys `k` and `m`.
+pub(super) const WITH_K: u32 = 50_001;
+pub(super) const WITH_M: u32 = 50_002;
+
+pub(super) fn payload(key_hash: u32) -> Bytes {
     let mut batch = BatchBuilder::new();
-    batch.push(SingleMessageMetadata { partition_key: Some("k".to_owned()), ..Default::default() }, b"");
+    let keyed = |key: &str| SingleMessageMetadata { partition_key: Some(key.to_owned()), ..Default::default() };
+    match key_hash {
+        // These hash to the slots of `k` and `m`.
+        WITH_K => batch.push(keyed("elji"), b""),
+        WITH_M => batch.push(keyed("euol"), b""),
+        // A batch that lacks its message cannot be read, so it may have any key.
+        MIXED => {}
+        _ => return Bytes::new(),
+    }
     let metadata = MessageMetadata { num_messages_in_batch: Some(1), ..Default::default() };
     PayloadBlock::build(&metadata, &batch.finish()).into_bytes()
+}
+
+fn share_a_key(one: u32, other: u32) -> bool {
+    let last_key = |hash| match hash {
+        WITH_K => 100,
+        WITH_M => 40_000,
+        plain => plain,
+    };
+    [one, other].contains(&MIXED) || last_key(one) == last_key(other)
 }
 
 fn played(script: &str) -> Fixture {
@@ -34,6 +55,9 @@ fn a_mixed_entry_brings_all_keys_to_one_consumer() {
         ("ek em e* ek d a2:0 d", "1=1 1=2 1=3 2=0"),
         ("ek em e* ek d a1:1 d", "1=1 2=0 2=2 2=3"),
         ("ek em e* d r2 d", "1=1 1=0+1 1=2 2=0"),
+        // What two consumers never acknowledge delays only an entry that may have keys of both.
+        ("ek em ex em ek ex d", "1=1 1=3 2=0 2=2 2=4 2=5"),
+        ("ek em ex ey d a2:2 d", "1=1 1=3 2=0 2=2"),
         ("e* ek d em w -1 d", "1=0 1=1 2=0 2=1 2=2"),
     ] {
         assert_eq!(played(&format!("+1 +2 f1*9 f2*9 {script}")).output().trim(), expected, "{script}");
@@ -64,7 +88,7 @@ fn keys_return_to_their_owners_once_the_mixed_entries_are_acknowledged() {
 proptest! {
     #[test]
     fn an_entry_is_sent_only_to_the_holder_of_all_earlier_ones_with_its_keys(
-        steps in prop::collection::vec((0..16u8, 1..4u64), 0..120),
+        steps in prop::collection::vec((0..18u8, 1..4u64), 0..120),
     ) {
         let mut fixture = played("+1");
         // At the end, all consumers take and acknowledge whatever is left.
@@ -74,6 +98,7 @@ proptest! {
             let held = consumers.pending().filter(|one| consumers.holder(*one) == Some(key)).min();
             let word = match (step, held) {
                 (0..=4, _) => ["ek", "el", "em", "en", "e*"][usize::from(step)].to_owned(),
+                (16 | 17, _) => ["ex", "ey"][usize::from(step - 16)].to_owned(),
                 _ if consumers.get(key).is_none() => format!("+{key}"),
                 (5, _) => format!("-{key}"),
                 (6, _) => format!("r{key}"),
@@ -87,7 +112,7 @@ proptest! {
                 let Outgoing::Message(message) = item else { continue };
                 let own = fixture.entries[message.position.entry.0 as usize];
                 for earlier in (0..message.position.entry.0).filter(|entry| !fixture.acked.contains(entry)) {
-                    if own == MIXED || [own, MIXED].contains(&fixture.entries[earlier as usize]) {
+                    if share_a_key(own, fixture.entries[earlier as usize]) {
                         let holder = fixture.subscription.consumers.holder(Position::new(1, earlier));
                         prop_assert_eq!(holder, Some(consumer));
                     }
