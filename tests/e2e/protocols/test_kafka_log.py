@@ -1,20 +1,26 @@
 """What a topic of Kafka clients keeps: retention, compaction, sizes, keys, and offsets after a loss."""
 
+import base64
 import contextlib
+import json
 import os
 import pathlib
+import re
 import shutil
+import signal
 import struct
 import subprocess
 import time
+import urllib.request
 
 import pulsar
 import pytest
-from confluent_kafka import KafkaError
+from confluent_kafka import Consumer, KafkaError, TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from hulse import free_port, until
 from kafka_records_wire import EARLIEST, LATEST, batch, keyed, string
 from kafka_support import SECONDS, error_code, kafka, result
+from nodes import AFTER_A_FAULT, running_nodes
 from test_kafka_records import TOPICS, Clients, clients, common, numbered, own, receive, send
 
 assert clients and common and kafka and own  # Fixtures.
@@ -233,6 +239,27 @@ def test_pulsars_compaction_keeps_the_log_start(clients):
         assert log_start(wire, topic) == 2
 
 
+def test_a_consumer_reaches_the_end_of_a_compacted_topic_that_ends_in_a_marker(own):
+    clients = own()
+    topic, producer = clients.topic(cleanup_policy="compact,delete"), clients.producer(transactional_id="t")
+    producer.list_topics(topic, SECONDS)
+    producer.init_transactions(SECONDS)
+    for value in numbered(3):
+        producer.begin_transaction()
+        send(producer, topic, value, key="a")
+        producer.commit_transaction(SECONDS)
+        compact(clients, topic)
+    wire = restart(clients)
+    consumer = clients.consumer(topic, enable_partition_eof=True)
+    assert (receive(consumer, 1)[0].offset(), consumer.poll(SECONDS).error().code()) == (4, KafkaError._PARTITION_EOF)
+    assert consumer.position([TopicPartition(topic, 0)])[0].offset == 6
+    reader = clients.pulsar().create_reader(f"{topic}-partition-0", pulsar.MessageId.earliest, is_read_compacted=True)
+    assert (reader.read_next(SECONDS * 1000).data(), reader.has_message_available()) == (b"2", False)
+    reader.close()
+    until(lambda: alter(clients, topic, retention_ms="1") == 0, what="the change")
+    until(lambda: (log_start(wire, topic), stored_bytes(clients, topic)) == (6, 0), what="the expiry")
+
+
 def test_compaction_stops_at_an_open_transaction_and_drops_an_aborted_one(clients):
     topic, wire = clients.topic(cleanup_policy="compact"), clients.wire()
     wire.produce(topic, keyed((b"a", b"1"), (b"a", b"2")))
@@ -381,7 +408,33 @@ def test_a_burst_does_not_end_up_in_one_ledger(clients):
     for _ in range(3000):
         producer.produce(topic, bytes(10_000))
     assert producer.flush(SECONDS) == 0
-    until(lambda: stored_bytes(clients, topic) < 20_000_000, what="the trimming")
+    until(lambda: stored_bytes(clients, topic) < 3 << 20, what="the trimming")
+
+
+def test_an_idle_partition_that_has_grown_is_trimmed_again(own):
+    clients = own(kafkaLogRetentionCheckIntervalMs=100)
+    topic, wire = clients.topic(retention_bytes="10000"), clients.wire()
+    for _ in range(3):
+        until(lambda: wire.produce(topic, batch(bytes(11_000)))[0] == 0, what="the record")
+        newest = max(listed_ledgers(clients, topic))
+        clients.rest("PUT", f"{TOPICS}{topic}/unload")
+        until(lambda newest=newest: sorted(listed_ledgers(clients, topic))[:-1] == [newest], what="the trimming")
+
+
+def test_the_partitions_of_a_large_topic_are_opened_by_their_clients(clients):
+    topic = clients.topic(500)
+    assert not clients.server.get(f"{TOPICS}{topic}-partition-499/internal-info").get("ledgers")
+    assert clients.wire().produce(topic, batch(b"a"), partition=499) == (0, 0)
+
+
+def test_a_search_by_time_finds_a_lone_record_dated_in_the_future(own):
+    clients = own()
+    topic, wire, thousand = clients.topic(), clients.wire(), batch(*[b""] * 1000)
+    soon_ms = int(time.time() * 1000) + 3_000_000
+    for records in [thousand, batch(b"a", time_ms=soon_ms), batch(b"b", time_ms=FUTURE_MS), *[thousand] * 101]:
+        assert wire.produce(topic, records)[0] == 0
+    wire = restart(clients)
+    assert [wire.list_offset(topic, one)[1] for one in (soon_ms, soon_ms + 1, FUTURE_MS + 1)] == [1000, 1001, -1]
 
 
 def test_a_request_beyond_the_memory_limit_is_answered(clients):
@@ -580,7 +633,7 @@ def test_batches_of_pulsar_producers_go_by_their_first_key(clients):
     until(lambda: all(one["msgOutCounter"] for one in clients.server.get(path)["subscriptions"]["s"]["consumers"]))
 
 
-def test_an_unreadable_ledger_only_delays_retention(own, tmp_path):
+def test_an_unreadable_ledger_is_kept_until_it_can_be_read(own, tmp_path):
     store = tmp_path / "objects"
     store.mkdir()
     offload = {"managedLedgerOffloadDriver": "filesystem", "fileSystemURI": f"file://{store}"}
@@ -590,17 +643,22 @@ def test_an_unreadable_ledger_only_delays_retention(own, tmp_path):
         managedLedgerOffloadAutoTriggerSizeThresholdBytes=0,
         brokerServiceCompactionMonitorIntervalInSeconds=1,
     )
-    clients.server.announce("cannot check which records|cannot read the timestamps")
+    clients.server.announce("cannot check which records")
     topic = clients.topic()
     assert clients.wire().produce(topic, batch(b"a")) == (0, 0)
     assert restart(clients).produce(topic, batch(b"b")) == (0, 1)
     written = listed_ledgers(clients, topic)
     until(lambda: "deleting it from its bookies" in clients.server.log_text(), SECONDS, "the offloading")
-    for file in filter(pathlib.Path.is_file, list(store.rglob("*"))):
+    files = {file: file.read_bytes() for file in store.rglob("*") if file.is_file()}
+    for file in files:
         file.unlink()
     until(lambda: alter(clients, topic, retention_ms="1") == 0, what="the change")
+    # The checks back off, so that the last of these comes after more than ten intervals.
+    until(lambda: clients.server.log_text().count("they are kept until") >= 5, 2 * SECONDS, "the warnings")
+    assert written <= listed_ledgers(clients, topic)
+    for file, content in files.items():
+        file.write_bytes(content)
     until(lambda: not written & listed_ledgers(clients, topic), 2 * SECONDS, "the expiry")
-    assert "it expires by its age" in clients.server.log_text()
 
 
 def test_no_offset_is_used_twice_after_the_only_bookie_is_restored(start_cluster, tmp_path):
@@ -616,7 +674,7 @@ def test_no_offset_is_used_twice_after_the_only_bookie_is_restored(start_cluster
             return wire.produce(topic, batch(*values))
 
     with clients.cleanup:
-        topic = clients.topic()
+        topic, empty = clients.topic(), clients.topic()
         assert produce(numbered(10)) == (0, 0)
         bookie.stop()
         shutil.copytree(bookie.folder, tmp_path / "copy")
@@ -636,11 +694,13 @@ def test_no_offset_is_used_twice_after_the_only_bookie_is_restored(start_cluster
         assert "the offsets skip ahead" in broker.log_text()
         clients.rest("PUT", f"{TOPICS}{topic}/unload")
         assert produce([b"next"]) == (0, after_gap + 1)
+        consumer = clients.consumer(topic)
+        consumer.commit(offsets=[TopicPartition(topic, 0, 9)], asynchronous=False)
+        lag = r"kop_server_GROUP_LAG{.*} (\d+)"
+        assert until(lambda: re.findall(lag, broker.get("/metrics/", True)), SECONDS, "the lag") == ["3"]
 
-        # After a crash, nothing tells the disks from a copy of their last second.
-        empty = clients.topic()
-        until(lambda: clients.wire().fetch(empty, 0).error == 0, SECONDS, "the topic")
-        for stop, offset in (bookie.stop, after_gap + 2), (bookie.kill9, after_gap + 3 + 2**40):
+        # A crash alone is no sign of a loss.
+        for stop, offset in (bookie.stop, after_gap + 2), (bookie.kill9, after_gap + 3):
             broker.stop()
             stop()
             bookie.start()
@@ -648,6 +708,53 @@ def test_no_offset_is_used_twice_after_the_only_bookie_is_restored(start_cluster
             assert produce([b"more"]) == (0, offset)
         topic = empty
         assert (produce([b"first"]), clients.wire().read_all(topic)) == ((0, 2**40), [(2**40, b"first")])
+
+
+def call_etcd(nodes, verb, **fields):
+    body = json.dumps({name: base64.b64encode(text.encode()).decode() for name, text in fields.items()}).encode()
+    with urllib.request.urlopen(f"http://127.0.0.1:{nodes.server.port}/v3/kv/{verb}", body, SECONDS) as response:
+        return json.load(response)
+
+
+def test_consumers_notice_a_truncation_of_which_the_only_node_has_no_sign(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        port = free_port()
+        node = nodes.add(kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}").start()
+        node.announce(AFTER_A_FAULT)
+        clients = Clients(node, [port])
+
+        def produce(values):
+            wire = clients.wire()
+            until(lambda: wire.fetch(topic, 0).error == 0, SECONDS, "the topic")
+            return wire.produce(topic, batch(*values))
+
+        with clients.cleanup:
+            topic = clients.topic()
+            strict = clients.consumer(topic)
+            lenient = Consumer(clients.settings(group_id="unused", enable_auto_commit=False))
+            clients.cleanup.callback(lenient.close)
+            lenient.assign([TopicPartition(topic, 0, 0)])
+            assert produce(numbered(30)) == (0, 0)
+            assert [receive(one, 30)[-1].offset() for one in (strict, lenient)] == [29, 29]
+            restart(clients)
+            assert produce([b"kept"]) == (0, 30)
+            node.process.send_signal(signal.SIGSTOP)
+            subprocess.run(["cp", "-a", node.folder, tmp_path / "copy"], check=True)
+            recorded = call_etcd(nodes, "range", key="/", range_end="0")["kvs"]
+            node.process.send_signal(signal.SIGCONT)
+            assert produce([b"lost"]) == (0, 31)
+            assert [receive(one, 2)[-1].value() for one in (strict, lenient)] == [b"lost"] * 2
+            node.kill9()
+            shutil.rmtree(node.folder)
+            shutil.move(tmp_path / "copy", node.folder)
+            # It is as if the node had died before it recorded how far its disk had come.
+            for pair in recorded:
+                if "/progress/" in (key := base64.b64decode(pair["key"]).decode()):
+                    call_etcd(nodes, "put", key=key, value=base64.b64decode(pair["value"]).decode())
+            node.start()
+            assert produce([b"new", b"next"]) == (0, 31)
+            assert [(one.offset(), one.value()) for one in receive(lenient, 2)] == [(31, b"new"), (32, b"next")]
+            assert "truncation" in strict.poll(SECONDS).error().str()
 
 
 def test_offsets_skip_ahead_if_only_the_log_of_a_standalone_is_replaced(own, tmp_path):

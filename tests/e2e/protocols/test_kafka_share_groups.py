@@ -11,6 +11,7 @@ from hulse import until
 from kafka_records_wire import Wire, keyed
 from kafka_share_wire import ShareSession
 from kafka_support import SECONDS, kafka, produce, result  # noqa: F401
+from kafka_transactions_wire import TransactionalWire
 
 INVALID_RECORD_STATE = 121
 
@@ -140,3 +141,27 @@ def test_a_new_group_gets_the_compacted_records(kafka):  # noqa: F811
     assert sorted(taken) == [(2, b"b", 1), (5, b"d", 1), (6, b"e", 1)]
     assert session.accept(2, 5, 6) == 0
     assert server.get(f"{path}/stats")["subscriptions"]["workers"]["msgBacklog"] == 0
+
+
+def test_a_group_may_read_uncommitted_records(kafka):  # noqa: F811
+    server = kafka()
+    server.create_topic("jobs")
+    admin, producer = server.admin(), TransactionalWire(Wire(server.kafka_port), "jobs")
+
+    def configure(group, name, value):
+        entry = ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
+        result(admin.incremental_alter_configs([ConfigResource("group", group, incremental_configs=[entry])]))
+
+    for value in (b"aborted", b"committed", b"open"):
+        assert producer.send(producer.record(b"", value)) == 0
+        if value != b"open":
+            producer.end(value == b"committed")
+    for group in ("all", "default"):
+        configure(group, "share.auto.offset.reset", "earliest")
+    configure("all", "share.isolation.level", "read_uncommitted")
+    session = ShareSession(server, "all", "jobs")
+    assert [session.poll(1)[0][1] for _ in range(3)] == [b"aborted", b"committed", b"open"]
+    session = ShareSession(server, "default", "jobs")
+    assert (session.poll(), session.accept(2)) == ([(2, b"committed", 1)], 0)
+    configure("default", "share.isolation.level", "read_uncommitted")
+    assert ShareSession(server, "default", "jobs").poll() == [(4, b"open", 1)]

@@ -3,6 +3,7 @@
 import contextlib
 import socket
 import struct
+import threading
 
 import confluent_kafka
 import pulsar
@@ -10,7 +11,9 @@ import pytest
 import wire
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from hulse import free_port, until
+from kafka_records_wire import Wire
 from kafka_support import SECONDS, client_options, kafka  # noqa: F401
+from kafka_transactions_wire import TransactionalWire
 from wire import field
 
 PRODUCE, DESCRIBE_TRANSACTIONS, LIST_TRANSACTIONS = 0, 65, 66
@@ -147,6 +150,22 @@ def test_only_committed_messages_and_offsets_are_seen(server):
             assert reader.read_next(SECONDS * 1000).data() == b"committed"
 
 
+def test_late_requests_do_not_reach_the_next_transaction(server):
+    with contextlib.closing(Wire(server.kafka_port)) as connection:
+        connection.send(18, 4, b"\0\2a\0021\0")
+        assert b"transaction.version\0\2\0\2" in connection.answer().data
+        one, late = TransactionalWire(connection, "out"), []
+        for number, commits in enumerate([True, False, True, False]):
+            assert [one.send(one.record(b"k", b"%d" % number)), one.send(one.offset(number))] == [0, 0]
+            fenced = [KafkaError.INVALID_PRODUCER_EPOCH] * 2 + [KafkaError.PRODUCER_FENCED]
+            assert [one.send(request) for request in late] == fenced * number
+            late += [one.record(b"k", b"late"), one.offset(99), one.end(commits)]
+            assert (one.send(late[-1]), one.rest.take("qh")[1]) == (0, number + 1)
+    assert read(server, partitions=1) == ([["0", "2"]], [8])
+    with contextlib.closing(server.consumer("out")) as member:
+        assert member.committed([TopicPartition("out", 0)], SECONDS)[0].offset == 2
+
+
 def test_a_second_producer_fences_the_first(server):
     first = producer(server)
     begin(first, "first")
@@ -238,3 +257,23 @@ def test_transactions_span_brokers_and_outlive_their_coordinators(start_cluster)
         assert committed(server) == (number if is_committed else number - 1)
     assert len({partition.leader for partition in one.list_topics("out").topics["out"].partitions.values()}) == 2
     assert read(server, partitions=count)[0] == [["0a", "0b", "2a", "2b", "3a", "3b"]] * count
+
+
+def test_offsets_are_sent_after_the_coordinator_of_the_group_has_left(start_cluster):
+    running = start_cluster()
+    leaving = create_topics(broker_with_kafka(running))
+    one = producer(leaving)
+    begin(one, "before")
+    send_offset(leaving, one, 1)
+    staying = broker_with_kafka(running)
+    staying.announce(".")
+    for client in (one, confluent_kafka.Producer(client_options(staying.bootstrap))):
+        until(lambda client=client: len(client.list_topics("out", SECONDS).brokers) == 2, what="both brokers")
+    leaving.stop()
+    # The client ignores its timeout where it hangs.
+    sending = threading.Thread(target=send_offset, args=(staying, one, 2), daemon=True)
+    sending.start()
+    sending.join(SECONDS)
+    assert not sending.is_alive()
+    one.commit_transaction(SECONDS)
+    assert committed(staying) == 2

@@ -1,4 +1,4 @@
-"""Runs Kafka's own clients, tools and applications against a standalone. Exits with an error if any part fails."""
+"""Runs Kafka's own clients, tools and applications against a standalone or three nodes. Fails if any part does."""
 
 import argparse
 import collections
@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import traceback
 import urllib.request
@@ -21,12 +22,14 @@ import confluent_kafka
 import confluent_kafka.admin
 import languages
 from harness import E2E
-from hulse import BINARY, free_port, until
+from hulse import BINARY, Server, free_port, until
 from kafka_records_wire import Wire
 from kafka_support import SECONDS, KafkaServer, client_options, consume, produce, result
+from nodes import AFTER_A_FAULT, running_nodes
 
 OLD, NEW, TOOLS = "2.8.2", "4.4.0", "4.0.0"
 FAUST = "faust-streaming==0.15.3"
+QUIX = "quixstreams==3.28.1"
 SASL = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
 PLAIN_LOGIN = "org.apache.kafka.common.security.plain.PlainLoginModule"
 TEN_RECORDS = [f"{number} value{number}" for number in range(10)]
@@ -263,11 +266,17 @@ def require_tokens(server: KafkaServer, folder: pathlib.Path, roles: list[str]) 
     return {role: f"token:{token}" for role, token in tokens.items()}
 
 
-def compact_and_crash(server: KafkaServer, partitions: int) -> None:
-    """Compacts the changelog of the application `count`, and restarts the server with kill -9."""
-    paths = [f"/admin/v2/persistent/public/default/count-counts-changelog-partition-{one}" for one in range(partitions)]
+def compact_now(server: Server, partitions: list[str]) -> list[str]:
+    """Returns the REST paths of the partitions once they are compacted."""
+    paths = [f"/admin/v2/persistent/public/default/{partition}" for partition in partitions]
     assert {server.call("PUT", f"{path}/compaction")[0] for path in paths} == {204}
     until(lambda: {server.get(f"{path}/compaction")["status"] for path in paths} == {"SUCCESS"}, what="the compaction")
+    return paths
+
+
+def compact_and_crash(server: KafkaServer, partitions: int) -> None:
+    """Compacts the changelog of the application `count`, and restarts the server with kill -9."""
+    paths = compact_now(server, [f"count-counts-changelog-partition-{one}" for one in range(partitions)])
     assert any(server.get(f"{path}/internalStats")["compactedLedger"]["entries"] > 0 for path in paths)
     server.kill9()
     server.start()
@@ -316,15 +325,90 @@ def streams(server: KafkaServer, folder: pathlib.Path) -> None:
     assert counts == collections.Counter(words), counts
 
 
+def count_on_nodes(folder: pathlib.Path, *application: object) -> None:
+    """An application counts words exactly once through a rolling restart and a kill -9 of each of three nodes. It is
+    then killed, and restores its state from the compacted changelog. It gets the brokers and a state directory."""
+    with running_nodes(folder) as nodes, contextlib.ExitStack() as cleanup:
+        addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+        for address in addresses:
+            nodes.add(kafkaListeners=f"PLAINTEXT://{address}", transactionCoordinatorEnabled="true").start()
+        nodes.announce(AFTER_A_FAULT)
+        bootstrap = ",".join(addresses)
+        admin = confluent_kafka.admin.AdminClient(client_options(bootstrap))
+        for name in ("words", "counts"):
+            result(admin.create_topics([confluent_kafka.admin.NewTopic(name, 3)]))
+        producer = confluent_kafka.Producer(client_options(bootstrap, enable_idempotence=True))
+        consumer = confluent_kafka.Consumer(client_options(bootstrap, group_id="check", enable_auto_commit=False))
+        cleanup.callback(consumer.close)
+        consumer.assign([confluent_kafka.TopicPartition("counts", partition, 0) for partition in range(3)])
+        sent: collections.Counter[bytes] = collections.Counter()
+        counts: dict[bytes, int] = {}
+
+        def send_words(stop: threading.Event) -> None:
+            while True:
+                for word in (b"word%d" % number for number in range(7)):
+                    producer.produce("words", word, word)
+                    sent[word] += 1
+                if stop.wait(0.2):
+                    return
+
+        def has_counted() -> bool:
+            for message in consumer.consume(10_000, 0.1):
+                assert not message.error(), message.error()
+                assert int(message.value()) > counts.get(message.key(), 0), (message.key(), message.value(), counts)
+                counts[message.key()] = int(message.value())
+            return sum(counts.values()) >= sent.total()
+
+        def count_during(what: str, *steps: Callable[[], object]) -> None:
+            sender = threading.Thread(target=send_words, args=(stop := threading.Event(),), daemon=True)
+            sender.start()
+            for step in steps:
+                # The application must be at work, and clients must have time to notice that a node is away.
+                time.sleep(2)
+                step()
+            stop.set()
+            sender.join()
+            assert producer.flush(JVM_SECONDS) == 0
+            eventually(has_counted, f"the counts after {what}")
+            assert counts == sent, (counts, sent)
+            print(f"{sent.total()} words are counted after {what}", flush=True)
+
+        with running(folder / "application.log", *application, bootstrap, folder / "state1"):
+            count_during("the start")
+            count_during("a rolling restart", *[step for node in nodes.all for step in (node.stop, node.start)])
+            count_during("the kills", *[step for node in nodes.all for step in (node.kill9, node.start)])
+        (changelog,) = [one for name, one in admin.list_topics(timeout=SECONDS).topics.items() if "changelog" in name]
+        owners = {one.id: addresses.index(f"{one.host}:{one.port}") for one in admin.list_topics().brokers.values()}
+        for index, partition in changelog.partitions.items():
+            compact_now(nodes.all[owners[partition.leader]], [f"{changelog.topic}-partition-{index}"])
+        with running(folder / "restored.log", *application, bootstrap, folder / "state2"):
+            count_during("the restore")
+
+
+def streams_on_nodes(_: KafkaServer, folder: pathlib.Path) -> None:
+    count_on_nodes(folder, *java(), E2E / "kafka_java/StreamsCount.java")
+
+
+def quix_on_nodes(_: KafkaServer, folder: pathlib.Path) -> None:
+    count_on_nodes(folder, python_with(QUIX), E2E / "kafka_quix/count.py")
+
+
+def python_with(*packages: str) -> pathlib.Path:
+    """Returns the interpreter of a virtual environment with these packages."""
+    home = pathlib.Path(languages.BUILD, packages[0].replace("==", "-"))
+    if not (home / "complete").exists():
+        run(sys.executable, "-m", "venv", home)
+        run(home / "bin/pip", "install", "--quiet", "--no-compile", *packages)
+        (home / "complete").touch()
+    return home / "bin/python"
+
+
 def faust(server: KafkaServer, folder: pathlib.Path) -> None:
     """After kill -9, Faust restores a table from a compacted changelog that ends in a tombstone."""
-    home = languages.BUILD / FAUST.replace("==", "-")
-    if not (home / "bin/faust").exists():
-        run(sys.executable, "-m", "venv", home)
-        run(home / "bin/pip", "install", "--quiet", FAUST, "aiokafka==0.14.0")
+    python = python_with(FAUST, "aiokafka==0.14.0")
     server.create_topic("words")
     server.create_topic("counts")
-    command = ["env", f"BOOTSTRAP={server.bootstrap}", home / "bin/python", E2E / "kafka_faust/count.py", "worker"]
+    command = ["env", f"BOOTSTRAP={server.bootstrap}", python, E2E / "kafka_faust/count.py", "worker"]
 
     def values_of(topic: str) -> list[bytes]:
         with contextlib.closing(Wire(server.kafka_port)) as wire:
@@ -439,6 +523,8 @@ PARTS = {
     "tools": tools,
     "connect": connect,
     "streams": streams,
+    "streams-on-nodes": streams_on_nodes,
+    "quix-on-nodes": quix_on_nodes,
     "faust": faust,
     "mirror-maker": mirror_maker,
     "franz-go-tests": franz_go_tests,

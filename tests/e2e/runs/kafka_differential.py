@@ -4,6 +4,9 @@ A history has unusual keys, values, headers and timestamps, transactions, deleti
 cleanup policy, of the lifetime of tombstones and of the retention. Records that are dated in the future then meet
 that retention. It ends with commits, and with the requests of a user whose ACLs change. On Hulse, a Pulsar subscription
 keeps all records of every second topic.
+
+A second topic gets transactions whose requests are delayed and repeated, and is then compacted while it is idle. On
+both topics, the final positions and lags of the Java client, librdkafka and franz-go are compared.
 """
 
 import argparse
@@ -16,6 +19,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import languages
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import (
     AclBinding,
@@ -27,11 +31,13 @@ from confluent_kafka.admin import (
     NewPartitions,
     NewTopic,
 )
+from harness import E2E
 from hulse import until
-from kafka_clients import JVM_SECONDS, PLAIN_LOGIN, SASL, apache_kafka, require_tokens
+from kafka_clients import JVM_SECONDS, PLAIN_LOGIN, SASL, apache_kafka, compact_now, java, require_tokens, run
 from kafka_groups_wire import commit_from_outside
 from kafka_records_wire import INIT_PRODUCER_ID, LATEST, Wire, keyed, string
 from kafka_support import SECONDS, KafkaServer, client_options, error_code, result
+from kafka_transactions_wire import Request, TransactionalWire
 
 KEYS = [None, b"", b"a", b"b", b"\xff", b"/w==", b"\0", "ключ".encode(), b"k" * 70_000]
 VALUES = [None, None, b"", b"\0", b"value", b"\xfe" * 3000]
@@ -60,6 +66,7 @@ class Side:
         self.options, self.topic, self.time_ms = client_options(bootstrap, **logins["admin"]), f"seed{seed}-t", time_ms
         self.user = client_options(bootstrap, **logins["user"])
         self.random = random.Random(seed)
+        self.late_topic = f"late{seed}"
         self.admin = AdminClient(self.options)
         self.answers: list[object] = []
         self.policy = self.random.choice(["compact", "compact,delete", "delete"])
@@ -92,6 +99,28 @@ class Side:
             # Kafka writes the marker after its answer.
             while self.view()[1] - 2 != self.answers[-1]:
                 time.sleep(0.05)
+
+    def write_with_late_requests(self) -> None:
+        """Requests of transactions that have ended arrive between and within later ones, some for the first time."""
+        topic, draw = self.late_topic, random.Random(self.late_topic)
+        result(self.admin.create_topics([NewTopic(topic, 1, config={"cleanup.policy": "compact"})]))
+        consumer, wanted = Consumer(self.options | {"group.id": topic}), [TopicPartition(topic, 0)]
+        with contextlib.closing(consumer), contextlib.closing(connect(self.options)) as wire:
+            consumer.committed(wanted, SECONDS)
+            producer = TransactionalWire(wire, topic)
+            late: list[Request] = []
+            for number in range(8):
+                keys = draw.choices([b"a", b"b", b"c"], k=draw.randint(1, 3))
+                requests = [producer.record(key, b"%d" % number, self.time_ms) for key in keys]
+                requests += [producer.offset(number)] * draw.randrange(2)
+                for request in requests:
+                    for one in [*draw.sample(late, min(len(late), 2)), *[request] * draw.randint(1, 2), *late[-1:]]:
+                        self.answers.append((number, one.key, producer.send(one)))
+                delayed = [producer.record(b"delayed", b"", self.time_ms), producer.offset(99)]
+                late += [*requests, *delayed, producer.end(draw.random() < 0.6)]
+                # Kafka answers a repeated end only when it has written the markers.
+                self.answers.append((producer.send(late[-1]), producer.producer[1]))
+            self.answers += [consumer.committed(wanted, SECONDS)[0].offset, self.read(topic)]
 
     def delete_records(self) -> None:
         before = TopicPartition(self.topic, 0, self.random.randrange(8))
@@ -181,16 +210,20 @@ class Side:
             }
 
     def view(self) -> View:
+        return self.read(self.topic)[0]
+
+    def read(self, topic: str) -> tuple[View, int]:
+        """Also returns the final position."""
         options = {"group.id": "unused", "enable.auto.commit": False, "enable.partition.eof": True}
         options |= {"fetch.wait.max.ms": 10, "auto.offset.reset": "earliest"}
         with contextlib.closing(Consumer(self.options | options)) as consumer:
-            start, end = consumer.get_watermark_offsets(TopicPartition(self.topic, 0), SECONDS)
-            consumer.assign([TopicPartition(self.topic, 0, OFFSET_BEGINNING)])
+            start, end = consumer.get_watermark_offsets(TopicPartition(topic, 0), SECONDS)
+            consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
             records = []
             while not (one := consumer.poll(SECONDS)).error():
                 records.append((one.offset(), one.key(), one.value(), one.headers(), one.timestamp()))
             assert one.error().code() == KafkaError._PARTITION_EOF, one.error()
-        return start, end, records
+            return (start, end, records), consumer.position([TopicPartition(topic, 0)])[0].offset
 
 
 def connect(options: dict[str, Any]) -> Wire:
@@ -224,7 +257,29 @@ def compare(step: str, pairs: list[tuple[Side, Side]], is_settled: Callable[[lis
     print(f"{step}: {len(pairs)} topics with {records} records are equal", flush=True)
 
 
-def play(pairs: list[tuple[Side, Side]]) -> None:
+def positions(side: Side, topics: list[str]) -> list[str]:
+    """Returns a line for each client and topic, with its final position and its lag."""
+    arguments = [side.options[name] for name in ("bootstrap.servers", "sasl.username", "sasl.password")] + topics
+    program = languages.BUILD / "kafka-go-positions"
+    languages.build(["go", "build", "-o", str(program), "./positions"], E2E / "kafka_go")
+    lines = [f"Java {line}" for line in run(*java(), E2E / "kafka_java/Positions.java", *arguments).splitlines()]
+    lines += [f"franz-go {line}" for line in run(program, *arguments).splitlines()]
+    for topic in topics:
+        (_, end, _), position = side.read(topic)
+        lines.append(f"librdkafka {topic} {position} {end - position}")
+    return lines
+
+
+def compare_positions(pairs: list[tuple[Side, Side]], server: KafkaServer) -> None:
+    for _, hulse in pairs:
+        compact_now(server, [f"{hulse.late_topic}-partition-0"])
+    topics = [topic for side, _ in pairs for topic in (side.topic, side.late_topic)]
+    for side in pairs[0]:
+        side.answers += positions(side, topics)
+    compare_answers("positions and lags", pairs)
+
+
+def play(pairs: list[tuple[Side, Side]], server: KafkaServer) -> None:
     sides = [side for pair in pairs for side in pair]
 
     def compact(key: bytes, configs: dict[str, str]) -> None:
@@ -240,6 +295,7 @@ def play(pairs: list[tuple[Side, Side]]) -> None:
     for side in sides:
         side.write()
         side.delete_records()
+        side.write_with_late_requests()
     compare("written", pairs, lambda _: True)
     # Kafka fixes the lifetime of a tombstone when it first keeps it, so the step without tombstones comes first.
     compact(b"first", {"delete.retention.ms": "1"})
@@ -253,6 +309,7 @@ def play(pairs: list[tuple[Side, Side]]) -> None:
         side.write()
     compact(b"second", {})
     compare("with tombstones", pairs, is_compacted)
+    compare_positions(pairs, server)
     for side in sides:
         side.alter({"cleanup.policy": side.random.choice(["delete", "compact,delete"]), "retention.ms": "1000"})
     compare("expired", pairs, lambda found: not found)
@@ -307,7 +364,7 @@ def main() -> None:
             for _, hulse in pairs[::2]:
                 path = f"/admin/v2/persistent/public/default/{hulse.topic}/subscription/keeps"
                 assert server.call("PUT", path)[0] == 204
-            play(pairs)
+            play(pairs, server)
         finally:
             server.stop()
         assert server.unannounced() == [], server.unannounced()[:5]

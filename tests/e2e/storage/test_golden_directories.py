@@ -147,10 +147,10 @@ def test_expired_and_skipped_offsets_of_a_killed_node(tmp_path, monkeypatch):
             assert stored["properties"]["hulse.has-log-configs"] == "1"
             until(lambda topic=topic: wire.list_offset(topic, EARLIEST)[0] == 0, SECONDS, "the topic")
             assert (wire.list_offset(topic, EARLIEST)[1], wire.read_all(topic, start)) == (start, [record])
-        # Only the node `running/golden` tells of the second kill.
-        assert wire.produce("skipped", batch(b"b")) == (0, 2 * 2**40 + 1)
+        # The second kill has lost nothing.
+        assert wire.produce("skipped", batch(b"b")) == (0, 2**40 + 1)
         consumer = cleanup.enter_context(
             contextlib.closing(Consumer(client_options(f"127.0.0.1:{port}", group_id="g")))
         )
         consumer.assign([TopicPartition("skipped", 0, 0)])
-        assert [one.offset() for one in consume(consumer, 2)] == [2**40, 2 * 2**40 + 1]
+        assert [one.offset() for one in consume(consumer, 2)] == [2**40, 2**40 + 1]

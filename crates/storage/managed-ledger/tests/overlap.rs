@@ -74,6 +74,20 @@ fn offsets_skip_ahead_if_the_first_of_two_open_ledgers_may_have_lost_its_end() {
 }
 
 #[test]
+fn a_crash_of_the_bookie_ends_the_leader_epoch_and_skips_nothing() {
+    let (fixture, mut ml, mut driver) = after_steps(0);
+    let mut out = Effects::new();
+    assert!(ml.change_properties(&[(READ_BY_OFFSET.to_owned(), Some("true".to_owned()))], 0, &mut out));
+    driver.take(&mut out);
+    [1, 0, 0].into_iter().for_each(|task| driver.run_task(&fixture, &mut ml, task));
+    fixture.put("/ledgers/underreplication/hulse-crashed-before-1", b"1000000".to_vec());
+    fixture.put("/kafka/leader-epoch-1", b"2000000000".to_vec());
+    let next = fixture.open();
+    assert_eq!((next.next_index(), next.property("hulse.truncations-1")), (2, Some("2000000001:2")));
+    assert_eq!(fixture.get("/kafka/leader-epoch-1"), "2000000001");
+}
+
+#[test]
 fn a_stored_node_with_two_open_ledgers_is_recovered() {
     let (fixture, mut ml, mut driver) = after_steps(2);
     assert!(is_confirmed(&fixture, &mut ml, &mut driver, 2));

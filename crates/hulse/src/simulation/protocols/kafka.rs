@@ -45,6 +45,7 @@ pub(super) struct Kafka {
     /// The producer's id and epoch.
     producer: Option<(i64, i16)>,
     sequence: i32,
+    produce_version: i16,
     /// The key of the next record. Without one it is the payload, so that compaction keeps every message.
     key: Option<Bytes>,
     next_offset: i64,
@@ -53,7 +54,12 @@ pub(super) struct Kafka {
     confirmed_commit: u64,
 }
 
-pub(crate) struct TransactionalProducer(Kafka);
+/// Two in three of its transactions follow `transaction.version` 2. Copies of their requests arrive during the next one.
+pub(crate) struct TransactionalProducer {
+    client: Kafka,
+    transactions: u64,
+    late: Option<(EndTxnRequest, Vec<Bytes>)>,
+}
 
 impl Kafka {
     pub(super) fn new(topic: &str) -> Self {
@@ -67,6 +73,7 @@ impl Kafka {
             transactional_id: None,
             producer: None,
             sequence: 0,
+            produce_version: 7,
             key: None,
             next_offset: 0,
             sent_commits: 0,
@@ -153,7 +160,8 @@ impl Client for Kafka {
         let partition = PartitionProduceData::default().with_index(self.partition).with_records(Some(batch.freeze()));
         let topic = TopicProduceData::default().with_name(self.topic.clone()).with_partition_data(vec![partition]);
         let request = ProduceRequest::default().with_transactional_id(self.transactional_id.clone()).with_acks(-1);
-        let response = call(&mut leader, 7, request.with_timeout_ms(5000).with_topic_data(vec![topic])).await?;
+        let response =
+            call(&mut leader, self.produce_version, request.with_timeout_ms(5000).with_topic_data(vec![topic])).await?;
         expect(response.responses[0].partition_responses[0].error_code == 0, response)?;
         (self.leader, self.sequence) = (Some(leader), self.sequence + 1);
         Ok(())
@@ -199,48 +207,80 @@ impl Kafka {
 
 impl TransactionalProducer {
     pub(crate) fn new(topic: &str) -> Self {
-        TransactionalProducer(Kafka { transactional_id: Some(TransactionalId(NAME)), ..Kafka::new(topic) })
+        let client = Kafka { transactional_id: Some(TransactionalId(NAME)), ..Kafka::new(topic) };
+        TransactionalProducer { client, transactions: 0, late: None }
     }
 
     /// After a failure, the next transaction begins with a new epoch, which aborts this one unless it is decided.
     pub(crate) async fn transact(&mut self, region: &Region, payloads: Vec<Bytes>, commits: bool) -> Fate {
+        self.transactions += 1;
+        self.client.produce_version = if self.has_own_epoch() { 12 } else { 7 };
         let Ok((mut coordinator, end)) = attempt(self.begin(region.any_broker())).await else { return Fate::Aborted };
         for payload in &payloads {
             let mut brokers = region.brokers.iter();
             loop {
                 let Some(broker) = brokers.next() else { return Fate::Aborted };
-                if attempt(self.0.publish(broker.host, payload)).await.is_ok() {
+                if attempt(self.client.publish(broker.host, payload)).await.is_ok() {
                     break;
                 }
             }
         }
-        let ended = attempt(call(&mut coordinator, 1, end.with_committed(commits))).await;
-        self.0.coordinator = ended.is_ok_and(|response| response.error_code == 0).then_some(coordinator);
-        match (commits, &self.0.coordinator) {
+        // The checker sees what the late requests have done, so their answers do not matter.
+        let _ = attempt(self.send_late_requests(region.any_broker())).await;
+        let (end, version) = (end.with_committed(commits), if self.has_own_epoch() { 5 } else { 1 });
+        self.late = self.has_own_epoch().then(|| (end.clone(), payloads));
+        let ended = attempt(call(&mut coordinator, version, end)).await.ok().filter(|ended| ended.error_code == 0);
+        if let Some(ended) = ended.as_ref().filter(|_| self.has_own_epoch()) {
+            (self.client.producer, self.client.sequence) = (Some((ended.producer_id.0, ended.producer_epoch)), 0);
+        }
+        self.client.coordinator = ended.map(|_| coordinator);
+        match (commits, &self.client.coordinator) {
             (false, _) => Fate::Aborted,
             (true, Some(_)) => Fate::Confirmed,
             (true, None) => Fate::Unknown,
         }
     }
 
+    fn has_own_epoch(&self) -> bool {
+        !self.transactions.is_multiple_of(3)
+    }
+
+    async fn send_late_requests(&mut self, broker: IpAddr) -> Attempt<()> {
+        let Some((end, payloads)) = self.late.take() else { return Ok(()) };
+        let mut former = Kafka {
+            topic: self.client.topic.clone(),
+            transactional_id: Some(TransactionalId(NAME)),
+            producer: Some((end.producer_id.0, end.producer_epoch)),
+            produce_version: 12,
+            ..Kafka::new("")
+        };
+        call(&mut find_coordinator(broker, NAME, 1).await?, 5, end).await?;
+        for payload in &payloads {
+            former.publish(broker, payload).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the coordinator, and the request that ends the transaction.
     async fn begin(&mut self, broker: IpAddr) -> Attempt<(TcpStream, EndTxnRequest)> {
-        let (mut coordinator, (id, epoch)) = match self.0.coordinator.take().zip(self.0.producer) {
+        let (mut coordinator, (id, epoch)) = match self.client.coordinator.take().zip(self.client.producer) {
             Some(known) => known,
             None => {
                 let mut coordinator = find_coordinator(broker, NAME, 1).await?;
-                let producer = self.0.init_producer(&mut coordinator).await?;
+                let producer = self.client.init_producer(&mut coordinator).await?;
                 (coordinator, producer)
             }
         };
-        let topic = AddPartitionsToTxnTopic::default().with_name(self.0.topic.clone()).with_partitions(vec![0]);
+        let topic = AddPartitionsToTxnTopic::default().with_name(self.client.topic.clone()).with_partitions(vec![0]);
         let request = AddPartitionsToTxnRequest::default()
             .with_v3_and_below_transactional_id(TransactionalId(NAME))
             .with_v3_and_below_producer_id(id.into())
             .with_v3_and_below_producer_epoch(epoch)
             .with_v3_and_below_topics(vec![topic]);
-        let response = call(&mut coordinator, 1, request).await?;
-        expect(response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code == 0, response)?;
+        if !self.has_own_epoch() {
+            let added = call(&mut coordinator, 1, request).await?;
+            expect(added.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code == 0, added)?;
+        }
         let end = EndTxnRequest::default().with_transactional_id(TransactionalId(NAME));
         Ok((coordinator, end.with_producer_id(id.into()).with_producer_epoch(epoch)))
     }
