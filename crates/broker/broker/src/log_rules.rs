@@ -8,6 +8,7 @@ mod records;
 
 use std::sync::Arc;
 
+use bookkeeper_proto::{LedgerId, LedgerState};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, topic_not_found};
 use managed_ledger::{Context, TrimKeeps, stored_list};
 use metadata::Expected;
@@ -174,15 +175,23 @@ impl LogRulesStore {
         Ok(retention.unwrap_or_else(|| self.followed.default_retention.clone()))
     }
 
-    /// Returns the size that the node of a topic lists. `None` if the topic is loaded here, or has never been.
-    pub async fn unloaded_bytes(&self, topic: &TopicName) -> Result<Option<i64>, BrokerError> {
-        if self.catalog.is_open(topic).await {
-            return Ok(None);
-        }
+    pub async fn is_loaded(&self, topic: &TopicName) -> bool {
+        self.catalog.is_open(topic).await
+    }
+
+    /// Returns the size of a topic's closed ledgers without loading it. `None` if it has never been loaded.
+    pub async fn stored_bytes(&self, topic: &TopicName) -> Result<Option<i64>, BrokerError> {
         let list = stored_list::read(&*self.storage.metadata, &topic.managed_ledger_name()).await;
         let list = list.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.to_string()))?;
-        let ledgers = list.map(|list| list.info.ledger_info).filter(|ledgers| !ledgers.is_empty());
-        Ok(ledgers.map(|ledgers| ledgers.iter().filter_map(|ledger| ledger.size).sum()))
+        let Some((last, others)) = list.as_ref().and_then(|list| list.info.ledger_info.split_last()) else {
+            return Ok(None);
+        };
+        // The node has no size for the last ledger, even after the topic was closed.
+        let last = self.storage.ledgers.metadata(LedgerId(last.ledger_id)).await;
+        let last = last.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.to_string()))?;
+        let last_bytes =
+            if let Some(LedgerState::Closed { length, .. }) = last.map(|last| last.state) { length } else { 0 };
+        Ok(Some(others.iter().filter_map(|ledger| ledger.size).sum::<i64>() + last_bytes as i64))
     }
 
     /// Loads a stored topic that this broker owns or can acquire, because rules work only on loaded topics. It is trimmed

@@ -5,9 +5,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use broker::api::TopicName;
 use broker::api::log_configs::LogRules;
-use broker::log_rules::RECORDS;
+use broker::api::{BrokerError, TopicName};
+use broker::log_rules::{LogRulesStore, RECORDS};
 use runtime::{HashMap, TaskKind};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
@@ -69,14 +69,7 @@ async fn load_partitions(shared: &Shared, id: Uuid, resting: &mut Resting) -> Re
         if owner.is_some_and(|owner| owner != broker.config().broker_id) || rested_bytes.is_some() && !limits_size {
             continue;
         }
-        let load = async {
-            // A partition can outgrow its size limit at any time, so it rests only while its size stays the same.
-            let bytes = broker.log_rules().unloaded_bytes(&partition).await?;
-            let Some(bytes) = bytes.filter(|_| bytes != rested_bytes) else { return Ok(None) };
-            // The work goes on after the timeout.
-            timeout(MAX_WAIT, broker.log_rules().load_topic(&partition)).await.unwrap_or(Ok(())).map(|()| Some(bytes))
-        };
-        match load.await {
+        match load_if_changed(broker.log_rules(), &partition, rested_bytes).await {
             Ok(None) => continue,
             Ok(Some(bytes)) => _ = resting.insert(partition, (Instant::now() + rest(rules, minutes), bytes)),
             Err(error) => debug!(topic = %partition, %error, "cannot load an idle Kafka partition"),
@@ -84,6 +77,25 @@ async fn load_partitions(shared: &Shared, id: Uuid, resting: &mut Resting) -> Re
         sleep(LOAD_PAUSE).await;
     }
     Ok(())
+}
+
+/// Returns the size that is left, or `None` if there was nothing to load. A partition can outgrow its size limit at any
+/// time, so it rests only while it has `rested_bytes`.
+async fn load_if_changed(
+    rules: &LogRulesStore,
+    partition: &TopicName,
+    rested_bytes: Option<i64>,
+) -> Result<Option<i64>, BrokerError> {
+    if rules.is_loaded(partition).await {
+        return Ok(None);
+    }
+    let Some(bytes) = rules.stored_bytes(partition).await?.filter(|bytes| Some(*bytes) != rested_bytes) else {
+        return Ok(None);
+    };
+    // The work goes on after the timeout.
+    timeout(MAX_WAIT, rules.load_topic(partition)).await.unwrap_or(Ok(()))?;
+    // What has been written meanwhile has not been checked.
+    Ok(rules.stored_bytes(partition).await?.min(Some(bytes)))
 }
 
 fn rest(rules: &LogRules, retention_minutes: Option<u64>) -> Duration {
