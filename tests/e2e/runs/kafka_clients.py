@@ -375,8 +375,10 @@ def count_on_nodes(folder: pathlib.Path, *application: object) -> None:
 
         with running(folder / "application.log", *application, bootstrap, folder / "state1"):
             count_during("the start")
-            count_during("a rolling restart", *[step for node in nodes.all for step in (node.stop, node.start)])
-            count_during("the kills", *[step for node in nodes.all for step in (node.kill9, node.start)])
+            for node in nodes.all:
+                count_during(f"a restart of {node.id}", node.stop, node.start)
+            for node in nodes.all:
+                count_during(f"a kill of {node.id}", node.kill9, node.start)
         (changelog,) = [one for name, one in admin.list_topics(timeout=SECONDS).topics.items() if "changelog" in name]
         owners = {one.id: addresses.index(f"{one.host}:{one.port}") for one in admin.list_topics().brokers.values()}
         for index, partition in changelog.partitions.items():
