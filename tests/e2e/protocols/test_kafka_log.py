@@ -249,10 +249,13 @@ def test_a_consumer_reaches_the_end_of_a_compacted_topic_that_ends_in_a_marker(o
         send(producer, topic, value, key="a")
         producer.commit_transaction(SECONDS)
         compact(clients, topic)
+    stats = f"{TOPICS}{topic}-partition-0/internalStats"
+    until(lambda: clients.server.get(stats)["totalSize"] == 0, what="the trimming")
     wire = restart(clients)
-    consumer = clients.consumer(topic, enable_partition_eof=True)
-    assert (receive(consumer, 1)[0].offset(), consumer.poll(SECONDS).error().code()) == (4, KafkaError._PARTITION_EOF)
-    assert consumer.position([TopicPartition(topic, 0)])[0].offset == 6
+    # The event for the end of a partition would move the position by itself.
+    consumer, partition = clients.consumer(topic), [TopicPartition(topic, 0)]
+    assert receive(consumer, 1)[0].offset() == 4
+    until(lambda: consumer.poll(0.1) is None and consumer.position(partition)[0].offset == 6, what="the position")
     reader = clients.pulsar().create_reader(f"{topic}-partition-0", pulsar.MessageId.earliest, is_read_compacted=True)
     assert (reader.read_next(SECONDS * 1000).data(), reader.has_message_available()) == (b"2", False)
     reader.close()

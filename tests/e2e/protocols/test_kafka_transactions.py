@@ -264,12 +264,16 @@ def test_offsets_are_sent_after_the_coordinator_of_the_group_has_left(start_clus
     leaving = create_topics(broker_with_kafka(running))
     one = producer(leaving)
     begin(one, "before")
-    send_offset(leaving, one, 1)
+    send_offset(leaving, one, 0)
     staying = broker_with_kafka(running)
     staying.announce(".")
     for client in (one, confluent_kafka.Producer(client_options(staying.bootstrap))):
         until(lambda client=client: len(client.list_topics("out", SECONDS).brokers) == 2, what="both brokers")
+    send_offset(leaving, one, 1)
     leaving.stop()
+    # No connection changes its state after this, which would wake the client.
+    one.commit_transaction(SECONDS)
+    begin(one, "after")
     # The client ignores its timeout where it hangs.
     sending = threading.Thread(target=send_offset, args=(staying, one, 2), daemon=True)
     sending.start()
