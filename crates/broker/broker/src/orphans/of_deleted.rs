@@ -33,6 +33,7 @@ pub(crate) async fn delete_orphans_of_namespaces(storage: Context, mut deleted: 
 
 async fn sweep(storage: &Context, namespaces: &[NamespaceName]) -> Result<(), BrokerError> {
     let ledgers = storage.ledgers.list().await.map_err(failed)?;
+    let pause = Duration::from_millis(ledgers.len() as u64);
     tokio::time::sleep(ORPHAN_GRACE).await;
     let check = |ledger| async move {
         if let Err(error) = delete_if_orphan(storage, namespaces, ledger).await {
@@ -40,6 +41,8 @@ async fn sweep(storage: &Context, namespaces: &[NamespaceName]) -> Result<(), Br
         }
     };
     stream::iter(ledgers).for_each_concurrent(CONCURRENCY, check).await;
+    // However often a tenant deletes namespaces, this broker checks at most 1000 ledgers a second on average.
+    tokio::time::sleep(pause).await;
     Ok(())
 }
 
@@ -68,8 +71,9 @@ async fn is_own_or_empty(storage: &Context, ledger: LedgerId) -> Result<bool, Br
     let Some(secret) = storage.metadata.get(LABEL_KEY_PATH).await.map_err(failed)? else { return Ok(false) };
     match storage.ledgers.read(ledger, EntryId(0), EntryId(0), usize::MAX).await {
         Ok(first) => Ok(first.iter().any(|one| LabelKey::new(&secret.value).find(ledger, &one.payload()).is_some())),
-        // A cursor ledger that is in use gets its first entry at once.
-        Err(error) if error.proves_absence() => Ok(!has_separate_bookkeeper(storage).await?),
+        // Its creator may only have stalled. Once it is closed without an entry, nobody can store a cursor in it.
+        Err(error) if error.proves_absence() => Ok(!has_separate_bookkeeper(storage).await?
+            && storage.ledgers.open_recover(ledger).await.map_err(failed)?.last_confirmed.is_none()),
         Err(error) => Err(failed(error)),
     }
 }
