@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use authentication::{Identity, PresentedCredentials, SelfAsPrincipal};
+use authentication::{INTERNAL_ROLE_PREFIX, Identity, PresentedCredentials, SelfAsPrincipal};
 use authorization::{Caller, role_list};
 use broker::api::NamespaceName;
 use bytes::Bytes;
@@ -206,6 +206,10 @@ pub(crate) fn serve_token(state: &mut ConnectionState, token: Bytes) -> Reply {
         }
         Step::AwaitingProof(challenged) => checking(&state.shared, "SCRAM", async move {
             let (role, last_token) = challenged.verify(&token)?;
+            // Such a name would be taken for a function or for a list of roles.
+            if role.starts_with(INTERNAL_ROLE_PREFIX) {
+                return Err("the role is reserved for internal tokens".to_owned());
+            }
             accept(&shared, Identity { role, other_roles: Vec::new(), expires: None }, None, last_token.into()).await
         }),
         Step::AwaitingAcknowledgement => Step::Checking(Box::pin(std::future::ready(Outcome::Refused))),
