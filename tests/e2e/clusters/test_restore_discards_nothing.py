@@ -291,6 +291,7 @@ def test_no_policy_removes_messages_until_the_restore_is_accepted(start, policy,
         publish(client, "t", range(50))
     site.restore(**CHECKS, messageExpiryCheckIntervalInMinutes=1)
     assert (site.backlog("idle"), site.backlog("t")) == (5, 50)
+    assert site.broker.call("DELETE", f"{NAMESPACE}/properties")[0] == 204
     assert site.broker.get(f"{NAMESPACE}/properties") == {"hulse.held-1": "true"}
     with connect(site.broker) as client:
         for name in "new", "control":

@@ -40,7 +40,8 @@ async fn add(State(admin): State<Admin>, Path((tenant, namespace)): Names, body:
 }
 
 async fn clear(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
-    change(&admin, &tenant, &namespace, Map::clear).await?;
+    // A tenant that clears its own properties does not mean to accept a restore.
+    change(&admin, &tenant, &namespace, |properties| properties.retain(|key, _| key == HOLDING_PROPERTY)).await?;
     reply::no_content()
 }
 
