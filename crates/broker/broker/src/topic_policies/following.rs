@@ -117,7 +117,10 @@ impl TopicPolicyStore {
                 }
                 Err(error) => Err(error),
             };
-            followed.is_interrupted.send_if_modified(|is_interrupted| !std::mem::replace(is_interrupted, true));
+            if followed.is_interrupted.send_if_modified(|is_interrupted| !std::mem::replace(is_interrupted, true)) {
+                // The earlier failures belong to an interruption that has ended.
+                failures = 0;
+            }
             failures = if result.is_ok() { 0 } else { failures + 1 };
             if let Err(error) = result
                 && failures % 10 == 3
