@@ -19,6 +19,8 @@ pub struct SubscribeOptions {
     pub subscribed_since_ms: Option<u64>,
     /// A Shared consumer treats its subscription as a work queue.
     pub worker: Option<Worker>,
+    /// A Shared consumer gets one entry in its turn, whatever `dispatcherMaxRoundRobinBatchSize` allows.
+    pub has_short_turns: bool,
     /// The client follows the layout if its classic topic becomes scalable, so it needs no relay.
     pub follows_layout: bool,
     /// The name that a classic client has given the consumer, which its relay changes for each segment.

@@ -14,6 +14,7 @@ use crate::work_queue::{Notice, Worker};
 /// The keys in the metadata of a consumer.
 const READS_TRIMMED: &str = "hulse.reads-trimmed";
 const RESUMING: &str = "hulse.resuming";
+const SHORT_TURNS: &str = "hulse.short-turns";
 const PASSIVE: &str = "hulse.passive";
 const SUBSCRIBED_SINCE: &str = "hulse.subscribed-since";
 const CLASSIC_NAME: &str = "hulse.classic-name";
@@ -79,6 +80,7 @@ impl SubscribeOptions {
             reads_trimmed: metadata.contains_key(READS_TRIMMED),
             reads_uncommitted: false,
             resumes: metadata.contains_key(RESUMING),
+            has_short_turns: metadata.contains_key(SHORT_TURNS),
             passive: [Passive::Always, Passive::IfTemporary].into_iter().find(is_meant),
             subscribed_since_ms: text(SUBSCRIBED_SINCE).and_then(|text| text.parse().ok()),
             worker: text(ROLE).map(|role| Worker {
@@ -94,6 +96,7 @@ impl SubscribeOptions {
     /// Writes the options into the client's own metadata.
     pub fn to_metadata(&self, mut metadata: Metadata) -> Metadata {
         set_flag(&mut metadata, READS_TRIMMED, self.reads_trimmed.then_some(""));
+        set_flag(&mut metadata, SHORT_TURNS, self.has_short_turns.then_some(""));
         set_flag(&mut metadata, RESUMING, self.resumes.then_some(""));
         set_flag(&mut metadata, V5_MARK, self.follows_layout.then_some("true"));
         let Worker { is_sweeper, max_priority, turn } = self.worker.unwrap_or_default();
@@ -241,6 +244,7 @@ mod tests {
             ("hulse.queue=worker hulse.queue.max-priority=5 hulse.queue.turn=7", SubscribeOptions { worker, ..none() }),
             ("hulse.queue=sweeper", SubscribeOptions { worker: sweeper, ..none() }),
             ("__pulsar.v5.managed=true", SubscribeOptions { follows_layout: true, ..none() }),
+            ("hulse.short-turns=", SubscribeOptions { has_short_turns: true, ..none() }),
             ("hulse.classic-name=c", SubscribeOptions { classic_name: Some("c".to_owned()), ..none() }),
         ] {
             assert_eq!(options.to_metadata(Metadata::new()), metadata(golden));

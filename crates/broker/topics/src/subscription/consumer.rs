@@ -31,6 +31,7 @@ pub(crate) struct Consumer {
     /// See [`SubscribeOptions::resumes`](crate::options::SubscribeOptions::resumes).
     pub resumes: bool,
     pub reads_uncommitted: bool,
+    pub has_short_turns: bool,
     pub passive: Option<Passive>,
     /// Set if the consumer treats its subscription as a work queue.
     pub worker: Option<Worker>,
@@ -103,6 +104,7 @@ impl Consumer {
             metadata: BTreeMap::new(),
             resumes: false,
             reads_uncommitted: false,
+            has_short_turns: false,
             passive: None,
             worker: None,
             is_standby: false,

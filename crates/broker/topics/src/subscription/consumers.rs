@@ -180,7 +180,8 @@ impl Consumers {
             let after = if is_in_level { self.turn } else { last };
             let level = self.ready.range((Excluded(after), Included(last))).chain(self.ready.range(first..=after));
             if let Some(chosen) = level.copied().find(&mut is_able) {
-                (self.turn, self.turn_entries) = (chosen, 1);
+                let is_short = each > 1 && self.by_key.get(&chosen.key).is_some_and(|one| one.has_short_turns);
+                (self.turn, self.turn_entries) = (chosen, if is_short { each } else { 1 });
                 return Some(chosen.key);
             }
             first = *self.ready.range((Excluded(last), Unbounded)).next()?;

@@ -161,6 +161,7 @@ impl Topic {
         consumer.resumes = !subscription.durable && request.options.resumes;
         let resumes_at = self.ledger.mark_delete(subscription.cursor).filter(|_| consumer.resumes);
         consumer.passive = request.options.passive;
+        consumer.has_short_turns = request.options.has_short_turns;
         consumer.worker = worker_of(&request);
         consumer.epoch = request.consumer_epoch;
         consumer.peer = request.peer;
