@@ -24,7 +24,7 @@ mod relay;
 mod unpacking;
 
 pub use chunks::{Chunk, Reassembly};
-pub use links::{ConsumerId, Gateway, LinkEvent, Links, Naming, ProducerId, ProducerOptions, new_consumer};
+pub use links::{Bounds, ConsumerId, Gateway, LinkEvent, Links, Naming, ProducerId, ProducerOptions, new_consumer};
 pub use login::{Credentials, Principal, Refused, authenticate};
 pub use message::{Message, Native, Protocol, now_ms};
 pub use properties::{Property, names};

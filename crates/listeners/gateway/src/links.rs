@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
 use self::consumer::ConsumerLink;
-pub use self::consumer::{Naming, new_consumer};
+pub use self::consumer::{Bounds, Naming, new_consumer};
 pub(crate) use self::opening::PATIENCE;
 use self::producer::ProducerLink;
 pub use self::producer::ProducerOptions;

@@ -93,16 +93,17 @@ impl RawConsumer {
         }
     }
 
-    /// Returns the subscription's mark-delete position, if the broker reports it.
-    ///
-    /// # Errors
-    /// [`RequestError`] if the request fails.
-    pub async fn mark_delete(&self) -> Result<Option<MessageIdData>, RequestError> {
-        let consumer_id = self.id;
-        let ask = |request_id| CommandGetLastMessageId { consumer_id, request_id };
-        match self.connection.request(ask).await? {
-            Command::GetLastMessageIdResponse(answer) => Ok(answer.consumer_mark_delete_position),
-            _ => Err(self.connection.unexpected()),
+    /// Returns a future that asks for the id of the topic's last message, and for the subscription's mark-delete
+    /// position, which not every broker reports.
+    pub fn bounds(&self) -> impl Future<Output = Result<(MessageIdData, Option<MessageIdData>), RequestError>> + use<> {
+        let (connection, consumer_id) = (self.connection.clone(), self.id);
+        async move {
+            match connection.request(|request_id| CommandGetLastMessageId { consumer_id, request_id }).await? {
+                Command::GetLastMessageIdResponse(answer) => {
+                    Ok((answer.last_message_id, answer.consumer_mark_delete_position))
+                }
+                _ => Err(connection.unexpected()),
+            }
         }
     }
 

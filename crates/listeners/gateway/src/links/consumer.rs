@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    Ack, AckRequest, BrokerError, BrokerErrorKind, Consumer, InitialPosition, KeySharedPolicy, NewConsumer, Outbox,
-    OutgoingMessage, Peer, Position, Redeliver, SubscriptionType, TopicName,
+    Ack, AckRequest, BrokerError, BrokerErrorKind, Command, Consumer, ConsumerCommand, InitialPosition,
+    KeySharedPolicy, NewConsumer, Outbox, OutgoingMessage, Peer, Position, Redeliver, SubscriptionType, TopicName,
 };
 use futures_util::future::BoxFuture;
 use runtime::TaskKind;
@@ -19,6 +19,14 @@ use crate::now_ms;
 
 /// Chooses the name of a consumer's subscription. Its errors count as those of the opening.
 pub type Naming = Arc<dyn Fn() -> BoxFuture<'static, Result<String, BrokerError>> + Send + Sync>;
+
+/// The ends of a subscription's backlog.
+#[derive(Clone, Copy, Debug)]
+pub struct Bounds {
+    pub mark_delete: Position,
+    /// The last entry that a consumer can receive, or [`Position::EARLIEST`].
+    pub last: Position,
+}
 
 pub(super) struct ConsumerLink {
     /// What the next opening asks for.
@@ -120,6 +128,20 @@ impl<T> Links<T> {
             Some(State::Open(Opened::Remote(remote))) => remote.redeliver(what),
             None | Some(State::Opening { .. }) => {}
         }
+    }
+
+    /// Asks a consumer's topic, which answers after it has applied the earlier acknowledgements. The future returns
+    /// `None` if the consumer is not open.
+    pub fn bounds(&self, consumer: ConsumerId) -> BoxFuture<'static, Option<Bounds>> {
+        match self.consumers.get(&consumer).map(|link| &link.state) {
+            Some(State::Open(opened)) => bounds_of(opened),
+            None | Some(State::Opening { .. }) => Box::pin(async { None }),
+        }
+    }
+
+    /// Returns the entry with which a non-durable consumer would continue after a move.
+    pub fn start_of(&self, consumer: ConsumerId) -> Option<Position> {
+        self.consumers.get(&consumer)?.request.start_at
     }
 
     /// Whether a consumer waits for its topic. Closing it now would drop its latest acknowledgements.
@@ -278,12 +300,20 @@ async fn open(
         return Ok((opened, None));
     }
     // If the topic moves before the first entry, starting at its end again would skip what was published meanwhile.
-    let mark_delete = match &opened {
-        Opened::Local(local) => local.last_message_id().await.ok().map(|last| last.mark_delete),
-        Opened::Remote(remote) => remote.mark_delete().await,
-    };
+    let mark_delete = bounds_of(&opened).await.map(|bounds| bounds.mark_delete);
     let start = mark_delete.map(|at| if at == Position::EARLIEST { at } else { at.next_entry() });
     Ok((opened, start))
+}
+
+fn bounds_of(opened: &Opened<Consumer, RemoteConsumer>) -> BoxFuture<'static, Option<Bounds>> {
+    let local = match opened {
+        Opened::Local(local) => local,
+        Opened::Remote(remote) => return Box::pin(remote.bounds()),
+    };
+    let (reply, answer) = tokio::sync::oneshot::channel();
+    let command = ConsumerCommand::LastMessageId { reply };
+    local.mailbox.post(Command::Consumer { topic: local.topic, consumer: local.consumer, command });
+    Box::pin(async { answer.await.ok()?.ok().map(|id| Bounds { mark_delete: id.mark_delete, last: id.position }) })
 }
 
 /// Decides at which end of its topic a new subscription starts, because Pulsar's protocol cannot leave that to the owner.

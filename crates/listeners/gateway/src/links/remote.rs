@@ -141,10 +141,13 @@ impl RemoteConsumer {
         })
     }
 
-    /// Returns the position up to which the subscription has acknowledged, unless the owner does not tell it.
-    pub(super) async fn mark_delete(&self) -> Option<Position> {
-        let id = self.raw.mark_delete().await.ok()??;
-        Some(Position::new(id.ledger_id as i64, id.entry_id as i64))
+    pub(super) fn bounds(&self) -> impl Future<Output = Option<super::Bounds>> + use<> {
+        let (asked, at) =
+            (self.raw.bounds(), |id: MessageIdData| Position::new(id.ledger_id as i64, id.entry_id as i64));
+        async move {
+            let (last, mark_delete) = asked.await.ok()?;
+            Some(super::Bounds { mark_delete: at(mark_delete?), last: at(last) })
+        }
     }
 
     pub(super) fn flow(&self, permits: u32) {
