@@ -150,6 +150,17 @@ impl Body {
             return Ok(Default::default());
         }
         let reason = self.reason()?;
+        let is_defined = match self.kind {
+            kind::PUBACK | kind::PUBREC => {
+                matches!(reason.0, 0 | 0x10 | 0x80 | 0x83 | 0x87 | 0x90 | 0x91 | 0x97 | 0x99)
+            }
+            kind::PUBREL | kind::PUBCOMP => matches!(reason.0, 0 | 0x92),
+            kind::AUTH => matches!(reason.0, 0 | 0x18 | 0x19),
+            _ => matches!(reason.0, 0 | 4 | 0x80..=0x83 | 0x87 | 0x89 | 0x8b..=0x90 | 0x93..=0xa2),
+        };
+        if !is_defined {
+            return Err(Violation::protocol_error("the reason code is not defined for this packet"));
+        }
         Ok((reason, if self.reader.is_empty() { Properties::default() } else { self.properties()? }))
     }
 
