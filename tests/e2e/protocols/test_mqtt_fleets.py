@@ -345,9 +345,9 @@ def test_sessions_keep_their_backlog_when_a_rule_is_added(mqtt):
     server.settings["mqttTopicMappings"] = "s/#=fleet"
     crash(server)
     server.device().publish("s/1", "after")
-    until(lambda: len(server.get(f"{TOPICS}/fleet/subscriptions")) == 2)
+    until(lambda: "mqtt.sessions-0" in server.get(f"{TOPICS}/fleet/subscriptions"))
     for name in filters:
-        assert sorted(named(server.device(name, lasting=True).take(2))) == [("s/1", "after"), ("s/1", "before")]
+        assert named(server.device(name, lasting=True).take(2)) == [("s/1", "before"), ("s/1", "after")]
 
 
 def test_a_device_reaches_only_its_own_names(guarded, tmp_path):

@@ -1,6 +1,7 @@
 """Plays seeded histories of MQTT 5 clients on mosquitto and on Hulse, and compares what they see after each step.
 
 Hulse runs as a standalone, and then as two brokers whose bundles move during the steps. Odd seeds use a mapping rule.
+Half of the seeds also add, change and remove rules, which mosquitto does not have and no client may notice.
 The comparison allows only what docs/protocols/mqtt.md lists under "Differences from mosquitto".
 """
 
@@ -28,6 +29,7 @@ from mqtt_support import (
     UNSUBACK,
     Will,
     Wire,
+    change_rule,
     delivery_of,
     listener,
     mosquitto,
@@ -40,6 +42,7 @@ NAMES = ["a", "a/x", "a/y", "b/x", "b/x/1", "b/"]
 FILTERS = ["#", "+", "a/#", "a/+", "+/x", "b/+/#", "a", "a/x", "b/x/1", "will"]
 CLIENTS = ["c0", "c1", "c2", "c3", "worker"]
 RULE = "mapped/+/a/#=mapped"
+TARGETS = ["single", "other", "parts"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -95,8 +98,9 @@ class Client(Wire):
 class Side:
     """The clients of one history on one server. Each step returns the server's answer."""
 
-    def __init__(self, ports: list[int], root: str) -> None:
-        self.ports, self.root = ports, root
+    def __init__(self, ports: list[int], root: str, admin: Any = None) -> None:
+        self.ports, self.root, self.admin = ports, root, admin
+        self.rules: set[str] = set()
         self.clients: dict[str, Client] = {}
         self.testators: set[str] = set()
         self.witness = Client(ports[0])
@@ -142,6 +146,11 @@ class Side:
             client.expect(PUBCOMP)
         return code < b"\x80"
 
+    def rule(self, path: str, target: str | None, partition_by: str) -> None:
+        if self.admin and (target or path in self.rules):
+            change_rule(self.admin, f"{self.root}/{path}", target, partition_by)
+            self.rules = self.rules | {path} if target else self.rules - {path}
+
     def filter_of(self, who: str, path: str) -> str:
         return f"{'$share/g/' * (who == 'worker')}{self.root}/{path}"
 
@@ -149,6 +158,12 @@ class Side:
         for who in list(self.clients):
             self.leave(who, True)
         self.witness.close()
+        for path in sorted(self.rules):
+            self.rule(path, None, "name")
+
+
+def changes_rules(seed: int) -> bool:
+    return seed % 4 >= 2
 
 
 def history(seed: int, steps: int) -> Iterator[tuple[Any, ...]]:
@@ -157,6 +172,8 @@ def history(seed: int, steps: int) -> Iterator[tuple[Any, ...]]:
     # Whether each connected client may be taken over.
     connected: dict[str, bool] = {}
     for number in range(steps):
+        if changes_rules(seed) and draw.random() < 0.06:
+            yield "rule", draw.choice(FILTERS[:5]), draw.choice([*TARGETS, None, None]), draw.choice(["name", "3"])
         who, lot = draw.choice(CLIENTS), draw.random()
         path = "a/#" if who == "worker" else draw.choice(FILTERS)
         if who not in connected or (lot < 0.05 and connected[who]):
@@ -212,6 +229,9 @@ def play(seed: int, steps: int, reference: Side, hulse: Side, disturb: Callable[
                 client.settle()
                 expected = sorted(merged(client.inbox), key=lambda message: message.name)
                 got = sorted(receive(hulse.clients[who], expected), key=lambda message: message.name)
+                if who == "worker" and changes_rules(seed):
+                    # A group reads the old and the new topic of a name side by side.
+                    got, expected = (sorted(all_, key=lambda message: message.identity) for all_ in (got, expected))
                 assert got == expected, f"{who} got from\nmosquitto {expected}\nHulse     {got}"
                 client.inbox, hulse.clients[who].inbox, deliveries = [], [], deliveries + len(got)
     except (AssertionError, OSError):
@@ -222,12 +242,15 @@ def play(seed: int, steps: int, reference: Side, hulse: Side, disturb: Callable[
     return deliveries
 
 
-def compare(folder: pathlib.Path, ports: list[int], seeds: range, steps: int, disturb: Callable[[], None]) -> str:
+def compare(
+    folder: pathlib.Path, admin: Any, ports: list[int], seeds: range, steps: int, disturb: Callable[[], None]
+) -> str:
+    assert admin.call("PUT", "/admin/v2/persistent/public/default/parts/partitions", 3)[0] == 204
     deliveries = 0
     with mosquitto(folder, "queue_qos0_messages true", "set_tcp_nodelay true") as (_, port):
         for seed in seeds:
             root = f"{'mapped' if seed % 2 else 'plain'}/{seed}"
-            deliveries += play(seed, steps, Side([port], root), Side(ports, root), disturb)
+            deliveries += play(seed, steps, Side([port], root), Side(ports, root, admin), disturb)
     return f"{len(seeds)} histories of {steps} steps with {deliveries} deliveries are equal"
 
 
@@ -235,7 +258,7 @@ def standalone(folder: pathlib.Path, seeds: range, steps: int) -> str:
     port, address = listener()
     server = Server(folder / "data", settings={"mqttListeners": address, "mqttTopicMappings": RULE}).start()
     try:
-        summary = compare(folder, [port], seeds, steps, lambda: None)
+        summary = compare(folder, server, [port], seeds, steps, lambda: None)
     finally:
         server.stop()
     assert server.unannounced() == []
@@ -265,7 +288,7 @@ def moving(folder: pathlib.Path, seeds: range, steps: int) -> str:
                 moves.append(pool.submit(move, draw.choice(["default", "__mqtt"]), *draw.sample(brokers, 2)))
 
         moved: list[str] = []
-        summary = compare(folder, list(ports), seeds, steps, disturb)
+        summary = compare(folder, brokers[0], list(ports), seeds, steps, disturb)
         for done in moves:
             done.result()
     assert moved, "no bundle has moved"

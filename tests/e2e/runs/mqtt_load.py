@@ -6,6 +6,9 @@ connections  Many connections, each with its own topic: memory per connection, a
 retained     Many retained names without a rule, and ten subscribers to `#`, within --memory-limit 256M.
 names        Very many names with a mapping rule, and one subscriber: the server's peak memory.
 mapped       Many connections with a mapping rule: CPU time per QoS 1 message beside mosquitto.
+fleet        Connected and absent persistent devices with their own filters, within 512M: CPU time beside mosquitto and
+             beside a tenth of the fleet, and how soon a device has its command after very many foreign messages.
+sessions     Within 128M: 2 000 persistent devices under a rule, and 38 persistent wildcards over 1 000 names without.
 conformance  Paho's conformance tests, from a checkout of github.com/eclipse-paho/paho.mqtt.testing (--paho).
 """
 
@@ -28,11 +31,26 @@ from concurrent.futures import ThreadPoolExecutor
 
 import wire
 from hulse import Server, until
-from mqtt_support import PUBACK, Device, Wire, listener, mosquitto, publish_packet
+from mqtt_support import (
+    CONNACK,
+    DISCONNECT,
+    LASTING,
+    PUBACK,
+    SUBACK,
+    Device,
+    Wire,
+    connect_packet,
+    listener,
+    mosquitto,
+    packet,
+    publish_packet,
+    text,
+)
 
 STUCK_SECONDS = 120
 MAX_KB_PER_CONNECTION = 20
 MAX_CPU_RATIO = 2
+MAX_GROWTH = 1.5
 MAX_SUBSCRIBER_SECONDS = 2
 RULE = "devices/#=devices"
 
@@ -277,6 +295,115 @@ def mapped(options: argparse.Namespace, folder: pathlib.Path) -> bool:
     return report(f"  Hulse takes {ratio:.2f} times the CPU time of mosquitto", ratio <= MAX_CPU_RATIO)
 
 
+def enrol(port: int, numbers: range, stay: bool) -> list[Wire]:
+    """Gives each device a persistent session with its own filter."""
+    connected = []
+    for first in range(0, len(numbers), 50):
+        devices = {number: Wire(port) for number in numbers[first : first + 50]}
+        for number, device in devices.items():
+            subscribe = packet(0x82, b"\0\1\0" + text(f"devices/{number}/cmd") + b"\1")
+            device.send(connect_packet(f"device-{number}", False, LASTING, 3600) + subscribe)
+        for device in devices.values():
+            assert (device.expect(CONNACK)[1], device.expect(SUBACK)[-1]) == (0, 1), "a device was refused"
+            if stay:
+                connected.append(device)
+            else:
+                device.send(packet(DISCONNECT << 4))
+                # A reset leaves no port waiting.
+                device.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                device.close()
+    return connected
+
+
+def send_all(publisher: Wire, topics: list[str], payload: bytes) -> None:
+    for first in range(0, len(topics), 500):
+        part = topics[first : first + 500]
+        publisher.send(b"".join(publish_packet(name, payload, 1, mid) for mid, name in enumerate(part, 1)))
+        assert all(publisher.expect(PUBACK)[2:3] < b"\x80" for _ in part), "a publish has failed"
+
+
+def exercise(pid: int, port: int, present: int, absent: int, options: argparse.Namespace) -> dict[str, float]:
+    """Returns the µs of CPU time for a reading and for a command, which are sent in rounds of 10 ms."""
+    enrol(port, range(present, present + absent), stay=False)
+    devices, backend, payload = (
+        enrol(port, range(present), stay=True),
+        Wire(port).connect("backend"),
+        bytes(options.size),
+    )
+
+    def readings(numbers: list[int]) -> None:
+        for number in numbers:
+            devices[number].send(publish_packet(f"devices/{number}/up", payload, 1))
+        for number in numbers:
+            devices[number].expect(PUBACK)
+
+    def commands(numbers: list[int]) -> None:
+        send_all(backend, [f"devices/{number}/cmd" for number in numbers], payload)
+        for number in numbers:
+            devices[number].acknowledge(PUBACK, devices[number].delivery().mid)
+
+    costs, each, total = {}, min(present, max(1, options.rate // 100)), options.rate * options.seconds
+    for send in readings, commands:
+        for first in range(0, present, each):
+            send(list(range(first, min(first + each, present))))
+        started, before_s = time.monotonic(), cpu_seconds(pid)
+        for first in range(0, total, each):
+            time.sleep(max(0.0, started + first / options.rate - time.monotonic()))
+            send([number % present for number in range(first, first + each)])
+        costs[send.__name__] = max(cpu_seconds(pid) - before_s, 0.01) / total * 1e6
+    send_all(backend, [f"devices/{number}/cmd" for number in range(present, present + absent)], payload)
+    for connection in *devices, backend:
+        connection.close()
+    return costs
+
+
+def within(pid: int, limit_mb: int, what: str) -> bool:
+    line = f"  {what}: {cpu_seconds(pid):.1f} s of CPU, peak {peak_mb(pid)} MB of {limit_mb}"
+    return report(line, peak_mb(pid) <= 1.1 * limit_mb)
+
+
+def fleet(options: argparse.Namespace, folder: pathlib.Path) -> bool:
+    present, absent, results = options.connections, options.absent, []
+    with running(folder / "tenth", "--memory-limit", "512M", mqttTopicMappings=RULE) as (server, port):
+        tenth = exercise(server.process.pid, port, present // 10, absent // 10, options)
+    with running(folder / "whole", "--memory-limit", "512M", mqttTopicMappings=RULE) as (server, port):
+        whole = exercise(server.process.pid, port, present, absent, options)
+        names = ["devices/none/up"] * options.foreign + [f"devices/{present}/cmd"]
+        send_all(Wire(port).connect("backend"), names, b"last")
+        for when in "after the foreign messages", "after a crash too":
+            started, device = time.monotonic(), Wire(port).resume(f"device-{present}")
+            assert [device.delivery().payload for _ in range(2)] == [bytes(options.size), b"last"]
+            seconds = time.monotonic() - started
+            results.append(report(f"  a device has its commands in {seconds:.3f} s {when}", seconds <= 1))
+            results.append(within(server.process.pid, 512, f"{present} connected and {absent} absent devices"))
+            if "crash" not in when:
+                server.kill9()
+                server.start()
+                until(lambda: server.metric("hulse_mqtt_sessions") >= present + absent, STUCK_SECONDS)
+    with mosquitto(folder, "max_inflight_messages 0", "set_tcp_nodelay true") as (pid, port):
+        reference = exercise(pid, port, present, absent, options)
+    for kind, cost in whole.items():
+        line = f"  {kind}: {cost:.1f} µs each; mosquitto {reference[kind]:.1f}; a tenth of the fleet {tenth[kind]:.1f}"
+        results.append(report(line, cost <= MAX_CPU_RATIO * reference[kind] and cost <= MAX_GROWTH * tenth[kind]))
+    return all(results)
+
+
+def sessions(options: argparse.Namespace, folder: pathlib.Path) -> bool:
+    with running(folder / "devices", "--memory-limit", "128M", mqttTopicMappings=RULE) as (server, port):
+        devices = enrol(port, range(2000), stay=True)
+        names = [f"devices/{number}/cmd" for number in range(2000)] + ["devices/none/up"] * 500
+        send_all(Wire(port).connect("backend"), names, bytes(options.size))
+        for device in devices:
+            device.acknowledge(PUBACK, device.delivery().mid)
+        is_met = within(server.process.pid, 128, "2 000 devices with a command each, and 500 readings")
+    with running(folder / "wildcards", "--memory-limit", "128M") as (server, port):
+        readers = [Wire(port).resume(f"reader-{number}") for number in range(38)]
+        assert {reader.subscribe("devices/#", 0) for reader in readers} == {0}
+        publish_names(port, 1000, retain=False)
+        assert {count_names(reader, 1000) for reader in readers} == {1000}
+        return within(server.process.pid, 128, "38 wildcards over 1 000 names") and is_met
+
+
 def conformance(options: argparse.Namespace, folder: pathlib.Path) -> bool:
     if not options.paho:
         return report("  name a checkout of paho.mqtt.testing with --paho, or leave this case out with --cases", False)
@@ -299,7 +426,7 @@ def conformance(options: argparse.Namespace, folder: pathlib.Path) -> bool:
     return all(results)
 
 
-CASES = {case.__name__: case for case in (kills, connections, retained, names, mapped, conformance)}
+CASES = {case.__name__: case for case in (kills, connections, retained, names, mapped, fleet, sessions, conformance)}
 
 
 def main() -> None:
@@ -308,10 +435,12 @@ def main() -> None:
     option("--cases", nargs="+", choices=CASES, help="by default all, and conformance only with --paho")
     option("--messages", type=int, default=100_000, help="of kills, at each QoS")
     option("--kills", type=int, default=10, help="of kills, at each QoS")
-    option("--connections", type=int, default=10_000, help="of connections and mapped")
-    option("--rate", type=int, default=10_000, help="messages per second of connections and mapped")
-    option("--seconds", type=int, default=20, help="of each measurement of connections and mapped")
-    option("--size", type=int, default=100, help="bytes of a message of connections and mapped")
+    option("--connections", type=int, default=10_000, help="of connections, mapped and fleet")
+    option("--absent", type=int, default=90_000, help="devices of fleet")
+    option("--foreign", type=int, default=1_000_000, help="messages of fleet before a device returns")
+    option("--rate", type=int, default=10_000, help="messages per second of connections, mapped and fleet")
+    option("--seconds", type=int, default=20, help="of each measurement of connections, mapped and fleet")
+    option("--size", type=int, default=100, help="bytes of a message of connections, mapped and fleet")
     option("--retained", type=int, default=20_000, help="names of retained")
     option("--persistent", action="store_true", help="retained: persistent sessions, once the names are idle")
     option("--idle-seconds", type=int, default=60, help="after which retained deletes an inactive topic")

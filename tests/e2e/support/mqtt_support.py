@@ -62,6 +62,13 @@ def admin_path(name: str) -> str:
     return "/admin/v2/persistent/public/default/" + urllib.parse.quote(urllib.parse.quote_plus(name))
 
 
+def change_rule(server: Any, topic_filter: str, target: str | None, partition_by: str = "name") -> None:
+    """Sets a mapping rule, or removes it if there is no target."""
+    query = urllib.parse.urlencode({"filter": topic_filter, "topic": target, "partitionBy": partition_by})
+    answer = server.call("PUT" if target else "DELETE", f"/admin/v2/mqtt/rules?{query}")
+    assert answer[0] == 200, answer
+
+
 def properties(packet: int, **values: object) -> Properties:
     made = Properties(packet)
     for name, value in values.items():

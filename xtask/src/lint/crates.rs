@@ -206,6 +206,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "telemetry",
             "pulsar-proto",
             "mqtt-proto",
+            "metadata",
             "http-server",
             "authentication",
             "authorization",

@@ -124,7 +124,7 @@ keys! {
     "mqttProxyPort" proxy_port: u16 = "5682", "port", "The MQTT port on bindAddress that mqttProxyEnabled opens.";
     "mqttProxyTlsEnabled" has_proxy_tls_port: bool = "false", "", "With mqttProxyEnabled, also open mqttProxyTlsPort.";
     "mqttProxyTlsPort" proxy_tls_port: u16 = "5683", "port", "The port for MQTT over TLS on bindAddress that mqttProxyTlsEnabled opens.";
-    "mqttTopicMappings" rules: String = "", "rules", "Comma-separated rules such as `sensors/#=sensors`. The messages of all MQTT names that the filter matches are stored in that topic, with the name as their key. It must be the same on all brokers. Not in MQTT-on-Pulsar.";
+    "mqttTopicMappings" rules: String = "", "rules", "Comma-separated rules such as `sensors/#=sensors`. The messages of all MQTT names that the filter matches are stored in that topic, with the name as their key. A broker that starts with another value changes these rules for the whole cluster. Not in MQTT-on-Pulsar.";
     "mqttAclFile" acl_file: String = "", "file", "Rights of MQTT clients by topic filter, in the format of mosquitto's ACL file. They apply in addition to the permissions of roles. The file is read at the start. Not in MQTT-on-Pulsar.";
     "mqttMetadataTenant" metadata_tenant: NamePart = "public", "name", "The tenant whose namespace `__mqtt` stores MQTT sessions and retained messages. Not in MQTT-on-Pulsar.";
     "mqttSessionLogPartitions" log_partitions: Optional = "", "partitions", "Number of partitions with which the log of MQTT sessions is created. If empty, it is 16 in a cluster and 1 on a standalone. Not in MQTT-on-Pulsar.";
@@ -208,7 +208,8 @@ impl Listener for Mqtt {
             }
         }
         let settings = self.keys.settings(config, services.authenticator())?;
-        let listener = MqttListener::serve(services.network, settings, endpoints).await?;
+        let listener =
+            MqttListener::serve(services.network, services.storage.metadata.clone(), settings, endpoints).await?;
         Ok(Served { addresses, samples: Arc::new(listener.samples_source()), stop: Box::pin(listener.stop()) })
     }
 }

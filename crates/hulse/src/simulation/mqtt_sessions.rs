@@ -1,5 +1,5 @@
 //! Histories in which MQTT sessions run on other brokers than those that store them, while brokers and the metadata
-//! store fail.
+//! store fail, and while the mapping rules change.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -46,14 +46,57 @@ pub(super) async fn history(name: &str, seed: u64) -> Verdict {
     let home = Region::start("home", 0, (3, 3), "loadBalancerSheddingEnabled=false mqttSessionLogPartitions=1").await;
     let cluster = Cluster { home, remote: None, deduplicates: false, offloads: false };
     match name {
-        "faults" => in_time(name, each_message_comes_once(&cluster, seed)).await??,
+        "faults" => in_time(name, each_message_comes_once(&cluster, seed)).await?.map(drop)?,
+        "rules" => in_time(name, rules_change_during_faults(&cluster, seed)).await??,
+        "names" => in_time(name, sessions_come_to_the_router_together(&cluster.home)).await?,
         "outage" => in_time(name, clients_come_and_go_without_the_store(&cluster.home)).await?,
         _ => in_time(name, no_will_is_published_for_the_owner_s_fault(&cluster.home, name)).await?,
     }
     cluster.check_processes().map(|()| BTreeSet::new())
 }
 
-async fn each_message_comes_once(cluster: &Cluster, seed: u64) -> Result<(), String> {
+/// A session that is away throughout gets the messages of each name in order, from all topics that have had them.
+async fn rules_change_during_faults(cluster: &Cluster, seed: u64) -> Result<(), String> {
+    let (home, changes) = (&cluster.home, Cell::new(0));
+    home.change("PUT", "persistent/public/default/parts/partitions", json!(2)).await;
+    let mut absent = Echo { name: "echo".to_owned(), ..Echo::default() };
+    absent.connect(home.any_broker()).await.map_err(|error| error.to_string())?;
+    absent.socket = None;
+    let changing = async {
+        let targets = ["&topic=single", "&topic=parts", "", "&topic=parts&partitionBy=1"];
+        for target in targets.into_iter().cycle().skip(seed as usize % 2) {
+            sleep(draw_ms(3000)).await;
+            let method = if target.is_empty() { "DELETE" } else { "PUT" };
+            home.change(method, &format!("mqtt/rules?filter=echo/%23{target}"), Value::Null).await;
+            changes.set(changes.get() + 1);
+        }
+    };
+    // A change that has begun goes on without its request.
+    let counts = runtime::select! {
+        counts = each_message_comes_once(cluster, seed) => counts?,
+        () = changing => unreachable!("the changes do not end"),
+    };
+    assert!(changes.get() > 0, "the rules have never changed");
+    while absent.connect(home.any_broker()).await.is_err() {
+        sleep(SECOND).await;
+    }
+    let mut received = vec![0_u32; counts.len()];
+    while received != counts {
+        match absent.read().await.unwrap() {
+            (0x62, id) => absent.send(0x70, &[&id]).await.unwrap(),
+            (_, body) => {
+                let next = &mut received[usize::from(body[7] - b'0')];
+                assert_eq!(body[10..], next.to_be_bytes(), "{body:?}");
+                *next += 1;
+                absent.send(0x50, &[&body[8..10]]).await.unwrap();
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the number of messages of each client.
+async fn each_message_comes_once(cluster: &Cluster, seed: u64) -> Result<Vec<u32>, String> {
     let (home, is_calm, mut random) = (&cluster.home, Cell::new(false), SmallRng::seed_from_u64(seed));
     let roam = async |number: usize| {
         let (mut echo, mut abandoned) = (Echo::new(number), Vec::new());
@@ -61,7 +104,7 @@ async fn each_message_comes_once(cluster: &Cluster, seed: u64) -> Result<(), Str
             let (is_last, patience) =
                 (is_calm.get(), draw_ms([60, 10_000][usize::from(runtime::random::value::<bool>())]));
             match timeout(patience, echo.exchange(home.any_broker())).await {
-                Ok(Ok(())) if is_last && echo.received >= 10 => return,
+                Ok(Ok(())) if is_last && echo.received >= 10 => return echo.received,
                 Ok(Ok(())) => {}
                 // Every other client leaves its connections open, so that they are taken over.
                 _ => abandoned.extend(echo.socket.take().filter(|_| number.is_multiple_of(2))),
@@ -76,7 +119,27 @@ async fn each_message_comes_once(cluster: &Cluster, seed: u64) -> Result<(), Str
         }
     };
     let faults = async { faults::inject(cluster, &mut random).await.map(|_| is_calm.set(true)) };
-    tokio::join!(faults, moves, join_all((0..4).map(roam))).0
+    let (outcome, (), counts) = tokio::join!(faults, moves, join_all((0..4).map(roam)));
+    outcome.map(|()| counts)
+}
+
+async fn sessions_come_to_the_router_together(home: &Region) {
+    let connect = async |number: usize| Device::connect_to(home.any_broker(), &number.to_string(), 60).await;
+    let (mut publisher, mut readers) = (connect(0).await, join_all((1..5).map(connect)).await);
+    join_all(readers.iter_mut().map(|reader| reader.subscribe("w/+"))).await;
+    let names = BTreeSet::from_iter((0..18).map(|number| format!("w/{number}")));
+    for name in &names {
+        publisher.publish(name, name).await;
+    }
+    sleep(3 * SECOND).await;
+    let cursors = home.store.children("/managed-ledgers/public/default/persistent/w%252F0").await.unwrap();
+    assert_eq!(cursors, ["mqtt.sessions-0"]);
+    for reader in &mut readers {
+        let mut missing = names.clone();
+        while !missing.is_empty() {
+            assert!(missing.remove(&reader.receive().await));
+        }
+    }
 }
 
 async fn clients_come_and_go_without_the_store(home: &Region) {
@@ -227,6 +290,16 @@ fn check(name: &str) {
 #[test]
 fn qos_2_is_exactly_once_whatever_fails() {
     check("faults");
+}
+
+#[test]
+fn changes_of_the_rules_strand_and_reorder_nothing() {
+    check("rules");
+}
+
+#[test]
+fn wildcards_take_their_backlog_to_the_router() {
+    check("names");
 }
 
 #[test]

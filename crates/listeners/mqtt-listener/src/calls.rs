@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use mqtt_proto::Reason;
 use peers::{Owner, Peers, Service};
-use prost::{Message, Oneof};
+use prost::{Enumeration, Message, Oneof};
 use runtime::Backoff;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -19,6 +19,7 @@ use crate::listener::Shared;
 use crate::names::Scope;
 use crate::records::SessionKey;
 use crate::refusal::{is_transient, unavailable};
+use crate::rule_changes;
 
 /// Answers a [`Request`].
 pub(crate) const CALLS: Service = Service { name: "mqtt", version: 1, key: "mqttListeners", allows_plaintext: false };
@@ -48,7 +49,7 @@ pub(crate) type Host = Option<Owner>;
 
 #[derive(Clone, Message)]
 struct Envelope {
-    #[prost(oneof = "Request", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
+    #[prost(oneof = "Request", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
     request: Option<Request>,
 }
 
@@ -89,6 +90,58 @@ pub(crate) enum Request {
     /// Asks whether a session is present.
     #[prost(message, tag = 14)]
     FindSession(SessionName),
+    /// Asks the keeper of a routed session. The answer has its backlog in each topic, as a record of progress.
+    #[prost(message, tag = 15)]
+    Keep(Keep),
+    /// Has a broker take a step of a change of the rules.
+    #[prost(message, tag = 16)]
+    SyncRules(SyncRules),
+}
+
+#[derive(Clone, Message)]
+pub(crate) struct Keep {
+    #[prost(message, optional, tag = 1)]
+    pub(crate) name: Option<SessionName>,
+    #[prost(enumeration = "KeepStep", tag = 2)]
+    pub(crate) step: i32,
+    /// Filters with their scopes.
+    #[prost(string, repeated, tag = 3)]
+    pub(crate) filters: Vec<String>,
+    /// Topics of those filters that the keeper may not have listed yet.
+    #[prost(string, repeated, tag = 4)]
+    pub(crate) topics: Vec<String>,
+    #[prost(uint64, tag = 5)]
+    pub(crate) rules_version: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+pub(crate) enum KeepStep {
+    /// The filters are about to be recorded. The named topics are created, and all are held and routed to their ends.
+    Prepare = 0,
+    /// A connection begins to deliver.
+    Resume = 1,
+    /// The session has reported a backlog that the topics must keep from now on.
+    Hold = 2,
+}
+
+#[derive(Clone, Message)]
+pub(crate) struct SyncRules {
+    #[prost(uint64, tag = 1)]
+    pub(crate) version: u64,
+    #[prost(enumeration = "RuleStep", tag = 2)]
+    pub(crate) step: i32,
+    #[prost(uint32, tag = 3)]
+    pub(crate) partition: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+pub(crate) enum RuleStep {
+    Load = 0,
+    /// The broker's sessions read and publish by this version.
+    Adopt = 1,
+    /// All that is stored is routed to the keeper of the partition, or to the broker's connections.
+    FlushPartition = 2,
+    FlushConnections = 3,
 }
 
 /// A client that has been authenticated.
@@ -508,6 +561,13 @@ async fn answer(shared: &Arc<Shared>, request: &Request) -> Result<Answer, Broke
             let is_present = shared.partitions.of_session(&key).open(shared).await?.has_session(&key)?;
             Ok(Answer { is_present, ..Answer::default() })
         }
+        Request::Keep(keep) => {
+            Box::pin(rule_changes::reach(shared, keep.rules_version)).await?;
+            let key = key_of(&keep.name)?;
+            let partition = shared.partitions.of_session(&key).open(shared).await?;
+            Box::pin(partition.keeper.answer(shared, &key, keep)).await
+        }
+        Request::SyncRules(sync) => Box::pin(rule_changes::answer(shared, sync)).await.map(|()| Answer::default()),
         Request::LeaveGroup(leave) => {
             let filters = slot(leave.partition)?.open(shared).await?.members.lock().leave(leave);
             Ok(Answer { filters, ..Answer::default() })
@@ -562,7 +622,21 @@ mod tests {
             Answer { hosted, records: records.clone(), is_present: true, ..Answer::default() }.encode_to_vec(),
             b"\x2a\x02\x20\x01\x3a\x06\x0a\x01k\x12\x01v\x40\x01"
         );
-        let cases: [(Request, &[u8]); 12] = [
+        let cases: [(Request, &[u8]); 14] = [
+            (
+                Request::Keep(Keep {
+                    name: name.clone(),
+                    step: 1,
+                    filters: vec![text("f")],
+                    topics: vec![text("t")],
+                    rules_version: 2,
+                }),
+                b"\x7a\x0f\x0a\x03\x12\x01c\x10\x01\x1a\x01f\x22\x01t\x28\x02",
+            ),
+            (
+                Request::SyncRules(SyncRules { version: 1, step: 2, partition: 3 }),
+                b"\x82\x01\x06\x08\x01\x10\x02\x18\x03",
+            ),
             (Request::FindSession(name.clone().unwrap()), b"\x72\x03\x12\x01c"),
             (
                 Request::Lend(Lend {

@@ -6,6 +6,8 @@
 mod delivering;
 mod feeds;
 mod publishing;
+mod rerouting;
+mod routed;
 mod subscribing;
 
 use std::future::poll_fn;
@@ -29,12 +31,15 @@ use self::feeds::Feeds;
 pub(crate) use self::feeds::permits_among;
 use self::publishing::Publishing;
 pub(crate) use self::publishing::authorize_reply;
-use self::subscribing::{Prepared, Subscribing};
+use self::rerouting::Rerouting;
+use self::routed::Routed;
+use self::subscribing::{Prepared, Subscribe, Subscribing};
 use crate::acl::Rights;
 use crate::appending::Incoming;
 use crate::flights::{Effect, Event};
 use crate::handshake::{self, Arrival, CLOSE_TIMEOUT, Packets};
 use crate::listener::Shared;
+use crate::rules::Rules;
 use crate::session::{Notice, Session, start_since};
 use crate::topic_index::NewTopic;
 
@@ -62,6 +67,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_READS: u8 = 16;
 
 pub(crate) struct Connection {
+    /// Set for a routed session.
+    routed: Option<Box<Routed>>,
+    rerouting: Option<Box<Rerouting>>,
+    rules: Rules,
     /// Declared before the transport, whose outbox it uses. The token of a publish is its number.
     links: Links<u64>,
     transport: Transport<Packets>,
@@ -103,6 +112,8 @@ struct Client {
 /// The slow step of a packet.
 enum Request {
     Running(BoxFuture<'static, Done>),
+    /// The session moves to the router first.
+    Rerouting(Box<Subscribe>),
     /// The new filters are being written to the log.
     Recording(Box<Subscribing>),
     /// Their topics are being subscribed.
@@ -116,6 +127,7 @@ enum Request {
 /// The outcome of a [`Request::Running`].
 enum Done {
     ReplyChecked(String, Result<(), BrokerError>),
+    NeedsRouter(Box<Subscribe>),
     Prepared { id: u16, start: InitialPosition, filters: Vec<Result<Prepared, Reason>> },
     Unsubscribed { id: u16, filters: Vec<String>, deleted: Result<(), BrokerError> },
     Authenticated(Result<Principal, Violation>),
@@ -124,6 +136,8 @@ enum Done {
 pub(crate) enum Served {
     /// The connection continues on the thread of this shard.
     Move(usize),
+    /// It continues after [`Connection::reroute`].
+    Reroute,
     Ended(Cause),
 }
 
@@ -205,6 +219,9 @@ impl Connection {
         counters.connects.fetch_add(1, Relaxed);
         counters.most_connected.fetch_max(counters.connected.fetch_add(1, Relaxed) + 1, Relaxed);
         let mut connection = Box::new(Connection {
+            routed: None,
+            rerouting: None,
+            rules: shared.rules(),
             links,
             transport,
             shared,
@@ -225,8 +242,14 @@ impl Connection {
         let connack = ConnAck { is_session_present: is_present, reason: Reason::SUCCESS, properties: granted };
         connection.send(&Packet::ConnAck(connack));
         connection.apply(session, Event::Connected { window: connection.client.window as usize });
-        for NewTopic { topic, subscription, .. } in topics {
-            connection.add_feed(topic, &subscription, start_since(&subscription), None);
+        if session.is_routed() {
+            connection.join_router(session, None);
+        }
+        let will_reroute = session.should_reroute();
+        connection.rerouting = will_reroute.then(Box::default);
+        for new in topics {
+            let start = start_since(&new.subscription);
+            connection.add_topic(session, new, start, will_reroute);
         }
         connection
     }
@@ -238,7 +261,7 @@ impl Connection {
 
     /// Whether each topic that the session's filters match has got its subscription.
     pub(crate) fn has_all_subscriptions(&self) -> bool {
-        self.feeds.are_all_open() && !matches!(self.request, Some(Request::Recording(_)))
+        self.feeds.are_all_open() && self.rerouting.is_none() && !matches!(self.request, Some(Request::Recording(_)))
     }
 
     pub(crate) async fn serve(&mut self, session: &mut Session) -> Served {
@@ -246,6 +269,9 @@ impl Connection {
         let mut timer = pin!(sleep_until(self.deadline()));
         loop {
             self.work(session);
+            if self.must_reroute(session) {
+                return Served::Reroute;
+            }
             if let Some(ending) = &self.ending {
                 if self.is_drained(ending, session) {
                     return Served::Ended(ending.cause);
@@ -285,8 +311,8 @@ impl Connection {
         if let Some((reason, why)) = last.filter(|_| self.client.version == Version::V5) {
             self.send(&Packet::Disconnect { reason, properties: self.reason_string(why) });
         }
-        let Connection { links, mut transport, .. } = *self;
-        drop(links);
+        let Connection { routed, links, mut transport, .. } = *self;
+        drop((routed, links));
         if transport.output_len() > 0 {
             runtime::spawn(TaskKind::Connection("closing an MQTT connection"), async move {
                 transport.close_gracefully(CLOSE_TIMEOUT).await
@@ -297,6 +323,7 @@ impl Connection {
     /// Does everything that needs no waiting.
     fn work(&mut self, session: &mut Session) {
         (self.now_ms, self.gathering) = (now_ms(), None);
+        self.refresh_rules(session);
         while let Some(event) = self.links.next_event() {
             match event {
                 LinkEvent::Published { token, bytes, result, .. } => self.on_published(token, bytes, result.map(drop)),
@@ -309,7 +336,6 @@ impl Connection {
                 LinkEvent::ConsumerFailed { consumer, error } => self.on_consumer_failed(session, consumer, &error),
             }
         }
-        self.take_fanned(session);
         self.answer_publishes();
         self.open_feeds(session);
         self.advance_request(session);
@@ -326,6 +352,7 @@ impl Connection {
             }
         }
         self.deliver(session);
+        self.report_progress(session);
     }
 
     /// Ready when [`Self::work`] may have something to do.
@@ -348,7 +375,7 @@ impl Connection {
             self.on_done(session, done);
             has_news = true;
         }
-        has_news |= self.poll_publishing(session, cx) | self.poll_retained(session, cx) | self.feeds.poll_joined(cx);
+        has_news |= self.poll_publishing(session, cx) | self.poll_retained(session, cx) | self.poll_routed(session, cx);
         while session.successor.is_none()
             && let Poll::Ready(notice) = session.inbox.poll_recv(cx)
         {
@@ -359,11 +386,11 @@ impl Connection {
                     self.end(Cause::TakenOver);
                 }
                 Some(Notice::NewTopic(new)) => {
-                    let NewTopic { topic, subscription, publisher } = *new;
-                    if let Some(current) = session.subscription(subscription.filter.text()) {
-                        self.add_feed(topic, current, InitialPosition::Earliest, publisher);
-                    }
+                    self.refresh_rules(session);
+                    let will_reroute = self.has_deferred_topics() || session.should_reroute();
+                    self.add_topic(session, *new, InitialPosition::Earliest, will_reroute);
                 }
+                Some(Notice::Rules(change)) => self.rerouting.get_or_insert_default().changes.push(change),
                 Some(Notice::Deleted(deleted)) => {
                     let filters = session.filters_in(&deleted);
                     filters.iter().for_each(|filter| drop(self.remove_filter(session, filter)));
@@ -374,7 +401,8 @@ impl Connection {
                         self.end(Cause::Refused(Violation { reason: Reason::ADMINISTRATIVE_ACTION, why }));
                     }
                 }
-                Some(Notice::Closed) => {}
+                // The next keeper may not know what was reported without a record.
+                Some(Notice::Closed) => self.record_progress(session),
                 Some(Notice::Dismissed(cause)) => self.end(cause),
                 Some(Notice::Order(order)) => {
                     let (version, address) = (self.client.version, self.client.principal.caller.address());
@@ -391,7 +419,7 @@ impl Connection {
             }
         }
         if timer.poll(cx).is_ready() {
-            self.on_timer();
+            self.on_timer(session);
             has_news = true;
         }
         if has_news { Poll::Ready(()) } else { Poll::Pending }
@@ -470,6 +498,11 @@ impl Connection {
         Ok(())
     }
 
+    /// Whether every feed has been tried, and the keeper has answered.
+    fn is_settled(&self) -> bool {
+        self.feeds.is_settled() && self.routed.as_ref().is_none_or(|routed| routed.has_backlog())
+    }
+
     fn must_wait(&self, packet: &Packet, session: &Session) -> bool {
         match packet {
             Packet::PubAck(_) | Packet::PubRec(_) | Packet::PubComp(_) | Packet::PingReq => false,
@@ -478,7 +511,10 @@ impl Connection {
             _ if self.publishing.has_queued() => true,
             // A change of the filters applies to exactly the client's later messages.
             Packet::Subscribe { .. } | Packet::Unsubscribe { .. } => {
-                self.request.is_some() || !self.publishing.is_idle(session) || !self.feeds.is_settled()
+                self.request.is_some()
+                    || self.has_deferred_topics() && self.ending.is_none()
+                    || !self.publishing.is_idle(session)
+                    || !self.is_settled()
             }
             _ => self.request.is_some(),
         }
@@ -487,14 +523,16 @@ impl Connection {
     fn handle(&mut self, session: &mut Session, packet: Packet) -> Result<(), Violation> {
         match packet {
             Packet::Publish(publish) => self.on_publish(session, publish)?,
-            Packet::PubAck(Ack { id, .. }) => self.on_confirmation(session, Event::PubAck { id }),
-            Packet::PubRec(Ack { id, reason, .. }) => self.on_confirmation(session, Event::PubRec { id, reason }),
-            Packet::PubComp(Ack { id, .. }) => self.on_confirmation(session, Event::PubComp { id }),
+            Packet::PubAck(Ack { id, .. }) => self.on_confirmation(session, Event::PubAck { id })?,
+            Packet::PubRec(Ack { id, reason, .. }) => self.on_confirmation(session, Event::PubRec { id, reason })?,
+            Packet::PubComp(Ack { id, .. }) => self.on_confirmation(session, Event::PubComp { id })?,
             Packet::PubRel(Ack { id, .. }) => {
                 self.apply(session, Event::PubRel { id });
                 session.release_flights();
             }
-            Packet::Subscribe { id, properties, filters } => self.on_subscribe(session, id, &properties, filters)?,
+            Packet::Subscribe { id, properties, filters } => {
+                self.on_subscribe(session, Subscribe { id, properties, filters })?
+            }
             Packet::Unsubscribe { id, filters, .. } => self.on_unsubscribe(session, id, filters),
             Packet::PingReq => self.send(&Packet::PingResp),
             Packet::Disconnect { reason, properties } => self.on_disconnect(session, reason, &properties)?,
@@ -546,6 +584,10 @@ impl Connection {
     fn on_done(&mut self, session: &mut Session, done: Done) {
         match done {
             Done::ReplyChecked(name, verdict) => self.publishing.on_reply_checked(name, verdict),
+            Done::NeedsRouter(packet) => {
+                self.rerouting.get_or_insert_default();
+                self.request = Some(Request::Rerouting(packet));
+            }
             Done::Prepared { id, start, filters } => self.on_prepared(session, id, start, filters),
             Done::Unsubscribed { id, filters, deleted: Ok(()) } => self.on_unsubscribed(session, id, &filters),
             Done::Unsubscribed { deleted: Err(error), .. } => self.give_up(&error),
@@ -606,14 +648,14 @@ impl Connection {
             None => [
                 self.client.max_silence.map(|silence| self.last_heard + silence),
                 self.publishing.throttled_until(),
-                self.feeds.retry_at(),
+                self.feeds.retry_at().into_iter().chain(self.routed.as_ref().and_then(|routed| routed.report_at)).min(),
                 expiry.filter(|left| *left < TICK).map(|left| Instant::now() + left),
             ],
         };
         deadlines.into_iter().flatten().fold(self.next_tick, Instant::min)
     }
 
-    fn on_timer(&mut self) {
+    fn on_timer(&mut self, session: &Session) {
         let now = Instant::now();
         self.publishing.on_timer(now);
         self.feeds.on_timer(now);
@@ -630,7 +672,8 @@ impl Connection {
         }
         if self.next_tick <= now {
             self.next_tick = now + TICK;
-            if self.delivering.tick() && self.transport.outbox().holds_contended_memory() {
+            let has_routed = self.tick_routed(session);
+            if self.delivering.tick(has_routed) && self.transport.outbox().holds_contended_memory() {
                 self.refuse(Reason::QUOTA_EXCEEDED, "the client acknowledges nothing, and others need its memory");
             }
             self.publishing.tick(&mut self.links);

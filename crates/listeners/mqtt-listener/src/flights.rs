@@ -209,6 +209,13 @@ struct Output<'a, M, D> {
     effects: &'a mut Vec<Effect<M, D>>,
 }
 
+impl Feed {
+    /// Whether the router can stand in for the subscription.
+    pub(crate) fn is_routable(&self) -> bool {
+        self.group.is_none() && self.topic.is_persistent()
+    }
+}
+
 impl<M, D: Clone> Flights<M, D> {
     /// `seed` must be random: the ids of the session's idempotent producers are derived from it.
     pub(crate) fn new(is_persistent: bool, seed: u64) -> Self {
@@ -274,6 +281,21 @@ impl<M, D: Clone> Flights<M, D> {
     /// Returns the feeds with unfinished deliveries.
     pub(crate) fn feeds(&self) -> impl Iterator<Item = &Feed> {
         self.outbound.feeds()
+    }
+
+    /// Whether nothing of a feed is in flight or recorded.
+    pub(crate) fn is_settled(&self, feed: &Feed) -> bool {
+        self.outbound.is_settled(feed)
+    }
+
+    /// Whether an event acknowledges a message in flight with a packet of the wrong type.
+    pub(crate) fn is_mismatched(&self, event: &Event<M, D>) -> bool {
+        self.outbound.is_mismatched(event)
+    }
+
+    /// Returns the topic that may have stored the client's message with this identifier.
+    pub(crate) fn topic_in_doubt(&self, id: u16) -> Option<&TopicName> {
+        self.inbound.topic_in_doubt(id)
     }
 
     /// Whether the client takes another message.

@@ -6,12 +6,20 @@ use crate::acl::{Acl, Rights};
 use crate::names::{Filter, Scope, path_of};
 use crate::pump::Wrapping as _;
 use crate::records::{Contents, SessionKey};
-use crate::rules::Rules;
+use crate::rules::{Rules, StoredRules};
 use crate::websocket::{Frames, respond};
 
 /// A valid ACL file.
 pub const ACL: &str = "# A comment.\ntopic read news\n\nuser back end\ntopic up/#\ntopic deny up/+/key\n\
                        pattern write up/%u/#\npattern read down/%c\n";
+
+/// The stored rules of a cluster, during a change.
+pub const STORED_RULES: &str = concat!(
+    r#"{"format":1,"version":5,"rules":[{"filter":"persistent://a/b/s/#","topic":"s","partitionBy":{"levels":2}}],"#,
+    r#""configured":[{"filter":"persistent://a/b/s/#","topic":"s","partitionBy":"client"}],"#,
+    r#""retired":[{"filter":"persistent://a/b/r/+","topic":"r","partitionBy":"name"}],"#,
+    r#""change":{"rules":[],"configured":[],"isSwitching":true}}"#,
+);
 
 /// Reads the input as an ACL file and as mapping rules.
 pub fn mqtt_rules(input: &[u8]) {
@@ -20,6 +28,7 @@ pub fn mqtt_rules(input: &[u8]) {
     let client = SessionKey { role: Some("r".into()), client_id: "c".into() };
     Rights::of(Acl::parse(&text, &scope).ok().as_ref(), &client).may_use("up/r/t", &scope);
     let _ = Rules::parse(&text, &scope).map(|rules| rules.topic(&scope, "s/1"));
+    let _ = StoredRules::decode(input).map(|mut stored| (Rules::of(stored.clone()), stored.advance()));
 }
 
 /// Reads a WebSocket handshake and the frames after it.
@@ -56,7 +65,8 @@ pub fn mqtt_record(input: &[u8]) {
 
 /// Returns valid inputs for [`mqtt_record`].
 pub fn record_seeds() -> Vec<Vec<u8>> {
-    let seeds: [&[u8]; 4] = [
+    let seeds: [&[u8]; 5] = [
+        b"\x0a\x08\x01\x10\x07\x22\x01c\x2a\x01t\x0a\x04\x08\x01\x10\x09\x12\x0c\x0a\x04\x08\x01\x10\x02\x12\x04\x08\x01\x10\x03",
         b"\x07\x08\x01\x10\x01\x22\x01c\x08\x09\x10\x01\x18\x07\x22\x09\x32\x07\0\x01w\0\x01\0x\x28\x04",
         b"\x0a\x08\x01\x10\x02\x22\x01c\x2a\x01#\x08\x05\x22\x11persistent://a/b/",
         b"\x09\x08\x01\x10\x04\x22\x01c\x30\x01\x08\x02\x12\x01t\x1a\x06\x08\x01\x10\x02\x18\x03",

@@ -97,7 +97,7 @@ async fn leave_topics(
             return Ok(false);
         }
     }
-    let (rules, mut deletions) = (&shared.settings.rules, Vec::new());
+    let (rules, mut deletions) = (shared.rules(), Vec::new());
     for topic in topics {
         let name = rules.group_of(filter, topic);
         if !others.iter().any(|other| rules.reads(other.path(), topic) && rules.group_of(other, topic) == name) {

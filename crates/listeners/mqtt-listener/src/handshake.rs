@@ -20,7 +20,7 @@ use crate::calls::{self, Relay};
 use crate::connection::authorize_reply;
 use crate::listener::Shared;
 use crate::mapping::has_stated_format;
-use crate::names::MAX_NAME_BYTES;
+use crate::names::{MAX_NAME_BYTES, is_reserved};
 use crate::partition::Partition;
 use crate::pump::{Plain, pump};
 use crate::records::SessionKey;
@@ -221,6 +221,9 @@ async fn log_in(
                 why: "the payload of the will is not UTF-8",
             });
         }
+        if is_reserved(&will.topic) {
+            return Err(Violation { reason: Reason::NOT_AUTHORIZED, why: "no client may publish below $SYS" });
+        }
         let (rights, scope) = (shared.rights_of(&key_of(&connect.client_id)), &shared.settings.scope);
         let may_reply = will.properties.text(Id::ResponseTopic).is_none_or(|reply| rights.may_use(reply, scope));
         if !rights.may_write(&will.topic, scope) || !may_reply {
@@ -231,7 +234,7 @@ async fn log_in(
             Reason::SERVER_BUSY => Violation { reason: Reason::SERVER_UNAVAILABLE, why: "the will cannot be checked" },
             reason => Violation { reason, why: "the client may not publish its will" },
         };
-        shared.authorize_publish(&session, &will.topic).await.map_err(refused)?;
+        shared.authorize_publish(&shared.rules(), &session, &will.topic).await.map_err(refused)?;
         if let Some(reply) = will.properties.text(Id::ResponseTopic) {
             authorize_reply(shared, &session, reply).await.map_err(refused)?;
         }

@@ -1,4 +1,5 @@
-//! Answers operators: lists and ends the sessions on this broker, and reads and removes retained messages.
+//! Answers operators: lists and ends the sessions on this broker, reads and removes retained messages, and changes
+//! the mapping rules.
 //!
 //! A session is open to super-users, and to a role that administers every tenant that the session uses.
 
@@ -21,10 +22,13 @@ use crate::calls::{self, RetainedMessage};
 use crate::listener::Shared;
 use crate::mapping::expiry_of;
 use crate::names::Scope;
+use crate::partition::Address;
 use crate::records::SessionKey;
 use crate::retained::message_of;
+use crate::rule_changes;
+use crate::rules::{Partitioning, RuleText};
+use crate::session::Notice;
 use crate::session::view::{Order, View};
-use crate::session::{Handle, Notice};
 
 pub(crate) const INSPECTOR: &str = "mqtt";
 
@@ -49,6 +53,7 @@ impl Inspector for Shared {
                 "disconnect" | "delete-session" => json_answer(&end_sessions(&self, &question).await?),
                 "retained" => json_answer(&list_retained(&self, &question).await?),
                 "retained-message" | "delete-retained" => json_answer(&one_retained(&self, &question).await?),
+                "rules" | "set-rule" | "remove-rule" => json_answer(&Box::pin(rules(&self, &question)).await?),
                 _ => Err(question.unknown()),
             }
         })
@@ -81,7 +86,7 @@ impl Reach {
     }
 
     /// Returns the sessions on this broker that are worth asking.
-    fn candidates(&self, shared: &Shared) -> Vec<(SessionKey, Handle)> {
+    fn candidates(&self, shared: &Shared) -> Vec<(SessionKey, Address)> {
         match self {
             Reach::Tenants(own) if own.is_empty() => Vec::new(),
             Reach::All | Reach::Tenants(_) => shared.partitions.all().iter().flat_map(|slot| slot.sessions()).collect(),
@@ -89,9 +94,9 @@ impl Reach {
     }
 }
 
-fn describe(session: &Handle, topic: Option<Arc<TopicName>>) -> oneshot::Receiver<View> {
+fn describe((key, session): &(SessionKey, Address), topic: Option<Arc<TopicName>>) -> oneshot::Receiver<View> {
     let (reply, view) = oneshot::channel();
-    session.send(Notice::Order(Order::Describe(reply, topic)));
+    session.send(key, Notice::Order(Order::Describe(reply, topic)));
     view
 }
 
@@ -109,7 +114,7 @@ async fn list_sessions(shared: &Shared, question: &Question) -> Result<Vec<View>
     let topic = question.optional_topic("topic")?.map(|topic| Arc::new(topic.partitioned_topic()));
     for some in sessions.chunks(CONCURRENT_SESSIONS) {
         let (asked, deadline) =
-            (Vec::from_iter(some.iter().map(|(_, one)| describe(one, topic.clone()))), Instant::now() + PATIENCE);
+            (Vec::from_iter(some.iter().map(|one| describe(one, topic.clone()))), Instant::now() + PATIENCE);
         for view in asked {
             let view = timeout_at(deadline, view).await.ok().and_then(Result::ok);
             views.extend(
@@ -129,10 +134,10 @@ async fn end_sessions(shared: &Shared, question: &Question) -> Result<Option<Vie
         SessionKey { role: question.text("role").map(Arc::from), client_id: question.required("clientId")?.into() };
     let (reach, keeps_session) = (Reach::of(shared, question).await?, question.verb == "disconnect");
     let found = reach.candidates(shared).into_iter().find(|(key, _)| *key == wanted);
-    let Some((_, session)) = found else { return Ok(None) };
+    let Some(session) = found else { return Ok(None) };
     let Some(view) = describe(&session, None).await.ok().filter(|view| reach.covers(view)) else { return Ok(None) };
     let order = if keeps_session { Order::Disconnect(view.connection) } else { Order::Delete(view.connection) };
-    session.send(Notice::Order(order));
+    session.1.send(&wanted, Notice::Order(order));
     while describe(&session, None)
         .await
         .is_ok_and(|now| now.connection == view.connection && (now.connected || !keeps_session))
@@ -140,6 +145,48 @@ async fn end_sessions(shared: &Shared, question: &Question) -> Result<Option<Vie
         sleep(POLL_INTERVAL).await;
     }
     Ok(Some(view))
+}
+
+/// Returns the mapping rules, after the change that the question asks for.
+async fn rules(shared: &Arc<Shared>, question: &Question) -> Result<Value, BrokerError> {
+    let (session, scope) = (shared.broker.session(question.caller()), &shared.settings.scope);
+    session.check(Permission::SuperUser, Resource::Cluster, "manage mapping rules").await?;
+    let find = |rules: &[RuleText], filter: &str| {
+        let full = RuleText::full_filter(filter, scope);
+        let missing = || BrokerError::new(BrokerErrorKind::NotFound, format!("no rule has the filter `{filter:.300}`"));
+        rules.iter().position(|rule| Some(&rule.filter) == full.as_ref()).ok_or_else(missing)
+    };
+    let rules = match question.verb.as_str() {
+        "set-rule" => {
+            let partitioning = Partitioning::parse(question.text("partitionBy").unwrap_or("name"))
+                .ok_or_else(|| Question::invalid("partitionBy", "name, client or a number of levels from 1 to 255"))?;
+            let new = RuleText::new(question.required("filter")?, question.required("topic")?, partitioning, scope)
+                .map_err(|error| BrokerError::new(BrokerErrorKind::InvalidArgument, error.to_string()))?;
+            let set = |rules: &mut Vec<RuleText>| {
+                let old = find(rules, &new.filter).ok().inspect(|at| drop(rules.remove(*at)));
+                let before = question.text("before").map(|filter| find(rules, filter)).transpose()?;
+                rules.insert(before.or(old).unwrap_or(rules.len()), new);
+                Ok(())
+            };
+            rule_changes::change(shared, set).await?
+        }
+        "remove-rule" => {
+            let filter = question.required("filter")?;
+            rule_changes::change(shared, |rules| find(rules, filter).map(|at| drop(rules.remove(at)))).await?
+        }
+        _ => rule_changes::reload(shared).await?.0,
+    };
+    let view = |rule: &RuleText| {
+        let partition_by = match rule.partition_by {
+            Partitioning::Client => "client".to_owned(),
+            Partitioning::Name => "name".to_owned(),
+            Partitioning::Levels(levels) => levels.to_string(),
+        };
+        json!({ "filter": rule.filter, "topic": rule.topic, "partitionBy": partition_by })
+    };
+    let stored = rules.stored();
+    let [current, retired] = [&stored.rules, &stored.retired].map(|all| Value::from_iter(all.iter().map(view)));
+    Ok(json!({ "version": stored.version, "changing": stored.change.is_some(), "rules": current, "retired": retired }))
 }
 
 /// Returns the scope of the namespace in the question, if the operator administers its tenant.
@@ -192,7 +239,7 @@ fn retained_view(shared: &Shared, scope: &Scope, retained: &RetainedMessage) -> 
     let message = message_of(&retained.entry).filter(|message| expiry_of(message).is_none_or(|ms| ms > now_ms()))?;
     let view = json!({
         "name": retained.path,
-        "topic": shared.settings.rules.topic(scope, &retained.path).map(|topic| topic.to_string()),
+        "topic": shared.rules().topic(scope, &retained.path).map(|topic| topic.to_string()),
         "bytes": message.body.len(),
         "publishedAt": message.publish_time_ms,
         "expiresAt": expiry_of(&message),

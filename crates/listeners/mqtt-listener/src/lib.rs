@@ -1,7 +1,8 @@
 //! MQTT 3.1, 3.1.1 and 5 on the broker's topics.
 //!
-//! An MQTT topic is a Pulsar topic, and a session reads each topic that its filters match through a subscription. All
-//! other state is in a partitioned system log: filters, wills, unfinished QoS 2 exchanges and retained messages. The
+//! An MQTT name is a Pulsar topic, or a key in the topic of a mapping rule. A session with a few topics of its own has
+//! a subscription on each. Any other is *routed*: the broker's `router` reads the topics once for all of them. All other
+//! state is in a partitioned system log: filters, positions, wills, unfinished QoS 2 exchanges and retained messages. The
 //! owner of a session's partition runs the session, or lends it to the broker that its client has connected to.
 //!
 //! Read first: `flights` (the guarantees of QoS 1 and 2, without I/O), `session` (the task of one client id) and
@@ -29,7 +30,10 @@
 //! | how a session comes to its client's broker | `session::lending` |
 //! | how connections outlast a move of their partition | `partition::hosting`, `partition::remote_sessions` |
 //! | how wildcards find new topics | `topic_index` |
-//! | how wildcards share the reading of a topic | `fan_out` |
+//! | how sessions share the reading of a topic | `router`, `connection::routed` |
+//! | what is kept for a routed session | `router::keeper`, `session::dormancy` |
+//! | when and how a session becomes routed | `session::rerouting`, `connection::rerouting` |
+//! | how the rules change | `rule_changes` |
 //! | how the topics of idle names go away | `idle_names` |
 //! | what goes with a deleted topic or namespace | `partition::deleting` |
 //! | what operators see and end | `inspection`, `session::view` |
@@ -42,7 +46,6 @@ mod acl;
 mod appending;
 mod calls;
 mod connection;
-mod fan_out;
 mod flights;
 #[doc(hidden)]
 pub mod fuzz;
@@ -59,7 +62,9 @@ mod records;
 mod refusal;
 mod retained;
 mod retaining;
+mod router;
 mod routing;
+mod rule_changes;
 mod rules;
 mod session;
 mod subscription_names;

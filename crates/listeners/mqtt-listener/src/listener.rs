@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use authentication::Authenticator;
 use authorization::Caller;
@@ -11,10 +12,12 @@ use broker::api::{
     Access, Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, Outbox, Session, TenantBudget, TopicName,
 };
 use gateway::Gateway;
+use metadata::MetadataStore;
 use network::{Listener, Network, Port, Protocol, Transport};
 use peers::{Offer, Owner, PeerPort, Peers};
 use runtime::TaskKind;
 use telemetry::Sample;
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use crate::acl::{Acl, Rights};
@@ -25,11 +28,22 @@ use crate::names::Scope;
 use crate::partition::{self, Partitions};
 use crate::records::SessionKey;
 use crate::retaining::Retaining;
+use crate::router::Router;
+use crate::rule_changes::{self, RuleStore};
 use crate::rules::Rules;
 use crate::topic_index::TopicIndex;
 use crate::websocket::WebSocketPort;
 
 const LOG: &str = "__system_log_sessions";
+
+/// The number of absent sessions that move to the router at once.
+const CONCURRENT_REROUTINGS: usize = 32;
+
+/// A compressed or chunked message may be this many times larger than the broker's maximum message size.
+const EXPANSION: usize = 4;
+
+/// For how long a stop waits to store what the clients have acknowledged.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The configuration of the listener.
 #[derive(Clone)]
@@ -53,6 +67,7 @@ pub struct Settings {
     /// The limit for the retained messages of one namespace.
     pub max_retained_bytes: usize,
     pub mapping: Mapping,
+    /// The rules of `mqttTopicMappings`. The stored ones apply.
     pub rules: Rules,
     pub acl: Option<Arc<Acl>>,
 }
@@ -81,6 +96,9 @@ pub(crate) struct Shared {
     /// The shares that tenants have of [`Settings::max_sessions`].
     pub(crate) sessions: TenantBudget,
     pub(crate) index: TopicIndex,
+    pub(crate) router: Arc<Router>,
+    pub(crate) rule_store: RuleStore,
+    pub(crate) reroutings: Semaphore,
     pub(crate) retaining: Retaining,
     /// `None` on a standalone.
     pub(crate) peers: Option<Peers>,
@@ -112,7 +130,12 @@ struct MqttPort(Arc<Shared>);
 
 impl MqttListener {
     /// Creates the system log if necessary, and starts serving connections on the shard threads.
-    pub async fn serve(network: &Network, settings: Settings, endpoints: Endpoints) -> io::Result<MqttListener> {
+    pub async fn serve(
+        network: &Network,
+        store: Arc<dyn MetadataStore>,
+        settings: Settings,
+        endpoints: Endpoints,
+    ) -> io::Result<MqttListener> {
         let broker = network.broker().clone();
         let log = TopicName::of(Domain::Persistent, &settings.metadata_namespace, LOG).map_err(io::Error::other)?;
         let partitions = broker.create_system_log(&log, settings.log_partitions).await.map_err(|error| {
@@ -123,10 +146,14 @@ impl MqttListener {
             };
             io::Error::other(format!("cannot create {log} for the sessions of MQTT clients: {error}{hint}"))
         })?;
+        let router = Router::new(&broker, settings.rules.clone());
         let shared = Arc::new(Shared {
             gateway: Gateway::new(broker.clone()),
             sessions: TenantBudget::new("mqttMaxSessions", settings.max_sessions as usize),
-            index: TopicIndex::new(&broker, settings.rules.clone()),
+            index: TopicIndex::new(&router),
+            router,
+            rule_store: RuleStore::new(store, settings.rules.clone()),
+            reroutings: Semaphore::new(CONCURRENT_REROUTINGS),
             broker,
             settings,
             partitions: Partitions::new(&log, partitions),
@@ -134,6 +161,8 @@ impl MqttListener {
             peers: network.peers().cloned(),
             counters: Counters::default(),
         });
+        rule_changes::load(&shared).await.map_err(io::Error::other)?;
+        Router::start(&shared);
         let mqtt = Listener::serve(network, Arc::new(MqttPort(Arc::clone(&shared))), endpoints.mqtt)?;
         let mut listeners = Vec::new();
         for (port, origins) in endpoints.websocket {
@@ -183,6 +212,10 @@ impl MqttListener {
         // The task ends only by this abort or by a panic, which its thread has already reported.
         let _ = self.supervisor.await;
         futures_util::future::join_all(self.listeners.into_iter().map(Listener::stop)).await;
+        let checkpoints: Vec<_> = self.shared.partitions.here().map(|partition| partition.checkpoint()).collect();
+        // Without them, the last messages are delivered again.
+        let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, futures_util::future::join_all(checkpoints)).await;
+        self.shared.router.stop();
     }
 }
 
@@ -198,6 +231,14 @@ impl Protocol for MqttPort {
 }
 
 impl Shared {
+    pub(crate) fn rules(&self) -> Rules {
+        self.rule_store.get()
+    }
+
+    pub(crate) fn max_unpacked_bytes(&self) -> usize {
+        EXPANSION * self.broker.config().max_message_bytes
+    }
+
     /// Returns the broker as a client with this role may use it while it has no connection.
     pub(crate) fn session_of(&self, role: Option<Arc<str>>) -> Session {
         self.broker.session(Caller::new(role, None, None))
@@ -219,9 +260,9 @@ impl Shared {
     }
 
     /// Returns the scope, the path and the topic of an MQTT name.
-    pub(crate) fn locate<'a>(&self, name: &'a str) -> Result<(Scope, &'a str, TopicName), BrokerError> {
-        let Settings { scope, rules, .. } = &self.settings;
-        let found = scope.split(name).and_then(|(scope, path)| Some((rules.topic(&scope, path)?, scope, path)));
+    pub(crate) fn locate<'a>(&self, rules: &Rules, name: &'a str) -> Result<(Scope, &'a str, TopicName), BrokerError> {
+        let found =
+            self.settings.scope.split(name).and_then(|(scope, path)| Some((rules.topic(&scope, path)?, scope, path)));
         let invalid = || BrokerError::new(BrokerErrorKind::InvalidTopicName, "the topic name is too long, or reserved");
         found.map(|(topic, scope, path)| (scope, path, topic)).ok_or_else(invalid)
     }
@@ -229,10 +270,11 @@ impl Shared {
     /// Like [`Self::locate`], if the session may publish there.
     pub(crate) async fn authorize_publish<'a>(
         &self,
+        rules: &Rules,
         session: &Session,
         name: &'a str,
     ) -> Result<(Scope, &'a str, TopicName), BrokerError> {
-        let (scope, path, topic) = self.locate(name)?;
+        let (scope, path, topic) = self.locate(rules, name)?;
         session.authorize(&Access::produce(topic.clone())).await?;
         Ok((scope, path, topic))
     }

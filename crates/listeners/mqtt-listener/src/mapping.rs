@@ -183,7 +183,13 @@ mod tests {
 
     fn subscription(options: u8, identifier: Option<u32>) -> Subscription {
         let filter = Filter::parse("#".into(), &default_scope()).unwrap();
-        Subscription { filter, options: SubscribeOptions::from_byte(options).unwrap(), identifier, since_ms: 0 }
+        Subscription {
+            filter,
+            options: SubscribeOptions::from_byte(options).unwrap(),
+            identifier,
+            since_ms: 0,
+            is_routed: false,
+        }
     }
 
     fn pair(name: &str, text: &str) -> (Id, Value) {

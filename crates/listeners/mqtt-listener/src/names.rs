@@ -43,7 +43,10 @@ pub(crate) struct Subscription {
     pub(crate) options: SubscribeOptions,
     pub(crate) identifier: Option<u32>,
     /// When the session first had this filter, in Unix milliseconds. It gets all messages of topics created since.
+    /// A later filter of a session has a greater one.
     pub(crate) since_ms: u64,
+    /// The keeper of the session's partition collects its messages.
+    pub(crate) is_routed: bool,
 }
 
 impl Scope {
@@ -66,7 +69,7 @@ impl Scope {
     }
 
     /// Returns `None` if `text` names no scope, and `Some(None)` if it names an invalid one.
-    fn strip(text: &str) -> Option<Option<(Scope, &str)>> {
+    pub(crate) fn strip(text: &str) -> Option<Option<(Scope, &str)>> {
         let (domain, rest) = text.split_once("://")?;
         let domain = domain.parse().ok()?;
         Some(rest.match_indices('/').nth(1).and_then(|(at, _)| {
@@ -91,6 +94,14 @@ pub(crate) fn path_of(topic: &TopicName) -> Option<String> {
     let base = topic.partitioned_topic();
     let path = decode_form(base.local_name())?;
     (topic::is_valid_name(&path) && path.len() <= MAX_PATH_BYTES && !is_system(topic)).then(|| path.into_owned())
+}
+
+/// Whether a name is one of those in which MQTT servers report on themselves. No client may publish under it,
+/// except where the bridges of mosquitto report their state.
+pub(crate) fn is_reserved(name: &str) -> bool {
+    let path = if name.contains('$') { Scope::strip(name).flatten().map_or(name, |(_, path)| path) } else { "" };
+    path.strip_prefix("$SYS").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        && !topic::matches("$SYS/broker/connection/+/state", path)
 }
 
 /// Whether a topic's path has several levels. Clients of other protocols rarely have such topics.
@@ -129,6 +140,11 @@ impl Filter {
 
     pub(crate) fn has_wildcard(&self) -> bool {
         topic::has_wildcard(self.path())
+    }
+
+    /// Whether the router can serve the filter.
+    pub(crate) fn is_routable(&self) -> bool {
+        self.group.is_none() && self.scope.domain == Domain::Persistent
     }
 
     /// Returns the name under which this filter's messages of a path are delivered.

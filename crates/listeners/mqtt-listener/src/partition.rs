@@ -3,16 +3,18 @@
 mod deleting;
 mod hosting;
 mod remote_sessions;
+mod residents;
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use broker::api::{BrokerError, BrokerErrorKind, Deletions, LogRecord, TopicName};
 use broker::coordinator::{Coordinators, Input, Log, Replay, StateMachine, Tenure};
 use bytes::Bytes;
-use futures_util::future::{LocalBoxFuture, join, join_all, join4};
+use futures_util::future::{LocalBoxFuture, join_all, join4, join5};
 use gateway::now_ms;
 use mqtt_proto::{Reason, Violation};
 use parking_lot::Mutex;
@@ -23,9 +25,10 @@ use tracing::debug;
 
 pub(crate) use self::deleting::DeletedNamespaces;
 use self::deleting::Round;
-pub(crate) use self::hosting::Presence;
+pub(crate) use self::hosting::{Address, Presence};
 use self::hosting::{Connections, Former};
 use self::remote_sessions::RemoteSessions;
+pub(crate) use self::residents::Resident;
 use crate::calls::{self, LeaveGroup, Request};
 use crate::groups::Members;
 use crate::idle_names;
@@ -34,7 +37,9 @@ use crate::names::Scope;
 use crate::records::{self, Contents, SessionKey};
 use crate::refusal::unavailable;
 use crate::retained::Retained;
-use crate::session::{Handle, Newcomer, Notice, Session};
+use crate::router::KeeperHandle;
+use crate::rule_changes;
+use crate::session::{Newcomer, Notice, Session};
 
 /// How often partitions without an owner are looked for, and how often expired messages are.
 const SUPERVISION_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,11 +67,14 @@ pub(crate) struct Partition {
     /// Each session and each connection waits for one write before it sends the next, which bounds the queue.
     tenure: Tenure<Machine>,
     max_batch_bytes: usize,
-    sessions: Mutex<HashMap<SessionKey, Handle>>,
+    sessions: Mutex<HashMap<SessionKey, Resident>>,
     /// Those of them that have a connection. They outlast the partition.
     connected: Connections,
     /// Locked before `sessions`.
     remote: Mutex<RemoteSessions>,
+    /// No dormant session expires before this Unix time.
+    next_expiry_ms: AtomicU64,
+    pub(crate) keeper: KeeperHandle,
     pub(crate) members: Mutex<Members>,
     pub(crate) retained: Mutex<Retained>,
     /// The deletions that concern retained messages. Locked while one is carried out.
@@ -86,6 +94,7 @@ struct Machine {
 
 struct Write {
     records: Vec<LogRecord>,
+    adds_checkpoint: bool,
     done: oneshot::Sender<()>,
 }
 
@@ -156,7 +165,8 @@ pub(crate) async fn supervise(shared: Arc<Shared>) {
             shared.index.set_sessions_late(join_all(probes).await.contains(&false));
         }
     };
-    let ((), (), (), ()) = join4(opening, expiring, probing, Box::pin(idle_names::sweep(&shared))).await;
+    let (sweeping, following) = (Box::pin(idle_names::sweep(&shared)), Box::pin(rule_changes::follow(&shared)));
+    let ((), (), (), (), ()) = join5(opening, expiring, probing, sweeping, following).await;
 }
 
 pub(crate) fn index_of(log: &TopicName) -> u32 {
@@ -217,6 +227,9 @@ impl StateMachine for Machine {
         }
         let (of_retained, of_sessions) = deleting::follow(shared, topic).await?;
         let (round, deleted) = Round::begin(&of_sessions);
+        // The last owner may have routed by newer rules than this broker has heard of.
+        rule_changes::reload(shared).await?;
+        let keeper = KeeperHandle::open(&shared.router, index_of(topic), &mut contents);
         let mut remote = RemoteSessions::find(shared, index_of(topic), &mut contents, last).await?;
         remote.deleting = (!deleted.namespaces.is_empty()).then(|| Arc::clone(&deleted));
         let mut retained = Retained::new(shared.broker.session_memory().clone());
@@ -229,6 +242,8 @@ impl StateMachine for Machine {
             sessions: Mutex::default(),
             connected: Connections::default(),
             remote: Mutex::new(remote),
+            next_expiry_ms: AtomicU64::new(u64::MAX),
+            keeper,
             members: Mutex::new(members),
             retained: Mutex::new(retained),
             deletions: of_retained.into(),
@@ -246,10 +261,10 @@ impl StateMachine for Machine {
     }
 
     fn handle(&mut self, input: Input<Self>, log: &mut Log) {
-        if let Input::Request(Write { records, done }) = input {
+        if let Input::Request(Write { records, adds_checkpoint, done }) = input {
             let mut members = self.partition.members.lock();
             records.iter().for_each(|record| members.apply(record));
-            log.append_all(&records);
+            log.append_all(&self.partition.keeper.apply(records, adds_checkpoint));
             log.reply(done, ());
         }
     }
@@ -265,10 +280,11 @@ impl StateMachine for Machine {
                     partition.sweep(&shared).await;
                 }
             };
+            let (keeping, hosting) = (partition.keeper.run(&shared, &partition), partition.follow_hosts(&shared));
             // Neither branch ends.
             runtime::select! {
                 never = following => never,
-                (never, ()) = join(sweeping, partition.follow_hosts(&shared)) => never,
+                (never, (), (), ()) = join4(sweeping, hosting, keeping, partition.expire_dormant()) => never,
             }
         })
     }
@@ -279,7 +295,9 @@ impl Drop for Machine {
         self.shared.partitions.of_log(self.partition.tenure.log()).begin_hosting(Arc::clone(&self.partition));
         *self.partition.remote.lock() = RemoteSessions::default();
         self.partition.retained.lock().clear();
-        std::mem::take(&mut *self.partition.sessions.lock()).values().for_each(|session| session.send(Notice::Closed));
+        self.partition.keeper.close();
+        let sessions = std::mem::take(&mut *self.partition.sessions.lock());
+        sessions.values().filter_map(Resident::task).for_each(|session| session.send(Notice::Closed));
     }
 }
 
@@ -299,7 +317,14 @@ impl Partition {
     /// Appends records after those of all earlier calls. After a crash, a prefix of them is stored.
     pub(crate) fn write(&self, records: Vec<LogRecord>) -> Written {
         let (done, written) = oneshot::channel();
-        self.tenure.post(Write { records, done });
+        self.tenure.post(Write { records, adds_checkpoint: false, done });
+        written
+    }
+
+    /// Stores what has changed in the keeper.
+    pub(crate) fn checkpoint(&self) -> Written {
+        let (done, written) = oneshot::channel();
+        self.tenure.post(Write { records: Vec::new(), adds_checkpoint: true, done });
         written
     }
 
@@ -355,7 +380,7 @@ impl Partition {
             Newcomer::Elsewhere(loan) => loan.connection as usize % shared.broker.shards(),
         };
         let start = |key: &SessionKey| Session::start(shared, self, key.clone(), None, shard);
-        sessions.entry(key.clone()).or_insert_with_key(start).send(Notice::Arrival(newcomer));
+        sessions.entry(key.clone()).or_insert_with_key(start).send(self, key, shard, Some(Notice::Arrival(newcomer)));
         Ok(())
     }
 

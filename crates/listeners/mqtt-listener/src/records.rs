@@ -9,6 +9,9 @@
 //! | 4 | role, client id, packet identifier | [`Sent`] |
 //! | 5 | role, client id, topic | [`Delivered`] |
 //! | 6 | scope, path | a retained message, as an entry |
+//! | 7 | role, client id, topic | the [`Backlog`] of a routed session |
+//! | 8 | topic | the position up to which the backlogs of this partition are complete |
+//! | 9 | role, client id, topic | a session's progress, as a [`Backlog`]; the owner stores kind 7 in its place |
 
 use std::sync::Arc;
 
@@ -20,6 +23,7 @@ use runtime::HashMap;
 
 use crate::flights::{Change, Delivered, MessageId, Received, Sent, Sequence};
 use crate::names::{Filter, Scope, Subscription};
+use crate::router::{Backlog, Span, Stamp};
 
 const VERSION: u32 = 1;
 
@@ -29,12 +33,22 @@ const RECEIVED: u32 = 3;
 const SENT: u32 = 4;
 const DELIVERED: u32 = 5;
 const RETAINED: u32 = 6;
+const BACKLOG: u32 = 7;
+const ROUTED: u32 = 8;
+const PROGRESS: u32 = 9;
 
 /// The identity of a session. Clients of different roles cannot reach each other's sessions.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct SessionKey {
     pub(crate) role: Option<Arc<str>>,
     pub(crate) client_id: Arc<str>,
+}
+
+/// A session, and the role list with which it acts.
+#[derive(Clone)]
+pub(crate) struct Actor {
+    pub(crate) key: SessionKey,
+    pub(crate) roles: Option<Arc<str>>,
 }
 
 /// What decides when a session ends and when its will is due.
@@ -58,6 +72,36 @@ pub(crate) struct Header {
     pub(crate) tenant: Option<Arc<str>>,
     /// A random number for the last connection, or 0 if an earlier release has served that.
     pub(crate) connection: u64,
+    pub(crate) reading: Reading,
+}
+
+/// How a session gets the messages of its filters, other than shared and non-persistent ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Reading {
+    /// It has a subscription on each topic.
+    #[default]
+    Own = 0,
+    /// It is routed, and has still to delete those subscriptions.
+    Leaving = 1,
+    Routed = 2,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct StoredBacklog {
+    pub(crate) key: SessionKey,
+    pub(crate) topic: TopicName,
+    pub(crate) backlog: Backlog,
+    /// Whether the session is known to have had the permission for the topic.
+    pub(crate) is_checked: bool,
+}
+
+/// What a session's record means to its keeper.
+pub(crate) enum KeeperRecord {
+    /// The text of a filter, and its subscription if that is routed.
+    Filter(SessionKey, String, Option<Subscription>),
+    Progress(SessionKey, TopicName, Backlog),
+    /// The role list in a header, if it has one.
+    Roles(SessionKey, Option<Arc<str>>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +115,8 @@ pub(crate) struct Will {
 pub(crate) struct Contents {
     pub(crate) sessions: HashMap<SessionKey, StoredSession>,
     pub(crate) retained: Vec<(Scope, String, Bytes)>,
+    pub(crate) backlogs: Vec<StoredBacklog>,
+    pub(crate) routed: Vec<(TopicName, Position)>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -124,6 +170,8 @@ struct HeaderValue {
     tenant: Option<String>,
     #[prost(fixed64, tag = 8)]
     connection: u64,
+    #[prost(uint32, tag = 9)]
+    reading: u32,
 }
 
 #[derive(Message)]
@@ -138,6 +186,30 @@ struct SubscriptionValue {
     /// The scope that the filter had, which may have been the default one.
     #[prost(string, tag = 4)]
     scope: String,
+    #[prost(bool, tag = 5)]
+    is_routed: bool,
+}
+
+#[derive(Message)]
+struct BacklogValue {
+    #[prost(message, required, tag = 1)]
+    through: IdValue,
+    #[prost(message, repeated, tag = 2)]
+    spans: Vec<SpanValue>,
+    #[prost(bool, tag = 3)]
+    is_unchecked: bool,
+}
+
+#[derive(Message)]
+struct SpanValue {
+    #[prost(message, required, tag = 1)]
+    after: IdValue,
+    #[prost(message, required, tag = 2)]
+    last: IdValue,
+    #[prost(uint64, tag = 3)]
+    epoch: u64,
+    #[prost(uint64, tag = 4)]
+    generation: u64,
 }
 
 #[derive(Message)]
@@ -183,6 +255,68 @@ struct IdValue {
     index: u32,
 }
 
+impl Header {
+    /// When the session ends, if its client is away.
+    pub(crate) fn expires_ms(&self) -> Option<u64> {
+        Some(self.disconnected_ms.filter(|_| self.expiry_s != u32::MAX)? + u64::from(self.expiry_s) * 1000)
+    }
+}
+
+impl Key {
+    fn session(&self) -> SessionKey {
+        SessionKey { role: (!self.owner.is_empty()).then(|| (*self.owner).into()), client_id: (*self.client_id).into() }
+    }
+}
+
+impl KeeperRecord {
+    pub(crate) fn of(LogRecord { key, value }: &LogRecord) -> Option<KeeperRecord> {
+        let is_meant = is_progress(key) || has_kind(key, SUBSCRIPTION) || has_kind(key, HEADER);
+        let key = is_meant.then(|| Key::decode(&key[..]))?.ok()?;
+        if key.kind == HEADER {
+            let roles = value.clone().and_then(parsed::<HeaderValue>).and_then(|header| header.roles);
+            return Some(KeeperRecord::Roles(key.session(), roles.map(Arc::from)));
+        }
+        if key.kind == PROGRESS {
+            let backlog = parsed::<BacklogValue>(value.clone()?)?.into();
+            return Some(KeeperRecord::Progress(key.session(), TopicName::parse(&key.name).ok()?, backlog));
+        }
+        let routed =
+            value.clone().and_then(|value| subscription_of(key.name.clone(), value)).filter(|one| one.is_routed);
+        Some(KeeperRecord::Filter(key.session(), key.name, routed))
+    }
+}
+
+impl BacklogValue {
+    fn of(backlog: &Backlog, is_checked: bool) -> BacklogValue {
+        let id = |position| IdValue::from(MessageId { position, index: 0 });
+        let span = |&Span { after, last, stamp: Stamp { epoch, generation } }| SpanValue {
+            after: id(after),
+            last: id(last),
+            epoch,
+            generation,
+        };
+        BacklogValue {
+            through: id(backlog.through),
+            spans: backlog.spans.iter().map(span).collect(),
+            is_unchecked: !is_checked,
+        }
+    }
+}
+
+impl From<BacklogValue> for Backlog {
+    fn from(value: BacklogValue) -> Backlog {
+        let at = |id: IdValue| MessageId::from(id).position;
+        let span = |SpanValue { after, last, epoch, generation }| Span {
+            after: at(after),
+            last: at(last),
+            stamp: Stamp { epoch, generation },
+        };
+        let mut spans: Vec<Span> = value.spans.into_iter().map(span).collect();
+        spans.shrink_to_fit();
+        Backlog { through: at(value.through), spans }
+    }
+}
+
 impl Will {
     /// Returns a will that keeps no other part of its CONNECT in memory.
     pub(crate) fn copied(delay_s: u32, publish: Publish) -> Box<Will> {
@@ -216,10 +350,9 @@ fn decode_publish(packet: Bytes) -> Option<Publish> {
 }
 
 impl SessionKey {
-    /// Returns the session that a record belongs to.
+    /// Returns the session that has written a record.
     pub(crate) fn of_record(key: &[u8]) -> Option<SessionKey> {
-        let key = Key::decode(key).ok().filter(|key| key.kind != RETAINED)?;
-        Some(SessionKey { role: (!key.owner.is_empty()).then(|| key.owner.into()), client_id: key.client_id.into() })
+        Key::decode(key).ok().filter(|key| key.kind < RETAINED).map(|key| key.session())
     }
 
     /// A stable hash. It selects the partition of the log, and marks the session's messages.
@@ -238,6 +371,7 @@ impl SessionKey {
             has_prefix: header.has_prefix,
             tenant: header.tenant.as_deref().map(str::to_owned),
             connection: header.connection,
+            reading: header.reading as u32,
         });
         self.record(HEADER, "", 0, value)
     }
@@ -248,8 +382,23 @@ impl SessionKey {
             identifier: subscription.identifier,
             since_ms: subscription.since_ms,
             scope: subscription.filter.scope.to_string(),
+            is_routed: subscription.is_routed,
         });
         self.record(SUBSCRIPTION, filter, 0, value)
+    }
+
+    /// A backlog is given with [`StoredBacklog::is_checked`].
+    pub(crate) fn backlog(&self, topic: &TopicName, backlog: Option<(&Backlog, bool)>) -> LogRecord {
+        self.record(
+            BACKLOG,
+            topic.as_str(),
+            0,
+            backlog.map(|(backlog, is_checked)| BacklogValue::of(backlog, is_checked)),
+        )
+    }
+
+    pub(crate) fn progress(&self, topic: &TopicName, progress: &Backlog) -> LogRecord {
+        self.record(PROGRESS, topic.as_str(), 0, Some(BacklogValue::of(progress, true)))
     }
 
     pub(crate) fn change(&self, change: Change) -> LogRecord {
@@ -310,10 +459,31 @@ pub(crate) fn retained(scope: &Scope, path: &str, entry: Option<Bytes>) -> LogRe
     LogRecord { key: key.encode_to_vec().into(), value: entry }
 }
 
+pub(crate) fn routed(topic: &TopicName, through: Option<Position>) -> LogRecord {
+    let key = Key { version: VERSION, kind: ROUTED, name: topic.to_string(), ..Key::default() };
+    let value = through.map(|through| BacklogValue::of(&Backlog::empty(through), true).encode_to_vec().into());
+    LogRecord { key: key.encode_to_vec().into(), value }
+}
+
+pub(crate) fn is_progress(key: &[u8]) -> bool {
+    has_kind(key, PROGRESS)
+}
+
+/// The first two fields tell records apart without decoding them.
+fn has_kind(key: &[u8], kind: u32) -> bool {
+    key.starts_with(&[1 << 3, VERSION as u8, 2 << 3, kind as u8])
+}
+
+fn subscription_of(text: String, value: Bytes) -> Option<Subscription> {
+    let SubscriptionValue { options, identifier, since_ms, scope, is_routed } = parsed(value)?;
+    let filter = Filter::parse(text, &Scope::parse(&scope)?).ok()?;
+    let options = SubscribeOptions::from_byte(u8::try_from(options).ok()?)?;
+    Some(Subscription { filter, options, identifier, since_ms, is_routed })
+}
+
 /// Returns the filter of a record, if it is that of a shared subscription.
 pub(crate) fn shared_filter(key: &[u8], value: &[u8]) -> Option<Filter> {
-    // The first two fields tell most records apart without decoding them.
-    let key = Key::decode(key.strip_prefix(&[1 << 3, VERSION as u8, 2 << 3, SUBSCRIPTION as u8])?).ok()?;
+    let key = has_kind(key, SUBSCRIPTION).then(|| Key::decode(key))?.ok()?;
     let scope = Scope::parse(&SubscriptionValue::decode(value).ok()?.scope)?;
     Filter::parse(key.name, &scope).ok().filter(|filter| filter.group.is_some())
 }
@@ -334,8 +504,16 @@ impl Contents {
             self.retained.push((Scope::parse(&key.owner)?, key.name, value));
             return Some(());
         }
-        let role = (!key.owner.is_empty()).then(|| key.owner.into());
-        let session = self.sessions.entry(SessionKey { role, client_id: key.client_id.into() }).or_default();
+        if key.kind == BACKLOG || key.kind == ROUTED {
+            let (topic, value) = (TopicName::parse(&key.name).ok()?, parsed::<BacklogValue>(value)?);
+            let (is_checked, backlog) = (!value.is_unchecked, Backlog::from(value));
+            match key.kind {
+                ROUTED => self.routed.push((topic, backlog.through)),
+                _ => self.backlogs.push(StoredBacklog { key: key.session(), topic, backlog, is_checked }),
+            }
+            return Some(());
+        }
+        let session = self.sessions.entry(key.session()).or_default();
         let id = u16::try_from(key.packet_id).ok().filter(|id| *id != 0);
         let topic = |name: &str| TopicName::parse(name).ok();
         match key.kind {
@@ -350,20 +528,29 @@ impl Contents {
                     has_prefix,
                     tenant,
                     connection,
+                    reading,
                 } = parsed(value)?;
+                let reading = *[Reading::Own, Reading::Leaving, Reading::Routed].get(reading as usize)?;
                 let will = match will {
                     Some(packet) => Some(Will::decode(will_delay_s, packet)?),
                     None => None,
                 };
                 let (tenant, roles) = (tenant.map(Arc::from), roles.map(Arc::from));
-                session.header =
-                    Header { is_persistent, has_prefix, expiry_s, roles, disconnected_ms, will, tenant, connection };
+                session.header = Header {
+                    is_persistent,
+                    has_prefix,
+                    expiry_s,
+                    roles,
+                    disconnected_ms,
+                    will,
+                    tenant,
+                    connection,
+                    reading,
+                };
             }
             SUBSCRIPTION => {
-                let SubscriptionValue { options, identifier, since_ms, scope } = parsed(value)?;
-                let filter = Filter::parse(key.name, &Scope::parse(&scope)?).ok()?;
-                let options = SubscribeOptions::from_byte(u8::try_from(options).ok()?)?;
-                session.subscriptions.push(Subscription { filter, options, identifier, since_ms });
+                session.subscriptions.reserve_exact(usize::from(session.subscriptions.is_empty()));
+                session.subscriptions.push(subscription_of(key.name, value)?);
             }
             RECEIVED => {
                 let ReceivedValue { topic: name, producer, number } = parsed(value)?;
@@ -429,6 +616,7 @@ mod tests {
                 options: SubscribeOptions::from_byte(5).unwrap(),
                 identifier: Some(6),
                 since_ms: 7,
+                is_routed: false,
             }],
             retained: Vec::new(),
             flights: vec![
@@ -467,9 +655,45 @@ mod tests {
             contents.add(key, value.into()).unwrap();
         }
         let retained = vec![(default_scope(), "p".to_owned(), "entry".into())];
-        assert_eq!(contents, Contents { sessions: HashMap::from_iter([(key, session)]), retained });
+        assert_eq!(
+            contents,
+            Contents { sessions: HashMap::from_iter([(key, session)]), retained, ..Contents::default() }
+        );
         assert!(contents.add(b"\x08\x02\x10\x01", Bytes::new()).unwrap_err().contains("version 2"));
         assert_eq!(digest(&["a", "bc"]), 0xba78_16bf_8f01_cfea);
+    }
+
+    #[test]
+    fn golden_records_of_a_routed_session() {
+        let (key, topic) = (SessionKey { role: None, client_id: "c".into() }, TopicName::parse("a/b/c").unwrap());
+        let header = Header { reading: Reading::Routed, ..Header::default() };
+        let filter = b"\x08\x01\x22\x11persistent://a/b/\x28\x01";
+        let subscription = subscription_of("#".into(), Bytes::from_static(filter)).filter(|one| one.is_routed);
+        let spans = vec![Span::of_entry(Position::new(1, 3), Stamp { epoch: 4, generation: 5 })];
+        let backlog = Backlog { through: Position::new(1, 9), spans };
+        let waiting =
+            b"\x0a\x04\x08\x01\x10\x09\x12\x10\x0a\x04\x08\x01\x10\x02\x12\x04\x08\x01\x10\x03\x18\x04\x20\x05\x18\x01";
+        let golden: [(LogRecord, &[u8], &[u8]); 5] = [
+            (key.header(Some(&header)), b"\x08\x01\x10\x01\x22\x01c", b"\x08\0\x48\x02"),
+            (key.subscription("#", subscription.as_ref()), b"\x08\x01\x10\x02\x22\x01c\x2a\x01#", filter),
+            (
+                key.backlog(&topic, Some((&backlog, false))),
+                b"\x08\x01\x10\x07\x22\x01c\x2a\x12persistent://a/b/c",
+                waiting,
+            ),
+            (routed(&topic, Some(backlog.through)), b"\x08\x01\x10\x08\x2a\x12persistent://a/b/c", &waiting[..6]),
+            (key.progress(&topic, &backlog), b"\x08\x01\x10\x09\x22\x01c\x2a\x12persistent://a/b/c", &waiting[..24]),
+        ];
+        let mut contents = Contents::default();
+        for (record, key, value) in golden {
+            assert_eq!(record, LogRecord { key: key.into(), value: Some(value.into()) });
+            assert_eq!(contents.add(key, value.into()).is_err(), is_progress(key));
+        }
+        assert_eq!(
+            (&contents.sessions[&key].header, contents.routed),
+            (&header, vec![(topic.clone(), backlog.through)])
+        );
+        assert_eq!(contents.backlogs, [StoredBacklog { key, topic, backlog, is_checked: false }]);
     }
 
     #[test]

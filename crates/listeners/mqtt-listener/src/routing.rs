@@ -10,6 +10,7 @@ use pulsar_proto::hash::java_string_hash;
 use crate::calls;
 use crate::listener::Shared;
 use crate::names::{Scope, has_levels};
+use crate::rules::{Partitioning, Rules};
 
 /// Where the messages with one topic name go.
 pub(crate) struct Destination {
@@ -22,8 +23,13 @@ pub(crate) struct Destination {
 impl Destination {
     /// Checks that the session may publish under this name. If that creates a topic, it returns when the sessions with
     /// a matching filter are ready for it.
-    pub(crate) async fn find(shared: &Arc<Shared>, session: &Session, name: &str) -> Result<Destination, BrokerError> {
-        let (scope, path, topic) = shared.authorize_publish(session, name).await?;
+    pub(crate) async fn find(
+        shared: &Arc<Shared>,
+        rules: &Rules,
+        session: &Session,
+        name: &str,
+    ) -> Result<Destination, BrokerError> {
+        let (scope, path, topic) = shared.authorize_publish(rules, session, name).await?;
         let topics = shared.gateway.partitions(&topic, true).await?;
         let mut new = Vec::new();
         for topic in &topics {
@@ -41,12 +47,15 @@ impl Destination {
     }
 
     /// Returns the index of a message's partition. A key selects it as in Pulsar's Java client. The other messages of
-    /// a session all go to one partition, because MQTT promises their order. So do those whose `mapped` path a rule
-    /// has matched, and that path becomes their key.
-    pub(crate) fn place(&self, message: &mut Message, mapped: Option<&str>, origin: u64) -> usize {
-        let key = message.key.as_ref().filter(|_| mapped.is_none());
+    /// a session all go to one partition, because MQTT promises their order. The `mapped` path that a rule has
+    /// matched becomes the key, and the rule says how much of it counts.
+    pub(crate) fn place(&self, message: &mut Message, mapped: Option<(Partitioning, &str)>, origin: u64) -> usize {
+        let key = match mapped {
+            Some((partitioning, path)) => partitioning.part_of(path).map(str::as_bytes),
+            None => message.key.as_deref(),
+        };
         let hash = key.map_or(origin, |key| java_string_hash(&String::from_utf8_lossy(key)).into());
-        if let Some(path) = mapped {
+        if let Some((_, path)) = mapped {
             message.key = Some(Bytes::copy_from_slice(path.as_bytes()));
         }
         (hash % self.topics.len() as u64) as usize

@@ -1,15 +1,27 @@
 //! Mapping rules, which put the messages of many MQTT names into one topic, with the name as their key. No I/O.
 
+mod stored;
+
 use std::sync::Arc;
 
 use broker::api::{Domain, TopicName};
 use mqtt_proto::topic;
 
+pub(crate) use self::stored::{Partitioning, RuleChange, RuleText, StoredRules};
 use crate::names::{self, Filter, Scope, path_of};
 
-/// The rules in the order in which they are tried. Cheap to clone.
+/// One version of the rules. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Rules(Arc<[Rule]>);
+pub struct Rules(Arc<Version>);
+
+#[derive(Debug, Default)]
+struct Version {
+    stored: StoredRules,
+    /// The rules in the order in which they are tried, and those that a change is about to make of them.
+    current: Vec<Rule>,
+    next: Vec<Rule>,
+    retired: Vec<Rule>,
+}
 
 /// The first mapping rule that cannot be parsed.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +34,8 @@ pub struct InvalidRule {
 pub(crate) struct Rule {
     scope: Scope,
     filter: String,
-    target: TopicName,
+    pub(crate) target: TopicName,
+    pub(crate) partitioning: Partitioning,
     /// The full MQTT name of the target.
     pub(crate) name: String,
 }
@@ -30,21 +43,54 @@ pub(crate) struct Rule {
 impl Rules {
     /// Parses `FILTER=TOPIC,…`. The topic is in the namespace of its filter.
     pub fn parse(text: &str, default: &Scope) -> Result<Rules, InvalidRule> {
-        let (mut own, mut rules) = (Vec::new(), Vec::new());
-        for text in text.split(',').map(str::trim).filter(|text| !text.is_empty()) {
-            let invalid = || InvalidRule { text: text.to_owned() };
-            let (rule, path) = Rule::parse(text, default).ok_or_else(invalid)?;
-            // The name of a target always leads to that target.
-            own.push(Rule { filter: path.to_owned(), ..rule.clone() });
-            rules.push(rule);
-        }
-        Ok(Rules(own.into_iter().chain(rules).collect()))
+        let parse = |text: &str| {
+            let (filter, topic) = text.rsplit_once('=').ok_or_else(|| InvalidRule { text: text.to_owned() })?;
+            RuleText::new(filter.trim(), topic.trim(), Partitioning::Client, default)
+        };
+        let texts = text.split(',').map(str::trim).filter(|text| !text.is_empty()).map(parse);
+        Rules::of(StoredRules::of_key(texts.collect::<Result<_, _>>()?))
+    }
+
+    pub(crate) fn of(stored: StoredRules) -> Result<Rules, InvalidRule> {
+        let earlier = [&stored.rules[..], &stored.retired].concat();
+        let next =
+            stored.change.as_ref().map(|change| expand(&change.rules, &earlier)).transpose()?.unwrap_or_default();
+        let (current, retired) = (expand(&stored.rules, &stored.retired)?, expand(&stored.retired, &[])?);
+        Ok(Rules(Arc::new(Version { stored, current, next, retired })))
+    }
+
+    pub(crate) fn stored(&self) -> &StoredRules {
+        &self.0.stored
+    }
+
+    pub(crate) fn version(&self) -> u64 {
+        self.0.stored.version
+    }
+
+    /// Whether the messages of a name must wait, because it is changing its topic or partition.
+    #[inline]
+    pub(crate) fn is_moving(&self, name: &str, default: &Scope) -> bool {
+        self.0.stored.change.as_ref().is_some_and(|change| change.is_switching)
+            && default.split(name).is_some_and(|(scope, path)| {
+                let place = |rules| first_match(rules, &scope, path).map(|rule| (&rule.target, rule.partitioning));
+                place(&self.0.current) != place(&self.0.next)
+            })
+    }
+
+    /// Whether a change is in progress in the namespace of a topic.
+    pub(crate) fn changes_namespace_of(&self, topic: &TopicName) -> bool {
+        let (stored, scope) = (&self.0.stored, format!("persistent://{}/", topic.namespace_str()));
+        let is_there = |rule: &&RuleText| rule.filter.starts_with(&scope);
+        stored
+            .change
+            .as_ref()
+            .is_some_and(|new| new.rules.iter().filter(is_there).ne(stored.rules.iter().filter(is_there)))
     }
 
     /// Returns the rule for a name, and the name's path.
     #[inline]
     pub(crate) fn of_name<'a>(&self, name: &'a str, default: &Scope) -> Option<(&Rule, &'a str)> {
-        if self.0.is_empty() {
+        if self.0.current.is_empty() {
             return None;
         }
         // This spares the usual name a copy of its scope, whose reference count all threads share.
@@ -56,7 +102,7 @@ impl Rules {
     }
 
     pub(crate) fn of_path(&self, scope: &Scope, path: &str) -> Option<&Rule> {
-        self.0.iter().find(|rule| rule.scope == *scope && names::matches(&rule.filter, path))
+        first_match(&self.0.current, scope, path)
     }
 
     /// Returns the topic that stores the messages of a path.
@@ -67,7 +113,18 @@ impl Rules {
     /// Returns the paths of the targets that may have messages for a filter.
     pub(crate) fn targets_of(&self, filter: &Filter) -> impl Iterator<Item = String> {
         let is_read = move |rule: &&Rule| rule.scope == filter.scope && overlap(&rule.filter, filter.path());
-        self.0.iter().filter(is_read).filter_map(|rule| path_of(&rule.target))
+        self.all().filter(is_read).filter_map(|rule| path_of(&rule.target))
+    }
+
+    /// Whether some target may have messages for a filter.
+    pub(crate) fn maps(&self, filter: &Filter) -> bool {
+        self.targets_of(filter).next().is_some()
+    }
+
+    /// Whether a topic or partition may have messages for a filter.
+    pub(crate) fn filter_reads(&self, filter: &Filter, topic: &TopicName) -> bool {
+        let Scope { domain, namespace } = &filter.scope;
+        *domain == topic.domain() && namespace.as_str() == topic.namespace_str() && self.reads(filter.path(), topic)
     }
 
     pub(crate) fn is_target(&self, topic: &TopicName) -> bool {
@@ -81,12 +138,14 @@ impl Rules {
     }
 
     /// Returns the path that the key of a message in a target names. A producer of that topic cannot publish under the
-    /// names of other topics.
+    /// names that have only ever been in other topics.
     pub(crate) fn path_in<'a>(&self, topic: &TopicName, key: &'a [u8]) -> Option<&'a str> {
         let path =
             str::from_utf8(key).ok().filter(|path| topic::is_valid_name(path) && names::is_within_limits(path))?;
         let own = self.leading_to(topic).next()?;
-        (self.of_path(&own.scope, path)?.target == own.target).then_some(path)
+        let leads_here = |rules| first_match(rules, &own.scope, path).is_some_and(|rule| rule.target == own.target);
+        let Version { current, next, retired, .. } = &*self.0;
+        (leads_here(current) || leads_here(next) || retired.chunks(1).any(leads_here)).then_some(path)
     }
 
     /// Returns the name of the Pulsar subscription of a shared filter. Its consumers acknowledge what they do not want,
@@ -96,24 +155,57 @@ impl Rules {
         Some(if self.is_target(topic) { format!("{group}/{}", filter.path()).into() } else { group })
     }
 
+    fn all(&self) -> impl Iterator<Item = &Rule> {
+        self.0.current.iter().chain(&self.0.next).chain(&self.0.retired)
+    }
+
     fn leading_to(&self, topic: &TopicName) -> impl Iterator<Item = &Rule> {
-        self.0.iter().filter(move |rule| {
+        self.all().filter(move |rule| {
             let rest = topic.as_str().strip_prefix(rule.target.as_str());
             rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix("-partition-").is_some_and(is_number))
         })
     }
 }
 
-impl Rule {
-    /// Also returns the path of the target.
-    fn parse<'a>(text: &'a str, default: &Scope) -> Option<(Rule, &'a str)> {
-        let (filter, path) = text.rsplit_once('=').map(|(filter, path)| (filter.trim(), path.trim()))?;
-        let filter = Filter::parse(filter.to_owned(), default).ok()?;
-        let is_plain = topic::is_valid_name(path) && names::is_within_limits(path) && !path.contains('/');
-        let is_valid = is_plain && filter.group.is_none() && filter.scope.domain == Domain::Persistent;
-        let (target, name) = (filter.scope.topic(path).filter(|_| is_valid)?, format!("{}{path}", filter.scope));
-        Some((Rule { filter: filter.path().to_owned(), scope: filter.scope, target, name }, path))
+impl RuleText {
+    pub(crate) fn new(
+        filter: &str,
+        topic: &str,
+        partition_by: Partitioning,
+        default: &Scope,
+    ) -> Result<RuleText, InvalidRule> {
+        let text =
+            RuleText::full_filter(filter, default).map(|filter| RuleText { filter, topic: topic.into(), partition_by });
+        text.filter(|text| Rule::of(text).is_ok()).ok_or_else(|| InvalidRule { text: format!("{filter}={topic}") })
     }
+
+    /// Returns a filter with its scope, if a rule can have it.
+    pub(crate) fn full_filter(text: &str, default: &Scope) -> Option<String> {
+        let filter = Filter::parse(text.to_owned(), default).ok().filter(Filter::is_routable)?;
+        Some(format!("{}{}", filter.scope, filter.path()))
+    }
+}
+
+impl Rule {
+    pub(crate) fn of(RuleText { filter, topic: path, partition_by }: &RuleText) -> Result<Rule, InvalidRule> {
+        let is_plain = topic::is_valid_name(path) && names::is_within_limits(path) && !path.contains('/');
+        let rule = Scope::strip(filter).flatten().and_then(|(scope, filter)| {
+            let is_valid = is_plain && topic::is_valid_filter(filter) && scope.domain == Domain::Persistent;
+            let (target, name) = (scope.topic(path).filter(|_| is_valid)?, format!("{scope}{path}"));
+            Some(Rule { filter: filter.to_owned(), scope, target, partitioning: *partition_by, name })
+        });
+        rule.ok_or_else(|| InvalidRule { text: format!("{filter}={path}") })
+    }
+}
+
+/// Puts a rule for the name of each target first, also of an `earlier` one, so that this name always leads there.
+fn expand(texts: &[RuleText], earlier: &[RuleText]) -> Result<Vec<Rule>, InvalidRule> {
+    let own = |text: &RuleText| Ok(Rule { filter: text.topic.clone(), ..Rule::of(text)? });
+    texts.iter().chain(earlier).map(own).chain(texts.iter().map(Rule::of)).collect()
+}
+
+fn first_match<'a>(rules: &'a [Rule], scope: &Scope, path: &str) -> Option<&'a Rule> {
+    rules.iter().find(|rule| rule.scope == *scope && names::matches(&rule.filter, path))
 }
 
 fn is_number(text: &str) -> bool {

@@ -2,8 +2,10 @@
 //! time, which is what makes a takeover safe.
 
 mod absence;
+mod dormancy;
 mod journal;
 mod lending;
+mod rerouting;
 mod share;
 pub(crate) mod view;
 
@@ -19,22 +21,23 @@ use runtime::{TaskKind, random};
 use tokio::sync::mpsc;
 use tracing::info;
 
+pub(crate) use self::dormancy::Dormant;
 use self::journal::Journal;
 pub(crate) use self::lending::Loan;
+pub(crate) use self::rerouting::MAX_OWN_TOPICS;
 pub(crate) use self::share::{NO_ROOM, Share};
 use crate::appending::Incoming;
 use crate::calls;
 use crate::connection::{Cause, Connection, Served};
-use crate::fan_out::Member;
 use crate::flights::{Effect, Event, Flights};
 use crate::groups;
 use crate::handshake::{Arrival, refuse};
 use crate::listener::Shared;
 use crate::names::{Filter, Subscription};
-use crate::partition::{DeletedNamespaces, Partition};
-use crate::records::{Header, SessionKey, StoredSession, Will};
+use crate::partition::{DeletedNamespaces, Partition, Resident};
+use crate::records::{Actor, Header, SessionKey, StoredSession, Will};
 use crate::refusal::{is_transient, reason_of, unavailable};
-use crate::rules::overlap;
+use crate::rules::Rules;
 use crate::subscription_names;
 use crate::topic_index::{Interest, NewTopic, Waiting, Watched};
 
@@ -60,6 +63,10 @@ pub(crate) struct Session {
     subscriptions: BTreeMap<String, Registered>,
     /// Whether a topic that a filter matches may not have the session's Pulsar subscription yet.
     may_lack_subscriptions: bool,
+    /// The Unix time before which the session does not try again to move to the router.
+    reroute_ms: u64,
+    /// The greatest `since_ms` that a filter has had.
+    pub(crate) newest_filter_ms: u64,
     pub(crate) flights: Flights<Incoming, Publish>,
     pub(crate) journal: Journal,
     share: Share,
@@ -78,6 +85,8 @@ pub(crate) enum Notice {
     /// The connection must end, because the new owner of the partition runs the session.
     Dismissed(Cause),
     Order(view::Order),
+    /// The rules have changed. The session holds this until it reads and publishes by them.
+    Rules(Waiting),
 }
 
 /// A client that wants the session.
@@ -100,22 +109,25 @@ impl Handle {
 }
 
 impl Session {
-    /// Starts the task on a shard's thread.
+    /// Starts the task on a shard's thread, unless the session needs none.
     pub(crate) fn start(
         shared: &Arc<Shared>,
         partition: &Arc<Partition>,
         key: SessionKey,
         stored: Option<(StoredSession, &Arc<DeletedNamespaces>)>,
         shard: usize,
-    ) -> Handle {
+    ) -> Resident {
         let mut session = Session::new(shared, Some(Arc::clone(partition)), key);
         if let Some((stored, deleted)) = stored {
             session.restore(stored);
             session.forget(deleted);
         }
+        if let Some(dormant) = session.take_if_idle() {
+            return partition.resident(dormant);
+        }
         let handle = session.handle.clone();
         session.run_on(shard, None);
-        handle
+        Resident::Running(handle)
     }
 
     fn new(shared: &Arc<Shared>, partition: Option<Arc<Partition>>, key: SessionKey) -> Box<Session> {
@@ -133,6 +145,8 @@ impl Session {
             is_logged: false,
             subscriptions: BTreeMap::new(),
             may_lack_subscriptions: true,
+            reroute_ms: 0,
+            newest_filter_ms: 0,
             flights: Flights::new(false, random::value()),
             journal: Journal::new(shared, partition),
             share: Share::new(shared, NO_TENANT, false, 0),
@@ -149,7 +163,7 @@ impl Session {
     }
 
     /// Returns the session's partition unless another broker, or a later tenure of this one, writes it.
-    fn open_partition(&self) -> Option<&Arc<Partition>> {
+    pub(crate) fn open_partition(&self) -> Option<&Arc<Partition>> {
         self.partition.as_ref().filter(|partition| !partition.is_closed())
     }
 
@@ -168,6 +182,11 @@ impl Session {
             if let Some(mut current) = connection.take() {
                 match current.serve(&mut self).await {
                     Served::Move(shard) => return self.run_on(shard, Some(current)),
+                    Served::Reroute => {
+                        Box::pin(current.reroute(&mut self)).await;
+                        connection = Some(current);
+                        continue;
+                    }
                     // The log still shows the client as connected, so the next owner publishes its will.
                     Served::Ended(Cause::Unavailable) => {
                         current.close();
@@ -179,6 +198,7 @@ impl Session {
                     }
                     Served::Ended(_) => {
                         self.may_lack_subscriptions = !current.has_all_subscriptions();
+                        current.record_progress(&mut self);
                         current.close();
                     }
                 }
@@ -205,6 +225,10 @@ impl Session {
         self.header.as_ref().and_then(|header| header.roles.clone()).or_else(|| self.key.role.clone())
     }
 
+    pub(crate) fn actor(&self) -> Actor {
+        Actor { key: self.key.clone(), roles: self.roles() }
+    }
+
     /// The name of the session's own Pulsar subscriptions.
     pub(crate) fn subscription_name(&self) -> String {
         match self.key.role.is_some() || self.has_prefix() {
@@ -218,7 +242,7 @@ impl Session {
     pub(crate) fn filters_with_unreserved_name(&self) -> Option<Vec<Arc<Subscription>>> {
         let all = self.subscriptions.values().map(|registered| &registered.subscription);
         let own = all.filter(|subscription| subscription.filter.group.is_none()).cloned();
-        (self.is_persistent() && self.key.role.is_some()).then(|| own.collect())
+        (self.is_persistent() && self.key.role.is_some() && !self.is_routed()).then(|| own.collect())
     }
 
     /// A stored session keeps the name under which it has its backlog.
@@ -234,25 +258,17 @@ impl Session {
         self.subscriptions.len()
     }
 
-    /// Adds or replaces a subscription, and records that. A new one must have been charged. With a `member`, a
-    /// new one is fanned.
+    /// Adds or replaces a subscription, and records that. A new one must have been charged.
     pub(crate) fn subscribe(
         &mut self,
         subscription: Subscription,
         namespace: Option<Arc<Watched>>,
-        member: Option<(Arc<Member>, Waiting)>,
     ) -> Arc<Subscription> {
         let subscription = Arc::new(subscription);
         let is_stored = self.is_persistent() || subscription.filter.group.is_some();
         // A new registration would miss what is on its way to the old one.
         let old = self.subscriptions.get_mut(subscription.filter.text()).and_then(|old| old.interest.take());
-        let interest = old.or_else(|| {
-            let (namespace, subscription, handle) = (namespace?, Arc::clone(&subscription), self.handle.clone());
-            Some(match member {
-                Some(member) => namespace.register_fanned(&self.shared, subscription, handle, member),
-                None => namespace.register(subscription, handle),
-            })
-        });
+        let interest = old.or_else(|| Some(namespace?.register(Arc::clone(&subscription), self.handle.clone())));
         self.insert(Arc::clone(&subscription), interest);
         if is_stored {
             if !self.is_logged {
@@ -266,7 +282,7 @@ impl Session {
     /// Removes a subscription, and records that.
     pub(crate) fn unsubscribe(&mut self, filter: &str) {
         if let Some(removed) = self.subscriptions.remove(filter) {
-            self.share.release(&removed.subscription.filter);
+            self.share.release(self.bytes_of(&removed.subscription.filter));
             self.shared.counters.subscriptions.fetch_sub(1, Relaxed);
             if self.is_persistent() || removed.subscription.filter.group.is_some() {
                 self.journal.push(self.key.subscription(filter, None));
@@ -304,19 +320,10 @@ impl Session {
         self.journal.hold(deleted);
     }
 
-    /// Whether a filter gets its messages from a fan-out.
-    pub(crate) fn is_fanned(&self, filter: &str) -> bool {
-        let interest = self.subscriptions.get(filter).and_then(|registered| registered.interest.as_ref());
-        interest.is_some_and(|interest| interest.is_fanned)
-    }
-
-    /// Whether a new filter should be fanned. One without a wildcard follows a fanned filter with the same name, because
-    /// a consumer of its own would start after the entries that are still on their way through the fan-out.
-    pub(crate) fn would_fan(&self, filter: &Filter) -> bool {
-        let covers = |other: &Filter| {
-            other.scope == filter.scope && overlap(other.path(), filter.path()) && self.is_fanned(other.text())
-        };
-        !self.is_persistent() && filter.group.is_none() && (filter.has_wildcard() || self.filters().any(covers))
+    /// Returns the subscriptions that need consumers of the session on the targets of rules.
+    pub(crate) fn mapped_by(&self, rules: &Rules) -> Vec<Arc<Subscription>> {
+        let all = self.subscriptions.values().map(|registered| &registered.subscription);
+        all.filter(|one| !self.routes(&one.filter) && rules.maps(&one.filter)).cloned().collect()
     }
 
     /// Returns the existing topics that a filter matches.
@@ -384,6 +391,7 @@ impl Session {
     }
 
     fn insert(&mut self, subscription: Arc<Subscription>, interest: Option<Interest>) {
+        self.newest_filter_ms = self.newest_filter_ms.max(subscription.since_ms);
         let registered = Registered { subscription: Arc::clone(&subscription), interest };
         if self.subscriptions.insert(subscription.filter.text().to_owned(), registered).is_none() {
             self.shared.counters.subscriptions.fetch_add(1, Relaxed);
@@ -466,6 +474,7 @@ impl Session {
             will,
             tenant,
             connection,
+            reading: self.header.as_ref().map(|header| header.reading).unwrap_or_default(),
         });
         self.record_header();
         self.flush().await?;
@@ -474,7 +483,8 @@ impl Session {
 
     /// Returns the topics of the filters with a wildcard or a rule, and with `includes_exact` also those of the others.
     async fn find_topics(&mut self, includes_exact: bool) -> Result<Vec<NewTopic>, BrokerError> {
-        find_topics(&self.shared, &mut self.subscriptions, &self.handle, includes_exact).await
+        let is_routed = self.is_routed();
+        find_topics(&self.shared, unrouted(&mut self.subscriptions, is_routed), &self.handle, includes_exact).await
     }
 
     /// Ends the session: its Pulsar subscriptions and its records are removed.
@@ -484,6 +494,7 @@ impl Session {
             header.expiry_s = 0;
             self.record_header();
             self.flush().await?;
+            Box::pin(self.leave_subscriptions()).await?;
             let found = self.find_topics(true).await?.into_iter();
             let own = found.filter(|found| found.subscription.filter.group.is_none()).map(|found| found.topic);
             self.delete_subscriptions(own.collect()).await?;
@@ -539,22 +550,26 @@ impl Drop for Session {
     }
 }
 
+fn unrouted(all: &mut BTreeMap<String, Registered>, is_routed: bool) -> Vec<&mut Registered> {
+    all.values_mut().filter(|one| !(is_routed && one.subscription.filter.is_routable())).collect()
+}
+
 /// See [`Session::find_topics`]. It is cancel-safe.
 async fn find_topics(
     shared: &Shared,
-    subscriptions: &mut BTreeMap<String, Registered>,
+    subscriptions: Vec<&mut Registered>,
     handle: &Handle,
     includes_exact: bool,
 ) -> Result<Vec<NewTopic>, BrokerError> {
-    let mut found = Vec::new();
-    for Registered { subscription, interest } in subscriptions.values_mut() {
+    let (mut found, rules) = (Vec::new(), shared.rules());
+    for Registered { subscription, interest } in subscriptions {
         let filter = &subscription.filter;
         if interest.is_none() {
             let namespace = watch(shared, filter).await?;
             *interest = namespace.map(|namespace| namespace.register(Arc::clone(subscription), handle.clone()));
         }
         let known = interest.as_ref().map(Interest::topics).unwrap_or_default();
-        let topics = match shared.settings.rules.topic(&filter.scope, filter.path()) {
+        let topics = match rules.topic(&filter.scope, filter.path()) {
             _ if filter.has_wildcard() => known,
             Some(topic) if includes_exact => {
                 let current = match shared.gateway.partitions(&topic, false).await {
@@ -566,7 +581,7 @@ async fn find_topics(
                 known.into_iter().filter(|other| other.partitioned_topic() != topic).chain(current).collect()
             }
             // The rule may be newer than the filter.
-            Some(topic) if shared.settings.rules.is_target(&topic) => known,
+            Some(_) if rules.maps(filter) => known,
             // Another member's wildcard may have let the topic be deleted.
             Some(_) if filter.group.is_some() => known,
             Some(_) | None => continue,

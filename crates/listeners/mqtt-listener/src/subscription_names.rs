@@ -3,6 +3,7 @@
 //! | Owner | Name |
 //! |---|---|
 //! | a session | `ROLE:ID` or `mqtt.session.ID`, where the id is not empty and has no colon |
+//! | the routed sessions of a partition of the log | `mqtt.sessions-PARTITION` |
 //! | a group with an *ambiguous* name, which a session or the broker could have | that name and a colon |
 //! | any other group | its name |
 //!
@@ -24,6 +25,8 @@ use crate::listener::Shared;
 use crate::records::SessionKey;
 use crate::refusal::is_transient;
 use crate::session::CONCURRENT_TOPICS;
+
+pub(crate) const HOLDER_PREFIX: &str = "mqtt.sessions-";
 
 /// For how long a new filter waits for a topic that is unavailable.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -47,6 +50,7 @@ pub(crate) fn subscribe<T>(
 ) -> ConsumerId {
     let claim = if group.is_some() { SubscriptionFlag::Temporary } else { SubscriptionFlag::Private };
     request.subscription_properties = claim.to_properties();
+    request.options.has_short_turns = group.is_some();
     let Some(group) = group.filter(|group| is_ambiguous(group)).cloned() else { return links.subscribe(request) };
     let (shared, session, topic) = (Arc::clone(shared), links.session().clone(), request.topic.clone());
     let naming = move || choose(Arc::clone(&shared), session.clone(), topic.clone(), Arc::clone(&group)).boxed();
@@ -131,6 +135,7 @@ fn session_of(name: &str) -> Option<SessionKey> {
 
 fn is_ambiguous(group: &str) -> bool {
     group.contains(':')
+        || group.starts_with(HOLDER_PREFIX)
         || claims::is_private(group, &Default::default())
         || [QUEUE_SUBSCRIPTION, REPLAY_SUBSCRIPTION].contains(&group)
 }

@@ -27,12 +27,15 @@ const NO_SESSION: &str = "no such MQTT session is visible to this role: check it
 pub(crate) fn routes() -> Routes {
     let (open, admin) = (Permission::Open, Permission::TenantAdmin);
     let retained = get(admin, |asked: Asked| asked.retained("retained-message")).showing_messages();
+    let root = Permission::SuperUser;
+    let rules = get(root, |asked: Asked| asked.rules("rules")).put(root, |asked: Asked| asked.rules("set-rule"));
     Routes::new()
         .route("/kafka/groups", get(open, |asked: Asked| asked.list("kafka", "groups")))
         .route("/kafka/group", get(open, |asked: Asked| asked.one("kafka", "group", NO_GROUP)))
         .route("/kafka/group/reset", post(open, |asked: Asked| asked.one("kafka", "reset", NO_GROUP)))
         .route("/kafka/readers", get(open, |asked: Asked| asked.list("kafka", "readers")))
         .route("/kafka/transactions", get(open, |asked: Asked| asked.list("kafka", "transactions")))
+        .route("/mqtt/rules", rules.delete(root, |asked: Asked| asked.rules("remove-rule")))
         .route("/mqtt/sessions", get(open, |asked: Asked| asked.list("mqtt", "sessions")))
         .route("/mqtt/session", delete(open, |asked: Asked| asked.one("mqtt", "delete-session", NO_SESSION)))
         .route("/mqtt/connection", delete(open, |asked: Asked| asked.one("mqtt", "disconnect", NO_SESSION)))
@@ -98,6 +101,12 @@ impl Asked {
         let ask = || ask_holder(&self.network, &question);
         let answer = self.network.broker().retry_while_moving(ask).await?;
         reply::json(answer.ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, missing))?)
+    }
+
+    /// Every broker can change MQTT's mapping rules.
+    async fn rules(self, verb: &'static str) -> Answer {
+        let answer: Option<Value> = self.network.inspect_here(&self.question("mqtt", verb)).await?;
+        reply::json(answer.ok_or_else(|| not_served("mqtt"))?)
     }
 
     /// Every broker reaches all retained messages.

@@ -100,7 +100,7 @@ pub fn targets() -> Vec<Target> {
         Target { seeds: mqtt_proto::fuzz::seeds(), ..target!(mqtt_proto::mqtt_packets, b"") },
         Target { seeds: mqtt_listener::fuzz::record_seeds(), ..target!(mqtt_listener::mqtt_record, b"") },
         Target { seeds: mqtt_listener::fuzz::websocket_seeds(), ..target!(mqtt_listener::mqtt_websocket, b"") },
-        target!(mqtt_listener::mqtt_rules, mqtt_listener::fuzz::ACL, "s/#=s,persistent://t/n/+/a=a"),
+        target!(mqtt_listener::mqtt_rules, mqtt_listener::fuzz::ACL, mqtt_listener::fuzz::STORED_RULES, "s/#=s,persistent://t/n/+/a=a"),
         target!(peers::peer_messages, b"\xb7HP\x01\0\0\0\x08\x0a\x01a\x12\x01s\x18\x01", b"\0\0\0\x03\x01no",
             r#"{"version":1,"webServiceUrl":"u","publicKey":"AQID","services":{"s":{"version":1,"ports":[{"address":"b:1","tls":true}],"advertised":{}}}}"#),
         target!(kafka_listener::kafka_request, b"\0\x03\0\x04\0\0\0\x07\xff\xff\0\0\0\x01\0\x01t\x01",

@@ -10,18 +10,19 @@ use broker::api::{Access, BrokerError, OutgoingMessage, Position, unpinned};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use gateway::{ConsumerId, Messages, Unpacked};
-use mqtt_proto::{Id, Publish};
+use mqtt_proto::{Id, Publish, Violation};
 use runtime::HashMap;
 
 use super::{Connection, Request};
 use crate::appending::Incoming;
 use crate::calls::{self, Answer, RetainedMessage};
 use crate::flights::{Event, Feed, MessageId};
-use crate::listener::{Settings, Shared};
+use crate::listener::Shared;
 use crate::mapping::Recipient;
 use crate::names::{self, Subscription};
 use crate::refusal::is_transient;
 use crate::retained::message_of;
+use crate::router::Span;
 use crate::session::Session;
 
 /// The most steps before other tasks get the thread.
@@ -33,16 +34,15 @@ const MAX_HELD_BYTES: usize = 256 << 10;
 /// The bytes of retained messages that are read before a SUBACK.
 const READ_AHEAD_BYTES: usize = 128 << 10;
 
-/// A compressed or chunked message may be this many times larger than the broker's maximum message size.
-const EXPANSION: usize = 4;
+/// The generation of an entry from a consumer of the session, which all filters get.
+const UNROUTED: u64 = u64::MAX;
 
 /// The bytes that a topic alias adds to a packet, including a longer length.
 const ALIAS_BYTES: usize = 5;
 
 #[derive(Default)]
 pub(super) struct Delivering {
-    /// The entries that wait, each with its weight in the outbox.
-    entries: VecDeque<(Feed, OutgoingMessage, usize)>,
+    entries: VecDeque<Entry>,
     current: Option<Current>,
     /// The subscriptions that still get retained messages, each with the path after which they continue.
     scans: VecDeque<(Arc<Subscription>, String)>,
@@ -57,6 +57,18 @@ pub(super) struct Delivering {
     was_waiting_at_tick: bool,
 }
 
+/// An entry that waits.
+struct Entry {
+    feed: Feed,
+    position: Position,
+    bytes: Bytes,
+    ack_set: Option<Box<[i64]>>,
+    /// What it is charged to the outbox.
+    weight: usize,
+    /// No filter with a later `since_ms` gets it.
+    generation: u64,
+}
+
 /// The entry whose messages are being offered.
 struct Current {
     feed: Feed,
@@ -66,6 +78,7 @@ struct Current {
     ack_set: Option<Box<[i64]>>,
     permits: u32,
     weight: usize,
+    generation: u64,
 }
 
 impl Delivering {
@@ -89,31 +102,29 @@ impl Delivering {
         self.retained.retain(|(subscription, _)| subscription.filter.text() != filter);
     }
 
-    /// Queues an entry of a fan-out, whose weight has been charged to the outbox.
-    pub(super) fn push_fanned(&mut self, feed: Feed, position: Position, entry: Bytes, weight: usize) {
-        let entry = OutgoingMessage {
-            consumer_id: 0,
-            position,
-            first_index: None,
-            partition: -1,
-            redeliveries: Default::default(),
-            ack_set: None,
-            consumer_epoch: None,
-            entry,
-        };
-        self.entries.push_back((feed, entry, weight));
+    /// Queues an entry of the router, whose weight has been charged to the outbox.
+    pub(super) fn push_routed(&mut self, feed: Feed, span: Span, bytes: Bytes, weight: usize) {
+        let (position, generation) = (span.last, span.stamp.generation);
+        self.entries.push_back(Entry { feed, position, bytes, ack_set: None, weight, generation });
+    }
+
+    /// Keeps the waiting entries of the session's own consumers from later filters.
+    pub(super) fn set_generation(&mut self, generation: u64) {
+        let all = self.entries.iter_mut().map(|entry| (&entry.feed, &mut entry.generation));
+        let all = all.chain(self.current.as_mut().map(|current| (&current.feed, &mut current.generation)));
+        all.filter(|(feed, _)| feed.is_routable()).for_each(|(_, own)| *own = generation);
     }
 
     /// Copies the waiting entries out of the blocks that they share with others.
     pub(super) fn unpin(&mut self) {
-        self.entries.iter_mut().for_each(|(_, entry, _)| entry.entry = unpinned(std::mem::take(&mut entry.entry)));
+        self.entries.iter_mut().for_each(|entry| entry.bytes = unpinned(std::mem::take(&mut entry.bytes)));
     }
 
     /// Frees buffers, and returns whether entries have waited since the last tick for a client that confirms nothing.
-    pub(super) fn tick(&mut self) -> bool {
+    pub(super) fn tick(&mut self, has_routed: bool) -> bool {
         self.entries.shrink_to_fit();
         self.retained.shrink_to_fit();
-        let was_waiting = std::mem::replace(&mut self.was_waiting_at_tick, !self.entries.is_empty());
+        let was_waiting = std::mem::replace(&mut self.was_waiting_at_tick, has_routed || !self.entries.is_empty());
         !std::mem::take(&mut self.has_confirmed_since_tick) && was_waiting && self.was_waiting_at_tick
     }
 }
@@ -129,8 +140,7 @@ impl Connection {
         let Some((feed, reader)) = self.feeds.of_consumer(consumer) else {
             return self.transport.outbox().written(weight);
         };
-        reader.waiting_entries += 1;
-        reader.last_entry = Some(entry.position);
+        reader.note_entry(entry.position, (session.is_persistent() && feed.is_routable()).then_some(UNROUTED));
         if !feed.topic.is_persistent() {
             // The flights tell entries apart by their positions, which here are all the same. The numbers follow the
             // clock, because they must also exceed those of the session's earlier connections.
@@ -141,12 +151,21 @@ impl Connection {
         if !session.flights.has_room() {
             entry.entry = unpinned(entry.entry);
         }
-        self.delivering.entries.push_back((feed, entry, weight));
+        let OutgoingMessage { position, entry: bytes, ack_set, .. } = entry;
+        self.delivering.entries.push_back(Entry { feed, position, bytes, ack_set, weight, generation: UNROUTED });
     }
 
-    pub(super) fn on_confirmation(&mut self, session: &mut Session, event: Event<Incoming, Publish>) {
+    pub(super) fn on_confirmation(
+        &mut self,
+        session: &mut Session,
+        event: Event<Incoming, Publish>,
+    ) -> Result<(), Violation> {
+        if session.flights.is_mismatched(&event) {
+            return Err(Violation::protocol_error("an acknowledgement has the wrong type for its message"));
+        }
         self.delivering.has_confirmed_since_tick = true;
         self.apply(session, event);
+        Ok(())
     }
 
     /// Offers messages to the flights while the client has room for them.
@@ -176,8 +195,12 @@ impl Connection {
                 return;
             } else if self.delivering.current.is_some() {
                 self.offer_next(session);
-            } else if let Some((feed, entry, weight)) = self.delivering.entries.pop_front() {
-                self.unpack(feed, entry, weight);
+            } else if self.delivering.entries.back().is_none_or(|last| last.generation == UNROUTED)
+                && self.take_routed(session)
+            {
+                // The router's entries take turns with those of groups.
+            } else if let Some(entry) = self.delivering.entries.pop_front() {
+                self.unpack(entry);
             } else {
                 return;
             }
@@ -235,16 +258,15 @@ impl Connection {
     pub(super) fn drop_entries(&mut self, is_dropped: impl Fn(&Feed) -> bool) {
         let mut weights =
             self.delivering.current.take_if(|current| is_dropped(&current.feed)).map_or(0, |of| of.weight);
-        self.delivering.entries.retain(|(feed, _, weight)| {
+        self.delivering.entries.retain(|Entry { feed, weight, .. }| {
             weights += if is_dropped(feed) { *weight } else { 0 };
             !is_dropped(feed)
         });
         self.transport.outbox().written(weights);
     }
 
-    fn unpack(&mut self, feed: Feed, entry: OutgoingMessage, weight: usize) {
-        let OutgoingMessage { position, ack_set, entry, .. } = entry;
-        let limit_bytes = EXPANSION * self.shared.broker.config().max_message_bytes;
+    fn unpack(&mut self, Entry { feed, position, bytes: entry, ack_set, weight, generation }: Entry) {
+        let limit_bytes = self.shared.max_unpacked_bytes();
         let messages = match gateway::unpack(&entry, limit_bytes) {
             Unpacked::Messages(messages) => Some(messages),
             Unpacked::Chunk(chunk) => self.join(&feed, chunk, entry, position, limit_bytes),
@@ -257,7 +279,7 @@ impl Connection {
         let unacknowledged = ack_set.as_deref().map(|words| words.iter().map(|word| word.count_ones()).sum());
         let permits = unacknowledged.unwrap_or(messages.batch_size()).max(1);
         self.delivering.current =
-            Some(Current { feed, position, messages: messages.peekable(), ack_set, permits, weight });
+            Some(Current { feed, position, messages: messages.peekable(), ack_set, permits, weight, generation });
     }
 
     fn join(
@@ -292,10 +314,11 @@ impl Connection {
             let source = (current.feed.clone(), MessageId { position: current.position, index });
             let recipient = Recipient { version: self.client.version, origin: session.origin };
             let (settings, key) = (&self.shared.settings, message.key.take_if(|_| reader.is_mapped));
-            let named = key.as_ref().and_then(|key| settings.rules.path_in(&current.feed.topic, key));
+            let named = key.as_ref().and_then(|key| self.rules.path_in(&current.feed.topic, key));
             let path = named.unwrap_or(&reader.path);
             let subscriptions = reader.subscriptions.iter().map(|subscription| &**subscription).filter(|of| {
-                (!reader.is_mapped || names::matches(of.filter.path(), path))
+                of.since_ms <= current.generation
+                    && (!reader.is_mapped || names::matches(of.filter.path(), path))
                     && self.client.rights.may_read(&of.filter.scope, path)
             });
             let publish = settings.mapping.to_publish(message, path, subscriptions, recipient, self.now_ms);
@@ -305,14 +328,13 @@ impl Connection {
         if let Some(ended) = self.delivering.current.take_if(|current| current.messages.peek().is_none()) {
             self.transport.release_when_written(ended.weight);
             self.return_permits(&ended.feed, ended.permits);
-            self.apply(session, Event::EntryEnd { feed: ended.feed.clone(), position: ended.position });
-            self.release_if_caught_up(session, ended.feed);
+            self.apply(session, Event::EntryEnd { feed: ended.feed, position: ended.position });
         }
     }
 
     fn offer_retained(&mut self, session: &mut Session, subscription: &Subscription, retained: &RetainedMessage) {
         let recipient = Recipient { version: self.client.version, origin: session.origin };
-        let (Settings { mapping, rules, .. }, scope) = (&self.shared.settings, &subscription.filter.scope);
+        let (mapping, rules, scope) = (&self.shared.settings.mapping, &self.rules, &subscription.filter.scope);
         let message = message_of(&retained.entry).filter(|_| self.client.rights.may_read(scope, &retained.path));
         let publish = message.and_then(|mut message| {
             message.key.take_if(|_| rules.of_path(scope, &retained.path).is_some());
@@ -346,7 +368,7 @@ async fn fetch_page(
         return Ok(page);
     }
     for message in std::mem::take(&mut page.messages) {
-        let Some(topic) = shared.settings.rules.topic(&filter.scope, &message.path) else { continue };
+        let Some(topic) = shared.rules().topic(&filter.scope, &message.path) else { continue };
         match session.authorize(&Access::Consume { topic, subscription: Some(own_name.clone()) }).await {
             Ok(()) => page.messages.push(message),
             Err(error) if is_transient(&error) => return Err(error),

@@ -1,29 +1,26 @@
 //! The consumers of a connection: one for each topic that its own filters match, and one for each topic and group of its
-//! shared ones. A feed that only fanned filters match has no consumer unless its client has fallen behind, and exists
-//! only while it has entries.
+//! shared ones. A feed that the router serves has no consumer, and exists only once it has had an entry.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::task::Context;
 use std::time::Duration;
 
 use broker::api::{
     Ack, AckId, AckIds, BrokerError, BrokerErrorKind, InitialPosition, NewConsumer, Passive, Position,
     SubscribeOptions, SubscriptionType, TopicName,
 };
-use bytes::Bytes;
 use gateway::{ConsumerId, Reassembly, new_consumer};
 use mqtt_proto::Reason;
 use runtime::{HashMap, random};
-use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::{Connection, Request};
-use crate::fan_out::{Item, Member, News};
 use crate::flights::{Event, Feed};
 use crate::names::{Subscription, has_levels, path_of};
 use crate::refusal::{filter_reason_of, is_transient};
+use crate::router::{Backlog, Backlogs, Span, Stamp};
+use crate::rules::Rules;
 use crate::session::{CONCURRENT_TOPICS, Session};
 use crate::subscription_names;
 use crate::topic_index::Waiting;
@@ -35,15 +32,12 @@ const MIN_PERMITS: usize = 8;
 /// A member of a shared subscription takes no more messages in advance, so that the others get their share.
 const SHARED_PERMITS: u32 = 16;
 
-/// A client has fallen behind when its connection holds this many bytes.
-const MAX_FANNED_BYTES: usize = 512 << 10;
-
-/// The memory of a consumer. Entries that take less are queued even then.
-const CONSUMER_BYTES: usize = 4 << 10;
+/// The routed feeds that are idle are forgotten when so many feeds have been added.
+const MANY_FEEDS: usize = 64;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const REVOKED: &str = "the permission to consume a topic was revoked";
+pub(super) const REVOKED: &str = "the permission to consume a topic was revoked";
 
 #[derive(Default)]
 pub(super) struct Feeds {
@@ -57,10 +51,8 @@ pub(super) struct Feeds {
     retry_at: Option<Instant>,
     /// A topic was announced whose feed seemed open. That may have been the feed of its deleted predecessor.
     is_in_doubt: bool,
-    /// Set once the connection has had a fanned filter.
-    member: Option<(Arc<Member>, mpsc::Receiver<Item>)>,
-    /// Each closes when a fan-out is ready for a new filter.
-    joining: Vec<mpsc::Receiver<()>>,
+    /// The number of feeds that stayed when the idle ones were last forgotten.
+    busy: usize,
 }
 
 /// The consumer of one feed.
@@ -72,10 +64,11 @@ pub(super) struct Reader {
     pub(super) subscriptions: Vec<Arc<Subscription>>,
     state: State,
     start: InitialPosition,
-    /// The first entry that was not taken from the fan-out. It replaces `start`.
-    start_at: Option<Position>,
-    /// The last entry that the fan-out has sent, whether or not it was taken.
-    last_fanned: Option<Position>,
+    /// For a persistent session, the entries up to `last_entry` that are not acknowledged, with their generations.
+    unacknowledged: VecDeque<(Position, u64)>,
+    /// Whether there is progress that the keeper has not been told, and some that is in no record.
+    pub(super) is_unreported: bool,
+    pub(super) is_unrecorded: bool,
     /// The consumer lets an inactive topic be deleted.
     is_passive: bool,
     /// Opening the consumer must not create the topic again.
@@ -96,8 +89,8 @@ pub(super) struct Reader {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// The entries come from a fan-out.
-    Fanned,
+    /// The entries come from the router.
+    Routed,
     Closed,
     Opening(ConsumerId),
     Open(ConsumerId),
@@ -109,23 +102,47 @@ impl Feeds {
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        self.is_empty() && self.member.is_none()
+        self.by_consumer.is_empty()
     }
 
     /// Whether every feed has been tried.
     pub(super) fn is_settled(&self) -> bool {
-        self.queued.is_empty() && self.opening == 0 && self.joining.is_empty()
+        self.queued.is_empty() && self.opening == 0
     }
 
     pub(super) fn are_all_open(&self) -> bool {
         self.is_settled() && self.failed.is_empty() && !self.is_in_doubt
     }
 
-    /// Returns whether a fan-out has become ready for a new filter.
-    pub(super) fn poll_joined(&mut self, cx: &mut Context<'_>) -> bool {
-        let before = self.joining.len();
-        self.joining.retain_mut(|joined| joined.poll_recv(cx).is_pending());
-        self.joining.len() < before
+    /// Returns the reader of a routed feed, unless no filter reads its topic.
+    pub(super) fn routed_reader(&mut self, feed: &Feed, session: &Session, rules: &Rules) -> Option<&mut Reader> {
+        if !self.readers.contains_key(feed) {
+            let mut reader = Reader::new(path_of(&feed.topic)?, State::Routed);
+            reader.apply_rules(feed, session, rules);
+            reader.subscriptions.first()?;
+            self.readers.insert(feed.clone(), reader);
+        }
+        self.reader(feed)
+    }
+
+    /// To be called when the rules or the routed filters have changed.
+    pub(super) fn apply_rules(&mut self, session: &Session, rules: &Rules) {
+        self.readers.iter_mut().for_each(|(feed, reader)| reader.apply_rules(feed, session, rules));
+    }
+
+    /// Returns the session's own consumers that have had no entry.
+    pub(super) fn unused_own_consumers(&self) -> Vec<(TopicName, ConsumerId)> {
+        let unused =
+            self.by_consumer.iter().filter(|(_, feed)| feed.is_routable() && self.readers[*feed].last_entry.is_none());
+        unused.map(|(consumer, feed)| (feed.topic.clone(), *consumer)).collect()
+    }
+
+    /// Undoes [`Connection::close_own_consumers`] for a persistent session.
+    pub(super) fn reopen_own_consumers(&mut self) {
+        for (feed, reader) in self.readers.iter_mut().filter(|(feed, _)| feed.is_routable()) {
+            (reader.state, reader.has_failed) = (State::Closed, true);
+            self.queued.push_back(feed.clone());
+        }
     }
 
     pub(super) fn retry_at(&self) -> Option<Instant> {
@@ -149,15 +166,16 @@ impl Feeds {
 }
 
 impl Reader {
-    fn new(path: String, is_mapped: bool) -> Box<Reader> {
+    fn new(path: String, state: State) -> Box<Reader> {
         Box::new(Reader {
             path,
-            is_mapped,
+            is_mapped: false,
             subscriptions: Vec::with_capacity(1),
-            state: State::Fanned,
+            state,
             start: InitialPosition::Earliest,
-            start_at: None,
-            last_fanned: None,
+            unacknowledged: VecDeque::new(),
+            is_unreported: false,
+            is_unrecorded: false,
             is_passive: false,
             has_existed: false,
             last_entry: None,
@@ -170,6 +188,35 @@ impl Reader {
             chunks: Reassembly::new(),
             chunked: Vec::new(),
         })
+    }
+
+    /// Notes an entry that waits to be delivered. With a generation, it is remembered until it is acknowledged.
+    pub(super) fn note_entry(&mut self, position: Position, generation: Option<u64>) {
+        (self.last_entry, self.waiting_entries) = (Some(position), self.waiting_entries + 1);
+        self.unacknowledged.extend(generation.map(|generation| (position, generation)));
+    }
+
+    pub(super) fn progress(&self) -> Backlog {
+        let mut progress = Backlog::empty(self.last_entry.unwrap_or(Position::EARLIEST));
+        // Each entry has a span, because only the keeper knows where an epoch ends.
+        let span = |&(position, generation): &_| Span::of_entry(position, Stamp { epoch: 0, generation });
+        progress.spans.extend(self.unacknowledged.iter().map(span));
+        progress
+    }
+
+    pub(super) fn record_progress(&mut self, feed: &Feed, session: &mut Session) {
+        if std::mem::take(&mut self.is_unrecorded) && session.is_persistent() {
+            session.journal.push(session.key.progress(&feed.topic, &self.progress()));
+        }
+    }
+
+    fn apply_rules(&mut self, feed: &Feed, session: &Session, rules: &Rules) {
+        self.is_mapped = rules.is_target(&feed.topic);
+        if self.state == State::Routed {
+            self.subscriptions.clear();
+            self.subscriptions
+                .extend(session.routable().filter(|one| rules.filter_reads(&one.filter, &feed.topic)).cloned());
+        }
     }
 
     fn add(&mut self, subscription: &Arc<Subscription>) {
@@ -192,19 +239,19 @@ impl Connection {
         publisher: Option<Waiting>,
     ) {
         let Some(path) = path_of(&topic) else { return };
-        let (rules, filter) = (&self.shared.settings.rules, &subscription.filter);
+        let (rules, filter) = (self.shared.rules(), &subscription.filter);
         // A member acknowledges what it may not read, so the others would lose that.
         if filter.group.is_some() && !self.client.rights.may_read(&filter.scope, filter.path()) {
             return;
         }
         let feed = Feed { group: rules.group_of(filter, &topic), topic };
-        let reader =
-            self.feeds.readers.entry(feed.clone()).or_insert_with(|| Reader::new(path, rules.is_target(&feed.topic)));
+        let is_new = !self.feeds.readers.contains_key(&feed);
+        let reader = self.feeds.readers.entry(feed.clone()).or_insert_with(|| Reader::new(path, State::Closed));
         reader.add(subscription);
         match reader.state {
-            State::Fanned => {
-                (reader.state, reader.start, reader.start_at) =
-                    (State::Closed, start, reader.last_entry.map(|last| last.next_entry()));
+            State::Routed => return,
+            State::Closed if is_new => {
+                (reader.start, reader.is_mapped) = (start, rules.is_target(&feed.topic));
                 self.feeds.queued.push_back(feed);
             }
             State::Open(_) => return self.feeds.is_in_doubt |= reader.is_passive && start == InitialPosition::Earliest,
@@ -215,74 +262,41 @@ impl Connection {
         reader.publishers.extend(publisher.filter(|_| !reader.has_failed));
     }
 
-    /// Returns what a new fanned filter is registered with. The feeds are not settled until the fan-out is ready.
-    pub(super) fn join_fan_out(&mut self) -> (Arc<Member>, Waiting) {
-        let new = || Member::new(self.client.principal.roles().map(Arc::from), Arc::clone(self.transport.outbox()));
-        let (subscriber, joined) = Waiting::new();
-        self.feeds.joining.push(joined);
-        (Arc::clone(&self.feeds.member.get_or_insert_with(new).0), subscriber)
+    /// Makes the session's own feeds routed ones, and returns the progress of those that have had an entry.
+    pub(super) fn close_own_consumers(&mut self, session: &Session) -> Backlogs {
+        let (mut known, generation) = (Backlogs::default(), session.stamp().generation);
+        self.delivering.set_generation(generation);
+        for (feed, reader) in self.feeds.readers.iter_mut().filter(|(feed, _)| feed.is_routable()) {
+            if let State::Open(consumer) = std::mem::replace(&mut reader.state, State::Routed) {
+                self.feeds.by_consumer.remove(&consumer);
+                self.links.close_consumer(consumer);
+            }
+            reader.unacknowledged.iter_mut().for_each(|(_, own)| *own = generation);
+            known.extend(reader.last_entry.map(|_| (feed.topic.clone(), reader.progress())));
+        }
+        known
     }
 
-    /// Adds a new fanned filter to the feeds that it reads, because their entries may overtake those of the fan-out.
-    pub(super) fn add_to_open_feeds(&mut self, subscription: &Arc<Subscription>) {
-        let (filter, rules) = (&subscription.filter, &self.shared.settings.rules);
-        for (Feed { topic, group }, reader) in &mut self.feeds.readers {
-            let is_in_scope = topic.is_persistent() && topic.namespace_str() == filter.scope.namespace.as_str();
-            if group.is_none() && is_in_scope && rules.reads(filter.path(), topic) {
-                reader.add(subscription);
+    /// Records all progress that only the memory of a keeper may have.
+    pub(crate) fn record_progress(&mut self, session: &mut Session) {
+        self.feeds.readers.iter_mut().for_each(|(feed, reader)| reader.record_progress(feed, session));
+    }
+
+    /// Removes the routed feeds that have nothing unfinished, if there are many.
+    pub(super) fn forget_idle_topics(&mut self, session: &mut Session) {
+        if self.feeds.readers.len() <= 2 * self.feeds.busy + MANY_FEEDS {
+            return;
+        }
+        let mut idle = Vec::new();
+        for (feed, reader) in self.feeds.readers.iter_mut().filter(|(_, reader)| reader.state == State::Routed) {
+            let is_done = reader.waiting_entries == 0 && reader.unacknowledged.is_empty() && reader.chunks.is_empty();
+            if is_done && session.flights.is_settled(feed) {
+                reader.record_progress(feed, session);
+                idle.push(feed.clone());
             }
         }
-    }
-
-    /// Takes what the fan-outs have sent.
-    pub(super) fn take_fanned(&mut self, session: &mut Session) {
-        // What comes meanwhile wakes the connection again.
-        for _ in 0..self.feeds.member.as_ref().map_or(0, |(_, items)| items.len()) {
-            let Some((news, filters)) = self.feeds.member.as_mut().and_then(|(_, items)| items.try_recv().ok()) else {
-                return;
-            };
-            match news {
-                News::Entry { topic, position, entry, weight } => {
-                    let feed = Feed { topic, group: None };
-                    for current in filters.iter().filter_map(|one| session.subscription(one.filter.text())) {
-                        let new = || Reader::new(path_of(&feed.topic).unwrap_or_default(), false);
-                        self.feeds.readers.entry(feed.clone()).or_insert_with(new).add(current);
-                    }
-                    self.on_fanned_entry(session, feed, position, entry, weight);
-                }
-                News::Revoked => self.refuse(Reason::NOT_AUTHORIZED, REVOKED),
-            }
-        }
-    }
-
-    fn on_fanned_entry(&mut self, session: &mut Session, feed: Feed, position: Position, entry: Bytes, weight: usize) {
-        let Some(reader) = self.feeds.readers.get_mut(&feed) else { return };
-        let (outbox, feed_bytes) = (self.transport.outbox(), (reader.waiting_entries as usize + 1) * weight);
-        let is_behind = outbox.bytes() > MAX_FANNED_BYTES && feed_bytes > CONSUMER_BYTES;
-        reader.last_fanned = Some(position);
-        if reader.state != State::Fanned {
-            self.release_if_caught_up(session, feed);
-        } else if is_behind || outbox.holds_contended_memory() {
-            (reader.state, reader.start_at, reader.has_existed) = (State::Closed, Some(position), true);
-            self.feeds.queued.push_back(feed);
-        } else {
-            outbox.charge(weight);
-            (reader.last_entry, reader.waiting_entries) = (Some(position), reader.waiting_entries + 1);
-            self.delivering.push_fanned(feed, position, entry, weight);
-        }
-    }
-
-    /// Removes a feed if the next entry of the fan-out is the next that the client needs.
-    pub(super) fn release_if_caught_up(&mut self, session: &mut Session, feed: Feed) {
-        if self.feeds.member.is_some()
-            && let Some(reader) = self.feeds.readers.get(&feed)
-            && reader.waiting_entries == 0
-            && reader.last_fanned.is_some_and(|last| reader.last_entry == Some(last))
-            && reader.chunks.is_empty()
-            && reader.subscriptions.iter().all(|one| session.is_fanned(one.filter.text()))
-        {
-            self.remove_feeds(session, vec![feed]);
-        }
+        self.remove_feeds(session, idle);
+        self.feeds.busy = self.feeds.readers.len();
     }
 
     /// Starts opening the next feeds.
@@ -314,7 +328,6 @@ impl Connection {
                 name: self.client.id.to_string(),
                 durable: is_durable(&feed, session),
                 initial_position: reader.start,
-                start_at: reader.start_at,
                 force_topic_creation: !reader.has_existed || !reader.has_only_wildcards(),
                 options: SubscribeOptions { passive: reader.is_passive.then_some(passive), ..Default::default() },
                 ..new_consumer(feed.topic.clone(), name, self.transport.outbox())
@@ -339,6 +352,7 @@ impl Connection {
             self.drop_entries(|other| *other == feed);
             if let Some(reader) = self.feeds.reader(&feed) {
                 (reader.chunks, reader.waiting_entries) = (Reassembly::new(), 0);
+                (reader.unacknowledged, reader.last_entry) = Default::default();
             }
             self.apply(session, Event::FeedRewound(feed));
         }
@@ -352,16 +366,9 @@ impl Connection {
         reader.publishers = Vec::new();
         let is_deleted = reader.is_passive && error.kind == BrokerErrorKind::TopicNotFound;
         // The topic may have been created again meanwhile. No notice of that follows while it is listed.
-        let may_return = is_deleted
-            && (reader.last_fanned.take() > reader.last_entry
-                || self.shared.index.lists(&feed.topic)
-                || !reader.has_only_wildcards());
-        // After a move, a topic does not count the entries that a non-durable consumer has got as its backlog.
-        let must_finish = is_deleted && !may_return && reader.waiting_entries > 0 && !is_durable(&feed, session);
+        let may_return = is_deleted && (self.shared.index.lists(&feed.topic) || !reader.has_only_wildcards());
         if may_return {
-            (reader.start, reader.start_at, reader.has_existed) = (InitialPosition::Earliest, None, true);
-        } else if must_finish {
-            (reader.state, reader.last_fanned) = (State::Fanned, reader.last_entry);
+            (reader.start, reader.has_existed) = (InitialPosition::Earliest, true);
         }
         self.feeds.by_consumer.remove(&consumer);
         self.feeds.opening -= usize::from(!was_open);
@@ -375,7 +382,7 @@ impl Connection {
             }
             self.feeds.failed.push(feed);
             self.feeds.retry_at.get_or_insert_with(|| Instant::now() + RETRY_DELAY);
-        } else if !must_finish {
+        } else {
             debug!(client_id, %topic, %error, "an MQTT client does not get a topic that its filter matches");
             self.remove_feeds(session, vec![feed]);
         }
@@ -401,14 +408,22 @@ impl Connection {
     /// Acknowledges an entry, and the other chunks of its message.
     pub(super) fn acknowledge(&mut self, feed: &Feed, position: Position, request: Option<u64>) {
         let Some(reader) = self.feeds.reader(feed) else { return };
-        let State::Open(consumer) = reader.state else { return };
         let common = reader.common_position;
         let id = |position| AckId { position: common.unwrap_or(position), ack_set: None };
         let ids = match reader.chunked.iter().position(|(last, _)| *last == position) {
             Some(at) => AckIds::Many(reader.chunked.remove(at).1.into_iter().chain([position]).map(id).collect()),
             None => AckIds::One(id(position)),
         };
-        self.links.ack(consumer, Ack::Individual(ids), request);
+        for id in ids.as_slice() {
+            if let Ok(at) = reader.unacknowledged.binary_search_by_key(&id.position, |(position, _)| *position) {
+                reader.unacknowledged.remove(at);
+            }
+        }
+        match reader.state {
+            State::Open(consumer) => self.links.ack(consumer, Ack::Individual(ids), request),
+            State::Routed => self.note_progress(feed, request),
+            State::Closed | State::Opening(_) => {}
+        }
     }
 
     /// Records that an entry with this many messages has been delivered, and asks for more when half are used.
@@ -426,6 +441,7 @@ impl Connection {
     /// Stops delivering for a filter, and returns the feeds that only it had matched.
     pub(super) fn remove_filter(&mut self, session: &mut Session, filter: &str) -> Vec<Feed> {
         self.delivering.cancel_retained(filter);
+        self.routed.iter().for_each(|routed| routed.membership.remove(filter));
         let mut unused = Vec::new();
         for (feed, reader) in &mut self.feeds.readers {
             reader.subscriptions.retain(|subscription| subscription.filter.text() != filter);

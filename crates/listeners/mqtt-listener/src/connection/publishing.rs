@@ -26,11 +26,13 @@ use super::{Connection, Done, MAX_ALIASES};
 use crate::appending::{self, Incoming, Outcomes};
 use crate::calls::{self, RetainedMessage};
 use crate::flights::{Append, Appended, Event};
-use crate::listener::{Settings, Shared};
+use crate::listener::Shared;
 use crate::mapping::has_stated_format;
+use crate::names::{Scope, is_reserved};
 use crate::refusal::reason_of;
 use crate::retaining::Update;
 use crate::routing::Destination;
+use crate::rules::{Partitioning, Rules};
 use crate::session::{NO_ROOM, Session};
 
 /// Reading pauses while this many messages, or messages of this size, are unanswered.
@@ -51,6 +53,7 @@ const MANY_ROUTES: usize = 64;
 const IDLE_TICKS_IF_USED_ONCE: u8 = 2;
 
 const REFUSED: &str = "a message was refused, which only MQTT 5 can report";
+const RESERVED: &str = "no client may publish below $SYS";
 const NOT_RETAINED: &str = "the message is stored but not retained: the namespace has reached mqttMaxRetainedSizeMB, or its tenant its share of the memory";
 
 #[derive(Default)]
@@ -74,6 +77,8 @@ pub(super) struct Publishing {
     appending: Option<BoxFuture<'static, Result<Outcomes, BrokerError>>>,
     /// The flights wait for an append whose outcome they will not be told.
     has_failed: bool,
+    /// The rules have changed. A message could overtake those that are on their way to another topic, so it waits.
+    is_draining: bool,
     throttled_until: Option<Instant>,
 }
 
@@ -134,7 +139,7 @@ pub(crate) async fn authorize_reply(
     if !shared.broker.is_authorization_enabled() {
         return Ok(());
     }
-    let (_, _, topic) = shared.locate(name)?;
+    let (_, _, topic) = shared.locate(&shared.rules(), name)?;
     if session.authorize(&Access::Consume { topic: topic.clone(), subscription: None }).await.is_ok() {
         return Ok(());
     }
@@ -144,8 +149,8 @@ pub(crate) async fn authorize_reply(
 /// Returns the name of the route for a name, and the name's path if a rule maps it. All names of one rule share a route
 /// and its producers, which keeps their order.
 #[inline]
-fn route_of<'a>(settings: &'a Settings, name: &'a str) -> (&'a str, Option<&'a str>) {
-    settings.rules.of_name(name, &settings.scope).map_or((name, None), |(rule, path)| (rule.name.as_str(), Some(path)))
+fn route_of<'a>(rules: &'a Rules, default: &Scope, name: &'a str) -> (&'a str, Option<(Partitioning, &'a str)>) {
+    rules.of_name(name, default).map_or((name, None), |(rule, path)| (&rule.name, Some((rule.partitioning, path))))
 }
 
 impl From<&BrokerError> for Failure {
@@ -178,6 +183,18 @@ impl Publishing {
     /// Whether every message that has left the queue has been answered.
     pub(super) fn is_idle(&self, session: &Session) -> bool {
         self.pending.is_empty() && (session.flights.unanswered() == 0 || self.has_failed)
+    }
+
+    pub(super) fn drain(&mut self) {
+        self.is_draining = true;
+        // A rule's topic may have got more partitions.
+        self.routes.values_mut().for_each(|route| route.is_outdated |= route.destination.topics[0].is_partition());
+    }
+
+    /// Whether all messages that went by earlier rules have been answered.
+    pub(super) fn is_drained(&mut self, session: &Session) -> bool {
+        self.is_draining = self.is_draining && !self.is_idle(session);
+        !self.is_draining
     }
 
     pub(super) fn is_full(&self, session: &Session) -> bool {
@@ -217,7 +234,7 @@ impl Publishing {
     }
 
     /// Returns whether a lookup has ended.
-    fn poll_routes(&mut self, settings: &Settings, cx: &mut Context<'_>) -> bool {
+    fn poll_routes(&mut self, rules: &Rules, scope: &Scope, cx: &mut Context<'_>) -> bool {
         let mut has_news = false;
         while let Some(queue) = &mut self.queue
             && let Poll::Ready(Some((name, found))) = queue.lookups.poll_next_unpin(cx)
@@ -228,7 +245,7 @@ impl Publishing {
                 Ok(destination) => self.on_routed(name, destination),
                 Err(error) => {
                     let waiting =
-                        queue.messages.iter_mut().filter(|one| route_of(settings, &one.publish.topic).0 == name);
+                        queue.messages.iter_mut().filter(|one| route_of(rules, scope, &one.publish.topic).0 == name);
                     waiting.for_each(|queued| queued.unroutable = Some(error.clone()));
                 }
             }
@@ -282,12 +299,12 @@ impl Connection {
     pub(super) fn on_publish(&mut self, session: &mut Session, mut publish: Publish) -> Result<(), Violation> {
         self.publishing.resolve_alias(&mut publish)?;
         if !self.publishing.has_queued()
-            && let Poll::Ready(verdict) = self.prepare(&publish)
+            && let Poll::Ready(verdict) = self.prepare(session, &publish)
         {
             return self.publish(session, publish, verdict);
         }
         // Finding a route may create its topic.
-        if self.check_content(&publish).is_ok() {
+        if self.check_content(&publish).is_ok() && !self.rules.is_moving(&publish.topic, &self.shared.settings.scope) {
             self.find_route(&publish.topic);
         }
         let (bytes, queue) = (publish.encoded_len(self.client.version), self.publishing.queue.get_or_insert_default());
@@ -307,7 +324,7 @@ impl Connection {
             };
             let verdict = match &queued.unroutable {
                 Some(error) => Poll::Ready(Err(Failure::from(error))),
-                None => self.prepare(&queued.publish),
+                None => self.prepare(session, &queued.publish),
             };
             let queue = self.publishing.queue.get_or_insert_default();
             let Poll::Ready(verdict) = verdict else {
@@ -353,17 +370,27 @@ impl Connection {
         }
         publishing.pending_bytes += bytes;
         let name = std::mem::take(&mut publish.topic);
-        let (route, mapped) = route_of(&self.shared.settings, &name);
+        let (route, mapped) = route_of(&self.rules, &self.shared.settings.scope, &name);
         let route = publishing.routes.get_mut(route).expect("a prepared message has a route");
         (route.idle_ticks, route.uses) = (0, route.uses.saturating_add(1));
         let mut message = self.shared.settings.mapping.to_message(publish, session.origin, self.now_ms);
         let (destination, network) = (&route.destination, self.transport.network());
         let partition = destination.place(&mut message, mapped, session.origin);
-        let path = mapped.unwrap_or(&destination.path);
+        let path = mapped.map_or(&*destination.path, |(_, path)| path);
         let retain = retain.then(|| self.shared.retaining.begin(&destination.scope, path));
         let topic = || destination.topics[partition].clone();
         if qos == QoS::ExactlyOnce {
-            let (topic, message) = (topic(), Incoming { message, retain, _memory: network.lease(bytes) });
+            // Only the topic of the first attempt knows whether it has the message, whatever the rules say now.
+            let first = session.flights.topic_in_doubt(id).filter(|first| {
+                let has_name = self.rules.path_in(first, path.as_bytes()).is_some();
+                first.namespace() == destination.scope.namespace && has_name
+                    || destination.scope.topic(path) == Some(first.partitioned_topic())
+            });
+            if first.is_some_and(|first| self.rules.is_target(first)) {
+                message.key = Some(path.to_owned().into());
+            }
+            let (topic, message) =
+                (first.cloned().unwrap_or_else(topic), Incoming { message, retain, _memory: network.lease(bytes) });
             self.apply(session, Event::Publish { id, topic, message });
             return Ok(());
         }
@@ -427,7 +454,7 @@ impl Connection {
     /// Drives the routing, retaining and appending of messages, and returns whether one of them has ended.
     pub(super) fn poll_publishing(&mut self, session: &mut Session, cx: &mut Context<'_>) -> bool {
         let publishing = &mut self.publishing;
-        let mut has_news = publishing.poll_routes(&self.shared.settings, cx);
+        let mut has_news = publishing.poll_routes(&self.rules, &self.shared.settings.scope, cx);
         if publishing.retaining.is_none() && !publishing.to_retain.is_empty() {
             let (numbers, shared) = (std::mem::take(&mut publishing.to_retain), Arc::clone(&self.shared));
             let copy = |number: &u64| {
@@ -472,7 +499,7 @@ impl Connection {
         if publish.qos != QoS::ExactlyOnce {
             return Ok(());
         }
-        let route = || &self.publishing.routes[route_of(&self.shared.settings, &publish.topic).0];
+        let route = || &self.publishing.routes[route_of(&self.rules, &self.shared.settings.scope, &publish.topic).0];
         let tenant = || route().destination.scope.namespace.tenant();
         let needs_tenant = session.is_persistent() || session.exceeds_flights(publish.id);
         let has_place = !needs_tenant || session.tenant().is_some() || session.join(tenant());
@@ -500,6 +527,9 @@ impl Connection {
             let why = "the payload is not UTF-8".to_owned();
             return Err(Failure { reason: Reason::INVALID_PAYLOAD_FORMAT, why });
         }
+        if is_reserved(&publish.topic) {
+            return Err(Failure { reason: Reason::NOT_AUTHORIZED, why: RESERVED.to_owned() });
+        }
         let (rights, scope) = (&self.client.rights, &self.shared.settings.scope);
         let reply = publish.properties.text(Id::ResponseTopic);
         if !rights.may_write(&publish.topic, scope) || reply.is_some_and(|name| !rights.may_use(name, scope)) {
@@ -510,8 +540,11 @@ impl Connection {
     }
 
     /// Ready with whether the message may be published. Otherwise it has started what finds out.
-    fn prepare(&mut self, publish: &Publish) -> Poll<Result<(), Failure>> {
+    fn prepare(&mut self, session: &Session, publish: &Publish) -> Poll<Result<(), Failure>> {
         self.check_content(publish)?;
+        if !self.publishing.is_drained(session) || self.rules.is_moving(&publish.topic, &self.shared.settings.scope) {
+            return Poll::Pending;
+        }
         let reply =
             publish.properties.text(Id::ResponseTopic).filter(|_| self.shared.broker.is_authorization_enabled());
         match (reply, self.publishing.reply.as_deref()) {
@@ -533,8 +566,8 @@ impl Connection {
 
     /// Returns whether a name has a route. Otherwise it is being found, and the caller must queue its message.
     fn find_route(&mut self, name: &str) -> bool {
-        let (settings, publishing) = (&self.shared.settings, &mut self.publishing);
-        let (name, _) = route_of(settings, name);
+        let (rules, scope, publishing) = (&self.rules, &self.shared.settings.scope, &mut self.publishing);
+        let (name, _) = route_of(rules, scope, name);
         if publishing.has_route(name) {
             return true;
         }
@@ -544,12 +577,13 @@ impl Connection {
         }
         if publishing.routes.len() >= MAX_ROUTES {
             let needed: HashSet<&str> =
-                queue.messages.iter().map(|one| route_of(settings, &one.publish.topic).0).collect();
+                queue.messages.iter().map(|one| route_of(rules, scope, &one.publish.topic).0).collect();
             publishing.routes.retain(|name, route| needed.contains(name.as_str()) || !route.close(&mut self.links));
         }
         let (shared, session, name) = (Arc::clone(&self.shared), self.links.session().clone(), name.to_owned());
+        let rules = rules.clone();
         queue.lookups.push(Box::pin(async move {
-            let found = Destination::find(&shared, &session, &name).await;
+            let found = Destination::find(&shared, &rules, &session, &name).await;
             (name, found)
         }));
         false

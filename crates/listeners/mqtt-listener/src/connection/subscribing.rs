@@ -6,19 +6,28 @@
 use std::sync::Arc;
 
 use authorization::{Caller, NamespaceOperation, Permission};
-use broker::api::{Access, InitialPosition, NO_TENANT, Resource, TopicName};
+use broker::api::{Access, InitialPosition, NO_TENANT, Position, Resource, TopicName};
 use mqtt_proto::{Id, Packet, Properties, QoS, Reason, RetainHandling, SubscribeOptions, Violation};
 
 use super::{Connection, Done, Request};
+use crate::calls::KeepStep;
 use crate::listener::Shared;
 use crate::names::{Filter, Subscription};
-use crate::refusal::filter_reason_of;
-use crate::session::{Session, watch};
+use crate::records::Actor;
+use crate::refusal::{filter_reason_of, is_transient};
+use crate::router::{self, Audience, Backlog, Lease};
+use crate::session::{MAX_OWN_TOPICS, Session, watch};
 use crate::subscription_names;
 use crate::topic_index::Watched;
 
 /// The most filters of one session.
 const MAX_FILTERS: usize = 1000;
+
+pub(super) struct Subscribe {
+    pub(super) id: u16,
+    pub(super) properties: Properties,
+    pub(super) filters: Vec<(String, SubscribeOptions)>,
+}
 
 /// A filter that the client may subscribe to.
 pub(super) struct Prepared {
@@ -28,6 +37,8 @@ pub(super) struct Prepared {
     topics: Vec<TopicName>,
     /// Whether the role has a permission there. Otherwise it must not use up the share of the filter's tenant.
     is_permitted: bool,
+    /// Set for a filter that the router serves.
+    lease: Option<Lease>,
 }
 
 /// A SUBSCRIBE whose filters the session has.
@@ -55,16 +66,16 @@ impl Subscribing {
 }
 
 impl Connection {
-    pub(super) fn on_subscribe(
-        &mut self,
-        session: &Session,
-        id: u16,
-        properties: &Properties,
-        filters: Vec<(String, SubscribeOptions)>,
-    ) -> Result<(), Violation> {
-        if filters.iter().any(|(text, options)| options.no_local && text.starts_with("$share/")) {
+    pub(super) fn on_subscribe(&mut self, session: &Session, packet: Subscribe) -> Result<(), Violation> {
+        if packet.filters.iter().any(|(text, options)| options.no_local && text.starts_with("$share/")) {
             return Err(Violation::protocol_error("a shared subscription has No Local"));
         }
+        self.prepare_filters(session, packet, session.may_reroute());
+        Ok(())
+    }
+
+    pub(super) fn prepare_filters(&mut self, session: &Session, packet: Subscribe, may_reroute: bool) {
+        let properties = &packet.properties;
         // MQTT-on-Pulsar defined this user property.
         let is_earliest = properties.user("InitialPosition") == Some("1");
         let start = if is_earliest { InitialPosition::Earliest } else { InitialPosition::Latest };
@@ -78,7 +89,14 @@ impl Connection {
         let (shared, checked, name) =
             (Arc::clone(&self.shared), self.links.session().clone(), session.subscription_name());
         let earlier = session.filters_with_unreserved_name();
+        let (actor, is_routed, is_stored) = (session.actor(), session.is_routed(), session.is_persistent());
+        let own_topics = (may_reroute && is_stored).then(|| session.wildcard_topics());
         self.run(async move {
+            let mut watched = Vec::new();
+            if may_reroute && Box::pin(needs_router(&shared, &packet, own_topics, &mut watched)).await {
+                return Done::NeedsRouter(Box::new(packet));
+            }
+            let Subscribe { id, filters, .. } = packet;
             let mut prepared = Vec::with_capacity(filters.len());
             for (text, mut options) in filters {
                 prepared.push(match Filter::parse(text, &shared.settings.scope) {
@@ -90,15 +108,19 @@ impl Connection {
                         if filter.group.is_some() {
                             options.qos = options.qos.min(QoS::AtLeastOnce);
                         }
-                        let subscription = Subscription { filter, options, identifier, since_ms };
-                        prepare(&shared, &checked, &caller, &name, earlier.as_deref(), subscription).await
+                        let is_routed = is_routed && filter.is_routable();
+                        let subscription =
+                            Subscription { filter, options, identifier, since_ms, is_routed: is_routed && is_stored };
+                        match prepare(&shared, &checked, &caller, &name, earlier.as_deref(), subscription).await {
+                            Ok(one) if is_routed => Box::pin(prepare_router(&shared, &actor, one, is_earliest)).await,
+                            outcome => outcome,
+                        }
                     }
                     Err(reason) => Err(reason),
                 });
             }
             Done::Prepared { id, start, filters: prepared }
         });
-        Ok(())
     }
 
     pub(super) fn on_prepared(
@@ -108,7 +130,7 @@ impl Connection {
         start: InitialPosition,
         filters: Vec<Result<Prepared, Reason>>,
     ) {
-        let mut accept = |Prepared { mut subscription, namespace, topics, is_permitted }| {
+        let mut accept = |Prepared { mut subscription, namespace, mut topics, is_permitted, lease }| {
             let since_ms = session.subscription(subscription.filter.text()).map(|old| old.since_ms);
             let filter = &subscription.filter;
             let tenant = if is_permitted { filter.scope.namespace.tenant() } else { NO_TENANT };
@@ -117,22 +139,49 @@ impl Connection {
             {
                 return Err(Reason::QUOTA_EXCEEDED);
             }
-            subscription.since_ms = since_ms.unwrap_or(subscription.since_ms);
-            let is_fanned = start == InitialPosition::Latest && session.would_fan(&subscription.filter);
-            let member = is_fanned.then(|| self.join_fan_out());
-            let subscription = session.subscribe(subscription, namespace, member);
-            if session.is_fanned(subscription.filter.text()) {
-                self.add_to_open_feeds(&subscription);
-            }
+            subscription.since_ms = since_ms.unwrap_or(subscription.since_ms.max(session.newest_filter_ms + 1));
+            let subscription = match lease {
+                Some(lease) => self.add_routed(session, subscription, &lease, &std::mem::take(&mut topics), start),
+                None => session.subscribe(subscription, namespace),
+            };
             Ok(Accepted { subscription, is_new: since_ms.is_none(), topics })
         };
         let filters = filters.into_iter().map(|filter| filter.and_then(&mut accept)).collect();
         self.request = Some(Request::Recording(Box::new(Subscribing { id, start, filters })));
     }
 
+    fn add_routed(
+        &mut self,
+        session: &mut Session,
+        subscription: Subscription,
+        lease: &Lease,
+        permitted: &[TopicName],
+        start: InitialPosition,
+    ) -> Arc<Subscription> {
+        let is_unread = |topic: &&TopicName| !session.routable().any(|one| self.rules.filter_reads(&one.filter, topic));
+        let from_start: Vec<_> =
+            lease.readable.iter().filter(|_| start == InitialPosition::Earliest).filter(is_unread).collect();
+        let subscription = session.subscribe(subscription, None);
+        self.feeds.apply_rules(session, &self.rules);
+        let Some(routed) = &self.routed else { return subscription };
+        routed.permit(permitted);
+        routed.membership.add(&subscription, Some(lease));
+        let mut everything = Backlog::empty(Position::EARLIEST);
+        if session.is_persistent() {
+            everything.extend_to(Position::LATEST, session.stamp());
+            from_start.iter().for_each(|topic| session.journal.push(session.key.progress(topic, &everything)));
+            self.ask_for_backlog(session, if from_start.is_empty() { KeepStep::Resume } else { KeepStep::Hold });
+        } else if !from_start.is_empty() {
+            let backlogs = from_start.into_iter().map(|topic| (topic.clone(), everything.clone())).collect();
+            routed.membership.prepend(backlogs, &router::positions_of(&self.shared.router, &lease.topics));
+        }
+        subscription
+    }
+
     pub(super) fn on_unsubscribe(&mut self, session: &mut Session, id: u16, filters: Vec<String>) {
         let removed: Vec<_> = filters.iter().flat_map(|filter| self.remove_filter(session, filter)).collect();
-        let own = removed.into_iter().filter(|feed| feed.group.is_none() && session.is_persistent());
+        let own =
+            removed.into_iter().filter(|feed| feed.group.is_none() && session.is_persistent() && !session.is_routed());
         let delete = session.delete_subscriptions(own.map(|feed| feed.topic).collect());
         let leave = session.leave_groups(&filters);
         self.run(async move {
@@ -163,8 +212,9 @@ impl Connection {
             match self.request.take() {
                 Some(Request::Recording(mut subscribing)) if session.journal.is_idle() => {
                     for Accepted { subscription, topics, .. } in subscribing.filters.iter_mut().flatten() {
-                        if subscription.filter.has_wildcard() || session.is_fanned(subscription.filter.text()) {
-                            *topics = session.topics_of(subscription.filter.text());
+                        // A group may have a backlog in the topic of an earlier rule.
+                        if subscription.filter.has_wildcard() || self.rules.maps(&subscription.filter) {
+                            topics.extend(session.topics_of(subscription.filter.text()));
                         }
                         for topic in std::mem::take(topics) {
                             self.add_feed(topic, subscription, subscribing.start, None);
@@ -172,7 +222,7 @@ impl Connection {
                     }
                     self.request = Some(Request::Opening(subscribing));
                 }
-                Some(Request::Opening(subscribing)) if self.feeds.is_settled() => {
+                Some(Request::Opening(subscribing)) if self.is_settled() => {
                     let Subscribing { id, filters, .. } = *subscribing;
                     let reasons =
                         filters.into_iter().map(|filter| filter.map_or_else(|reason| reason, |of| self.grant(of)));
@@ -209,14 +259,14 @@ async fn prepare(
     subscription: Subscription,
 ) -> Result<Prepared, Reason> {
     let (filter, refused) = (&subscription.filter, |error| filter_reason_of(&error));
-    let (mut topics, mut is_permitted) = (Vec::new(), true);
+    let (mut topics, mut is_permitted, rules) = (Vec::new(), true, shared.rules());
     if filter.has_wildcard() {
         shared.broker.namespace(&filter.scope.namespace).await.map_err(refused)?.ok_or(Reason::INVALID_FILTER)?;
         let (list, namespace) = (Permission::Namespace(NamespaceOperation::GetTopics), &filter.scope.namespace);
         is_permitted = shared.broker.authorize(caller, list, Resource::Namespace(namespace)).await.is_ok();
     } else {
-        let topic = shared.settings.rules.topic(&filter.scope, filter.path()).ok_or(Reason::INVALID_FILTER)?;
-        let name = shared.settings.rules.group_of(filter, &topic).as_deref().unwrap_or(own_name).to_owned();
+        let topic = rules.topic(&filter.scope, filter.path()).ok_or(Reason::INVALID_FILTER)?;
+        let name = rules.group_of(filter, &topic).as_deref().unwrap_or(own_name).to_owned();
         session
             .authorize(&Access::Consume { topic: topic.clone(), subscription: Some(name) })
             .await
@@ -228,9 +278,59 @@ async fn prepare(
         let watched = namespace.as_ref().filter(|_| filter.has_wildcard());
         let mut new = watched.map_or_else(|| topics.clone(), |watched| watched.topics_of(filter));
         for other in earlier.iter().map(|other| &other.filter).filter(|other| other.scope == filter.scope) {
-            new.retain(|topic| !shared.settings.rules.reads(other.path(), topic));
+            new.retain(|topic| !rules.reads(other.path(), topic));
         }
         Box::pin(subscription_names::check_unused(session, own_name, &new)).await.map_err(refused)?;
     }
-    Ok(Prepared { subscription, namespace, topics, is_permitted })
+    Ok(Prepared { subscription, namespace, topics, is_permitted, lease: None })
+}
+
+/// Whether a session must be routed for these filters. `own_topics` is the number of topics that the wildcards of a
+/// persistent session have. Their namespaces are added to `watched`, so that they are listed only once.
+async fn needs_router(
+    shared: &Shared,
+    packet: &Subscribe,
+    mut own_topics: Option<usize>,
+    watched: &mut Vec<Arc<Watched>>,
+) -> bool {
+    for (text, _) in &packet.filters {
+        let Some(filter) = Filter::parse(text.clone(), &shared.settings.scope).ok().filter(Filter::is_routable) else {
+            continue;
+        };
+        if shared.rules().maps(&filter) {
+            return true;
+        }
+        if filter.has_wildcard() {
+            let Some(count) = &mut own_topics else { return true };
+            if matches!(shared.broker.namespace(&filter.scope.namespace).await, Ok(Some(_)))
+                && let Ok(Some(namespace)) = watch(shared, &filter).await
+            {
+                *count += namespace.topics_of(&filter).len();
+                watched.push(namespace);
+            }
+        }
+    }
+    own_topics > Some(MAX_OWN_TOPICS)
+}
+
+/// Has the routers read the topics of a filter to their ends.
+async fn prepare_router(
+    shared: &Arc<Shared>,
+    actor: &Actor,
+    prepared: Prepared,
+    is_earliest: bool,
+) -> Result<Prepared, Reason> {
+    let (Subscription { filter, is_routed, .. }, required) = (&prepared.subscription, &prepared.topics);
+    let (audience, refused) = (Audience::CONNECTIONS, |error| filter_reason_of(&error));
+    let mut lease = Lease::of(shared, &[filter]).await.map_err(refused)?;
+    lease.tap(shared, audience, Some(actor), required, is_earliest).await.map_err(refused)?;
+    match lease.catch_up(&shared.router, audience, required).await {
+        // A wildcard gets an unavailable topic when that is back.
+        Err(error) if is_transient(&error) && filter.has_wildcard() && !is_earliest => {}
+        outcome => outcome.map_err(refused)?,
+    }
+    if *is_routed {
+        router::ask_keeper(shared, &actor.key, KeepStep::Prepare, &[filter], required).await.map_err(refused)?;
+    }
+    Ok(Prepared { lease: Some(lease), ..prepared })
 }

@@ -75,6 +75,14 @@ impl<M> Inbound<M> {
         self.flights.keys().map(|id| Change::Received(*id, None))
     }
 
+    pub(super) fn topic_in_doubt(&self, id: u16) -> Option<&TopicName> {
+        if let Flight::Known(Received::InDoubt(sequence)) = self.flights.get(&id)? {
+            Some(&sequence.topic)
+        } else {
+            None
+        }
+    }
+
     pub(super) fn unanswered(&self) -> usize {
         self.queue.len() + self.appending
     }

@@ -11,7 +11,7 @@ use broker::api::{Position, TopicName};
 use mqtt_proto::{QoS, Reason};
 use runtime::HashMap;
 
-use super::{Change, Delivered, Effect, Feed, MessageId, Output, Sent};
+use super::{Change, Delivered, Effect, Event, Feed, MessageId, Output, Sent};
 
 pub(super) struct Outbound<D> {
     flights: BTreeMap<u16, Flight<D>>,
@@ -109,6 +109,25 @@ impl<D: Clone> Outbound<D> {
 
     pub(super) fn feeds(&self) -> impl Iterator<Item = &Feed> {
         self.feeds.keys()
+    }
+
+    pub(super) fn is_settled(&self, feed: &Feed) -> bool {
+        self.feeds.get(feed).is_none_or(|progress| progress.unconfirmed.is_empty() && progress.delivered.is_none())
+    }
+
+    /// A flight of an earlier connection proves nothing, because a crash may have brought it back.
+    pub(super) fn is_mismatched<M>(&self, event: &Event<M, D>) -> bool {
+        let (id, expected) = match event {
+            Event::PubAck { id } => (id, Some(QoS::AtLeastOnce)),
+            Event::PubRec { id, .. } => (id, Some(QoS::ExactlyOnce)),
+            Event::PubComp { id } => (id, None),
+            _ => return false,
+        };
+        self.flights.get(id).is_some_and(|flight| match flight.stage {
+            Stage::Published => Some(flight.qos) != expected,
+            Stage::Released => expected == Some(QoS::AtLeastOnce),
+            Stage::Interrupted => false,
+        })
     }
 
     pub(super) fn has_room(&self) -> bool {

@@ -13,7 +13,6 @@ use tracing::debug;
 use super::{Partition, SUPERVISION_INTERVAL};
 use crate::listener::Shared;
 use crate::names::{self, Scope};
-use crate::session::Notice;
 
 /// Namespaces that have been deleted. A session holds this until it has passed its changes to the partition.
 pub(crate) struct DeletedNamespaces {
@@ -73,7 +72,7 @@ impl Partition {
                 let mut retained = self.retained.lock();
                 let paths = match &deletion.topic {
                     Some(topic) => {
-                        let rules = &shared.settings.rules;
+                        let rules = shared.rules();
                         let mut paths = match rules.is_target(topic) {
                             true => retained.expired(&scope, u64::MAX),
                             false => Vec::from_iter(names::path_of(topic)),
@@ -142,7 +141,7 @@ impl Partition {
             }
             self.remote.lock().deleting = Some(Arc::clone(&deleted));
             self.tell_hosts(shared).await;
-            self.sessions.lock().values().for_each(|session| session.send(Notice::Deleted(Arc::clone(&deleted))));
+            self.tell_residents(&deleted).await;
             self.remote.lock().deleting = None;
         }
     }

@@ -13,7 +13,7 @@ use runtime::HashMap;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::{DeletedNamespaces, Partition, Slot};
+use super::{DeletedNamespaces, Partition, Resident, Slot};
 use crate::calls::{HostedSession, ListHosted};
 use crate::connection::Cause;
 use crate::records::SessionKey;
@@ -47,6 +47,12 @@ pub(crate) struct Presence {
     pub(crate) connection: u64,
 }
 
+/// The way to a session on this broker.
+pub(crate) enum Address {
+    Hosted(Handle),
+    Resident(Arc<Partition>),
+}
+
 /// A closed partition that may still have connections.
 pub(super) struct Former {
     partition: Arc<Partition>,
@@ -59,6 +65,15 @@ impl Partition {
         let presence = Presence::new(&self.connected, key, connection, handle);
         presence.confirm(is_logged);
         (!self.is_closed()).then_some(presence)
+    }
+}
+
+impl Address {
+    pub(crate) fn send(&self, key: &SessionKey, notice: Notice) {
+        match self {
+            Address::Hosted(handle) => handle.send(notice),
+            Address::Resident(partition) => partition.tell(key, notice),
+        }
     }
 }
 
@@ -139,12 +154,24 @@ impl Slot {
     }
 
     /// Returns the sessions of this partition that run on this broker, as its owner or as their host.
-    pub(crate) fn sessions(&self) -> Vec<(SessionKey, Handle)> {
+    pub(crate) fn sessions(&self) -> Vec<(SessionKey, Address)> {
         let mut all = Vec::new();
-        self.for_each_hosted(|_, session| all.push((session.key.clone(), session.handle.clone())));
+        self.for_each_hosted(|_, session| all.push((session.key.clone(), Address::Hosted(session.handle.clone()))));
         if let Some(partition) = self.here() {
-            all.extend(partition.sessions.lock().iter().map(|(key, handle)| (key.clone(), handle.clone())));
+            all.extend(
+                partition.sessions.lock().keys().map(|key| (key.clone(), Address::Resident(Arc::clone(&partition)))),
+            );
         }
+        all
+    }
+
+    /// Returns those of them that are not dormant. A partition that is closing has them in one list or the other.
+    pub(crate) fn tasks(&self) -> Vec<Handle> {
+        let (mut all, open) = (Vec::new(), self.open.lock().clone());
+        if let Some(partition) = open {
+            all.extend(partition.sessions.lock().values().filter_map(Resident::task).cloned());
+        }
+        self.for_each_hosted(|_, session| all.push(session.handle.clone()));
         all
     }
 

@@ -22,7 +22,7 @@ use super::{DeletedNamespaces, Partition, SUPERVISION_INTERVAL, index_of};
 use crate::calls::{self, Answer, Host, HostedSession, Lend, ListHosted, Record, Request, TakeOver};
 use crate::handshake::{OWNER_PATIENCE, connect_of};
 use crate::listener::Shared;
-use crate::records::{Contents, Header, SessionKey};
+use crate::records::{Contents, Header, SessionKey, is_progress};
 use crate::refusal::unavailable;
 use crate::session::{Loan, Newcomer, Session, Share};
 
@@ -149,7 +149,7 @@ impl Partition {
                 value: value.as_deref().map(Bytes::copy_from_slice),
             };
             let records: Vec<LogRecord> = write.records.iter().map(copy).collect();
-            for LogRecord { key, value } in records.iter().cloned() {
+            for LogRecord { key, value } in records.iter().filter(|record| !is_progress(&record.key)).cloned() {
                 match value {
                     Some(value) => remote.records.insert(key, value),
                     None => remote.records.remove(&key),

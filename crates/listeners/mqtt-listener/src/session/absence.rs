@@ -12,16 +12,19 @@ use gateway::{LinkEvent, Links, ProducerOptions, new_consumer, now_ms};
 use mqtt_proto::Publish;
 use tracing::{debug, info};
 
-use super::{CONCURRENT_TOPICS, Newcomer, Notice, Session, find_topics, start_since};
+use super::{CONCURRENT_TOPICS, Newcomer, Notice, Session, find_topics, start_since, unrouted};
 use crate::calls::{self, RetainedMessage};
 use crate::flights::Event;
 use crate::listener::{OwnOutbox, Shared};
-use crate::refusal::is_transient;
+use crate::refusal::{is_transient, unavailable};
 use crate::routing::Destination;
 use crate::subscription_names;
 use crate::topic_index::NewTopic;
 
 const RETRY_DELAY_MS: u64 = 2000;
+
+/// For how long a will waits while a change of the rules moves its name.
+const MOVE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The longest sleep, so that a change of the wall clock is noticed.
 const LONGEST_SLEEP_MS: u64 = 3_600_000;
@@ -48,11 +51,11 @@ impl Session {
         let mut will: Option<BoxFuture<'static, Result<(), BrokerError>>> = None;
         // After a restart, and after a connection that has ended early, a topic may lack the subscription.
         let mut must_search = self.is_persistent() && std::mem::take(&mut self.may_lack_subscriptions);
-        let mut retry_ms = 0;
+        let (mut retry_ms, mut rule_changes, shared) = (0, Vec::new(), Arc::clone(&self.shared));
         loop {
             self.flush().await.ok()?;
             let ended = self.journal.presence.take().map(|presence| presence.connection);
-            let Some(partition) = self.open_partition() else {
+            let Some(partition) = self.open_partition().cloned() else {
                 if let Some(connection) = ended.filter(|_| self.is_logged) {
                     Box::pin(self.give_back(connection)).await;
                 }
@@ -87,17 +90,36 @@ impl Session {
                 }
                 continue;
             }
-            while reserving.len() < CONCURRENT_TOPICS
+            if retry_ms <= now_ms && self.is_leaving() {
+                if Box::pin(self.leave_subscriptions()).await.is_err() {
+                    retry_ms = gateway::now_ms() + RETRY_DELAY_MS;
+                }
+                continue;
+            }
+            let must_reroute = self.is_persistent() && self.should_reroute();
+            if !must_reroute && !must_search && queued.is_empty() && reserving.is_empty() {
+                rule_changes.clear();
+                if !is_due && self.can_be_dormant() && partition.make_dormant(&self.key.clone(), || self.take_if_idle())
+                {
+                    return None;
+                }
+            }
+            while !must_reroute
+                && reserving.len() < CONCURRENT_TOPICS
                 && let Some(reservation) = queued.pop_front()
             {
                 reserving.push(self.reserve(reservation));
             }
             let is_searching = must_search && retry_ms <= now_ms;
-            let wake_ms =
-                if must_search && !is_searching { Some(retry_ms) } else { due_ms.map(|due_ms| due_ms.max(retry_ms)) };
+            let wake_ms = if must_search && !is_searching || self.is_leaving() {
+                Some(retry_ms)
+            } else {
+                due_ms.map(|due_ms| due_ms.max(retry_ms))
+            };
             let sleep_ms = wake_ms.map_or(0, |wake_ms| wake_ms.saturating_sub(now_ms).min(LONGEST_SLEEP_MS));
             // The search may wait for the metadata store, which a returning client must not.
-            let search = is_searching.then_some(&mut self.subscriptions);
+            let is_routed = self.is_routed();
+            let search = is_searching.then_some(&mut self.subscriptions).map(|all| unrouted(all, is_routed));
             let search = search.map(|all| Box::pin(find_topics(&self.shared, all, &self.handle, false)));
             // All branches are cancel-safe, and their order does not matter.
             runtime::select! {
@@ -111,10 +133,19 @@ impl Session {
                         retry_ms = gateway::now_ms() + RETRY_DELAY_MS;
                     }
                 },
+                _turn = shared.reroutings.acquire(), if must_reroute && reserving.is_empty() => {
+                    let is_new = |(new, start): &&Reservation| {
+                        *start == InitialPosition::Earliest && new.subscription.filter.is_routable()
+                    };
+                    let new = queued.iter().filter(is_new).map(|(new, _)| new.topic.clone()).collect();
+                    Box::pin(self.reroute(Default::default(), new)).await;
+                    queued.retain(|(new, _)| !self.routes(&new.subscription.filter));
+                }
                 notice = self.inbox.recv() => match notice? {
                     Notice::Arrival(arrival) => self.successor = Some(arrival),
                     Notice::NewTopic(new) => {
-                        if self.is_persistent() && self.subscription(new.subscription.filter.text()).is_some() {
+                        let filter = &new.subscription.filter;
+                        if self.is_persistent() && self.subscription(filter.text()).is_some() && !self.routes(filter) {
                             queued.push_back((*new, InitialPosition::Earliest));
                         }
                     }
@@ -122,6 +153,10 @@ impl Session {
                         self.forget(&deleted);
                         queued.retain(|(new, _)| !deleted.contains(&new.topic.namespace()));
                         will = will.filter(|_| self.will_due_ms().is_some());
+                    }
+                    Notice::Rules(change) => {
+                        must_search |= self.is_persistent() && !self.mapped_by(&shared.rules()).is_empty();
+                        rule_changes.push(change);
                     }
                     Notice::Closed | Notice::Dismissed(_) => return None,
                     Notice::Order(order) => _ = self.obey(order, None),
@@ -141,8 +176,7 @@ impl Session {
 
     /// When the session ends, if its client is away.
     pub(super) fn expires_ms(&self) -> Option<u64> {
-        let header = self.header.as_ref().filter(|header| header.expiry_s != u32::MAX)?;
-        Some(header.disconnected_ms? + u64::from(header.expiry_s) * 1000)
+        self.header.as_ref()?.expires_ms()
     }
 
     /// When the will is published: after its delay, or when the session ends.
@@ -185,7 +219,7 @@ impl Session {
     fn reserve(&self, (new, start): Reservation) -> BoxFuture<'static, Option<Reservation>> {
         let (outbox, session) = (OwnOutbox::new(&self.shared), self.shared.session_of(self.roles()));
         let mut links = Links::<()>::new(&self.shared.gateway, session, Peer::default(), outbox.0.clone());
-        let group = self.shared.settings.rules.group_of(&new.subscription.filter, &new.topic);
+        let group = self.shared.rules().group_of(&new.subscription.filter, &new.topic);
         let (name, sub_type) = match &group {
             Some(group) => (group.to_string(), SubscriptionType::Shared),
             None => (self.subscription_name(), SubscriptionType::Exclusive),
@@ -214,12 +248,16 @@ async fn publish(
     origin: u64,
     publish: Publish,
 ) -> Result<(), BrokerError> {
-    let (destination, retain) = (Destination::find(shared, &session, &publish.topic).await?, publish.retain);
+    let settled = shared.rule_store.wait_for(|rules| !rules.is_moving(&publish.topic, &shared.settings.scope));
+    let rules =
+        tokio::time::timeout(MOVE_PATIENCE, settled).await.map_err(|_| unavailable("the rules are changing"))?;
+    let (destination, retain) = (Destination::find(shared, &rules, &session, &publish.topic).await?, publish.retain);
     let _update = retain.then(|| shared.retaining.begin(&destination.scope, &destination.path));
     let mut message = shared.settings.mapping.to_message(publish, origin, now_ms());
     let outbox = OwnOutbox::new(shared);
     let mut links = Links::new(&shared.gateway, session, Peer::default(), outbox.0.clone());
-    let mapped = shared.settings.rules.of_path(&destination.scope, &destination.path).map(|_| &*destination.path);
+    let mapped =
+        rules.of_path(&destination.scope, &destination.path).map(|rule| (rule.partitioning, &*destination.path));
     let topic = destination.topics[destination.place(&mut message, mapped, origin)].clone();
     let producer = links.producer(topic, ProducerOptions::default());
     links.publish(producer, &message, ());

@@ -20,9 +20,14 @@ pub(crate) struct Journal {
     /// The deletions that wait for the pending records.
     held: Vec<Arc<DeletedNamespaces>>,
     /// The number of the flights' changes that were added.
-    changes: u64,
+    pub(super) changes: u64,
     /// The number of records in earlier writes.
     written: u64,
+    /// How many records are durable, and how many there are up to the last that is no change of the flights.
+    durable: u64,
+    for_keeper: u64,
+    /// A write has failed, so the session may run elsewhere.
+    pub(crate) has_failed: bool,
     /// The current write. It returns the number of changes up to its end.
     writing: Option<BoxFuture<'static, Option<u64>>>,
 }
@@ -37,17 +42,21 @@ impl Journal {
             held: Vec::new(),
             changes: 0,
             written: 0,
+            durable: 0,
+            for_keeper: 0,
+            has_failed: false,
             writing: None,
         }
     }
 
-    pub(super) fn push(&mut self, record: LogRecord) {
+    pub(crate) fn push(&mut self, record: LogRecord) {
         self.pending.push(record);
+        self.for_keeper = self.written + self.pending.len() as u64;
     }
 
     pub(super) fn push_change(&mut self, record: LogRecord) {
         self.changes += 1;
-        self.push(record);
+        self.pending.push(record);
     }
 
     /// Keeps a deletion from being confirmed before the records so far are written.
@@ -55,6 +64,11 @@ impl Journal {
         if !self.pending.is_empty() {
             self.held.push(Arc::clone(deleted));
         }
+    }
+
+    /// Whether the keeper has got all records of filters and progress.
+    pub(crate) fn has_told_keeper(&self) -> bool {
+        self.for_keeper <= self.durable
     }
 
     /// Whether all records are durable.
@@ -69,7 +83,8 @@ impl Journal {
         }
         let Some(writing) = &mut self.writing else { return Poll::Pending };
         let durable = ready!(writing.as_mut().poll(cx));
-        self.writing = None;
+        (self.writing, self.durable) = (None, self.written);
+        self.has_failed |= durable.is_none();
         Poll::Ready(durable)
     }
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{BrokerError, LogRecord, NO_TENANT};
+use broker::api::{BrokerError, LogRecord};
 use bytes::Bytes;
 use mqtt_proto::{Connect, Publish, Version};
 use runtime::{TaskKind, random};
@@ -158,7 +158,7 @@ impl Session {
     fn take_share_if_undisturbed(&mut self) -> Option<Share> {
         let notices: Vec<Notice> = std::iter::from_fn(|| self.inbox.try_recv().ok()).collect();
         if notices.iter().all(|notice| matches!(notice, Notice::NewTopic(_) | Notice::Order(Order::Describe(..)))) {
-            return Some(std::mem::replace(&mut self.share, Share::new(&self.shared, NO_TENANT, false, 0)));
+            return Some(self.share.take());
         }
         notices.into_iter().for_each(|notice| self.handle.send(notice));
         None

@@ -20,6 +20,10 @@ const SESSION_BYTES: usize = 6144;
 const FILTER_BYTES: usize = 512;
 const FLIGHT_BYTES: usize = 128;
 
+/// The same for a routed session, which has no task while its client is away, and for a filter in the router.
+const DORMANT_BYTES: usize = 384;
+const ROUTED_FILTER_BYTES: usize = 320;
+
 /// A client may always have this many unreleased QoS 2 messages. More are charged in steps of this size.
 const FLIGHT_STEP: usize = 256;
 
@@ -42,8 +46,14 @@ impl Share {
         Share { session, bytes: memory(shared, tenant, is_persistent).force_charge(bytes), flights: FLIGHT_STEP }
     }
 
-    pub(super) fn release(&mut self, filter: &Filter) {
-        self.bytes.shrink(bytes_of(filter));
+    pub(super) fn release(&mut self, bytes: usize) {
+        self.bytes.shrink(bytes);
+    }
+
+    /// Leaves an empty share behind.
+    pub(super) fn take(&mut self) -> Share {
+        let (session, bytes) = (self.session.account().empty_charge(), self.bytes.account().empty_charge());
+        std::mem::replace(self, Share { session, bytes, flights: FLIGHT_STEP })
     }
 }
 
@@ -54,7 +64,9 @@ impl Session {
 
     /// Charges a new filter, and returns false if it does not fit. A session without a tenant gets `tenant`.
     pub(crate) fn charge_filter(&mut self, tenant: &str, filter: &Filter) -> bool {
-        let fits = self.join(tenant) && self.share.bytes.try_grow(bytes_of(filter)).is_ok();
+        // A member of a group keeps its task.
+        let task_bytes = if filter.group.is_some() { SESSION_BYTES - self.own_bytes() } else { 0 };
+        let fits = self.join(tenant) && self.share.bytes.try_grow(self.bytes_of(filter) + task_bytes).is_ok();
         if !fits {
             let tenant = self.tenant().map_or(tenant, |own| own);
             info!(client_id = &*self.key.client_id, tenant, why = NO_ROOM, "an MQTT filter is refused");
@@ -120,11 +132,11 @@ impl Session {
     /// Charges what the session has now. While the client is connected, its connection accounts for the rest.
     pub(super) fn recharge(&mut self) {
         let flights = self.flights.removals().count().max(self.flights.unreleased_besides(0));
-        let mut bytes = self.filters().map(bytes_of).sum::<usize>() + FLIGHT_BYTES * flights;
+        let mut bytes = self.filters().map(|filter| self.bytes_of(filter)).sum::<usize>() + FLIGHT_BYTES * flights;
         if let Some(header) = &self.header {
             let is_away = header.disconnected_ms.is_some();
             bytes += header.will.as_deref().map_or(0, Will::bytes);
-            bytes += if header.is_persistent && (is_away || header.tenant.is_some()) { SESSION_BYTES } else { 0 };
+            bytes += if header.is_persistent && (is_away || header.tenant.is_some()) { self.own_bytes() } else { 0 };
         }
         self.share.session.force_resize(0);
         self.share = Share::new(&self.shared, self.tenant().map_or(NO_TENANT, |one| one), self.is_persistent(), bytes);
@@ -151,6 +163,21 @@ impl Session {
         {
             self.set_tenant(NO_TENANT);
         }
+    }
+
+    /// The text is in the filter, and in the router or else in the session's map and the index of the namespace.
+    pub(super) fn bytes_of(&self, filter: &Filter) -> usize {
+        let (text, levels) = (filter.text().len(), filter.path().split('/').count());
+        match self.routes(filter) {
+            true => ROUTED_FILTER_BYTES + 2 * text + 32 * levels.saturating_sub(4),
+            false => FILTER_BYTES + 3 * text,
+        }
+    }
+
+    /// A session has its task while a will waits for its delay.
+    fn own_bytes(&self) -> usize {
+        let will = self.header.as_ref().and_then(|header| header.will.as_ref());
+        if self.can_be_dormant() && will.is_none_or(|will| will.delay_s == 0) { DORMANT_BYTES } else { SESSION_BYTES }
     }
 
     fn set_tenant(&mut self, tenant: &str) {
@@ -181,9 +208,4 @@ impl Session {
 
 fn memory(shared: &Shared, tenant: &str, is_persistent: bool) -> Account {
     shared.broker.session_memory().account(tenant, if is_persistent { Purpose::Stored } else { Purpose::Connections })
-}
-
-/// The text is in the filter, in the key of the session's map, and in the index of the namespace.
-fn bytes_of(filter: &Filter) -> usize {
-    FILTER_BYTES + 3 * filter.text().len()
 }

@@ -51,6 +51,8 @@ pub(crate) struct View {
     publishes_to: BTreeSet<String>,
     /// The name of its Pulsar subscriptions.
     subscription: String,
+    /// Whether the router serves it instead of those.
+    routed: bool,
     /// All tenants that the session uses.
     pub(crate) tenants: BTreeSet<String>,
     #[serde(skip)]
@@ -85,7 +87,7 @@ impl Session {
 
     fn uses(&self, topic: &TopicName, attached: Option<&Attached<'_>>) -> bool {
         let scope = Scope { domain: topic.domain(), namespace: topic.namespace() };
-        self.filters().any(|filter| filter.scope == scope && self.shared.settings.rules.reads(filter.path(), topic))
+        self.filters().any(|filter| filter.scope == scope && self.shared.rules().reads(filter.path(), topic))
             || attached.is_some_and(|one| one.topics.iter().any(|own| own.partitioned_topic() == *topic))
     }
 
@@ -117,6 +119,7 @@ impl Session {
             filters: self.filters().take(MAX_NAMES).map(|filter| filter.text().to_owned()).collect(),
             publishes_to: topics.iter().take(MAX_NAMES).map(|topic| topic.partitioned_topic().to_string()).collect(),
             subscription: self.subscription_name(),
+            routed: self.is_routed(),
             tenants,
             connection: header.connection,
         })

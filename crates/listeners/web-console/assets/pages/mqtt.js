@@ -67,7 +67,7 @@ function inspect(session) {
     Will: session.will ?? "none",
     "Subscribes to": filtersOf(session),
     "Publishes to": topicsOf(session),
-    "Subscription on its topics": session.filterCount > 0 && h("code", {}, session.subscription),
+    "Subscription on its topics": session.filterCount > 0 && !session.routed && h("code", {}, session.subscription),
   }), row(button("Close", close))]);
 }
 

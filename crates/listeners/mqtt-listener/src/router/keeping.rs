@@ -1,0 +1,255 @@
+//! Drives the keeper of a partition: its checkpoints, and its answers to the sessions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::api::{BrokerError, LogRecord, Position, TopicName};
+use futures_util::future::join_all;
+use gateway::ConsumerId;
+use runtime::HashMap;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use super::table::{Audience, Link, Table};
+use super::{
+    Backlog, CONCURRENT_TOPICS, Lease, PATIENCE, POLL_INTERVAL, Router, discover, holder_name, may_consume, moved,
+};
+use crate::calls::{self, Answer, Keep, KeepStep, Request};
+use crate::listener::Shared;
+use crate::names::Filter;
+use crate::partition::Partition;
+use crate::records::{Contents, KeeperRecord, SessionKey};
+use crate::refusal::unavailable;
+
+/// A crash repeats what clients have acknowledged for up to this long.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// For how long a returning client waits to learn which of its messages have expired.
+const EXPIRY_PATIENCE: Duration = Duration::from_secs(2);
+
+pub(crate) type Backlogs = HashMap<TopicName, Backlog>;
+
+/// The keeper of an open partition. Dropping it closes the keeper.
+pub(crate) struct KeeperHandle {
+    router: Arc<Router>,
+    partition: u32,
+    pub(crate) audience: Audience,
+}
+
+/// Asks the keeper of a session for its backlog in the topics of some filters, and in `topics`.
+pub(crate) async fn ask_keeper(
+    shared: &Arc<Shared>,
+    key: &SessionKey,
+    step: KeepStep,
+    filters: &[&Filter],
+    topics: &[TopicName],
+) -> Result<Backlogs, BrokerError> {
+    let slot = shared.partitions.of_session(key);
+    if let Some(partition) = slot.here()
+        && let Ok(backlogs) = Box::pin(partition.keeper.backlogs(shared, key, step, filters, topics)).await
+    {
+        return Ok(backlogs);
+    }
+    let request = Request::Keep(Keep {
+        name: Some(key.into()),
+        step: step as i32,
+        filters: filters.iter().map(|filter| format!("{}{}", filter.scope, filter.path())).collect(),
+        topics: topics.iter().map(TopicName::to_string).collect(),
+        rules_version: shared.rules().version(),
+    });
+    let records = Box::pin(calls::ask_owner(shared, &slot.topic, &request)).await?.records;
+    let backlog = |calls::Record { key, value }| match KeeperRecord::of(&LogRecord { key, value }) {
+        Some(KeeperRecord::Progress(_, topic, backlog)) => Ok((topic, backlog)),
+        _ => Err(unavailable("an answer is malformed")),
+    };
+    records.into_iter().map(backlog).collect()
+}
+
+/// Whether a topic was created since a Unix time. If that is unknown, some old messages are better than lost ones.
+pub(crate) async fn is_newer(shared: &Shared, topic: &TopicName, since_ms: u64) -> Result<bool, BrokerError> {
+    let created_ms = Box::pin(shared.broker.topic_created_ms(topic)).await?;
+    Ok(created_ms.is_none_or(|created_ms| created_ms == 0 || created_ms >= since_ms))
+}
+
+/// Returns where a new tap begins. A keeper may have missed the creation of a topic.
+pub(super) async fn start_of(
+    shared: &Shared,
+    of: Audience,
+    topic: &TopicName,
+) -> Result<Option<Position>, BrokerError> {
+    if of == Audience::CONNECTIONS {
+        return Ok(None);
+    }
+    let since_ms = {
+        let table = shared.router.table.lock();
+        table.readers_of(topic, Some(of)).filter_map(|member| member.reads_since(&table.rules, topic)).min()
+    };
+    let Some(since_ms) = since_ms else { return Ok(None) };
+    Ok(is_newer(shared, topic, since_ms).await?.then_some(Position::EARLIEST))
+}
+
+impl KeeperHandle {
+    pub(crate) fn open(router: &Arc<Router>, partition: u32, contents: &mut Contents) -> KeeperHandle {
+        let audience = router.change(|table| table.add_keeper(partition, contents));
+        KeeperHandle { router: Arc::clone(router), partition, audience }
+    }
+
+    pub(crate) fn close(&self) {
+        self.router.change(|table| table.remove_keeper(self.audience));
+    }
+
+    /// Returns what the log must store for records of sessions. The caller appends that before anything else.
+    pub(crate) fn apply(&self, records: Vec<LogRecord>, adds_checkpoint: bool) -> Vec<LogRecord> {
+        let mut out = Vec::with_capacity(records.len());
+        for record in records {
+            match KeeperRecord::of(&record) {
+                Some(meaning) => self.router.table.lock().apply(self.audience, meaning, record, &mut out),
+                None => out.push(record),
+            }
+        }
+        if adds_checkpoint {
+            self.router.table.lock().checkpoint(self.audience, &mut out);
+        }
+        out
+    }
+
+    /// Notes progress without a record. The next checkpoint makes it durable.
+    pub(crate) fn note_progress(&self, key: &SessionKey, topic: &TopicName, progress: Backlog) {
+        self.router.table.lock().note_progress(self.audience, key, topic, progress);
+    }
+
+    /// Runs until the partition closes.
+    pub(crate) async fn run(&self, shared: &Shared, partition: &Partition) {
+        let discovering = async {
+            while let Err(error) = Box::pin(discover(shared, self.audience)).await {
+                debug!(partition = self.partition, %error, "cannot find the topics of MQTT sessions, will try again");
+                sleep(CHECKPOINT_INTERVAL).await;
+            }
+        };
+        tokio::join!(discovering, self.write_checkpoints(shared, partition));
+    }
+
+    async fn write_checkpoints(&self, shared: &Shared, partition: &Partition) -> Option<()> {
+        let (table, audience) = (&self.router.table, self.audience);
+        let hurry = Arc::clone(&table.lock().keepers.get(&audience)?.hurry);
+        loop {
+            let _ = timeout(CHECKPOINT_INTERVAL, hurry.notified()).await;
+            let Some(floors) = table.lock().floors(audience) else { continue };
+            // A wildcard must not keep the entries of a topic that its role may not consume.
+            for (topic, _) in &floors {
+                let keys = table.lock().unchecked(audience, topic);
+                for key in keys {
+                    let actor = table.lock().stored_actor(audience, &key);
+                    let Ok(is_permitted) = may_consume(shared, &actor, topic).await else { break };
+                    table.lock().on_checked(audience, &key, topic, is_permitted);
+                    tokio::task::coop::consume_budget().await;
+                }
+            }
+            partition.checkpoint().await.ok()?;
+            self.router.change(|table| table.settle(audience, floors));
+        }
+    }
+
+    /// Answers [`Request::Keep`].
+    pub(crate) async fn answer(
+        &self,
+        shared: &Shared,
+        key: &SessionKey,
+        request: &Keep,
+    ) -> Result<Answer, BrokerError> {
+        let parse = |text: &String| Filter::parse(text.clone(), &shared.settings.scope).ok();
+        let filters: Vec<Filter> = request.filters.iter().filter_map(parse).collect();
+        let topics: Vec<TopicName> = request.topics.iter().filter_map(|name| TopicName::parse(name).ok()).collect();
+        let backlogs = self.backlogs(shared, key, request.step(), &Vec::from_iter(&filters), &topics).await?;
+        let records = backlogs.iter().map(|(topic, backlog)| key.progress(topic, backlog).into()).collect();
+        Ok(Answer { records, ..Answer::default() })
+    }
+
+    async fn backlogs(
+        &self,
+        shared: &Shared,
+        key: &SessionKey,
+        step: KeepStep,
+        filters: &[&Filter],
+        topics: &[TopicName],
+    ) -> Result<Backlogs, BrokerError> {
+        let (router, audience, mut lease) = (&self.router, self.audience, Lease::of(shared, filters).await?);
+        let required = if step == KeepStep::Prepare { topics } else { &[] };
+        lease.topics.extend(topics.iter().cloned());
+        let actor = router.table.lock().stored_actor(audience, key);
+        lease.tap(shared, audience, Some(&actor), required, true).await?;
+        if step == KeepStep::Prepare {
+            lease.catch_up(router, audience, required).await?;
+        } else {
+            for part in Vec::from_iter(&lease.topics).chunks(CONCURRENT_TOPICS) {
+                let all: Vec<_> = part.iter().map(|topic| self.agree_with_holder(shared, key, topic, step)).collect();
+                let outcomes =
+                    timeout(PATIENCE, join_all(all)).await.map_err(|_| unavailable("a topic is unavailable"))?;
+                outcomes.into_iter().collect::<Result<(), _>>()?;
+            }
+        }
+        let mut table = router.table.lock();
+        table.keepers.get(&audience).ok_or_else(moved)?;
+        let backlog = |topic: &TopicName| Some((topic.clone(), table.backlog_of(audience, key, topic)?));
+        Ok(lease.topics.iter().filter_map(backlog).collect())
+    }
+
+    /// Handles a backlog that begins before its holder. Either the session has just brought it, and the holder goes
+    /// back, or a TTL, a quota or an operator has moved the holder, and the backlog follows.
+    async fn agree_with_holder(
+        &self,
+        shared: &Shared,
+        key: &SessionKey,
+        topic: &TopicName,
+        step: KeepStep,
+    ) -> Result<(), BrokerError> {
+        let (router, audience) = (&self.router, self.audience);
+        let floor = router.until(|table| {
+            let source = table.sources.get_mut(topic).filter(|source| !matches!(source.reader, Link::Failed(_)));
+            let is_unlocated = source.and_then(|source| source.tap(audience)).is_some_and(|tap| tap.through.is_none());
+            (!is_unlocated).then(|| table.backlog_of(audience, key, topic)?.floor())
+        });
+        let Some(floor) = floor.await else { return Ok(()) };
+        if step == KeepStep::Resume {
+            let passed = timeout(EXPIRY_PATIENCE, self.holder_position(topic)).await.ok().flatten();
+            if let Some(passed) = passed.filter(|at| *at > floor) {
+                self.note_progress(key, topic, Backlog::empty(passed));
+            }
+            return Ok(());
+        }
+        let start = router.change(|table| Some(Arc::clone(&table.tap(topic, audience)?.kept.as_ref()?.start)));
+        let Some(start) = start else { return Ok(()) };
+        // Sessions that come together would otherwise close the holder for each other again and again.
+        let mut start = start.lock().await;
+        if self.holder_position(topic).await > Some(floor.max(*start)) {
+            let name = holder_name(self.partition);
+            let reset = Box::pin(shared.broker.reset_cursor_to_time(topic, &name, 0)).await;
+            reset.map_err(|error| unavailable(error.message))?;
+            // The holder is opened again and acknowledges up to the floor, so a later position is the topic's start.
+            *start = self.holder_position(topic).await.filter(|at| *at > floor).unwrap_or(*start);
+        }
+        Ok(())
+    }
+
+    /// Returns up to where the holder has acknowledged, or `None` if the topic is no longer kept.
+    async fn holder_position(&self, topic: &TopicName) -> Option<Position> {
+        let audience = self.audience;
+        let holder = |table: &mut Table| -> Option<Option<ConsumerId>> {
+            let Some(kept) = table.tap(topic, audience).and_then(|tap| tap.kept.as_ref()) else { return Some(None) };
+            if let Link::Open(consumer) = kept.holder { Some(Some(consumer)) } else { None }
+        };
+        loop {
+            let consumer = self.router.until(holder).await?;
+            if let Some(bounds) = self.router.bounds(consumer).await {
+                return Some(bounds.mark_delete);
+            }
+            sleep(POLL_INTERVAL / 4).await;
+        }
+    }
+}
+
+impl Drop for KeeperHandle {
+    fn drop(&mut self) {
+        self.close();
+    }
+}

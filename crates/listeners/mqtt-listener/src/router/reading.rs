@@ -1,0 +1,223 @@
+//! Reads the entries of a span, or those that a session's own subscription has not acknowledged.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::api::{
+    BrokerError, InitialPosition, NewConsumer, Outbox, Peer, Position, SubscriptionFlag, SubscriptionType, TopicName,
+    unpinned,
+};
+use bytes::Bytes;
+use gateway::{Bounds, ConsumerId, LinkEvent, Links, Unpacked, new_consumer};
+use pulsar_proto::EntryFacts;
+use runtime::random;
+use tokio::time::timeout;
+
+use super::backlog::{Backlog, Span, Stamp, before, start_after};
+use super::inbox::Item;
+use crate::listener::{OwnOutbox, Shared};
+use crate::names::{self, Subscription, path_of};
+use crate::refusal::unavailable;
+use crate::rules::Rules;
+
+/// The permits of a page are chosen so that it has about this size.
+const PAGE_BYTES: usize = 128 << 10;
+const FIRST_PERMITS: i64 = 4;
+const MAX_PERMITS: i64 = 1000;
+
+/// After this long without an entry, the topic is asked whether it still has one.
+const SILENCE: Duration = Duration::from_secs(1);
+
+/// A connection has had fewer unacknowledged entries than this, so it has acknowledged none after them.
+const MAX_UNACKNOWLEDGED: usize = 4096;
+
+/// Consumers with the broker's own permissions, and with an outbox that no client can fill.
+pub(super) struct OwnLinks {
+    /// Declared before the outbox that it uses.
+    pub(super) links: Links<()>,
+    _outbox: OwnOutbox,
+}
+
+/// The reading of one span, a page at a time. Between pages, nothing is on its way.
+pub(crate) struct Scan {
+    pub(crate) topic: TopicName,
+    /// What has not been read yet.
+    pub(crate) rest: Span,
+    /// The entries that the filters match. Their weights are not charged.
+    pub(crate) page: VecDeque<Item>,
+    name: String,
+    consumer: Option<Cursor>,
+    permits: i64,
+}
+
+struct Cursor {
+    own: OwnLinks,
+    id: ConsumerId,
+    /// The permits that the topic has. A batch can overdraw them.
+    permits: i64,
+}
+
+/// Calls `visit` with the path of each message in an entry. A topic is given with its own path.
+pub(super) fn for_each_path(
+    shared: &Shared,
+    rules: &Rules,
+    (topic, own): (&TopicName, &str),
+    entry: &Bytes,
+    mut visit: impl FnMut(&str),
+) {
+    if !rules.is_target(topic) {
+        return visit(own);
+    }
+    let messages = match gateway::unpack(entry, shared.max_unpacked_bytes()) {
+        Unpacked::Messages(messages) => messages,
+        // Each chunk has the key of its message.
+        Unpacked::Chunk(_) => gateway::join_chunks(std::slice::from_ref(entry), 0),
+    };
+    messages.for_each(|(_, one)| visit(one.key.as_ref().and_then(|key| rules.path_in(topic, key)).unwrap_or(own)));
+}
+
+/// Returns the request for a non-durable consumer of the session with this name. Its topic keeps what follows `after`.
+pub(crate) fn reader_request(topic: &TopicName, session: &str, after: Position, outbox: &Arc<Outbox>) -> NewConsumer {
+    let name = format!("{session}-{:016x}", random::value::<u64>());
+    NewConsumer { durable: false, start_at: Some(start_after(after)), ..own_request(topic, name, outbox) }
+}
+
+/// Returns what waits for the filters in a session's own subscription. Everything after the result waits too.
+pub(crate) async fn read_subscription(
+    shared: &Shared,
+    topic: &TopicName,
+    name: &str,
+    filters: &[Arc<Subscription>],
+    stamp: Stamp,
+) -> Result<Backlog, BrokerError> {
+    let mut cursor = Cursor::open(shared, |outbox| own_request(topic, name.to_owned(), outbox)).await?;
+    let (Bounds { mark_delete, last }, is_wanted) = (cursor.bounds().await?, matcher(shared, topic, filters));
+    let (mut backlog, mut is_unbroken) = (Backlog::empty(mark_delete), false);
+    for _ in 0..MAX_UNACKNOWLEDGED {
+        if backlog.through >= last {
+            break;
+        }
+        cursor.ask_for(32);
+        let Some((position, entry, _)) = cursor.next().await? else { break };
+        is_unbroken &= std::mem::replace(&mut backlog.through, position) == before(position);
+        if is_wanted(&entry) {
+            match backlog.spans.last_mut().filter(|_| is_unbroken) {
+                Some(span) => span.last = position,
+                None => backlog.spans.push(Span::of_entry(position, stamp)),
+            }
+            is_unbroken = true;
+        }
+    }
+    Ok(backlog)
+}
+
+impl OwnLinks {
+    pub(super) fn new(shared: &Shared) -> OwnLinks {
+        let (outbox, session) = (OwnOutbox::new(shared), shared.broker.internal_session().session());
+        let peer = Peer { client_version: Some("MQTT".into()), ..Peer::default() };
+        OwnLinks { links: Links::new(&shared.gateway, session, peer, Arc::clone(&outbox.0)), _outbox: outbox }
+    }
+}
+
+impl Scan {
+    /// The session, whose subscriptions have this `name`, must be allowed to consume the topic.
+    pub(crate) fn new(topic: TopicName, span: Span, name: String) -> Box<Scan> {
+        Box::new(Scan { topic, rest: span, page: VecDeque::new(), name, consumer: None, permits: FIRST_PERMITS })
+    }
+
+    /// Reads the next page. It can be called again after an error.
+    pub(crate) async fn read(&mut self, shared: &Shared, filters: &[Arc<Subscription>]) -> Result<(), BrokerError> {
+        let (topic, rest) = (&self.topic, &mut self.rest);
+        let (mut cursor, mut may_be_gone) = match self.consumer.take() {
+            Some(cursor) => (cursor, false),
+            None => (Cursor::open(shared, |outbox| reader_request(topic, &self.name, rest.after, outbox)).await?, true),
+        };
+        let left =
+            if rest.after.ledger == rest.last.ledger { rest.last.entry.0 - rest.after.entry.0 } else { i64::MAX };
+        cursor.ask_for(self.permits.min(left));
+        let (is_wanted, mut bytes) = (matcher(shared, topic, filters), 1);
+        while cursor.permits > 0 && rest.after < rest.last {
+            if std::mem::take(&mut may_be_gone) {
+                // A policy or an operator may have removed the rest, and a span may end with entries that nobody gets.
+                let Bounds { mark_delete, last } = cursor.bounds().await?;
+                if last.min(rest.last) <= mark_delete.max(rest.after) {
+                    rest.after = rest.last;
+                    break;
+                }
+            }
+            let Some((position, entry, weight)) = cursor.next().await? else {
+                may_be_gone = true;
+                continue;
+            };
+            if rest.after < position && position <= rest.last && is_wanted(&entry) {
+                let (span, entry) = (Span::of_entry(position, rest.stamp), Some((unpinned(entry), weight)));
+                self.page.push_back(Item { topic: topic.clone(), span, entry });
+            }
+            (rest.after, bytes) = (position.clamp(rest.after, rest.last), bytes + weight);
+        }
+        self.permits = (self.permits * PAGE_BYTES as i64 / bytes as i64).clamp(1, MAX_PERMITS.min(4 * self.permits));
+        self.consumer = (rest.after < rest.last).then_some(cursor);
+        Ok(())
+    }
+}
+
+impl Cursor {
+    async fn open(shared: &Shared, request: impl FnOnce(&Arc<Outbox>) -> NewConsumer) -> Result<Cursor, BrokerError> {
+        let mut own = OwnLinks::new(shared);
+        let id = own.links.subscribe(request(own.links.outbox()));
+        own.links.outbox().mark_reading();
+        match own.links.event().await {
+            LinkEvent::ConsumerFailed { error, .. } => Err(error),
+            _ => Ok(Cursor { own, id, permits: 0 }),
+        }
+    }
+
+    async fn bounds(&mut self) -> Result<Bounds, BrokerError> {
+        self.own.links.bounds(self.id).await.ok_or_else(|| unavailable("the topic is moving"))
+    }
+
+    /// Gives the topic permits unless it has some.
+    fn ask_for(&mut self, permits: i64) {
+        if self.permits <= 0 {
+            self.own.links.flow(self.id, u32::try_from(permits - self.permits).unwrap_or(u32::MAX));
+            self.permits = permits;
+        }
+    }
+
+    /// Returns the next entry with its weight, or `None` after [`SILENCE`].
+    async fn next(&mut self) -> Result<Option<(Position, Bytes, usize)>, BrokerError> {
+        match timeout(SILENCE, self.own.links.event()).await {
+            Err(_) => Ok(None),
+            Ok(LinkEvent::Entry { entry, weight, .. }) => {
+                self.own.links.outbox().written(weight);
+                self.permits -= i64::from(EntryFacts::of(&entry.entry).messages);
+                Ok(Some((entry.position, entry.entry, weight)))
+            }
+            Ok(LinkEvent::ConsumerFailed { error, .. }) => Err(error),
+            Ok(_) => Err(unavailable("the topic has moved")),
+        }
+    }
+}
+
+fn own_request(topic: &TopicName, name: String, outbox: &Arc<Outbox>) -> NewConsumer {
+    NewConsumer {
+        sub_type: SubscriptionType::Exclusive,
+        initial_position: InitialPosition::Earliest,
+        force_topic_creation: false,
+        subscription_properties: SubscriptionFlag::Private.to_properties(),
+        ..new_consumer(topic.clone(), name, outbox)
+    }
+}
+
+/// Returns a function that tells whether an entry may have a message for the filters.
+fn matcher(shared: &Shared, topic: &TopicName, filters: &[Arc<Subscription>]) -> impl Fn(&Bytes) -> bool {
+    let (rules, own) = (shared.rules(), path_of(topic).unwrap_or_default());
+    move |entry| {
+        let mut is_wanted = false;
+        for_each_path(shared, &rules, (topic, &own), entry, |path| {
+            is_wanted = is_wanted || filters.iter().any(|one| names::matches(one.filter.path(), path));
+        });
+        is_wanted
+    }
+}
