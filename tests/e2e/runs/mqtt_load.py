@@ -1,6 +1,7 @@
 """Checks the MQTT listener at full size. Each case prints its figures, and the exit code is 1 if one misses its target.
 
 kills        A paho publisher and a paho subscriber, at QoS 1 and then at QoS 2, while the server is killed repeatedly.
+             Each runs without and with a mapping rule.
 connections  Many connections, each with its own topic: memory per connection, and CPU time per QoS 1 message beside
              unbatched Pulsar messages and mosquitto. The same rate is then sent over one connection.
 retained     Many retained names without a rule, and ten subscribers to `#`, within --memory-limit 256M.
@@ -84,8 +85,9 @@ def running(folder: pathlib.Path, *arguments: str, **settings: object) -> Iterat
     assert server.unannounced() == []
 
 
-def kills_at(qos: int, options: argparse.Namespace, folder: pathlib.Path) -> bool:
-    with running(folder / f"qos{qos}") as (server, port), contextlib.ExitStack() as cleanup:
+def kills_at(qos: int, rule: str, options: argparse.Namespace, folder: pathlib.Path) -> bool:
+    folder /= f"qos{qos}-{'routed' if rule else 'own'}"
+    with running(folder, mqttTopicMappings=rule) as (server, port), contextlib.ExitStack() as cleanup:
         subscriber, publisher = (Device(name, version=4, lasting=True) for name in ("subscriber", "publisher"))
         publisher.client.max_inflight_messages_set(100)
         for device in (subscriber, publisher):
@@ -111,12 +113,12 @@ def kills_at(qos: int, options: argparse.Namespace, folder: pathlib.Path) -> boo
         wait(lambda: all(-1 - topic in received for topic in range(4)), "the ends of the topics")
         lost = sum(number not in received for number in range(options.messages))
         repeated = sum(received.values()) - len(received)
-    line = f"  QoS {qos}: {options.messages} confirmed, {len(kill_at)} kills, {lost} lost, {repeated} repeated"
+    line = f"  {folder.name}: {options.messages} confirmed, {len(kill_at)} kills, {lost} lost, {repeated} repeated"
     return report(line, lost == 0 and (qos == 1 or repeated == 0))
 
 
 def kills(options: argparse.Namespace, folder: pathlib.Path) -> bool:
-    return all([kills_at(qos, options, folder) for qos in (1, 2)])
+    return all([kills_at(qos, rule, options, folder) for qos in (1, 2) for rule in ("", "load/#=load")])
 
 
 def mqtt_publisher(port: int, index: int, payload: bytes) -> Publisher:
