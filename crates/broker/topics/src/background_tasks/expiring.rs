@@ -110,7 +110,8 @@ impl ExpiryJob {
                     break;
                 }
                 Err(error) => {
-                    let may_pass = |lost: &Lost| *lost == Lost::Ledger || is_certain || self.skips_lost_entries;
+                    let is_accepted = self.skips_lost_entries || error.is_given_up();
+                    let may_pass = |lost: &Lost| *lost == Lost::Ledger || is_certain || is_accepted;
                     let lost = error.lost().filter(may_pass).ok_or(CompactingError::Read(error))?;
                     result.has_skipped = true;
                     next = if lost == Lost::Entry { next.next() } else { end.entry.next() };
