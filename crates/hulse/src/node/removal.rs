@@ -122,8 +122,9 @@ pub(super) async fn remove(
 /// Deletes what the store has about a node that no ledger names.
 pub(super) async fn forget(store: &dyn MetadataStore, cluster: &Cluster, id: &BookieId) -> Result<(), AnyError> {
     // A new node at the same address must not be taken for one whose disk went back in time.
-    let [progress, running] = ["progress", "running"].map(|parent| node_path(cluster, &format!("{parent}/{id}")));
-    for path in [progress, running, format!("{}/{id}", broker::NODE_BROKERS), cluster.root.cookie(id)] {
+    let [progress, running, doubt] =
+        ["progress", "running", "doubt"].map(|parent| node_path(cluster, &format!("{parent}/{id}")));
+    for path in [progress, running, doubt, format!("{}/{id}", broker::NODE_BROKERS), cluster.root.cookie(id)] {
         match store.delete(&path, Expected::Any).await {
             Err(error) if !error.is_not_found() => return Err(error.into()),
             _ => {}

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use auto_recovery::auditor::ElectionProtocol;
 use auto_recovery::fragments::all_fragments;
-use auto_recovery::worker::{DeferralConfig, Outcome};
+use auto_recovery::worker::{DeferralConfig, Outcome, SalvageError};
 use auto_recovery::{Decommission, DecommissionError, RepairError, Repairer, Stats, WorkerConfig};
-use bookkeeper_proto::{BookieId, LedgerId, LedgerState};
+use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerState};
 
 use crate::cluster::{Bookie, Cluster, worker_config};
 
@@ -375,5 +375,29 @@ fn a_bookie_that_runs_is_emptied_on_demand() {
         cluster.check_every_replica(ledger, 10);
     }
     cluster.wait("nothing is left on it", async |cluster| cluster.ledgers_of(&leaving[0]).await.is_empty());
+    cluster.end();
+}
+
+#[test]
+fn a_salvage_takes_neither_doubt_nor_silence_for_absence() {
+    let mut cluster = Cluster::start(4);
+    let (open, single) = (cluster.write_open_ledger(3, 3, 2, 5), cluster.write_ledger(1, 1, 5));
+    cluster.kill(0);
+    let loss = |cluster: &Cluster, ledger: LedgerId| {
+        let metadata = cluster.metadata(ledger);
+        cluster.block_on(async {
+            let repairer = Repairer::new(cluster.catalog(), cluster.bookies(), &worker_config(), Arc::default());
+            let registered = cluster.catalog().registered().await.unwrap();
+            repairer.without(vec![cluster.id(0)]).loss(ledger, &metadata, &registered).await
+        })
+    };
+    assert!(!loss(&cluster, open).unwrap().is_end_unknown);
+    cluster.bookies[1].as_ref().unwrap().storage.doubts().set(open, EntryId(i64::MAX));
+    assert!(loss(&cluster, open).unwrap().is_end_unknown);
+
+    assert_eq!(loss(&cluster, single).unwrap().missing.count(), 5);
+    cluster.kill(3);
+    cluster.register(3);
+    assert!(matches!(loss(&cluster, single), Err(SalvageError::NoAnswer(_))));
     cluster.end();
 }

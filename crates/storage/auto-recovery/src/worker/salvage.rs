@@ -2,7 +2,7 @@
 //!
 //! Unlike recovery, this needs no quorum, so it may give up entries that were confirmed.
 //!
-//! **Invariant:** an entry is given up only if every remaining bookie of its ledger has listed its entries without it.
+//! **Invariant:** an entry is given up only if every remaining bookie has listed its entries without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ pub struct Loss {
     pub last_entry: EntryId,
     /// The entries up to there that no remaining bookie has.
     pub missing: Availability,
-    /// Whether the lost bookies alone may have confirmed later entries.
+    /// Whether the lost bookies, and those that are in doubt, may have confirmed later entries.
     pub is_end_unknown: bool,
 }
 
@@ -51,7 +51,7 @@ impl Repairer {
         metadata: &LedgerMetadata,
         registered: &Registered,
     ) -> Result<Loss, SalvageError> {
-        Ok(loss(metadata, &self.leaving, &self.holdings(ledger, metadata, registered).await?))
+        Ok(self.survey(ledger, metadata, registered).await?.1)
     }
 
     /// Takes the bookies of [`Self::without`] out of a ledger, and closes it. Its other bookies then each have all entries
@@ -66,8 +66,7 @@ impl Repairer {
                 fencing.await.ok_or_else(|| SalvageError::NoAnswer(bookie.clone()))?;
             }
         }
-        let held = self.holdings(ledger, old, registered).await?;
-        let Loss { last_entry, missing, .. } = loss(old, &self.leaving, &held);
+        let (held, Loss { last_entry, missing, .. }) = self.survey(ledger, old, registered).await?;
         targets.truncate(wanted_replicas(old));
         if targets.is_empty() {
             targets.push(held.iter().max_by_key(|(_, list)| list.count()).ok_or(SalvageError::NoBookie)?.0.clone());
@@ -111,20 +110,38 @@ impl Repairer {
     }
 
     /// Also asks the bookies that the ledger does not name, because they may not have collected a surplus copy yet.
-    async fn holdings(
+    async fn survey(
         &self,
         ledger: LedgerId,
         metadata: &LedgerMetadata,
         registered: &Registered,
-    ) -> Result<Holdings, SalvageError> {
-        let (survivors, mut held) = (self.survivors(metadata), Holdings::new());
+    ) -> Result<(Holdings, Loss), SalvageError> {
+        let (survivors, mut held, mut silent) = (self.survivors(metadata), Holdings::new(), None);
         for bookie in &survivors | &registered.all() {
             match self.bookies.entries_of(&bookie, ledger).await {
+                Some(list) => _ = held.insert(bookie, list),
                 None if survivors.contains(&bookie) => return Err(SalvageError::NoAnswer(bookie)),
-                list => held.insert(bookie, list.unwrap_or_default()),
-            };
+                None => silent = Some(bookie),
+            }
         }
-        Ok(held)
+        let mut found = loss(metadata, &self.leaving, &held);
+        if !found.is_end_unknown && !matches!(metadata.state, LedgerState::Closed { .. }) {
+            // A list does not show that its bookie may have lost entries, but a read does.
+            let (next, mut unsure) = (found.last_entry.next(), self.leaving.clone());
+            for bookie in survivors {
+                let Some(access) = self.bookies.reach(&bookie).await else {
+                    return Err(SalvageError::NoAnswer(bookie));
+                };
+                if access.read(ledger, next, next, ENTRY_BYTES).await.is_err_and(|error| !error.proves_absence()) {
+                    unsure.push(bookie);
+                }
+            }
+            found = loss(metadata, &unsure, &held);
+        }
+        match silent {
+            Some(bookie) if found.missing.count() > 0 => Err(SalvageError::NoAnswer(bookie)),
+            _ => Ok((held, found)),
+        }
     }
 }
 

@@ -40,7 +40,7 @@ impl DiskSpace for FixedSpace {
 /// A bookie on a simulated disk. It must be started and stopped outside any runtime.
 pub(crate) struct Bookie {
     server: Server,
-    _storage: Arc<Storage>,
+    pub(crate) storage: Arc<Storage>,
 }
 
 impl Bookie {
@@ -54,7 +54,7 @@ impl Bookie {
         let config = WireConfig { address, io_threads: 1, ..WireConfig::default() };
         let stats = Arc::new(WireStats::default());
         let server = Server::start(config, storage.clone(), &stats, Arc::new(FixedSpace)).unwrap();
-        Bookie { server, _storage: storage }
+        Bookie { server, storage }
     }
 }
 
