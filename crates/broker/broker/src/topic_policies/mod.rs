@@ -37,6 +37,9 @@ pub(crate) use self::followed::{FollowedNamespaces, PolicyQueues, PolicyRequests
 /// The delay before the policies of a namespace are read again after a failure.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
+/// How long the deletion of a topic waits for the latest policies.
+const CATCH_UP_BEFORE_REMOVAL: Duration = Duration::from_secs(2);
+
 fn change_events_topic(namespace: &NamespaceName) -> Result<TopicName, BrokerError> {
     TopicName::of(Domain::Persistent, namespace, CHANGE_EVENTS)
         .map_err(|error| BrokerError::new(BrokerErrorKind::InvalidTopicName, error.to_string()))
@@ -302,7 +305,7 @@ impl TopicPolicyStore {
         }
         let followed = self.followed.loaded_policy_state(topic, &namespace).await?;
         // Another broker may just have set policies. Those that are known are removed even if this fails.
-        let caught_up = self.catch_up(&topic.namespace(), &followed).await;
+        let _ = tokio::time::timeout(CATCH_UP_BEFORE_REMOVAL, self.catch_up(&topic.namespace(), &followed)).await;
         let _write_guard = followed.write_lock.lock().await;
         followed.effective.set_log_record(topic, None);
         let (name, cluster) = (topic.namespace(), &self.config.cluster);
@@ -322,7 +325,7 @@ impl TopicPolicyStore {
             let event = event.map_err(|error| BrokerError::new(BrokerErrorKind::Unknown, error.to_string()))?;
             self.write_event(&name, event, SCHEMA_TEXT, &followed).await?;
         }
-        caught_up
+        Ok(())
     }
 
     fn check_topic_policies_enabled(&self) -> Result<(), BrokerError> {
