@@ -35,9 +35,11 @@ impl Namespace {
             return all;
         }
         // No restored policy removes a message that is not acknowledged.
-        let Effective { message_ttl, subscription_expiration, backlog_size, backlog_age, .. } =
+        let Effective { retention, message_ttl, subscription_expiration, backlog_size, backlog_age, .. } =
             all.discarding_nothing();
-        Effective { message_ttl, subscription_expiration, backlog_size, backlog_age, ..all }
+        // Kafka's groups have no cursors, so retention alone keeps what they have not read.
+        let retention = self.policies.retention_policies.as_ref().map_or_else(|| all.retention.clone(), |_| retention);
+        Effective { retention, message_ttl, subscription_expiration, backlog_size, backlog_age, ..all }
     }
 
     /// The permissions granted in the namespace; `None` if they cannot be parsed, in which case nothing is granted.
