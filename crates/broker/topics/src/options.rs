@@ -21,6 +21,8 @@ pub struct SubscribeOptions {
     pub worker: Option<Worker>,
     /// A Shared consumer gets one entry in its turn, whatever `dispatcherMaxRoundRobinBatchSize` allows.
     pub has_short_turns: bool,
+    /// A consumer on another broker learns the index of each entry, which travels in place of the consumer's epoch.
+    pub gets_indexes: bool,
     /// The client follows the layout if its classic topic becomes scalable, so it needs no relay.
     pub follows_layout: bool,
     /// The name that a classic client has given the consumer, which its relay changes for each segment.
@@ -63,6 +65,8 @@ pub enum SubscriptionFlag {
     /// The work queue has two priorities without [`Worker::max_priority`]. Every third delivery is the oldest message,
     /// whatever its priority.
     TwoPriorities,
+    /// The work queue has had a chunked message, so its backlog may have more entries than messages.
+    Chunks,
 }
 
 /// An option that is stored with a topic.

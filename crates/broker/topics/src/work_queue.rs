@@ -20,8 +20,11 @@ pub struct Worker {
     pub is_sweeper: bool,
     /// Higher priorities count as this one. With 0, messages keep their order.
     pub max_priority: u8,
-    /// Of the consumers that have a turn, only the one with the lowest gets messages.
+    /// Of the consumers that have a turn, only one gets messages: that with the lowest turn in its priority level. When
+    /// it leaves, the highest level follows.
     pub turn: Option<u64>,
+    /// It takes the turn from a consumer of a lower priority, as soon as that has settled its entries.
+    pub preempts: bool,
 }
 
 /// What a consumer says about some entries.

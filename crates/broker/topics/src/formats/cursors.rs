@@ -32,9 +32,9 @@ pub(crate) struct QueueRecord {
     pub returns: Vec<(Position, u32)>,
 }
 
-/// The start of all its names, with their version. One of [`QUEUE_FIELDS`] follows, of which the last two may be missing.
+/// The start of all its names, with their version. One of [`QUEUE_FIELDS`] follows, of which the last three may be missing.
 const QUEUE: &str = "hulse.queue-1.";
-const QUEUE_FIELDS: [&str; 5] = ["ledger", "entry", "awaited", "absent", "held"];
+const QUEUE_FIELDS: [&str; 6] = ["ledger", "entry", "awaited", "absent", "held", "level"];
 
 /// The start of the name of a redelivery count. `LEDGER.ENTRY` follows.
 const RETURNS: &str = "hulse.queue-1.returns.";
@@ -45,7 +45,7 @@ impl CursorRecord for QueueRecord {
     }
 
     fn decode(properties: &[Property]) -> Option<Self> {
-        let [ledger, entry, awaited, absent, held] = QUEUE_FIELDS.map(|wanted| {
+        let [ledger, entry, awaited, absent, held, level] = QUEUE_FIELDS.map(|wanted| {
             properties.iter().find(|(name, _)| name.strip_prefix(QUEUE) == Some(wanted)).map(|(_, number)| *number)
         });
         let handover = Handover {
@@ -53,6 +53,7 @@ impl CursorRecord for QueueRecord {
             awaited: awaited?.try_into().ok()?,
             absent: absent.and_then(|count| count.try_into().ok()),
             held: held.unwrap_or(0).try_into().ok()?,
+            active_level: level.and_then(|level| level.try_into().ok()),
         };
         let count =
             |(name, count): &Property| Some((position(name.strip_prefix(RETURNS)?, '.')?, u32::try_from(*count).ok()?));
@@ -60,9 +61,13 @@ impl CursorRecord for QueueRecord {
     }
 
     fn encode(&self) -> Vec<Property> {
-        let Handover { delivered_through: last, awaited, absent, held } = self.handover;
+        let Handover { delivered_through: last, awaited, absent, held, active_level } = self.handover;
         let always = [last.ledger.0, last.entry.0, awaited as i64].map(Some);
-        let values = always.into_iter().chain([absent.map(|count| count as i64), (held > 0).then_some(held as i64)]);
+        let values = always.into_iter().chain([
+            absent.map(|count| count as i64),
+            (held > 0).then_some(held as i64),
+            active_level.map(i64::from),
+        ]);
         let fields =
             QUEUE_FIELDS.into_iter().zip(values).filter_map(|(name, value)| Some((format!("{QUEUE}{name}"), value?)));
         let count =
@@ -229,6 +234,8 @@ mod tests {
         let golden = [("hulse.queue-1.ledger", 3), ("hulse.queue-1.entry", 4), ("hulse.queue-1.awaited", 2)];
         let handover = Handover { delivered_through: Position::new(3, 4), awaited: 2, ..Handover::UNKNOWN };
         check(&golden, QueueRecord { handover, returns: Vec::new() });
+        let with_level = QueueRecord { handover: Handover { active_level: Some(-5), ..handover }, returns: Vec::new() };
+        check(&[&golden[..], &[("hulse.queue-1.level", -5)]].concat(), with_level);
 
         let optional = [("hulse.queue-1.absent", 5), ("hulse.queue-1.held", 6), ("hulse.queue-1.returns.3.1", 7)];
         let handover = Handover { absent: Some(5), held: 6, ..handover };

@@ -43,6 +43,7 @@ impl SubscriptionFlag {
             SubscriptionFlag::Temporary => "mqtt.shared",
             SubscriptionFlag::WorkQueue => "queue.declared",
             SubscriptionFlag::TwoPriorities => "queue.two-priorities",
+            SubscriptionFlag::Chunks => "queue.chunks",
         }
     }
 }
@@ -90,6 +91,7 @@ mod tests {
             ("mqtt.shared", SubscriptionFlag::Temporary),
             ("queue.declared", SubscriptionFlag::WorkQueue),
             ("queue.two-priorities", SubscriptionFlag::TwoPriorities),
+            ("queue.chunks", SubscriptionFlag::Chunks),
         ] {
             let golden = Properties::from([(key.to_owned(), "1".to_owned())]);
             assert!(flag.is_in(&golden) && !flag.is_in(&Properties::new()));

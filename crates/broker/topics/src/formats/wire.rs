@@ -21,6 +21,8 @@ const CLASSIC_NAME: &str = "hulse.classic-name";
 const ROLE: &str = "hulse.queue";
 const MAX_PRIORITY: &str = "hulse.queue.max-priority";
 const TURN: &str = "hulse.queue.turn";
+const PREEMPTS: &str = "hulse.queue.preempts";
+const GETS_INDEXES: &str = "hulse.gets-indexes";
 const CANCELLED: &str = "hulse.queue.cancelled";
 
 /// The keys in the metadata of a producer.
@@ -87,7 +89,9 @@ impl SubscribeOptions {
                 is_sweeper: role == "sweeper",
                 max_priority: text(MAX_PRIORITY).and_then(|text| text.parse().ok()).unwrap_or(0),
                 turn: text(TURN).and_then(|text| text.parse().ok()),
+                preempts: metadata.contains_key(PREEMPTS),
             }),
+            gets_indexes: metadata.contains_key(GETS_INDEXES),
             follows_layout: follows_layout(metadata),
             classic_name: metadata.get(CLASSIC_NAME).cloned(),
         }
@@ -99,7 +103,9 @@ impl SubscribeOptions {
         set_flag(&mut metadata, SHORT_TURNS, self.has_short_turns.then_some(""));
         set_flag(&mut metadata, RESUMING, self.resumes.then_some(""));
         set_flag(&mut metadata, V5_MARK, self.follows_layout.then_some("true"));
-        let Worker { is_sweeper, max_priority, turn } = self.worker.unwrap_or_default();
+        let Worker { is_sweeper, max_priority, turn, preempts } = self.worker.unwrap_or_default();
+        set_flag(&mut metadata, PREEMPTS, preempts.then_some(""));
+        set_flag(&mut metadata, GETS_INDEXES, self.gets_indexes.then_some(""));
         let role = if is_sweeper { "sweeper" } else { "worker" };
         let values = [
             (PASSIVE, self.passive.map(|passive| passive.to_wire().to_owned())),
@@ -232,7 +238,8 @@ mod tests {
     #[test]
     fn the_options_of_a_consumer_are_stable() {
         let none = SubscribeOptions::default;
-        let worker = Some(Worker { is_sweeper: false, max_priority: 5, turn: Some(7) });
+        let worker = Some(Worker { is_sweeper: false, max_priority: 5, turn: Some(7), preempts: false });
+        let preempting = Some(Worker { preempts: true, ..Worker::default() });
         let sweeper = Some(Worker { is_sweeper: true, ..Worker::default() });
         for (golden, options) in [
             ("", none()),
@@ -243,6 +250,8 @@ mod tests {
             ("hulse.subscribed-since=9", SubscribeOptions { subscribed_since_ms: Some(9), ..none() }),
             ("hulse.queue=worker hulse.queue.max-priority=5 hulse.queue.turn=7", SubscribeOptions { worker, ..none() }),
             ("hulse.queue=sweeper", SubscribeOptions { worker: sweeper, ..none() }),
+            ("hulse.queue=worker hulse.queue.preempts=", SubscribeOptions { worker: preempting, ..none() }),
+            ("hulse.gets-indexes=", SubscribeOptions { gets_indexes: true, ..none() }),
             ("__pulsar.v5.managed=true", SubscribeOptions { follows_layout: true, ..none() }),
             ("hulse.short-turns=", SubscribeOptions { has_short_turns: true, ..none() }),
             ("hulse.classic-name=c", SubscribeOptions { classic_name: Some("c".to_owned()), ..none() }),

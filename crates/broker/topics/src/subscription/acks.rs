@@ -87,7 +87,7 @@ impl Subscription {
     /// Unblocks the subscription and the consumer if their unacknowledged messages are down to half of their limits.
     /// Returns true if either was unblocked.
     pub(super) fn unblock(&mut self, key: u64) -> bool {
-        let mut freed = false;
+        let mut freed = self.review_turn();
         if self.blocked && self.consumers.unacked() <= self.limits.unacked_per_subscription / 2 {
             self.blocked = false;
             freed = true;

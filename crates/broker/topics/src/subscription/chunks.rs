@@ -88,6 +88,17 @@ impl Subscription {
         }
     }
 
+    /// Lets the message of a chunk that has been returned start again with any consumer.
+    pub(super) fn restart_chunks_of(&mut self, position: Position) {
+        if let Some(chunks) = &mut self.chunks
+            && let Some(returned) = chunks.held.get(&position)
+        {
+            chunks.incomplete.retain(|(message, _)| message != returned);
+            // A read in flight must not overtake it.
+            self.reading = None;
+        }
+    }
+
     /// Lets the incomplete messages of a consumer that leaves start again with any consumer.
     pub(super) fn release_chunks(&mut self, key: u64) {
         self.resume_chunks(key);
@@ -103,6 +114,11 @@ impl Chunks {
     /// The consumer that received the earlier chunks of this message.
     pub(super) fn consumer(&self, chunk: Chunk) -> Option<u64> {
         self.incomplete.iter().find(|(message, _)| *message == chunk.message).map(|(_, consumer)| *consumer)
+    }
+
+    /// Whether the consumer has received only the beginning of a message.
+    pub(super) fn are_awaited_by(&self, consumer: u64) -> bool {
+        self.incomplete.iter().any(|(_, other)| *other == consumer)
     }
 
     fn sent(&mut self, chunk: Chunk, consumer: u64) {

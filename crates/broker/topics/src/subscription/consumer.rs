@@ -32,6 +32,8 @@ pub(crate) struct Consumer {
     pub resumes: bool,
     pub reads_uncommitted: bool,
     pub has_short_turns: bool,
+    /// See [`SubscribeOptions::gets_indexes`](crate::options::SubscribeOptions::gets_indexes).
+    pub gets_indexes: bool,
     pub passive: Option<Passive>,
     /// Set if the consumer treats its subscription as a work queue.
     pub worker: Option<Worker>,
@@ -105,6 +107,7 @@ impl Consumer {
             resumes: false,
             reads_uncommitted: false,
             has_short_turns: false,
+            gets_indexes: false,
             passive: None,
             worker: None,
             is_standby: false,

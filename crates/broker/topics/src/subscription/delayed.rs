@@ -17,6 +17,9 @@ pub(super) const RELEASE_BATCH: usize = 4096;
 /// How many entries of the replay queue are scanned to plan one read.
 const MAX_SCANNED: usize = 1000;
 
+/// The longest tick of a work queue.
+const QUEUE_TICK_MS: u64 = 10;
+
 /// The delayed-delivery state of a subscription that has seen a delayed message.
 #[derive(Default)]
 pub(crate) struct Delayed {
@@ -75,11 +78,15 @@ impl Subscription {
         self.delays.as_ref().map_or(0, |delayed| backlog.min(delayed.index.waiting(now_ms) as u64))
     }
 
-    /// A work queue delivers nothing early.
+    /// A work queue delivers nothing early, and has a short tick because the entries of one round go by position.
     fn delay_limits(&self) -> Option<DelayLimits> {
-        self.limits
-            .delays
-            .map(|limits| if self.queue.is_some() { DelayLimits { early_ms: 0, ..limits } } else { limits })
+        self.limits.delays.map(|limits| {
+            if self.queue.is_some() {
+                DelayLimits { early_ms: 0, tick_ms: limits.tick_ms.min(QUEUE_TICK_MS) }
+            } else {
+                limits
+            }
+        })
     }
 
     pub(super) fn waits_for_index(&self) -> bool {

@@ -1,5 +1,7 @@
 //! The order of a work queue with priorities. The subscription reads to the end of its backlog, keeps only the
 //! positions, and reads an entry again when it has the highest priority.
+//!
+//! When memory runs short, a run also spans entries of other priorities. They are read in vain, and stay in their own runs.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,11 +11,17 @@ use managed_ledger::Position;
 /// The subscription reads no further ahead while it has this many runs, which take about 4 MB.
 const MAX_RUNS: usize = 1 << 16;
 
+/// Up to this many runs are exact. The gap that a run may span then doubles with every [`RUNS_PER_DOUBLING`] more.
+const EXACT_RUNS: usize = MAX_RUNS / 2;
+const RUNS_PER_DOUBLING: usize = 1024;
+
 /// The entries that wait, as runs of consecutive entries with one priority.
 #[derive(Default)]
 pub(super) struct Priorities {
     /// Maps the priority and the first position of each run to its length.
     runs: BTreeMap<(Reverse<u8>, Position), i64>,
+    /// Whether a run may contain entries of other priorities.
+    has_gaps: bool,
 }
 
 impl Priorities {
@@ -21,11 +29,27 @@ impl Priorities {
         self.runs.len() >= MAX_RUNS
     }
 
+    /// Returns the priority that [`Self::take`] serves next, if some of the entries that it takes may have another.
+    pub(super) fn priority_to_check(&self) -> Option<u8> {
+        self.runs.keys().next().filter(|_| self.has_gaps).map(|(Reverse(priority), _)| *priority)
+    }
+
     pub(super) fn insert(&mut self, priority: u8, position: Position) {
+        self.insert_across(0, priority, position);
+    }
+
+    /// Like [`Self::insert`], but a run may come to contain entries that were not inserted with its priority.
+    pub(super) fn insert_roughly(&mut self, priority: u8, position: Position) {
+        let doublings = (self.runs.len().saturating_sub(EXACT_RUNS) / RUNS_PER_DOUBLING).min(32);
+        self.has_gaps = doublings > 0 || self.has_gaps && !self.runs.is_empty();
+        self.insert_across((1 << doublings) - 1, priority, position);
+    }
+
+    fn insert_across(&mut self, gap: i64, priority: u8, position: Position) {
         let key = (Reverse(priority), position);
         if let Some(((level, first), length)) = self.runs.range_mut(..=key).next_back()
             && (*level, first.ledger) == (key.0, position.ledger)
-            && position.entry.0 <= first.entry.0 + *length
+            && position.entry.0 <= first.entry.0 + *length + gap
         {
             *length = (*length).max(position.entry.0 - first.entry.0 + 1);
         } else {
@@ -71,6 +95,25 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_long_backlog_of_changing_priorities_fits_and_keeps_its_order() {
+        let (mut priorities, last) = (Priorities::default(), 200_000);
+        let priority_of = |entry: i64| if entry == last { 9 } else { (entry * entry % 7) as u8 };
+        for entry in 0..=last {
+            priorities.insert_roughly(priority_of(entry), Position::new(1, entry));
+            assert!(!priorities.is_full());
+        }
+        let mut order = Vec::new();
+        while let Some(priority) = priorities.priority_to_check() {
+            let entries = priorities.take(100).into_iter().map(|position| position.entry.0);
+            order.extend(
+                entries.filter(|entry| priority_of(*entry) == priority).map(|entry| (Reverse(priority), entry)),
+            );
+        }
+        assert!(order.is_sorted_by(|one, next| one < next));
+        assert_eq!(order.len() as i64, last + 1);
+    }
 
     proptest! {
         /// A step inserts an entry, which may be there already, or takes some.

@@ -37,6 +37,10 @@ pub(crate) struct WorkQueue {
     priorities: Priorities,
     /// The entries in the replay queue that come from `priorities`.
     chosen: BTreeSet<Position>,
+    /// If set, only the chosen entries of this priority are sent.
+    chosen_priority: Option<u8>,
+    /// Whether the turn may pass on when a worker settles its entries, or when the awaited workers are back.
+    is_turn_open: bool,
 }
 
 /// What the owner of a work queue tells the next one.
@@ -50,11 +54,13 @@ pub(crate) struct Handover {
     pub absent: Option<usize>,
     /// The number of messages that the awaited workers held.
     pub held: u64,
+    /// The priority level of the worker whose turn it is.
+    pub active_level: Option<i32>,
 }
 
 impl Handover {
     pub(crate) const NOTHING: Handover =
-        Handover { delivered_through: Position::EARLIEST, awaited: 0, absent: Some(0), held: 0 };
+        Handover { delivered_through: Position::EARLIEST, awaited: 0, absent: Some(0), held: 0, active_level: None };
 
     /// What the next owner finds after a crash.
     pub(crate) const UNKNOWN: Handover =
@@ -76,6 +82,8 @@ impl WorkQueue {
             fair_choices: 0,
             priorities,
             chosen,
+            chosen_priority: None,
+            is_turn_open: false,
         })
     }
 
@@ -141,7 +149,7 @@ impl Subscription {
 
     /// Returns what the next owner must know if the topic closes now.
     pub(crate) fn handover(&self) -> Option<Handover> {
-        let Handover { delivered_through, awaited, absent, .. } = self.queue.as_ref()?.handover;
+        let Handover { delivered_through, awaited, absent, active_level, .. } = self.queue.as_ref()?.handover;
         let delivered = self.consumers.pending().chain(self.redeliveries.keys().copied());
         let workers = || self.consumers.iter().filter(|one| one.worker.is_some_and(|worker| !worker.is_sweeper));
         let must_wait = awaited > 0 || workers().any(|one| one.pending_entries > 0 || one.is_standby);
@@ -150,6 +158,7 @@ impl Subscription {
             awaited: if must_wait { awaited.max(absent.unwrap_or(0)) + workers().count() } else { 0 },
             absent: absent.map(|absent| absent + workers().count()),
             held: self.unacked_anywhere(),
+            active_level,
         })
     }
 
@@ -173,10 +182,12 @@ impl Subscription {
                         self.consumers.hold(position, Pending { consumer: key, messages: 1, key_slot: None });
                     }
                 }
+                self.review_turn();
             }
             Notice::Unseen => {
                 let whole = self.chunks.as_ref().map(|chunks| chunks.with_siblings(positions));
                 for (position, pending) in self.consumers.take_from(key, whole.as_deref().or(Some(positions))) {
+                    self.restart_chunks_of(position);
                     self.queue_for_replay(position, pending);
                 }
                 self.unblock(key);
@@ -209,6 +220,7 @@ impl Subscription {
         let Some(queue) = self.queue.as_mut().filter(|_| self.replay.len() == 0) else { return false };
         queue.chosen.clear();
         while queue.chosen.is_empty() {
+            queue.chosen_priority = queue.priorities.priority_to_check();
             let taken = match queue.has_two_priorities {
                 true => queue.priorities.take_fairly(most, &mut queue.fair_choices),
                 false => queue.priorities.take(most),
@@ -250,13 +262,27 @@ impl Subscription {
             }
         }
         let Some(queue) = self.queue.as_mut().filter(|queue| queue.max_priority > 0) else { return false };
+        let is_chosen = queue.chosen.contains(&entry.position);
         // With two priorities, an entry that was returned comes first.
-        if queue.chosen.contains(&entry.position) || queue.has_two_priorities && kind == ReadKind::Replay {
+        if is_chosen && queue.chosen_priority.is_none() || queue.has_two_priorities && kind == ReadKind::Replay {
             return false;
         }
         let priority = priority_of(entry).unwrap_or(0);
         let level = if queue.has_two_priorities { u8::from(priority >= HIGH_PRIORITY) } else { priority };
-        queue.priorities.insert(queue.max_priority.min(level), entry.position);
+        let level = level.min(queue.max_priority);
+        if is_chosen && queue.chosen_priority == Some(level) {
+            return false;
+        }
+        if !queue.chosen.remove(&entry.position) && entry.chunk.is_some() && kind == ReadKind::Replay {
+            // The later chunks of its message must not overtake it.
+            queue.chosen.clear();
+        }
+        // A gap would upset the share of each priority, or contain an entry that is not due.
+        if queue.has_two_priorities || self.delays.is_some() {
+            queue.priorities.insert(level, entry.position);
+        } else {
+            queue.priorities.insert_roughly(level, entry.position);
+        }
         true
     }
 
@@ -291,17 +317,50 @@ impl Subscription {
     }
 
     fn end_turn(&mut self, key: u64) {
-        if self.consumers.change(key, |consumer| consumer.worker.as_mut()?.turn.take()).flatten().is_some() {
+        let end = |consumer: &mut Consumer| consumer.worker.as_mut()?.turn.take().map(|_| !consumer.is_standby);
+        if let (Some(Some(was_active)), Some(queue)) = (self.consumers.change(key, end), &mut self.queue) {
+            queue.handover.active_level.take_if(|_| was_active);
             self.choose_turn();
         }
     }
 
+    /// Passes on a turn that has waited for something. Returns true if dispatch may be possible again.
+    #[inline]
+    pub(crate) fn review_turn(&mut self) -> bool {
+        let is_open = self.queue.as_ref().is_some_and(|queue| queue.is_turn_open);
+        if is_open {
+            self.choose_turn();
+        }
+        is_open
+    }
+
+    /// The rules are at [`Worker::turn`](crate::work_queue::Worker::turn).
+    #[cold]
     fn choose_turn(&mut self) {
-        let turn_of = |consumer: &Consumer| Some((consumer.worker?.turn?, consumer.key));
-        let turns: Vec<(u64, u64)> = self.consumers.iter().filter_map(turn_of).collect();
-        let first = turns.iter().min();
-        for turn in &turns {
-            self.consumers.change(turn.1, |consumer| consumer.is_standby = Some(turn) != first);
+        let is_waiting = self.awaits_workers();
+        let Some(queue) = &mut self.queue else { return };
+        let rank_of = |consumer: &Consumer| Some((consumer.priority, consumer.worker?.turn?, consumer.key));
+        let candidates = || self.consumers.iter().filter(|one| rank_of(one).is_some());
+        let first = candidates().min_by_key(|one| rank_of(one));
+        let level = queue.handover.active_level;
+        let current = candidates().filter(|one| Some(one.priority) == level).min_by_key(|one| rank_of(one));
+        let preempts =
+            first.is_some_and(|first| Some(first.priority) < level && first.worker.is_some_and(|its| its.preempts));
+        let (active, is_open) = match current {
+            Some(_) if !preempts => (current, false),
+            Some(busy) if busy.pending_entries > 0 => {
+                // A worker cannot settle a part of a message.
+                (current.filter(|_| self.chunks.as_ref().is_some_and(|chunks| chunks.are_awaited_by(busy.key))), true)
+            }
+            Some(_) | None => (first, is_waiting),
+        };
+        queue.is_turn_open = is_open;
+        if !is_open {
+            queue.handover.active_level = active.map(|one| one.priority);
+        }
+        let active = active.map(|one| one.key);
+        for key in Vec::from_iter(candidates().map(|one| one.key)) {
+            self.consumers.change(key, |consumer| consumer.is_standby = Some(key) != active);
         }
     }
 }

@@ -183,7 +183,7 @@ impl Subscription {
                 partition: self.partition,
                 redeliveries: Redeliveries::new(redelivery_count, is_in_doubt),
                 ack_set: entry.ack_set,
-                consumer_epoch: consumer.epoch,
+                consumer_epoch: if consumer.gets_indexes { entry.first_index } else { consumer.epoch },
                 entry: entry.payload,
             };
             out.push(consumer.slot, Outgoing::Message(message));
@@ -207,6 +207,10 @@ impl Subscription {
         let mut is_able = |consumer: &Consumer| consumer.can_receive(weight, topic, out);
         let bound = self.active_key().or_else(|| self.chunks.as_ref()?.consumer(chunk?));
         match bound.and_then(|key| self.consumers.get(key)) {
+            // The rest of a message needs no permit, because the other workers would wait for that too.
+            Some(consumer) if consumer.worker.is_some() => {
+                out.admits(consumer.slot, weight, topic).then_some(consumer.key)
+            }
             Some(consumer) => is_able(consumer).then_some(consumer.key),
             None if self.queue.is_some() => self.consumers.take_turn(1, is_able),
             None => self.consumers.take_turn(self.limits.round_robin_entries, is_able),

@@ -163,6 +163,7 @@ impl Topic {
         consumer.passive = request.options.passive;
         consumer.has_short_turns = request.options.has_short_turns;
         consumer.worker = worker_of(&request);
+        consumer.gets_indexes = request.options.gets_indexes;
         consumer.epoch = request.consumer_epoch;
         consumer.peer = request.peer;
         consumer.metadata = request.options.to_shown_metadata(request.metadata);

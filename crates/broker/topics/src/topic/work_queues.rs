@@ -128,6 +128,7 @@ impl Consuming {
                 queue.handover.absent = Some(0);
             }
             purges.extend(queue.purges.drain(..).filter(|reply| !reply.is_closed()).map(|reply| (name.clone(), reply)));
+            *dirty |= subscription.review_turn();
             if let Some(returns) = subscription.returns_to_store(MAX_RUNNING_RETURNS) {
                 let record = QueueRecord { handover: Handover::UNKNOWN, returns };
                 log.set_record(ctx.now, subscription.cursor, Some(record), None, ctx.effects);
