@@ -11,6 +11,9 @@ use runtime::clock;
 
 use crate::properties::{self, Property, names};
 
+/// The most that the fields of a chunk add to the metadata, besides the text of its id.
+const CHUNK_FIELDS_BYTES: usize = 32;
+
 /// One message, whichever protocol wrote it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Message {
@@ -91,8 +94,33 @@ impl Message {
 
     /// Builds the entry of this message: neither batched nor compressed, so that any client can read it.
     pub fn pack(&self, producer_name: &str, sequence_id: u64) -> PayloadBlock {
+        self.pack_as(&self.metadata(producer_name, sequence_id), &self.body)
+    }
+
+    /// Builds the chunks of this message, which have about the same size. There is only one entry if the message fits
+    /// into `max_bytes`, or if its metadata takes more than half of that.
+    pub(crate) fn pack_in_chunks(&self, mut metadata: MessageMetadata, max_bytes: usize) -> Vec<PayloadBlock> {
+        let head_bytes = self.pack_as(&metadata, &[]).bytes().len();
+        let uuid = format!("{}-{}", metadata.producer_name, metadata.sequence_id);
+        let room = max_bytes.saturating_sub(head_bytes + uuid.len() + CHUNK_FIELDS_BYTES);
+        if head_bytes + self.body.len() <= max_bytes || room <= max_bytes / 2 {
+            return vec![self.pack_as(&metadata, &self.body)];
+        }
+        let parts = self.body.chunks(self.body.len().div_ceil(self.body.len().div_ceil(room)));
+        metadata.uuid = Some(uuid);
+        metadata.num_chunks_from_msg = parts.len().try_into().ok();
+        metadata.total_chunk_msg_size = self.body.len().try_into().ok();
+        let pack = |(part, index)| {
+            metadata.chunk_id = Some(index);
+            self.pack_as(&metadata, part)
+        };
+        parts.zip(0..).map(pack).collect()
+    }
+
+    #[inline]
+    pub(crate) fn metadata(&self, producer_name: &str, sequence_id: u64) -> MessageMetadata {
         let key = self.key.as_deref().map(properties::text_or_base64);
-        let metadata = MessageMetadata {
+        MessageMetadata {
             producer_name: producer_name.to_owned(),
             sequence_id,
             publish_time: self.publish_time_ms,
@@ -103,14 +131,18 @@ impl Message {
             event_time: self.event_time_ms,
             deliver_at_time: self.deliver_at_ms.map(|ms| i64::try_from(ms).unwrap_or(i64::MAX)),
             ..MessageMetadata::default()
-        };
-        let Some(Native { protocol, bytes }) = &self.native else { return PayloadBlock::build(&metadata, &self.body) };
+        }
+    }
+
+    #[inline]
+    fn pack_as(&self, metadata: &MessageMetadata, body: &[u8]) -> PayloadBlock {
+        let Some(Native { protocol, bytes }) = &self.native else { return PayloadBlock::build(metadata, body) };
         let field = protocol.field() as u32;
         let mut encoded =
             Vec::with_capacity(metadata.encoded_len() + prost::encoding::bytes::encoded_len(field, bytes));
         metadata.encode_raw(&mut encoded);
         prost::encoding::bytes::encode(field, bytes, &mut encoded);
-        PayloadBlock::build_encoded(&encoded, &self.body)
+        PayloadBlock::build_encoded(&encoded, body)
     }
 }
 

@@ -38,6 +38,10 @@ pub(super) struct ProducerLink<T> {
     name: String,
     next_sequence_id: u64,
     needs_existing_topic: bool,
+    /// See [`Links::internal_producer`].
+    is_internal: bool,
+    /// The bytes and the first error of the answered chunks of a message whose last chunk is unanswered.
+    answered_chunks: Option<Box<(usize, Option<BrokerError>)>>,
     incarnation: Incarnation,
     state: State,
     queue: SendQueue<Unconfirmed<T>, Answer>,
@@ -48,7 +52,8 @@ pub(super) struct ProducerLink<T> {
 struct Unconfirmed<T> {
     block: PayloadBlock,
     messages: u32,
-    token: T,
+    /// `None` for a chunk other than the last.
+    token: Option<T>,
 }
 
 /// The position of a stored entry and the index of its first message, or why it is not stored.
@@ -76,6 +81,8 @@ impl<T> Links<T> {
             next_sequence_id: 0,
             name: options.name.unwrap_or_else(|| format!("gateway-{:024x}", random::value::<u128>() >> 32)),
             needs_existing_topic: options.needs_existing_topic,
+            is_internal: false,
+            answered_chunks: None,
             incarnation: Incarnation::first(id),
             state: State::Closed,
             queue: SendQueue::new(),
@@ -83,6 +90,14 @@ impl<T> Links<T> {
         };
         self.producers.insert(ProducerId(id), Box::new(link));
         ProducerId(id)
+    }
+
+    /// Adds a producer on an existing topic that belongs to the listener. It needs no permission, and what
+    /// [`Self::publish_in_chunks`] sends through it is not copied to other clusters.
+    pub fn internal_producer(&mut self, topic: TopicName) -> ProducerId {
+        let id = self.producer(topic, ProducerOptions { needs_existing_topic: true, ..ProducerOptions::default() });
+        self.producers.entry(id).and_modify(|link| link.is_internal = true);
+        id
     }
 
     /// Opens a producer unless it is open, and returns a future that fails if the topic refuses it. The refusal arrives
@@ -118,6 +133,23 @@ impl<T> Links<T> {
         })
     }
 
+    /// Like [`Self::publish`], but a message above `maxMessageSize` is stored as chunks, which have one outcome.
+    pub fn publish_in_chunks(&mut self, producer: ProducerId, message: &Message, token: T) -> usize {
+        let max_bytes = self.context.gateway.broker.config().max_message_bytes;
+        let Some(link) = self.producers.get_mut(&producer) else { return self.publish(producer, message, token) };
+        let sequence_id = link.next_sequence_id;
+        let mut metadata = message.metadata(&link.name, sequence_id);
+        metadata.replicate_to.extend(link.is_internal.then(|| "__local__".to_owned()));
+        let mut chunks = message.pack_in_chunks(metadata, max_bytes);
+        let last = chunks.pop().expect("a message has at least one entry");
+        let bytes: usize = chunks.iter().map(|chunk| chunk.bytes().len()).sum();
+        for block in chunks {
+            link.queue.push(sequence_id, Unconfirmed { block, messages: 1, token: None });
+        }
+        let header = PublishHeader { sequence_id, messages: 1, ..PublishHeader::default() };
+        bytes + self.publish_with(producer, token, |_, _| (header, last))
+    }
+
     /// Like [`Self::publish`], for an entry that the caller builds from the producer's name and the next sequence id.
     /// It may choose a higher id. Only the sequence id and the number of messages of the header are used.
     pub fn publish_with(
@@ -136,7 +168,7 @@ impl<T> Links<T> {
         let (PublishHeader { sequence_id, messages, .. }, block) = build(&link.name, link.next_sequence_id);
         link.next_sequence_id = sequence_id.saturating_add(u64::from(messages));
         let bytes = block.bytes().len();
-        link.queue.push(sequence_id, Unconfirmed { block, messages, token });
+        link.queue.push(sequence_id, Unconfirmed { block, messages, token: Some(token) });
         match link.state {
             State::Closed => link.open(&self.context, Duration::ZERO),
             State::Opening { .. } => {}
@@ -250,8 +282,14 @@ impl<T> ProducerLink<T> {
         let (producer, before) = (ProducerId(self.incarnation.link()), events.len());
         while let Some((Unconfirmed { block, token, .. }, answer)) = self.queue.pop() {
             let first_index = answer.as_ref().ok().and_then(|(_, index)| *index);
-            let (bytes, result) = (block.bytes().len(), answer.map(|(position, _)| position));
-            events.push_back(LinkEvent::Published { producer, token, bytes, first_index, result });
+            let (mut bytes, mut result) = (block.bytes().len(), answer.map(|(position, _)| position));
+            if let Some((earlier_bytes, error)) = self.answered_chunks.take().map(|chunks| *chunks) {
+                (bytes, result) = (bytes + earlier_bytes, error.map_or(result, Err));
+            }
+            match token {
+                Some(token) => events.push_back(LinkEvent::Published { producer, token, bytes, first_index, result }),
+                None => self.answered_chunks = Some(Box::new((bytes, result.err()))),
+            }
         }
         events.len() > before
     }
@@ -274,7 +312,10 @@ impl<T> ProducerLink<T> {
         (self.state, self.incarnation) = (State::Closed, self.incarnation.next());
         self.queue.interrupt();
         let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
-        let (context, id, topic, name) = (context.clone(), self.incarnation, self.topic.clone(), self.name.clone());
+        let (mut context, id, topic, name) = (context.clone(), self.incarnation, self.topic.clone(), self.name.clone());
+        if self.is_internal {
+            context.session = context.gateway.broker.internal_session().session();
+        }
         let must_exist = self.needs_existing_topic;
         let task = Task::spawn(TaskKind::Critical("opening a producer link"), async move {
             // The name is busy until the owner has noticed that an earlier connection is lost.

@@ -112,6 +112,7 @@ impl RemoteConsumer {
         let grant = context.session.grant(access).await?;
         let client = client_for(context, &request.topic).await?;
         let (inbox, consumer_id) = (Arc::downgrade(&context.inbox), request.consumer_id);
+        let gets_indexes = request.options.gets_indexes;
         let closed = move || Outgoing::CloseConsumer { consumer_id, reconnect: ReconnectHint::LookUp, moved: None };
         let on_event = move |event| {
             let (message, block) = match event {
@@ -123,7 +124,7 @@ impl RemoteConsumer {
             let entry = OutgoingMessage {
                 consumer_id,
                 position: Position::new(id.ledger_id as i64, id.entry_id as i64),
-                first_index: None,
+                first_index: message.consumer_epoch.filter(|_| gets_indexes),
                 partition: id.partition(),
                 redeliveries: wire::Redeliveries::from_wire(message.redelivery_count()),
                 ack_set: (!message.ack_set.is_empty()).then(|| message.ack_set.into()),
