@@ -425,7 +425,7 @@ def test_what_is_published_just_before_a_close_is_stored(broker, channel, queue)
         (406, lambda channel: publish(channel, "known", b"", expiration="soon")),
         (406, lambda channel: publish(channel, "known", b"", user_id="another")),
         (406, lambda channel: publish(channel, "known", b"", reply_to="amq.rabbitmq.reply-to")),
-        (406, lambda channel: publish(channel, "known", bytes(6 << 20))),
+        (406, lambda channel: publish(channel, "known", bytes((16 << 20) + 1))),
         (406, lambda channel: publish(channel, "known", b"", headers={"CC": ["k"] * 101})),
         (406, lambda channel: publish(channel, "known", b"", headers={"CC": "k"})),
         (404, lambda channel: channel.queue_bind("known", "missing")),

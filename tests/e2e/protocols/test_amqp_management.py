@@ -3,11 +3,12 @@
 import base64
 import json
 import urllib.error
+import urllib.parse
 import urllib.request
 
 import pika
 import pytest
-from amqp_support import Inbox, confirming, connect, drain, listening, publish
+from amqp_support import SECONDS, Inbox, closed_with, confirming, connect, drain, listening, publish
 from harness import E2E
 from proxies import Proxy
 from test_authentication import guarded, token
@@ -18,12 +19,14 @@ assert guarded  # A fixture.
 DEFINITIONS = (E2E / "golden/rabbitmq-definitions.json").read_text()
 
 
-def api(server, path, body=None, login="guest:guest"):
-    """Returns the JSON of an answer, or the status and the text of an error."""
+def api(server, path, body=None, login="guest:guest", method=None):
+    """Returns the JSON of an answer or else its status, or the status and the text of an error."""
     headers = {"Authorization": "Basic " + base64.b64encode(login.encode()).decode()}
+    body = json.dumps(body).encode() if isinstance(body, dict) else body
+    request = urllib.request.Request(f"{server.web}/api/{path}", body, headers, method=method)
     try:
-        with urllib.request.urlopen(urllib.request.Request(f"{server.web}/api/{path}", body, headers)) as answer:
-            return json.load(answer)
+        with urllib.request.urlopen(request) as answer:
+            return json.load(answer) if answer.status == 200 else answer.status
     except urllib.error.HTTPError as error:
         return error.code, error.read().decode()
 
@@ -66,7 +69,7 @@ def test_the_requests_of_keda_and_flower_are_answered(configured):
     assert names(api(server, "exchanges/%2F"))[:2] == ["", "amq.direct"]
     wrong = ["queues/%2F/none", "queues/none", "queues?page=9", "queues?page=0", "queues?use_regex=true&name=("]
     assert [api(server, path)[0] for path in wrong] == [404, 404, 400, 400, 400]
-    assert server.call("DELETE", "/api/queues/%2F/other")[0] == 405
+    assert server.call("DELETE", "/api/vhosts/%2F")[0] == 405
 
 
 def test_definitions_are_imported_with_their_policies(configured):
@@ -92,7 +95,7 @@ def test_definitions_are_imported_with_their_policies(configured):
 
     good, binding = {"name": "good"}, {"source": "none", "destination": "good", "destination_type": "queue"}
     for file, reason in [
-        ({"queues": [good, {"name": "log", "type": "stream"}]}, "queues[1] 'log': invalid arg 'x-queue-type'"),
+        ({"queues": [good, {"name": "log", "type": "other"}]}, "queues[1] 'log': invalid arg 'x-queue-type'"),
         ({"queues": [good, good | {"durable": False}]}, "defined twice"),
         ({"queues": [good, {"name": "__change_events"}]}, "reserved"),
         ({"queues": [good], "bindings": [binding]}, "'none', which is not defined"),
@@ -102,6 +105,124 @@ def test_definitions_are_imported_with_their_policies(configured):
         status, text = api(server, "definitions/fresh", json.dumps(file).encode())
         assert status == 400 and reason in text, text
     assert api(server, "vhosts/fresh")[0] == 404
+
+
+def message(key, **properties):
+    return {"routing_key": key, "payload": "aGk=", "payload_encoding": "base64", "properties": properties}
+
+
+def test_an_export_imports_to_the_same_definitions(configured):
+    server = configured(**listening())
+    api(server, "definitions", DEFINITIONS.encode())
+    more = {
+        "queues": [
+            {"name": "log", "type": "stream", "arguments": {"x-max-length-bytes": 9}},
+            {"name": "a.b", "arguments": {"x-queue-type": "quorum", "x-delivery-limit": -1}},
+        ],
+        "exchanges": [{"name": "spread", "type": "x-consistent-hash", "arguments": {"hash-property": "timestamp"}}],
+        "bindings": [{"source": "spread", "destination": "log", "destination_type": "queue", "routing_key": "2"}],
+        "policies": [{"name": "p", "pattern": "", "definition": {"max-age": "7D", "message-ttl": 5}}],
+    }
+    assert api(server, "definitions/shop", more)["queues"] == 2
+    with connect(server, virtual_host="shop") as connection:
+        connection.channel().queue_declare("private", exclusive=True)
+        exported = api(server, "definitions/shop")
+    assert "private" not in names(exported["queues"])
+    api(server, "definitions/copy", exported)
+    assert api(server, "definitions/copy") == exported
+    for kind in ("queues", "exchanges", "bindings"):
+        columns = "?columns=name,type,arguments,effective_policy_definition,source,destination,routing_key"
+        assert api(server, f"{kind}/copy{columns}") == api(server, f"{kind}/shop{columns}")
+    assert api(server, "queues/copy/log")["effective_policy_definition"] == {"max-age": "7D"}
+    assert api(server, "queues/copy/a.b")["arguments"]["x-delivery-limit"] == -1
+    again = api(server, "definitions", api(server, "definitions"))
+    assert again["queues"] == again["bindings"] == 0 and not any("unchanged" in line for line in again["warnings"])
+
+
+def test_an_operator_declares_binds_publishes_and_closes_connections(configured):
+    server = configured(**listening())
+    channel = connect(server, client_properties={"connection_name": "billing"}).channel()
+    bounded = {"arguments": {"x-max-length": 2, "x-overflow": "reject-publish"}}
+    assert [api(server, "queues/%2F/q", bounded, method="PUT") for _ in range(2)] == [201, 204]
+    assert [api(server, "exchanges/%2F/x", {"type": "topic"}, method="PUT") for _ in range(2)] == [201, 204]
+    for binding in ({"routing_key": "a.#"}, {"routing_key": "a.#", "arguments": {"n": 1}}, {}):
+        assert api(server, "bindings/%2F/e/x/q/q", binding) == 201
+    sent = message("a.b", headers={"n": [1]}, delivery_mode=2, app_id="app", timestamp=7)
+    assert api(server, "exchanges/%2F/x/publish", sent) == {"routed": True}
+    assert api(server, "exchanges/%2F/x/publish", message("b")) == {"routed": False}
+    assert api(server, "exchanges/%2F/amq.default/publish", message("q")) == {"routed": True}
+    for method, path, body, status in [
+        ("PUT", "queues/%2F/q", {}, 400),
+        ("PUT", f"queues/%2F/{'q' * 256}", {}, 400),
+        ("PUT", "queues/%2F/", {}, 405),
+        ("PUT", "queues/none/q", {}, 404),
+        ("PUT", "exchanges/%2F/y", b"{", 400),
+        ("POST", "bindings/%2F/e/none/q/q", {}, 404),
+        ("POST", "exchanges/%2F/x/publish", message("a.full"), 400),
+        ("POST", "exchanges/%2F/x/publish", message("b", priority=256), 400),
+        ("POST", "exchanges/%2F/x/publish", message("b", headers={"h": json.loads("[" * 70 + "]" * 70)}), 400),
+        ("DELETE", "queues/%2F/q?if-empty=true", None, 400),
+        ("DELETE", "exchanges/%2F/x?if-unused=true", None, 400),
+        ("GET", "health/checks/port-listener/1", None, 503),
+    ]:
+        assert api(server, path, body, method=method)[0] == status, path
+    _, properties, body = channel.basic_get("q")
+    assert (body, properties.headers, properties.app_id, properties.timestamp) == (b"hi", {"n": [1]}, "app", 7)
+
+    overview = api(server, "overview")
+    assert overview["rabbitmq_version"] == channel.connection._impl.server_properties["version"] == "4.2.0"
+    assert overview["queue_totals"] == {"messages": 2, "messages_ready": 1, "messages_unacknowledged": 1}
+    assert overview["object_totals"] == {"queues": 1, "exchanges": 7, "connections": 1, "channels": 1, "consumers": 0}
+    checks = ["alarms", "virtual-hosts", "protocol-listener/amqp", f"port-listener/{overview['listeners'][0]['port']}"]
+    for path in ["aliveness-test/%2F", *(f"health/checks/{check}" for check in checks)]:
+        assert api(server, path) == {"status": "ok"}
+
+    for row in api(server, "exchanges/%2F/x/bindings/source"):
+        path = f"bindings/%2F/e/x/q/q/{urllib.parse.quote(row['properties_key'])}"
+        assert (api(server, path), api(server, path, method="DELETE")) == (row, 204)
+    assert [row["source"] for row in api(server, "queues/%2F/q/bindings")] == [""]
+    (shown,) = api(server, "vhosts/%2F/connections")
+    assert (shown["user"], shown["client_properties"]["connection_name"]) == ("guest", "billing")
+    named = f"connections/{urllib.parse.quote(shown['name'])}"
+    for path in ("queues/%2F/q/contents", "queues/%2F/q?if-empty=true", "exchanges/%2F/x", named):
+        assert api(server, path, method="DELETE") == 204, path
+    with closed_with(320, pika.exceptions.ConnectionClosedByBroker):
+        channel.connection.sleep(SECONDS)
+    assert api(server, "connections") == api(server, "queues") == []
+
+
+def test_changes_and_delayed_messages_need_the_permissions_of_a_client(guarded):
+    server = guarded(authorizationEnabled="true", superUserRoles="admin", **listening())
+    admin, app = confirming(connect(server, token("admin"))), f"any:{token('app')}"
+    admin.exchange_declare("later", "x-delayed-message", arguments={"x-delayed-type": "direct"})
+    for name in ("own", "foreign"):
+        admin.queue_declare(name, durable=True)
+        admin.queue_bind(name, "later", name)
+    for name in ("own", "__amqp_exchange__later"):
+        server.call("PUT", topic := f"/admin/v2/persistent/public/default/{name}")
+        assert server.call("POST", f"{topic}/permissions/app", ["produce"])[0] == 204
+    delayed = {"x-delay": 1}
+    assert api(server, "exchanges/%2F/later/publish", message("own", headers=delayed), app) == {"routed": True}
+    assert Inbox(admin, "own").wait(1) == [b"hi"]
+    (foreign,) = api(server, "connections", login=f"any:{token('admin')}")
+    for method, path, body, status in [
+        ("POST", "exchanges/%2F/later/publish", message("foreign", headers=delayed), 403),
+        ("POST", "exchanges/%2F/amq.default/publish", message("foreign"), 403),
+        ("POST", "exchanges/%2F/amq.default/publish", message("own", user_id="admin"), 400),
+        ("POST", "exchanges/%2F/amq.topic/publish", message("k"), 403),
+        ("POST", "bindings/%2F/e/later/q/own", {}, 403),
+        ("PUT", "queues/%2F/new", {}, 403),
+        ("PUT", "exchanges/%2F/new", {}, 403),
+        ("DELETE", "queues/%2F/own", None, 403),
+        ("DELETE", "queues/%2F/own/contents", None, 403),
+        ("DELETE", "bindings/%2F/e/later/q/own/own", None, 403),
+        ("DELETE", f"connections/{urllib.parse.quote(foreign['name'])}", None, 404),
+        ("GET", "definitions", None, 403),
+    ]:
+        assert api(server, path, body, app, method)[0] == status, path
+    with connect(server, token("app")):
+        assert [row["user"] for row in api(server, "connections", login=app)] == ["app"]
+    assert drain(admin, "foreign") == []
 
 
 def test_a_tenant_sees_only_its_own_virtual_hosts_also_through_the_proxy(guarded, tmp_path):

@@ -131,7 +131,57 @@ def test_delivery_counts_survive_kills(configured):
     check_work_queues(server)
 
 
-@pytest.mark.parametrize(("name", "check"), [("amqp-1", check_what_was_left), ("work-queues-1", check_work_queues)])
+def bind_many(server):
+    """Leaves what `amqp-bindings-1` holds, in which release 0.4.0 has stored all bindings in one record."""
+    channel = confirming(connect(server))
+    channel.exchange_declare("devices", durable=True, auto_delete=True)
+    channel.queue_declare("many", durable=True)
+    for number in range(100):
+        channel.queue_bind("many", "devices", f"device-{number}", {"n": number})
+    return channel
+
+
+def check_many_bindings(server):
+    channel = connect(server).channel()
+    channel.queue_unbind("many", "devices", "device-7", {"n": 7})
+    channel.queue_bind("many", "devices", "device-100")
+    server.kill9()
+    channel = connect(server.start()).channel()
+    for number in range(102):
+        publish(channel, f"device-{number}", b"%d" % number, exchange="devices")
+    assert Inbox(channel, "many").wait(100) == [b"%d" % number for number in range(101) if number != 7]
+    channel.queue_delete("many")
+    with closed_with(404):
+        channel.exchange_declare("devices", passive=True)
+
+
+def fill_extended_types(server):
+    """Leaves what `amqp-2` holds, if the server is killed at once."""
+    channel = bind_many(server)
+    arguments = {"x-delayed-type": "x-consistent-hash", "hash-header": "h"}
+    channel.exchange_declare("later", "x-delayed-message", durable=True, arguments=arguments)
+    channel.queue_declare("log", durable=True, arguments={"x-queue-type": "stream", "x-max-age": "1D"})
+    channel.queue_bind("log", "later", "1")
+    publish(channel, "k", b"now", exchange="later")
+    publish(channel, "k", b"later", exchange="later", headers={"x-delay": 1000})
+
+
+def check_extended_types(server):
+    channel = connect(server).channel()
+    channel.basic_qos(prefetch_count=9)
+    assert Inbox(channel, "log", arguments={"x-stream-offset": "first"}).wait(2) == [b"now", b"later"]
+    check_many_bindings(server)
+
+
+GOLDEN = {
+    "amqp-1": check_what_was_left,
+    "work-queues-1": check_work_queues,
+    "amqp-bindings-1": check_many_bindings,
+    "amqp-2": check_extended_types,
+}
+
+
+@pytest.mark.parametrize(("name", "check"), GOLDEN.items())
 def test_a_folder_with_queues_of_the_first_format_opens(tmp_path, name, check):
     with tarfile.open(E2E / f"golden/{name}.tar.gz") as archive:
         archive.extractall(tmp_path / "data")
@@ -175,6 +225,24 @@ def test_every_broker_serves_every_queue_through_moves_and_a_failover(tmp_path):
             publish(answering, answering.basic_get("q", auto_ack=True)[1].reply_to, b"pong")
             assert replies.wait(1) == [b"pong"]
 
+        # The bindings leave their record on the way, and each is in effect on the other broker at once.
+        near.queue_declare("log", durable=True, arguments={"x-queue-type": "stream"})
+        near.exchange_declare("later", "x-delayed-message", arguments={"x-delayed-type": "direct"})
+        for number in range(20):
+            binding, publishing = (near, far) if number % 2 else (far, near)
+            binding.queue_bind("log", "later", f"{number:250}")
+            publish(publishing, f"{number:250}", b"%d" % number, exchange="later")
+        near.queue_unbind("log", "later", f"{19:250}")
+        publish(far, f"{19:250}", b"unbound", exchange="later")
+        publish(far, "log", large := bytes(6 << 20))
+        for channel in (near, far):
+            reading = channel.connection.channel()
+            reading.basic_qos(prefetch_count=9)
+            reader = Inbox(reading, "log", arguments={"x-stream-offset": 19})
+            assert list(map(hash, reader.wait(2))) == [hash(b"19"), hash(large)]
+            assert reader.got[0][1].headers == {"x-stream-offset": 19}
+        assert len({row["node"] for row in other.get("/api/connections")}) == 2
+
         inbox, sent = Inbox(far, "q"), [b"%d" % number for number in range(30)]
         publish(far, "q", *sent[:10])
         inbox.wait(10)
@@ -182,10 +250,12 @@ def test_every_broker_serves_every_queue_through_moves_and_a_failover(tmp_path):
         publish(far, "q", *sent[10:20])
         inbox.wait(20)
         other.announce("")
+        publish(near, f"{0:250}", b"delayed", exchange="later", headers={"x-delay": 1000})
         owner.kill9()
         running.brokers.remove(owner)
         publish(far, "q", *sent[20:])
         assert inbox.wait(30) == sent
+        assert reader.wait(3)[2] == b"delayed"
         far.basic_ack(0, multiple=True)
         until(
             lambda: (

@@ -1,6 +1,7 @@
 """Plays seeded operations on RabbitMQ and on two brokers of Hulse whose bundles move, and compares what clients see.
 
 Set HULSE_RABBITMQ to the path of `rabbitmq-server`. Hulse may flag more messages as redelivered; those are counted.
+RabbitMQ needs its plug-in for delayed exchanges; see `support/rabbitmq.py`.
 """
 
 import argparse
@@ -16,9 +17,12 @@ import pika
 import rabbitmq
 from amqp_support import confirming, connect, listening, serve
 from harness import running_cluster
+from hulse import until
 
 QUEUES = ["a", "b", "c"]
-EXCHANGES = ["direct", "fanout", "topic", "headers"]
+EXCHANGES = ["direct", "fanout", "topic", "headers", "x-delayed-message", "x-consistent-hash"]
+DELAYED, HASHED = EXCHANGES[-2:]
+DELAYS = [20, "20", 0, "-5", 3_600_000, "3600000"]
 KEYS = ["", "x", "x.y", "y.x.z"]
 PATTERNS = [*KEYS, "#", "*", "x.#", "*.x.*"]
 ARGUMENTS: list[dict[str, Any]] = [
@@ -30,9 +34,12 @@ ARGUMENTS: list[dict[str, Any]] = [
     {"x-max-length": 3, "x-overflow": "reject-publish-dlx"},
     {"x-queue-type": "quorum"},
     {"x-queue-type": "quorum", "x-delivery-limit": 1},
+    {"x-queue-type": "quorum", "x-single-active-consumer": True},
+    {"x-queue-type": "stream"},
+    {"x-queue-type": "stream", "x-max-age": "1h", "x-max-length-bytes": 100},
 ]
 WEIGHTS = {"publish": 36, "get": 14, "settle": 32, "consume": 8, "cancel": 3, "close": 3, "purge": 2, "bind": 4}
-WEIGHTS |= {"unbind": 2, "declare": 4, "delete": 1, "replace_exchange": 1}
+WEIGHTS |= {"unbind": 2, "declare": 4, "delete": 1, "replace_exchange": 1, "delay": 8}
 
 
 class Side:
@@ -56,7 +63,8 @@ class Side:
             self.subscribe(f"dead-{queue}", auto_ack=True)
             self.declare(queue)
             for _ in range(4):
-                self.bind(queue)
+                with contextlib.suppress(pika.exceptions.ChannelClosedByBroker):
+                    self.bind(queue)
 
     def channel(self, name: str) -> Any:
         """Each queue has a channel for its workers. Declarations and publishes go to different brokers."""
@@ -64,6 +72,12 @@ class Side:
             self.channels[name] = confirming(self.connections[name in ("publisher", "b")])
             self.held[name], self.consumers[name] = [], []
         return self.channels[name]
+
+    def is_stream(self, queue: str) -> bool:
+        return self.queues.get(queue, {}).get("x-queue-type") == "stream"
+
+    def has_preemption(self, queue: str) -> bool:
+        return {"x-queue-type", "x-single-active-consumer"} <= self.queues.get(queue, {}).keys()
 
     def note(self, queue: str, method: Any, properties: Any, body: bytes, is_held: bool) -> None:
         headers = properties.headers or {}
@@ -74,19 +88,23 @@ class Side:
         self.flags[queue].append(method.redelivered)
         self.held[queue] += [method.delivery_tag] * is_held
 
-    def subscribe(self, queue: str, auto_ack: bool) -> None:
+    def subscribe(self, queue: str, auto_ack: bool, arguments: dict[str, Any] | None = None) -> None:
         self.count += 1
         tag = self.channel(queue).basic_consume(
             self.prefix + queue,
             lambda _, method, properties, body: self.note(queue, method, properties, body, not auto_ack),
             auto_ack,
             consumer_tag=f"c{self.count}",
+            arguments=arguments,
         )
         self.consumers[queue].append(tag)
 
     def declare_exchange(self, kind: str) -> None:
         alternate = {"alternate-exchange": self.prefix + "fanout"} if self.random.random() < 0.3 else {}
-        self.channel("admin").exchange_declare(self.prefix + kind, kind, durable=True, arguments=alternate)
+        # The plug-in also passes each delayed message to an alternate exchange at once. With the type `topic`, it
+        # routes nothing on RabbitMQ 4.2.5.
+        own = {"x-delayed-type": self.random.choice(["fanout", "direct"])} if kind == DELAYED else alternate
+        self.channel("admin").exchange_declare(self.prefix + kind, kind, durable=True, arguments=own)
 
     def step(self) -> tuple[str, str, Any]:
         """Returns the operation, its queue and its outcome."""
@@ -103,6 +121,7 @@ class Side:
     def declare(self, queue: str) -> Any:
         own = self.random.choice(ARGUMENTS)
         dead = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": f"{self.prefix}dead-{queue}"}
+        dead = {} if own.get("x-queue-type") == "stream" else dead
         self.channel("admin").queue_declare(self.prefix + queue, durable=True, arguments=own | dead)
         return self.queues.setdefault(queue, own)
 
@@ -111,6 +130,7 @@ class Side:
         condition = self.random.choice([{}, {"if_unused": True}, {"if_empty": True}])
         condition = {} if "x-queue-type" in self.queues.get(queue, {}) else condition
         count = self.channel("admin").queue_delete(self.prefix + queue, **condition).method.message_count
+        count = None if self.is_stream(queue) else count
         self.queues.pop(queue, None)
         self.close(queue)
         return count
@@ -123,7 +143,11 @@ class Side:
     def bind(self, queue: str) -> Any:
         source, destination = self.random.choice(EXCHANGES), self.random.choice([queue] * 12 + EXCHANGES)
         match = {"x-match": self.random.choice(["all", "any"])} | self.headers() if source == "headers" else {}
-        self.bindings.append((destination, source, self.random.choice(PATTERNS), match))
+        key = self.random.choice(PATTERNS)
+        if source == HASHED:
+            # The servers have different hash functions, so there is nothing to choose from.
+            destination, key = "a", self.random.choice(["2", "2", "2", "0", "x"])
+        self.bindings.append((destination, source, key, match))
         return self.change_binding("bind", *self.bindings[-1])
 
     def unbind(self, _: str) -> Any:
@@ -147,7 +171,23 @@ class Side:
         self.channel("publisher").basic_publish(*route, b"%d" % self.count, properties, mandatory=True)
         return self.count, route
 
+    def delay(self, queue: str) -> Any:
+        # The plug-in drops what a full queue rejects.
+        if any(own.get("x-overflow") == "reject-publish" for own in self.queues.values()):
+            return None
+        self.count += 1
+        if self.random.random() < 0.3:
+            self.bindings.append((queue, DELAYED, self.random.choice(KEYS), {}))
+            self.change_binding("bind", *self.bindings[-1])
+        key, headers = self.random.choice(KEYS), self.headers() | {"x-delay": self.random.choice(DELAYS)}
+        properties = pika.BasicProperties(delivery_mode=2, headers=headers)
+        self.channel("publisher").basic_publish(self.prefix + DELAYED, key, b"%d" % self.count, properties)
+        time.sleep(0.1)
+        return self.count, key, headers
+
     def get(self, queue: str) -> Any:
+        if self.is_stream(queue) or self.has_preemption(queue):
+            return self.consume(queue)
         auto_ack = self.random.random() < 0.2
         method, properties, body = self.channel(queue).basic_get(self.prefix + queue, auto_ack)
         if method:
@@ -166,11 +206,18 @@ class Side:
         self.held[queue] = [one for one in self.held[queue] if one > tag or (one < tag and fate != "ack all")]
         return fate, tag
 
-    def consume(self, queue: str) -> None:
+    def consume(self, queue: str) -> Any:
+        # Among the waiting consumers of one priority, RabbitMQ's quorum queues prefer the higher prefetch limit.
+        self.channel(queue).basic_qos(prefetch_count=2 if self.has_preemption(queue) else self.random.randint(1, 3))
+        arguments: dict[str, Any] = {"x-priority": self.random.randint(-1, 2)}
+        if self.is_stream(queue):
+            self.close(queue)
+            self.channel(queue).basic_qos(prefetch_count=self.random.randint(1, 3))
+            arguments = {"x-stream-offset": self.random.choice(["first", "next", "1h", 0, 1, 3, 1000])}
         # Which of several active consumers gets a message depends on timing.
-        self.channel(queue).basic_qos(prefetch_count=self.random.randint(1, 3))
         if not self.consumers[queue] or "x-single-active-consumer" in self.queues.get(queue, {}):
-            self.subscribe(queue, auto_ack=False)
+            self.subscribe(queue, False, arguments)
+        return arguments
 
     def cancel(self, queue: str) -> None:
         channel = self.channel(queue)
@@ -184,6 +231,8 @@ class Side:
         channel.close()
 
     def purge(self, queue: str) -> Any:
+        if self.is_stream(queue):
+            return None
         return self.channel("admin").queue_purge(self.prefix + queue).method.message_count
 
     def view(self) -> dict[str, Any]:
@@ -193,7 +242,9 @@ class Side:
             method = self.channel(queue).queue_declare(self.prefix + queue, passive=True).method
             # RabbitMQ's quorum queues also count the cancelled consumers and the gets that hold messages.
             consumers = None if "x-queue-type" in self.queues[queue] else method.consumer_count
-            found[f"length and consumers of {queue}"] = method.message_count, consumers
+            # It updates the length of a stream only every few seconds.
+            length = None if self.is_stream(queue) else method.message_count
+            found[f"length and consumers of {queue}"] = length, consumers
         serve(self.channel("admin"))
         serve(self.channel("publisher"))
         return found | {queue: list(got) for queue, got in self.got.items()}
@@ -205,6 +256,13 @@ def move(brokers: list[Any], topic: str) -> None:
     bundle = owner.get(f"/lookup/v2/topic/persistent/public/default/{topic}/bundle", raw=True).strip('"')
     path = f"/admin/v2/namespaces/public/default/{bundle}/unload?destinationBroker={other.web.split('//')[1]}"
     assert (answer := owner.call("PUT", path))[0] == 204, answer
+
+
+def has_routed_what_is_due(broker: Any) -> bool:
+    if "persistent://public/default/__amqp_delayed__" not in broker.get("/admin/v2/persistent/public/default"):
+        return True
+    stats = broker.get("/admin/v2/persistent/public/default/__amqp_delayed__/stats")
+    return not stats["subscriptions"]["defaultSubscription"]["msgBacklogNoDelayed"]
 
 
 def play(peer: Side, hulse: Side, brokers: list[Any], steps: int, totals: collections.Counter[str]) -> None:
@@ -226,6 +284,8 @@ def play(peer: Side, hulse: Side, brokers: list[Any], steps: int, totals: collec
         theirs = peer.step()
         history.append(theirs)
         assert ours == theirs, f"Hulse has {ours} after {history}"
+        if ours[0] == "delay":
+            until(lambda: has_routed_what_is_due(brokers[0]))
         # The sides also agree before an operation has taken effect on either, so they must agree twice.
         deadline = time.monotonic() + 15
         while found := differences() or differences():
@@ -234,6 +294,8 @@ def play(peer: Side, hulse: Side, brokers: list[Any], steps: int, totals: collec
             flags = list(zip(peer.flags[queue], hulse.flags[queue], strict=True))
             assert (True, False) not in flags, f"a repeat in {queue} is not flagged after {history}"
             totals.update({"deliveries": len(flags), "flagged only by Hulse": flags.count((False, True))})
+            for header in ("x-delay", "x-stream-offset"):
+                totals[f"with {header}"] += sum(header in delivery[-1] for delivery in peer.got[queue])
         for side in (peer, hulse):
             side.got.clear()
             side.flags.clear()

@@ -1,4 +1,7 @@
-"""A real RabbitMQ, against which tests check what they expect of Hulse. Debian and conda-forge have it."""
+"""A real RabbitMQ, against which tests check what they expect of Hulse. Debian and conda-forge have it.
+
+The plug-in rabbitmq_delayed_message_exchange is released separately, and must be in its directory `plugins`.
+"""
 
 import contextlib
 import os
@@ -22,6 +25,7 @@ def running(directory: Path) -> Iterator[Any]:
     """Starts a server on the loopback interface, and returns what `amqp_support.connect` takes."""
     port = free_port()
     (directory / "rabbitmq.conf").write_text(f"listeners.tcp.1 = 127.0.0.1:{port}\n")
+    (directory / "plugins").write_text("[rabbitmq_consistent_hash_exchange,rabbitmq_delayed_message_exchange].")
     environment = os.environ | {
         "PATH": f"{Path(PROGRAM).parent}:{os.environ['PATH']}",
         "HOME": str(directory),
@@ -29,7 +33,7 @@ def running(directory: Path) -> Iterator[Any]:
         "ERL_EPMD_PORT": str(free_port()),
         "RABBITMQ_NODENAME": "peer@localhost",
         "RABBITMQ_DIST_PORT": str(free_port()),
-        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 1 -kernel inet_dist_use_interface {127,0,0,1}",
+        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 1 +sbwt none -kernel inet_dist_use_interface {127,0,0,1}",
         "RABBITMQ_CONFIG_FILE": str(directory / "rabbitmq.conf"),
         "RABBITMQ_ENABLED_PLUGINS_FILE": str(directory / "plugins"),
         "RABBITMQ_MNESIA_BASE": str(directory / "data"),

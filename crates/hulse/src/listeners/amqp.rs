@@ -116,7 +116,6 @@ impl Listener for Amqp {
     async fn serve(&self, ports: Vec<Bound>, services: &Services<'_>, audit: AuditLog) -> Result<Served, AnyError> {
         let url =
             |bound: &Bound| format!("{}://{}", if bound.wanted.has_tls { "amqps" } else { "amqp" }, bound.address);
-        let (addresses, ports): (Vec<_>, Vec<_>) = ports.into_iter().map(|bound| (url(&bound), bound.port)).unzip();
         let settings = Settings {
             tenant: self.keys.tenant.0.clone(),
             authenticator: services.authenticator(),
@@ -124,7 +123,9 @@ impl Listener for Amqp {
             max_channels: self.keys.max_channels.0,
             max_frame_bytes: self.keys.max_frame.0,
             heartbeat_seconds: self.keys.heartbeat.0,
+            addresses: ports.iter().map(|bound| (bound.address, bound.wanted.has_tls)).collect(),
         };
+        let (addresses, ports): (Vec<_>, Vec<_>) = ports.into_iter().map(|bound| (url(&bound), bound.port)).unzip();
         let listener = AmqpListener::serve(services.network, services.storage.metadata.clone(), settings, ports)?;
         services.web_apis.borrow_mut().push(listener.management_api());
         Ok(Served { addresses, samples: Arc::new(listener.samples_source()), stop: Box::pin(listener.stop()) })

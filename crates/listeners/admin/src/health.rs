@@ -16,7 +16,7 @@ use crate::reply::Refusal;
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Runs the health check. The error holds the cause if this broker cannot serve.
-pub(crate) async fn check(broker: &Broker) -> Result<(), Refusal> {
+pub async fn check(broker: &Broker) -> Result<(), Refusal> {
     let checks = async {
         // Check the metadata store separately: the open health check topic may keep working while no other topic can be
         // opened.

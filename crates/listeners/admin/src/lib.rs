@@ -109,6 +109,7 @@ use websocket::WebSockets;
 pub use authentication::Authentication;
 pub use extension::{Extension, serve_extension};
 pub use form::fields as form_fields;
+pub use health::check as check_health;
 pub use http_server::{Limits, Listener, OriginCheck, Site, UploadProbe};
 pub use message_traces::bookie_trace_routes;
 pub use subjects::SchemaRegistryApi;

@@ -1,6 +1,6 @@
 //! The names of virtual hosts, and who may enter one.
 
-use authorization::{Caller, Permission, TopicOperation};
+use authorization::{Caller, Permission, TenantOperation, TopicOperation};
 use broker::api::{AUTH_POLICIES, AuthorizationError, BrokerError, Domain, NamespaceName, Resource, TopicName};
 
 use crate::listener::Shared;
@@ -45,15 +45,28 @@ impl Shared {
 
     /// Whether the caller may produce to a topic or consume from it.
     pub(crate) async fn may_see(&self, caller: &Caller, topic: &TopicName) -> Result<bool, BrokerError> {
-        match self
-            .gateway
-            .broker()
-            .authorize(caller, Permission::Topic(TopicOperation::Lookup), Resource::Topic(topic))
-            .await
-        {
+        self.has(caller, Permission::Topic(TopicOperation::Lookup), Resource::Topic(topic)).await
+    }
+
+    pub(crate) async fn administers(&self, caller: &Caller, tenant: &str) -> Result<bool, BrokerError> {
+        self.has(caller, Permission::Tenant(TenantOperation::CreateNamespace), Resource::Tenant(tenant)).await
+    }
+
+    async fn has(&self, caller: &Caller, permission: Permission, resource: Resource<'_>) -> Result<bool, BrokerError> {
+        match self.gateway.broker().authorize(caller, permission, resource).await {
             Ok(()) => Ok(true),
             Err(AuthorizationError::Denied(_)) => Ok(false),
             Err(AuthorizationError::Undecided(error)) => Err(error),
         }
     }
+}
+
+/// Returns the role of the client, also if it has come through a proxy.
+pub(crate) fn role_of(caller: &Caller) -> Option<&str> {
+    caller.original_principal().or(caller.role())
+}
+
+/// Like [`role_of`], but returns the whole role list, with which the broker can act for the client later.
+pub(crate) fn roles_of(caller: &Caller) -> Option<&str> {
+    caller.original_roles().or(caller.roles())
 }

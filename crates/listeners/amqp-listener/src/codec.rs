@@ -33,7 +33,7 @@ const HEARTBEAT: u8 = 8;
 const BASIC_CLASS: u16 = 60;
 
 /// How deep tables and arrays may nest in the headers of a message. Dead-lettering needs three levels.
-const MAX_DEPTH: u32 = 32;
+pub(crate) const MAX_DEPTH: u32 = 32;
 
 /// Divides the stream into frames. The protocol header, and whatever else is no frame, counts as 8 bytes.
 pub(crate) struct Frames;

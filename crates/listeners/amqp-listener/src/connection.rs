@@ -21,7 +21,7 @@ use amq_protocol::protocol::{AMQPClass, basic, connection};
 use broker::api::{BrokerError, Grant, TopicName};
 use bytes::{BufMut, Bytes};
 use gateway::{ConsumerId, Credentials, LinkEvent, Links, now_ms};
-use network::{Closed, FrameTooLarge, Intake, Transport};
+use network::{Closed, FrameTooLarge, Intake, SMALL_FRAME, Transport};
 use runtime::{HashMap, TaskKind, random};
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
@@ -34,6 +34,7 @@ use self::memory::Memory;
 use self::publishing::{Dying, Fanout, OpenProducer, Token, Unchecked};
 use crate::codec::{self, FRAME_END, FRAME_OVERHEAD, Frame, Frames, short};
 use crate::exception::{Code, Exception};
+use crate::inspection::{Client, Listed};
 use crate::listener::Shared;
 use crate::queue::Queue;
 use crate::records::Holder;
@@ -44,6 +45,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a close waits for the peer to read the last frames and disconnect.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a client that has closed its connection may take to disconnect.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a stopping broker waits for the outcome of publishes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -81,6 +85,7 @@ struct Connection {
     shared: Arc<Shared>,
     terms: Terms,
     holder: Holder,
+    listed: Listed,
     channels: FxHashMap<u16, Channel>,
     /// The channels that this broker has closed, and whose `close-ok` is awaited.
     closing: Vec<u16>,
@@ -152,7 +157,11 @@ async fn say_goodbye(transport: &mut Transport<Frames>, stop: Stop, (class_id, m
         Some(connection::AMQPMethod::Close(connection::Close { reply_code, reply_text, class_id, method_id }))
     };
     let last_words = match stop {
-        Stop::ByClient => Some(connection::AMQPMethod::CloseOk(connection::CloseOk {})),
+        Stop::ByClient => {
+            // Whether it ends with a disconnect, an error or the timeout, only the socket is left to close.
+            let _ = timeout(DISCONNECT_TIMEOUT, confirm_closes(transport)).await;
+            None
+        }
         Stop::Exception(exception) => {
             info!(reason = exception.to_string(), "connection closed");
             close(exception)
@@ -173,12 +182,42 @@ async fn say_goodbye(transport: &mut Transport<Frames>, stop: Stop, (class_id, m
     transport.close_gracefully(CLOSE_TIMEOUT).await;
 }
 
+/// Answers each `connection.close`, and leaves it to the client to disconnect. If several of its threads are closing, an
+/// earlier end of the stream would be an error to some of them.
+async fn confirm_closes(transport: &mut Transport<Frames>) -> Result<(), Stop> {
+    let close_ok = AMQPClass::Connection(connection::AMQPMethod::CloseOk(connection::CloseOk {}));
+    transport.encode(|out| codec::put_method(out, 0, &close_ok));
+    loop {
+        match transport.next_frame(SMALL_FRAME)?.map(codec::decode).transpose()? {
+            Some((0, Frame::Method(AMQPClass::Connection(connection::AMQPMethod::Close(_)))))
+                if !transport.is_congested() =>
+            {
+                transport.encode(|out| codec::put_method(out, 0, &close_ok));
+            }
+            Some(_) => {}
+            None => transport.io(Intake::Requests).await?,
+        }
+    }
+}
+
 impl Connection {
-    fn new(shared: Arc<Shared>, terms: Terms, mut transport: Transport<Frames>) -> Box<Connection> {
+    fn new(shared: Arc<Shared>, mut terms: Terms, mut transport: Transport<Frames>) -> Box<Connection> {
         transport.mark_established();
         let (broker, principal) = (shared.gateway.broker(), &terms.principal);
         let peer = principal.peer(format!("AMQP {}", terms.product).trim_end());
+        let client = Client {
+            namespace: terms.vhost.namespace.clone(),
+            role: principal.role.clone(),
+            user: format!("{:.255}", terms.user),
+            product: terms.product.trim_end().to_owned(),
+            label: std::mem::take(&mut terms.label),
+            peer: transport.remote(),
+            local: transport.local_address(),
+            tuning: terms.tuning.clone(),
+            connected_ms: now_ms(),
+        };
         Box::new(Connection {
+            listed: Listed::new(&shared, client, transport.outbox()),
             links: Links::new(
                 &shared.gateway,
                 broker.session(principal.caller.clone()),
@@ -257,6 +296,9 @@ impl Connection {
             if !self.failed.is_empty() || !self.abandoned.is_empty() {
                 Box::pin(self.close_failed_channels()).await?;
                 continue;
+            }
+            if self.listed.must_close() {
+                return Err(Code::ConnectionForced.because("closed through the management API").into());
             }
             if let Some(shard) = self.transport.better_shard(|| self.links.shard()) {
                 return Ok(shard);
@@ -475,6 +517,7 @@ impl Connection {
         if !is_stopping {
             self.delete_own_queues().await;
         }
+        self.listed.remove();
         say_goodbye(&mut self.transport, stop, self.method).await;
     }
 

@@ -18,6 +18,7 @@ use gateway::{Message, Native, Protocol, names};
 use serde_json::Value;
 
 use crate::codec::{self, as_integer, short, text_value};
+use crate::dead_letters::{MAX_EXTRA_KEYS, extra_keys, without};
 use crate::exception::{Code, Exception};
 use crate::properties::{Field, Properties};
 
@@ -68,25 +69,47 @@ impl Content {
         self.properties = self.properties().with(field, value).encode().into();
     }
 
+    pub(crate) fn set_header(&mut self, name: &str, value: AMQPValue) {
+        let mut headers = self.headers();
+        headers.insert(short(name), value);
+        self.set(Field::Headers, Some(&codec::encode_table(&headers)));
+    }
+
+    /// Checks the headers of a publish, and removes `BCC` from it. Returns all its headers, and the message to store.
+    #[inline]
+    pub(crate) fn accept(&mut self, now_ms: u64) -> Result<(FieldTable, Message), Exception> {
+        let (headers, refuse) = (self.headers(), |why: String| Err(Code::PreconditionFailed.because(why)));
+        let is_malformed =
+            |name: &&str| headers.inner().get(*name).is_some_and(|keys| !matches!(keys, AMQPValue::FieldArray(_)));
+        if let Some(name) = ["CC", "BCC"].into_iter().find(is_malformed) {
+            return refuse(format!("the header {name} must be an array of routing keys"));
+        }
+        if extra_keys(&headers).count() > MAX_EXTRA_KEYS {
+            return refuse(format!("the headers CC and BCC have more than {MAX_EXTRA_KEYS} routing keys"));
+        }
+        let mut message = if headers.contains_key("BCC") {
+            let visible = without(headers.clone(), "BCC");
+            self.set(Field::Headers, Some(&codec::encode_table(&visible)));
+            self.to_message(&visible, now_ms)?
+        } else {
+            self.to_message(&headers, now_ms)?
+        };
+        message.deliver_at_ms = deliver_at_ms(&headers, now_ms);
+        Ok((headers, message))
+    }
+
     /// Returns the message to store. `headers` are those of this content.
     ///
     /// # Errors
     /// The expiration is not a number of milliseconds.
     pub(crate) fn to_message(&self, headers: &FieldTable, now_ms: u64) -> Result<Message, Exception> {
         let properties = self.properties();
-        let mut native = Vec::with_capacity(3 + self.exchange.len() + self.routing_key.len() + self.properties.len());
-        native.put_u8(VERSION);
-        for text in [&self.exchange, &self.routing_key] {
-            native.put_u8(u8::try_from(text.len()).expect("names are short strings"));
-            native.put_slice(text.as_bytes());
-        }
-        native.put_slice(&self.properties);
         let seconds = properties.get(Field::Timestamp).and_then(|mut bytes| bytes.try_get_u64().ok());
         let mut message = Message {
             body: self.body.clone(),
             event_time_ms: seconds.and_then(|seconds| seconds.checked_mul(1000)),
             publish_time_ms: now_ms,
-            native: Some(Native { protocol: Protocol::Amqp, bytes: native.into() }),
+            native: Some(self.to_native()),
             ..Message::default()
         };
         for (field, name) in PLAIN {
@@ -110,6 +133,18 @@ impl Content {
             }
         }
         Ok(message)
+    }
+
+    #[inline]
+    pub(crate) fn to_native(&self) -> Native {
+        let mut native = Vec::with_capacity(3 + self.exchange.len() + self.routing_key.len() + self.properties.len());
+        native.put_u8(VERSION);
+        for text in [&self.exchange, &self.routing_key] {
+            native.put_u8(u8::try_from(text.len()).expect("names are short strings"));
+            native.put_slice(text.as_bytes());
+        }
+        native.put_slice(&self.properties);
+        Native { protocol: Protocol::Amqp, bytes: native.into() }
     }
 
     /// Any Pulsar producer can write native data, so it is checked like a client's input.
@@ -164,14 +199,14 @@ impl Content {
     }
 }
 
-/// Returns the time before which a message with the header `x-delay` is not delivered.
+/// Returns the time before which a message with the header `x-delay` waits in the queues that it reaches at once.
 pub(crate) fn deliver_at_ms(headers: &FieldTable, now_ms: u64) -> Option<u64> {
     let delay_ms = u64::try_from(as_integer(headers.inner().get("x-delay")?)?).ok();
     delay_ms.filter(|ms| *ms > 0).map(|ms| now_ms.saturating_add(ms))
 }
 
 /// Strings are themselves, and everything else is JSON.
-fn plain_value(value: &AMQPValue) -> Bytes {
+pub(crate) fn plain_value(value: &AMQPValue) -> Bytes {
     match value {
         AMQPValue::LongString(text) => Bytes::copy_from_slice(text.as_bytes()),
         AMQPValue::ByteArray(bytes) => Bytes::copy_from_slice(bytes.as_slice()),

@@ -31,6 +31,9 @@ const LIMITS: [&str; 6] =
 /// The other keys of a policy that change how a queue delivers. The queue's own argument takes precedence.
 const SETTINGS: [&str; 3] = ["dead-letter-exchange", "dead-letter-routing-key", "overflow"];
 
+/// The keys of a policy that apply to streams. They take precedence over the arguments.
+const STREAM_LIMITS: [&str; 3] = ["max-age", "max-length-bytes", "stream-max-segment-size-bytes"];
+
 const ALTERNATE: &str = "alternate-exchange";
 
 /// The most memory of one compiled pattern, and the most policies of a file, which are all compiled at once.
@@ -156,7 +159,8 @@ impl Definitions {
             }
             "policies" => {
                 let policy: Policy = typed(item)?;
-                let is_applied = |key: &str| LIMITS.contains(&key) || SETTINGS.contains(&key) || key == ALTERNATE;
+                let is_applied =
+                    |key: &str| [&LIMITS[..], &SETTINGS, &STREAM_LIMITS, &[ALTERNATE]].concat().contains(&key);
                 let ignored =
                     Vec::from_iter(policy.definition.keys().map(String::as_str).filter(|key| !is_applied(key)));
                 let without =
@@ -203,8 +207,13 @@ impl Declarations {
             arguments.entry("x-queue-type").or_insert(kind.into());
         }
         let declared = QueueArguments::parse(&table_of(&arguments))?;
-        let kinds = ["queues", if declared.quorum { "quorum_queues" } else { "classic_queues" }];
-        for (key, value) in self.policy(&entity.name, &kinds).into_iter().flatten() {
+        let is_stream = declared.stream.is_some();
+        let own_kind = if is_stream { "streams".to_owned() } else { format!("{}_queues", declared.type_name()) };
+        for (key, value) in self.policy(&entity.name, &["queues", &own_kind]).into_iter().flatten() {
+            if is_stream && key != "consumer-timeout" {
+                arguments.extend(STREAM_LIMITS.contains(&key.as_str()).then(|| (format!("x-{key}"), value.clone())));
+                continue;
+            }
             let is_limit = LIMITS.contains(&key.as_str()) && (declared.quorum || key != "delivery-limit");
             if is_limit || SETTINGS.contains(&key.as_str()) {
                 let own = arguments.entry(format!("x-{key}")).or_insert(value.clone());
@@ -222,6 +231,7 @@ impl Declarations {
             arguments,
             ..QueueSpec::default()
         };
+        spec.check_type()?;
         insert_once(&mut self.queues, entity.name, spec)
     }
 
@@ -231,9 +241,9 @@ impl Declarations {
             "exchange" => Name::Exchange(route.destination),
             _ => return Err(invalid("destination_type must be queue or exchange")),
         };
-        let (key, arguments) = (route.routing_key.unwrap_or_default(), table_of(&object(route.arguments)?));
-        if key.len() > 255 || !codec::is_table(&codec::encode_table(&arguments)) {
-            return Err(invalid("its routing key has more than 255 bytes, or its arguments nest too deeply"));
+        let (key, arguments) = (route.routing_key.unwrap_or_default(), checked_table(route.arguments)?);
+        if key.len() > 255 {
+            return Err(invalid("its routing key has more than 255 bytes"));
         }
         // Every queue is bound to the default exchange.
         if !route.source.is_empty() {
@@ -308,12 +318,29 @@ fn typed<T: DeserializeOwned>(item: Value) -> Result<T, Exception> {
 }
 
 /// Erlang writes an empty object as an empty list.
-fn object(arguments: Value) -> Result<Object, Exception> {
+pub(crate) fn object(arguments: Value) -> Result<Object, Exception> {
     match arguments {
         Value::Object(fields) => Ok(fields),
         empty if empty.is_null() || empty.as_array().is_some_and(Vec::is_empty) => Ok(Object::new()),
-        _ => Err(invalid("its arguments must be an object")),
+        _ => Err(invalid("arguments, properties and headers must be objects")),
     }
+}
+
+/// Converts arguments or headers that are to be stored.
+pub(crate) fn checked_table(fields: Value) -> Result<FieldTable, Exception> {
+    fn fits(value: &Value, levels: u32) -> bool {
+        match value {
+            Value::Array(values) => levels > 0 && values.iter().all(|value| fits(value, levels - 1)),
+            Value::Object(fields) => {
+                levels > 0 && fields.iter().all(|(name, value)| name.len() <= 255 && fits(value, levels - 1))
+            }
+            _ => true,
+        }
+    }
+    if !fits(&fields, codec::MAX_DEPTH) {
+        return Err(invalid("its arguments or headers nest too deeply, or have a name of more than 255 bytes"));
+    }
+    Ok(table_of(&object(fields)?))
 }
 
 fn table_of(fields: &Object) -> FieldTable {

@@ -54,6 +54,8 @@ pub(crate) struct MessageId {
 pub(crate) struct Item {
     pub(crate) id: MessageId,
     pub(crate) message: Message,
+    /// Its index in the topic, if the owner has told it. A chunked message has that of its last chunk.
+    pub(crate) offset: Option<u64>,
     pub(crate) is_redelivered: bool,
     /// How often clients have returned it since its topic was opened.
     pub(crate) returns: u32,
@@ -92,6 +94,7 @@ struct Held {
 struct Waiting {
     entry: OutgoingMessage,
     messages: u32,
+    is_chunk: bool,
     weight: usize,
     asked_at_ms: Option<u64>,
 }
@@ -100,6 +103,7 @@ struct Waiting {
 struct Current {
     position: Position,
     messages: Peekable<Messages>,
+    first_index: Option<u64>,
     is_redelivered: bool,
     asked_at_ms: Option<u64>,
 }
@@ -135,6 +139,11 @@ impl Feed {
         held.chain(&self.effects.returns).copied().collect()
     }
 
+    /// Like [`Self::on_subscribed`], for a reader, which continues after the last entry that it has got.
+    pub(crate) fn on_resumed(&mut self) {
+        self.permits = 0;
+    }
+
     /// Takes back the [`Effects::returns`] that cannot be sent while the topic moves, so that its next owner counts them.
     pub(crate) fn postpone(&mut self, returns: Vec<Position>) {
         self.effects.returns = returns;
@@ -142,10 +151,11 @@ impl Feed {
 
     pub(crate) fn on_entry(&mut self, entry: OutgoingMessage, weight: usize) {
         let unsettled = entry.ack_set.as_ref().map(|words| words.iter().map(|word| word.count_ones()).sum());
-        let messages = unsettled.unwrap_or_else(|| EntryFacts::of(&entry.entry).messages).max(1);
+        let facts = EntryFacts::of(&entry.entry);
+        let (messages, is_chunk) = (unsettled.unwrap_or(facts.messages).max(1), facts.chunk.is_some());
         self.permits -= i64::from(messages);
         self.message_bytes = entry.entry.len() / messages as usize;
-        let is_shed = self.is_shedding;
+        let is_shed = self.is_shedding && !is_chunk;
         self.is_shedding &= self.permits > 0;
         // An owner of an earlier release sends again what this consumer still has.
         if self.held.contains_key(&entry.position) {
@@ -159,7 +169,7 @@ impl Feed {
         }
         self.held.insert(entry.position, Held::default());
         self.waiting_messages += u64::from(messages);
-        self.waiting.push_back(Waiting { entry, messages, weight, asked_at_ms: Some(self.asking_since_ms) });
+        self.waiting.push_back(Waiting { entry, messages, is_chunk, weight, asked_at_ms: Some(self.asking_since_ms) });
     }
 
     /// Returns the permits to grant, if the consumer could take `room` more messages.
@@ -212,7 +222,15 @@ impl Feed {
             self.out += 1;
             let held = &self.held[&id.position];
             let returns = held.returns + held.requeues[&id.index];
-            return Some(Item { id, message, returns, is_redelivered: true, is_batched: true, asked_at_ms: None });
+            return Some(Item {
+                id,
+                message,
+                offset: None,
+                returns,
+                is_redelivered: true,
+                is_batched: true,
+                asked_at_ms: None,
+            });
         }
         loop {
             let Some(current) = &mut self.current else {
@@ -220,7 +238,7 @@ impl Feed {
                 self.unpack(waiting);
                 continue;
             };
-            let Current { position, is_redelivered, asked_at_ms, .. } = **current;
+            let Current { position, first_index, is_redelivered, asked_at_ms, .. } = **current;
             let held = self.held.get_mut(&position).expect("an entry is held until it is unpacked");
             let is_wanted = |index: u32| held.unsettled.as_deref().is_none_or(|words| has_bit(words, index));
             let found = current.messages.find(|(index, _)| is_wanted(*index));
@@ -234,7 +252,8 @@ impl Feed {
             if let Some((index, message)) = found {
                 self.out += 1;
                 let id = MessageId { position, index };
-                return Some(Item { id, message, returns, is_redelivered, is_batched, asked_at_ms });
+                let offset = first_index.map(|first| first + u64::from(index));
+                return Some(Item { id, message, offset, returns, is_redelivered, is_batched, asked_at_ms });
             }
         }
     }
@@ -263,7 +282,14 @@ impl Feed {
         }
     }
 
+    pub(crate) fn has_waiting_chunks(&self) -> bool {
+        self.waiting.iter().any(|waiting| waiting.is_chunk)
+    }
+
     /// Returns the entries that are not unpacked yet to the subscription.
+    ///
+    /// If there are [chunks](Self::has_waiting_chunks) among them, nothing may be unpacked afterwards. The subscription
+    /// takes their whole message back, and its other chunks would be acknowledged here as repetitions.
     pub(crate) fn give_back(&mut self) {
         for Waiting { entry, weight, .. } in self.waiting.drain(..) {
             self.held.remove(&entry.position);
@@ -276,7 +302,7 @@ impl Feed {
     /// Frees memory by returning the waiting entries, unless there is only one. Those that are on their way are returned
     /// too, because they would overtake the others.
     pub(crate) fn shed(&mut self) {
-        if self.waiting.len() > 1 {
+        if self.waiting.len() > 1 && !self.has_waiting_chunks() {
             self.give_back();
             self.is_shedding = self.permits > 0;
         }
@@ -302,7 +328,7 @@ impl Feed {
         std::mem::take(&mut self.effects)
     }
 
-    fn unpack(&mut self, Waiting { entry, messages, weight, asked_at_ms }: Waiting) {
+    fn unpack(&mut self, Waiting { entry, messages, weight, asked_at_ms, .. }: Waiting) {
         self.waiting_messages -= u64::from(messages);
         self.parked_bytes -= if asked_at_ms.is_none() { entry.entry.len() } else { 0 };
         self.effects.released += weight;
@@ -324,7 +350,8 @@ impl Feed {
         held.returns = entry.redeliveries.count();
         self.held.insert(position, held);
         let (messages, is_redelivered) = (messages.peekable(), entry.redeliveries.are_possible());
-        self.current = Some(Box::new(Current { position, messages, is_redelivered, asked_at_ms }));
+        self.current =
+            Some(Box::new(Current { position, messages, first_index: entry.first_index, is_redelivered, asked_at_ms }));
     }
 
     fn acknowledge_if_done(&mut self, position: Position) {

@@ -8,17 +8,25 @@ use crate::codec::{self, Frame, Frames};
 use crate::content::Content;
 use crate::dead_letters::{DeadLetter, Reason};
 use crate::definitions::Definitions;
+use crate::delaying::DelayedRoute;
 use crate::properties::{Field, Properties};
-use crate::records::{QueueArguments, Record};
+use crate::records::{Binding, QueueArguments, Record};
+use crate::streams::{Selection, Start};
 
-/// Reads the input as a client's frames, as the native data of a stored message, as a stored record, and as a
-/// definitions file.
+/// Reads the input as a client's frames, as the native data of a stored message, as a stored record, binding or
+/// route, and as a definitions file.
 pub fn amqp_frames(input: &[u8]) {
     let mut rest = Bytes::copy_from_slice(input);
     convert(rest.clone());
     let _ = Definitions::parse(input, None);
     if let Ok(record) = Record::decode(input) {
         assert_eq!(Record::decode(&record.encode()).map(|again| again.encode()), Ok(record.encode()));
+    }
+    if let Ok(binding) = Binding::decode(input) {
+        assert_eq!(Binding::decode(&binding.encode()).map(|again| again.id()), Ok(binding.id()));
+    }
+    if let Some(route) = DelayedRoute::decode(input) {
+        assert_eq!(DelayedRoute::decode(route.encode().as_bytes()), Some(route));
     }
     while let Some(len) = Frames::frame_len(&rest).filter(|len| *len <= rest.len()) {
         match codec::decode(rest.split_to(len)) {
@@ -51,6 +59,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         [b"\x01\x01x\x01k", &properties[..]].concat(),
         record.to_vec(),
         definitions.to_vec(),
+        br#"{"version":1,"source":"x","key":"k","arguments":"AAAABAFhYgc="}"#.to_vec(),
+        br#"{"version":1,"exchange":"x","keys":["k"],"role":"app","queue":"q"}"#.to_vec(),
     ]
 }
 
@@ -59,6 +69,7 @@ fn convert(native: Bytes) {
     let content = Content::of(&message, "q");
     let headers = content.headers();
     let _ = (content.to_message(&headers, 0), QueueArguments::parse(&headers));
+    let _ = (Start::parse(&headers, 0), Selection::parse(&headers));
     let arguments = QueueArguments { dead_letter_exchange: Some("x".to_owned()), ..QueueArguments::default() };
     let letter = DeadLetter::of(&message, "q", &arguments, Reason::Expired, 0).expect("there is an exchange");
     assert!(Properties::parse(&letter.content.properties).is_some() && letter.would_cycle("q"));

@@ -1,7 +1,7 @@
 //! AMQP 0.9.1 on Pulsar topics, as RabbitMQ speaks it.
 //!
-//! A virtual host is a namespace, and a queue is a topic with one Shared subscription. Exchanges store nothing: a
-//! publish is routed here, and appended to each queue that it reaches. Topics are reached only through
+//! A virtual host is a namespace, and a queue is a topic with one Shared subscription. A publish is routed here,
+//! and appended to each queue that it reaches, unless an exchange delays it. Topics are reached only through
 //! [`gateway::Links`], so this crate never knows which broker owns one.
 //!
 //! Read first: [`AmqpListener`], then `connection`. Unit tests are beside the code, and `tests/e2e/test_amqp*.py` runs
@@ -13,13 +13,16 @@
 //!   channel's publishes.
 //! - A message leaves its queue only because a client has settled it or a limit of the queue says so, and only after
 //!   its dead letter is durable.
-//! - Every topic is written and read with the permissions of a client, never with those of the broker.
+//! - Every queue is written and read with the permissions of a client. Only the topic of `delaying` is the broker's.
 //!
 //! | To change | start in |
 //! |---|---|
 //! | frames, and the checks on their bytes | `codec`, `properties` |
 //! | how other protocols see a message, and the reverse | `content` |
-//! | which queues a message reaches | `routing` |
+//! | which queues a message reaches | `routing`, `hashing` |
+//! | when a delayed exchange routes a message | `delaying` |
+//! | where the consumer of a stream starts, and what a stream keeps | `streams` |
+//! | who may declare, bind and delete | `declarer` |
 //! | the arguments of queues and exchanges, and their stored form | `records` |
 //! | how declarations are stored and reach other brokers | `vhost` |
 //! | when a publish is confirmed | `confirms`, `connection::publishing` |
@@ -36,11 +39,16 @@ mod confirms;
 mod connection;
 mod content;
 mod dead_letters;
+mod declarer;
 mod definitions;
+mod delaying;
 mod exception;
 mod feed;
+mod forwarding;
 #[doc(hidden)]
 pub mod fuzz;
+mod hashing;
+mod inspection;
 mod listener;
 mod management;
 mod properties;
@@ -48,6 +56,7 @@ mod queue;
 mod records;
 mod routing;
 mod steering;
+mod streams;
 mod sweeping;
 mod vhost;
 

@@ -1,6 +1,7 @@
 //! Starts and stops the AMQP ports, and keeps the virtual hosts that are in use.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,7 +13,7 @@ use gateway::Gateway;
 use metadata::MetadataStore;
 use network::{AuditLog, Listener, Network, Port, Protocol, Transport};
 use parking_lot::Mutex;
-use peers::{Offer, Peers};
+use peers::Offer;
 use pulsar_proto::topic_name::decode_form;
 use runtime::{HashMap, TaskKind};
 use telemetry::Sample;
@@ -22,8 +23,15 @@ use tracing::warn;
 use crate::codec::Frames;
 use crate::connection;
 use crate::exception::Exception;
-use crate::management::Management;
-use crate::vhost::{ANNOUNCEMENTS, ROOT, VirtualHost, on_announcement, store_failed};
+use crate::inspection::{self, Connections};
+use crate::management::{Health, Management};
+use crate::vhost::{ANNOUNCEMENTS, EXTENDED_RECORDS, ROOT, VirtualHost, on_announcement, store_failed};
+
+/// The release of RabbitMQ that this listener is compared with. Frameworks choose their features by it.
+pub(crate) const RABBITMQ_VERSION: &str = "4.2.0";
+
+/// RabbitMQ's default limit of a body.
+const MAX_BODY_BYTES: usize = 16 << 20;
 
 /// How long the listener waits before it tries again to read the stored virtual hosts.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -40,6 +48,8 @@ pub struct Settings {
     pub max_frame_bytes: u32,
     /// The heartbeat interval that clients are offered, in seconds. 0 offers none.
     pub heartbeat_seconds: u16,
+    /// The addresses of the ports, each with whether it has TLS, for the management API.
+    pub addresses: Vec<(SocketAddr, bool)>,
 }
 
 /// A running listener for AMQP 0.9.1. Call [`Self::stop`] before shutting down the broker.
@@ -58,8 +68,10 @@ pub(crate) struct Shared {
     pub(crate) published: AtomicU64,
     pub(crate) unroutable: AtomicU64,
     pub(crate) delivered: AtomicU64,
+    pub(crate) network: Network,
+    pub(crate) connections: Connections,
+    pub(crate) health: Health,
     store: Arc<dyn MetadataStore>,
-    peers: Option<Peers>,
     vhosts: Mutex<HashMap<NamespaceName, Arc<OnceCell<Arc<VirtualHost>>>>>,
 }
 
@@ -79,7 +91,9 @@ impl AmqpListener {
             unroutable: AtomicU64::new(0),
             delivered: AtomicU64::new(0),
             store,
-            peers: network.peers().cloned(),
+            network: network.clone(),
+            connections: Connections::default(),
+            health: Health::default(),
             vhosts: Mutex::default(),
         });
         // Limits of queues hold also while no client is connected. The task ends with its shard at the latest.
@@ -90,6 +104,10 @@ impl AmqpListener {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         });
+        network.add_inspector(inspection::NAME, &shared);
+        if let Some(peers) = network.peers() {
+            peers.offer(&EXTENDED_RECORDS, Offer::default());
+        }
         let callee = shared.clone();
         let answer = move |path| on_announcement(callee.clone(), path);
         let for_brokers = Listener::serve_calls(network, &ANNOUNCEMENTS, Offer::default(), answer);
@@ -105,7 +123,9 @@ impl AmqpListener {
     pub fn samples_source(&self) -> impl Fn() -> Vec<Sample> + Send + Sync + 'static + use<> {
         let (shared, stats) = (self.shared.clone(), self.listener.stats_source());
         move || {
-            let counts: Vec<_> = shared.vhosts.lock().values().filter_map(|one| Some(one.get()?.counts())).collect();
+            let vhosts = Vec::from_iter(shared.vhosts.lock().values().filter_map(|one| one.get().cloned()));
+            let counts = Vec::from_iter(vhosts.iter().map(|vhost| vhost.counts()));
+            let unroutable_later: u64 = vhosts.iter().map(|vhost| vhost.delays.unroutable.load(Relaxed)).sum();
             let stats = stats();
             vec![
                 Sample::gauge("hulse_amqp_connections", stats.active),
@@ -114,7 +134,7 @@ impl AmqpListener {
                 Sample::counter("hulse_amqp_received_bytes_total", stats.bytes_in),
                 Sample::counter("hulse_amqp_sent_bytes_total", stats.bytes_out),
                 Sample::counter("hulse_amqp_published_total", shared.published.load(Relaxed)),
-                Sample::counter("hulse_amqp_unroutable_total", shared.unroutable.load(Relaxed)),
+                Sample::counter("hulse_amqp_unroutable_total", shared.unroutable.load(Relaxed) + unroutable_later),
                 Sample::counter("hulse_amqp_delivered_total", shared.delivered.load(Relaxed)),
             ]
         }
@@ -133,7 +153,7 @@ impl Shared {
     /// The namespace must exist.
     pub(crate) async fn vhost(&self, namespace: NamespaceName) -> Result<Arc<VirtualHost>, Exception> {
         let slot = self.vhosts.lock().entry(namespace.clone()).or_default().clone();
-        slot.get_or_try_init(|| VirtualHost::open(&self.gateway, &self.store, self.peers.clone(), namespace))
+        slot.get_or_try_init(|| VirtualHost::open(&self.gateway, &self.store, self.network.peers().cloned(), namespace))
             .await
             .cloned()
     }
@@ -163,6 +183,14 @@ impl Protocol for Shared {
 
     fn serve(self: Arc<Self>, transport: Transport<Frames>) -> impl Future<Output = ()> + 'static {
         connection::serve(self, transport)
+    }
+}
+
+/// Returns the limit of a published body. An operator who has lowered `maxMessageSize` has lowered this too.
+pub(crate) fn max_body_bytes(broker: &Broker) -> usize {
+    match broker.config().max_message_bytes {
+        pulsar_proto::frame::DEFAULT_MAX_MESSAGE_BYTES..MAX_BODY_BYTES => MAX_BODY_BYTES,
+        other => other,
     }
 }
 

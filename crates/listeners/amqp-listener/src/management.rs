@@ -1,10 +1,14 @@
-//! The read-only part of RabbitMQ's management API, and its import of definitions, below `/api` on the web port.
+//! RabbitMQ's management API, below `/api` on the web port.
 //!
-//! A caller sees the virtual hosts that it could open, and in them what it could declare. `listing` finds and selects
-//! the objects, `views` has their JSON, and `importing` applies a definitions file.
+//! A caller sees the virtual hosts that it could open, and in them what it could declare. It may change and publish what
+//! it could over AMQP. `listing` finds and selects the objects, and `views` has their JSON.
 
+mod changing;
+mod exporting;
 mod importing;
 mod listing;
+mod publishing;
+mod status;
 mod views;
 
 use std::sync::Arc;
@@ -14,19 +18,28 @@ use axum::body::to_bytes;
 use axum::extract::{Query, Request};
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
+use broker::api::{Charge, NO_TENANT, Purpose, Session};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use network::AuditedError as _;
 use pulsar_proto::topic_name::decode_form;
 use runtime::{TaskKind, random};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::oneshot;
 
 use self::listing::{Kind, Selection};
+pub(crate) use self::status::Health;
+use crate::declarer::Declarer;
 use crate::exception::{Code, Exception};
 use crate::listener::Shared;
+use crate::routing::Name;
+use crate::vhost::VirtualHost;
 
 const ROOT: &str = "/api/";
+
+/// The memory of one value of a body, while it is parsed and afterwards.
+const VALUE_BYTES: usize = 128;
 
 pub(crate) struct Management(pub(crate) Arc<Shared>);
 
@@ -34,6 +47,16 @@ pub(crate) struct Management(pub(crate) Arc<Shared>);
 struct Call {
     shared: Arc<Shared>,
     caller: Caller,
+    session: Session,
+}
+
+enum Answer {
+    Json(String),
+    /// It holds the relative address of the new object, unless that is the address of the request.
+    Created(Option<String>),
+    NoContent,
+    /// A health check has failed for this reason.
+    Unhealthy(String),
 }
 
 impl admin::Extension for Management {
@@ -47,12 +70,12 @@ impl admin::Extension for Management {
             let (head, body) = request.into_parts();
             // The HTTP server has received the whole body, within its limit.
             let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
-            let (call, (reply, answer)) = (Call { shared: self.0.clone(), caller }, oneshot::channel());
-            let broker = self.0.gateway.broker();
+            let (broker, (reply, answer)) = (self.0.gateway.broker(), oneshot::channel());
+            let call = Call { shared: self.0.clone(), session: broker.session(caller.clone()), caller };
             // Neither an import nor the opening of a virtual host may end half-way when the client leaves.
             let shard = random::value::<u32>() as usize % broker.shards();
             broker.spawn_on(shard, TaskKind::Job("AMQP management request"), move || async move {
-                drop(reply.send(call.answer(&head.method, &head.uri, body).await));
+                drop(reply.send(Box::pin(call.answer(&head.method, &head.uri, body)).await));
             });
             respond(answer.await.unwrap_or_else(|_| Err(Code::InternalError.because("the broker is stopping"))))
         })
@@ -60,31 +83,156 @@ impl admin::Extension for Management {
 }
 
 impl Call {
-    async fn answer(&self, method: &Method, uri: &Uri, body: Bytes) -> Result<String, Exception> {
+    async fn answer(&self, method: &Method, uri: &Uri, body: Bytes) -> Result<Answer, Exception> {
         let decode = |part: &str| decode_form(&part.replace('+', "%2B")).map(String::from);
         // Flower does not encode the virtual host `/`, so it asks for `/api/queues//`.
         let parts: Option<Vec<_>> = uri.path()[ROOT.len()..].split('/').map(decode).collect();
         let parts = parts.ok_or_else(|| bad_request("the path is not URL-encoded UTF-8"))?;
-        let parts = Vec::from_iter(parts.iter().map(|part| if part.is_empty() { "/" } else { part.as_str() }));
-        let Query(selection) = Query::<Selection>::try_from_uri(uri).map_err(|error| bad_request(error.body_text()))?;
-        let vhost = parts.get(1).copied();
-        match (method.as_str(), &parts[..], Kind::named(parts[0])) {
-            ("POST", ["definitions"] | ["definitions", _], _) => self.import(vhost, body).await,
-            ("GET", ["vhosts", name] | ["queues" | "exchanges", _, name], Some(kind)) => {
-                self.one(kind, vhost, name, &selection).await
-            }
-            ("GET", [_] | [_, _], Some(kind)) => self.list(kind, vhost, &selection).await,
-            ("GET", ..) => {
-                Err(Code::NotFound.because("only vhosts, queues, exchanges, bindings and consumers are served"))
-            }
-            _ => Err(Code::NotImplemented.because("this API only reads: use AMQP, or POST /api/definitions")),
+        let mut parts = Vec::from_iter(parts.iter().map(String::as_str));
+        if let Some(vhost @ &mut "") = parts.get_mut(1) {
+            *vhost = "/";
         }
+        let Query(selection) = Query::<Selection>::try_from_uri(uri).map_err(|error| bad_request(error.body_text()))?;
+        match (method.as_str(), &parts[..]) {
+            ("GET", ["health", "checks", check @ ..]) => self.check_health(check).await,
+            ("GET", ["aliveness-test", vhost]) => {
+                self.enter(vhost).await?;
+                self.check_health(&["alarms"]).await
+            }
+            ("GET", _) => Box::pin(self.read(&parts, &selection)).await.map(Answer::Json),
+            ("POST", ["definitions"] | ["definitions", _]) => {
+                self.import(parts.get(1).copied(), body).await.map(Answer::Json)
+            }
+            ("PUT", ["queues", vhost, name]) => self.declare_queue(vhost, name, body).await,
+            ("DELETE", ["queues", vhost, name]) => self.delete_queue(vhost, name, &selection).await,
+            ("DELETE", ["queues", vhost, name, "contents"]) => self.purge_queue(vhost, name).await,
+            ("PUT", ["exchanges", vhost, name]) => self.declare_exchange(vhost, exchange(name), body).await,
+            ("DELETE", ["exchanges", vhost, name]) => self.delete_exchange(vhost, exchange(name), &selection).await,
+            ("POST", ["exchanges", vhost, name, "publish"]) => self.publish(vhost, exchange(name), body).await,
+            ("POST", ["bindings", vhost, "e", source, kind, name]) => {
+                self.bind(vhost, exchange(source), &destination(kind, name)?, body).await
+            }
+            ("DELETE", ["bindings", vhost, "e", source, kind, name, key]) => {
+                self.unbind(vhost, exchange(source), &destination(kind, name)?, key).await
+            }
+            ("DELETE", ["connections", name]) => self
+                .shared
+                .close_connection(&self.caller, name)
+                .await?
+                .then_some(Answer::NoContent)
+                .ok_or_else(not_found),
+            _ => {
+                Err(Code::NotImplemented
+                    .because("only queues, exchanges, bindings and connections can be changed here"))
+            }
+        }
+    }
+
+    async fn read(&self, parts: &[&str], selection: &Selection) -> Result<String, Exception> {
+        let vhost = parts.get(1).copied();
+        match (parts, Kind::named(parts[0])) {
+            (["overview"], _) => self.overview(selection).await,
+            (["whoami"], _) => self.whoami().await,
+            (["feature-flags"], _) => Ok(status::feature_flags()),
+            (["definitions"] | ["definitions", _], _) => self.export(vhost).await,
+            (["connections", name], _) => self.connection(name, selection).await,
+            (["vhosts", _, "connections"], _) => self.list(Kind::Connections, vhost, selection).await,
+            (["queues", vhost, name, "bindings"], _) => {
+                self.list_bindings(vhost, None, Some(destination("q", name)?)).await
+            }
+            (["exchanges", vhost, name, "bindings", "source"], _) => {
+                self.list_bindings(vhost, Some(exchange(name)), None).await
+            }
+            (["exchanges", vhost, name, "bindings", "destination"], _) => {
+                self.list_bindings(vhost, None, Some(destination("e", name)?)).await
+            }
+            (["bindings", vhost, "e", source, kind, name], _) => {
+                self.list_bindings(vhost, Some(exchange(source)), Some(destination(kind, name)?)).await
+            }
+            (["bindings", vhost, "e", source, kind, name, key], _) => {
+                let (vhost, destination) = (self.enter(vhost).await?, destination(kind, name)?);
+                let binding = self.binding(&vhost, exchange(source), &destination, key).await?;
+                Ok(views::binding(self.shared.name_of(&vhost.namespace), &destination, &binding).to_string())
+            }
+            (["vhosts", name] | ["queues" | "exchanges", _, name], Some(kind)) => {
+                self.one(kind, vhost, name, selection).await
+            }
+            ([_] | [_, _], Some(kind)) => self.list(kind, vhost, selection).await,
+            _ => Err(Code::NotFound.because("this part of RabbitMQ's management API is not served")),
+        }
+    }
+
+    /// Returns a virtual host that the caller could open.
+    async fn enter(&self, vhost: &str) -> Result<Arc<VirtualHost>, Exception> {
+        self.shared.vhost(self.shared.admit(&self.caller, vhost).await?.ok_or_else(not_found)?).await
+    }
+
+    fn declarer<'a>(&'a self, vhost: &'a Arc<VirtualHost>) -> Declarer<'a> {
+        Declarer { vhost, session: &self.session, holder: None }
+    }
+
+    fn empty_charge(&self) -> Charge {
+        self.shared.gateway.broker().memory().account(NO_TENANT, Purpose::Requests).empty_charge()
+    }
+
+    /// Parses a body, which may be empty. The charge must be kept for as long as the result.
+    async fn parse<T: DeserializeOwned + Send + 'static>(&self, body: Bytes) -> Result<(T, Charge), Exception> {
+        let mut charge = self.empty_charge();
+        off_shard(move || {
+            let charged = charge.try_resize(body.len() + VALUE_BYTES * lenient_json::count_values(&body));
+            charged.map_err(|why| Code::InternalError.because(format!("no memory for the body: {why}")))?;
+            let parsed = lenient_json::from_slice(if body.is_empty() { b"{}" } else { &body[..] });
+            Ok((parsed.map_err(|error| bad_request(format!("cannot read the body: {error}")))?, charge))
+        })
+        .await
     }
 }
 
-fn respond(answer: Result<String, Exception>) -> Response {
+/// A JSON array that is being written. Its memory is charged as it grows.
+struct Rows {
+    text: String,
+    count: usize,
+    charge: Charge,
+}
+
+impl Rows {
+    fn new(call: &Call) -> Rows {
+        Rows { text: "[".to_owned(), count: 0, charge: call.empty_charge() }
+    }
+
+    fn push(&mut self, row: &str) -> Result<(), Exception> {
+        self.text.extend([if self.count == 0 { "" } else { "," }, row]);
+        self.count += 1;
+        let charged = self.charge.try_resize(self.text.capacity());
+        charged.map_err(|why| Code::InternalError.because(format!("ask for one page or vhost at a time: {why}")))
+    }
+
+    fn finish(self) -> String {
+        self.text + "]"
+    }
+}
+
+/// Returns the name that an exchange in a path has in AMQP.
+fn exchange(name: &str) -> &str {
+    if name == "amq.default" { "" } else { name }
+}
+
+fn destination(kind: &str, name: &str) -> Result<Name, Exception> {
+    match kind {
+        "q" => Ok(Name::Queue(name.to_owned())),
+        "e" => Ok(Name::Exchange(exchange(name).to_owned())),
+        _ => Err(not_found()),
+    }
+}
+
+fn respond(answer: Result<Answer, Exception>) -> Response {
     let (status, body) = match answer {
-        Ok(body) => (200, body),
+        Ok(Answer::Json(body)) => (200, body),
+        Ok(Answer::Created(location)) => {
+            return (StatusCode::CREATED, location.map(|location| [(header::LOCATION, location)]), ()).into_response();
+        }
+        Ok(Answer::NoContent) => return StatusCode::NO_CONTENT.into_response(),
+        Ok(Answer::Unhealthy(reason)) => (503, json!({ "status": "failed", "reason": reason }).to_string()),
         Err(exception) => {
             let (status, error) = match exception.outcome().0 {
                 _ if exception.code == Code::NotImplemented => (405, "method_not_allowed"),
@@ -110,4 +258,8 @@ async fn off_shard<T: Send + 'static>(
 
 fn bad_request(why: impl Into<String>) -> Exception {
     Code::PreconditionFailed.because(why)
+}
+
+fn not_found() -> Exception {
+    Code::NotFound.because("it does not exist, or access to it is refused")
 }

@@ -5,11 +5,13 @@
 use bytes::{Buf, BufMut};
 
 use crate::codec;
+use crate::exception::{Code, Exception};
 
 /// A property, in the order of the wire. A flag word with the first one as its highest bit says which are present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Field {
     ContentType = 0,
+    ContentEncoding = 1,
     Headers = 2,
     DeliveryMode = 3,
     Priority = 4,
@@ -18,7 +20,10 @@ pub(crate) enum Field {
     Expiration = 7,
     MessageId = 8,
     Timestamp = 9,
+    Type = 10,
     UserId = 11,
+    AppId = 12,
+    ClusterId = 13,
 }
 
 const FIELDS: usize = 14;
@@ -44,6 +49,15 @@ impl<'a> Properties<'a> {
 
     pub(crate) fn get(&self, field: Field) -> Option<&'a [u8]> {
         self.0[field as usize]
+    }
+
+    pub(crate) fn check_user(&self, user: &str) -> Result<(), Exception> {
+        let Some(claimed) = self.get(Field::UserId).filter(|claimed| *claimed != user.as_bytes()) else {
+            return Ok(());
+        };
+        let claimed = String::from_utf8_lossy(claimed);
+        Err(Code::PreconditionFailed
+            .because(format!("user_id property set to '{claimed}' but authenticated user was '{user}'")))
     }
 
     /// A string must have at most 255 bytes.

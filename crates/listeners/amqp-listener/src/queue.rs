@@ -12,19 +12,21 @@ use broker::api::{
     SubscriptionFlag, TopicName, is_system, wire,
 };
 use broker::stats::{ConsumerStats, StatsDetail, SubscriptionStats, TopicStats};
-use gateway::{Message, Property, new_consumer, now_ms};
+use futures_util::future::join_all;
+use gateway::{Links, Message, ProducerId, ProducerOptions, Property, new_consumer, now_ms};
 use parking_lot::Mutex;
 use pulsar_proto::topic_name::encode_form;
 use runtime::{HashMap, TaskKind};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use crate::content::Content;
 use crate::exception::{Code, Exception};
 use crate::properties::Field;
-use crate::records::QueueSpec;
+use crate::records::{Overflow, QueueSpec};
 use crate::sweeping::Sweeper;
+use crate::{delaying, streams};
 
 /// The subscription of every queue.
 pub(crate) const SUBSCRIPTION: &str = gateway::QUEUE_SUBSCRIPTION;
@@ -45,7 +47,10 @@ pub(crate) const NO_ACK: &str = "amqp.no-ack";
 /// For how long another broker may still list a consumer that has been closed here.
 const CLOSING_MS: u64 = 5000;
 
-const PRIORITIES_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// For how long a message waits for [`Queue::prepare_for`], which needs the metadata store.
+const FLAG_PATIENCE: Duration = Duration::from_millis(500);
+
+const FLAG_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 const WITH_CONSUMERS: StatsDetail =
     StatsDetail { publishers: false, consumers: true, backlog_size: false, earliest_time: false };
@@ -67,6 +72,8 @@ pub(crate) struct Queue {
     is_held: AtomicBool,
     /// Whether the subscription has [`SubscriptionFlag::TwoPriorities`], or is being given it.
     has_two_priorities: AtomicBool,
+    /// The same for [`SubscriptionFlag::Chunks`].
+    has_chunks: AtomicBool,
     /// Whether an auto-delete queue has had a consumer.
     pub(crate) was_consumed: AtomicBool,
     /// The names of cancelled consumers, each with the time at which it was closed. Until then it stays in the
@@ -91,6 +98,8 @@ pub(crate) struct Depth {
     /// How many messages those consumers are waiting for.
     pub(crate) permits: u64,
     pub(crate) has_exclusive_consumer: bool,
+    /// Whether a message may count as several entries. It is known only for queues with a length limit, and for streams.
+    pub(crate) has_chunks: bool,
     /// The queue has just moved, and may have more consumers and unacknowledged messages.
     is_provisional: bool,
 }
@@ -109,9 +118,14 @@ impl Queue {
             is_deleted: AtomicBool::new(false),
             is_held: AtomicBool::new(false),
             has_two_priorities: AtomicBool::new(false),
+            has_chunks: AtomicBool::new(false),
             was_consumed: AtomicBool::new(false),
             cancelled: Mutex::default(),
         }
+    }
+
+    pub(crate) fn is_stream(&self) -> bool {
+        self.spec.arguments.stream.is_some()
     }
 
     pub(crate) fn is_deleted(&self) -> bool {
@@ -141,6 +155,11 @@ impl Queue {
             let message = format!("{} has no subscription {SUBSCRIPTION}: declare the queue again", self.topic);
             return Err(BrokerError::new(BrokerErrorKind::SubscriptionNotFound, message));
         };
+        for (name, reader) in &mut stats.subscriptions {
+            if self.is_stream() && name.starts_with(streams::READER_PREFIX) {
+                subscription.consumers.append(&mut reader.consumers);
+            }
+        }
         let cancelled = self.cancelled.lock();
         subscription.consumers.retain(|consumer| {
             !has_purpose(consumer, GET)
@@ -152,11 +171,32 @@ impl Queue {
     }
 
     pub(crate) async fn depth(&self, broker: &Broker) -> Result<Depth, BrokerError> {
-        Ok(Depth::of(&self.stats(broker).await?.1))
+        let (topic, subscription) = self.stats(broker).await?;
+        let depth = Depth::of(&subscription);
+        Ok(Depth {
+            has_chunks: depth.has_chunks || topic.msg_chunk_published || self.has_chunks.load(Relaxed),
+            ..depth
+        })
+    }
+
+    /// Takes the room for a message, if the queue is known to have it. Only a queue that rejects its overflow can lack it.
+    pub(crate) fn take_known_room(&self, bytes: u64) -> bool {
+        let arguments = &self.spec.arguments;
+        arguments.overflow == Overflow::DropHead
+            || arguments.max_length.or(arguments.reject_above_bytes).is_none()
+            || self.room.lock().take(bytes)
+    }
+
+    /// Like [`Self::take_known_room`], but asks the topic's owner. The caller's own messages must have been stored.
+    pub(crate) async fn take_room(&self, broker: &Broker, bytes: u64) -> Result<bool, BrokerError> {
+        let mut room = self.measure_room(broker).await?;
+        let fits = room.take(bytes);
+        *self.room.lock() = room;
+        Ok(fits)
     }
 
     /// Returns what the limits leave now. The ready messages count with the average stored size of the backlog.
-    pub(crate) async fn measure_room(&self, broker: &Broker) -> Result<Room, BrokerError> {
+    async fn measure_room(&self, broker: &Broker) -> Result<Room, BrokerError> {
         let (arguments, (_, subscription)) = (&self.spec.arguments, self.stats(broker).await?);
         let ready = Depth::of(&subscription).ready();
         let bytes = ready * (subscription.backlog_size.max(0) as u64 / subscription.msg_backlog.max(1));
@@ -194,6 +234,7 @@ impl Queue {
                 CONSUME_EXCLUSIVELY => Some(u64::MAX - self.next_turn()),
                 _ => None,
             },
+            preempts: arguments.quorum && arguments.single_active_consumer,
         };
         NewConsumer {
             metadata: [(PURPOSE.to_owned(), purpose.to_owned())].into(),
@@ -208,8 +249,26 @@ impl Queue {
         self.free_turn.fetch_add(1, Relaxed)
     }
 
+    pub(crate) fn open_producer<T>(&self, links: &mut Links<T>) -> ProducerId {
+        if self.name == delaying::TOPIC {
+            return links.internal_producer(self.topic.clone());
+        }
+        // A queue's topic without its subscription would confirm messages that nobody gets.
+        links.producer(self.topic.clone(), ProducerOptions { needs_existing_topic: true, ..ProducerOptions::default() })
+    }
+
+    /// Like [`Links::publish`], with a producer of [`Self::open_producer`].
+    pub(crate) fn publish<T>(&self, links: &mut Links<T>, producer: ProducerId, message: &Message, token: T) -> usize {
+        let message = self.with_priority(message);
+        if may_need_chunks(links.session().broker(), &message) || self.name == delaying::TOPIC {
+            links.publish_in_chunks(producer, &message, token)
+        } else {
+            links.publish(producer, &message, token)
+        }
+    }
+
     /// Returns a message as this queue stores it.
-    pub(crate) fn with_priority<'a>(&self, message: &'a Message) -> Cow<'a, Message> {
+    fn with_priority<'a>(&self, message: &'a Message) -> Cow<'a, Message> {
         let mut message = Cow::Borrowed(message);
         if let Some(priority) = self.priority_of(&message) {
             message.to_mut().properties.insert(0, Property::new(PRIORITY, priority.to_string()));
@@ -217,29 +276,39 @@ impl Queue {
         message
     }
 
-    /// Starts giving a quorum queue its two priorities, if this is the first message of the higher one. Until then, the
-    /// queue is spared reading ahead.
+    /// Starts storing the flags that a message is the first to need. Until then, a quorum queue is spared reading ahead
+    /// for its two priorities, and a length limit is spared counting chunks.
     pub(crate) fn prepare_for(self: &Arc<Self>, broker: &Broker, message: &Message) -> Option<JoinHandle<()>> {
-        if self.spec.arguments.max_priority.is_some()
-            || self.has_two_priorities.load(Relaxed)
-            || self.priority_of(message).is_none()
-            || self.has_two_priorities.swap(true, Relaxed)
-        {
-            return None;
-        }
-        let (queue, broker) = (Arc::clone(self), broker.clone());
-        Some(runtime::spawn(TaskKind::Job("AMQP queue priorities"), async move {
-            if let Err(error) = patiently(|| queue.store_two_priorities(&broker)).await {
-                debug!(topic = %queue.topic, %error, "cannot give an AMQP queue priorities, a later message tries again");
-                sleep(PRIORITIES_RETRY_DELAY).await;
-                queue.has_two_priorities.store(false, Relaxed);
-            }
-        }))
+        let arguments = &self.spec.arguments;
+        let is_first_urgent = arguments.max_priority.is_none()
+            && !self.has_two_priorities.load(Relaxed)
+            && self.priority_of(message).is_some()
+            && !self.has_two_priorities.swap(true, Relaxed);
+        let is_first_large = may_need_chunks(broker, message)
+            && (self.is_stream() || arguments.max_length.or(arguments.max_length_bytes).is_some())
+            && !self.has_chunks.swap(true, Relaxed);
+        (is_first_urgent || is_first_large).then(|| {
+            let (queue, broker) = (Arc::clone(self), broker.clone());
+            runtime::spawn(TaskKind::Job("AMQP queue flags"), async move {
+                while let Err(error) = patiently(|| queue.store_flags(&broker)).await
+                    && !queue.is_deleted()
+                {
+                    debug!(topic = %queue.topic, %error, "cannot store the flags of an AMQP queue, trying again");
+                    sleep(FLAG_RETRY_DELAY).await;
+                }
+            })
+        })
     }
 
-    async fn store_two_priorities(&self, broker: &Broker) -> Result<(), BrokerError> {
+    async fn store_flags(&self, broker: &Broker) -> Result<(), BrokerError> {
         let mut properties = broker.subscription_properties(&self.topic, SUBSCRIPTION).await?;
-        properties.extend(SubscriptionFlag::TwoPriorities.to_properties());
+        for (is_set, flag) in
+            [(&self.has_two_priorities, SubscriptionFlag::TwoPriorities), (&self.has_chunks, SubscriptionFlag::Chunks)]
+        {
+            if is_set.load(Relaxed) {
+                properties.extend(flag.to_properties());
+            }
+        }
         broker.set_subscription_properties(&self.topic, SUBSCRIPTION, properties).await
     }
 
@@ -302,6 +371,7 @@ impl Depth {
             consumers: consumers.len(),
             permits: consumers.iter().map(permits_of).sum(),
             has_exclusive_consumer: consumers.iter().any(|consumer| has_purpose(consumer, CONSUME_EXCLUSIVELY)),
+            has_chunks: SubscriptionFlag::Chunks.is_in(&subscription.subscription_properties),
             is_provisional: subscription.consumers_returning,
         }
     }
@@ -313,6 +383,22 @@ impl Depth {
     pub(crate) fn ready(&self) -> u64 {
         self.backlog.saturating_sub(self.unacked)
     }
+}
+
+/// Calls [`Queue::prepare_for`], and returns the wait for it if there is one. That is short, because storing the message
+/// matters more.
+pub(crate) fn prepare(
+    queues: &[Arc<Queue>],
+    broker: &Broker,
+    message: &Message,
+) -> Option<impl Future<Output = ()> + use<>> {
+    let tasks = Vec::from_iter(queues.iter().filter_map(|queue| queue.prepare_for(broker, message)));
+    (!tasks.is_empty()).then(|| Box::pin(async { _ = timeout(FLAG_PATIENCE, join_all(tasks)).await }))
+}
+
+/// A message is not split if its properties take more than half of an entry.
+pub(crate) fn may_need_chunks(broker: &Broker, message: &Message) -> bool {
+    message.body.len() > broker.config().max_message_bytes / 2
 }
 
 pub(crate) fn has_purpose(consumer: &ConsumerStats, purpose: &str) -> bool {

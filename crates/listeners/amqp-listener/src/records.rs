@@ -1,7 +1,7 @@
 //! What has been declared: queues, exchanges and their bindings, and the arguments that they may have.
 //!
 //! This is a stored format. Each queue and each exchange is one node of the metadata store, in JSON, and holds the
-//! bindings that lead to it.
+//! bindings that lead to it while they are few. Otherwise each binding is a node.
 
 use amq_protocol::protocol::exchange;
 use amq_protocol::types::{AMQPValue, FieldTable};
@@ -9,11 +9,30 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use sha2::{Digest as _, Sha256};
 
 use crate::codec::{self, as_integer, as_text};
 use crate::exception::{Code, Exception};
 
 const VERSION: u32 = 1;
+
+/// The version of the records that release 0.4.0 would misread.
+const EXTENDED_VERSION: u32 = 2;
+
+/// The arguments that only classic and quorum queues have.
+const NOT_FOR_STREAMS: [&str; 11] = [
+    "x-message-ttl",
+    "x-expires",
+    "x-max-length",
+    "x-overflow",
+    "x-dead-letter-exchange",
+    "x-dead-letter-routing-key",
+    "x-dead-letter-strategy",
+    "x-max-priority",
+    "x-delivery-limit",
+    "x-single-active-consumer",
+    "x-queue-mode",
+];
 
 /// The delivery limit of a quorum queue that is declared without one, as in RabbitMQ 4.
 const DEFAULT_DELIVERY_LIMIT: u64 = 20;
@@ -25,6 +44,9 @@ pub(crate) struct Record {
     #[serde(flatten)]
     pub(crate) declared: Declared,
     pub(crate) bindings: Vec<Binding>,
+    /// The random name below which the bindings are stored instead.
+    #[serde(default, rename = "bindingSet", skip_serializing_if = "Option::is_none")]
+    binding_set: Option<u64>,
     /// A queue whose topic is being deleted. It is gone for clients, but its name cannot be declared yet.
     #[serde(default, rename = "deleting", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_deleting: bool,
@@ -97,6 +119,18 @@ pub(crate) struct QueueArguments {
     /// Whether [`DEFAULT_DELIVERY_LIMIT`] applies. The quorum queues of earlier releases stay without a limit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_default_limit: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stream: Option<StreamLimits>,
+}
+
+/// How much a stream keeps.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct StreamLimits {
+    /// As it was declared; see [`interval_ms`].
+    pub(crate) max_age: Option<String>,
+    pub(crate) max_bytes: Option<u64>,
+    pub(crate) segment_bytes: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,12 +151,24 @@ pub(crate) struct ExchangeSpec {
     pub(crate) auto_delete: bool,
     pub(crate) internal: bool,
     pub(crate) alternate_exchange: Option<String>,
-    /// It was declared as `x-delayed-message`. Every exchange observes the header `x-delay`.
+    /// It was declared as `x-delayed-message`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) delayed: bool,
     /// The alternate exchange comes from an imported policy, so clients declare none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_policy: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) hashed: Option<Hashed>,
+}
+
+/// What a consistent hash exchange goes by instead of the routing key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Hashed {
+    Header(String),
+    CorrelationId,
+    MessageId,
+    Timestamp,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,6 +178,8 @@ pub(crate) enum ExchangeKind {
     Fanout,
     Topic,
     Headers,
+    #[serde(rename = "x-consistent-hash")]
+    ConsistentHash,
 }
 
 /// A way from an exchange to the queue or exchange whose record holds it.
@@ -144,16 +192,48 @@ pub(crate) struct Binding {
     pub(crate) arguments: FieldTable,
 }
 
+/// Tells the bindings of one destination apart. It is the name of a binding's node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct BindingId(pub(crate) u128);
+
+/// The value of a binding's node.
+#[derive(Serialize, Deserialize)]
+struct StoredBinding {
+    version: u32,
+    #[serde(flatten)]
+    binding: Binding,
+}
+
+impl Declared {
+    /// Whether release 0.4.0 cannot serve it.
+    pub(crate) fn is_extended(&self) -> bool {
+        match self {
+            Declared::Queue(spec) => spec.arguments.stream.is_some(),
+            Declared::Exchange(spec) => spec.kind == ExchangeKind::ConsistentHash,
+        }
+    }
+}
+
 impl Record {
     pub(crate) fn new(declared: Declared) -> Record {
-        Record { version: VERSION, declared, bindings: Vec::new(), is_deleting: false, was_consumed: false }
+        let version = if declared.is_extended() { EXTENDED_VERSION } else { VERSION };
+        Record { version, declared, bindings: Vec::new(), binding_set: None, is_deleting: false, was_consumed: false }
+    }
+
+    pub(crate) fn binding_set(&self) -> Option<u64> {
+        self.binding_set
+    }
+
+    /// The nodes of the set must have been stored.
+    pub(crate) fn replace_bindings_with(&mut self, set: u64) {
+        (self.version, self.bindings, self.binding_set) = (EXTENDED_VERSION, Vec::new(), Some(set));
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Record, String> {
         let record: Record = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         match record.version {
-            VERSION => Ok(record),
-            newer => Err(format!("it has version {newer}, and this broker knows {VERSION}")),
+            VERSION | EXTENDED_VERSION => Ok(record),
+            newer => Err(format!("it has version {newer}, and this broker knows {EXTENDED_VERSION}")),
         }
     }
 
@@ -167,12 +247,31 @@ impl Record {
 }
 
 impl Binding {
-    /// Integers are compared by their values, because clients and imports choose different widths.
-    pub(crate) fn is_same(&self, other: &Binding) -> bool {
-        let (ours, theirs) = (self.arguments.inner(), other.arguments.inner());
-        let is_equal = |a: &AMQPValue, b: &AMQPValue| a == b || as_integer(a).is_some_and(|a| Some(a) == as_integer(b));
-        (&self.source, &self.key, ours.len()) == (&other.source, &other.key, theirs.len())
-            && ours.iter().zip(theirs).all(|(a, b)| a.0 == b.0 && is_equal(a.1, b.1))
+    /// Integers count by their values, because clients and imports choose different widths.
+    pub(crate) fn id(&self) -> BindingId {
+        let mut arguments = FieldTable::default();
+        for (name, value) in &self.arguments {
+            arguments.insert(name.clone(), as_integer(value).map_or_else(|| value.clone(), AMQPValue::LongLongInt));
+        }
+        let mut hash = Sha256::new();
+        for text in [&self.source, &self.key] {
+            hash.update((text.len() as u32).to_be_bytes());
+            hash.update(text);
+        }
+        let digest = hash.chain_update(codec::encode_table(&arguments)).finalize();
+        BindingId(u128::from_be_bytes(*digest.first_chunk().expect("the digest has 32 bytes")))
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Binding, String> {
+        match serde_json::from_slice(bytes).map_err(|error| error.to_string())? {
+            StoredBinding { version: VERSION, binding } => Ok(binding),
+            StoredBinding { version, .. } => Err(format!("it has version {version}, and this broker knows {VERSION}")),
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let stored = StoredBinding { version: VERSION, binding: self.clone() };
+        serde_json::to_vec(&stored).expect("a binding has only string keys").into()
     }
 }
 
@@ -180,6 +279,8 @@ impl QueueArguments {
     /// Ignores unknown names, as RabbitMQ does, and its hints about how it stores and replicates a queue.
     pub(crate) fn parse(table: &FieldTable) -> Result<QueueArguments, Exception> {
         let mut parsed = QueueArguments::default();
+        let is_stream = table.inner().get("x-queue-type").and_then(as_text) == Some("stream");
+        let mut stream = StreamLimits::default();
         for (name, value) in table {
             let name = name.as_str();
             let at_least = |least: u64| {
@@ -188,6 +289,16 @@ impl QueueArguments {
                 number.filter(|number| *number >= least).map(Some).ok_or_else(expected)
             };
             match (name, as_text(value)) {
+                _ if is_stream && NOT_FOR_STREAMS.contains(&name) => {
+                    return Err(invalid(name, "streams do not have it"));
+                }
+                ("x-max-length-bytes", _) if is_stream => stream.max_bytes = at_least(0)?,
+                ("x-stream-max-segment-size-bytes", _) if is_stream => stream.segment_bytes = at_least(0)?,
+                ("x-max-age", text) if is_stream => {
+                    let age = text.filter(|text| interval_ms(text).is_some());
+                    let expected = || invalid(name, "expected a number and one of the units Y, M, D, h, m and s");
+                    stream.max_age = Some(age.ok_or_else(expected)?.to_owned());
+                }
                 ("x-message-ttl", _) => parsed.message_ttl_ms = at_least(0)?,
                 ("x-expires", _) => parsed.expires_ms = at_least(1)?,
                 ("x-max-length", _) => parsed.max_length = at_least(0)?,
@@ -200,8 +311,8 @@ impl QueueArguments {
                 }
                 ("x-dead-letter-exchange", _) => parsed.dead_letter_exchange = Some(short_text(name, value)?),
                 ("x-dead-letter-routing-key", _) => parsed.dead_letter_routing_key = Some(short_text(name, value)?),
-                ("x-queue-type", Some(kind @ ("classic" | "quorum"))) => parsed.quorum = kind == "quorum",
-                ("x-queue-type", _) => return Err(invalid(name, "expected classic or quorum")),
+                ("x-queue-type", Some(kind @ ("classic" | "quorum" | "stream"))) => parsed.quorum = kind == "quorum",
+                ("x-queue-type", _) => return Err(invalid(name, "expected classic, quorum or stream")),
                 ("x-max-priority", _) => {
                     let highest = as_integer(value).and_then(|number| u8::try_from(number).ok());
                     parsed.max_priority = Some(highest.ok_or_else(|| invalid(name, "expected 0 to 255"))?);
@@ -219,6 +330,7 @@ impl QueueArguments {
                 | ("x-dead-letter-strategy", Some("at-most-once" | "at-least-once")) => {}
                 ("x-queue-mode", _) => return Err(invalid(name, "expected default or lazy")),
                 ("x-dead-letter-strategy", _) => return Err(invalid(name, "expected at-most-once or at-least-once")),
+                _ if is_stream => {}
                 _ => refuse_stream_argument(name)?,
             }
         }
@@ -229,11 +341,28 @@ impl QueueArguments {
             parsed.reject_above_bytes = parsed.max_length_bytes.take();
         }
         parsed.has_default_limit = parsed.quorum && !table.contains_key("x-delivery-limit");
+        parsed.stream = is_stream.then_some(stream);
         Ok(parsed)
     }
 
+    pub(crate) fn type_name(&self) -> &'static str {
+        match (&self.stream, self.quorum) {
+            (Some(_), _) => "stream",
+            (None, true) => "quorum",
+            (None, false) => "classic",
+        }
+    }
+
+    pub(crate) fn max_age(&self) -> Option<&str> {
+        self.stream.as_ref()?.max_age.as_deref()
+    }
+
+    pub(crate) fn segment_bytes(&self) -> Option<u64> {
+        self.stream.as_ref()?.segment_bytes
+    }
+
     pub(crate) fn max_bytes(&self) -> Option<u64> {
-        self.max_length_bytes.or(self.reject_above_bytes)
+        self.max_length_bytes.or(self.reject_above_bytes).or_else(|| self.stream.as_ref()?.max_bytes)
     }
 
     pub(crate) fn effective_delivery_limit(&self) -> Option<u64> {
@@ -243,7 +372,7 @@ impl QueueArguments {
     /// Whether messages or the queue itself may have to go although no client asks for it.
     pub(crate) fn needs_sweeping(&self) -> bool {
         let limits = [self.message_ttl_ms, self.expires_ms, self.max_length, self.max_bytes()];
-        limits.iter().any(Option::is_some) || self.dead_letter_exchange.is_some()
+        limits.iter().any(Option::is_some) || self.dead_letter_exchange.is_some() || self.max_age().is_some()
     }
 }
 
@@ -251,6 +380,15 @@ impl QueueSpec {
     /// Whether the queue can be deleted although no client asks for that.
     pub(crate) fn is_temporary(&self) -> bool {
         !self.durable || self.auto_delete || self.exclusive.is_some() || self.arguments.expires_ms.is_some()
+    }
+
+    pub(crate) fn check_type(&self) -> Result<(), Exception> {
+        if self.arguments.stream.is_some() && self.is_temporary() {
+            return Err(
+                Code::PreconditionFailed.because("a stream must be durable, and neither exclusive nor auto-delete")
+            );
+        }
+        Ok(())
     }
 
     pub(crate) fn declared_arguments(&self) -> &QueueArguments {
@@ -270,7 +408,9 @@ impl QueueSpec {
             ("x-overflow", ours.overflow != theirs.overflow),
             ("x-dead-letter-exchange", ours.dead_letter_exchange != theirs.dead_letter_exchange),
             ("x-dead-letter-routing-key", ours.dead_letter_routing_key != theirs.dead_letter_routing_key),
-            ("x-queue-type", ours.quorum != theirs.quorum),
+            ("x-queue-type", ours.type_name() != theirs.type_name()),
+            ("x-max-age", ours.max_age() != theirs.max_age()),
+            ("x-stream-max-segment-size-bytes", ours.segment_bytes() != theirs.segment_bytes()),
             ("x-max-priority", ours.max_priority != theirs.max_priority),
             ("x-delivery-limit", ours.delivery_limit != theirs.delivery_limit),
             ("x-single-active-consumer", ours.single_active_consumer != theirs.single_active_consumer),
@@ -294,6 +434,7 @@ impl ExchangeSpec {
                 alternate_exchange: None,
                 delayed: false,
                 has_policy: false,
+                hashed: None,
             }
         }
         static ALL: [(&str, ExchangeSpec); 5] = [
@@ -316,8 +457,14 @@ impl ExchangeSpec {
         let kind = if delayed { text("x-delayed-type")? } else { Some(declare.kind.to_string()) };
         let kind =
             kind.ok_or_else(|| invalid("x-delayed-type", "it must name the type by which the exchange routes"))?;
+        let kind = ExchangeKind::parse(&kind)?;
+        let hashed = match kind {
+            ExchangeKind::ConsistentHash => Hashed::parse(text("hash-header")?, text("hash-property")?.as_deref())?,
+            _ => None,
+        };
         Ok(ExchangeSpec {
-            kind: ExchangeKind::parse(&kind)?,
+            kind,
+            hashed,
             durable: declare.durable,
             auto_delete: declare.auto_delete,
             internal: declare.internal,
@@ -330,7 +477,8 @@ impl ExchangeSpec {
     /// Returns the name of something in which a second declaration differs.
     pub(crate) fn difference(&self, other: &ExchangeSpec) -> Option<&'static str> {
         first_difference([
-            ("type", (self.kind, self.delayed) != (other.kind, other.delayed)),
+            // RabbitMQ compares neither `x-delayed-type` nor what is hashed.
+            ("type", self.delayed != other.delayed || !self.delayed && self.kind != other.kind),
             ("durable", self.durable != other.durable),
             ("auto_delete", self.auto_delete != other.auto_delete),
             ("internal", self.internal != other.internal),
@@ -346,16 +494,40 @@ impl ExchangeKind {
             "fanout" => Ok(ExchangeKind::Fanout),
             "topic" => Ok(ExchangeKind::Topic),
             "headers" => Ok(ExchangeKind::Headers),
-            _ => Err(Code::PreconditionFailed
-                .because(format!("unknown exchange type '{name}': expected direct, fanout, topic or headers"))),
+            "x-consistent-hash" => Ok(ExchangeKind::ConsistentHash),
+            _ => Err(Code::PreconditionFailed.because(format!(
+                "unknown exchange type '{name}': expected direct, fanout, topic, headers or x-consistent-hash"
+            ))),
         }
     }
+}
+
+impl Hashed {
+    fn parse(header: Option<String>, property: Option<&str>) -> Result<Option<Hashed>, Exception> {
+        match (header, property) {
+            (header, None) => Ok(header.map(Hashed::Header)),
+            (None, Some("correlation_id")) => Ok(Some(Hashed::CorrelationId)),
+            (None, Some("message_id")) => Ok(Some(Hashed::MessageId)),
+            (None, Some("timestamp")) => Ok(Some(Hashed::Timestamp)),
+            (None, Some(_)) => Err(invalid("hash-property", "expected correlation_id, message_id or timestamp")),
+            (Some(_), Some(_)) => Err(invalid("hash-property", "it cannot be combined with hash-header")),
+        }
+    }
+}
+
+/// Parses an interval such as `7D`.
+pub(crate) fn interval_ms(text: &str) -> Option<u64> {
+    const DAY: u64 = 86_400;
+    let (number, unit) = text.split_at(text.find(|one: char| !one.is_ascii_digit())?);
+    let units = [("Y", 365 * DAY), ("M", 30 * DAY), ("D", DAY), ("h", 3600), ("m", 60), ("s", 1)];
+    let (_, seconds) = units.into_iter().find(|(name, _)| *name == unit)?;
+    number.parse::<u64>().ok().filter(|number| *number > 0).map(|number| number.saturating_mul(seconds * 1000))
 }
 
 /// Fails for an argument that only streams have. RabbitMQ refuses those for other queues too.
 pub(crate) fn refuse_stream_argument(name: &str) -> Result<(), Exception> {
     let is_for_streams = name == "x-max-age" || name.starts_with("x-stream-");
-    if is_for_streams { Err(invalid(name, "streams are not supported")) } else { Ok(()) }
+    if is_for_streams { Err(invalid(name, "only streams have it")) } else { Ok(()) }
 }
 
 pub(crate) fn invalid(argument: &str, why: &str) -> Exception {
@@ -396,11 +568,33 @@ mod tests {
         let imported = queue.replace(arguments, &format!(r#"{arguments},"beforePolicy":{arguments}"#));
         for stored in [queue, exchange, &full_queue, &delayed, &imported] {
             assert_eq!(Record::decode(stored.as_bytes()).unwrap().encode(), stored);
-            assert!(Record::decode(stored.replacen('1', "2", 1).as_bytes()).is_err());
+            assert!(Record::decode(stored.replacen('1', "3", 1).as_bytes()).is_err());
         }
         let record = Record::decode(queue.as_bytes()).unwrap();
         assert_eq!(record.bindings[0].arguments, table([("a", AMQPValue::Void)]));
         assert_eq!(record.queue().unwrap().arguments.overflow, Overflow::RejectPublish);
+    }
+
+    #[test]
+    fn records_of_version_2_and_the_nodes_of_bindings_are_read_and_written() {
+        let stream = r#"{"version":2,"queue":{"id":1,"durable":true,"autoDelete":false,"exclusive":null,"createdTopic":true,"role":null,"arguments":{"messageTtlMs":null,"expiresMs":null,"maxLength":null,"maxLengthBytes":null,"overflow":"drop-head","deadLetterExchange":null,"deadLetterRoutingKey":null,"quorum":false,"stream":{"maxAge":"7D","maxBytes":9,"segmentBytes":3}}},"bindings":[],"bindingSet":18446744073709551615}"#;
+        let by_header = r#"{"version":2,"exchange":{"type":"x-consistent-hash","durable":true,"autoDelete":false,"internal":false,"alternateExchange":null,"hashed":{"header":"h"}},"bindings":[]}"#;
+        for stored in [stream, by_header, &by_header.replace(r#"{"header":"h"}"#, r#""message_id""#)] {
+            let record = Record::decode(stored.as_bytes()).unwrap();
+            assert_eq!(record.encode(), stored);
+            assert_eq!(Record::new(record.declared).version, 2);
+        }
+        let stored = r#"{"version":1,"source":"x","key":"a.*","arguments":"AAAABAFhYgc="}"#;
+        let binding = Binding::decode(stored.as_bytes()).unwrap();
+        assert_eq!(binding.encode(), stored);
+        assert_eq!(binding.id(), BindingId(0xe2efdd7ee0aa30980abcfc3fc42d641f));
+        assert!(Binding::decode(stored.replacen('1', "2", 1).as_bytes()).is_err());
+    }
+
+    #[test]
+    fn intervals_need_a_positive_number_and_a_unit() {
+        assert_eq!(["2s", "1m", "1M"].map(interval_ms), [2000, 60_000, 2_592_000_000].map(Some));
+        assert_eq!(["", "5", "s", "0s", "-1s", "1d", "1ms", "1é"].map(interval_ms), [None; 8]);
     }
 
     #[test]
@@ -413,7 +607,9 @@ mod tests {
             ("x-max-priority", AMQPValue::LongInt(5), true),
             ("x-max-priority", AMQPValue::LongInt(256), false),
             ("x-ha-policy", text_value("all"), true),
-            ("x-queue-type", text_value("stream"), false),
+            ("x-queue-type", text_value("stream"), true),
+            ("x-queue-type", text_value("other"), false),
+            ("x-max-age", text_value("1D"), false),
             ("x-single-active-consumer", AMQPValue::Boolean(true), true),
             ("x-dead-letter-routing-key", text_value("k"), false),
             ("owner", text_value("billing"), true),

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use authorization::{Caller, Permission, TopicOperation};
 use broker::api::{AuthorizationError, BrokerError, BrokerErrorKind, Resource};
 
-use crate::dead_letters::{DeadLetter, routing_keys};
+use crate::dead_letters::DeadLetter;
 use crate::queue::{Queue, topic_of};
+use crate::routing::Routed;
 use crate::vhost::VirtualHost;
 
 /// The queues that a producer has chosen for a dead letter, and those to which it may have sent the message.
@@ -28,8 +29,7 @@ impl Steering {
         if !vhost.broker().is_authorization_enabled() || sets_key(queue) {
             return None;
         }
-        let keys = routing_keys(&letter.content.routing_key, &letter.headers);
-        let mut targets = vhost.route_unbound(&letter.content.exchange, &keys, &letter.headers);
+        let mut targets = vhost.route_unbound(&Routed::of(&letter.content, &letter.headers));
         targets.retain(|target| !letter.would_cycle(&target.name));
         // The keys have passed through each earlier queue, back to one that has replaced them.
         let sources = letter.queues().take_while(|name| !vhost.queue(name).is_some_and(|earlier| sets_key(&earlier)));

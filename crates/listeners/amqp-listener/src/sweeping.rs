@@ -11,21 +11,23 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use authorization::Caller;
-use broker::api::{
-    Access, Ack, AckId, AckIds, BrokerError, BrokerErrorKind, NewConsumer, Peer, Position, Session, StoredMessage,
-};
-use gateway::{ConsumerId, LinkEvent, Links, ProducerOptions, names, now_ms};
-use runtime::{HashMap, TaskKind};
+use broker::api::{Ack, AckId, AckIds, NewConsumer, Peer, Position, StoredMessage};
+use gateway::{ConsumerId, LinkEvent, Links, names, now_ms};
+use pulsar_proto::EntryFacts;
+use runtime::TaskKind;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::dead_letters::{DeadLetter, Reason, routing_keys};
+use crate::dead_letters::{DeadLetter, Reason};
 use crate::exception::{Code, Exception};
 use crate::feed::{Feed, Item, WINDOW};
+use crate::forwarding::{Forwarder, route_dead_letter};
+use crate::listener::max_unpacked_bytes;
 use crate::queue::{Depth, Queue, Room, SUBSCRIPTION, SWEEP};
 use crate::records::Overflow;
-use crate::steering::Steering;
+use crate::routing::Routed;
+use crate::streams::retention::{self, Removed};
 use crate::vhost::VirtualHost;
 
 /// The longest time between two sweeps. Messages from Pulsar clients and other brokers are noticed this late.
@@ -54,15 +56,41 @@ pub(crate) struct Sweeper {
     wake: Notify,
     /// Held during a sweep: two at once would each drop the overflow.
     sizes: Mutex<Sizes>,
+    /// The same for a stream.
+    removed: Mutex<Removed>,
 }
 
-/// The body sizes of the newest entries, oldest first, as far as they fit into the queue's limit in bytes.
+/// The body sizes of the newest entries, oldest first, as far as they fit into the queue's limits.
 #[derive(Default)]
 struct Sizes {
-    entries: VecDeque<(Position, u64)>,
+    entries: VecDeque<Size>,
     bytes: u64,
+    messages: u64,
     /// Whether the entry before the first one is known not to fit.
     is_full: bool,
+}
+
+struct Size {
+    position: Position,
+    bytes: u32,
+    /// Whether the entry begins a message, and whether it ends one. Only chunks do not.
+    is_first: bool,
+    is_last: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Limits {
+    messages: u64,
+    bytes: u64,
+}
+
+/// What the length limits let stay.
+#[derive(Clone, Copy)]
+struct Allowed {
+    /// The number of the newest entries.
+    entries: u64,
+    /// A message that ends here or later stays, even if it begins before those entries.
+    from: Position,
 }
 
 impl Sweeper {
@@ -85,7 +113,7 @@ pub(crate) fn start(vhost: &Arc<VirtualHost>, queue: &Arc<Queue>) {
 
 /// Sweeps now, so that a client does not see what is overdue. A failure is left for the task to report.
 pub(crate) async fn bring_up_to_date(vhost: &Arc<VirtualHost>, queue: &Queue) {
-    if queue.sweeper.is_started.load(Relaxed) && is_local(vhost, queue).await {
+    if queue.sweeper.is_started.load(Relaxed) && !queue.is_stream() && is_local(vhost, queue).await {
         let _ = Box::pin(sweep(vhost, queue)).await;
     }
 }
@@ -110,7 +138,7 @@ async fn run(vhost: Arc<VirtualHost>, queue: Arc<Queue>) {
                 continue;
             }
         };
-        sleep(PAUSE).await;
+        sleep(if queue.is_stream() { INTERVAL } else { PAUSE }).await;
         let wait = due_ms.map_or(INTERVAL, |due| Duration::from_millis(due.saturating_sub(now_ms())).min(INTERVAL));
         // Either way it is time to look again.
         let _ = timeout(wait, queue.sweeper.wake.notified()).await;
@@ -128,6 +156,10 @@ async fn sweep_and_expire(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Opt
         queue.used_ms.store(now_ms(), Relaxed);
         return Ok(None);
     }
+    if let Some(limits) = &queue.spec.arguments.stream {
+        retention::enforce(vhost.broker(), queue, limits, &mut *queue.sweeper.removed.lock().await).await?;
+        return Ok(None);
+    }
     let swept = sweep(vhost, queue).await;
     let Some(expires_ms) = queue.spec.arguments.expires_ms else { return swept };
     if !queue.depth(vhost.broker()).await?.is_unused() || queue.is_held() {
@@ -137,7 +169,7 @@ async fn sweep_and_expire(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Opt
     let margin_ms = if vhost.is_clustered() { expires_ms / 4 } else { 0 };
     let end_ms = queue.used_ms.load(Relaxed).saturating_add(expires_ms).saturating_add(margin_ms);
     if end_ms <= now_ms() {
-        match vhost.sees_all_consumers().await {
+        match vhost.reaches_store().await {
             true => vhost.delete_queue(queue).await?,
             false => queue.used_ms.store(now_ms(), Relaxed),
         }
@@ -158,8 +190,8 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Option<u64>, E
             return Ok((depth.ready() > 0).then(|| now_ms() + RECHECK_MS));
         }
         let allowed = allowed_length(vhost, queue, depth, &mut sizes).await?.saturating_add(depth.permits);
-        let (mut due, mut next_ms) = (depth.ready().saturating_sub(allowed), None);
-        while due < depth.ready().min(WINDOW.into()) {
+        let (mut due, mut next_ms, mut bytes) = (depth.ready().saturating_sub(allowed), None, 0);
+        while bytes < MAX_TAKEN_BYTES && due < depth.ready().min(WINDOW.into()) {
             let Some(next) = vhost.broker().peek(&queue.topic, SUBSCRIPTION, depth.unacked + due + 1).await? else {
                 break;
             };
@@ -167,11 +199,13 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Option<u64>, E
             if next_ms.is_none_or(|due_ms| due_ms > now_ms()) {
                 break;
             }
-            due += 1;
+            (due, bytes) = (due + 1, bytes + next.stored_bytes);
         }
         if due == 0 {
             return Ok(next_ms);
         }
+        let first_kept = sizes.entries.front().filter(|_| depth.has_chunks);
+        let allowed = Allowed { entries: allowed, from: first_kept.map_or(Position::LATEST, |first| first.position) };
         if !remove(vhost, queue, due.min(WINDOW.into()) as u32, depth, allowed).await? {
             return Ok(None);
         }
@@ -189,30 +223,51 @@ fn expiry_ms(queue: &Queue, StoredMessage { metadata, .. }: &StoredMessage) -> O
 async fn allowed_length(vhost: &VirtualHost, queue: &Queue, depth: Depth, sizes: &mut Sizes) -> Result<u64, Exception> {
     let arguments = &queue.spec.arguments;
     let by_count = arguments.max_length.filter(|_| arguments.overflow == Overflow::DropHead).unwrap_or(u64::MAX);
-    let Some(max_bytes) = arguments.max_length_bytes else { return Ok(by_count) };
+    let counts_chunks = depth.has_chunks && depth.ready() > by_count;
+    if arguments.max_length_bytes.is_none() && !counts_chunks {
+        return Ok(by_count);
+    }
+    let limits = Limits {
+        messages: if counts_chunks { by_count } else { u64::MAX },
+        bytes: arguments.max_length_bytes.unwrap_or(u64::MAX),
+    };
     // Each entry is measured once: the search goes back from the newest until it meets a known one.
-    let (known, mut new, mut new_bytes) = (sizes.entries.back().map(|(position, _)| *position), Vec::new(), 0);
+    let (known, mut new) = (sizes.entries.back().map(|last| last.position), Sizes::default());
     for nth in (depth.unacked + 1..=depth.backlog).rev() {
         let Some(entry) = vhost.broker().peek(&queue.topic, SUBSCRIPTION, nth).await? else { continue };
-        if Some(entry.position) <= known || new_bytes > max_bytes {
+        if Some(entry.position) <= known || new.exceed(limits) {
             break;
         }
         // Acknowledgements shift the numbering during the search.
-        if new.last().is_none_or(|(later, _)| entry.position < *later) {
-            new_bytes += entry.payload.len() as u64;
-            new.push((entry.position, entry.payload.len() as u64));
+        if new.entries.back().is_none_or(|later| entry.position < later.position) {
+            let (index, count) = (entry.metadata.chunk_id(), entry.metadata.num_chunks_from_msg());
+            let (position, bytes) = (entry.position, entry.payload.len() as u32);
+            new.push(Size { position, bytes, is_first: index == 0, is_last: index >= count.saturating_sub(1) });
         }
     }
-    Ok(by_count.min(sizes.allowed(new.into_iter().rev(), depth.ready(), max_bytes)))
+    let measured = sizes.allowed(new.entries.into_iter().rev(), depth.ready(), limits);
+    Ok(if counts_chunks { measured } else { measured.min(by_count) })
 }
 
 impl Sizes {
-    /// Adds newer entries, and returns how many of the `ready` newest ones fit into `max_bytes`.
-    fn allowed(&mut self, new: impl Iterator<Item = (Position, u64)>, ready: u64, max_bytes: u64) -> u64 {
-        self.entries.extend(new.inspect(|(_, bytes)| self.bytes += bytes));
-        while self.entries.len() as u64 > ready || self.bytes > max_bytes {
+    fn push(&mut self, size: Size) {
+        (self.bytes, self.messages) = (self.bytes + u64::from(size.bytes), self.messages + u64::from(size.is_last));
+        self.entries.push_back(size);
+    }
+
+    fn exceed(&self, limits: Limits) -> bool {
+        self.bytes > limits.bytes || self.messages > limits.messages
+    }
+
+    /// Adds newer entries, and returns how many of the `ready` newest ones are within the limits.
+    fn allowed(&mut self, new: impl Iterator<Item = Size>, ready: u64, limits: Limits) -> u64 {
+        new.for_each(|size| self.push(size));
+        let mut is_cut = false;
+        while self.entries.len() as u64 > ready || self.exceed(limits) || is_cut {
             self.is_full = self.entries.len() as u64 <= ready;
-            self.bytes -= self.entries.pop_front().map_or(0, |(_, bytes)| bytes);
+            let Some(gone) = self.entries.pop_front() else { break };
+            (self.bytes, self.messages) = (self.bytes - u64::from(gone.bytes), self.messages - u64::from(gone.is_last));
+            is_cut = self.is_full && !gone.is_last && self.entries.front().is_some_and(|next| !next.is_first);
         }
         self.is_full &= ready > self.entries.len() as u64;
         if self.is_full { self.entries.len() as u64 } else { u64::MAX }
@@ -225,11 +280,11 @@ async fn remove(
     queue: &Queue,
     count: u32,
     before: Depth,
-    allowed: u64,
+    allowed: Allowed,
 ) -> Result<bool, Exception> {
     let broker = vhost.broker();
     let session = broker.session(Caller::new(queue.spec.role.as_deref().map(Arc::from), None, None));
-    let mut links = Links::new(&vhost.gateway, session, Peer::default(), broker.new_outbox());
+    let mut links = Links::<()>::new(&vhost.gateway, session.clone(), Peer::default(), broker.new_outbox());
     let consumer = links.subscribe(NewConsumer {
         name: "amqp-sweeper".to_owned(),
         priority_level: i32::MIN,
@@ -239,7 +294,7 @@ async fn remove(
     if let LinkEvent::ConsumerFailed { error, .. } = links.event().await {
         return Err(error.into());
     }
-    let mut feed = Feed::new(crate::listener::max_unpacked_bytes(broker));
+    let mut feed = Feed::new(max_unpacked_bytes(broker));
     let taken = take(&mut links, consumer, &mut feed, count).await;
     // Consumers may have shortened the queue since it was measured.
     let after = queue.depth(broker).await?;
@@ -247,48 +302,40 @@ async fn remove(
     if ready <= after.permits {
         return Ok(false);
     }
-    let (mut overflow, now) = (ready.saturating_sub(allowed), now_ms());
-    let (mut producers, mut removed, mut bytes, mut refusal) = (HashMap::default(), 0, 0, None);
+    let (mut overflow, now) = (ready.saturating_sub(allowed.entries), now_ms());
+    let (mut forwarder, mut removed, mut bytes, mut refusal) = (Forwarder::new(vhost, session.clone()), 0, 0, None);
     while bytes < MAX_TAKEN_BYTES
         && let Some(Item { id, message, .. }) = feed.next()
     {
         let reason = match overflow {
             _ if queue.has_expired(&message, now) => Reason::Expired,
-            1.. => Reason::MaxLength,
-            0 => break,
+            1.. if id.position < allowed.from => Reason::MaxLength,
+            _ => break,
         };
         if let Some(letter) = DeadLetter::of(&message, &queue.name, &queue.spec.arguments, reason, now) {
-            let stored = letter.content.to_message(&letter.headers, now)?;
-            let keys = routing_keys(&letter.content.routing_key, &letter.headers);
-            let route = || vhost.route(&letter.content.exchange, &keys, &letter.headers);
-            if removed == 0 && route().is_empty() {
+            if removed == 0 && vhost.route(&Routed::of(&letter.content, &letter.headers)).is_empty() {
                 vhost.catch_up().await?;
             }
-            let mut targets = route();
-            targets.retain(|target| !letter.would_cycle(&target.name));
-            // The messages before this one must still be acknowledged, or each sweep would repeat their dead letters.
-            refusal = authorize(vhost, links.session(), Steering::of(vhost, queue, &letter), &targets).await.err();
-            if refusal.is_some() {
-                break;
-            }
-            for target in targets {
-                drop(target.prepare_for(broker, &stored));
-                let options = ProducerOptions { needs_existing_topic: true, ..ProducerOptions::default() };
-                let producer =
-                    producers.entry(target.spec.id).or_insert_with(|| links.producer(target.topic.clone(), options));
-                bytes += links.publish(*producer, &target.with_priority(&stored), target);
-                if bytes > MAX_TAKEN_BYTES {
-                    await_dead_letters(&mut links).await?;
+            match route_dead_letter(vhost, &session, queue, &letter).await {
+                Ok(copies) => forwarder.send(copies, ()).await,
+                // The messages before this one must still be acknowledged, or each sweep would repeat their dead letters.
+                Err(error) => {
+                    refusal = Some(error);
+                    break;
                 }
             }
+            bytes += message.body.len();
         }
         (overflow, removed) = (overflow.saturating_sub(1), removed + 1);
         feed.settle(id);
     }
-    await_dead_letters(&mut links).await?;
-    if removed > 0 {
+    if let Some(((), error)) = forwarder.flush().await.pop() {
+        return Err(error.into());
+    }
+    let acks = feed.take_effects().acks;
+    if !acks.is_empty() {
         // Without the acknowledgements, the next sweep removes these messages again.
-        let _ = timeout(MOVE_TIMEOUT, acknowledge(vhost, queue, &mut links, consumer, feed.take_effects().acks)).await;
+        let _ = timeout(MOVE_TIMEOUT, acknowledge(vhost, queue, &mut links, consumer, acks)).await;
     }
     refusal.map_or(Ok(removed > 0), |error| Err(error.into()))
 }
@@ -316,41 +363,19 @@ async fn acknowledge<T>(
     }
 }
 
-/// Checks that a dead letter may go to all its queues.
-async fn authorize(
-    vhost: &VirtualHost,
-    declarer: &Session,
-    steering: Option<Steering>,
-    targets: &[Arc<Queue>],
-) -> Result<(), BrokerError> {
-    for target in targets {
-        declarer.authorize(&Access::produce(target.topic.clone())).await?;
-    }
-    let Some(steering) = steering else { return Ok(()) };
-    steering.check(vhost).await
-}
-
-async fn await_dead_letters(links: &mut Links<Arc<Queue>>) -> Result<(), Exception> {
-    while links.unconfirmed() > 0 {
-        match links.event().await {
-            LinkEvent::Published { token: target, result: Ok(_), .. } => target.sweeper.wake(),
-            LinkEvent::Published { token: target, result: Err(error), .. }
-                if error.kind != BrokerErrorKind::TopicNotFound || !target.is_deleted() =>
-            {
-                return Err(error.into());
-            }
-            _ => {}
-        }
-    }
-    Ok(())
-}
-
-/// Moves up to `count` messages into `feed`, and returns how many the subscription has sent.
+/// Moves up to `count` messages into `feed`, and the remaining chunks of the last. Returns how many the subscription has sent.
 async fn take<T>(links: &mut Links<T>, consumer: ConsumerId, feed: &mut Feed, count: u32) -> u64 {
-    let mut bytes = 0;
+    let (mut bytes, mut is_incomplete) = (0, false);
     links.flow(consumer, feed.permits_for(count, 0).unwrap_or_default());
-    while feed.has_permits() && bytes < MAX_TAKEN_BYTES {
-        let Ok(LinkEvent::Entry { entry, weight, .. }) = timeout(TAKE_TIMEOUT, links.event()).await else { break };
+    while feed.has_permits() && bytes < MAX_TAKEN_BYTES
+        || is_incomplete && bytes < max_unpacked_bytes(links.session().broker())
+    {
+        if !feed.has_permits() {
+            links.flow(consumer, 1);
+        }
+        let patience = if is_incomplete { INTERVAL } else { TAKE_TIMEOUT };
+        let Ok(LinkEvent::Entry { entry, weight, .. }) = timeout(patience, links.event()).await else { break };
+        is_incomplete = EntryFacts::of(&entry.entry).chunk.is_some_and(|chunk| !chunk.is_last);
         bytes += weight;
         links.outbox().written(weight);
         feed.on_entry(entry, 0);
@@ -365,9 +390,14 @@ mod tests {
     #[test]
     fn only_ready_entries_count_against_the_limit_in_bytes() {
         let (mut sizes, mut next) = (Sizes::default(), 0..);
-        let mut check = |new: &[u64], ready, expected| {
-            let new = new.iter().zip(&mut next).map(|(bytes, entry)| (Position::new(1, entry), *bytes));
-            assert_eq!(sizes.allowed(new, ready, 10), expected);
+        let mut check = |new: &[u32], ready, expected| {
+            let new = new.iter().zip(&mut next).map(|(bytes, entry)| Size {
+                position: Position::new(1, entry),
+                bytes: *bytes,
+                is_first: true,
+                is_last: true,
+            });
+            assert_eq!(sizes.allowed(new, ready, Limits { messages: u64::MAX, bytes: 10 }), expected);
         };
         check(&[4, 4], 2, u64::MAX);
         check(&[4], 3, 2);
@@ -375,5 +405,22 @@ mod tests {
         check(&[], 2, u64::MAX);
         check(&[6], 1, u64::MAX);
         check(&[11], 2, 0);
+    }
+
+    /// `m` is a message, and `<->` are the chunks of one. Each entry has one byte.
+    #[test]
+    fn the_chunks_of_a_message_count_once_and_go_together() {
+        for (entries, messages, bytes, expected) in
+            [("m<->", 2, 9, u64::MAX), ("m<->m", 2, 9, 4), ("<->mm", 2, 9, 2), ("<->m", 9, 3, 1)]
+        {
+            let size = |(kind, entry)| Size {
+                position: Position::new(1, entry),
+                bytes: 1,
+                is_first: matches!(kind, 'm' | '<'),
+                is_last: matches!(kind, 'm' | '>'),
+            };
+            let (new, ready) = (entries.chars().zip(0..).map(size), entries.len() as u64);
+            assert_eq!(Sizes::default().allowed(new, ready, Limits { messages, bytes }), expected, "{entries}");
+        }
     }
 }

@@ -4,6 +4,7 @@
 //! changed only by reading a record again, one at a time, so it never goes back to an older state.
 
 mod announcing;
+mod bindings;
 mod declaring;
 mod upkeep;
 
@@ -12,7 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use amq_protocol::types::FieldTable;
 use broker::api::{Broker, Deleted, DeletingNodes, Domain, NamespaceName, TopicName};
 use gateway::{Gateway, now_ms};
 use metadata::{Event, Expected, MetadataError, MetadataStore, Watch};
@@ -22,11 +22,13 @@ use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::{HashMap, TaskKind};
 
 use self::announcing::Lease;
-pub(crate) use self::announcing::{ANNOUNCEMENTS, on_announcement};
+pub(crate) use self::announcing::{ANNOUNCEMENTS, EXTENDED_RECORDS, on_announcement};
+use self::bindings::BindingNode;
+use crate::delaying::Delays;
 use crate::exception::{Code, Exception};
 use crate::queue::{self, Queue};
-use crate::records::{Binding, Declared, ExchangeSpec, Record};
-use crate::routing::{Name, Routes};
+use crate::records::{Binding, BindingId, Declared, ExchangeSpec, Record};
+use crate::routing::{Bindings, Name, Routed, Routes, by_id};
 use crate::sweeping;
 
 pub(crate) const ROOT: &str = "/amqp";
@@ -37,6 +39,7 @@ const MAX_RECORD_BYTES: usize = 512 << 10;
 pub(crate) struct VirtualHost {
     pub(crate) namespace: NamespaceName,
     pub(crate) gateway: Gateway,
+    pub(crate) delays: Delays,
     store: Arc<dyn MetadataStore>,
     lease: Lease,
     /// When this broker last changed a record, in Unix milliseconds.
@@ -58,12 +61,15 @@ struct Topology {
     queues: HashMap<String, Arc<Queue>>,
     /// The queues whose deletion has begun.
     deleting: BTreeSet<String>,
+    /// The sets of binding nodes that `routes` has, by destination.
+    binding_sets: HashMap<Name, u64>,
 }
 
 /// What has changed in the store and is not in the copy yet.
 struct Changes {
     watch: Watch,
     names: BTreeSet<Name>,
+    bindings: BTreeSet<BindingNode>,
     is_everything: bool,
 }
 
@@ -77,7 +83,13 @@ impl VirtualHost {
     ) -> Result<Arc<VirtualHost>, Exception> {
         let path = path_of_vhost(&namespace);
         let vhost = Arc::new(VirtualHost {
-            changes: Mutex::new(Changes { watch: store.watch(&path), names: BTreeSet::new(), is_everything: true }),
+            changes: Mutex::new(Changes {
+                watch: store.watch(&path),
+                names: BTreeSet::new(),
+                bindings: BTreeSet::new(),
+                is_everything: true,
+            }),
+            delays: Delays::new(&namespace)?,
             namespace,
             gateway: gateway.clone(),
             store: store.clone(),
@@ -108,9 +120,9 @@ impl VirtualHost {
         !self.broker().config().initializes_cluster
     }
 
-    /// Whether a queue may be deleted for lack of consumers. A broker that is cut off from the metadata store does not
-    /// see those of the queue's next owner.
-    pub(crate) async fn sees_all_consumers(&self) -> bool {
+    /// A broker that is cut off from the metadata store sees neither new bindings nor the consumers of a queue's next
+    /// owner, so it must not discard anything for lack of them.
+    pub(crate) async fn reaches_store(&self) -> bool {
         self.store.is_answering().await
     }
 
@@ -132,7 +144,11 @@ impl VirtualHost {
         self.topology.read().routes.exchanges.keys().cloned().chain(built_in).collect()
     }
 
-    pub(crate) fn bindings_to(&self, destination: &Name) -> Vec<Binding> {
+    pub(crate) fn binding(&self, destination: &Name, id: BindingId) -> Option<Arc<Binding>> {
+        self.topology.read().routes.binding(destination, id)
+    }
+
+    pub(crate) fn bindings_to(&self, destination: &Name) -> Vec<Arc<Binding>> {
         self.topology.read().routes.bindings_to(destination)
     }
 
@@ -142,21 +158,28 @@ impl VirtualHost {
         (topology.queues.len(), topology.routes.exchanges.len())
     }
 
-    pub(crate) fn route(&self, exchange: &str, keys: &[&str], headers: &FieldTable) -> Vec<Arc<Queue>> {
+    pub(crate) fn route(&self, message: &Routed<'_>) -> Vec<Arc<Queue>> {
         let topology = self.topology.read();
-        let names = topology.routes.route(exchange, keys, headers);
+        let names = topology.routes.route(message);
         names.into_iter().filter_map(|name| topology.queues.get(name).cloned()).collect()
     }
 
     /// Returns those queues of [`Self::route`] that a routing key names, and no binding leads to.
-    pub(crate) fn route_unbound(&self, exchange: &str, keys: &[&str], headers: &FieldTable) -> Vec<Arc<Queue>> {
+    pub(crate) fn route_unbound(&self, message: &Routed<'_>) -> Vec<Arc<Queue>> {
         let topology = self.topology.read();
-        let names = topology.routes.route_unbound(exchange, keys, headers);
+        let names = topology.routes.route_unbound(message);
         names.into_iter().filter_map(|name| topology.queues.get(name).cloned()).collect()
     }
 
-    pub(crate) fn destinations(&self, exchange: &str) -> BTreeSet<Name> {
-        self.topology.read().routes.destinations(exchange)
+    /// Returns the sorted names of the queues that a message with a delay reaches at once, and the exchanges that delay it.
+    pub(crate) fn route_delayed(&self, message: &Routed<'_>) -> (Vec<String>, Vec<String>) {
+        let topology = self.topology.read();
+        let (queues, exchanges) = topology.routes.route_delayed(message);
+        [queues, exchanges].map(|names| names.into_iter().map(str::to_owned).collect::<Vec<_>>()).into()
+    }
+
+    pub(crate) fn has_bindings_from(&self, exchange: &str) -> bool {
+        self.topology.read().routes.has_bindings_from(exchange)
     }
 
     /// Returns the topic whose permissions are those of an exchange. It has AMQP-on-Pulsar's name, and is never created.
@@ -171,10 +194,7 @@ impl VirtualHost {
     }
 
     pub(crate) fn describe(&self, name: &Name) -> String {
-        let (kind, name) = match name {
-            Name::Queue(name) => ("queue", name),
-            Name::Exchange(name) => ("exchange", name),
-        };
+        let (kind, name) = name.parts();
         format!("{kind} '{name}' in vhost '{}'", self.namespace.local_name())
     }
 
@@ -190,23 +210,31 @@ impl VirtualHost {
 
     async fn apply_changes(self: &Arc<Self>) -> Result<(), Exception> {
         let _reloading = self.reloading.lock().await;
-        let (mut names, is_everything) = {
+        let (mut names, bindings, is_everything) = {
             let mut changes = self.changes.lock();
             while let Some(event) = changes.watch.try_next() {
                 changes.note(&event, &self.path);
             }
-            (std::mem::take(&mut changes.names), std::mem::take(&mut changes.is_everything))
+            (
+                std::mem::take(&mut changes.names),
+                std::mem::take(&mut changes.bindings),
+                std::mem::take(&mut changes.is_everything),
+            )
         };
         let applied = async {
             if is_everything {
                 let stored = self.store.children(&self.path).await.map_err(store_failed)?;
                 names.extend(stored.iter().filter_map(|node| name_of(node)));
-                let topology = self.topology.read();
+                let mut topology = self.topology.write();
+                names.extend(std::mem::take(&mut topology.binding_sets).into_keys());
                 names.extend(topology.queues.keys().chain(&topology.deleting).cloned().map(Name::Queue));
                 names.extend(topology.routes.exchanges.keys().cloned().map(Name::Exchange));
             }
             for name in &names {
-                self.install(name, self.read(name).await?.0)?;
+                self.load(name, self.read(name).await?.0).await?;
+            }
+            for node in &bindings {
+                self.load_binding(node).await?;
             }
             Ok(())
         };
@@ -248,7 +276,7 @@ impl VirtualHost {
 
     async fn reload(self: &Arc<Self>, name: &Name) -> Result<(), Exception> {
         let _reloading = self.reloading.lock().await;
-        self.install(name, self.read(name).await?.0)
+        self.load(name, self.read(name).await?.0).await
     }
 
     /// Returns a record, and what a write that replaces it must expect.
@@ -261,18 +289,44 @@ impl VirtualHost {
         let Some(node) = node else {
             return Ok((None, Expected::Absent));
         };
-        let unreadable = |why| Code::InternalError.because(format!("cannot read the metadata node {path}: {why}"));
-        Ok((Some(Record::decode(&node.value).map_err(unreadable)?), Expected::Version(node.stat.version)))
+        Ok((
+            Some(Record::decode(&node.value).map_err(|why| unreadable(path, &why))?),
+            Expected::Version(node.stat.version),
+        ))
     }
 
-    fn install(self: &Arc<Self>, name: &Name, record: Option<Record>) -> Result<(), Exception> {
+    /// Takes a record into the copy, together with its bindings. The caller holds `reloading`.
+    async fn load(self: &Arc<Self>, name: &Name, mut record: Option<Record>) -> Result<(), Exception> {
+        let visible = record.as_mut().filter(|record| !record.is_deleting);
+        let bindings = match visible.as_ref().and_then(|record| record.binding_set()) {
+            Some(set) if self.has_loaded(name, set) => None,
+            Some(set) => Some(Box::pin(self.read_binding_set(name, set)).await?),
+            None => Some(by_id(visible.map(|record| std::mem::take(&mut record.bindings)).unwrap_or_default())),
+        };
+        self.install(name, record, bindings)
+    }
+
+    /// `bindings` is `None` if they stay as they are.
+    fn install(
+        self: &Arc<Self>,
+        name: &Name,
+        record: Option<Record>,
+        bindings: Option<Bindings>,
+    ) -> Result<(), Exception> {
         let is_deleting = record.as_ref().is_some_and(|record| record.is_deleting);
         let was_consumed = record.as_ref().is_some_and(|record| record.was_consumed);
-        let (declared, bindings) = record.filter(|_| !is_deleting).map(|one| (one.declared, one.bindings)).unzip();
+        let (set, declared) = record.filter(|_| !is_deleting).map(|one| (one.binding_set(), one.declared)).unzip();
         let mut topology = self.topology.write();
-        topology.routes.set_bindings(name, bindings.unwrap_or_default());
+        if let Some(bindings) = bindings {
+            topology.routes.set_bindings(name, bindings);
+            topology.binding_sets.remove(name);
+            topology.binding_sets.extend(set.flatten().map(|set| (name.clone(), set)));
+        }
         match (name, declared) {
             (Name::Exchange(name), Some(Declared::Exchange(spec))) => {
+                if spec.delayed {
+                    self.delays.expect_messages();
+                }
                 topology.routes.exchanges.insert(name.clone(), spec);
             }
             (Name::Exchange(name), _) => _ = topology.routes.exchanges.remove(name),
@@ -313,7 +367,11 @@ impl VirtualHost {
 impl Changes {
     fn note(&mut self, event: &Event, parent: &str) {
         match event.path() {
-            Some(path) => self.names.extend(path.strip_prefix(parent).and_then(|rest| name_of(rest.get(1..)?))),
+            Some(path) => {
+                let Some(node) = path.strip_prefix(parent).and_then(|rest| rest.get(1..)) else { return };
+                self.names.extend(name_of(node));
+                self.bindings.extend(BindingNode::parse(node));
+            }
             None => self.is_everything = true,
         }
     }
@@ -331,11 +389,13 @@ pub fn delete_nodes<'a>(store: &'a dyn MetadataStore, deleted: Deleted<'a>) -> D
         let is_its_queue = |name: &str| queue::topic_of(&namespace, name).is_ok_and(|found| found == *topic);
         let name = if local.contains('%') { decode_form(local) } else { Some(local.into()) };
         let Some(name) = name.filter(|name| is_its_queue(name)) else { return Ok(()) };
-        let path = path_of_record(&path_of_vhost(&namespace), &Name::Queue(name.into_owned()));
+        let (vhost, name) = (path_of_vhost(&namespace), Name::Queue(name.into_owned()));
+        let path = path_of_record(&vhost, &name);
         match store.get(&path).await? {
             // The deletion of a queue removes its own mark, after the topic.
             Some(node) if !Record::decode(&node.value).is_ok_and(|record| record.is_deleting) => {
-                store.delete_recursive(&path).await
+                store.delete_recursive(&path).await?;
+                bindings::delete_unused_sets(store, &vhost, &name).await
             }
             Some(_) | None => Ok(()),
         }
@@ -347,9 +407,13 @@ fn path_of_vhost(namespace: &NamespaceName) -> String {
 }
 
 fn path_of_record(vhost: &str, name: &Name) -> String {
+    format!("{vhost}/{}", node_of(name))
+}
+
+fn node_of(name: &Name) -> String {
     match name {
-        Name::Queue(name) => format!("{vhost}/q-{}", encode_form(name)),
-        Name::Exchange(name) => format!("{vhost}/x-{}", encode_form(name)),
+        Name::Queue(name) => format!("q-{}", encode_form(name)),
+        Name::Exchange(name) => format!("x-{}", encode_form(name)),
     }
 }
 
@@ -359,6 +423,10 @@ fn name_of(node: &str) -> Option<Name> {
         ("x", name) => Some(Name::Exchange(decode_form(name)?.into_owned())),
         _ => None,
     }
+}
+
+fn unreadable(path: &str, why: &str) -> Exception {
+    Code::InternalError.because(format!("cannot read the metadata node {path}: {why}"))
 }
 
 pub(crate) fn store_failed(error: MetadataError) -> Exception {

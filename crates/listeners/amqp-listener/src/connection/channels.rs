@@ -80,6 +80,7 @@ impl Connection {
             (true, _) | (false, Some(channel::AMQPMethod::CloseOk(_))) => {}
             (false, Some(channel::AMQPMethod::Open(_))) if (1..=self.terms.tuning.channel_max).contains(&number) => {
                 self.channels.insert(number, Channel::default());
+                self.listed.set_channels(self.channels.len());
                 self.last_closed.take_if(|closed| *closed == number);
                 self.send(number, AMQPClass::Channel(channel::AMQPMethod::OpenOk(channel::OpenOk {})));
             }
@@ -280,6 +281,7 @@ impl Connection {
         self.requeue_all(number);
         self.take_failure(number);
         let Some(channel) = self.channels.remove(&number) else { return };
+        self.listed.set_channels(self.channels.len());
         self.memory.unbuffer(channel.incoming.as_ref().map_or(0, Incoming::bytes));
         for id in channel.consumers {
             if let Some(consumer) = self.consumers.remove(&id) {

@@ -7,7 +7,10 @@ use std::time::Duration;
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{FieldTable, ShortString};
 use broker::api::work_queue::Notice;
-use broker::api::{BrokerError, BrokerErrorKind, Domain, NamespaceName, NewConsumer, OutgoingMessage, TopicName};
+use broker::api::{
+    BrokerError, BrokerErrorKind, Domain, NamespaceName, NewConsumer, OutgoingMessage, Position, SubscribeOptions,
+    SubscriptionType, TopicName,
+};
 use gateway::{ConsumerId, Unpacked, new_consumer, now_ms};
 use runtime::random;
 
@@ -22,6 +25,7 @@ use crate::listener::max_unpacked_bytes;
 use crate::queue::{CHANNEL, CONSUME, CONSUME_EXCLUSIVELY, GET, NO_ACK, PEER, PREFETCH, Queue, SUBSCRIPTION};
 use crate::records::{invalid, refuse_stream_argument};
 use crate::routing::Name;
+use crate::streams::{Located, READER_PREFIX, Selection, Start};
 use crate::sweeping;
 
 /// The pseudo-queue of direct replies.
@@ -84,14 +88,16 @@ impl Connection {
         if replies.is_some_and(|replies| replies.tag == tag) || self.consumer_with(number, &tag).is_some() {
             return Err(Code::NotAllowed.because(format!("attempt to reuse consumer tag '{tag}'")).into());
         }
-        let priority_level = priority_level(&arguments)?;
+        // Of two exclusive consumers the later one has the turn, whatever their priorities.
+        let priority_level = priority_level(&arguments).map(|level| if exclusive { 0 } else { level })?;
         if queue.as_str() == REPLY_TO {
+            refuse_stream_arguments(&arguments)?;
             self.consume_replies(number, tag.clone(), no_ack).await?;
         } else {
             let queue = self.readable_queue(number, &queue).await?;
             self.flush().await?;
             sweeping::bring_up_to_date(self.vhost(), &queue).await;
-            let purpose = if exclusive { CONSUME_EXCLUSIVELY } else { CONSUME };
+            let purpose = if exclusive && !queue.is_stream() { CONSUME_EXCLUSIVELY } else { CONSUME };
             let shown = [
                 (PEER, self.transport.remote().to_string()),
                 (CHANNEL, number.to_string()),
@@ -100,7 +106,13 @@ impl Connection {
             ];
             let mut request = queue.new_consumer(purpose, self.links.outbox());
             request.metadata.extend(shown.map(|(key, value)| (key.to_owned(), value)));
+            let stream = if queue.is_stream() {
+                Some(Box::new(self.start_in_stream(number, &queue, no_ack, &arguments, &mut request).await?))
+            } else {
+                refuse_stream_arguments(&arguments).map(|()| None)?
+            };
             let (id, mut consumer) = self.join(number, &queue, request, tag.as_str(), priority_level).await?;
+            consumer.stream = stream;
             // Each consumer looks after it has joined, so of two that exclude each other at least one sees the other.
             match queue.depth(self.vhost().broker()).await {
                 Ok(depth) if !depth.has_exclusive_consumer || depth.consumers == 1 => {}
@@ -124,6 +136,34 @@ impl Connection {
         Ok(())
     }
 
+    /// Turns the request for a consumer into that for a reader, which starts where the arguments say.
+    async fn start_in_stream(
+        &mut self,
+        number: u16,
+        queue: &Queue,
+        no_ack: bool,
+        arguments: &FieldTable,
+        request: &mut NewConsumer,
+    ) -> Result<Selection, Stop> {
+        let (start, mut selection) = (Start::parse(arguments, now_ms())?, Selection::parse(arguments)?);
+        let channel = self.channel(number);
+        if channel.consumer_prefetch == 0 {
+            return Err(precondition(format!("consumer prefetch count is not set for stream '{}'", queue.name)));
+        }
+        if no_ack || channel.shared_prefetch > 0 {
+            return Err(Code::NotImplemented
+                .because("a stream needs acknowledgements, and has no global prefetch limit")
+                .into());
+        }
+        let Located { offset, position: (ledger, entry) } =
+            self.shared.locate(&self.terms.principal.caller, queue, start).await?;
+        selection.first_offset = offset;
+        (request.subscription, request.durable) = (random_name(READER_PREFIX), false);
+        (request.sub_type, request.start_at) = (SubscriptionType::Exclusive, Some(Position::new(ledger, entry)));
+        request.options = SubscribeOptions { gets_indexes: true, ..SubscribeOptions::default() };
+        Ok(selection)
+    }
+
     pub(super) async fn on_cancel(&mut self, number: u16, cancel: basic::Cancel) -> Result<(), Stop> {
         if let Some(replies) = self.channel(number).replies.take_if(|replies| replies.tag == cancel.consumer_tag) {
             self.links.close_consumer(replies.link);
@@ -143,6 +183,9 @@ impl Connection {
 
     pub(super) async fn on_get(&mut self, number: u16, get: &basic::Get) -> Result<(), Stop> {
         let queue = self.readable_queue(number, &get.queue).await?;
+        if queue.is_stream() {
+            return Err(Code::NotImplemented.because("a stream has no basic.get: use basic.consume").into());
+        }
         if !get.no_ack && queue.spec.arguments.dead_letter_exchange.is_some() && !self.memory.may_get() {
             return Err(precondition("unacknowledged messages have used up the tenant's share of --memory-limit"));
         }
@@ -276,7 +319,19 @@ impl Connection {
         let id = self.subscribe(request).await?;
         let (role, feed) =
             (Role::Getting { is_asking: false, is_used: true }, Feed::new(max_unpacked_bytes(self.vhost().broker())));
-        Ok((id, Box::new(Consumer { channel, queue: queue.clone(), name, role, feed, is_due: false, parked_bytes: 0 })))
+        Ok((
+            id,
+            Box::new(Consumer {
+                channel,
+                queue: queue.clone(),
+                name,
+                role,
+                feed,
+                stream: None,
+                is_due: false,
+                parked_bytes: 0,
+            }),
+        ))
     }
 
     async fn subscribe(&mut self, request: NewConsumer) -> Result<ConsumerId, Stop> {
@@ -301,6 +356,9 @@ impl Connection {
         if let Some((_, outcome)) = self.opening.as_mut().filter(|(opening, _)| *opening == id) {
             *outcome = Some(Ok(()));
         } else if let Some(consumer) = self.wake(id) {
+            if consumer.stream.is_some() {
+                return consumer.feed.on_resumed();
+            }
             let (held, is_cancelled) = (consumer.feed.on_subscribed(), matches!(consumer.role, Role::Cancelled));
             if is_cancelled {
                 self.links.redeliver(id, Notice::Cancelled.about([]));
@@ -440,9 +498,12 @@ impl Connection {
     }
 }
 
+fn refuse_stream_arguments(arguments: &FieldTable) -> Result<(), Exception> {
+    arguments.inner().keys().try_for_each(|name| refuse_stream_argument(name.as_str()))
+}
+
 /// Returns Pulsar's priority level, of which the lowest is served first, for the arguments of a consumer.
 fn priority_level(arguments: &FieldTable) -> Result<i32, Exception> {
-    arguments.inner().keys().try_for_each(|name| refuse_stream_argument(name.as_str()))?;
     let Some(priority) = arguments.inner().get("x-priority") else { return Ok(0) };
     let level = as_integer(priority).and_then(|priority| i32::try_from(priority).ok()?.checked_neg());
     level.ok_or_else(|| invalid("x-priority", "expected a 32-bit integer"))

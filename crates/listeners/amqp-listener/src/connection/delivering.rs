@@ -15,15 +15,15 @@ use super::Connection;
 use super::channels::Mode;
 use super::memory::MAX_KEPT_BYTES;
 use super::publishing::Origin;
-use crate::codec::{self, short};
+use crate::codec::short;
 use crate::content::Content;
 use crate::dead_letters::Reason;
 use crate::exception::{Code, Exception};
 use crate::feed::{Effects, Feed, Item, MessageId, WINDOW};
-use crate::properties::Field;
 use crate::queue::Queue;
+use crate::streams::{self, Selection};
 
-/// One consumer of a queue's subscription.
+/// One consumer of a queue's subscription, or one reader of a stream.
 pub(super) struct Consumer {
     pub(super) channel: u16,
     pub(super) queue: Arc<Queue>,
@@ -31,6 +31,8 @@ pub(super) struct Consumer {
     pub(super) name: String,
     pub(super) role: Role,
     pub(super) feed: Feed,
+    /// Set if the queue is a stream.
+    pub(super) stream: Option<Box<Selection>>,
     /// Whether it is in [`Connection::due`].
     pub(super) is_due: bool,
     /// What its feed had parked when that was last counted.
@@ -157,6 +159,11 @@ impl Connection {
             Role::Consuming { tag, no_ack, prefetch } => (tag.clone(), *no_ack, *prefetch),
             role => {
                 if !matches!(role, Role::Getting { is_asking: true, .. }) {
+                    // A feed that returns chunks cannot be used again.
+                    if matches!(role, Role::Getting { .. }) && consumer.feed.has_waiting_chunks() {
+                        consumer.role = Role::Cancelled;
+                        self.links.redeliver(id, Notice::Cancelled.about([]));
+                    }
                     consumer.feed.give_back();
                 }
                 self.perform_effects(id, consumer);
@@ -210,6 +217,13 @@ impl Connection {
     pub(super) fn next_alive(&mut self, id: ConsumerId, consumer: &mut Consumer) -> Option<Item> {
         loop {
             let item = consumer.feed.next()?;
+            if let Some(selection) = &consumer.stream {
+                if selection.includes(item.offset, &item.message) {
+                    return Some(item);
+                }
+                consumer.feed.settle(item.id);
+                continue;
+            }
             // A requeued message has had its chance, however long the consumer has been waiting for it.
             let asked_at_ms = item.asked_at_ms.filter(|_| !item.is_redelivered);
             let reason = if consumer.queue.has_expired(&item.message, asked_at_ms.unwrap_or_else(now_ms)) {
@@ -238,12 +252,14 @@ impl Connection {
         let (number, queue) = (consumer.channel, &consumer.queue);
         let mut content = Content::of(&item.message, &queue.name);
         if item.returns > 0 && queue.spec.arguments.quorum {
-            let mut headers = content.headers();
-            headers.insert(short("x-delivery-count"), AMQPValue::LongLongInt(item.returns.into()));
-            content.set(Field::Headers, Some(&codec::encode_table(&headers)));
+            content.set_header("x-delivery-count", AMQPValue::LongLongInt(item.returns.into()));
+        }
+        let is_stream = consumer.stream.is_some();
+        if is_stream && let Some(offset) = item.offset {
+            content.set_header(streams::OFFSET, AMQPValue::LongLongInt(offset as i64));
         }
         let Content { exchange, routing_key, properties, body } = content;
-        let is_redelivered = item.is_redelivered || item.message.publish_time_ms < self.shared.started_ms;
+        let is_redelivered = item.is_redelivered || item.message.publish_time_ms < self.shared.started_ms && !is_stream;
         self.channel(number).last_tag += 1;
         let tag = self.channel(number).last_tag;
         self.send_content(
@@ -257,7 +273,7 @@ impl Connection {
             self.links.outbox().mark_reading();
             return consumer.feed.settle(item.id);
         }
-        let is_needed = item.is_batched || queue.spec.arguments.dead_letter_exchange.is_some();
+        let is_needed = item.is_batched && !is_stream || queue.spec.arguments.dead_letter_exchange.is_some();
         let lacks_body = is_needed
             && self.memory.is_too_short_for(item.message.body.len())
             && (matches!(consumer.role, Role::Consuming { prefetch: 1.., .. })
@@ -377,7 +393,9 @@ impl Connection {
         }
         let Some(consumer) = self.wake(id) else { return };
         match (fate, kept) {
-            (Fate::Requeued, kept) => consumer.feed.requeue(message_id, kept.map(|kept| *kept)),
+            (Fate::Requeued, kept) if consumer.stream.is_none() => {
+                consumer.feed.requeue(message_id, kept.map(|kept| *kept))
+            }
             (Fate::Dead(reason), Some(kept)) if !consumer.queue.is_deleted() => {
                 let queue = consumer.queue.clone();
                 if !self.dead_letter(
@@ -390,7 +408,7 @@ impl Connection {
                     self.wake(id).into_iter().for_each(|consumer| consumer.feed.settle(message_id));
                 }
             }
-            (Fate::Acknowledged | Fate::Dead(_), _) => consumer.feed.settle(message_id),
+            (Fate::Acknowledged | Fate::Requeued | Fate::Dead(_), _) => consumer.feed.settle(message_id),
         }
     }
 }

@@ -12,7 +12,7 @@ use network::{Intake, SMALL_FRAME, Transport};
 use super::Stop;
 use crate::codec::{self, Frame, Frames, PROTOCOL_HEADER, as_text, table, text_value};
 use crate::exception::{Code, Exception};
-use crate::listener::Shared;
+use crate::listener::{RABBITMQ_VERSION, Shared};
 use crate::vhost::VirtualHost;
 
 /// The smallest frame size that the standard lets a client ask for.
@@ -28,6 +28,8 @@ pub(super) struct Terms {
     /// The client's library and its version.
     pub(super) product: String,
     pub(super) takes_cancel: bool,
+    /// The name that the application has given the connection, if any.
+    pub(super) label: String,
 }
 
 pub(super) async fn negotiate(shared: &Shared, transport: &mut Transport<Frames>) -> Result<Terms, Stop> {
@@ -69,7 +71,15 @@ pub(super) async fn negotiate(shared: &Shared, transport: &mut Transport<Frames>
     let text = |name| client.inner().get(name).and_then(as_text).unwrap_or_default();
     let product = format!("{:.60} {:.20}", text("product"), text("version"));
     let takes_cancel = has_capability(client, "consumer_cancel_notify");
-    Ok(Terms { principal, user, vhost, tuning, product, takes_cancel })
+    Ok(Terms {
+        principal,
+        user,
+        vhost,
+        tuning,
+        product,
+        takes_cancel,
+        label: format!("{:.255}", text("connection_name")),
+    })
 }
 
 fn start(shared: &Shared, has_certificate: bool) -> Start {
@@ -90,7 +100,8 @@ fn start(shared: &Shared, has_certificate: bool) -> Start {
             ("capabilities", AMQPValue::FieldTable(table(capabilities.map(|name| (name, AMQPValue::Boolean(true)))))),
             ("cluster_name", text_value(shared.gateway.broker().config().cluster.as_str())),
             ("product", text_value("Hulse")),
-            ("version", text_value(env!("CARGO_PKG_VERSION"))),
+            ("version", text_value(RABBITMQ_VERSION)),
+            ("hulse_version", text_value(env!("CARGO_PKG_VERSION"))),
         ]),
         mechanisms: if has_certificate { "PLAIN AMQPLAIN EXTERNAL" } else { "PLAIN AMQPLAIN" }.into(),
         locales: "en_US".into(),

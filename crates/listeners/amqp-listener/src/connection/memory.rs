@@ -13,6 +13,7 @@ use super::channels::precondition;
 use super::delivering::Consumer;
 use super::{Connection, Stop};
 use crate::feed::WINDOW;
+use crate::listener::max_body_bytes;
 
 /// What a connection may hold in publishes, and in deliveries, whatever its tenant has left.
 const OWN_BYTES: usize = 64 << 10;
@@ -105,7 +106,7 @@ impl Connection {
         if self.memory.buffered_bytes <= OWN_BYTES {
             return Ok(());
         }
-        let max = MAX_BUFFERED_BYTES + self.vhost().broker().config().max_message_bytes;
+        let max = MAX_BUFFERED_BYTES + max_body_bytes(self.vhost().broker());
         if self.memory.buffered_bytes > max {
             return Err(precondition(format!("uncommitted and incomplete messages take more than {max} bytes")));
         }
@@ -152,7 +153,8 @@ impl Connection {
         self.count_parked(consumer);
         if consumer.parked_bytes > OWN_BYTES {
             self.charge_deliveries();
-            if self.memory.deliveries.room() == 0 {
+            // The reader of a stream would not get them again.
+            if self.memory.deliveries.room() == 0 && consumer.stream.is_none() {
                 consumer.feed.shed();
             }
         }

@@ -2,39 +2,36 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use broker::api::{Access, BrokerError, BrokerErrorKind, TopicName};
 use bytes::{Bytes, BytesMut};
-use futures_util::future::join_all;
 use gateway::{ConsumerId, Message, ProducerId, ProducerOptions, now_ms};
 use network::Closed;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::channels::{Mode, precondition};
 use super::consuming::{REPLY_TO, reply_topic};
 use super::rereading::StoredBody;
 use super::{Connection, MAX_UNCONFIRMED_BYTES, PUBLISH, Stop};
-use crate::codec::{self, short};
+use crate::codec::short;
 use crate::confirms::Confirm;
 use crate::content::{self, Content};
-use crate::dead_letters::{DeadLetter, MAX_EXTRA_KEYS, Reason, extra_keys, routing_keys, without};
+use crate::dead_letters::{DeadLetter, Reason};
 use crate::exception::{Code, Exception};
 use crate::feed::MessageId;
+use crate::forwarding::{Copies, copies_of};
+use crate::listener::max_body_bytes;
 use crate::properties::{Field, Properties};
-use crate::queue::Queue;
+use crate::queue::{self, Queue};
 use crate::records::Overflow;
-use crate::routing::Name;
+use crate::routing::Routed;
 use crate::steering::Steering;
-use crate::sweeping;
+use crate::{delaying, sweeping};
 
 /// What a buffered or unconfirmed publish takes in addition to its bytes.
 const PUBLISH_OVERHEAD_BYTES: usize = 512;
-
-/// For how long a publish waits for [`Queue::prepare_for`], which needs the metadata store.
-const PRIORITIES_PATIENCE: Duration = Duration::from_millis(500);
 
 /// What a decoded value of a header takes in addition to its bytes.
 const VALUE_OVERHEAD_BYTES: usize = 192;
@@ -89,6 +86,7 @@ enum Purpose {
 /// A message whose dead letters are being stored.
 pub(super) struct Dying {
     pub(super) channel: u16,
+    /// The copies that are being stored, and one more until all have been passed on.
     unanswered: usize,
     failure: Option<BrokerError>,
     /// `None` if the message has been refused by its queue.
@@ -104,13 +102,14 @@ pub(super) struct Origin {
     pub(super) lacks_body: bool,
 }
 
-/// A dead letter that waits for its body, or for the check of the queues that its producer has chosen.
+/// A dead letter that waits for its body, for the check of the queues that its producer has chosen, or for a topic to be
+/// prepared for it.
 pub(super) struct Unchecked {
     number: u64,
     steering: Option<Steering>,
     body: Option<StoredBody>,
-    message: Message,
-    targets: Vec<Arc<Queue>>,
+    letter: DeadLetter,
+    copies: Copies,
 }
 
 impl Incoming {
@@ -159,7 +158,7 @@ impl Connection {
 
     pub(super) async fn on_header(&mut self, number: u16, body_bytes: u64, properties: Bytes) -> Result<(), Stop> {
         self.method = PUBLISH;
-        let max = self.vhost().broker().config().max_message_bytes;
+        let max = max_body_bytes(self.vhost().broker());
         if body_bytes > max as u64 {
             return Err(precondition(format!("message size {body_bytes} is larger than configured max size {max}")));
         }
@@ -225,11 +224,7 @@ impl Connection {
     }
 
     async fn check_exchange(&mut self, exchange: &str) -> Result<(), Exception> {
-        let grant = self.links.session().grant(Access::produce(self.vhost().topic_of_exchange(exchange)?)).await?;
-        if self.existing_exchange(exchange).await?.internal {
-            let what = self.vhost().describe(&Name::Exchange(exchange.to_owned()));
-            return Err(Code::AccessRefused.because(format!("cannot publish to internal {what}")));
-        }
+        let grant = self.declarer().open_exchange(exchange).await?;
         if self.exchange_grants.len() >= MAX_OPEN {
             self.exchange_grants.clear();
         }
@@ -239,34 +234,13 @@ impl Connection {
 
     fn prepare(&mut self, number: u16, mut content: Content, is_mandatory: bool) -> Result<Prepared, Stop> {
         let properties = content.properties();
-        if let Some(claimed) = properties.get(Field::UserId).filter(|claimed| *claimed != self.terms.user.as_bytes()) {
-            let (claimed, user) = (String::from_utf8_lossy(claimed), &self.terms.user);
-            return Err(precondition(format!(
-                "user_id property set to '{claimed}' but authenticated user was '{user}'"
-            )));
-        }
+        properties.check_user(&self.terms.user)?;
         if properties.get(Field::ReplyTo) == Some(REPLY_TO.as_bytes()) {
             let replies = self.channel(number).replies.as_ref();
             let replies = replies.ok_or_else(|| precondition("fast reply consumer does not exist"))?;
             content.set(Field::ReplyTo, Some(replies.address.as_bytes()));
         }
-        let (headers, now) = (content.headers(), now_ms());
-        let is_malformed =
-            |name: &&str| headers.inner().get(*name).is_some_and(|keys| !matches!(keys, AMQPValue::FieldArray(_)));
-        if let Some(name) = ["CC", "BCC"].into_iter().find(is_malformed) {
-            return Err(precondition(format!("the header {name} must be an array of routing keys")));
-        }
-        if extra_keys(&headers).count() > MAX_EXTRA_KEYS {
-            return Err(precondition(format!("the headers CC and BCC have more than {MAX_EXTRA_KEYS} routing keys")));
-        }
-        let mut message = if headers.contains_key("BCC") {
-            let visible = without(headers.clone(), "BCC");
-            content.set(Field::Headers, Some(&codec::encode_table(&visible)));
-            content.to_message(&visible, now)?
-        } else {
-            content.to_message(&headers, now)?
-        };
-        message.deliver_at_ms = content::deliver_at_ms(&headers, now);
+        let (headers, message) = content.accept(now_ms())?;
         Ok(Prepared { content, headers, message, is_mandatory })
     }
 
@@ -289,21 +263,28 @@ impl Connection {
                 Box::pin(self.vhost().catch_up_briefly()).await;
             }
         }
-        let keys = routing_keys(&content.routing_key, &headers);
-        let mut queues = self.vhost().route(&content.exchange, &keys, &headers);
-        if queues.is_empty() && self.vhost().is_clustered() {
+        let routed = Routed::of(&content, &headers);
+        let mut copies = Copies { message, queues: self.vhost().route(&routed) };
+        if copies.queues.is_empty() && self.vhost().is_clustered() {
             Box::pin(self.vhost().catch_up_briefly()).await;
-            queues = self.vhost().route(&content.exchange, &keys, &headers);
+            copies.queues = self.vhost().route(&routed);
         }
-        if queues.is_empty() {
-            self.on_unroutable(channel, content, is_mandatory);
-            return Ok(());
+        let (is_returned, mut delayed) = (is_mandatory && copies.queues.is_empty(), Vec::new());
+        if headers.contains_key(delaying::HEADER) {
+            delaying::check_header(self.vhost(), &content, &headers)?;
+            delayed =
+                Box::pin(delaying::divert(self.vhost(), self.links.session(), &content, &headers, &mut copies)).await?;
         }
-        let broker = self.vhost().broker();
-        let preparing = Vec::from_iter(queues.iter().filter_map(|queue| queue.prepare_for(broker, &message)));
-        if !preparing.is_empty() {
-            // Storing the message matters more than its priority.
-            let _ = Box::pin(timeout(PRIORITIES_PATIENCE, join_all(preparing))).await;
+        if is_returned {
+            self.send_return(channel, content);
+        }
+        let Copies { message, queues } = &mut copies;
+        if queues.is_empty() && delayed.is_empty() {
+            self.shared.unroutable.fetch_add(1, Relaxed);
+            self.note_confirms(channel);
+        }
+        if let Some(prepared) = queue::prepare(queues, self.vhost().broker(), message) {
+            prepared.await;
         }
         let mut full = Vec::new();
         for queue in queues.iter().filter(|queue| queue.spec.arguments.overflow != Overflow::DropHead) {
@@ -311,7 +292,7 @@ impl Connection {
                 full.push(queue.spec.id);
             }
         }
-        let number = self.channel(channel).confirms.add(queues.len());
+        let number = self.channel(channel).confirms.add(queues.len() + delayed.len());
         for queue in queues.extract_if(.., |queue| full.contains(&queue.spec.id)) {
             if queue.spec.arguments.overflow == Overflow::RejectPublishDlx {
                 self.dead_letter(channel, &queue, message.clone(), Reason::MaxLength, None);
@@ -319,11 +300,12 @@ impl Connection {
             self.channel(channel).confirms.answer(number, false);
             self.note_confirms(channel);
         }
-        self.fan_out(message, queues, Purpose::Publish { channel, number });
+        self.fan_out(copies, Purpose::Publish { channel, number });
+        delayed.into_iter().for_each(|copies| self.fan_out(copies, Purpose::Publish { channel, number }));
         Ok(())
     }
 
-    fn fan_out(&mut self, message: Message, queues: Vec<Arc<Queue>>, purpose: Purpose) {
+    fn fan_out(&mut self, Copies { message, queues }: Copies, purpose: Purpose) {
         self.fanouts.push_back(Fanout { message, queues: queues.into_iter(), purpose });
         self.store_copies();
     }
@@ -334,7 +316,7 @@ impl Connection {
             while self.unconfirmed_bytes < MAX_UNCONFIRMED_BYTES
                 && let Some(queue) = fanout.queues.next()
             {
-                self.store(&queue.topic, Some(&queue), &queue.with_priority(&fanout.message), fanout.purpose);
+                self.store(&queue.topic, Some(&queue), &fanout.message, fanout.purpose);
             }
             if fanout.queues.len() > 0 {
                 return self.fanouts.push_front(fanout);
@@ -342,31 +324,22 @@ impl Connection {
         }
     }
 
-    fn on_unroutable(&mut self, channel: u16, content: Content, is_mandatory: bool) {
-        self.shared.unroutable.fetch_add(1, Relaxed);
-        if is_mandatory {
-            let (exchange, routing_key) = (short(&content.exchange), short(&content.routing_key));
-            let method = basic::Return { reply_code: 312, reply_text: short("NO_ROUTE"), exchange, routing_key };
-            let before = self.transport.output_len();
-            self.send_content(channel, Method::Return(method), &content.properties, content.body);
-            self.unread_bytes += self.transport.output_len() - before;
-        }
-        self.channel(channel).confirms.add(0);
-        self.note_confirms(channel);
+    fn send_return(&mut self, channel: u16, content: Content) {
+        let (exchange, routing_key) = (short(&content.exchange), short(&content.routing_key));
+        let method = basic::Return { reply_code: 312, reply_text: short("NO_ROUTE"), exchange, routing_key };
+        let before = self.transport.output_len();
+        self.send_content(channel, Method::Return(method), &content.properties, content.body);
+        self.unread_bytes += self.transport.output_len() - before;
     }
 
     /// Returns whether a queue that rejects its overflow takes one more message.
     async fn reserve_room(&mut self, queue: &Queue, bytes: u64) -> Result<bool, Stop> {
-        let arguments = &queue.spec.arguments;
-        if arguments.max_length.or(arguments.reject_above_bytes).is_none() || queue.room.lock().take(bytes) {
+        if queue.take_known_room(bytes) {
             return Ok(true);
         }
         self.links.session().authorize(&Access::produce(queue.topic.clone())).await?;
         self.flush().await?;
-        let mut room = queue.measure_room(self.vhost().broker()).await?;
-        let fits = room.take(bytes);
-        *queue.room.lock() = room;
-        Ok(fits)
+        Ok(queue.take_room(self.vhost().broker(), bytes).await?)
     }
 
     /// Removes a message from its queue once its dead letters are durable. They are published with
@@ -379,30 +352,34 @@ impl Connection {
         reason: Reason,
         source: Option<Origin>,
     ) -> bool {
-        let now = now_ms();
-        let Some(letter) = DeadLetter::of(&message, &queue.name, &queue.spec.arguments, reason, now) else {
+        let Some(letter) = DeadLetter::of(&message, &queue.name, &queue.spec.arguments, reason, now_ms()) else {
             return false;
         };
-        let keys = routing_keys(&letter.content.routing_key, &letter.headers);
-        let mut targets = self.vhost().route(&letter.content.exchange, &keys, &letter.headers);
-        targets.retain(|target| !letter.would_cycle(&target.name));
-        if targets.is_empty() {
+        let copies = copies_of(self.vhost(), &letter);
+        let is_delayed = delaying::is_delayed(self.vhost(), &letter.content, &letter.headers);
+        if copies.queues.is_empty() && !is_delayed {
             return false;
         }
-        let stored = letter.content.to_message(&letter.headers, now).expect("a dead letter has no expiration");
-        targets.iter().for_each(|target| drop(target.prepare_for(self.vhost().broker(), &stored)));
+        let is_plain = !is_delayed && !queue::may_need_chunks(self.vhost().broker(), &message);
         let number = self.new_number();
         let position = source.filter(|origin| origin.lacks_body).map(|origin| origin.id.position);
         let body = position.map(|position| StoredBody { topic: queue.topic.clone(), position });
         let source = source.map(|origin| (origin.consumer, origin.id, message));
-        self.dying.insert(number, Dying { channel, unanswered: targets.len(), failure: None, source });
+        self.dying.insert(number, Dying { channel, unanswered: 1, failure: None, source });
         match Steering::of(self.vhost(), queue, &letter) {
-            None if body.is_none() && self.unchecked.is_empty() => {
-                self.fan_out(stored, targets, Purpose::DeadLetter { number })
+            None if is_plain && body.is_none() && self.unchecked.is_empty() => {
+                drop(queue::prepare(&copies.queues, self.vhost().broker(), &copies.message));
+                self.store_dead_letter(number, copies);
+                self.on_dead_letter_answered(number, None);
             }
-            steering => self.unchecked.push_back(Unchecked { number, steering, body, message: stored, targets }),
+            steering => self.unchecked.push_back(Unchecked { number, steering, body, letter, copies }),
         }
         true
+    }
+
+    fn store_dead_letter(&mut self, number: u64, copies: Copies) {
+        self.dying.entry(number).and_modify(|dying| dying.unanswered += copies.queues.len());
+        self.fan_out(copies, Purpose::DeadLetter { number });
     }
 
     /// Passes on or refuses the dead letters that wait for their check. This is cancel-safe.
@@ -413,21 +390,27 @@ impl Connection {
             if !self.fanouts.is_empty() {
                 return;
             }
-            let body = async {
+            let checked = async {
                 if let Some(steering) = &first.steering {
                     steering.check(&vhost).await?;
                 }
-                match &first.body {
-                    Some(stored) => stored.read(&vhost.gateway, self.links.session().clone()).await,
-                    None => Ok(first.message.body.clone()),
+                let (mut content, mut copies) = (first.letter.content.clone(), first.copies.clone());
+                let session = self.links.session();
+                if let Some(stored) = &first.body {
+                    content.body = stored.read(&vhost.gateway, session.clone()).await?;
+                    copies.message.body = content.body.clone();
                 }
+                let mut all = delaying::divert(&vhost, session, &content, &first.letter.headers, &mut copies).await?;
+                if let Some(prepared) = queue::prepare(&copies.queues, vhost.broker(), &copies.message) {
+                    prepared.await;
+                }
+                all.push(copies);
+                Ok(all)
             };
-            let outcome: Result<Bytes, BrokerError> = body.await;
-            let Some(Unchecked { number, message, targets, .. }) = self.unchecked.pop_front() else { break };
-            match outcome {
-                Ok(body) => self.fan_out(Message { body, ..message }, targets, Purpose::DeadLetter { number }),
-                Err(error) => targets.iter().for_each(|_| self.on_dead_letter_answered(number, Some(error.clone()))),
-            }
+            let outcome: Result<Vec<Copies>, BrokerError> = checked.await;
+            let Some(Unchecked { number, .. }) = self.unchecked.pop_front() else { break };
+            let stored = outcome.map(|all| all.into_iter().for_each(|copies| self.store_dead_letter(number, copies)));
+            self.on_dead_letter_answered(number, stored.err());
         }
         // A message that has gone back to its consumer is due again.
         self.links.outbox().wake();
@@ -439,10 +422,14 @@ impl Connection {
                 open.is_used = true;
                 open.id
             }
-            None => self.open_producer(topic),
+            None => self.open_producer(topic, queue),
         };
         let token = Token { purpose, queue: queue.cloned(), has_expiration: message.expires_at_ms().is_some() };
-        let bytes = self.links.publish(producer, message, token) + PUBLISH_OVERHEAD_BYTES;
+        let stored_bytes = match queue {
+            Some(queue) => queue.publish(&mut self.links, producer, message, token),
+            None => self.links.publish(producer, message, token),
+        };
+        let bytes = stored_bytes + PUBLISH_OVERHEAD_BYTES;
         self.unconfirmed_bytes += bytes;
         self.transport.charge_memory(bytes);
         let pause = self.links.take_throttle();
@@ -452,13 +439,14 @@ impl Connection {
     }
 
     #[cold]
-    fn open_producer(&mut self, topic: &TopicName) -> ProducerId {
+    fn open_producer(&mut self, topic: &TopicName, queue: Option<&Arc<Queue>>) -> ProducerId {
         if !self.producers.is_empty() && self.producers.len().is_multiple_of(MAX_OPEN) {
             self.close_idle_producers();
         }
-        // A queue's topic without its subscription would confirm messages that nobody gets.
-        let options = ProducerOptions { needs_existing_topic: topic.is_persistent(), ..ProducerOptions::default() };
-        let id = self.links.producer(topic.clone(), options);
+        let id = match queue {
+            Some(queue) => queue.open_producer(&mut self.links),
+            None => self.links.producer(topic.clone(), ProducerOptions::default()),
+        };
         self.producers.insert(topic.clone(), OpenProducer { id, is_used: true });
         id
     }

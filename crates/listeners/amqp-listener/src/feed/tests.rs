@@ -150,6 +150,23 @@ fn only_settled_messages_are_acknowledged_and_all_are_delivered_in_order() {
 }
 
 #[test]
+fn no_chunk_is_shed() {
+    let mut feed = Feed::new(1 << 20);
+    for index in 0..3 {
+        let (uuid, chunk_id) = (Some("m".to_owned()), Some(index));
+        let metadata = MessageMetadata { uuid, chunk_id, num_chunks_from_msg: Some(3), ..MessageMetadata::default() };
+        let chunk = PayloadBlock::build(&metadata, b"x").into_bytes();
+        feed.on_entry(OutgoingMessage { entry: chunk, ..entry(index.into(), -1) }, 0);
+        assert!(index > 0 || feed.next().is_none());
+    }
+    feed.park();
+    feed.shed();
+    assert_eq!(feed.next().unwrap().message.body, "xxx");
+    let Effects { acks, unseen, .. } = feed.take_effects();
+    assert!(acks.is_empty() && unseen.is_empty());
+}
+
+#[test]
 fn the_bits_of_a_batch_have_the_layout_of_an_ack_set() {
     assert_eq!(*all_bits(3), [0b111]);
     assert_eq!(*all_bits(64), [-1]);

@@ -11,15 +11,13 @@ use serde::Serialize;
 use serde_json::json;
 use tracing::info;
 
-use super::{Call, bad_request, off_shard};
+use super::{Call, VALUE_BYTES, bad_request, off_shard};
+use crate::admission::roles_of;
 use crate::definitions::{Declarations, Definitions};
 use crate::exception::{Code, Exception};
 use crate::queue::topic_of;
-use crate::records::{ExchangeKind, ExchangeSpec, QueueSpec};
-use crate::routing::{Name, check_match};
-
-/// The memory of one value of the file, while it is parsed and afterwards.
-const VALUE_BYTES: usize = 128;
+use crate::records::{ExchangeSpec, QueueSpec};
+use crate::routing::{Name, check_binding};
 
 /// A line is logged after every so many queues.
 const PROGRESS_INTERVAL: usize = 500;
@@ -69,12 +67,12 @@ impl Call {
     }
 
     /// Returns the namespace of a virtual host whose tenant the caller administers.
-    async fn administered(&self, vhost: &str) -> Result<NamespaceName, Exception> {
+    pub(super) async fn administered(&self, vhost: &str) -> Result<NamespaceName, Exception> {
         let why = || format!("vhost '{vhost}' cannot be a namespace: rename it to letters, digits and the signs -_.=:");
         let namespace = self.shared.namespace_of(vhost).ok_or_else(|| bad_request(why()))?;
         let (broker, tenant) = (self.shared.gateway.broker(), namespace.tenant());
         let permission = Permission::Tenant(TenantOperation::CreateNamespace);
-        broker.session(self.caller.clone()).check(permission, Resource::Tenant(tenant), "import definitions").await?;
+        self.session.check(permission, Resource::Tenant(tenant), "import or export definitions").await?;
         if broker.tenant(tenant).await?.is_none() {
             return Err(bad_request(format!("vhost '{vhost}' needs the tenant {tenant}: create it first")));
         }
@@ -103,8 +101,7 @@ impl Call {
                 (None, _) => return Err(missing(&binding.source)),
                 (_, Name::Queue(name)) if !has_queue(name) => return Err(missing(name)),
                 (_, Name::Exchange(name)) if kind_of(name).is_none() => return Err(missing(name)),
-                (Some(ExchangeKind::Headers), _) => check_match(&binding.arguments)?,
-                (Some(_), _) => {}
+                (Some(kind), _) => check_binding(kind, binding)?,
             }
         }
         Ok(())
@@ -132,7 +129,7 @@ impl Call {
             let difference = other.map(|present| present.difference(wanted).unwrap_or("policy"));
             report.warnings.extend(difference.map(|what| kept(Name::Exchange(name.clone()), what)));
         }
-        let role = self.caller.original_roles().or(self.caller.roles()).map(str::to_owned);
+        let role = roles_of(&self.caller).map(str::to_owned);
         for (done, (name, wanted)) in file.queues.iter().enumerate() {
             if done.is_multiple_of(PROGRESS_INTERVAL) {
                 info!(%namespace, done, queues = file.queues.len(), "importing AMQP definitions");

@@ -3,20 +3,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use broker::api::{NO_TENANT, NamespaceName, Purpose};
+use broker::api::NamespaceName;
 use futures_util::{StreamExt as _, stream};
+use pulsar_proto::topic_name::decode_form;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Call, bad_request, off_shard, views};
+use super::{Call, Rows, bad_request, not_found, off_shard, views};
 use crate::definitions::pattern;
 use crate::exception::{Code, Exception};
-use crate::records::Binding;
+use crate::inspection::ConnectionView;
+use crate::records::{Binding, BindingId};
 use crate::routing::Name;
 use crate::vhost::VirtualHost;
 
 /// The number of queues that one request asks at a time.
-const CONCURRENCY: usize = 16;
+pub(super) const CONCURRENCY: usize = 16;
 
 const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 500;
@@ -28,6 +30,7 @@ pub(super) enum Kind {
     Exchanges,
     Bindings,
     Consumers,
+    Connections,
 }
 
 /// The parameters of a request.
@@ -42,14 +45,19 @@ pub(super) struct Selection {
     sort: Option<String>,
     sort_reverse: bool,
     columns: Option<String>,
-    disable_stats: bool,
+    pub(super) disable_stats: bool,
     enable_queue_totals: bool,
+    #[serde(rename = "if-unused")]
+    pub(super) if_unused: bool,
+    #[serde(rename = "if-empty")]
+    pub(super) if_empty: bool,
 }
 
-/// A virtual host, or a queue or an exchange in it. Its bindings or consumers may be what is listed.
-enum Object {
+/// A connection, a virtual host, or a queue or an exchange in one. Its bindings or consumers may be what is listed.
+pub(super) enum Object {
     VirtualHost(NamespaceName),
     Declared(Arc<VirtualHost>, Name),
+    Connection(Box<ConnectionView>),
 }
 
 impl Kind {
@@ -60,6 +68,7 @@ impl Kind {
             "exchanges" => Some(Kind::Exchanges),
             "bindings" => Some(Kind::Bindings),
             "consumers" => Some(Kind::Consumers),
+            "connections" => Some(Kind::Connections),
             _ => None,
         }
     }
@@ -129,8 +138,8 @@ impl Call {
     }
 
     /// Returns the named virtual host, or those of the default tenant and all others with declarations.
-    async fn namespaces(&self, vhost: Option<&str>) -> Result<BTreeSet<NamespaceName>, Exception> {
-        let Call { shared, caller } = self;
+    pub(super) async fn namespaces(&self, vhost: Option<&str>) -> Result<BTreeSet<NamespaceName>, Exception> {
+        let Call { shared, caller, .. } = self;
         if let Some(vhost) = vhost {
             return Ok(BTreeSet::from([shared.admit(caller, vhost).await?.ok_or_else(not_found)?]));
         }
@@ -147,10 +156,17 @@ impl Call {
         Ok(admitted)
     }
 
-    async fn objects(&self, kind: Kind, vhost: Option<&str>) -> Result<Vec<Object>, Exception> {
+    pub(super) async fn objects(&self, kind: Kind, vhost: Option<&str>) -> Result<Vec<Object>, Exception> {
         let (namespaces, mut objects) = (self.namespaces(vhost).await?, Vec::new());
         if kind == Kind::VirtualHosts {
             return Ok(namespaces.into_iter().map(Object::VirtualHost).collect());
+        }
+        if kind == Kind::Connections {
+            let mut all = self.shared.list_connections(&self.caller).await?;
+            let wanted = vhost.and(namespaces.first()).map(|namespace| self.shared.name_of(namespace));
+            all.retain(|one| wanted.is_none_or(|wanted| one.vhost == wanted));
+            all.sort_by(|one, other| one.name.cmp(&other.name));
+            return Ok(all.into_iter().map(|one| Object::Connection(Box::new(one))).collect());
         }
         for namespace in namespaces {
             let (vhost, mut names) = (self.shared.vhost(namespace).await?, BTreeSet::new());
@@ -169,7 +185,7 @@ impl Call {
         Ok(objects)
     }
 
-    async fn may_see(&self, vhost: &VirtualHost, name: &Name) -> Result<bool, Exception> {
+    pub(super) async fn may_see(&self, vhost: &VirtualHost, name: &Name) -> Result<bool, Exception> {
         // Decisions come from a cache, so a long list would otherwise keep the shard to itself.
         tokio::task::coop::consume_budget().await;
         let topic = match name {
@@ -185,6 +201,7 @@ impl Call {
         match object {
             Object::VirtualHost(namespace) => self.shared.name_of(namespace),
             Object::Declared(_, Name::Queue(name) | Name::Exchange(name)) => name,
+            Object::Connection(connection) => &connection.name,
         }
     }
 
@@ -208,30 +225,35 @@ impl Call {
 
     /// Returns a JSON array, and its length.
     async fn array(&self, kind: Kind, objects: &[Object], selection: &Selection) -> Result<(String, usize), Exception> {
-        let mut charge = self.shared.gateway.broker().memory().account(NO_TENANT, Purpose::Requests).empty_charge();
-        let mut answers = stream::iter(objects).map(|object| self.rows(kind, object, selection)).buffered(CONCURRENCY);
-        let (mut text, mut count) = ("[".to_owned(), 0);
-        while let Some(rows) = answers.next().await {
-            for row in rows? {
-                text.extend([if count == 0 { "" } else { "," }, selection.show(row).as_str()]);
-                count += 1;
+        let mut all = Rows::new(self);
+        if kind == Kind::Bindings {
+            self.add_bindings(objects, None, selection, &mut all).await?;
+        } else {
+            let mut answers =
+                stream::iter(objects).map(|object| self.rows(kind, object, selection)).buffered(CONCURRENCY);
+            while let Some(rows) = answers.next().await {
+                rows?.into_iter().try_for_each(|row| all.push(&selection.show(row)))?;
+                tokio::task::coop::consume_budget().await;
             }
-            let charged = charge.try_resize(text.capacity());
-            charged.map_err(|why| Code::InternalError.because(format!("ask for one page at a time: {why}")))?;
-            tokio::task::coop::consume_budget().await;
         }
-        Ok((text + "]", count))
+        let count = all.count;
+        Ok((all.finish(), count))
     }
 
     /// An object that has just been deleted has no rows.
-    async fn rows(&self, kind: Kind, object: &Object, selection: &Selection) -> Result<Vec<Value>, Exception> {
+    pub(super) async fn rows(
+        &self,
+        kind: Kind,
+        object: &Object,
+        selection: &Selection,
+    ) -> Result<Vec<Value>, Exception> {
         let (vhost, name) = match object {
             Object::VirtualHost(namespace) => return Ok(vec![views::vhost(self.name_of(object), namespace)]),
             Object::Declared(vhost, name) => (vhost, name),
+            Object::Connection(connection) => return Ok(vec![views::connection(connection)]),
         };
         let host = self.shared.name_of(&vhost.namespace);
         let queue = match name {
-            _ if kind == Kind::Bindings => return self.bindings(vhost, name).await,
             Name::Exchange(name) => {
                 let spec = vhost.exchange(if name.is_empty() { "amq.direct" } else { name.as_str() });
                 return Ok(Vec::from_iter(spec.map(|spec| views::exchange(host, name, &spec))));
@@ -253,30 +275,86 @@ impl Call {
         })
     }
 
-    async fn bindings(&self, vhost: &VirtualHost, destination: &Name) -> Result<Vec<Value>, Exception> {
-        let (mut all, mut rows) = (vhost.bindings_to(destination), Vec::new());
-        if let Name::Queue(name) = destination {
-            all.insert(0, Binding { source: String::new(), key: name.clone(), arguments: Default::default() });
+    pub(super) async fn connection(&self, name: &str, selection: &Selection) -> Result<String, Exception> {
+        let all = self.shared.list_connections(&self.caller).await?;
+        Ok(selection.show(views::connection(all.iter().find(|one| one.name == name).ok_or_else(not_found)?)))
+    }
+
+    /// Lists the bindings with this source, with this destination, or with both.
+    pub(super) async fn list_bindings(
+        &self,
+        host: &str,
+        source: Option<&str>,
+        destination: Option<Name>,
+    ) -> Result<String, Exception> {
+        let (vhost, mut all) = (self.enter(host).await?, Rows::new(self));
+        let objects = match destination {
+            Some(name) if self.may_see(&vhost, &name).await? => vec![Object::Declared(vhost, name)],
+            Some(_) => return Err(not_found()),
+            None => self.objects(Kind::Bindings, Some(host)).await?,
+        };
+        self.add_bindings(&objects, source, &Selection::default(), &mut all).await?;
+        Ok(all.finish())
+    }
+
+    /// Finds a binding by its `properties_key`. Clients also give the plain key of a binding without arguments.
+    pub(super) async fn binding(
+        &self,
+        vhost: &VirtualHost,
+        source: &str,
+        destination: &Name,
+        key: &str,
+    ) -> Result<Arc<Binding>, Exception> {
+        if !self.may_see(vhost, destination).await? || !self.may_see(vhost, &Name::Exchange(source.to_owned())).await? {
+            return Err(not_found());
         }
-        for binding in all {
-            if self.may_see(vhost, &Name::Exchange(binding.source.clone())).await? {
-                rows.push(views::binding(self.shared.name_of(&vhost.namespace), destination, binding));
+        let plain =
+            |key: &str| Binding { source: source.to_owned(), key: key.to_owned(), arguments: Default::default() }.id();
+        let named = match key.split_once('~') {
+            Some(("", "")) => Some(plain("")),
+            Some((_, id)) => u128::from_str_radix(id, 16).ok().map(BindingId),
+            None => decode_form(key).map(|key| plain(&key)),
+        };
+        let found = named.into_iter().chain([plain(key)]).find_map(|id| vhost.binding(destination, id));
+        found.filter(|binding| binding.source == source).ok_or_else(not_found)
+    }
+
+    async fn add_bindings(
+        &self,
+        destinations: &[Object],
+        source: Option<&str>,
+        selection: &Selection,
+        rows: &mut Rows,
+    ) -> Result<(), Exception> {
+        for object in destinations {
+            let Object::Declared(vhost, destination) = object else { continue };
+            let mut all = vhost.bindings_to(destination);
+            if let Name::Queue(name) = destination {
+                all.insert(
+                    0,
+                    Arc::new(Binding { source: String::new(), key: name.clone(), arguments: Default::default() }),
+                );
+            }
+            for binding in all.iter().filter(|binding| source.is_none_or(|source| binding.source == source)) {
+                if self.may_see(vhost, &Name::Exchange(binding.source.clone())).await? {
+                    rows.push(&selection.show(views::binding(
+                        self.shared.name_of(&vhost.namespace),
+                        destination,
+                        binding,
+                    )))?;
+                }
             }
         }
-        Ok(rows)
+        Ok(())
     }
 }
 
 impl Selection {
     /// A column such as `message_stats.publish` selects its whole object.
-    fn show(&self, mut row: Value) -> String {
+    pub(super) fn show(&self, mut row: Value) -> String {
         if let (Some(columns), Some(fields)) = (&self.columns, row.as_object_mut()) {
             fields.retain(|name, _| columns.split(',').any(|column| column.split('.').next() == Some(name.as_str())));
         }
         row.to_string()
     }
-}
-
-fn not_found() -> Exception {
-    Code::NotFound.because("it does not exist, or access to it is refused")
 }

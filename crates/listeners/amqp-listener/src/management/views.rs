@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use amq_protocol::types::AMQPValue;
 use broker::api::{NamespaceName, SubscribeOptions};
 use broker::stats::{ConsumerStats, SubscriptionStats, TopicStats};
+use pulsar_proto::topic_name::encode_form;
 use serde_json::{Map, Value, json};
 
 use crate::content;
+use crate::inspection::ConnectionView;
 use crate::queue::{CHANNEL, CONSUME_EXCLUSIVELY, Depth, NO_ACK, PEER, PREFETCH, Queue, has_purpose};
-use crate::records::{Binding, ExchangeSpec, Overflow, QueueArguments};
+use crate::records::{Binding, ExchangeSpec, Hashed, Overflow, QueueArguments};
 use crate::routing::Name;
 
 pub(super) fn vhost(name: &str, namespace: &NamespaceName) -> Value {
@@ -24,8 +26,16 @@ pub(super) fn vhost(name: &str, namespace: &NamespaceName) -> Value {
 }
 
 pub(super) fn exchange(vhost: &str, name: &str, spec: &ExchangeSpec) -> Value {
-    let arguments =
-        json!({ "alternate-exchange": spec.alternate_exchange, "x-delayed-type": spec.delayed.then_some(spec.kind) });
+    let (header, property) = match &spec.hashed {
+        Some(Hashed::Header(name)) => (Some(name), None),
+        property => (None, property.as_ref()),
+    };
+    let arguments = json!({
+        "alternate-exchange": spec.alternate_exchange,
+        "x-delayed-type": spec.delayed.then_some(spec.kind),
+        "hash-header": header,
+        "hash-property": property,
+    });
     json!({
         "vhost": vhost,
         "name": name,
@@ -37,18 +47,35 @@ pub(super) fn exchange(vhost: &str, name: &str, spec: &ExchangeSpec) -> Value {
     })
 }
 
-pub(super) fn binding(vhost: &str, destination: &Name, Binding { source, key, arguments }: Binding) -> Value {
-    let (kind, destination) = match destination {
-        Name::Queue(name) => ("queue", name),
-        Name::Exchange(name) => ("exchange", name),
-    };
+pub(super) fn connection(connection: &ConnectionView) -> Value {
+    let mut view = json!(connection);
+    let client = json!({ "product": connection.product, "connection_name": connection.user_provided_name });
+    view["client_properties"] = without_nulls(client).into();
+    view["protocol"] = "AMQP 0-9-1".into();
+    view["state"] = "running".into();
+    view["type"] = "network".into();
+    view
+}
+
+/// Returns what tells a binding from others with the same source and destination.
+pub(super) fn properties_key(binding: &Binding) -> String {
+    match (encode_form(&binding.key), binding.arguments.inner().is_empty()) {
+        (key, false) => format!("{key}~{:032x}", binding.id().0),
+        (key, true) if key.is_empty() => "~".to_owned(),
+        (key, true) => key,
+    }
+}
+
+pub(super) fn binding(vhost: &str, destination: &Name, binding: &Binding) -> Value {
+    let ((kind, destination), Binding { source, key, arguments }) = (destination.parts(), binding);
     json!({
         "vhost": vhost,
         "source": source,
         "destination": destination,
         "destination_type": kind,
         "routing_key": key,
-        "arguments": content::json(&AMQPValue::FieldTable(arguments)),
+        "arguments": content::json(&AMQPValue::FieldTable(arguments.clone())),
+        "properties_key": properties_key(binding),
     })
 }
 
@@ -90,7 +117,6 @@ pub(super) fn with_stats(mut queue: Value, topic: &TopicStats, subscription: &Su
 /// Pulsar's consumers of the queue are listed too.
 pub(super) fn consumers(vhost: &str, queue: &Queue, subscription: &SubscriptionStats) -> Vec<Value> {
     let turn_of = |consumer: &ConsumerStats| SubscribeOptions::from_metadata(&consumer.metadata).worker?.turn;
-    let first_turn = subscription.consumers.iter().filter_map(turn_of).min();
     let view = |consumer: &ConsumerStats| {
         let text = |key: &str| consumer.metadata.get(key).map(String::as_str);
         let number = |key: &str| text(key).and_then(|text| text.parse::<u16>().ok()).unwrap_or(0);
@@ -100,8 +126,8 @@ pub(super) fn consumers(vhost: &str, queue: &Queue, subscription: &SubscriptionS
         let tag = text(PEER).and(consumer.consumer_name.rsplit_once('-')).map(|(tag, _)| tag);
         let status = match turn_of(consumer) {
             None => "up",
-            turn if turn == first_turn => "single_active",
-            Some(_) => "waiting",
+            Some(_) if consumer.blocked_consumer_on_unacked_msgs => "waiting",
+            Some(_) => "single_active",
         };
         json!({
             "queue": { "vhost": vhost, "name": queue.name },
@@ -124,8 +150,11 @@ pub(super) fn consumers(vhost: &str, queue: &Queue, subscription: &SubscriptionS
 }
 
 fn arguments(arguments: &QueueArguments) -> Map<String, Value> {
+    let is_unlimited = arguments.quorum && arguments.effective_delivery_limit().is_none();
     without_nulls(json!({
-        "x-queue-type": if arguments.quorum { "quorum" } else { "classic" },
+        "x-queue-type": arguments.type_name(),
+        "x-max-age": arguments.max_age(),
+        "x-stream-max-segment-size-bytes": arguments.segment_bytes(),
         "x-message-ttl": arguments.message_ttl_ms,
         "x-expires": arguments.expires_ms,
         "x-max-length": arguments.max_length,
@@ -134,7 +163,7 @@ fn arguments(arguments: &QueueArguments) -> Map<String, Value> {
         "x-dead-letter-exchange": arguments.dead_letter_exchange,
         "x-dead-letter-routing-key": arguments.dead_letter_routing_key,
         "x-max-priority": arguments.max_priority,
-        "x-delivery-limit": arguments.delivery_limit,
+        "x-delivery-limit": if is_unlimited { json!(-1) } else { json!(arguments.delivery_limit) },
         "x-consumer-timeout": arguments.consumer_timeout_ms,
         "x-single-active-consumer": arguments.single_active_consumer.then_some(true),
     }))

@@ -1,7 +1,8 @@
 //! Makes a declaration take effect on all brokers before its client is answered.
 //!
 //! A publish is routed by its broker's copy of the records, and a watch updates that copy a little late. So the broker
-//! that has changed a record calls the others, which read it at once. The request is the path of the record.
+//! that has changed a record calls the others, which read it at once. The request is the path of the record,
+//! or that of a binding which has its own node.
 //!
 //! A broker that does not answer is waited for only as long as its *lease* lasts: it follows the bindings of a copy that
 //! it has compared with the store within that time, unless the store does not answer either.
@@ -20,13 +21,16 @@ use pulsar_proto::topic_name::decode_form;
 use runtime::{Backoff, TaskKind};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{ROOT, VirtualHost, name_of, store_failed};
+use super::{BindingNode, ROOT, VirtualHost, name_of, store_failed};
 use crate::exception::{Code, Exception};
 use crate::listener::Shared;
 use crate::routing::Name;
 
 pub(crate) const ANNOUNCEMENTS: Service =
     Service { name: "amqp", version: 1, key: "amqpListeners", allows_plaintext: false };
+
+/// It has no calls. A broker offers it to say that it reads records of version 2.
+pub(crate) const EXTENDED_RECORDS: Service = Service { name: "amqp-records-2", ..ANNOUNCEMENTS };
 
 /// This is shorter than the silence after which a broker is taken for dead, and is no longer called.
 const LEASE: Duration = Duration::from_secs(2);
@@ -51,16 +55,28 @@ pub(super) struct Lease {
 }
 
 impl VirtualHost {
+    /// Returns a broker that serves AMQP, and would stop serving this virtual host at a record of version 2.
+    pub(super) async fn outdated_broker(&self) -> Result<Option<String>, Exception> {
+        let Some(peers) = &self.peers else { return Ok(None) };
+        let members = peers.members().await.map_err(store_failed)?;
+        let mut serving = members.iter().filter(|one| one.offer(&ANNOUNCEMENTS).is_some());
+        Ok(serving.find(|one| one.offer(&EXTENDED_RECORDS).is_none()).map(|one| one.id.clone()))
+    }
+
     /// Returns when every broker of the cluster routes by the record as it is now.
     pub(crate) async fn announce(&self, name: &Name) -> Result<(), Exception> {
+        self.announce_node(name, &self.path_of(name)).await
+    }
+
+    pub(super) async fn announce_node(&self, name: &Name, path: &str) -> Result<(), Exception> {
         let Some(peers) = &self.peers else { return Ok(()) };
         // Clients repeat their declarations when they connect, which must work while the store is away.
         let since_change_ms = runtime::clock::unix_ms().saturating_sub(self.changed_ms.load(Relaxed));
         if Duration::from_millis(since_change_ms) > RECENTLY && !self.store.is_answering().await {
             return Ok(());
         }
-        let (path, brokers) = (self.path_of(name), peers.running(&ANNOUNCEMENTS).await.map_err(store_failed)?);
-        let calls: Vec<_> = brokers.iter().map(|broker| tell(peers, broker, &path)).collect();
+        let brokers = peers.running(&ANNOUNCEMENTS).await.map_err(store_failed)?;
+        let calls: Vec<_> = brokers.iter().map(|broker| tell(peers, broker, path)).collect();
         let Some(why) = join_all(calls).await.into_iter().find_map(Result::err) else { return Ok(()) };
         Err(Code::InternalError
             .because(format!("repeat the change of {}, which a broker lacks: {why}", self.describe(name))))
@@ -118,7 +134,7 @@ impl VirtualHost {
 /// Answers the call of another broker.
 pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<Bytes, BrokerError> {
     let malformed = || BrokerError::new(BrokerErrorKind::InvalidArgument, "the request is not the path of a record");
-    let (namespace, name) = record_at(&path).ok_or_else(malformed)?;
+    let (namespace, name, binding) = record_at(&path).ok_or_else(malformed)?;
     // A virtual host that is opened later reads all its records.
     if shared.knows(&namespace) {
         let reloaded = async {
@@ -130,7 +146,9 @@ pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<
             // The last known record may be older than the announcement.
             let (path, _reloading) = (vhost.path_of(&name), vhost.reloading.lock().await);
             let node = vhost.store.get(&path).await.map_err(store_failed)?;
-            vhost.install(&name, VirtualHost::decode(&path, node)?.0)
+            vhost.load(&name, VirtualHost::decode(&path, node)?.0).await?;
+            let Some(binding) = &binding else { return Ok(()) };
+            vhost.load_binding(binding).await
         };
         reloaded.await.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, error.text))?;
     }
@@ -156,7 +174,9 @@ async fn tell(peers: &Peers, broker: &Owner, path: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn record_at(path: &[u8]) -> Option<(NamespaceName, Name)> {
+fn record_at(path: &[u8]) -> Option<(NamespaceName, Name, Option<BindingNode>)> {
     let (namespace, node) = str::from_utf8(path).ok()?.strip_prefix(ROOT)?.strip_prefix('/')?.split_once('/')?;
-    Some((NamespaceName::parse(&decode_form(namespace)?).ok()?, name_of(node)?))
+    let binding = BindingNode::parse(node);
+    let name = name_of(node).or_else(|| Some(binding.as_ref()?.destination.clone()))?;
+    Some((NamespaceName::parse(&decode_form(namespace)?).ok()?, name, binding))
 }

@@ -3,6 +3,7 @@
 //! A queue's subscription exists for as long as clients can see the queue. So it is created before the record, and a
 //! deletion first marks the record, which hides the queue and keeps its name taken until the topic is dealt with.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use super::{VirtualHost, store_failed};
 use crate::exception::{Code, Exception};
 use crate::queue::{self, Queue, SUBSCRIPTION, patiently};
 use crate::records::{Binding, Declared, ExchangeSpec, QueueSpec, Record};
-use crate::routing::Name;
+use crate::routing::{Name, by_id};
+use crate::streams;
 
 /// The most exchanges of a virtual host. Queues are limited as topics are.
 const MAX_EXCHANGES: usize = 1 << 16;
@@ -35,7 +37,10 @@ impl VirtualHost {
                     continue;
                 }
                 Some(_) => None,
-                None => Some(self.create_subscription(&topic).await?),
+                None => {
+                    self.check_brokers_serve(&Declared::Queue(spec.clone())).await?;
+                    Some(self.create_subscription(&topic).await?)
+                }
             };
             let joined_subscription =
                 created_topic == Some(false) && spec.is_temporary() && self.has_undeclared_subscription(&topic).await?;
@@ -55,6 +60,17 @@ impl VirtualHost {
             }
         }
         Err(Code::InternalError.because(format!("{} is still being deleted", self.describe(&key))))
+    }
+
+    async fn check_brokers_serve(&self, declared: &Declared) -> Result<(), Exception> {
+        if declared.is_extended()
+            && let Some(broker) = self.outdated_broker().await?
+        {
+            return Err(
+                Code::PreconditionFailed.because(format!("upgrade broker {broker} before you declare this type"))
+            );
+        }
+        Ok(())
     }
 
     /// Creates a queue's subscription and topic, unless they exist. Returns whether the topic is new.
@@ -147,11 +163,13 @@ impl VirtualHost {
         let Some(marked) = self.read(&key).await?.0.filter(|record| record.is_deleting) else { return Ok(()) };
         let topic = queue::topic_of(&self.namespace, name)?;
         let created_topic = marked.queue().is_some_and(|spec| spec.created_topic);
+        let is_stream = marked.queue().is_some_and(|spec| spec.arguments.stream.is_some());
+        let is_own = |name: &String| name == SUBSCRIPTION || is_stream && name.starts_with(streams::READER_PREFIX);
         let delete = || async {
             // What other subscriptions have not read yet is not the queue's to delete.
             if marked.queue().is_some_and(|spec| spec.joined_subscription) {
                 Ok(())
-            } else if created_topic && broker.subscriptions(&topic).await?.iter().all(|name| name == SUBSCRIPTION) {
+            } else if created_topic && broker.subscriptions(&topic).await?.iter().all(is_own) {
                 broker.delete_topic(&topic, true).await
             } else {
                 broker.delete_subscription(&topic, SUBSCRIPTION, true).await
@@ -164,8 +182,13 @@ impl VirtualHost {
             }) => {}
             Err(error) => return Err(error.into()),
         }
+        let bindings = match marked.binding_set() {
+            Some(set) => self.read_binding_set(&key, set).await?,
+            None => by_id(marked.bindings.clone()),
+        };
         self.update(&key, |record| Ok(record.take_if(|record| record.queue() == marked.queue()))).await?;
-        self.delete_unused_exchanges(marked.bindings).await
+        self.delete_unused_sets(&key).await?;
+        self.delete_unused_exchanges(sources_of(bindings.into_values())).await
     }
 
     /// Returns the exchange of this name, which is created with `spec` if there is none.
@@ -174,6 +197,7 @@ impl VirtualHost {
         name: &str,
         spec: &ExchangeSpec,
     ) -> Result<Option<ExchangeSpec>, Exception> {
+        self.check_brokers_serve(&Declared::Exchange(spec.clone())).await?;
         self.update(&Name::Exchange(name.to_owned()), |record| {
             if record.is_none() && self.counts().1 >= MAX_EXCHANGES {
                 return Err(Code::PreconditionFailed.because(format!("a vhost has at most {MAX_EXCHANGES} exchanges")));
@@ -188,65 +212,46 @@ impl VirtualHost {
 
     /// Deletes an exchange with the bindings from and to it.
     pub(crate) async fn delete_exchange(self: &Arc<Self>, name: &str) -> Result<(), Exception> {
-        let bindings = self.remove_exchange(name).await?;
-        self.delete_unused_exchanges(bindings).await
-    }
-
-    /// Returns whether the binding is new.
-    pub(crate) async fn bind(self: &Arc<Self>, destination: &Name, binding: &Binding) -> Result<bool, Exception> {
-        let add = |record: &mut Option<Record>| -> Result<bool, Exception> {
-            if let (None, Name::Exchange(name)) = (&record, destination) {
-                *record = ExchangeSpec::built_in(name).cloned().map(Declared::Exchange).map(Record::new);
-            }
-            let record = record.as_mut().filter(|record| !record.is_deleting);
-            let bindings = &mut record.ok_or_else(|| self.not_found(destination))?.bindings;
-            let is_new = !bindings.iter().any(|other| other.is_same(binding));
-            bindings.extend(is_new.then(|| binding.clone()));
-            Ok(is_new)
-        };
-        let is_new = self.update(destination, add).await?;
-        self.announce(destination).await.map(|()| is_new)
+        let sources = self.remove_exchange(name).await?;
+        self.delete_unused_exchanges(sources).await
     }
 
     pub(crate) async fn unbind(self: &Arc<Self>, destination: &Name, binding: &Binding) -> Result<(), Exception> {
-        let removed = self.remove_bindings(destination, |other| other.is_same(binding)).await?;
-        self.delete_unused_exchanges(removed).await?;
-        self.announce(destination).await
-    }
-
-    /// Returns the bindings that led to the exchange. Its own go first, so that a crash leaves none without it.
-    async fn remove_exchange(self: &Arc<Self>, name: &str) -> Result<Vec<Binding>, Exception> {
-        self.catch_up().await?;
-        for destination in self.destinations(name) {
-            self.remove_bindings(&destination, |binding| binding.source == name).await?;
+        if self.remove_bindings(destination, &[binding.id()].into()).await? {
+            self.delete_unused_exchanges([binding.source.clone()].into()).await?;
         }
-        let record = self.update(&Name::Exchange(name.to_owned()), |record| Ok(record.take())).await?;
-        self.announce(&Name::Exchange(name.to_owned())).await?;
-        Ok(record.map(|record| record.bindings).unwrap_or_default())
+        self.announce_binding(destination, binding.id()).await
     }
 
-    async fn remove_bindings(
-        self: &Arc<Self>,
-        destination: &Name,
-        is_meant: impl Fn(&Binding) -> bool,
-    ) -> Result<Vec<Binding>, Exception> {
-        self.update(destination, |record| {
-            let Some(record) = record else { return Ok(Vec::new()) };
-            Ok(record.bindings.extract_if(.., |binding| is_meant(binding)).collect())
-        })
-        .await
+    /// Returns the exchanges that it was bound to. Its own bindings go first, so that a crash leaves none without it.
+    async fn remove_exchange(self: &Arc<Self>, name: &str) -> Result<BTreeSet<String>, Exception> {
+        self.catch_up().await?;
+        let bound = self.topology.read().routes.bindings_from(name);
+        for (destination, ids) in &bound {
+            self.remove_bindings(destination, ids).await?;
+        }
+        let key = Name::Exchange(name.to_owned());
+        let sources = sources_of(self.bindings_to(&key));
+        self.update(&key, |record| Ok(record.take())).await?;
+        self.announce(&key).await?;
+        self.delete_unused_sets(&key).await?;
+        Ok(sources)
     }
 
-    /// Deletes the auto-delete exchanges whose last binding is among those that were `removed`.
-    async fn delete_unused_exchanges(self: &Arc<Self>, mut removed: Vec<Binding>) -> Result<(), Exception> {
-        while let Some(Binding { source, .. }) = removed.pop() {
+    /// Deletes the auto-delete exchanges among those that have lost a binding, if it was their last.
+    async fn delete_unused_exchanges(self: &Arc<Self>, mut sources: BTreeSet<String>) -> Result<(), Exception> {
+        while let Some(source) = sources.pop_first() {
             if self.exchange(&source).is_some_and(|spec| spec.auto_delete) {
                 self.catch_up().await?;
-                if self.destinations(&source).is_empty() {
-                    removed.extend(self.remove_exchange(&source).await?);
+                if !self.has_bindings_from(&source) {
+                    sources.extend(self.remove_exchange(&source).await?);
                 }
             }
         }
         Ok(())
     }
+}
+
+fn sources_of(bindings: impl IntoIterator<Item = Arc<Binding>>) -> BTreeSet<String> {
+    bindings.into_iter().map(|binding| binding.source.clone()).collect()
 }

@@ -13,7 +13,7 @@ use super::{VirtualHost, store_failed};
 use crate::exception::Exception;
 use crate::queue::Queue;
 use crate::routing::Name;
-use crate::sweeping;
+use crate::{delaying, sweeping};
 
 /// The interval between two looks for what is left over.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -30,6 +30,7 @@ const ABANDONED_LOOKS: usize = 6;
 struct Suspects {
     deleting: BTreeSet<String>,
     without_broker: BTreeSet<u64>,
+    has_checked_bindings: bool,
 }
 
 impl VirtualHost {
@@ -84,7 +85,8 @@ impl VirtualHost {
     async fn clean_up_periodically(self: &Arc<Self>) {
         let mut suspects = Suspects { deleting: self.topology.read().deleting.clone(), ..Suspects::default() };
         loop {
-            match self.clean_up(&mut suspects).await {
+            let resumed = Box::pin(delaying::resume(self)).await;
+            match self.clean_up(&mut suspects).await.and(resumed) {
                 Ok(()) => sleep(INTERVAL).await,
                 Err(error) => {
                     debug!(namespace = %self.namespace, %error, "cannot clean up AMQP queues, trying again");
@@ -106,7 +108,12 @@ impl VirtualHost {
             let exchanges = self.topology.read().routes.exchanges.clone().into_keys().map(Name::Exchange);
             for name in queues.chain(exchanges) {
                 self.update(&name, |record| Ok(record.take())).await?;
+                suspects.has_checked_bindings = false;
             }
+        }
+        if !suspects.has_checked_bindings {
+            self.delete_all_unused_sets().await?;
+            suspects.has_checked_bindings = true;
         }
         let mut orphans = self.queues();
         orphans.retain(|queue| self.is_clustered() && queue.spec.exclusive.is_some());
@@ -158,6 +165,6 @@ impl VirtualHost {
         sweeping::is_local(self, queue).await
             && queue.depth(self.broker()).await.is_ok_and(|depth| depth.is_unused())
             && !queue.is_held()
-            && self.sees_all_consumers().await
+            && self.reaches_store().await
     }
 }

@@ -1,0 +1,273 @@
+//! Declarations, bindings and deletions with the permissions that they need, for connections and the management API.
+//!
+//! Whatever can remove messages from a queue, or bring more into it, needs the permission to consume from it.
+
+use std::sync::Arc;
+
+use amq_protocol::protocol::{exchange, queue};
+use amq_protocol::types::{FieldTable, ShortString};
+use authorization::{Permission, TopicOperation};
+use broker::api::{Access, Grant, Resource, Session, TopicName};
+use runtime::random;
+
+use crate::admission::roles_of;
+use crate::exception::{Code, Exception};
+use crate::queue::{Queue, SUBSCRIPTION, patiently, topic_of};
+use crate::records::{Binding, ExchangeSpec, Holder, QueueArguments, QueueSpec};
+use crate::routing::{Name, check_binding};
+use crate::sweeping;
+use crate::vhost::VirtualHost;
+
+/// One client in one virtual host.
+pub(crate) struct Declarer<'a> {
+    pub(crate) vhost: &'a Arc<VirtualHost>,
+    pub(crate) session: &'a Session,
+    /// `None` if the client has no connection, and so no exclusive queues.
+    pub(crate) holder: Option<&'a Holder>,
+}
+
+impl Declarer<'_> {
+    /// Returns the queue that a declaration describes, and whether it is new. The caller must then announce it.
+    pub(crate) async fn ensure_queue(
+        &self,
+        name: &str,
+        declare: &queue::Declare,
+    ) -> Result<(Arc<Queue>, bool), Exception> {
+        let topic = topic_of(&self.vhost.namespace, name)?;
+        self.may_use(&topic).await?;
+        let wanted = QueueSpec {
+            id: random::value(),
+            durable: declare.durable,
+            auto_delete: declare.auto_delete,
+            exclusive: self.holder.filter(|_| declare.exclusive).cloned(),
+            created_topic: false,
+            joined_subscription: false,
+            role: roles_of(self.session.caller()).map(str::to_owned),
+            arguments: QueueArguments::parse(&declare.arguments)?,
+            before_policy: None,
+        };
+        let queue = match unless_missing(self.existing_queue(name).await)? {
+            Some(queue) => queue,
+            None => {
+                check_not_reserved("queue", declare.queue.as_str())?;
+                wanted.check_type()?;
+                self.may_create(topic, &wanted).await?;
+                Box::pin(self.vhost.declare_queue(name, &wanted)).await?
+            }
+        };
+        if queue.spec.exclusive != wanted.exclusive {
+            return Err(self.locked(name));
+        }
+        self.check_equivalent(queue.spec.difference(&wanted), &Name::Queue(name.to_owned()))?;
+        let is_new = queue.spec.id == wanted.id;
+        Ok((queue, is_new))
+    }
+
+    async fn may_create(&self, topic: TopicName, spec: &QueueSpec) -> Result<(), Exception> {
+        let (vhost, arguments) = (self.vhost, &spec.arguments);
+        // A role that can only produce may declare a queue that loses nothing, or a temporary one on a new topic.
+        if arguments.needs_sweeping() || spec.is_temporary() && vhost.broker().topic_exists(&topic).await? {
+            self.may_read(topic).await?;
+        }
+        // Bindings change, so each dead letter is checked again. This tells the client early what is known now.
+        let Some(exchange) = &arguments.dead_letter_exchange else { return Ok(()) };
+        let key = arguments.dead_letter_routing_key.as_deref();
+        if exchange.is_empty() {
+            let Some(key) = key else { return Ok(()) };
+            return self.may_write(topic_of(&vhost.namespace, key)?).await;
+        }
+        self.may_write(vhost.topic_of_exchange(exchange)?).await
+    }
+
+    pub(crate) async fn delete_exchange(&self, delete: &exchange::Delete) -> Result<(), Exception> {
+        let (name, vhost) = (delete.exchange.as_str(), self.vhost);
+        check_not_default(name)?;
+        check_not_reserved("exchange", name)?;
+        self.may_write(vhost.topic_of_exchange(name)?).await?;
+        vhost.catch_up().await?;
+        if delete.if_unused && vhost.has_bindings_from(name) {
+            return Err(Code::PreconditionFailed
+                .because(format!("{} in use", vhost.describe(&Name::Exchange(name.to_owned())))));
+        }
+        vhost.delete_exchange(name).await
+    }
+
+    pub(crate) async fn declare_exchange(&self, declare: &exchange::Declare) -> Result<(), Exception> {
+        let (name, vhost) = (declare.exchange.as_str(), self.vhost);
+        check_not_default(name)?;
+        self.may_use(&vhost.topic_of_exchange(name)?).await?;
+        if declare.passive {
+            return self.existing_exchange(name).await.map(drop);
+        }
+        let wanted = ExchangeSpec::parse(declare)?;
+        let present = match unless_missing(self.existing_exchange(name).await)? {
+            Some(present) => Some(present),
+            None => {
+                check_not_reserved("exchange", name)?;
+                // An alternate exchange is a binding in all but name.
+                if let Some(alternate) = &wanted.alternate_exchange {
+                    self.may_read_exchange(name).await?;
+                    self.may_write(vhost.topic_of_exchange(alternate)?).await?;
+                }
+                vhost.declare_exchange(name, &wanted).await?
+            }
+        };
+        self.check_equivalent(present.and_then(|present| present.difference(&wanted)), &Name::Exchange(name.to_owned()))
+    }
+
+    /// Returns whether the binding is new.
+    pub(crate) async fn bind(&self, destination: &Name, binding: &Binding) -> Result<bool, Exception> {
+        self.may_change_bindings(destination).await?;
+        self.may_read_exchange(&binding.source).await?;
+        check_binding(self.existing_exchange(&binding.source).await?.kind, binding)?;
+        self.vhost.bind(destination, binding).await
+    }
+
+    pub(crate) async fn unbind(&self, destination: &Name, binding: &Binding) -> Result<(), Exception> {
+        if unless_missing(self.may_change_bindings(destination).await)?.is_none() {
+            return Ok(());
+        }
+        if matches!(destination, Name::Exchange(_)) {
+            self.may_read_exchange(&binding.source).await?;
+        }
+        self.vhost.unbind(destination, binding).await
+    }
+
+    /// Returns the permission to publish to an exchange other than the default one.
+    pub(crate) async fn open_exchange(&self, name: &str) -> Result<Grant, Exception> {
+        let grant = self.session.grant(Access::produce(self.vhost.topic_of_exchange(name)?)).await?;
+        if self.existing_exchange(name).await?.internal {
+            let what = self.vhost.describe(&Name::Exchange(name.to_owned()));
+            return Err(Code::AccessRefused.because(format!("cannot publish to internal {what}")));
+        }
+        Ok(grant)
+    }
+
+    /// Returns a queue from which the client may consume.
+    pub(crate) async fn readable_queue(&self, name: &str) -> Result<Arc<Queue>, Exception> {
+        self.may_read(topic_of(&self.vhost.namespace, name)?).await?;
+        self.existing_queue(name).await
+    }
+
+    pub(crate) async fn existing_queue(&self, name: &str) -> Result<Arc<Queue>, Exception> {
+        let vhost = self.vhost;
+        if vhost.queue(name).is_none() {
+            vhost.catch_up().await?;
+        }
+        let queue = vhost.queue(name).ok_or_else(|| vhost.not_found(&Name::Queue(name.to_owned())))?;
+        if queue.spec.exclusive.as_ref().is_some_and(|holder| Some(holder) != self.holder) {
+            return Err(self.locked(name));
+        }
+        Ok(queue)
+    }
+
+    async fn existing_exchange(&self, name: &str) -> Result<ExchangeSpec, Exception> {
+        let vhost = self.vhost;
+        if vhost.exchange(name).is_none() {
+            vhost.catch_up().await?;
+        }
+        vhost.exchange(name).ok_or_else(|| vhost.not_found(&Name::Exchange(name.to_owned())))
+    }
+
+    async fn may_change_bindings(&self, destination: &Name) -> Result<(), Exception> {
+        match destination {
+            Name::Queue(name) => self.readable_queue(name).await.map(drop),
+            Name::Exchange(name) => {
+                check_not_default(name)?;
+                self.may_write(self.vhost.topic_of_exchange(name)?).await
+            }
+        }
+    }
+
+    /// Requires the permission to produce or to consume.
+    pub(crate) async fn may_use(&self, topic: &TopicName) -> Result<(), Exception> {
+        Ok(self.session.check(Permission::Topic(TopicOperation::Lookup), Resource::Topic(topic), "declare").await?)
+    }
+
+    async fn may_write(&self, topic: TopicName) -> Result<(), Exception> {
+        Ok(self.session.authorize(&Access::produce(topic)).await?)
+    }
+
+    async fn may_read(&self, topic: TopicName) -> Result<(), Exception> {
+        Ok(self.session.authorize(&Access::Consume { topic, subscription: Some(SUBSCRIPTION.to_owned()) }).await?)
+    }
+
+    async fn may_read_exchange(&self, name: &str) -> Result<(), Exception> {
+        let topic = self.vhost.topic_of_exchange(name)?;
+        Ok(self.session.authorize(&Access::Consume { topic, subscription: None }).await?)
+    }
+
+    fn locked(&self, queue: &str) -> Exception {
+        let what = self.vhost.describe(&Name::Queue(queue.to_owned()));
+        Code::ResourceLocked.because(format!("cannot obtain exclusive access to locked {what}"))
+    }
+
+    fn check_equivalent(&self, difference: Option<&str>, name: &Name) -> Result<(), Exception> {
+        let Some(argument) = difference else { return Ok(()) };
+        Err(Code::PreconditionFailed
+            .because(format!("inequivalent arg '{argument}' for {}", self.vhost.describe(name))))
+    }
+}
+
+/// Purges a [readable](Declarer::readable_queue) queue, and returns the number of its messages.
+pub(crate) async fn purge(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<u64, Exception> {
+    if queue.is_stream() {
+        return Err(Code::NotImplemented.because("a stream cannot be purged"));
+    }
+    sweeping::bring_up_to_date(vhost, queue).await;
+    let purged = patiently(|| async {
+        let ready = queue.settled_depth(vhost.broker()).await?.ready();
+        vhost.broker().skip_all(&queue.topic, SUBSCRIPTION).await.map(|()| ready)
+    });
+    Ok(purged.await?)
+}
+
+/// Checks the conditions of a deletion, and returns the number of messages that it would remove.
+pub(crate) async fn check_conditions(
+    vhost: &Arc<VirtualHost>,
+    queue: &Queue,
+    delete: &queue::Delete,
+) -> Result<u64, Exception> {
+    sweeping::bring_up_to_date(vhost, queue).await;
+    let depth = match delete.if_unused {
+        true => queue.settled_depth(vhost.broker()).await,
+        false => queue.depth(vhost.broker()).await,
+    };
+    let depth = unless_missing(depth.map_err(Exception::from))?;
+    let (ready, consumers) = depth.map_or((0, 0), |depth| (depth.ready(), depth.consumers));
+    let what = vhost.describe(&Name::Queue(queue.name.clone()));
+    if delete.if_unused && consumers > 0 {
+        return Err(Code::PreconditionFailed.because(format!("{what} in use")));
+    }
+    // Delivered batches hide how many entries are ready.
+    if delete.if_empty && (ready > 0 || depth.is_some_and(|depth| depth.unacked > depth.backlog)) {
+        return Err(Code::PreconditionFailed.because(format!("{what} not empty")));
+    }
+    Ok(ready)
+}
+
+pub(crate) fn binding(source: ShortString, key: ShortString, arguments: FieldTable) -> Result<Binding, Exception> {
+    check_not_default(source.as_str())?;
+    Ok(Binding { source: source.into(), key: key.into(), arguments })
+}
+
+fn check_not_default(exchange: &str) -> Result<(), Exception> {
+    if exchange.is_empty() {
+        return Err(Code::AccessRefused.because("operation not permitted on the default exchange"));
+    }
+    Ok(())
+}
+
+fn check_not_reserved(kind: &str, name: &str) -> Result<(), Exception> {
+    if name.starts_with("amq.") {
+        return Err(Code::AccessRefused.because(format!("{kind} name '{name}' contains reserved prefix 'amq.*'")));
+    }
+    Ok(())
+}
+
+pub(crate) fn unless_missing<T>(found: Result<T, Exception>) -> Result<Option<T>, Exception> {
+    match found {
+        Err(error) if error.code == Code::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}

@@ -1,0 +1,224 @@
+//! Routes the messages of delayed exchanges when they are due.
+//!
+//! Invariant: a message is acknowledged only when each of its copies is durable, either in its queue or as a new waiting
+//! message for that queue alone. So a queue that is full, unavailable or forbidden loses nothing.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use authorization::Caller;
+use broker::api::work_queue::Notice;
+use broker::api::{Ack, AckIds, BrokerError, BrokerErrorKind, InitialPosition, NewConsumer, Peer, Redeliver};
+use gateway::{LinkEvent, Links, now_ms};
+use runtime::HashMap;
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::{debug, warn};
+
+use super::{DelayedRoute, ROUTE, TOPIC};
+use crate::content::Content;
+use crate::exception::{Code, Exception};
+use crate::feed::{Effects, Feed, Item, WINDOW};
+use crate::forwarding::Forwarder;
+use crate::listener::max_unpacked_bytes;
+use crate::queue::{CONSUME, Queue};
+use crate::records::Overflow;
+use crate::routing::Routed;
+use crate::vhost::VirtualHost;
+
+/// The bytes that are asked for, and routed, at a time.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// The interval at which the producers are closed.
+const PRODUCER_TIME: Duration = Duration::from_secs(15);
+
+/// When a copy that its queue has not taken is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// For how long the copies for a queue that has failed are not tried, because each attempt may hold up all others.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(60);
+
+/// A message that is due.
+struct Due {
+    item: Item,
+    content: Content,
+    route: DelayedRoute,
+}
+
+/// The index of a message in its batch, and the queue of one copy. `None` stands for all copies.
+type CopyOf = (usize, Option<Arc<Queue>>);
+
+struct Releaser {
+    vhost: Arc<VirtualHost>,
+    forwarder: Forwarder<CopyOf>,
+    /// When each queue has failed, by its id and the role for which it has.
+    failed: HashMap<(u64, Option<String>), Instant>,
+}
+
+/// Runs until the topic refuses the consumer, or the broker stops.
+pub(super) async fn run(vhost: Arc<VirtualHost>) {
+    let (broker, waiting) = (vhost.broker(), &vhost.delays.waiting);
+    let session = broker.internal_session().session();
+    let mut links = Links::<()>::new(&vhost.gateway, session.clone(), Peer::default(), broker.new_outbox());
+    let consumer = links.subscribe(NewConsumer {
+        name: broker.config().broker_id.clone(),
+        initial_position: InitialPosition::Earliest,
+        force_topic_creation: false,
+        ..waiting.new_consumer(CONSUME, links.outbox())
+    });
+    let new_forwarder = || Forwarder::new(&vhost, session.clone());
+    let mut releaser = Releaser { vhost: vhost.clone(), forwarder: new_forwarder(), failed: HashMap::default() };
+    let (mut feed, mut last_acks) = (Feed::new(max_unpacked_bytes(broker)), Vec::new());
+    let mut closing = Instant::now() + PRODUCER_TIME;
+    loop {
+        if closing <= Instant::now() {
+            (releaser.forwarder, closing) = (new_forwarder(), Instant::now() + PRODUCER_TIME);
+        }
+        let has_work = feed.has_messages() && !links.is_opening(consumer);
+        let mut first = if has_work { None } else { timeout_at(closing, links.event()).await.ok() };
+        while let Some(event) = first.take().or_else(|| links.next_event()) {
+            match event {
+                LinkEvent::Entry { entry, weight, .. } => feed.on_entry(entry, weight),
+                LinkEvent::Subscribed { is_again: true, .. } => {
+                    // The previous owner may have closed before these reached it.
+                    links.ack(consumer, Ack::ByIndex(AckIds::Many(last_acks.clone())), None);
+                    links.redeliver(consumer, Notice::Holding.about(feed.on_subscribed()));
+                }
+                LinkEvent::ConsumerFailed { error, .. } => {
+                    let (topic, error) = (&waiting.topic, Exception::from(error));
+                    return match error.code {
+                        Code::NotFound | Code::InternalError => {
+                            debug!(%topic, %error, "cannot read delayed AMQP messages")
+                        }
+                        _ => warn!(%topic, %error, "cannot read delayed AMQP messages: they keep waiting"),
+                    };
+                }
+                LinkEvent::Subscribed { .. } | LinkEvent::Published { .. } | LinkEvent::Acked { .. } => {}
+            }
+        }
+        // Other brokers can no longer announce their bindings here.
+        if broker.is_closing_clients() {
+            return;
+        }
+        if links.is_opening(consumer) {
+            continue;
+        }
+        releaser.release_batch(&mut feed).await;
+        let Effects { acks, returns, released, .. } = feed.take_effects();
+        links.outbox().written(released);
+        if !acks.is_empty() {
+            last_acks.clone_from(&acks);
+            links.ack(consumer, Ack::ByIndex(AckIds::Many(acks)), None);
+        }
+        if !returns.is_empty() {
+            links.redeliver(consumer, Redeliver::Some(returns));
+        }
+        let room = BATCH_BYTES.checked_div(feed.message_bytes()).unwrap_or(16).clamp(1, WINDOW as usize);
+        if let Some(permits) = feed.permits_for(room as u32, 0) {
+            links.flow(consumer, permits);
+        }
+    }
+}
+
+impl Releaser {
+    async fn release_batch(&mut self, feed: &mut Feed) {
+        let batch = self.take_batch(feed);
+        if batch.is_empty() {
+            return;
+        }
+        let postponed = self.store_copies(&batch).await;
+        // A topic without delayed delivery sends a postponed copy back at once.
+        let is_spinning = postponed.iter().any(|(at, _)| batch[*at].item.message.deliver_at_ms > Some(now_ms() + 1000));
+        let due_ms = now_ms() + RETRY_DELAY.as_millis() as u64;
+        for (at, queue) in postponed {
+            let Due { content, route, .. } = &batch[at];
+            let queue = queue.map(|queue| queue.name.clone()).or_else(|| route.queue.clone());
+            let copies = self.vhost.delays.copies(content, &DelayedRoute { queue, ..route.clone() }, due_ms);
+            self.forwarder.send(vec![copies], (at, None)).await;
+        }
+        let unstored = BTreeSet::from_iter(self.forwarder.flush().await.into_iter().map(|((at, _), _)| at));
+        for (at, Due { item, .. }) in batch.into_iter().enumerate() {
+            if unstored.contains(&at) { feed.requeue(item.id, Some(item.message)) } else { feed.settle(item.id) }
+        }
+        if is_spinning || !unstored.is_empty() {
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns messages in the order in which they became due.
+    fn take_batch(&self, feed: &mut Feed) -> Vec<Due> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < BATCH_BYTES
+            && let Some(item) = feed.next()
+        {
+            bytes += item.message.body.len();
+            match item.message.property(ROUTE).and_then(|route| DelayedRoute::decode(route)) {
+                Some(route) => batch.push(Due { content: Content::of(&item.message, TOPIC), route, item }),
+                None => warn!(topic = %self.vhost.delays.waiting.topic, position = %item.id.position,
+                    "a delayed AMQP message has no route that this release can read: it is kept"),
+            }
+        }
+        batch.sort_by_key(|due| due.item.message.deliver_at_ms);
+        batch
+    }
+
+    /// Returns the copies that must be tried again.
+    async fn store_copies(&mut self, batch: &[Due]) -> Vec<CopyOf> {
+        let (vhost, mut postponed, mut is_current) = (self.vhost.clone(), Vec::new(), None);
+        self.failed.retain(|_, at| at.elapsed() < PAUSE_AFTER_FAILURE);
+        if vhost.is_clustered() && !vhost.has_lease() {
+            vhost.catch_up_briefly().await;
+        }
+        for (at, Due { content, route, .. }) in batch.iter().enumerate() {
+            let (headers, keys) = (&content.headers(), route.keys.iter().map(String::as_str).collect());
+            let routed = Routed { exchange: &route.exchange, keys, headers, properties: &content.properties };
+            let find =
+                || route.queue.as_ref().map_or_else(|| vhost.route(&routed), |name| Vec::from_iter(vhost.queue(name)));
+            let mut queues = find();
+            if queues.is_empty() && is_current.is_none() {
+                is_current = Some(knows_all_bindings(&vhost).await);
+                queues = find();
+            }
+            let message = content.to_message(headers, now_ms()).ok();
+            let Some(message) = message.filter(|_| !queues.is_empty() || is_current == Some(true)) else {
+                postponed.push((at, None));
+                continue;
+            };
+            vhost.delays.unroutable.fetch_add(u64::from(queues.is_empty()), Relaxed);
+            let publisher = vhost.broker().session(Caller::new(route.role.as_deref().map(Arc::from), None, None));
+            for queue in queues {
+                let copy = (at, Some(queue.clone()));
+                if !self.failed.contains_key(&(queue.spec.id, route.role.clone())) {
+                    match self.forwarder.offer(&publisher, &queue, &message, copy.clone()).await {
+                        Ok(false) if queue.spec.arguments.overflow == Overflow::RejectPublish => {}
+                        Ok(_) => continue,
+                        Err(error) => self.note_failure(&queue, route, &error),
+                    }
+                }
+                postponed.push(copy);
+            }
+        }
+        for ((at, queue), error) in self.forwarder.flush().await {
+            queue.iter().for_each(|queue| self.note_failure(queue, &batch[at].route, &error));
+            postponed.push((at, queue));
+        }
+        postponed
+    }
+
+    fn note_failure(&mut self, queue: &Queue, route: &DelayedRoute, error: &BrokerError) {
+        let is_first = self.failed.insert((queue.spec.id, route.role.clone()), Instant::now()).is_none();
+        if is_first && error.kind != BrokerErrorKind::ServiceNotReady {
+            warn!(topic = %queue.topic, %error, "cannot store delayed AMQP messages in their queue: they keep waiting");
+        }
+    }
+}
+
+/// Whether a message that reaches no queue may be dropped. After a restore, the operator must first accept the bindings.
+async fn knows_all_bindings(vhost: &Arc<VirtualHost>) -> bool {
+    let waiting = &vhost.delays.waiting;
+    vhost.reaches_store().await
+        && vhost.catch_up().await.is_ok()
+        && waiting.stats(vhost.broker()).await.is_ok()
+        && !waiting.is_held()
+}

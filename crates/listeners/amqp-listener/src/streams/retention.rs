@@ -1,0 +1,94 @@
+//! Enforces the limits of a stream on the owner of its topic.
+//!
+//! RabbitMQ removes only full segments, so programs can rely on a small stream keeping everything. Here too, nothing is
+//! removed from a stream that is smaller than a segment, and a limit in bytes may be exceeded by one.
+
+use std::time::Duration;
+
+use broker::api::{Broker, BrokerError, BrokerErrorKind, Expiry, Position, search_from};
+
+use super::unavailable;
+use crate::queue::{Queue, SUBSCRIPTION};
+use crate::records::{StreamLimits, interval_ms};
+
+const DEFAULT_SEGMENT_BYTES: u64 = 500_000_000;
+
+/// The most that the size of a ledger counts for an entry besides its payload.
+const ENTRY_OVERHEAD_BYTES: u64 = 32;
+
+/// The beginning of a ledger that has been measured and removed.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Removed {
+    ledger: i64,
+    entries: i64,
+    bytes: u64,
+}
+
+pub(crate) async fn enforce(
+    broker: &Broker,
+    queue: &Queue,
+    limits: &StreamLimits,
+    removed: &mut Removed,
+) -> Result<(), BrokerError> {
+    let segment_bytes = limits.segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES);
+    if queue.stats(broker).await?.0.backlog_size <= segment_bytes || queue.is_held() {
+        return Ok(());
+    }
+    if let Some(age_ms) = limits.max_age.as_deref().and_then(interval_ms) {
+        match broker.expire_messages(&queue.topic, SUBSCRIPTION, Expiry::OlderThan(Duration::from_millis(age_ms))).await
+        {
+            // Nothing is that old.
+            Err(error) if error.kind == BrokerErrorKind::AlreadyExists => {}
+            expired => expired?,
+        }
+    }
+    let Some(max_bytes) = limits.max_bytes else { return Ok(()) };
+    let stats = broker.topic_internal_stats(&queue.topic).await?;
+    // The list has the size 0 for the open ledger.
+    let mut newer_bytes = stats.current_ledger_size;
+    let cut = stats.ledgers.iter().rposition(|ledger| {
+        newer_bytes += ledger.size;
+        newer_bytes > max_bytes
+    });
+    let Some(cut) = cut else { return Ok(()) };
+    let ledger = stats.ledgers[cut].ledger_id;
+    if removed.ledger != ledger {
+        if let Some(older) = stats.ledgers[..cut].iter().rfind(|older| older.entries > 0) {
+            let last = Position::new(older.ledger_id, older.entries as i64 - 1);
+            broker.expire_messages(&queue.topic, SUBSCRIPTION, Expiry::Through(last)).await?;
+        }
+        *removed = Removed { ledger, ..Removed::default() };
+    }
+    let excess_bytes = newer_bytes - max_bytes;
+    if excess_bytes > removed.bytes.saturating_add(segment_bytes) {
+        let more = measure(broker, queue, *removed, excess_bytes).await?;
+        if more.entries > removed.entries {
+            let last = Position::new(ledger, more.entries - 1);
+            broker.expire_messages(&queue.topic, SUBSCRIPTION, Expiry::Through(last)).await?;
+            *removed = more;
+        }
+    }
+    Ok(())
+}
+
+/// Extends the beginning of a ledger by whole messages, up to `max_bytes`. Averages would not do, because they may remove
+/// many small messages for one large one.
+async fn measure(broker: &Broker, queue: &Queue, mut whole: Removed, max_bytes: u64) -> Result<Removed, BrokerError> {
+    let first = broker.message(&queue.topic, Position::new(whole.ledger, whole.entries)).await?;
+    let Some(mut offset) = first.and_then(|first| first.index) else { return Ok(whole) };
+    let (mut log, mut bytes) = (broker.internal_session().inspect_log(&queue.topic).await?, whole.bytes);
+    while offset < log.offsets().map_err(unavailable)?.end {
+        let fetched = search_from(&mut log, offset).await.map_err(unavailable)?;
+        for entry in fetched.entries {
+            bytes += entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES;
+            if bytes > max_bytes || entry.position.ledger.0 != whole.ledger {
+                return Ok(whole);
+            }
+            if entry.facts.chunk.is_none_or(|chunk| chunk.is_last) {
+                whole = Removed { entries: entry.position.entry.0 + 1, bytes, ..whole };
+            }
+        }
+        offset = fetched.next_offset;
+    }
+    Ok(whole)
+}
