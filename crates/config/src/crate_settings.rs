@@ -128,6 +128,7 @@ pub fn broker_config(keys: &ServingKeys, budget: &Budget) -> BrokerConfig {
         stats_window: Duration::from_secs(u64::from(keys.stats_update_frequency_in_secs.0)),
         expose_publisher_stats: keys.expose_publisher_stats,
         expose_backlog_ages: keys.expose_backlog_ages,
+        exposes_entry_metadata: keys.exposes_entry_metadata,
         strict_subscription_names: keys.strict_subscription_names,
         topic_list_watchers: keys.topic_list_watchers,
         shadow_topics: keys.shadow_topics,

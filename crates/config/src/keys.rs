@@ -339,6 +339,7 @@ keys! {
     "allowAclChangesOnNonExistentTopics" grants_on_missing_topics: bool = "false", "", "Allow permissions to be granted on topics that do not exist yet.";
     "enableBrokerTopicListWatcher" topic_list_watchers: bool = "true", "", "Notify the clients of pattern subscriptions of new topics. If false, they poll the list of topics.";
     "enableShadowTopics" shadow_topics: bool = "true", "", "Allow creating shadow topics and attaching them to their sources. Existing ones keep working if this is false.";
+    "exposingBrokerEntryMetadataToClientEnabled" exposes_entry_metadata: bool = "false", "", "Send Pulsar consumers the index and the broker timestamp of each entry, if their client can read them.";
     "strictlyVerifySubscriptionName" strict_subscription_names: bool = "false", "", "Allow only letters, digits and _-=:. in the names of subscriptions that Pulsar clients and REST create.";
     "exposeSubscriptionBacklogAgeInPrometheus" expose_backlog_ages: bool = "false", "", "At each backlog quota check, find the age of each subscription's backlog for its statistics and for pulsar_subscription_storage_backlog_age_seconds.";
     "exposePublisherStats" expose_publisher_stats: bool = "true", "", "Include a topic's producers in its statistics.";

@@ -1,8 +1,12 @@
 """Classic clients on scalable topics. The Python client is the C++ client; `go/scalable.go` has the Go client."""
 
 import contextlib
+import datetime
+import json
 import random
 import re
+import socket
+import time
 
 import pulsar
 import pytest
@@ -10,12 +14,24 @@ import wire
 from functions_support import PYTHON, Functions
 from hulse import until
 from pulsar import ConsumerType
-from scalable_traffic import SCALABLE, active, change, change_at_random, connect, consuming, create, producer_of, send
+from scalable_traffic import (
+    SCALABLE,
+    Order,
+    active,
+    change,
+    change_at_random,
+    connect,
+    consuming,
+    create,
+    producer_of,
+    send,
+)
 from test_authentication import guarded, token
 from wire import field
 
 assert guarded  # A fixture.
 
+CLASSIC = "/admin/v2/persistent/public/default"
 DEDUPLICATING = {"brokerDeduplicationEnabled": "true"}
 
 
@@ -71,7 +87,7 @@ def test_surplus_key_shared_consumers_get_entry_buckets(configured):
     assert len(server.get(f"{SCALABLE}/x")["segments"]["1"]["entryBucketSplits"]) == 7
 
 
-def test_children_wait_for_the_acknowledgement_of_their_ancestors(server, client):
+def test_children_follow_their_ancestors_also_in_a_redelivery(server, client):
     create(server, "x")
     producer = client.create_producer("x")
     producer.send(b"before the subscriptions", partition_key="a")
@@ -85,12 +101,200 @@ def test_children_wait_for_the_acknowledgement_of_their_ancestors(server, client
     producer.send(b"1", partition_key="a")
     assert {shared.receive(30_000).data() for _ in "01"} == {b"0", b"1"}
     assert ordered.receive(30_000).data() == b"0"
-    with pytest.raises(pulsar.Timeout):
-        ordered.receive(300)
+    assert ordered.receive(30_000).data() == b"1"
     ordered.redeliver_unacknowledged_messages()
-    again = ordered.receive(30_000)
-    ordered.acknowledge(again)
-    assert [again.data(), ordered.receive(30_000).data()] == [b"0", b"1"]
+    assert [ordered.receive(30_000).data() for _ in "01"] == [b"0", b"1"]
+
+
+def test_only_the_bucket_that_another_consumer_holds_waits(server, client):
+    """Of four buckets, `key-1` is in the first, `a` in the second, and `hello` in the last."""
+    create(server, "x")
+    # Its name sorts after those of relays, so they get the lower buckets.
+    holder = wire.Connection(server.port, 60)
+    ranges = [field(1, n << 14) + field(2, (n + 1 << 14) - 1) for n in range(4)]
+    buckets = field(17, field(1, 1) + b"".join(field(3, one) for one in ranges) + field(5, 1))
+    request = enumerate(["segment://public/default/x/0000-ffff-0", "s", 3, 1, 1, "z"], 1)
+    holder.command(wire.SUBSCRIBE, b"".join(field(*pair) for pair in request) + buckets)
+    assert holder.read()[0] == wire.SUCCESS
+    holder.flow(1)
+    producer, consumer = client.create_producer("x"), client.subscribe("x", "s", ConsumerType.KeyShared)
+    producer.send(b"held", partition_key="hello")
+    assert holder.read()[0] == wire.MESSAGE
+    change(server, "x", 0)
+    change(server, "x", 1, 2)
+    for key in "key-1", "a", "hello":
+        producer.send(key.encode(), partition_key=key)
+    assert [consumer.receive(30_000).data() for _ in range(2)] == [b"key-1", b"a"]
+    with pytest.raises(pulsar.Timeout):
+        consumer.receive(300)
+    holder.close()
+    assert [consumer.receive(30_000).data() for _ in range(2)] == [b"held", b"hello"]
+
+
+def test_a_delayed_message_does_not_hold_back_the_children(server, client):
+    create(server, "x")
+    with consuming(client, "x", "s", consumers=5) as order:
+        producer = producer_of(client, "x")
+        producer.send(b"1000", partition_key="k0", deliver_after=datetime.timedelta(days=1))
+        change(server, "x", 0)
+        send(producer, range(100))
+        order.wait_for(100, 60)
+        until(lambda: backlog(server) == 1)
+
+
+@pytest.fixture
+def brokers(start_cluster):
+    running = start_cluster()
+    settings = {"activeConsumerFailoverDelayTimeMillis": 0, "exposingBrokerEntryMetadataToClientEnabled": "true"}
+    return [running.broker(**settings) for _ in range(2)]
+
+
+def test_single_consumers_and_chunks_on_the_segments_of_two_brokers(brokers):
+    server = brokers[0]
+    create(server, "x", "keep", segments=4)
+    assert len({one["ownerBroker"] for one in server.get(f"{SCALABLE}/x/stats")["layout"]["segments"].values()}) == 2
+
+    def take(consumer, count):
+        order, messages = Order(), [consumer.receive(30_000) for _ in range(count)]
+        for message in messages:
+            order.got(int(message.data()))
+        assert order.count == count
+        return messages[-1]
+
+    with contextlib.closing(connect(server)) as client:
+        exclusive = client.subscribe("x", "s")
+        with pytest.raises(pulsar.ConsumerBusy):
+            client.subscribe("x", "s")
+        pair = {name: client.subscribe("x", "f", ConsumerType.Failover, consumer_name=name) for name in "ab"}
+        producer = producer_of(client, "x")
+        for step, segments in enumerate([(0, 1), (2, 3), (4,)]):
+            send(producer, range(100 * step, 100 * step + 100))
+            producer.flush()
+            change(server, "x", *segments)
+        take(exclusive, 300)
+        exclusive.redeliver_unacknowledged_messages()
+        exclusive.acknowledge_cumulative(take(exclusive, 300))
+        until(lambda: backlog(server) == 0)
+        exclusive.seek(pulsar.MessageId.earliest)
+        take(exclusive, 300)
+        first = pair.pop(server.get(f"{CLASSIC}/x/stats")["subscriptions"]["f"]["activeConsumerName"])
+        with pytest.raises(pulsar.PulsarException):
+            first.unsubscribe()
+        take(first, 300)
+        first.close()
+        (second,) = pair.values()
+        take(second, 300)
+        second.unsubscribe()
+        assert server.get(f"{CLASSIC}/x/subscriptions") == ["keep", "s"]
+        large, chunking = random.randbytes(6_000_000), client.create_producer("x", chunking_enabled=True)
+        for key in "a", "key-1":
+            chunking.send(large, partition_key=key)
+            assert exclusive.receive(60_000).data() == large
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_the_chunks_before_a_split_are_copied_to_the_child(configured, is_killed):
+    server, now = configured(**DEDUPLICATING), int(time.time() * 1000)
+    create(server, "x", "s", "q")
+    connection = None
+    for index, segments in enumerate([(), (0,), (), (1, 2), ()]):
+        if not connection:
+            connection = wire.Connection(server.port, 60)
+            wire.create_producer(connection, "x")
+        chunk = field(3, now) + field(6, "a") + field(26, "wire-0") + field(27, 5) + field(28, 5) + field(29, index)
+        assert wire.send(connection, b"%d" % index, more=chunk)[0] == wire.SEND_RECEIPT
+        if segments:
+            change(server, "x", *segments)
+        if is_killed and index in (1, 2):
+            server.kill9()
+            server.start()
+            connection = None
+    with contextlib.closing(connect(server)) as client:
+        for name, kind in ("s", ConsumerType.KeyShared), ("q", ConsumerType.Shared):
+            assert client.subscribe("x", name, kind).receive(30_000).data() == b"01234"
+
+
+def test_a_refused_send_fails_at_once_and_keeps_the_connection(server, client):
+    create(server, "x")
+    server.call("POST", f"{CLASSIC}/x/maxMessageSize", 1000)
+    producer = client.create_producer("x", send_timeout_millis=0)
+    with pytest.raises(pulsar.ChecksumError):
+        producer.send(bytes(2000))
+    producer.send(b"small")
+
+
+def test_compressed_batches_take_at_most_twice_the_bytes(server, client):
+    def publish(topic):
+        options = {"batching_max_messages": 500, "batching_max_publish_delay_ms": 600_000}
+        producer = producer_of(client, topic, compression_type=pulsar.CompressionType.ZSTD, **options)
+        dice = random.Random(0)
+        for number in range(3000):
+            record = {"order": number, "customer": dice.randrange(1000), "status": "paid", "sum": dice.randrange(9999)}
+            producer.send_async(json.dumps(record).encode(), None, partition_key=f"customer-{record['customer']}")
+        producer.flush()
+        stats = server.get(f"{CLASSIC}/{topic}/stats")
+        return stats["subscriptions"]["s"]["msgBacklog"], stats["storageSize"]
+
+    server.call("PUT", f"{CLASSIC}/classic/subscription/s")
+    batches, classic_bytes = publish("classic")
+    for topic, kind, expected in ("x", ConsumerType.KeyShared, 4 * batches), ("y", ConsumerType.Shared, batches + 3):
+        create(server, topic)
+        client.subscribe(topic, "s", kind)
+        entries, size = publish(topic)
+        assert entries == expected and size <= 2 * classic_bytes, (entries, size / classic_bytes)
+
+
+def test_batches_that_were_stored_uncut_keep_their_keys_in_order(server, client):
+    create(server, "x", "s")
+    producer = producer_of(client, "x", compression_type=pulsar.CompressionType.LZ4, batching_max_messages=30)
+    send(producer, range(3000))
+    producer.flush()
+    with consuming(client, "x", "s", consumers=3) as order:
+        send(producer, range(3000, 4000))
+        order.wait_for(4000)
+    assert order.repeated == 0
+
+
+def test_the_size_of_retention_holds_across_segments(configured):
+    server = configured(scalableTopicAutoScaleIntervalSeconds=1, scalableTopicAutoScaleEnabled="false")
+    create(server, "x", "s")
+    server.call("POST", f"{CLASSIC}/x/retention", {"retentionTimeInMinutes": -1, "retentionSizeInMB": 1})
+    with contextlib.closing(connect(server)) as client:
+        producer = client.create_producer("x")
+        for segment in range(5):
+            producer.send(bytes(600_000))
+            assert server.call("POST", f"{SCALABLE}/x/rebucket/{segment}?bucketCount={segment + 5}")[0] == 204
+    assert backlog(server) == 5
+    assert server.call("POST", f"{CLASSIC}/x/subscription/s/skip_all")[0] == 204
+    until(lambda: list(server.get(f"{SCALABLE}/x")["segments"]) == ["3", "4", "5"])
+
+
+def test_a_migration_leaves_no_consumer_with_only_the_old_messages(server, client):
+    for topic in "table", "x":
+        server.call("PUT", f"{CLASSIC}/{topic}/subscription/s")
+        client.create_producer(topic).send(b"old", partition_key="k")
+    server.call("PUT", f"{CLASSIC}/table/compaction")
+    until(lambda: server.get(f"{CLASSIC}/table/compaction")["status"] == "SUCCESS")
+    assert [server.call("POST", f"{SCALABLE}/{topic}/migrate?force=true")[0] for topic in ("table", "x")] == [412, 204]
+    assert client.create_reader("x", pulsar.MessageId.earliest).read_next(30_000).data() == b"old"
+    client.create_producer("x").send(b"new", partition_key="k")
+    with pytest.raises(pulsar.NotAllowedError):
+        client.create_reader("x", pulsar.MessageId.earliest)
+    consumer = client.subscribe("x", "s")
+    assert [consumer.receive(30_000).data() for _ in range(2)] == [b"old", b"new"]
+    forwarded = "excludePublishers=true&excludeConsumers=true&subscriptionBacklogSize=false"
+    forwarded += "&getEarliestTimeInBacklog=false"
+    for path, expected in ("stats", 2), ("partitioned-stats", 2), (f"stats?{forwarded}", 1):
+        assert server.get(f"{CLASSIC}/x/{path}")["subscriptions"]["s"]["msgBacklog"] == expected
+
+
+def test_a_pattern_consumer_of_the_default_type_starts(server, client):
+    create(server, "x", segments=2)
+    producers = [client.create_producer(topic) for topic in ("classic", "x")]
+    consumer = client.subscribe(re.compile("persistent://public/default/.*"), "s")
+    for producer in producers:
+        producer.send(b"found")
+        assert consumer.receive(30_000).topic_name() == producer.topic()
 
 
 def test_a_seek_reaches_the_segments_that_a_consumer_has_left(server, client):
@@ -210,8 +414,6 @@ def test_schemas_and_producer_names_hold_for_the_whole_topic(server, client):
 def test_what_cannot_work_is_refused(server, client):
     create(server, "x")
     for attempt in (
-        lambda: client.subscribe("x", "s"),
-        lambda: client.subscribe("x", "s", ConsumerType.Failover),
         lambda: client.create_reader("x", pulsar.MessageId.earliest),
         lambda: client.create_producer("x", access_mode=pulsar.ProducerAccessMode.Exclusive),
     ):
@@ -219,7 +421,7 @@ def test_what_cannot_work_is_refused(server, client):
             attempt()
     connection = wire.Connection(server.port)
     wire.create_producer(connection, "x")
-    for metadata, reason in (field(27, 2), "disable chunking"), (field(11, 3), "corrupt"):
+    for metadata, reason in (field(11, 20_000), "smaller batches"), (field(11, 3), "corrupt"):
         assert reason in str(wire.send(connection, b"x", more=metadata))
     assert wire.send(connection, b"x")[0] == wire.SEND_RECEIPT
     connection.close()
@@ -243,6 +445,9 @@ def test_the_statistics_list_a_consumer_once(server, client):
     create(server, "x", segments=2)
     with contextlib.closing(client.subscribe("x", "s", ConsumerType.KeyShared, consumer_name="c")):
         consumers = server.get(f"{SCALABLE}/x/stats")["subscriptions"]["s"]["consumers"]
+        with contextlib.closing(client.subscribe("x", "s", ConsumerType.KeyShared, consumer_name="c")):
+            plain = server.get(f"{CLASSIC}/x/stats")["subscriptions"]["s"]["consumers"]
+    assert [one["consumerName"] for one in plain] == ["c", "c"]
     assert [(one["consumerName"], one["segmentIds"]) for one in consumers] == [("c", [0, 1])]
 
 
@@ -268,3 +473,32 @@ def test_the_subscriptions_of_a_function_come_and_go_with_it(configured, tmp_pat
     until(lambda: subscriptions("dead"))
     functions.run("delete", "--name", "up")
     until(lambda: subscriptions("in") == [], 120)
+
+
+def entry_metadata(server, topic, count, reads_it=True):
+    """Returns the broker entry metadata in front of the first messages."""
+    link = wire.Connection.__new__(wire.Connection)
+    link.socket, link.buffer = socket.create_connection(("127.0.0.1", server.port), 60), bytearray()
+    link.command(wire.CONNECT, field(1, "wire-test") + field(4, 21) + field(10, field(2, int(reads_it))))
+    link.read()
+    link.subscribe(topic, "s")
+    link.flow(count)
+    entries = [link.read()[2] for _ in range(count)]
+    link.close()
+    return [wire.fields(one[6 : 6 + int.from_bytes(one[2:6])]) for one in entries if one.startswith(b"\x0e\x02")]
+
+
+def test_consumers_get_broker_entry_metadata_if_it_is_exposed(server, client, brokers):
+    client.create_producer("t").send(b"x")
+    assert entry_metadata(server, "t", 1) == []
+    create(brokers[0], "x", segments=4)
+    with contextlib.closing(connect(*brokers)) as other:
+        for topic, logs in ("t", 1), ("x", 4):
+            producer, start = producer_of(other, topic, batching_enabled=False), int(time.time() * 1000)
+            send(producer, range(30))
+            producer.flush()
+            owner = next(one for one in brokers if one.url == one.owner(topic))
+            found = entry_metadata(owner, topic, 30)
+            assert [(one.keys(), start <= one[1] <= time.time() * 1000) for one in found] == [({1, 2}, True)] * 30
+            assert [one[2] for one in found].count(0) == logs
+            assert entry_metadata(owner, topic, 30, reads_it=False) == []

@@ -123,6 +123,16 @@ def test_what_cannot_work_is_refused(configured):
         (409, "POST", f"{X}/split/3"),
         (412, "POST", f"{X}/merge/0/2"),
         (412, "POST", f"{X}/rebucket/0?bucketCount=1025"),
+        (412, "POST", f"{X}/rebucket/0?bucketCount=1"),
+        (412, "POST", f"{X}/rebucket/3?bucketCount=2"),
+        (412, "POST", f"{X}/rebucket/9?bucketCount=2"),
+        (412, "PUT", f"{ROOT}/y%20"),
+        (412, "GET", f"{ROOT}?property==a"),
+        (200, "GET", f"{ROOT}?property="),
+        (409, "PUT", f"{CLASSIC}/x/subscription/s"),
+        (412, "DELETE", f"{CLASSIC}/x/subscription/s"),
+        (204, "POST", f"{CLASSIC}/old/compactionThreshold", 1000),
+        (412, "POST", f"{ROOT}/old/migrate"),
         (404, "POST", f"{X}/subscriptions/other/skip-all"),
         (412, "POST", f"{X}/autoScalePolicy", {"minSegments": 65}),
         (412, "POST", f"{X}/autoScalePolicy", {"minSegment": 1}),
@@ -139,6 +149,19 @@ def test_what_cannot_work_is_refused(configured):
         answer = server.call(*request)
         assert answer[0] == status, (request, answer)
     assert server.get(ROOT) == server.get(f"{CLASSIC}?includeSegments=true") == []
+
+
+def test_a_migrated_topic_cannot_inherit_replication(server):
+    change(server, "PUT", f"{CLASSIC}/x")
+    change(server, "POST", f"{CLASSIC}/x/replication", ["standalone"])
+    change(server, "PUT", "clusters/far", {"serviceUrl": server.web})
+    change(server, "POST", "tenants/public", {"allowedClusters": ["standalone", "far"]})
+    server.announce("far")
+    change(server, "POST", f"{offloading.NAMESPACE}/replication", ["standalone", "far"])
+    change(server, "POST", f"{X}/migrate")
+    assert [server.call("DELETE", f"{CLASSIC}/x/{what}")[0] for what in ("replication", "policies")] == [412, 412]
+    change(server, "POST", f"{offloading.NAMESPACE}/replication", ["standalone"])
+    change(server, "DELETE", f"{CLASSIC}/x/replication")
 
 
 def test_of_two_simultaneous_creations_at_most_one_succeeds(server):
@@ -280,4 +303,4 @@ def test_hints_do_not_point_to_a_list_without_scalable_topics(server):
 
     change(server, "PUT", X)
     assert b"scalable-topics list public/default" in refusal("namespaces", "delete", "public/default")
-    assert refusal("topics", "stats", "x").strip().endswith(b"`hulse admin scalable-topics`")
+    assert refusal("topics", "stats-internal", "x").strip().endswith(b"`hulse admin scalable-topics`")

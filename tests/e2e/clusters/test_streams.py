@@ -147,7 +147,7 @@ def test_a_sealed_segment_is_assigned_anew_to_a_java_consumer_that_acknowledges_
     consumer = consume(server, PARENT, version=JAVA)
     consumer.receive(b"old")
     # Only a consumer that has reconnected can have lost an acknowledgement.
-    member.socket.settimeout(4)
+    member.socket.settimeout(9)
     with pytest.raises(TimeoutError):
         member.assignment()
     member.socket.settimeout(60)
@@ -159,6 +159,46 @@ def test_a_sealed_segment_is_assigned_anew_to_a_java_consumer_that_acknowledges_
     consumer.ask(wire.ACK, 1, 1, field(1, ledger) + field(2, entry))
     assert server.get(f"{REST}/x/segments/0/stats")["subscriptions"]["s"]["consumers"][0]["lastAckedTimestamp"] > 0
     until(lambda: member.assignment() == [LOW, HIGH])
+
+
+def test_a_slow_java_consumer_answers_a_probe_and_is_not_silent(configured):
+    server = configured(**FIXED)
+    change(server, "PUT", "x", {})
+    change(server, "PUT", "x/subscriptions/s")
+    publish(server, PARENT, b"old")
+    change(server, "POST", "x/split/0")
+    server.call("PUT", "/admin/v2/persistent/public/default/x/unload")
+    consumer = Client(server, version=JAVA)
+    consumer.ask(wire.SUBSCRIBE, PARENT, "s", 0, 1, 1, "a-seg-0")
+    consumer.flow(10)
+    ledger, entry = consumer.receive(b"old")
+    assert consumer.receive(b"probe") == (ledger, entry)
+    consumer.command(wire.ACK, field(1, 1) + field(2, 0) + field(3, field(1, ledger) + field(2, entry)) + field(4, 1))
+    consumer.ask(wire.PING)
+    subscription = server.get(f"{REST}/x/segments/0/stats")["subscriptions"]["s"]
+    assert (subscription["msgBacklog"], subscription["consumers"][0]["lastAckedTimestamp"] > 0) == (1, True)
+
+
+def test_the_statistics_have_groups_and_the_last_operation_on_every_broker(start_cluster):
+    running = start_cluster()
+    brokers = [running.broker(scalableTopicAutoScaleIntervalSeconds=3600) for _ in range(2)]
+    change(brokers[0], "PUT", "x?numInitialSegments=2", {})
+    members = [Client(brokers[1]) for _ in range(6)]
+    members[0].ask(JOIN, 1, TOPIC, "readers", "r", 1, 1)
+    for index, member in enumerate(members[1:]):
+        member.join(f"m{index}")
+    # Five members are more than the four buckets.
+    until(lambda: brokers[0].get(f"{REST}/x/stats")["layout"].get("lastOperation", {}).get("segmentIds") == [1])
+    for broker in brokers:
+        stats = broker.get(f"{REST}/x/stats")
+        last, stream, readers = stats["layout"]["lastOperation"], *map(stats["subscriptions"].get, ("s", "readers"))
+        assert [last[name] for name in ("operation", "trigger", "status")] == ["rebucket", "auto", "success"]
+        assert stats["autoScale"].keys() == {"policy", "lastRebucketAt"}
+        assert [one["entryBuckets"] for one in stats["layout"]["segments"].values()] == [2, 2, 4, 4]
+        assert (stream["type"], stream["uncoveredSegmentIds"]) == ("STREAM", [2, 3])
+        assert stream["segments"]["2"]["blocked"]
+        assert [(one["connected"], one["segmentIds"]) for one in readers["consumers"]] == [(True, [0, 1, 2, 3])]
+        assert "uncoveredSegmentIds" not in readers
 
 
 def test_the_end_of_a_segment_confirms_its_acknowledgements(configured):

@@ -6,7 +6,7 @@ import test_websocket
 from confluent_kafka import KafkaError
 from scalable_traffic import SCALABLE, change, create
 from test_protocol_pairs import READERS, SECONDS, TOPIC, clients, views, write_mqtt, write_pulsar
-from websocket import Refused
+from websocket import Refused, WebSocket
 
 __all__ = ["clients"]
 
@@ -69,4 +69,4 @@ def test_websockets_work_like_classic_clients(server):
         assert test_websocket.payload(message) == expected
         consumer.send({"messageId": message["messageId"]})
     with pytest.raises(Refused, match=REASON):
-        test_websocket.consumer(server, "x", "exclusive")
+        WebSocket(server, f"/ws/v2/reader/{test_websocket.TOPIC}x")

@@ -250,6 +250,20 @@ public class Clients {
         }
     }
 
+    /** The client would hang if it had to give up the segment for this long. */
+    static void lateAcknowledgement() throws Exception {
+        try (var stream = stream("a"); var producer = producer()) {
+            producer.newMessage().key("a").value("parent").send();
+            var held = stream.receive(WAIT);
+            change("POST X/split/0");
+            producer.newMessage().key("a").value("child").send();
+            change("PUT namespaces/NS/unload");
+            Thread.sleep(100_000);
+            stream.acknowledgeCumulative(held.id());
+            while (!Objects.requireNonNull(acknowledging(stream).receive(WAIT), "no child").value().equals("child")) {}
+        }
+    }
+
     /** A split overtakes a thread in the middle of a send, which is where the client reads its clock. */
     static void straggler() throws Exception {
         var sender = Thread.currentThread();

@@ -311,6 +311,8 @@ pub struct BrokerConfig {
     pub expose_publisher_stats: bool,
     /// `exposeSubscriptionBacklogAgeInPrometheus`
     pub expose_backlog_ages: bool,
+    /// `exposingBrokerEntryMetadataToClientEnabled`
+    pub exposes_entry_metadata: bool,
     /// `strictlyVerifySubscriptionName`
     pub strict_subscription_names: bool,
     /// `enableBrokerTopicListWatcher`
@@ -457,6 +459,7 @@ impl Default for BrokerConfig {
             stats_window: Duration::from_secs(60),
             expose_publisher_stats: true,
             expose_backlog_ages: false,
+            exposes_entry_metadata: false,
             strict_subscription_names: false,
             topic_list_watchers: true,
             shadow_topics: true,

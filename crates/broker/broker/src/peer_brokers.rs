@@ -28,6 +28,7 @@ pub enum ForwardedRequest {
     Trim,
     Truncate,
     CreateSegment,
+    ControllerStatus,
     Backlog { name: String },
     Compact,
     Subscriptions,

@@ -2,7 +2,7 @@
 //!
 //! The decisions are in the `scalable` crate. A segment is an ordinary topic, so no message passes through this module.
 
-pub use ::scalable::{Change, HashRange, Layout, MAX_BUCKETS, Segment, SegmentId, SegmentState};
+pub use ::scalable::{Change, HashRange, Layout, MAX_BUCKETS, Segment, SegmentId, SegmentState, merged_policy};
 pub use broker_types::{AutoScalePolicy, ScalableConfig};
 pub use topics::StoredIds;
 
@@ -11,6 +11,7 @@ pub(crate) use self::host::SegmentHost;
 pub use self::layouts::{LayoutWatch, metadata_path, subscription_path};
 pub use self::upkeep::{NAMESPACE_POLICY, TOPIC_POLICY};
 
+mod chunks;
 mod classic_names;
 mod controller;
 mod election;
@@ -21,6 +22,7 @@ mod java_brokers;
 mod layouts;
 mod lifecycle;
 mod segments;
+mod stats;
 mod subscriptions;
 mod upkeep;
 

@@ -24,7 +24,7 @@ use crate::scalable::{ScalableTopics, SegmentHost};
 use crate::shards::Shards;
 use crate::topic_policies::FollowedNamespaces;
 
-pub use ::scalable::group::{Group, GroupKind, Share};
+pub use ::scalable::group::{Group, GroupKind, Presence, Share};
 
 pub(crate) use self::cursors::reads_in_order;
 pub use self::members::Member;

@@ -6,6 +6,7 @@ use broker_types::{AutoScalePolicy, BrokerError, BrokerErrorKind};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::status::{Obstacle, Status};
 use crate::{Change, Layout, Segment, SegmentId};
 
 /// The rates of a segment per second, as its owner stores them.
@@ -27,6 +28,8 @@ pub struct Survey {
     pub loads: BTreeMap<SegmentId, Load>,
     /// The number of stream or Key_Shared consumers of the subscription that has most.
     pub consumers: usize,
+    /// The size of the largest checkpoint group, whose members cannot share a segment.
+    pub readers: usize,
     /// The sealed segments that are drained and past their retention, as are all their ancestors.
     pub expired: Vec<SegmentId>,
 }
@@ -37,6 +40,7 @@ pub(crate) struct AutoScaler {
     split_ms: u64,
     merged_ms: u64,
     rebucketed_ms: u64,
+    obstacle: Option<Obstacle>,
     cold_since_ms: BTreeMap<SegmentId, u64>,
 }
 
@@ -44,12 +48,18 @@ pub(crate) struct AutoScaler {
 pub fn overridden(policy: &AutoScalePolicy, overrides: [Option<&Value>; 2]) -> Result<AutoScalePolicy, BrokerError> {
     let invalid =
         |why: &str| BrokerError::new(BrokerErrorKind::PreconditionFailed, format!("invalid auto-scale policy: {why}"));
-    let mut merged = json!(policy);
-    let members = overrides.into_iter().flatten().filter_map(Value::as_object).flatten();
-    members.filter(|(_, value)| !value.is_null()).for_each(|(name, value)| merged[name] = value.clone());
+    let merged = merged_policy(policy, overrides);
     let merged: AutoScalePolicy = serde_json::from_value(merged).map_err(|error| invalid(&error.to_string()))?;
     merged.check().map_err(|rule| invalid(&rule.to_string()))?;
     Ok(merged)
+}
+
+/// Like [`overridden`], without the check.
+pub fn merged_policy(policy: &AutoScalePolicy, overrides: [Option<&Value>; 2]) -> Value {
+    let mut merged = json!(policy);
+    let members = overrides.into_iter().flatten().filter_map(Value::as_object).flatten();
+    members.filter(|(_, value)| !value.is_null()).for_each(|(name, value)| merged[name] = value.clone());
+    merged
 }
 
 impl Load {
@@ -74,6 +84,11 @@ impl Survey {
         rates.zip(self.policy.split_rates()).map(|(rate, limit)| rate / limit).fold(0.0, f64::max)
     }
 
+    fn wants_split(&self, segment: &Segment, active: usize) -> bool {
+        let is_busy = self.load(segment).msg_rate_in >= self.policy.split_vs_rebucket_min_msg_rate_in_threshold;
+        self.pressure(segment) > 1.0 || is_busy && self.consumers.max(self.readers) > active
+    }
+
     fn is_cold(&self, segment: &Segment) -> bool {
         self.load(segment).rates().into_iter().zip(self.policy.merge_rates()).all(|(rate, limit)| rate < limit)
     }
@@ -93,7 +108,19 @@ impl AutoScaler {
         }
     }
 
+    pub(crate) fn status(&self) -> Status {
+        let AutoScaler { split_ms, merged_ms, rebucketed_ms, obstacle, .. } = *self;
+        Status { last: None, obstacle, split_ms, merged_ms, rebucketed_ms }
+    }
+
     pub(crate) fn decide(&mut self, layout: &Layout, survey: &Survey, now_ms: u64) -> Option<Change> {
+        self.obstacle = obstacle(&layout.active(), survey).filter(|_| survey.policy.enabled);
+        let change = self.choose(layout, survey, now_ms);
+        self.obstacle.take_if(|_| change.is_some());
+        change
+    }
+
+    fn choose(&mut self, layout: &Layout, survey: &Survey, now_ms: u64) -> Option<Change> {
         let (active, policy) = (layout.active(), &survey.policy);
         let since = |segment: &&Segment| (segment.id, self.cold_since_ms.get(&segment.id).copied().unwrap_or(now_ms));
         self.cold_since_ms = active.iter().filter(|segment| survey.is_cold(segment)).map(since).collect();
@@ -104,7 +131,7 @@ impl AutoScaler {
         if let Some(segment) = to_split(&active, survey) {
             return has_passed(policy.split_cooldown_seconds, self.split_ms).then_some(Change::Split(segment));
         }
-        if survey.consumers >= active.len() {
+        if survey.consumers.max(survey.readers) >= active.len() {
             return rebucket(&active, survey)
                 .filter(|_| has_passed(policy.rebucket_cooldown_seconds, self.rebucketed_ms));
         }
@@ -112,25 +139,37 @@ impl AutoScaler {
             return None;
         }
         let depths = merge_depths(layout);
-        let may_merge = |segment: &&Segment| {
-            depths[&segment.id] < policy.max_dag_depth
-                && self.cold_since_ms.get(&segment.id).is_some_and(|ms| has_passed(policy.merge_window_seconds, *ms))
+        let has_stayed_cold = |segment: &&Segment| {
+            self.cold_since_ms.get(&segment.id).is_some_and(|ms| has_passed(policy.merge_window_seconds, *ms))
         };
         let pressure = |pair: &[&Segment]| survey.pressure(pair[0]) + survey.pressure(pair[1]);
-        let pairs = active.windows(2).filter(|pair| pair.iter().all(may_merge));
+        let cold = Vec::from_iter(active.windows(2).filter(|pair| pair.iter().all(has_stayed_cold)));
+        self.obstacle = self.obstacle.or(cold.first().map(|_| Obstacle::MaxDagDepth));
+        let pairs = cold.into_iter().filter(|pair| pair.iter().all(|one| depths[&one.id] < policy.max_dag_depth));
         pairs.min_by(|a, b| pressure(a).total_cmp(&pressure(b))).map(|pair| Change::Merge(pair[0].id, pair[1].id))
     }
 }
 
 fn to_split(active: &[&Segment], survey: &Survey) -> Option<SegmentId> {
-    let wants_split = |segment: &&Segment| {
-        let is_busy = survey.load(segment).msg_rate_in >= survey.policy.split_vs_rebucket_min_msg_rate_in_threshold;
-        segment.hash_range.start < segment.hash_range.end
-            && (survey.pressure(segment) > 1.0 || is_busy && survey.consumers > active.len())
-    };
+    let wants_split =
+        |one: &&Segment| one.hash_range.start < one.hash_range.end && survey.wants_split(one, active.len());
     let wanting = active.iter().copied().filter(wants_split);
     let hottest = wanting.max_by(|a, b| survey.pressure(a).total_cmp(&survey.pressure(b)))?;
     (active.len() < survey.policy.max_segments as usize).then_some(hottest.id)
+}
+
+/// Returns what keeps the topic from growing, if it should.
+fn obstacle(active: &[&Segment], survey: &Survey) -> Option<Obstacle> {
+    let is_hot = active.iter().any(|segment| survey.pressure(segment) > 1.0);
+    let is_stuck = |one: &&Segment| one.hash_range.start == one.hash_range.end && survey.wants_split(one, active.len());
+    let buckets: usize = active.iter().map(|segment| segment.buckets() as usize).sum();
+    if active.len() >= survey.policy.max_segments as usize && (is_hot || survey.readers > active.len()) {
+        Some(Obstacle::MaxSegments)
+    } else if active.iter().any(is_stuck) {
+        Some(Obstacle::Unsplittable)
+    } else {
+        (survey.consumers > buckets && rebucket(active, survey).is_none()).then_some(Obstacle::MaxEntryBuckets)
+    }
 }
 
 /// Gives the segment with the fewest entry buckets more, if there are consumers without one.

@@ -7,10 +7,12 @@
 //! **Invariant:** no layout names a child as active before its parents refuse messages and it has their subscriptions.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind};
 
 use crate::auto_scale::AutoScaler;
+use crate::status::{Operation, Outcome, Status};
 use crate::{Change, Layout, Segment, SegmentId, Survey};
 
 /// The number of requested changes that may wait for an earlier one.
@@ -19,11 +21,16 @@ const MAX_WAITING: usize = 64;
 /// `R` identifies a request. At most one [`Step`] is in progress.
 pub struct Controller<R> {
     waiting: VecDeque<(Change, R)>,
+    /// What the last survey has decided and is not begun yet.
+    decided: VecDeque<Change>,
     /// The steps after the one in progress. `None` if none is in progress.
     plan: Option<VecDeque<Step>>,
     requester: Option<R>,
     /// The last change, with the id of its first child. A Pulsar broker that rewrites the layout drops its record.
     begun: Option<(SegmentId, Change)>,
+    /// What the plan is for. It stays after a failure, until the next read shows whether it goes on.
+    operation: Option<Operation>,
+    last: Option<(Operation, Outcome, u64)>,
     is_survey_due: bool,
     scaler: AutoScaler,
 }
@@ -63,9 +70,15 @@ pub enum Event<R> {
 pub enum Effect<R> {
     Perform(Step),
     Reply(R, Result<(), BrokerError>),
+    /// Send [`Event::SurveyDue`] after this time at the latest, when the cooldown of a change is over.
+    SurveyAfter(Duration),
 }
 
 impl<R> Controller<R> {
+    pub fn status(&self) -> Status {
+        Status { last: self.last.clone(), ..self.scaler.status() }
+    }
+
     /// `now_ms` is the Unix time.
     pub fn on_event(&mut self, now_ms: u64, event: Event<R>, out: &mut Vec<Effect<R>>) {
         self.is_survey_due |= matches!(event, Event::SurveyDue);
@@ -83,9 +96,18 @@ impl<R> Controller<R> {
             Event::Wake | Event::SurveyDue if self.plan.is_some() => return,
             Event::Wake | Event::SurveyDue => Some(VecDeque::new()),
             Event::Read(layout) => self.plan_for(layout, now_ms, out),
-            Event::Surveyed(layout, survey) => Some(self.plan_upkeep(layout, &survey, now_ms)),
-            Event::Done => self.plan.take(),
+            Event::Surveyed(layout, survey) => Some(self.plan_upkeep(layout, &survey, now_ms, out)),
+            Event::Done => {
+                if let Some(done) = self.operation.take_if(|_| self.plan.as_ref().is_some_and(VecDeque::is_empty)) {
+                    self.last = Some((done, Outcome::Success, now_ms));
+                }
+                self.plan.take()
+            }
             Event::Failed(error) => {
+                self.decided.clear();
+                if let Some(operation) = self.operation.clone() {
+                    self.last = Some((operation, Outcome::Interrupted(error.to_string()), now_ms));
+                }
                 let message = format!("the change is interrupted, and the controller goes on trying: {error}");
                 let unfinished = BrokerError::new(BrokerErrorKind::ServiceNotReady, message);
                 out.extend(self.requester.take().map(|request| Effect::Reply(request, Err(unfinished))));
@@ -97,6 +119,10 @@ impl<R> Controller<R> {
         let Some(plan) = &mut self.plan else { return };
         if plan.is_empty() {
             out.extend(self.requester.take().map(|request| Effect::Reply(request, Ok(()))));
+        }
+        if let Some(Step::Write(layout)) = plan.front() {
+            // The requester may ask for the statistics before the next read.
+            self.scaler.observe(layout);
         }
         out.push(Effect::Perform(plan.pop_front().unwrap_or(Step::Read)));
     }
@@ -111,19 +137,36 @@ impl<R> Controller<R> {
         {
             return Some(steps);
         }
+        self.operation = None;
+        while let Some(change) = self.decided.pop_front() {
+            // A layout that is full stays as it is.
+            if let Ok(steps) = self.begin(&layout, change, now_ms) {
+                self.operation = Some(Operation::Automatic(change));
+                return Some(steps);
+            }
+        }
         while let Some((change, request)) = self.waiting.pop_front() {
-            match self.begin(&layout, change, now_ms) {
+            match layout.check_requested(change).and_then(|()| self.begin(&layout, change, now_ms)) {
                 Ok(steps) => {
-                    self.requester = Some(request);
+                    (self.requester, self.operation) = (Some(request), Some(Operation::Requested(change)));
                     return Some(steps);
                 }
-                Err(error) => out.push(Effect::Reply(request, Err(error))),
+                Err(error) => {
+                    self.last = Some((Operation::Requested(change), Outcome::Refused(error.to_string()), now_ms));
+                    out.push(Effect::Reply(request, Err(error)));
+                }
             }
         }
         std::mem::take(&mut self.is_survey_due).then(|| [Step::Survey(layout)].into())
     }
 
-    fn plan_upkeep(&mut self, mut layout: Layout, survey: &Survey, now_ms: u64) -> VecDeque<Step> {
+    fn plan_upkeep(
+        &mut self,
+        mut layout: Layout,
+        survey: &Survey,
+        now_ms: u64,
+        out: &mut Vec<Effect<R>>,
+    ) -> VecDeque<Step> {
         let mut steps = VecDeque::new();
         for id in &survey.expired {
             // The data goes first, because nothing would find it without its entry in the layout.
@@ -131,10 +174,20 @@ impl<R> Controller<R> {
         }
         if !steps.is_empty() {
             steps.push_back(Step::Write(layout.clone()));
+            self.operation = Some(Operation::Removal(survey.expired.clone()));
         }
-        if let Some(change) = self.scaler.decide(&layout, survey, now_ms) {
-            // A layout that is full stays as it is.
-            steps.extend(self.begin(&layout, change, now_ms).unwrap_or_default());
+        let again_after = |cooldown: u64| Effect::SurveyAfter(Duration::from_secs(cooldown.saturating_add(1)));
+        match self.scaler.decide(&layout, survey, now_ms) {
+            Some(Change::Rebucket { buckets, .. }) => {
+                let lacking = layout.active().into_iter().filter(|segment| segment.buckets() < buckets);
+                self.decided.extend(lacking.map(|segment| Change::Rebucket { segment: segment.id, buckets }));
+                out.push(again_after(survey.policy.rebucket_cooldown_seconds));
+            }
+            Some(split @ Change::Split(_)) => {
+                self.decided.push_back(split);
+                out.push(again_after(survey.policy.split_cooldown_seconds));
+            }
+            merge => self.decided.extend(merge),
         }
         steps
     }
@@ -151,8 +204,18 @@ impl<R> Controller<R> {
 
 impl<R> Default for Controller<R> {
     fn default() -> Self {
-        let (waiting, scaler) = Default::default();
-        Controller { waiting, plan: None, requester: None, begun: None, is_survey_due: false, scaler }
+        let (waiting, decided, scaler) = Default::default();
+        Controller {
+            waiting,
+            decided,
+            operation: None,
+            last: None,
+            plan: None,
+            requester: None,
+            begun: None,
+            is_survey_due: false,
+            scaler,
+        }
     }
 }
 

@@ -9,6 +9,9 @@ use std::sync::Arc;
 
 use crate::{Layout, Segment, SegmentId};
 
+/// The number of checks in a row at which a consumer is silent before its first restart.
+const SILENT_CHECKS: u32 = 6;
+
 /// How the members of a group read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupKind {
@@ -48,6 +51,20 @@ pub struct Share<'a> {
 impl Group {
     pub fn new(kind: GroupKind, layout: Arc<Layout>) -> Group {
         Group { kind, layout, members: BTreeMap::new(), drained: BTreeSet::new(), silences: BTreeMap::new() }
+    }
+
+    pub fn kind(&self) -> GroupKind {
+        self.kind
+    }
+
+    pub fn members(&self) -> &BTreeMap<String, Presence> {
+        &self.members
+    }
+
+    /// Returns the segments that wait for an ancestor.
+    pub fn blocked(&self) -> BTreeSet<SegmentId> {
+        let open: BTreeSet<_> = self.readable().iter().map(|segment| segment.id).chain(self.drained()).collect();
+        self.layout.segments.keys().copied().filter(|id| !open.contains(id)).collect()
     }
 
     pub fn layout(&self) -> &Arc<Layout> {
@@ -116,9 +133,9 @@ impl Group {
     ///
     /// The Java client never repeats a cumulative acknowledgement that was lost with a connection, and discards those
     /// messages when they come again. On a sealed segment no later one follows, so only a new consumer can drain it.
-    /// An application that is merely slow gets nothing twice, because the client waits for its acknowledgements.
+    /// An application that is merely slow is no longer silent by then, because its client answers the segment's probe.
     pub fn restarts(&self, segment: SegmentId) -> u32 {
-        self.silences.get(&segment).map_or(0, |(_, checks)| checks.ilog2())
+        self.silences.get(&segment).map_or(0, |(_, checks)| (checks / SILENT_CHECKS + 1).ilog2())
     }
 
     /// Returns what a member reads. Segments are dealt in turn, and surplus members share those with buckets to spare.

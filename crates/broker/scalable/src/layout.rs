@@ -186,6 +186,11 @@ impl Layout {
         active
     }
 
+    /// Returns the topics of all segments, parents first.
+    pub fn topics(&self, parent: &TopicName) -> Vec<TopicName> {
+        self.segments.values().map(|segment| segment.topic(parent)).collect()
+    }
+
     /// Whether a migrated topic or one of its partitions is among the segments.
     pub fn has_classic_parts(&self) -> bool {
         self.segments.values().any(|segment| segment.legacy_topic_name.is_some())
@@ -240,6 +245,18 @@ impl Layout {
             }
         }
         Ok(next)
+    }
+
+    /// Fails with `PreconditionFailed`, as Pulsar does, for a rebucket that has no active segment or would change nothing.
+    pub(crate) fn check_requested(&self, change: Change) -> Result<(), BrokerError> {
+        let Change::Rebucket { segment: id, buckets } = change else { return Ok(()) };
+        match self.segments.get(&id).filter(|segment| segment.is_active()) {
+            None => Err(refused(format!("the topic has no active segment {id}"))),
+            Some(segment) if segment.buckets() == buckets => {
+                Err(refused(format!("segment {id} has {buckets} entry buckets already")))
+            }
+            Some(_) => Ok(()),
+        }
     }
 
     /// Adds the segments that a restore has found and that are newer than this layout. Returns whether there are any.

@@ -11,11 +11,13 @@ pub mod fuzz;
 pub mod group;
 
 mod layout;
+mod status;
 #[cfg(test)]
 mod tests;
 
-pub use self::auto_scale::{Load, Survey, overridden};
+pub use self::auto_scale::{Load, Survey, merged_policy, overridden};
 pub use self::controller::{Controller, Effect, Event, Step, remaining_steps};
 pub use self::layout::{
     Change, HashRange, InvalidLayout, Layout, MAX_BUCKETS, MAX_SEGMENTS, Segment, SegmentId, SegmentState,
 };
+pub use self::status::Status;

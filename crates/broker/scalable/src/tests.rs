@@ -74,7 +74,7 @@ fn scaling_follows_rates_and_consumers() {
         let layout = Layout::new(1, 4, 0).changed(Change::Split(0), 1_000_000).unwrap();
         let policy = overridden(&ScalableConfig::default().auto_scale, [None, Some(&policy)]).unwrap();
         let loads = BTreeMap::from_iter((1..).zip(rates.map(|msg_rate_in| Load { msg_rate_in, ..Load::default() })));
-        let survey = Survey { policy, max_buckets: 8, loads, consumers, expired: Vec::new() };
+        let survey = Survey { policy, max_buckets: 8, loads, consumers, readers: 0, expired: Vec::new() };
         let mut scaler = AutoScaler::default();
         scaler.observe(&layout);
         scaler.decide(&layout, &survey, 1_000_000);

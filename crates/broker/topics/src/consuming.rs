@@ -280,6 +280,11 @@ impl ConsumerHandle {
         self.post(ConsumerCommand::Ack(ack, receipt));
     }
 
+    /// Acknowledges an entry that the client cannot decompress.
+    pub fn ack_corrupt(&self, position: Position) {
+        self.post(ConsumerCommand::AckCorrupt(position));
+    }
+
     /// Acknowledges messages in a transaction. `request_id` works like [`AckRequest::request_id`].
     pub fn ack_in_transaction(&self, ack: TransactionalAck, request_id: Option<u64>) {
         let receipt = request_id.map(|request_id| AckReceipt::new(self.consumer_id, request_id, &self.outbox));

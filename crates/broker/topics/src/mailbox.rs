@@ -522,6 +522,7 @@ pub enum ConsumerCommand {
     Flow(u32),
     Ack(Ack, Option<AckReceipt>),
     AckInTransaction(Box<TransactionalAck>, Option<AckReceipt>),
+    AckCorrupt(Position),
     Redeliver(Redeliver, Option<u64>),
     Unsubscribe { force: bool, reply: Reply<()> },
     Seek { to: SeekTo, reply: Reply<()> },

@@ -27,6 +27,10 @@ pub struct SubscribeOptions {
     pub follows_layout: bool,
     /// The name that a classic client has given the consumer, which its relay changes for each segment.
     pub classic_name: Option<String>,
+    /// A number that all consumers of one relay share. The statistics tell them their [progress](crate::stats::Progress).
+    pub relay: Option<u64>,
+    /// Entries are sent with their broker entry metadata.
+    pub wants_entry_metadata: bool,
 }
 
 /// A passive consumer subscribes from the first message when its topic is created again. While it has no backlog, it

@@ -82,6 +82,9 @@ pub struct TopicStats {
     /// Whether a segment's producers may have lost receipts, and have not resent yet. Only Hulse has it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub awaits_resends: bool,
+    /// Hulse extension: neither Key_Shared nor deduplication needs the batches of this segment divided by entry bucket.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub takes_mixed_batches: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topic_epoch: Option<u64>,
     pub non_contiguous_deleted_messages_ranges: u64,
@@ -227,6 +230,9 @@ pub struct ConsumerStats {
     /// Hulse extension for segments: no consumer of this name has been disconnected since the segment was opened.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub never_disconnected: bool,
+    /// Hulse extension for the consumer of a relay, once dispatch has reached the end of a sealed segment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub progress: Option<Progress>,
     pub draining_hashes_count: u32,
     pub draining_hashes_cleared_total: u64,
     pub draining_hashes_unacked_messages: u32,
@@ -247,6 +253,17 @@ pub struct ConsumerStats {
     pub metadata: BTreeMap<String, String>,
     pub last_acked_time: String,
     pub last_consumed_time: String,
+}
+
+/// What a consumer of a sealed segment must wait for before it takes the messages of the children.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Progress {
+    /// The consumer epoch, which tells whether a request for redelivery has arrived.
+    pub epoch: Option<u64>,
+    /// The number of entries that have been sent to the consumer.
+    pub entries: u64,
+    /// The inclusive ranges of bucket hashes in which entries are unsent, or unacknowledged at another consumer.
+    pub awaited: Vec<[u16; 2]>,
 }
 
 /// A key hash that has moved to another consumer while this consumer still has unacknowledged messages with it.

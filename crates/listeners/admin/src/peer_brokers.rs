@@ -14,6 +14,7 @@ use bytes::Bytes;
 use http_client::{HttpResponse, RequestError, escaped};
 use serde_json::{Value, json};
 
+use crate::scalable::classic::FORWARDED;
 use crate::scalable::{segments, stats};
 
 /// Timeout and maximum response size of a request to another broker. The largest response is the statistics of a topic
@@ -38,7 +39,8 @@ impl PeerBrokers for HttpPeerBrokers {
     async fn send(&self, url: &str, topic: &TopicName, forwarded: &ForwardedRequest) -> Result<Value, BrokerError> {
         let (method, rest, body) = request(forwarded);
         let (root, namespace) = (root(&topic.namespace()), topic.namespace_str());
-        let path = format!("{root}/{}/{namespace}/{}{rest}", topic.domain(), escaped(topic.local_name()));
+        let domain = if topic.is_scalable() { "scalable".to_owned() } else { topic.domain().to_string() };
+        let path = format!("{root}/{domain}/{namespace}/{}{rest}", escaped(topic.local_name()));
         let (base, unanswered) = (url.trim_end_matches('/'), |cause| forwarded.unanswered(cause));
         let Some(pulsars) = segments::path_of(topic, forwarded) else {
             return parse(url, self.exchange_or(url, method, &format!("{base}{path}"), &body, unanswered).await?);
@@ -154,6 +156,7 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
         ForwardedRequest::InternalStats => (Method::GET, "/internalStats?endOffset=true".to_owned()),
         ForwardedRequest::Delete { force } => (Method::DELETE, format!("?force={force}")),
         ForwardedRequest::CreateSegment => return (Method::PUT, String::new(), json!([])),
+        ForwardedRequest::ControllerStatus => (Method::GET, "/stats?controllerOnly=true".to_owned()),
         ForwardedRequest::Backlog { name } => (Method::GET, format!("{}/backlog", subscription(name))),
         ForwardedRequest::Unload => (Method::PUT, "/unload".to_owned()),
         ForwardedRequest::Compact => (Method::PUT, "/compaction".to_owned()),
@@ -246,6 +249,7 @@ impl HttpPeerBrokers {
         let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
         let mut request = http_client::Request { method, body, ..http_client::Request::get(address) };
         request.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        request.headers.insert(FORWARDED, HeaderValue::from_static("true"));
         let authorization = self.options.credentials.authorization().await.map_err(|error| {
             BrokerError::new(
                 Kind::Unknown,

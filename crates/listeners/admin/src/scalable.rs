@@ -1,12 +1,13 @@
 //! Endpoints for scalable topics: their layouts, subscriptions and rules for scaling.
 
+pub(crate) mod classic;
 pub(crate) mod segments;
 pub(crate) mod stats;
 
 use authorization::{Access, NamespaceOperation as Of, Permission, PolicyName, TopicOperation as Do};
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use broker::api::{Domain, Position, TopicName};
+use broker::api::{Domain, Position, Scope, TopicName};
 use broker::scalable::{Change, NAMESPACE_POLICY, SegmentId, TOPIC_POLICY};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -66,6 +67,17 @@ pub(crate) fn check_not_segment(topic: &TopicName) -> Result<(), Refusal> {
     Ok(())
 }
 
+/// Whether this is a scalable topic that only its list of clusters in this scope keeps from being replicated.
+pub(crate) async fn needs_own_clusters(admin: &Admin, topic: &TopicName, scope: Scope) -> Result<bool, Refusal> {
+    if admin.broker.scalable().layout_behind(topic).await.is_none() {
+        return Ok(false);
+    }
+    let other = if scope == Scope::Local { Scope::Global } else { Scope::Local };
+    let other = admin.broker.topic_policy_store().topic_policies(topic, other).await?;
+    let inherited = admin.broker.inherited_policies(topic).await?.replication_clusters;
+    Ok(other.as_ref().and_then(|policies| policies.replication_clusters.as_ref()).unwrap_or(&inherited).len() > 1)
+}
+
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Options {
@@ -80,7 +92,14 @@ struct Options {
 
 #[derive(Deserialize)]
 struct SeekQuery {
-    timestamp: u64,
+    #[serde(default)]
+    timestamp: i64,
+}
+
+impl SeekQuery {
+    fn time_ms(&self) -> u64 {
+        self.timestamp.try_into().unwrap_or(0)
+    }
 }
 
 async fn list(
@@ -89,10 +108,11 @@ async fn list(
     Query(query): Query<Vec<(String, String)>>,
 ) -> Answer {
     policies::of(&admin, &tenant, &namespace).await?;
-    let mut properties = Vec::new();
-    for (_, filter) in query.iter().filter(|(name, _)| name == "property") {
-        let (key, value) =
-            filter.split_once('=').ok_or_else(|| Refusal::precondition("expected property=KEY=VALUE"))?;
+    let mut properties = Vec::<(String, String)>::new();
+    for (_, filter) in query.iter().filter(|(name, filter)| name == "property" && !filter.is_empty()) {
+        let pair = filter.split_once('=').filter(|(key, _)| !key.is_empty());
+        let (key, value) = pair.ok_or_else(|| Refusal::precondition("expected property=KEY=VALUE"))?;
+        properties.retain(|(earlier, _)| earlier != key);
         properties.push((key.to_owned(), value.to_owned()));
     }
     let topics = admin.broker.scalable().list(&crate::path::namespace(&tenant, &namespace)?, &properties).await?;
@@ -184,7 +204,7 @@ async fn unsubscribe(State(admin): State<Admin>, params: PathParams) -> Answer {
 
 async fn seek(State(admin): State<Admin>, params: PathParams, QueryParams(query): QueryParams<SeekQuery>) -> Answer {
     let (topic, name) = at_controller(&admin, &params).await?;
-    admin.broker.scalable().seek_subscription(&topic, &name, query.timestamp).await?;
+    admin.broker.scalable().seek_subscription(&topic, &name, query.time_ms()).await?;
     reply::no_content()
 }
 
@@ -198,15 +218,15 @@ fn policy_reply(policy: Option<&Value>) -> Answer {
     policy.filter(|policy| !policy.is_null()).map_or_else(reply::empty_ok, reply::json)
 }
 
-/// Returns the members that are set, and refuses unknown ones.
-fn given_policy(admin: &Admin, body: Body) -> Result<Value, Refusal> {
-    let (mut given, known) =
-        (body.parse::<Map<String, Value>>()?.unwrap_or_default(), json!(admin.broker.config().scalable.auto_scale));
+/// Returns the members that are set, or `None` without a body, and refuses unknown ones.
+fn given_policy(admin: &Admin, body: Body) -> Result<Option<Value>, Refusal> {
+    let Some(mut given) = body.parse::<Map<String, Value>>()? else { return Ok(None) };
+    let known = json!(admin.broker.config().scalable.auto_scale);
     given.retain(|_, value| !value.is_null());
     if let Some(unknown) = given.keys().find(|name| known.get(name.as_str()).is_none()) {
         return Err(Refusal::precondition(format!("an auto-scale policy has no member `{unknown:.100}`")));
     }
-    Ok(given.into())
+    Ok(Some(given.into()))
 }
 
 async fn policy(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
@@ -214,7 +234,7 @@ async fn policy(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
 }
 
 async fn set_policy(State(admin): State<Admin>, Topic(topic): Topic, body: Body) -> Answer {
-    admin.broker.scalable().set_auto_scale_policy(&topic, Some(given_policy(&admin, body)?)).await?;
+    admin.broker.scalable().set_auto_scale_policy(&topic, given_policy(&admin, body)?).await?;
     reply::no_content()
 }
 
@@ -228,11 +248,7 @@ async fn namespace_policy(State(admin): State<Admin>, Path((tenant, namespace)):
 }
 
 async fn set_namespace_policy(State(admin): State<Admin>, params: PathParams, body: Body) -> Answer {
-    admin
-        .broker
-        .scalable()
-        .set_namespace_auto_scale_policy(&params.namespace()?, Some(given_policy(&admin, body)?))
-        .await?;
+    admin.broker.scalable().set_namespace_auto_scale_policy(&params.namespace()?, given_policy(&admin, body)?).await?;
     reply::no_content()
 }
 

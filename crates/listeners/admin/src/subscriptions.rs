@@ -20,6 +20,7 @@ use crate::path::{ServedTopic, Subscription, Topic};
 use crate::permission_checks::{Routes, delete, get, post, put, require};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
 use crate::request::Body;
+use crate::scalable::classic::{self, IsScalable};
 use crate::{Admin, producing, stored_message};
 
 const MAX_PAGE_MESSAGES: u16 = 100;
@@ -149,7 +150,14 @@ fn message_id(topic: &TopicName, position: Position, batch_index: i32) -> Value 
     })
 }
 
-async fn list(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
+async fn list(
+    State(admin): State<Admin>,
+    IsScalable(is_scalable): IsScalable,
+    ServedTopic(topic): ServedTopic,
+) -> Answer {
+    if is_scalable {
+        return reply::json(Vec::from_iter(classic::subscriptions(&admin, &topic).await?.into_keys()));
+    }
     reply::json(admin.broker.subscriptions(&topic).await?)
 }
 
@@ -161,6 +169,7 @@ struct CreateQuery {
 
 async fn create(
     State(admin): State<Admin>,
+    IsScalable(is_scalable): IsScalable,
     Subscription { topic, name }: Subscription,
     Query(query): Query<CreateQuery>,
     body: Bytes,
@@ -177,6 +186,9 @@ async fn create(
         None => SubscriptionStart { position: Position::LATEST, properties: BTreeMap::new() },
     };
     admin.broker.check_subscription_name(&topic, &name).await?;
+    if is_scalable {
+        return classic::subscribe(&admin, &topic, &name, start, query.replicated == Some(true)).await;
+    }
     admin.broker.create_subscription_with(&topic, &name, start).await.map_err(|error| {
         // Pulsar responds with 409 when there are too many subscriptions.
         Refusal::from(error).replace_status(StatusCode::METHOD_NOT_ALLOWED, StatusCode::CONFLICT)
@@ -189,9 +201,13 @@ async fn create(
 
 async fn remove(
     State(admin): State<Admin>,
+    IsScalable(is_scalable): IsScalable,
     Subscription { topic, name }: Subscription,
     Query(query): Query<ForceQuery>,
 ) -> Answer {
+    if is_scalable {
+        return classic::unsubscribe(&admin, &topic, &name, query.force()).await;
+    }
     admin.broker.delete_subscription(&topic, &name, query.force()).await?;
     reply::no_content()
 }
@@ -205,7 +221,15 @@ async fn skip(
     reply::no_content()
 }
 
-async fn skip_all(State(admin): State<Admin>, Subscription { topic, name }: Subscription) -> Answer {
+async fn skip_all(
+    State(admin): State<Admin>,
+    IsScalable(is_scalable): IsScalable,
+    Subscription { topic, name }: Subscription,
+) -> Answer {
+    if is_scalable {
+        admin.broker.scalable().skip_backlog(&topic, &name).await?;
+        return reply::no_content();
+    }
     admin.broker.skip_all(&topic, &name).await?;
     reply::no_content()
 }
@@ -222,10 +246,15 @@ async fn reset_to_message(
 
 async fn reset_to_time(
     State(admin): State<Admin>,
+    IsScalable(is_scalable): IsScalable,
     Subscription { topic, name }: Subscription,
     Path(Number { number: time_ms }): Path<Number<i64>>,
 ) -> Answer {
     let time_ms = u64::try_from(time_ms).unwrap_or(0);
+    if is_scalable {
+        admin.broker.scalable().seek_subscription(&topic, &name, time_ms).await.map_err(busy)?;
+        return reply::no_content();
+    }
     admin.broker.reset_cursor_to_time(&topic, &name, time_ms).await.map_err(busy)?;
     reply::no_content()
 }
@@ -537,10 +566,20 @@ async fn backlog(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) ->
     }))
 }
 
-async fn trim(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
+async fn trim(
+    State(admin): State<Admin>,
+    IsScalable(is_scalable): IsScalable,
+    ServedTopic(topic): ServedTopic,
+) -> Answer {
     if !topic.is_persistent() {
         let reason = "Trim on a non-persistent topic is not allowed";
         return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, reason));
+    }
+    if is_scalable {
+        for segment in admin.broker.scalable().existing_layout(&topic).await?.topics(&topic) {
+            admin.broker.trim_topic(&segment).await?;
+        }
+        return reply::no_content();
     }
     admin.broker.trim_topic(&topic).await?;
     reply::empty_ok()

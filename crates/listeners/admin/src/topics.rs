@@ -19,6 +19,7 @@ use crate::path::{self, ServedTopic, Topic};
 use crate::permission_checks::{Routes, get, post, put};
 use crate::reply::{self, Answer, ForceQuery, OverrideError, Refusal};
 use crate::request::{QueryParams, flag};
+use crate::scalable::classic::IsScalable;
 use crate::{Admin, policies};
 
 /// Routes below `/admin/v2/persistent` and `/admin/v2/non-persistent`.
@@ -380,10 +381,17 @@ impl StatsQuery {
 
 async fn partitioned_stats(
     State(admin): State<Admin>,
+    IsScalable(is_scalable): IsScalable,
     Topic(topic): Topic,
     QueryParams(query): QueryParams<StatsQuery>,
 ) -> Answer {
     let per_partition = query.per_partition.unwrap_or(true);
+    if is_scalable {
+        let mut stats = admin.broker.scalable().classic_stats(&topic, query.detail()).await?;
+        stats.partitions.retain(|_, _| per_partition);
+        stats.metadata = admin.broker.partitioned_metadata(&topic).await?.unwrap_or_default();
+        return reply::json(stats);
+    }
     let stats = admin.broker.partitioned_stats(&topic, per_partition, query.detail()).await;
     reply::json(stats.override_error(BrokerErrorKind::TopicNotFound, StatusCode::NOT_FOUND, not_partitioned(&topic))?)
 }
@@ -399,9 +407,13 @@ fn not_partitioned(topic: &TopicName) -> String {
 
 async fn stats(
     State(admin): State<Admin>,
+    IsScalable(is_scalable): IsScalable,
     ServedTopic(topic): ServedTopic,
     QueryParams(query): QueryParams<StatsQuery>,
 ) -> Answer {
+    if is_scalable {
+        return reply::json(admin.broker.scalable().classic_stats(&topic, query.detail()).await?.sum);
+    }
     reply::json(admin.broker.topic_stats_with(&topic, query.detail()).await?)
 }
 

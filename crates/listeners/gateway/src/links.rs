@@ -265,8 +265,11 @@ impl<T> Links<T> {
             Outgoing::CloseConsumer { consumer_id, .. } => self.on_consumer_closed(Incarnation(consumer_id)),
             Outgoing::Limits { producer_id, limits } => self.on_limits(Incarnation(producer_id), limits),
             Outgoing::ReachedEnd { consumer_id } => self.on_end(Incarnation(consumer_id)),
+            Outgoing::ActiveConsumerChange { consumer_id, is_active } => {
+                self.on_active(Incarnation(consumer_id), is_active)
+            }
             // A migrated topic closes its links, and then refuses them.
-            Outgoing::ActiveConsumerChange { .. } | Outgoing::Migrated { .. } => {}
+            Outgoing::Migrated { .. } => {}
         }
         weight
     }

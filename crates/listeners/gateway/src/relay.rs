@@ -5,14 +5,17 @@
 //! classic topics pay nothing. The relay reaches the segments through [`Links`], and stores nothing itself.
 
 mod consumer;
+mod numbering;
 pub(crate) mod pieces;
 mod producer;
+mod sources;
+mod subscription;
 
 use std::sync::Arc;
 
 use broker::api::{
     Access, BrokerError, BrokerErrorKind, Consumer, Mailbox, NewConsumer, NewProducer, Outbox, Outgoing, Producer,
-    ProducerCreated, Session, TopicName,
+    ProducerCreated, Session, SubscriptionType, TopicName, wire,
 };
 use broker::scalable::{Layout, LayoutWatch};
 use runtime::TaskKind;
@@ -63,10 +66,15 @@ impl Gateway {
         if request.options.follows_layout {
             return session.subscribe(request).await;
         }
-        // Consumers that cannot be relayed, such as those behind a V5 stream consumer, read a migrated topic to its end.
-        let error = if consumer::check(&request).is_ok() && self.broker().scalable().is_migrated(&request.topic).await {
+        let error = if !may_read_segment(&request) && self.broker().scalable().is_migrated(&request.topic).await {
             let (topic, subscription) = (request.topic.clone(), Some(request.subscription.clone()));
             session.authorize(&Access::Consume { topic, subscription }).await?;
+            // A consumer that cannot be relayed reads the old messages, for as long as those are all.
+            if consumer::check(&request).is_err()
+                && !Box::pin(self.broker().scalable().has_new_messages(&request.topic)).await?
+            {
+                return session.subscribe(request).await;
+            }
             deleted()
         } else {
             match session.subscribe(request.clone()).await {
@@ -139,6 +147,16 @@ impl Drop for ClientEnd {
         self.unsent.extend(self.close.take().filter(|_| Arc::strong_count(&self.mailbox) > 1));
         self.flush();
     }
+}
+
+/// Whether a consumer of a migrated topic may mean only the first segment, which has the same name. The V5 client marks
+/// neither its stream consumers nor its readers, and Hulse's own scans and gateways go through segments too.
+fn may_read_segment(request: &NewConsumer) -> bool {
+    let client = request.peer.client_version.as_deref().unwrap_or_default();
+    let java = client.strip_prefix("Pulsar-Java-v").and_then(|version| version.split('.').next()?.parse::<u32>().ok());
+    let is_stream = request.sub_type != SubscriptionType::Shared && wire::is_named_after_segment(&request.name);
+    let is_reader = !request.durable && (client.starts_with("hulse-") || java >= Some(5) && !request.read_compacted);
+    is_stream || is_reader || request.sub_type != SubscriptionType::Shared && wire::has_client(&request.metadata)
 }
 
 fn current(layouts: &mut LayoutWatch) -> Result<Arc<Layout>, BrokerError> {

@@ -557,7 +557,7 @@ impl Connection {
                 self.on_publish_answered(producer_id);
             }
             Outgoing::SendError { producer_id, sequence_id, kind, message } => {
-                let error = replies::server_error(kind);
+                let error = replies::send_error_code(kind, self.session.peer());
                 self.answer(replies::send_error(producer_id, sequence_id, error, &*message));
                 self.on_publish_answered(producer_id);
             }

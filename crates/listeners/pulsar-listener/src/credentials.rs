@@ -113,6 +113,9 @@ impl Credentials {
     }
 }
 
+/// The first protocol version to which Pulsar sends broker entry metadata.
+const ENTRY_METADATA_SINCE: i32 = 18;
+
 impl Connection {
     pub(super) fn peer_of(&self, connect: &proto::CommandConnect) -> Peer {
         let flags = connect.feature_flags.unwrap_or_default();
@@ -122,6 +125,8 @@ impl Connection {
         Peer {
             renews_credentials: flags.supports_auth_refresh() && !is_asserted_by_proxy,
             sends_source_positions: flags.supports_repl_dedup_by_lid_and_eid(),
+            reads_entry_metadata: flags.supports_broker_entry_metadata()
+                && connect.protocol_version() >= ENTRY_METADATA_SINCE,
             ..Peer::new(connect.protocol_version(), version, flags.supports_partial_producer())
         }
     }

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use pulsar_proto::proto::{self, CommandError, CommandSuccess, ServerError};
 use pulsar_proto::{Command, NO_REQUEST};
 
+use super::session::{Library, Peer};
+
 /// Maps a broker error to its wire code, from which the client decides whether to retry, look up again or give up.
 pub(super) fn server_error(kind: BrokerErrorKind) -> ServerError {
     match kind {
@@ -34,6 +36,16 @@ pub(super) fn server_error(kind: BrokerErrorKind) -> ServerError {
         BrokerErrorKind::TopicNotFound | BrokerErrorKind::NotFound => ServerError::TopicNotFound,
         BrokerErrorKind::PreconditionFailed | BrokerErrorKind::InvalidArgument => ServerError::NotAllowedError,
         BrokerErrorKind::AlreadyExists => ServerError::MetadataError,
+    }
+}
+
+/// Like [`server_error`], for a publish. `InvalidArgument` is a relay's prompt and final refusal. The C++ client fails a
+/// send only for a checksum error: after any other, it closes the connection and sends the message again.
+#[cold]
+pub(super) fn send_error_code(kind: BrokerErrorKind, peer: Option<&Peer>) -> ServerError {
+    match (kind, peer.map(Peer::library)) {
+        (BrokerErrorKind::InvalidArgument, Some(Library::Cpp)) => ServerError::ChecksumError,
+        _ => server_error(kind),
     }
 }
 

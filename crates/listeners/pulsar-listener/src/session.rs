@@ -26,6 +26,8 @@ pub(super) struct Peer {
     pub(super) renews_credentials: bool,
     /// Whether the client's replicators send source positions, and expect them in receipts.
     pub(super) sends_source_positions: bool,
+    /// Whether the client can read broker entry metadata in front of a message.
+    pub(super) reads_entry_metadata: bool,
 }
 
 impl Peer {
@@ -37,6 +39,7 @@ impl Peer {
             supports_partial_producer,
             renews_credentials: false,
             sends_source_positions: false,
+            reads_entry_metadata: false,
         }
     }
 

@@ -4,6 +4,7 @@
 //! A translation may have to wait for a schema. What the connection has queued behind the message then waits too, which
 //! keeps the order of messages and answers.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -11,6 +12,7 @@ use broker::api::{BrokerError, OutgoingMessage, Translator};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
+use pulsar_proto::entry_metadata::prefix_len;
 use rustc_hash::FxHashMap;
 
 #[derive(Default)]
@@ -29,16 +31,18 @@ impl TypedConsumers {
     pub(super) fn translate(&mut self, message: &mut OutgoingMessage) -> Poll<Result<(), BrokerError>> {
         let running = match (&mut self.running, self.translators.get(&message.consumer_id)) {
             (Some(running), _) => running,
-            (running, Some(translator)) if translator.concerns_pulsar(&message.entry) => {
-                running.insert(Box::new(maybe_done(translator.clone().for_pulsar(message.entry.clone()))))
-            }
+            (running, Some(translator)) if translator.concerns_pulsar(&block_of(&message.entry)) => running
+                .insert(Box::new(maybe_done(translator.clone().for_pulsar(block_of(&message.entry).into_owned())))),
             (None, _) => return Poll::Ready(Ok(())),
         };
         // The connection registers its waker in `poll_ready` before it sleeps.
         running.as_mut().now_or_never();
         let Some(result) = std::pin::Pin::new(running.as_mut()).take_output() else { return Poll::Pending };
         self.running = None;
-        Poll::Ready(result.map(|entry| message.entry = entry))
+        let prefix = message.entry.slice(..prefix_len(&message.entry).unwrap_or(0));
+        Poll::Ready(result.map(|block| {
+            message.entry = if prefix.is_empty() { block } else { [prefix, block].concat().into() };
+        }))
     }
 
     /// Holds back every further message of a connection that is closing and drops its queued messages. Otherwise the next
@@ -53,5 +57,13 @@ impl TypedConsumers {
     #[inline]
     pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.running.as_mut().map_or(Poll::Ready(()), |running| running.poll_unpin(cx))
+    }
+}
+
+/// Returns an entry without its broker entry metadata.
+fn block_of(entry: &Bytes) -> Cow<'_, Bytes> {
+    match prefix_len(entry) {
+        Ok(0) | Err(_) => Cow::Borrowed(entry),
+        Ok(length) => Cow::Owned(entry.slice(length..)),
     }
 }

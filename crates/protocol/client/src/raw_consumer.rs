@@ -26,6 +26,8 @@ pub enum RawConsumerEvent {
     Entry(CommandMessage, PayloadBlock),
     /// The topic is terminated, and the subscription has acknowledged all of it.
     EndOfTopic,
+    /// Whether the consumer is the active one of its Failover subscription.
+    Active(bool),
     /// The broker closed the consumer, or the connection was lost.
     Closed,
 }
@@ -38,7 +40,8 @@ impl<F: Fn(RawConsumerEvent) + Send + Sync> Route<ToConsumer> for Callback<F> {
             ToConsumer::Message(message, block) => self.0(RawConsumerEvent::Entry(message, block)),
             ToConsumer::Gone => self.0(RawConsumerEvent::Closed),
             ToConsumer::EndOfTopic => self.0(RawConsumerEvent::EndOfTopic),
-            ToConsumer::Active(_) | ToConsumer::Migrated(_) => {}
+            ToConsumer::Active(is_active) => self.0(RawConsumerEvent::Active(is_active)),
+            ToConsumer::Migrated(_) => {}
         }
     }
 }
@@ -107,10 +110,10 @@ impl RawConsumer {
         }
     }
 
-    /// Asks for these entries again, or for all that are unacknowledged if there are none.
-    pub fn redeliver(&self, message_ids: Vec<MessageIdData>) {
+    /// Asks for these entries again, or for all that are unacknowledged if there are none. Later entries have the epoch.
+    pub fn redeliver(&self, message_ids: Vec<MessageIdData>, consumer_epoch: Option<u64>) {
         let consumer_id = self.id;
-        self.connection.send(CommandRedeliverUnacknowledgedMessages { consumer_id, message_ids, consumer_epoch: None });
+        self.connection.send(CommandRedeliverUnacknowledgedMessages { consumer_id, message_ids, consumer_epoch });
     }
 }
 

@@ -8,11 +8,46 @@ use pulsar_proto::{Domain, NamespaceName, TopicName};
 use scalable::Layout;
 
 use super::ScalableTopics;
+use super::segments::COUNTS_ONLY;
+use crate::owners::not_ready;
 
 impl ScalableTopics {
     /// Whether this is the name of a migrated topic whose old messages or partitions are still there.
     pub async fn is_migrated(&self, topic: &TopicName) -> bool {
         self.layout_behind(topic).await.is_some_and(|layout| layout.has_classic_parts())
+    }
+
+    /// Whether messages have been published to a migrated topic since its migration.
+    pub async fn has_new_messages(&self, topic: &TopicName) -> Result<bool, BrokerError> {
+        for segment in self.existing_layout(topic).await?.topics(topic) {
+            if segment.is_segment() {
+                let stats = self.host.stats(&segment, COUNTS_ONLY).await?;
+                if stats.storage_size > 0 || stats.msg_in_counter > 0 {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether these partitions or segments of one topic have been compacted, or a policy will have that done.
+    pub async fn is_compacted(&self, parts: &[TopicName]) -> Result<bool, BrokerError> {
+        for part in parts {
+            let policies = self.followed.effective_policies(part).await?;
+            if policies.compaction_threshold_bytes.is_some()
+                || policies.log.as_ref().is_some_and(|rules| rules.compacts)
+                || self.tenancy.cursor_names(part).await?.iter().any(|cursor| cursor == "__compaction")
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns a ledger id for a relay's message ids. It is above all earlier ones, and no ledger will get it.
+    pub async fn unused_ledger_id(&self) -> Result<i64, BrokerError> {
+        let id = self.storage.ledgers.allocate_id().await;
+        id.map(|id| id.0).map_err(|error| not_ready(format!("cannot allocate message ids: {error}")))
     }
 
     /// Fails with `NotAllowed` for the name of a scalable topic, which other protocols than Pulsar's cannot use. They

@@ -1,24 +1,30 @@
 //! Runs a topic's [`Controller`] as a coordinator, and performs its steps. Its state is the layout, so it has no log.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
 use futures_util::future::{LocalBoxFuture, try_join_all};
-use metadata::Expected;
+use metadata::{Expected, Watch};
+use parking_lot::Mutex;
 use pulsar_proto::TopicName;
 use runtime::{Backoff, clock};
-use scalable::{Change, Controller, Effect, Event, Step, remaining_steps};
+use scalable::{Change, Controller, Effect, Event, Status, Step, remaining_steps};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
-use tracing::info;
+use tracing::{debug, info};
 
 use super::ScalableTopics;
+use super::group_nodes::groups_path;
 use super::layouts::not_found;
 use crate::coordinator::{Input, Log, Replay, StateMachine, Tenure};
 use crate::owners::not_ready;
 
 /// The delay after a step has failed. Producers may be waiting.
 const RETRY: Backoff = Backoff::from_millis(20, 2000);
+
+/// How long the survey for a new member of a group waits for further ones.
+const JOIN_DELAY: Duration = Duration::from_secs(1);
 
 type Reply = oneshot::Sender<Result<(), BrokerError>>;
 
@@ -33,6 +39,12 @@ pub(crate) struct ControllerDriver {
     failures: u32,
     wake_at: Option<Instant>,
     survey_at: Instant,
+    /// When a survey is due between the regular ones.
+    extra_survey_at: Option<Instant>,
+    /// Whether the next survey is a regular one, which counts as an interval for the expiry of subscriptions.
+    is_regular: bool,
+    groups: Watch,
+    status: Arc<Mutex<Status>>,
 }
 
 impl StateMachine for ControllerDriver {
@@ -41,7 +53,7 @@ impl StateMachine for ControllerDriver {
     type Context = ScalableTopics;
     type Request = Event<Reply>;
     type Event = Event<Reply>;
-    type View = ();
+    type View = Arc<Mutex<Status>>;
 
     async fn start(
         scalable: &Arc<ScalableTopics>,
@@ -51,8 +63,22 @@ impl StateMachine for ControllerDriver {
         let (scalable, topic, now) = (Arc::clone(scalable), tenure.log().clone(), Instant::now());
         let log = replay.without_records(Box::pin(scalable.clone().until_deposed(topic.clone())));
         let (controller, survey_at) = (Controller::default(), now + scalable.config.scalable.survey_interval);
+        let (groups, status) = (scalable.storage.metadata.watch(&groups_path(&topic)), tenure.view().clone());
         Ok((
-            Self { scalable, topic, controller, version: 0, step: None, failures: 0, wake_at: Some(now), survey_at },
+            Self {
+                scalable,
+                topic,
+                controller,
+                version: 0,
+                step: None,
+                failures: 0,
+                wake_at: Some(now),
+                survey_at,
+                extra_survey_at: None,
+                is_regular: false,
+                groups,
+                status,
+            },
             log,
         ))
     }
@@ -70,12 +96,20 @@ impl StateMachine for ControllerDriver {
         }
         let mut effects = Vec::new();
         self.controller.on_event(clock::unix_ms(), event, &mut effects);
+        *self.status.lock() = self.controller.status();
         for effect in effects {
             match effect {
                 Effect::Reply(to, result) => log.reply(to, result),
+                Effect::SurveyAfter(delay) => self.survey_after(delay),
                 Effect::Perform(step) => {
+                    let is_regular = matches!(step, Step::Survey(_)) && std::mem::take(&mut self.is_regular);
                     let (scalable, topic, mut version) = (self.scalable.clone(), self.topic.clone(), self.version);
                     self.step = Some(Box::pin(async move {
+                        if let (Step::Survey(layout), true) = (&step, is_regular)
+                            && let Err(error) = Box::pin(scalable.expire_subscriptions(&topic, layout)).await
+                        {
+                            debug!(%topic, %error, "cannot expire subscriptions");
+                        }
                         let event = scalable.perform(&topic, step, &mut version).await.unwrap_or_else(Event::Failed);
                         (event, version)
                     }));
@@ -93,12 +127,31 @@ impl StateMachine for ControllerDriver {
             (self.step, self.version) = (None, version);
             return event;
         }
-        sleep_until(self.wake_at.unwrap_or(self.survey_at)).await;
+        loop {
+            // Both branches are cancel-safe.
+            runtime::select! {
+                () = sleep_until(self.wake_at.or(self.extra_survey_at).unwrap_or(self.survey_at)) => break,
+                Some(event) = self.groups.next() => {
+                    if matches!(event, metadata::Event::Created { path } if path.ends_with('@')) {
+                        self.survey_after(JOIN_DELAY);
+                    }
+                }
+            }
+        }
         if self.wake_at.take().is_some() {
             return Event::Wake;
         }
-        self.survey_at = Instant::now() + self.scalable.config.scalable.survey_interval;
+        if self.extra_survey_at.take().is_none() {
+            (self.survey_at, self.is_regular) = (Instant::now() + self.scalable.config.scalable.survey_interval, true);
+        }
         Event::SurveyDue
+    }
+}
+
+impl ControllerDriver {
+    fn survey_after(&mut self, delay: Duration) {
+        let planned = self.extra_survey_at.unwrap_or(self.survey_at);
+        self.extra_survey_at = Instant::now().checked_add(delay).filter(|at| *at < planned).or(self.extra_survey_at);
     }
 }
 

@@ -52,7 +52,7 @@ impl ScalableTopics {
         self.router.ask_topic(topic, Creation::Never, |reply| TopicRequest::ChangeProperties { changes, reply }).await
     }
 
-    /// To be called once in each survey.
+    /// To be called once in each regular survey.
     pub(super) async fn expire_subscriptions(&self, topic: &TopicName, layout: &Layout) -> Result<(), BrokerError> {
         let (policies, path) = (self.followed.effective_policies(topic).await?, groups_path(topic));
         if policies.is_in_doubt {

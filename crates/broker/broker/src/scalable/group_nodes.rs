@@ -15,7 +15,8 @@ use bytes::Bytes;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
 use pulsar_proto::TopicName;
 use pulsar_proto::topic_name::{decode_form, encode_form};
-use scalable::group::GroupKind;
+use scalable::Layout;
+use scalable::group::{Group, GroupKind};
 use tenancy::metadata_error;
 
 use super::ScalableTopics;
@@ -31,6 +32,22 @@ pub(crate) struct GroupNodes {
 }
 
 impl ScalableTopics {
+    /// Returns the groups that have members, with their names. No segment is marked as drained.
+    pub async fn groups(&self, topic: &TopicName, layout: &Arc<Layout>) -> Result<Vec<(String, Group)>, BrokerError> {
+        let (path, mut all) = (groups_path(topic), Vec::new());
+        for node in self.storage.metadata.children(&path).await.map_err(|error| metadata_error(&path, error))? {
+            let (name, kind) = match node.rsplit_once('@').and_then(|(name, kind)| Some((decode_form(name)?, kind))) {
+                Some((name, "stream")) => (name, GroupKind::Stream),
+                Some((name, "checkpoint")) => (name, GroupKind::Checkpoint),
+                Some(_) | None => continue,
+            };
+            let mut group = Group::new(kind, layout.clone());
+            group.set_members(GroupNodes::new(self, topic, &name, kind).list().await?, 0);
+            all.extend((!group.members().is_empty()).then(|| (name.into_owned(), group)));
+        }
+        Ok(all)
+    }
+
     /// Returns the names of a topic's stream consumers by subscription, without those that are disconnected.
     pub(super) async fn stream_consumers(
         &self,

@@ -29,6 +29,11 @@ impl ScalableTopics {
         properties: BTreeMap<String, String>,
     ) -> Result<(), BrokerError> {
         let topic = self.check_may_be_scalable(topic).await?;
+        if topic.local_name().trim() != topic.local_name() {
+            return Err(refused(format!(
+                "`{topic}` begins or ends with whitespace, which the Java clients would remove"
+            )));
+        }
         let max = self.settings.max_partitions().min(MAX_SEGMENTS as u32 / 2);
         if !(1..=max).contains(&segments) {
             return Err(refused(format!("numInitialSegments must be between 1 and {max}")));
@@ -40,7 +45,7 @@ impl ScalableTopics {
         }
         let catalog = &self.catalog;
         catalog.check_topic_limit_for(&topic, &*catalog.namespace_of(&topic).await?, 1).await?;
-        let layout = Layout::new(segments, self.config.scalable.bucket_budget, unix_ms());
+        let layout = Layout::new(segments, self.bucket_budget(segments), unix_ms());
         let created = self.store_first_layout(&topic, Layout { properties, ..layout }).await;
         // The controller has given way to a classic topic.
         if created.as_ref().is_err_and(|error| error.kind == BrokerErrorKind::TopicNotFound)
@@ -84,6 +89,11 @@ impl ScalableTopics {
         if !(1..=MAX_MIGRATED_PARTITIONS).contains(&parts.len()) {
             return Err(refused(format!("only a topic of up to {MAX_MIGRATED_PARTITIONS} partitions can be migrated")));
         }
+        if self.is_compacted(&parts).await? {
+            return Err(refused(format!(
+                "{classic} is compacted, and its readers would not get the later values of its keys"
+            )));
+        }
         let properties = self.host.properties(&classic).await?;
         let groups = self.stream_consumers(&topic).await?;
         for part in &parts {
@@ -98,7 +108,7 @@ impl ScalableTopics {
                 return Err(conflict(format!("classic clients are connected to {part}: stop them, or use force")));
             }
         }
-        let layout = Layout::migrated(&parts, self.config.scalable.bucket_budget, unix_ms());
+        let layout = Layout::migrated(&parts, self.bucket_budget(parts.len() as u32), unix_ms());
         self.store_first_layout(&topic, Layout { properties, ..layout }).await
     }
 
@@ -131,6 +141,10 @@ impl ScalableTopics {
             self.delete_segment(&segment, true).await?;
         }
         Ok(())
+    }
+
+    fn bucket_budget(&self, segments: u32) -> u32 {
+        self.config.scalable.bucket_budget.min(self.config.scalable.max_buckets.saturating_mul(segments))
     }
 
     /// Includes the children of an unfinished change, which are not in the layout.

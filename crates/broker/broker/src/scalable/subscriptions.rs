@@ -28,12 +28,17 @@ impl ScalableTopics {
         kind: &str,
         at: Position,
     ) -> Result<(), BrokerError> {
-        self.on_all_segments(topic, name, Operation::Create(at)).await?;
+        self.create_cursors(topic, name, at).await?;
         let path = subscription_path(topic, name);
         match self.storage.metadata.put(&path, json!({ "type": kind }).to_string().into(), Expected::Absent).await {
             Err(error) if !error.is_bad_version() => Err(metadata_error(&path, error)),
             _ => Ok(()),
         }
+    }
+
+    /// Like [`Self::create_subscription`], without recording a type.
+    pub async fn create_cursors(&self, topic: &TopicName, name: &str, at: Position) -> Result<(), BrokerError> {
+        self.on_all_segments(topic, name, Operation::Create(at)).await
     }
 
     /// Deletes the subscription if it exists, and disconnects its consumers.

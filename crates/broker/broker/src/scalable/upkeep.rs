@@ -1,15 +1,16 @@
 //! The facts from which controllers scale their topics and remove segments: policies, loads and backlogs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{AutoScalePolicy, BrokerError};
-use managed_ledger::{Retention, RetentionTime};
+use managed_ledger::{Retention, RetentionSize, RetentionTime};
 use metadata::Expected;
 use policies::Policies;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::clock::unix_ms;
+use scalable::group::{GroupKind, Presence};
 use scalable::{Layout, Load, Segment, SegmentId, Survey, overridden};
 use serde_json::{Value, json};
 use tenancy::metadata_error;
@@ -97,18 +98,11 @@ impl ScalableTopics {
 
     pub(super) async fn survey(&self, topic: &TopicName, layout: &Layout) -> Result<Survey, BrokerError> {
         let (config, mut loads, mut expired) = (&self.config.scalable, BTreeMap::new(), Vec::new());
-        if let Err(error) = Box::pin(self.expire_subscriptions(topic, layout)).await {
-            debug!(%topic, %error, "cannot expire subscriptions");
-        }
-        let retained = self.retention_of_sealed(topic).await?;
+        let released = self.released_by_retention(topic, layout).await?;
         for segment in layout.segments.values() {
-            let age = Duration::from_millis(unix_ms().saturating_sub(segment.sealed_at_ms as u64));
             if segment.is_active() {
-                let path = format!("{}/load", segment_path(topic, segment.id));
-                let node = self.storage.metadata.get(&path).await.map_err(|error| metadata_error(&path, error))?;
-                let load = node.and_then(|node| serde_json::from_slice::<Load>(&node.value).ok());
-                loads.extend(load.map(|load| (segment.id, load)));
-            } else if age >= retained
+                loads.extend(self.stored_load(topic, segment.id).await?.map(|(load, _)| (segment.id, load)));
+            } else if released.contains(&segment.id)
                 && segment.parent_ids.iter().all(|id| expired.contains(id) || !layout.segments.contains_key(id))
                 && matches!(self.is_segment_drained(&segment.topic(topic)).await, Ok(true))
             {
@@ -118,9 +112,21 @@ impl ScalableTopics {
         // A namespace's new policy can contradict the topic's. The statistics then tell why nothing scales.
         let policy = self.auto_scale_policy(topic, layout.rest.get(TOPIC_POLICY)).await;
         let policy = policy.unwrap_or_else(|_| AutoScalePolicy { enabled: false, ..config.auto_scale.clone() });
-        let consumers = self.stream_consumers(topic).await?.values().map(Vec::len).max().unwrap_or(0);
+        let groups = self.groups(topic, &Arc::new(layout.clone())).await?;
+        let [consumers, readers] = [GroupKind::Stream, GroupKind::Checkpoint].map(|kind| {
+            let members =
+                groups.iter().filter(|(_, group)| group.kind() == kind).map(|(_, group)| group.members().values());
+            members.map(|all| all.filter(|one| matches!(one, Presence::Connected { .. })).count()).max().unwrap_or(0)
+        });
         let consumers = consumers.max(self.key_shared_consumers(topic, layout, &loads).await.unwrap_or(0));
-        Ok(Survey { policy, max_buckets: config.max_buckets, loads, consumers, expired })
+        Ok(Survey { policy, max_buckets: config.max_buckets, loads, consumers, readers, expired })
+    }
+
+    /// Returns the last load that a segment's owner has stored, with its Unix time if the store knows that, or else 0.
+    pub async fn stored_load(&self, topic: &TopicName, id: SegmentId) -> Result<Option<(Load, u64)>, BrokerError> {
+        let path = format!("{}/load", segment_path(topic, id));
+        let node = self.storage.metadata.get(&path).await.map_err(|error| metadata_error(&path, error))?;
+        Ok(node.and_then(|node| Some((serde_json::from_slice(&node.value).ok()?, node.stat.modified_ms))))
     }
 
     /// Returns the most consumers that share a subscription's entry buckets. Classic ones join no group, but each is on
@@ -148,9 +154,18 @@ impl ScalableTopics {
         self.storage.metadata.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
     }
 
-    /// Returns for how long a segment is kept after it was sealed, even if it is drained.
-    async fn retention_of_sealed(&self, topic: &TopicName) -> Result<Duration, BrokerError> {
+    /// Returns the sealed segments that need not be kept once they are drained. Like the ledgers of a classic topic,
+    /// they go when they are too old, or when the newer ones reach the size limit without them.
+    async fn released_by_retention(
+        &self,
+        topic: &TopicName,
+        layout: &Layout,
+    ) -> Result<BTreeSet<SegmentId>, BrokerError> {
         let policies = self.followed.effective_policies(topic).await?;
+        // Kafka's rules for a migrated topic keep messages without a subscription.
+        if policies.is_in_doubt || policies.log.is_some() {
+            return Ok(BTreeSet::new());
+        }
         let retention = match &policies.retention {
             Some(own) => Retention::from_policy(own.retention_time_in_minutes, own.retention_size_in_mb),
             None => self.storage.config.retention,
@@ -160,11 +175,42 @@ impl ScalableTopics {
             // Only this segment can tell a classic producer what it has stored there.
             least = least.max(self.config.deduplication.forget_producers_after);
         }
-        Ok(match retention.time {
-            // Kafka's rules for a migrated topic keep messages without a subscription.
-            RetentionTime::For(time) if !policies.is_in_doubt && policies.log.is_none() => time.max(least),
-            RetentionTime::For(_) | RetentionTime::Unlimited => Duration::MAX,
-        })
+        let is_older = |segment: &Segment, time: Duration| {
+            !segment.is_active() && Duration::from_millis(unix_ms().saturating_sub(segment.sealed_at_ms as u64)) >= time
+        };
+        let has_expired = |one: &Segment| matches!(retention.time, RetentionTime::For(time) if is_older(one, time));
+        let depends_on_size = layout.segments.values().any(|one| is_older(one, least) && !has_expired(one));
+        let mut room = match retention.size {
+            RetentionSize::Bytes(limit) => Some(limit).filter(|_| depends_on_size),
+            RetentionSize::Unlimited => None,
+        };
+        let (mut by_age, mut released) = (Vec::from_iter(layout.segments.values()), BTreeSet::new());
+        by_age.sort_by_key(|segment| (segment.is_active(), segment.sealed_at_epoch));
+        // Segments that were sealed together have messages of the same age.
+        let generations =
+            Vec::from_iter(by_age.chunk_by(|one, next| one.sealed_at_epoch == next.sealed_at_epoch).rev());
+        for generation in generations {
+            let is_surplus = room == Some(0);
+            for segment in generation {
+                if is_older(segment, least) && (is_surplus || has_expired(segment)) {
+                    released.insert(segment.id);
+                } else if let Some(left @ 1..) = room {
+                    // An unknown size counts as none, which keeps the older segments.
+                    room = Some(left.saturating_sub(self.stored_bytes(topic, segment).await.unwrap_or(0)));
+                }
+            }
+        }
+        Ok(released)
+    }
+
+    /// A sealed segment is not opened for this.
+    async fn stored_bytes(&self, topic: &TopicName, segment: &Segment) -> Option<u64> {
+        let name = segment.topic(topic);
+        if segment.is_active() {
+            return Some(self.host.stats(&name, COUNTS_ONLY).await.ok()?.storage_size);
+        }
+        let ledgers = self.tenancy.stored_info(&name).await.ok()??.ledgers?;
+        Some(ledgers.iter().filter_map(|ledger| u64::try_from(ledger.size?).ok()).sum())
     }
 
     async fn is_segment_drained(&self, segment: &TopicName) -> Result<bool, BrokerError> {

@@ -4,7 +4,10 @@
 use std::collections::BTreeMap;
 
 use broker_types::HOLDING_CURSOR;
+use bytes::Bytes;
 use managed_ledger::Position;
+use pulsar_proto::wire::Reader;
+use pulsar_proto::{PayloadBlock, entry_metadata};
 
 use crate::consuming::{NewConsumer, Redeliver, SubscriptionType};
 use crate::options::{Passive, PublishOptions, SubscribeOptions, SubscriptionFlag};
@@ -18,6 +21,8 @@ const SHORT_TURNS: &str = "hulse.short-turns";
 const PASSIVE: &str = "hulse.passive";
 const SUBSCRIBED_SINCE: &str = "hulse.subscribed-since";
 const CLASSIC_NAME: &str = "hulse.classic-name";
+const RELAY: &str = "hulse.relay";
+const ENTRY_METADATA: &str = "hulse.entry-metadata";
 const ROLE: &str = "hulse.queue";
 const MAX_PRIORITY: &str = "hulse.queue.max-priority";
 const TURN: &str = "hulse.queue.turn";
@@ -41,6 +46,9 @@ const NOTICE_LEDGER: i64 = -2;
 
 /// The bit of a redelivery count that says that the count may be too low.
 const IN_DOUBT: u32 = 1 << 30;
+
+/// The fields `entry_hash_min` and `entry_hash_max` in the metadata of a segment's entry.
+pub const ENTRY_HASH_FIELDS: [u32; 2] = [33, 34];
 
 type Metadata = BTreeMap<String, String>;
 
@@ -94,6 +102,8 @@ impl SubscribeOptions {
             gets_indexes: metadata.contains_key(GETS_INDEXES),
             follows_layout: follows_layout(metadata),
             classic_name: metadata.get(CLASSIC_NAME).cloned(),
+            relay: text(RELAY).and_then(|text| text.parse().ok()),
+            wants_entry_metadata: metadata.contains_key(ENTRY_METADATA),
         }
     }
 
@@ -106,11 +116,13 @@ impl SubscribeOptions {
         let Worker { is_sweeper, max_priority, turn, preempts } = self.worker.unwrap_or_default();
         set_flag(&mut metadata, PREEMPTS, preempts.then_some(""));
         set_flag(&mut metadata, GETS_INDEXES, self.gets_indexes.then_some(""));
+        set_flag(&mut metadata, ENTRY_METADATA, self.wants_entry_metadata.then_some(""));
         let role = if is_sweeper { "sweeper" } else { "worker" };
         let values = [
             (PASSIVE, self.passive.map(|passive| passive.to_wire().to_owned())),
             (SUBSCRIBED_SINCE, self.subscribed_since_ms.map(|since_ms| since_ms.to_string())),
             (CLASSIC_NAME, self.classic_name.clone()),
+            (RELAY, self.relay.map(|relay| relay.to_string())),
             (ROLE, self.worker.map(|_| role.to_owned())),
             (MAX_PRIORITY, (max_priority > 0).then(|| max_priority.to_string())),
             (TURN, turn.map(|turn| turn.to_string())),
@@ -121,7 +133,10 @@ impl SubscribeOptions {
 
     /// Like [`Self::to_metadata`], for statistics.
     pub(crate) fn to_shown_metadata(&self, metadata: Metadata) -> Metadata {
-        self.to_metadata(metadata).into_iter().filter(|(key, _)| key != SUBSCRIBED_SINCE).collect()
+        self.to_metadata(metadata)
+            .into_iter()
+            .filter(|(key, _)| key != SUBSCRIBED_SINCE && key != ENTRY_METADATA)
+            .collect()
     }
 }
 
@@ -192,6 +207,23 @@ pub fn follows_layout(metadata: &Metadata) -> bool {
     metadata.contains_key(V5_MARK)
 }
 
+/// Returns the lowest and the highest bucket hash of an entry's keys, if its metadata has them.
+pub fn entry_hashes(entry: &Bytes) -> Option<[u16; 2]> {
+    let block = PayloadBlock::parse(entry_metadata::strip(entry.clone()).ok()?).ok()?;
+    let (mut fields, mut hashes) = (Reader::new(block.metadata().ok()?), [None; 2]);
+    while let Some(field) = fields.next_field().ok()? {
+        if let Some(index) = ENTRY_HASH_FIELDS.iter().position(|number| *number == field.number) {
+            hashes[index] = u16::try_from(field.varint().ok()?).ok();
+        }
+    }
+    Some([hashes[0]?, hashes[1]?])
+}
+
+/// Whether a consumer has the name that the V5 client gives to its part on one segment.
+pub fn is_named_after_segment(consumer: &str) -> bool {
+    consumer.rsplit_once("-seg-").is_some_and(|(_, id)| id.parse::<u64>().is_ok())
+}
+
 /// Whether the statistics of a worker say that it has sent [`Notice::Cancelled`].
 pub fn is_cancelled(metadata: &Metadata) -> bool {
     metadata.contains_key(CANCELLED)
@@ -206,6 +238,11 @@ pub fn client_metadata(peer: &Peer) -> Vec<(String, String)> {
     let Some(version) = &peer.client_version else { return Vec::new() };
     let pair = |key: &str, value: &str| (key.to_owned(), format!("{value:.100}"));
     vec![pair(CLIENT_VERSION, version), pair(CLIENT_ADDRESS, &peer.address)]
+}
+
+/// Whether the metadata has that of [`client_metadata`].
+pub fn has_client(metadata: &Metadata) -> bool {
+    metadata.contains_key(CLIENT_VERSION)
 }
 
 /// Brokers up to 0.4.0 make no claims. They name a connected client, and create an absent one's subscription with a
@@ -254,6 +291,8 @@ mod tests {
             ("hulse.gets-indexes=", SubscribeOptions { gets_indexes: true, ..none() }),
             ("__pulsar.v5.managed=true", SubscribeOptions { follows_layout: true, ..none() }),
             ("hulse.short-turns=", SubscribeOptions { has_short_turns: true, ..none() }),
+            ("hulse.relay=7", SubscribeOptions { relay: Some(7), ..none() }),
+            ("hulse.entry-metadata=", SubscribeOptions { wants_entry_metadata: true, ..none() }),
             ("hulse.classic-name=c", SubscribeOptions { classic_name: Some("c".to_owned()), ..none() }),
         ] {
             assert_eq!(options.to_metadata(Metadata::new()), metadata(golden));

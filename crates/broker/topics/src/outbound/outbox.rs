@@ -111,7 +111,7 @@ pub struct OutgoingMessage {
     pub ack_set: Option<Box<[i64]>>,
     /// The consumer epoch that the client last sent.
     pub consumer_epoch: Option<u64>,
-    /// `0e01 crc size metadata payload`, without broker entry metadata.
+    /// `0e01 crc size metadata payload`. Broker entry metadata precedes it only if the consumer has asked for that.
     pub entry: Bytes,
 }
 

@@ -22,6 +22,11 @@ impl Buckets {
         Slot::at_least_one(self.ranges.partition_point(|range| range.first <= i32::from(hash as u16)) as u16)
     }
 
+    /// Returns the first and the last hash of a bucket.
+    pub(super) fn hashes(&self, slot: Slot) -> Option<[u16; 2]> {
+        self.ranges.get(usize::from(slot.number()) - 1).map(|range| [range.first as u16, range.last as u16])
+    }
+
     /// Whether the ranges cover all hashes in order, and are those of the other consumers.
     pub(super) fn accepts(&self, ranges: &[HashRange]) -> bool {
         let follows = |next: i32, range: &HashRange| {

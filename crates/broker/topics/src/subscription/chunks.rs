@@ -121,6 +121,11 @@ impl Chunks {
         self.incomplete.iter().any(|(_, other)| *other == consumer)
     }
 
+    /// Whether a held entry is a chunk of a message whose last chunk has not been sent.
+    pub(super) fn is_incomplete(&self, position: Position) -> bool {
+        self.held.get(&position).is_some_and(|held| self.incomplete.iter().any(|(message, _)| message == held))
+    }
+
     fn sent(&mut self, chunk: Chunk, consumer: u64) {
         let index = self.incomplete.iter().position(|(message, _)| *message == chunk.message);
         match (index, chunk.is_last) {

@@ -35,6 +35,11 @@ pub(crate) struct Consumer {
     /// See [`SubscribeOptions::gets_indexes`](crate::options::SubscribeOptions::gets_indexes).
     pub gets_indexes: bool,
     pub passive: Option<Passive>,
+    /// Whether a relay has opened the consumer for a classic client.
+    pub is_relayed: bool,
+    pub wants_entry_metadata: bool,
+    /// The position of the [probe](super::sealed) that the client has not answered.
+    pub(super) probe: Option<Position>,
     /// Set if the consumer treats its subscription as a work queue.
     pub worker: Option<Worker>,
     /// It is another worker's turn.
@@ -109,6 +114,9 @@ impl Consumer {
             has_short_turns: false,
             gets_indexes: false,
             passive: None,
+            is_relayed: false,
+            wants_entry_metadata: false,
+            probe: None,
             worker: None,
             is_standby: false,
             takes_any_schema: false,

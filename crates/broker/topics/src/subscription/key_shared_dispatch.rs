@@ -293,7 +293,7 @@ AssignError::OtherBuckets => "entry buckets must cover the hashes 0 to 65535 in 
         if self.blocked {
             return false;
         }
-        if self.limits.has_kafka_batches || self.pin().is_some() {
+        if self.limits.has_mixed_batches || self.pin().is_some() {
             let keys = self.update_pin(&entry);
             if self.pin().is_some() {
                 return self.deliver_pinned(&keys, kind, entry, now_ms, out);

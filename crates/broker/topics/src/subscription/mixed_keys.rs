@@ -1,4 +1,5 @@
-//! Key_Shared dispatch of *mixed* entries: batches of Kafka producers that were stored without being split by key.
+//! Key_Shared dispatch of *mixed* entries: batches of Kafka producers that were stored without being split by key,
+//! and batches in a segment that span entry buckets.
 //!
 //! Such an entry cannot be divided by ack sets: by default, the C++ and Go clients acknowledge a batch only when they
 //! have had all its messages. So it *pins* the subscription: all entries go out in their order, each to the consumer that
@@ -9,19 +10,24 @@
 
 use bytes::Bytes;
 use managed_ledger::Position;
-use pulsar_proto::PayloadBlock;
 use pulsar_proto::batch::BatchReader;
 use pulsar_proto::compression::decompress;
 use pulsar_proto::hash::murmur3;
 use pulsar_proto::message_metadata::MetadataPeek;
+use pulsar_proto::{PayloadBlock, entry_metadata};
 
 use super::key_shared_state::KeySharedState;
+use super::selector::Selector;
 use super::{Deliverable, Mode, ReadKind, ReadRequest, Subscription};
+use crate::formats::wire::entry_hashes;
 use crate::outbound::Outboxes;
 
 /// The end of a pin is tried after each run of this many entries that are not mixed. Keys would otherwise move back and
 /// forth while both kinds alternate.
 pub(super) const PLAIN_RUN: u32 = 1000;
+
+/// The same in a segment, where relays stop mixing buckets when a Key_Shared consumer comes.
+const BUCKETED_RUN: u32 = 16;
 
 /// A batch that decompresses to more counts as mixed, because reading it would stall the shard.
 const MAX_INSPECTED_BYTES: usize = 2 << 20;
@@ -54,8 +60,15 @@ pub(super) enum OtherKeys {
 impl Subscription {
     /// Begins, extends or ends the pin, before an entry is dispatched.
     pub(super) fn update_pin(&mut self, entry: &Deliverable) -> OtherKeys {
-        let keys = OtherKeys::of(&entry.payload);
-        let Some(Mode::KeyShared(keyed)) = &mut self.mode else { return keys };
+        let Some(Mode::KeyShared(keyed)) = &mut self.mode else { return OtherKeys::Unknown };
+        let (keys, plain_run) = match (entry_hashes(&entry.payload), &keyed.selector) {
+            (Some([min, max]), Selector::Buckets(all)) if all.slot(min.into()) != all.slot(max.into()) => {
+                (OtherKeys::Unknown, BUCKETED_RUN)
+            }
+            (Some(_), Selector::Buckets(_)) => (OtherKeys::Hashes(Vec::new()), BUCKETED_RUN),
+            (Some(_), _) => (OtherKeys::Hashes(Vec::new()), PLAIN_RUN),
+            (None, _) => (OtherKeys::of(&entry.payload), PLAIN_RUN),
+        };
         if keys.is_mixed() {
             let pin = keyed.pin.get_or_insert_with(|| {
                 // The consumer that holds the most leaves the least to wait for.
@@ -66,7 +79,7 @@ impl Subscription {
             });
             (pin.last_mixed, pin.plain_entries) = (pin.last_mixed.max(entry.position), 0);
         } else if let Some(pin) = &mut keyed.pin
-            && pin.plain_entries >= PLAIN_RUN
+            && pin.plain_entries >= plain_run
             // The offers of waiting entries are not kept up to date during a pin.
             && self.replay.len() == 0
         {
@@ -168,7 +181,9 @@ impl OtherKeys {
     /// Only the batches of Kafka producers count.
     fn of(entry: &Bytes) -> OtherKeys {
         let mut hashes = Vec::new();
-        let Ok(block) = PayloadBlock::parse(entry.clone()) else { return OtherKeys::Hashes(hashes) };
+        let Ok(Ok(block)) = entry_metadata::strip(entry.clone()).map(PayloadBlock::parse) else {
+            return OtherKeys::Hashes(hashes);
+        };
         let peek = block.metadata().ok().and_then(|metadata| MetadataPeek::parse(metadata).ok());
         let Some(peek) = peek.filter(|peek| peek.is_batch() && !peek.encrypted && peek.schema_version.is_none()) else {
             return OtherKeys::Hashes(hashes);

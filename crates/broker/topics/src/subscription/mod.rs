@@ -22,6 +22,7 @@ mod priorities;
 mod queueing;
 mod replay;
 mod ring;
+mod sealed;
 mod selector;
 mod sending;
 mod splits;
@@ -82,8 +83,8 @@ pub(crate) struct DispatchLimits {
     /// and (next field) in total.
     pub look_ahead_per_consumer: usize,
     pub look_ahead_per_subscription: usize,
-    /// Whether Kafka producers may have written entries with [several keys](mixed_keys).
-    pub has_kafka_batches: bool,
+    /// Whether Kafka producers or relays may have written entries with [several keys](mixed_keys).
+    pub has_mixed_batches: bool,
     /// `None` disables delayed delivery.
     pub delays: Option<DelayLimits>,
 }
@@ -135,7 +136,7 @@ pub(crate) struct Deliverable {
     pub position: Position,
     /// The index of the first message, if the entry has one.
     pub first_index: Option<u64>,
-    /// Without broker entry metadata.
+    /// It has its broker entry metadata only with [`Subscription::sends_entry_metadata`].
     pub payload: Bytes,
     /// The number of unacknowledged messages; at least 1.
     pub messages: u32,
@@ -178,6 +179,8 @@ pub(crate) struct Subscription {
     pub durable: bool,
     /// Whether acknowledgements are sent to other clusters.
     pub is_replicated: bool,
+    /// Whether a consumer has asked for broker entry metadata.
+    pub sends_entry_metadata: bool,
     limits: DispatchLimits,
     /// `None` if no dispatch rate limit applies.
     pub throttle: Option<Box<Throttle>>,
@@ -303,6 +306,7 @@ impl Subscription {
             cursor,
             durable,
             is_replicated: false,
+            sends_entry_metadata: false,
             limits,
             throttle: None,
             counters: Counters::default(),
@@ -441,6 +445,7 @@ impl Subscription {
             self.rewind();
         }
         self.abandoned_ms = None;
+        self.sends_entry_metadata |= consumer.wants_entry_metadata;
         let key = consumer.key;
         match &mut self.mode {
             Some(Mode::KeyShared(keyed)) => keyed.selector.add(key, &consumer.name, &join.key_shared.ranges),

@@ -3,7 +3,10 @@
 //! The *replay queue* holds entries waiting for redelivery. A message's *weight* is the number of bytes it counts for
 //! in its connection's outbox. A `key: u64` identifies a consumer in the shard.
 
+use bytes::{Buf as _, Bytes};
 use managed_ledger::Position;
+use pulsar_proto::entry_metadata::{self, EntryPrefix};
+use pulsar_proto::proto::BrokerEntryMetadata;
 
 use super::consumer::Pending;
 use super::selector::Slot;
@@ -140,11 +143,14 @@ impl Subscription {
     pub(super) fn send(
         &mut self,
         key: u64,
-        entry: Deliverable,
+        mut entry: Deliverable,
         key_slot: Option<Slot>,
         now_ms: u64,
         out: &mut Outboxes,
     ) {
+        if self.sends_entry_metadata {
+            self.prepare_entry_metadata(key, &mut entry.payload);
+        }
         let is_shared = self.is_shared();
         let redelivery_count = self.redeliveries.get(&entry.position).copied().unwrap_or(0);
         let bytes = entry.payload.len() as u64;
@@ -188,6 +194,23 @@ impl Subscription {
             };
             out.push(consumer.slot, Outgoing::Message(message));
         });
+    }
+
+    /// Leaves the timestamp and the index in front of an entry if the consumer wants them, and nothing otherwise.
+    #[cold]
+    fn prepare_entry_metadata(&self, key: u64, entry: &mut Bytes) {
+        let Ok(length) = entry_metadata::prefix_len(entry) else { return };
+        let is_wanted = self.consumers.get(key).is_some_and(|consumer| consumer.wants_entry_metadata);
+        match entry_metadata::peek(entry).ok().flatten().filter(|_| is_wanted) {
+            // The first entry of a ledger also has the ledger's label there.
+            Some(BrokerEntryMetadata { broker_timestamp: Some(time_ms), index: Some(index) })
+                if length > entry_metadata::MAX_PREFIX_LEN =>
+            {
+                *entry = [EntryPrefix::new(time_ms, index).as_bytes(), &entry[length..]].concat().into();
+            }
+            Some(_) => {}
+            None => entry.advance(length),
+        }
     }
 
     /// The consumer to which an entry has just been sent, and the redelivery count that it was sent with.

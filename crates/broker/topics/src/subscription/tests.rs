@@ -67,7 +67,7 @@ fn limits() -> DispatchLimits {
         ring_points: None,
         look_ahead_per_consumer: 2000,
         look_ahead_per_subscription: 20_000,
-        has_kafka_batches: false,
+        has_mixed_batches: false,
         delays: None,
     }
 }

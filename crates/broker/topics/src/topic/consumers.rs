@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, HOLDING_CURSOR};
 use managed_ledger::{CursorError, InitialPosition as CursorStart, ManagedLedger, NewCursor, Position, ReadError};
+use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
 
 use super::delayed::user_properties;
@@ -17,7 +18,9 @@ use super::traced::taken_back;
 use super::work_queues::worker_of;
 use super::{CompactedReader, ShardContext, Topic, answer, is_reserved};
 use crate::claims;
-use crate::consuming::{ConsumerHandle, ConsumerSnapshot, InitialPosition, NewConsumer, Redeliver, SubscriptionType};
+use crate::consuming::{
+    Ack, AckId, AckIds, ConsumerHandle, ConsumerSnapshot, InitialPosition, NewConsumer, Redeliver, SubscriptionType,
+};
 use crate::mailbox::{ConsumerCommand, Reply, SubscriptionRequest};
 use crate::outbound::{Outgoing, ReconnectHint};
 use crate::subscription::{Consumer, Join};
@@ -162,6 +165,8 @@ impl Topic {
         let resumes_at = self.ledger.mark_delete(subscription.cursor).filter(|_| consumer.resumes);
         consumer.passive = request.options.passive;
         consumer.has_short_turns = request.options.has_short_turns;
+        consumer.is_relayed = request.options.relay.is_some();
+        consumer.wants_entry_metadata = request.options.wants_entry_metadata;
         consumer.worker = worker_of(&request);
         consumer.gets_indexes = request.options.gets_indexes;
         consumer.epoch = request.consumer_epoch;
@@ -170,8 +175,8 @@ impl Topic {
         consumer.takes_any_schema = request.takes_any_schema;
         consumer.connected_since_ms = ctx.now.unix_ms;
         let now_ms = ctx.now.monotonic_ms;
-        let join =
-            Join { sub_type: request.sub_type, key_shared: &request.key_shared, topic: self.name.as_str(), now_ms };
+        let topic = failover_name(&self.name);
+        let join = Join { sub_type: request.sub_type, key_shared: &request.key_shared, topic: topic.as_str(), now_ms };
         subscription.join(join, consumer, ctx.out);
         let due_ms = subscription.due_ms();
         let becomes_replicated = request.replicated && subscription.durable && !subscription.is_replicated;
@@ -308,7 +313,7 @@ impl Topic {
         let Some(name) = self.consuming.consumers.remove(&key) else { return };
         let Some(subscription) = self.consuming.subscriptions.get_mut(&name) else { return };
         taken_back(subscription, Some(key), None, "the consumer left", ctx);
-        if let Some(slot) = subscription.leave(key, self.name.as_str(), ctx.now.monotonic_ms, ctx.out) {
+        if let Some(slot) = subscription.leave(key, failover_name(&self.name).as_str(), ctx.now.monotonic_ms, ctx.out) {
             ctx.out.release(slot);
         }
         let due_ms = subscription.due_ms();
@@ -361,6 +366,14 @@ impl Topic {
                 self.dirty |= subscription.flow(key, permits, ctx.now.unix_ms);
             }
             ConsumerCommand::Ack(ack, receipt) => self.ack(key, &name, &ack, receipt, ctx),
+            ConsumerCommand::AckCorrupt(position) => {
+                subscription.note_ack(key, ctx.now.unix_ms);
+                if !subscription.answers_probe(key, position) {
+                    tracing::warn!(topic = %self.name, subscription = %name, %position, "a consumer acknowledged a message that it found to be corrupt");
+                    let ack = Ack::Individual(AckIds::One(AckId { position, ack_set: None }));
+                    self.consumer_command(key, ConsumerCommand::Ack(ack, None), ctx);
+                }
+            }
             ConsumerCommand::AckInTransaction(ack, receipt) => {
                 subscription.note_ack(key, ctx.now.unix_ms);
                 if let Some(mut acks) = self.transactional_acks(&name) {
@@ -421,6 +434,11 @@ impl Topic {
     }
 }
 
+/// Returns the name by which Failover chooses its consumer. All segments of a topic choose the same one.
+fn failover_name(topic: &TopicName) -> TopicName {
+    if topic.is_segment() { topic.partitioned_topic() } else { topic.clone() }
+}
+
 /// Answers a command whose consumer the broker closed while the command was in the mailbox.
 fn no_consumer(command: ConsumerCommand) {
     let gone = || BrokerError::new(BrokerErrorKind::Metadata, "Consumer not found");
@@ -428,6 +446,7 @@ fn no_consumer(command: ConsumerCommand) {
         // A dropped `AckReceipt` sends an error response.
         ConsumerCommand::Flow(_)
         | ConsumerCommand::Ack(..)
+        | ConsumerCommand::AckCorrupt(_)
         | ConsumerCommand::AckInTransaction(..)
         | ConsumerCommand::Redeliver(..) => {}
         ConsumerCommand::Unsubscribe { reply, .. } | ConsumerCommand::Seek { reply, .. } => {

@@ -322,7 +322,7 @@ pub(super) fn deliver_entry(
         messages: ack_set.as_deref().map_or(facts.messages, count_unacked).max(1),
         ack_set,
         key_hash: if subscription.needs_keys() || facts.deliver_at_ms.is_some() { ledger.key_hash(&entry) } else { 0 },
-        payload: entry.payload(),
+        payload: if subscription.sends_entry_metadata { entry.data.clone() } else { entry.payload() },
         chunk: facts.chunk,
         deliver_at_ms: facts.deliver_at_ms,
     };

@@ -662,6 +662,7 @@ impl Topic {
         }
         self.traces.tick(&mut self.consuming, ctx.now.monotonic_us);
         self.continue_migration(ctx);
+        self.sealing.probe(&self.ledger, &mut self.consuming, self.meters.counters.messages_in > 0, ctx);
         self.continue_sealing(ctx);
         self.note_idleness(ctx);
         self.report_unacked(ctx);

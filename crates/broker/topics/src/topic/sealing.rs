@@ -9,10 +9,12 @@ use managed_ledger::Position;
 use pulsar_proto::TopicName;
 use small_collections::OnDemand;
 
+use super::subscriptions::Consuming;
 use super::{ShardContext, TopicLog};
 use crate::mailbox::Reply;
 use crate::options::TopicFlag;
 use crate::producing::NewProducer;
+use crate::subscription::Subscription;
 
 pub(super) struct Sealing {
     is_segment: bool,
@@ -46,6 +48,37 @@ impl Sealing {
     /// Whether a transaction may belong to a Java coordinator, which would never tell a segment the outcome.
     pub(super) fn refuses_transactions(&self, ctx: &ShardContext<'_>) -> bool {
         self.is_segment && ctx.env.mailbox.is_beside_java.load(Ordering::Relaxed)
+    }
+
+    /// Whether the topic is a sealed segment of which the subscription has read every entry.
+    pub(super) fn is_read_by(&self, log: &TopicLog, subscription: &Subscription) -> bool {
+        log.terminated().is_some()
+            && self.is_in_layout(log)
+            && log.at_or_after(log.next_unacked(subscription.cursor, subscription.read_position()))
+                > log.last_confirmed()
+    }
+
+    /// Probes the silent stream consumers that may have had their messages before: from an earlier owner, unless the
+    /// topic `has_new_messages`, or on an earlier connection.
+    pub(super) fn probe(
+        &self,
+        log: &TopicLog,
+        consuming: &mut Consuming,
+        has_new_messages: bool,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        if log.terminated().is_none() {
+            return;
+        }
+        for subscription in consuming.subscriptions.values_mut().filter(|one| self.is_read_by(log, one)) {
+            let backlog = log.backlog_entries(subscription.cursor);
+            if let Some(silent) = subscription.silent_consumer(ctx.now.unix_ms).filter(|_| backlog > 0)
+                && (!has_new_messages || consuming.disconnected.may_contain(&silent.name))
+                && let Some(last) = log.nth_unacked(subscription.cursor, backlog)
+            {
+                subscription.send_probe(silent.key, last, ctx.out);
+            }
+        }
     }
 
     pub(super) fn wait(&mut self, reply: Reply<Position>) {

@@ -246,6 +246,9 @@ impl Topic {
             publish_rate_limited_times: self.throttling.publish_waits(),
             ..TopicStats::default()
         };
+        stats.takes_mixed_batches = self.name.is_segment()
+            && !self.followers.deduplication.is_tracking()
+            && self.consuming.keyed_subscription(&self.ledger).is_none();
         stats.awaits_resends = self.name.is_segment()
             && self.check_not_terminated().is_ok()
             && self.followers.deduplication.awaits_resends(&self.publishing, now.monotonic_ms);
@@ -277,6 +280,9 @@ impl Topic {
         }
         for consumer in consumers.iter_mut().filter(|_| self.name.is_segment()) {
             consumer.never_disconnected = !self.consuming.disconnected.may_contain(&consumer.consumer_name);
+        }
+        if !consumers.is_empty() && self.sealing.is_read_by(&self.ledger, subscription) {
+            consumers.iter_mut().zip(subscription.progress()).for_each(|(one, progress)| one.progress = progress);
         }
         let [own, topic, broker] = subscription.throttle.as_ref().map(|throttle| throttle.pauses).unwrap_or_default();
         SubscriptionStats {

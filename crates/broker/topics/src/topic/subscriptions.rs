@@ -230,7 +230,9 @@ impl Topic {
             ring_points: config.key_shared_ring_points,
             look_ahead_per_consumer: config.key_shared_look_ahead_per_consumer,
             look_ahead_per_subscription: config.key_shared_look_ahead_per_subscription,
-            has_kafka_batches: policies.log.is_some() || self.ledger.managed().is_some_and(has_rules),
+            has_mixed_batches: policies.log.is_some()
+                || self.ledger.managed().is_some_and(has_rules)
+                || self.name.is_segment(),
             // A non-persistent topic cannot delay messages.
             delays: (delayed.is_enabled && is_persistent).then_some(delays),
         }

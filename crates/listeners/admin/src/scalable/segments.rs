@@ -121,7 +121,7 @@ async fn seek(
     Owned(segment, name): Owned,
     QueryParams(query): QueryParams<SeekQuery>,
 ) -> Answer {
-    admin.broker.reset_cursor_to_time(&segment, &name, query.timestamp).await?;
+    admin.broker.reset_cursor_to_time(&segment, &name, query.time_ms()).await?;
     reply::no_content()
 }
 

@@ -125,10 +125,16 @@ async fn change(
 ) -> Answer {
     check_topic(admin, topic).await?;
     let in_force = admin.broker.effective_policies(topic).await?;
+    let must_stay_local = crate::scalable::needs_own_clusters(admin, topic, scope).await?;
     let change = |policies: &mut TopicPolicies| {
         let mut changed = fields(policies)?;
         change(&mut changed);
         let changed: TopicPolicies = serde_json::from_value(Value::Object(changed)).map_err(Refusal::malformed)?;
+        if must_stay_local && policies.replication_clusters.is_some() && changed.replication_clusters.is_none() {
+            return Err(Refusal::precondition(format!(
+                "{topic} would inherit several clusters, and scalable topics are not replicated"
+            )));
+        }
         backlog::check(policies, &changed, &in_force)?;
         values::check_bookies(admin, policies.persistence.as_ref(), changed.persistence.as_ref())?;
         *policies = changed;

@@ -35,6 +35,9 @@ pub(super) struct ConsumerLink {
     incarnation: Incarnation,
     was_open: bool,
     has_reached_end: bool,
+    /// Whether it is the active Failover consumer, once the topic has said so.
+    is_active: Option<bool>,
+    was_deposed: bool,
     state: State,
 }
 
@@ -95,7 +98,16 @@ impl<T> Links<T> {
         let state = State::Opening { _task: task, acks: Vec::new() };
         self.consumers.insert(
             ConsumerId(id),
-            Box::new(ConsumerLink { request, naming, incarnation, was_open: false, has_reached_end: false, state }),
+            Box::new(ConsumerLink {
+                request,
+                naming,
+                incarnation,
+                was_open: false,
+                has_reached_end: false,
+                is_active: None,
+                was_deposed: false,
+                state,
+            }),
         );
         ConsumerId(id)
     }
@@ -123,9 +135,14 @@ impl<T> Links<T> {
 
     /// Returns entries to the subscription. It is ignored unless the consumer is open, because all are returned then.
     pub fn redeliver(&mut self, consumer: ConsumerId, what: Redeliver) {
+        self.redeliver_in(consumer, what, None);
+    }
+
+    /// Like [`Self::redeliver`]. The entries that are sent afterwards have this consumer epoch.
+    pub(crate) fn redeliver_in(&mut self, consumer: ConsumerId, what: Redeliver, epoch: Option<u64>) {
         match self.consumers.get(&consumer).map(|link| &link.state) {
-            Some(State::Open(Opened::Local(local))) => local.redeliver(what, None),
-            Some(State::Open(Opened::Remote(remote))) => remote.redeliver(what),
+            Some(State::Open(Opened::Local(local))) => local.redeliver(what, epoch),
+            Some(State::Open(Opened::Remote(remote))) => remote.redeliver(what, epoch),
             None | Some(State::Opening { .. }) => {}
         }
     }
@@ -152,6 +169,22 @@ impl<T> Links<T> {
     /// Whether the topic is terminated, and the consumer's subscription has acknowledged all of it.
     pub(crate) fn has_reached_end(&self, consumer: ConsumerId) -> bool {
         self.consumers.get(&consumer).is_some_and(|link| link.has_reached_end)
+    }
+
+    /// Whether a Failover consumer is the active one, if that is known.
+    pub(crate) fn is_active(&self, consumer: ConsumerId) -> Option<bool> {
+        self.consumers.get(&consumer)?.is_active
+    }
+
+    /// Whether a Failover consumer has stopped being the active one since the last call.
+    pub(crate) fn take_deposed(&mut self) -> bool {
+        self.consumers.values_mut().fold(false, |any, link| any | std::mem::take(&mut link.was_deposed))
+    }
+
+    pub(super) fn on_active(&mut self, id: Incarnation, is_active: bool) {
+        if let Some(link) = self.consumers.get_mut(&ConsumerId(id.link())).filter(|link| link.incarnation == id) {
+            link.was_deposed |= link.is_active.replace(is_active) == Some(true) && !is_active;
+        }
     }
 
     pub(super) fn on_end(&mut self, id: Incarnation) {

@@ -52,6 +52,8 @@ pub(super) struct ProducerLink<T> {
 struct Unconfirmed<T> {
     block: PayloadBlock,
     messages: u32,
+    /// Whether a client has marked the entry as a chunk.
+    is_chunk: bool,
     /// `None` for a chunk other than the last.
     token: Option<T>,
 }
@@ -144,14 +146,14 @@ impl<T> Links<T> {
         let last = chunks.pop().expect("a message has at least one entry");
         let bytes: usize = chunks.iter().map(|chunk| chunk.bytes().len()).sum();
         for block in chunks {
-            link.queue.push(sequence_id, Unconfirmed { block, messages: 1, token: None });
+            link.queue.push(sequence_id, Unconfirmed { block, messages: 1, is_chunk: false, token: None });
         }
         let header = PublishHeader { sequence_id, messages: 1, ..PublishHeader::default() };
         bytes + self.publish_with(producer, token, |_, _| (header, last))
     }
 
     /// Like [`Self::publish`], for an entry that the caller builds from the producer's name and the next sequence id.
-    /// It may choose a higher id. Only the sequence id and the number of messages of the header are used.
+    /// It may choose a higher id. The highest sequence id and the transaction of the header are not used.
     pub fn publish_with(
         &mut self,
         producer: ProducerId,
@@ -165,10 +167,10 @@ impl<T> Links<T> {
             self.outbox().wake();
             return 0;
         };
-        let (PublishHeader { sequence_id, messages, .. }, block) = build(&link.name, link.next_sequence_id);
+        let (PublishHeader { sequence_id, messages, is_chunk, .. }, block) = build(&link.name, link.next_sequence_id);
         link.next_sequence_id = sequence_id.saturating_add(u64::from(messages));
         let bytes = block.bytes().len();
-        link.queue.push(sequence_id, Unconfirmed { block, messages, token: Some(token) });
+        link.queue.push(sequence_id, Unconfirmed { block, messages, is_chunk, token: Some(token) });
         match link.state {
             State::Closed => link.open(&self.context, Duration::ZERO),
             State::Opening { .. } => {}
@@ -264,13 +266,14 @@ impl<T> ProducerLink<T> {
     fn send(&mut self) -> Duration {
         let State::Open(opened) = &self.state else { return Duration::ZERO };
         let mut wait = Duration::ZERO;
-        self.queue.send(|sequence_id, Unconfirmed { block, messages, .. }| {
+        self.queue.send(|sequence_id, Unconfirmed { block, messages, is_chunk, .. }| {
+            let header =
+                PublishHeader { sequence_id, messages: *messages, is_chunk: *is_chunk, ..PublishHeader::default() };
             let sent = match opened {
                 Opened::Local(producer) => {
-                    let header = PublishHeader { sequence_id, messages: *messages, ..PublishHeader::default() };
                     producer.validate_built(header, block.clone()).map(|valid| wait = producer.send(valid))
                 }
-                Opened::Remote(producer) => producer.send(sequence_id, *messages, block),
+                Opened::Remote(producer) => producer.send(header, block),
             };
             sent.err().map(|refusal| Err(BrokerError::new(BrokerErrorKind::NotAllowed, refusal.to_string())))
         });

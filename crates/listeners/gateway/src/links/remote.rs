@@ -6,14 +6,14 @@ use std::sync::{Arc, Weak};
 
 use broker::api::{
     Access, Ack, AckId, AckRequest, BrokerError, BrokerErrorKind, ErrorChain, Grant, InitialPosition, KeySharedMode,
-    NewConsumer, NewProducer, Outgoing, OutgoingMessage, Peer, Position, PublishRefusal, ReconnectHint, Redeliver,
-    SubscriptionType, TopicName, wire,
+    NewConsumer, NewProducer, Outgoing, OutgoingMessage, Peer, Position, PublishHeader, PublishRefusal, ReconnectHint,
+    Redeliver, SubscriptionType, TopicName, wire,
 };
 use bytes::BytesMut;
 use client::{Client, RawConsumer, RawConsumerEvent, RawEvent, RawProducer, RequestError};
 use parking_lot::Mutex;
 use pulsar_proto::PayloadBlock;
-use pulsar_proto::frame::encode_payload_command;
+use pulsar_proto::frame::{FRAME_OVERHEAD_BYTES, encode_payload_command};
 use pulsar_proto::proto::command_ack::AckType;
 use pulsar_proto::proto::command_subscribe::{self, SubType};
 use pulsar_proto::proto::{
@@ -25,6 +25,9 @@ use runtime::{HashMap, TaskKind};
 use super::opening::Task;
 use super::relayed::Admission;
 use super::{Context, Inbox, Incarnation, Notice};
+
+/// More than a SEND frame has besides the metadata and the payload.
+const SEND_BYTES: usize = 64;
 
 /// The clients that are in use, by the owner's address and by namespace. An owner stops reading a connection whose
 /// producers exceed a rate limit, which must not stall other namespaces.
@@ -87,17 +90,24 @@ impl RemoteProducer {
         Ok((producer, Admission { last_sequence_id: answer.last_sequence_id(), schema_version }))
     }
 
-    pub(super) fn send(&self, sequence_id: u64, messages: u32, block: &PayloadBlock) -> Result<(), PublishRefusal> {
-        let entry = block.bytes();
+    pub(super) fn send(&self, header: PublishHeader, block: &PayloadBlock) -> Result<(), PublishRefusal> {
+        let (entry, PublishHeader { sequence_id, messages, is_chunk, .. }) = (block.bytes(), header);
+        let allowance = if is_chunk { FRAME_OVERHEAD_BYTES - SEND_BYTES } else { 0 };
         // The owner answers a frame that is too large by closing the connection, which other links share.
-        if block.without_checksum().len() - size_of::<u32>() > self.raw.max_message_bytes() {
+        if block.without_checksum().len() - size_of::<u32>() > self.raw.max_message_bytes() + allowance {
             return Err(PublishRefusal::TooLarge);
         }
         // After a revocation the link is closed, and fails to open again.
         if !self.grant.is_revoked() {
-            let mut frame = BytesMut::with_capacity(entry.len() + 48);
+            let mut frame = BytesMut::with_capacity(entry.len() + SEND_BYTES);
             let num_messages = i32::try_from(messages).ok();
-            let send = CommandSend { producer_id: self.raw.id(), sequence_id, num_messages, ..CommandSend::default() };
+            let send = CommandSend {
+                producer_id: self.raw.id(),
+                sequence_id,
+                num_messages,
+                is_chunk: is_chunk.then_some(true),
+                ..CommandSend::default()
+            };
             encode_payload_command(send, entry.len(), &mut frame);
             frame.extend_from_slice(entry);
             self.raw.send(frame.freeze());
@@ -118,6 +128,9 @@ impl RemoteConsumer {
             let (message, block) = match event {
                 RawConsumerEvent::Entry(message, block) => (message, block),
                 RawConsumerEvent::EndOfTopic => return pass_on(&inbox, Outgoing::ReachedEnd { consumer_id }),
+                RawConsumerEvent::Active(is_active) => {
+                    return pass_on(&inbox, Outgoing::ActiveConsumerChange { consumer_id, is_active });
+                }
                 RawConsumerEvent::Closed => return pass_on(&inbox, closed()),
             };
             let id = &message.message_id;
@@ -128,7 +141,7 @@ impl RemoteConsumer {
                 partition: id.partition(),
                 redeliveries: wire::Redeliveries::from_wire(message.redelivery_count()),
                 ack_set: (!message.ack_set.is_empty()).then(|| message.ack_set.into()),
-                consumer_epoch: None,
+                consumer_epoch: message.consumer_epoch,
                 entry: block.into_bytes(),
             };
             pass_on(&inbox, Outgoing::Message(entry));
@@ -180,9 +193,9 @@ impl RemoteConsumer {
         });
     }
 
-    pub(super) fn redeliver(&self, what: Redeliver) {
+    pub(super) fn redeliver(&self, what: Redeliver, epoch: Option<u64>) {
         if let Some(ids) = what.into_wire() {
-            self.raw.redeliver(ids.into_iter().map(message_id).collect());
+            self.raw.redeliver(ids.into_iter().map(message_id).collect(), epoch);
         }
     }
 }
@@ -275,6 +288,7 @@ fn on_wire(request: &NewConsumer) -> CommandSubscribe {
         consumer_name: Some(request.name.clone()),
         priority_level: Some(request.priority_level),
         durable: Some(request.durable),
+        consumer_epoch: request.consumer_epoch,
         start_message_id: request.start_at.map(message_id),
         metadata: with_client(request.options.to_metadata(request.metadata.clone()), &request.peer),
         read_compacted: Some(request.read_compacted),

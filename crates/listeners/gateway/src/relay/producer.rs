@@ -3,6 +3,8 @@
 //! It learns of a new layout when a sealed segment refuses a piece. It then sends nothing until every piece has an
 //! outcome, so that none is overtaken, and cuts what is not stored again. The receipts of a sealed segment may have
 //! been lost in a crash, so each one is asked for the last sequence id that it has of this producer.
+//!
+//! All chunks of a message must be in one segment. If a seal comes between them, the earlier ones are copied to the child.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,15 +15,17 @@ use broker::api::{
     Publish, PublishHeader, PublishOptions, Session,
 };
 use broker::scalable::{HashRange, Layout, LayoutWatch, Segment, SegmentId, StoredIds};
+use broker::stats::StatsDetail;
 use futures_util::future::try_join_all;
+use pulsar_proto::PayloadBlock;
 use runtime::{TaskKind, random};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::pieces::{Cuts, Piece, Place, cut};
+use super::pieces::{Chunked, Cuts, Piece, Place, cut, uncut};
 use super::{ClientEnd, current, refusal};
 use crate::links::{PATIENCE, Relayed};
-use crate::{Gateway, LinkEvent, Links, ProducerId};
+use crate::{Gateway, LinkEvent, Links, ProducerId, now_ms};
 
 /// No publish is cut while pieces of this weight are unconfirmed. The listener has charged the publishes themselves.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -29,6 +33,18 @@ const PIECE_OVERHEAD_BYTES: usize = 512;
 
 /// The time after which sealed segments are tried again without a new layout, because a change may have been given up.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// How often the only active segment is asked whether it takes batches uncut.
+const MIXING_CHECK: Duration = Duration::from_secs(1);
+
+/// How many chunked messages are remembered. The threads of one producer can send several at once.
+const MAX_CHUNKED: usize = 32;
+
+/// How long before its publish time the chunks of a message are looked for, because that is the producer's clock.
+const CLOCK_SKEW_MS: u64 = 120_000;
+
+/// A later refusal is not marked as final, because the C++ client can crash on one for a send that has timed out.
+const PROMPT_REFUSAL: Duration = Duration::from_secs(1);
 
 struct Relay {
     /// The token is the number of a publish, with the indexes of the piece's messages.
@@ -54,10 +70,18 @@ struct Relay {
     paused_until: Instant,
     /// Why a piece has failed. Nothing is sent while this is set.
     failure: Option<BrokerError>,
+    /// The latest chunked messages, each with the segment that has its chunks, or `None` if one is missing.
+    chunked: VecDeque<(Chunked, Option<SegmentId>)>,
+    /// Whether a batch has had several buckets. Key-based batches are never stored uncut, so consumers can share them.
+    mixes_keys: bool,
+    /// Whether the only active segment takes batches uncut, and (next field) until when that answer holds.
+    takes_mixed: bool,
+    mixing_known_until: Instant,
 }
 
 struct Unanswered {
     publish: Publish,
+    arrived: Instant,
     /// The indexes of the messages that have an outcome.
     settled: Vec<usize>,
     /// The number of pieces that have none.
@@ -70,6 +94,9 @@ enum Missing {
     SealedIds(BTreeSet<SegmentId>),
     /// Whether the topic has deduplication.
     Policy,
+    Mixing(SegmentId),
+    /// The earlier chunks of a message, which may be in another segment than the one with this index.
+    Chunks(Chunked, i32),
 }
 
 pub(super) async fn start(
@@ -108,6 +135,10 @@ pub(super) async fn start(
         window_bytes: 0,
         paused_until: Instant::now(),
         failure: None,
+        chunked: VecDeque::new(),
+        mixes_keys: false,
+        takes_mixed: false,
+        mixing_known_until: Instant::now(),
     };
     if relay.request.name.is_none() {
         // No segment knows a new name.
@@ -150,7 +181,13 @@ impl Relay {
                 match command {
                     Command::Publish { publish, .. } => {
                         let outcome = Ok(Position::EARLIEST);
-                        self.unanswered.push_back(Unanswered { publish, settled: Vec::new(), pieces: 0, outcome });
+                        self.unanswered.push_back(Unanswered {
+                            publish,
+                            arrived: Instant::now(),
+                            settled: Vec::new(),
+                            pieces: 0,
+                            outcome,
+                        });
                     }
                     Command::CloseProducer { reply: None, .. } => return Ok(None),
                     Command::CloseProducer { reply, .. } => closing = reply,
@@ -161,10 +198,11 @@ impl Relay {
             while let Some(LinkEvent::Published { token, bytes, result, .. }) = self.links.next_event() {
                 self.on_outcome(token, bytes, result);
             }
-            if let Err(missing) = self.send(cuts.take()) {
-                cuts = Box::pin(self.look_up(missing)).await?;
+            if let Err(missing) = self.send(cuts) {
+                cuts = Box::pin(self.look_up(missing)).await?.or(cuts);
                 continue;
             }
+            cuts = None;
             self.answer();
             if self.links.unconfirmed() == 0
                 && let Some(failure) = self.failure.take()
@@ -201,65 +239,168 @@ impl Relay {
 
     async fn look_up(&mut self, missing: Missing) -> Result<Option<Cuts>, BrokerError> {
         let (broker, topic) = (self.links.session().broker().clone(), &self.request.topic);
-        let Missing::SealedIds(segments) = missing else {
-            let deduplicates = broker.effective_policies(topic).await?.deduplication;
-            return Ok(Some(if deduplicates { Cuts::AtHigherIds } else { Cuts::AtEveryBucket }));
-        };
-        for id in segments {
-            let ids =
-                broker.scalable().stored_sequence_ids(&self.layout.segments[&id].topic(topic), &self.name).await?;
-            self.sealed_ids.insert(id, ids.filter(|ids| ids.last == self.sealed[&id].1));
+        match missing {
+            Missing::Policy => {
+                let deduplicates = broker.effective_policies(topic).await?.deduplication;
+                return Ok(Some(if deduplicates { Cuts::AtHigherIds } else { Cuts::AtEveryBucket }));
+            }
+            Missing::SealedIds(segments) => {
+                for id in segments {
+                    let segment = self.layout.segments[&id].topic(topic);
+                    let ids = broker.scalable().stored_sequence_ids(&segment, &self.name).await?;
+                    self.sealed_ids.insert(id, ids.filter(|ids| ids.last == self.sealed[&id].1));
+                }
+            }
+            Missing::Mixing(id) => {
+                let detail = StatsDetail { publishers: false, consumers: false, ..StatsDetail::default() };
+                let segment = self.layout.segments[&id].topic(topic);
+                let stats = timeout(MIXING_CHECK, broker.topic_stats_with(&segment, detail)).await;
+                // A Java broker that gets the segment later would not keep the keys of such batches in order.
+                let agrees =
+                    matches!(stats, Ok(Ok(stats)) if stats.takes_mixed_batches) && !broker.scalable().is_beside_java();
+                (self.takes_mixed, self.mixing_known_until) = (agrees, Instant::now() + MIXING_CHECK);
+            }
+            Missing::Chunks(message, index) => {
+                let is_complete = self.copy_chunks(&message, index).await?;
+                if self.failure.is_none() {
+                    let segment = self.layout.route(message.hash).id;
+                    self.remember(message, is_complete.then_some(segment));
+                }
+            }
         }
         Ok(None)
     }
 
+    /// Copies the first `count` chunks of a message to its active segment, if a sealed one has them. Returns false if
+    /// one has been deleted. They are read from storage, because the client may have sent them to an earlier relay.
+    async fn copy_chunks(&mut self, message: &Chunked, count: i32) -> Result<bool, BrokerError> {
+        let (broker, layout) = (self.links.session().broker().clone(), self.layout.clone());
+        let target = layout.route(message.hash).id;
+        let since_ms = message.publish_time_ms.min(now_ms()).saturating_sub(CLOCK_SKEW_MS);
+        for sealed in layout.segments.values().rev() {
+            if sealed.is_active() || !sealed.hash_range.contains((message.hash >> 16) as u16) {
+                continue;
+            }
+            let (segment, index_of) = (sealed.topic(&self.request.topic), |entry| message.index_of(sealed.id, entry));
+            let found = broker.scalable().find_chunks(&segment, since_ms, index_of).await?;
+            if !found.contains_key(&(count - 1)) {
+                continue;
+            }
+            self.unanswered[self.sent].pieces = 0;
+            for index in 0..count {
+                let Some(position) = found.get(&index) else { return Ok(false) };
+                let stored = PayloadBlock::parse(broker.scalable().stored_entry(*position).await?).ok();
+                let Some(block) = stored.and_then(|chunk| message.chunk_for(target, &chunk)) else { return Ok(false) };
+                let (sequence_id, chunk) =
+                    (self.unanswered[self.sent].publish.sequence_id, Some((message.clone(), index)));
+                self.publish(Piece {
+                    segment: target,
+                    indexes: Vec::new(),
+                    sequence_id,
+                    repeats_id: false,
+                    chunk,
+                    block,
+                });
+                while self.links.unconfirmed() > 0 {
+                    if let LinkEvent::Published { token, bytes, result, .. } = self.links.event().await {
+                        self.on_outcome(token, bytes, result);
+                    }
+                }
+                if self.failure.is_some() || self.unanswered[self.sent].outcome.is_err() {
+                    return Ok(false);
+                }
+            }
+            return Ok(true);
+        }
+        // The active segment has confirmed the previous chunk, unless this relay knows that another one has.
+        Ok(!self.chunked.iter().any(|(known, _)| known == message))
+    }
+
+    fn remember(&mut self, message: Chunked, segment: Option<SegmentId>) {
+        self.chunked.retain(|(known, _)| *known != message);
+        self.chunked.truncate(MAX_CHUNKED - 1);
+        self.chunked.push_front((message, segment));
+    }
+
     /// `cuts` is known if the policy has just been looked up.
     fn send(&mut self, cuts: Option<Cuts>) -> Result<(), Missing> {
-        let max_bytes = self.links.session().broker().config().max_message_bytes;
-        let newest_sealed = self.sealed.values().map(|(_, last)| *last).max().unwrap_or(-1);
         while self.has_unsent() && self.paused_until <= Instant::now() {
-            let (number, next) = (self.first + self.sent as u64, &mut self.unanswered[self.sent]);
-            next.settled.sort_unstable();
-            let mut unread = BTreeSet::new();
-            let is_stored = |Place { index, hash, sequence_id, own_id }| {
-                let reaches = |last: i64| u64::try_from(last).is_ok_and(|last| sequence_id <= last);
-                let mut has_message = |segment: SegmentId| match self.sealed_ids.get(&segment) {
-                    Some(ids) => ids.as_ref().is_none_or(|ids| ids.contains(own_id as i64)),
-                    None => {
-                        unread.insert(segment);
-                        true
-                    }
-                };
-                next.settled.binary_search(&index).is_ok()
-                    || reaches(newest_sealed)
-                        && self.sealed.iter().any(|(id, (range, last))| {
-                            reaches(*last)
-                                && range.is_some_and(|range| range.contains((hash >> 16) as u16))
-                                && has_message(*id)
-                        })
-            };
-            let pieces =
-                cut(&next.publish.payload, &self.layout, max_bytes, cuts.unwrap_or(Cuts::AtEveryBucket), is_stored);
-            if !unread.is_empty() {
-                return Err(Missing::SealedIds(unread));
+            let mut pieces = self.cut_next(cuts)?;
+            if let Ok([Piece { segment, chunk: Some((message, index)), .. }]) = pieces.as_deref() {
+                match self.chunked.iter().find(|(known, _)| known == message).map(|(_, segment)| *segment) {
+                    _ if *index <= 0 => self.remember(message.clone(), Some(*segment)),
+                    Some(Some(earlier)) if earlier == *segment => {}
+                    Some(None) => pieces = Err("the first chunks of the message have been deleted: send it again"),
+                    Some(Some(_)) | None => return Err(Missing::Chunks(message.clone(), *index)),
+                }
             }
-            if cuts.is_none() && pieces.iter().flatten().any(|piece| piece.repeats_id) {
-                return Err(Missing::Policy);
-            }
-            let pieces = pieces.unwrap_or_else(|why| {
-                next.outcome = Err(refusal(&self.request.topic, why));
-                Vec::new()
-            });
-            next.pieces = pieces.len();
-            for Piece { segment, indexes, sequence_id, block, .. } in pieces {
-                let header = PublishHeader { sequence_id, messages: indexes.len() as u32, ..PublishHeader::default() };
-                let bytes = self.links.publish_with(self.active[&segment], (number, indexes), |_, _| (header, block));
-                self.window_bytes += bytes + PIECE_OVERHEAD_BYTES;
+            self.unanswered[self.sent].pieces = 0;
+            match pieces {
+                Ok(pieces) => {
+                    self.mixes_keys |= pieces.len() > 1;
+                    pieces.into_iter().for_each(|piece| self.publish(piece));
+                }
+                Err(why) => self.unanswered[self.sent].outcome = Err(refusal(&self.request.topic, why)),
             }
             self.sent += 1;
             self.paused_until = Instant::now() + self.links.take_throttle();
         }
         Ok(())
+    }
+
+    /// Returns the pieces of the next publish that are not stored yet, or why it is refused.
+    fn cut_next(&mut self, cuts: Option<Cuts>) -> Result<Result<Vec<Piece>, &'static str>, Missing> {
+        let (max_bytes, next) =
+            (self.links.session().broker().config().max_message_bytes, &mut self.unanswered[self.sent]);
+        let is_stale = self.mixing_known_until <= Instant::now();
+        if self.mixes_keys
+            && next.settled.is_empty()
+            && (is_stale || self.takes_mixed)
+            && let Some(&only) = self.active.keys().next().filter(|_| self.active.len() == 1)
+            && let Some(piece) = uncut(&next.publish.payload, only, max_bytes)
+        {
+            return if is_stale { Err(Missing::Mixing(only)) } else { Ok(Ok(vec![piece])) };
+        }
+        next.settled.sort_unstable();
+        let newest_sealed = self.sealed.values().map(|(_, last)| *last).max().unwrap_or(-1);
+        let (mut unread, reaches) =
+            (BTreeSet::new(), |last: i64, id: u64| u64::try_from(last).is_ok_and(|last| id <= last));
+        let is_stored = |Place { index, hash, sequence_id, lowest_id, own_id }| {
+            let mut has_message = |segment: SegmentId, last: i64| match self.sealed_ids.get(&segment) {
+                Some(Some(ids)) => ids.contains(own_id as i64),
+                Some(None) => reaches(last, sequence_id),
+                None => {
+                    unread.insert(segment);
+                    true
+                }
+            };
+            next.settled.binary_search(&index).is_ok()
+                || reaches(newest_sealed, lowest_id)
+                    && self.sealed.iter().any(|(id, (range, last))| {
+                        reaches(*last, lowest_id)
+                            && range.is_some_and(|range| range.contains((hash >> 16) as u16))
+                            && has_message(*id, *last)
+                    })
+        };
+        let pieces =
+            cut(&next.publish.payload, &self.layout, max_bytes, cuts.unwrap_or(Cuts::AtEveryBucket), is_stored);
+        if !unread.is_empty() {
+            return Err(Missing::SealedIds(unread));
+        }
+        if cuts.is_none() && pieces.iter().flatten().any(|piece| piece.repeats_id) {
+            return Err(Missing::Policy);
+        }
+        Ok(pieces)
+    }
+
+    /// Sends a piece of the next publish. The copy of an earlier chunk has none of its messages.
+    fn publish(&mut self, Piece { segment, indexes, sequence_id, chunk, block, .. }: Piece) {
+        let (messages, is_chunk) = (indexes.len().max(1) as u32, chunk.is_some());
+        let header = PublishHeader { sequence_id, messages, is_chunk, ..PublishHeader::default() };
+        let token = (self.first + self.sent as u64, indexes);
+        let bytes = self.links.publish_with(self.active[&segment], token, |_, _| (header, block));
+        self.window_bytes += bytes + PIECE_OVERHEAD_BYTES;
+        self.unanswered[self.sent].pieces += 1;
     }
 
     fn on_outcome(
@@ -277,6 +418,7 @@ impl Relay {
             }
             // The client would derive wrong ids for a divided batch from the position of one piece.
             Ok(_) if indexes.len() < of.publish.messages as usize => {}
+            Ok(_) if of.outcome.is_err() => {}
             outcome => of.outcome = outcome,
         }
         of.settled.extend(indexes);
@@ -286,7 +428,8 @@ impl Relay {
     fn answer(&mut self) {
         let producer_id = self.request.producer_id;
         while self.sent > 0
-            && let Some(Unanswered { publish, outcome, .. }) = self.unanswered.pop_front_if(|one| one.pieces == 0)
+            && let Some(Unanswered { publish, arrived, outcome, .. }) =
+                self.unanswered.pop_front_if(|one| one.pieces == 0)
         {
             (self.first, self.sent) = (self.first + 1, self.sent - 1);
             let (sequence_id, highest_sequence_id) = (publish.sequence_id, publish.highest_sequence_id.unwrap_or(0));
@@ -295,7 +438,9 @@ impl Relay {
                     Outgoing::Receipt { producer_id, sequence_id, highest_sequence_id, position, first_index: None }
                 }
                 Err(error) => {
-                    Outgoing::SendError { producer_id, sequence_id, kind: error.kind, message: error.message.into() }
+                    let kind =
+                        if arrived.elapsed() < PROMPT_REFUSAL { BrokerErrorKind::InvalidArgument } else { error.kind };
+                    Outgoing::SendError { producer_id, sequence_id, kind, message: error.message.into() }
                 }
             });
         }
@@ -307,6 +452,7 @@ impl Relay {
         let deadline = Instant::now() + PATIENCE;
         self.sent = 0;
         self.sealed_ids.clear();
+        self.mixing_known_until = Instant::now();
         loop {
             self.layout = current(&mut self.layouts)?;
             match self.open_segments().await {

@@ -8,7 +8,7 @@ use broker::api::{
     NewConsumer, Redeliver, SeekTo, SubscribeOptions, SubscriptionType, TxnId,
 };
 use pulsar_proto::proto::base_command::Type;
-use pulsar_proto::proto::command_ack::AckType;
+use pulsar_proto::proto::command_ack::{AckType, ValidationError};
 use pulsar_proto::proto::schema::Type as SchemaType;
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{Command, TopicName};
@@ -97,6 +97,9 @@ impl Connection {
             peer: self.peer.clone(),
             outbox: Arc::clone(self.outbox()),
         };
+        // Another broker asks with the option, because only some of its consumers want it.
+        new.options.wants_entry_metadata |= self.session.peer().is_some_and(|peer| peer.reads_entry_metadata);
+        new.options.wants_entry_metadata &= self.shared.broker.config().exposes_entry_metadata;
         let attempt = self.consumers.begin(consumer_id);
         let (session, shared) = (self.broker_session.clone(), Arc::clone(&self.shared));
         self.start(async move {
@@ -176,6 +179,11 @@ impl Connection {
         };
         self.transport.outbox().mark_reading();
         if let Some(damage) = ack.validation_error {
+            if let ([id], None) = (&ack.message_id[..], ack.request_id)
+                && damage == ValidationError::DecompressionError as i32
+            {
+                return consumer.ack_corrupt(replies::position(id.ledger_id, id.entry_id));
+            }
             let (consumer, ids) = (ack.consumer_id, &ack.message_id);
             tracing::warn!(consumer, damage, ?ids, "a consumer acknowledged a message that it found to be corrupt");
         }

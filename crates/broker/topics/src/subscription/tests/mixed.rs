@@ -41,7 +41,7 @@ fn share_a_key(one: u32, other: u32) -> bool {
 
 fn played(script: &str) -> Fixture {
     let limits = DispatchLimits { unacked_per_consumer: 5000, unacked_per_subscription: 5000, ..limits() };
-    let mut fixture = Fixture::new(SubscriptionType::KeyShared, DispatchLimits { has_kafka_batches: true, ..limits });
+    let mut fixture = Fixture::new(SubscriptionType::KeyShared, DispatchLimits { has_mixed_batches: true, ..limits });
     script.split_whitespace().for_each(|word| fixture.run_step(word));
     fixture
 }

@@ -54,7 +54,7 @@ impl Publishing {
 }
 
 impl Consuming {
-    fn keyed_subscription(&self, log: &TopicLog) -> Option<&str> {
+    pub(in crate::topic) fn keyed_subscription(&self, log: &TopicLog) -> Option<&str> {
         let keyed = self.subscriptions.values().find(|one| {
             one.needs_keys() || one.consumers().is_empty() && log.property(KEYED_SUBSCRIPTION) == Some(&*one.name)
         });
@@ -72,7 +72,7 @@ impl Topic {
 
     /// Stores that batches are split, so that it goes on while the consumers are away and after a move.
     pub(in crate::topic) fn store_keyed_subscription(&mut self, ctx: &mut ShardContext<'_>) {
-        if self.policies.log.is_some()
+        if (self.policies.log.is_some() || self.name.is_segment() && self.check_not_terminated().is_ok())
             && self.property_changes.is_empty()
             && self.consuming.keyed_subscription(&self.ledger) != self.ledger.property(KEYED_SUBSCRIPTION)
         {

@@ -6,6 +6,7 @@
 //! | Java with key-based batches, and V5 | The highest | The same, or none |
 //! | Go; C++ and Python since 2026 | The first message's | None |
 //! | Earlier C++ and Python | The last message's | None |
+//! | A relay that divides a batch | The first message's | The same; in the last piece, the highest of all pieces |
 //!
 //! The ids in key-based batches interleave, and applications may leave gaps, so the number of messages does not tell
 //! where a batch ends. The C++ client also sends a delayed message ahead of the open batch. All chunks of a message
@@ -85,7 +86,7 @@ impl<'a> SequenceIds<'a> {
 
     /// Whether this is a single message that may have overtaken lower ids.
     pub(super) fn is_delayed(&self) -> bool {
-        self.runs == [(self.first, self.first)]
+        self.runs == [(self.first, self.first)] && self.last == self.first
     }
 
     pub(super) fn lowest(&self) -> i64 {
