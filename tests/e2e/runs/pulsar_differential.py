@@ -1,7 +1,8 @@
 """Plays seeded histories on Pulsar 5.0.1 and on Hulse, and compares what is confirmed and delivered. It needs Java 25.
 
 A history mixes the Java, Python and Go clients over batching, chunking, deduplication, compression, all subscription
-types, seeks, unloads and admin calls. Probes then check docs/start/differences.md on both servers.
+types, seeks, unloads and admin calls. Probes then check docs/start/differences.md on both servers. The part `scalable`
+needs no Pulsar: it compares a classic topic of Hulse with a scalable one that splits and merges.
 """
 
 import argparse
@@ -24,7 +25,7 @@ import pulsar_probes
 from driven_clients import Driver
 from harness import E2E
 from hulse import Server, until
-from pulsar_histories import MAX_MESSAGE_SIZE, History, create_namespaces
+from pulsar_histories import MAX_MESSAGE_SIZE, ClassicTopic, History, KeyedTopic, ScalableTopic, create_namespaces
 from test_authentication import CLASSES, SECRET
 
 SETTINGS = {
@@ -117,11 +118,11 @@ def running_drivers(java, folder):
         yield {name: stack.enter_context(contextlib.closing(Driver(one, log))) for name, one in commands.items()}
 
 
-def play(server, drivers, seeds, jobs):
+def play(server, drivers, seeds, jobs, kind=ClassicTopic):
     """Yields each seed with its observations. The last step of a history that did not end is `failed`."""
 
     def play_one(seed):
-        history = History(seed, server, drivers)
+        history = History(seed, server, drivers, kind)
         try:
             history.play()
         except Exception as error:
@@ -133,12 +134,12 @@ def play(server, drivers, seeds, jobs):
         yield from threads.map(play_one, seeds)
 
 
-def is_equal(seed, theirs, ours):
+def is_equal(seed, theirs, ours, names=("Pulsar", "Hulse")):
     """Prints a history that differs, up to its first difference."""
     for index, (there, here) in enumerate(zip(theirs, ours, strict=False)):
         if there != here or here[0] == "failed":
             lines = [[step, *(outcome or ())] for step, outcome in (there, here)]
-            changes = list(itertools.islice(difflib.unified_diff(*lines, "Pulsar", "Hulse", n=1, lineterm=""), 20))
+            changes = list(itertools.islice(difflib.unified_diff(*lines, *names, n=1, lineterm=""), 20))
             steps = [step for step, _ in ours[: index + 1]]
             print(f"seed {seed} differs:", *steps, *(changes or here[1]), sep="\n  ", flush=True)
             return False
@@ -165,6 +166,18 @@ def compare_histories(java, folder, arguments):
     return equal == len(seeds)
 
 
+def compare_scalable(java, folder, arguments):
+    seeds = range(*map(int, arguments.seeds.split("..")))
+    with running_drivers(java, folder) as drivers:
+        with running_hulse(folder / "classic", SETTINGS) as server:
+            classic = dict(play(server, drivers, seeds, arguments.jobs, KeyedTopic))
+        with running_hulse(folder / "scalable", SETTINGS | {"scalableTopicAutoScaleEnabled": "false"}) as server:
+            played = play(server, drivers, seeds, arguments.jobs, ScalableTopic)
+            equal = sum(is_equal(seed, classic[seed], ours, ("classic", "scalable")) for seed, ours in played)
+            print(f"{equal} of {len(seeds)} histories are equal on a scalable topic", flush=True)
+    return equal == len(seeds)
+
+
 def compare_probes(java, folder, _):
     with (
         running_pulsar(java, folder / "probed-pulsar", SETTINGS | PROBE_SETTINGS) as theirs,
@@ -181,10 +194,10 @@ def java_command():
 
 
 def main():
-    parts = {"histories": compare_histories, "probes": compare_probes}
+    parts = {"histories": compare_histories, "probes": compare_probes, "scalable": compare_scalable}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("seeds", nargs="?", default="0..100", help="the range of seeds; the default is 0..100")
-    parser.add_argument("--only", choices=parts, help="run one part instead of both")
+    parser.add_argument("--only", choices=parts, help="run one part instead of all")
     parser.add_argument("--jobs", type=int, default=8, help="how many histories run at once; the default is 8")
     parser.add_argument("--recordings", type=pathlib.Path, help="keep Pulsar's histories here, and reuse them")
     arguments = parser.parse_args()

@@ -4,6 +4,7 @@ Nothing waits for silence. A *listing* publishes a marker to each partition, and
 without acknowledging. Other consumers then read until they have everything that was listed.
 """
 
+import contextlib
 import itertools
 import random
 import time
@@ -45,13 +46,24 @@ def create_namespaces(server):
 class ClassicTopic:
     """Creates a topic, and holds all that a history knows about its kind."""
 
+    # Whether a history may use partitions, and the order between different keys.
+    has_logs = True
+    marker_keys = ("end",)
+
     def __init__(self, server, name, partitions):
         self.server, self.name, self.path = server, f"persistent://{name}", f"persistent/{name}"
         # A marker that is published to each of these comes after all earlier messages.
         self.parts = [f"{self.name}-partition-{index}" for index in range(partitions)] or [self.name]
-        self.admin("PUT", "/partitions" if partitions else "", partitions or None)
+        self.create(partitions)
         for subscription in SUBSCRIPTIONS:
             self.admin("PUT", f"/subscription/{subscription}")
+
+    def create(self, partitions):
+        self.admin("PUT", "/partitions" if partitions else "", partitions or None)
+
+    def sending(self):
+        """Returns a context for what happens to the topic during a send."""
+        return contextlib.nullcontext()
 
     def admin(self, method, path, body=None):
         change(self.server, method, self.path + path, body)
@@ -66,6 +78,39 @@ class ClassicTopic:
 
         self.admin("PUT", "/compaction")
         until(is_done, STALL_SECONDS, "the compaction")
+
+
+class KeyedTopic(ClassicTopic):
+    """A classic topic on which a history does only what a scalable one can."""
+
+    has_logs = False
+    # Messages without a key are in the segment of their producer's name.
+    marker_keys = ("k0", "k1", "k2", "k3", "k4", "p0", "p1", "p2")
+
+
+class ScalableTopic(KeyedTopic):
+    """It splits or merges during every other send."""
+
+    def create(self, _):
+        self.random, self.layout = random.Random(self.name), self.path.replace("persistent", "scalable", 1)
+        change(self.server, "PUT", f"{self.layout}?numInitialSegments={self.random.choice([1, 1, 2])}")
+
+    def split_or_merge(self):
+        segments = self.server.get(f"/admin/v2/{self.layout}")["segments"].items()
+        by_range = sorted(segments, key=lambda item: item[1]["hashRange"]["start"])
+        active = [number for number, one in by_range if one["active"]]
+        verb, count = ("split", 1) if len(active) <= self.random.randint(1, 3) else ("merge", 2)
+        first = self.random.randrange(len(active) - count + 1)
+        change(self.server, "POST", "/".join([self.layout, verb, *active[first : first + count]]))
+
+    @contextlib.contextmanager
+    def sending(self):
+        with ThreadPoolExecutor(1) as thread:
+            changing = thread.submit(self.split_or_merge if self.random.random() < 0.5 else lambda: None)
+            # The seal comes some time after the request.
+            time.sleep(random.random() / 20)
+            yield
+            changing.result()
 
 
 @dataclass
@@ -84,7 +129,8 @@ class History:
     def __init__(self, seed, server, drivers, create_topic=ClassicTopic):
         self.random, self.server, self.drivers = random.Random(seed), server, drivers
         self.deduplicates, self.retains = self.chance(0.6), self.chance(0.7)
-        self.partitions = self.random.choice([0, 0, 0, 2, 3])
+        self.partitions = self.random.choice([0, 0, 0, 2, 3]) if create_topic.has_logs else 0
+        self.is_one_log = create_topic.has_logs and not self.partitions
         name = f"{namespace(self.deduplicates, self.retains)}/history-{seed}"
         self.topic = create_topic(server, name, self.partitions)
         self.producers = [self.plan_producer(f"p{index}") for index in range(self.random.randint(1, 3))]
@@ -105,10 +151,12 @@ class History:
         steps += [self.unload, self.reconnect, self.administer, self.administer]
         if self.deduplicates:
             steps += [self.resend, self.send_while_unloading]
+        if not self.topic.has_logs:
+            steps += [self.consume_cumulatively]
         if self.retains:
             steps += [self.seek] * 2
         # Pulsar's compaction breaks chunked messages.
-        if not self.partitions and not self.has_chunks:
+        if self.is_one_log and not self.has_chunks:
             steps += [self.compact]
         for step in self.random.choices(steps, k=12):
             step()
@@ -170,7 +218,8 @@ class History:
         return self.publish("send", producer)
 
     def publish(self, step, producer):
-        outcomes = producer.ask("send", messages=producer.last_sent)
+        with self.topic.sending():
+            outcomes = producer.ask("send", messages=producer.last_sent)
         confirmed = [one["label"] for one in itertools.compress(producer.last_sent, outcomes)]
         self.note(f"{step} of {producer.options['name']}", confirmed)
         return confirmed
@@ -201,7 +250,7 @@ class History:
             "trim": [("POST", "/trim")],
             "set a policy": [("POST", "/maxProducers", 50)],
         }
-        if not self.partitions:
+        if self.is_one_log:
             calls["skip"] = [("POST", f"{path}/skip/{self.random.randint(1, 5)}")]
         if self.retains:
             calls["reset"] = [("POST", f"{path}/resetcursor/{self.random.choice(self.times)}")]
@@ -216,14 +265,18 @@ class History:
         options = {"subscription": subscription, "kind": kind, "name": name, "size": size, "compacted": compacted}
         return self.open(language, "subscribe", topic=self.topic.name, **options)
 
+    def mark(self):
+        """Publishes markers, and returns their labels."""
+        number, labels = next(self.numbers), []
+        for ask, key in itertools.product(self.markers, self.topic.marker_keys):
+            labels.append(f"marker/{len(labels)}/{number}")
+            marker = {"label": labels[-1], "key": key, "value": "end", "sequence": None, "eventTime": number}
+            assert ask("send", messages=[marker]) == [True]
+        return labels
+
     def read_to_end(self, step, consumer):
         """Publishes markers, and returns the labels of the messages up to them in the order of their sends."""
-        number = next(self.numbers)
-        labels = [f"marker/{index}/{number}" for index in range(len(self.markers))]
-        for label, ask in zip(labels, self.markers, strict=True):
-            marker = {"label": label, "key": "end", "value": "end", "sequence": None, "eventTime": number}
-            assert ask("send", messages=[marker]) == [True]
-        received = receive([consumer], labels)
+        received = receive([consumer], self.mark())
         self.note(step, by_key(received))
         return sorted({one["label"] for one in received}, key=lambda label: (int(label.split("/")[2]), label))
 
@@ -239,13 +292,28 @@ class History:
         labels = self.listing(subscription)
         consumer = self.subscribe(subscription, kind)
         self.note("delivered", by_key(receive([consumer], labels), self.unordered(kind)))
-        if "Shared" not in kind and not self.partitions and self.chance(0.5):
+        if "Shared" not in kind and self.is_one_log and self.chance(0.5):
             op, chosen = "ack_through", [self.random.choice(labels)]
         else:
             op, chosen = "ack", self.random.sample(labels, self.random.randint(1, len(labels)))
         self.note(op, chosen)
         consumer(op, labels=chosen)
         consumer("close")
+
+    def consume_cumulatively(self):
+        """A cumulative acknowledgement covers nothing that came after its message, in whichever order the keys came."""
+        subscription, kind = self.random.choice(SUBSCRIPTIONS), self.random.choice(KINDS[:2])
+        labels = self.listing(subscription)
+        consumer = self.subscribe(subscription, kind)
+        arrived = [one["label"] for one in receive([consumer], labels)]
+        index = self.random.randrange(len(labels))
+        consumer("ack_through", labels=[arrived[index]])
+        consumer("close")
+        consumer = self.subscribe(subscription, kind)
+        again = receive([consumer], arrived[index + 1 :] + self.mark())
+        consumer("ack_through", labels=[again[-1]["label"]])
+        consumer("close")
+        self.listing(subscription)
 
     def consume_all(self):
         """Several consumers take the backlog and new messages, despite a disturbance."""
@@ -294,7 +362,7 @@ class History:
         languages = ["python", "go"] if self.partitions else LANGUAGES
         consumer = self.subscribe(subscription, self.random.choice(["Exclusive", "Failover"]), languages=languages)
         labels = self.read_to_end(f"backlog of {subscription}", consumer)
-        if self.partitions or self.chance(0.5):
+        if not self.is_one_log or self.chance(0.5):
             index = self.random.randrange(len(self.times))
             self.note(f"seek to the time of send {index}")
             consumer("seek_time", ms=self.times[index])
