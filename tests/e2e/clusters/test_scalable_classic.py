@@ -146,7 +146,7 @@ def test_a_delayed_message_does_not_hold_back_the_children(server, client):
 def brokers(start_cluster):
     running = start_cluster()
     settings = {"activeConsumerFailoverDelayTimeMillis": 0, "exposingBrokerEntryMetadataToClientEnabled": "true"}
-    return [running.broker(**settings) for _ in range(2)]
+    return [running.broker(maxMessageSize=100_000, **settings) for _ in range(2)]
 
 
 def test_single_consumers_and_chunks_on_the_segments_of_two_brokers(brokers):
@@ -186,7 +186,7 @@ def test_single_consumers_and_chunks_on_the_segments_of_two_brokers(brokers):
         take(second, 300)
         second.unsubscribe()
         assert server.get(f"{CLASSIC}/x/subscriptions") == ["keep", "s"]
-        large, chunking = random.randbytes(6_000_000), client.create_producer("x", chunking_enabled=True)
+        large, chunking = random.randbytes(250_000), client.create_producer("x", chunking_enabled=True)
         for key in "a", "key-1":
             chunking.send(large, partition_key=key)
             assert exclusive.receive(60_000).data() == large
@@ -200,7 +200,8 @@ def test_the_chunks_before_a_split_are_copied_to_the_child(configured, is_killed
     for index, segments in enumerate([(), (0,), (), (1, 2), ()]):
         if not connection:
             connection = wire.Connection(server.port, 60)
-            wire.create_producer(connection, "x")
+            connection.command(wire.PRODUCER, field(1, "x") + field(2, 1) + field(3, 1) + field(4, "wire"))
+            connection.read()
         chunk = field(3, now) + field(6, "a") + field(26, "wire-0") + field(27, 5) + field(28, 5) + field(29, index)
         assert wire.send(connection, b"%d" % index, more=chunk)[0] == wire.SEND_RECEIPT
         if segments:

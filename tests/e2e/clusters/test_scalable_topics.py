@@ -156,7 +156,7 @@ def test_a_migrated_topic_cannot_inherit_replication(server):
     change(server, "POST", f"{CLASSIC}/x/replication", ["standalone"])
     change(server, "PUT", "clusters/far", {"serviceUrl": server.web})
     change(server, "POST", "tenants/public", {"allowedClusters": ["standalone", "far"]})
-    server.announce("far")
+    server.announce("far|connection lost")
     change(server, "POST", f"{offloading.NAMESPACE}/replication", ["standalone", "far"])
     change(server, "POST", f"{X}/migrate")
     assert [server.call("DELETE", f"{CLASSIC}/x/{what}")[0] for what in ("replication", "policies")] == [412, 412]
