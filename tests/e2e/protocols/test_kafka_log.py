@@ -786,3 +786,17 @@ def test_offsets_skip_ahead_if_only_the_log_of_a_standalone_is_replaced(own, tmp
     for _ in range(512):
         offset = wire.fetch(undecided, offset, isolation=1, min_bytes=10_000, wait_ms=600_000).next_offset
     assert wire.fetch(undecided, offset, isolation=1).next_offset == 1 + 2**40
+
+
+def test_the_unopened_partitions_of_a_large_topic_are_served_to_pulsar(own):
+    clients = own()
+    server, topic = clients.server, clients.topic(201)
+    last, listed = f"{topic}-partition-200", TOPICS.rstrip("/")
+    assert sum(topic in name for name in server.get(listed)) == 201
+    assert server.get(f"{TOPICS}{topic}-partition-199/stats")["subscriptions"] == {}
+    assert server.call("GET", f"{TOPICS}{topic}-partition-198/internal-info")[0] == 200
+    clients.rest("PUT", f"{TOPICS}{last}/subscription/s")
+    clients.pulsar().create_producer(last).send(b"a")
+    assert clients.pulsar().subscribe(last, "s").receive(SECONDS * 1000).data() == b"a"
+    clients.rest("DELETE", f"{TOPICS}{topic}/partitions?force=true")
+    assert not any(topic in name for name in server.get(listed))
