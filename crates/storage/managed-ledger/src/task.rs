@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{DigestType, EntryId, EntryView, LedgerId, LedgerState};
 use bytes::Bytes;
-use ledger::{AbandonOnDrop, EnsembleChangeOutcome, FailedSlots, LacBroadcast, LedgerError, Ledgers, Quorums};
+use ledger::{
+    AbandonOnDrop, END_UNKNOWN, EnsembleChangeOutcome, FailedSlots, LacBroadcast, LedgerError, Ledgers, Quorums,
+};
 use metadata::{Expected, MetadataError, MetadataStore, Stat};
 
 use crate::appender::Appender;
@@ -212,6 +214,8 @@ pub(crate) struct Recovered {
     pub length: u64,
     /// Empty if the ledger is, or if its writer closed it.
     pub tail: LedgerTail,
+    /// See [`END_UNKNOWN`].
+    pub is_end_unknown: bool,
 }
 
 impl Task {
@@ -319,7 +323,7 @@ pub(crate) async fn recover(
 ) -> Result<Recovered, LedgerError> {
     if let Some((last, length)) = confirmed {
         match context.ledgers.close(ledger, last, length).await {
-            Ok(()) => return Ok(Recovered { last, length, tail: LedgerTail::default() }),
+            Ok(()) => return Ok(Recovered { last, length, tail: LedgerTail::default(), is_end_unknown: false }),
             Err(LedgerError::ClosedElsewhere { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -329,7 +333,7 @@ pub(crate) async fn recover(
         unreachable!("recovery returns a closed ledger");
     };
     let tail = if last.is_none() { LedgerTail::default() } else { LedgerTail::read(context, ledger, last).await? };
-    Ok(Recovered { last, length, tail })
+    Ok(Recovered { last, length, tail, is_end_unknown: closed.metadata.custom_text(END_UNKNOWN).is_some() })
 }
 
 pub(crate) async fn read(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bookkeeper_proto::LedgersRoot;
+use bookkeeper_proto::{LedgerMetadata, LedgersRoot};
 use bytes::Bytes;
 use managed_ledger::{
     Ack, Effect, Effects, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, Position, READ_BY_OFFSET,
@@ -70,6 +70,22 @@ fn offsets_skip_ahead_if_the_first_of_two_open_ledgers_may_have_lost_its_end() {
         let mark = ml.last_confirmed().ledger.0 + mark;
         fixture.put(&LedgersRoot::default().lost_before(), mark.to_string().into_bytes());
         assert_eq!(fixture.open().next_index(), next_index);
+    }
+}
+
+#[test]
+fn offsets_skip_ahead_once_after_a_ledger_whose_end_is_unknown() {
+    let (fixture, mut ml, mut driver) = after_steps(0);
+    let mut out = Effects::new();
+    assert!(ml.change_properties(&[(READ_BY_OFFSET.to_owned(), Some("true".to_owned()))], 0, &mut out));
+    driver.take(&mut out);
+    [1, 0, 0].into_iter().for_each(|task| driver.run_task(&fixture, &mut ml, task));
+    let path = LedgersRoot::default().ledger(ml.last_confirmed().ledger);
+    let mut stored = LedgerMetadata::decode(&fixture.get(&path)).unwrap();
+    stored.custom.push(("hulse.end-unknown-1".to_owned(), "true".into()));
+    fixture.put(&path, stored.encode().to_vec());
+    for _ in 0..2 {
+        assert_eq!(fixture.open().next_index(), 2 + (1 << 40));
     }
 }
 

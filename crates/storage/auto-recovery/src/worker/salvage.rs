@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bookkeeper_proto::wire::Availability;
 use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerMetadata, LedgerState, MasterKey, Segment};
-use ledger::{Quorums, set_given_up_entries, set_wanted_replicas, wanted_replicas};
+use ledger::{END_UNKNOWN, Quorums, set_given_up_entries, set_wanted_replicas, wanted_replicas};
 
 use super::copy::Copier;
 use super::{CopyError, Repairer};
@@ -66,13 +66,16 @@ impl Repairer {
                 fencing.await.ok_or_else(|| SalvageError::NoAnswer(bookie.clone()))?;
             }
         }
-        let (held, Loss { last_entry, missing, .. }) = self.survey(ledger, old, registered).await?;
+        let (held, Loss { last_entry, missing, is_end_unknown }) = self.survey(ledger, old, registered).await?;
         targets.truncate(wanted_replicas(old));
         if targets.is_empty() {
             targets.push(held.iter().max_by_key(|(_, list)| list.count()).ok_or(SalvageError::NoBookie)?.0.clone());
         }
         let mut new = LedgerMetadata { state: LedgerState::Closed { last_entry, length: 0 }, ..old.clone() };
         set_given_up_entries(&mut new, &missing);
+        if is_end_unknown {
+            new.custom.push((END_UNKNOWN.to_owned(), "true".into()));
+        }
         let everywhere = placed_on(&new, held.keys().cloned().collect());
         let copier = Copier {
             bookies: &*self.bookies,

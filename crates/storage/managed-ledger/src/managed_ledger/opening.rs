@@ -202,7 +202,7 @@ impl ManagedLedger {
         let terminated = info.terminated_position.map(|at| Position::new(at.ledger_id, at.entry_id));
         let mut ledger_list = LedgerList::default();
         let mut empty = Vec::new();
-        let mut recovered = None;
+        let (mut recovered, mut is_end_unknown) = (None, false);
         // During a rollover, the ledger before the newest is open too.
         let mut listed_open = None;
         let count = info.ledger_info.len();
@@ -222,6 +222,7 @@ impl ManagedLedger {
                 // The node lists this ledger as open, so recovery determines its last entry.
                 listed_open = listed_open.or(Some(ledger).filter(|ledger| Some(*ledger) != newest));
                 let found = task::recover(context, ledger, None).await.map_err(ledger_error)?;
+                is_end_unknown |= found.is_end_unknown;
                 if !found.last.is_none() {
                     recovered = Some((ledger, found.tail));
                 }
@@ -275,9 +276,10 @@ impl ManagedLedger {
             record_skipped(&mut info, used..next_index);
         }
         let has_readers = terminated.is_none() && has_offsets(&info);
-        if has_readers && newest.is_some() && tail.lost_entries == 0 {
+        if has_readers && newest.is_some() && (tail.lost_entries == 0 || is_end_unknown) {
             let is_before = |path| Box::pin(had_single_copy_before(context, path, [listed_open, newest]));
-            let has_lost = is_before(LedgersRoot::default().lost_before()).await.map_err(ledger_error)?;
+            let has_lost =
+                is_end_unknown || is_before(LedgersRoot::default().lost_before()).await.map_err(ledger_error)?;
             if has_lost || is_before(LedgersRoot::default().crashed_before()).await.map_err(ledger_error)? {
                 let recorded = record_truncation(&*context.metadata, &mut info, next_index, options.now.unix_ms);
                 Box::pin(recorded).await.map_err(metadata_error)?;
