@@ -271,12 +271,13 @@ impl ManagedLedger {
         self.ledger_list.last()
     }
 
-    /// Returns the position that an entry gets if it is added now, or `None` if it would be queued or refused.
+    /// Returns the position that an entry gets if it is added now, or `None` if it would be queued or refused. The
+    /// first entry that does not fit into the open ledger gets a later one.
     #[must_use]
     #[inline]
     pub fn next_position(&self) -> Option<Position> {
         match &self.writing {
-            _ if !self.terminating.is_empty() || self.closing.is_some() => None,
+            _ if !self.terminating.is_empty() || self.closing.is_some() || !self.queued.is_empty() => None,
             Writing::Open { roll: Roll::Ready(_), .. } if self.holds_adds_for_switch() => None,
             Writing::Open { appender, .. } => {
                 Some(Position { ledger: appender.ledger(), entry: appender.next_entry() })

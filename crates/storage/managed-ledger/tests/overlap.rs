@@ -5,8 +5,8 @@ use std::time::Duration;
 use bookkeeper_proto::{LedgerMetadata, LedgersRoot};
 use bytes::Bytes;
 use managed_ledger::{
-    Ack, Effect, Effects, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, Position, READ_BY_OFFSET,
-    Retention, RetentionSize, RetentionTime,
+    Ack, EarlyRollover, Effect, Effects, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, NewEntry,
+    Position, READ_BY_OFFSET, Retention, RetentionSize, RetentionTime,
 };
 
 use crate::fixture::{Driver, Fixture, NAME, block_on};
@@ -47,6 +47,28 @@ fn adds_go_on_at_every_step_until_the_next_owner_recovers_them() {
         assert_eq!((next.stats().entries, next.next_index(), next.last_confirmed()), (9, 9, ml.last_confirmed()));
         assert_eq!(next.properties().count(), 0);
         assert!(!is_confirmed(&fixture, &mut ml, &mut driver, 9), "{steps}");
+    }
+}
+
+#[test]
+fn adds_beyond_the_size_of_a_ledger_wait_only_a_second_for_the_next() {
+    let config = ManagedLedgerConfig {
+        early_rollover: Some(EarlyRollover { bytes: 256 << 10, age: Duration::MAX }),
+        retention: Retention { time: RetentionTime::Unlimited, size: RetentionSize::Bytes(1 << 20) },
+        ..ManagedLedgerConfig::default()
+    };
+    let mut fixture = Fixture::new(1, config);
+    let (mut ml, mut driver, mut out) = (fixture.open(), Driver::default(), Effects::new());
+    for token in 0..3 {
+        let payload = Bytes::from(vec![b'a'; 200 << 10]);
+        ml.add(fixture.now, NewEntry { payload_crc: crc32c::crc32c(&payload), payload, messages: 1, token }, &mut out);
+    }
+    for (ms, expected) in [(999, (1, false)), (1, (3, true))] {
+        fixture.advance_clock(ms);
+        ml.tick(fixture.now, &mut out);
+        driver.take(&mut out);
+        driver.deliver(&fixture, &mut ml, usize::MAX);
+        assert_eq!((ml.stats().entries, ml.next_position().is_some()), expected);
     }
 }
 
