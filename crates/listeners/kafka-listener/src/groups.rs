@@ -69,7 +69,7 @@ impl Area for Groups {
         api!(SyncGroup, 0..=5, classic::sync),
         api!(DescribeGroups, 0..=6, admin::describe),
         api!(ListGroups, 0..=5, admin::list),
-        // Version 5 would add the group to the transaction by itself (KIP-890).
+        // Version 5 adds the group to the transaction by itself (KIP-890).
         api!(TxnOffsetCommit, 0..=5, offsets::commit_in_transaction),
         api!(DeleteGroups, 0..=2, admin::delete),
         api!(OffsetDelete, 0..=0, offsets::delete),
