@@ -121,6 +121,8 @@ pub(super) struct Connection {
     reserved_frame_bytes: usize,
 
     pub(super) handshake: Handshake,
+    /// Whether the client has begun Hulse's handshake.
+    pub(super) is_hulse: bool,
     pub(super) is_starting_tls: bool,
     is_stopping: bool,
     /// Whether a limit, the TLS upgrade or shutdown has paused serving, so that complete frames may remain in the
@@ -173,6 +175,7 @@ impl Connection {
             charged: Charged::default(),
             reserved_frame_bytes: 0,
             handshake: Handshake::new(&shared.config),
+            is_hulse: false,
             is_starting_tls: false,
             is_stopping: false,
             is_serving_paused: false,

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bookie::Priority;
+use bookkeeper_proto::identity::PLUGIN;
 use bookkeeper_proto::wire::{
     AddRequest, BatchReadRequest, Envelope, Fence, LongPoll, ReadMode, ReadRequest, Request, RequestFrame, Response,
     Status, WriteLacRequest, decode_request, encode_response,
@@ -113,7 +114,10 @@ impl Connection {
                 self.storage_requests.push(bookie::Request::Force { ledger, done });
             }
             Request::Auth(ref asked) => match self.handshake.on_auth(&self.shared.config, asked, random::value()) {
-                Some(message) => self.respond(context, &Response::Auth { status: Status::Ok, message }),
+                Some(message) => {
+                    self.is_hulse = asked.plugin == PLUGIN;
+                    self.respond(context, &Response::Auth { status: Status::Ok, message });
+                }
                 None => return self.refuse_stranger(context, &request),
             },
             Request::StartTls => {
@@ -389,11 +393,28 @@ impl Connection {
     }
 
     fn respond(&mut self, context: RequestContext, response: &Response) {
+        let status = response.status();
+        if matches!((status, context.envelope), (Status::UnknownLedgerState, Envelope::V2 { .. })) && !self.is_hulse {
+            return self.respond_with_io_error(context, response);
+        }
         let stats = &self.thread.stats;
-        stats.record(context.op, response.status().is_ok(), self.now - context.started);
+        stats.record(context.op, status.is_ok(), self.now - context.started);
         increment(&stats.counts.read_bytes, entry_bytes(response) as u64);
         if let Err(error) = encode_response(context.envelope, response, &mut self.output) {
             tracing::error!(%error, "cannot encode a response, so the request stays unanswered");
+        }
+    }
+
+    /// In version 2, Java's client takes "unknown" for an invalid status, which fails its whole connection.
+    #[cold]
+    fn respond_with_io_error(&mut self, context: RequestContext, response: &Response) {
+        let mut response = response.clone();
+        // No other response has a status in that version.
+        if let Response::Add { status, .. } | Response::Read { status, .. } | Response::BatchRead { status, .. } =
+            &mut response
+        {
+            *status = Status::Io;
+            self.respond(context, &response);
         }
     }
 }

@@ -252,3 +252,15 @@ fn any_auth_plugin_is_answered_with_authentication_disabled() {
     assert_eq!(client.ask(Request::Auth(message.clone())), expected);
     assert_eq!(client.ask_v2(Request::Auth(message)), expected);
 }
+
+#[test]
+fn in_version_2_only_hulse_is_told_unknown() {
+    let fixture = Fixture::new();
+    fixture.storage.doubts().set(LedgerId(1), EntryId(5));
+    let mut client = fixture.connect();
+    assert_eq!(client.ask(read(1, 0)).status(), Status::UnknownLedgerState);
+    assert_eq!(client.ask_v2(read(1, 0)).status(), Status::Io);
+    let hello = AuthMessage { plugin: bookkeeper_proto::identity::PLUGIN.to_owned(), payload: Bytes::new() };
+    assert_eq!(client.ask(Request::Auth(hello)).status(), Status::Ok);
+    assert_eq!(client.ask_v2(read(1, 0)).status(), Status::UnknownLedgerState);
+}
