@@ -51,8 +51,9 @@ use crate::topic_index::{Waiting, Watched};
 const PATIENCE: Duration = Duration::from_secs(20);
 const CONCURRENT_TOPICS: usize = 64;
 
-/// How often a topic is asked for its end while its reader is behind, or while it moves.
+/// How often a topic is asked for its end while it moves, and while its reader is behind.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const BEHIND_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct Router {
     /// Locked after the topic index, and before an inbox and `namespaces`.
@@ -235,7 +236,7 @@ impl Router {
                 let is_reached = |needed| needed >= end || has_expired && Some(needed) >= source.read;
                 source.needed().is_none_or(is_reached).then_some(())
             };
-            if timeout(POLL_INTERVAL, self.until(is_routed)).await.is_ok() {
+            if timeout(BEHIND_INTERVAL, self.until(is_routed)).await.is_ok() {
                 break;
             }
         }

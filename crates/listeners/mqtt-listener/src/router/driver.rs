@@ -83,11 +83,15 @@ pub(super) async fn run(shared: Arc<Shared>, mut questions: mpsc::UnboundedRecei
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        // Each turn wakes all who wait, so it answers all questions.
+        while let Ok((consumer, reply)) = questions.try_recv() {
+            drop(reply.send(driver.own.links.bounds(consumer)));
+        }
         driver.reconcile(&mut router.table.lock());
         router.progress.notify_waiters();
-        // All branches are cancel-safe. The events come last, because there may always be one.
+        // All branches are cancel-safe. None is preferred: there may always be an event, and those who wait for one
+        // keep asking.
         runtime::select! {
-            biased;
             _ = tick.tick() => driver.on_tick(),
             question = questions.recv() => match question {
                 Some((consumer, reply)) => drop(reply.send(driver.own.links.bounds(consumer))),

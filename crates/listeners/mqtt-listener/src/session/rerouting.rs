@@ -22,6 +22,9 @@ use crate::router::{self, Backlog, Backlogs, Lease, Stamp};
 /// A session is routed when its wildcards match more topics than this.
 pub(crate) const MAX_OWN_TOPICS: usize = 16;
 
+/// Such a session tries this often, because a subscription on each topic would add to the load that has held it up.
+const WIDE_ATTEMPTS: u32 = 3;
+
 const PATIENCE: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MS: u64 = 10_000;
 
@@ -73,7 +76,14 @@ impl Session {
     /// Moves a persistent session, which has no consumer open, and returns whether that has succeeded. `known` has what
     /// its consumers knew better than their subscriptions, and `new` the topics that have none yet.
     pub(crate) async fn reroute(&mut self, known: Backlogs, new: Vec<TopicName>) -> bool {
-        let outcome = self.hand_to_keeper(known, new).await;
+        let mut attempts = if self.wildcard_topics() > MAX_OWN_TOPICS { WIDE_ATTEMPTS } else { 1 };
+        let outcome = loop {
+            let outcome = self.hand_to_keeper(known.clone(), new.clone()).await;
+            attempts -= 1;
+            if outcome.is_ok() || attempts == 0 || self.journal.has_failed {
+                break outcome;
+            }
+        };
         match &outcome {
             Ok(()) => self.set_reading(Reading::Leaving),
             Err(error) => {
