@@ -88,7 +88,8 @@ def test_the_store_holds_no_secret(brokers):
     for broker in both:
         registration = json.loads(stored[f"/hulse/brokers/{broker.id}"])
         assert set(registration) == {"version", "webServiceUrl", "webServiceUrlTls", "publicKey", "services", "formats"}
-        services = {"amqp", "amqp-records-2", "heartbeats", "inspection", "mqtt", "mqtt-sessions", "pulsar", "rocketmq"}
+        assert {"amqp-records-2", "pages-1"} <= set(registration["formats"])
+        services = {"amqp", "heartbeats", "inspection", "mqtt", "mqtt-sessions", "pulsar", "rocketmq"}
         assert set(registration["services"]) == services
         assert all(set(each) == {"version", "ports", "advertised"} for each in registration["services"].values())
 

@@ -119,6 +119,11 @@ impl Peers {
         self.0.own.lock().services.insert(service.name.to_owned(), Offered { version: service.version, offer });
     }
 
+    /// Adds a stored format that this broker reads to what [`Self::register`] stores.
+    pub fn add_format(&self, format: &str) {
+        self.0.own.lock().formats.push(format.to_owned());
+    }
+
     /// Stores this broker's key and offers, and keeps them stored. Call it once, when all listeners have started. A
     /// failure is logged and repeated.
     pub async fn register(&self) -> Registration {

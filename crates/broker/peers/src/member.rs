@@ -92,6 +92,11 @@ impl Member {
         self.record.services.get(service.name).map(|offered| &offered.offer)
     }
 
+    /// Whether it reads a stored format that is written only when all brokers do.
+    pub fn reads(&self, format: &str) -> bool {
+        self.record.formats.iter().any(|one| one == format)
+    }
+
     /// Chooses the port for a caller that has, or lacks, the settings for TLS.
     pub(crate) fn port(&self, service: &Service, has_tls: bool) -> Result<&PeerPort, Problem> {
         let ports = &self.offer(service).ok_or(Problem::NotOffered { key: service.key })?.ports;

@@ -106,7 +106,7 @@ impl AmqpListener {
         });
         network.add_inspector(inspection::NAME, &shared);
         if let Some(peers) = network.peers() {
-            peers.offer(&EXTENDED_RECORDS, Offer::default());
+            peers.add_format(EXTENDED_RECORDS);
         }
         let callee = shared.clone();
         let answer = move |path| on_announcement(callee.clone(), path);

@@ -29,8 +29,8 @@ use crate::routing::Name;
 pub(crate) const ANNOUNCEMENTS: Service =
     Service { name: "amqp", version: 1, key: "amqpListeners", allows_plaintext: false };
 
-/// It has no calls. A broker offers it to say that it reads records of version 2.
-pub(crate) const EXTENDED_RECORDS: Service = Service { name: "amqp-records-2", ..ANNOUNCEMENTS };
+/// A broker lists this among its formats if it reads records of version 2.
+pub(crate) const EXTENDED_RECORDS: &str = "amqp-records-2";
 
 /// This is shorter than the silence after which a broker is taken for dead, and is no longer called.
 const LEASE: Duration = Duration::from_secs(2);
@@ -60,7 +60,7 @@ impl VirtualHost {
         let Some(peers) = &self.peers else { return Ok(None) };
         let members = peers.members().await.map_err(store_failed)?;
         let mut serving = members.iter().filter(|one| one.offer(&ANNOUNCEMENTS).is_some());
-        Ok(serving.find(|one| one.offer(&EXTENDED_RECORDS).is_none()).map(|one| one.id.clone()))
+        Ok(serving.find(|one| !one.reads(EXTENDED_RECORDS)).map(|one| one.id.clone()))
     }
 
     /// Returns when every broker of the cluster routes by the record as it is now.
