@@ -1,12 +1,14 @@
 """RabbitMQ's management API and definitions file, and the virtual hosts of other tenants."""
 
 import base64
+import contextlib
 import json
 import urllib.error
 import urllib.parse
 import urllib.request
 
 import pika
+import pulsar
 import pytest
 from amqp_support import SECONDS, Inbox, closed_with, confirming, connect, drain, listening, publish
 from harness import E2E
@@ -223,6 +225,13 @@ def test_changes_and_delayed_messages_need_the_permissions_of_a_client(guarded):
     with connect(server, token("app")):
         assert [row["user"] for row in api(server, "connections", login=app)] == ["app"]
     assert drain(admin, "foreign") == []
+
+    # A waiting message names a role, so no grant lets a client write one.
+    assert server.call("POST", "/admin/v2/namespaces/public/default/permissions/app", ["produce"])[0] == 204
+    with contextlib.closing(pulsar.Client(server.url, pulsar.AuthenticationToken(token("app")))) as client:
+        client.create_producer("foreign")
+        with pytest.raises(pulsar.AuthorizationError):
+            client.create_producer("__amqp_delayed__")
 
 
 def test_a_tenant_sees_only_its_own_virtual_hosts_also_through_the_proxy(guarded, tmp_path):

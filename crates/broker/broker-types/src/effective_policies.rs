@@ -6,12 +6,12 @@ use parking_lot::RwLock;
 use policies::avro::Schema;
 use policies::events::{EventError, TopicPoliciesTable};
 use policies::log::{LogConfigs, LogRecord};
-use policies::{Effective, RetentionPolicies, Scope, TopicPolicies};
+use policies::{BacklogPolicy, BacklogQuota, Effective, RetentionPolicies, Scope, TopicPolicies};
 use pulsar_proto::TopicName;
 use runtime::HashMap;
 
 use crate::limits::SharedLimits;
-use crate::system_topics::is_system;
+use crate::system_topics::{is_amqp_delayed, is_system};
 
 /// The current policies of a namespace and its topics. They are read only when a topic opens or its policies change.
 pub struct EffectivePolicies {
@@ -90,6 +90,9 @@ impl EffectivePolicies {
         }
         let layers = state.topic_policies.get(topic, Scope::Global).into_iter().chain(&local);
         let mut all = layers.fold(state.namespace.clone(), |below, own| Arc::new(below.of_topic(own)));
+        if is_amqp_delayed(topic) {
+            keep_waiting_messages(Arc::make_mut(&mut all));
+        }
         if state.is_in_doubt(topic) {
             Arc::make_mut(&mut all).is_in_doubt = true;
         }
@@ -217,5 +220,40 @@ impl State {
             || self.are_topics_stale
             || [Scope::Local, Scope::Global].iter().any(|scope| self.topic_policies.is_unreadable(topic, *scope))
             || self.known_record(topic) == Some(&KnownRecord::Unreadable)
+    }
+}
+
+/// No consumer could have taken a message that is not due, so its age does not count, and it is not evicted.
+fn keep_waiting_messages(all: &mut Effective) {
+    all.message_ttl = None;
+    all.subscription_expiration = None;
+    all.backlog_age = BacklogQuota::default();
+    if all.backlog_size.policy == BacklogPolicy::ConsumerBacklogEviction {
+        all.backlog_size.policy = BacklogPolicy::ProducerException;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn no_policy_discards_a_delayed_amqp_message() {
+        let quota = BacklogQuota { limit_bytes: 9, limit_seconds: 1, policy: BacklogPolicy::ConsumerBacklogEviction };
+        let namespace = Effective {
+            message_ttl: Some(Duration::from_secs(1)),
+            subscription_expiration: Some(Duration::from_secs(1)),
+            backlog_size: quota,
+            backlog_age: quota,
+            ..Effective::default()
+        };
+        let all = EffectivePolicies::new(namespace.clone(), SharedLimits::default());
+        let on = |name: &str| all.enforced_on(&TopicName::parse(name).unwrap());
+        assert_eq!(*on("a/b/jobs"), namespace);
+        let backlog_size = BacklogQuota { policy: BacklogPolicy::ProducerException, ..quota };
+        let expected = Effective { backlog_size, backlog_age: BacklogQuota::default(), ..Effective::default() };
+        assert_eq!(*on("a/b/__amqp_delayed__"), expected);
     }
 }

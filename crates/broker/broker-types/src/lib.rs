@@ -37,7 +37,9 @@ pub use self::scalable::{
     AutoScalePolicy, InvalidAutoScalePolicy, LAYOUTS, NO_MIXED_TRANSACTIONS, ScalableConfig, layout_path,
 };
 pub use self::schema::{Schema, SchemaCompatibility, SchemaLocation, SchemaType, SchemaVersion};
-pub use self::system_topics::{is_coordinator, is_coordinator_log, is_pending_ack_log, is_system, is_system_log};
+pub use self::system_topics::{
+    AMQP_DELAYED, is_amqp_delayed, is_coordinator, is_coordinator_log, is_pending_ack_log, is_system, is_system_log,
+};
 pub use self::time_text::{iso, iso_opt, parse_iso};
 
 /// The subscription with which a restore of the metadata keeps a topic's messages. The policies may be outdated, so

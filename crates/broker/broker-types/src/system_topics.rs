@@ -2,6 +2,14 @@
 
 use pulsar_proto::TopicName;
 
+/// The local name of the topic in which the messages of a namespace's delayed AMQP exchanges wait.
+pub const AMQP_DELAYED: &str = "__amqp_delayed__";
+
+/// Whether the topic is [`AMQP_DELAYED`]. Only brokers write it, but it holds users' messages, so it is no system topic.
+pub fn is_amqp_delayed(topic: &TopicName) -> bool {
+    topic.local_name() == AMQP_DELAYED
+}
+
 /// Whether this is a system topic. System topics are omitted from topic lists.
 pub fn is_system(topic: &TopicName) -> bool {
     // Lists call this for each topic, and finding the partitioned topic takes much longer than this test.

@@ -32,7 +32,7 @@ pub use crate::transactions::{
     ActiveTransaction, CoordinatorError, CoordinatorStats, ExternalCoordinator, Transactions, coordinators_topic,
 };
 pub use broker_types::{
-    BrokerError, BrokerErrorKind, Bundle, FIRST_STORED_PROPERTY, HOLDING_CURSOR, HOLDING_PROPERTY,
+    AMQP_DELAYED, BrokerError, BrokerErrorKind, Bundle, FIRST_STORED_PROPERTY, HOLDING_CURSOR, HOLDING_PROPERTY,
     InvalidAutoScalePolicy, REST_PRODUCER, RESTORED_PROPERTY, Schema, SchemaCompatibility, SchemaLocation, SchemaType,
     SchemaVersion, WebAddress, is_coordinator, is_system, is_system_log, iso as iso_time,
 };

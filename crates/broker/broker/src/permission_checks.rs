@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use authorization::{Caller, Denied, Permission, ResourceContext, TopicOperation};
-use broker_types::{BrokerError, BrokerErrorKind, is_system};
+use broker_types::{BrokerError, BrokerErrorKind, is_amqp_delayed, is_system};
 use policies::acls::{Acls, Kind};
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::clock::since_start;
@@ -93,13 +93,16 @@ impl Broker {
             Some(name) => tenancy.namespace(name).await?,
             None => None,
         };
+        // A delayed AMQP message names the role with which it enters its queues.
+        let writes_delayed =
+            permission == Permission::Topic(TopicOperation::Produce) && topic.is_some_and(is_amqp_delayed);
         let context = ResourceContext {
             tenant: tenant.as_deref(),
             namespace: namespace_name,
             grants: namespace.as_deref().and_then(|namespace| namespace.grants()),
             topic,
-            is_system_topic: topic
-                .is_some_and(|topic| is_system(topic) || topic.namespace().as_str() == SYSTEM_NAMESPACE),
+            is_system_topic: writes_delayed
+                || topic.is_some_and(|topic| is_system(topic) || topic.namespace().as_str() == SYSTEM_NAMESPACE),
             subscription,
         };
         Ok(authorization.decide(caller, permission, context)?)

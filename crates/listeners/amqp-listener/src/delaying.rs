@@ -3,8 +3,7 @@
 //! The waiting messages of a virtual host are delayed messages of one topic, which the first of them creates. Each has
 //! its native data and the property [`ROUTE`]. `releasing` takes them from there.
 //!
-//! The broker writes that topic itself, and trusts the role that a message names. Only a role that may produce to the
-//! whole namespace could forge it, and that may produce to every queue anyway.
+//! The broker writes that topic itself, and trusts the role that a message names. So only superusers may produce to it.
 
 mod releasing;
 
@@ -33,7 +32,7 @@ use crate::routing::Routed;
 use crate::vhost::VirtualHost;
 
 /// The local name of the topic. No queue can have it.
-pub(crate) const TOPIC: &str = "__amqp_delayed__";
+pub(crate) const TOPIC: &str = broker::api::AMQP_DELAYED;
 
 pub(crate) const HEADER: &str = "x-delay";
 

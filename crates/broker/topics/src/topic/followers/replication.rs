@@ -13,7 +13,7 @@ mod subscriptions;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind, is_system, iso};
+use broker_types::{BrokerError, BrokerErrorKind, is_amqp_delayed, is_system, iso};
 use ledger::ErrorChain;
 use managed_ledger::{Ack, CursorError, CursorId, Effect, Entry, InitialPosition, NewCursor, Now, Position};
 use policies::events::CHANGE_EVENTS;
@@ -554,7 +554,8 @@ fn wanted(topic: &FollowedTopic<'_>, ctx: &ShardContext<'_>) -> Vec<String> {
         return Vec::new();
     }
     let (name, local) = (topic.name, &ctx.env.config.cluster);
-    let is_replicated = || !is_system(name) || name.partitioned_topic().local_name() == CHANGE_EVENTS;
+    let is_replicated =
+        || !(is_system(name) || is_amqp_delayed(name)) || name.partitioned_topic().local_name() == CHANGE_EVENTS;
     let clusters = topic.policies.replication_clusters.iter().filter(|cluster| *cluster != local && is_replicated());
     clusters.cloned().chain(shadows::wanted(topic)).collect()
 }
