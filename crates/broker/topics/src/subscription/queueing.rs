@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use managed_ledger::Position;
 use prost::Message as _;
-use pulsar_proto::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
+use pulsar_proto::{PayloadBlock, entry_metadata};
 
 use super::consumer::Pending;
 use super::priorities::Priorities;
@@ -366,7 +366,7 @@ impl Subscription {
 }
 
 fn priority_of(entry: &Deliverable) -> Option<u8> {
-    let block = PayloadBlock::parse(entry.payload.clone()).ok()?;
+    let block = PayloadBlock::parse(entry_metadata::strip(entry.payload.clone()).ok()?).ok()?;
     let metadata = MessageMetadata::decode(block.metadata().ok()?).ok()?;
     metadata.properties.iter().find(|property| property.key == PRIORITY)?.value.parse().ok()
 }
