@@ -169,7 +169,7 @@ keys! {
     "rwRereplicateBackoffMs" rw_rereplicate_backoff_ms: AtLeastOne = "5000", "ms", "Initial backoff after auto-recovery fails to replicate a ledger. It doubles with each further failure, up to lockReleaseOfFailedLedgerGracePeriod.";
     "lockReleaseOfFailedLedgerGracePeriod" lock_release_of_failed_ledger_grace_period: u32 = "300000", "ms", "Maximum backoff after auto-recovery repeatedly fails to replicate a ledger.";
     "storeSystemTimeAsLedgerUnderreplicatedMarkTime" under_replicated_mark_times: bool = "true", "", "Store the creation time in the under-replication marker of a ledger.";
-    "nettyMaxFrameSizeBytes" netty_max_frame_size_bytes: AtLeastOne = "5242880", "bytes", "Maximum size of a request to the bookie, including its length prefix.";
+    "nettyMaxFrameSizeBytes" netty_max_frame_size_bytes: AtLeastOne = "5253120", "bytes", "Maximum size of a request to the bookie, including its length prefix.";
     "maxBatchReadSize" max_batch_read_size: AtLeastOne = "5242880", "bytes", "Maximum size of the response to a batch read. The first entry is returned even if it is larger.";
     "maxAddsInProgressLimit" max_adds_in_progress_limit: u32 = "0", "adds", "Number of adds waiting for their commit at which the bookie stops reading from all connections. With 0, only the memory limit applies.";
     "maxReadsInProgressLimit" max_reads_in_progress_limit: u32 = "0", "reads", "Number of reads in progress at which the bookie stops reading from all connections. With 0, only the memory limit applies.";

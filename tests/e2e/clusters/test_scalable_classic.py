@@ -146,7 +146,7 @@ def test_a_delayed_message_does_not_hold_back_the_children(server, client):
 def brokers(start_cluster):
     running = start_cluster()
     settings = {"activeConsumerFailoverDelayTimeMillis": 0, "exposingBrokerEntryMetadataToClientEnabled": "true"}
-    return [running.broker(maxMessageSize=100_000, **settings) for _ in range(2)]
+    return [running.broker(**settings) for _ in range(2)]
 
 
 def test_single_consumers_and_chunks_on_the_segments_of_two_brokers(brokers):
@@ -186,7 +186,7 @@ def test_single_consumers_and_chunks_on_the_segments_of_two_brokers(brokers):
         take(second, 300)
         second.unsubscribe()
         assert server.get(f"{CLASSIC}/x/subscriptions") == ["keep", "s"]
-        large, chunking = random.randbytes(250_000), client.create_producer("x", chunking_enabled=True)
+        large, chunking = random.randbytes(6_000_000), client.create_producer("x", chunking_enabled=True)
         for key in "a", "key-1":
             chunking.send(large, partition_key=key)
             assert exclusive.receive(60_000).data() == large
