@@ -25,7 +25,7 @@ const UUID_FIELD: u32 = 26;
 const MAX_MESSAGES: u32 = 1 << 14;
 
 /// A smaller piece is not worth compressing.
-const MIN_COMPRESSED_BYTES: usize = 1024;
+const MIN_COMPRESSED_BYTES: usize = 256;
 
 const MALFORMED: &str = "the batch is corrupt, or exceeds maxMessageSize when it is decompressed";
 const TOO_LARGE: &str = "the batch is too large to be divided by key: send smaller batches";
@@ -140,9 +140,11 @@ pub(crate) fn cut(
         let mut body = payload.clone();
         if !is_all {
             let plain = Bytes::from(Vec::from_iter(places.iter().map(|place| messages[place.index].1)).concat());
-            let codec = if plain.len() < MIN_COMPRESSED_BYTES { CompressionType::None } else { peek.compression };
+            let packed = (plain.len() >= MIN_COMPRESSED_BYTES).then(|| compress(peek.compression, &plain));
+            let packed = packed.filter(|packed| packed.len() < plain.len());
+            let codec = if packed.is_some() { peek.compression } else { CompressionType::None };
             (metadata.compression, metadata.uncompressed_size) = (Some(codec as i32), Some(plain.len() as u32));
-            body = compress(codec, &plain);
+            body = packed.unwrap_or(plain);
         }
         let (indexes, block) =
             (places.iter().map(|place| place.index).collect(), PayloadBlock::build(&metadata, &body));
@@ -334,6 +336,14 @@ mod tests {
         check(&[("a", 4), ("a", 9)], 0, "0[0, 1]4");
         check(&[("a", 4), ("a", 9)], 5, "");
         check(&[("a", 4), ("hello", 4), ("key-1", 4), ("hello", 5)], 0, "0[0, 1, 3]5 1[2]4");
+    }
+
+    #[test]
+    fn small_pieces_stay_compressed() {
+        let entry = batch(&[("a".to_owned(), 0), ("hello".to_owned(), 1)]);
+        let pieces = cut(&entry, &Layout::new(2, 4, 0), 1 << 20, Cuts::AtEveryBucket, |_| false).unwrap();
+        assert_eq!(pieces.len(), 2);
+        assert!(pieces.iter().all(|piece| piece.block.payload().unwrap().len() < 100));
     }
 
     proptest! {
