@@ -70,3 +70,16 @@ def test_websockets_work_like_classic_clients(server):
         consumer.send({"messageId": message["messageId"]})
     with pytest.raises(Refused, match=REASON):
         WebSocket(server, f"/ws/v2/reader/{test_websocket.TOPIC}x")
+
+
+def test_a_websocket_reader_is_refused_once_a_migrated_topic_has_new_messages(server):
+    path = f"/ws/v2/reader/{test_websocket.TOPIC}x?messageId=earliest"
+    assert server.call("PUT", f"{TOPICS}/x/subscription/s")[0] == 204
+    test_websocket.produce(server, "x", ["old"])
+    assert server.call("POST", f"{SCALABLE}/x/migrate?force=true")[0] == 204
+    reader = WebSocket(server, path)
+    assert test_websocket.payload(reader.receive()) == "old"
+    reader.close()
+    test_websocket.produce(server, "x", ["new"])
+    with pytest.raises(Refused, match=REASON):
+        WebSocket(server, path)

@@ -155,8 +155,12 @@ fn may_read_segment(request: &NewConsumer) -> bool {
     let client = request.peer.client_version.as_deref().unwrap_or_default();
     let java = client.strip_prefix("Pulsar-Java-v").and_then(|version| version.split('.').next()?.parse::<u32>().ok());
     let is_stream = request.sub_type != SubscriptionType::Shared && wire::is_named_after_segment(&request.name);
-    let is_reader = !request.durable && (client.starts_with("hulse-") || java >= Some(5) && !request.read_compacted);
-    is_stream || is_reader || request.sub_type != SubscriptionType::Shared && wire::has_client(&request.metadata)
+    // A scan's subscription is its name with 16 hexadecimal digits, also in earlier releases.
+    let is_scan = client.starts_with("hulse-")
+        && request.subscription.rsplit_once('-').is_some_and(|(name, id)| name == request.name && id.len() == 16);
+    let is_gateway = wire::has_client(&request.metadata);
+    let is_reader = !request.durable && (is_scan || is_gateway || java >= Some(5) && !request.read_compacted);
+    is_stream || is_reader || request.sub_type != SubscriptionType::Shared && is_gateway
 }
 
 fn current(layouts: &mut LayoutWatch) -> Result<Arc<Layout>, BrokerError> {
