@@ -328,6 +328,27 @@ def test_what_a_sealed_segment_has_is_not_stored_again_after_a_crash(configured)
     assert order.repeated == 0
 
 
+def test_a_producer_that_dies_leaves_no_gap_below_its_last_sequence_id(configured):
+    """`a` belongs to segment 0, which takes nothing until it is split, and `key-1` to segment 1."""
+    server = configured(**DEDUPLICATING)
+    create(server, "x", segments=2)
+    with contextlib.closing(connect(server)) as client:
+        consumer, link = client.subscribe("x", "s", ConsumerType.Shared), wire.Connection(server.port, 60)
+        link.command(wire.PRODUCER, field(1, "x") + field(2, 1) + field(3, 1) + field(4, "wire"))
+        assert link.read()[0] == wire.PRODUCER_SUCCESS
+        assert server.call("POST", "/admin/v2/segments/public/default/x/0000-7fff-0/terminate")[0] == 204
+        singles = [field(2, key) + field(3, 0) + field(8, number) for number, key in enumerate(["a", "key-1"])]
+        link.socket.settimeout(0.1)
+        with pytest.raises(TimeoutError):
+            wire.send(link, b"".join(len(one).to_bytes(4) + one for one in singles), more=field(11, 2))
+        assert consumer.receive(30_000).partition_key() == "key-1"
+        link.close()
+        with pytest.raises(pulsar.Timeout):
+            consumer.receive(1000)
+        change(server, "x", 0)
+        assert consumer.receive(20_000).partition_key() == "a"
+
+
 def test_segments_on_other_brokers_survive_a_kill(start_cluster):
     running, dice = start_cluster(), random.Random(2)
     brokers = [running.broker(**DEDUPLICATING) for _ in range(2)]

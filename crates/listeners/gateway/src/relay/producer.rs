@@ -5,6 +5,10 @@
 //! been lost in a crash, so each one is asked for the last sequence id that it has of this producer.
 //!
 //! All chunks of a message must be in one segment. If a seal comes between them, the earlier ones are copied to the child.
+//!
+//! A producer that starts again is told the highest sequence id of all segments: after a lower one, it would reuse ids,
+//! and deduplication would drop new messages. So a relay whose client is gone still stores what it has received, and
+//! holds the name meanwhile. Otherwise a segment that is behind would lack messages below that id.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -77,6 +81,10 @@ struct Relay {
     /// Whether the only active segment takes batches uncut, and (next field) until when that answer holds.
     takes_mixed: bool,
     mixing_known_until: Instant,
+    /// Whether the topic had deduplication when the segments were last opened.
+    deduplicates: bool,
+    /// Set when the client is gone: until when its publishes are still sent.
+    finishes_until: Option<Instant>,
 }
 
 struct Unanswered {
@@ -139,6 +147,8 @@ pub(super) async fn start(
         mixes_keys: false,
         takes_mixed: false,
         mixing_known_until: Instant::now(),
+        deduplicates: false,
+        finishes_until: None,
     };
     if relay.request.name.is_none() {
         // No segment knows a new name.
@@ -189,6 +199,9 @@ impl Relay {
                             outcome,
                         });
                     }
+                    Command::CloseProducer { reply: None, .. } if self.deduplicates && self.active.len() > 1 => {
+                        (self.client.close, self.finishes_until) = (None, Some(Instant::now() + PATIENCE));
+                    }
                     Command::CloseProducer { reply: None, .. } => return Ok(None),
                     Command::CloseProducer { reply, .. } => closing = reply,
                     _ => {}
@@ -197,6 +210,12 @@ impl Relay {
             // All failures must be known before anything is sent: a link that has given up would open again.
             while let Some(LinkEvent::Published { token, bytes, result, .. }) = self.links.next_event() {
                 self.on_outcome(token, bytes, result);
+            }
+            // Without an open link, nothing keeps a successor from using the same sequence ids.
+            if let Some(until) = self.finishes_until
+                && (until <= Instant::now() || self.links.producer_topics().is_empty())
+            {
+                return Ok(None);
             }
             if let Err(missing) = self.send(cuts) {
                 cuts = Box::pin(self.look_up(missing)).await?.or(cuts);
@@ -219,7 +238,7 @@ impl Relay {
                 self.follow_layout().await?;
                 continue;
             }
-            if closing.is_some() && self.unanswered.is_empty() {
+            if (closing.is_some() || self.finishes_until.is_some()) && self.unanswered.is_empty() {
                 self.client.close = None;
                 return Ok(closing);
             }
@@ -229,6 +248,7 @@ impl Relay {
                 () = self.client.mailbox.posted() => {}
                 () = self.links.outbox().ready() => {}
                 () = sleep_until(self.paused_until), if self.has_unsent() => {}
+                () = sleep_until(self.finishes_until.unwrap_or(self.paused_until)), if self.finishes_until.is_some() => {}
             }
         }
     }
@@ -444,6 +464,10 @@ impl Relay {
                 }
             });
         }
+        if self.finishes_until.is_some() {
+            // The connection may have another producer with this id by now.
+            self.client.unsent.clear();
+        }
         self.client.flush();
     }
 
@@ -476,7 +500,8 @@ impl Relay {
         });
         self.sealed.retain(|id, _| segments.contains_key(id));
         let broker = self.links.session().broker().clone();
-        if broker.effective_policies(topic).await?.deduplication {
+        self.deduplicates = broker.effective_policies(topic).await?.deduplication;
+        if self.deduplicates {
             let unknown = segments.values().filter(|one| !one.is_active());
             let unknown: Vec<_> = unknown.filter(|one| !self.sealed.contains_key(&one.id)).collect();
             let probes: Vec<_> =
