@@ -23,7 +23,9 @@ impl StoredBody {
     /// This is cancel-safe.
     pub(super) async fn read(&self, gateway: &Gateway, session: Session) -> Result<Bytes, BrokerError> {
         let broker = gateway.broker();
-        let mut links = Links::<()>::new(gateway, session, Peer::default(), broker.new_outbox());
+        // The owner of a migrated topic serves the old messages only to the reader of a named protocol.
+        let peer = Peer { client_version: Some("AMQP".into()), ..Peer::default() };
+        let mut links = Links::<()>::new(gateway, session, peer, broker.new_outbox());
         links.subscribe(NewConsumer {
             sub_type: SubscriptionType::Exclusive,
             durable: false,
