@@ -19,6 +19,7 @@ from hulse import until
 from kafka_groups_wire import commit_from_outside
 from kafka_records_wire import LATEST, batch
 from kafka_support import SECONDS, consume, error_code, kafka, produce, result
+from mqtt_support import Wire, listener, publish_packet
 from test_authentication import token
 from test_kafka import guarded, plain
 from test_kafka_groups import committed
@@ -89,6 +90,24 @@ def test_a_group_with_an_acl_is_closed_to_other_readers_of_its_topic(guarded):
     removed = result(admin.delete_acls([matching("group", "app1", "match")]))
     assert removed == [acl("allow ann read group app..."), acl("allow monitor describe group app1")]
     assert commit("bob", "app1", 99) == 0
+
+
+def test_hosts_apply_to_routed_mqtt_sessions(guarded):
+    port, address = listener()
+    server = guarded(mqttListeners=address, mqttTopicMappings="d/#=fleet")
+    add(server, "allow ann read topic fl... 127.0.0.1", "allow eve read topic fl... 192.0.2.1")
+    add(server, "allow bob read topic fl...", "deny bob read topic fl... 192.0.2.1")
+    with contextlib.ExitStack() as cleanup:
+
+        def resume(role):
+            return cleanup.enter_context(contextlib.closing(Wire(port))).resume("d", token=token(role))
+
+        eve, ann, bob = map(resume, ["eve", "ann", "bob"])
+        assert [eve.subscribe("d/#"), ann.subscribe("d/1"), bob.subscribe("d/#")] == [1] * 3
+        resume("admin").send(publish_packet("d/1", b"m", 1))
+        assert [ann.delivery().payload, bob.delivery().payload] == [b"m"] * 2
+        assert [resume(role).delivery().payload for role in ("ann", "bob")] == [b"m"] * 2
+        assert list(eve.deliveries_so_far()) == []
 
 
 def test_removing_all_leaves_an_acl_for_read(guarded):

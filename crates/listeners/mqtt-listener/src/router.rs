@@ -17,6 +17,7 @@ mod table;
 mod tree;
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -41,7 +42,7 @@ pub(crate) use self::table::Audience;
 use self::table::{Link, Permission, Table};
 use crate::listener::Shared;
 use crate::names::{self, Filter, Subscription};
-use crate::records::Actor;
+use crate::records::{Actor, SessionKey};
 use crate::refusal::{is_transient, unavailable};
 use crate::rules::Rules;
 use crate::subscription_names::{self, HOLDER_PREFIX};
@@ -283,7 +284,7 @@ impl Lease {
                 continue;
             }
             if let Some(asker) = asker
-                && !may_consume(shared, asker, topic).await?
+                && !may_keep(shared, asker, topic).await?
             {
                 continue;
             }
@@ -408,22 +409,54 @@ pub(crate) async fn flush(shared: &Shared, audience: Audience) -> Result<(), Bro
     Ok(())
 }
 
-/// Returns whether a session may consume a topic. A denial is not logged, because a wildcard needs no permission.
-pub(crate) async fn may_consume(shared: &Shared, actor: &Actor, topic: &TopicName) -> Result<bool, BrokerError> {
+/// Returns whether a client may consume a topic. A denial is not logged, because a wildcard needs no permission.
+pub(crate) async fn may_consume(
+    shared: &Shared,
+    caller: &Caller,
+    key: &SessionKey,
+    topic: &TopicName,
+) -> Result<bool, BrokerError> {
     if !shared.router.checks_permissions {
         return Ok(true);
     }
-    let (caller, name) = (Caller::new(actor.roles.clone(), None, None), subscription_names::of_session(&actor.key));
+    let name = subscription_names::of_session(key);
     let consume = authorization::Permission::Topic(TopicOperation::Consume);
-    match Box::pin(shared.broker.authorize(&caller, consume, Resource::Subscription(topic, &name))).await {
+    match Box::pin(shared.broker.authorize(caller, consume, Resource::Subscription(topic, &name))).await {
         Err(AuthorizationError::Undecided(error)) if is_transient(&error) => Err(error),
         decision => Ok(decision.is_ok()),
     }
 }
 
-async fn may_any_consume(shared: &Shared, actors: &[Actor], topic: &TopicName) -> Result<bool, BrokerError> {
+/// Returns whether a topic is read and kept for a session. That is so unless its roles are known to be denied the topic
+/// from every address. Only [`may_consume`] allows a delivery.
+pub(crate) async fn may_keep(shared: &Shared, actor: &Actor, topic: &TopicName) -> Result<bool, BrokerError> {
+    let caller_at = |host: IpAddr| Caller::new(actor.roles.clone(), None, Some(SocketAddr::new(host, 0)));
+    // This stands for the addresses that no ACL names.
+    let elsewhere = caller_at(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+    if may_consume(shared, &elsewhere, &actor.key, topic).await? {
+        return Ok(true);
+    }
+    let namespace = topic.namespace();
+    let acls = match Box::pin(shared.broker.acls(&namespace)).await {
+        Ok(acls) => acls,
+        Err(error) if is_transient(&error) => return Err(error),
+        // The grants are unreadable.
+        Err(_) => return Ok(true),
+    };
+    for acl in acls.as_slice() {
+        let Some(host) = acl.host else { continue };
+        let caller = caller_at(host);
+        let is_named = acl.allows && caller.principals().flatten().any(|one| acl.names(one));
+        if is_named && may_consume(shared, &caller, &actor.key, topic).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+async fn may_any_keep(shared: &Shared, actors: &[Actor], topic: &TopicName) -> Result<bool, BrokerError> {
     for actor in actors {
-        if may_consume(shared, actor, topic).await? {
+        if may_keep(shared, actor, topic).await? {
             return Ok(true);
         }
         tokio::task::coop::consume_budget().await;

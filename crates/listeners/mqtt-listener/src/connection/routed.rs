@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use authorization::Caller;
 use broker::api::{Ack, AckId, BrokerError, BrokerErrorKind, Position, TopicName};
 use futures_util::future::BoxFuture;
 use gateway::ConsumerId;
@@ -19,7 +20,7 @@ use crate::calls::KeepStep;
 use crate::flights::{Event, Feed};
 use crate::listener::Shared;
 use crate::names::{Filter, Subscription};
-use crate::records::{Actor, SessionKey};
+use crate::records::SessionKey;
 use crate::router::{self, Backlogs, Item, Lease, Membership, Scan};
 use crate::session::Session;
 
@@ -84,8 +85,8 @@ impl Connection {
         let membership = self.shared.router.join(session.actor(), self.transport.outbox());
         session.routable().for_each(|subscription| membership.add(subscription, lease));
         let permissions = self.shared.broker.is_authorization_enabled().then(|| {
-            let verdicts = Verdicts::default();
-            (Arc::clone(&verdicts), revocation(Arc::clone(&self.shared), session.actor(), verdicts))
+            let (verdicts, caller) = (Verdicts::default(), self.client.principal.caller.clone());
+            (Arc::clone(&verdicts), revocation(Arc::clone(&self.shared), caller, session.key.clone(), verdicts))
         });
         let (step, head, scan, holders, unreported, requests, report_at) = Default::default();
         let backlog = StoredBacklog::Present;
@@ -166,11 +167,12 @@ impl Connection {
         let mut is_permitted = true;
         if let Some((verdicts, _)) = &routed.permissions {
             let Some(verdict) = verdicts.lock().get(&item.topic).copied() else {
-                let (shared, actor, verdicts) = (Arc::clone(&self.shared), session.actor(), Arc::clone(verdicts));
+                let (shared, key, verdicts) = (Arc::clone(&self.shared), session.key.clone(), Arc::clone(verdicts));
+                let caller = self.client.principal.caller.clone();
                 let topic = routed.head.insert(item).topic.clone();
                 routed.step = Some(Box::pin(async move {
                     let verdict =
-                        crate::calls::persist(30 * DELAY, || router::may_consume(&shared, &actor, &topic)).await;
+                        crate::calls::persist(30 * DELAY, || router::may_consume(&shared, &caller, &key, &topic)).await;
                     Step::Checked(verdict.map(|verdict| _ = verdicts.lock().insert(topic, verdict)))
                 }));
                 return false;
@@ -302,7 +304,7 @@ async fn resume(
     Ok((router::ask_keeper(shared, key, step, &filters, &topics).await?, positions))
 }
 
-fn revocation(shared: Arc<Shared>, actor: Actor, verdicts: Verdicts) -> BoxFuture<'static, ()> {
+fn revocation(shared: Arc<Shared>, caller: Caller, key: SessionKey, verdicts: Verdicts) -> BoxFuture<'static, ()> {
     let mut changes = shared.broker.watch_permission_changes();
     Box::pin(async move {
         while changes.changed().await.is_ok() {
@@ -310,7 +312,7 @@ fn revocation(shared: Arc<Shared>, actor: Actor, verdicts: Verdicts) -> BoxFutur
             changes.mark_unchanged();
             let known = verdicts.lock().clone();
             for (topic, was_permitted) in known {
-                match router::may_consume(&shared, &actor, &topic).await {
+                match router::may_consume(&shared, &caller, &key, &topic).await {
                     Ok(false) if was_permitted => return,
                     Ok(_) => {}
                     Err(_) => changes.mark_changed(),

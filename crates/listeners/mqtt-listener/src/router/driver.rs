@@ -20,7 +20,7 @@ use tracing::debug;
 use super::backlog::start_after;
 use super::reading::{OwnLinks, for_each_path};
 use super::table::{Audience, Link, Permission, Table};
-use super::{holder_name, may_any_consume};
+use super::{holder_name, may_any_keep};
 use crate::connection::permits_among;
 use crate::listener::Shared;
 use crate::names::path_of;
@@ -153,7 +153,7 @@ impl Driver {
             let actors = Vec::from_iter(table.readers_of(topic, Some(audience)).map(|member| table.actor_of(member)));
             let (checked, additions) = (topic.clone(), table.additions);
             self.start(topic, async move {
-                let verdict = may_any_consume(&shared, &actors, &checked).await;
+                let verdict = may_any_keep(&shared, &actors, &checked).await;
                 if verdict.is_err() {
                     sleep(TICK).await;
                 }

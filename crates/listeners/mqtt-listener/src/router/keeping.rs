@@ -12,7 +12,7 @@ use tracing::debug;
 
 use super::table::{Audience, Link, Table};
 use super::{
-    Backlog, CONCURRENT_TOPICS, Lease, PATIENCE, POLL_INTERVAL, Router, discover, holder_name, may_consume, moved,
+    Backlog, CONCURRENT_TOPICS, Lease, PATIENCE, POLL_INTERVAL, Router, discover, holder_name, may_keep, moved,
 };
 use crate::calls::{self, Answer, Keep, KeepStep, Request};
 use crate::listener::Shared;
@@ -140,7 +140,7 @@ impl KeeperHandle {
                 let keys = table.lock().unchecked(audience, topic);
                 for key in keys {
                     let actor = table.lock().stored_actor(audience, &key);
-                    let Ok(is_permitted) = may_consume(shared, &actor, topic).await else { break };
+                    let Ok(is_permitted) = may_keep(shared, &actor, topic).await else { break };
                     table.lock().on_checked(audience, &key, topic, is_permitted);
                     tokio::task::coop::consume_budget().await;
                 }

@@ -144,7 +144,7 @@ impl Session {
                         (Some(own), Some(_)) => own,
                         (Some(_), None) => return Err(unavailable(format!("the router cannot read {topic} for it"))),
                         (None, Some(_))
-                            if router::may_consume(shared, &actor, topic).await?
+                            if router::may_keep(shared, &actor, topic).await?
                                 && (is_new || router::is_newer(shared, topic, since_ms.unwrap_or(0)).await?) =>
                         {
                             Backlog::empty(Position::EARLIEST)
