@@ -94,6 +94,10 @@ impl Kept {
         self.change(id, |backlog, memory| backlog.push(previous, entry, || memory.account().room() > 0));
     }
 
+    pub(super) fn is_awaited(&self) -> bool {
+        !self.floors.is_empty()
+    }
+
     /// Returns the position up to which nobody waits, if the topic has been routed up to `through`.
     pub(super) fn floor(&self, through: Position) -> Position {
         self.floors.first().map_or(through, |(floor, _)| through.min(*floor))
@@ -380,6 +384,21 @@ mod tests {
 
     fn route(table: &mut Table, audience: Audience, topic: &TopicName, number: i64, key: &SessionKey) {
         table.route(topic, Position::new(1, number), &Bytes::new(), 0, &[table.id_of(audience, key).unwrap()]);
+    }
+
+    #[test]
+    fn a_backlog_keeps_its_topic_although_its_rule_is_lost() {
+        let (topic, key) = (default_scope().topic("fleet").unwrap(), SessionKey { role: None, client_id: "a".into() });
+        let filter = Filter::parse("d/1".into(), &default_scope()).unwrap();
+        let options = mqtt_proto::SubscribeOptions::from_byte(1).unwrap();
+        let subscription = Subscription { filter, options, identifier: None, since_ms: 1, is_routed: true };
+        let log = [key.subscription("d/1", Some(&subscription)), records::routed(&topic, Some(Position::EARLIEST))];
+        let (mut table, audience) = replay(&log, &topic, &[&key]);
+        for has_ended in [false, true] {
+            (0..10).for_each(|_| table.sweep());
+            assert_eq!(table.tap(&topic, audience).unwrap().has_ended(), has_ended);
+            table.set_stored_filter(audience, &key, "d/1", None);
+        }
     }
 
     #[test]
