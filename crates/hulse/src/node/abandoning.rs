@@ -68,7 +68,12 @@ pub(super) async fn abandon(
             break;
         }
         for (done, &ledger) in ledgers.iter().enumerate() {
-            locks.claim(ledger).await?;
+            // Auto-recovery may keep the lock for long. No bookie begins to delete a surplus copy while the ledger names a
+            // node that is down, so only a deletion that began earlier is awaited.
+            while !locks.claim(ledger).await? && locks.may_be_collecting(ledger).await? {
+                progress("waiting for the lock of a ledger", done, ledgers.len());
+                sleep(Duration::from_millis(500)).await;
+            }
             repairer.salvage(ledger, &registered).await.map_err(at(ledger))?;
             // After a failure, the nodes add these replicas when the next one joins.
             let _ = repairer.resize(ledger).await;

@@ -97,6 +97,13 @@ impl Locks {
         Ok(node.is_some_and(|node| node.stat.mine && lock_token(&node.value) == Some(self.token)))
     }
 
+    /// Whether a bookie's garbage collection may hold the ledger's lock. Its locks have no token.
+    pub async fn may_be_collecting(&self, ledger: LedgerId) -> Result<bool, NodeError> {
+        let path = self.nodes.paths().lock(ledger);
+        let node = self.nodes.store.get(&path).await.map_err(failed("read", &path))?;
+        Ok(node.is_some_and(|node| lock_token(&node.value).is_none()))
+    }
+
     /// Completes a repair: removes the marker, unless it has changed since the lock was taken, and releases the lock.
     ///
     /// # Errors

@@ -51,7 +51,7 @@ impl Repairer {
             for (position, target) in segment.bookies.iter().enumerate() {
                 // A bookie that stays lacks what was confirmed while it was down.
                 let held = self.bookies.entries_of(target, ledger).await.unwrap_or_default();
-                let missing = lacking(old, index, &held);
+                let missing = lacking(old, index, target, &held);
                 let fragment = Fragment { segment: index, position };
                 let copied = copier.copy_entries(fragment, missing, target, &mut self.throttle).await;
                 let (segment_at, target) = (segment.first_entry.0, target.clone());
@@ -76,11 +76,22 @@ impl Repairer {
 }
 
 fn lacking<'a>(
-    metadata: &LedgerMetadata,
+    metadata: &'a LedgerMetadata,
     segment: usize,
+    bookie: &'a BookieId,
     held: &'a Availability,
 ) -> impl Iterator<Item = EntryId> + Clone + Send + use<'a> {
-    entries_of(metadata, segment).filter(move |entry| !held.contains(*entry))
+    entries_of(metadata, segment).filter(move |entry| needs_copy(metadata, bookie, held, *entry))
+}
+
+/// Whether an entry must be written to a bookie that lists `held`.
+///
+/// The list counts only for entries that the metadata assigns to the bookie. Others may be left from a surplus copy that
+/// was deleted and revived during a merge, and a restart drops those.
+pub(super) fn needs_copy(metadata: &LedgerMetadata, bookie: &BookieId, held: &Availability, entry: EntryId) -> bool {
+    let segment = metadata.segments.iter().rfind(|segment| segment.first_entry <= entry);
+    let (Some(segment), Some(quorums)) = (segment, Quorums::of(metadata)) else { return true };
+    !(held.contains(entry) && quorums.write_set(entry).any(|position| segment.bookies.get(position) == Some(bookie)))
 }
 
 fn bookies_of(metadata: &LedgerMetadata) -> BTreeSet<&BookieId> {

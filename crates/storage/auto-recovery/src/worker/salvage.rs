@@ -11,6 +11,7 @@ use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerMetadata, LedgerState,
 use ledger::{END_UNKNOWN, Quorums, set_given_up_entries, set_wanted_replicas, wanted_replicas};
 
 use super::copy::Copier;
+use super::resize::needs_copy;
 use super::{CopyError, Repairer};
 use crate::CatalogError;
 use crate::catalog::Registered;
@@ -88,7 +89,7 @@ impl Repairer {
             began: self.began,
         };
         for target in &targets {
-            let lacking = entries_of(&everywhere, 0).filter(|entry| !held[target].contains(*entry));
+            let lacking = entries_of(&everywhere, 0).filter(|entry| needs_copy(old, target, &held[target], *entry));
             copier.copy_entries(Fragment { segment: 0, position: 0 }, lacking, target, &mut self.throttle).await?;
         }
         let length = match (old.state, entries_of(&everywhere, 0).next_back()) {
@@ -216,6 +217,22 @@ mod tests {
             let held: Holdings = bookies.iter().cloned().zip(words.split(' ').map(entries)).collect();
             let expected = Loss { last_entry: EntryId(last), missing: entries(missing), is_end_unknown };
             assert_eq!(loss(&metadata, &bookies[held.len()..], &held), expected, "{words}");
+        }
+    }
+
+    #[test]
+    fn listed_entries_of_a_surplus_copy_are_written_again() {
+        let (mut metadata, held) = (ledger(Some(3)), entries("012"));
+        metadata
+            .segments
+            .push(Segment { first_entry: EntryId(2), bookies: ["a", "b", "d"].map(BookieId::from).into() });
+        for (write_quorum, bookie, expected) in
+            [(3, "a", "3"), (3, "c", "23"), (3, "d", "013"), (3, "e", "0123"), (2, "a", "13")]
+        {
+            metadata.write_quorum = write_quorum;
+            let copied =
+                (0..4).map(EntryId).filter(|entry| needs_copy(&metadata, &BookieId::from(bookie), &held, *entry));
+            assert_eq!(Availability::of(copied), entries(expected), "{bookie}");
         }
     }
 

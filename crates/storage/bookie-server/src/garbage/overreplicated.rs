@@ -1,9 +1,10 @@
 //! Deletes over-replicated ledgers, which auto-recovery moved to other bookies while this bookie was down.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bookkeeper_proto::under_replication::encode_holder;
-use bookkeeper_proto::{LedgerId, LedgerMetadata, LedgerState, UnderReplicationPaths};
+use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState, UnderReplicationPaths};
 use bytes::Bytes;
 use metadata::{CreateMode, Expected, MetadataError, Node};
 use tracing::{info, warn};
@@ -87,16 +88,28 @@ impl Collector {
 
     /// Whether the metadata proves that the ledger is closed and stored only on other bookies. Metadata that cannot be
     /// parsed is no proof.
+    ///
+    /// All those bookies must be registered. Otherwise this copy may be the last one, and `hulse node abandon` may be
+    /// assigning it to this bookie without the ledger's lock.
     async fn is_elsewhere(&mut self, ledger: LedgerId) -> Result<bool, GarbageError> {
         for path in self.cluster.root.possible_paths(ledger) {
             self.rate_limit.acquire().await;
             let Some(node) = self.store.get(&path).await.map_err(cannot_read(&path))? else { continue };
-            return Ok(LedgerMetadata::decode(&node.value).is_ok_and(|metadata| {
-                let mut members = metadata.segments.iter().flat_map(|segment| &segment.bookies);
-                matches!(metadata.state, LedgerState::Closed { .. }) && members.all(|member| *member != self.bookie)
-            }));
+            let Ok(metadata) = LedgerMetadata::decode(&node.value) else { return Ok(false) };
+            let is_closed = matches!(metadata.state, LedgerState::Closed { .. });
+            let members = BTreeSet::from_iter(metadata.segments.into_iter().flat_map(|segment| segment.bookies));
+            return Ok(is_closed && !members.contains(&self.bookie) && self.are_registered(members).await?);
         }
         // Ledgers without metadata are left to the regular pass.
         Ok(false)
+    }
+
+    async fn are_registered(&mut self, mut bookies: BTreeSet<BookieId>) -> Result<bool, GarbageError> {
+        for path in [self.cluster.root.available(), self.cluster.root.read_only()] {
+            self.rate_limit.acquire().await;
+            let names = self.store.children(&path).await.map_err(cannot_read(&path))?;
+            bookies.retain(|bookie| !names.contains(&bookie.0));
+        }
+        Ok(bookies.is_empty())
     }
 }

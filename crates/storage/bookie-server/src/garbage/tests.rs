@@ -112,6 +112,9 @@ impl Fixture {
         let store = Arc::new(UnreliableStore { inner, fails, hides, loses });
         let root = LedgersRoot::default();
         crate::cluster::initialize(&*store, &root, INSTANCE).await.unwrap();
+        for path in ["/ledgers/available/other:1", "/ledgers/available/readonly/third:1"] {
+            store.put(path, Bytes::new(), Expected::Absent).await.unwrap();
+        }
         let held = Arc::new(MemoryLedgers::default());
         let cluster = Cluster { root, instance_id: Some(INSTANCE.to_owned()) };
         let config = GarbageConfig { passes: 2, max_share: 0.5, always_allowed: 0, reads_per_second: u32::MAX };
@@ -314,6 +317,7 @@ async fn over_replicated_ledgers_are_deleted() {
     for (value, deleted) in [
         (metadata(CLOSED, &["other:1", "third:1"]), 1),
         (metadata(CLOSED, &["other:1", "me:1"]), 0),
+        (metadata(CLOSED, &["down:1", "other:1"]), 0),
         (metadata(LedgerState::Open, &["other:1"]), 0),
         (metadata(LedgerState::InRecovery, &["other:1"]), 0),
         (Bytes::from("gibberish"), 0),
