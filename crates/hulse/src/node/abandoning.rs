@@ -68,7 +68,7 @@ pub(super) async fn abandon(
             break;
         }
         for (done, &ledger) in ledgers.iter().enumerate() {
-            // Auto-recovery may keep the lock for long. No bookie begins to delete a surplus copy while the ledger names a
+            // Auto-recovery may keep the lock for long. No deletion of a surplus copy begins while the ledger names a
             // node that is down, so only a deletion that began earlier is awaited.
             while !locks.claim(ledger).await? && locks.may_be_collecting(ledger).await? {
                 progress("waiting for the lock of a ledger", done, ledgers.len());
