@@ -92,7 +92,7 @@ impl Collector {
     /// All those bookies must be registered. Otherwise this copy may be the last one, and `hulse node abandon` may be
     /// assigning it to this bookie without the ledger's lock.
     async fn is_elsewhere(&mut self, ledger: LedgerId) -> Result<bool, GarbageError> {
-        for path in self.cluster.root.possible_paths(ledger) {
+        for path in Vec::from_iter(self.cluster.root.possible_paths(ledger)) {
             self.rate_limit.acquire().await;
             let Some(node) = self.store.get(&path).await.map_err(cannot_read(&path))? else { continue };
             let Ok(metadata) = LedgerMetadata::decode(&node.value) else { return Ok(false) };
