@@ -199,7 +199,7 @@ fn the_same_seed_gives_the_same_trace() {
 fn injected_bugs_are_found() {
     for (bug, symptom, known_seed) in [
         ("no garbage collection", "keeps the deleted ledger", 6),
-        ("no fsync", "reading", 3),
+        ("no fsync", "reading", 7),
         ("two owners of field 1001", "not a message with QoS 1", 27),
         ("reply before durability", "is lost, and commit", 27),
         ("retained message outlives its tenant", "a retained message has outlived", 6),
