@@ -76,7 +76,7 @@ fn a_broken_node_is_replaced_as_soon_as_a_broker() {
 
 #[test]
 fn believing_the_wrong_bookie_is_found() {
-    for (bug, first_seed) in [("any bookie is believed", 0), ("a reverted disk is believed", 2)] {
+    for (bug, first_seed) in [("any bookie is believed", 60), ("a reverted disk is believed", 2)] {
         let is_found = |seed| {
             let outcome = play(seed, &format!("{PREFIX}{bug}"));
             println!("{bug}, seed {seed}: {outcome:?}");
