@@ -277,7 +277,9 @@ def test_a_migration_leaves_no_consumer_with_only_the_old_messages(server, clien
     server.call("PUT", f"{CLASSIC}/table/compaction")
     until(lambda: server.get(f"{CLASSIC}/table/compaction")["status"] == "SUCCESS")
     assert [server.call("POST", f"{SCALABLE}/{topic}/migrate?force=true")[0] for topic in ("table", "x")] == [412, 204]
-    assert client.create_reader("x", pulsar.MessageId.earliest).read_next(30_000).data() == b"old"
+    # This client drops its connection when it is told that a topic has ended.
+    with contextlib.closing(connect(server)) as own:
+        assert own.create_reader("x", pulsar.MessageId.earliest).read_next(30_000).data() == b"old"
     client.create_producer("x").send(b"new", partition_key="k")
     with pytest.raises(pulsar.NotAllowedError):
         client.create_reader("x", pulsar.MessageId.earliest)
