@@ -63,8 +63,8 @@ def test_nobody_else_can_read_what_it_keeps(server):
 
 @pytest.mark.parametrize("command", ["standalone", "broker", "bookie", "autorecovery", "shell"])
 def test_no_process_goes_without_the_protection_it_is_told_to_have(command):
-    # Brokers ask who is there, but bookies' classes for it are nowhere.
-    key, neutral = ("authorizedRoles", "") if command in ("standalone", "broker") else ("authenticationEnabled", "false")
+    # Brokers ask who is there, but bookies' classes for it are nowhere. The shell takes a node's keys too.
+    key, neutral = ("authenticationEnabled", "false") if command in ("bookie", "autorecovery") else ("authorizedRoles", "")
     arguments = ["--set", f"{key}=true", *(["listbookies", "-rw"] if command == "shell" else [])]
     done = subprocess.run([BINARY, command, *arguments], capture_output=True, text=True, timeout=30)
     assert done.returncode == 1, done
