@@ -32,7 +32,7 @@ struct Commit {
     uuid: String,
     schema: Schema,
     partitioning: Option<Partitioning>,
-    /// By the name of the sink.
+    /// The committed positions of each sink, keyed by its name.
     positions: BTreeMap<String, String>,
     /// The files that this commit adds.
     files: Vec<String>,

@@ -28,7 +28,7 @@ pub(super) enum Fault {
     ReusedAddress,
     /// A node returns from a snapshot that was taken while it ran.
     RevertedDisk,
-    /// A copy of a node starts while the original runs, and again while that is frozen.
+    /// A copy of a node starts while that node runs, and again while that node is frozen.
     ClonedDisk,
     /// The name of a node stops resolving, and the node dies.
     VanishedName,
@@ -83,7 +83,7 @@ pub(super) async fn inject(fault: Fault, region: &Region, random: &mut SmallRng)
             victim.process().resume();
             exits(victim, "serves in its place").await?;
             clone.check()?;
-            // The operator keeps the original, which lacks what the copy has confirmed.
+            // The operator keeps the first node, which lacks what the copy has confirmed.
             kill(&clone);
             let disk = power_off(victim);
             pause(1..1000).await;

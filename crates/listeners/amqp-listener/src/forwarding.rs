@@ -28,7 +28,7 @@ pub(crate) struct Copies {
 pub(crate) struct Forwarder<T> {
     vhost: Arc<VirtualHost>,
     links: Links<(T, Arc<Queue>)>,
-    /// By the id of the queue.
+    /// The producer for each target queue, keyed by the id of that queue.
     producers: HashMap<u64, ProducerId>,
     unconfirmed_bytes: usize,
     failures: Vec<(T, BrokerError)>,
