@@ -12,9 +12,9 @@ use disk::{BLOCK, Disk, FileCopy, OpenMode, SyncPoint};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::BookieReader;
-use crate::commit;
 use crate::corruption::Trail;
 use crate::format::{SegmentId, SegmentStamp};
+use crate::pieces;
 use crate::reader::Shared;
 use crate::state::{Index, LogState, Segment, Tier};
 
@@ -197,7 +197,7 @@ impl SegmentToCopy {
         // Write an end marker. Without it, corruption of the copy's last commit would look like a write torn by a
         // crash, and acknowledged entries would be reported as absent.
         let next = last_sequence + 1;
-        let end_marker = commit::empty(self.stamp, next, Trail::starting_at(next), &Arc::default());
+        let end_marker = pieces::end_marker(&self.stamp, next, Trail::starting_at(next), &Arc::default());
         if offset + end_marker.len() as u64 + BLOCK as u64 <= file_bytes {
             to.write_all_at(&end_marker, offset)?;
         }

@@ -55,7 +55,6 @@
 mod admission;
 mod block;
 mod cached_reads;
-mod commit;
 mod commit_limit;
 mod commit_report;
 mod commit_stats;

@@ -1,4 +1,4 @@
-//! Copies the records of a group commit into aligned buffers, its *pieces*, and writes them. The payload is copied here,
+//! Copies the records of a commit into aligned buffers, its *pieces*, and writes them. The payload is copied here,
 //! and nowhere else. `format.rs` describes the layout, in which the pieces leave no trace.
 //!
 //! A cached entry keeps its whole buffer in memory, so a long commit has many. A piece ends with a record, and the next
@@ -13,11 +13,19 @@ use bytes::Bytes;
 use disk::{BLOCK, DiskFile};
 
 use crate::block::{Block, BlockPool};
+use crate::corruption::Trail;
 use crate::format::{COMMIT_HEADER_LEN, CommitHeader, RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentStamp};
 
 /// The content of a record.
 pub(crate) enum Body<'a> {
     Entry(&'a AddOp),
+    /// An entry from another segment, whose checksum has been verified.
+    Copied {
+        ledger: LedgerId,
+        recovery: bool,
+        crc: u32,
+        bytes: &'a [u8],
+    },
     Other(RecordKind, Option<LedgerId>, Vec<u8>),
 }
 
@@ -46,6 +54,7 @@ impl Body<'_> {
     pub(crate) fn record_bytes(&self) -> usize {
         match self {
             Body::Entry(op) => RECORD_HEAD_LEN + op.bytes.len(),
+            Body::Copied { bytes, .. } => RECORD_HEAD_LEN + bytes.len(),
             Body::Other(_, _, bytes) => RECORD_HEAD_LEN + bytes.len(),
         }
     }
@@ -53,6 +62,7 @@ impl Body<'_> {
     fn head(&self, tag: u8) -> RecordHead {
         let (kind, ledger, recovery, body_crc) = match self {
             Body::Entry(op) => (RecordKind::Entry, Some(op.ledger), op.recovery, op.bytes.crc32c()),
+            Body::Copied { ledger, recovery, crc, .. } => (RecordKind::Entry, Some(*ledger), *recovery, *crc),
             Body::Other(kind, ledger, bytes) => (*kind, *ledger, false, crc32c::crc32c(bytes)),
         };
         let len = (self.record_bytes() - RECORD_HEAD_LEN) as u32;
@@ -89,6 +99,7 @@ impl Iterator for Encoder<'_> {
             buffer.put_slice(head);
             match body {
                 Body::Entry(op) => buffer.put_with(|bytes| op.bytes.write_to(bytes)),
+                Body::Copied { bytes, .. } => buffer.put_slice(bytes),
                 Body::Other(_, _, bytes) => buffer.put_slice(bytes),
             }
         }
@@ -115,6 +126,20 @@ impl Piece {
     pub(crate) fn end(&self) -> usize {
         self.start + self.blocks().len()
     }
+}
+
+/// Encodes a commit as one piece.
+pub(crate) fn whole(stamp: &SegmentStamp, sequence: u64, tag: u8, bodies: &[Body<'_>], pool: &Arc<BlockPool>) -> Bytes {
+    Encoder::new((stamp, sequence, tag), bodies, usize::MAX, pool)
+        .next()
+        .expect("a commit has at least its trail")
+        .bytes
+}
+
+/// Encodes a commit that changes nothing and holds only its trail, the list of the ledgers that the preceding commits
+/// wrote to. Its presence on disk proves that the previous commit was durable.
+pub(crate) fn end_marker(stamp: &SegmentStamp, sequence: u64, mut trail: Trail, pool: &Arc<BlockPool>) -> Bytes {
+    whole(stamp, sequence, 0, &[Body::Other(RecordKind::Trail, None, trail.encode(sequence, 0))], pool)
 }
 
 /// Returns the body, `len` bytes long, of the record at offset `at` of a commit.

@@ -1,5 +1,5 @@
 //! The log's single writer, which turns requests into commits. It is synchronous, so the simulator can run it unchanged.
-//! Only a clock that shows a slow disk makes commits grow, and only then does a second thread share the writes.
+//! It reads no clock and starts no thread: the driver provides a [`Clock`] and a [`Join`].
 //!
 //! A *commit* is a batch of records that is appended to the *active segment* (the log's current file) with one
 //! fsync. `plan.rs` decides what a commit contains, and `segments.rs` opens, seals and frees segments.
@@ -15,7 +15,6 @@ use bytes::Bytes;
 use disk::{AlignedBuf, BLOCK, Disk, DiskFile, SyncPoint};
 
 use crate::block::BlockPool;
-use crate::commit;
 use crate::commit_limit::CommitLimit;
 use crate::commit_stats::{Clock, micros};
 use crate::compaction::Compactor;
@@ -52,6 +51,10 @@ const OVERLAPPED_BYTES: u64 = 8 << 20;
 
 /// The completion callback of a request. It is called once, on the thread that commits, and must not block.
 pub type RequestCallback = Box<dyn FnOnce(Result<(), BookieError>) + Send>;
+
+/// Runs two independent disk operations, in any order or at the same time, and returns their results when both have ended.
+pub(crate) type Join =
+    fn(&(dyn Fn() -> io::Result<()> + Sync), &mut dyn FnMut() -> io::Result<()>) -> [io::Result<()>; 2];
 
 /// A request to the log. Requests for one ledger take effect in the order in which they are posted.
 pub enum Request {
@@ -237,6 +240,8 @@ pub struct BookieStateMachine {
     pub(crate) commit_limit: CommitLimit,
     /// Without a clock, no latencies are recorded and commits do not grow.
     pub(crate) clock: Option<Clock>,
+    /// Used only after commits have grown.
+    pub(crate) join: Join,
     /// The arrival times of the batch that is being committed, for its [`CommitReport`].
     pub(crate) arrivals: Vec<(Instant, u64)>,
 }
@@ -308,6 +313,7 @@ impl BookieStateMachine {
             buffer_pool: Arc::default(),
             zeros: None,
             clock: None,
+            join: |first, second| [first(), second()],
             arrivals: Vec::new(),
         }
     }
@@ -399,7 +405,7 @@ impl BookieStateMachine {
     pub fn mark_end(&mut self) {
         let Some(writer) = self.writer.as_mut().filter(|writer| !writer.is_end_marked) else { return };
         writer.is_end_marked = true;
-        let commit = commit::empty(writer.stamp, self.next_sequence, self.trail.clone(), &self.buffer_pool);
+        let commit = pieces::end_marker(&writer.stamp, self.next_sequence, self.trail.clone(), &self.buffer_pool);
         let marked_to = writer.end + commit.len() as u64;
         if marked_to + BLOCK as u64 > writer.file_bytes {
             return;
@@ -492,9 +498,18 @@ impl BookieStateMachine {
         let now = || self.clock.as_ref().map(|clock| clock());
         let times = &self.shared.commits;
         let began = now();
-        let written = match is_overlapped {
-            true => write_while_copying(&*writer.file, &mut commit, encoder, offset),
-            false => pieces::write(&*writer.file, &commit, offset),
+        let write = |part: &[Piece]| pieces::write(&*writer.file, part, offset);
+        let written = if is_overlapped {
+            let mut rest = Vec::new();
+            let [first, second] = (self.join)(&|| write(&commit), &mut || {
+                rest.extend(&mut encoder);
+                write(&rest)
+            });
+            commit.extend(rest);
+            // A full disk must not hide an error after which the segment has to be abandoned.
+            if first.as_ref().is_err_and(is_full) { second.and(first) } else { first.and(second) }
+        } else {
+            write(&commit)
         };
         let mut is_limit_new = false;
         let wrote = now();
@@ -658,30 +673,6 @@ fn lay_out<'a>(
         bodies.push(body);
     }
     bodies
-}
-
-/// Writes `commit` while the other pieces are copied, written and appended to it.
-fn write_while_copying(file: &dyn DiskFile, commit: &mut Vec<Piece>, rest: Encoder<'_>, offset: u64) -> io::Result<()> {
-    let write_rest = || {
-        let rest = Vec::from_iter(rest);
-        (pieces::write(file, &rest, offset), rest)
-    };
-    let (first, (second, rest)) = concurrently(|| pieces::write(file, commit, offset), write_rest);
-    commit.extend(rest);
-    // A full disk must not hide an error after which the segment has to be abandoned.
-    if first.as_ref().is_err_and(is_full) { second.and(first) } else { first.and(second) }
-}
-
-/// Runs `other` on a second thread while `own` runs, or afterwards if no thread can be started.
-fn concurrently<A: Send, B>(other: impl Fn() -> A + Sync, own: impl FnOnce() -> B) -> (A, B) {
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name("bookie-log".to_owned()).spawn_scoped(scope, &other);
-        let own = own();
-        match thread {
-            Ok(thread) => (thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), own),
-            Err(_) => (other(), own),
-        }
-    })
 }
 
 /// Why a commit failed.

@@ -16,11 +16,11 @@ use rustc_hash::FxHashMap;
 use super::throttle::CompactionThrottle;
 use super::{SYNC_SORTED_CONTENT, SYNC_SORTED_FOLDER, SYNC_SORTED_NAME, WINDOW_ENTRY_BYTES};
 use crate::block::{Block, BlockPool};
-use crate::commit::CommitBuffer;
 use crate::corruption::Trail;
-use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, SegmentStamp, round_up};
+use crate::format::{COMMIT_HEADER_LEN, RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, SegmentStamp, round_up};
 use crate::index::{self, Location, OpenRun, SealedRun, Summary, Table};
 use crate::open::read_index;
+use crate::pieces::{self, Body};
 use crate::reader::{BookieReader, Shared, is_record_of};
 use crate::run_pages::{RunRef, SealedIndex};
 use crate::sorted::{SortedHeader, sorted_name, unfinished_name};
@@ -502,21 +502,20 @@ impl Merge {
         let sequence = output.sequence + 1;
         let trail = output.trail.encode(sequence, bytes);
         let tag = taken.iter().fold(0_u8, |mark, pick| mark.rotate_left(3) ^ pick.body_crc as u8);
-        let capacity = RECORD_HEAD_LEN + trail.len() + bytes;
-        let mut commit = CommitBuffer::new(self.stamp, tag, capacity, &self.pool);
-        commit.push(RecordKind::Trail, None, &trail);
+        let mut end = output.end + (COMMIT_HEADER_LEN + RECORD_HEAD_LEN + trail.len()) as u64;
+        let mut bodies = vec![Body::Other(RecordKind::Trail, None, trail)];
         for pick in taken {
             let PlannedEntry { ledger, entry, location: Location { len, .. }, .. } = pick.planned;
             let body = &arena[pick.at..pick.at + len as usize];
-            let offset = u32::try_from(output.end + commit.len() as u64)
-                .expect("the batch size limit keeps offsets within 32 bits");
-            commit.push_copy(ledger, body, pick.body_crc, pick.recovery);
+            let offset = u32::try_from(end).expect("the batch size limit keeps offsets within 32 bits");
+            end += record_len(pick) as u64;
+            bodies.push(Body::Copied { ledger, recovery: pick.recovery, crc: pick.body_crc, bytes: body });
             output.trail.note(ledger, sequence);
             let lac = EntryHeader::decode(body).map_or(EntryId::NONE, |header| header.last_add_confirmed);
             let run = output.runs.entry(ledger).or_insert_with(OpenRun::new);
             run.insert(entry, lac, Location { offset, len }, record_len(pick) as u64);
         }
-        let commit = commit.finish(sequence);
+        let commit = pieces::whole(&self.stamp, sequence, tag, &bodies, &self.pool);
         let entries = taken.len() as u64;
         output.write(output.end, &commit).map_err(|source| output_failed(&self.shared, self.stamp, source))?;
         output.end += commit.len() as u64;

@@ -18,6 +18,7 @@ use super::load::{FastCommitStreak, IdleDetector, LoadForecast, WriteRate};
 use super::queue::{Batch, Queue, QueueState, Refused};
 use crate::commit_stats::micros;
 use crate::histogram::Histogram;
+use crate::state_machine::Join;
 use crate::stats::Counters;
 use crate::{BookieReader, BookieStateMachine, NextTick, Request};
 
@@ -30,6 +31,19 @@ const END_MARKER_DELAY: Duration = Duration::from_millis(25);
 /// writes this one.
 const MAX_INLINE_REQUESTS: usize = 32;
 const MAX_INLINE_BYTES: usize = 64 << 10;
+
+/// Gives the first operation a thread of its own, or runs it last if none can be started. This happens once for megabytes
+/// of writes, so the thread is not kept.
+const ON_TWO_THREADS: Join = |first, second| {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("bookie-log".to_owned()).spawn_scoped(scope, first);
+        let second = second();
+        match thread {
+            Ok(thread) => [thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), second],
+            Err(_) => [first(), second],
+        }
+    })
+};
 
 /// Which thread owns the log, as recorded in the queue.
 pub(super) enum LogOwnership {
@@ -155,6 +169,7 @@ impl Log {
     pub(super) fn new(mut state_machine: BookieStateMachine) -> Log {
         let started = clock::now();
         state_machine.clock = Some(Box::new(move || clock::now() - started));
+        state_machine.join = ON_TWO_THREADS;
         Log {
             reader: state_machine.reader(),
             state_machine,

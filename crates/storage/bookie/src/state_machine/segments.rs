@@ -14,7 +14,7 @@ use disk::{AlignedBuf, BLOCK, DiskFile, OpenMode, SyncPoint};
 
 use super::{
     BookieStateMachine, CommitPlan, FreeFile, Mode, SYNC_FREED_NAME, SYNC_SEGMENT_HEADER, SYNC_SEGMENT_NAME, Writer,
-    concurrently, is_full,
+    is_full,
 };
 use crate::BookieConfig;
 use crate::commit_stats::micros;
@@ -95,8 +95,11 @@ impl BookieStateMachine {
             return self.open_segment(for_entries);
         };
         let shared = self.shared.clone();
-        let seal = || Self::seal_segment(&shared, full.stamp.generation, &full.file);
-        let ((), opened) = concurrently(seal, || self.open_segment(for_entries));
+        let seal = || {
+            Self::seal_segment(&shared, full.stamp.generation, &full.file);
+            Ok(())
+        };
+        let [_, opened] = (self.join)(&seal, &mut || self.open_segment(for_entries));
         self.may_collect = true;
         shared.compaction.wake_compactor();
         opened

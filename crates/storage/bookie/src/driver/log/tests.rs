@@ -167,13 +167,20 @@ impl Fixture {
         (self.log.reader.stats().entry_bytes, self.model.now_ns.load(SeqCst))
     }
 
-    fn assert_acknowledged_entries_are_on(&self, disk: Arc<dyn Disk>) {
+    /// Recovers the log, and returns how many entries it has. Those that have failed must be whole or absent.
+    fn assert_acknowledged_entries_are_on(&self, disk: Arc<dyn Disk>) -> usize {
         let (log, recovered) =
             BookieStateMachine::open(small(), Arc::new(ModelDisk(disk, self.model.clone()))).unwrap();
         assert!(recovered.corruption.is_empty());
-        for (entry, _) in (0..).zip(self.answers.0.lock().iter()).filter(|(_, answer)| answer.is_ok()) {
-            assert!(log.reader().read(LedgerId(1), EntryId(entry)).unwrap() == content(entry));
+        let mut found = 0;
+        for (entry, answer) in (0..).zip(self.answers.0.lock().iter()) {
+            let read = log.reader().read(LedgerId(1), EntryId(entry));
+            if answer.is_ok() || !matches!(read, Err(BookieError::NoEntry { .. })) {
+                assert!(read.unwrap() == content(entry));
+                found += 1;
+            }
         }
+        found
     }
 }
 
@@ -270,6 +277,39 @@ fn a_window_that_follows_the_limit_opens_under_load_and_closes_when_idle() {
     assert_eq!(shared.counters.wanted_window_bytes(), 68 << 20);
     fixture.log.state_machine.release_idle_resources();
     assert_eq!(shared.counters.wanted_window_bytes(), 2 << 20);
+}
+
+#[test]
+fn a_long_commit_and_a_rollover_survive_a_crash_at_every_operation() {
+    let in_order: Join = |first, second| [first(), second()];
+    let reversed: Join = |first, second| {
+        let second = second();
+        [first(), second]
+    };
+    for (join, first_seed) in [(in_order, 0), (reversed, 100)] {
+        // The commit has 11 pieces and an fsync, the seal 2 operations, the new segment 6, and its commit 2.
+        for op in 0..=22 {
+            let (disk, seed) = (SimDisk::new(1), first_seed + op);
+            let mut fixture = Fixture::new(small(), Arc::new(disk.clone()), [1, 1]);
+            fixture.log.state_machine.join = join;
+            disk.crash_at(disk.op_count() + op);
+            let mut commit_ends = vec![fixture.posted as usize];
+            for bytes in [12 << 20, 0] {
+                fixture.commit(bytes);
+                commit_ends.push(fixture.answers.0.lock().len());
+            }
+            assert_eq!(disk.has_crashed(), op < 22, "{:?}", disk.ops());
+            let recover = |disk: SimDisk| fixture.assert_acknowledged_entries_are_on(Arc::new(disk));
+            assert!(commit_ends.contains(&recover(disk.after_crash(seed))), "seed {seed}");
+            let killed = disk.after_kill(seed);
+            let served = recover(killed.clone());
+            assert!(commit_ends.contains(&served), "seed {seed}");
+            // A commit without an fsync that is served after a kill must survive a later power failure.
+            if served as u64 > fixture.log.reader.stats().entries {
+                assert_eq!(recover(killed.after_crash(seed)), served, "seed {seed}");
+            }
+        }
+    }
 }
 
 #[test]
