@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use runtime::TaskKind;
 use tokio::sync::Notify;
@@ -191,14 +192,16 @@ impl Shared {
         }
     }
 
-    /// Makes one read at a time, so that it adds little to the load of the servers.
+    /// Makes one read or one batch of reads at a time, so that it adds little to the load of the servers.
     async fn refresh(&self) {
         loop {
-            let (unanswered, read, contact) =
-                self.with_memory(None, |memory| (memory.unanswered.clone(), memory.next_read(), memory.contact));
-            let has_succeeded = match (unanswered, read, contact) {
+            let (unanswered, reads, contact) =
+                self.with_memory(None, |memory| (memory.unanswered.clone(), memory.next_reads(), memory.contact));
+            let has_succeeded = match (unanswered, reads, contact) {
                 (Some(path), ..) => self.probe(&path).await,
-                (None, Some(read), _) => self.perform(read).await.is_ok(),
+                (None, Some(reads), _) => {
+                    join_all(reads.into_iter().map(|read| self.perform(read))).await.iter().all(Result::is_ok)
+                }
                 (None, None, Contact::Rejoining(end)) => {
                     // The next round tells which of the two has happened.
                     let _ = tokio::time::timeout_at(end, self.has_work.notified()).await;
@@ -264,12 +267,12 @@ impl Shared {
 }
 
 impl Memory {
-    fn next_read(&mut self) -> Option<Read> {
+    fn next_reads(&mut self) -> Option<Vec<Read>> {
         if matches!(self.contact, Contact::Rejoining(end) if end <= Instant::now()) {
             self.contact = Contact::Steady;
             self.subtrees.iter_mut().for_each(|(subtree, _)| subtree.end_rejoining());
         }
-        self.subtrees.iter().find_map(|(subtree, _)| subtree.next_read())
+        self.subtrees.iter().find_map(|(subtree, _)| subtree.next_reads())
     }
 }
 

@@ -15,6 +15,9 @@ pub(super) const MAX_BYTES: usize = 8 << 20;
 /// The memory of an entry besides its path and its value.
 const ENTRY_BYTES: usize = 200;
 
+/// While this many nodes are unread, they are read together. A remote store then needs far fewer requests for them.
+pub(super) const BATCHED_READS: usize = 128;
+
 /// What to remember of a subtree.
 #[derive(Clone, Copy, Debug)]
 pub struct Remember {
@@ -117,11 +120,14 @@ impl Subtree {
         self.below(path).filter(|(_, known)| known.is_ephemeral()).map(|(name, _)| name.to_owned()).collect()
     }
 
-    pub(super) fn next_read(&self) -> Option<Read> {
-        match self.unread.first() {
-            Some(path) => Some(Read::Node(path.clone(), self.entries[path].stamp)),
-            None => self.unlisted.first().cloned().map(Read::Children),
-        }
+    /// Returns the reads to make now, unless the subtree is up to date.
+    pub(super) fn next_reads(&self) -> Option<Vec<Read>> {
+        let count = match self.unread.len() {
+            0 => return self.unlisted.first().map(|path| vec![Read::Children(path.clone())]),
+            1..BATCHED_READS => 1,
+            _ => BATCHED_READS,
+        };
+        Some(self.unread.iter().take(count).map(|path| Read::Node(path.clone(), self.entries[path].stamp)).collect())
     }
 
     /// Returns the stamp for [`Self::on_node`] if the result of a caller's read is worth recording.

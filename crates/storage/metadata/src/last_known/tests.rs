@@ -116,6 +116,30 @@ async fn a_node_that_was_evicted_is_unknown_and_not_absent() {
     assert_eq!(values(&store, "/all/a/b /all/x1 /all/x2 /all/none").await, "1?2?");
 }
 
+#[tokio::test(start_paused = true)]
+async fn many_unread_nodes_are_read_in_batches() {
+    let (other, session, store) = stores().await;
+    let paths = Vec::from_iter((0..2 * subtree::BATCHED_READS + 2).map(|number| format!("/all/{number}")));
+    let (mut subtree, mut rounds) = (Subtree::new("/all", ALL), Vec::new());
+    subtree.on_children("/all", &[]);
+    for path in &paths {
+        other.put(path, "2".into(), Expected::Any).await.unwrap();
+        subtree.on_event(&Event::Created { path: path.as_str().into() }, false);
+    }
+    while let Some(reads) = subtree.next_reads() {
+        rounds.push(reads.len());
+        for read in reads {
+            let Read::Node(path, stamp) = read else { panic!("the subtree is listed again") };
+            subtree.on_node(&path, stamp, None, false);
+        }
+    }
+    assert_eq!(rounds, [128, 128, 1, 1]);
+
+    settle().await;
+    session.lose_session();
+    assert_eq!(values(&store, &paths.join(" ")).await, "2".repeat(paths.len()));
+}
+
 #[test]
 fn a_read_that_a_change_overtakes_is_dropped_and_a_missed_change_is_reported() {
     let stat = Stat { version: 0, created_ms: 0, modified_ms: 0, ephemeral: false, mine: false };
@@ -126,7 +150,9 @@ fn a_read_that_a_change_overtakes_is_dropped_and_a_missed_change_is_reported() {
     subtree.on_node("/a/b", stamp, Some(&old), false);
     assert_eq!(subtree.node("/a/b"), None);
     for (node, missed) in [(&old, None), (&old, None), (&new, Some(modified))] {
-        let Some(Read::Node(path, stamp)) = subtree.next_read() else { panic!("the node is not read again") };
+        let Some(Read::Node(path, stamp)) = subtree.next_reads().unwrap().pop() else {
+            panic!("the node is not read again")
+        };
         assert_eq!(subtree.on_node(&path, stamp, Some(node), false), missed);
         subtree.on_event(&Event::Resync, false);
     }
