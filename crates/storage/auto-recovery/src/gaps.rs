@@ -31,6 +31,10 @@ const SHORT_SEARCH: Duration = Duration::from_secs(6);
 const PAUSE_FACTOR: u32 = 20;
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
+/// Every search looks at all open ledgers. While no gap is known, it waits this long between two batches, so that it
+/// leaves the metadata store to the brokers. All its waits together take at most [`LONGEST_PAUSE`].
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
+
 /// An open ledger of other bookies may gain this one, so it is read again. Their number grows with the cluster, so they are
 /// spread over one search for each this many bookies. A ledger of which the bookie has received anything does not wait.
 const BOOKIES_PER_SEARCH: usize = 3;
@@ -49,6 +53,10 @@ pub struct GapSearch<'a> {
 #[derive(Default)]
 struct Searched {
     count: usize,
+    /// Whether the last search has ended without finding a gap.
+    was_whole: bool,
+    /// How long the current search has waited between its batches.
+    waited: Duration,
     /// The closed ledgers that need not be looked at again.
     complete: Vec<LedgerId>,
     /// The open ledgers that did not name the bookie.
@@ -98,7 +106,9 @@ pub async fn fill_gaps(mut repairer: Repairer, bookie: BookieId, stored: impl Fn
             debug!(error = %ErrorChain(&error), "cannot look for entries that this bookie has missed; retrying");
             Vec::new()
         });
-        let pause = LONGEST_PAUSE.min(began.elapsed().saturating_sub(SHORT_SEARCH) * PAUSE_FACTOR);
+        let waited = std::mem::take(&mut searched.waited);
+        let excess = began.elapsed().saturating_sub(waited + SHORT_SEARCH);
+        let pause = LONGEST_PAUSE.min(excess * PAUSE_FACTOR).saturating_sub(waited);
         for (ledger, metadata, gaps) in due {
             match repairer.fill(ledger, &metadata, gaps).await {
                 Ok(entries) => info!(%ledger, entries, "copied the entries that this bookie had missed"),
@@ -119,6 +129,7 @@ async fn search(
     let settings = UnderReplication::new(catalog.store.clone(), &catalog.root);
     let writable = catalog.registered().await?.writable;
     if !settings.is_enabled().await? || !writable.contains(bookie) {
+        searched.was_whole = false;
         return Ok(due);
     }
     let (mut known, others): (Vec<_>, Vec<_>) =
@@ -138,7 +149,12 @@ async fn search(
         Ok::<_, CatalogError>(gaps.map(|gaps| (ledger, found.metadata, gaps)))
     };
     let read = |ledger: LedgerId| async move { (ledger, catalog.find(ledger).await) };
-    for batch in others.chunks(BATCHED_READS) {
+    let interval = BATCH_INTERVAL.min(LONGEST_PAUSE / (others.len() / BATCHED_READS + 1) as u32);
+    for (index, batch) in others.chunks(BATCHED_READS).enumerate() {
+        if index > 0 && searched.was_whole && due.is_empty() {
+            sleep(interval).await;
+            searched.waited += interval;
+        }
         let reads = join_all(batch.iter().copied().map(read));
         let mut looks = stream::iter(reads.await).map(look).buffer_unordered(CONCURRENT_READS);
         while let Some(found) = looks.next().await {
@@ -156,7 +172,8 @@ async fn search(
     }
     known.sort_unstable();
     foreign.sort_unstable();
-    *searched = Searched { count: searched.count + 1, complete: known, foreign };
+    *searched =
+        Searched { count: searched.count + 1, was_whole: due.is_empty(), complete: known, foreign, ..*searched };
     Ok(due)
 }
 
@@ -194,12 +211,45 @@ mod tests {
     use crate::widening::tests::ledger_with;
     use crate::worker::tests::{NoBookies, config};
 
-    #[tokio::test]
+    /// Bookies that have all entries, except that `b:2` lacks those of one ledger.
+    struct Lacking(Mutex<Option<LedgerId>>);
+
+    #[async_trait::async_trait]
+    impl Bookies for Lacking {
+        async fn reach(&self, _bookie: &BookieId) -> Option<Arc<dyn ledger::BookieAccess>> {
+            None
+        }
+
+        async fn entries_of(&self, bookie: &BookieId, ledger: LedgerId) -> Option<Availability> {
+            let count = if bookie.0 == "b:2" && *self.0.lock() == Some(ledger) { 0 } else { 10 };
+            Some(Availability::of((0..count).map(EntryId)))
+        }
+    }
+
+    fn open_on(replicas: u32) -> bytes::Bytes {
+        LedgerMetadata { state: LedgerState::Open, ..LedgerMetadata::decode(&ledger_with(replicas)).unwrap() }.encode()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_search_is_paced_only_while_no_gap_is_known() {
+        let (store, root, own) = (LossyStore::new(), LedgersRoot::default(), BookieId::from("b:2"));
+        let ledgers = (0..4 * BATCHED_READS as i64).map(|id| root.ledger(LedgerId(id)));
+        for path in ledgers.chain([root.writable_bookie(&own)]) {
+            store.put(&path, open_on(3), Expected::Any).await.unwrap();
+        }
+        let bookies = Arc::new(Lacking(Mutex::default()));
+        let repairer = Repairer::new(Catalog { store, root }, bookies.clone(), &config(), Arc::default());
+        let (mut searched, in_second_batch) = (Searched::default(), Some(LedgerId(BATCHED_READS as i64)));
+        for (lacking, seconds) in [(None, 0), (None, 3), (in_second_batch, 1), (None, 0), (None, 3)] {
+            *bookies.0.lock() = lacking;
+            let began = Instant::now();
+            let due = search(&repairer, &own, Vec::new, &mut searched).await.unwrap();
+            assert_eq!((due.first().map(|(ledger, ..)| *ledger), began.elapsed().as_secs()), (lacking, seconds));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn only_a_large_cluster_reads_the_open_ledgers_of_others_in_turns() {
-        let open_on = |replicas| {
-            LedgerMetadata { state: LedgerState::Open, ..LedgerMetadata::decode(&ledger_with(replicas)).unwrap() }
-                .encode()
-        };
         for (bookies, stored, expected) in [(5, 0, [300; 3]), (9, 0, [100, 200, 300]), (30, 300, [300; 3])] {
             let (store, root, own) = (LossyStore::new(), LedgersRoot::default(), BookieId::from("b:2"));
             let put = async |path: String, value| _ = store.inner.put(&path, value, Expected::Any).await.unwrap();
