@@ -484,6 +484,9 @@ impl Broker {
         let all = async {
             self.inner.registration.unregister().await;
             self.inner.shards.ended().await;
+            if let Some(tiered) = &self.inner.storage.tiered {
+                tiered.stop_deletions().await;
+            }
         };
         if tokio::time::timeout(self.settings().shutdown_timeout, all).await.is_err() {
             // Their bundles stay owned until the session ends, because no other broker may open them now.

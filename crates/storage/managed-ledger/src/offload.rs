@@ -53,6 +53,9 @@ pub trait TieredStorage: Send + Sync {
     /// Calls [`finish_deletions`](crate::finish_deletions) in the background: soon, and again until none is left.
     fn retry_deletions(&self, context: &Context);
 
+    /// Ends what [`Self::retry_deletions`] has started, before its stores are closed. The deletions stay recorded.
+    async fn stop_deletions(&self);
+
     /// Checks that the settings are allowed, and that objects can be written, read and deleted with them.
     async fn check(&self, store: &StoreSettings) -> Result<(), StorageError>;
 

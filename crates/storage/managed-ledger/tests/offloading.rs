@@ -97,6 +97,8 @@ impl TieredStorage for MemoryStorage {
     /// The tests call `finish_deletions` themselves.
     fn retry_deletions(&self, _: &Context) {}
 
+    async fn stop_deletions(&self) {}
+
     async fn check(&self, _: &StoreSettings) -> Result<(), StorageError> {
         self.request()
     }

@@ -15,6 +15,7 @@ use managed_ledger::{
 use parking_lot::Mutex;
 use runtime::{Backoff, HashMap, TaskKind, random};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cache::Cache;
@@ -64,8 +65,8 @@ struct Shared {
     metrics: Registry,
     /// The incomplete copies that are being removed, by UUID, each with the time of the first attempt.
     abandoned: Mutex<HashMap<Option<u128>, Instant>>,
-    /// Wakes the task that retries deletions.
-    deletions: Mutex<Option<mpsc::Sender<Context>>>,
+    /// The task that retries deletions, and the channel that wakes it.
+    deletions: Mutex<Option<(JoinHandle<()>, mpsc::Sender<Context>)>>,
 }
 
 /// The ledgers being read, by UUID, each with the time of its last read.
@@ -428,17 +429,23 @@ impl TieredStorage for ObjectStorage {
     }
 
     fn retry_deletions(&self, context: &Context) {
-        let mut waker = self.0.deletions.lock();
-        if waker.is_none() {
+        let mut running = self.0.deletions.lock();
+        if running.is_none() {
             let (sender, wake_ups) = mpsc::channel(1);
             let deleting = keep_deleting(wake_ups);
             match self.0.threads.first().detach(TaskKind::Critical("deletion of offloaded ledgers"), deleting) {
-                Ok(()) => *waker = Some(sender),
+                Ok(task) => *running = Some((task, sender)),
                 Err(error) => tracing::warn!(%error, "cannot delete the objects of offloaded ledgers now"),
             }
         }
         // If the channel is full, a wake-up is pending already.
-        drop(waker.as_ref().map(|waker| waker.try_send(context.clone())));
+        drop(running.as_ref().map(|(_, waker)| waker.try_send(context.clone())));
+    }
+
+    async fn stop_deletions(&self) {
+        let Some((task, _)) = self.0.deletions.lock().take() else { return };
+        task.abort();
+        drop(task.await);
     }
 
     async fn check(&self, store: &StoreSettings) -> Result<(), StorageError> {

@@ -7,11 +7,11 @@ use bookkeeper_proto::{DigestType, EntryId, LedgerId, LedgerMetadata, LedgerStat
 use bytes::Bytes;
 use ledger::{Ledgers, LedgersConfig, NewAdd, WriterEffect};
 use managed_ledger::{
-    LedgerSource, OffloadedLedger, ReadError, StorageError, StorageErrorKind, StoreSettings, TieredStorage,
-    Verification,
+    CacheBudget, Context, LedgerSource, OffloadedLedger, ReadError, StorageError, StorageErrorKind, StoreSettings,
+    TieredStorage, Verification,
 };
 use memory_bookie::MemoryBookie;
-use metadata::MemoryStore;
+use metadata::{MemoryStore, MetadataStore as _};
 use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -353,4 +353,21 @@ async fn the_rate_limit_spreads_transfers() {
         pacer.admit(500).await;
     }
     assert_eq!(began.elapsed().as_secs(), 5);
+}
+
+#[tokio::test]
+async fn deletions_that_are_being_retried_let_go_of_the_metadata_store_when_stopped() {
+    let (fixture, metadata) = (Fixture::new([1]).await, Arc::new(MemoryStore::new()));
+    metadata.close().await;
+    fixture.storage.retry_deletions(&Context {
+        metadata: metadata.clone(),
+        ledgers: fixture.ledgers.clone(),
+        digest: DigestType::Crc32c,
+        config: Arc::default(),
+        cache: Arc::new(CacheBudget::new(0)),
+        tiered: None,
+    });
+    assert_eq!(Arc::strong_count(&metadata), 2);
+    fixture.storage.stop_deletions().await;
+    assert_eq!(Arc::strong_count(&metadata), 1);
 }

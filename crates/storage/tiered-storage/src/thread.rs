@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use runtime::TaskKind;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 const MAX_THREADS: usize = 64;
 
@@ -70,8 +71,8 @@ impl Thread {
         &self,
         kind: TaskKind,
         task: impl Future<Output = ()> + Send + 'static,
-    ) -> Result<(), StorageError> {
-        self.handle().map(|handle| drop(runtime::spawn_on(&handle, kind, task)))
+    ) -> Result<JoinHandle<()>, StorageError> {
+        self.handle().map(|handle| runtime::spawn_on(&handle, kind, task))
     }
 }
 
