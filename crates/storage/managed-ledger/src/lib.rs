@@ -90,6 +90,7 @@ pub use ledger_list::LedgerIter;
 pub use managed_ledger::creation::{CREATED_MS, node_property};
 pub use managed_ledger::info::NEXT_INDEX;
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};
+pub use managed_ledger::upkeep::after;
 pub use managed_ledger::{
     LedgerStats, ManagedLedger, OpenError, OpenOptions, RELEASED_BEFORE, Read, ReadCounts, ReadLimit, Stats,
     StoredCursor, StoredManagedLedger, TrimKeeps, WriteState, node_created_ms,

@@ -47,7 +47,7 @@ mod reading;
 mod searching;
 pub(crate) mod shadow;
 mod stuck;
-mod upkeep;
+pub(crate) mod upkeep;
 
 pub use creation::node_created_ms;
 pub(crate) use info::InfoWork;

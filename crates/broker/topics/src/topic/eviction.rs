@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use broker_types::{COMPACTION_CURSOR, is_system};
-use managed_ledger::{ManagedLedger, Now, Position, Stats};
+use managed_ledger::{ManagedLedger, Now, Position, Stats, after};
 
 use super::backlog_quota::{bytes_after, closed_ms_after};
 use super::{ShardContext, Topic, Window};
@@ -116,8 +116,4 @@ impl Topic {
 fn schedule(unix_ms: u64, now: Now) -> u64 {
     let wait_ms = unix_ms.checked_sub(now.unix_ms).unwrap_or_else(|| (now.unix_ms - unix_ms).min(MAX_RETRY_MS));
     now.monotonic_ms.saturating_add(wait_ms)
-}
-
-fn after(at_ms: u64, time: Duration) -> u64 {
-    at_ms.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }

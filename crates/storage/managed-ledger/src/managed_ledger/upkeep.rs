@@ -62,8 +62,9 @@ fn next_offload_ms(list: &LedgerList, config: &ManagedLedgerConfig, rollover_ms:
     times_ms.min()
 }
 
-fn after(unix_ms: u64, time: Duration) -> u64 {
-    unix_ms.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+/// Returns the millisecond that is `time` after `at_ms`, or `u64::MAX` if that is out of range.
+pub fn after(at_ms: u64, time: Duration) -> u64 {
+    at_ms.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]
