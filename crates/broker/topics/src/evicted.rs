@@ -16,8 +16,12 @@ use tokio::sync::Notify;
 /// The memory of a record besides the text of its name, in a tree whose nodes are half full.
 const RECORD_BYTES: usize = 2 * size_of::<(TopicName, EvictedTopic)>() + 32;
 
-/// The number of records that are looked at before another namespace has its turn.
+/// The number of records that are looked at together.
 const BATCH: usize = 32;
+
+/// How long a namespace gets batches before the next has its turn. With one batch each, a namespace that has little to do
+/// would be searched only as fast as another opens its topics.
+const TURN_MS: u64 = 300;
 
 /// A longer time between two batches means that the process was paused. It is twice the longest rest.
 const MAX_GAP_MS: u64 = 120_000;
@@ -60,8 +64,9 @@ pub struct EvictedTopics {
 struct Records {
     /// None of them is empty.
     namespaces: BTreeMap<NamespaceName, NamespaceRecords>,
-    /// The namespace of the last batch.
+    /// The namespace of the last batch, and when its turn ends.
     turn: Option<NamespaceName>,
+    turn_ends_ms: u64,
     bytes: usize,
     /// The number of records that were dropped for lack of room.
     dropped: u64,
@@ -107,8 +112,7 @@ impl EvictedTopics {
         if now_ms > std::mem::replace(&mut records.asked_ms, now_ms) + MAX_GAP_MS {
             records.running_since_ms = now_ms;
         }
-        let mut in_turn = records.namespaces.range(after(records.turn.take())).chain(&records.namespaces);
-        let name = in_turn.find(|(_, one)| one.next_pass_ms <= now_ms)?.0.clone();
+        let name = records.namespace_in_turn(now_ms)?;
         let namespace = records.namespaces.get_mut(&name)?;
         let left = namespace.topics.range::<TopicName, _>(after(namespace.passed.take()));
         let batch = Vec::from_iter(left.take(BATCH).map(|(topic, record)| (topic.clone(), *record)));
@@ -116,7 +120,6 @@ impl EvictedTopics {
             Some((last, _)) => namespace.passed = Some(last.clone()),
             None => namespace.next_pass_ms = now_ms + rest_ms,
         }
-        records.turn = Some(name);
         Some(batch)
     }
 
@@ -175,6 +178,16 @@ impl EvictedTopics {
 }
 
 impl Records {
+    fn namespace_in_turn(&mut self, now_ms: u64) -> Option<NamespaceName> {
+        let current = self.turn.as_ref().and_then(|name| self.namespaces.get(name));
+        if now_ms >= self.turn_ends_ms || current.is_none_or(|one| one.passed.is_none()) {
+            let mut next = self.namespaces.range(after(self.turn.take())).chain(&self.namespaces);
+            self.turn = next.find(|(_, one)| one.next_pass_ms <= now_ms).map(|(name, _)| name.clone());
+            self.turn_ends_ms = now_ms + TURN_MS;
+        }
+        self.turn.clone()
+    }
+
     fn remove(&mut self, topic: &TopicName) -> Option<EvictedTopic> {
         let name = topic.namespace();
         let NamespaceRecords { topics, stats, .. } = self.namespaces.get_mut(&name)?;
@@ -230,8 +243,15 @@ mod tests {
     #[test]
     fn namespaces_take_turns_and_rest_after_a_pass() {
         let evicted = flooded(100);
-        let sizes = [0, 0, 0, 10, 10, 19].map(|now_ms| evicted.next_batch(now_ms, 10).map(|batch| batch.len()));
+        let sizes = [0, 300, 300, 600, 600, 899].map(|now_ms| evicted.next_batch(now_ms, 300).map(|batch| batch.len()));
         assert_eq!(sizes, [Some(32), Some(2), Some(32), Some(2), Some(6), None]);
+    }
+
+    #[test]
+    fn quick_batches_do_not_each_wait_for_another_namespace() {
+        let evicted = flooded(100);
+        let sizes = [0, 1, 2, 3, 4].map(|now_ms| evicted.next_batch(now_ms, 300).map(|batch| batch.len()));
+        assert_eq!(sizes, [Some(32), Some(32), Some(6), Some(2), None]);
     }
 
     #[test]

@@ -22,10 +22,40 @@ pub(super) enum Requester {
 pub(super) struct LoadQueue<T> {
     window: usize,
     waiting: BTreeMap<TopicName, (Requester, T)>,
-    /// The order of arrival for each kind of requester. A promoted topic is in both, and is skipped the second time.
-    order: [VecDeque<TopicName>; 2],
+    /// The order for each kind of requester. A promoted topic is in both, and is skipped the second time.
+    order: [TenantQueues; 2],
     /// The monotonic start time of each load, by its key. Later loads have higher keys.
     started_ms: BTreeMap<u64, u64>,
+}
+
+/// Topics in their order of arrival. Tenants take turns, so that one with many topics does not hold up the others.
+#[derive(Default)]
+struct TenantQueues {
+    /// No queue is empty.
+    topics: BTreeMap<String, VecDeque<TopicName>>,
+    turns: VecDeque<String>,
+}
+
+impl TenantQueues {
+    fn push(&mut self, name: TopicName) {
+        let topics = self.topics.entry(name.tenant().to_owned()).or_default();
+        if topics.is_empty() {
+            self.turns.push_back(name.tenant().to_owned());
+        }
+        topics.push_back(name);
+    }
+
+    fn pop(&mut self) -> Option<TopicName> {
+        let tenant = self.turns.pop_front()?;
+        let topics = self.topics.get_mut(&tenant).expect("a tenant with a turn has a queue");
+        let name = topics.pop_front();
+        if topics.is_empty() {
+            self.topics.remove(&tenant);
+        } else {
+            self.turns.push_back(tenant);
+        }
+        name
+    }
 }
 
 impl<T> LoadQueue<T> {
@@ -35,7 +65,7 @@ impl<T> LoadQueue<T> {
     }
 
     pub(super) fn push(&mut self, name: TopicName, requester: Requester, value: T) {
-        self.order[requester as usize].push_back(name.clone());
+        self.order[requester as usize].push(name.clone());
         self.waiting.insert(name, (requester, value));
     }
 
@@ -43,7 +73,7 @@ impl<T> LoadQueue<T> {
     pub(super) fn promote(&mut self, name: &TopicName, requester: Requester) {
         if let Some((known, _)) = self.waiting.get_mut(name).filter(|(known, _)| requester < *known) {
             *known = requester;
-            self.order[requester as usize].push_back(name.clone());
+            self.order[requester as usize].push(name.clone());
         }
     }
 
@@ -54,7 +84,7 @@ impl<T> LoadQueue<T> {
             return None;
         }
         loop {
-            let name = self.order.iter_mut().find_map(VecDeque::pop_front)?;
+            let name = self.order.iter_mut().find_map(TenantQueues::pop)?;
             if let Some((_, value)) = self.waiting.remove(&name) {
                 self.started_ms.insert(key, now_ms);
                 return Some((name, value));
@@ -74,6 +104,16 @@ impl<T> LoadQueue<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tenants_take_turns() {
+        let mut queue = LoadQueue::new(1);
+        for topic in ["a/n/3", "a/n/1", "a/m/2", "a/n/4", "b/n/1", "b/n/2"] {
+            queue.push(TopicName::parse(topic).unwrap(), Requester::Client, topic);
+        }
+        let started = Vec::from_iter((0..10).map_while(|key| queue.start(key, 10, 0)).map(|(_, topic)| topic));
+        assert_eq!(started, ["a/n/3", "b/n/1", "a/n/1", "b/n/2", "a/m/2", "a/n/4"]);
+    }
 
     #[test]
     fn clients_come_first_and_stuck_loads_hold_up_nobody() {
