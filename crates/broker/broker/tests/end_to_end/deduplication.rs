@@ -8,7 +8,7 @@ use broker::{BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig};
 use metadata::{Expected, MetadataStore};
 
 use crate::TOPIC;
-use crate::test_env::{Client, TestEnv, publish, topic};
+use crate::test_env::{Client, TestEnv, eventually, publish, topic};
 
 const CURSOR: &str = "/managed-ledgers/public/default/persistent/t/pulsar.dedup";
 
@@ -153,6 +153,25 @@ async fn entries_after_the_last_snapshot_are_replayed() {
     assert_eq!(last, 3);
     send_ids(&producer, 2..6);
     assert_eq!(receipts(&mut client, 4).await, "2= 3= 4 5");
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_snapshot_that_is_due_during_another_follows_it() {
+    let env = TestEnv::new();
+    let (broker, mut client, producer) = with_silent_bookie(&env).await;
+    send_ids(&producer, 1..=6);
+    eventually("the adds", async || (env.bookie.held_adds() == 6).then_some(())).await;
+    // The snapshot after the third entry is still held when the others are stored.
+    env.bookie.release_adds(6);
+    assert_eq!(receipts(&mut client, 5).await, "1 2 3 4 5");
+    let (_, last) = client.receipt().await;
+    env.bookie.resume_adds();
+    eventually("the second snapshot", async || {
+        let stats = broker.topic_internal_stats(&topic(TOPIC)).await.unwrap();
+        (stats.cursors["pulsar.dedup"].mark_delete_position == last.to_string()).then_some(())
+    })
+    .await;
     broker.shutdown().await;
 }
 

@@ -244,7 +244,9 @@ impl State {
         // Pulsar checks at the same interval.
         let has_forgotten = self.forgetting_window.ended(now_ms, timeout_ms / 3).is_some()
             && self.sequences.forget_unused(now_ms, timeout_ms, |name| topic.publishing.by_name.contains_key(name));
-        if is_check_due && is_old && self.entries > 0 || has_forgotten {
+        // A burst can end while the cursor is being written, and then no further entry starts the next snapshot.
+        let is_behind = self.entries >= config.snapshot_entries;
+        if is_check_due && is_old && self.entries > 0 || has_forgotten || is_behind {
             self.take_snapshot(topic, ctx);
         }
         // Admit the producers whose in-flight messages failed; no other event wakes them.
