@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use broker_types::{BrokerError, BrokerErrorKind, is_pending_ack_log};
+use broker_types::{BrokerError, BrokerErrorKind, Namespace, is_pending_ack_log};
 use policies::events::CHANGE_EVENTS;
 use pulsar_proto::TopicName;
 use tenancy::Owner;
@@ -101,6 +101,19 @@ impl TopicRouter {
         self.ask_granted_topic(topic, grant, request).await
     }
 
+    /// Opens a stored topic under an ownership that the caller has seen. Unlike the other requests, it never acquires the
+    /// bundle: the shard refuses it with `ServiceNotReady` if that ownership has ended.
+    pub(crate) async fn open_owned_topic(
+        &self,
+        topic: &TopicName,
+        namespace: Arc<Namespace>,
+        owner: Owner,
+    ) -> Result<(), BrokerError> {
+        let mut grant = self.grant_as(topic, Creation::Never, namespace, owner).await?;
+        grant.create = false;
+        self.ask_granted_topic(topic, grant, |reply| TopicRequest::Touch { reply }).await
+    }
+
     /// Posts the request at once, so that the future holds neither it nor the grant.
     fn ask_granted_topic<T>(
         &self,
@@ -149,6 +162,16 @@ impl TopicRouter {
             return Err(BrokerError::stopping());
         }
         let (namespace, owner) = self.owners.owner(topic).await?;
+        self.grant_as(topic, creation, namespace, owner).await
+    }
+
+    async fn grant_as(
+        &self,
+        topic: &TopicName,
+        creation: Creation,
+        namespace: Arc<Namespace>,
+        owner: Owner,
+    ) -> Result<OwnershipGrant, BrokerError> {
         let (term, tenure) = match owner {
             Owner::Us { term, tenure } => (term, tenure),
             Owner::Other(other) => return Err(served_elsewhere_error(topic, &other)),

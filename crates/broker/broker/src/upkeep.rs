@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind};
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, Namespace};
 use futures_util::future::join_all;
 use pulsar_proto::TopicName;
 use runtime::clock::since_start;
-use tenancy::OwnershipDriver;
+use tenancy::{Owner, OwnershipDriver};
 use tokio::time::{sleep, timeout};
+use topics::TopicMemory;
 use topics::evicted::EvictedTopic;
-use topics::{TopicMemory, TopicRequest};
 
 use crate::catalog::Catalog;
 use crate::routing::TopicRouter;
@@ -59,26 +59,27 @@ impl Upkeep {
         let namespace = self.catalog.served_namespace(&first.namespace()).await?.filter(|one| !one.policies.deleted);
         let mut owned = Vec::new();
         for (topic, record) in batch {
-            match namespace.as_ref().map(|one| one.bundles.of(topic.namespace_str(), topic.bundle_hash())) {
-                Some(bundle) if self.ownership.local_ownership(&bundle)?.is_some() => owned.push((topic, record)),
-                Some(_) | None => _ = self.memory.evicted.remove(topic),
+            let bundle = namespace.as_ref().map(|one| one.bundles.of(topic.namespace_str(), topic.bundle_hash()));
+            match bundle.map_or(Ok(None), |bundle| self.ownership.local_ownership(&bundle))? {
+                Some(owner) => owned.push((topic, record, owner)),
+                None => _ = self.memory.evicted.remove(topic),
             }
         }
         let Some(namespace) = namespace.filter(|_| !owned.is_empty()) else { return Ok(()) };
         let policies = self.followed.load_effective_policies(first, &namespace).await;
-        owned.retain(|(topic, record)| record.is_due(&policies.for_topic(topic), now_ms));
+        owned.retain(|(topic, record, _)| record.is_due(&policies.for_topic(topic), now_ms));
         if !owned.is_empty() {
-            join_all(owned.iter().map(|(topic, _)| self.open(topic))).await;
+            join_all(owned.iter().map(|(topic, _, owner)| self.open(topic, &namespace, owner))).await;
             sleep(OPENING_PAUSE * owned.len() as u32).await;
         }
         Ok(())
     }
 
-    async fn open(&self, topic: &TopicName) {
-        if !self.memory.evicted.begin_upkeep(topic) {
+    async fn open(&self, topic: &TopicName, namespace: &Arc<Namespace>, owner: &Owner) {
+        if self.router.has_stopped() || !self.memory.evicted.begin_upkeep(topic) {
             return;
         }
-        match self.router.ask_stored_topic(topic, |reply| TopicRequest::Touch { reply }).await {
+        match self.router.open_owned_topic(topic, namespace.clone(), owner.clone()).await {
             Ok(()) => {}
             Err(error) if error.kind == BrokerErrorKind::TopicNotFound => _ = self.memory.evicted.remove(topic),
             Err(error) => tracing::debug!(%topic, %error, "cannot open an evicted topic, trying again"),

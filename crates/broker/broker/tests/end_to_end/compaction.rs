@@ -603,6 +603,7 @@ async fn compacted_ledgers(env: &TestEnv) -> Vec<i64> {
 pub(crate) struct CrashingStore {
     /// Puts wait while this is locked.
     pub(crate) puts: tokio::sync::RwLock<()>,
+    pub(crate) before_get: parking_lot::Mutex<Option<ReadHook>>,
     inner: MemoryStore,
     changes_left: AtomicI64,
     /// If set, the next write of the topic's ledger list reports itself here and never ends.
@@ -611,10 +612,14 @@ pub(crate) struct CrashingStore {
     pub(crate) failure: std::sync::OnceLock<MetadataError>,
 }
 
+/// A path, and what its next reader runs first.
+type ReadHook = (&'static str, Box<dyn FnOnce() + Send>);
+
 impl CrashingStore {
     pub(crate) fn new(env: &TestEnv) -> Arc<Self> {
         Arc::new(Self {
             puts: Default::default(),
+            before_get: Default::default(),
             inner: env.store.connect(),
             changes_left: AtomicI64::new(i64::MAX),
             stall: Default::default(),
@@ -635,6 +640,10 @@ impl CrashingStore {
 impl MetadataStore for CrashingStore {
     async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError> {
         self.spend_changes(0)?;
+        let hook = self.before_get.lock().take_if(|(hooked, _)| *hooked == path);
+        if let Some((_, run)) = hook {
+            run();
+        }
         self.inner.get(path).await
     }
 

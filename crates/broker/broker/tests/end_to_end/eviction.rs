@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use broker::api::{BacklogPolicy, BacklogQuota, Broker, Policies, Position, ProducerHandle, SubscriptionType};
 use broker::{BrokerConfig, BrokerError, InactiveMode, InactiveTopics, TopicCompaction};
+use futures_util::FutureExt as _;
 use futures_util::future::join;
 use metadata::{Expected, MetadataStore};
 use tokio::time::timeout;
@@ -106,6 +107,33 @@ async fn upkeep_neither_creates_a_deleted_topic_nor_takes_a_bundle_back() {
         assert_eq!(version().await, before);
         broker.shutdown().await;
     }
+}
+
+#[tokio::test]
+async fn a_bundle_that_is_released_in_the_middle_of_upkeep_stays_released() {
+    let env = TestEnv::new();
+    let store = CrashingStore::new(&env);
+    // A reader of topic-level policies could acquire a bundle too.
+    let broker = env.start_with_store(BrokerConfig { topic_policies: false, ..config() }, store.clone()).await;
+    for name in [NAME, "persistent://public/default/u"] {
+        broker.create_topic(&topic(name)).await.unwrap();
+    }
+    let records = || broker.topic_memory().evicted.stats().remove("public/default").map_or(0, |sum| sum.topics);
+    eventually("both are evicted", async || (records() == 2).then_some(())).await;
+    let owner = broker.clone();
+    let release = move || {
+        for bundle in owner.owned_bundles() {
+            // The first poll ends the ownership, and a task does the rest.
+            let range = bundle.rsplit('/').next().unwrap();
+            owner.bundle_moves().unload_bundle(&topic(NAME).namespace(), range).now_or_never();
+        }
+    };
+    // Upkeep reads this after it has seen that both topics are owned, and before it asks for the second.
+    *store.before_get.lock() = Some(("/admin/partitioned-topics/public/default/persistent/t", Box::new(release)));
+    set_policy(&broker, |policies| policies.message_ttl_in_seconds = Some(1)).await;
+    eventually("the records are gone", async || (records() == 0).then_some(())).await;
+    assert_eq!(broker.owned_bundles(), Vec::<String>::new());
+    broker.shutdown().await;
 }
 
 #[tokio::test]
