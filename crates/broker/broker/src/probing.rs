@@ -1,7 +1,7 @@
 //! Connects to the ports of other brokers to find out whether their processes run; see [`tenancy::Failover`].
 
 use std::io::ErrorKind;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use runtime::net::TcpStream;
@@ -11,6 +11,10 @@ use crate::liveness::PeerLiveness;
 
 /// Timeout for connecting to both ports. Lookups wait for it if the other machine is down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The timeout is counted in this many ticks, so that a stall of this thread counts as one. The clients of a broker that
+/// has ended cause such stalls, and a broker that seems silent is left alone for seconds.
+const TICKS: u32 = 6;
 
 #[derive(Default)]
 pub(crate) struct TcpProber(pub(crate) PeerLiveness);
@@ -34,7 +38,7 @@ impl Prober for TcpProber {
             }
             Probe::Refused
         };
-        Box::pin(async move { tokio::time::timeout(PROBE_TIMEOUT, probe).await.unwrap_or(Probe::Silent) })
+        Box::pin(with_timeout(probe))
     }
 
     fn sleep(&self, time: Duration) -> Pin<Box<dyn Future<Output = ()> + Send>> {
@@ -46,6 +50,16 @@ impl Prober for TcpProber {
     }
 }
 
+async fn with_timeout(probe: impl Future<Output = Probe>) -> Probe {
+    let mut probe = pin!(probe);
+    for _ in 0..TICKS {
+        if let Ok(found) = tokio::time::timeout(PROBE_TIMEOUT / TICKS, &mut probe).await {
+            return found;
+        }
+    }
+    Probe::Silent
+}
+
 pub(crate) fn host_and_port(url: &str) -> Option<String> {
     url.split_once("://")?.1.split('/').next().map(str::to_owned)
 }
@@ -55,6 +69,20 @@ mod tests {
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stall_between_the_two_ports_is_not_the_silence_of_the_other_broker() {
+        let refusal = || tokio::time::sleep(Duration::from_millis(1));
+        let probe = with_timeout(async {
+            refusal().await;
+            refusal().await;
+            Probe::Refused
+        });
+        assert_eq!(tokio::join!(probe, tokio::time::advance(10 * PROBE_TIMEOUT)).0, Probe::Refused);
+
+        let began = tokio::time::Instant::now();
+        assert_eq!((with_timeout(std::future::pending()).await, began.elapsed()), (Probe::Silent, PROBE_TIMEOUT));
+    }
 
     #[tokio::test]
     async fn a_broker_counts_as_refusing_only_if_both_ports_do() {
