@@ -18,6 +18,7 @@ use crate::dynamic_settings::Settings;
 use crate::log_rules::incarnation;
 use crate::parts::Resources;
 use crate::shards::Shards;
+use crate::topic_counts::TopicCounts;
 
 /// The tenant of the heartbeat namespaces, which are named after brokers and used for their health checks.
 pub(crate) const HEARTBEAT_TENANT: &str = "pulsar";
@@ -51,6 +52,7 @@ pub(crate) struct Catalog {
     storage: Context,
     tenancy: Arc<Tenancy>,
     shards: Arc<Shards>,
+    topic_counts: TopicCounts,
 }
 
 impl Catalog {
@@ -61,6 +63,7 @@ impl Catalog {
             storage: resources.storage.clone(),
             tenancy: resources.tenancy.clone(),
             shards: resources.shards.clone(),
+            topic_counts: TopicCounts::default(),
         })
     }
 
@@ -329,12 +332,18 @@ impl Catalog {
         more: u32,
     ) -> Result<(), BrokerError> {
         let Some(max) = self.max_topics(topic, namespace) else { return Ok(()) };
-        let present = match self.unsorted_topics(&topic.namespace(), TopicsMode::All).await {
-            Err(error) if error.kind == BrokerErrorKind::NotFound => 0,
-            topics => topics?.iter().filter(|topic| !is_system(topic)).count(),
-        };
-        let present = present + self.tenancy.scalable_names(&topic.namespace()).await?.len();
-        if present as u64 + u64::from(more) > u64::from(max) {
+        let name = topic.namespace();
+        let non_persistent =
+            self.shards.non_persistent_topics(&name).await.iter().filter(|one| !is_system(one)).count();
+        let other_kinds = non_persistent + self.tenancy.scalable_names(&name).await?.len();
+        let max = u64::from(max).saturating_sub(other_kinds as u64);
+        let count = Box::pin(async {
+            match self.unsorted_topics(&name, TopicsMode::Persistent).await {
+                Err(error) if error.kind == BrokerErrorKind::NotFound => Ok(0),
+                listed => listed.map(|topics| topics.iter().filter(|topic| !is_system(topic)).count() as u64),
+            }
+        });
+        if !self.topic_counts.admit(&*self.storage.metadata, &name, more.into(), max, count).await? {
             let message = "Exceed maximum number of topics in namespace.";
             return Err(BrokerError::new(BrokerErrorKind::TooManyRequests, message));
         }

@@ -100,6 +100,7 @@ mod subscriptions;
 mod system_events;
 mod system_log;
 mod tiered_storage;
+mod topic_counts;
 mod topic_list;
 mod topic_policies;
 mod transactions;

@@ -264,7 +264,7 @@ fn watcher_bytes(pattern: &TopicPattern, topics: &BTreeSet<String>) -> usize {
     WATCHER_OVERHEAD_BYTES + pattern.0.memory_usage() + names
 }
 
-fn stored_path(namespace: &NamespaceName) -> String {
+pub(crate) fn stored_path(namespace: &NamespaceName) -> String {
     format!("/managed-ledgers/{}/persistent", namespace.as_str())
 }
 
