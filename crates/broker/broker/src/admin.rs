@@ -83,7 +83,9 @@ impl Broker {
 
     /// Creates a resource group, or updates the fields that are set in `given`.
     pub async fn set_resource_group(&self, group: &str, given: ResourceGroup) -> Result<(), BrokerError> {
-        self.inner().tenancy.set_resource_group(group, given).await
+        self.inner().tenancy.set_resource_group(group, given).await?;
+        self.inner().followed.refresh_all().await;
+        Ok(())
     }
 
     /// Fails with `NotFound`, or with `PreconditionFailed` while a namespace belongs to the group.
@@ -159,14 +161,16 @@ impl Broker {
         self.inner().tenancy.create_namespace(namespace, policies).await
     }
 
-    /// Updates the policies by read-modify-write, retrying on a version conflict. Fails with `NotFound` or the error of
-    /// `change`.
+    /// Updates the policies by read-modify-write, retrying on a version conflict, and waits until they are in effect on
+    /// this broker. Fails with `NotFound` or the error of `change`.
     pub async fn update_namespace<E: From<BrokerError>>(
         &self,
         namespace: &NamespaceName,
         change: impl FnMut(&mut Policies) -> Result<(), E> + Send,
     ) -> Result<(), E> {
-        self.inner().tenancy.update_namespace(namespace, change).await
+        self.inner().tenancy.update_namespace(namespace, change).await?;
+        self.inner().followed.refresh(vec![namespace.clone()]).await;
+        Ok(())
     }
 
     /// Lists the full names of a namespace's topics, sorted, with each partition as its own topic. Non-persistent
@@ -445,7 +449,9 @@ impl Broker {
             change(local);
             Ok(())
         };
-        self.inner().tenancy.update_local_policies(namespace, &change).await
+        self.inner().tenancy.update_local_policies(namespace, &change).await?;
+        self.inner().followed.refresh(vec![namespace.clone()]).await;
+        Ok(())
     }
 
     /// Stores an isolation policy and unloads the namespaces in its unload scope. Fails with `InvalidArgument` if the

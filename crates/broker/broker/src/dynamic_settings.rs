@@ -158,7 +158,8 @@ impl Broker {
         self.inner().tenancy.set_limits(limits(&config));
         self.inner().permission_changes.send_replace(());
         // The settings apply wherever no policy overrides them, so the effective policies may have changed.
-        self.inner().topic_policy_store.push_all().await
+        self.inner().followed.refresh_all().await;
+        Ok(())
     }
 
     /// Returns the keys that this broker can change at run time.

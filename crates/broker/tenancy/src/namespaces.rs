@@ -184,6 +184,12 @@ impl Tenancy {
         cache.remove(namespace.as_str());
     }
 
+    pub(super) fn invalidate_all_namespaces(&self) {
+        let mut cache = self.namespaces.write();
+        self.cache_epoch.fetch_add(1, Ordering::AcqRel);
+        cache.clear();
+    }
+
     fn invalidate_tenant(&self, tenant: &str) {
         let mut cache = self.cached_tenants.write();
         self.cache_epoch.fetch_add(1, Ordering::AcqRel);

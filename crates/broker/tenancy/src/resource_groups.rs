@@ -49,17 +49,19 @@ impl Tenancy {
         loop {
             let Some((mut present, version)) = self.read::<ResourceGroup>(&path).await? else {
                 if self.create_object(&path, &given).await? {
-                    return Ok(());
+                    break;
                 }
                 continue;
             };
             present.update(given.clone());
             match self.store.put(&path, encode(&present), Expected::Version(version)).await {
-                Ok(_) => return Ok(()),
+                Ok(_) => break,
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(metadata_error(&path, error)),
             }
         }
+        self.invalidate_all_namespaces();
+        Ok(())
     }
 
     /// Fails with `NotFound`, or with `PreconditionFailed` while a namespace belongs to the group.

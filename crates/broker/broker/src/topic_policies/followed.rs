@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use policies::{Effective, RetentionPolicies};
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::HashMap;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::catalog::Catalog;
 use crate::dynamic_settings::Settings;
@@ -24,6 +24,9 @@ const INITIAL_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for reading a stored event, which normally takes milliseconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a stored change waits to take effect. It succeeds also without that, because the push is repeated.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The policies in effect in the namespaces that have topics on this broker.
 pub(crate) struct FollowedNamespaces {
@@ -38,16 +41,21 @@ pub(crate) struct FollowedNamespaces {
 
 /// The sending ends of [`PolicyQueues`].
 pub(crate) struct PolicyRequests {
-    refresh: mpsc::UnboundedSender<NamespaceName>,
+    refresh: mpsc::UnboundedSender<Refresh>,
     follow: mpsc::UnboundedSender<(NamespaceName, Arc<FollowedNamespace>)>,
 }
 
 /// The work that [`FollowedNamespaces`] leaves to the store.
 pub(crate) struct PolicyQueues {
-    /// The namespaces whose policies are to be read again and pushed to their topics.
-    pub(super) refresh: mpsc::UnboundedReceiver<NamespaceName>,
+    pub(super) refresh: mpsc::UnboundedReceiver<Refresh>,
     /// The namespaces whose events are to be followed. Each is queued once while it exists.
     pub(super) follow: mpsc::UnboundedReceiver<(NamespaceName, Arc<FollowedNamespace>)>,
+}
+
+/// A request to read the policies of namespaces again and push them to their topics.
+pub(super) struct Refresh {
+    pub(super) names: Vec<NamespaceName>,
+    pub(super) done: Option<oneshot::Sender<()>>,
 }
 
 /// The policy state of a namespace that has topics on this broker.
@@ -163,7 +171,21 @@ impl FollowedNamespaces {
     /// Has the policies of a namespace read again and pushed to its topics.
     pub(super) fn request_refresh(&self, name: &NamespaceName) {
         // The queue is closed only while the broker stops.
-        let _ = self.requests.refresh.send(name.clone());
+        let _ = self.requests.refresh.send(Refresh { names: vec![name.clone()], done: None });
+    }
+
+    /// Like [`Self::request_refresh`], but waits, so that whoever has changed a policy finds it in effect on this broker.
+    pub(crate) async fn refresh(&self, names: Vec<NamespaceName>) {
+        let (done, pushed) = oneshot::channel();
+        let _ = self.requests.refresh.send(Refresh { names, done: Some(done) });
+        if tokio::time::timeout(REFRESH_TIMEOUT, pushed).await.is_err() {
+            tracing::warn!("changed policies are stored, but not yet in effect");
+        }
+    }
+
+    /// Like [`Self::refresh`], for a change that can concern any namespace.
+    pub(crate) async fn refresh_all(&self) {
+        self.refresh(self.names()).await;
     }
 
     pub(super) fn get(&self, name: &NamespaceName) -> Option<Arc<FollowedNamespace>> {

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use topics::Command;
 
-use self::followed::FollowedNamespace;
+use self::followed::{FollowedNamespace, Refresh};
 use crate::attaching::TopicClients;
 use crate::catalog::{Catalog, HEARTBEAT_TENANT};
 use crate::dynamic_settings::Settings;
@@ -99,30 +99,20 @@ impl TopicPolicyStore {
     }
 
     /// The watch starts with this call rather than with the first poll, so that a change in between is not missed.
-    fn keep_pushing(
-        self: Arc<Self>,
-        mut requested: mpsc::UnboundedReceiver<NamespaceName>,
-    ) -> impl Future<Output = ()> {
+    fn keep_pushing(self: Arc<Self>, mut requested: mpsc::UnboundedReceiver<Refresh>) -> impl Future<Output = ()> {
         let mut watch = self.tenancy.watch_policies();
         async move {
             let (mut unreadable, mut retry_at) = (Vec::new(), Instant::now());
             loop {
                 // All branches are cancel-safe. A single task pushes all changes, so that no topic receives old
                 // policies after new ones.
-                let changed = runtime::select! {
+                let Refresh { mut names, done } = runtime::select! {
                     event = watch.next() => match event {
-                        Some(event) => self.tenancy.on_event(&event),
+                        Some(event) => Refresh { names: self.changed_by(&event).await, done: None },
                         None => break,
                     },
-                    Some(name) = requested.recv() => ChangedNamespaces::Namespace(name),
-                    () = sleep_until(retry_at), if !unreadable.is_empty() => ChangedNamespaces::NoNamespace,
-                };
-                let mut names = match changed {
-                    ChangedNamespaces::NoNamespace => Vec::new(),
-                    ChangedNamespaces::Namespace(name) => vec![name],
-                    ChangedNamespaces::AllNamespaces => {
-                        self.tenancy.all_namespaces().await.unwrap_or_else(|_| self.followed.names())
-                    }
+                    Some(refresh) = requested.recv() => refresh,
+                    () = sleep_until(retry_at), if !unreadable.is_empty() => Refresh { names: Vec::new(), done: None },
                 };
                 if retry_at <= Instant::now() {
                     names.extend_from_slice(&unreadable);
@@ -142,18 +132,21 @@ impl TopicPolicyStore {
                         }
                     }
                 }
+                if let Some(done) = done {
+                    let _ = done.send(());
+                }
             }
         }
     }
 
-    /// Pushes the current policies to all open topics. A namespace that cannot be read does not hold up the others.
-    pub(crate) async fn push_all(&self) -> Result<(), BrokerError> {
-        let mut result = Ok(());
-        for name in self.followed.names() {
-            let pushed = self.push_namespace_policies(&name).await;
-            result = result.and(pushed.inspect_err(|_| self.followed.request_refresh(&name)));
+    async fn changed_by(&self, event: &metadata::Event) -> Vec<NamespaceName> {
+        match self.tenancy.on_event(event) {
+            ChangedNamespaces::NoNamespace => Vec::new(),
+            ChangedNamespaces::Namespace(name) => vec![name],
+            ChangedNamespaces::AllNamespaces => {
+                self.tenancy.all_namespaces().await.unwrap_or_else(|_| self.followed.names())
+            }
         }
-        result
     }
 
     /// Reads the policies of a namespace, and pushes them to its open topics.

@@ -172,6 +172,25 @@ async fn a_corrupt_policy_topic_keeps_no_topic_from_opening() {
 }
 
 #[tokio::test]
+async fn a_namespace_policy_is_in_effect_on_return_although_the_shard_that_pushes_it_is_busy() {
+    let broker = TestEnv::new().start().await;
+    assert_eq!(producer_capacity(&broker, TOPIC).await, 5);
+    let (started, is_busy) = tokio::sync::oneshot::channel();
+    broker.spawn_on(0, runtime::TaskKind::Critical("long work"), || async {
+        started.send(()).unwrap();
+        std::thread::sleep(Duration::from_millis(200));
+    });
+    is_busy.await.unwrap();
+    let require = |policies: &mut Policies| {
+        policies.encryption_required = true;
+        Ok::<(), BrokerError>(())
+    };
+    broker.update_namespace(&topic(TOPIC).namespace(), require).await.unwrap();
+    assert!(broker.effective_policies(&topic(TOPIC)).await.unwrap().encryption_required);
+    broker.shutdown().await;
+}
+
+#[tokio::test]
 async fn the_policy_topic_does_not_count_as_content_of_its_namespace() {
     let env = TestEnv::new();
     let broker = env.start().await;
