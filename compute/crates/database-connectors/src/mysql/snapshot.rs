@@ -58,6 +58,10 @@ impl MysqlSource {
         if self.read_catalogue(connection).await?.0 != catalogue {
             return Err(Error::Unavailable("a table was altered as the snapshot began".into()));
         }
+        // The first check only spares the writers a needless lock. It can miss a table whose engine was being changed.
+        if self.settings.has_transactions {
+            check_engines(connection, &tables).await?;
+        }
         if tables.is_empty() {
             tracing::warn!("no table that the user can read matches the include and exclude lists");
         }
