@@ -291,6 +291,16 @@ const operating = {
     assert.equal((await rest("persistent/public/default/prices/internalStats")).state, "Terminated");
   },
 
+  async "old figures carry their time while the server restarts"() {
+    await open("topic", { topic: topic("later") });
+    await askFor("stop");
+    await see(/Reconnecting. The figures are from \d/, page.getByRole("status"));
+    await see("mail");
+    // The line goes away after five seconds, which can be before the server is reported healthy.
+    await Promise.all([see("Connected again", page.getByRole("status")), askFor("start")]);
+  },
+
+  // This comes last. The fake clock cannot be removed, and it can make its jump again during a later check.
   async "a hidden tab sends nothing"() {
     await page.clock.install();
     await open("");
@@ -308,15 +318,6 @@ const operating = {
     assert.equal(await page.evaluate(() => window.requests), 0);
     await hide(false);
     assert.ok((await page.evaluate(() => window.requests)) > 0);
-  },
-
-  async "old figures carry their time while the server restarts"() {
-    await open("topic", { topic: topic("later") });
-    await askFor("stop");
-    await see(/Reconnecting. The figures are from \d/, page.getByRole("status"));
-    await see("mail");
-    // The line goes away after five seconds, which can be before the server is reported healthy.
-    await Promise.all([see("Connected again", page.getByRole("status")), askFor("start")]);
   },
 };
 

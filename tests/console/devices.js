@@ -135,11 +135,22 @@ const guarded = {
     await startSimulator("5");
     // As when a token expires, both the session and the sockets end.
     await page.context().clearCookies();
-    await askFor("restart");
+    await askFor("stop");
+    await askFor("start");
     await see("The session has ended");
     await signIn();
     await see("No readings yet");
     await open("topics");
+    await askFor("wait_until_unused");
+  },
+
+  async "a simulator that is left while the server is down deletes its subscription afterwards"() {
+    await open("iot");
+    await startSimulator("5");
+    await askFor("stop");
+    await see("Reconnecting", page.getByRole("status"));
+    await Promise.all([page.waitForEvent("requestfailed", (request) => request.method() === "DELETE"), open("topics")]);
+    await askFor("start");
     await askFor("wait_until_unused");
   },
 };

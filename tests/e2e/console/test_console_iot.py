@@ -66,10 +66,6 @@ def test_the_page_has_only_the_rights_of_the_token(browse, guarded):
     def wait_until_unused():
         until(lambda: not server.get(f"{READINGS}/stats")["subscriptions"], what="the end of the subscriptions")
 
-    def restart():
-        server.stop()
-        server.start()
-
-    actions = {"publish": publish_and_revoke, "wait_until_unused": wait_until_unused, "restart": restart}
-    watch("guarded", server, token("reader"), token("admin"), **actions)
+    actions = {"publish": publish_and_revoke, "wait_until_unused": wait_until_unused}
+    watch("guarded", server, token("reader"), token("admin"), stop=server.stop, start=server.start, **actions)
     assert token("reader") not in server.log_text()

@@ -3,7 +3,7 @@
 // Like a real device, the simulator sends a reading again until the server has confirmed it, and never after that. So a
 // confirmed reading can reach the screen only from the server's storage, where a subscription of this run keeps it.
 
-import { ApiError, getIfAvailable, request, subscriptionPath } from "../api.js";
+import { ApiError, getIfAvailable, request, session, subscriptionPath } from "../api.js";
 import { Channel } from "./channel.js";
 
 /** @typedef {import("../api.js").Json} Json */
@@ -22,6 +22,7 @@ import { Channel } from "./channel.js";
 /** The sensors stop measuring while this many readings are pending. */
 export const MAX_PENDING = 10_000;
 const STEP_MS = 50;
+const DELETE_AGAIN_MS = 2000;
 
 export class Simulator {
   /** @type {"running" | "stopping" | "ended"} */
@@ -114,10 +115,13 @@ export class Simulator {
     this.#producer.close();
   }
 
-  /** If the session has ended, the next one tries again. Nothing more can be done if the server is down. */
+  /** Tries again while the server is down, and in the next session if this one has ended. */
   #deleteSubscription() {
+    const again = () => this.#deleteSubscription();
+    const csrf = session.csrf();
     request("DELETE", `${subscriptionPath(this.#topic, this.#name)}?force=true`).catch(({ kind }) => {
-      if (kind === "unauthenticated" || kind === "denied") addEventListener("sessionchanged", () => this.#deleteSubscription(), { once: true });
+      if (kind === "unreachable" || kind === "unavailable" || csrf !== session.csrf()) setTimeout(again, DELETE_AGAIN_MS);
+      else if (kind === "unauthenticated" || kind === "denied") addEventListener("sessionchanged", again, { once: true });
     });
   }
 
