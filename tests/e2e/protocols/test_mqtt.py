@@ -218,6 +218,32 @@ def test_a_takeover_repeats_only_what_is_unacknowledged(mqtt):
     assert [of.mid for of in again[:2]] == [of.mid for of in sent[1:]]
 
 
+def test_what_a_client_sent_before_it_connected_again_is_stored(mqtt):
+    server, clients, count = mqtt(), 6, 15
+    assert server.call("PUT", admin_path("t") + "/subscription/keep")[0] == 204
+
+    def publish(client_id):
+        wire = server.wire().connect(client_id)
+        wire.send(publish_packet("t", bytes(200_001), 0) * count + packet(DISCONNECT << 4))
+        wire.close()
+        server.wire().connect(client_id)
+
+    def stored():
+        return server.get(admin_path("t") + "/stats")["msgInCounter"]
+
+    with concurrent.futures.ThreadPoolExecutor(clients) as pool:
+        list(pool.map(publish, map(str, range(clients))))
+    until(lambda: stored() == clients * count, what="all messages")
+
+
+def test_a_packet_that_never_ends_does_not_prevent_a_takeover(mqtt):
+    server = mqtt()
+    first = server.wire().connect("c")
+    first.send(publish_packet("t", b"payload", 0)[:-1])
+    assert server.wire().connect("c").code == 0
+    assert first.expect(DISCONNECT)[0] == 0x8E
+
+
 def test_qos_2_from_a_client_is_stored_once_across_a_reconnection_and_a_crash(mqtt):
     server = mqtt()
     assert server.call("PUT", admin_path("t") + "/subscription/keep")[0] == 204

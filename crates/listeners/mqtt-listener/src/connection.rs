@@ -5,6 +5,7 @@
 
 mod delivering;
 mod feeds;
+mod last_input;
 mod publishing;
 mod rerouting;
 mod routed;
@@ -29,6 +30,7 @@ use tracing::{debug, info};
 use self::delivering::Delivering;
 use self::feeds::Feeds;
 pub(crate) use self::feeds::permits_among;
+use self::last_input::LastInput;
 use self::publishing::Publishing;
 pub(crate) use self::publishing::authorize_reply;
 use self::rerouting::Rerouting;
@@ -62,9 +64,8 @@ const FLEET_CONNECTIONS: u64 = 500;
 /// How often buffers and unused producers are freed.
 const TICK: Duration = Duration::from_secs(30);
 
-/// For how long a connection that has ended may finish what its client had sent, and how often it reads for that.
+/// For how long a connection that has ended may finish what its client had sent.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-const DRAIN_READS: u8 = 16;
 
 pub(crate) struct Connection {
     /// Set for a routed session.
@@ -160,7 +161,7 @@ struct Ending {
     deadline: Instant,
     /// A client may close its socket, or connect again, right after its last packets. They still count.
     handles_input: bool,
-    reads_left: u8,
+    input: Box<LastInput>,
 }
 
 impl Connection {
@@ -448,7 +449,7 @@ impl Connection {
             self.unread_answers = 0;
         }
         let mut has_news = was_congested && !self.transport.is_congested() || was_ending != self.ending.is_some();
-        if self.ending.as_ref().is_some_and(|ending| ending.reads_left == 0) {
+        if self.ending.as_ref().is_some_and(|ending| ending.input.is_finished()) {
             return has_news;
         }
         let is_held_up = self.parked.is_some() || self.publishing.is_full(session);
@@ -457,7 +458,7 @@ impl Connection {
             true => Intake::Publishes,
             false => Intake::Requests,
         };
-        let was_paused = self.transport.is_paused();
+        let (was_paused, buffered) = (self.transport.is_paused(), self.transport.input().len());
         let read = self.transport.poll_read(intake, cx);
         if matches!(read, Poll::Ready(Ok(()))) || (was_paused && !self.transport.is_paused()) {
             let before = std::mem::replace(&mut self.last_heard, Instant::now());
@@ -472,10 +473,13 @@ impl Connection {
         if matches!(read, Poll::Ready(Err(_))) {
             self.end(Cause::Lost);
         }
-        if let Some(ending) = self.ending.as_mut().filter(|_| read.is_ready() || !self.transport.is_paused()) {
-            let has_read = matches!(read, Poll::Ready(Ok(())));
-            ending.reads_left = if has_read { ending.reads_left.saturating_sub(1) } else { 0 };
-            has_news = true;
+        if let Some(Ending { input, .. }) = &mut self.ending {
+            match read {
+                Poll::Ready(Ok(())) => input.on_read(self.transport.input().len() - buffered, self.last_heard),
+                Poll::Ready(Err(_)) => input.finish(),
+                Poll::Pending if self.transport.is_paused() => input.on_paused(),
+                Poll::Pending => has_news |= input.on_pending(buffered > 0, Instant::now()),
+            }
         }
         has_news || read.is_ready()
     }
@@ -649,7 +653,7 @@ impl Connection {
         let expiry =
             self.client.principal.expires_at_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(self.now_ms)));
         let deadlines = match &self.ending {
-            Some(ending) => [Some(ending.deadline), self.publishing.throttled_until(), None, None],
+            Some(ending) => [Some(ending.deadline), self.publishing.throttled_until(), ending.input.deadline(), None],
             None => [
                 self.client.max_silence.map(|silence| self.last_heard + silence),
                 self.publishing.throttled_until(),
@@ -668,12 +672,12 @@ impl Connection {
         if self.transport.is_paused() && self.unread_answers <= MAX_UNREAD_ANSWERS {
             self.last_heard = now;
         }
-        if self.ending.is_none() {
-            if self.client.max_silence.is_some_and(|silence| self.last_heard + silence <= now) {
-                self.refuse(Reason::KEEP_ALIVE_TIMEOUT, "nothing was received for one and a half times the keep-alive");
-            } else if self.client.principal.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms()) {
-                self.refuse(Reason::MAXIMUM_CONNECT_TIME, "the credentials have expired");
-            }
+        if let Some(ending) = &mut self.ending {
+            ending.input.on_timer(now);
+        } else if self.client.max_silence.is_some_and(|silence| self.last_heard + silence <= now) {
+            self.refuse(Reason::KEEP_ALIVE_TIMEOUT, "nothing was received for one and a half times the keep-alive");
+        } else if self.client.principal.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms()) {
+            self.refuse(Reason::MAXIMUM_CONNECT_TIME, "the credentials have expired");
         }
         if self.next_tick <= now {
             self.next_tick = now + TICK;
@@ -704,20 +708,21 @@ impl Connection {
             cause,
             deadline: Instant::now() + DRAIN_TIMEOUT,
             handles_input,
-            reads_left: DRAIN_READS,
+            input: Box::default(),
         });
         if cause == Cause::Unavailable {
             ending.cause = cause;
         }
         if !handles_input {
-            (ending.handles_input, ending.reads_left, self.parked) = (false, 0, None);
+            (ending.handles_input, self.parked) = (false, None);
+            ending.input.finish();
             self.publishing.drop_queued();
         }
     }
 
     fn is_drained(&self, ending: &Ending, session: &Session) -> bool {
         let has_input = ending.handles_input
-            && (ending.reads_left > 0
+            && (!ending.input.is_finished()
                 || self.parked.is_some()
                 || self.request.is_some()
                 || self.publishing.has_queued());
