@@ -17,6 +17,7 @@ import pulsar
 import pytest
 import rocketmq_support as rocketmq
 from certificates import Authority
+from cluster_faults import frozen
 from harness import E2E
 from hulse import BINARY, free_port, until
 from rocketmq_support import COMMIT, NO_PERMISSION, ROLLBACK, Client, decode_messages, succeeded
@@ -137,6 +138,20 @@ def test_routes_create_topics_that_keep_their_messages(configured):
     for topic in ("other", "no|where%T", "TBW102"):
         assert client.ask(rocketmq.ROUTE, topic=topic).code == rocketmq.NO_TOPIC
     assert server.metric("rop_active_connections") == 1
+
+
+def test_one_way_sends_that_arrived_before_a_reset_are_stored(configured):
+    server = listening(configured)
+    producer, fields = Client(server.rocketmq), rocketmq.send_fields("T")
+    succeeded(producer.send("T", b"first"))
+    sent = [b"%100d" % number for number in range(80)]
+    sends = b"".join(producer.frame(rocketmq.SEND, body, one_way=True, **fields) for body in sent)
+    with frozen(server.process):
+        # The response to the heartbeat cannot be written. All of this fits into the server's socket buffer.
+        producer.socket.sendall(producer.frame(rocketmq.HEARTBEAT, b"{}") + sends)
+        producer.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        producer.close()
+    assert bodies(Client(server.rocketmq).receive("T", 81)) == [b"first", *sent]
 
 
 def test_sends_keep_their_order_and_pulls_wait(configured):

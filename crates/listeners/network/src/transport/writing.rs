@@ -114,6 +114,14 @@ impl<F: Framing> Transport<F> {
         Ok(())
     }
 
+    /// Drops the output of a connection that can no longer be written to.
+    pub fn discard_output(&mut self) {
+        let bytes = self.output_len();
+        self.writing.output.advance(bytes);
+        self.writing.written_bytes += bytes as u64;
+        self.report_written();
+    }
+
     /// Periodically checks whether the peer keeps up with the output.
     ///
     /// Ready with `Ok` when the peer has become slow. The protocol must then copy the payloads that it has queued out
