@@ -259,7 +259,9 @@ fn sockets(
     ))
 }
 
-/// In a cluster, a long request must hold up neither heartbeats nor the metadata session, which the main thread serves.
+/// HTTP and WebSockets get one thread for this many shards.
+const SHARDS_PER_WEB_THREAD: usize = 4;
+
 /// The new thread ends with the process, because the shutdown waits for tasks that requests have started on it.
 fn start_web_thread() -> std::io::Result<Handle> {
     let thread = runtime::Thread::start_with_pool("http", TaskKind::Critical("HTTP thread"), 4, std::future::pending)?;
@@ -458,10 +460,17 @@ impl Frontend {
         let advertised = keys.advertised_listeners.by_name.values();
         let advertised = advertised.flat_map(|listener| [&listener.broker_http_url, &listener.broker_https_url]);
         let origins = origins.with_hosts(advertised.filter_map(Option::as_deref));
+        // In a cluster, a long request must hold up neither heartbeats nor the metadata session on the main thread.
         let web_thread = if is_standalone { Handle::current() } else { start_web_thread()? };
+        // A server that is embedded in another program must leave no thread behind.
+        let count = if deployment.stop.is_some() { broker.shards() / SHARDS_PER_WEB_THREAD } else { 1 };
+        let mut threads = (1..count).map(|_| start_web_thread()).collect::<std::io::Result<Vec<_>>>()?;
+        if !threads.is_empty() {
+            threads.push(web_thread.clone());
+        }
         let listener = |(socket, tls)| {
             let _entered = web_thread.enter();
-            admin::Listener::new(socket, tls, &origins)
+            admin::Listener::new(socket, tls, &origins).map(|port| admin::Listener { threads: threads.clone(), ..port })
         };
         let web_ports = http_port
             .into_iter()

@@ -1,10 +1,13 @@
 """A server with the threads of a large machine."""
 
+import pathlib
+
 import pulsar
 from harness import threads_named
 from hulse import until
 from offloading import SETTINGS, Topic, verify
 from test_tiered_storage import bucket, moto
+from test_websocket import consumer, payload, produce
 
 assert bucket and moto  # Fixtures.
 
@@ -26,6 +29,23 @@ def test_64_shards_compact_a_topic_with_many_keys(configured):
     assert server.get(f"{TOPIC}/compaction")["status"] == "SUCCESS"
     assert server.get(f"{TOPIC}/stats")["compaction"]["lastCompactionRemovedEventCount"] == 1000
     assert server.metric("hulse_topics_with_failed_compaction") == 0
+
+
+def test_several_threads_share_the_websockets(configured):
+    server, texts = configured(numIOThreads=16), [str(number) for number in range(8)]
+
+    def switches():
+        tasks = pathlib.Path(f"/proc/{server.process.pid}/task")
+        pages = [(tasks / str(thread) / "status").read_text() for thread in threads_named(server, "http")]
+        return [[line for line in page.splitlines() if "ctxt_switches" in line] for page in pages]
+
+    before = switches()
+    for text in texts:
+        produce(server, "t", [text])
+    receiving = consumer(server, "t", "s")
+    assert [payload(receiving.receive()) for _ in texts] == texts
+    # The main thread is the fourth.
+    assert [then != now for then, now in zip(before, switches(), strict=True)] == [True] * 3
 
 
 def test_several_threads_share_the_offloaded_ledgers(configured, bucket):

@@ -46,6 +46,7 @@ use rate_limit::{AttemptLimiter, Rate};
 use runtime::TaskKind;
 use runtime::net::{BoundPort, TcpListener};
 use tls::ServerTls;
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -95,12 +96,14 @@ pub struct Listener {
     /// `None` means plain HTTP.
     pub tls: Option<ServerTls>,
     pub origins: OriginCheck,
+    /// The threads that take the connections in turn. Without any, the accepting thread serves them.
+    pub threads: Vec<Handle>,
 }
 
 impl Listener {
     /// Takes over a non-blocking socket. `origins` applies if it is bound to loopback.
     pub fn new(socket: BoundPort, tls: Option<ServerTls>, origins: &OriginCheck) -> std::io::Result<Self> {
-        Ok(Self { origins: origins.on(socket.local_addr()?.ip()), socket: socket.attach()?, tls })
+        Ok(Self { origins: origins.on(socket.local_addr()?.ip()), socket: socket.attach()?, tls, threads: Vec::new() })
     }
 }
 
@@ -210,6 +213,7 @@ where
     // Dropping this future aborts the connection tasks.
     let mut connections = JoinSet::new();
     let mut incoming = proxy_protocol::Acceptor::new(shared.limits.proxy_protocol, shared.limits.connections);
+    let mut threads = listener.threads.iter().cycle();
     loop {
         // Shutdown has priority. Dropping `accept` loses no connection: it stays in the listen queue.
         let accepted = runtime::select! {
@@ -219,8 +223,13 @@ where
         };
         while connections.try_join_next().is_some() {}
         match accepted {
-            Ok((stream, address)) => match shared.limiter.acquire(address.ip()) {
+            Ok((mut stream, address)) => match shared.limiter.acquire(address.ip()) {
                 Ok(permit) => {
+                    let entered = threads.next().map(Handle::enter);
+                    if entered.is_some() {
+                        // After a failure, this thread goes on reporting the socket's readiness.
+                        let _ = stream.reattach();
+                    }
                     let (shared, service, stopped) = (Arc::clone(&shared), service.clone(), stopped.clone());
                     let port = (listener.tls.clone(), listener.origins.clone());
                     runtime::spawn_in(

@@ -67,7 +67,7 @@ impl TestServer {
             .with_state(held.clone());
         let (stop, stopped) = oneshot::channel();
         let serving = tokio::spawn(serve(
-            vec![Listener { socket: socket.into(), tls, origins: Default::default() }],
+            vec![Listener { socket: socket.into(), tls, origins: Default::default(), threads: Vec::new() }],
             limits,
             router,
             async {
