@@ -179,7 +179,7 @@ keys! {
     "journalCommitOnIoThreads" commit_on_io_threads: bool = "true", "", "Let an otherwise idle I/O thread write and fsync a small commit itself, as long as fsyncs take less than a millisecond and there is one journal directory. If false, I/O threads never wait for the disk. Not in BookKeeper.";
     "journalPrefillSegments" prefill_segments: bool = "true", "", "Write zeros ahead of the commits in a new segment of the log while less than 32 MB/s arrive. This makes each fsync cheaper, but writes those bytes twice. Reused segments need none. Not in BookKeeper.";
     "serverNumIOThreads" server_num_io_threads: u32 = "0", "threads", "Number of I/O threads that serve the bookie's connections. 0 means one per core (BookKeeper uses two per core).";
-    "numReadWorkerThreads" num_read_worker_threads: AtLeastOne = "8", "threads", "Number of threads for the bookie's disk reads.";
+    "numReadWorkerThreads" num_read_worker_threads: AtLeastOne = "8", "threads", "Number of threads for the bookie's disk reads. On a node, the broker has as many again for each disk.";
     "numHighPriorityWorkerThreads" num_high_priority_worker_threads: AtLeastOne = "8", "threads", "Number of threads for the disk reads of fencing, ledger recovery and other high-priority requests.";
     "tlsProviderFactoryClass" tls_provider_factory_class: String = "", "class", "Set to org.apache.bookkeeper.tls.TLSContextFactory to let clients upgrade their bookie connections to TLS. If empty, TLS is disabled.";
     "tlsKeyStoreType" tls_key_store_type: super::StoreType = "JKS", "type", "Format of the bookie's TLS key and certificate: PEM, JKS or PKCS12. A key store holds both, so tlsCertificatePath is not needed.";

@@ -417,6 +417,7 @@ keys! {
     "transactionCoordinatorEnabled" transactions: bool = "true", "", "Allow clients to produce and acknowledge messages in transactions. Pulsar's default is false.";
     "journalDirectories" journal_directories: Folders = "", "folders", "Directories on further disks, one per disk, which hold messages in addition to the data directory. A directory can be added or moved between two starts, but not removed.";
     "allowStorageExpansion" allow_storage_expansion: bool = "false", "", "Allow the server to begin using journalDirectories. Once it has added a disk, this key is no longer needed.";
+    "numReadWorkerThreads" num_read_worker_threads: u32 = "8", "threads", "Maximum number of concurrent reads for each disk. Fewer delay producers less while a backlog is read. With 0, only the memory limits them.";
     "journalCommitOnIoThreads" commit_on_io_threads: bool = "true", "", "Let an otherwise idle I/O thread write and fsync a small commit itself, as long as fsyncs take less than a millisecond. If false, I/O threads never wait for the disk. Not in Pulsar.";
     "journalPrefillSegments" prefill_segments: bool = "true", "", "Write zeros ahead of the commits in a new segment of the log while less than 32 MB/s arrive. This makes each fsync cheaper, but writes those bytes twice. Reused segments need none. Not in Pulsar.";
     "minorCompactionThreshold" minor_compaction_threshold: Threshold = "0.2", "", "Minor compaction merges log segments whose fraction of live bytes is below this value. 0 or less disables minor compaction.";

@@ -19,7 +19,8 @@ pub(crate) struct InProcess {
     reads: Arc<Semaphore>,
     /// The total number of permits in `reads`.
     reads_kib: u32,
-    max_message_bytes: usize,
+    /// What each read counts for at least.
+    min_read_bytes: usize,
 }
 
 impl InProcess {
@@ -27,7 +28,20 @@ impl InProcess {
     /// read counts for at least `max_message_bytes`.
     pub(crate) fn new(bookie: Arc<Storage>, read_bytes: usize, max_message_bytes: usize) -> Self {
         let reads_kib = kib(read_bytes);
-        Self { bookie, reads: Arc::new(Semaphore::new(reads_kib as usize)), reads_kib, max_message_bytes }
+        Self {
+            bookie,
+            reads: Arc::new(Semaphore::new(reads_kib as usize)),
+            reads_kib,
+            min_read_bytes: max_message_bytes,
+        }
+    }
+
+    /// Also limits the number of reads in progress, unless `per_disk` is 0. A commit waits behind them in the disk's
+    /// queue, so more than the disk needs only delay the producers.
+    pub(crate) fn with_read_threads(self, per_disk: usize) -> Self {
+        let threads = per_disk * self.bookie.folders().len();
+        let share = ((self.reads_kib as usize) << 10).checked_div(threads).unwrap_or(0);
+        Self { min_read_bytes: self.min_read_bytes.max(share), ..self }
     }
 
     /// Posts a request with a completion callback and awaits the result without blocking the thread.
@@ -44,6 +58,10 @@ impl InProcess {
         answer.await.unwrap_or(Err(BookieError::Gone { ledger }))
     }
 
+    fn share_kib(&self, max_bytes: usize) -> u32 {
+        kib(max_bytes.max(self.min_read_bytes)).min(self.reads_kib)
+    }
+
     /// Runs a read that may wait for the disk on the blocking pool, so that it does not block the shard's thread.
     async fn read_blocking<T: Send + 'static>(
         &self,
@@ -52,8 +70,7 @@ impl InProcess {
         read: impl FnOnce(&BookieReader) -> Result<T, BookieError> + Send + 'static,
     ) -> Result<T, BookieError> {
         let bookie = Arc::clone(&self.bookie);
-        let share = kib(max_bytes.max(self.max_message_bytes)).min(self.reads_kib);
-        let _share = self.reads.acquire_many(share).await;
+        let _share = self.reads.acquire_many(self.share_kib(max_bytes)).await;
         runtime::blocking("reading entries", move || read(&bookie.reader_of(ledger)?))
             .await
             .unwrap_or(Err(BookieError::Gone { ledger }))
@@ -89,9 +106,17 @@ impl BookieAccess for InProcess {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError> {
+        let with_doubt = self.bookie.doubts().before_read(ledger, first);
+        // A recovery reads single entries, which are often recent or absent. Those need no other thread.
+        if first == last
+            && let Some(read) = self.bookie.read_cached(ledger, first)
+        {
+            return read.map(|entry| vec![entry]).map_err(with_doubt);
+        }
+        // One entry without a limit counts as one message. It would otherwise take all permits, and be read alone.
+        let max_bytes = if first == last && max_bytes == usize::MAX { 0 } else { max_bytes };
         let reading =
             self.read_blocking(ledger, max_bytes, move |bookie| bookie.read_many(ledger, first, last, max_bytes));
-        let with_doubt = self.bookie.doubts().before_read(ledger, first);
         reading.await.map_err(with_doubt)
     }
 
@@ -123,5 +148,64 @@ impl metadata_backup::Inventory for InProcess {
     async fn entries(&self, ledger: LedgerId) -> Result<Availability, BookieError> {
         let runs = self.read_blocking(ledger, 0, move |bookie| bookie.list_entries(ledger)).await?;
         Ok(Availability::of_runs(runs.into_iter().map(|run| (run.first, run.last))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bookie::{BookieConfig, LogFolder, StorageConfig};
+    use bookkeeper_proto::{AddDone, Digester, EnsembleSlotId, EntryBuf, EntryHeader};
+    use disk::simulated::SimDisk;
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    struct Ignored;
+
+    impl AddSink for Ignored {
+        fn added(&self, _: Vec<AddDone>) {}
+    }
+
+    fn access(disks: u64, read_mb: usize) -> InProcess {
+        let log = BookieConfig { segment_bytes: 256 << 10, recent_bytes: 0, ..BookieConfig::default() };
+        let folder = |seed: u64| LogFolder { path: seed.to_string(), disk: Ok(Arc::new(SimDisk::new(seed))) };
+        let opened =
+            Storage::open(&StorageConfig { log, ..StorageConfig::default() }, (0..disks).map(folder).collect());
+        InProcess::new(Arc::new(opened.unwrap().0), read_mb << 20, 5 << 20)
+    }
+
+    #[test]
+    fn the_threads_of_each_disk_and_the_memory_limit_concurrent_reads() {
+        for (disks, read_mb, threads, expected) in [(1, 500, 8, 8), (2, 500, 7, 14), (2, 20, 8, 4), (1, 500, 0, 100)] {
+            let access = access(disks, read_mb).with_read_threads(threads);
+            assert_eq!(access.reads_kib / access.share_kib(1 << 20), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_single_entry_without_a_limit_takes_one_share_of_the_reads() {
+        let (access, ledger, entry) = (access(1, 20), LedgerId(1), EntryId(0));
+        let header = EntryHeader { ledger, entry, last_add_confirmed: EntryId::NONE, length: 0 };
+        let (bytes, key) =
+            (EntryBuf::new(&header, &Digester::Crc32c, b"", Bytes::new(), 0), MasterKey::from_password(b""));
+        let op = AddOp { ledger, entry, key, recovery: false, bytes, owner: 0, slot: EnsembleSlotId(0) };
+        access.add(op, &(Arc::new(Ignored) as Arc<dyn AddSink>));
+        let stored = access.fence(ledger, key).await.unwrap().last_entry.unwrap();
+
+        let all = access.reads.try_acquire_many(access.reads_kib).unwrap();
+        let mut read = access.read(ledger, entry, entry, usize::MAX);
+        assert!((&mut read).now_or_never().is_none(), "the entry is in no cache");
+        drop(all);
+        assert_eq!(access.reads.available_permits(), 15 << 10);
+        assert_eq!(read.await.unwrap(), [stored]);
+    }
+
+    #[test]
+    fn an_absent_entry_waits_for_no_other_read_and_may_be_in_doubt() {
+        let (access, ledger) = (access(1, 20), LedgerId(1));
+        let _all = access.reads.try_acquire_many(access.reads_kib).unwrap();
+        access.bookie.doubts().set(ledger, EntryId(0));
+        let error = |entry| access.read(ledger, EntryId(entry), EntryId(entry), 0).now_or_never().unwrap().unwrap_err();
+        assert_eq!([0, 1].map(|entry| error(entry).proves_absence()), [false, true]);
     }
 }

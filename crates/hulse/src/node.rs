@@ -265,7 +265,8 @@ async fn serve_broker(
     let draining = runtime::spawn(TaskKind::Critical("requests to leave"), following);
 
     let max_message_bytes = settings.broker.serving.max_message_size.0 as usize;
-    let access = Arc::new(InProcess::new(storage.clone(), settings.budget.reads, max_message_bytes));
+    let access = InProcess::new(storage.clone(), settings.budget.reads, max_message_bytes);
+    let access = Arc::new(access.with_read_threads(settings.bookie.num_read_worker_threads.0 as usize));
     let of_storage = samples::node_storage(storage);
     let samples = move || {
         let mut all = of_storage();

@@ -289,8 +289,8 @@ impl Storage {
         let log = StorageConfig { log, ..StorageConfig::default() }.per_folder_log_config(disks.len());
         let accepted = AcceptedLoss { log: args.accept_log_loss, metadata: args.accept_metadata_loss };
         let (metadata, bookie) = consistency::open(disk, root, &added, log, accepted).await?;
-        let access: Arc<dyn BookieAccess> =
-            Arc::new(InProcess::new(Arc::clone(&bookie), budget.reads, max_message_bytes as usize));
+        let access = InProcess::new(Arc::clone(&bookie), budget.reads, max_message_bytes as usize);
+        let access: Arc<dyn BookieAccess> = Arc::new(access.with_read_threads(keys.num_read_worker_threads as usize));
         let instance_id = ledger::initialize(&*metadata, &random::uuid().to_string()).await?;
         let ledgers = Arc::new(Ledgers::new(
             metadata.clone(),
