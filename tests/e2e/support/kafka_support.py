@@ -72,7 +72,7 @@ def kafka(tmp_path: pathlib.Path) -> Iterator[Callable[..., KafkaServer]]:
     yield start
     for server in started:
         server.stop()
-        assert server.unannounced() == []
+        assert server.unannounced() == [], server.unannounced()
 
 
 def result(futures: dict[Any, Any]) -> Any:
