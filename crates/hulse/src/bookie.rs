@@ -38,7 +38,6 @@ use bookkeeper_proto::identity::{Greeting, PLUGIN};
 use bookkeeper_proto::service_info::{BOOKIE_RPC, Endpoint};
 use bookkeeper_proto::{BookieId, Cookie, ServiceInfo};
 use clap::Parser;
-use hulse_config::memory::ByteSize;
 use hulse_config::{Bookie as Keys, IgnoredKey, ProcessKind, TracingKeys, Values};
 use metadata::{Address, Expected, MetadataStore};
 use runtime::net::ReservedPort;
@@ -48,8 +47,7 @@ use tracing::{info, warn};
 
 use self::folders::{Folders, Tiers};
 pub(crate) use self::folders::{cookie, folder, has_cookie};
-use self::settings::Budget;
-pub(crate) use self::settings::{ClusterSettings, remote_config};
+pub(crate) use self::settings::{Budget, ClusterSettings, remote_config};
 pub(crate) use self::web::{HttpPorts, process_metrics};
 use crate::machine::{Machine, RealMachine};
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
@@ -106,7 +104,7 @@ pub(crate) struct Repairs {
 pub(crate) struct Setup<'a> {
     pub(crate) keys: &'a Keys,
     pub(crate) repairs: &'a Repairs,
-    pub(crate) memory: ByteSize,
+    pub(crate) budget: Budget,
     /// `None` on a node, whose broker starts the tracer.
     pub(crate) tracing: Option<&'a TracingKeys>,
     pub(crate) node: Option<InNode>,
@@ -116,8 +114,6 @@ pub(crate) struct Setup<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct InNode {
     pub(crate) address: IpAddr,
-    /// The size of the adds that the broker may have in progress.
-    pub(crate) publish_bytes: usize,
     pub(crate) has_authentication: bool,
 }
 
@@ -164,7 +160,7 @@ pub(crate) fn configure(
         let setup = Setup {
             keys: &keys,
             repairs: &args.repairs,
-            memory: args.limit.storage_size(machine),
+            budget: Budget::divide(args.limit.storage_size(machine), 0),
             tracing: Some(&tracing),
             node: None,
         };
@@ -272,9 +268,8 @@ pub(crate) async fn serve(
     let instance_id = cluster.instance_id.clone().unwrap_or_default();
     let traced = traces::Node { broker: None, bookie: Some(identity.id.to_string()), instance_id };
     let export = tracing.map(|keys| tracer::start(keys, traced));
-    let budget = Budget::divide(setup.memory).with_window_of(setup.node.map_or(0, |node| node.publish_bytes));
     let tiers = folders.tiers(keys, machine)?;
-    let storage = open_storage(setup, &folders, tiers, &budget).await?;
+    let storage = open_storage(setup, &folders, tiers).await?;
     let claim = vacancy.claim(&*store, format!("{}:{port}", identity.host)).await?;
     let mut mark =
         Mark::open(cluster.clone(), identity.id.clone(), claim.generation, Arc::clone(&storage), &folders.paths())?;
@@ -296,7 +291,7 @@ pub(crate) async fn serve(
     admission::save(port_key.as_ref(), &folders.paths())?;
     let comparing = Box::pin(doubts::start(setup, &store, (&cluster, &identity.id), &storage, &remote)).await?;
     let (greeting, has_port_key) = (Some(greeting(cookie, claim.generation)), port_key.is_some());
-    let wire_config = WireConfig { greeting, port_key, ..settings::wire(keys, address, &budget)? };
+    let wire_config = WireConfig { greeting, port_key, ..settings::wire(keys, address, &setup.budget)? };
     let has_tls = wire_config.tls.is_some();
     let wire_stats = Arc::new(WireStats::default());
     let space = Arc::new(bookie_server::wire::Folders(folders.paths()));
@@ -420,14 +415,13 @@ pub(crate) async fn serve_without_metadata(
     if let Some(folder) = folders.all.iter().find(|folder| !folder.cookie_file().exists()) {
         return Err(format!("`{}` has no cookie: mount this bookie's disk there", folder.configured).into());
     }
-    let budget = Budget::divide(setup.memory).with_window_of(setup.node.map_or(0, |node| node.publish_bytes));
     let tiers = folders.tiers(keys, machine)?;
-    let storage = open_storage(setup, &folders, tiers, &budget).await?;
+    let storage = open_storage(setup, &folders, tiers).await?;
     storage.set_read_only(true);
     let config = WireConfig {
         greeting: moving::stored_cookie(keys).map(|cookie| greeting(cookie, 0)),
         port_key: admission::saved_key(keys, &folders.paths())?,
-        ..settings::wire(keys, reserved.address, &budget)?
+        ..settings::wire(keys, reserved.address, &setup.budget)?
     };
     let served = Arc::clone(&storage);
     let space = Arc::new(bookie_server::wire::Folders(folders.paths()));
@@ -502,13 +496,10 @@ fn bind(setup: &Setup<'_>, cluster_settings: &ClusterSettings) -> Result<Reserve
 }
 
 async fn open_storage(
-    &Setup { keys, repairs, node, memory, .. }: &Setup<'_>,
+    Setup { keys, repairs, budget, .. }: &Setup<'_>,
     folders: &Folders,
     tiers: Tiers,
-    budget: &Budget,
 ) -> Result<Arc<Storage>, AnyError> {
-    let publish_bytes = node.map_or(0, |node| node.publish_bytes);
-    let window_bytes = budget.requests + publish_bytes;
     let log = bookie::BookieConfig {
         recent_bytes: budget.recent,
         index_cache_bytes: budget.indexes / 2,
@@ -516,9 +507,8 @@ async fn open_storage(
         read_ahead_bytes: budget.read_ahead,
         // Queued adds are slices of received requests, so the wire server's budget applies back-pressure before this
         // limit does. All of them may wait for one disk.
-        queue_bytes: folders.logs.len() * (window_bytes + keys.netty_max_frame_size_bytes.0 as usize),
-        // A commit also comes from the remainder of the limit, so it does not grow with what the window takes from there.
-        max_commit_bytes: bookie::BookieConfig::max_commit_for(Budget::divide(memory).requests + publish_bytes),
+        queue_bytes: folders.logs.len() * (budget.adds + keys.netty_max_frame_size_bytes.0 as usize),
+        max_commit_bytes: budget.commit,
         allow_inline_commits: keys.commit_on_io_threads,
         prefill: keys.prefill_segments,
         accept_corruption: repairs.accept_log_loss,

@@ -29,6 +29,7 @@ use metadata::Expected;
 use runtime::TaskKind;
 use tracing::info;
 
+pub(crate) use self::bookies::peak_add_bytes;
 pub(crate) use self::settings::ClusterSettings;
 use self::stores::Stores;
 use crate::frontend::{self, Deployment, Frontend, PortConfig, Ports};

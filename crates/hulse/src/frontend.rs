@@ -440,7 +440,7 @@ impl Frontend {
             is_secret: Some(hulse_config::is_secret),
         };
         let memory = Vec::from_iter(broker.memory_budgets().cloned());
-        let admin = Admin::new(broker.clone(), settings, move || {
+        let admin = Admin::new(&network, settings, move || {
             protocol_samples()
                 .into_iter()
                 .chain(more_samples())

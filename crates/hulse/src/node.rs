@@ -191,14 +191,17 @@ async fn serve(
     machine: &dyn Machine,
     shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
+    let max_message_bytes = settings.broker.serving.max_message_size.0 as usize;
+    let publish_bytes = settings.budget.publish_buffer;
+    let mut budget = bookie::Budget::divide(settings.bookie_memory, publish_bytes);
+    budget.adds += broker::peak_add_bytes(publish_bytes, max_message_bytes) - publish_bytes;
     let setup = bookie::Setup {
         keys: &settings.bookie,
         repairs: &args.repairs,
-        memory: settings.bookie_memory,
+        budget,
         tracing: None,
         node: Some(bookie::InNode {
             address: settings.broker.keys.bind_address.0,
-            publish_bytes: settings.budget.publish_buffer,
             has_authentication: settings.has_authentication,
         }),
     };

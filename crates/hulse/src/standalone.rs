@@ -279,7 +279,9 @@ impl Storage {
             allow_inline_commits: keys.commit_on_io_threads,
             prefill: keys.prefill_segments,
             // The publish buffer bounds the queues together, and all of it may wait for one disk.
-            queue_bytes: disks.len() * (budget.publish_buffer + max_message_bytes as usize),
+            queue_bytes: disks.len()
+                * (amqp_listener::peak_publish_bytes(budget.publish_buffer, max_message_bytes as usize)
+                    + max_message_bytes as usize),
             queue_requests: disks.len() * BookieConfig::default().queue_requests,
             max_commit_bytes: BookieConfig::max_commit_for(budget.publish_buffer),
             compaction: hulse_config::compaction_config(keys, budget),

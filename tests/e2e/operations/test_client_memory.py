@@ -7,7 +7,10 @@ import pathlib
 import re
 import resource
 import socket
+import threading
 import time
+from collections.abc import Callable
+from typing import Any
 
 import amqp_support as amqp
 import pika
@@ -17,6 +20,7 @@ import rocketmq_support as rocketmq
 import wire
 from hulse import free_port, until
 from mqtt_support import LASTING, PUBACK, PUBCOMP, PUBREC, PUBREL, Wire, listener, publish_packet
+from nodes import running_nodes
 from websocket import Refused, WebSocket
 
 LIMIT_MB = 128
@@ -26,6 +30,9 @@ BUDGET_MB = 76 / 3
 
 # What the entry cache and the buffers for reads, publishes and deliveries may add to that.
 CACHES_MB = 67
+
+# The default of maxMessageSize.
+MAX_MESSAGE_BYTES = 5 << 20
 
 REFUSAL = "has used up its share of --memory-limit"
 QUOTA_EXCEEDED = 0x97
@@ -322,19 +329,106 @@ def test_paused_websocket_consumers_need_none_of_the_shared_memory(configured):
     assert 40 <= subscriptions["9"]["msgOutCounter"] <= 46
 
 
-def test_large_messages_wait_for_each_other_and_none_is_refused(configured):
-    server = start(configured)
+def publish_at_once(server: Any, clients: int, size: int) -> None:
+    """Each client publishes two messages, and each must be stored exactly once."""
 
-    def publish(_):
+    def publish(_: int) -> None:
         with amqp.connect(server, heartbeat=0) as connection:
             channel = amqp.confirming(connection)
             channel.queue_declare("q", durable=True)
-            amqp.publish(channel, "q", *[bytes(5_000_000)] * 2)
+            amqp.publish(channel, "q", *[bytes(size)] * 2)
 
-    with concurrent.futures.ThreadPoolExecutor(12) as pool:
-        list(pool.map(publish, range(12)))
+    with concurrent.futures.ThreadPoolExecutor(clients) as pool:
+        list(pool.map(publish, range(clients)))
     with amqp.connect(server) as connection:
-        assert amqp.ready(connection.channel(), "q") == 24
+        channel = connection.channel()
+        if size <= MAX_MESSAGE_BYTES:
+            assert amqp.ready(channel, "q") == 2 * clients
+        else:
+            # The reported length of a queue counts chunks, so only the deliveries tell the number of messages.
+            sizes: list[int] = []
+
+            def has_all() -> bool:
+                sizes.extend(map(len, amqp.drain(channel, "q")))
+                return len(sizes) >= 2 * clients
+
+            until(has_all, 120, "all messages", lambda: sizes)
+            assert sizes == [size] * 2 * clients
+            until(lambda: amqp.ready(channel, "q") == 0, what="no chunk to be left")
+
+
+@pytest.mark.parametrize("shards", [2, 64])
+def test_large_messages_wait_for_each_other_and_none_is_refused(configured, shards):
+    server = start(configured, ("--memory-limit", f"{LIMIT_MB}M", "--set", f"numIOThreads={shards}"))
+    publish_at_once(server, 12, 5_000_000)
+
+
+def test_large_messages_wait_for_each_other_on_nodes(tmp_path: pathlib.Path) -> None:
+    limit, settings = f"--memory-limit={LIMIT_MB}M", {"numIOThreads": 64, "loadBalancerEnabled": "false"}
+    with running_nodes(tmp_path) as nodes:
+        nodes.start(2, limit, **settings)
+        publish_at_once(nodes.start(1, limit, **settings, **amqp.listening())[0], 12, 5_000_000)
+
+
+def test_messages_that_are_larger_than_the_publish_buffer_pass(configured: Callable[..., Any]) -> None:
+    publish_at_once(configured("--memory-limit=64M", numIOThreads=64, **amqp.listening()), 3, 16 << 20)
+
+
+@pytest.mark.parametrize("cause", ["publish", "commit", "reject", "expire"])
+def test_copies_for_many_queues_wait_for_the_publish_buffer(configured: Callable[..., Any], cause: str) -> None:
+    """The messages take 6 MB, and their copies twelve times the publish buffer."""
+    server = configured("--memory-limit=64M", numIOThreads=64, **amqp.listening())
+    queues, clients, count = [f"q{number}" for number in range(16)], 16, 2
+    together = threading.Barrier(clients, timeout=120)
+
+    def send(client: int) -> None:
+        bodies, own = [bytes([client, number]) * 100_000 for number in range(count)], f"own{client}"
+        with amqp.connect(server, heartbeat=0) as connection:
+            channel = connection.channel()
+            channel.queue_declare(own, durable=True, arguments={"x-dead-letter-exchange": "amq.fanout"})
+            if cause == "commit":
+                channel.tx_select()
+            if cause == "reject":
+                amqp.publish(channel, own, *bodies)
+                assert [channel.basic_get(own)[2] for _ in bodies] == bodies
+            together.wait()
+            if cause == "reject":
+                channel.basic_nack(count, multiple=True, requeue=False)
+            elif cause == "expire":
+                amqp.publish(channel, own, *bodies, expiration="1")
+            else:
+                amqp.publish(channel, "", *bodies, exchange="amq.fanout")
+            if cause == "commit":
+                channel.tx_commit()
+
+    with amqp.connect(server, heartbeat=0) as connection:
+        channel = connection.channel()
+        for queue in queues:
+            channel.queue_declare(queue, durable=True)
+            channel.queue_bind(queue, "amq.fanout")
+        with concurrent.futures.ThreadPoolExecutor(clients) as pool:
+            list(pool.map(send, range(clients)))
+        until(lambda: all(amqp.ready(channel, queue) == clients * count for queue in queues), 120, "all copies")
+        by_client = sorted(amqp.drain(channel, queues[-1]), key=lambda body: body[0])
+        assert [body[1] for body in by_client] == [*range(count)] * clients
+
+
+def test_an_acknowledgement_gets_past_publishes_that_a_backlog_quota_holds(configured: Callable[..., Any]) -> None:
+    """Only the acknowledgement frees the queue. If it waited in the socket, the publishes would be lost."""
+    server = configured("--memory-limit=64M", backlogQuotaCheckIntervalInSeconds=3600, **amqp.listening())
+    quota = {"limitSize": 1000, "policy": "producer_request_hold"}
+    assert server.call("POST", "/admin/v2/namespaces/public/default/backlogQuota", quota)[0] == 204
+    with amqp.connect(server, heartbeat=0) as connection:
+        channel = amqp.confirming(connection)
+        channel.queue_declare("q", durable=True)
+        amqp.publish(channel, "q", bytes(2000))
+    with amqp.connect(server, heartbeat=0) as connection:
+        channel = connection.channel()
+        inbox = amqp.Inbox(channel, "q")
+        inbox.wait(1)
+        amqp.publish(channel, "q", *(bytes([number]) * 100_000 for number in range(20)))
+        channel.basic_ack(1)
+        assert [body[0] for body in inbox.wait(21)[1:]] == [*range(20)]
 
 
 def test_a_worker_that_pauses_for_memory_gets_its_messages_in_order(configured):

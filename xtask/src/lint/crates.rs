@@ -144,6 +144,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "authentication",
             "authorization",
             "broker",
+            "network",
             "websocket",
         ],
     ),

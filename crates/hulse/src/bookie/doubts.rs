@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tracing::info;
 
-use super::{Budget, Setup};
+use super::Setup;
 use crate::bookie_access::InProcess;
 use crate::process::AnyError;
 use crate::recovery_daemon;
@@ -81,7 +81,7 @@ async fn record_absences(Catalog { store, root }: &Catalog, id: &BookieId, path:
 
 /// Returns the rest of the comparison, if one is due. `absences` is `None` if their record is unreadable.
 async fn begin(
-    &Setup { keys, repairs, node, memory, .. }: &Setup<'_>,
+    &Setup { keys, repairs, node, budget, .. }: &Setup<'_>,
     store: &Arc<dyn MetadataStore>,
     (cluster, id): (&Cluster, &BookieId),
     storage: &Arc<Storage>,
@@ -113,7 +113,7 @@ async fn begin(
     let bookies = || RemoteBookies::new(store.clone(), cluster.root.clone(), remote.clone(), Handle::current());
     let worker = recovery_daemon::settings(keys, id, &id.0).worker;
     let repairer = Repairer::new(catalog.clone(), Arc::new(bookies()), &worker, Arc::default());
-    let (access, storage) = (InProcess::new(storage.clone(), Budget::divide(memory).responses, 0), storage.clone());
+    let (access, storage) = (InProcess::new(storage.clone(), budget.responses, 0), storage.clone());
     let comparison = Comparison {
         catalog,
         bookies: bookies(),

@@ -177,9 +177,13 @@ pub(super) fn tls(keys: &Keys) -> Result<Option<TlsConfig>, SettingsError> {
 
 /// The shares of `--memory-limit`, in bytes. The remainder is left for code, stacks and the allocator.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Budget {
+pub(crate) struct Budget {
     /// Adds in progress and half-read frames, over all connections.
     pub(super) requests: usize,
+    /// `requests`, and the adds that the broker of a node has in progress.
+    pub(crate) adds: usize,
+    /// The longest commit.
+    pub(super) commit: usize,
     /// Entries that were read and are not yet written to their sockets.
     pub(super) responses: usize,
     /// The buffers of the log's most recent commits, kept for the reads of tailing consumers.
@@ -193,22 +197,22 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    pub(super) fn divide(limit: ByteSize) -> Self {
+    /// A node takes as much from other nodes as from its own broker, which has `publish_bytes`. Otherwise a replica is
+    /// slower than its disk. The difference comes from the remainder of the node's limit.
+    pub(crate) fn divide(limit: ByteSize, publish_bytes: usize) -> Self {
         let limit = limit.0 as usize;
+        let requests = (limit / 4).max(publish_bytes.min(LONG_WINDOW_BYTES));
         Self {
-            requests: limit / 4,
+            requests,
+            adds: requests + publish_bytes,
+            // A commit also comes from the remainder, so it does not grow with what `requests` takes from there.
+            commit: bookie::BookieConfig::max_commit_for(limit / 4 + publish_bytes),
             responses: limit / 4,
             recent: limit / 8,
             indexes: limit / 16,
             read_ahead: limit / 32,
             compaction: limit / 16,
         }
-    }
-
-    /// Lets a node take as much from other nodes as from its own broker, which has `publish_bytes`. Otherwise a replica
-    /// is slower than its disk. The difference comes from the remainder of the node's limit.
-    pub(super) fn with_window_of(self, publish_bytes: usize) -> Self {
-        Self { requests: self.requests.max(publish_bytes.min(LONG_WINDOW_BYTES)), ..self }
     }
 }
 
@@ -287,7 +291,7 @@ mod tests {
     fn a_default_node_has_room_for_two_long_commits_from_one_connection() {
         let values = Values::collect(ProcessKind::Bookie, None, std::iter::empty(), &[]).unwrap();
         let broker = hulse_config::memory::Budget::divide(ByteSize(384 << 20));
-        let budget = Budget::divide(ByteSize(128 << 20)).with_window_of(broker.publish_buffer);
+        let budget = Budget::divide(ByteSize(128 << 20), broker.publish_buffer);
         let wire = wire(&Keys::parse(&values).unwrap(), WireConfig::default().address, &budget).unwrap();
         let windows = [wire.connection_bytes, wire.max_connection_bytes, wire.request_bytes];
         assert_eq!(windows.map(|bytes| bytes >> 20), [8, 64, 72]);

@@ -44,6 +44,12 @@ pub(super) enum BookiesError {
     Thread(#[from] std::io::Error),
 }
 
+/// Returns how much a broker with a publish buffer of this size may have on its way to one bookie.
+pub(crate) fn peak_add_bytes(buffer_bytes: usize, max_message_bytes: usize) -> usize {
+    amqp_listener::peak_publish_bytes(buffer_bytes, max_message_bytes)
+        + network::max_overdraft_bytes(buffer_bytes, max_message_bytes)
+}
+
 /// Joins the BookKeeper cluster through its metadata. No bookie is contacted yet.
 pub(super) async fn connect(
     stores: &Stores,
@@ -64,7 +70,7 @@ pub(super) async fn connect(
         add_timeout: timeout,
         read_timeout: timeout,
         slow_after: Some(Duration::from_millis(keys.slow_bookie_threshold_ms.into())).filter(|after| !after.is_zero()),
-        max_add_bytes: budget.publish_buffer,
+        max_add_bytes: peak_add_bytes(budget.publish_buffer, serving.max_message_size.0 as usize),
         max_read_bytes: budget.reads,
         tls,
         max_frame_bytes: serving.max_message_size.0 as usize + HEADERS_BYTES,

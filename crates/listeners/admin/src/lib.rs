@@ -101,6 +101,7 @@ use axum::http::Uri;
 use axum::{Router, middleware};
 use broker::Broker;
 use broker::api::{ClientOptions, Domain};
+use network::Network;
 use tokio::sync::Semaphore;
 use tower::Layer;
 use tower::util::{MapRequest, MapRequestLayer};
@@ -131,6 +132,8 @@ pub use stored_message::Page as MessagePage;
 pub struct Admin {
     pub broker: Broker,
     inner: Arc<Inner>,
+    /// Has the publish buffer, which REST shares with the other listeners.
+    network: Network,
     /// `None` if WebSockets are disabled.
     websockets: Option<WebSockets>,
     extensions: Arc<Vec<Arc<dyn Extension>>>,
@@ -204,7 +207,12 @@ struct Inner {
 impl Admin {
     /// Creates the listener's state and registers its HTTP client with the broker, for requests to other brokers.
     /// `samples` is called for each scrape and must be cheap.
-    pub fn new(broker: Broker, settings: Settings, samples: impl Fn() -> Vec<Sample> + Send + Sync + 'static) -> Self {
+    pub fn new(
+        network: &Network,
+        settings: Settings,
+        samples: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
+    ) -> Self {
+        let broker = network.broker().clone();
         broker.set_peer_brokers(Arc::new(peer_brokers::HttpPeerBrokers { options: settings.broker_client.clone() }));
         Self {
             broker,
@@ -215,6 +223,7 @@ impl Admin {
                 decisions: OnceLock::new(),
                 scrape_permits: Arc::new(Semaphore::new(metrics::MAX_SCRAPED_TOPICS)),
             }),
+            network: network.clone(),
             websockets: None,
             extensions: Arc::default(),
         }

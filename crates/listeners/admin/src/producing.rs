@@ -2,7 +2,7 @@
 
 mod values;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,12 +17,14 @@ use broker::api::{
 };
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
+use network::{Lease, Network};
 use prost::Message as _;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::proto::{KeyValue, MessageMetadata};
 use runtime::clock;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use self::values::Encoding;
 use crate::path::{PathParams, redirect_to_owner};
@@ -36,7 +38,7 @@ use crate::{Admin, unsupported};
 const MAX_MESSAGES: usize = 10_000;
 const MAX_NAME_BYTES: usize = 256;
 
-/// How long to wait for a receipt. Client libraries use the same timeout.
+/// How long to wait for a receipt, or for room in the publish buffer. Client libraries use the same timeout.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Routes below `/topics`.
@@ -128,12 +130,8 @@ async fn produce(
     let request = NewProducer { schema, peer, ..shared_producer(topic.clone(), Arc::clone(&outbox)) };
     let (producer, created) = admin.broker.session(caller).create_producer(request).await?;
     let publishes = validate(&producer, messages, created.schema_version).map_err(bad)?;
-    // Under a rate limit this can take long, so stop if the client disconnects: it resends everything anyway. The order
-    // of the branches does not matter.
-    let outcomes = runtime::select! {
-        outcomes = send(&producer, &outbox, publishes) => outcomes,
-        Some(()) = OptionFuture::from(client.map(|Extension(client)| client.disconnected())) => Vec::new(),
-    };
+    let disconnected = client.map(|Extension(client)| client.disconnected());
+    let outcomes = send(&producer, &outbox, &admin.network, publishes, disconnected).await;
 
     let (partition, version) = (topic.partition_index().map_or(-1, i64::from), created.schema_version.unwrap_or(-1));
     let to_json = |outcome: &Outcome| match outcome {
@@ -219,7 +217,7 @@ fn build(
 }
 
 /// Builds the entries of the messages, now that the version of their schema is known.
-fn validate(
+pub(crate) fn validate(
     producer: &Producer,
     messages: Vec<EncodedMessage>,
     version: Option<i64>,
@@ -235,39 +233,99 @@ fn validate(
 
 /// Publishes the messages and returns the outcome of each.
 ///
-/// The first message is sent alone, because the topic's rate limits are known once its receipt arrives. If there is a
-/// rate limit, all other messages are also sent one at a time.
-async fn send(producer: &Producer, outbox: &Outbox, publishes: Vec<ValidPublish>) -> Vec<Outcome> {
+/// Under a rate limit this can take long, so no more are sent once the client has `disconnected`: it resends everything
+/// anyway. Those that are on their way keep their room in the publish buffer, or else clients that time out and retry
+/// would overfill the queues to the bookies.
+pub(crate) async fn send(
+    producer: &Producer,
+    outbox: &Outbox,
+    network: &Network,
+    publishes: Vec<ValidPublish>,
+    disconnected: Option<impl Future<Output = ()>>,
+) -> Vec<Outcome> {
     let count = publishes.len();
-    let (mut outcomes, mut received) = (Vec::with_capacity(count), Vec::new());
-    'sending: for (index, publish) in publishes.into_iter().enumerate() {
-        let bytes = publish.payload.len();
-        producer.send_uncharged(publish);
-        let waits = index == 0 || index + 1 == count || producer.is_rate_limited();
-        while waits && outcomes.len() <= index {
-            if tokio::time::timeout(RECEIPT_TIMEOUT, outbox.ready()).await.is_err() {
-                break 'sending;
+    let mut sending = Sending { producer, outbox, outcomes: Vec::with_capacity(count), unanswered: VecDeque::new() };
+    // The order of the branches does not matter. Dropping the first loses only the messages that it has not sent.
+    runtime::select! {
+        () = sending.send_all(network, publishes) => {}
+        Some(()) = OptionFuture::from(disconnected) => {
+            sending.await_outcomes().await;
+        }
+    }
+    let mut outcomes = sending.outcomes;
+    outcomes.resize(count, Err("no receipt arrived: the message may or may not have been stored".into()));
+    outcomes
+}
+
+/// The messages of one request that have been sent.
+struct Sending<'a> {
+    producer: &'a Producer,
+    outbox: &'a Outbox,
+    outcomes: Vec<Outcome>,
+    /// The room of each message that has no outcome yet, oldest first.
+    unanswered: VecDeque<Lease>,
+}
+
+impl Sending<'_> {
+    /// The first message is sent alone, because the topic's rate limits are known once its receipt arrives. If there is a
+    /// rate limit, all other messages are also sent one at a time.
+    async fn send_all(&mut self, network: &Network, publishes: Vec<ValidPublish>) {
+        let count = publishes.len();
+        for (index, publish) in publishes.into_iter().enumerate() {
+            let bytes = publish.payload.len();
+            let mut lease = network.try_acquire(bytes);
+            if lease.is_none() {
+                // Requests that kept their room while they waited for more could wait for each other.
+                if !self.await_outcomes().await {
+                    return;
+                }
+                lease = timeout(RECEIPT_TIMEOUT, network.acquire(bytes)).await.ok();
             }
-            outbox.take(&mut received);
-            outbox.written(received.iter().map(Outgoing::weight).sum());
+            let Some(lease) = lease else {
+                let refusal = "the publish buffer is full, so the message was not stored: send it again";
+                return self.outcomes.resize(count, Err(refusal.into()));
+            };
+            self.unanswered.push_back(lease);
+            self.producer.send_uncharged(publish);
+            let waits = index == 0 || index + 1 == count || self.producer.is_rate_limited();
+            if waits && !self.await_outcomes().await {
+                return;
+            }
+            let wait = self.producer.charge(1, bytes);
+            if !wait.is_zero() {
+                tokio::time::sleep(wait).await;
+            }
+        }
+    }
+
+    /// Collects the outcomes of all that is sent. Returns false if the producer is closed or a receipt takes too long.
+    /// This is cancel-safe.
+    async fn await_outcomes(&mut self) -> bool {
+        let mut received = Vec::new();
+        while !self.unanswered.is_empty() {
+            if timeout(RECEIPT_TIMEOUT, self.outbox.ready()).await.is_err() {
+                return false;
+            }
+            self.outbox.take(&mut received);
+            self.outbox.written(received.iter().map(Outgoing::weight).sum());
             for outgoing in received.drain(..) {
                 match outgoing {
-                    Outgoing::Receipt { position, .. } => outcomes.push(Ok(position)),
-                    Outgoing::SendError { message, .. } => outcomes.push(Err(message)),
-                    Outgoing::Limits { limits, .. } => producer.set_limits(limits),
-                    Outgoing::CloseProducer { .. } => break 'sending,
+                    Outgoing::Receipt { position, .. } => self.on_outcome(Ok(position)),
+                    Outgoing::SendError { message, .. } => self.on_outcome(Err(message)),
+                    Outgoing::Limits { limits, .. } => self.producer.set_limits(limits),
+                    Outgoing::CloseProducer { .. } => return false,
                     // The other items are for consumers.
                     _ => {}
                 }
             }
         }
-        let wait = producer.charge(1, bytes);
-        if !wait.is_zero() {
-            tokio::time::sleep(wait).await;
-        }
+        true
     }
-    outcomes.resize(count, Err("no receipt arrived: the message may or may not have been stored".into()));
-    outcomes
+
+    fn on_outcome(&mut self, outcome: Outcome) {
+        self.outcomes.push(outcome);
+        self.unanswered.pop_front();
+    }
 }
 
 pub(crate) fn now_ms() -> u64 {

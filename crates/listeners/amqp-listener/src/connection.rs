@@ -9,6 +9,7 @@ mod declaring;
 mod delivering;
 mod handshake;
 mod memory;
+mod pacing;
 mod publishing;
 mod rereading;
 
@@ -31,6 +32,7 @@ use self::channels::{Channel, Commit};
 use self::delivering::Consumer;
 use self::handshake::Terms;
 use self::memory::Memory;
+use self::pacing::Pacing;
 use self::publishing::{Dying, Fanout, OpenProducer, Token, Unchecked};
 use crate::codec::{self, FRAME_END, FRAME_OVERHEAD, Frame, Frames, short};
 use crate::exception::{Code, Exception};
@@ -102,6 +104,7 @@ struct Connection {
     /// The channels that may have confirms to send.
     confirming: Vec<u16>,
     fanouts: VecDeque<Fanout>,
+    pacing: Pacing,
     dying: FxHashMap<u64, Dying>,
     unchecked: VecDeque<Unchecked>,
     commit: Option<Commit>,
@@ -238,6 +241,7 @@ impl Connection {
             exchange_grants: HashMap::default(),
             confirming: Vec::new(),
             fanouts: VecDeque::new(),
+            pacing: Pacing::default(),
             dying: FxHashMap::default(),
             unchecked: VecDeque::new(),
             commit: None,
@@ -293,6 +297,7 @@ impl Connection {
                 self.on_frame(frame).await?;
             }
             self.advance_and_check().await;
+            self.unbuffer_stored();
             if !self.failed.is_empty() || !self.abandoned.is_empty() {
                 Box::pin(self.close_failed_channels()).await?;
                 continue;
@@ -318,6 +323,7 @@ impl Connection {
         }
         self.throttled_until.take_if(|until| *until <= Instant::now());
         self.unconfirmed_bytes < MAX_UNCONFIRMED_BYTES
+            && self.fanouts.is_empty()
             && self.unread_bytes < MAX_UNREAD_BYTES
             && self.throttled_until.is_none()
     }
@@ -374,7 +380,11 @@ impl Connection {
 
     /// Returns when everything that the client has sent so far has taken effect.
     async fn flush(&mut self) -> Result<(), Stop> {
-        self.await_topics(|connection| connection.links.unconfirmed() == 0).await
+        self.await_topics(Self::is_flushed).await
+    }
+
+    fn is_flushed(&self) -> bool {
+        self.links.unconfirmed() == 0 && self.fanouts.is_empty()
     }
 
     /// Like [`Self::advance`], and then passes on the dead letters that need a check.
@@ -401,6 +411,8 @@ impl Connection {
         self.send_confirms();
         self.serve_consumers();
         self.charge_deliveries();
+        // A method may go on to wait for a sweep, which needs the room.
+        self.transport.update_budget();
     }
 
     async fn on_frame(&mut self, frame: Bytes) -> Result<(), Stop> {
@@ -501,7 +513,8 @@ impl Connection {
         }
         let drained = async {
             self.advance_and_check().await;
-            while self.links.unconfirmed() > 0 {
+            while !self.is_flushed() {
+                // Dead letters that have just passed their check may not be charged yet.
                 self.transport.update_budget();
                 self.links.outbox().ready().await;
                 self.advance_and_check().await;

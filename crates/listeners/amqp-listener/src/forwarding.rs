@@ -2,10 +2,13 @@
 //! the management API.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker::api::{Access, BrokerError, Peer, Session};
 use gateway::{LinkEvent, Links, Message, ProducerId, now_ms};
-use runtime::HashMap;
+use network::Lease;
+use runtime::{HashMap, HashSet};
+use tokio::time::timeout;
 
 use crate::dead_letters::{DeadLetter, Reason};
 use crate::queue::{self, Queue};
@@ -17,6 +20,10 @@ use crate::{delaying, sweeping};
 
 const MAX_UNCONFIRMED_BYTES: usize = 4 << 20;
 
+/// How long copies keep their room in the publish buffer while their queue admits no producer, for example because of its
+/// backlog quota. These tasks try again for ever, and must not stop other publishers meanwhile.
+const BLOCKED_PATIENCE: Duration = Duration::from_secs(1);
+
 /// A message, and the queues that must store it.
 #[derive(Clone)]
 pub(crate) struct Copies {
@@ -27,7 +34,10 @@ pub(crate) struct Copies {
 /// Producers on queues. `T` tells the caller which of its messages has failed.
 pub(crate) struct Forwarder<T> {
     vhost: Arc<VirtualHost>,
-    links: Links<(T, Arc<Queue>)>,
+    links: Links<(T, Arc<Queue>, u64)>,
+    /// The room of the unconfirmed copies in the publish buffer, keyed by the number in their tokens.
+    rooms: HashMap<u64, (Arc<Queue>, Lease)>,
+    last_number: u64,
     /// The producer for each target queue, keyed by the id of that queue.
     producers: HashMap<u64, ProducerId>,
     unconfirmed_bytes: usize,
@@ -40,6 +50,8 @@ impl<T: Clone> Forwarder<T> {
         Forwarder {
             vhost: vhost.clone(),
             links,
+            rooms: HashMap::default(),
+            last_number: 0,
             producers: HashMap::default(),
             unconfirmed_bytes: 0,
             failures: Vec::new(),
@@ -93,16 +105,35 @@ impl<T: Clone> Forwarder<T> {
         if message.expires_at_ms().is_some() {
             sweeping::start(&self.vhost, queue);
         }
+        let room = self.take_room(size_of_message(message)).await;
+        self.last_number += 1;
+        self.rooms.insert(self.last_number, (queue.clone(), room));
         let producer = *self.producers.entry(queue.spec.id).or_insert_with(|| queue.open_producer(&mut self.links));
-        self.unconfirmed_bytes += queue.publish(&mut self.links, producer, message, (token, queue.clone()));
+        self.unconfirmed_bytes +=
+            queue.publish(&mut self.links, producer, message, (token, queue.clone(), self.last_number));
         if self.unconfirmed_bytes > MAX_UNCONFIRMED_BYTES {
             self.await_answers().await;
         }
     }
 
+    async fn take_room(&mut self, bytes: usize) -> Lease {
+        if let Some(room) = self.vhost.network.try_acquire(bytes) {
+            return room;
+        }
+        // Nobody would release the room of the earlier copies during the wait.
+        self.await_answers().await;
+        self.vhost.network.acquire(bytes).await
+    }
+
     async fn await_answers(&mut self) {
         while self.links.unconfirmed() > 0 {
-            if let LinkEvent::Published { token: (token, queue), result, .. } = self.links.event().await {
+            let Ok(event) = timeout(BLOCKED_PATIENCE, self.links.event()).await else {
+                let open: HashSet<_> = self.links.producer_topics().into_iter().collect();
+                self.rooms.retain(|_, (queue, _)| open.contains(&queue.topic));
+                continue;
+            };
+            if let LinkEvent::Published { token: (token, queue, number), result, .. } = event {
+                self.rooms.remove(&number);
                 queue.sweeper.wake();
                 // A message for a queue that is being deleted would have been deleted with it.
                 self.failures.extend(result.err().filter(|_| !queue.is_deleted()).map(|error| (token, error)));
@@ -110,6 +141,13 @@ impl<T: Clone> Forwarder<T> {
         }
         self.unconfirmed_bytes = 0;
     }
+}
+
+/// Returns about how many bytes a message takes, in memory or as an entry.
+pub(crate) fn size_of_message(message: &Message) -> usize {
+    let properties = message.properties.iter().map(|property| 64 + property.name.len() + property.value.len());
+    let native = message.native.as_ref().map_or(0, |native| native.bytes.len());
+    size_of::<Message>() + message.body.len() + native + properties.sum::<usize>()
 }
 
 /// Returns the copies of a dead letter of `source`, after checking that all of them are permitted.

@@ -27,7 +27,7 @@
 //! | how declarations are stored and reach other brokers | `vhost` |
 //! | when a publish is confirmed | `confirms`, `connection::publishing` |
 //! | when a message is acknowledged or delivered again | `feed`, `connection::delivering` |
-//! | what a connection does when memory is short | `connection::memory` |
+//! | what a connection does when memory is short | `connection::memory`, `connection::pacing` |
 //! | TTL and length limits; `x-death` | `sweeping`; `dead_letters` |
 //! | which queues the keys of a dead letter may name | `steering` |
 //! | the names of virtual hosts | `admission` |
@@ -60,5 +60,5 @@ mod streams;
 mod sweeping;
 mod vhost;
 
-pub use self::listener::{AmqpListener, Settings};
+pub use self::listener::{AmqpListener, Settings, peak_publish_bytes};
 pub use self::vhost::delete_nodes;

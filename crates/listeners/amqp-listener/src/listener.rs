@@ -153,9 +153,7 @@ impl Shared {
     /// The namespace must exist.
     pub(crate) async fn vhost(&self, namespace: NamespaceName) -> Result<Arc<VirtualHost>, Exception> {
         let slot = self.vhosts.lock().entry(namespace.clone()).or_default().clone();
-        slot.get_or_try_init(|| VirtualHost::open(&self.gateway, &self.store, self.network.peers().cloned(), namespace))
-            .await
-            .cloned()
+        slot.get_or_try_init(|| VirtualHost::open(&self.gateway, &self.store, &self.network, namespace)).await.cloned()
     }
 
     /// Whether the virtual host is open or being opened.
@@ -186,9 +184,19 @@ impl Protocol for Shared {
     }
 }
 
+/// Returns how much a publish buffer of this size may hold. That is more than its size because one message may be
+/// larger than the room that it has waited for; see [`Network::acquire`].
+pub fn peak_publish_bytes(buffer_bytes: usize, max_message_bytes: usize) -> usize {
+    buffer_bytes - max_message_bytes.min(buffer_bytes / 2) + body_limit_for(max_message_bytes)
+}
+
 /// Returns the limit of a published body. An operator who has lowered `maxMessageSize` has lowered this too.
 pub(crate) fn max_body_bytes(broker: &Broker) -> usize {
-    match broker.config().max_message_bytes {
+    body_limit_for(broker.config().max_message_bytes)
+}
+
+fn body_limit_for(max_message_bytes: usize) -> usize {
+    match max_message_bytes {
         pulsar_proto::frame::DEFAULT_MAX_MESSAGE_BYTES..MAX_BODY_BYTES => MAX_BODY_BYTES,
         other => other,
     }

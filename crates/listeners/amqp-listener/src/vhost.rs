@@ -16,8 +16,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use broker::api::{Broker, Deleted, DeletingNodes, Domain, NamespaceName, TopicName};
 use gateway::{Gateway, now_ms};
 use metadata::{Event, Expected, MetadataError, MetadataStore, Watch};
+use network::Network;
 use parking_lot::{Mutex, RwLock};
-use peers::Peers;
 use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::{HashMap, TaskKind};
 
@@ -39,13 +39,12 @@ const MAX_RECORD_BYTES: usize = 512 << 10;
 pub(crate) struct VirtualHost {
     pub(crate) namespace: NamespaceName,
     pub(crate) gateway: Gateway,
+    pub(crate) network: Network,
     pub(crate) delays: Delays,
     store: Arc<dyn MetadataStore>,
     lease: Lease,
     /// When this broker last changed a record, in Unix milliseconds.
     changed_ms: AtomicU64,
-    /// `None` on a standalone.
-    peers: Option<Peers>,
     path: String,
     topology: RwLock<Topology>,
     changes: Mutex<Changes>,
@@ -80,7 +79,7 @@ impl VirtualHost {
     pub(crate) async fn open(
         gateway: &Gateway,
         store: &Arc<dyn MetadataStore>,
-        peers: Option<Peers>,
+        network: &Network,
         namespace: NamespaceName,
     ) -> Result<Arc<VirtualHost>, Exception> {
         let path = path_of_vhost(&namespace);
@@ -97,7 +96,7 @@ impl VirtualHost {
             store: store.clone(),
             lease: Lease::default(),
             changed_ms: AtomicU64::new(0),
-            peers,
+            network: network.clone(),
             path,
             topology: RwLock::default(),
             declarations: Mutex::default(),

@@ -172,6 +172,7 @@ async fn answer_calls<A: Future<Output = Result<Bytes, BrokerError>>>(
             }
         };
         let _memory = transport.network().lease(frame.len());
+        transport.update_budget();
         let Ok(answered) = timeout(CALL_TIMEOUT, answer(frame.slice(size_of::<u32>()..))).await else { return };
         write_answer(&mut transport, answered.map_err(|error| error.message.into()));
     }

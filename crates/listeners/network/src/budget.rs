@@ -1,11 +1,15 @@
 //! The process-wide memory budget for published messages, from the socket read until their durable commit.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::input::SMALL_FRAME;
 
 /// Counts the bytes of published messages that have been read but not yet answered.
 ///
@@ -21,6 +25,9 @@ use parking_lot::Mutex;
 /// A listener may admit a *huge* frame, which fits below the soft limit but not into the reserve. Only one is read at a
 /// time, in the order of arrival. It never takes the reserve, so the frames that have begun complete and make room for
 /// it, and new ones leave it the bytes that it waits for.
+///
+/// A *message* that does not come straight from a frame takes all its bytes at once. It is in memory already, so it
+/// waits for no more than the reserve, and one at a time may exceed the hard limit by the rest.
 #[derive(Debug)]
 pub(crate) struct PublishBudget {
     /// Bytes in use at which connections stop reading small frames.
@@ -34,9 +41,19 @@ pub(crate) struct PublishBudget {
     reserve_holder: AtomicU64,
     /// Ids of the connections with a huge frame. The first one is reading.
     huge_readers: Mutex<VecDeque<u64>>,
+    /// Lets one large message at a time compete for the reserve, in the order of arrival.
+    message_turn: Semaphore,
+    /// The id for the next message that waits. These count downwards, so they are never those of connections.
+    next_message: AtomicU64,
     /// Whether `waiters` may be non-empty. It lets a release skip the lock.
     contended: AtomicBool,
     waiters: Mutex<Vec<Waker>>,
+}
+
+/// A message that waits. Dropping it frees the reserve.
+struct WaitingMessage<'a> {
+    budget: &'a PublishBudget,
+    id: u64,
 }
 
 /// Sentinel value that is never the id of a connection.
@@ -57,6 +74,8 @@ impl PublishBudget {
             used: AtomicUsize::new(0),
             reserve_holder: AtomicU64::new(NO_CONNECTION),
             huge_readers: Mutex::default(),
+            message_turn: Semaphore::new(1),
+            next_message: AtomicU64::new(NO_CONNECTION - 1),
             contended: AtomicBool::new(false),
             waiters: Mutex::new(Vec::new()),
         }
@@ -79,7 +98,28 @@ impl PublishBudget {
         self.used.fetch_add(bytes, SeqCst);
     }
 
-    /// Releases bytes that were charged with [`Self::charge`].
+    /// Charges a message if there is room and it need not queue behind others, and returns whether it has.
+    pub(crate) fn try_acquire(&self, bytes: usize) -> bool {
+        (bytes <= SMALL_FRAME || self.message_turn.available_permits() > 0)
+            && self.take(bytes, self.open_limit.load(SeqCst))
+    }
+
+    /// Charges a message as soon as there is room. This is cancel-safe.
+    pub(crate) async fn acquire(&self, bytes: usize) {
+        if bytes <= SMALL_FRAME {
+            poll_fn(|cx| self.poll_open(cx)).await;
+            return self.charge(bytes);
+        }
+        let message = WaitingMessage { budget: self, id: self.next_message.fetch_sub(1, SeqCst) };
+        // To wait like a huge frame would stop all publishers for as long as a stuck topic holds a part of the budget.
+        let awaited = bytes.min(self.hard_limit - self.soft_limit);
+        let _turn = self.message_turn.acquire().await.expect("the semaphore is never closed");
+        poll_fn(|cx| self.poll_begin(message.id, awaited, cx)).await;
+        poll_fn(|cx| self.poll_acquire(message.id, awaited, awaited, cx)).await;
+        self.charge(bytes - awaited);
+    }
+
+    /// Releases bytes that were charged, other than those of a large frame.
     #[inline]
     pub(crate) fn release(&self, bytes: usize) {
         if bytes == 0 {
@@ -170,34 +210,43 @@ impl PublishBudget {
     /// Ready when `bytes` more have been acquired for the large frame that a connection is reading. A connection reads
     /// one such frame at a time and releases all of its bytes with [`Self::release_frame`]. `frame` is its whole size.
     pub(crate) fn poll_acquire(&self, connection: u64, bytes: usize, frame: usize, cx: &mut Context<'_>) -> Poll<()> {
-        let mut has_reopened = false;
-        let polled = self.poll_when(cx, |budget| {
-            let take = |limit: usize| {
-                let within = |used: usize| used.checked_add(bytes).filter(|after| *after <= limit);
-                budget.used.fetch_update(SeqCst, SeqCst, within).is_ok()
-            };
-            if budget.is_huge(frame) {
-                if !budget.join_huge_readers(connection) {
-                    return false;
-                }
-                let has_taken = take(budget.soft_limit);
-                let limit = budget.soft_limit.saturating_sub(if has_taken { 0 } else { bytes });
-                has_reopened |= budget.open_limit.swap(limit, SeqCst) < limit;
-                return has_taken;
-            }
-            if take(budget.soft_limit) {
+        if self.is_huge(frame) {
+            return self.poll_acquire_huge(connection, bytes, cx);
+        }
+        self.poll_when(cx, |budget| {
+            if budget.take(bytes, budget.soft_limit) {
                 return true;
             }
             // The connection that holds the reserve keeps it while it waits. Published messages soon become durable and
             // release their memory, and then it can continue.
             let holder = budget.reserve_holder.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
-            (holder.is_ok() || holder == Err(connection)) && take(budget.hard_limit)
+            (holder.is_ok() || holder == Err(connection)) && budget.take(bytes, budget.hard_limit)
+        })
+    }
+
+    /// Charges `bytes` when it is the connection's turn and they fit below the soft limit.
+    fn poll_acquire_huge(&self, connection: u64, bytes: usize, cx: &mut Context<'_>) -> Poll<()> {
+        let mut has_reopened = false;
+        let polled = self.poll_when(cx, |budget| {
+            if !budget.join_huge_readers(connection) {
+                return false;
+            }
+            let has_taken = budget.take(bytes, budget.soft_limit);
+            let limit = budget.soft_limit.saturating_sub(if has_taken { 0 } else { bytes });
+            has_reopened |= budget.open_limit.swap(limit, SeqCst) < limit;
+            has_taken
         });
         // The attempt itself cannot do this, because it may run under the lock of the waiters.
         if has_reopened {
             self.wake_waiters();
         }
         polled
+    }
+
+    /// Charges `bytes` unless that would exceed `limit`, and returns whether it has.
+    fn take(&self, bytes: usize, limit: usize) -> bool {
+        let within = |used: usize| used.checked_add(bytes).filter(|after| *after <= limit);
+        self.used.fetch_update(SeqCst, SeqCst, within).is_ok()
     }
 
     #[inline]
@@ -217,8 +266,15 @@ impl PublishBudget {
     }
 }
 
+impl Drop for WaitingMessage<'_> {
+    fn drop(&mut self) {
+        self.budget.release_frame(self.id, 0);
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::pin::Pin;
     use std::sync::Arc;
     use std::task::{Wake, Waker};
 
@@ -330,6 +386,57 @@ mod tests {
         assert!(budget.poll_acquire(1, 20, 40, cx).is_pending());
         budget.release_frame(1, 20);
         assert!(budget.poll_open(cx).is_ready());
+    }
+
+    const MB: usize = 1 << 20;
+
+    fn is_done(future: &mut Pin<Box<impl Future>>) -> bool {
+        future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[test]
+    fn messages_take_their_room_in_the_order_of_arrival() {
+        // These fit into the reserve, below the soft limit, and nowhere.
+        for (size, at_once) in [(30 * MB, 3), (35 * MB, 3), (150 * MB, 1)] {
+            let budget = PublishBudget::new(Some(100 * MB), 30 * MB);
+            let mut waiting: VecDeque<_> = (0..64).map(|_| Box::pin(budget.acquire(size))).collect();
+            waiting.retain_mut(|message| !is_done(message));
+            assert_eq!(waiting.len(), 64 - at_once);
+            while let Some(mut first) = waiting.pop_front() {
+                assert!(!is_done(&mut first));
+                budget.release(size);
+                assert!(!budget.try_acquire(size) && !waiting.iter_mut().any(is_done));
+                assert!(is_done(&mut first));
+                assert_eq!(budget.used_bytes(), at_once * size);
+            }
+        }
+    }
+
+    #[test]
+    fn a_message_above_the_reserve_does_not_wait_for_a_stuck_topic() {
+        let budget = PublishBudget::new(Some(19 * MB), 5 * MB);
+        budget.charge(5 * MB);
+        assert!(is_done(&mut Box::pin(budget.acquire(16 * MB))));
+        assert_eq!(budget.used_bytes(), 21 * MB);
+        let mut next = Box::pin(budget.acquire(16 * MB));
+        assert!(!is_done(&mut next));
+        budget.release(16 * MB);
+        assert!(budget.try_acquire(1) && is_done(&mut next));
+    }
+
+    #[test]
+    fn a_message_that_stops_waiting_holds_up_nobody() {
+        for size in [30 * MB, 35 * MB] {
+            let budget = PublishBudget::new(Some(100 * MB), 30 * MB);
+            budget.charge(80 * MB);
+            assert!(!is_done(&mut Box::pin(budget.acquire(size))));
+            budget.release(20 * MB);
+            assert!(budget.try_acquire(10 * MB));
+            // Small messages leave the reserve to large ones.
+            assert!(!budget.try_acquire(1) && !is_done(&mut Box::pin(budget.acquire(1))));
+            assert!(is_done(&mut Box::pin(budget.acquire(30 * MB))));
+            assert_eq!(budget.used_bytes(), 100 * MB);
+        }
     }
 
     #[test]

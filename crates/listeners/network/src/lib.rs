@@ -17,7 +17,7 @@
 //! | how established connections are protected from connection storms | `accept_throttle` |
 //! | how other brokers are recognized and served | `brokers` |
 //! | which thread serves a connection | `shard_affinity` |
-//! | when a connection stops reading for lack of memory | `budget`, `transport::reading` |
+//! | when a connection stops reading for lack of memory | `budget`, `overdraft`, `transport::reading` |
 //! | how slow readers are detected and disconnected | `slow_reader`, `transport::writing` |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -34,6 +34,7 @@ mod input;
 mod inspection;
 mod listener;
 mod output;
+mod overdraft;
 mod shard_affinity;
 mod shared;
 mod slow_reader;
@@ -48,5 +49,6 @@ pub use self::framing::{FrameTooLarge, Framing, SizePrefixed};
 pub use self::input::SMALL_FRAME;
 pub use self::inspection::{Answers, Inspector, Question, decode_answer, json_answer};
 pub use self::listener::{Listener, LocalPort, Port, Protocol};
+pub use self::overdraft::max_overdraft_bytes;
 pub use self::shared::{Lease, Network};
 pub use self::transport::{Closed, Intake, OUTPUT_HIGH_WATERMARK, QueuedItems, Transport};

@@ -14,11 +14,12 @@ use crate::admission::{Admission, ConnectionLimits, HalfOpenLimit};
 use crate::brokers::Brokers;
 use crate::budget::PublishBudget;
 use crate::inspection::Inspectors;
+use crate::overdraft::Overdraft;
 use crate::shard_affinity::{ShardAffinity, ShardLoad};
 
 /// The memory budget, the limit on half-open connections and the shard threads of all listeners. Cheap to clone.
 #[derive(Clone)]
-pub struct Network(Arc<Inner>);
+pub struct Network(Arc<Inner>, Option<Arc<Overdraft>>);
 
 struct Inner {
     broker: Broker,
@@ -49,7 +50,7 @@ pub struct Lease {
 impl Network {
     /// Creates the network layer of a broker. The size of the budget is the broker's publish buffer.
     pub fn new(broker: Broker, limits: ConnectionLimits) -> Self {
-        Self(Arc::new(Inner {
+        let inner = Inner {
             budget: PublishBudget::new(Some(broker.config().max_publish_buffer_bytes), largest_frame(&broker)),
             limits,
             half_open: HalfOpenLimit::new(limits.half_open),
@@ -61,7 +62,16 @@ impl Network {
             loads: (0..broker.shards()).map(|_| Mutex::default()).collect(),
             accept_throttles: (0..broker.shards()).map(|_| AcceptThrottle::new()).collect(),
             broker,
-        }))
+        };
+        Self(Arc::new(inner), None)
+    }
+
+    /// Returns the handle for one service that stores what other brokers forward. Its connections go on reading while
+    /// others have used up the budget. [`max_overdraft_bytes`](crate::max_overdraft_bytes) must count the service.
+    #[must_use]
+    pub fn with_overdraft(&self) -> Self {
+        let overdraft = Overdraft::new(self.0.broker.config().max_publish_buffer_bytes);
+        Self(Arc::clone(&self.0), Some(Arc::new(overdraft)))
     }
 
     #[inline]
@@ -112,6 +122,25 @@ impl Network {
     /// budget is used up.
     pub fn lease(&self, bytes: usize) -> Lease {
         self.0.budget.charge(bytes);
+        self.lease_charged(bytes)
+    }
+
+    /// Like [`Self::acquire`], but returns `None` if the message may have to wait.
+    pub fn try_acquire(&self, bytes: usize) -> Option<Lease> {
+        self.0.budget.try_acquire(bytes).then(|| self.lease_charged(bytes))
+    }
+
+    /// Waits for room for a message that does not come straight from a frame. One above [`Self::largest_frame`] waits
+    /// only for the room of such a frame, and may exceed the budget by the rest.
+    ///
+    /// This is cancel-safe. Others queue behind the caller, which must keep polling, and keep releasing what it holds.
+    pub async fn acquire(&self, bytes: usize) -> Lease {
+        self.0.budget.acquire(bytes).await;
+        self.lease_charged(bytes)
+    }
+
+    fn lease_charged(&self, bytes: usize) -> Lease {
+        self.update_overdraft(bytes, 0);
         Lease { network: self.clone(), bytes }
     }
 
@@ -131,6 +160,20 @@ impl Network {
     #[inline]
     pub(crate) fn budget(&self) -> &PublishBudget {
         &self.0.budget
+    }
+
+    #[inline]
+    pub(crate) fn overdraft(&self) -> Option<&Overdraft> {
+        self.1.as_deref()
+    }
+
+    #[inline]
+    pub(crate) fn update_overdraft(&self, added_bytes: usize, released_bytes: usize) {
+        if let Some(overdraft) = self.overdraft()
+            && added_bytes != released_bytes
+        {
+            overdraft.update(added_bytes, released_bytes);
+        }
     }
 
     pub(crate) fn accept_throttle(&self, shard: usize) -> &AcceptThrottle {
@@ -182,6 +225,7 @@ fn largest_frame(broker: &Broker) -> usize {
 
 impl Drop for Lease {
     fn drop(&mut self) {
+        self.network.update_overdraft(0, self.bytes);
         self.network.budget().release(self.bytes);
     }
 }

@@ -39,7 +39,12 @@ impl PulsarListener {
         let for_streams = Arc::clone(&shared);
         let serve = move |opening| serve_broker(Arc::clone(&for_streams), opening);
         Some(Self {
-            listener: Listener::serve_streams(network, &peers::PULSAR, peers::Offer::default(), serve)?,
+            listener: Listener::serve_streams(
+                &network.with_overdraft(),
+                &peers::PULSAR,
+                peers::Offer::default(),
+                serve,
+            )?,
             shared,
         })
     }

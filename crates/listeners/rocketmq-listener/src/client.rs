@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use broker::api::{Outbox, Peer, Session};
 use bytes::Bytes;
 use gateway::Principal;
+use network::Network;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
@@ -37,6 +38,8 @@ pub(crate) struct Origin {
     pub(crate) host: SocketAddr,
     /// The connection is from another broker, on behalf of a client of that one.
     pub(crate) is_relayed: bool,
+    /// The connection's own handle, so that the messages of a relay count against its overdraft.
+    pub(crate) network: Network,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) pusher: Pusher,
 }

@@ -337,6 +337,7 @@ impl Connection {
             port: Arc::clone(&self.port),
             host: relayed_host.or(self.transport.local_address()).unwrap_or(unspecified),
             is_relayed: relayed_host.is_some(),
+            network: self.transport.network().clone(),
             outbox: Arc::clone(self.transport.outbox()),
             pusher: self.pusher.clone(),
         };

@@ -161,7 +161,7 @@ async fn store(
 ) -> Result<Option<u64>, Refusal> {
     let (shared, bytes) = (&client.shared, entry.payload.len());
     let _room = client.unconfirmed.acquire_many((bytes as u32).min(MAX_UNCONFIRMED_BYTES)).await;
-    let _memory = shared.network.lease(bytes);
+    let _memory = client.origin.network.lease(bytes);
     let held = match route {
         Route::Now => None,
         Route::At(due_ms) => Some(Envelope::new(partition, due_ms)),

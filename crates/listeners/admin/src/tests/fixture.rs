@@ -12,6 +12,7 @@ use ledger::{BookieAccess, Ledgers, LedgersConfig};
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
 use memory_bookie::MemoryBookie;
 use metadata::{MemoryStore, MetadataStore};
+use network::Network;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tower::ServiceExt;
@@ -21,6 +22,7 @@ use crate::{Admin, Limits, Listener, Settings, service};
 pub(super) struct Fixture {
     pub(super) admin: Admin,
     pub(super) store: Arc<MemoryStore>,
+    pub(super) bookie: Arc<MemoryBookie>,
 }
 
 /// Runs `test` with a fresh broker.
@@ -52,7 +54,8 @@ pub(super) fn with_two_brokers(test: impl AsyncFnOnce(&Fixture, &Fixture)) {
                 ..BrokerConfig::default()
             };
             let fixture = Fixture::open(store.connect(), bookie.clone(), config, Settings::default()).await;
-            let listeners = vec![Listener { socket: listener.into(), tls: None, origins: Default::default() }];
+            let listeners =
+                vec![Listener { socket: listener.into(), tls: None, origins: Default::default(), threads: Vec::new() }];
             tokio::spawn(crate::serve(listeners, Limits::default(), fixture.admin.clone(), std::future::pending()));
             fixtures.push(fixture);
         }
@@ -67,7 +70,7 @@ impl Fixture {
     async fn open(store: MemoryStore, bookie: Arc<MemoryBookie>, config: BrokerConfig, settings: Settings) -> Fixture {
         let memory = Arc::new(store);
         let store: Arc<dyn MetadataStore> = memory.clone();
-        let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = vec![("bookie:3181".into(), bookie)];
+        let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = vec![("bookie:3181".into(), bookie.clone())];
         let ledgers = Ledgers::new(store.clone(), bookies, LedgersConfig::default(), StdRng::seed_from_u64(1));
         let context = Context {
             metadata: store,
@@ -80,7 +83,8 @@ impl Fixture {
         let broker =
             Broker::start(BrokerConfig { shards: config.shards.or(Some(1)), ..config }, context).await.unwrap();
         let settings = Settings { version: "4.0.1", ..settings };
-        Fixture { admin: Admin::new(broker, settings, Vec::new), store: memory }
+        let network = Network::new(broker, Default::default());
+        Fixture { admin: Admin::new(&network, settings, Vec::new), store: memory, bookie }
     }
 
     /// Sends `METHOD path [body]` and returns the status and the body. A request body that begins with `@type ` is sent

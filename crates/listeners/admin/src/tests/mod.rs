@@ -8,6 +8,7 @@ mod input;
 mod last_hour;
 mod permission_checks;
 mod placement;
+mod producing;
 mod schemas;
 mod serving;
 mod tenancy;

@@ -203,8 +203,7 @@ impl Connection {
         self.commit = Some(Commit { channel: number, awaited: FxHashMap::default(), failure: None });
         settlements.into_iter().for_each(|(_, unacked, fate)| self.settle(number, unacked, fate));
         let is_durable = |connection: &Self| connection.commit.as_ref().is_none_or(|commit| commit.awaited.is_empty());
-        let waited =
-            self.await_topics(|connection| connection.links.unconfirmed() == 0 && is_durable(connection)).await;
+        let waited = self.await_topics(|connection| connection.is_flushed() && is_durable(connection)).await;
         let failure = self.commit.take().and_then(|commit| commit.failure).map(Exception::from);
         waited?;
         failure.or_else(|| self.take_failure(number)).map_or(Ok(()), |failure| Err(failure.into()))

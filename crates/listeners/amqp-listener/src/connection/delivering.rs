@@ -20,6 +20,7 @@ use crate::content::Content;
 use crate::dead_letters::Reason;
 use crate::exception::{Code, Exception};
 use crate::feed::{Effects, Feed, Item, MessageId, WINDOW};
+use crate::forwarding::size_of_message;
 use crate::queue::Queue;
 use crate::streams::{self, Selection};
 
@@ -418,10 +419,4 @@ fn copied(mut message: Message) -> Message {
     message.body = unpinned(message.body);
     message.native.iter_mut().for_each(|native| native.bytes = unpinned(std::mem::take(&mut native.bytes)));
     message
-}
-
-fn size_of_message(message: &Message) -> usize {
-    let properties = message.properties.iter().map(|property| 64 + property.name.len() + property.value.len());
-    let native = message.native.as_ref().map_or(0, |native| native.bytes.len());
-    size_of::<Message>() + message.body.len() + native + properties.sum::<usize>()
 }

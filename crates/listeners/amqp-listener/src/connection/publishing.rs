@@ -21,7 +21,7 @@ use crate::content::{self, Content};
 use crate::dead_letters::{DeadLetter, Reason};
 use crate::exception::{Code, Exception};
 use crate::feed::MessageId;
-use crate::forwarding::{Copies, copies_of};
+use crate::forwarding::{Copies, copies_of, size_of_message};
 use crate::listener::max_body_bytes;
 use crate::properties::{Field, Properties};
 use crate::queue::{self, Queue};
@@ -190,7 +190,7 @@ impl Connection {
             return Ok(());
         }
         let Some(incoming) = slot.take() else { return Ok(()) };
-        // The charge stays until it is known whether a transaction takes it over.
+        // The charge stays until a transaction or the publish buffer takes it over.
         self.memory.buffered_bytes -= incoming.bytes();
         let Incoming { publish, header, mut body } = incoming;
         let is_transactional = matches!(self.channel(number).mode, Mode::Transactional(_));
@@ -207,12 +207,20 @@ impl Connection {
         }
         let prepared = self.prepare(number, content, publish.mandatory)?;
         let Mode::Transactional(transaction) = &mut self.channel(number).mode else {
-            self.memory.unbuffer(0);
-            return self.send_to_queues(number, prepared).await;
+            let outcome = self.send_to_queues(number, prepared).await;
+            self.unbuffer_stored();
+            return outcome;
         };
         let bytes = prepared.bytes();
         transaction.publishes.push(prepared);
         self.buffer(bytes).await
+    }
+
+    /// Stops charging the tenant for a complete message once none of its copies waits.
+    pub(super) fn unbuffer_stored(&mut self) {
+        if self.fanouts.is_empty() {
+            self.memory.unbuffer(0);
+        }
     }
 
     /// Answers without waiting. `false` means that [`Self::check_exchange`] must decide.
@@ -310,13 +318,22 @@ impl Connection {
         self.store_copies();
     }
 
-    /// Passes copies on to their queues, in order. Some wait afterwards only if others are unconfirmed.
+    /// Passes copies on to their queues, in order. If some must wait, the outbox is woken when they may go on.
     pub(super) fn store_copies(&mut self) {
         while let Some(mut fanout) = self.fanouts.pop_front() {
+            let bytes = size_of_message(&fanout.message) + PUBLISH_OVERHEAD_BYTES;
             while self.unconfirmed_bytes < MAX_UNCONFIRMED_BYTES
-                && let Some(queue) = fanout.queues.next()
+                && let Some(queue) = fanout.queues.as_slice().first()
             {
-                self.store(&queue.topic, Some(&queue), &fanout.message, fanout.purpose);
+                if self.pacing.must_ask(bytes) {
+                    let Some(_room) = self.take_room(bytes) else { break };
+                    self.store(&queue.topic, Some(queue), &fanout.message, fanout.purpose);
+                    // The connection's own charge must be in place before the room is dropped.
+                    self.transport.update_budget();
+                } else {
+                    self.store(&queue.topic, Some(queue), &fanout.message, fanout.purpose);
+                }
+                fanout.queues.next();
             }
             if fanout.queues.len() > 0 {
                 return self.fanouts.push_front(fanout);

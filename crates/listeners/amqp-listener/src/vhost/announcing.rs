@@ -57,7 +57,7 @@ pub(super) struct Lease {
 impl VirtualHost {
     /// Returns a broker that serves AMQP, and would stop serving this virtual host at a record of version 2.
     pub(super) async fn outdated_broker(&self) -> Result<Option<String>, Exception> {
-        let Some(peers) = &self.peers else { return Ok(None) };
+        let Some(peers) = self.network.peers() else { return Ok(None) };
         let members = peers.members().await.map_err(store_failed)?;
         let mut serving = members.iter().filter(|one| one.offer(&ANNOUNCEMENTS).is_some());
         Ok(serving.find(|one| !one.reads(EXTENDED_RECORDS)).map(|one| one.id.clone()))
@@ -69,7 +69,7 @@ impl VirtualHost {
     }
 
     pub(super) async fn announce_node(&self, name: &Name, path: &str) -> Result<(), Exception> {
-        let Some(peers) = &self.peers else { return Ok(()) };
+        let Some(peers) = self.network.peers() else { return Ok(()) };
         // Clients repeat their declarations when they connect, which must work while the store is away.
         let since_change_ms = runtime::clock::unix_ms().saturating_sub(self.changed_ms.load(Relaxed));
         if Duration::from_millis(since_change_ms) > RECENTLY && !self.store.is_answering().await {

@@ -10,6 +10,7 @@ use super::{Closed, Transport};
 use crate::frame_progress::FrameProgress;
 use crate::framing::{FrameTooLarge, Framing};
 use crate::input::Input;
+use crate::overdraft::Overdraft;
 
 /// The block of a larger frame is freed with the frame. Otherwise the connection would keep it, outside the budget.
 const MAX_REUSED_BYTES: usize = 4 << 20;
@@ -68,6 +69,9 @@ impl<F: Framing> Transport<F> {
     /// Removes the first frame from the input if it is complete, and returns it with its header. Call it until it
     /// returns `None` before reading more. A frame that is kept needs a [`Lease`](crate::Lease).
     ///
+    /// A large frame stays charged until the next read or [`Self::update_budget`]. Otherwise other threads could take
+    /// its room before its message is charged.
+    ///
     /// # Errors
     /// The frame is larger than `max_bytes` or than [`Network::largest_frame`](crate::Network::largest_frame).
     pub fn next_frame(&mut self, max_bytes: usize) -> Result<Option<Bytes>, FrameTooLarge> {
@@ -91,7 +95,13 @@ impl<F: Framing> Transport<F> {
         if bytes > MAX_REUSED_BYTES {
             *self.input() = BytesMut::from(&self.input()[..]);
         }
-        self.finish_frame();
+        if self.reading.reserved > 0 {
+            let reserved = std::mem::take(&mut self.reading.reserved);
+            self.reading.charged += reserved;
+            self.network.update_overdraft(reserved, 0);
+            self.release_memory(reserved);
+            self.release_frame();
+        }
         Ok(Some(frame))
     }
 
@@ -112,9 +122,18 @@ impl<F: Framing> Transport<F> {
     pub fn finish_frame(&mut self) {
         if self.reading.reserved > 0 {
             self.update_budget();
-            self.network.budget().release_frame(self.outbox.id(), std::mem::take(&mut self.reading.reserved));
-            self.reading.frame_progress = FrameProgress::default();
+            self.release_frame();
         }
+    }
+
+    /// Gives up what the connection has acquired for reading a large frame. If the frame is incomplete, the next read
+    /// acquires it again.
+    pub fn release_frame(&mut self) {
+        if let Some(overdraft) = self.network.overdraft() {
+            overdraft.release_frame(self.outbox.id());
+        }
+        self.network.budget().release_frame(self.outbox.id(), std::mem::take(&mut self.reading.reserved));
+        self.reading.frame_progress = FrameProgress::default();
     }
 
     /// Whether a large frame has started for which no memory has been acquired yet.
@@ -150,6 +169,7 @@ impl<F: Framing> Transport<F> {
         let held = reading.charged + added;
         assert!(released <= held, "a connection releases {released} bytes of publishes, but holds only {held}");
         reading.charged = held - released;
+        self.network.update_overdraft(added, released);
         if added > 0 {
             self.network.budget().charge(added);
         }
@@ -158,6 +178,9 @@ impl<F: Framing> Transport<F> {
 
     /// Reads from the socket once. Ready when input has arrived.
     pub fn poll_read(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
+        if self.reading.unreleased > 0 {
+            self.update_budget();
+        }
         if self.poll_may_read(intake, cx).is_pending() {
             self.note_paused(true);
             return Poll::Pending;
@@ -199,7 +222,9 @@ impl<F: Framing> Transport<F> {
 
     /// Gives back all memory of a connection that is closing.
     pub(super) fn stop_reading(&mut self) {
-        self.network.budget().release_frame(self.outbox.id(), self.reading.charged + self.reading.reserved);
+        self.network.update_overdraft(0, self.reading.charged);
+        self.network.budget().release(self.reading.charged);
+        self.release_frame();
         self.note_paused(false);
     }
 
@@ -208,7 +233,10 @@ impl<F: Framing> Transport<F> {
             Intake::Paused => Poll::Pending,
             // A large frame acquires its memory separately, in `poll_memory`.
             Intake::Publishes if self.reading.input.large_frame_bytes().is_none() => {
-                self.network.budget().poll_open(cx)
+                match self.network.budget().poll_open(cx) {
+                    Poll::Pending if self.network.overdraft().is_some_and(Overdraft::is_open) => Poll::Ready(()),
+                    polled => polled,
+                }
             }
             Intake::Publishes | Intake::Requests => Poll::Ready(()),
         }
@@ -221,10 +249,14 @@ impl<F: Framing> Transport<F> {
             return Poll::Ready(());
         };
         let frame = self.front_frame_len().unwrap_or(wanted);
-        if reserved == 0 {
-            ready!(self.network.budget().poll_begin(self.outbox.id(), frame, cx));
+        let (budget, id) = (self.network.budget(), self.outbox.id());
+        let has_begun = reserved > 0 || budget.poll_begin(id, frame, cx).is_ready();
+        if !has_begun || budget.poll_acquire(id, wanted - reserved, frame, cx).is_pending() {
+            if !self.network.overdraft().is_some_and(|overdraft| overdraft.admit_frame(id)) {
+                return Poll::Pending;
+            }
+            budget.charge(wanted - reserved);
         }
-        ready!(self.network.budget().poll_acquire(self.outbox.id(), wanted - reserved, frame, cx));
         self.reading.reserved = wanted;
         Poll::Ready(())
     }

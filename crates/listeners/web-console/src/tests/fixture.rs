@@ -56,9 +56,11 @@ pub(super) fn with_brokers<const COUNT: usize>(
                 tiered: None,
             };
             let broker = Broker::start(config, context).await.unwrap();
-            let console = Console::new(settings.clone(), &network::Network::new(broker.clone(), Default::default()));
-            let admin = Admin::new(broker, of_admin.clone(), Vec::new).with_extension(Some(console));
-            let listeners = vec![Listener { socket: socket.into(), tls: None, origins: Default::default() }];
+            let network = network::Network::new(broker, Default::default());
+            let console = Console::new(settings.clone(), &network);
+            let admin = Admin::new(&network, of_admin.clone(), Vec::new).with_extension(Some(console));
+            let listeners =
+                vec![Listener { socket: socket.into(), tls: None, origins: Default::default(), threads: Vec::new() }];
             tokio::spawn(admin::serve(listeners, Limits::default(), admin.clone(), std::future::pending()));
             fixtures.push(Fixture { admin });
         }
