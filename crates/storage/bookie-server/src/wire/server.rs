@@ -301,7 +301,8 @@ impl IoThread {
     /// Records that a connection has closed.
     pub(super) fn closed(&self, id: u64) {
         self.outboxes.borrow_mut().remove(&id);
-        decrement(&self.stats.counts.connections, 1);
+        // The place is free before the statistic says so.
         self.shared.connections.fetch_sub(1, SeqCst);
+        decrement(&self.stats.counts.connections, 1);
     }
 }
