@@ -11,7 +11,6 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use ::tls::LargeReads;
 use bookkeeper_proto::AddSink;
@@ -26,6 +25,7 @@ use super::outbox::{Outbox, OutboxEvent, Token};
 use super::serve::Pending;
 use super::server::{IoThread, Shared};
 use super::slots::Slots;
+use super::stall::{STALL_CHECK_INTERVAL, StallTimer};
 use super::stats::{decrement, increment};
 use super::stream::Stream;
 
@@ -46,9 +46,6 @@ const MAX_OUTPUT_BYTES: usize = 1 << 20;
 
 /// How many slices one vectored write carries.
 const MAX_SLICES: usize = 64;
-
-/// Interval between checks that a connection which holds memory makes progress.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why a connection ends.
 #[derive(Debug, thiserror::Error)]
@@ -130,14 +127,10 @@ pub(super) struct Connection {
     is_serving_paused: bool,
     /// Whether reading from the socket is paused by back-pressure or shutdown.
     is_reading_paused: bool,
-    /// Timer for the next stall check, set while the connection holds memory.
-    stall_check: Option<Pin<Box<Sleep>>>,
+    /// Runs while the connection holds memory.
+    stall_timer: StallTimer,
     /// Total bytes read from and written to the socket.
     transferred_bytes: u64,
-    /// The value of `transferred_bytes` at the previous stall check.
-    checked_transferred_bytes: u64,
-    /// When a stall check last saw progress, or when the checks began.
-    last_progress_at: Instant,
 }
 
 /// The amounts that a connection has charged to the shared budgets.
@@ -180,10 +173,8 @@ impl Connection {
             is_stopping: false,
             is_serving_paused: false,
             is_reading_paused: false,
-            stall_check: None,
+            stall_timer: StallTimer::default(),
             transferred_bytes: 0,
-            checked_transferred_bytes: 0,
-            last_progress_at: now,
             shared,
             thread,
         }
@@ -493,22 +484,11 @@ impl Connection {
     /// closed.
     fn poll_stall_check(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         if self.output.is_empty() && self.reserved_frame_bytes == 0 {
-            self.stall_check = None;
+            self.stall_timer = StallTimer::default();
             return Poll::Pending;
         }
         loop {
-            let timer = self.stall_check.get_or_insert_with(|| {
-                self.last_progress_at = self.now;
-                Box::pin(sleep_until(self.now + STALL_CHECK_INTERVAL))
-            });
-            ready!(timer.as_mut().poll(cx));
-            let now = timer.deadline();
-            timer.as_mut().reset(now + STALL_CHECK_INTERVAL);
-            if self.transferred_bytes != self.checked_transferred_bytes {
-                self.checked_transferred_bytes = self.transferred_bytes;
-                self.last_progress_at = now;
-                continue;
-            }
+            let stalled_for = ready!(self.stall_timer.poll_stalled(self.transferred_bytes, cx));
             self.output.detach_payloads();
             let Shared { requests, answers, config, .. } = &*self.shared;
             // If the peer's next bytes have arrived, the peer is waiting for the server and is not stalled.
@@ -516,7 +496,7 @@ impl Connection {
             let blocks_others = (self.reserved_frame_bytes > 0 && requests.is_contended() && !waits_for_memory)
                 || (self.answer_bytes > 0 && answers.is_contended())
                 || self.is_stopping;
-            if blocks_others && now.duration_since(self.last_progress_at) >= config.stall_timeout {
+            if blocks_others && stalled_for >= config.stall_timeout {
                 return Poll::Ready(CloseReason::Stalled);
             }
         }

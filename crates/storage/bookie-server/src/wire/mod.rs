@@ -4,7 +4,7 @@
 //! loop of one socket), `serve` (request handling), `reads` (read responses and the thread pool for disk reads),
 //! `outbox` (results from other threads), `watch` (long polls), `budget` (memory and concurrency limits), `input`
 //! (receive buffers), `handshake` (identity and admission), `inline_commits` (when an I/O thread writes a commit),
-//! `stats`, `tls` and `status` (errors to status codes).
+//! `stall` (peers without progress), `stats`, `tls` and `status` (errors to status codes).
 //!
 //! A connection stays on one of [`WireConfig::io_threads`] single-threaded runtimes. All adds from one socket read are
 //! submitted with one wake-up of the log thread. That thread completes a whole commit with one call and at most one
@@ -31,6 +31,7 @@ mod serve;
 mod server;
 mod slots;
 mod space;
+mod stall;
 mod stats;
 mod status;
 mod stream;
