@@ -22,7 +22,7 @@ use ledger::{BookieAccess, ExplicitLac};
 use metadata::{Expected, MemoryStore, MetadataStore};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -224,18 +224,24 @@ async fn a_lost_connection_leaves_adds_of_unknown_outcome_and_is_opened_again() 
     }
 }
 
+/// A port that refuses connections, and that no other test can take.
+fn closed_port() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    socket
+}
+
 #[tokio::test]
 async fn a_bookie_that_is_down_is_found_when_it_is_up_again() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    drop(listener);
+    let port = closed_port();
+    let address = port.local_addr().unwrap();
     let config = RemoteConfig { initial_backoff: Duration::from_millis(5), ..RemoteConfig::default() };
     let client = RemoteBookie::new(&address.to_string(), config, &Handle::current());
     let (sink, mut ends) = sink();
     client.add(op(0), &sink);
     assert_eq!(next(&mut ends).await.result, Err(BookieError::Gone { ledger: LEDGER }));
 
-    let listener = TcpListener::bind(address).await.unwrap();
+    let listener = port.listen(16).unwrap();
     let _bookie = FakeBookie::on(listener, |_, frame| answer(&frame));
     let up = async {
         // Requests fail immediately during the reconnect backoff.
@@ -495,7 +501,8 @@ async fn a_bookie_is_slow_while_an_add_is_overdue_and_the_add_still_succeeds() {
 
 #[tokio::test]
 async fn the_return_of_a_bookie_ends_the_backoff() {
-    let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let port = closed_port();
+    let address = port.local_addr().unwrap();
     let config = RemoteConfig { initial_backoff: Duration::from_secs(3600), ..RemoteConfig::default() };
     let client = RemoteBookie::new(&address.to_string(), config, &Handle::current());
     let (sink, mut ends) = sink();
@@ -503,7 +510,7 @@ async fn the_return_of_a_bookie_ends_the_backoff() {
     assert_eq!(next(&mut ends).await.result, Err(BookieError::Gone { ledger: LEDGER }));
     assert!(!client.is_responsive());
 
-    let _bookie = FakeBookie::on(TcpListener::bind(address).await.unwrap(), |_, frame| answer(&frame));
+    let _bookie = FakeBookie::on(port.listen(16).unwrap(), |_, frame| answer(&frame));
     until("the probe reaches the bookie", || client.is_responsive()).await;
     client.add(op(0), &sink);
     assert_eq!(next(&mut ends).await.result, Ok(entry(0)));

@@ -238,14 +238,10 @@ async fn duplicates_are_answered_in_order() {
     let env = TestEnv::new();
     let (broker, mut client, producer) = with_silent_bookie(&env).await;
     send_ids(&producer, [1, 0, 2, 2]);
-    let (_, seen) = tokio::join!(
-        async {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            env.bookie.resume_adds();
-        },
-        receipts(&mut client, 3)
-    );
-    assert_eq!(seen, "1 0= 2");
+    // This request is queued behind the messages.
+    broker.topic_stats(&topic(TOPIC)).await.unwrap();
+    env.bookie.resume_adds();
+    assert_eq!(receipts(&mut client, 3).await, "1 0= 2");
     // The second 2 arrived while the outcome of the first was still unknown.
     match client.next().await {
         Outgoing::SendError { sequence_id: 2, kind: BrokerErrorKind::Persistence, .. } => {}

@@ -41,11 +41,11 @@ async fn a_topic_without_subscriptions_is_deleted_when_its_last_client_has_left(
     let env = TestEnv::new();
     let broker = env.start_with(config(InactiveMode::WithoutSubscriptions)).await;
     let mut client = Client::new(&broker);
-    for name in ["persistent://public/default/unused", "non-persistent://public/default/unused"] {
-        client.produce_to(name).await.unwrap().close().await;
-    }
+    client.produce_to("non-persistent://public/default/unused").await.unwrap().close().await;
+    let last_client = client.produce_to("persistent://public/default/unused").await.unwrap();
     let with_schema = topic("persistent://public/default/unused");
     broker.topic_schemas().register_schema(&with_schema, &crate::schemas::avro(&[("a", "int")])).await.unwrap();
+    last_client.close().await;
     let _producer = client.produce_to("persistent://public/default/produced").await.unwrap();
     let consumer =
         client.subscribe("persistent://public/default/subscribed", "s", SubscriptionType::Shared).await.unwrap();

@@ -130,7 +130,7 @@ fn held_publishes_are_stored_when_the_client_closes() {
 
 #[test]
 fn a_reconnecting_producer_finds_its_name_free() {
-    let liveness = Duration::from_millis(100);
+    let liveness = Duration::from_secs(2);
     let config = BrokerConfig { connection_liveness_check_timeout: liveness, ..BrokerConfig::default() };
     with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
         let mut client = fixture.throttled_client(SLOW).await;
