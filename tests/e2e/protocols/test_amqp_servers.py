@@ -24,8 +24,9 @@ from amqp_support import (
     serve,
 )
 from certificates import Authority
+from cluster_faults import frozen
 from harness import E2E
-from hulse import HERE, Server, free_port, until
+from hulse import HERE, Server, free_port, reset, until
 from test_authentication import CLASSES, guarded, token
 
 assert guarded  # A fixture.
@@ -426,6 +427,26 @@ def opening(heartbeat=0):
 def close_code(answer):
     at = answer.find(struct.pack(">HH", 10, 50))
     return None if at < 0 else struct.unpack_from(">H", answer, at + 4)[0]
+
+
+def test_after_a_reset_the_last_publishes_are_stored_and_nothing_is_delivered(configured):
+    server = configured(**listening())
+    channel = confirming(connect(server))
+    channel.queue_declare("q")
+    sent = [b"%500d" % number for number in range(50)]
+    head = method(1, 60, 40, b"\0\0\0\x01q\0") + frame(2, 1, struct.pack(">HHQH", 60, 0, 500, 0))
+    *first, last = [head + frame(3, 1, body) for body in sent]
+    # Both take messages without acknowledgements.
+    get, consume = method(1, 60, 70, b"\0\0\x01q\x01"), method(1, 60, 20, b"\0\0\x01q\0\x02\0\0\0\0")
+    client, answers = socket.create_connection(("127.0.0.1", port_of(server)), SECONDS), bytearray()
+    client.sendall(opening())
+    until(lambda: answers.extend(client.recv(4096)) or method(1, 20, 11, bytes(4)) in answers, what="the channel")
+    with frozen(server.process):
+        # The answer to the opening of channel 2 cannot be written. All of this fits into the server's socket buffer.
+        client.sendall(b"".join([method(2, 20, 10, b"\0"), *first, get, consume, last, get]))
+        reset(client)
+    until(lambda: ready(channel, "q") == len(sent), what="all messages")
+    assert sorted(Inbox(channel, "q").wait(len(sent))) == sent
 
 
 def test_bad_input_costs_one_connection(configured):

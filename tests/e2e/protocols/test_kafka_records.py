@@ -7,13 +7,15 @@ import re
 import select
 import threading
 import time
+import unittest.mock
 
 import cluster
 import pulsar
 import pytest
+from cluster_faults import frozen
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
-from hulse import HERE, free_port, until
+from hulse import HERE, free_port, reset, until
 from kafka import KafkaConsumer, KafkaProducer
 from kafka import TopicPartition as PythonPartition
 from kafka_records_wire import EARLIEST, LATEST, MAX_TIMESTAMP, Wire, batch
@@ -331,6 +333,26 @@ def test_acks_0_gets_no_answer_and_keeps_its_order_while_the_topic_loads(clients
     assert wire.read_all(topic) == list(enumerate(numbered(1000)))
     wire.send_produce("missing", batch(b"v"), acks=0)
     assert wire.input.read(1) == b""
+
+
+@pytest.mark.parametrize("has_request", [False, True])
+def test_records_with_acks_0_that_arrived_before_a_reset_are_stored(clients, has_request):
+    topic, wire, reader = clients.topic(), clients.wire(), clients.wire()
+    sent = [value.ljust(1000) for value in numbered(25)]
+    assert wire.list_offset(topic, LATEST)[:2] == (0, 0)
+    clients.rest("PUT", f"{TOPICS}{topic}/unload")
+    with unittest.mock.patch.object(wire, "socket") as recorder:
+        if has_request:
+            wire.send(18, 0, b"")
+        for value in sent:
+            wire.send_produce(topic, batch(value), acks=0)
+    with frozen(clients.server.process):
+        # The response to ApiVersions cannot be written. All of this fits into the server's socket buffer.
+        wire.socket.sendall(b"".join(call.args[0] for call in recorder.sendall.call_args_list))
+        wire.input.close()
+        reset(wire.socket)
+    until(lambda: reader.list_offset(topic, LATEST)[:2] == (0, len(sent)), what="all records")
+    assert reader.read_all(topic) == list(enumerate(sent))
 
 
 def test_an_idempotent_producer_stores_each_batch_once(own):

@@ -19,7 +19,7 @@ import rocketmq_support as rocketmq
 from certificates import Authority
 from cluster_faults import frozen
 from harness import E2E
-from hulse import BINARY, free_port, until
+from hulse import BINARY, free_port, reset, until
 from rocketmq_support import COMMIT, NO_PERMISSION, ROLLBACK, Client, decode_messages, succeeded
 from test_authentication import guarded, token
 
@@ -149,7 +149,7 @@ def test_one_way_sends_that_arrived_before_a_reset_are_stored(configured):
     with frozen(server.process):
         # The response to the heartbeat cannot be written. All of this fits into the server's socket buffer.
         producer.socket.sendall(producer.frame(rocketmq.HEARTBEAT, b"{}") + sends)
-        producer.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        reset(producer.socket)
         producer.close()
     assert bodies(Client(server.rocketmq).receive("T", 81)) == [b"first", *sent]
 

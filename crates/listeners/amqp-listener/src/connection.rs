@@ -298,7 +298,8 @@ impl Connection {
             }
             self.advance_and_check().await;
             self.unbuffer_stored();
-            if !self.failed.is_empty() || !self.abandoned.is_empty() {
+            // The last input of a client that has gone may still need its auto-delete queues.
+            if !self.failed.is_empty() || (!self.abandoned.is_empty() && !self.transport.is_output_lost()) {
                 Box::pin(self.close_failed_channels()).await?;
                 continue;
             }
@@ -397,6 +398,9 @@ impl Connection {
 
     /// Does everything that needs no waiting.
     fn advance(&mut self) {
+        if self.transport.is_output_lost() {
+            self.cancel_queue_consumers();
+        }
         self.cancel_consumers_of_deleted_queues();
         while let Some(event) = self.links.next_event() {
             match event {

@@ -230,7 +230,9 @@ impl Connection {
         }
         match reason {
             // A producer that waits for no acknowledgement may disconnect right after its last request.
-            CloseReason::Transport(Closed::ByPeer) => self.drain(self.state.shared.settings.request_timeout).await,
+            CloseReason::Transport(Closed::ByPeer | Closed::Lost(_)) => {
+                self.drain(self.state.shared.settings.request_timeout).await;
+            }
             CloseReason::Transport(Closed::Stopping) => {
                 self.drain(DRAIN_TIMEOUT).await;
                 self.transport.close_gracefully(CLOSE_TIMEOUT).await;

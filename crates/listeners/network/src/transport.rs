@@ -161,17 +161,29 @@ impl<F: Framing> Transport<F> {
         if self.is_stopping() { Poll::Ready(Closed::Stopping) } else { Poll::Pending }
     }
 
-    /// Writes the output and reads once. Ready when input has arrived, or when the output has drained to less than
-    /// half of [`OUTPUT_HIGH_WATERMARK`].
+    /// Writes the output and reads once. Ready when input has arrived, when the output has drained to less than
+    /// half of [`OUTPUT_HIGH_WATERMARK`], or when [`Self::is_output_lost`] has become true.
+    ///
+    /// A client that awaits no answer may close its socket right after its last message. A failed write therefore
+    /// ends the connection only after the input that has arrived.
     pub fn poll_io(&mut self, intake: Intake, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
         let was_congested = self.is_congested();
-        self.poll_write(cx)?;
+        if self.poll_write_or_discard(cx)?.is_ready() {
+            return Poll::Ready(Ok(()));
+        }
         while self.poll_slow_reader(QueuedItems::default(), cx)?.is_ready() {}
         if let Poll::Ready(closed) = self.poll_closed(cx) {
             return Poll::Ready(Err(closed));
         }
         match self.poll_read(intake, cx) {
             Poll::Pending if was_congested && !self.is_congested() => Poll::Ready(Ok(())),
+            // A connection that has nothing left to read need not wait for memory to find that out.
+            Poll::Pending if intake == Intake::Publishes && self.is_output_lost() => {
+                match self.stream.poll_first_byte(cx) {
+                    Poll::Ready(None) => Poll::Ready(Err(Closed::ByPeer)),
+                    Poll::Ready(Some(_)) | Poll::Pending => Poll::Pending,
+                }
+            }
             read => read,
         }
     }

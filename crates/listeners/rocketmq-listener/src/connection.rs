@@ -63,8 +63,6 @@ pub(crate) struct Connection {
     /// Whether the large frame that is being read has the access key of an account.
     is_large_frame_admitted: bool,
     had_partial_frame: bool,
-    /// Whether the socket has failed. The requests that it had received are still served, without responses.
-    is_lost: bool,
     last_request: Instant,
     tick: Pin<Box<Sleep>>,
     transport: Transport,
@@ -118,7 +116,6 @@ impl Connection {
             is_sending: false,
             is_large_frame_admitted: false,
             had_partial_frame: false,
-            is_lost: false,
             last_request: Instant::now(),
             tick: Box::pin(sleep(TICK)),
             transport,
@@ -182,7 +179,6 @@ impl Connection {
         if let Some((client, _)) = &self.client {
             client.begin_closing();
             let within = if self.transport.is_stopping() { STOP_TIMEOUT } else { DRAIN_TIMEOUT };
-            self.is_lost = matches!(reason, CloseReason::Transport(Closed::Lost(_)));
             // Clients repeat what has not been answered.
             let _ = timeout(within, self.drain()).await;
         }
@@ -192,10 +188,6 @@ impl Connection {
     }
 
     async fn drain(&mut self) {
-        if self.is_lost {
-            // This ends when reading fails too.
-            let Err(_) = Box::pin(self.serve()).await;
-        }
         let outbox = Arc::clone(self.transport.outbox());
         let mut poll_drained = |cx: &mut Context<'_>| {
             while self.poll_response(cx).is_ready() {}
@@ -253,16 +245,13 @@ impl Connection {
                 false => Intake::Requests,
             };
             let was_output_full = self.is_output_full();
-            let progress = if self.is_lost {
-                self.transport.discard_output();
-                self.transport.poll_read(intake, cx)
-            } else {
-                self.transport.poll_io(intake, cx)
-            };
-            match progress {
+            match self.transport.poll_io(intake, cx) {
                 // Nothing else would wake the handlers that have not been polled.
                 Poll::Pending if was_output_full && !self.is_output_full() => {}
                 progress => ready!(progress)?,
+            }
+            if let Some((client, _)) = self.client.as_ref().filter(|_| self.transport.is_output_lost()) {
+                client.begin_closing();
             }
         }
     }

@@ -209,6 +209,9 @@ impl Connection {
         // The length before the awaited message has left the queue.
         let mut length = None;
         for _ in 0..GET_ROUNDS {
+            if self.transport.is_output_lost() {
+                break;
+            }
             let depth = queue.depth(self.vhost().broker()).await?;
             if depth.has_exclusive_consumer {
                 let what = self.vhost().describe(&Name::Queue(queue.name.clone()));
@@ -401,6 +404,12 @@ impl Connection {
         if let Some((number, consumer_tag)) = self.cancel(id).filter(|_| self.terms.takes_cancel) {
             self.send_basic(number, Method::Cancel(basic::Cancel { consumer_tag, nowait: true }));
         }
+    }
+
+    /// The consumers of direct replies stay, because a publish that names one would fail without it.
+    #[cold]
+    pub(super) fn cancel_queue_consumers(&mut self) {
+        Vec::from_iter(self.consumers.keys().copied()).into_iter().for_each(|id| _ = self.cancel(id));
     }
 
     pub(super) fn cancel_consumers_of(&mut self, number: u16) {

@@ -19,6 +19,9 @@ use crate::slow_reader::{STOPPED_AFTER_MS, SUSPECT_AFTER_MS, SlowReaderDetector,
 /// A protocol encodes no further messages while this many bytes are waiting to be written to the socket.
 pub const OUTPUT_HIGH_WATERMARK: usize = 512 * 1024;
 
+/// How long a connection that can no longer be written to may take to handle the input that has arrived.
+const LAST_INPUT_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Counts the messages and responses that a protocol queues in front of the output, since the connection was opened.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QueuedItems {
@@ -38,6 +41,8 @@ pub(super) struct Writing {
     slow_reader: SlowReaderDetector,
     /// Timer for the next slow-reader check. It runs only while output is waiting for the socket.
     next_slow_check: Option<Pin<Box<Sleep>>>,
+    /// Set once [`Transport::poll_io`] has failed to write.
+    last_input_timer: Option<Pin<Box<Sleep>>>,
     opened: Instant,
 }
 
@@ -49,6 +54,7 @@ impl Writing {
             written_bytes: 0,
             slow_reader: SlowReaderDetector::default(),
             next_slow_check: None,
+            last_input_timer: None,
             opened: Instant::now(),
         }
     }
@@ -103,7 +109,10 @@ impl<F: Framing> Transport<F> {
             let used = self.writing.output.slices(&mut slices);
             match Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..used]) {
                 Poll::Ready(Ok(0)) => return Err(Closed::Lost(io::ErrorKind::WriteZero.into())),
-                Poll::Ready(Ok(written)) => self.on_written(written),
+                Poll::Ready(Ok(written)) => {
+                    self.listener.counters.sent(written);
+                    self.advance_output(written);
+                }
                 Poll::Ready(Err(error)) => return Err(Closed::Lost(error)),
                 Poll::Pending => break,
             }
@@ -114,12 +123,26 @@ impl<F: Framing> Transport<F> {
         Ok(())
     }
 
-    /// Drops the output of a connection that can no longer be written to.
-    pub fn discard_output(&mut self) {
-        let bytes = self.output_len();
-        self.writing.output.advance(bytes);
-        self.writing.written_bytes += bytes as u64;
-        self.report_written();
+    /// Whether [`Self::poll_io`] discards the output because the peer has gone. The protocol must then deliver no
+    /// message that counts as consumed once it is sent.
+    #[inline]
+    pub fn is_output_lost(&self) -> bool {
+        self.writing.last_input_timer.is_some()
+    }
+
+    /// Writes the output, or discards it after a write has failed. Ready with `Ok` at that failure.
+    #[inline]
+    pub(super) fn poll_write_or_discard(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
+        if let Some(timer) = &mut self.writing.last_input_timer {
+            let expired = timer.as_mut().poll(cx);
+            self.advance_output(self.output_len());
+            return expired.map(|()| Err(Closed::Lost(io::ErrorKind::BrokenPipe.into())));
+        }
+        if self.poll_write(cx).is_ok() {
+            return Poll::Pending;
+        }
+        self.writing.last_input_timer = Some(Box::pin(sleep(LAST_INPUT_TIMEOUT)));
+        Poll::Ready(Ok(()))
     }
 
     /// Periodically checks whether the peer keeps up with the output.
@@ -185,10 +208,9 @@ impl<F: Framing> Transport<F> {
         let _ = timeout(within, close).await;
     }
 
-    fn on_written(&mut self, written: usize) {
-        self.writing.output.advance(written);
-        self.listener.counters.sent(written);
-        self.writing.written_bytes += written as u64;
+    fn advance_output(&mut self, bytes: usize) {
+        self.writing.output.advance(bytes);
+        self.writing.written_bytes += bytes as u64;
         self.report_written();
     }
 
