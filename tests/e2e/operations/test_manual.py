@@ -1,0 +1,66 @@
+"""The program that builds the manual's site finds the defects that it promises to find. These tests need no mdBook."""
+
+import runpy
+import types
+
+import pytest
+from harness import ROOT
+
+site = types.SimpleNamespace(**runpy.run_path(str(ROOT / "xtask/manual/build_site.py")))
+INDEX = "# Index\n\n[This](first.md).\n\n| Task | Pages |\n|---|---|\n| Run it | [A](run/a.md#x), [B](first.md) |\n"
+MANUAL = {"README.md": "# Hulse\n", "docs/README.md": INDEX, "docs/first.md": "# First\n", "docs/run/a.md": "# Run\n"}
+
+
+def write(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    return folder
+
+
+def stage(folder, files):
+    """Returns mdBook's sources for `MANUAL` with further or other `files`."""
+    site.stage(write(folder / "repository", MANUAL | files), folder / "src")
+    found = (path for path in (folder / "src").rglob("*") if path.is_file())
+    return {str(path.relative_to(folder / "src")): path.read_text() for path in found}
+
+
+def test_the_navigation_has_each_page_of_the_index_once_under_its_title(tmp_path):
+    lines = [line for line in stage(tmp_path, {})["SUMMARY.md"].splitlines() if line]
+    before_the_table = ["[Hulse](README.md)", "[Index](docs/README.md)", "[First](docs/first.md)"]
+    assert lines[1:6] == [*before_the_table, "# Run it", "- [Run](docs/run/a.md)"]
+
+
+def test_source_files_directories_and_images_come_along(tmp_path):
+    links = "[code](../demo/a.py) [demo](../demo#start) ![plot](a.svg) `[code](not-a-link)` [web](https://example.com)"
+    files = {"docs/first.md": links, "demo/a.py": "print()\n", "demo/README.md": "# Demo\n", "docs/a.svg": "<svg/>"}
+    sources = stage(tmp_path, files)
+    assert sources["docs/first.md"] == links.replace("a.py", "a.py.md").replace("demo#", "demo/README.md#")
+    assert "````py\nprint()\n````" in sources["demo/a.py.md"]
+    assert sources["docs/a.svg"] == "<svg/>"
+    assert sources["SUMMARY.md"].endswith("- [Demo](demo/README.md)\n- [a.py](demo/a.py.md)\n")
+
+
+@pytest.mark.parametrize(
+    "files, error",
+    [
+        ({"docs/new.md": "# New\n", "docs/first.md": "[new](new.md)"}, "docs/new.md is missing from the navigation"),
+        ({"docs/run/a.md": "[gone](../../gone.rs)"}, "docs/run/a.md: there is no file gone.rs"),
+        ({"README.md": '<img src="docs/gone.png">'}, "README.md: there is no file docs/gone.png"),
+        ({"docs/README.md": INDEX + "| More | [C](c.md) |\n"}, "docs/README.md: there is no file docs/c.md"),
+    ],
+)
+def test_a_defect_of_the_pages_fails_the_build(tmp_path, files, error):
+    with pytest.raises(site.ManualError, match=error):
+        stage(tmp_path, files)
+
+
+def test_links_of_the_built_site_need_their_file_and_their_anchor(tmp_path):
+    links = ["#own", "#other", "../b.html#größe", "../b.html#own", "b.html", "https://example.com/#any"]
+    page = '<h1 id="own">' + "".join(f'<a href="{link}">' for link in links) + '<img src="gone.png">'
+    assert site.broken_links(write(tmp_path, {"docs/a.html": page, "b.html": '<h2 id="größe">'})) == [
+        "docs/a.html: the link #other leads to no heading",
+        "docs/a.html: the link ../b.html#own leads to no heading",
+        "docs/a.html: the link b.html leads to no file",
+        "docs/a.html: the link gone.png leads to no file",
+    ]
