@@ -26,6 +26,7 @@ from hulse import BINARY, Server, free_port, until
 from kafka_records_wire import Wire
 from kafka_support import SECONDS, KafkaServer, client_options, consume, produce, result
 from nodes import AFTER_A_FAULT, running_nodes
+from pages import blocks
 
 OLD, NEW, TOOLS = "2.8.2", "4.4.0", "4.0.0"
 FAUST = "faust-streaming==0.15.3"
@@ -433,30 +434,10 @@ def faust(server: KafkaServer, folder: pathlib.Path) -> None:
 
 
 def mirror_maker(server: KafkaServer, folder: pathlib.Path) -> None:
-    """MirrorMaker 2 copies a topic with its configs, and the offsets of a group, from Apache Kafka."""
-    factors = [
-        "",
-        "checkpoints.topic.",
-        "heartbeats.topic.",
-        "offset-syncs.topic.",
-        "offset.storage.",
-        "status.storage.",
-        "config.storage.",
-    ]
-    settings: dict[str, object] = {f"{prefix}replication.factor": 1 for prefix in factors}
-    settings |= {
-        "clusters": "kafka,hulse",
-        "hulse.bootstrap.servers": server.bootstrap,
-        "kafka->hulse.enabled": "true",
-        "kafka->hulse.topics": "orders",
-        "kafka->hulse.sync.group.offsets.enabled": "true",
-        "sync.group.offsets.interval.seconds": 1,
-        "emit.checkpoints.interval.seconds": 1,
-        "refresh.groups.interval.seconds": 5,
-        "offset.lag.max": 0,
-        "offset.flush.interval.ms": 1000,
-        "plugin.discovery": "service_load",
-    }
+    """With the manual's settings, MirrorMaker 2 copies a topic, its configs and a group's offsets from Kafka."""
+    (_, guide), _ = blocks("docs/start/moving-from-kafka.md")
+    settings: dict[str, object] = dict(line.split("=") for line in guide.splitlines() if line and line[0] != "#")
+    settings |= {"hulse.bootstrap.servers": server.bootstrap, "plugin.discovery": "service_load"}
     values = [b"%d" % number for number in range(100)]
     with apache_kafka(folder, {}) as source:
         mirror = properties(folder / "mirror.properties", settings | {"kafka.bootstrap.servers": source})
