@@ -195,6 +195,16 @@ def batch_that_is_partly_stored(topic):
     return topic.rest()
 
 
+@probe("Gaps in sequence ids.", pulsar="m2 m3 m5", hulse="m2 m3 m5 m4")
+def id_that_a_batch_has_left_out(topic):
+    topic.set("deduplication", True)
+    producer = topic.producer()
+    batch = b"".join(sized(field(3, 2) + field(8, number)) + b"m%d" % number for number in (2, 3, 5))
+    producer.send(batch, field(11, 3) + field(24, 5), field(3, 3) + field(6, 5), sequence=2)
+    producer.send(b"m4", sequence=4)
+    return topic.rest()
+
+
 @probe("Compaction keeps", pulsar="x2", hulse="x0 x1 x2")
 def compacted_chunks(topic):
     topic.producer().put_chunks("x", 3)
