@@ -6,8 +6,6 @@ import os
 import socket
 import struct
 import subprocess
-import urllib.error
-import urllib.request
 
 from hulse import BINARY, HERE, Server, free_port, until
 
@@ -31,6 +29,7 @@ class ZooKeeper:
             "admin.enableServer=false\nmaxClientCnxns=0\n4lw.commands.whitelist=isro\nforceSync=no\n"
         )
         self.uri = f"zk+hierarchical://{host.address}:{self.port}/ledgers"
+        self.store = f"zk:{host.address}:{self.port}"
 
     @classmethod
     def is_installed(cls):
@@ -54,6 +53,11 @@ class ZooKeeper:
         except OSError:
             return False
 
+    def initialize(self):
+        """Sets up a cluster of bookies without brokers, at `uri`."""
+        shell = [BINARY, "shell", "--set", f"metadataServiceUri={self.uri}", "initnewcluster"]
+        subprocess.run(shell, check=True, capture_output=True, timeout=60)
+
     def stop(self):
         if self.process:
             self.process.kill()
@@ -63,8 +67,11 @@ class ZooKeeper:
 class Bookie(Server):
     """One `hulse bookie`; its log is scanned as a server's is."""
 
-    def __init__(self, folder, uri, host=HERE, **settings):
-        super().__init__(folder, host=host)
+    HEALTH = "/api/v1/bookie/is_ready", "OK"
+    OUTPUT = {"stdout": subprocess.PIPE}
+
+    def __init__(self, folder, uri, host=HERE, binary=BINARY, **settings):
+        super().__init__(folder, host=host, binary=binary)
         self.id = f"{host.address}:{self.port}"
         self.settings = {
             "metadataServiceUri": uri,
@@ -84,31 +91,7 @@ class Bookie(Server):
         }
 
     def command(self, **changed):
-        command = [*self.host.enter, BINARY, "bookie", "--log-format", "json"]
-        for key, value in {**self.settings, **changed}.items():
-            command += ["--set", f"{key}={value}"]
-        return command
-
-    def start(self, wait=True):
-        self.log = open(self.log_path, "ab")
-        self.process = subprocess.Popen(self.command(), stdout=subprocess.PIPE, stderr=self.log, stdin=subprocess.DEVNULL)
-        if wait:
-            until(self.healthy, what="the bookie")
-        return self
-
-    def healthy(self):
-        if self.process.poll() is not None:
-            raise AssertionError(f"hulse ended with {self.process.returncode}: {self.log_text()[-2000:]}")
-        try:
-            return self.get("/api/v1/bookie/is_ready", raw=True) == "OK"
-        except OSError:
-            return False
-
-    def refused(self, **changed):
-        """What a start with these settings says when it ends by itself."""
-        done = subprocess.run(self.command(**changed), capture_output=True, text=True, timeout=60)
-        assert done.returncode == 1, done.stderr
-        return done.stderr
+        return self.command_line(["bookie"], self.settings | changed)
 
     def listed(self, kind="rw"):
         """The ids in one of the cluster's lists, as this bookie reads it."""

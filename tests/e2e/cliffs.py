@@ -8,7 +8,8 @@ import time
 
 import wire
 from hulse import Server
-from waiting import NUMBER, UNLIMITED, WINDOW, Client, cpu_seconds, frames
+from processes import cpu_seconds
+from waiting import NUMBER, UNLIMITED, WINDOW, Client, frames
 from wire import field
 
 PARTITIONS, PARTITIONS_ANSWER = 21, 22
@@ -134,9 +135,9 @@ def play(case, count):
 
         @contextlib.contextmanager
         def measured():
-            before = cpu_seconds(server)
+            before = cpu_seconds(server.process.pid)
             yield
-            print(f"{count} {case.__doc__}: {(cpu_seconds(server) - before) / count * 1e6:.0f} µs each", flush=True)
+            print(f"{count} {case.__doc__}: {(cpu_seconds(server.process.pid) - before) / count * 1e6:.0f} µs each", flush=True)
 
         try:
             with contextlib.closing(wire.Connection(server.port, timeout=300)) as connection:

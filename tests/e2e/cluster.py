@@ -45,9 +45,7 @@ class Etcd:
 def zookeeper(folder, host=HERE):
     if not ZooKeeper.is_installed():
         languages.missing("ZooKeeper")
-    server = ZooKeeper(folder, host).start()
-    server.store = f"zk:{host.address}:{server.port}"
-    return server
+    return ZooKeeper(folder, host).start()
 
 
 def etcd(folder):
@@ -56,11 +54,19 @@ def etcd(folder):
     return Etcd(folder).start()
 
 
+def initialize(store, *options, binary=BINARY):
+    """Sets up the cluster `test` in a metadata store."""
+    command = [binary, "initialize-cluster-metadata", "-c", "test", "-md", store, "-uw", "http://127.0.0.1:1", *options]
+    subprocess.run(command, check=True, capture_output=True, timeout=60)
+
+
 class Broker(Server):
     """One `hulse broker`; its log is scanned as a server's is."""
 
-    def __init__(self, folder, store, bookies=(1, 1, 1), host=HERE, **settings):
-        super().__init__(folder, host=host)
+    OUTPUT = {"stdout": subprocess.DEVNULL}
+
+    def __init__(self, folder, store, bookies=(1, 1, 1), host=HERE, binary=BINARY, **settings):
+        super().__init__(folder, host=host, binary=binary)
         self.id = f"{host.address}:{self.web_port}"
         ensemble, write, ack = bookies
         self.settings = {
@@ -77,23 +83,7 @@ class Broker(Server):
         }
 
     def command(self, **changed):
-        command = [*self.host.enter, BINARY, "broker", "--log-format", "json"]
-        for key, value in {**self.settings, **changed}.items():
-            command += ["--set", f"{key}={value}"]
-        return command
-
-    def start(self, wait=True):
-        self.log = open(self.log_path, "ab")
-        self.process = subprocess.Popen(self.command(), stdout=subprocess.DEVNULL, stderr=self.log, stdin=subprocess.DEVNULL)
-        if wait:
-            until(self.healthy, what="the health check")
-        return self
-
-    def refused(self, **changed):
-        """What a start with these settings says when it ends by itself."""
-        done = subprocess.run(self.command(**changed), capture_output=True, text=True, timeout=60)
-        assert done.returncode == 1, done.stderr
-        return done.stderr
+        return self.command_line(["broker"], self.settings | changed)
 
     def owner(self, topic):
         """The binary protocol's address of the broker that serves the topic, by this one's account."""
@@ -103,14 +93,14 @@ class Broker(Server):
 class Cluster:
     """A metadata store with a cluster in it, a bookie on each host, and brokers on both. At the end all logs are scanned."""
 
-    def __init__(self, folder, server, hosts, **settings):
-        self.folder, self.server, self.store = folder, server, server.store
-        found = [BINARY, "initialize-cluster-metadata", "-c", "test", "-md", self.store, "-uw", "http://127.0.0.1:1"]
-        if "metadataStoreConfigPath" in settings:
-            found += ["-mscp", settings["metadataStoreConfigPath"]]
-        subprocess.run(found, check=True, capture_output=True, timeout=60)
-        self.uri = f"metadata-store:{self.store}"
-        self.bookies = [Bookie(folder / f"bookie{index}", self.uri, host, **settings) for index, host in enumerate(hosts)]
+    def __init__(self, folder, server, hosts, binary=BINARY, uri=None, **settings):
+        """With `uri`, the bookies join what is set up there already, and there can be no brokers."""
+        self.folder, self.server, self.store, self.binary = folder, server, server.store, binary
+        if not uri:
+            login = settings.get("metadataStoreConfigPath")
+            initialize(self.store, *(["-mscp", login] if login else []), binary=binary)
+        self.uri = uri or f"metadata-store:{self.store}"
+        self.bookies = [Bookie(folder / f"bookie{index}", self.uri, host, binary, **settings) for index, host in enumerate(hosts)]
         for bookie in self.bookies:
             bookie.start(wait=False)
         for bookie in self.bookies:
@@ -118,7 +108,7 @@ class Cluster:
         self.brokers, self.made = [], 0
 
     def broker(self, *arguments, store=None, wait=True, **settings):
-        broker = Broker(self.folder / f"broker{self.made}", store or self.store, *arguments, **settings)
+        broker = Broker(self.folder / f"broker{self.made}", store or self.store, *arguments, binary=self.binary, **settings)
         self.made += 1
         self.brokers.append(broker)
         return broker.start(wait)
@@ -142,6 +132,13 @@ class Cluster:
             each.stop()
         for bookie in self.bookies:
             assert bookie.unannounced() == []
+
+    def kill(self):
+        """Ends every process at once. No log is scanned."""
+        for server in [*self.brokers, *self.bookies]:
+            if server.process:
+                server.kill9()
+        self.server.stop()
 
 
 class Proxy:

@@ -73,7 +73,11 @@ HERE = Host("127.0.0.1")
 
 
 class Server:
-    """One `hulse standalone` on free ports."""
+    """One `hulse standalone` on free ports. The other kinds of server replace `command`."""
+
+    # The path of the health check, and its answer.
+    HEALTH = "/admin/v2/brokers/health", "ok"
+    OUTPUT = {"stdout": subprocess.PIPE, "text": True}
 
     def __init__(self, folder, *arguments, settings=None, host=HERE, binary=BINARY, headers=None):
         self.folder, self.binary = str(folder), binary
@@ -88,26 +92,44 @@ class Server:
         self.announced = []
         self.process = None
 
+    def command_line(self, role, settings):
+        sets = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
+        return [*self.host.enter, self.binary, *role, "--log-format", "json", *sets, *self.arguments]
+
+    def command(self, **changed):
+        ports = {"brokerServicePort": self.port, "webServicePort": self.web_port}
+        return self.command_line(["standalone", "--data-dir", self.folder], ports | self.settings | changed)
+
     def start(self, wait=True):
-        command = [*self.host.enter, self.binary, "standalone", "--data-dir", self.folder, "--log-format", "json"]
-        settings = {"brokerServicePort": self.port, "webServicePort": self.web_port, **self.settings}
-        for key, value in settings.items():
-            command += ["--set", f"{key}={value}"]
         self.log = open(self.log_path, "ab")
         self.started = time.monotonic()
-        self.process = subprocess.Popen(
-            command + self.arguments, stdout=subprocess.PIPE, stderr=self.log, stdin=subprocess.DEVNULL, text=True
-        )
+        self.process = subprocess.Popen(self.command(), stdin=subprocess.DEVNULL, stderr=self.log, **self.OUTPUT)
         if wait:
             until(self.healthy, what="the health check")
             self.ready_seconds = time.monotonic() - self.started
         return self
 
+    def refused(self, **changed):
+        """What a start with these settings says when it ends by itself."""
+        done = subprocess.run(self.command(**changed), capture_output=True, text=True, timeout=60)
+        assert done.returncode == 1, done.stderr
+        return done.stderr
+
+    @contextlib.contextmanager
+    def running(self):
+        """Starts the server, and stops it cleanly at the end of the block."""
+        try:
+            yield self.start()
+        finally:
+            if self.process:
+                self.stop()
+
     def healthy(self):
         if self.process.poll() is not None:
             raise AssertionError(f"hulse ended with {self.process.returncode}: {self.log_text()[-2000:]}")
+        path, answer = self.HEALTH
         try:
-            return self.get("/admin/v2/brokers/health", raw=True) == "ok"
+            return self.get(path, raw=True) == answer
         except OSError:
             return False
 

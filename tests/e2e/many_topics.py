@@ -9,6 +9,7 @@ import tempfile
 import time
 import urllib.request
 
+import processes
 import wire
 from hulse import ANSWER_SECONDS, Server
 
@@ -46,9 +47,8 @@ def fetch(web, path):
 
 def peak_mb(server):
     """The most resident memory since the last call."""
-    process = pathlib.Path(f"/proc/{server.process.pid}")
-    peak = int((process / "status").read_text().split("VmHWM:")[1].split()[0]) / 1024
-    (process / "clear_refs").write_text("5")
+    peak = processes.peak_mb(server.process.pid)
+    pathlib.Path(f"/proc/{server.process.pid}/clear_refs").write_text("5")
     return peak
 
 

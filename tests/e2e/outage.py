@@ -8,7 +8,7 @@ import tempfile
 sys.path.insert(0, str(pathlib.Path(__file__).parent))
 
 import languages  # noqa: E402
-from crashing import XTASK, Cluster  # noqa: E402
+from crashing import XTASK, play, start_bookies  # noqa: E402
 
 
 def main():
@@ -23,7 +23,7 @@ def main():
         "original": lambda uri: [*languages.bookkeeper(), uri, *original],
     }
     with tempfile.TemporaryDirectory() as folder:
-        running = Cluster(pathlib.Path(folder), arguments.bookies)
+        running = start_bookies(pathlib.Path(folder), arguments.bookies)
         try:
             for _ in range(arguments.rounds):
                 for name, command in programs.items():
@@ -33,10 +33,10 @@ def main():
 
 
 def measure(running, name, command):
-    for line in running.run(command):
+    for line in play(running, command):
         if line.startswith("w"):
             print(f"{name} {line}", flush=True)
-    for bookie in running.bookies.values():
+    for bookie in running.bookies:
         if bookie.process.poll() is not None:
             bookie.start()
 

@@ -7,7 +7,7 @@ import tempfile
 
 sys.path.insert(0, str(pathlib.Path(__file__).parent))
 
-from crashing import XTASK, Cluster  # noqa: E402
+from crashing import XTASK, play, start_bookies  # noqa: E402
 
 
 def main():
@@ -19,13 +19,13 @@ def main():
     given = {"rereplicationEntryBatchSize": arguments.batch, "replicationRateByBytes": arguments.rate}
     settings = {"autoRecoveryDaemonEnabled": "true", **{key: value for key, value in given.items() if value}}
     with tempfile.TemporaryDirectory() as folder:
-        running = Cluster(pathlib.Path(folder), **settings)
-        for bookie in running.bookies.values():
+        running = start_bookies(pathlib.Path(folder), **settings)
+        for bookie in running.bookies:
             # In the end they stop one after the other, and what those had is missed.
             bookie.announce("replicat")
         try:
             command = [XTASK, "ledgers", "replication", running.uri, "--megabytes", str(arguments.megabytes)]
-            print("\n".join(line for line in running.run(command) if not line.startswith("kill ")))
+            print("\n".join(line for line in play(running, command) if not line.startswith("kill ")))
         finally:
             running.stop()
 

@@ -76,16 +76,10 @@ def tls(folder):
 class AutoRecovery(Bookie):
     """One `hulse autorecovery`."""
 
+    HEALTH = "/heartbeat", "OK\n"
+
     def command(self, **changed):
         return [word if word != "bookie" else "autorecovery" for word in super().command(**changed)]
-
-    def healthy(self):
-        if self.process.poll() is not None:
-            raise AssertionError(f"hulse ended with {self.process.returncode}: {self.log_text()[-2000:]}")
-        try:
-            return self.get("/heartbeat", raw=True) == "OK\n"
-        except OSError:
-            return False
 
 
 def test_a_lost_bookie_is_replaced_in_its_ledgers(zookeeper, tmp_path):

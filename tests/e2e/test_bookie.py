@@ -3,13 +3,12 @@
 import os
 import shutil
 import signal
-import subprocess
 
 import pytest
 
 import languages
 from bookies import OK, READ_ONLY, Bookie, ZooKeeper, put
-from hulse import BINARY, until
+from hulse import until
 
 MB = 1 << 20
 
@@ -19,8 +18,7 @@ def zookeeper(tmp_path_factory):
     if not ZooKeeper.is_installed():
         languages.missing("ZooKeeper")
     server = ZooKeeper(tmp_path_factory.mktemp("zookeeper") / "zk").start()
-    shell = [BINARY, "shell", "--set", f"metadataServiceUri={server.uri}", "initnewcluster"]
-    subprocess.run(shell, check=True, capture_output=True, timeout=60)
+    server.initialize()
     yield server
     server.stop()
 

@@ -3,7 +3,7 @@
 import subprocess
 
 import languages
-from crashing import XTASK
+from crashing import XTASK, play
 
 
 class OurClient:
@@ -30,5 +30,5 @@ class OurClient:
 
 def test_the_original_client(cluster):
     running = cluster()
-    said = running.run([*languages.bookkeeper(), running.uri], OurClient(running.uri).answer)
+    said = play(running, [*languages.bookkeeper(), running.uri], OurClient(running.uri).answer)
     assert said[-1] == "done", said

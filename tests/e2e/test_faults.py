@@ -21,6 +21,8 @@ import pytest
 
 import wire
 from hulse import BINARY, Host, Server, free_port, until
+from processes import cpu_seconds
+from pulsar_support import send_each
 
 TENANT = "/admin/v2/persistent/public/default/"
 EARLIEST = pulsar.InitialPosition.Earliest
@@ -65,10 +67,7 @@ def numbered(number, size=200):
 
 def publish(client, topic, numbers, size=200):
     """Each message is acknowledged (and so a commit of its own) before the next is sent."""
-    producer = client.create_producer(topic, batching_enabled=False)
-    ids = [producer.send(numbered(number, size)) for number in numbers]
-    producer.close()
-    return ids
+    return send_each(client, topic, (numbered(number, size) for number in numbers), batching_enabled=False)
 
 
 def number_of(message):
@@ -137,11 +136,6 @@ def refused(server):
 
 def listing(folder):
     return sorted(str(path.relative_to(folder)) for path in pathlib.Path(folder).rglob("*") if path.name != "LOCK")
-
-
-def cpu_seconds(server):
-    fields = pathlib.Path(f"/proc/{server.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def crc32c(data):
@@ -242,10 +236,10 @@ def test_damage_in_the_middle_is_reported_and_never_skipped(serve, where):
     with connected(server) as client:
         consumer = client.subscribe("hurt", "sub")
         assert take(consumer, 10) + drain(consumer, 1000) == list(range(10)), "up to the damage"
-        before, errors, began = cpu_seconds(server), len(server.log_text().splitlines()), time.monotonic()
+        before, errors, began = cpu_seconds(server.process.pid), len(server.log_text().splitlines()), time.monotonic()
         with pytest.raises(pulsar.Timeout):
             consumer.receive(3000)
-        assert cpu_seconds(server) - before < 0.5
+        assert cpu_seconds(server.process.pid) - before < 0.5
         assert len(server.log_text().splitlines()) - errors <= (time.monotonic() - began) + 2, "no flood"
         reported = lines_with(server, "ERROR", os.path.basename(file), '"offset":')
         offsets = [int(line.split('"offset":')[1].split(",")[0].split("}")[0]) for line in reported]

@@ -1,10 +1,10 @@
 """Our BookKeeper client on four bookies of ours: what every client relies on, through crashes and restarts."""
 
-from crashing import XTASK
+from crashing import XTASK, play
 
 
 def test_what_is_asked_of_a_client(cluster):
     running = cluster(autoRecoveryDaemonEnabled="true")
-    said = running.run([XTASK, "ledgers", "cases", running.uri])
+    said = play(running, [XTASK, "ledgers", "cases", running.uri])
     skipped = {line.split()[1] for line in said if line.startswith("SKIP")}
     assert skipped == {"deferred-sync"}, said

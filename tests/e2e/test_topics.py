@@ -10,6 +10,7 @@ import pulsar
 import pytest
 
 from hulse import slowed, until
+from pulsar_support import send_all
 
 SHARED, EXCLUSIVE, FAILOVER = pulsar.ConsumerType.Shared, pulsar.ConsumerType.Exclusive, pulsar.ConsumerType.Failover
 EARLIEST = pulsar.InitialPosition.Earliest
@@ -22,18 +23,7 @@ def number(message):
 
 def publish(producer, numbers):
     """Sends each number and waits for all receipts; returns their message ids."""
-    ids, failures = [], []
-
-    def receipt(result, message_id):
-        (ids if result == pulsar.Result.Ok else failures).append(message_id if result == pulsar.Result.Ok else result)
-
-    for each in numbers:
-        producer.send_async(f"{each}:".encode().ljust(200, b"."), receipt)
-    producer.flush()
-    # A flush does not wait for callbacks that are already running.
-    until(lambda: len(ids) + len(failures) >= len(numbers), what="the receipts")
-    assert failures == [], failures[:3]
-    return ids
+    return send_all(producer, [f"{each}:".encode().ljust(200, b".") for each in numbers])
 
 
 def receive_all(consumer, count, acknowledge=True):

@@ -2,7 +2,6 @@
 come once and none early. `unacked`: what a message costs beside a million that are not acknowledged."""
 
 import argparse
-import os
 import pathlib
 import socket
 import statistics
@@ -12,6 +11,7 @@ import time
 
 import wire
 from hulse import Server, until
+from processes import cpu_seconds
 from wire import field
 
 STRICT = {"isDelayedDeliveryDeliverAtTimeStrict": "true"}
@@ -102,11 +102,6 @@ def show(what, client):
           f"{times[0]:.1f} ms first, {statistics.median(times):.1f} ms at the median", flush=True)
 
 
-def cpu_seconds(server):
-    fields = pathlib.Path(f"/proc/{server.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 def delayed(server, options):
     count, run, client = options.delayed, options.run, Client(server, "delayed")
     show("empty", client)
@@ -123,7 +118,7 @@ def delayed(server, options):
     client = Client(server.start(), "delayed")
     show(f"{server.ready_seconds:.2f} s after kill -9", client)
     assert client.stats()["msgDelayed"] == count
-    seen, most_mb, cpu = bytearray(count), 0, cpu_seconds(server)
+    seen, most_mb, cpu = bytearray(count), 0, cpu_seconds(server.process.pid)
     for portion, numbers in enumerate(client.receive(count)):
         now = now_ms()
         for number in numbers:
@@ -132,7 +127,7 @@ def delayed(server, options):
         if portion % 100 == 0:
             most_mb = max(most_mb, server.rss_mb())
     print(f"each once and none early, the last {(now_ms() - min(times)) / 1000:.0f} s after the first was due; up to {most_mb:.0f} MB, "
-          f"{(cpu_seconds(server) - cpu) / count * 1e6:.1f} µs of CPU for each", flush=True)
+          f"{(cpu_seconds(server.process.pid) - cpu) / count * 1e6:.1f} µs of CPU for each", flush=True)
     until(lambda: client.stats()["msgBacklog"] == 0, what="an empty backlog")
 
 
@@ -147,12 +142,12 @@ def unacked(server, options):
                 list(client.receive(WINDOW, acks))
 
         exchange(before, acks)
-        marks = [cpu_seconds(server)]
+        marks = [cpu_seconds(server.process.pid)]
         exchange(count // 2, slice(None))
-        marks.append(cpu_seconds(server))
+        marks.append(cpu_seconds(server.process.pid))
         for _ in range(2000):
             client.immediate_ms()
-        each, with_receipt = (marks[1] - marks[0]) / (count // 2), (cpu_seconds(server) - marks[1]) / 2000
+        each, with_receipt = (marks[1] - marks[0]) / (count // 2), (cpu_seconds(server.process.pid) - marks[1]) / 2000
         print(f"{topic}: {client.stats()['unackedMessages']} unacknowledged, {server.rss_mb():.0f} MB; CPU for a message {each * 1e6:.2f} µs, "
               f"for one alone with a write of the cursor {with_receipt * 1e6:.0f} µs", flush=True)
         client.consumer.close()

@@ -23,7 +23,7 @@ from harness import E2E
 from hulse import BINARY, until
 from nodes import AFTER_A_FAULT, running_nodes
 from pulsar.schema import Integer, JsonSchema, Record
-from runtimes_support import quiet_client
+from pulsar_support import connected
 from test_identity import admits_strangers
 from test_nodes import FEW_PARTITIONS, check_backlog, shell, unload, write
 
@@ -55,7 +55,7 @@ def admin(node, *words):
 
 
 def read(node, topic, last):
-    with contextlib.closing(quiet_client(node)) as client:
+    with connected(node) as client:
         reader = client.create_reader(topic, pulsar.MessageId.earliest, is_read_compacted=True)
         return [*iter(lambda: int(reader.read_next(120_000).data()), last), last]
 
@@ -134,7 +134,7 @@ def test_a_producer_brings_a_lost_schema_back(nodes):
     (node,) = nodes.all
     lost = "/admin/v2/schemas/public/default/typed/schema/0"
     assert node.call("GET", lost)[0] == 404
-    with contextlib.closing(quiet_client(node)) as client:
+    with connected(node) as client:
         producer = client.create_producer("typed", schema=JsonSchema(Row))
         consumer = client.subscribe("typed", "s", schema=JsonSchema(Row))
         producer.send(Row(number=1))

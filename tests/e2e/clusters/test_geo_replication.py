@@ -18,6 +18,7 @@ from geo import EARLIEST, NAMESPACE, ask, caught_up, connected, join, path, regi
 from harness import ROOT
 from hulse import BINARY, free_port, until
 from pulsar.schema import Integer, JsonSchema, Record, String
+from pulsar_support import send_all
 from test_authentication import CLASSES, SECRET, token
 
 SHARED = pulsar.ConsumerType.Shared
@@ -43,11 +44,7 @@ def start(tmp_path):
 def send(server, name, texts, **options):
     with connected(server) as client:
         producer = client.create_producer(topic(name), batching_enabled=False, block_if_queue_full=True, **options)
-        results = []
-        for text in texts:
-            producer.send_async(str(text).encode(), lambda result, _: results.append(result))
-        producer.flush()
-        assert until(lambda: len(results) == len(texts)) and set(results) == {pulsar.Result.Ok}
+        send_all(producer, [str(text).encode() for text in texts])
 
 
 def receive(consumer, count):

@@ -20,7 +20,7 @@ from harness import E2E
 from hulse import BINARY, Server, until
 from kafka_support import SECONDS, client_options
 from nodes import AFTER_A_FAULT, refusal, running_nodes
-from runtimes_support import quiet_client
+from pulsar_support import connected
 
 OLD_BINARY = os.environ.get("HULSE_OLD_BIN", BINARY)
 SMALL_LEDGERS = {"managedLedgerMaxEntriesPerLedger": 50, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
@@ -42,7 +42,7 @@ def standalone(node):
 
 def publish(server, count):
     """Returns the ids of the messages."""
-    with contextlib.closing(quiet_client(server)) as client:
+    with connected(server) as client:
         client.subscribe("kept", "all").close()
         producer = client.create_producer("kept")
         return [position(producer.send(b"m", sequence_id=number)) for number in range(count)]
@@ -53,7 +53,7 @@ def position(message_id):
 
 
 def receive(server, subscription, count, acknowledged=()):
-    with contextlib.closing(quiet_client(server)) as client:
+    with connected(server) as client:
         consumer = client.subscribe("kept", subscription, initial_position=pulsar.InitialPosition.Earliest)
         messages = [consumer.receive(120_000) for _ in range(count)]
         for index in acknowledged:
@@ -125,7 +125,7 @@ def test_a_function_of_an_earlier_release_goes_on_with_its_state(tmp_path):
         nodes.run("status", "--wait")
         first.stop()
         destroy(nodes, first)
-        with contextlib.closing(quiet_client(third)) as client:
+        with connected(third) as client:
             results = client.subscribe("golden-out", "fresh", initial_position=pulsar.InitialPosition.Earliest)
             client.create_producer("golden-in").send(b"third")
             until(lambda: results.receive(120_000).data() == b"third 3", what="the third result")

@@ -14,7 +14,7 @@ from cluster_faults import frozen
 from hulse import BINARY, free_port, until
 from machines import running_site
 from nodes import AFTER_A_FAULT, refusal, running_nodes
-from runtimes_support import quiet_client
+from pulsar_support import connected, send_each
 from test_authentication import CLASSES, SECRET, token
 from test_nodes import FEW_PARTITIONS, QUICK, check_backlog, holders, quorums, shell, unload, write
 
@@ -34,14 +34,12 @@ def owner_first(site, **settings):
 
 
 def publish(node):
-    with contextlib.closing(quiet_client(node)) as client:
-        producer = client.create_producer("t", send_timeout_millis=120_000)
-        for number in range(5, MESSAGES):
-            producer.send(b"%d" % number)
+    with connected(node) as client:
+        send_each(client, "t", [b"%d" % number for number in range(5, MESSAGES)], send_timeout_millis=120_000)
 
 
 def check_nothing_is_lost(node):
-    with contextlib.closing(quiet_client(node)) as client:
+    with connected(node) as client:
         client.create_producer("t", send_timeout_millis=120_000).send(b"end")
         reader = client.create_reader("t", pulsar.MessageId.earliest)
         assert [int(body) for body in iter(lambda: reader.read_next(120_000).data(), b"end")] == list(range(MESSAGES))

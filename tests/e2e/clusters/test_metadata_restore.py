@@ -15,21 +15,13 @@ from bookies import Bookie
 from hulse import BINARY, free_port, until
 from kafka_support import client_options, consume, produce
 from offloading import SETTINGS, Topic, verify
+from pulsar_support import connected, read_all
+from restoring import lose_store, metadata, without_metadata
 from test_store_continuity import holds
 
 STRIPED = (3, 2, 2)
 SMALL_LEDGERS = {"managedLedgerMaxEntriesPerLedger": 10, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
 EARLIEST = pulsar.InitialPosition.Earliest
-
-
-def metadata(*arguments, code=0):
-    done = subprocess.run([BINARY, "metadata", *map(str, arguments)], capture_output=True, text=True, timeout=300)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout + done.stderr
-
-
-def connect(server):
-    return contextlib.closing(pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)))
 
 
 def texts(topic, numbers):
@@ -50,11 +42,6 @@ def fill(client, topic, numbers):
         if first % 10 == 5:
             until(lambda full=ledgers[-1]: full in [one["ledgerId"] for one in topic.closed()], what="the rollover")
     return ledgers
-
-
-def read(client, topic, **options):
-    with contextlib.closing(client.create_reader(topic, pulsar.MessageId.earliest, **options)) as reader:
-        return [reader.read_next(30_000).data().decode() for _ in iter(reader.has_message_available, False)]
 
 
 def change(server, method, path, body=None):
@@ -82,30 +69,6 @@ def await_collection(bookies, ledger):
     until(lambda: not any(holds(one, ledger, entry) for one in bookies for entry in (0, 1)), 90, "garbage collection")
 
 
-def lose_store(running, new_store):
-    """Kills every process, and gives the cluster an empty store."""
-    for process in [*running.brokers, *running.bookies]:
-        process.kill9()
-    running.server.stop()
-    shutil.rmtree(running.folder / "store")
-    running.server = new_store(running.folder / "store")
-    running.store = running.server.store
-    for bookie in running.bookies:
-        bookie.settings["metadataServiceUri"] = f"metadata-store:{running.store}"
-
-
-@contextlib.contextmanager
-def without_metadata(bookies):
-    with contextlib.ExitStack() as cleanup:
-        for bookie in bookies:
-            bookie.announce("set by the operator")
-            command = [*bookie.command(), "--without-metadata"]
-            bookie.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=bookie.log)
-            cleanup.callback(bookie.stop)
-            assert b"is ready" in bookie.process.stdout.readline(), bookie.log_text()
-        yield
-
-
 @pytest.mark.parametrize(("lost", "new"), [(cluster.etcd, cluster.zookeeper), (cluster.zookeeper, cluster.etcd)])
 def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lost, new):
     running, backup = start_cluster(bookies=3, store=lost, gcWaitTime=500, zkTimeout=30_000), tmp_path / "backup"
@@ -122,7 +85,7 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
     broker, ledgers = running.broker(STRIPED, **settings), {}
     old, cold, trimmed, table = (Topic(broker, name) for name in ("old", "cold", "trimmed", "table"))
     later = ["new", "parts-partition-0", "parts-partition-1", "persistent://tenant/space/new", "again"]
-    with connect(broker) as client:
+    with connected(broker) as client:
         for topic in ("old", "cold", "trimmed", "table", "again"):
             client.subscribe(topic, "s").close()
             ledgers[topic] = fill(client, Topic(broker, topic), range(15))
@@ -194,7 +157,7 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
         bookie.start()
     broker = running.broker(STRIPED, **settings)
 
-    with connect(broker) as client:
+    with connected(broker) as client:
         [fresh] = publish(client, "fresh", [0])
         assert fresh > max(max(ids) for ids in ledgers.values())
         assert fresh >> 32 == 2, "effectively-once functions rely on this counter"
@@ -203,10 +166,10 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
         # A producer with the name of one from before the restore would lose its messages to deduplication.
         for topic in ("cold", "old"):
             publish(client, topic, range(45, 50))
-            assert read(client, topic) == texts(topic, range(50))
+            assert read_all(client, topic) == texts(topic, range(50))
         for topic in later:
-            assert read(client, topic) == texts(topic, range(100, 125))
-        assert read(client, "table", is_read_compacted=True) == texts("table", range(35, 45))
+            assert read_all(client, topic) == texts(topic, range(100, 125))
+        assert read_all(client, "table", is_read_compacted=True) == texts("table", range(35, 45))
         for topic, subscription, first in [("old", "s", 0), ("old", "a new one", 22), ("trimmed", "s", 33)]:
             assert client.subscribe(topic, subscription).receive(30_000).data().decode() == f"{topic} {first}"
     assert broker.get("/admin/v2/persistent/public/default/parts/partitions")["partitions"] == 2
@@ -225,7 +188,7 @@ def test_bookies_that_failed_and_joined_after_the_backup(start_cluster, tmp_path
     running, backup = start_cluster(bookies=3, gcWaitTime=500, zkTimeout=30_000), tmp_path / "backup"
     broker = running.broker(STRIPED, metadataStoreSessionTimeoutMillis=30_000, **SMALL_LEDGERS)
     failed, topic = running.bookies[0], Topic(broker, "t")
-    with connect(broker) as client:
+    with connected(broker) as client:
         client.subscribe("t", "s").close()
         fill(client, topic, range(15))
         metadata("backup", "--metadata-store", running.store, backup)
@@ -252,8 +215,8 @@ def test_bookies_that_failed_and_joined_after_the_backup(start_cluster, tmp_path
         bookie.start()
     broker = running.broker(STRIPED, metadataStoreSessionTimeoutMillis=30_000)
     broker.announce(failed.id)
-    with connect(broker) as client:
-        assert read(client, "t") == texts("t", range(35))
+    with connected(broker) as client:
+        assert read_all(client, "t") == texts("t", range(35))
 
 
 def test_a_missed_replica_is_repaired_and_a_deleted_one_is_not_asked_for(start_cluster, tmp_path):
@@ -261,7 +224,7 @@ def test_a_missed_replica_is_repaired_and_a_deleted_one_is_not_asked_for(start_c
     broker, quick = running.broker((3, 3, 2), metadataStoreSessionTimeoutMillis=30_000), running.bookies[0]
     broker.announce(quick.id)
     metadata("backup", "--metadata-store", running.store, backup)
-    with connect(broker) as client:
+    with connected(broker) as client:
         client.subscribe("missed", "s").close()
         [deleted] = publish(client, "deleted", [0])
         until(lambda: holds(quick, deleted))
@@ -281,8 +244,8 @@ def test_a_missed_replica_is_repaired_and_a_deleted_one_is_not_asked_for(start_c
     repair = [BINARY, "verify", "--admin-url", broker.web, "--replicas", "--repair", "--yes", "public/default"]
     subprocess.run(repair, check=True, timeout=300)
     assert holds(quick, missed)
-    with connect(broker) as client:
-        assert read(client, "deleted") == texts("deleted", [0])
+    with connected(broker) as client:
+        assert read_all(client, "deleted") == texts("deleted", [0])
 
 
 def test_a_queue_that_is_declared_again_has_its_recovered_messages(start_cluster, tmp_path):
@@ -432,7 +395,7 @@ def test_a_list_of_ledgers_that_outgrows_one_node(start_cluster, tmp_path, monke
 
 
 def test_the_embedded_store_is_copied_to_etcd_and_back(server, tmp_path):
-    with connect(server) as client:
+    with connected(server) as client:
         client.subscribe("t", "s").close()
         publish(client, "t", range(5))
     server.kill9()
@@ -456,6 +419,6 @@ def test_the_embedded_store_is_copied_to_etcd_and_back(server, tmp_path):
     first.write_bytes(first.read_bytes()[:-1])
     assert "truncated or corrupt" in metadata("restore", "--data-dir", server.folder, first, code=1)
     metadata("restore", "--data-dir", server.folder, second, "--yes")
-    with connect(server.start()) as client:
+    with connected(server.start()) as client:
         publish(client, "t", range(5, 10))
-        assert read(client, "t") == texts("t", range(10))
+        assert read_all(client, "t") == texts("t", range(10))

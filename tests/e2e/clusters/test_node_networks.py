@@ -17,7 +17,7 @@ from harness import threads_named
 from hulse import BINARY, Server, until
 from machines import IPV6, running_site
 from nodes import AFTER_A_FAULT, refusal
-from runtimes_support import quiet_client
+from pulsar_support import connected
 from test_nodes import FEW_PARTITIONS, QUICK, check_backlog, quorums, shell, unload, write
 
 PATIENT = {"metadataStoreSessionTimeoutMillis": 600_000, "bookkeeperClientTimeoutInSeconds": 600} | FEW_PARTITIONS
@@ -186,7 +186,7 @@ def test_the_cluster_goes_on_from_the_last_disk(tmp_path):
         check_backlog(survivor, "open")
         check_backlog(survivor, "closed")
         last = write(survivor, "gap")
-        with contextlib.closing(quiet_client(survivor)) as client:
+        with connected(survivor) as client:
             consumer = client.subscribe("gap", "s", initial_position=pulsar.InitialPosition.Earliest)
             received = [consumer.receive(120_000) for _ in range(15)]
         assert [int(message.data()) for message in received] == 3 * list(range(5))

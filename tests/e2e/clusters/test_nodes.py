@@ -18,7 +18,7 @@ from harness import threads_named
 from hulse import BINARY, until
 from nodes import AFTER_A_FAULT, refusal, running_nodes
 from proxies import Proxy
-from runtimes_support import quiet_client
+from pulsar_support import connected
 
 FEW_PARTITIONS = {"mqttSessionLogPartitions": 2, "offsetsTopicNumPartitions": 2, "transactionCoordinatorEnabled": False}
 # Without the end of a backoff at the return of a node, this one would outlast the tests.
@@ -32,14 +32,14 @@ def shell(nodes, *words):
 
 def write(node, topic):
     """Leaves a backlog of five messages, and returns the id of its ledger."""
-    with contextlib.closing(quiet_client(node)) as client:
+    with connected(node) as client:
         client.subscribe(topic, "s").close()
         producer = client.create_producer(topic, send_timeout_millis=120_000)
         return [producer.send(b"%d" % number) for number in range(5)][-1].ledger_id()
 
 
 def check_backlog(node, topic):
-    with contextlib.closing(quiet_client(node)) as client:
+    with connected(node) as client:
         reader = client.create_reader(topic, pulsar.MessageId.earliest)
         assert [int(reader.read_next(120_000).data()) for _ in range(5)] == list(range(5))
 

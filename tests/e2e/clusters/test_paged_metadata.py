@@ -5,8 +5,8 @@ import json
 
 import cluster
 from geo import ask
+from restoring import lose_store, metadata, without_metadata
 from test_deletion import etcdctl, nodes, store
-from test_metadata_restore import lose_store, metadata, without_metadata
 
 assert store  # A fixture.
 

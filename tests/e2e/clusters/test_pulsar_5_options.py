@@ -1,7 +1,6 @@
 """Pulsar 5's options for replication, its fields of functions, and the histograms of managed ledgers."""
 
 import base64
-import contextlib
 import hashlib
 import json
 import socket
@@ -12,7 +11,7 @@ import wire
 from functions_support import Functions
 from geo import ask
 from hulse import until
-from scalable_traffic import connect
+from pulsar_support import connected
 from test_authentication import guarded, token
 from test_pulsar_5 import FUTURE, TOPICS, admin
 from wire import field
@@ -43,7 +42,7 @@ def test_replicators_can_be_the_only_ones_that_add_schemas(server):
     assert server.call("POST", path, True)[0] == 400
     ask(server, "POST", path, False)
     text, replicator = pulsar.schema.StringSchema(), "pulsar.repl.b-->standalone"
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         with pytest.raises(pulsar.IncompatibleSchema):
             client.create_producer("t", producer_name=replicator, schema=text)
         admin(server, "namespaces set-is-allow-auto-update-schema public/default -d --enable-for-replicator true")
@@ -90,7 +89,7 @@ def test_subscriptions_report_the_age_of_their_backlog(configured):
     def age(name):
         return server.get(f"{TOPICS}/t/stats")["subscriptions"][name]["oldestBacklogMessageAgeSeconds"]
 
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         producer = client.create_producer("t")
         for name in "old", "new":
             ask(server, "PUT", f"{TOPICS}/t/subscription/{name}")
@@ -123,7 +122,7 @@ def test_a_function_keeps_the_fields_of_a_later_version(server, tmp_path):
     topic = "public/functions/metadata"
     server.announce('"level":"WARN"')  # The function has no package.
     server.call("PUT", "/admin/v2/namespaces/public/functions")
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         written = client.subscribe(topic, "s")
         producer = client.create_producer(topic)
         producer.send(field(3, field(1, details) + stopped + FUTURE))
@@ -137,7 +136,7 @@ def test_a_function_keeps_the_fields_of_a_later_version(server, tmp_path):
 
 def test_entry_sizes_are_counted_in_the_buckets_of_managed_ledgers(configured):
     server = configured(statsUpdateFrequencyInSecs=1)
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         producer = client.create_producer("t")
 
         def filled():
@@ -159,7 +158,7 @@ def test_entry_sizes_are_counted_in_the_buckets_of_managed_ledgers(configured):
 )
 def test_pauses_of_dispatch_are_counted_by_their_cause(configured, key, member):
     server = configured(**{f"dispatchThrottlingRate{key}": 1})
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         consumer, producer = client.subscribe("t", "s"), client.create_producer("t")
 
         def counted():

@@ -4,7 +4,6 @@ import contextlib
 import subprocess
 
 import amqp_support as amqp
-import cluster
 import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -12,41 +11,15 @@ from hulse import free_port, until
 from kafka_records_wire import EARLIEST, Wire, batch
 from kafka_support import client_options, produce, result
 from offloading import NAMESPACE, Topic, command
-from test_metadata_restore import (
-    await_collection,
-    change,
-    connect,
-    lose_store,
-    metadata,
-    publish,
-    read,
-    texts,
-    without_metadata,
-)
+from pulsar_support import connected, read_all
+from restoring import BackedUpCluster, metadata
+from test_metadata_restore import await_collection, change, publish, texts
 from test_repairs import PATIENT, verify
 
 REPAIR = ["--repair", "--yes", "--exclusive-storage"]
 
 
-class Site:
-    def __init__(self, running, backup, settings):
-        self.running, self.backup, self.settings = running, backup, PATIENT | settings
-        self.broker = running.broker(**self.settings)
-
-    def back_up(self):
-        metadata("backup", "--set", f"metadataStoreUrl={self.running.store}", self.backup)
-
-    def plan(self, *options):
-        return metadata("restore", "--set", f"metadataStoreUrl={self.running.store}", self.backup, *options)
-
-    def restore(self, *options, **settings):
-        lose_store(self.running, cluster.etcd)
-        with without_metadata(self.running.bookies):
-            plan = self.plan("--yes", *options)
-        self.running.bookies[0].start()
-        self.broker = self.running.broker(**self.settings | settings)
-        return plan
-
+class WithTopics(BackedUpCluster):
     def topic(self, name):
         return Topic(self.broker, name)
 
@@ -60,7 +33,10 @@ class Site:
 
 @pytest.fixture
 def start(start_cluster, tmp_path):
-    return lambda **settings: Site(start_cluster(gcWaitTime=500, zkTimeout=30_000), tmp_path / "backup", settings)
+    def start(**settings):
+        return WithTopics(start_cluster(gcWaitTime=500, zkTimeout=30_000), tmp_path / "backup", PATIENT | settings)
+
+    return start
 
 
 @pytest.fixture
@@ -72,7 +48,7 @@ def offloaded(start, tmp_path):
     site = start(
         **store, managedLedgerOffloadDeletionLagMs=0, managedLedgerOffloadAllowedEndpoints=f"file://{tmp_path}"
     )
-    with connect(site.broker) as client:
+    with connected(site.broker) as client:
         for name in "t", "own":
             client.subscribe(name, "s").close()
         policies = f"{site.topic('own').path}/offloadPolicies"
@@ -99,7 +75,7 @@ def receive(client, name, count):
 def test_a_backup_knows_its_stores(offloaded):
     plan = offloaded.restore()
     assert (offloaded.backlog("t"), offloaded.backlog("own")) == (10, 10) and "UNCHECKED" not in plan, plan
-    with connect(offloaded.broker) as client:
+    with connected(offloaded.broker) as client:
         for name in "t", "own":
             assert receive(client, name, 10) == texts(name, range(10))
 
@@ -134,7 +110,7 @@ def test_a_repair_attaches_offloaded_ledgers_and_never_deletes_them(offloaded, t
     site.restore("--without-tiered-storage", kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}")
     site.broker.announce("fenced|closed without storing its final state")
     # The subscription passes the place of the missing ledgers.
-    with connect(site.broker) as client:
+    with connected(site.broker) as client:
         publish(client, "t", [10])
     change(site.broker, "POST", f"{site.topic('t').path}/subscription/s/skip_all")
     site.accept()
@@ -147,7 +123,7 @@ def test_a_repair_attaches_offloaded_ledgers_and_never_deletes_them(offloaded, t
         change(site.broker, "POST", f"{NAMESPACE}/orphans", body)
     code, report = verify(site.broker, *REPAIR, "--attach")
     assert code == 0 and len(report["repair"]["repaired"]) == 4, report
-    with connect(site.broker) as client:
+    with connected(site.broker) as client:
         assert receive(client, "t", 11) == texts("t", range(11))
         assert receive(client, "own", 10) == texts("own", range(10))
     with contextlib.closing(Wire(port)) as wire:
@@ -203,7 +179,7 @@ def test_a_repair_attaches_a_ledger_on_bookies_that_an_outdated_node_lacks(start
     site, node = start(), "/managed-ledgers/public/default/persistent/t"
     etcdctl = ["etcdctl", f"--endpoints=127.0.0.1:{site.running.server.port}"]
     site.broker.announce("fenced|closed without storing its final state")
-    with connect(site.broker) as client:
+    with connected(site.broker) as client:
         client.subscribe("t", "s").close()
         publish(client, "t", range(3))
         outdated = subprocess.check_output([*etcdctl, "get", node, "--print-value-only"], timeout=60)[:-1]
@@ -220,7 +196,7 @@ def test_a_ledger_stays_detached_when_its_topic_trims_past_it(start):
     site, node = start(), "/managed-ledgers/public/default/persistent/t"
     etcdctl, topic = ["etcdctl", f"--endpoints=127.0.0.1:{site.running.server.port}"], site.topic("t")
     site.broker.announce("fenced|closed without storing its final state")
-    with connect(site.broker) as client:
+    with connected(site.broker) as client:
         client.subscribe("t", "s").close()
         publish(client, "t", [0])
         outdated = subprocess.check_output([*etcdctl, "get", node, "--print-value-only"], timeout=60)[:-1]
@@ -280,7 +256,7 @@ EVICTION = {"limitTime": 1, "policy": "consumer_backlog_eviction"}
 )
 def test_no_policy_removes_messages_until_the_restore_is_accepted(start, policy, value):
     site = start()
-    with connect(site.broker) as client:
+    with connected(site.broker) as client:
         for name in "idle", "t":
             client.subscribe(name, "s").close()
         publish(client, "idle", range(5))
@@ -295,7 +271,7 @@ def test_no_policy_removes_messages_until_the_restore_is_accepted(start, policy,
     assert (site.backlog("idle"), site.backlog("t")) == (5, 50)
     assert site.broker.call("DELETE", f"{NAMESPACE}/properties")[0] == 204
     assert site.broker.get(f"{NAMESPACE}/properties") == {"hulse.held-1": "true"}
-    with connect(site.broker) as client:
+    with connected(site.broker) as client:
         for name in "new", "control":
             client.subscribe(name, "s").close()
             publish(client, name, range(3))
@@ -304,7 +280,7 @@ def test_no_policy_removes_messages_until_the_restore_is_accepted(start, policy,
         change(site.broker, "POST", f"{site.topic('control').path}/{own}", value)
         until(lambda: site.backlog("control") == 0, 120)
         assert (site.backlog("idle"), site.backlog("t"), site.backlog("new")) == (5, 50, 3)
-        assert len(read(client, "t", is_read_compacted=True)) == 50
+        assert len(read_all(client, "t", is_read_compacted=True)) == 50
     # The next check of the TTL is a minute away.
     if value == EVICTION:
         site.accept()
@@ -347,7 +323,7 @@ def test_the_limits_of_queues_and_kafka_topics_wait_too(start):
 def test_partition_counts_return(start):
     site = start()
     change(site.broker, "PUT", "persistent/public/default/grown/partitions", 2)
-    with connect(site.broker) as client:
+    with connected(site.broker) as client:
         [before] = publish(client, "grown-partition-0", [0])
         site.back_up()
         change(site.broker, "PUT", "persistent/public/default/new/partitions", 8)
@@ -370,7 +346,7 @@ def test_deduplication_state_returns(start, by_policy):
     site = start(brokerDeduplicationEnabled=str(not by_policy).lower(), kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}")
 
     def send(numbers):
-        with connect(site.broker) as client, contextlib.closing(Wire(port)) as wire:
+        with connected(site.broker) as client, contextlib.closing(Wire(port)) as wire:
             client.subscribe("t", "s").close()
             producer = client.create_producer("t", producer_name="p")
             if by_policy:
@@ -380,7 +356,7 @@ def test_deduplication_state_returns(start, by_policy):
                 producer.send(f"t {number}".encode(), sequence_id=number)
             client.subscribe("k", "s").close()
             assert wire.produce("k", batch(b"once", producer=(7, 0, 0))) == (0, 0)
-            return read(client, "t")
+            return read_all(client, "t")
 
     site.back_up()
     send(range(3))

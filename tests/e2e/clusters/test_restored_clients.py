@@ -10,32 +10,23 @@ from confluent_kafka import TopicPartition
 from hulse import free_port, until
 from kafka_support import SECONDS, client_options, consume, produce, result
 from offloading import Topic
-from test_metadata_restore import await_collection, change, compact, lose_store, metadata, without_metadata
+from restoring import BackedUpCluster
+from test_metadata_restore import await_collection, change, compact
 from test_streams import CONNECT_COORDINATOR, END_TXN, NEW_TXN, Client
 
 LOOKUP = 23
 
 
-class Site:
+class WithClients(BackedUpCluster):
     """A cluster that moves from ZooKeeper to etcd when it is restored."""
 
     def __init__(self, running, backup):
-        self.running, self.backup, self.kafka = running, backup, f"127.0.0.1:{free_port()}"
+        self.kafka = f"127.0.0.1:{free_port()}"
         self.mqtt, listener = mqtt_support.listener()
-        self.settings = {"kafkaListeners": f"PLAINTEXT://{self.kafka}", "mqttListeners": listener}
-        self.settings |= {"offsetsTopicNumPartitions": 1, "mqttSessionLogPartitions": 1}
-        self.settings |= {"transactionCoordinatorEnabled": "true", "metadataStoreSessionTimeoutMillis": 30_000}
-        self.broker = running.broker(**self.settings)
-
-    def back_up(self):
-        metadata("backup", "--metadata-store", self.running.store, self.backup)
-
-    def restore(self):
-        lose_store(self.running, cluster.etcd)
-        with without_metadata(self.running.bookies):
-            metadata("restore", "--metadata-store", self.running.store, self.backup, "--yes")
-        self.running.bookies[0].start()
-        self.broker = self.running.broker(**self.settings)
+        settings = {"kafkaListeners": f"PLAINTEXT://{self.kafka}", "mqttListeners": listener}
+        settings |= {"offsetsTopicNumPartitions": 1, "mqttSessionLogPartitions": 1}
+        settings |= {"transactionCoordinatorEnabled": "true", "metadataStoreSessionTimeoutMillis": 30_000}
+        super().__init__(running, backup, settings)
 
     def produce(self, topic, values, **fields):
         return produce(confluent_kafka.Producer(client_options(self.kafka)), topic, values, **fields)
@@ -46,7 +37,8 @@ class Site:
 
 @pytest.fixture
 def site(start_cluster, tmp_path):
-    return Site(start_cluster(store=cluster.zookeeper, gcWaitTime=500, zkTimeout=30_000), tmp_path / "backup")
+    running = start_cluster(store=cluster.zookeeper, gcWaitTime=500, zkTimeout=30_000)
+    return WithClients(running, tmp_path / "backup")
 
 
 def test_groups_keep_their_offsets_on_non_partitioned_topics(site):

@@ -14,13 +14,13 @@ import wire
 from functions_support import PYTHON, Functions
 from hulse import until
 from pulsar import ConsumerType
+from pulsar_support import quiet_client
 from scalable_traffic import (
     SCALABLE,
     Order,
     active,
     change,
     change_at_random,
-    connect,
     consuming,
     create,
     producer_of,
@@ -40,7 +40,7 @@ DEDUPLICATING = {"brokerDeduplicationEnabled": "true"}
 
 @pytest.fixture
 def client(server):
-    with contextlib.closing(connect(server)) as connected:
+    with contextlib.closing(quiet_client(server)) as connected:
         yield connected
 
 
@@ -60,7 +60,7 @@ def backlog(server):
 def test_each_message_comes_once_and_in_order_across_splits_and_merges(configured, options):
     server, dice = configured(**DEDUPLICATING), random.Random(1)
     create(server, "x")
-    with contextlib.closing(connect(server)) as client, consuming(client, "x", "s", consumers=3) as order:
+    with contextlib.closing(quiet_client(server)) as client, consuming(client, "x", "s", consumers=3) as order:
         producer = producer_of(client, "x", **options)
         for first in range(0, 3000, 500):
             send(producer, range(first, first + 500))
@@ -74,7 +74,7 @@ def test_surplus_key_shared_consumers_get_entry_buckets(configured):
     intervals = {f"scalableTopic{name}IntervalSeconds": 1 for name in ("AutoScale", "LoadReport")}
     server = configured(statsUpdateFrequencyInSecs=1, scalableTopicMaxSegments=1, **intervals)
     create(server, "x")
-    with contextlib.closing(connect(server)) as client, consuming(client, "x", "s", consumers=6) as order:
+    with contextlib.closing(quiet_client(server)) as client, consuming(client, "x", "s", consumers=6) as order:
         producer = producer_of(client, "x")
 
         def all_work():
@@ -164,7 +164,7 @@ def test_single_consumers_and_chunks_on_the_segments_of_two_brokers(brokers):
         assert order.count == count
         return messages[-1]
 
-    with contextlib.closing(connect(server)) as client:
+    with contextlib.closing(quiet_client(server)) as client:
         exclusive = client.subscribe("x", "s")
         with pytest.raises(pulsar.ConsumerBusy):
             client.subscribe("x", "s")
@@ -213,7 +213,7 @@ def test_the_chunks_before_a_split_are_copied_to_the_child(configured, is_killed
             server.kill9()
             server.start()
             connection = None
-    with contextlib.closing(connect(server)) as client:
+    with contextlib.closing(quiet_client(server)) as client:
         for name, kind in ("s", ConsumerType.KeyShared), ("q", ConsumerType.Shared):
             assert client.subscribe("x", name, kind).receive(30_000).data() == b"01234"
 
@@ -263,7 +263,7 @@ def test_the_size_of_retention_holds_across_segments(configured):
     server = configured(scalableTopicAutoScaleIntervalSeconds=1, scalableTopicAutoScaleEnabled="false")
     create(server, "x", "s")
     server.call("POST", f"{CLASSIC}/x/retention", {"retentionTimeInMinutes": -1, "retentionSizeInMB": 1})
-    with contextlib.closing(connect(server)) as client:
+    with contextlib.closing(quiet_client(server)) as client:
         producer = client.create_producer("x")
         for segment in range(5):
             producer.send(bytes(600_000))
@@ -286,7 +286,7 @@ def test_active_segments_on_two_brokers_share_the_size_of_retention(start_cluste
     retention = {"retentionTimeInMinutes": -1, "retentionSizeInMB": 1}
     server.call("POST", "/admin/v2/namespaces/public/default/retention", retention)
     create(server, "x", "s", segments=4)
-    with contextlib.closing(connect(server)) as client:
+    with contextlib.closing(quiet_client(server)) as client:
         producer = client.create_producer("x")
         for number in range(80):
             producer.send(b"%50000d" % number, partition_key=f"k{number}")
@@ -404,7 +404,7 @@ def test_what_a_sealed_segment_has_is_not_stored_again_after_a_crash(configured)
     server = configured(**DEDUPLICATING)
     create(server, "x", "s")
     for last_id, count in (-1, 150), (150, 400):
-        with contextlib.closing(connect(server)) as client:
+        with contextlib.closing(quiet_client(server)) as client:
             producer = producer_of(client, "x", producer_name="p")
             assert producer.last_sequence_id() == last_id
             # The client takes the sequence id 0 for none.
@@ -414,7 +414,7 @@ def test_what_a_sealed_segment_has_is_not_stored_again_after_a_crash(configured)
         change_at_random(server, "x", random.Random(0))
         server.kill9()
         server.start()
-    with contextlib.closing(connect(server)) as client, consuming(client, "x", "s") as order:
+    with contextlib.closing(quiet_client(server)) as client, consuming(client, "x", "s") as order:
         order.wait_for(400)
     assert order.repeated == 0
 
@@ -423,7 +423,7 @@ def test_a_producer_that_dies_leaves_no_gap_below_its_last_sequence_id(configure
     """`a` belongs to segment 0, which takes nothing until it is split, and `key-1` to segment 1."""
     server = configured(**DEDUPLICATING)
     create(server, "x", segments=2)
-    with contextlib.closing(connect(server)) as client:
+    with contextlib.closing(quiet_client(server)) as client:
         consumer, link = client.subscribe("x", "s", ConsumerType.Shared), wire.Connection(server.port, 60)
         link.command(wire.PRODUCER, field(1, "x") + field(2, 1) + field(3, 1) + field(4, "wire"))
         assert link.read()[0] == wire.PRODUCER_SUCCESS
@@ -465,7 +465,7 @@ def test_a_producer_that_dies_with_its_broker_skips_nothing_and_repeats_nothing(
         server.kill9()
     server.start()
     change(server, "x", 0)
-    with contextlib.closing(connect(server)) as client:
+    with contextlib.closing(quiet_client(server)) as client:
         producer = client.create_producer("x", producer_name="wire")
         assert (producer.last_sequence_id(), backlog(server)) == (2, 2)
         for number, key in enumerate(["a", "key-1", "key-1"], 1):
@@ -486,7 +486,7 @@ def test_a_journal_ends_with_its_producer_or_its_topic(start_cluster):
     running = start_cluster()
     server = running.broker(**DEDUPLICATING)
     create(server, "x", "s", segments=2)
-    with contextlib.closing(connect(server)) as client:
+    with contextlib.closing(quiet_client(server)) as client:
         for name, expected in (None, (0, 0)), ("p", (1, 1)):
             producer = producer_of(client, "x", producer_name=name, batching_max_publish_delay_ms=600_000)
             send(producer, range(100))
@@ -506,7 +506,7 @@ def test_a_journal_ends_with_its_producer_or_its_topic(start_cluster):
 def test_the_live_producers_of_a_killed_broker_store_each_message_once(configured):
     server = configured(**DEDUPLICATING)
     create(server, "x", "s", segments=3)
-    with contextlib.closing(connect(server)) as client:
+    with contextlib.closing(quiet_client(server)) as client:
         options = {"batched": {"batching_max_messages": 30}, "single": {"batching_enabled": False}}
         for step, (name, own) in enumerate(options.items()):
             producer = producer_of(client, "x", producer_name=name, **own)
@@ -529,7 +529,7 @@ def test_segments_on_other_brokers_survive_a_kill(start_cluster):
     relay, other = sorted(brokers, key=lambda one: one.url != one.owner("x"))
     for broker in brokers:
         broker.announce('"level":"WARN"')
-    with contextlib.closing(connect(*brokers)) as client:
+    with contextlib.closing(quiet_client(*brokers)) as client:
         with consuming(client, "x", "s") as order:
             producer = producer_of(client, "x")
             for step, victim in enumerate([None, other, None, relay, None]):
@@ -549,13 +549,13 @@ def test_clients_go_on_after_a_migration(configured, partitions):
     server = configured(**DEDUPLICATING)
     if partitions:
         server.call("PUT", "/admin/v2/persistent/public/default/x/partitions", partitions)
-    with contextlib.closing(connect(server)) as client:
+    with contextlib.closing(quiet_client(server)) as client:
         client.subscribe("x", "s", ConsumerType.KeyShared)
         producer = client.create_producer("x", producer_name="p")
         for number in range(150):
             producer.send(b"%d" % number, partition_key=f"k{number % 100}", sequence_id=number + 1)
     until(lambda: server.call("POST", f"{SCALABLE}/x/migrate")[0] == 204)
-    with contextlib.closing(connect(server)) as client:
+    with contextlib.closing(quiet_client(server)) as client:
         producer = producer_of(client, "x", producer_name="p")
         assert producer.last_sequence_id() == 150
         send(producer, range(150, 500))
@@ -627,7 +627,7 @@ def test_the_rights_of_the_topic_apply(guarded):
     server.announce("denied")
     create(server, "x")
     assert server.call("POST", f"{SCALABLE}/x/permissions/app", ["produce"])[0] == 204
-    with contextlib.closing(connect(server, authentication=pulsar.AuthenticationToken(token("app")))) as client:
+    with contextlib.closing(quiet_client(server, authentication=pulsar.AuthenticationToken(token("app")))) as client:
         producer = client.create_producer("x")
         producer.send(b"x")
         with pytest.raises(pulsar.AuthorizationError):
@@ -659,7 +659,7 @@ def test_the_subscriptions_of_a_function_come_and_go_with_it(configured, tmp_pat
         create(server, topic)
     assert "use retainKeyOrdering" in functions.refused(*functions.up("--retain-ordering"))
     assert "as persistent://public/default/in" in functions.refused(*functions.up(inputs="topic://public/default/in"))
-    with contextlib.closing(connect(server)) as client:
+    with contextlib.closing(quiet_client(server)) as client:
         consumer, producer = client.subscribe("out", "s", ConsumerType.KeyShared), client.create_producer("in")
         producer.send(b"earlier", partition_key="k")
         functions.run(*functions.up("--retain-key-ordering", "--max-message-retries", 1, "--dead-letter-topic", "dead"))
@@ -690,7 +690,7 @@ def test_consumers_get_broker_entry_metadata_if_it_is_exposed(server, client, br
     client.create_producer("t").send(b"x")
     assert entry_metadata(server, "t", 1) == []
     create(brokers[0], "x", segments=4)
-    with contextlib.closing(connect(*brokers)) as other:
+    with contextlib.closing(quiet_client(*brokers)) as other:
         for topic, logs in ("t", 1), ("x", 4):
             producer, start = producer_of(other, topic, batching_enabled=False), int(time.time() * 1000)
             send(producer, range(30))

@@ -11,17 +11,8 @@ import pulsar
 import wire
 from harness import E2E
 from hulse import Server, until
-from scalable_traffic import (
-    SCALABLE,
-    active,
-    change_at_random,
-    connect,
-    consuming,
-    create,
-    producer_of,
-    send,
-    status_of,
-)
+from pulsar_support import quiet_client
+from scalable_traffic import SCALABLE, active, change_at_random, consuming, create, producer_of, send, status_of
 from test_authentication import CLASSES, SECRET, token
 from test_streams import (
     ADD_PARTITION,
@@ -82,7 +73,7 @@ def test_bundles_move_behind_a_proxy_with_authentication(start_cluster, proxied,
     proxy.headers = {"Authorization": f"Bearer {token('ours')}"}
     until(lambda: all(status_of(proxy, "GET", broker.web + SCALABLE) == 200 for broker in brokers))
     create(proxy, "x", "audit", segments=2)
-    with contextlib.closing(connect(proxy, authentication=pulsar.AuthenticationToken(token("ours")))) as client:
+    with contextlib.closing(quiet_client(proxy, authentication=pulsar.AuthenticationToken(token("ours")))) as client:
         with consuming(client, "x", "s") as order:
             producer = producer_of(client, "x")
             for step in range(2):

@@ -7,7 +7,8 @@ import wire
 from cluster_faults import frozen
 from hulse import until
 from offloading import NAMESPACE, command
-from scalable_traffic import change, connect, create
+from pulsar_support import connected
+from scalable_traffic import change, create
 from test_deletion import etcdctl, nodes
 from test_golden_directories import unpack
 from test_scalable_classic import DEDUPLICATING, backlog, send_past_a_stuck_segment
@@ -39,7 +40,7 @@ def send_pair(link, number, body=b""):
 
 
 def last_sequence_id(server):
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         return client.create_producer("x", producer_name="wire").last_sequence_id()
 
 
@@ -80,7 +81,7 @@ def test_a_full_journal_is_replaced_but_not_while_the_metadata_store_is_away(sta
     for one in server, *running.bookies:
         one.announce(WITHOUT_STORE)
     create(server, "x", "s", segments=2)
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         options = {"batching_max_messages": 2, "batching_max_allowed_size_in_bytes": 3 * MB}
         options |= {"batching_enabled": True, "batching_max_publish_delay_ms": 600_000, "send_timeout_millis": 120_000}
         producer = client.create_producer("x", producer_name="wire", block_if_queue_full=True, **options)

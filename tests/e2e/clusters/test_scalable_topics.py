@@ -10,7 +10,8 @@ import cluster
 import offloading
 import wire
 from hulse import BINARY, until
-from test_metadata_restore import change, lose_store, metadata, without_metadata
+from restoring import lose_store, metadata, without_metadata
+from test_metadata_restore import change
 from test_pulsar_5 import admin
 from zookeeper_wire import Nodes
 

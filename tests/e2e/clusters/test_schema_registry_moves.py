@@ -1,7 +1,6 @@
 """Confluent's records stay decodable in two tenants while topics move, and while the metadata store is away."""
 
 import base64
-import contextlib
 import json
 import signal
 
@@ -13,7 +12,7 @@ from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.serialization import SerializationContext
 from hulse import free_port, until
 from kafka_support import SECONDS, client_options, produce
-from runtimes_support import quiet_client
+from pulsar_support import connected
 from sql_support import record
 from test_store_outage import WITHOUT_STORE
 
@@ -46,7 +45,7 @@ def test_records_are_decoded_through_moves_and_an_outage(start_cluster):
     def receive(reader):
         return reader.read_next(SECONDS * 1000)
 
-    with contextlib.closing(quiet_client(first)) as app:
+    with connected(first) as app:
         readers = {}
         for namespace, schema in SCHEMAS.items():
             typed = pulsar.schema.AvroSchema(None, schema)

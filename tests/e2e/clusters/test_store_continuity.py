@@ -11,6 +11,7 @@ import pytest
 from bookies import Bookie
 from cluster_faults import freeze
 from hulse import BINARY, until
+from pulsar_support import connected, read_all, send_each
 from test_auto_recovery import ENTRIES, AutoRecovery, shell, write
 
 TOPICS = "/admin/v2/persistent/public/default"
@@ -22,7 +23,7 @@ class AcceptingBookie(Bookie):
         return [*super().command(**changed), "--accept-older-store"]
 
 
-class Site:
+class ReplaceableStore:
     """A metadata store whose files can be exchanged, and the processes that use it."""
 
     def __init__(self, folder, kind):
@@ -30,19 +31,6 @@ class Site:
         self.server = getattr(cluster, kind)(folder / "store")
         self.data = folder / ("store/member" if kind == "etcd" else "store/data")
         self.uri = f"metadata-store:{self.server.store}"
-
-    def initialize(self):
-        command = [
-            BINARY,
-            "initialize-cluster-metadata",
-            "-c",
-            "test",
-            "-md",
-            self.server.store,
-            "-uw",
-            "http://127.0.0.1:1",
-        ]
-        subprocess.run(command, check=True, capture_output=True, timeout=60)
 
     def bookie(self, kind=Bookie, **settings):
         started = kind(self.folder / f"process{len(self.processes)}", self.uri, **{"gcWaitTime": 200, **settings})
@@ -72,9 +60,9 @@ class Site:
 
 @pytest.fixture
 def site(request, tmp_path):
-    made = Site(tmp_path, getattr(request, "param", "etcd"))
+    made = ReplaceableStore(tmp_path, getattr(request, "param", "etcd"))
     try:
-        made.initialize()
+        cluster.initialize(made.server.store)
         yield made
     finally:
         for process in made.processes:
@@ -85,16 +73,14 @@ def site(request, tmp_path):
 
 def publish(broker, topic):
     """Returns the ledger that holds the ten messages."""
-    with contextlib.closing(pulsar.Client(broker.url)) as client:
+    with connected(broker) as client:
         client.subscribe(topic, "s").close()
-        producer = client.create_producer(topic)
-        return [producer.send(topic.encode()) for _ in range(10)][-1].ledger_id()
+        return send_each(client, topic, [topic.encode()] * 10)[-1].ledger_id()
 
 
 def read(broker, topic):
-    with contextlib.closing(pulsar.Client(broker.url)) as client:
-        reader = client.create_reader(topic, pulsar.MessageId.earliest)
-        return [reader.read_next(30_000).data().decode() for _ in iter(reader.has_message_available, False)]
+    with connected(broker) as client:
+        return read_all(client, topic)
 
 
 def holds(bookie, ledger, entry=0):
@@ -191,7 +177,7 @@ def test_a_bookie_waits_for_its_own_cluster(site):
     bookie, broker = site.bookie(), site.broker()
     publish(broker, "a")
     real = site.replace_store(None)
-    site.initialize()
+    cluster.initialize(site.server.store)
     logs(bookie, "belongs to another cluster")
     until(
         lambda: bookie.gauge("hulse_garbage_stopped") and bookie.gauge("bookie_SERVER_STATUS") == -1, what="the alerts"

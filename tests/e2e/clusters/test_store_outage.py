@@ -10,7 +10,6 @@ import time
 import amqp_support as amqp
 import cluster
 import confluent_kafka
-import pulsar
 import pytest
 import rocketmq_support as rocketmq
 from cluster_faults import frozen
@@ -18,6 +17,7 @@ from hulse import free_port, until
 from kafka_support import client_options, consume
 from mqtt_support import Device
 from offloading import SETTINGS, Topic, payload, send
+from pulsar_support import quiet_client
 from wire import SEND_RECEIPT
 
 SECONDS = 60
@@ -50,7 +50,7 @@ class Clients:
             return cleanup.enter_context(contextlib.closing(client))
 
         self.sent, self.longest = 0, collections.Counter()
-        self.client = closed(pulsar.Client(one.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)))
+        self.client = closed(quiet_client(one))
         self.consumer = self.client.subscribe("p", "s")
         self.producer = self.client.create_producer("p")
         first, second = (f"127.0.0.1:{broker.ports['kafka']}" for broker in (one, two))

@@ -16,6 +16,7 @@ from database_support import bench, databases, db, on
 from google.protobuf import descriptor_pb2, message_factory
 from kafka_support import consume, kafka, produce
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
+from pulsar_support import quiet_client
 from sql_support import record, shell
 from test_connector_databases import reasons
 from test_console import browse
@@ -143,7 +144,7 @@ def test_typed_functions(server, kind):
     write(server, kind, "in", (4, UNKNOWN), (100, TEA))
     of = "protobuf_native" if kind == "protobuf" else kind
     config = {"inputs": [], "inputSpecs": {"in": {"schemaType": of}}}
-    client = runtimes_support.quiet_client(server)
+    client = quiet_client(server)
     try:
         wasm = runtimes_support.Function(server, client, "w", "w.wasm", PASS_THROUGH, **config)
         config |= {"className": "p.F", "inputTypeClassName": "p.R"}

@@ -16,7 +16,8 @@ import runtimes_support
 from functions_support import PYTHON, Functions, is_alive
 from harness import E2E
 from hulse import HERE, until
-from runtimes_support import quiet_client, send
+from pulsar_support import quiet_client
+from runtimes_support import send
 from test_function_security import Security, bearer
 from wasm_support import PASS_THROUGH, path_with_hulse_io
 

@@ -3,7 +3,6 @@
 import functools
 import json
 import signal
-import subprocess
 import time
 import urllib.request
 
@@ -13,7 +12,7 @@ import pytest
 import wire
 from cluster_faults import freeze
 from console_support import CHECKS, TOPICS, drive
-from hulse import BINARY, HERE, Server, until
+from hulse import HERE, Server, until
 from test_authentication import client, guarded, token
 from test_auto_recovery import AutoRecovery
 from test_console import browse
@@ -222,8 +221,7 @@ def test_bookies_with_a_metadata_store_of_their_own(tmp_path):
     running = cluster.Cluster(tmp_path, cluster.etcd(tmp_path / "etcd"), [HERE], zkTimeout=30_000)
     own = cluster.etcd(tmp_path / "own")
     try:
-        found = [BINARY, "initialize-cluster-metadata", "-c", "test", "-md", own.store, "-uw", "http://127.0.0.1:1"]
-        subprocess.run(found, check=True, capture_output=True, timeout=60)
+        cluster.initialize(own.store)
         settings = {"bookkeeperMetadataServiceUri": running.uri, "metadataStoreSessionTimeoutMillis": 30_000}
         broker, (bookie,) = running.broker(store=own.store, **settings), running.bookies
         assert broker.get("/admin/v2/bookies/all") == {"bookies": [{"bookieId": bookie.id}]}

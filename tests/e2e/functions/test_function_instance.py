@@ -13,6 +13,7 @@ import pytest
 import wire
 from cluster_faults import freeze
 from hulse import until
+from pulsar_support import quiet_client
 from wasm_support import BUILD, PASS_THROUGH, module
 
 ADMIN = "/admin/v2/persistent/public/default/"
@@ -65,7 +66,7 @@ class Bench:
 
     def __init__(self, server, folder):
         self.server, self.instances = server, []
-        self.client = pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+        self.client = quiet_client(server)
         self.pass_through = folder / "pass_through.wasm"
         self.pass_through.write_bytes(PASS_THROUGH)
 

@@ -16,6 +16,8 @@ import pytest
 import runtimes_support as support
 from cluster_faults import frozen
 from hulse import until
+from processes import cpu_seconds
+from pulsar_support import quiet_client
 from runtimes_support import Function, Refused, is_alive
 
 SECRET = "correct-horse-battery"
@@ -28,7 +30,7 @@ def worker(configured):
 
         def start(**settings):
             server = configured(**support.SETTINGS | settings)
-            client = support.quiet_client(server)
+            client = quiet_client(server)
             stack.callback(client.close)
             return lambda *arguments, **config: Function(server, client, *arguments, **config)
 
@@ -509,8 +511,8 @@ def test_a_loop_is_held_at_its_cpu_limit(worker):
     if "cpu (0.2, cgroup)" not in status["isolation"]:
         pytest.skip(f"this machine gives the worker no cgroup: {status['isolation']}")
     assert function.ask(1) == "looping"
-    began, used = time.monotonic(), support.cpu_seconds(status["pid"])
-    until(lambda: support.cpu_seconds(status["pid"]) > used + 0.3, seconds=120, what="the loop")
+    began, used = time.monotonic(), cpu_seconds(status["pid"])
+    until(lambda: cpu_seconds(status["pid"]) > used + 0.3, seconds=120, what="the loop")
     assert time.monotonic() - began > 1.2
     function.kill()
 

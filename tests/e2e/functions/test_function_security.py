@@ -12,7 +12,8 @@ from certificates import Authority
 from cluster import etcd
 from functions_support import PYTHON, UP, Functions, Worker
 from hulse import BINARY, Server, free_port, until
-from runtimes_support import Function, quiet_client
+from pulsar_support import quiet_client
+from runtimes_support import Function
 
 PATH = "/admin/v3/functions/public/default"
 TOKENS = "org.apache.pulsar.broker.authentication.AuthenticationProviderToken"

@@ -9,7 +9,8 @@ import pytest
 from certificates import Authority, openssl
 from functions_support import PYTHON, Functions
 from hulse import Host, Server, free_port, until
-from runtimes_support import Function, quiet_client
+from pulsar_support import connected
+from runtimes_support import Function
 
 EVALUATE = """import os, socket
 def process(value):
@@ -33,7 +34,7 @@ def evaluator(tmp_path):
             tmp_path.chmod(0o700)
             server = Server(tmp_path / "data", settings=PYTHON | settings, host=Host("127.0.0.1", enter))
             stack.callback(server.start().stop)
-            client = stack.enter_context(contextlib.closing(quiet_client(server)))
+            client = stack.enter_context(connected(server))
             return Function(server, client, "f", "f.py", EVALUATE, className="f")
 
         yield start

@@ -14,13 +14,14 @@ from typing import Any
 
 import amqp_support as amqp
 import pika
-import pulsar
 import pytest
 import rocketmq_support as rocketmq
 import wire
 from hulse import free_port, until
 from mqtt_support import LASTING, PUBACK, PUBCOMP, PUBREC, PUBREL, Wire, listener, publish_packet
 from nodes import running_nodes
+from processes import status_mb
+from pulsar_support import quiet_client
 from websocket import Refused, WebSocket
 
 LIMIT_MB = 128
@@ -36,11 +37,6 @@ MAX_MESSAGE_BYTES = 5 << 20
 
 REFUSAL = "has used up its share of --memory-limit"
 QUOTA_EXCEEDED = 0x97
-
-
-def status_mb(server, key):
-    status = pathlib.Path(f"/proc/{server.process.pid}/status").read_text()
-    return int(status.split(f"{key}:")[1].split()[0]) / 1024
 
 
 def charged_mb(server, tenant="public"):
@@ -92,7 +88,7 @@ def serve_another_tenant(server):
 
 
 def fill(server, topic, count, size):
-    client = pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    client = quiet_client(server)
     producer = client.create_producer(topic)
     for _ in range(count):
         producer.send(bytes(size))
@@ -186,7 +182,7 @@ def websocket_sessions(server):
             sessions.append(WebSocket(server, "/ws/v2/reader/persistent/public/default/t", timeout=120))
             sessions[-1].socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     assert refused.value.args[0] == 503 and REFUSAL in refused.value.args[1]
-    print(f"{len(sessions)} idle sessions: {status_mb(server, 'VmRSS'):.0f} MB")
+    print(f"{len(sessions)} idle sessions: {status_mb(server.process.pid, 'VmRSS'):.0f} MB")
     assert len(sessions) > 300
     fill(server, "t", 100, 100_000)
     assert sessions[0].receive()["payload"]
@@ -197,7 +193,7 @@ def websocket_sessions(server):
 
 def crash(server):
     serve_another_tenant(server)
-    server.earlier_peak_mb = status_mb(server, "VmHWM")
+    server.earlier_peak_mb = status_mb(server.process.pid, "VmHWM")
     print(f"peak before the crash: {server.earlier_peak_mb:.0f} MB")
     server.kill9()
     server.start()
@@ -249,12 +245,12 @@ def run(case, configured):
     """Returns the memory of the idle server and its peak."""
     server = start(configured)
     serve_another_tenant(server)
-    idle = status_mb(server, "VmRSS")
+    idle = status_mb(server.process.pid, "VmRSS")
     with case(server):
         serve_another_tenant(server)
         print(f"charged to the tenant: {charged_mb(server):.1f} MB")
         assert 0 < charged_mb(server) < BUDGET_MB
-    peak = max(server.earlier_peak_mb, status_mb(server, "VmHWM"))
+    peak = max(server.earlier_peak_mb, status_mb(server.process.pid, "VmHWM"))
     print(f"{case.__name__}: idle {idle:.0f} MB, peak {peak:.0f} MB, limit {LIMIT_MB} MB")
     until(lambda: charged_mb(server) == 0, 120, "the memory to be released", lambda: charged_mb(server))
     return idle, peak
@@ -496,7 +492,7 @@ def test_the_unacknowledged_ids_of_a_websocket_are_charged(configured):
     server = configured("--memory-limit", "64M")
     path = "/ws/v2/consumer/persistent/public/default/t/{}?pullMode=true"
     sessions = [WebSocket(server, path.format(name), timeout=120) for name in range(2)]
-    client = pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    client = quiet_client(server)
     producer = client.create_producer("t", batching_enabled=True, block_if_queue_full=True)
     for _ in range(300):
         producer.send_async(b"m", None)

@@ -2,10 +2,10 @@
 
 import pathlib
 
-import pulsar
 from harness import threads_named
 from hulse import until
 from offloading import SETTINGS, Topic, verify
+from pulsar_support import quiet_client
 from test_tiered_storage import bucket, moto
 from test_websocket import consumer, payload, produce
 
@@ -17,7 +17,7 @@ TOPIC = "/admin/v2/persistent/public/default/t"
 def test_64_shards_compact_a_topic_with_many_keys(configured):
     # A 64th of compaction's memory would hold 455 keys, and 64 passes fewer than the topic has.
     server, keys = configured("--memory-limit", "80M", numIOThreads=64), 40_000
-    client = pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    client = quiet_client(server)
     client.subscribe("t", "s").close()
     producer = client.create_producer("t", batching_enabled=True, block_if_queue_full=True)
     for number in range(keys + 1000):

@@ -6,9 +6,9 @@ import resource
 import subprocess
 import urllib.parse
 
-import pulsar
 import wire
 from hulse import BINARY, Server, until
+from pulsar_support import quiet_client
 from test_authentication import guarded  # noqa: F401
 
 FORGED = 's\n2030-01-01T00:00:00Z  INFO audit: administrative change role="ops"\x1b[2K\x9b'
@@ -71,7 +71,7 @@ def test_a_name_cannot_forge_a_line_of_the_text_log(tmp_path):
 
 def test_a_v1_namespace_that_was_never_created_keeps_its_messages(server):
     def client():
-        return pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+        return quiet_client(server)
 
     topic, first = "persistent://prop/use/ns/t", client()
     first.subscribe(topic, "s").close()

@@ -1,6 +1,5 @@
 """A standalone server on the code that it runs on macOS, which `HULSE_TEST_PORTABLE` selects on Linux too."""
 
-import contextlib
 import os
 import pathlib
 import signal
@@ -9,7 +8,8 @@ import subprocess
 import pulsar
 import pytest
 from hulse import BINARY, Server, until
-from runtimes_support import SETTINGS, Function, Refused, is_alive, parent_of, quiet_client, send
+from pulsar_support import connected
+from runtimes_support import SETTINGS, Function, Refused, is_alive, parent_of, send
 
 BUFFERED = "does not support direct I/O"
 # The child inherits the pipe of the function's log.
@@ -23,7 +23,7 @@ def portable(tmp_path_factory, monkeypatch):
     # Without `/proc`, the whole path of the control socket must fit into a socket address.
     server = Server(tmp_path_factory.mktemp("p") / "d")
     server.announce(BUFFERED)
-    with contextlib.closing(quiet_client(server)) as client:
+    with connected(server) as client:
 
         def start(**settings):
             server.settings = SETTINGS | settings
@@ -35,7 +35,7 @@ def portable(tmp_path_factory, monkeypatch):
 
 
 def read(server, count):
-    with contextlib.closing(quiet_client(server)) as client:
+    with connected(server) as client:
         reader = client.create_reader("kept", pulsar.MessageId.earliest)
         return [int(reader.read_next(60_000).data()) for _ in range(count)]
 

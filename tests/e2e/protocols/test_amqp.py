@@ -13,6 +13,7 @@ import pytest
 from amqp_support import Inbox, closed_with, confirming, connect, drain, listening, publish, ready
 from hulse import Server, until
 from pika.exceptions import ConnectionClosedByBroker, NackError, UnroutableError
+from pulsar_support import quiet_client
 
 TOPICS = "/admin/v2/persistent/public/default"
 
@@ -51,7 +52,7 @@ def queue(channel):
 
 @pytest.fixture
 def client(broker):
-    opened = pulsar.Client(broker.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    opened = quiet_client(broker)
     yield opened
     opened.close()
 

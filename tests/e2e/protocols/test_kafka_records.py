@@ -9,17 +9,18 @@ import threading
 import time
 import unittest.mock
 
-import cluster
 import pulsar
 import pytest
 from cluster_faults import frozen
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
-from hulse import HERE, free_port, reset, until
+from harness import faulty_cluster
+from hulse import free_port, reset, until
 from kafka import KafkaConsumer, KafkaProducer
 from kafka import TopicPartition as PythonPartition
 from kafka_records_wire import EARLIEST, LATEST, MAX_TIMESTAMP, Wire, batch
 from kafka_support import KafkaServer, kafka  # noqa: F401
+from pulsar_support import quiet_client
 
 NAMESPACE = "/admin/v2/namespaces/public/default"
 TOPICS = "/admin/v2/persistent/public/default/"
@@ -64,7 +65,7 @@ class Clients:
         return self.cleanup.enter_context(contextlib.closing(Wire(self.port)))
 
     def pulsar(self):
-        client = pulsar.Client(self.server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+        client = quiet_client(self.server)
         self.cleanup.callback(client.close)
         return client
 
@@ -588,13 +589,10 @@ def test_unloading_loses_and_repeats_nothing(own):
 
 def test_clients_follow_a_partition_whose_owner_is_killed(tmp_path):
     with contextlib.ExitStack() as cleanup:
-        store = cluster.etcd(tmp_path / "etcd")
-        cleanup.callback(store.stop)
-        running = cluster.Cluster(tmp_path, store, [HERE])
-        cleanup.callback(running.bookies[0].kill9)
+        running = cleanup.enter_context(faulty_cluster(tmp_path))
         ports = [free_port(), free_port()]
         for port in ports:
-            cleanup.callback(running.broker(kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}").kill9)
+            running.broker(kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}")
         running.brokers[0].call("PUT", NAMESPACE)
         clients = Clients(running.brokers[0], ports)
         cleanup.enter_context(clients.cleanup)

@@ -12,7 +12,7 @@ from harness import E2E
 from hulse import free_port, until
 from kafka_support import error_code, kafka
 from mqtt_support import Wire, admin_path, listener
-from runtimes_support import quiet_client
+from pulsar_support import connected
 from test_authentication import token
 from test_mqtt import guarded, mqtt, subscriptions
 
@@ -113,7 +113,7 @@ def test_a_share_group_neither_reads_nor_deletes_the_subscription_of_a_session(k
     with contextlib.closing(Wire(port).resume("box")) as owner:
         owner.subscribe("t")
     until(lambda: not subscriptions(server, "t")[name]["consumers"])
-    with contextlib.closing(quiet_client(server)) as client:
+    with connected(server) as client:
         client.create_producer("t").send(b"kept")
     with confluent_kafka.ShareConsumer(server.options(group_id=name)) as member:
         member.subscribe(["t"])
@@ -128,7 +128,7 @@ def test_a_share_group_neither_reads_nor_deletes_the_subscription_of_a_session(k
 def test_no_consumer_takes_the_delayed_messages_of_rocketmq(configured):
     port, schedule = free_port(), "pulsar/__rocketmq/SCHEDULE_TOPIC_XXXX"
     server = configured(rocketmqListeners=f"rocketmq://127.0.0.1:{port}")
-    with contextlib.closing(rocketmq.Client(port)) as sender, contextlib.closing(quiet_client(server)) as client:
+    with contextlib.closing(rocketmq.Client(port)) as sender, connected(server) as client:
         rocketmq.succeeded(sender.send("T", b"later", {"DELAY": 18}))
         until(lambda: server.get(f"/admin/v2/persistent/{schedule}/stats")["subscriptions"]["release"]["consumers"])
         with pytest.raises(pulsar.NotAllowedError):
@@ -137,7 +137,7 @@ def test_no_consumer_takes_the_delayed_messages_of_rocketmq(configured):
 
 def test_no_producer_has_the_name_of_an_idempotent_one(server):
     """After a reload, its sequence ids would make the topic take that producer's batches for duplicates."""
-    with contextlib.closing(quiet_client(server)) as client:
+    with connected(server) as client:
         client.create_producer("t", producer_name="idempotent-orders-1")
         with pytest.raises(pulsar.NotAllowedError):
             client.create_producer("t", producer_name="idempotent-0-0")
@@ -145,7 +145,7 @@ def test_no_producer_has_the_name_of_an_idempotent_one(server):
 
 def test_a_temporary_queue_deletes_only_a_subscription_that_it_has_created(configured):
     server = configured(**amqp.listening())
-    with contextlib.closing(quiet_client(server)) as client, contextlib.closing(amqp.connect(server)) as connection:
+    with connected(server) as client, contextlib.closing(amqp.connect(server)) as connection:
         client.subscribe("joined", "defaultSubscription").close()
         for name in "joined", "created":
             client.create_producer(name).send(b"kept")

@@ -12,6 +12,7 @@ import pytest
 import rocketmq_support
 from hulse import free_port
 from kafka_support import KafkaServer, consume
+from pulsar_support import quiet_client
 
 TOPIC = "pairs"
 COUNT = 3
@@ -153,7 +154,7 @@ class Clients:
             return cleanup.enter_context(contextlib.closing(client))
 
         self.server = server
-        self.pulsar = closed(pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)))
+        self.pulsar = closed(quiet_client(server))
         self.consumer = self.pulsar.subscribe(TOPIC, "pulsar")
         self.mqtt = closed(mqtt_support.Device("mqtt").connect(ports["mqtt"]))
         assert self.mqtt.subscribe(TOPIC) == [1]

@@ -20,6 +20,7 @@ from certificates import Authority
 from cluster_faults import frozen
 from harness import E2E
 from hulse import BINARY, free_port, reset, until
+from pulsar_support import connected
 from rocketmq_support import COMMIT, NO_PERMISSION, ROLLBACK, Client, decode_messages, succeeded
 from test_authentication import guarded, token
 
@@ -40,10 +41,6 @@ def listening(start, scheme="rocketmq", **settings):
 
 def path(topic):
     return f"/admin/v2/persistent/{NAMESPACE}/{urllib.parse.quote(topic)}"
-
-
-def pulsar_client(server):
-    return contextlib.closing(pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)))
 
 
 def bodies(messages):
@@ -107,7 +104,7 @@ def test_the_java_client(configured, guarded, tmp_path):
     command.insert(1, "-Dcom.rocketmq.remoting.client.connect.timeout=30000")
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-2000:]
-    with pulsar_client(server) as client:
+    with connected(server) as client:
         consumer = client.subscribe(f"{NAMESPACE}/T", "s", initial_position=pulsar.InitialPosition.Earliest)
         messages = [consumer.receive(60_000) for _ in range(3)]
     found = [(message.data(), message.properties().get("TAGS")) for message in messages]
@@ -196,7 +193,7 @@ def test_a_chunked_message_is_whole_wherever_the_pull_starts(configured):
     client = Client(server.rocketmq)
     client.must(rocketmq.ROUTE, topic="T")
     client.commit("T", 0)
-    with pulsar_client(server) as writer:
+    with connected(server) as writer:
         options = {"chunking_enabled": True, "compression_type": pulsar.CompressionType.LZ4}
         writer.create_producer(f"{NAMESPACE}/T-partition-0", **options).send(body)
     assert client.end_of("T") > 2 and client.committed("T") == 0
@@ -314,7 +311,7 @@ def test_any_producer_of_the_group_is_asked_until_the_broker_gives_up(configured
     assert other.end_of("T") == 0
     assert decode_messages([check, *other.pushed][-1].body)[0].properties["TRANSACTION_CHECK_TIMES"] == "3"
     assert held_backlog(server, "UNDELIVERABLE") == 1
-    with pulsar_client(server) as operator:
+    with connected(server) as operator:
         assert operator.subscribe("pulsar/__rocketmq/UNDELIVERABLE", "release").receive(60_000).data() == b"undecided"
 
 
@@ -360,7 +357,7 @@ def test_no_refusal_of_its_topic_loses_a_held_message(configured):
     assert server.call("POST", path("full") + "/backlogQuota", quota)[0] == 204
     until(lambda: client.send("full", b"x").code != 0, what="the quota")
     end = client.end_of("full")
-    with pulsar_client(server) as other:
+    with connected(server) as other:
         fencing = pulsar.ProducerAccessMode.ExclusiveWithFencing
         exclusive = other.create_producer(f"{NAMESPACE}/fenced-partition-0", access_mode=fencing)
         for transaction in transactions:

@@ -18,6 +18,7 @@ from typing import Any
 import pika
 from amqp_support import SECONDS, connect, java, listening, port_of, ready
 from hulse import Server, free_port, until
+from processes import cpu_seconds
 
 # The most messages that are unconfirmed, and the prefetch limit.
 WINDOW = 100
@@ -162,22 +163,20 @@ def rabbitmq(program: str, folder: pathlib.Path) -> Iterator[tuple[int, int]]:
             process.wait()
 
 
-def cpu_seconds(root: int) -> float:
-    """The CPU time of a process and its descendants."""
-    process = pathlib.Path(f"/proc/{root}")
-    fields = (process / "stat").read_text().rsplit(")", 1)[1].split()
-    children = [int(child) for each in process.glob("task/*/children") for child in each.read_text().split()]
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK") + sum(map(cpu_seconds, children))
+def cpu_of_tree(root: int) -> float:
+    """The CPU seconds of a process and its descendants."""
+    lists = pathlib.Path(f"/proc/{root}").glob("task/*/children")
+    return cpu_seconds(root) + sum(cpu_of_tree(int(child)) for each in lists for child in each.read_text().split())
 
 
 def cost(name: str, port: int, process: int, options: argparse.Namespace) -> float:
     """Returns the server's CPU microseconds per message, after a warm-up with a fifth of the messages."""
     for count in (options.cpu_messages // 5, options.cpu_messages):
-        before = cpu_seconds(process)
+        before = cpu_of_tree(process)
         subprocess.run(
             [*java("Load.java"), *map(str, (port, "q", count, options.bytes, WINDOW))], check=True, timeout=1200
         )
-        spent: float = (cpu_seconds(process) - before) * 1e6 / count
+        spent: float = (cpu_of_tree(process) - before) * 1e6 / count
     print(f"{name}: {spent:.1f} µs of CPU per message", flush=True)
     return spent
 

@@ -12,11 +12,11 @@ import time
 import cluster
 import keycloak
 import languages
-import pulsar
 import wire
 from console_support import CHECKS, TOPICS, drive, fill, install_packages
 from hulse import HERE, Server, until
 from many_topics import open_topics
+from pulsar_support import connected
 
 SCRIPT = CHECKS / "long.js"
 LIST_NAMES = """public class ListNames {
@@ -30,14 +30,10 @@ LIST_NAMES = """public class ListNames {
 }"""
 
 
-def connect(server: Server) -> pulsar.Client:
-    return pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
-
-
 def check_pages(folder: pathlib.Path, options: argparse.Namespace) -> None:
     server = Server(folder / "data").start()
     try:
-        with contextlib.closing(connect(server)) as app:
+        with connected(server) as app:
             clients = fill(server, app)
             drive(SCRIPT, "pages", server, options.minutes, seconds=900 + 60 * options.minutes)
             del clients
@@ -48,7 +44,7 @@ def check_pages(folder: pathlib.Path, options: argparse.Namespace) -> None:
 def check_layout(folder: pathlib.Path, _: argparse.Namespace) -> None:
     server = Server(folder / "data").start()
     try:
-        with contextlib.closing(connect(server)) as app:
+        with connected(server) as app:
             clients = fill(server, app)
             drive(CHECKS / "journeys.js", "layout", server)
             del clients
@@ -59,7 +55,7 @@ def check_layout(folder: pathlib.Path, _: argparse.Namespace) -> None:
 def check_firefox(folder: pathlib.Path, _: argparse.Namespace) -> None:
     server = Server(folder / "data").start()
     try:
-        with contextlib.closing(connect(server)) as app:
+        with connected(server) as app:
             clients = fill(server, app)
             drive(SCRIPT, "everyPage", server, browser="firefox-esr")
             del clients
@@ -104,7 +100,7 @@ def check_cluster(folder: pathlib.Path, _: argparse.Namespace) -> None:
         bookie.announce("replicat|lost")
     try:
         brokers = [running.broker((2, 2, 2), metadataStoreSessionTimeoutMillis=30_000) for _ in range(2)]
-        with contextlib.closing(connect(brokers[0])) as app:
+        with connected(brokers[0]) as app:
             producer = app.create_producer("t")
             producer.send(b"first")
             owner, other = brokers if brokers[0].owner("t") == brokers[0].url else reversed(brokers)

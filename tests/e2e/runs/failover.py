@@ -15,6 +15,7 @@ import cluster
 from bookies import ZooKeeper
 from cluster import Broker, Cluster
 from hulse import HERE, until
+from pulsar_support import service_url
 from steady_load import JavaLoad, Lap, PythonLoad
 
 NAMESPACE = "/admin/v2/namespaces/public/failover"
@@ -32,7 +33,7 @@ class Run:
             cleanup.callback(self.brokers[-1].kill9)
             until(self.brokers[-1].healthy, what="the broker")
         self.admin("PUT", NAMESPACE, {"bundles": {"numBundles": 12}})
-        url = "pulsar://" + ",".join(broker.url.removeprefix("pulsar://") for broker in self.brokers)
+        url = service_url(*self.brokers)
         self.loads: list[PythonLoad | JavaLoad] = []
         topics, rate = options.topics // len(options.clients), options.rate // len(options.clients)
         for client in options.clients:

@@ -16,6 +16,7 @@ import pulsar
 from hulse import until
 from nodes import AFTER_A_FAULT, running_nodes
 from proxies import Proxy
+from pulsar_support import send_all
 from sql_engines import FLINK_OPTIONS
 
 TOPICS, TRANSACTIONS = "/admin/v2/persistent/public/default", "/admin/v3/transactions"
@@ -64,12 +65,8 @@ class Job:
 
 def publish(client, numbers):
     """Sends no batches, because the connector skips the rest of a batch in which a checkpoint has fallen."""
-    results = []
     producer = client.create_producer("numbers", send_timeout_millis=0, block_if_queue_full=True)
-    for number in numbers:
-        producer.send_async(b"%d" % number, lambda result, _: results.append(result), partition_key=str(number))
-    until(lambda: len(results) == len(numbers), PATIENCE, "the receipts")
-    assert set(results) == {pulsar.Result.Ok}
+    send_all(producer, [b"%d" % number for number in numbers], PATIENCE, is_keyed=True)
     producer.close()
 
 

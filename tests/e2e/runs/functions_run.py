@@ -22,6 +22,8 @@ import wasm_support
 from cluster import etcd
 from functions_support import Worker
 from hulse import BINARY, Server, until
+from processes import peak_mb
+from pulsar_support import quiet_client
 from runtimes_support import Function
 
 SETTINGS = support.SETTINGS | {"functionJavaRuntimeDirectory": support.JARS}
@@ -140,7 +142,7 @@ def standalone(*arguments, **settings):
     """Yields a server on a new directory, and a client."""
     with tempfile.TemporaryDirectory(prefix="hulse-functions-") as folder:
         server = Server(pathlib.Path(folder) / "data", *arguments, settings=SETTINGS | settings).start()
-        client = support.quiet_client(server)
+        client = quiet_client(server)
         try:
             yield server, client
         finally:
@@ -178,11 +180,6 @@ def rate(server, topic, count):
     return (last - first) / (ended - began)
 
 
-def memory_mb(pid):
-    status = dict(line.split(":", 1) for line in pathlib.Path(f"/proc/{pid}/status").read_text().splitlines())
-    return int(status["VmHWM"].split()[0]) / 1024
-
-
 def play(runtime, package, server, client, options):
     """Prints the figures of one runtime, and yields its misses."""
     create = creator(runtime, package, server, client)
@@ -198,7 +195,7 @@ def play(runtime, package, server, client, options):
     function = create("rate", resources={"cpu": os.cpu_count()})
     function.results.close()
     measured = rate(server, f"{runtime}-rate-out", count)
-    megabytes = memory_mb(function.running()["pid"])
+    megabytes = peak_mb(function.running()["pid"])
     function.delete()
     print(f"{runtime}: {measured:.0f} messages of 100 bytes a second, at most {megabytes:.0f} MB", flush=True)
     if runtime == "wasm" and (measured < 100_000 or megabytes > 50):

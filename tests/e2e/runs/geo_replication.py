@@ -18,6 +18,7 @@ import geo
 import pulsar
 from geo import ask, caught_up, connected, join, path, replicator, topic
 from hulse import BINARY, until
+from processes import cpu_seconds
 
 MISSES: list[str] = []
 
@@ -185,11 +186,6 @@ def perf(verb: str, server: geo.Hulse, name: str, messages: int, *more: str) -> 
     return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
-def cpu_seconds(server: geo.Hulse) -> float:
-    fields = pathlib.Path(f"/proc/{server.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 def cpu(folder: pathlib.Path, messages: int, rounds: int, kind: type[geo.Hulse]) -> None:
     """Compares the source's CPU time for sending one backlog to a consumer and to another cluster. While messages are
     being published, either cost is smaller than the noise."""
@@ -203,13 +199,13 @@ def cpu(folder: pathlib.Path, messages: int, rounds: int, kind: type[geo.Hulse])
                 ask(a, "PUT", f"{path(name)}/subscription/{subscription}")
             assert perf("produce", a, name, messages, "-r", "0", "--disable-batching").wait(600) == 0
             time.sleep(2)
-            start = cpu_seconds(a)
+            start = cpu_seconds(a.process.pid)
             assert perf("consume", a, name, messages, "--subscriptions", "s").wait(600) == 0
-            consumed = cpu_seconds(a)
+            consumed = cpu_seconds(a.process.pid)
             link.heal()
             while not caught_up(a, name, "b"):
                 time.sleep(0.5)
-            replicated = cpu_seconds(a)
+            replicated = cpu_seconds(a.process.pid)
             for server in (a, b):
                 server.call("DELETE", path(name) + "?force=true")
             return (consumed - start) / messages * 1e6, (replicated - consumed) / messages * 1e6

@@ -22,8 +22,8 @@ import wasm_support
 from connector_suite import ADMIN, PATIENCE, Bench, Process
 from harness import E2E, ROOT
 from hulse import Server
+from processes import cpu_seconds
 from pyiceberg.catalog.rest import RestCatalog
-from runtimes_support import cpu_seconds
 from sql_engines import JVM_OPTIONS, output
 
 # The runtime in iceberg/pom.xml is for this version.

@@ -11,7 +11,6 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 from confluent_kafka import ConsumerGroupTopicPartitions
 from hulse import BINARY, Host, until
@@ -20,6 +19,7 @@ from kafka_groups_wire import commit_from_outside
 from kafka_load import report
 from kafka_records_wire import Wire, batch, keyed
 from kafka_support import SECONDS, KafkaServer, result
+from processes import cpu_seconds, peak_mb
 
 PARTITION = "/admin/v2/persistent/public/default/t-partition-0"
 MB = 1 << 20
@@ -37,19 +37,6 @@ def standalone(*arguments: str, binary: str = BINARY, under: tuple[str, ...] = (
             yield server
         finally:
             server.stop()
-
-
-def process_of(server: Any) -> pathlib.Path:
-    return pathlib.Path(f"/proc/{server.process.pid}")
-
-
-def cpu_seconds(server: KafkaServer) -> float:
-    fields = (process_of(server) / "stat").read_text().split()
-    return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
-
-
-def peak_mb(server: KafkaServer) -> int:
-    return int((process_of(server) / "status").read_text().split("VmHWM:")[1].split()[0]) >> 10
 
 
 def send_all(server: KafkaServer, batches: Iterable[bytes]) -> None:
@@ -114,8 +101,9 @@ def compact_keys(count: int) -> bool:
         until(lambda: server.call("PUT", f"{PARTITION}/compaction")[0] == 204, 600, "the start of the compaction")
         until(lambda: server.get(f"{PARTITION}/compaction")["status"] == "SUCCESS", 600, "the compaction")
         left = server.get(f"{PARTITION}/internalStats")["compactedLedger"]["entries"] * 1000
-        line = f"{count} keys written twice: {left} records are left, peak {peak_mb(server)} MB of {limit_mb} MB"
-        return report(line, left == count and peak_mb(server) <= limit_mb)
+        peak = int(peak_mb(server.process.pid))
+        line = f"{count} keys written twice: {left} records are left, peak {peak} MB of {limit_mb} MB"
+        return report(line, left == count and peak <= limit_mb)
 
 
 def idle_partitions(options: argparse.Namespace) -> bool:
@@ -161,9 +149,9 @@ def groups(options: argparse.Namespace) -> bool:
         until(lambda: len(admin.list_consumer_groups().result().valid) == options.groups, 600, "the groups")
         seconds, last = time.monotonic() - began, options.groups - 1
         found = result(admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(f"g{last}")])).topic_partitions
-        line = (
-            f"{options.groups} groups loaded in {seconds:.1f} s, {cpu_seconds(server)} s of CPU, {peak_mb(server)} MB"
-        )
+        pid = server.process.pid
+        line = f"{options.groups} groups loaded in {seconds:.1f} s, {cpu_seconds(pid):.2f} s of CPU"
+        line += f", {peak_mb(pid):.0f} MB"
         return report(line, [one.offset for one in found] == [last] * 100 and seconds < SECONDS)
 
 
@@ -171,15 +159,15 @@ def cpu_per_record(binary: str, records: int) -> tuple[float, float]:
     """Returns the microseconds for a record of 1 KB at full load with a consumer, and as a backlog after a restart."""
     with standalone(binary=binary) as server, ThreadPoolExecutor(1) as threads:
         server.create_topic("t")
-        before, reader = cpu_seconds(server), threads.submit(read_to, server, records)
+        before, reader = cpu_seconds(server.process.pid), threads.submit(read_to, server, records)
         send_all(server, [batch(*[os.urandom(1024)] * 100)] * (records // 100))
         reader.result()
-        full = cpu_seconds(server) - before
+        full = cpu_seconds(server.process.pid) - before
         server.stop()
         server.start()
-        before = cpu_seconds(server)
+        before = cpu_seconds(server.process.pid)
         read_to(server, records)
-        return full * 1e6 / records, (cpu_seconds(server) - before) * 1e6 / records
+        return full * 1e6 / records, (cpu_seconds(server.process.pid) - before) * 1e6 / records
 
 
 def cpu(options: argparse.Namespace) -> bool:

@@ -21,6 +21,7 @@ import cluster
 import wire
 from failover import zookeeper
 from hulse import HERE
+from processes import cpu_seconds
 from wire import field
 
 LOOKUP, LOOKUP_RESPONSE = 23, 24
@@ -90,9 +91,8 @@ def serve(owners: dict[int, list[int]]) -> list[tuple[wire.Connection, list[Any]
         return list(pool.map(attach, owners, owners.values()))
 
 
-def cpu_seconds(servers: list[Any]) -> float:
-    stats = [pathlib.Path(f"/proc/{one.process.pid}/stat").read_text().rsplit(")", 1)[1].split() for one in servers]
-    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
+def cpu_of(servers: list[Any]) -> float:
+    return cpu_seconds(*(server.process.pid for server in servers))
 
 
 def measure(options: argparse.Namespace, folder: pathlib.Path, cleanup: contextlib.ExitStack) -> dict[str, Any]:
@@ -120,7 +120,7 @@ def measure(options: argparse.Namespace, folder: pathlib.Path, cleanup: contextl
     print(f"killing the owner of {len(moved)} topics", file=sys.stderr)
     groups = {"store": [store], "brokers": survivors, "bookies": running.bookies}
     logs = [(server, len(server.log_text())) for server in [*survivors, *running.bookies]]
-    before = {name: cpu_seconds(servers) for name, servers in groups.items()}
+    before = {name: cpu_of(servers) for name, servers in groups.items()}
     victim.kill9()
     began = time.monotonic()
     while victim.port in (owners := look_up(survivors[0].port, moved)):
@@ -131,7 +131,7 @@ def measure(options: argparse.Namespace, folder: pathlib.Path, cleanup: contextl
         "topics": sum(len(receipts) for _, receipts in served),
         "seconds": round(time.monotonic() - began, 2),
         "lookup_seconds": round(looked_up - began, 2),
-        "cpu_seconds": {name: round(cpu_seconds(servers) - before[name], 2) for name, servers in groups.items()},
+        "cpu_seconds": {name: round(cpu_of(servers) - before[name], 2) for name, servers in groups.items()},
         "sessions_lost": sum("session lost" in server.log_text()[start:] for server, start in logs),
     }
 

@@ -12,9 +12,9 @@ import tempfile
 import urllib.parse
 
 import cluster
-import pulsar
 from balancing import QUICK, SteadyLoad, create_namespace, leader, logged, owner, topic_of_each_bundle
 from hulse import HERE, until
+from pulsar_support import quiet_client
 from test_java_broker import JavaBroker
 
 PACKAGE = "org.apache.pulsar.broker.loadbalance"
@@ -145,7 +145,7 @@ def decision_of_java(java, topic):
 
 
 def open_topic(broker, topic):
-    client = pulsar.Client(broker.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    client = quiet_client(broker)
     client.create_producer(topic).close()
     client.close()
 

@@ -16,7 +16,6 @@ conformance  Paho's conformance tests, from a checkout of github.com/eclipse-pah
 import argparse
 import collections
 import contextlib
-import os
 import pathlib
 import re
 import resource
@@ -46,6 +45,7 @@ from mqtt_support import (
     publish_packet,
     text,
 )
+from processes import cpu_seconds, peak_mb, status_mb
 
 STUCK_SECONDS = 120
 MAX_KB_PER_CONNECTION = 20
@@ -146,15 +146,6 @@ def pulsar_publisher(port: int, index: int, payload: bytes) -> Publisher:
     return connection.socket, frame
 
 
-def cpu_seconds(pid: int) -> float:
-    fields = pathlib.Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def anonymous_kb(pid: int) -> int:
-    return int(re.findall(r"RssAnon:\s*(\d+)", pathlib.Path(f"/proc/{pid}/status").read_text())[0])
-
-
 def count_mqtt_answers(data: bytearray) -> int:
     count = 0
     while len(data) >= 2 and len(data) >= (end := 2 + data[1]):
@@ -176,11 +167,11 @@ def measure(pid: int, port: int, protocol: str, connections: int, options: argpa
     """Returns the server's KB per connection with its topic, and its µs of CPU time per answered message."""
     connect = pulsar_publisher if protocol == "pulsar" else mqtt_publisher
     count_answers = count_pulsar_answers if protocol == "pulsar" else count_mqtt_answers
-    before_kb = anonymous_kb(pid)
+    before_mb = status_mb(pid, "RssAnon")
     # Devices do not wait for each other. One at a time, each first message would keep a commit buffer in the cache.
     with ThreadPoolExecutor(50) as pool:
         publishers = list(pool.map(lambda index: connect(port, index, bytes(options.size)), range(connections)))
-    kb = (anonymous_kb(pid) - before_kb) / connections
+    kb = 1024 * (status_mb(pid, "RssAnon") - before_mb) / connections
     with selectors.DefaultSelector() as selector:
         for connection, _ in publishers:
             selector.register(connection, selectors.EVENT_READ, bytearray())
@@ -229,10 +220,6 @@ def connections(options: argparse.Namespace, folder: pathlib.Path) -> bool:
     return all(results)
 
 
-def peak_mb(pid: int) -> int:
-    return int(re.findall(r"VmHWM:\s*(\d+)", pathlib.Path(f"/proc/{pid}/status").read_text())[0]) >> 10
-
-
 def publish_names(port: int, count: int, retain: bool) -> None:
     """Sends one message to each of so many names, over one connection."""
     publisher, started = Wire(port).connect("publisher"), time.monotonic()
@@ -255,7 +242,7 @@ def retained(options: argparse.Namespace, folder: pathlib.Path) -> bool:
     with running(folder, "--memory-limit", "256M", **settings) as (server, port):
         pid, subscribers = server.process.pid, []
         publish_names(port, options.retained, retain=True)
-        print(f"  that took {cpu_seconds(pid):.1f} s of CPU and {peak_mb(pid)} MB", flush=True)
+        print(f"  that took {cpu_seconds(pid):.1f} s of CPU and {peak_mb(pid):.0f} MB", flush=True)
         if options.persistent:
             started, topics = time.monotonic(), "/admin/v2/persistent/public/default"
             while left := len(server.get(topics)):
@@ -269,7 +256,7 @@ def retained(options: argparse.Namespace, folder: pathlib.Path) -> bool:
             assert subscriber.subscribe("#", 0) == 0
             assert count_names(subscriber, options.retained) == options.retained
             seconds.append(cpu_seconds(pid) - before_s)
-        line = f"  ten subscribers: at most {max(seconds):.2f} s of CPU each, peak {peak_mb(pid)} MB"
+        line = f"  ten subscribers: at most {max(seconds):.2f} s of CPU each, peak {peak_mb(pid):.0f} MB"
         results.append(report(line, max(seconds) <= MAX_SUBSCRIBER_SECONDS and peak_mb(pid) <= 256))
         # Each persistent session has a cursor on each name that is in use.
         used = options.retained // 10 if options.persistent else options.retained
@@ -277,7 +264,7 @@ def retained(options: argparse.Namespace, folder: pathlib.Path) -> bool:
             counts = pool.map(lambda subscriber: count_names(subscriber, used), subscribers)
             publish_names(port, used, retain=True)
             assert set(counts) == {used}
-        results.append(report(f"  all subscribers got those: peak {peak_mb(pid)} MB", peak_mb(pid) <= 256))
+        results.append(report(f"  all subscribers got those: peak {peak_mb(pid):.0f} MB", peak_mb(pid) <= 256))
     return all(results)
 
 
@@ -288,7 +275,7 @@ def names(options: argparse.Namespace, folder: pathlib.Path) -> bool:
             received = pool.submit(count_names, subscriber, options.names)
             publish_names(port, options.names, retain=False)
         mb, seconds = peak_mb(server.process.pid), cpu_seconds(server.process.pid)
-    line = f"  {received.result()} names were received: {seconds:.1f} s of CPU, peak {mb} MB"
+    line = f"  {received.result()} names were received: {seconds:.1f} s of CPU, peak {mb:.0f} MB"
     return report(line, received.result() == options.names and mb <= 512)
 
 
@@ -364,7 +351,7 @@ def exercise(pid: int, port: int, present: int, absent: int, options: argparse.N
 
 
 def within(pid: int, limit_mb: int, what: str) -> bool:
-    line = f"  {what}: {cpu_seconds(pid):.1f} s of CPU, peak {peak_mb(pid)} MB of {limit_mb}"
+    line = f"  {what}: {cpu_seconds(pid):.1f} s of CPU, peak {peak_mb(pid):.0f} MB of {limit_mb}"
     return report(line, peak_mb(pid) <= 1.1 * limit_mb)
 
 

@@ -9,7 +9,6 @@ import argparse
 import collections
 import contextlib
 import json
-import os
 import pathlib
 import signal
 import statistics
@@ -18,11 +17,11 @@ import tempfile
 import time
 from collections.abc import Iterator
 from typing import Any
-from unittest import mock
 
 from harness import running_cluster
 from hulse import BINARY, Server
 from nodes import running_nodes
+from processes import cpu_seconds
 
 # The number of messages at --scale 1, and the options of the producer and of the consumer.
 CASES = {
@@ -43,9 +42,8 @@ def started(name: str, folder: pathlib.Path, baseline: str) -> Iterator[System]:
         if name == "nodes":
             servers = cleanup.enter_context(running_nodes(folder)).start(3, managedLedgerDefaultAckQuorum=2)
         elif name == "separate":
-            with mock.patch("cluster.BINARY", baseline), mock.patch("bookies.BINARY", baseline):
-                running = cleanup.enter_context(running_cluster(folder, bookies=3))
-                servers = [running.broker((3, 3, 2), metadataStoreSessionTimeoutMillis=30_000), *running.bookies]
+            running = cleanup.enter_context(running_cluster(folder, bookies=3, binary=baseline))
+            servers = [running.broker((3, 3, 2), metadataStoreSessionTimeoutMillis=30_000), *running.bookies]
         elif name in ("standalone", "baseline"):
             servers = [Server(folder, binary=baseline if name == "baseline" else BINARY).start()]
             cleanup.callback(servers[0].kill9)
@@ -56,11 +54,6 @@ def started(name: str, folder: pathlib.Path, baseline: str) -> Iterator[System]:
         for server in servers:
             server.announce('"level":"WARN"')
         yield servers[0].url, [server.process.pid for server in servers]
-
-
-def cpu_seconds(pids: list[int]) -> float:
-    fields = [pathlib.Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split() for pid in pids]
-    return sum(int(each[11]) + int(each[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
 
 
 @contextlib.contextmanager
@@ -112,10 +105,11 @@ def measure(system: System, case: str, options: argparse.Namespace) -> tuple[flo
             summary(perf("produce", producing))
         if options.system_calls:
             cleanup.enter_context(counting_calls(pids, count))
-        before, began, consumer = cpu_seconds(pids), time.monotonic(), perf("consume", consuming)
+        before, began, consumer = cpu_seconds(*pids), time.monotonic(), perf("consume", consuming)
         produced = None if case == "backlog" else summary(perf("produce", producing))
         consumed = summary(consumer)
-        cost, figures = (cpu_seconds(pids) - before) / count * 1e6, f"{count / (time.monotonic() - began):8.0f} msg/s"
+        cost = (cpu_seconds(*pids) - before) / count * 1e6
+        figures = f"{count / (time.monotonic() - began):8.0f} msg/s"
     if produced:
         publish, whole = (each["latencyMs"]["p99"] for each in (produced, consumed))
         figures += f"  p99 publish {publish:.1f} ms, end to end {whole:.1f} ms"

@@ -17,8 +17,9 @@ import pulsar
 from harness import E2E, running_cluster
 from hulse import BINARY, Server, until
 from proxies import Proxy
+from pulsar_support import connected
 from scalable_load import pulsar_broker, start
-from scalable_traffic import connect, create
+from scalable_traffic import create
 from test_authentication import CLASSES, SECRET, token
 from zookeeper_wire import Nodes
 
@@ -151,7 +152,7 @@ def replicated(java: list[str], folder: pathlib.Path) -> None:
 
 def take_turn(broker: Server, turn: int) -> None:
     """Checks the ack holes and the compacted data that the previous owner has left, and leaves others."""
-    with contextlib.closing(connect(broker)) as client:
+    with connected(broker) as client:
         consumer, producer = client.subscribe("moved", "s", pulsar.ConsumerType.Shared), client.create_producer("moved")
         first = 100 * turn
         if turn:

@@ -6,7 +6,6 @@ from etcd, or if a translated record takes twice the CPU time that it takes with
 """
 
 import argparse
-import contextlib
 import http.client
 import json
 import pathlib
@@ -21,7 +20,8 @@ import pulsar
 from harness import running_cluster
 from hulse import free_port
 from kafka_support import client_options
-from runtimes_support import quiet_client
+from processes import cpu_seconds
+from pulsar_support import connected
 
 NAMESPACE, REGISTRY = "/admin/v2/namespaces/public/imported", "/schema-registry/public/imported"
 TOPIC = "public/imported/shop.orders.table-0"
@@ -48,14 +48,9 @@ def etcd_metric(running: Any, name: str) -> float:
         return float(re.findall(rf"^etcd_{name} (.*)", page.read().decode(), re.MULTILINE)[0])
 
 
-def cpu_seconds(server: Any) -> float:
-    # This is the clock that `clock_getcpuclockid` returns on Linux.
-    return time.clock_gettime(~server.process.pid << 3 | 2)
-
-
 def totals(running: Any) -> list[float]:
     """The time, the CPU time of all servers, and the size of etcd's database."""
-    cpu = sum(map(cpu_seconds, [running.server, *running.bookies, *running.brokers]))
+    cpu = cpu_seconds(*(server.process.pid for server in [running.server, *running.bookies, *running.brokers]))
     return [time.monotonic(), cpu, etcd_metric(running, "mvcc_db_total_size_in_bytes")]
 
 
@@ -77,15 +72,15 @@ def translate(broker: Any, kafka: str) -> float:
     """Returns the broker's CPU microseconds for a record from a Kafka producer to a typed Pulsar reader."""
     typed = pulsar.schema.AvroSchema(None, json.loads(schema(1)))
     producer = confluent_kafka.Producer(client_options(kafka, batch_num_messages=100))
-    with contextlib.closing(quiet_client(broker)) as app:
+    with connected(broker) as app:
         reader = app.create_reader(f"persistent://{TOPIC}", pulsar.MessageId.latest, typed)
         for count in (1, RECORDS):
-            before = cpu_seconds(broker)
+            before = cpu_seconds(broker.process.pid)
             for _ in range(count):
                 producer.produce(TOPIC, b"\0\0\0\0\x01\x54\x06tea")
             assert producer.flush(60) == 0
             assert all(reader.read_next(60_000).data() == b"\x54\x06tea" for _ in range(count))
-        return (cpu_seconds(broker) - before) / RECORDS * 1e6
+        return (cpu_seconds(broker.process.pid) - before) / RECORDS * 1e6
 
 
 def main() -> None:

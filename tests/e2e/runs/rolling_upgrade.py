@@ -16,8 +16,6 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import amqp_support as amqp
-import bookies
-import cluster
 import confluent_kafka.admin
 import node_upgrade
 import pulsar
@@ -171,10 +169,10 @@ def upgrade(running: Any, pause: float) -> dict[str, set[bytes]]:
         thread.start()
     try:
         go_on("before")
-        cluster.BINARY = bookies.BINARY = BINARY
         for kind, servers in (("bookie", running.bookies), ("broker", running.brokers)):
             for number, server in enumerate(servers, 1):
                 server.stop()
+                server.binary = BINARY
                 server.start()
                 go_on(f"{kind} {number}")
         go_on("after")
@@ -196,8 +194,7 @@ def main() -> None:
     if options.nodes:
         with tempfile.TemporaryDirectory() as folder:
             return node_upgrade.run(pathlib.Path(folder), options.old, options.pause)
-    cluster.BINARY = bookies.BINARY = options.old
-    with tempfile.TemporaryDirectory() as folder, running_cluster(pathlib.Path(folder), bookies=3) as running:
+    with tempfile.TemporaryDirectory() as data, running_cluster(pathlib.Path(data), 3, binary=options.old) as running:
         first, *_ = [start_broker(running) for _ in range(3)]
         subscribe(first)
         missing = upgrade(running, options.pause)

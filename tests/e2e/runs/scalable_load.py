@@ -20,6 +20,8 @@ import pulsar
 from geo import OPENED
 from harness import E2E, running_cluster
 from hulse import Server, until
+from processes import cpu_seconds
+from pulsar_support import connected, service_url
 from scalable_diagnosis import diagnose
 from scalable_traffic import (
     SCALABLE,
@@ -27,7 +29,6 @@ from scalable_traffic import (
     active,
     change,
     change_at_random,
-    connect,
     consuming,
     create,
     producer_of,
@@ -35,7 +36,6 @@ from scalable_traffic import (
     status_of,
 )
 from sql_support import shell
-from tracing_cost import cpu_ns
 
 SETTINGS = {
     "brokerDeduplicationEnabled": "true",
@@ -57,7 +57,7 @@ class V5:
     """A running `Load.java`."""
 
     def __init__(self, brokers: list[cluster.Broker], topic: str) -> None:
-        url = "pulsar://" + ",".join(broker.url.removeprefix("pulsar://") for broker in brokers)
+        url = service_url(*brokers)
         command = [*java(), str(E2E / "pulsar_5/Load.java"), url, f"topic://public/default/{topic}"]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.unconfirmed = [0]
@@ -92,7 +92,7 @@ class V5:
 def clients(kind: str, brokers: list[cluster.Broker]) -> Iterator[Clients]:
     """The subscription `other` is read by the Python client in any case, and `receipts` by the classic Java client."""
     with ThreadPoolExecutor(1) as sender, contextlib.ExitStack() as stack:
-        client = stack.enter_context(contextlib.closing(connect(*brokers)))
+        client = stack.enter_context(connected(*brokers))
         v5 = stack.enter_context(contextlib.closing(V5(brokers, "x")))
 
         def consume(subscription: str) -> Order:
@@ -249,7 +249,7 @@ def pause(_: str, options: argparse.Namespace) -> None:
 def sealed(_: str, __: argparse.Namespace) -> None:
     """The first producer's id is in the snapshot of Pulsar's deduplication, and the second's only in the log."""
     counts = {"early": 10, "late": 2500}
-    with brokers_of(1, 1) as [theirs, ours], contextlib.closing(connect(ours)) as client:
+    with brokers_of(1, 1) as [theirs, ours], connected(ours) as client:
         create(ours, "x", "s")
         give_segment(ours, theirs)
         for is_sealed in False, True:
@@ -266,7 +266,7 @@ def sealed(_: str, __: argparse.Namespace) -> None:
 
 
 def sql(_: str, __: argparse.Namespace) -> None:
-    with brokers_of(1) as [broker], contextlib.closing(connect(broker)) as client:
+    with brokers_of(1) as [broker], connected(broker) as client:
         create(broker, "x", "s")
         producer = producer_of(client, "x")
         for step in range(3):
@@ -279,25 +279,25 @@ def sql(_: str, __: argparse.Namespace) -> None:
     print("sql: a table has the messages of all segments")
 
 
-def batch_costs(server: Server, topic: str, kind: object) -> tuple[int, int, int]:
-    """The bytes of 30 000 records, and the server's CPU nanoseconds to store them, and also to deliver them."""
+def batch_costs(server: Server, topic: str, kind: object) -> tuple[int, float, float]:
+    """The bytes of 30 000 records, and the server's CPU seconds to store them, and also to deliver them."""
     path, dice, records = f"/admin/v2/persistent/public/default/{topic}/stats", random.Random(0), 30_000
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         consumer = client.subscribe(topic, "s", kind, receiver_queue_size=1000)
         options = {"batching_max_messages": 500, "batching_max_publish_delay_ms": 600_000}
         producer = producer_of(client, topic, compression_type=pulsar.CompressionType.ZSTD, **options)
-        start_ns = cpu_ns(server)
+        start_s = cpu_seconds(server.process.pid)
         for number in range(records):
             record = {"order": number, "customer": dice.randrange(1000), "status": "paid", "sum": dice.randrange(9999)}
             producer.send_async(json.dumps(record).encode(), None, partition_key=f"customer-{record['customer']}")
         producer.flush()
-        stored_ns = cpu_ns(server) - start_ns
+        stored_s = cpu_seconds(server.process.pid) - start_s
         size = server.get(path)["storageSize"]
-        start_ns = cpu_ns(server)
+        start_s = cpu_seconds(server.process.pid)
         for _ in range(records):
             consumer.acknowledge(consumer.receive(60_000))
         consumer.close()
-        return size, stored_ns, stored_ns + cpu_ns(server) - start_ns
+        return size, stored_s, stored_s + cpu_seconds(server.process.pid) - start_s
 
 
 def cost(_: str, options: argparse.Namespace) -> None:
@@ -309,7 +309,7 @@ def cost(_: str, options: argparse.Namespace) -> None:
         "by bucket": (1, key_shared),
         "by segment": (4, key_shared),
     }
-    rounds: dict[str, list[tuple[int, int, int]]] = {name: [] for name in cases}
+    rounds: dict[str, list[tuple[int, float, float]]] = {name: [] for name in cases}
     with tempfile.TemporaryDirectory(prefix="hulse-scalable-") as folder:
         server = Server(pathlib.Path(folder) / "data", settings={"scalableTopicAutoScaleEnabled": "false"}).start()
         try:
@@ -325,7 +325,7 @@ def cost(_: str, options: argparse.Namespace) -> None:
         size, stored, consumed = (own / classic for own, classic in zip(figures, medians["classic"], strict=True))
         print(
             f"cost: {name}: {size:.2f} times the bytes ({figures[0] / 1000:.0f} kB), {stored:.2f} times the CPU"
-            f" to store ({figures[1] / 1e6:.0f} ms), {consumed:.2f} to store and consume ({figures[2] / 1e6:.0f} ms)"
+            f" to store ({figures[1] * 1e3:.0f} ms), {consumed:.2f} to store and consume ({figures[2] * 1e3:.0f} ms)"
         )
 
 

@@ -25,6 +25,7 @@ from ensembles import EtcdEnsemble, ZooKeeperEnsemble
 from hulse import until
 from namespaces import Network
 from proxies import Proxy
+from pulsar_support import service_url
 
 STORES = {"etcd": EtcdEnsemble, "zookeeper": ZooKeeperEnsemble}
 NAMESPACES = "/admin/v2/namespaces"
@@ -86,7 +87,7 @@ class Soak:
         until(lambda: self.brokers[0].call("POST", f"{NAMESPACES}/rocketmq/default/retention", retention)[0] == 204)
         addresses = [host.address for host in hosts]
         rotations = list(enumerate(addresses[first:] + addresses[:first] for first in range(3)))
-        direct = "pulsar://" + ",".join(broker.url.removeprefix("pulsar://") for broker in self.brokers)
+        direct = service_url(*self.brokers)
         self.streams = {
             "Pulsar through the proxy": [protocol_load.Pulsar(f"proxied-{n}", [proxy.url]) for n in range(4)],
             "Pulsar": [protocol_load.Pulsar(f"direct-{n}", [direct]) for n in range(2)],

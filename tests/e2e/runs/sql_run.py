@@ -17,10 +17,10 @@ import time
 
 import languages
 import offloading
-import pulsar
 import sql_engines
 import sql_support
 from hulse import BINARY, Server
+from pulsar_support import quiet_client
 from sql_support import Producer, avro_long, avro_text, batch, record, upload
 from wasm_support import BUILD
 
@@ -76,7 +76,7 @@ def query(server, sql, profile):
 
 def latencies(server, seconds):
     """Returns the seconds of publishing and of receiving for each message, with one every 2 ms on another topic."""
-    client = pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    client = quiet_client(server)
     consumer, producer = client.subscribe("other", "s"), client.create_producer("other")
     samples, end = [], time.monotonic() + seconds
     while (started := time.monotonic()) < end:

@@ -14,6 +14,7 @@ import tempfile
 import wire
 from cliffs import frame, wait_for
 from hulse import Server
+from processes import cpu_seconds
 from waiting import NUMBER, UNLIMITED, Client
 from wire import field
 
@@ -23,22 +24,16 @@ MAX_PERCENT = 3
 IN_FLIGHT = 200
 
 
-def cpu_ns(server):
-    """The time of all threads. It is much finer than the ticks in `stat`."""
-    threads = pathlib.Path(f"/proc/{server.process.pid}/task").glob("*/schedstat")
-    return sum(int(thread.read_text().split()[0]) for thread in threads)
-
-
 def cpu_per_message_us(client, messages, size):
     """Publishes, receives and acknowledges, with each message as an entry of its own."""
     metadata = field(1, "p") + field(2, 0) + field(3, 1)
     send = frame(wire.SEND, field(1, 1) + field(2, 0), NUMBER.pack(len(metadata)) + metadata + bytes(size))
-    portions, before = max(1, messages // IN_FLIGHT), cpu_ns(client.server)
+    portions, before = max(1, messages // IN_FLIGHT), cpu_seconds(client.server.process.pid)
     for _ in range(portions):
         client.producer.socket.sendall(send * IN_FLIGHT)
         wait_for(client.producer, wire.SEND_RECEIPT, IN_FLIGHT)
         list(client.receive(IN_FLIGHT))
-    return (cpu_ns(client.server) - before) / (portions * IN_FLIGHT) / 1000
+    return (cpu_seconds(client.server.process.pid) - before) / (portions * IN_FLIGHT) * 1e6
 
 
 def main():

@@ -1,6 +1,5 @@
 """A standalone server with several disks, and the node that grows from it."""
 
-import contextlib
 import os
 import shutil
 import subprocess
@@ -12,7 +11,7 @@ import pulsar
 from harness import E2E
 from hulse import BINARY, Server, until
 from nodes import AFTER_A_FAULT, refusal, running_nodes
-from runtimes_support import quiet_client
+from pulsar_support import connected
 
 SMALL_LEDGERS = {"managedLedgerMaxEntriesPerLedger": 2, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
 SETTINGS = {"journalPrefillSegments": "false", "allowStorageExpansion": "true"} | SMALL_LEDGERS
@@ -28,7 +27,7 @@ def has(folder: Path, text: bytes) -> bool:
 def publish(server: Server, sent: list[bytes], *disks: Path) -> None:
     """Sends messages until each of the disks has one of them."""
     mark = b"message %d-" % len(sent)
-    with contextlib.closing(quiet_client(server)) as client:
+    with connected(server) as client:
         client.subscribe("kept", "all").close()
         producer = client.create_producer("kept")
         for number in range(500):
@@ -40,7 +39,7 @@ def publish(server: Server, sent: list[bytes], *disks: Path) -> None:
 
 
 def check(server: Server, sent: list[bytes]) -> None:
-    with contextlib.closing(quiet_client(server)) as client:
+    with connected(server) as client:
         reader = client.create_reader("kept", pulsar.MessageId.earliest)
         assert [reader.read_next(120_000).data() for _ in sent] == sent
 
@@ -136,7 +135,7 @@ def test_topics_leave_a_full_disk(small_disk: Path, tmp_path: Path) -> None:
     )
     server.log_path = tmp_path / "data.log"
     try:
-        with contextlib.closing(quiet_client(server.start())) as client:
+        with connected(server.start()) as client:
             consumer = client.subscribe(topics := [f"t{number}" for number in range(8)], "all")
             producers = [client.create_producer(topic, send_timeout_millis=120_000) for topic in topics]
             with open(small_disk / "ballast", "wb") as ballast:

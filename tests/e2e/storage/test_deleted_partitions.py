@@ -6,7 +6,7 @@ import pulsar
 import pytest
 from geo import ask
 from hulse import until
-from scalable_traffic import connect
+from pulsar_support import connected
 from test_protocol_pairs import clients
 
 assert clients  # A fixture.
@@ -20,7 +20,7 @@ def partitions(server):
 
 def test_sends_fail_until_the_topic_is_created_again(server):
     ask(server, "PUT", f"{TOPICS}/t/partitions", 2)
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         consumer = client.subscribe("t", "s", initial_position=pulsar.InitialPosition.Earliest)
         producer = client.create_producer("t", send_timeout_millis=2000)
         ask(server, "DELETE", f"{TOPICS}/t/partitions?force=true")

@@ -14,6 +14,7 @@ from hulse import BINARY, free_port, until
 from kafka_records_wire import EARLIEST, Wire, batch, keyed
 from kafka_support import SECONDS, client_options, consume, kafka, produce, result
 from nodes import AFTER_A_FAULT, running_nodes
+from pulsar_support import connected
 
 assert kafka  # A fixture.
 
@@ -52,7 +53,7 @@ def test_a_function_with_its_package_and_state(configured, tmp_path):
     """The function appends a counter to each message, and has seen two."""
     unpack("functions-1", tmp_path / "data0")
     server = configured(**runtimes_support.SETTINGS)
-    with contextlib.closing(runtimes_support.quiet_client(server)) as client:
+    with connected(server) as client:
         results = client.subscribe("golden-out", "fresh", initial_position=pulsar.InitialPosition.Earliest)
         client.create_producer("golden-in").send(b"third")
         until(lambda: results.receive(120_000).data() == b"third 3", what="the third result")
@@ -68,7 +69,7 @@ def test_priorities_chunks_a_migrated_topic_and_an_unused_subscription(kafka, tm
     tool = [BINARY, "client", "--url", server.url, "consume", "t", "-s", "cli", "-p", "Earliest"]
     shown = subprocess.check_output([*tool, "--schema-type", "auto_consume"], text=True, timeout=SECONDS)
     assert '{"id":42,"item":"' + "x" * 150_000 + '"}' in shown
-    with contextlib.closing(runtimes_support.quiet_client(server)) as client:
+    with connected(server) as client:
         assert client.subscribe("migrated", "s", pulsar.ConsumerType.Shared).receive(120_000).data() == b"old"
     stored = server.get("/admin/v2/persistent/public/default/migrated/internal-info")
     assert stored["properties"]["hulse.segment-1"] == "true"
@@ -93,7 +94,7 @@ def test_properties_of_topics_cursors_and_schemas_that_0_4_0_wrote(kafka, tmp_pa
     assert server.get(f"{TOPICS}/keyed-partition-0/internalStats")["numberOfEntries"] == 4
     assert server.get("/admin/v2/schemas/public/default/typed/schema")["properties"] == {"__from_subject": "true"}
     assert server.get("/schema-registry/public/default/subjects/typed-value/versions") == [1]
-    with contextlib.closing(runtimes_support.quiet_client(server)) as client:
+    with connected(server) as client:
         assert client.subscribe("truncated", "s", is_read_compacted=True).receive(120_000).data() == b"new"
         assert client.subscribe("shadow", "s").receive(120_000).data() == b"announced"
     assert server.get(f"{TOPICS}/q/internalStats")["cursors"]["left"]["properties"]["hulse.unused-ms"] > 60_000
@@ -110,7 +111,7 @@ def test_the_next_index_in_the_label_of_a_compacted_ledger(tmp_path, monkeypatch
             subprocess.run([*restore, f"--metadata-store={nodes.server.store}"], check=True, timeout=300)
         assert node.start().get(f"{TOPICS}/table/internalStats")["numberOfEntries"] == 0
         assert node.get(f"{TOPICS}/table/internal-info")["properties"]["hulse.next-index"] == "5"
-        with contextlib.closing(runtimes_support.quiet_client(node)) as client:
+        with connected(node) as client:
             reader = client.create_reader("table", pulsar.MessageId.earliest, is_read_compacted=True)
             assert reader.read_next(120_000).data() == b"4"
 

@@ -10,7 +10,8 @@ import pulsar
 import pytest
 import wire
 from hulse import until
-from scalable_traffic import change, connect, create
+from pulsar_support import connected
+from scalable_traffic import change, create
 from test_golden_directories import unpack
 from wire import field
 
@@ -47,7 +48,7 @@ def publish(server, topic, batches, style="go", has_ids=True):
 
 def expect(server, topic, count):
     """The subscription `s` has each number below `count` once."""
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         consumer, numbers = client.subscribe(topic, "s", pulsar.ConsumerType.Shared), []
         with contextlib.suppress(pulsar.Timeout):
             while True:
@@ -65,7 +66,7 @@ def subscribe(server, topic):
 def test_every_confirmed_message_of_the_python_client_arrives(configured, batching):
     server, results = configured(**DEDUPLICATING), []
     subscribe(server, "t")
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         producer = client.create_producer(
             "t",
             batching_enabled=True,
@@ -106,7 +107,7 @@ def test_a_program_that_continues_after_its_last_id_may_reuse_higher_ones(config
     create(server, "scalable", "s")
     for topic in "classic", "scalable":
         numbers = itertools.count()
-        with contextlib.closing(connect(server)) as client:
+        with connected(server) as client:
             for steps in "ab!", "abababababab!", "a ab!":
                 run_program(client, topic, "abababab", numbers)
                 run_program(client, topic, steps, numbers)
@@ -117,11 +118,11 @@ def test_reused_ids_that_a_delayed_message_has_overtaken_are_new_after_a_crash(c
     server = configured(brokerDeduplicationEnabled="true")
     subscribe(server, "t")
     publish(server, "t", [("a", [0, 2, 4, 6]), ("b", [1, 3, 5, 7])])
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         client.create_producer("t", "p").send(b"8", sequence_id=4, deliver_after=datetime.timedelta(milliseconds=1))
     server.kill9()
     server.start()
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         producer = client.create_producer("t", "p")
         producer.send(b"9", sequence_id=2)
         producer.send(b"10", sequence_id=3)
@@ -131,7 +132,7 @@ def test_reused_ids_that_a_delayed_message_has_overtaken_are_new_after_a_crash(c
 def test_an_overtaken_batch_of_one_message_counts_for_no_lower_id(configured):
     server = configured(**DEDUPLICATING)
     subscribe(server, "t")
-    with contextlib.closing(connect(server)) as client:
+    with connected(server) as client:
         client.create_producer("t", "p").send(b"3", sequence_id=3, deliver_after=datetime.timedelta(milliseconds=1))
     publish(server, "t", [("b", [1]), ("a", [0, 2])] * 2, "earlier-cpp")
     expect(server, "t", 4)

@@ -16,6 +16,7 @@ from harness import threads_named
 from hulse import until
 from object_stores import SECRET
 from offloading import NAMESPACE, SETTINGS, Topic, command, payload, send, verify
+from pulsar_support import quiet_client
 from test_golden_directories import unpack
 from wire import field
 
@@ -111,7 +112,7 @@ def test_ledgers_move_to_s3_are_read_back_and_are_deleted_with_their_topic(confi
 def test_seeking_compaction_and_delayed_messages_work_on_offloaded_ledgers(configured, tmp_path):
     small = {"managedLedgerMaxEntriesPerLedger": 20, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
     server = configured(**SETTINGS, **AT_ONCE, **small, **directory(tmp_path / "cold"))
-    topic, client = Topic(server, "t"), pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    topic, client = Topic(server, "t"), quiet_client(server)
     producer = client.create_producer(topic.name, batching_enabled=False)
     for number in range(70):
         if number == 30:
@@ -335,7 +336,7 @@ def test_damaged_and_missing_objects_are_named_never_skipped_and_delay_only_thei
 
     server.stop()
     server.start()
-    client = pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    client = quiet_client(server)
     consumer = client.subscribe(topic.name, "s", initial_position=pulsar.InitialPosition.Earliest)
     until(lambda: data.name in server.log_text(), what="the object to be named in the log")
     other.check(range(30), 1000)

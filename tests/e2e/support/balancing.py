@@ -7,6 +7,7 @@ import time
 
 import pulsar
 from hulse import until
+from pulsar_support import quiet_client
 
 # The load manager measures, reports and decides within seconds instead of minutes.
 QUICK = {
@@ -22,9 +23,7 @@ class SteadyLoad(threading.Thread):
 
     def __init__(self, brokers, topics):
         super().__init__(daemon=True)
-        url = "pulsar://" + ",".join(broker.url.removeprefix("pulsar://") for broker in brokers)
-        quiet = pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)
-        self.client = pulsar.Client(url, operation_timeout_seconds=120, logger=quiet)
+        self.client = quiet_client(*brokers, operation_timeout_seconds=120)
         self.rates, self.producers = dict.fromkeys(topics, 0.0), {}
         self.sent, self.confirmed = collections.Counter(), collections.Counter()
         self.failures, self.stopping = [], False

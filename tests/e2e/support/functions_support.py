@@ -86,6 +86,8 @@ class Functions:
 class Worker(Server):
     """One `hulse functions-worker` for the broker `server`, configured by a YAML file."""
 
+    OUTPUT = {"stdout": subprocess.DEVNULL}
+
     def __init__(self, folder: pathlib.Path, server: Server, store: str, **settings: object) -> None:
         super().__init__(folder)
         self.conf = folder.with_suffix(".yml")
@@ -103,13 +105,8 @@ class Worker(Server):
         }
         self.conf.write_text("".join(f"{key}: {value}\n" for key, value in (keys | PYTHON | settings).items()))
 
-    def start(self, wait: bool = True) -> "Worker":
-        with open(self.log_path, "ab") as log:
-            command = [BINARY, "functions-worker", "--conf", str(self.conf), "--log-format", "json"]
-            self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=log, stdin=subprocess.DEVNULL)
-        if wait:
-            until(self.healthy, what="the worker")
-        return self
+    def command(self) -> list[str]:
+        return self.command_line(["functions-worker", "--conf", str(self.conf)], {})
 
     def healthy(self) -> bool:
         assert self.process.poll() is None, self.log_text()

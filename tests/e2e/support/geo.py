@@ -7,10 +7,10 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
 
 import languages
 import pulsar
+import pulsar_support
 from hulse import Server, free_port, until
 
 NAMESPACE = "/admin/v2/namespaces/public/geo"
@@ -170,11 +170,5 @@ def caught_up(server: Server, name: str, remote: str) -> bool:
     return stats.get("connected", False) and stats["replicationBacklog"] == 0
 
 
-@contextlib.contextmanager
-def connected(server: Server, **options: object) -> Iterator[pulsar.Client]:
-    logger = pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)
-    client = pulsar.Client(server.url, operation_timeout_seconds=60, logger=logger, **options)
-    try:
-        yield client
-    finally:
-        client.close()
+def connected(server: Server, **options: object) -> contextlib.closing[pulsar.Client]:
+    return pulsar_support.connected(server, operation_timeout_seconds=60, **options)

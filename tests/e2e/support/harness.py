@@ -44,14 +44,22 @@ def running_cluster(folder, bookies=1, store=cluster.etcd, **settings):
 
     At the end every process is stopped, and a warning or error that the test has not announced fails it.
     """
+    with faulty_cluster(folder, bookies, store, **settings) as running, contextlib.ExitStack() as cleanup:
+        cleanup.callback(running.stop)
+        cleanup.callback(running.stop_brokers)
+        yield running
+
+
+@contextlib.contextmanager
+def faulty_cluster(folder, bookies=1, store=cluster.etcd, **settings):
+    """Like `running_cluster`, for servers that are killed or frozen. At the end all are killed, and no log is read."""
     folder.mkdir(exist_ok=True)
     with contextlib.ExitStack() as cleanup:
         server = store(folder / "store")
         cleanup.callback(server.stop)
         running = cluster.Cluster(folder, server, [HERE] * bookies, **settings)
         cleanup.pop_all()
-        cleanup.callback(running.stop)
-        cleanup.callback(running.stop_brokers)
+        cleanup.callback(running.kill)
         yield running
 
 

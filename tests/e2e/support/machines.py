@@ -182,8 +182,7 @@ class MachineNode(Node):
 
     def command(self, **changed: object) -> list[str]:
         self.locate()
-        words = [str(self.data_dir) if word == self.folder else word for word in super().command(**changed)]
-        return [*self.machine.enter, self.binary, *words[1:]]
+        return self.command_line(["node", "--data-dir", str(self.data_dir)], self.settings | changed)
 
 
 class Site(Nodes):

@@ -32,8 +32,7 @@ class Node(Server):
         self.settings |= {"brokerServicePort": self.port, "webServicePort": self.web_port} | settings
 
     def command(self, **changed: object) -> list[str]:
-        sets = [f"--set={key}={value}" for key, value in (self.settings | changed).items()]
-        return [BINARY, "node", "--data-dir", self.folder, "--log-format=json", *sets, *self.arguments]
+        return self.command_line(["node", "--data-dir", self.folder], self.settings | changed)
 
     def start(self, wait: bool = True) -> "Node":
         with open(self.log_path, "ab") as log:

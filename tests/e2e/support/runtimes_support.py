@@ -14,6 +14,7 @@ import languages
 import pulsar
 from harness import E2E
 from hulse import ANSWER_SECONDS, BINARY, until
+from pulsar_support import send_all
 
 # The interpreter of the tests has pulsar-client.
 SETTINGS = {"functionPython": sys.executable}
@@ -131,18 +132,8 @@ def send(client, topic, values, batch=100, **options):
     producer = client.create_producer(
         topic, batching_enabled=batch > 1, batching_max_messages=max(2, batch), block_if_queue_full=True
     )
-    results = []
-    for value in values:
-        data = value if isinstance(value, bytes) else str(value).encode()
-        producer.send_async(data, lambda result, _: results.append(result), **options)
-    producer.flush()
-    until(lambda: len(results) == len(values), what="the receipts")
-    assert set(results) == {pulsar.Result.Ok}
+    send_all(producer, [one if isinstance(one, bytes) else str(one).encode() for one in values], **options)
     producer.close()
-
-
-def quiet_client(server):
-    return pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
 
 
 def is_alive(pid):
@@ -170,11 +161,6 @@ def java_jar():
         [os.path.abspath(BINARY), "install-java-runtime", "--directory", str(JARS), "--repository", repository], project
     )
     return (out / "functions.jar").read_bytes()
-
-
-def cpu_seconds(pid):
-    fields = pathlib.Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def command_line(pid):

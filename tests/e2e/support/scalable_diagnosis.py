@@ -4,7 +4,8 @@ import contextlib
 
 import pulsar
 from hulse import Server
-from scalable_traffic import KEYS, SCALABLE, Order, connect
+from pulsar_support import connected
+from scalable_traffic import KEYS, SCALABLE, Order
 
 CONSUMER_FACTS = ("consumerName", "msgOutCounter", "availablePermits", "unackedMessages", "lastAckedTimestamp")
 
@@ -40,7 +41,7 @@ def diagnose(server: Server, topic: str, subscription: str, order: Order) -> Non
 def stored_in(server: Server, topic: str, numbers: set[int]) -> dict[int, list[int]]:
     """Reads the whole topic, and returns these messages by ledger."""
     found: dict[int, list[int]] = {}
-    with contextlib.closing(connect(server)) as client, contextlib.suppress(pulsar.Timeout):
+    with connected(server) as client, contextlib.suppress(pulsar.Timeout):
         start = pulsar.InitialPosition.Earliest
         consumer = client.subscribe(topic, "diagnosis", pulsar.ConsumerType.Shared, initial_position=start)
         while True:

@@ -15,11 +15,6 @@ SCALABLE = "/admin/v2/scalable/public/default"
 KEYS = 100
 
 
-def connect(*servers: Server, **options: Any) -> Any:
-    hosts = ",".join(server.url.removeprefix("pulsar://") for server in servers)
-    return pulsar.Client(f"pulsar://{hosts}", logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error), **options)
-
-
 def status_of(server: Server, method: str, url: str) -> int:
     """Follows redirects to the controller, which `urllib` does only for GET."""
     try:
