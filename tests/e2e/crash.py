@@ -19,6 +19,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).parent))
 
 import wire  # noqa: E402
 from hulse import Server, until  # noqa: E402
+from long_runs import Deliveries, kill_under_load  # noqa: E402
 
 TOPIC = "persistent://public/default/crash"
 
@@ -122,19 +123,26 @@ def main(arguments=None):
     for thread in [*producers, acknowledger]:
         thread.start()
 
-    restarts, ends, before = [], [], 0
-    for number in range(rounds):
-        time.sleep(random.uniform(0.05, 0.5 if options.stops else 1.0))
-        end = time.monotonic()
+    restarts, ends = [], []
+
+    def load():
+        before = 0
+        for number in range(rounds):
+            time.sleep(random.uniform(0.05, 0.5 if options.stops else 1.0))
+            yield number
+            # Another end proves nothing while nothing got through since the last one.
+            until(lambda: sum(len(p.received) for p in producers) > before, 60, "a receipt after the restart")
+            before = sum(len(p.received) for p in producers)
+            if (number + 1) % 10 == 0:
+                print(f"{number + 1} ends, {before} receipts, {len(acknowledger.durable)} durable acks", flush=True)
+
+    def end(_):
+        began = time.monotonic()
         server.stop() if options.stops else server.kill9()
-        ends.append(time.monotonic() - end)
-        server.start()
-        restarts.append(server.ready_seconds)
-        # Another end proves nothing while nothing got through since the last one.
-        until(lambda: sum(len(p.received) for p in producers) > before, 60, "a receipt after the restart")
-        before = sum(len(p.received) for p in producers)
-        if (number + 1) % 10 == 0:
-            print(f"{number + 1} ends, {before} receipts, {len(acknowledger.durable)} durable acks", flush=True)
+        ends.append(time.monotonic() - began)
+        restarts.append(server.start().ready_seconds)
+
+    kill_under_load(load(), range(rounds), end)
     for producer in producers:
         producer.finish()
     time.sleep(1.0)
@@ -162,16 +170,13 @@ def main(arguments=None):
 
     wrong = []
     for producer in producers:
-        numbers = seen[producer.name_]
-        lost = producer.received - set(numbers)
-        first = list(dict.fromkeys(numbers))
-        repeated = len(numbers) - len(first)
-        print(f"{producer.name_}: {producer.sent} sent, {len(producer.received)} receipts, {repeated} repeated")
-        if lost:
-            wrong.append(f"{producer.name_}: {len(lost)} with a receipt are lost, first {sorted(lost)[:5]}")
-        if first != sorted(first):
+        found = Deliveries.of(producer.received, seen[producer.name_])
+        print(f"{producer.name_}: {producer.sent} sent, {len(producer.received)} receipts, {found.repeated} repeated")
+        if found.lost:
+            wrong.append(f"{producer.name_}: {len(found.lost)} with a receipt are lost, first {found.lost[:5]}")
+        if found.reordered:
             wrong.append(f"{producer.name_}: out of order")
-        if repeated > (0 if options.stops else 500 * rounds):
+        if found.repeated > (0 if options.stops else 500 * rounds):
             wrong.append(f"{producer.name_}: more repeated than can have been in flight")
         if producer.failures:
             wrong.append(f"{producer.name_}: failed sends {producer.failures[:3]}")

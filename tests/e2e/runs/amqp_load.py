@@ -10,7 +10,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -18,6 +17,7 @@ from typing import Any
 import pika
 from amqp_support import SECONDS, connect, java, listening, port_of, ready
 from hulse import Server, free_port, until
+from long_runs import Deliveries, kill_under_load, report, restart, run_cases
 from processes import cpu_seconds
 
 # The most messages that are unconfirmed, and the prefetch limit.
@@ -80,42 +80,39 @@ def receive(server: Any, seen: list[int], is_done: threading.Event) -> None:
                 connection.process_data_events(0.1)
 
 
-def kills(options: argparse.Namespace, folder: pathlib.Path) -> bool:
-    server = Server(folder / "kills", settings=listening()).start()
+def kills(options: argparse.Namespace, folder: pathlib.Path) -> None:
+    server, count = Server(folder / "data", settings=listening()), options.messages
     seen: list[int] = []
     is_done = threading.Event()
     consumer = threading.Thread(target=receive, args=(server, seen, is_done))
-    try:
+    marks = sorted(random.sample(range(1, count - WINDOW), options.kills))
+
+    def load() -> Iterator[int]:
+        confirmed = 0
+        for mark in marks:
+            confirmed = send(server, confirmed, count, mark)
+            server.process.wait(SECONDS)
+            print(f"killed with {confirmed} messages confirmed", flush=True)
+            yield confirmed
+        assert confirmed == count or send(server, confirmed, count, None) == count
+
+    with server.running(), contextlib.ExitStack() as cleanup:
         with connect(server) as connection:
             channel = connection.channel()
             channel.queue_declare("q", durable=True)
             channel.queue_bind("q", "amq.direct", "k")
         consumer.start()
-        confirmed, count = 0, options.messages
-        for kill_at in sorted(random.sample(range(1, count - WINDOW), options.kills)):
-            confirmed = send(server, confirmed, count, kill_at)
-            server.process.wait(SECONDS)
-            server.start()
-            print(f"killed with {confirmed} messages confirmed", flush=True)
-        assert confirmed == count or send(server, confirmed, count, None) == count
+        cleanup.callback(consumer.join)
+        cleanup.callback(is_done.set)
+        kill_under_load(load(), marks, lambda _: restart(server))
         with connect(server) as connection:
             channel = connection.channel()
             until(
                 lambda: ready(channel, "q") == 0 and count - 1 in seen[-WINDOW:], SECONDS, "the consumer", seen.__len__
             )
-    finally:
-        is_done.set()
-        if consumer.is_alive():
-            consumer.join()
-        server.stop()
-    firsts = list(dict.fromkeys(seen))
-    is_in_order = firsts == sorted(firsts)
-    print(
-        f"{count} confirmed, {options.kills} kills: {count - len(firsts)} lost, {len(seen) - len(firsts)} repeated,",
-        end=" ",
-    )
-    print("in order" if is_in_order else "OUT OF ORDER")
-    return len(firsts) == count and is_in_order
+    found = Deliveries.of(range(count), seen)
+    line = f"{count} confirmed, {options.kills} kills: {found}, {len(found.reordered)} out of order"
+    report(line, not (found.lost or found.unconfirmed or found.reordered))
 
 
 def is_listening(port: int) -> bool:
@@ -181,18 +178,14 @@ def cost(name: str, port: int, process: int, options: argparse.Namespace) -> flo
     return spent
 
 
-def cpu(options: argparse.Namespace, folder: pathlib.Path) -> bool:
+def cpu(options: argparse.Namespace, folder: pathlib.Path) -> None:
     if options.rabbitmq is None:
         sys.exit("rabbitmq-server is not on the PATH: install conda-forge's or Debian's, and give it with --rabbitmq")
-    server = Server(folder / "cpu", settings=listening()).start()
-    try:
+    with Server(folder / "data", settings=listening()).running() as server:
         own = cost("Hulse", port_of(server), server.process.pid, options)
-    finally:
-        server.stop()
     with rabbitmq(options.rabbitmq, folder / "rabbitmq") as (port, process):
         theirs = cost("RabbitMQ", port, process, options)
-    print(f"Hulse takes {own / theirs:.2f} of RabbitMQ's CPU; the limit is {CPU_LIMIT}")
-    return own <= CPU_LIMIT * theirs
+    report(f"Hulse takes {own / theirs:.2f} of RabbitMQ's CPU; the limit is {CPU_LIMIT}", own <= CPU_LIMIT * theirs)
 
 
 def main() -> None:
@@ -207,9 +200,7 @@ def main() -> None:
     parser.add_argument("--bytes", type=int, default=100, help="size of those messages")
     parser.add_argument("--rabbitmq", default=installed, help="path of RabbitMQ's rabbitmq-server")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="hulse-amqp-") as folder:
-        results = [part(options, pathlib.Path(folder)) for name, part in parts.items() if options.only in (None, name)]
-    sys.exit(0 if all(results) else 1)
+    run_cases([options.only] if options.only else parts, lambda name, folder: parts[name](options, folder))
 
 
 if __name__ == "__main__":

@@ -2,15 +2,14 @@
 
 import argparse
 import collections
-import pathlib
 import subprocess
-import sys
-import tempfile
 import time
 
 import cluster
 from balancing import QUICK, SteadyLoad, create_namespace, owner, shares, topic_of_each_bundle
-from hulse import BINARY, HERE
+from harness import faulty_cluster
+from hulse import BINARY
+from long_runs import report, run_cases
 
 MAX_SHARE = 1.2
 MAX_MOVES = 10
@@ -26,28 +25,21 @@ def main():
     parser.add_argument("--quiet-seconds", type=int, default=600, help="how long nothing may move afterwards")
     parser.add_argument("--quick", action="store_true", help="shorten the intervals of the load manager")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as name:
-        folder = pathlib.Path(name)
-        store = getattr(cluster, options.store)(folder / "store")
-        running = cluster.Cluster(folder, store, hosts=[HERE] * 3, zkTimeout=30_000)
-        try:
-            settings = {"metadataStoreSessionTimeoutMillis": 30_000, **(QUICK if options.quick else {})}
-            misses = run([running.broker((3, 2, 2), **settings) for _ in range(3)], options)
-        finally:
-            for process in [*running.brokers, *running.bookies]:
-                process.kill9()
-            store.stop()
-    sys.exit("MISSED: " + "; ".join(misses) if misses else 0)
+    settings = {"metadataStoreSessionTimeoutMillis": 30_000, **(QUICK if options.quick else {})}
+
+    def play(store, folder):
+        with faulty_cluster(folder, 3, getattr(cluster, store), zkTimeout=30_000) as running:
+            run([running.broker((3, 2, 2), **settings) for _ in range(3)], options)
+
+    run_cases([options.store], play)
 
 
 def run(brokers, options):
-    """Prints the figures, and returns the goals that were missed."""
-    entry, misses = brokers[0], []
+    entry = brokers[0]
     create_namespace(entry, "public/spread", 12)
     counts = collections.Counter(owner(entry, one) for (one,) in topic_of_each_bundle(entry, "public/spread").values())
-    print("12 bundles, looked up through one broker:", " / ".join(str(counts[broker.id]) for broker in brokers))
-    if max(counts.values()) > MAX_SHARE * 4:
-        misses.append("the bundles are not spread")
+    spread = " / ".join(str(counts[broker.id]) for broker in brokers)
+    report(f"12 bundles, looked up through one broker: {spread}", max(counts.values()) <= MAX_SHARE * 4)
 
     create_namespace(entry, "public/skewed", options.bundles)
     topics = [f"public/skewed/t{index}" for index in range(options.topics)]
@@ -72,18 +64,16 @@ def run(brokers, options):
             print(f"{seconds:4.0f} s: {loads} times the average, after {moves} moves and {splits} splits", flush=True)
         is_balanced = max(found) <= MAX_SHARE
         if changed_at > MAX_SECONDS or not is_balanced and seconds > MAX_SECONDS:
-            misses.append(f"the load is not balanced and at rest after {MAX_SECONDS} s")
+            report(f"the load is not balanced and at rest after {MAX_SECONDS} s", False)
             break
         if is_balanced and seconds - changed_at >= options.quiet_seconds:
             print(f"balanced after {changed_at:.0f} s by {moves} moves; then none for {options.quiet_seconds} s")
             break
         time.sleep(2)
-    if moves > MAX_MOVES:
-        misses.append(f"{moves} moves are more than {MAX_MOVES}")
+    report(f"{moves} moves; the limit is {MAX_MOVES}", moves <= MAX_MOVES)
     print(flush=True)
     subprocess.run([BINARY, "admin", "--admin-url", entry.web, "brokers", "load"], check=True, timeout=120)
     print(f"\nall {load.check()} messages are stored, in order")
-    return misses
 
 
 if __name__ == "__main__":

@@ -6,15 +6,15 @@ import argparse
 import contextlib
 import pathlib
 import signal
-import sys
-import tempfile
 import time
 from collections.abc import Callable
 
 import cluster
 from bookies import ZooKeeper
 from cluster import Broker, Cluster
-from hulse import HERE, until
+from harness import faulty_cluster
+from hulse import until
+from long_runs import report, restart, run_cases
 from pulsar_support import service_url
 from steady_load import JavaLoad, Lap, PythonLoad
 
@@ -26,12 +26,8 @@ class Run:
     """One cluster under load, and the cases that are played on it."""
 
     def __init__(self, running: Cluster, options: argparse.Namespace, cleanup: contextlib.ExitStack) -> None:
-        self.options, self.bookies, self.misses = options, running.bookies, 0
-        self.brokers: list[Broker] = []
-        for _ in range(3):
-            self.brokers.append(running.broker((3, 2, 2), wait=False, metadataStoreSessionTimeoutMillis=30_000))
-            cleanup.callback(self.brokers[-1].kill9)
-            until(self.brokers[-1].healthy, what="the broker")
+        self.options, self.bookies = options, running.bookies
+        self.brokers = [running.broker((3, 2, 2), metadataStoreSessionTimeoutMillis=30_000) for _ in range(3)]
         self.admin("PUT", NAMESPACE, {"bundles": {"numBundles": 12}})
         url = service_url(*self.brokers)
         self.loads: list[PythonLoad | JavaLoad] = []
@@ -55,11 +51,7 @@ class Run:
     def judge(self, what: str, limit: float, figure: Callable[[Lap], float] = lambda lap: lap.slowest) -> None:
         figures = [figure(lap) for lap in self.laps()]
         shown = "".join(f"  {load.name} {one:6.3f} s" for load, one in zip(self.loads, figures, strict=True))
-        self.report(f"{what:<62}{shown}  limit {limit} s", max(figures) <= limit)
-
-    def report(self, line: str, is_met: bool) -> None:
-        self.misses += not is_met
-        print(line + ("" if is_met else "  MISSED"), flush=True)
+        report(f"{what:<62}{shown}  limit {limit} s", max(figures) <= limit)
 
     def owned(self, broker: Broker) -> list[str]:
         owned = broker.get(f"/admin/v2/brokers/test/{broker.id}/ownedNamespaces")
@@ -88,7 +80,7 @@ class Run:
             status, _ = owner.call("PUT", f"{NAMESPACE}/{bundle}/unload?destinationBroker={to.id}")
             arrived += status == 204 and bundle in self.owned(to)
             time.sleep(self.options.move_interval)
-        self.report(f"unload to a named broker: {arrived} of {moves} arrive", arrived == moves)
+        report(f"unload to a named broker: {arrived} of {moves} arrive", arrived == moves)
         self.judge(f"publish p99.9 during {moves} moves", 0.05, lambda lap: lap.p999)
 
     def kill_broker(self) -> None:
@@ -100,8 +92,7 @@ class Run:
 
     def restart_broker(self) -> None:
         owner = max(self.brokers, key=lambda broker: len(self.owned(broker)))
-        owner.kill9()
-        owner.start()
+        restart(owner)
         self.judge("kill -9 of an owner that restarts at once: pause", 3)
 
     def kill_broker_and_stop_bookie(self) -> None:
@@ -156,7 +147,7 @@ class Run:
     def finish(self) -> None:
         for load in self.loads:
             verdict = load.finish()
-            self.report(f"{load.name}: {verdict}", verdict.is_clean())
+            report(f"{load.name}: {verdict}", verdict.is_clean())
 
 
 CASES = {
@@ -174,31 +165,26 @@ def zookeeper(folder: pathlib.Path) -> ZooKeeper:
     """Unlike the tests' ZooKeeper, this one syncs its log and grants the default session timeout."""
     server = ZooKeeper(folder)
     server.conf.write_text(server.conf.read_text().replace("forceSync=no", "maxSessionTimeout=40000"))
-    server.store = f"zk:{HERE.address}:{server.port}"
     return server.start()
 
 
-def play(store: str, options: argparse.Namespace, folder: pathlib.Path) -> int:
-    """Plays the cases on a new cluster, and returns the number of misses."""
-    print(f"{store}: {options.topics} topics, {options.rate} messages per second", flush=True)
-    folder.mkdir(parents=True)
-    with contextlib.ExitStack() as cleanup:
-        server = (zookeeper if store == "zookeeper" else cluster.etcd)(folder / store)
-        cleanup.callback(server.stop)
-        running = Cluster(folder, server, [HERE] * 4, zkTimeout=10_000)
-        for bookie in running.bookies:
-            cleanup.callback(bookie.kill9)
+STORES = {"zookeeper": zookeeper, "etcd": cluster.etcd}
+
+
+def play(store: str, options: argparse.Namespace, folder: pathlib.Path) -> None:
+    """Plays the cases on a new cluster."""
+    print(f"{options.topics} topics, {options.rate} messages per second", flush=True)
+    with faulty_cluster(folder, 4, STORES[store], zkTimeout=10_000) as running, contextlib.ExitStack() as cleanup:
         run = Run(running, options, cleanup)
         for case in options.cases:
             run.settle()
             CASES[case](run)
         run.finish()
-        return run.misses
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    stores, clients = ["zookeeper", "etcd"], ["python", "java"]
+    stores, clients = list(STORES), ["python", "java"]
     parser.add_argument("--stores", nargs="+", choices=stores, default=stores)
     parser.add_argument("--clients", nargs="+", choices=clients, default=clients)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
@@ -211,10 +197,7 @@ def main() -> None:
     parser.add_argument("--ack-group-ms", type=int, default=0, help="how long the Java client groups acknowledgements")
     parser.add_argument("--keep", type=pathlib.Path, help="a new directory in which data and logs are kept")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as temporary:
-        folder = options.keep or pathlib.Path(temporary)
-        misses = sum(play(store, options, folder / store) for store in options.stores)
-    sys.exit(1 if misses else 0)
+    run_cases(options.stores, lambda store, folder: play(store, options, folder), options.keep)
 
 
 if __name__ == "__main__":

@@ -2,7 +2,6 @@
 the job and restores it from its checkpoint, and then kills both at once. Each input must have exactly one output."""
 
 import argparse
-import collections
 import contextlib
 import pathlib
 import random
@@ -14,6 +13,7 @@ import time
 import languages
 import pulsar
 from hulse import until
+from long_runs import Deliveries
 from nodes import AFTER_A_FAULT, running_nodes
 from proxies import Proxy
 from pulsar_support import send_all
@@ -100,9 +100,8 @@ def check(client, count):
         ("numbers", range(count), (number for number, _ in found)),
         ("ranks", ((n % 10, n // 10) for n in range(count)), ((number % 10, rank) for number, rank in found)),
     ]:
-        expected, actual = collections.Counter(expected), collections.Counter(actual)
-        lost, repeated = list(expected - actual), list(actual - expected)
-        assert actual == expected, f"{what}: {len(lost)} lost, {len(repeated)} repeated: {lost[:9], repeated[:9]}"
+        outputs = Deliveries.of(expected, list(actual))
+        assert not (outputs.lost or outputs.unconfirmed or outputs.repeated), f"{what}: {outputs}"
 
 
 def run(nodes, client, job, options):

@@ -2,7 +2,6 @@
 measures the rate and memory of a function that copies its input."""
 
 import argparse
-import collections
 import contextlib
 import functools
 import itertools
@@ -21,9 +20,11 @@ import runtimes_support as support
 import wasm_support
 from cluster import etcd
 from functions_support import Worker
+from harness import ROOT
 from hulse import BINARY, Server, until
+from long_runs import Deliveries, exit_on_misses, kill_under_load, report, restart
 from processes import peak_mb
-from pulsar_support import quiet_client
+from pulsar_support import connected
 from runtimes_support import Function
 
 SETTINGS = support.SETTINGS | {"functionJavaRuntimeDirectory": support.JARS}
@@ -47,7 +48,7 @@ def provide_hulse_io():
     if not pathlib.Path(BINARY).with_name("hulse-io").exists():
         print("building hulse-io", flush=True)
         build = ["cargo", "build", "--release", "--locked", "--target-dir", str(wasm_support.BUILD), "-p", "hulse-io"]
-        languages.build(build, support.HERE.parent.parent / "compute")
+        languages.build(build, ROOT / "compute")
         os.environ["PATH"] = wasm_support.path_with_hulse_io("release")
 
 
@@ -84,11 +85,6 @@ def kill_instance(function):
             os.kill(random.choice(found)["pid"], signal.SIGKILL)
 
 
-def kill_server(function):
-    function.server.kill9()
-    function.server.start()
-
-
 def kill_one_of(workers, function):
     """Kills a worker that has an instance, and starts it again when the others have taken over."""
     victim = workers[random.choice(until(lambda: instances(function), 120, "an instance"))["workerId"]]
@@ -100,33 +96,30 @@ def kill_one_of(workers, function):
 
 def survive(function, count, kills):
     """Sends the messages in portions, and calls one of `kills` while each is being worked on. Returns the results."""
-    server = function.server
-    for portion, kill in enumerate(kills):
-        function.running()
-        before = stored(server, f"{function.name}-out")
-        numbers = range(count * portion // len(kills), count * (portion + 1) // len(kills))
-        function.send(numbers)
-        goal = before + random.randrange(1, max(2, len(numbers)))
-        until(lambda goal=goal: stored(server, f"{function.name}-out") >= goal or function.backlog() == 0, seconds=180)
-        kill(function)
+    server, output = function.server, f"{function.name}-out"
+
+    def load():
+        for portion in range(len(kills)):
+            function.running()
+            before = stored(server, output)
+            numbers = range(count * portion // len(kills), count * (portion + 1) // len(kills))
+            function.send(numbers)
+            goal = before + random.randrange(1, max(2, len(numbers)))
+            until(lambda goal=goal: stored(server, output) >= goal or function.backlog() == 0, seconds=180)
+            yield portion
+
+    kill_under_load(load(), range(len(kills)), lambda number: kills[number](function))
     return function.drain()
 
 
 def check_guarantees(runtime, create, where, kills, options):
-    """Prints what arrives with each guarantee while `kills` take turns, and yields the misses."""
+    """Prints what arrives with each guarantee while `kills` take turns."""
     kills = list(itertools.islice(itertools.cycle(kills), options.kills))
     for guarantee in ["ATLEAST_ONCE"] + ["EFFECTIVELY_ONCE"] * (runtime != "go"):
         function = create(guarantee.lower(), processingGuarantees=guarantee, parallelism=PARALLELISM)
-        seen = collections.Counter(survive(function, options.messages, kills))
-        missing = sum(str(number) not in seen for number in range(options.messages))
-        repeated = seen.total() - len(seen)
-        print(
-            f"{runtime}, {where}, {guarantee}: {options.messages} messages, {options.kills} kills, "
-            f"{missing} missing, {repeated} repeated",
-            flush=True,
-        )
-        if missing or (repeated and guarantee == "EFFECTIVELY_ONCE"):
-            yield f"{runtime}, {where}, breaks {guarantee}"
+        found = Deliveries.of(map(str, range(options.messages)), survive(function, options.messages, kills))
+        line = f"{runtime}, {where}, {guarantee}: {options.messages} messages, {options.kills} kills, {found}"
+        report(line, not found.lost and not (found.repeated and guarantee == "EFFECTIVELY_ONCE"))
         function.delete()
 
 
@@ -141,17 +134,13 @@ def creator(runtime, package, server, client, worker=None):
 def standalone(*arguments, **settings):
     """Yields a server on a new directory, and a client."""
     with tempfile.TemporaryDirectory(prefix="hulse-functions-") as folder:
-        server = Server(pathlib.Path(folder) / "data", *arguments, settings=SETTINGS | settings).start()
-        client = quiet_client(server)
-        try:
+        server = Server(pathlib.Path(folder) / "data", *arguments, settings=SETTINGS | settings)
+        with server.running(), connected(server) as client:
             yield server, client
-        finally:
-            client.close()
-            server.stop()
 
 
 def play_on_workers(runtime, package, options):
-    """Runs the functions on workers that are processes of their own, and yields the misses."""
+    """Runs the functions on workers that are processes of their own."""
     with contextlib.ExitStack() as stack:
         uploads = {"enablePackagesManagement": "true", "httpMaxRequestSize": len(package) + (1 << 20)}
         server, client = stack.enter_context(standalone("-nfw", **uploads))
@@ -164,7 +153,7 @@ def play_on_workers(runtime, package, options):
             stack.callback(workers[name].stop)
         create = creator(runtime, package, server, client, workers["worker-0"])
         kills = [functools.partial(kill_one_of, workers), kill_instance]
-        yield from check_guarantees(runtime, create, f"{options.workers} workers", kills, options)
+        check_guarantees(runtime, create, f"{options.workers} workers", kills, options)
 
 
 def rate(server, topic, count):
@@ -181,10 +170,11 @@ def rate(server, topic, count):
 
 
 def play(runtime, package, server, client, options):
-    """Prints the figures of one runtime, and yields its misses."""
+    """Prints the figures of one runtime."""
     create = creator(runtime, package, server, client)
     if options.messages:
-        yield from check_guarantees(runtime, create, "standalone", [kill_instance, kill_instance, kill_server], options)
+        kills = [kill_instance, kill_instance, lambda _: restart(server)]
+        check_guarantees(runtime, create, "standalone", kills, options)
     if not (count := options.rate_messages):
         return
 
@@ -197,9 +187,9 @@ def play(runtime, package, server, client, options):
     measured = rate(server, f"{runtime}-rate-out", count)
     megabytes = peak_mb(function.running()["pid"])
     function.delete()
-    print(f"{runtime}: {measured:.0f} messages of 100 bytes a second, at most {megabytes:.0f} MB", flush=True)
-    if runtime == "wasm" and (measured < 100_000 or megabytes > 50):
-        yield "WebAssembly must reach 100 000 messages a second in 50 MB"
+    report(f"{runtime}: {measured:.0f} messages of 100 bytes a second, at most {megabytes:.0f} MB")
+    if runtime == "wasm":
+        report("WebAssembly must reach 100 000 messages a second in 50 MB", measured >= 100_000 and megabytes <= 50)
     if runtime == "python":
         client.subscribe("plain-out", "test").close()
         with subprocess.Popen([sys.executable, "-c", PLAIN_LOOP, server.url]) as loop:
@@ -207,13 +197,12 @@ def play(runtime, package, server, client, options):
                 plain = rate(server, "plain-out", count)
             finally:
                 loop.kill()
-        print(f"a plain loop: {plain:.0f} messages a second; the function has {measured / plain:.0%} of that")
-        if measured < 0.7 * plain:
-            yield "Python must reach 70 % of a plain loop"
+        line = f"a plain loop: {plain:.0f} messages a second; the function has {measured / plain:.0%} of that"
+        report(f"{line}, and must reach 70%", measured >= 0.7 * plain)
 
 
 def count_in_state(server, client, count):
-    """Two instances increment one counter. Yields a miss."""
+    """Two instances increment one counter."""
     code = "class F:\n    def process(self, value, context):\n        context.incr_counter('c', 1)\n"
     function = Function(server, client, "counter", "f.py", code, className="f.F", parallelism=2)
     function.running()
@@ -221,9 +210,8 @@ def count_in_state(server, client, count):
     function.send(range(count))
     function.drain()
     counted = function.state("c")["numberValue"]
-    print(f"state: {counted} of {count} increments, {count / (time.monotonic() - began):.0f} a second", flush=True)
-    if counted != count:
-        yield "the counter is wrong"
+    line = f"state: {counted} of {count} increments, {count / (time.monotonic() - began):.0f} a second"
+    report(line, counted == count)
 
 
 def main():
@@ -240,17 +228,15 @@ def main():
     parser.add_argument("--rate-messages", type=int, default=300_000, help="for Python, others get 4 times as many")
     parser.add_argument("--increments", type=int, default=10_000, help="of a counter in Python; 0 leaves them out")
     options = parser.parse_args()
-    misses = []
     for runtime in options.runtimes:
         package = PACKAGES[runtime][1]()
         with standalone() as (server, client):
-            misses += play(runtime, package, server, client, options)
+            play(runtime, package, server, client, options)
             if runtime == "python" and options.increments:
-                misses += count_in_state(server, client, options.increments)
+                count_in_state(server, client, options.increments)
         if options.messages and options.workers > 1:
-            misses += play_on_workers(runtime, package, options)
-    print("\n".join(misses) or "passed")
-    sys.exit(bool(misses))
+            play_on_workers(runtime, package, options)
+    exit_on_misses()
 
 
 if __name__ == "__main__":

@@ -8,8 +8,6 @@ import random
 import signal
 import statistics
 import subprocess
-import sys
-import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -18,15 +16,8 @@ import geo
 import pulsar
 from geo import ask, caught_up, connected, join, path, replicator, topic
 from hulse import BINARY, until
+from long_runs import report, run_cases
 from processes import cpu_seconds
-
-MISSES: list[str] = []
-
-
-def report(line: str, holds: bool = True) -> None:
-    print(line if holds else f"MISSED: {line}", flush=True)
-    if not holds:
-        MISSES.append(line)
 
 
 @contextlib.contextmanager
@@ -238,7 +229,7 @@ def distance(folder: pathlib.Path, messages: int, kind: type[geo.Hulse]) -> None
     report(f"{kind.__name__}: {speed:.0f} MB/s over a round trip of 100 ms (target: 50)", is_enough)
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(prog="cargo xtask geo-replication", description=__doc__)
     parser.add_argument("--messages", type=int, default=1_000_000, help="messages in each mesh")
     parser.add_argument("--seconds", type=float, default=40, help="time over which they are published")
@@ -260,11 +251,8 @@ def main() -> int:
     random.seed(arguments.seed)
     # The servers are stopped and the disk is unmounted on the way out.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    for part in arguments.only:
-        with tempfile.TemporaryDirectory(prefix="hulse-geo-") as folder:
-            parts[part](pathlib.Path(folder))
-    return 1 if MISSES else 0
+    run_cases(arguments.only, lambda part, folder: parts[part](folder))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

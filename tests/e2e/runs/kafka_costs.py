@@ -6,7 +6,6 @@ import os
 import pathlib
 import statistics
 import struct
-import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
@@ -16,9 +15,9 @@ from confluent_kafka import ConsumerGroupTopicPartitions
 from hulse import BINARY, Host, until
 from kafka import KafkaConsumer, TopicPartition
 from kafka_groups_wire import commit_from_outside
-from kafka_load import report
 from kafka_records_wire import Wire, batch, keyed
 from kafka_support import SECONDS, KafkaServer, result
+from long_runs import exit_on_misses, report
 from processes import cpu_seconds, peak_mb
 
 PARTITION = "/admin/v2/persistent/public/default/t-partition-0"
@@ -32,11 +31,8 @@ def standalone(*arguments: str, binary: str = BINARY, under: tuple[str, ...] = (
     with tempfile.TemporaryDirectory(prefix="hulse-kafka-") as folder:
         server = KafkaServer(pathlib.Path(folder) / "data", *arguments)
         server.binary, server.host = binary, Host(server.host.address, under)
-        try:
-            server.start()
+        with server.running():
             yield server
-        finally:
-            server.stop()
 
 
 def send_all(server: KafkaServer, batches: Iterable[bytes]) -> None:
@@ -69,7 +65,7 @@ def updates(keys: int, value: bytes, per_batch: int) -> list[bytes]:
     return [keyed(*((b"key%d" % key, value) for key in range(first, first + per_batch))) for first in firsts]
 
 
-def disk(options: argparse.Namespace) -> bool:
+def disk(options: argparse.Namespace) -> None:
     """Updates 10 000 keys at 20 MB/s, with the default settings."""
     batches, samples = updates(10_000, os.urandom(1000), 100), []
     with standalone() as server:
@@ -85,15 +81,16 @@ def disk(options: argparse.Namespace) -> bool:
             time.sleep(max(due - time.monotonic(), 0))
     peaks = [max(samples[len(samples) * part // 4 : len(samples) * (part + 1) // 4]) for part in range(4)]
     line = f"{options.disk_mb} MB of updates: the data directory had at most {peaks} MB in the four quarters"
-    return report(line, peaks[3] - peaks[1] < options.disk_mb / 8)
+    report(line, peaks[3] - peaks[1] < options.disk_mb / 8)
 
 
-def keys(options: argparse.Namespace) -> bool:
+def keys(options: argparse.Namespace) -> None:
     """Compacts a number of keys, and ten times as many. The default number fills the memory for one pass."""
-    return all([compact_keys(options.keys), compact_keys(10 * options.keys)])
+    compact_keys(options.keys)
+    compact_keys(10 * options.keys)
 
 
-def compact_keys(count: int) -> bool:
+def compact_keys(count: int) -> None:
     limit_mb = 128
     with standalone("--memory-limit", f"{limit_mb}MB") as server:
         server.create_topic("t", config={"cleanup.policy": "compact"})
@@ -103,10 +100,10 @@ def compact_keys(count: int) -> bool:
         left = server.get(f"{PARTITION}/internalStats")["compactedLedger"]["entries"] * 1000
         peak = int(peak_mb(server.process.pid))
         line = f"{count} keys written twice: {left} records are left, peak {peak} MB of {limit_mb} MB"
-        return report(line, left == count and peak <= limit_mb)
+        report(line, left == count and peak <= limit_mb)
 
 
-def idle_partitions(options: argparse.Namespace) -> bool:
+def idle_partitions(options: argparse.Namespace) -> None:
     """Counts the bytes that a consumer exchanges for one record. Unlike librdkafka, kafka-python has fetch sessions."""
     with standalone() as server:
         server.create_topic("t", options.partitions + 1)
@@ -127,10 +124,10 @@ def idle_partitions(options: argparse.Namespace) -> bool:
             before = total_after(10)
             each = (total_after(30) - before) / 30
     line = f"beside {options.partitions} idle partitions, producing and fetching 100 bytes takes {each:.0f} bytes"
-    return report(line, each < 1000)
+    report(line, each < 1000)
 
 
-def groups(options: argparse.Namespace) -> bool:
+def groups(options: argparse.Namespace) -> None:
     """Commits 100 offsets for each of many groups, and loads them all after kill -9."""
     with standalone() as server:
         server.create_topic("t", 100)
@@ -152,7 +149,7 @@ def groups(options: argparse.Namespace) -> bool:
         pid = server.process.pid
         line = f"{options.groups} groups loaded in {seconds:.1f} s, {cpu_seconds(pid):.2f} s of CPU"
         line += f", {peak_mb(pid):.0f} MB"
-        return report(line, [one.offset for one in found] == [last] * 100 and seconds < SECONDS)
+        report(line, [one.offset for one in found] == [last] * 100 and seconds < SECONDS)
 
 
 def cpu_per_record(binary: str, records: int) -> tuple[float, float]:
@@ -170,15 +167,13 @@ def cpu_per_record(binary: str, records: int) -> tuple[float, float]:
         return full * 1e6 / records, (cpu_seconds(server.process.pid) - before) * 1e6 / records
 
 
-def cpu(options: argparse.Namespace) -> bool:
+def cpu(options: argparse.Namespace) -> None:
     binaries = [BINARY, *filter(None, [options.baseline])]
     rounds = [[cpu_per_record(binary, options.records) for binary in binaries] for _ in range(options.rounds)]
-    results = []
     for index, case in enumerate(["full load", "reading a backlog"]):
         own, baseline = (statistics.median(one[side][index] for one in rounds) for side in (0, -1))
         compared = f", {own / baseline:.2f} of the baseline's {baseline:.2f} µs" if options.baseline else ""
-        results.append(report(f"{case}: {own:.2f} µs per record{compared}", own <= baseline))
-    return all(results)
+        report(f"{case}: {own:.2f} µs per record{compared}", own <= baseline)
 
 
 def count_instructions(binary: str, records: int, batches: int) -> int:
@@ -196,16 +191,15 @@ def count_instructions(binary: str, records: int, batches: int) -> int:
         return int(counts.read().split("summary:")[1])
 
 
-def instructions(options: argparse.Namespace) -> bool:
+def instructions(options: argparse.Namespace) -> None:
     """Unlike CPU time, this can be compared on a busy machine. It allows 2 % for the server's timers."""
-    binaries, results = [BINARY, *filter(None, [options.baseline])], []
+    binaries = [BINARY, *filter(None, [options.baseline])]
     unused = {binary: count_instructions(binary, 1, 1) for binary in binaries}
     for records, batches in (1, 3000), (100, 1000):
         counts = [(count_instructions(one, records, batches) - unused[one]) // (records * batches) for one in binaries]
         compared = f", {counts[0] / counts[-1]:.3f} of the baseline's {counts[-1]}" if options.baseline else ""
         line = f"batches of {records}: {counts[0]} instructions per record{compared}"
-        results.append(report(line, counts[0] <= 1.02 * counts[-1]))
-    return all(results)
+        report(line, counts[0] <= 1.02 * counts[-1])
 
 
 CASES = {
@@ -230,8 +224,9 @@ def main() -> None:
     option("--rounds", type=int, default=3)
     option("--baseline", help="another binary, whose CPU time must not be exceeded")
     options = parser.parse_args()
-    results = [CASES[case](options) for case in options.cases]
-    sys.exit(0 if all(results) else 1)
+    for case in options.cases:
+        CASES[case](options)
+    exit_on_misses()
 
 
 if __name__ == "__main__":

@@ -4,12 +4,12 @@ import argparse
 import contextlib
 import pathlib
 import subprocess
-import tempfile
 import time
 from typing import Any
 
 from kafka_clients import java
 from kafka_support import SECONDS, KafkaServer, consume, produce, result
+from long_runs import run_cases
 
 FIRST_RECORD_MS = 300
 
@@ -74,16 +74,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=parts, help="run one check instead of both")
     only = parser.parse_args().only
-    for part in [only] if only else parts:
-        with tempfile.TemporaryDirectory(prefix="hulse-kafka-") as folder:
-            server = KafkaServer(pathlib.Path(folder) / "data")
-            try:
-                server.start()
-                parts[part](server)
-            finally:
-                server.stop()
-            assert server.unannounced() == [], server.unannounced()[:5]
-        print(f"{part}: passed")
+
+    def play(part: str, folder: pathlib.Path) -> None:
+        with KafkaServer(folder / "data").running() as server:
+            parts[part](server)
+        assert server.unannounced() == [], server.unannounced()[:5]
+
+    run_cases([only] if only else parts, play)
 
 
 if __name__ == "__main__":

@@ -13,21 +13,23 @@ import contextlib
 import pathlib
 import random
 import subprocess
-import sys
-import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import cluster
 import pulsar
-from cluster import Broker, Cluster
+from cluster import Broker
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
-from hulse import HERE, Server, free_port, until
+from harness import faulty_cluster
+from hulse import free_port, until
+from kafka_support import KafkaServer, client_options
+from long_runs import Deliveries, kill_under_load, report, run_cases
+from pulsar_support import quiet_client
 
 # How long something may make no progress before it counts as stuck.
 STUCK_SECONDS = 120
@@ -40,14 +42,9 @@ CPU_LIMITS = {"rate-10000": 0.4, "full": 0.7}
 Fields = tuple[str, bytes, str, int]
 
 
-def report(line: str, is_met: bool) -> bool:
-    print(line + ("" if is_met else "  MISSED"), flush=True)
-    return is_met
-
-
 def settings(address: str, **more: object) -> dict[str, Any]:
     """Takes the keys of librdkafka with `_` in place of `.`."""
-    return {"bootstrap.servers": address, "log_level": 0} | {key.replace("_", "."): one for key, one in more.items()}
+    return client_options(address, **more) | {"log_level": 0}
 
 
 def create_topic(address: str, name: str, partitions: int) -> None:
@@ -91,7 +88,7 @@ class KafkaSender:
         return report(line, self.confirmed == self.sent and not self.wrong)
 
 
-def read_with_kafka(address: str, topic: str, count: int, options: argparse.Namespace) -> bool:
+def read_with_kafka(address: str, topic: str, count: int, options: argparse.Namespace) -> None:
     """Reads a whole topic, which must have exactly the messages that a `KafkaSender` sends."""
     keys = settings(address, group_id="check", enable_auto_commit=False, check_crcs=True, enable_partition_eof=True)
     consumer = Consumer(keys)
@@ -112,12 +109,12 @@ def read_with_kafka(address: str, topic: str, count: int, options: argparse.Name
                 ended.add(message.partition())
     consumer.close()
     line = f"Kafka consumer: {read} of {count} read, {wrong} wrong, repeated or out of order"
-    return report(line, read == count and not wrong and len(ended) == options.partitions)
+    report(line, read == count and not wrong and len(ended) == options.partitions)
 
 
-def copy_with_pulsar(url: str, options: argparse.Namespace) -> bool:
+def copy_with_pulsar(server: KafkaServer, options: argparse.Namespace) -> bool:
     """Checks the messages of the topic `there` and publishes each to the topic `back`."""
-    client = pulsar.Client(url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+    client = quiet_client(server)
     read, wrong, results = 0, 0, []
     for partition in range(options.partitions):
         reader = client.create_reader(f"there-partition-{partition}", pulsar.MessageId.earliest)
@@ -145,22 +142,15 @@ def copy_with_pulsar(url: str, options: argparse.Namespace) -> bool:
     return report(line, not wrong and confirmed == options.messages)
 
 
-def round_trip(options: argparse.Namespace, folder: pathlib.Path) -> bool:
-    address = f"127.0.0.1:{free_port()}"
-    server = Server(folder / "data", settings={"kafkaListeners": f"PLAINTEXT://{address}"}).start()
-    try:
+def round_trip(options: argparse.Namespace, folder: pathlib.Path) -> None:
+    with KafkaServer(folder / "data").running() as server:
         for topic in ("there", "back"):
-            create_topic(address, topic, options.partitions)
-        sender = KafkaSender(address, "there", options)
+            create_topic(server.bootstrap, topic, options.partitions)
+        sender = KafkaSender(server.bootstrap, "there", options)
         for _ in range(options.messages):
             sender.send()
-        return (
-            sender.finish()
-            and copy_with_pulsar(server.url, options)
-            and read_with_kafka(address, "back", options.messages, options)
-        )
-    finally:
-        server.stop()
+        if sender.finish() and copy_with_pulsar(server, options):
+            read_with_kafka(server.bootstrap, "back", options.messages, options)
 
 
 class Group:
@@ -219,52 +209,48 @@ class Group:
                         self.committed[one.partition] = offset
         observer.close()
 
-    def judge(self, count: int) -> bool:
-        lost = count - len(set(self.seen.values()))
-        line = f"group: {self.members} members, {lost} messages lost, {len(self.seen) + lost - count} at two offsets"
-        line += f", {self.changed} offsets with two messages; errors shown: {sorted(set(self.errors))}"
-        is_complete = report(line, not lost and not self.changed and len(self.seen) == count)
+    def judge(self, count: int) -> None:
+        found = Deliveries.of(range(count), list(self.seen.values()))
+        line = f"group: {self.members} members; by offset, {found}; {self.changed} offsets with two messages"
+        line += f"; errors shown: {sorted(set(self.errors))}"
+        report(line, not (found.lost or found.unconfirmed or found.repeated or self.changed))
         line = f"committed offsets: {self.commits_seen} changes seen, {self.went_back} backwards"
-        return report(line, self.commits_seen > 0 and not self.went_back) and is_complete
+        report(line, self.commits_seen > 0 and not self.went_back)
 
 
 def start_brokers(folder: pathlib.Path, cleanup: contextlib.ExitStack, store: str) -> tuple[list[Broker], str]:
-    server = (cluster.zookeeper if store == "zookeeper" else cluster.etcd)(folder / store)
-    cleanup.callback(server.stop)
-    running = Cluster(folder, server, [HERE] * 3)
-    for bookie in running.bookies:
-        cleanup.callback(bookie.kill9)
-    brokers, addresses = [], [f"127.0.0.1:{free_port()}" for _ in range(3)]
-    for address in addresses:
-        keys = {"kafkaListeners": f"PLAINTEXT://{address}", "metadataStoreSessionTimeoutMillis": 30_000}
-        brokers.append(running.broker((2, 2, 2), wait=False, **keys))
-        cleanup.callback(brokers[-1].kill9)
-        until(brokers[-1].healthy, what="the broker")
+    running = cleanup.enter_context(faulty_cluster(folder, 3, getattr(cluster, store)))
+    addresses, session = [f"127.0.0.1:{free_port()}" for _ in range(3)], {"metadataStoreSessionTimeoutMillis": 30_000}
+    brokers = [running.broker((2, 2, 2), kafkaListeners=f"PLAINTEXT://{address}", **session) for address in addresses]
     brokers[0].call("PUT", "/admin/v2/namespaces/public/default", {"bundles": {"numBundles": 16}})
     return brokers, ",".join(addresses)
 
 
-def failover(options: argparse.Namespace, folder: pathlib.Path) -> bool:
+def failover(options: argparse.Namespace, folder: pathlib.Path) -> None:
     with contextlib.ExitStack() as cleanup:
         brokers, address = start_brokers(folder, cleanup, options.store)
         create_topic(address, "load", options.partitions)
         sender, group = KafkaSender(address, "load", options), Group(address, options)
         threads = cleanup.enter_context(ThreadPoolExecutor(options.consumers + 2))
         cleanup.callback(group.is_over.set)
-        started = time.monotonic()
+        started, killed = time.monotonic(), 0
 
-        def kill_brokers() -> None:
-            for kill in range(options.kills):
-                if group.is_over.wait(started + options.seconds * (kill + 0.5) / options.kills - time.monotonic()):
-                    return
-                broker = brokers[kill % len(brokers)]
-                broker.kill9()
-                print(f"kill {kill + 1} of {options.kills}: {sender.confirmed} confirmed, {len(group.seen)} read")
-                # Some brokers return before their bundles are taken over, and some after.
-                time.sleep(3 * (kill % 2))
-                broker.start()
+        def clock() -> Iterator[float]:
+            while not group.is_over.wait(0.05) and killed < options.kills:
+                yield time.monotonic() - started
 
-        killer = threads.submit(kill_brokers)
+        def kill(number: int) -> None:
+            nonlocal killed
+            broker = brokers[number % len(brokers)]
+            broker.kill9()
+            print(f"kill {number + 1} of {options.kills}: {sender.confirmed} confirmed, {len(group.seen)} read")
+            # Some brokers return before their bundles are taken over, and some after.
+            time.sleep(3 * (number % 2))
+            broker.start()
+            killed += 1
+
+        marks = [options.seconds * (number + 0.5) / options.kills for number in range(options.kills)]
+        killer = threads.submit(kill_under_load, clock(), marks, kill)
         others = [threads.submit(group.come_and_go, seed) for seed in range(options.consumers)]
         others.append(threads.submit(group.observe))
         while (elapsed := time.monotonic() - started) < options.seconds or not killer.done():
@@ -272,27 +258,26 @@ def failover(options: argparse.Namespace, folder: pathlib.Path) -> bool:
                 sender.send()
             time.sleep(0.005)
         killer.result()
-        is_confirmed = sender.finish()
+        sender.finish()
         with contextlib.suppress(AssertionError):
             until(lambda: len(group.seen) >= sender.sent, STUCK_SECONDS, "the group", lambda: len(group.seen))
         group.is_over.set()
         for thread in others:
             thread.result()
-        return all([is_confirmed, group.judge(sender.sent), read_with_kafka(address, "load", sender.sent, options)])
+        group.judge(sender.sent)
+        read_with_kafka(address, "load", sender.sent, options)
 
 
-def cpu(options: argparse.Namespace, _folder: pathlib.Path) -> bool:
+def cpu(options: argparse.Namespace, _folder: pathlib.Path) -> None:
     command = ["cargo", "xtask", "bench", "--servers", "hulse-kafka,kafka-no-sync", "--cases", ",".join(CPU_LIMITS)]
     command += ["--rounds", str(options.rounds), "--seconds", str(options.bench_seconds)]
     tables = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
     print(tables)
     costs = cpu_costs(tables)
-    results = []
     for case, limit in CPU_LIMITS.items():
         own, kafka = costs[case]
         line = f"{case}: {own} µs per message, {own / kafka:.2f} of Kafka's {kafka} µs, limit {limit}"
-        results.append(report(line, own / kafka <= limit))
-    return all(results)
+        report(line, own / kafka <= limit)
 
 
 def cpu_costs(tables: str) -> dict[str, list[float]]:
@@ -309,7 +294,7 @@ def cpu_costs(tables: str) -> dict[str, list[float]]:
     return costs
 
 
-CASES: dict[str, Callable[[argparse.Namespace, pathlib.Path], bool]] = {
+CASES: dict[str, Callable[[argparse.Namespace, pathlib.Path], None]] = {
     "round-trip": round_trip,
     "failover": failover,
     "cpu": cpu,
@@ -334,15 +319,7 @@ def main() -> None:
     option("--bench-seconds", type=int, default=10, help="of each round of cpu")
     option("--keep", type=pathlib.Path, help="a new directory in which data and logs are kept")
     options = parser.parse_args()
-    results = []
-    with tempfile.TemporaryDirectory() as temporary:
-        for case in options.cases:
-            folder, started = (options.keep or pathlib.Path(temporary)) / case, time.monotonic()
-            folder.mkdir(parents=True)
-            print(f"{case}:", flush=True)
-            results.append(CASES[case](options, folder))
-            print(f"{case} took {time.monotonic() - started:.0f} s", flush=True)
-    sys.exit(0 if all(results) else 1)
+    run_cases(options.cases, lambda case, folder: CASES[case](options, folder), options.keep)
 
 
 if __name__ == "__main__":

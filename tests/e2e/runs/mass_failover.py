@@ -7,20 +7,19 @@ import collections
 import concurrent.futures
 import contextlib
 import json
-import os
 import pathlib
 import struct
-import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterable
 from typing import Any
 
-import cluster
 import wire
-from failover import zookeeper
-from hulse import HERE
+from failover import STORES
+from harness import faulty_cluster
+from hulse import BINARY
+from long_runs import exit_on_misses, report
 from processes import cpu_seconds
 from wire import field
 
@@ -95,18 +94,13 @@ def cpu_of(servers: list[Any]) -> float:
     return cpu_seconds(*(server.process.pid for server in servers))
 
 
-def measure(options: argparse.Namespace, folder: pathlib.Path, cleanup: contextlib.ExitStack) -> dict[str, Any]:
-    store = (zookeeper if options.store == "zookeeper" else cluster.etcd)(folder / "store")
-    cleanup.callback(store.stop)
-    running = cluster.Cluster(folder, store, [HERE] * 3, zkTimeout=10_000)
-    for bookie in running.bookies:
-        cleanup.callback(bookie.kill9)
+def measure(options: argparse.Namespace, binary: str, cleanup: contextlib.ExitStack) -> dict[str, Any]:
+    folder = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+    running = cleanup.enter_context(faulty_cluster(folder, 3, STORES[options.store], binary=binary, zkTimeout=10_000))
     # Neither the balancer nor a keep-alive may close the clients during the set-up.
     settings = {"loadBalancerSheddingEnabled": "false", "loadBalancerAutoBundleSplitEnabled": "false"}
     settings |= {"keepAliveIntervalSeconds": "3600", "metadataStoreSessionTimeoutMillis": "30000"}
-    for _ in range(3):
-        cleanup.callback(running.broker((2, 2, 2), **settings).kill9)
-    *survivors, victim = running.brokers
+    *survivors, victim = [running.broker((2, 2, 2), **settings) for _ in range(3)]
     assert victim.call("PUT", "/admin/v2/namespaces/public/many", {"bundles": {"numBundles": 48}})[0] == 204
     print(f"opening {options.topics} topics on {options.store}", file=sys.stderr)
     owners = look_up(victim.port, range(options.topics))
@@ -118,7 +112,7 @@ def measure(options: argparse.Namespace, folder: pathlib.Path, cleanup: contextl
         ask(connection, acks, wire.ACK_RESPONSE)
 
     print(f"killing the owner of {len(moved)} topics", file=sys.stderr)
-    groups = {"store": [store], "brokers": survivors, "bookies": running.bookies}
+    groups = {"store": [running.server], "brokers": survivors, "bookies": running.bookies}
     logs = [(server, len(server.log_text())) for server in [*survivors, *running.bookies]]
     before = {name: cpu_of(servers) for name, servers in groups.items()}
     victim.kill9()
@@ -138,23 +132,21 @@ def measure(options: argparse.Namespace, folder: pathlib.Path, cleanup: contextl
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--store", choices=["etcd", "zookeeper"], default="etcd")
+    parser.add_argument("--store", choices=STORES, default="etcd")
     parser.add_argument("--topics", type=int, default=20_000, help="of all brokers together")
     parser.add_argument("--quick", action="store_true", help="create only the topics of the broker that is killed")
     parser.add_argument("--baseline", help="another binary, which is measured afterwards")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as cleanup:
-        figures = measure(options, pathlib.Path(folder), cleanup)
-    print(json.dumps(figures), flush=True)
-    ratio = 0.0
+    with contextlib.ExitStack() as cleanup:
+        figures = measure(options, BINARY, cleanup)
+    report(json.dumps(figures), not figures["sessions_lost"])
     if options.baseline:
-        # The harness reads the name of the binary when it is imported.
-        environment = {**os.environ, "HULSE_BIN": options.baseline, "PYTHONPATH": os.pathsep.join(sys.path)}
-        command = [sys.executable, __file__, *sys.argv[1:], "--baseline="]
-        output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False).stdout
-        ratio = figures["seconds"] / json.loads(output)["seconds"]
-        print(f"baseline: {output}{ratio:.2f} of the baseline's time; the limit is 0.2")
-    sys.exit(1 if figures["sessions_lost"] or ratio > 0.2 else 0)
+        with contextlib.ExitStack() as cleanup:
+            baseline = measure(options, options.baseline, cleanup)
+        print(f"baseline: {json.dumps(baseline)}")
+        ratio = figures["seconds"] / baseline["seconds"]
+        report(f"{ratio:.2f} of the baseline's time; the limit is 0.2", ratio <= 0.2)
+    exit_on_misses()
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ lost when brokers of both kinds are killed under load. Last, Hulse must refuse t
 """
 
 import argparse
+import contextlib
 import http.client
 import json
 import pathlib
@@ -13,7 +14,8 @@ import urllib.parse
 
 import cluster
 from balancing import QUICK, SteadyLoad, create_namespace, leader, logged, owner, topic_of_each_bundle
-from hulse import HERE, until
+from harness import faulty_cluster
+from hulse import until
 from pulsar_support import quiet_client
 from test_java_broker import JavaBroker
 
@@ -41,24 +43,18 @@ def main():
     parser.add_argument("--rate", type=float, default=20, help="messages per second on each topic")
     parser.add_argument("--logs", type=pathlib.Path, help="keep the data and the logs in this new directory")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as name:
-        folder = options.logs or pathlib.Path(name)
-        folder.mkdir(exist_ok=True)
-        running = cluster.Cluster(folder, cluster.zookeeper(folder / "zk"), hosts=[HERE], zkTimeout=30_000)
+    with contextlib.ExitStack() as cleanup:
+        folder = options.logs or pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        running = cleanup.enter_context(faulty_cluster(folder, store=cluster.zookeeper, zkTimeout=30_000))
         java = JavaBroker(folder / "java", settings=JAVA)
         java.id = java.web.removeprefix("http://")
-        try:
-            java.start(running.store)
-            ours = [running.broker(**HULSE), running.broker(**HULSE)]
-            under_a_java_leader(java, ours, options.rate)
-            java.start(running.store)
-            under_a_hulse_leader(java, ours, options.rate)
-            beside_the_extensible_load_manager(java, ours, running.store)
-        finally:
-            for process in [java, *running.brokers, *running.bookies]:
-                if process.process:
-                    process.kill9()
-            running.server.stop()
+        running.brokers.append(java)
+        java.start(running.store)
+        ours = [running.broker(**HULSE), running.broker(**HULSE)]
+        under_a_java_leader(java, ours, options.rate)
+        java.start(running.store)
+        under_a_hulse_leader(java, ours, options.rate)
+        beside_the_extensible_load_manager(java, ours, running.store)
 
 
 def under_a_java_leader(java, ours, rate):
@@ -89,7 +85,7 @@ def under_a_java_leader(java, ours, rate):
 
     load.rates = dict.fromkeys(said, rate)
     for victim in (ours[1], java):
-        kill_under_load(victim, load, ours[0])
+        kill_an_owner(victim, load, ours[0])
     ours[1].start()
     print(f"Java leader: a Hulse broker and then the leader were killed; {load.check()} messages are all there")
 
@@ -119,7 +115,7 @@ def under_a_hulse_leader(java, ours, rate):
 
     load.rates = dict.fromkeys(topics.values(), rate)
     for victim in (java, first):
-        kill_under_load(victim, load, second)
+        kill_an_owner(victim, load, second)
     print(f"Hulse leader: the Java broker and then the leader were killed; {load.check()} messages are all there")
 
 
@@ -150,7 +146,7 @@ def open_topic(broker, topic):
     client.close()
 
 
-def kill_under_load(victim, load, survivor):
+def kill_an_owner(victim, load, survivor):
     load.goes_on("receipts before the kill")
     assert victim.id in {owner(survivor, topic) for topic in load.rates}, "the broker to kill serves none of the load"
     victim.kill9()

@@ -10,13 +10,13 @@ import dataclasses
 import pathlib
 import random
 import struct
-import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from harness import running_cluster
 from hulse import Server
+from long_runs import report, run_cases
 from mqtt_support import (
     DISCONNECT,
     LASTING,
@@ -256,11 +256,8 @@ def compare(
 
 def standalone(folder: pathlib.Path, seeds: range, steps: int) -> str:
     port, address = listener()
-    server = Server(folder / "data", settings={"mqttListeners": address, "mqttTopicMappings": RULE}).start()
-    try:
+    with Server(folder / "data", settings={"mqttListeners": address, "mqttTopicMappings": RULE}).running() as server:
         summary = compare(folder, server, [port], seeds, steps, lambda: None)
-    finally:
-        server.stop()
     assert server.unannounced() == []
     return summary
 
@@ -302,10 +299,8 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=150, help="of each history")
     parser.add_argument("--cases", nargs="+", choices=cases, default=cases)
     options = parser.parse_args()
-    for case in options.cases:
-        with tempfile.TemporaryDirectory(prefix="hulse-mqtt-") as name:
-            summary = cases[case](pathlib.Path(name), range(*map(int, options.seeds.split(".."))), options.steps)
-        print(f"{case}: {summary}", flush=True)
+    seeds = range(*map(int, options.seeds.split("..")))
+    run_cases(options.cases, lambda case, folder: report(cases[case](folder, seeds, options.steps)))
 
 
 if __name__ == "__main__":

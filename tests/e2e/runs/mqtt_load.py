@@ -16,6 +16,7 @@ conformance  Paho's conformance tests, from a checkout of github.com/eclipse-pah
 import argparse
 import collections
 import contextlib
+import itertools
 import pathlib
 import re
 import resource
@@ -24,13 +25,13 @@ import socket
 import struct
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import wire
 from hulse import Server, until
+from long_runs import Deliveries, evenly, kill_under_load, report, restart, run_cases
 from mqtt_support import (
     CONNACK,
     DISCONNECT,
@@ -71,23 +72,15 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 Publisher = tuple[socket.socket, Callable[[int], bytes]]
 
 
-def report(line: str, is_met: bool) -> bool:
-    print(line + ("" if is_met else "  MISSED"), flush=True)
-    return is_met
-
-
 @contextlib.contextmanager
 def running(folder: pathlib.Path, *arguments: str, **settings: object) -> Iterator[tuple[Server, int]]:
     port, address = listener()
-    server = Server(folder, *arguments, settings={"mqttListeners": address, **settings}).start()
-    try:
+    with Server(folder, *arguments, settings={"mqttListeners": address, **settings}).running() as server:
         yield server, port
-    finally:
-        server.stop()
     assert server.unannounced() == []
 
 
-def kills_at(qos: int, rule: str, options: argparse.Namespace, folder: pathlib.Path) -> bool:
+def kills_at(qos: int, rule: str, options: argparse.Namespace, folder: pathlib.Path) -> None:
     folder /= f"qos{qos}-{'routed' if rule else 'own'}"
     with running(folder, mqttTopicMappings=rule) as (server, port), contextlib.ExitStack() as cleanup:
         subscriber, publisher = (Device(name, version=4, lasting=True) for name in ("subscriber", "publisher"))
@@ -102,25 +95,25 @@ def kills_at(qos: int, rule: str, options: argparse.Namespace, folder: pathlib.P
         def wait(condition: Callable[[], bool], what: str) -> None:
             until(condition, STUCK_SECONDS, what, lambda: (len(confirmed), len(received)))
 
-        kill_at = {options.messages * (n + 1) // (options.kills + 1) for n in range(options.kills)}
-        for number in range(options.messages):
-            wait(lambda sent=number: sent - len(confirmed) < 500, "confirmations")
-            publisher.client.publish(f"load/{number % 4}", str(number), qos)
-            if number in kill_at:
-                server.kill9()
-                server.start()
+        def load() -> Iterator[int]:
+            for number in range(options.messages):
+                wait(lambda sent=number: sent - len(confirmed) < 500, "confirmations")
+                publisher.client.publish(f"load/{number % 4}", str(number), qos)
+                yield number
+
+        kill_under_load(load(), evenly(options.kills, options.messages), lambda _: restart(server))
         wait(lambda: len(confirmed) >= options.messages, "the last confirmation")
         for topic in range(4):
             publisher.client.publish(f"load/{topic}", str(-1 - topic), qos)
         wait(lambda: all(-1 - topic in received for topic in range(4)), "the ends of the topics")
-        lost = sum(number not in received for number in range(options.messages))
-        repeated = sum(received.values()) - len(received)
-    line = f"  {folder.name}: {options.messages} confirmed, {len(kill_at)} kills, {lost} lost, {repeated} repeated"
-    return report(line, lost == 0 and (qos == 1 or repeated == 0))
+    found = Deliveries.of(range(-4, options.messages), list(received.elements()))
+    line = f"  {folder.name}: {options.messages} confirmed, {options.kills} kills, {found}"
+    report(line, not found.lost and (qos == 1 or not found.repeated))
 
 
-def kills(options: argparse.Namespace, folder: pathlib.Path) -> bool:
-    return all([kills_at(qos, rule, options, folder) for qos in (1, 2) for rule in ("", "load/#=load")])
+def kills(options: argparse.Namespace, folder: pathlib.Path) -> None:
+    for qos, rule in itertools.product((1, 2), ("", "load/#=load")):
+        kills_at(qos, rule, options, folder)
 
 
 def mqtt_publisher(port: int, index: int, payload: bytes) -> Publisher:
@@ -204,8 +197,7 @@ def measure_mosquitto(connections: int, options: argparse.Namespace, folder: pat
         return measure(pid, port, "mosquitto", connections, options)[1]
 
 
-def connections(options: argparse.Namespace, folder: pathlib.Path) -> bool:
-    results = []
+def connections(options: argparse.Namespace, folder: pathlib.Path) -> None:
     for count in (options.connections, 1):
         with running(folder / f"mqtt{count}") as (server, port):
             kb, mqtt_us = measure(server.process.pid, port, "mqtt", count, options)
@@ -213,11 +205,10 @@ def connections(options: argparse.Namespace, folder: pathlib.Path) -> bool:
             _, pulsar_us = measure(server.process.pid, server.port, "pulsar", count, options)
         measure_mosquitto(count, options, folder)
         if count > 1:
-            results.append(report(f"  {kb:.1f} KB for each connection with its topic", kb <= MAX_KB_PER_CONNECTION))
+            report(f"  {kb:.1f} KB for each connection with its topic", kb <= MAX_KB_PER_CONNECTION)
         ratio = mqtt_us / pulsar_us
-        results.append(report(f"  MQTT takes {ratio:.2f} times the CPU time of Pulsar", ratio <= MAX_CPU_RATIO))
+        report(f"  MQTT takes {ratio:.2f} times the CPU time of Pulsar", ratio <= MAX_CPU_RATIO)
     print("  mosquitto stores nothing, and Hulse answers after fsync.")
-    return all(results)
 
 
 def publish_names(port: int, count: int, retain: bool) -> None:
@@ -237,8 +228,8 @@ def count_names(subscriber: Wire, messages: int) -> int:
     return len({subscriber.delivery().topic for _ in range(messages)})
 
 
-def retained(options: argparse.Namespace, folder: pathlib.Path) -> bool:
-    results, settings = [], {"brokerDeleteInactiveTopicsFrequencySeconds": options.idle_seconds}
+def retained(options: argparse.Namespace, folder: pathlib.Path) -> None:
+    settings = {"brokerDeleteInactiveTopicsFrequencySeconds": options.idle_seconds}
     with running(folder, "--memory-limit", "256M", **settings) as (server, port):
         pid, subscribers = server.process.pid, []
         publish_names(port, options.retained, retain=True)
@@ -257,18 +248,17 @@ def retained(options: argparse.Namespace, folder: pathlib.Path) -> bool:
             assert count_names(subscriber, options.retained) == options.retained
             seconds.append(cpu_seconds(pid) - before_s)
         line = f"  ten subscribers: at most {max(seconds):.2f} s of CPU each, peak {peak_mb(pid):.0f} MB"
-        results.append(report(line, max(seconds) <= MAX_SUBSCRIBER_SECONDS and peak_mb(pid) <= 256))
+        report(line, max(seconds) <= MAX_SUBSCRIBER_SECONDS and peak_mb(pid) <= 256)
         # Each persistent session has a cursor on each name that is in use.
         used = options.retained // 10 if options.persistent else options.retained
         with ThreadPoolExecutor(len(subscribers)) as pool:
             counts = pool.map(lambda subscriber: count_names(subscriber, used), subscribers)
             publish_names(port, used, retain=True)
             assert set(counts) == {used}
-        results.append(report(f"  all subscribers got those: peak {peak_mb(pid):.0f} MB", peak_mb(pid) <= 256))
-    return all(results)
+        report(f"  all subscribers got those: peak {peak_mb(pid):.0f} MB", peak_mb(pid) <= 256)
 
 
-def names(options: argparse.Namespace, folder: pathlib.Path) -> bool:
+def names(options: argparse.Namespace, folder: pathlib.Path) -> None:
     with running(folder, "--memory-limit", "512M", mqttTopicMappings=RULE) as (server, port):
         assert (subscriber := Wire(port).connect("subscriber")).subscribe("#", 0) == 0
         with ThreadPoolExecutor(1) as pool:
@@ -276,14 +266,14 @@ def names(options: argparse.Namespace, folder: pathlib.Path) -> bool:
             publish_names(port, options.names, retain=False)
         mb, seconds = peak_mb(server.process.pid), cpu_seconds(server.process.pid)
     line = f"  {received.result()} names were received: {seconds:.1f} s of CPU, peak {mb:.0f} MB"
-    return report(line, received.result() == options.names and mb <= 512)
+    report(line, received.result() == options.names and mb <= 512)
 
 
-def mapped(options: argparse.Namespace, folder: pathlib.Path) -> bool:
+def mapped(options: argparse.Namespace, folder: pathlib.Path) -> None:
     with running(folder, mqttTopicMappings=RULE) as (server, port):
         _, mqtt_us = measure(server.process.pid, port, "mqtt", options.connections, options)
     ratio = mqtt_us / measure_mosquitto(options.connections, options, folder)
-    return report(f"  Hulse takes {ratio:.2f} times the CPU time of mosquitto", ratio <= MAX_CPU_RATIO)
+    report(f"  Hulse takes {ratio:.2f} times the CPU time of mosquitto", ratio <= MAX_CPU_RATIO)
 
 
 def enrol(port: int, numbers: range, stay: bool) -> list[Wire]:
@@ -350,13 +340,13 @@ def exercise(pid: int, port: int, present: int, absent: int, options: argparse.N
     return costs
 
 
-def within(pid: int, limit_mb: int, what: str) -> bool:
+def within(pid: int, limit_mb: int, what: str) -> None:
     line = f"  {what}: {cpu_seconds(pid):.1f} s of CPU, peak {peak_mb(pid):.0f} MB of {limit_mb}"
-    return report(line, peak_mb(pid) <= 1.1 * limit_mb)
+    report(line, peak_mb(pid) <= 1.1 * limit_mb)
 
 
-def fleet(options: argparse.Namespace, folder: pathlib.Path) -> bool:
-    present, absent, results = options.connections, options.absent, []
+def fleet(options: argparse.Namespace, folder: pathlib.Path) -> None:
+    present, absent = options.connections, options.absent
     with running(folder / "tenth", "--memory-limit", "512M", mqttTopicMappings=RULE) as (server, port):
         tenth = exercise(server.process.pid, port, present // 10, absent // 10, options)
     with running(folder / "whole", "--memory-limit", "512M", mqttTopicMappings=RULE) as (server, port):
@@ -367,40 +357,38 @@ def fleet(options: argparse.Namespace, folder: pathlib.Path) -> bool:
             started, device = time.monotonic(), Wire(port).resume(f"device-{present}")
             assert [device.delivery().payload for _ in range(2)] == [bytes(options.size), b"last"]
             seconds = time.monotonic() - started
-            results.append(report(f"  a device has its commands in {seconds:.3f} s {when}", seconds <= 1))
-            results.append(within(server.process.pid, 512, f"{present} connected and {absent} absent devices"))
+            report(f"  a device has its commands in {seconds:.3f} s {when}", seconds <= 1)
+            within(server.process.pid, 512, f"{present} connected and {absent} absent devices")
             if "crash" not in when:
-                server.kill9()
-                server.start()
+                restart(server)
                 until(lambda: server.metric("hulse_mqtt_sessions") >= present + absent, STUCK_SECONDS)
     with mosquitto(folder, "max_inflight_messages 0", "set_tcp_nodelay true") as (pid, port):
         reference = exercise(pid, port, present, absent, options)
     for kind, cost in whole.items():
         line = f"  {kind}: {cost:.1f} µs each; mosquitto {reference[kind]:.1f}; a tenth of the fleet {tenth[kind]:.1f}"
-        results.append(report(line, cost <= MAX_CPU_RATIO * reference[kind] and cost <= MAX_GROWTH * tenth[kind]))
-    return all(results)
+        report(line, cost <= MAX_CPU_RATIO * reference[kind] and cost <= MAX_GROWTH * tenth[kind])
 
 
-def sessions(options: argparse.Namespace, folder: pathlib.Path) -> bool:
+def sessions(options: argparse.Namespace, folder: pathlib.Path) -> None:
     with running(folder / "devices", "--memory-limit", "128M", mqttTopicMappings=RULE) as (server, port):
         devices = enrol(port, range(2000), stay=True)
         names = [f"devices/{number}/cmd" for number in range(2000)] + ["devices/none/up"] * 500
         send_all(Wire(port).connect("backend"), names, bytes(options.size))
         for device in devices:
             device.acknowledge(PUBACK, device.delivery().mid)
-        is_met = within(server.process.pid, 128, "2 000 devices with a command each, and 500 readings")
+        within(server.process.pid, 128, "2 000 devices with a command each, and 500 readings")
     with running(folder / "wildcards", "--memory-limit", "128M") as (server, port):
         readers = [Wire(port).resume(f"reader-{number}") for number in range(38)]
         assert {reader.subscribe("devices/#", 0) for reader in readers} == {0}
         publish_names(port, 1000, retain=False)
         assert {count_names(reader, 1000) for reader in readers} == {1000}
-        return within(server.process.pid, 128, "38 wildcards over 1 000 names") and is_met
+        within(server.process.pid, 128, "38 wildcards over 1 000 names")
 
 
-def conformance(options: argparse.Namespace, folder: pathlib.Path) -> bool:
+def conformance(options: argparse.Namespace, folder: pathlib.Path) -> None:
     if not options.paho:
-        return report("  name a checkout of paho.mqtt.testing with --paho, or leave this case out with --cases", False)
-    results = []
+        report("  name a checkout of paho.mqtt.testing with --paho, or leave this case out with --cases", False)
+        return
     for script, least in CONFORMANCE.items():
         # The tests expect this keep-alive, and send one message more than the Receive Maximum.
         with running(folder / script, mqttMaxKeepAliveSeconds=60, receiveMaximum=100) as (_, port):
@@ -413,10 +401,7 @@ def conformance(options: argparse.Namespace, folder: pathlib.Path) -> bool:
             int(re.findall(r"Ran (\d+) tests", done.stderr)[0]),
             re.findall(r"^(?:FAIL|ERROR): (\w+)", done.stderr, re.M),
         )
-        results.append(
-            report(f"  {script}: {ran - len(failed)} of {ran} passed; not {failed}", ran - len(failed) >= least)
-        )
-    return all(results)
+        report(f"  {script}: {ran - len(failed)} of {ran} passed; not {failed}", ran - len(failed) >= least)
 
 
 CASES = {case.__name__: case for case in (kills, connections, retained, names, mapped, fleet, sessions, conformance)}
@@ -442,15 +427,8 @@ def main() -> None:
     option("--keep", type=pathlib.Path, help="a new directory in which data and logs are kept")
     options = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    results = []
-    with tempfile.TemporaryDirectory() as temporary:
-        for case in options.cases or [case for case in CASES if case != "conformance" or options.paho]:
-            folder, started = (options.keep or pathlib.Path(temporary)) / case, time.monotonic()
-            folder.mkdir(parents=True)
-            print(f"{case}:", flush=True)
-            results.append(CASES[case](options, folder))
-            print(f"{case} took {time.monotonic() - started:.0f} s", flush=True)
-    sys.exit(0 if all(results) else 1)
+    chosen = options.cases or [case for case in CASES if case != "conformance" or options.paho]
+    run_cases(chosen, lambda case, folder: CASES[case](options, folder), options.keep)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,6 @@ import contextlib
 import json
 import pathlib
 import subprocess
-import tempfile
 from collections.abc import Callable
 from functools import partial
 
@@ -16,6 +15,7 @@ import languages
 import pulsar
 from harness import E2E, running_cluster
 from hulse import BINARY, Server, until
+from long_runs import run_cases
 from proxies import Proxy
 from pulsar_support import connected
 from scalable_load import pulsar_broker, start
@@ -225,10 +225,7 @@ def main() -> None:
     opened = ("java.nio", "jdk.internal.misc", "sun.nio.ch", "java.io", "java.util.zip")
     options = [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in opened]
     *java, _ = languages.jvm("pulsar_5", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", *options, "")
-    for part in [only] if only else parts:
-        with tempfile.TemporaryDirectory(prefix="hulse-pulsar-5-") as folder:
-            parts[part](java, pathlib.Path(folder))
-        print(f"{part}: passed")
+    run_cases([only] if only else parts, lambda part, folder: parts[part](java, folder))
 
 
 if __name__ == "__main__":

@@ -100,16 +100,7 @@ class Soak:
         for stream in self.all_streams:
             cleanup.callback(stream.close)
             stream.start()
-        self.wait_for_traffic()
-
-    def wait_for_traffic(self) -> None:
-        """Waits until every consumer has received a message that was sent after this call."""
-        for stream, sent in [(stream, stream.sent) for stream in self.all_streams]:
-            try:
-                until(lambda s=stream, sent=sent: s.seen and s.seen[-1] > sent, 180, f"traffic on {stream.topic}")
-            except AssertionError:
-                print(f"{stream.topic}: sent {stream.sent}, received {stream.seen[-1:]}, errors {stream.errors}")
-                raise
+        protocol_load.wait_for_traffic(self.all_streams)
 
     def logged(self, text: str) -> int:
         return sum(server.log_text().count(text) for server in self.servers)
@@ -121,7 +112,7 @@ class Soak:
         figure = FAULTS[name](self)
         # The recovery belongs to the fault.
         time.sleep(10)
-        self.wait_for_traffic()
+        protocol_load.wait_for_traffic(self.all_streams)
         sessions = self.logged("metadata session lost") - sessions
         pauses = {kind: max(each.longest_pause for each in streams) for kind, streams in self.streams.items()}
         print(f"{began} {name}: {sessions} sessions lost", *filter(None, [figure]), sep="; ")

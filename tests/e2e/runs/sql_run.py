@@ -10,7 +10,6 @@ import random
 import statistics
 import struct
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -20,6 +19,7 @@ import offloading
 import sql_engines
 import sql_support
 from hulse import BINARY, Server
+from long_runs import exit_on_misses, report
 from pulsar_support import quiet_client
 from sql_support import Producer, avro_long, avro_text, batch, record, upload
 from wasm_support import BUILD
@@ -174,7 +174,6 @@ def main():
         print("building hulse-sql", flush=True)
         build = ["cargo", "build", "--profile=sql", "--locked", "--target-dir", str(BUILD), "-p", "hulse-sql"]
         subprocess.run(build, cwd=languages.HERE.parent.parent / "compute", check=True)
-    is_met = True
     with tempfile.TemporaryDirectory() as folder:
         folder = pathlib.Path(folder)
         if options.engine:
@@ -182,10 +181,9 @@ def main():
         else:
             figures = on_one_server(options, folder)
         for figure, is_good in figures:
-            print(figure, "" if is_good else "MISSED", flush=True)
-            is_met &= is_good
-    return 0 if is_met else 1
+            report(figure, is_good)
+    exit_on_misses()
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -16,19 +16,13 @@ import time
 
 import wire
 from hulse import Server, until
+from long_runs import exit_on_misses, report
 from object_stores import Gate, Seaweed
 from offloading import SETTINGS, Topic, payload, send, verify
 
 MB = 1 << 20
 SIZE = 256 << 10
 PARTS = ["bulk", "slow", "faults", "large", "kills"]
-MISSED = []
-
-
-def show(text, is_met=True):
-    print(text if is_met else f"{text}  MISSED", flush=True)
-    if not is_met:
-        MISSED.append(text)
 
 
 def disk_mb(server):
@@ -57,7 +51,7 @@ def measured(server, what, megabytes):
         sampler.join()
     seconds, growth = time.monotonic() - began, max([before, *samples]) - before
     speed = f"{megabytes:.0f} MB in {seconds:.1f} s, {megabytes / seconds:.0f} MB/s"
-    show(f"{what}: {speed}; memory grew by {growth:.0f} MB from {before:.0f} MB", growth <= 128)
+    report(f"{what}: {speed}; memory grew by {growth:.0f} MB from {before:.0f} MB", growth <= 128)
 
 
 @contextlib.contextmanager
@@ -95,7 +89,7 @@ def move_and_read(topic, ledgers, entries):
     with contextlib.suppress(AssertionError):
         until(lambda: time.sleep(0.5) or disk_mb(server) < little, 180)
     left = disk_mb(server)
-    show(f"disk: {full:.0f} MB before, {left:.0f} MB {time.monotonic() - began:.0f} s later", left < little)
+    report(f"disk: {full:.0f} MB before, {left:.0f} MB {time.monotonic() - began:.0f} s later", left < little)
     restart(topic)
     with measured(server, "read back byte for byte", megabytes):
         topic.check(numbers, SIZE)
@@ -130,13 +124,13 @@ def slow(topic, numbers, bucket, gate):
     began = time.monotonic()
     topic.check(range(1), SIZE)
     first = time.monotonic() - began
-    show(f"50 ms latency: first old message after {first:.2f} s", first <= 1)
+    report(f"50 ms latency: first old message after {first:.2f} s", first <= 1)
     numbers = numbers[: 1024 * MB // SIZE]
     megabytes, began = len(numbers) * SIZE / MB, time.monotonic()
     topic.check(numbers, SIZE)
     speed, plain = megabytes / (time.monotonic() - began), download_speed(bucket, gate, megabytes)
     text = f"50 ms latency: catch-up at {speed:.0f} MB/s, plain parallel download at {plain:.0f} MB/s"
-    show(text, speed >= min(100, 0.8 * plain))
+    report(text, speed >= min(100, 0.8 * plain))
     gate.set()
 
 
@@ -184,9 +178,9 @@ def faults(topic, numbers, gate, rounds):
     idle, good, bad = (sorted(times)[len(times) * 99 // 100] * 1000 for _, times in sorted(results.get().items()))
     errors = topic.server.metric("brk_ledgeroffloader_read_offload_error_total")
     counts = f"{gate.failed.value - failed} of {requests} requests failed"
-    show(f"30 % failures, 500 ms latency: {counts}, {read} messages read, {errors:.0f} failed reads", errors == 0)
+    report(f"30 % failures, 500 ms latency: {counts}, {read} messages read, {errors:.0f} failed reads", errors == 0)
     text = f"publish p99: {bad:.2f} ms with that store, {good:.2f} ms with a good one, {idle:.2f} ms without readers"
-    show(text, bad <= 1.1 * good)
+    report(text, bad <= 1.1 * good)
     gate.set()
 
 
@@ -228,7 +222,7 @@ def kills(server, bucket, gate, count):
         topic.await_offloaded()
     restart(kept)
     kept.check(range(published), SIZE)
-    show(f"{count} kills ({dict(steps)}): all {published} messages read back byte for byte")
+    report(f"{count} kills ({dict(steps)}): all {published} messages read back byte for byte")
 
     def leftovers():
         named = sum(len(topic.closed()) for topic in (kept, brief))
@@ -236,9 +230,9 @@ def kills(server, bucket, gate, count):
 
     with contextlib.suppress(AssertionError):
         until(lambda: time.sleep(0.5) or leftovers() == 0, 150)
-    show(f"leftover objects and uploads: {leftovers()}", leftovers() == 0)
-    code, report = verify(server)
-    show(f"hulse verify: exit code {code}, {report}", code == 0)
+    report(f"leftover objects and uploads: {leftovers()}", leftovers() == 0)
+    code, findings = verify(server)
+    report(f"hulse verify: exit code {code}, {findings}", code == 0)
 
 
 def main():
@@ -281,7 +275,7 @@ def main():
             bucket = store.bucket("kills")
             with serving(folder, bucket, gate, managedLedgerOffloadThresholdInBytes=0) as server:
                 kills(server, bucket, gate, options.kills)
-    sys.exit(f"missed: {len(MISSED)}" if MISSED else 0)
+    exit_on_misses()
 
 
 if __name__ == "__main__":

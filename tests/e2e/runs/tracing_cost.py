@@ -8,12 +8,12 @@ import argparse
 import collections
 import pathlib
 import statistics
-import sys
 import tempfile
 
 import wire
 from cliffs import frame, wait_for
 from hulse import Server
+from long_runs import exit_on_misses, report
 from processes import cpu_seconds
 from waiting import NUMBER, UNLIMITED, Client
 from wire import field
@@ -61,14 +61,12 @@ def main():
                     spans[case] += server.metric(SPANS) - before
         finally:
             server.stop()
-    missed = []
     for case in CASES:
         added = statistics.median(100 * (one[case] / one["none"] - 1) for one in rounds)
         each_us = statistics.median(one[case] for one in rounds)
-        print(f"{case:10} {each_us:7.2f} µs a message, {added:+5.1f} %, {spans[case]:.0f} spans")
-        if added > MAX_PERCENT:
-            missed.append(f"{case}: more than {MAX_PERCENT} %")
-    sys.exit("; ".join(missed) or None)
+        line = f"{case:10} {each_us:7.2f} µs a message, {added:+5.1f} %, {spans[case]:.0f} spans"
+        report(f"{line}; the limit is {MAX_PERCENT} %", added <= MAX_PERCENT)
+    exit_on_misses()
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ import pulsar
 import rocketmq_support
 from hulse import until
 from kafka_support import client_options, result
+from long_runs import Deliveries
 
 PORTS = {"kafka": 9092, "mqtt": 1883, "amqp": 5672, "rocketmq": 9876}
 MESSAGES_PER_SECOND = 20
@@ -87,12 +88,9 @@ class Stream:
 
     def violations(self) -> list[str]:
         """Repeats are allowed, and so is any fate of a message that was not confirmed."""
-        order = [number for number in dict.fromkeys(self.seen.copy()) if number in self.confirmed]
-        found = {
-            "lost": sorted(self.confirmed.difference(order)),
-            "reordered": [later for earlier, later in itertools.pairwise(order) if later < earlier],
-            "never sent": self.altered,
-        }
+        confirmed = self.confirmed.copy()
+        judged = Deliveries.of(confirmed, [number for number in self.seen.copy() if number in confirmed])
+        found = {"lost": judged.lost, "reordered": judged.reordered, "never sent": self.altered}
         return [f"{self.topic}: {len(each)} {what}, first {each[:5]}" for what, each in found.items() if each]
 
     def close(self) -> None:
