@@ -4,18 +4,29 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 jobs:
+  # A change passes the gate. The whole check runs nightly, one part on each runner, because a runner has 14 GB of disk.
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 240
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '["gate"]' || '["gate", "long", "release", "compute"]') }}
     container:
       image: rust:1.95-bookworm
       # The tests of clusters and functions create namespaces.
       options: --privileged --init
+    env:
+      # Incremental builds take several times the disk space.
+      CARGO_INCREMENTAL: 0
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
@@ -24,7 +35,14 @@ jobs:
       - uses: actions/setup-go@v5
         with:
           go-version-file: tests/e2e/go/go.mod
-      - run: bash .ci/run
+      # The build directory is of use only together with the copy of the sources beside it.
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cache/hulse-ci
+            /usr/local/cargo/registry
+          key: ${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'compute/Cargo.lock', 'compute/Cargo.toml') }}
+      - run: bash .ci/run ${{ matrix.part }}
 
   # A new advisory can fail an unchanged commit, so this check is not part of .ci/run.
   advisories:

@@ -17,7 +17,16 @@ from hulse import BINARY, Server  # noqa: E402
 from proxies import Proxy  # noqa: E402
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    for item in items:
+        if item.path.parent.name in ("functions", "connectors", "sql"):
+            item.add_marker("compute")
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item):
+    languages.is_in_gate = not any(map(item.get_closest_marker, ("long", "release", "compute")))
     if item.get_closest_marker("release") and pathlib.Path(BINARY).parent.name == "debug":
         pytest.skip("needs the release binary: use `cargo xtask end-to-end --release`")
 

@@ -5,11 +5,15 @@ import os
 import pathlib
 import shutil
 import subprocess
+import zlib
 
 import pytest
 
 HERE = pathlib.Path(__file__).parent
 BUILD = pathlib.Path(os.environ.get("HULSE_E2E_BUILD", "target/e2e")).resolve()
+
+# Whether the running test belongs to the gate. `conftest.py` sets it.
+is_in_gate = False
 
 
 def need(tool):
@@ -26,12 +30,20 @@ def missing(what, asked_for_by="HULSE_TEST_ALL_SERVERS"):
 
 
 def build(command, folder):
+    is_other_maven_project = command[0] == "mvn" and folder != HERE / "java"
+    assert not (is_in_gate and is_other_maven_project), f"the gate does not build {folder.name}: mark the test `long`"
     BUILD.mkdir(parents=True, exist_ok=True)
     # Tests that run side by side may need the same program.
     with open(BUILD / f"{folder.name}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
+        # Maven takes seconds to find that nothing has changed, so the workers of one run of pytest build only once.
+        built = BUILD / f"{folder.name}.{zlib.crc32(str(command).encode())}.built"
+        run_id = os.environ.get("PYTEST_XDIST_TESTRUNUID")
+        if run_id and built.exists() and built.read_text() == run_id:
+            return
         done = subprocess.run(command, cwd=folder, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    assert done.returncode == 0, f"{' '.join(command)} failed:\n{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
+        assert done.returncode == 0, f"{' '.join(command)} failed:\n{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
+        built.write_text(run_id or "")
 
 
 def java():

@@ -1,14 +1,10 @@
 //! Builds the server and the developer tools, and says where the binaries are.
 
-use std::process::{Child, Stdio};
-
 use crate::run::{self, Failed, cargo};
-
-const BUILD_RELEASE: [&str; 4] = ["build", "--release", "--package", "hulse"];
 
 /// Builds the release binary of the server and returns its path.
 pub fn release_binary() -> Result<String, Failed> {
-    cargo(&BUILD_RELEASE)?;
+    cargo(&["build", "--release", "--package", "hulse"])?;
     Ok(path("release/hulse"))
 }
 
@@ -28,25 +24,4 @@ pub fn dev_binary(package: &str) -> Result<String, Failed> {
 
 fn path(in_target: &str) -> String {
     run::target().join(in_target).display().to_string()
-}
-
-/// The release build, running at the lowest priority so that it uses only the CPU time that other steps leave.
-///
-/// Dropping this stops the build. [`release_binary`] finishes it and reports its errors.
-pub struct BackgroundRelease(Option<Child>);
-
-impl BackgroundRelease {
-    pub fn start() -> Self {
-        let mut nice = run::child("nice");
-        Self(nice.args(["-n", "19", &run::cargo_program()]).args(BUILD_RELEASE).stderr(Stdio::null()).spawn().ok())
-    }
-}
-
-impl Drop for BackgroundRelease {
-    fn drop(&mut self) {
-        if let Some(build) = &mut self.0 {
-            // It may have ended already.
-            let _ = build.kill().and_then(|()| build.wait());
-        }
-    }
 }

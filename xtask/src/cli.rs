@@ -30,7 +30,7 @@ type Row = (&'static str, Action, &'static str);
 #[rustfmt::skip]
 const GROUPS: [(&str, &[Row]); 5] = [
     ("Everyday", &[
-        ("test", Action::Test, "Run everything that must pass: cargo test, lints, end-to-end tests, kill -9: [--after-cargo-test]"),
+        ("test", Action::Test, "Run the whole check, or some of its parts: [gate] [long] [release] [compute]"),
         ("lint", Action::Lint, "Check formatting, clippy, crate dependencies, licences, documents and Python"),
         ("end-to-end", Action::EndToEnd, "Test the server with the official clients: [--release] [FILE[::TEST]...] [pytest options]"),
         ("cluster", Script("local_cluster"), "Start brokers and bookies, or nodes, and a proxy on this machine, over etcd or ZooKeeper"),

@@ -6,8 +6,9 @@ use std::path::Path;
 use xtask::run::{self, Failed, failed};
 use xtask::{build, compute};
 
-use crate::prerequisites::WASM_TARGET;
+use crate::prerequisites::{PYTHON, WASM_TARGET};
 use crate::python;
+use crate::steps::Steps;
 
 /// The tests mostly wait, so several share a core.
 const WORKERS_PER_CORE: usize = 2;
@@ -15,38 +16,33 @@ const WORKERS_PER_CORE: usize = 2;
 /// `tests/e2e/hulse.py` divides the ports among at most this many workers.
 const MAX_WORKERS: usize = 8;
 
-/// The tests that send the most unusual input or corrupt the most data. `cargo xtask test` runs them against the dev
-/// binary too, whose overflow checks and debug assertions find what the release binary would pass over. The README
-/// starts with that binary.
-pub(crate) const ALSO_ON_DEV_BUILD: [&str; 7] = [
-    "test_admin.py",
-    "test_faults.py",
-    "test_messages.py",
-    "test_readme.py",
-    "test_rest.py",
-    "test_strangers.py",
-    "test_websocket.py",
-];
-
 /// Runs `cargo xtask end-to-end`. All `arguments` but `--release` go to pytest.
 pub(crate) fn command(arguments: &[&str]) -> Result<(), Failed> {
     let (release, arguments): (Vec<&str>, Vec<&str>) = arguments.iter().partition(|argument| **argument == "--release");
     let server = if release.is_empty() { build::dev_binary("hulse")? } else { build::release_binary()? };
+    let arguments = with_test_directories(&arguments);
+    if needs_compute(&arguments) {
+        build_compute()?;
+    }
     pytest(&server, &arguments)
 }
 
-/// Runs the tests in `files` (all, if there are none) against `server`.
-pub(crate) fn run(server: &str, files: &[&str]) -> Result<(), Failed> {
-    pytest(server, &[&["--durations", "5", &format!("--junit-xml={}", report_file())], files].concat())
+/// Runs the tests that the arguments in `selection` choose against `server`, and records those that were skipped.
+pub(crate) fn step(steps: &mut Steps, name: &'static str, server: &str, selection: &[&str]) -> Result<(), Failed> {
+    if steps.can_run(name, &[PYTHON])? {
+        let report = run::target().join("e2e-report.xml");
+        let report_option = format!("--junit-xml={}", report.display());
+        let arguments = with_test_directories(&[&["--durations", "10", &report_option], selection].concat());
+        steps.run(name, || pytest(server, &arguments))?;
+        steps.record_skipped(skipped_in(&std::fs::read_to_string(report).map_err(failed)?));
+    }
+    Ok(())
 }
 
-/// Returns one line for each reason for which the last [`run`] skipped tests.
-pub(crate) fn skipped() -> Result<Vec<String>, Failed> {
-    Ok(skipped_in(&std::fs::read_to_string(report_file()).map_err(failed)?))
-}
-
-fn report_file() -> String {
-    run::target().join("e2e-report.xml").display().to_string()
+/// Builds the programs and modules that the tests of functions, connectors and SQL start.
+pub(crate) fn build_compute() -> Result<(), Failed> {
+    compute::build_for_tests()?;
+    if (WASM_TARGET.provide)() { compute::build_modules() } else { Ok(()) }
 }
 
 fn skipped_in(report: &str) -> Vec<String> {
@@ -57,18 +53,10 @@ fn skipped_in(report: &str) -> Vec<String> {
     counts.iter().map(|(reason, count)| format!("{count} of the end-to-end tests: {reason}")).collect()
 }
 
-fn pytest(server: &str, arguments: &[&str]) -> Result<(), Failed> {
+fn pytest(server: &str, arguments: &[String]) -> Result<(), Failed> {
     let workers = (crate::cores() * WORKERS_PER_CORE).min(MAX_WORKERS).to_string();
     // The summary names skipped tests with their reason, and failed tests last, where a shortened log keeps them.
     let options = ["-m", "pytest", "-q", "-rsfE", "-n", &workers, "--dist", "worksteal"];
-    let arguments: Vec<String> =
-        arguments.iter().map(|argument| with_test_directory(argument, Path::new("tests/e2e"))).collect();
-    if needs_compute(&arguments) {
-        compute::build_for_tests()?;
-        if (WASM_TARGET.provide)() {
-            compute::build_modules()?;
-        }
-    }
     // Without a path among the arguments, `pytest.ini` selects all of `tests/e2e`.
     python::run(server, &options.into_iter().chain(arguments.iter().map(String::as_str)).collect::<Vec<_>>())
 }
@@ -80,6 +68,10 @@ fn needs_compute(arguments: &[String]) -> bool {
     let mut paths = arguments.iter().filter(is_path).peekable();
     paths.peek().is_none()
         || paths.any(|path| ["e2e/functions", "e2e/connectors", "e2e/sql"].iter().any(|name| path.contains(name)))
+}
+
+fn with_test_directories(arguments: &[&str]) -> Vec<String> {
+    arguments.iter().map(|argument| with_test_directory(argument, Path::new("tests/e2e"))).collect()
 }
 
 /// Completes `test_rest.py` or `test_rest.py::name` to a path from the root of the workspace.

@@ -15,8 +15,8 @@ use xtask::run::{self, Failed, cargo};
 use crate::prerequisites::{CARGO_DENY, CLIPPY, GIT, NODE, PYTHON, RUSTFMT, WASM_TARGET};
 use crate::steps::Steps;
 
-/// Runs the checks and stops at the first that fails.
-pub(crate) fn run(steps: &mut Steps) -> Result<(), Failed> {
+/// Runs the checks that compile nothing, and stops at the first that fails.
+pub(crate) fn quick(steps: &mut Steps) -> Result<(), Failed> {
     steps.run_with("format", &[RUSTFMT], || {
         cargo(&["fmt", "--all", "--check"])?;
         cargo(&["fmt", compute::MANIFEST, "--all", "--check"])
@@ -31,7 +31,11 @@ pub(crate) fn run(steps: &mut Steps) -> Result<(), Failed> {
     steps.run_with("documents", &[GIT], documents::check)?;
     steps.run_with("size of the core", &[GIT], core_size::check)?;
     steps.run_with("ruff and mypy", &[GIT, PYTHON], python::check)?;
-    steps.run_with("eslint and tsc", &[NODE], console::check)?;
+    steps.run_with("eslint and tsc", &[NODE], console::check)
+}
+
+/// Runs clippy on both workspaces.
+pub(crate) fn clippy(steps: &mut Steps) -> Result<(), Failed> {
     steps.run_with("clippy", &[CLIPPY], || {
         cargo(&["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"])
     })?;

@@ -10,15 +10,15 @@ mod lint;
 mod prerequisites;
 mod python;
 mod steps;
+mod tiers;
 
 use std::path::Path;
 use std::process::ExitCode;
 
+use xtask::build;
 use xtask::run::{self, Failed, cargo};
-use xtask::{build, compute};
 
 use crate::cli::Action;
-use crate::prerequisites::{ETCD, PYTHON, VALGRIND, ZOOKEEPER};
 use crate::steps::{IfMissing, Steps};
 
 fn main() -> ExitCode {
@@ -52,9 +52,8 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
         return Ok(());
     }
     match (action, arguments) {
-        (Action::Test, []) => with_step_table(test),
-        (Action::Test, ["--after-cargo-test"]) => with_step_table(after_cargo_test),
-        (Action::Lint, []) => with_step_table(lint::run),
+        (Action::Test, parts) => with_step_table(|steps| tiers::run(steps, parts)),
+        (Action::Lint, []) => with_step_table(|steps| lint::quick(steps).and_then(|()| lint::clippy(steps))),
         (Action::Order, []) => python::run(&build::release_binary_with_symbols()?, &["tests/e2e/order.py"]),
         (Action::SimPlatform, [seeds]) => {
             let test = [
@@ -69,7 +68,7 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
             run::command(&run::cargo_program(), &test, &[("SIM_SEEDS", seeds)])
         }
         (Action::PlainScript(script), []) => python::script(script, &[]),
-        (Action::Test | Action::Lint | Action::SimPlatform | Action::Order | Action::PlainScript(_), _) => {
+        (Action::Lint | Action::SimPlatform | Action::Order | Action::PlainScript(_), _) => {
             Err(Failed(format!("wrong arguments: see `cargo xtask {name} --help`")))
         }
         (Action::EndToEnd, _) => end_to_end::command(arguments),
@@ -85,37 +84,11 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
 }
 
 /// Runs `command` and then prints how long each of its steps took and what was skipped, also if one failed.
-fn with_step_table(command: fn(&mut Steps) -> Result<(), Failed>) -> Result<(), Failed> {
+fn with_step_table(command: impl FnOnce(&mut Steps) -> Result<(), Failed>) -> Result<(), Failed> {
     let mut steps = Steps::new(std::env::var_os("HULSE_TEST_ALL_SERVERS").map_or(IfMissing::Skip, |_| IfMissing::Fail));
     let result = command(&mut steps);
     eprint!("\n{}{}", steps.table(), steps.skipped());
     result
-}
-
-/// Runs everything that must pass: first in the dev profile, which has overflow checks and debug assertions, and then
-/// against the release binary, which is what users run.
-fn test(steps: &mut Steps) -> Result<(), Failed> {
-    steps.run("cargo test", || cargo(&["test", "--no-fail-fast"]))?;
-    after_cargo_test(steps)
-}
-
-fn after_cargo_test(steps: &mut Steps) -> Result<(), Failed> {
-    let _release = build::BackgroundRelease::start();
-    lint::run(steps)?;
-    steps.run_with("etcd and ZooKeeper", &[ETCD, ZOOKEEPER], || {
-        cargo(&["test", "--package=metadata", "--test=integration", "--", "--ignored", "remote::"])
-    })?;
-    steps.run("cargo test: compute", || compute::cargo("test", &["--workspace", "--no-fail-fast"], &[]))?;
-    steps.run_with("end-to-end: dev build", &[PYTHON], || {
-        end_to_end::run(&build::dev_binary("hulse")?, &end_to_end::ALSO_ON_DEV_BUILD)
-    })?;
-    let server = steps.run("release build", build::release_binary)?;
-    steps.run_with("instructions", &[VALGRIND], || dispatch(&["instructions"]))?;
-    if steps.can_run("end-to-end: release", &[PYTHON])? {
-        steps.run("end-to-end: release", || end_to_end::run(&server, &[]))?;
-        steps.record_skipped(end_to_end::skipped()?);
-    }
-    steps.run_with("kill -9", &[PYTHON], || python::script("crash", &["--kills", "8"]))
 }
 
 /// Returns the number of cores that this process may use.

@@ -1,4 +1,4 @@
-//! Announces the steps of a long command and records how long each takes and what was skipped.
+//! Announces the steps of a long command and records the wall and CPU time of each, and what was skipped.
 
 use std::time::{Duration, Instant};
 
@@ -24,6 +24,8 @@ pub(crate) enum IfMissing {
 struct Finished {
     name: &'static str,
     took: Duration,
+    /// The CPU time of the programs that it ran. It is zero on systems other than Linux.
+    cpu: Duration,
     passed: bool,
 }
 
@@ -62,28 +64,28 @@ impl Steps {
     /// Prints `name`, runs `work` and records its duration, also if it fails.
     pub(crate) fn run<T>(&mut self, name: &'static str, work: impl FnOnce() -> Result<T, Failed>) -> Result<T, Failed> {
         eprintln!("\n== {name}");
+        let cpu_before = cpu_of_children();
         let (result, took) = timed(work);
-        self.finished.push(Finished { name, took, passed: result.is_ok() });
+        self.finished.push(Finished { name, took, cpu: cpu_of_children() - cpu_before, passed: result.is_ok() });
         result
     }
 
     /// Formats one row for each step, and their total.
     pub(crate) fn table(&self) -> String {
-        let row =
-            |name: &str, took: Duration, remark: &str| format!("{name:<24}{:>8.1} s{remark}\n", took.as_secs_f64());
-        let rows =
-            self.finished.iter().map(|step| row(step.name, step.took, if step.passed { "" } else { "  FAILED" }));
-        rows.chain([row("total", self.finished.iter().map(|step| step.took).sum(), "")]).collect()
+        let row = |name: &str, took: Duration, cpu: Duration, remark: &str| {
+            format!("{name:<24}{:>8.1} s wall{:>8.1} s CPU{remark}\n", took.as_secs_f64(), cpu.as_secs_f64())
+        };
+        let remark = |step: &Finished| if step.passed { "" } else { "  FAILED" };
+        let rows = self.finished.iter().map(|step| row(step.name, step.took, step.cpu, remark(step)));
+        let sum = |time: fn(&Finished) -> Duration| self.finished.iter().map(time).sum();
+        rows.chain([row("total", sum(|step| step.took), sum(|step| step.cpu), "")]).collect()
     }
 
     /// Formats the list of what was skipped, which is empty if everything ran.
     pub(crate) fn skipped(&self) -> String {
         match self.skipped.is_empty() {
             true => String::new(),
-            false => format!(
-                "\nSkipped (see Requirements in docs/contributing/development.md):\n- {}\n",
-                self.skipped.join("\n- ")
-            ),
+            false => format!("\nNot run (see docs/contributing/development.md):\n- {}\n", self.skipped.join("\n- ")),
         }
     }
 }
@@ -93,6 +95,14 @@ impl Steps {
 pub(crate) fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let started = Instant::now();
     (work(), started.elapsed())
+}
+
+/// Returns the CPU time of all child processes that have ended, including that of their children.
+fn cpu_of_children() -> Duration {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    // `cutime` and `cstime` are the 14th and 15th fields after the program's name, in ticks of 10 ms.
+    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(13).take(2);
+    Duration::from_millis(10 * fields.filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>())
 }
 
 #[cfg(test)]
@@ -119,10 +129,16 @@ mod tests {
 
     #[test]
     fn the_table_marks_a_failed_step_and_adds_up() {
-        let step = |name, took_ms, passed| Finished { name, took: Duration::from_millis(took_ms), passed };
-        let finished = vec![step("format", 1_500, true), step("Rust tests", 60_000, false)];
+        let ms = Duration::from_millis;
+        let step = |name, took_ms, cpu_ms, passed| Finished { name, took: ms(took_ms), cpu: ms(cpu_ms), passed };
+        let finished = vec![step("format", 1_500, 500, true), step("Rust tests", 60_000, 110_000, false)];
         let table = Steps { finished, ..Steps::new(IfMissing::Skip) }.table();
         let rows: Vec<String> = table.lines().map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        assert_eq!(rows, ["format 1.5 s", "Rust tests 60.0 s FAILED", "total 61.5 s"]);
+        let expected = [
+            "format 1.5 s wall 0.5 s CPU",
+            "Rust tests 60.0 s wall 110.0 s CPU FAILED",
+            "total 61.5 s wall 110.5 s CPU",
+        ];
+        assert_eq!(rows, expected);
     }
 }
