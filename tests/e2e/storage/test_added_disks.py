@@ -246,3 +246,16 @@ def test_the_golden_backup_opens(configured: Start, tmp_path: Path) -> None:
         archive.extractall(tmp_path / "data0")
     assert has(tmp_path / "data0/disks/1", b"message 0-")
     check(configured(), [b"message 0-%d" % number for number in range(10)])
+
+
+def test_a_node_starts_on_the_golden_ticket_of_added_disks(tmp_path: Path) -> None:
+    """`hulse node grow` of 0.5.0 has left this directory and these keys of the golden backup."""
+    with tarfile.open(E2E / "golden/moving-2.tar.gz") as archive:
+        archive.extractall(tmp_path)
+    ticket, folders = tmp_path / "node0/MOVING-2", f"{tmp_path}/node0,{tmp_path}/node0/disks/1"
+    assert ticket.exists()
+    with running_nodes(tmp_path) as nodes:
+        nodes.fill_etcd()
+        node = nodes.add(journalDirectories=folders, ledgerDirectories=folders, journalPrefillSegments="false")
+        check(node.start(), [b"message 0-%d" % number for number in range(10)])
+        assert not ticket.exists()
