@@ -47,7 +47,8 @@ async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
     // and no client connects to this address, so loopback is allowed.
     let settings = IdentitySettings { allow_loopback: true, ..cluster_settings.identity.clone() };
     let identity = settings.identity(&ThisMachine, keys.bookie_port)?;
-    let store = metadata::connect_server(&cluster_settings.metadata.store, &cluster_settings.connect_options).await?;
+    let store =
+        metadata_remote::connect_server(&cluster_settings.metadata.store, &cluster_settings.connect_options).await?;
     let checking = Starting::default();
     let store = checking.wrap(store);
     let cluster = cluster::join(&*store, &cluster_settings.root, cluster_settings.layout).await?;

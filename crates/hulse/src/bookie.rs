@@ -26,7 +26,7 @@ use std::time::Duration;
 use auto_recovery::Stats;
 use bookie::{DiskUseConfig, Storage, StorageConfig};
 use bookie_server::cluster::{self, Cluster};
-use bookie_server::continuity::{CheckedStore, Mark, Vacancy};
+use bookie_server::continuity::{CheckedStore, Mark, Reconnect, Vacancy};
 use bookie_server::cookies;
 use bookie_server::garbage::{Collector, GarbageConfig, GarbageTask, Intervals};
 use bookie_server::health::{Health, HealthConfig, State};
@@ -39,7 +39,7 @@ use bookkeeper_proto::service_info::{BOOKIE_RPC, Endpoint};
 use bookkeeper_proto::{BookieId, Cookie, ServiceInfo};
 use clap::Parser;
 use hulse_config::{Bookie as Keys, IgnoredKey, ProcessKind, TracingKeys, Values};
-use metadata::{Address, Expected, MetadataStore};
+use metadata::{Address, ConnectOptions, Expected, MetadataStore};
 use runtime::net::ReservedPort;
 use runtime::random;
 use thiserror::Error;
@@ -276,8 +276,13 @@ pub(crate) async fn serve(
     if repairs.accept_older_store {
         mark.accept_older(&*store).await?;
     }
-    let options = cluster_settings.connect_options.clone();
-    let checked = CheckedStore::for_bookie(store, mark, cluster_settings.metadata.store.clone(), options).await?;
+    let (url, options) = (cluster_settings.metadata.store.clone(), cluster_settings.connect_options.clone());
+    let reconnect: Reconnect = Box::new(move |within| {
+        let url = url.clone();
+        let options = ConnectOptions { connect_deadline: within, operation_timeout: within, ..options.clone() };
+        Box::pin(async move { metadata_remote::connect(&url, &options).await.ok() })
+    });
+    let checked = CheckedStore::for_bookie(store, mark, reconnect).await?;
     drop(checking);
     let starting_up = Starting::default();
     let store = starting_up.wrap(checked.clone());

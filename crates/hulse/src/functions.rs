@@ -410,7 +410,8 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
         env!("CARGO_PKG_VERSION"),
         sockets[0].0.local_addr()?
     );
-    let store = metadata::connect_server(&store_url.parse::<metadata::Address>()?, &ConnectOptions::default()).await?;
+    let store =
+        metadata_remote::connect_server(&store_url.parse::<metadata::Address>()?, &ConnectOptions::default()).await?;
     if let Some(authentication) = &authentication {
         authentication.authenticator.accept_internal_tokens(key_source(store.clone()));
     }

@@ -57,7 +57,7 @@ impl Machine for RealMachine {
         address: &Address,
         options: &ConnectOptions,
     ) -> Result<Arc<dyn MetadataStore>, ConnectError> {
-        metadata::connect_server(address, options).await
+        metadata_remote::connect_server(address, options).await
     }
 
     fn open_folder(&self, path: &Path) -> Result<OpenFolder, DataFolderError> {

@@ -149,7 +149,7 @@ impl Store {
             watch_scope: WatchScope::OnDemand,
             ..ConnectOptions::default()
         };
-        Ok(Store { nodes: metadata::connect(&address, &options).await?, embedded: None })
+        Ok(Store { nodes: metadata_remote::connect(&address, &options).await?, embedded: None })
     }
 
     /// Opens the log beside an embedded store, if there is one, and those of the added disks.

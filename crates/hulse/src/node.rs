@@ -150,7 +150,7 @@ async fn administer(command: &Command) -> Result<(), AnyError> {
     let has_one_store = settings::derive_bookie_keys(&mut values)?;
     let keys = BookieKeys::parse(&values)?;
     let cluster = bookie::ClusterSettings::from_keys(&keys)?;
-    let store = metadata::connect(&cluster.metadata.store, &cluster.connect_options).await?;
+    let store = metadata_remote::connect(&cluster.metadata.store, &cluster.connect_options).await?;
     let working = async {
         match command {
             Command::Grow { .. } if !has_one_store => Err(AnyError::from(growth::GrowthError::SeveralStores)),

@@ -95,7 +95,7 @@ async fn serve(
         ready += "\n  WARNING   anyone who can reach this address can reach the brokers: set authenticationEnabled=true on the proxy or the brokers";
     }
     let store = match store {
-        Some((address, options)) => Some(metadata::connect_server(&address, &options).await?),
+        Some((address, options)) => Some(metadata_remote::connect_server(&address, &options).await?),
         None => None,
     };
     let proxy = proxy::Proxy::start(settings, store.clone(), listeners)?;

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use metadata::{Expected, MetadataError, MetadataStore, Node};
 use tokio::time::{Instant, sleep};
 
-pub use self::checked::CheckedStore;
+pub use self::checked::{CheckedStore, Reconnect};
 pub use self::claim::Vacancy;
 pub use self::mark::Mark;
 pub use self::progress::Doubt;

@@ -17,8 +17,7 @@ pub const DEFAULT_LEDGERS_ROOT: &str = "/ledgers";
 const ZOOKEEPER_PORT: u16 = 2181;
 const ETCD_PORT: u16 = 2379;
 
-/// The address of a metadata store, as [`crate::connect`] takes it. The `Display` output parses back to the same
-/// address.
+/// The address of a metadata store. The `Display` output parses back to the same address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Address {
     ZooKeeper {

@@ -1,15 +1,11 @@
-//! Opens a metadata store by its address.
+//! The options and errors of a connection to a store. The crate `metadata-remote` makes the connection.
 
+use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use runtime::HashMap;
-
-use crate::etcd::EtcdStore;
-use crate::zookeeper::ZooKeeperStore;
-use crate::{Address, BadConfig, MemoryStore, MetadataStore};
+/// The node with the `phase` and the `targetUrl` of Pulsar's latest migration to Oxia.
+pub const MIGRATION_STATE: &str = "/pulsar/migration-coordinator/migration";
 
 /// Connection settings. The defaults are those of Pulsar's configuration files and start scripts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +16,7 @@ pub struct ConnectOptions {
     /// Timeout of one call, including any wait for a reconnection (`metadataStoreOperationTimeoutSeconds`). A write
     /// that times out fails with "outcome unknown".
     pub operation_timeout: Duration,
-    /// How long [`connect`] tries to get a first session before it gives up.
+    /// How long a client tries to get a first session before it gives up.
     pub connect_deadline: Duration,
     /// Maximum size of one ZooKeeper request including its value (`jute.maxbuffer`). Larger values are rejected, as are
     /// values above the servers' own limit of the same name. On etcd only the servers' limit applies.
@@ -33,7 +29,7 @@ pub struct ConnectOptions {
     pub watch_scope: WatchScope,
 }
 
-/// Which changes the servers send to this client. [`MetadataStore::watch`] works for any path with either.
+/// Which changes the servers send to this client. A watch works for any path with either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchScope {
     /// All changes, so a watch costs no request. This suits a broker, which watches many paths.
@@ -58,7 +54,7 @@ impl Default for ConnectOptions {
     }
 }
 
-/// Why [`connect`] failed.
+/// Why a connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("{service} is too old: {oldest} or newer is needed")]
@@ -66,12 +62,12 @@ pub enum ConnectError {
     #[error(transparent)]
     Config(#[from] BadConfig),
     #[error(transparent)]
-    Migrated(#[from] crate::Migrated),
+    Migrated(#[from] Migrated),
     /// The configuration asks for a security feature that would have no effect.
     #[error("{0}")]
     Unprotected(&'static str),
     #[error("cannot listen on 127.0.0.1, which the connection to ZooKeeper needs")]
-    Loopback(#[source] std::io::Error),
+    Loopback(#[source] io::Error),
     #[error("cannot use TLS to reach the metadata store")]
     Tls(#[from] tls::TlsError),
     #[error(
@@ -85,77 +81,23 @@ pub enum ConnectError {
     Unreachable { servers: String, within: Duration, reason: String },
 }
 
-/// Connects to the store at `address` and waits for a session.
-///
-/// Call this function inside a tokio runtime with timers. The runtime must outlive the store, whose background tasks
-/// run on it. The store's methods may be called from any such runtime. The session ends when the last handle is
-/// dropped.
-pub async fn connect(address: &Address, options: &ConnectOptions) -> Result<Arc<dyn MetadataStore>, ConnectError> {
-    connect_as(User::Tool, address, options).await
+/// Why a store's TLS and authentication file cannot be used. The error contains none of the file's values, because they
+/// may be secrets.
+#[derive(Debug, thiserror::Error)]
+pub enum BadConfig {
+    #[error("cannot read `{}`", .path.display())]
+    Unreadable { path: PathBuf, source: io::Error },
+    #[error("cannot use `{}`: {why}", .path.display())]
+    Wrong { path: PathBuf, why: String },
 }
 
-/// Like [`connect`], for a process that goes on using the store. It holds up Pulsar's migration of the store to Oxia.
-pub async fn connect_server(
-    address: &Address,
-    options: &ConnectOptions,
-) -> Result<Arc<dyn MetadataStore>, ConnectError> {
-    connect_as(User::Server, address, options).await
-}
-
-/// The kind of process that uses a store.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum User {
-    Tool,
-    Server,
-}
-
-async fn connect_as(
-    user: User,
-    address: &Address,
-    options: &ConnectOptions,
-) -> Result<Arc<dyn MetadataStore>, ConnectError> {
-    match address {
-        Address::Memory { name } => Ok(Arc::new(memory(name))),
-        Address::ZooKeeper { servers, chroot } => {
-            Ok(Arc::new(ZooKeeperStore::connect(servers, chroot.as_deref(), options, user).await?))
-        }
-        Address::Etcd { .. } if options.private_nodes => Err(ConnectError::Unprotected(
-            "zkEnableSecurity protects nothing on etcd: remove the setting, and configure an etcd user with a role instead",
-        )),
-        Address::Etcd { endpoints } => Ok(Arc::new(EtcdStore::connect(endpoints, options).await?)),
-    }
-}
-
-/// Follows Pulsar's rule: `local` is private to the connection, and other names are shared for the lifetime of the
-/// process.
-fn memory(name: &str) -> MemoryStore {
-    static SHARED: Mutex<Option<HashMap<String, MemoryStore>>> = Mutex::new(None);
-    if name == "local" {
-        return MemoryStore::new();
-    }
-    let mut shared = SHARED.lock();
-    shared.get_or_insert_default().entry(name.to_owned()).or_default().connect()
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-
-    use super::*;
-    use crate::Expected;
-
-    async fn connected(url: &str) -> Arc<dyn MetadataStore> {
-        connect(&url.parse().unwrap(), &ConnectOptions::default()).await.unwrap()
-    }
-
-    #[tokio::test]
-    async fn trees_in_memory_are_shared_by_name() {
-        for (first, second, shared) in
-            [("memory:a", "memory:a", true), ("memory:a1", "memory:b1", false), ("memory:local", "memory:local", false)]
-        {
-            let (first, second) = (connected(first).await, connected(second).await);
-            first.put("/x", Bytes::new(), Expected::Any).await.unwrap();
-            assert_eq!(second.exists("/x").await.unwrap(), shared);
-        }
-    }
+/// The store is no longer the cluster's.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "Pulsar has migrated the metadata from this ZooKeeper to `{target}` (phase {phase}), and Hulse cannot use Oxia: \
+     run Pulsar in place of this process, or delete {MIGRATION_STATE} if the whole cluster has returned to ZooKeeper"
+)]
+pub struct Migrated {
+    pub phase: String,
+    pub target: String,
 }

@@ -2,40 +2,34 @@
 //! state.
 //!
 //! This crate contains the [`MetadataStore`] trait (compare-and-set by version, ephemeral and sequential nodes,
-//! recursive watches, sessions) and its backends: [`MemoryStore`] for tests, [`EmbeddedStore`] (one file on the local
-//! disk) for `standalone`, and ZooKeeper and etcd for clusters. The trait offers only what every backend can guarantee.
+//! recursive watches, sessions) and its local backends: [`MemoryStore`] for tests, and [`EmbeddedStore`] (one file on
+//! the local disk) for `standalone`. ZooKeeper and etcd are in `metadata-remote`. The trait offers only what every
+//! backend can guarantee.
 //!
-//! The crate interprets no node but the state of Pulsar's migration to Oxia,
-//! and must not depend on the crates that define ledgers, topics or
-//! brokers.
+//! The crate interprets no node, and must not depend on the crates that define ledgers, topics or brokers.
 //!
-//! Read [`MetadataStore`], [`MetadataError`] and [`Event`] first; [`connect`] opens a store by its [`Address`]. Then
-//! read `tree` (the rules of the tree, shared by the local backends), `embedded` (how a commit becomes durable), and
-//! `zookeeper` and `etcd` (Pulsar's layouts on those servers, and how responses and lost responses are interpreted).
+//! Read [`MetadataStore`], [`MetadataError`] and [`Event`] first. Then read `tree` (the rules of the tree, shared by
+//! the local backends) and `embedded` (how a commit becomes durable).
 //!
 //! [`conformance`] has one function per rule of the trait. `tests/conformance.rs` runs the rules against every local
-//! backend, and `tests/remote/` against real servers behind a proxy that can cut the network. `tests/crash.rs` fails
-//! the embedded store's disk at every write, and `tests/embedded.rs` tests its file format.
+//! backend. `tests/crash.rs` fails the embedded store's disk at every write, and `tests/embedded.rs` tests its file
+//! format.
 //!
 //! # Invariants
 //!
-//! - Every parent of a node exists (on etcd, every parent of a node that this crate wrote).
+//! - Every parent of a node exists (on etcd, every parent of a node that Hulse wrote).
 //! - A write whose future returned `Ok` survives `kill -9` and power loss.
 //! - A write whose outcome is unknown is never reported as failed.
 //! - A sequence number is never issued twice.
 //!
 //! # Where to start
 //!
-//! - To change the syntax of store addresses, start in `address`. `connect` opens a store, and `remote` has the retry
-//!   logic.
+//! - To change the syntax of store addresses, start in `address`.
 //! - To change how corruption of the embedded file is detected, start in `embedded::file` (mind the format version and
 //!   the golden files of the tests) and `embedded::checksums`.
 //! - To change how a backup copies the embedded store, start in `embedded::copying`.
 //! - To change what a process knows while the servers are away, start in `last_known`.
 //! - To add an fsync, name its sync point and add it to [`sync_points::ALL`].
-//! - To change certificates and credentials, start in `zookeeper::config`, `zookeeper::tunnel` and `etcd::config`.
-//! - To change the size limit of a ZooKeeper node, start in `zookeeper::sizes`.
-//! - To change how a lost response or session is handled, start in `requests` and `session` of `zookeeper` or `etcd`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -47,37 +41,37 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 mod address;
-mod batching;
 pub mod conformance;
 mod connect;
 mod embedded;
-mod ensemble;
-mod etcd;
-#[doc(hidden)]
-pub mod fuzz;
 mod last_known;
 mod memory;
-mod on_demand;
 mod path;
-mod remote;
-mod security;
 mod session;
 mod tree;
 mod watch;
-mod zookeeper;
 
 pub use address::{Address, AddressError, DEFAULT_LEDGERS_ROOT, LedgerManager, ServiceUri};
-pub use connect::{ConnectError, ConnectOptions, WatchScope, connect, connect_server};
+pub use connect::{BadConfig, ConnectError, ConnectOptions, MIGRATION_STATE, Migrated, WatchScope};
 pub use embedded::{
     CopyError, EmbeddedStore, Mode, OpenError, STORE_FILE, StoreCopy, StoreStats, Witness, sync_points,
 };
 pub use last_known::{LastKnownStore, REJOIN_TIME, Remember};
 pub use memory::MemoryStore;
 pub use path::{MAX_PATH_BYTES, parent_of};
-pub use security::BadConfig;
 pub use session::{Session, SessionState, SessionWatch};
 pub use watch::{Event, WATCH_QUEUE_EVENTS, Watch};
-pub use zookeeper::migration::{MIGRATION_STATE, Migrated};
+
+/// What a backend in another crate needs to implement [`MetadataStore`].
+pub mod backend {
+    pub use crate::session::SessionCell;
+    pub use crate::watch::Watchers;
+
+    /// The checks of paths and values that every backend makes.
+    pub mod path {
+        pub use crate::path::{check, check_created, check_size, check_writable};
+    }
+}
 
 /// Maximum size of a node's value. On ZooKeeper, [`ConnectOptions::max_packet_bytes`] and the servers' own limit apply
 /// instead. By default ZooKeeper servers accept 1 MiB and etcd servers 1.5 MiB, so portable callers stay well below

@@ -21,7 +21,7 @@ pub(crate) fn covering(path: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Checks that a path is valid for reading.
-pub(crate) fn check(path: &str) -> Result<(), MetadataError> {
+pub fn check(path: &str) -> Result<(), MetadataError> {
     let reason = if !path.starts_with('/') {
         "it must start with `/`"
     } else if path.len() > MAX_PATH_BYTES {
@@ -37,7 +37,7 @@ pub(crate) fn check(path: &str) -> Result<(), MetadataError> {
 }
 
 /// Checks that a path is valid for writing, which excludes the root.
-pub(crate) fn check_writable(path: &str) -> Result<(), MetadataError> {
+pub fn check_writable(path: &str) -> Result<(), MetadataError> {
     check(path)?;
     if path == "/" {
         return Err(MetadataError::InvalidPath { path: path.into(), reason: "the root cannot be written" });
@@ -55,12 +55,12 @@ fn check_sequential(path: &str) -> Result<(), MetadataError> {
 }
 
 /// Checks the path of a node that is to be created in `mode`.
-pub(crate) fn check_created(path: &str, mode: CreateMode) -> Result<(), MetadataError> {
+pub fn check_created(path: &str, mode: CreateMode) -> Result<(), MetadataError> {
     if mode.is_sequential() { check_sequential(path) } else { check_writable(path) }
 }
 
 /// Checks that a value has at most `limit` bytes.
-pub(crate) fn check_size(path: &str, value: &[u8], limit: usize) -> Result<(), MetadataError> {
+pub fn check_size(path: &str, value: &[u8], limit: usize) -> Result<(), MetadataError> {
     if value.len() > limit {
         return Err(MetadataError::TooLarge { path: path.into(), size: value.len(), limit, hint: "" });
     }

@@ -65,7 +65,7 @@ impl SessionWatch {
 
 /// The publishing side of [`SessionWatch`].
 #[derive(Clone, Debug)]
-pub(crate) struct SessionCell {
+pub struct SessionCell {
     shared: Arc<Mutex<Shared>>,
 }
 
@@ -79,16 +79,16 @@ struct Shared {
 impl SessionCell {
     /// Creates a live session with an unlimited timeout, as suits an in-process store. Remote stores set the timeout
     /// once they know it.
-    pub(crate) fn new(generation: u64) -> SessionCell {
+    pub fn new(generation: u64) -> SessionCell {
         let session = Session { state: SessionState::Alive, generation, timeout: Duration::MAX };
         SessionCell { shared: Arc::new(Mutex::new(Shared { session, wakers: Vec::new() })) }
     }
 
-    pub(crate) fn get(&self) -> Session {
+    pub fn get(&self) -> Session {
         self.shared.lock().session
     }
 
-    pub(crate) fn set(&self, session: Session) {
+    pub fn set(&self, session: Session) {
         let mut shared = self.shared.lock();
         shared.session = session;
         let wakers = std::mem::take(&mut shared.wakers);
@@ -96,7 +96,7 @@ impl SessionCell {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    pub(crate) fn watch(&self) -> SessionWatch {
+    pub fn watch(&self) -> SessionWatch {
         SessionWatch { seen: self.get(), shared: self.shared.clone() }
     }
 }

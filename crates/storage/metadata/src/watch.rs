@@ -100,7 +100,7 @@ struct QueueState {
 
 /// The publishing side of all watches on one store.
 #[derive(Debug, Default)]
-pub(crate) struct Watchers {
+pub struct Watchers {
     state: Mutex<WatchersState>,
 }
 
@@ -114,12 +114,12 @@ struct WatchersState {
 }
 
 impl Watchers {
-    pub(crate) fn watch(&self, prefix: &str) -> Watch {
+    pub fn watch(&self, prefix: &str) -> Watch {
         self.watch_after(prefix, i64::MIN)
     }
 
     /// Starts a watch that ignores events of revisions up to `after`, even if they are published later.
-    pub(crate) fn watch_after(&self, prefix: &str, after: i64) -> Watch {
+    pub fn watch_after(&self, prefix: &str, after: i64) -> Watch {
         let mut state = self.state.lock();
         let fresh = QueueState { closed: state.closed, ..QueueState::default() };
         let queue = Arc::new(Queue { after, state: Mutex::new(fresh) });
@@ -133,12 +133,12 @@ impl Watchers {
     }
 
     /// Delivers events in the order given.
-    pub(crate) fn publish(&self, events: &[Event]) {
+    pub fn publish(&self, events: &[Event]) {
         self.publish_at(i64::MAX, events);
     }
 
     /// Delivers the events of a revision to the watches that were started before that revision.
-    pub(crate) fn publish_at(&self, revision: i64, events: &[Event]) {
+    pub fn publish_at(&self, revision: i64, events: &[Event]) {
         let mut wakers = Vec::new();
         let mut all = self.state.lock();
         for event in events {
@@ -163,12 +163,12 @@ impl Watchers {
     }
 
     /// Returns whether any watch has not been dropped yet.
-    pub(crate) fn is_used(&self) -> bool {
+    pub fn is_used(&self) -> bool {
         self.state.lock().sweep() > 0
     }
 
     /// Ends every watch, present and future.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         let mut all = self.state.lock();
         all.closed = true;
         let queues = std::mem::take(&mut all.queues);

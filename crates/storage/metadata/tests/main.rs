@@ -7,4 +7,3 @@ mod conformance;
 mod corruption;
 mod crash;
 mod embedded;
-mod remote;

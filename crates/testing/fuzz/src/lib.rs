@@ -121,7 +121,7 @@ pub fn targets() -> Vec<Target> {
             b"\x07hulse-pages\x01\x22\x06\x08\x05\x12\x02\x08\x05\x28\x80\x01\x30\x01",
             b"\x47\x78\0\0\0\x04\x08\x01\x10\x06\x60\x0a\x04\x08\x05\x20\0"),
         target!(metadata_backup::metadata_backup_file, b"HULSEMB\n\0\0\0\x01\x10\x02\x22\x07\x0a\x02/a\x12\x01v"),
-        target!(metadata::metadata_addresses,
+        target!(metadata_remote::metadata_addresses,
             "zk:a:2181,b:2181/root", "zk+hierarchical://a:2181;b:2181/ledgers", "etcd:http://a:2379",
             "useTls: true\nuser: 'a'\npassword: \"b\"\n", "Client { Module required username=a password=\"b\"; };"),
         target!(policies::policy_formats,

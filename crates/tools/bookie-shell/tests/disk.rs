@@ -133,7 +133,7 @@ fn ledger_index_and_active_ledgers() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let address = URI.parse::<ServiceUri>().unwrap().store;
-        let store = metadata::connect(&address, &ConnectOptions::default()).await.unwrap();
+        let store = metadata_remote::connect(&address, &ConnectOptions::default()).await.unwrap();
         store.put("/ledgers/00/0000/L0007", Bytes::new(), Expected::Any).await.unwrap();
     });
     let active = "Print active ledgers of entrylog 1 (DIR/hulse/log/1.seg)\n\

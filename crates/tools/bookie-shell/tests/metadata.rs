@@ -19,7 +19,7 @@ impl Cluster {
     async fn empty(name: &str) -> Cluster {
         let uri = format!("metadata-store:memory:{name}");
         let address = uri.parse::<ServiceUri>().unwrap().store;
-        Cluster(metadata::connect(&address, &ConnectOptions::default()).await.unwrap(), uri)
+        Cluster(metadata_remote::connect(&address, &ConnectOptions::default()).await.unwrap(), uri)
     }
 
     /// Creates a cluster with one writable, one read-only and one stopped bookie.

@@ -43,7 +43,7 @@ impl Cluster {
         let uri = format!("metadata-store:memory:{name}");
         let store = runtime.block_on(async {
             let address = uri.parse::<ServiceUri>().unwrap().store;
-            let store = metadata::connect(&address, &ConnectOptions::default()).await.unwrap();
+            let store = metadata_remote::connect(&address, &ConnectOptions::default()).await.unwrap();
             ledger::initialize(&*store, "2a43c3bd-0f0c-4a53-8f5a-0c0d6c2b9f11").await.unwrap();
             for server in &servers {
                 // The registration has no endpoint info, so the id serves as the address.

@@ -1,5 +1,6 @@
 //! A metadata store whose sessions are checked before they are used.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,8 +9,7 @@ use async_trait::async_trait;
 use bookkeeper_proto::LedgersRoot;
 use bytes::Bytes;
 use metadata::{
-    Address, ConnectOptions, CreateMode, Created, Expected, MetadataError, MetadataStore, Node, SessionState,
-    SessionWatch, Stat, Watch,
+    CreateMode, Created, Expected, MetadataError, MetadataStore, Node, SessionState, SessionWatch, Stat, Watch,
 };
 use rate_limit::aligned_pause;
 use runtime::clock;
@@ -40,12 +40,15 @@ pub struct CheckedStore {
     is_refusal_logged: AtomicBool,
 }
 
+/// Opens another connection to the same store. Its argument limits the time to connect and the time of each call.
+pub type Reconnect =
+    Box<dyn Fn(Duration) -> Pin<Box<dyn Future<Output = Option<Arc<dyn MetadataStore>>> + Send>> + Send + Sync>;
+
 /// What a process compares the store with.
 enum Role {
     Bookie {
         mark: Box<Mark>,
-        address: Address,
-        options: ConnectOptions,
+        reconnect: Reconnect,
     },
     /// `accepted` is the version of that node at startup. A client caches ledger ids, so it cannot outlive a change.
     Client {
@@ -54,14 +57,13 @@ enum Role {
 }
 
 impl CheckedStore {
-    /// Checks the store of a bookie, which was opened with `address` and `options`.
+    /// Checks the store of a bookie.
     pub async fn for_bookie(
         inner: Arc<dyn MetadataStore>,
         mark: Mark,
-        address: Address,
-        options: ConnectOptions,
+        reconnect: Reconnect,
     ) -> Result<Arc<Self>, ContinuityError> {
-        Self::open(inner, mark.cluster.clone(), Role::Bookie { mark: Box::new(mark), address, options }).await
+        Self::open(inner, mark.cluster.clone(), Role::Bookie { mark: Box::new(mark), reconnect }).await
     }
 
     /// Checks the store of a broker or of auto-recovery.
@@ -200,12 +202,11 @@ impl CheckedStore {
     /// A connection that has seen a later revision gets no session from an older store, so a bookie needs another
     /// connection to inspect and report that store.
     async fn check_on_new_connection(&self) -> Result<(), ContinuityError> {
-        let (address, options) = match &*self.role.lock().await {
-            Role::Bookie { address, options, .. } => (address.clone(), options.clone()),
+        let connecting = match &*self.role.lock().await {
+            Role::Bookie { reconnect, .. } => reconnect(CHECK_INTERVAL),
             Role::Client { .. } => return Ok(()),
         };
-        let options = ConnectOptions { connect_deadline: CHECK_INTERVAL, operation_timeout: CHECK_INTERVAL, ..options };
-        let Ok(store) = metadata::connect(&address, &options).await else { return Ok(()) };
+        let Some(store) = connecting.await else { return Ok(()) };
         let Role::Bookie { mark, .. } = &mut *self.role.lock().await else { return Ok(()) };
         mark.check_session(&*store).await.inspect_err(|_| self.checked_generation.store(UNCHECKED, Ordering::Release))
     }
@@ -293,8 +294,7 @@ mod tests {
         crate::cluster::initialize(&**store, &cluster.root, "ours").await.unwrap();
         store.put(&cluster.root.cookie(&"b".into()), Bytes::new(), Expected::Any).await.unwrap();
         let mark = Mark::open(cluster.clone(), "b".into(), 1, storage.clone(), &[]).unwrap();
-        let address = "zk:127.0.0.1:1".parse().unwrap();
-        let bookie = CheckedStore::for_bookie(store.clone(), mark, address, ConnectOptions::default()).await;
+        let bookie = CheckedStore::for_bookie(store.clone(), mark, Box::new(|_| Box::pin(async { None }))).await;
         [CheckedStore::for_client(store.clone(), cluster.root.clone()).await.unwrap(), bookie.unwrap()]
     }
 

@@ -57,7 +57,7 @@ impl Cluster {
     pub(super) async fn client(&self) -> Outcome<Client> {
         let root = LedgersRoot::default();
         equal(self.uri.ledgers_root.as_str(), root.as_str(), "the ledgers root")?;
-        let store = metadata::connect(&self.uri.store, &ConnectOptions::default()).await?;
+        let store = metadata_remote::connect(&self.uri.store, &ConnectOptions::default()).await?;
         let config = RemoteConfig {
             protocol: self.version.protocol(),
             add_timeout: REQUEST_TIMEOUT,

@@ -57,7 +57,7 @@ async fn with_metadata(act: Action, call: &mut CommandContext<'_, '_>) -> Result
             "ledgers root `{root}` is not supported here: expected `{LEDGERS_ROOT}`"
         )));
     }
-    let (uri, store) = (uri.to_string(), metadata::connect(&uri.store, &call.settings.connect_options).await?);
+    let (uri, store) = (uri.to_string(), metadata_remote::connect(&uri.store, &call.settings.connect_options).await?);
     let (uri, store) = (uri.as_str(), &store);
     let under_replication = &UnderReplication::new(store.clone(), &LedgersRoot::default());
     if act.needs_hierarchical_layout() {

@@ -45,7 +45,8 @@ impl Topics {
             clients.push(Client::new(url, ClientOptions { longest_backoff: LONGEST_BACKOFF, ..Default::default() }));
         }
         let options = ConnectOptions { watch_scope: WatchScope::OnDemand, ..Default::default() };
-        let store = metadata::connect(&nodes.store_url.parse().map_err(failed)?, &options).await.map_err(failed)?;
+        let store =
+            metadata_remote::connect(&nodes.store_url.parse().map_err(failed)?, &options).await.map_err(failed)?;
         Ok(Topics { payload: incompressible(plan.size as usize), namespaces, clients, store })
     }
 

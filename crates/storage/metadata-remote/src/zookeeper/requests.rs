@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use metadata::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of};
 use tokio::time::{Instant, timeout_at};
 use zookeeper_client::{Client, CreateMode as ZkMode, Error as ZkError, Stat as ZkStat};
 
@@ -15,7 +16,6 @@ use super::session::ZooKeeperSession;
 use super::sizes::SizeLimits;
 use crate::batching::Counted;
 use crate::remote::InFlight;
-use crate::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of};
 
 /// Delay before a request is sent again. The client library waits for a connection by itself; this delay prevents a
 /// busy loop against a server that closes connections immediately.

@@ -7,15 +7,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use metadata::{CreateMode, MIGRATION_STATE, MetadataError, Migrated};
 use serde_json::Value;
 use tracing::{debug, error};
 
 use super::requests::Request;
 use super::session::ZooKeeperSession;
-use crate::{CreateMode, MetadataError};
-
-/// The node with the `phase` and the `targetUrl` of the latest migration.
-pub const MIGRATION_STATE: &str = "/pulsar/migration-coordinator/migration";
 
 const COORDINATOR: &str = "/pulsar/migration-coordinator";
 
@@ -23,17 +20,6 @@ const COORDINATOR: &str = "/pulsar/migration-coordinator";
 const PARTICIPANT: &str = "/pulsar/migration-coordinator/participants/id-hulse-";
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The store is no longer the cluster's.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "Pulsar has migrated the metadata from this ZooKeeper to `{target}` (phase {phase}), and Hulse cannot use Oxia: \
-     run Pulsar in place of this process, or delete {MIGRATION_STATE} if the whole cluster has returned to ZooKeeper"
-)]
-pub struct Migrated {
-    phase: String,
-    target: String,
-}
 
 /// Reads the value of [`MIGRATION_STATE`], and returns whether a migration waits for its participants.
 pub(super) fn is_preparing(state: &[u8]) -> Result<bool, Migrated> {

@@ -4,11 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metadata::{ConnectOptions, CreateMode, Expected, MetadataError, MetadataStore, SessionState, connect};
+use metadata::{ConnectOptions, CreateMode, Expected, MetadataError, MetadataStore, SessionState};
+use metadata_remote::connect;
 
-use crate::remote::servers::proxy::{NetworkCondition, Proxy};
-use crate::remote::servers::{Kind, Server};
-use crate::remote::{Remote, options, run, until, value, within};
+use crate::servers::proxy::{NetworkCondition, Proxy};
+use crate::servers::{Kind, Server};
+use crate::{Remote, options, run, until, value, within};
 
 /// The kinds of write under test. Each uses its own paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use metadata::{
     ConnectError, ConnectOptions, CreateMode, Event, Expected, MetadataError, MetadataStore, SessionState, Watch,
-    connect,
 };
+use metadata_remote::connect;
 
-use crate::remote::servers::Server;
-use crate::remote::servers::proxy::NetworkCondition;
-use crate::remote::{Remote, on_every_server, options, run, until, value};
+use crate::servers::Server;
+use crate::servers::proxy::NetworkCondition;
+use crate::{Remote, on_every_server, options, run, until, value};
 
 async fn wait_for_event(watch: &mut Watch, path: &str) {
     while watch.next().await.expect("the watch goes on").path() != Some(path) {}
@@ -136,8 +136,8 @@ fn a_watch_misses_nothing_silently() {
 #[test]
 #[ignore = "needs etcd and ZooKeeper; `cargo xtask test` runs it"]
 fn a_watch_whose_revision_is_compacted_starts_over() {
-    let server = Server::start(crate::remote::Kind::Etcd);
-    run(crate::remote::within(async {
+    let server = Server::start(crate::Kind::Etcd);
+    run(crate::within(async {
         let remote = Remote::new(&server, "").await;
         let others = connect(&server.address(), &options()).await.unwrap();
         let store = remote.store();

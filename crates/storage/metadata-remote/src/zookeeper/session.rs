@@ -8,6 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use metadata::backend::{SessionCell, Watchers};
+use metadata::{
+    ConnectError, ConnectOptions, Event, MIGRATION_STATE, MetadataError, Migrated, Session, SessionState, Watch,
+    WatchScope, parent_of,
+};
 use parking_lot::Mutex;
 use zookeeper_client::{
     AddWatchMode, Client, CreateMode, Error as ZkError, EventType, PersistentWatcher, SessionState as ZkState,
@@ -16,13 +21,10 @@ use zookeeper_client::{
 
 use super::batching::Batcher;
 use super::connector::Connector;
-use super::migration::{MIGRATION_STATE, Migrated, is_preparing};
+use super::migration::is_preparing;
 use super::sizes::SizeLimits;
 use crate::on_demand::OnDemand;
 use crate::remote::{Attempts, BACKOFF, InFlightLimit, NoSession, first_session, log_interruption};
-use crate::session::SessionCell;
-use crate::watch::Watchers;
-use crate::{ConnectError, ConnectOptions, Event, MetadataError, Session, SessionState, Watch, WatchScope, parent_of};
 
 /// Timeout for closing the session. After that, the session is left to expire.
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);

@@ -5,7 +5,7 @@
 //! responses and, above all, missing responses.
 //!
 //! **Watches.** There is one recursive watch on the whole tree, as in Pulsar's metadata store, or one on each watched
-//! path ([`crate::WatchScope`]). ZooKeeper does not replay what a recursive watch missed while its connection was down,
+//! path ([`metadata::WatchScope`]). ZooKeeper does not replay what a recursive watch missed while its connection was down,
 //! so every reconnection is reported as [`Event::Resync`].
 //!
 //! **Reads** are preceded by a ZooKeeper `sync` on the same connection, so that a lagging server never returns a state
@@ -20,7 +20,7 @@
 mod batching;
 pub(crate) mod config;
 mod connector;
-pub(crate) mod migration;
+mod migration;
 mod requests;
 mod session;
 mod sizes;
@@ -30,16 +30,17 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use metadata::backend::path;
+use metadata::{
+    ConnectError, ConnectOptions, CreateMode, Created, Expected, MetadataError, MetadataStore, Node, SessionWatch,
+    Stat, Watch,
+};
 use runtime::TaskKind;
 use tokio::task::JoinHandle;
 
 use self::requests::Request;
 use self::session::ZooKeeperSession;
 use crate::connect::User;
-use crate::{
-    ConnectError, ConnectOptions, CreateMode, Created, Expected, MetadataError, MetadataStore, Node, SessionWatch,
-    Stat, Watch, path,
-};
 
 /// A store backed by a ZooKeeper session, which is replaced when it is lost.
 pub(crate) struct ZooKeeperStore {

@@ -4,11 +4,12 @@ use std::io::{Read as _, Write as _};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata::{ConnectOptions, Event, Expected, MetadataStore, SessionState, Watch, WatchScope, connect};
+use metadata::{ConnectOptions, Event, Expected, MetadataStore, SessionState, Watch, WatchScope};
+use metadata_remote::connect;
 
-use crate::remote::servers::proxy::{NetworkCondition, Proxy};
-use crate::remote::servers::{Kind, Server, free_port};
-use crate::remote::{on_every_server, options, run, until, value, within};
+use crate::servers::proxy::{NetworkCondition, Proxy};
+use crate::servers::{Kind, Server, free_port};
+use crate::{on_every_server, options, run, until, value, within};
 
 fn created(path: &str) -> Event {
     Event::Created { path: path.into() }

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use metadata::BadConfig;
 use tls::{ClientSettings, Identity, ProtocolSettings};
 
-use crate::security::{self, BadConfig, Login};
+use crate::security::{self, Login};
 
 /// The parsed settings of the ZooKeeper client.
 #[derive(Debug, Default)]

@@ -1,7 +1,8 @@
 //! Tests of the ZooKeeper and etcd backends against real servers: the conformance suite, and the behaviour of sessions,
 //! watches and writes when servers are killed, paused or unreachable.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "test code outside of test functions")]
+#![allow(clippy::unwrap_used, reason = "test code outside of test functions")]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "tests are not simulated")]
 
 mod bursts;
 mod ensembles;
@@ -17,7 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use metadata::{Address, ConnectOptions, MetadataStore, SessionState, connect};
+use metadata::{Address, ConnectOptions, MetadataStore, SessionState};
+use metadata_remote::connect;
 use parking_lot::Mutex;
 use servers::proxy::Proxy;
 use servers::{Kind, Server};

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use metadata::conformance::{RULES, Subject};
-use metadata::{Address, MetadataStore, SessionState, connect};
+use metadata::{Address, MetadataStore, SessionState};
+use metadata_remote::connect;
 
-use crate::remote::servers::proxy::NetworkCondition;
-use crate::remote::servers::{Kind, Server};
-use crate::remote::{Remote, options, run, within};
+use crate::servers::proxy::NetworkCondition;
+use crate::servers::{Kind, Server};
+use crate::{Remote, options, run, within};
 
 #[async_trait]
 impl Subject for Remote {

@@ -1,7 +1,8 @@
 //! Fuzz targets of this crate, which `cargo xtask fuzz` runs. The server never calls them.
 
+use metadata::{Address, ServiceUri};
+
 use crate::security::parse_errors;
-use crate::{Address, ServiceUri};
 
 /// Parses addresses and credentials files of metadata stores. A parsed address survives a round trip through `Display`.
 pub fn metadata_addresses(input: &[u8]) {

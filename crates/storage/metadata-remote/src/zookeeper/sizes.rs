@@ -9,19 +9,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use metadata::{ConnectOptions, MetadataError};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use zookeeper_client::Error as ZkError;
 
 use super::connector::Connector;
 use super::requests::is_unanswered;
-use crate::{ConnectOptions, MetadataError, path};
 
 /// ZooKeeper's default for `jute.maxbuffer`, in bytes.
 const DEFAULT_SERVER_LIMIT: usize = 0xf_ffff;
 
 /// Upper bound of the bytes that a packet needs in addition to its value.
-const PACKET_OVERHEAD: usize = 256 + path::MAX_PATH_BYTES;
+const PACKET_OVERHEAD: usize = 256 + metadata::MAX_PATH_BYTES;
 
 /// Probe sizes are rounded up to a multiple of this, so that a growing value is not probed on every write.
 const STEP: usize = 1 << 20;
@@ -134,7 +134,7 @@ impl SizeLimits {
 
     async fn check_low_limit(&self, path: &str, size: usize) -> Result<(), MetadataError> {
         let Some((packet, confirmed_at)) = *self.low_limit.lock() else { return Ok(()) };
-        let limit = (packet + path::MAX_PATH_BYTES).saturating_sub(PACKET_OVERHEAD + path.len());
+        let limit = (packet + metadata::MAX_PATH_BYTES).saturating_sub(PACKET_OVERHEAD + path.len());
         if size <= limit {
             return Ok(());
         }

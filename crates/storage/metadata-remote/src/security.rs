@@ -1,23 +1,14 @@
 //! TLS and authentication code shared by the ZooKeeper and etcd backends: reading the configuration file, credentials,
 //! and TLS connections.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fmt, io};
 
+use metadata::BadConfig;
 use runtime::net::TcpStream;
 use tls::ClientTls;
 use tls::rustls::pki_types::ServerName;
 use tls::tokio_rustls::client::TlsStream;
-
-/// Why a store's TLS and authentication file cannot be used. The error contains none of the file's values, because they
-/// may be secrets.
-#[derive(Debug, thiserror::Error)]
-pub enum BadConfig {
-    #[error("cannot read `{}`", .path.display())]
-    Unreadable { path: PathBuf, source: io::Error },
-    #[error("cannot use `{}`: {why}", .path.display())]
-    Wrong { path: PathBuf, why: String },
-}
 
 /// A user name and password. The `Debug` output hides the password.
 #[derive(Clone, PartialEq, Eq)]

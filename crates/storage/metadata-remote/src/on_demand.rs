@@ -3,17 +3,16 @@
 //! Each watched path has its own task and its own server-side watch, and delivers only to the watches of exactly that
 //! path. So paths may overlap without an event arriving twice.
 //!
-//! [`WatchScope::OnDemand`]: crate::WatchScope::OnDemand
+//! [`WatchScope::OnDemand`]: metadata::WatchScope::OnDemand
 
 use std::sync::Arc;
 
+use metadata::backend::Watchers;
+use metadata::{Event, Watch};
 use parking_lot::Mutex;
 use runtime::{HashMap, TaskKind};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
-
-use crate::watch::Watchers;
-use crate::{Event, Watch};
 
 /// The watched paths of one store.
 pub(crate) struct OnDemand {

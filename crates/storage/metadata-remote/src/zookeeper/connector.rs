@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use metadata::{ConnectError, ConnectOptions};
 use tls::ClientTls;
 use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, Error as ZkError, SaslOptions};
 
 use super::config::Config;
 use super::tunnel::Tunnel;
 use crate::security::Login;
-use crate::{ConnectError, ConnectOptions};
 
 /// The addresses and credentials with which sessions are opened.
 pub(super) struct Connector {

@@ -33,16 +33,17 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use metadata::backend::path;
+use metadata::{
+    ConnectError, ConnectOptions, CreateMode, Created, Expected, MAX_VALUE_BYTES, MetadataError, MetadataStore, Node,
+    SessionWatch, Stat, Watch,
+};
 use parking_lot::Mutex;
 use runtime::TaskKind;
 use tokio::task::JoinHandle;
 
 use self::requests::Request;
 use self::session::EtcdSession;
-use crate::{
-    ConnectError, ConnectOptions, CreateMode, Created, Expected, MAX_VALUE_BYTES, MetadataError, MetadataStore, Node,
-    SessionWatch, Stat, Watch, path,
-};
 
 /// A store backed by an etcd session (a lease), which is replaced when it is lost.
 pub(crate) struct EtcdStore {

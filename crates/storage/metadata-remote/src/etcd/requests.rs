@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use metadata::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
 
@@ -20,7 +21,6 @@ use super::wire::proto::{
 };
 use super::wire::{self, Failure, found_key, inner, key, nested, when};
 use crate::remote::InFlight;
-use crate::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of};
 
 /// Delay before a request is sent again.
 const RETRY_AFTER: Duration = Duration::from_millis(50);

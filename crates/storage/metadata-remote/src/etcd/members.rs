@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use metadata::ConnectError;
 use tls::{ClientSettings, ClientTls};
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::config::Config;
+use crate::ensemble;
 use crate::security::connect_tls;
-use crate::{ConnectError, ensemble};
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Interval of HTTP/2 keep-alive pings. Servers disconnect clients that ping more often than every five seconds.

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
+use metadata::backend::{SessionCell, Watchers};
+use metadata::{ConnectError, ConnectOptions, Event, MetadataError, Session, SessionState, Watch, WatchScope};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -17,9 +19,7 @@ use super::wire::proto::{RangeRequest, ResponseHeader};
 use super::wire::{Etcd, below, describe};
 use crate::on_demand::OnDemand;
 use crate::remote::{Attempts, BACKOFF, InFlightLimit, NoSession, first_session, log_interruption};
-use crate::session::SessionCell;
-use crate::watch::Watchers;
-use crate::{ConnectError, ConnectOptions, Event, MetadataError, Session, SessionState, Watch, WatchScope, security};
+use crate::security;
 
 /// Timeout for revoking the lease on close. After that, the lease is left to expire.
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);

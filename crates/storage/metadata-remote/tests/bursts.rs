@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::{join, join_all};
-use metadata::{CreateMode, Event, Expected, MetadataError, connect};
+use metadata::{CreateMode, Event, Expected, MetadataError};
+use metadata_remote::connect;
 
-use crate::remote::servers::Server;
-use crate::remote::{on_every_server, options, value};
+use crate::servers::Server;
+use crate::{on_every_server, options, value};
 
 const COUNT: usize = 250;
 

@@ -4,6 +4,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use metadata::backend::Watchers;
+use metadata::{Event, parent_of};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -11,8 +13,6 @@ use super::wire::Etcd;
 use super::wire::proto::event::Type;
 use super::wire::proto::{Event as Change, WatchResponse};
 use crate::remote::BACKOFF;
-use crate::watch::Watchers;
-use crate::{Event, parent_of};
 
 /// After an attempt that lasted this long, the next one is started without the delay of earlier failures.
 const WORKING_AFTER: Duration = Duration::from_secs(5);

@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
+use metadata::{ConnectError, MetadataError, SessionState};
 use parking_lot::Mutex;
 use runtime::{Backoff, HashMap};
 use telemetry::Latencies;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
-
-use crate::{ConnectError, MetadataError, SessionState};
 
 /// Exponential backoff between attempts to get a session. It starts short, because most interruptions are short.
 pub(crate) const BACKOFF: Backoff = Backoff::from_millis(50, 5000);

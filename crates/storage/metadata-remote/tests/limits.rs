@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use metadata::{ConnectOptions, Expected, MAX_VALUE_BYTES, MetadataError, connect};
+use metadata::{ConnectOptions, Expected, MAX_VALUE_BYTES, MetadataError};
+use metadata_remote::connect;
 
-use crate::remote::servers::{Kind, Server};
-use crate::remote::{on_every_server, options, run, value, within};
+use crate::servers::{Kind, Server};
+use crate::{on_every_server, options, run, value, within};
 
 #[test]
 #[ignore = "needs etcd and ZooKeeper; `cargo xtask test` runs it"]
