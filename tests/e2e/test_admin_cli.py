@@ -8,6 +8,7 @@ import subprocess
 
 import pulsar
 
+import pytest
 from certificates import openssl
 from hulse import BINARY, free_port
 
@@ -110,6 +111,7 @@ tenants get t -> ! Tenant does not exist
 """
 
 
+@pytest.mark.long
 def test_verbs_print_what_the_originals_print(server):
     wrong = []
     for line in VERBS.strip().splitlines():

@@ -9,6 +9,8 @@ import languages
 from bookies import OK, Bookie, ZooKeeper
 from hulse import BINARY, until
 
+pytestmark = pytest.mark.long
+
 ENTRIES = 30
 
 

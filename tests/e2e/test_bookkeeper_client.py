@@ -3,7 +3,10 @@
 import subprocess
 
 import languages
+import pytest
 from crashing import XTASK, play
+
+pytestmark = pytest.mark.long
 
 
 class OurClient:

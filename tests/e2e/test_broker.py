@@ -102,6 +102,7 @@ def test_refusals_say_what_to_do(brokers):
         assert expected in broker.refused(brokerServicePort=0, webServicePort=0, **changed)
 
 
+@pytest.mark.long
 def test_a_killed_bookie_is_replaced_while_messages_flow(brokers):
     broker = brokers.broker((2, 2, 2))
     broker.announce("bookie")
@@ -136,6 +137,7 @@ def test_two_brokers_know_each_other(brokers):
     client.close()
 
 
+@pytest.mark.long
 def test_a_partitioned_topic_over_two_brokers_is_one_to_tools(brokers):
     one, two = brokers.broker(), brokers.broker()
     base = "/admin/v2/persistent/public/default/parts"
@@ -202,6 +204,7 @@ def test_a_broker_that_stood_still_acknowledges_nothing_that_is_lost(brokers):
     flow.check(one.url)
 
 
+@pytest.mark.long
 def test_a_broker_without_metadata_gives_its_topics_up_once_others_can_take_them(brokers):
     proxy = Proxy(brokers.server.port)
     one, two = owner_and_successor(brokers, "cut", store=f"zk:127.0.0.1:{proxy.port}")
@@ -251,6 +254,7 @@ def test_websockets_reach_the_topics_of_every_broker(on_etcd):
     until(lambda: all(broker.get("/admin/v2/proxy-stats/stats") == {} for broker in (first, second)), what="the end of the sessions")
 
 
+@pytest.mark.long
 def test_a_pattern_consumer_tells_new_topics_from_old_ones_on_etcd(on_etcd):
     """etcd does not store when a key was created."""
     broker, topics = on_etcd.broker(), "/admin/v2/persistent/public/default"

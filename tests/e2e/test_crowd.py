@@ -1,7 +1,10 @@
 """The short form of `crowd.py`."""
 
+import pytest
 from crowd import crowd
 from hulse import Server
+
+pytestmark = pytest.mark.long
 
 
 def test_each_message_of_a_thousand_producers_reaches_one_consumer(tmp_path):

@@ -6,6 +6,7 @@ import time
 
 import pulsar
 
+import pytest
 from crash import Producer
 from hulse import until
 
@@ -141,6 +142,7 @@ def test_what_is_trimmed_is_known_after_a_kill(configured):
     client.close()
 
 
+@pytest.mark.long
 def test_every_message_is_stored_exactly_once_over_kills(configured):
     """Official clients under load, batched and not, that send again what has no receipt."""
     seed = random.randrange(1 << 32)

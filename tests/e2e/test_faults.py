@@ -214,6 +214,7 @@ def test_a_hurt_tail_costs_the_last_commit_at_most(serve, hurt):
     assert read_all(server, "torn", 1) == [last + 1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("where", ["sealed", "active"])
 def test_damage_in_the_middle_is_reported_and_never_skipped(serve, where):
     server = serve()
@@ -260,6 +261,7 @@ def test_damage_in_the_middle_is_reported_and_never_skipped(serve, where):
     server.stop()
 
 
+@pytest.mark.long
 def test_a_lost_block_harms_only_its_own_topic(serve):
     """The block held all that the log had of one topic: it may have had a message there, and goes on behind it."""
     server = serve()
@@ -356,6 +358,7 @@ def test_a_missing_segment_is_refused(serve):
     assert read_all(server, "kept", 140) == list(range(140))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["stop", "kill9"])
 def test_a_lost_segment_is_given_up_only_when_that_is_asked_for(serve, how):
     """The newest one, which was begun after the last start."""
@@ -455,6 +458,7 @@ def test_a_ruined_file_is_refused_with_its_name(serve, name, how):
     assert read_all(server, "kept", 5) == list(range(5))
 
 
+@pytest.mark.long
 def test_an_older_copy_of_one_half_is_refused(serve, tmp_path):
     server = filled(serve, ["kept"])
     for half in ("metadata", "log"):
@@ -678,6 +682,7 @@ def test_hostile_bytes_hurt_nobody_else(serve):
         peer.close()
 
 
+@pytest.mark.long
 def test_thousands_of_connections_come_and_go(serve):
     server = serve().start()
     bystander = Bystander(server)

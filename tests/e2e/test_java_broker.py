@@ -13,6 +13,8 @@ from exchange import produce
 from hulse import HERE, Server, until
 from test_topic_policies import NAMES, TOPICS, ask
 
+pytestmark = pytest.mark.long
+
 # The original opens its own JDK with these, too.
 OPENED = ["java.base/java.nio", "java.base/jdk.internal.misc", "java.base/sun.nio.ch", "java.base/java.io", "java.base/java.util.zip"]
 

@@ -1,6 +1,9 @@
 """Our BookKeeper client on four bookies of ours: what every client relies on, through crashes and restarts."""
 
+import pytest
 from crashing import XTASK, play
+
+pytestmark = pytest.mark.long
 
 
 def test_what_is_asked_of_a_client(cluster):

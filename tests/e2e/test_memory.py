@@ -10,6 +10,8 @@ import pytest
 import wire
 from hulse import until
 
+pytestmark = pytest.mark.long
+
 MIB = 1 << 20
 
 

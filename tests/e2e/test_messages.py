@@ -9,6 +9,7 @@ COUNT = 20_000
 SHARED, EXCLUSIVE = pulsar.ConsumerType.Shared, pulsar.ConsumerType.Exclusive
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("batched", [False, True], ids=["single", "batched"])
 @pytest.mark.parametrize("kind", [EXCLUSIVE, SHARED], ids=["exclusive", "shared"])
 def test_every_message_once_and_in_order(server, kind, batched):

@@ -18,6 +18,8 @@ from handover import Flow, owner_and_successor
 from hulse import until
 from namespaces import Network
 
+pytestmark = pytest.mark.long
+
 STORE = ["zookeeper"]
 BOOKIES = ["bookie0", "bookie1", "bookie2"]
 OWNER, SUCCESSOR = ["owner"], ["successor"]

@@ -18,6 +18,8 @@ from https_issuer import START_ISSUER
 from hulse import BINARY, Server
 from pages import blocks, follow, sh
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory):

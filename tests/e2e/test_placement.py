@@ -11,6 +11,8 @@ import wire
 from bookies import Bookie
 from hulse import BINARY, HERE, free_port
 
+pytestmark = pytest.mark.long
+
 LOOKUP = 23
 WHOLE = "0x00000000_0xffffffff"
 

@@ -85,6 +85,7 @@ def has_all_it_takes(server, subscription):
     return sent >= 1000 or sent == before and (sent > 0 or stats["msgBacklog"] == 0)
 
 
+@pytest.mark.long
 def test_a_thousand_random_seeks(configured):
     seed = int(os.environ.get("SEED", random.SystemRandom().randrange(1 << 32)))
     print(f"seed {seed}")
@@ -235,6 +236,7 @@ def test_a_reader_of_an_empty_topic_waits_and_trimming_takes_what_is_consumed(co
     client.close()
 
 
+@pytest.mark.long
 def test_many_readers(server):
     client = pulsar.Client(server.url)
     publish(client, "shared", 0, 200)

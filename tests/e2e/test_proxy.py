@@ -100,6 +100,7 @@ def test_messages_requests_and_websockets_pass(server, proxied, tmp_path):
     assert status == 502 and "cannot reach broker" in reason
 
 
+@pytest.mark.long
 def test_all_brokers_are_reached_and_nothing_else(on_etcd, proxied):
     first = on_etcd.broker()
     proxies = [proxied(metadataStoreUrl=on_etcd.store), proxied(first)]

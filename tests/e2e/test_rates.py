@@ -120,6 +120,7 @@ def test_dispatching_goes_as_fast_as_it_may(server, policy):
     side_by_side([(consume, (unit, batch)) for unit in DISPATCH for batch in (1, 50)])
 
 
+@pytest.mark.long
 def test_a_resource_group_is_shared_and_a_raised_limit_is_felt_within_a_second(server):
     groups = "/admin/v2/resourcegroups/"
     assert server.call("PUT", groups + "g", {"publishRateInMsgs": RATE})[0] == 204

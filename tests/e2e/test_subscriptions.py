@@ -40,6 +40,7 @@ def index_of(message):
     return int(message.data().split(b":")[1])
 
 
+@pytest.mark.long
 def test_a_killed_active_consumer_is_followed_without_loss_and_in_order(server):
     count, topic = 20_000, "t"
     arguments = [sys.executable, "-c", ONE_CONSUMER, server.url, topic, "b"]
@@ -150,6 +151,7 @@ def without_returned_batches(deliveries):
     return kept
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("batched", [False, True], ids=["single", "key-batches"])
 def test_keys_stay_in_order_while_consumers_come_and_go(server, batched):
     keys, per_key, topic = 200, 100, "orders"

@@ -86,6 +86,7 @@ def test_clear_text_is_served_beside_it_unless_that_port_is_closed(secured, auth
     connection.close()
 
 
+@pytest.mark.long
 def test_clients_show_a_certificate_where_it_is_asked_for(secured, authority, tmp_path):
     trusted = authority.certificate(authority.name)
     server = secured(tlsRequireTrustedClientCertOnConnect="true", tlsTrustCertsFilePath=trusted)
@@ -165,6 +166,7 @@ def test_what_is_wrong_with_the_files_is_said_at_the_start(authority, tmp_path):
         assert ended.returncode == 1 and expected in ended.stderr, (settings, ended.stderr)
 
 
+@pytest.mark.long
 def test_half_open_handshakes_keep_nobody_out_and_have_a_time_limit(secured, authority):
     server = secured(brokerMaxConnections=2)
     silent = [socket.create_connection(("127.0.0.1", server.secured_port)) for _ in range(2)]
@@ -176,6 +178,7 @@ def test_half_open_handshakes_keep_nobody_out_and_have_a_time_limit(secured, aut
     connection.close()
 
 
+@pytest.mark.long
 def test_a_broker_reaches_bookies_with_tls(tmp_path, authority):
     zookeeper = cluster.zookeeper(tmp_path / "zk")
     certificate, key = authority.sign("bookie")
@@ -230,6 +233,7 @@ def test_the_admin_pages_of_a_bookie_over_https(tmp_path, authority):
     assert "httpServerKeyStorePath" in bookie.refused(httpServerKeyStorePath="")
 
 
+@pytest.mark.long
 def test_a_cluster_in_which_everybody_proves_who_he_is(tmp_path, authority):
     """Clients and brokers by their certificates, at both doors; all processes to ZooKeeper, whose nodes are theirs alone."""
     login = tmp_path / "zookeeper.conf"

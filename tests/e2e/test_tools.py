@@ -238,6 +238,7 @@ def test_errors_name_cause_and_way_out(server):
     taken.close()
 
 
+@pytest.mark.long
 def test_large_messages(server):
     done = perf(server, "produce", "t", "-m", "5", "-r", "0", "-s", 5 * 1024 * 1024 - 5000)
     assert done["messages"] == 5

@@ -146,6 +146,7 @@ def test_rest_of_partitioned_topics(server):
     assert server.get(PERSISTENT + "p/properties") == server.get(PERSISTENT + "t/properties") == {"team": "a"}
 
 
+@pytest.mark.long
 def test_a_non_persistent_topic_reaches_who_listens(server):
     topic, count = "non-persistent://public/default/news", 2000
     client = pulsar.Client(server.url)
@@ -316,10 +317,12 @@ def unload_under_traffic(server, unload, rounds):
     client.close()
 
 
+@pytest.mark.long
 def test_unloading_a_topic_under_traffic(server):
     unload_under_traffic(server, lambda: server.call("PUT", PERSISTENT + "busy/unload"), rounds=15)
 
 
+@pytest.mark.long
 def test_unloading_a_namespace_under_traffic(server):
     def unload():
         assert server.call("PUT", "/admin/v2/namespaces/public/default/unload")[0] == 204
@@ -432,6 +435,7 @@ def test_topics_that_nobody_uses_are_deleted(configured):
     client.close()
 
 
+@pytest.mark.long
 def test_a_deletion_that_was_cut_short_can_be_asked_for_again(server):
     topics = "/admin/v2/persistent/public/default"
     assert server.call("PUT", topics + "/many/partitions", 200)[0] == 204

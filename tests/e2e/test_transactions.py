@@ -9,6 +9,8 @@ import languages
 import transactions
 from hulse import HERE
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def java():

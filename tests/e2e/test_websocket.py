@@ -140,6 +140,7 @@ def test_bad_requests_are_refused_with_the_reason(server):
             receiving.receive()
 
 
+@pytest.mark.long
 def test_a_hundred_clients_lose_nothing(server):
     """Each sends 100 messages a second for three seconds; one consumer for ten of them."""
 
@@ -296,6 +297,7 @@ def test_a_rate_limit_delays_only_its_own_session(server):
         sending.result()
 
 
+@pytest.mark.long
 def test_idle_readers_and_compressed_messages_stay_within_the_memory_limit(configured):
     server = configured("--memory-limit", "128MB")
     server.announce("larger than the limit")

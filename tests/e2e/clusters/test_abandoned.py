@@ -100,6 +100,7 @@ def test_the_log_takes_the_place_of_a_lost_compacted_ledger(nodes, topic, expect
     assert read(node, topic, expected[-1]) == expected
 
 
+@pytest.mark.long
 def test_a_namespace_that_may_lose_topic_policies_is_held(tmp_path):
     with running_nodes(tmp_path) as nodes:
         *lost, node = nodes.start(3, **FEW_PARTITIONS, zkTimeout=4000)

@@ -8,9 +8,12 @@ import socket
 import threading
 
 import cluster
+import pytest
 import wire
 from hulse import until
 from test_deletion import etcdctl
+
+pytestmark = pytest.mark.long
 
 NAMESPACE = "/admin/v2/namespaces/public/moving"
 TOPICS = "/admin/v2/persistent/public/moving"

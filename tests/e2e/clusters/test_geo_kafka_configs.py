@@ -3,6 +3,7 @@
 import tarfile
 
 import geo
+import pytest
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import NewPartitions
 from harness import E2E
@@ -12,6 +13,8 @@ from kafka_support import SECONDS, result
 from test_geo_replication import start
 from test_kafka_log import alter, config, consumed_by_key, days, log_start, restart, rotating_keys
 from test_kafka_records import Clients, numbered, send
+
+pytestmark = pytest.mark.long
 
 assert start  # A fixture.
 

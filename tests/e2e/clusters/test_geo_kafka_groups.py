@@ -3,6 +3,7 @@
 import contextlib
 
 import geo
+import pytest
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 from hulse import free_port, until
@@ -10,6 +11,8 @@ from kafka_groups_wire import commit_from_outside
 from kafka_records_wire import Wire, batch
 from kafka_support import SECONDS, client_options, consume, produce, result
 from test_geo_replication import start
+
+pytestmark = pytest.mark.long
 
 assert start  # A fixture.
 

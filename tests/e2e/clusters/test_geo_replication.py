@@ -536,6 +536,7 @@ def test_parts_of_batches_follow(start):
     until(lambda: left() == list(range(0, 100, 10)))
 
 
+@pytest.mark.long
 def test_clusters_share_a_configuration_store_and_the_next_owner_sends_the_backlog(tmp_path):
     # The store of cluster a also holds the configuration.
     stores, brokers, bookies = {name: cluster.etcd(tmp_path / f"etcd-{name}") for name in "ab"}, [], []
@@ -568,6 +569,7 @@ def test_clusters_share_a_configuration_store_and_the_next_owner_sends_the_backl
             each.stop()
 
 
+@pytest.mark.long
 def test_pulsar_takes_part_in_both_directions(start):
     ours, java = start("a"), start("j", geo.Java)
     join([ours, java], deduplicationEnabled=True)

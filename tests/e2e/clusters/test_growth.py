@@ -22,6 +22,8 @@ from kafka_support import SECONDS, client_options
 from nodes import AFTER_A_FAULT, refusal, running_nodes
 from pulsar_support import connected
 
+pytestmark = pytest.mark.long
+
 OLD_BINARY = os.environ.get("HULSE_OLD_BIN", BINARY)
 SMALL_LEDGERS = {"managedLedgerMaxEntriesPerLedger": 50, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
 # Without its last number, a new producer would get the name of an earlier one, and its messages would be dropped.

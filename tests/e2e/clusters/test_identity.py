@@ -18,6 +18,8 @@ from pulsar_support import connected, send_each
 from test_authentication import CLASSES, SECRET, token
 from test_nodes import FEW_PARTITIONS, QUICK, check_backlog, holders, quorums, shell, unload, write
 
+pytestmark = pytest.mark.long
+
 # No ledger is closed or copied before the fault.
 UNREPAIRED = FEW_PARTITIONS | {"lostBookieRecoveryDelay": 600, "managedLedgerDefaultAckQuorum": 2, "zkTimeout": 60_000}
 MESSAGES = 50

@@ -3,8 +3,11 @@
 from typing import Any
 
 import cluster
+import pytest
 from hulse import until
 from test_peers import etcd
+
+pytestmark = pytest.mark.long
 
 
 class RecordingProxy(cluster.Proxy):

@@ -2,10 +2,13 @@
 
 import random
 
+import pytest
 from hulse import free_port, until
 from kafka_support import SECONDS, produce
 from test_kafka_log import EAGER
 from test_kafka_records import Clients, receive
+
+pytestmark = pytest.mark.long
 
 TENANTS = ["one", "two"]
 

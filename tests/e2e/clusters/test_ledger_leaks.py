@@ -2,9 +2,12 @@
 
 import subprocess
 
+import pytest
 from hulse import free_port, until
 from offloading import Topic, verify
 from test_metadata_restore import change
+
+pytestmark = pytest.mark.long
 
 PATIENT = {"metadataStoreSessionTimeoutMillis": 30_000}
 

@@ -10,6 +10,8 @@ from balancing import QUICK, SteadyLoad, create_namespace, leader, logged, owner
 from harness import running_cluster
 from hulse import BINARY, until
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory):

@@ -13,6 +13,8 @@ import pulsar
 import pytest
 from hulse import PORTS, free_port
 
+pytestmark = pytest.mark.long
+
 
 @contextlib.contextmanager
 def running(folder, ports, shape=("--brokers=1", "--bookies=2")):

@@ -19,6 +19,8 @@ from pulsar_support import connected, read_all
 from restoring import lose_store, metadata, without_metadata
 from test_store_continuity import holds
 
+pytestmark = pytest.mark.long
+
 STRIPED = (3, 2, 2)
 SMALL_LEDGERS = {"managedLedgerMaxEntriesPerLedger": 10, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
 EARLIEST = pulsar.InitialPosition.Earliest

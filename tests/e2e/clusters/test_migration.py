@@ -3,7 +3,10 @@
 import subprocess
 
 import pulsar
+import pytest
 from hulse import BINARY, Server, until
+
+pytestmark = pytest.mark.long
 
 TOPIC = "persistent://shop/orders/new"
 ADMIN = "/admin/v2/persistent/shop/orders/new"

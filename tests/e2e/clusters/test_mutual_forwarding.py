@@ -13,6 +13,8 @@ import rocketmq_support as rocketmq
 from hulse import free_port, until
 from nodes import running_nodes
 
+pytestmark = pytest.mark.long
+
 # The first messages of a node's clients take twice its publish buffer.
 CLIENTS, MESSAGES, BODY = 12, 2, bytes(2_000_000)
 

@@ -62,6 +62,7 @@ def unload(node, topic):
     subprocess.run([BINARY, "admin", "--admin-url", node.web, "topics", "unload", topic], check=True, timeout=120)
 
 
+@pytest.mark.long
 def test_three_nodes_form_a_cluster_and_go_on_without_one(tmp_path):
     with running_nodes(tmp_path, cluster.zookeeper) as nodes:
         first, second, third = (nodes.add().start(wait=False) for _ in range(3))
@@ -112,6 +113,7 @@ def test_a_node_refuses_a_start_that_could_lose_data(tmp_path):
             assert "holds no cluster" in refusal(empty.command("status"))
 
 
+@pytest.mark.long
 def test_a_ledger_that_a_restore_recovers_still_gains_its_replicas(tmp_path):
     with running_nodes(tmp_path) as nodes:
 
@@ -137,6 +139,7 @@ def test_a_ledger_that_a_restore_recovers_still_gains_its_replicas(tmp_path):
         check_backlog(second, "t")
 
 
+@pytest.mark.long
 def test_topics_are_served_where_their_data_is(tmp_path):
     two = {"managedLedgerDefaultEnsembleSize": 2, "managedLedgerDefaultWriteQuorum": 2}
     with running_nodes(tmp_path) as nodes:
@@ -159,6 +162,7 @@ def test_topics_are_served_where_their_data_is(tmp_path):
         assert {victim, owner(nodes, stranger, "a")} == set(home)
 
 
+@pytest.mark.long
 def test_no_protocol_loses_a_message_when_a_node_is_killed_or_frozen(tmp_path):
     """With `-s`, it prints the longest pause of each publisher."""
     with running_nodes(tmp_path) as nodes, contextlib.ExitStack() as cleanup:
@@ -191,6 +195,7 @@ def test_no_protocol_loses_a_message_when_a_node_is_killed_or_frozen(tmp_path):
             protocol_load.wait_for_traffic(streams)
 
 
+@pytest.mark.long
 def test_a_node_copies_what_open_ledgers_confirmed_while_it_was_away(tmp_path):
     with running_nodes(tmp_path) as nodes:
         first, *_ = nodes.start(3, **FEW_PARTITIONS, lostBookieRecoveryDelay=600, managedLedgerDefaultAckQuorum=2)
@@ -234,6 +239,7 @@ def hanging_log(node, start_writing):
             pass
 
 
+@pytest.mark.long
 def test_a_node_whose_disk_hangs_leaves_its_topics_to_the_others(tmp_path):
     with running_nodes(tmp_path) as nodes:
         # These ledgers cannot do without their writer's own replica.
@@ -253,6 +259,7 @@ def test_a_node_whose_disk_hangs_leaves_its_topics_to_the_others(tmp_path):
         assert victim.process.wait() == 1
 
 
+@pytest.mark.long
 def test_a_node_is_drained_and_a_lost_disk_is_replaced(tmp_path):
     with running_nodes(tmp_path) as nodes:
         first, second, third = nodes.start(3, **FEW_PARTITIONS, **QUICK)

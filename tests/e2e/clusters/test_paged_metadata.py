@@ -4,9 +4,12 @@ import concurrent.futures
 import json
 
 import cluster
+import pytest
 from geo import ask
 from restoring import lose_store, metadata, without_metadata
 from test_deletion import etcdctl, nodes, store
+
+pytestmark = pytest.mark.long
 
 assert store  # A fixture.
 

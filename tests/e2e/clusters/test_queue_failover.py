@@ -12,6 +12,8 @@ from cluster_faults import freeze
 from harness import E2E
 from hulse import free_port, until
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("tool", ["mvn", "go"])
 def test_a_rocketmq_producer_goes_on_without_a_new_route(start_cluster, tmp_path, tool):

@@ -8,6 +8,8 @@ import pytest
 from harness import ROOT
 from hulse import until
 
+pytestmark = pytest.mark.long
+
 TOPIC = "persistent://public/default/orders"
 PAGE = (ROOT / "docs/clusters/synchronous-replication.md").read_text()
 PROPERTIES = re.search(r"```properties\n(.*?)\n *```", PAGE, re.S)[1]

@@ -10,6 +10,8 @@ from test_auto_recovery import shell
 from test_metadata_restore import add_schema, change
 from test_store_continuity import holds
 
+pytestmark = pytest.mark.long
+
 PATIENT = {"metadataStoreSessionTimeoutMillis": 30_000}
 
 

@@ -7,7 +7,10 @@ import signal
 import time
 
 import cluster
+import pytest
 from hulse import HERE
+
+pytestmark = pytest.mark.long
 
 TOPIC = "persistent/public/default/t"
 

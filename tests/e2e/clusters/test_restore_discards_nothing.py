@@ -16,6 +16,8 @@ from restoring import BackedUpCluster, metadata
 from test_metadata_restore import await_collection, change, publish, texts
 from test_repairs import PATIENT, verify
 
+pytestmark = pytest.mark.long
+
 REPAIR = ["--repair", "--yes", "--exclusive-storage"]
 
 

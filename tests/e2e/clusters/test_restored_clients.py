@@ -14,6 +14,8 @@ from restoring import BackedUpCluster
 from test_metadata_restore import await_collection, change, compact
 from test_streams import CONNECT_COORDINATOR, END_TXN, NEW_TXN, Client
 
+pytestmark = pytest.mark.long
+
 LOOKUP = 23
 
 

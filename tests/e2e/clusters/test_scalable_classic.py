@@ -152,6 +152,7 @@ def brokers(start_cluster):
     return [running.broker(**settings) for _ in range(2)]
 
 
+@pytest.mark.long
 def test_single_consumers_and_chunks_on_the_segments_of_two_brokers(brokers):
     server = brokers[0]
     create(server, "x", "keep", segments=4)
@@ -273,6 +274,7 @@ def test_the_size_of_retention_holds_across_segments(configured):
     until(lambda: list(server.get(f"{SCALABLE}/x")["segments"]) == ["3", "4", "5"])
 
 
+@pytest.mark.long
 def test_active_segments_on_two_brokers_share_the_size_of_retention(start_cluster):
     settings = {"managedLedgerMaxEntriesPerLedger": 1, "managedLedgerMinLedgerRolloverTimeMinutes": 0}
     running = start_cluster()
@@ -522,6 +524,7 @@ def test_the_live_producers_of_a_killed_broker_store_each_message_once(configure
     assert order.repeated == 0
 
 
+@pytest.mark.long
 def test_segments_on_other_brokers_survive_a_kill(start_cluster):
     running, dice = start_cluster(), random.Random(2)
     brokers = [running.broker(**DEDUPLICATING) for _ in range(2)]

@@ -8,6 +8,7 @@ import tarfile
 
 import cluster
 import pulsar
+import pytest
 import wire
 from harness import E2E
 from hulse import Server, until
@@ -27,6 +28,8 @@ from test_streams import (
 )
 from wire import field
 from zookeeper_wire import Nodes
+
+pytestmark = pytest.mark.long
 
 NAMESPACE = "/admin/v2/namespaces/public/default"
 CLOSE_PRODUCER, LOOKUP = 15, 23

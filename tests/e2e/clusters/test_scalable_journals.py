@@ -70,6 +70,7 @@ def test_a_rate_limit_does_not_keep_a_producer_from_returning(configured):
     assert (last_sequence_id(server), backlog(server)) == (399, 400)
 
 
+@pytest.mark.long
 def test_a_full_journal_is_replaced_but_not_while_the_metadata_store_is_away(start_cluster):
     def send_megabytes(numbers):
         for number in numbers:
@@ -102,6 +103,7 @@ def test_a_full_journal_is_replaced_but_not_while_the_metadata_store_is_away(sta
         assert backlog(server) == producer.last_sequence_id() + 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", ["ledger", "node"])
 def test_half_a_journal_keeps_nobody_out_and_does_not_stay(start_cluster, lost):
     running = start_cluster()

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import cluster
 import offloading
+import pytest
 import wire
 from hulse import BINARY, until
 from restoring import lose_store, metadata, without_metadata
@@ -247,6 +248,7 @@ def test_segments_are_retained_offloaded_and_verified(configured, tmp_path):
     segment.check(range(5), 100)
 
 
+@pytest.mark.long
 def test_the_next_controller_finishes_a_change(start_cluster):
     running = start_cluster(store=cluster.zookeeper)
     brokers = [running.broker(**QUICK) for _ in range(2)]
@@ -277,6 +279,7 @@ def test_the_next_controller_finishes_a_change(start_cluster):
     assert backlogs(brokers[0]) == {0: 0, 1: 1, 2: 1, 3: 1}
 
 
+@pytest.mark.long
 def test_a_restore_finds_the_segments_after_the_backup(start_cluster, tmp_path):
     running, backup = start_cluster(store=cluster.etcd), tmp_path / "backup"
     broker = running.broker()

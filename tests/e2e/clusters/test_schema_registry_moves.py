@@ -6,6 +6,7 @@ import signal
 
 import confluent_kafka
 import pulsar
+import pytest
 from cluster_faults import freeze
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
@@ -15,6 +16,8 @@ from kafka_support import SECONDS, client_options, produce
 from pulsar_support import connected
 from sql_support import record
 from test_store_outage import WITHOUT_STORE
+
+pytestmark = pytest.mark.long
 
 TEA = {"id": 42, "item": "tea"}
 # Both get the same id.

@@ -65,6 +65,7 @@ def position(message_id):
     return message_id.ledger_id(), message_id.entry_id()
 
 
+@pytest.mark.long
 def test_a_shadow_reads_the_ledgers_of_its_source_which_keeps_them_until_they_are_consumed(server):
     server.announce("ledger|log")
     admin(server, f"topics create {SOURCE}")
@@ -193,6 +194,7 @@ def test_a_source_cannot_write_to_a_topic_that_does_not_name_it(server):
     client.close()
 
 
+@pytest.mark.long
 def test_a_shadow_on_another_broker_follows_when_it_moves(start_cluster):
     running = start_cluster(zkTimeout=30_000)
     shadow, stats = "persistent://public/feeds/audit", "/admin/v2/persistent/public/feeds/audit/stats"

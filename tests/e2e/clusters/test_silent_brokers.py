@@ -16,6 +16,8 @@ from steady_load import PythonLoad
 from test_proxy import connect, listen, welcome
 from wire import CONNECTED, ERROR, PONG, field
 
+pytestmark = pytest.mark.long
+
 PATIENT = {"metadataStoreSessionTimeoutMillis": 600_000, "bookkeeperClientTimeoutInSeconds": 600}
 NAMESPACE = "/admin/v2/namespaces/public/silent"
 LOOKUP = "/lookup/v2/topic/persistent/public/silent/t0"

@@ -14,6 +14,8 @@ from hulse import BINARY, until
 from pulsar_support import connected, read_all, send_each
 from test_auto_recovery import ENTRIES, AutoRecovery, shell, write
 
+pytestmark = pytest.mark.long
+
 TOPICS = "/admin/v2/persistent/public/default"
 BOTH_STORES = pytest.mark.parametrize("site", ["etcd", "zookeeper"], indirect=True)
 

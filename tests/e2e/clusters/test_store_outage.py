@@ -20,6 +20,8 @@ from offloading import SETTINGS, Topic, payload, send
 from pulsar_support import quiet_client
 from wire import SEND_RECEIPT
 
+pytestmark = pytest.mark.long
+
 SECONDS = 60
 WITHOUT_STORE = "metadata|session|zookeeper_client|cannot (create|write|register|delete)"
 

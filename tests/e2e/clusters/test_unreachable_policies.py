@@ -1,8 +1,11 @@
 """A broker that hears nothing from the owner of its topics' policies does not take them for unchanged."""
 
+import pytest
 from cluster_faults import frozen
 from hulse import until
 from test_silent_brokers import PATIENT
+
+pytestmark = pytest.mark.long
 
 TOPICS = "/admin/v2/persistent/public/default"
 LOOKUP = "/lookup/v2/topic/persistent/public/default"

@@ -61,6 +61,7 @@ def test_everyday_work_in_the_console(browse, configured):
     app.close()
 
 
+@pytest.mark.compute
 def test_operating_a_server_from_the_console(browse, kafka, tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", path_with_hulse_io())
     (tmp_path / "tier").mkdir()

@@ -5,11 +5,14 @@ import json
 import signal
 
 import pulsar
+import pytest
 from cluster_faults import freeze
 from console_support import CHECKS, TOPICS, drive
 from hulse import until
 from test_authentication import client, guarded, token
 from test_console import browse
+
+pytestmark = pytest.mark.long
 
 assert browse and guarded  # Fixtures.
 

@@ -5,12 +5,15 @@ import json
 import subprocess
 import time
 
+import pytest
 from console_support import CHECKS, TOPICS, drive
 from hulse import BINARY
 from sql_support import record, upload
 from test_authentication import client, guarded, token
 from test_console import browse
 from test_console_payloads import keep
+
+pytestmark = pytest.mark.long
 
 assert browse and guarded  # Fixtures.
 

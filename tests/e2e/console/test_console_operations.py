@@ -17,6 +17,8 @@ from test_authentication import client, guarded, token
 from test_auto_recovery import AutoRecovery
 from test_console import browse
 
+pytestmark = pytest.mark.long
+
 assert browse and guarded  # Fixtures.
 
 operate = functools.partial(drive, CHECKS / "operations.js")

@@ -3,11 +3,14 @@
 import functools
 
 import pulsar
+import pytest
 from console_support import CHECKS, TOPICS, drive
 from functions_support import PYTHON, Functions
 from hulse import until
 from test_authentication import client, guarded, token
 from test_console import browse
+
+pytestmark = pytest.mark.long
 
 assert browse and guarded  # Fixtures.
 

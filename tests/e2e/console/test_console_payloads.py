@@ -93,6 +93,7 @@ def test_a_console_that_hides_payloads_gets_none(browse, configured):
     app.close()
 
 
+@pytest.mark.compute
 def test_masked_fields_are_shown_nowhere(browse, configured, tmp_path):
     port = free_port()
     sql = f"postgresql://127.0.0.1:{port}"

@@ -18,6 +18,8 @@ from mqtt_support import Device, listener
 from proxies import Proxy
 from test_authentication import CLASSES, SECRET, token
 
+pytestmark = pytest.mark.long
+
 assert kafka  # A fixture.
 
 NAMESPACES = {"alice": "acme/shop", "mallory": "rival/secrets"}

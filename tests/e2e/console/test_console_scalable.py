@@ -1,9 +1,12 @@
 """Scalable topics in the web console. The browser's steps are in tests/console/scalable.js."""
 
+import pytest
 from console_support import CHECKS, drive
 from pulsar_support import connected
 from scalable_traffic import create
 from test_console import browse
+
+pytestmark = pytest.mark.long
 
 assert browse  # A fixture, which checks that the browser is installed.
 

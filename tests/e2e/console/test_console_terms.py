@@ -5,6 +5,7 @@ import re
 import time
 
 import amqp_support as amqp
+import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import ConfigResource
 from console_support import CHECKS, TOPICS, drive
@@ -12,6 +13,8 @@ from hulse import until
 from kafka_support import consume, kafka, produce, result
 from test_authentication import client
 from test_console import browse
+
+pytestmark = pytest.mark.long
 
 assert browse and kafka  # Fixtures.
 

@@ -12,6 +12,8 @@ from hulse import until
 from kafka_support import kafka, produce, result
 from test_authentication import CLASSES, SECRET, token
 
+pytestmark = pytest.mark.long
+
 assert kafka  # A fixture.
 
 RULES = (PACKAGING / "helm/monitoring/alerts.yaml").resolve()

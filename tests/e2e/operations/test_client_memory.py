@@ -24,6 +24,8 @@ from processes import status_mb
 from pulsar_support import quiet_client
 from websocket import Refused, WebSocket
 
+pytestmark = pytest.mark.long
+
 LIMIT_MB = 128
 
 # The part of the limit that the clients of all tenants share.

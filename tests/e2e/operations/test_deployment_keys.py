@@ -61,6 +61,7 @@ class Forwarded(wire.Connection):
         self.answer = self.read()[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["JKS", "PKCS12"])
 def test_ports_with_key_stores(configured, authority, kind):
     port = free_port()
@@ -228,6 +229,7 @@ def test_inactive_topics_are_closed_and_missing_ones_get_grants(configured):
     assert server.get(TOPICS) == ["persistent://public/default/t"]
 
 
+@pytest.mark.long
 def test_a_bookie_with_little_free_space_gets_few_ledgers(small_disk, start_cluster, tmp_path):
     free = os.statvfs(tmp_path)
     if free.f_bavail * free.f_frsize < 5 << 30:

@@ -2,12 +2,15 @@
 
 import pathlib
 
+import pytest
 from harness import threads_named
 from hulse import until
 from offloading import SETTINGS, Topic, verify
 from pulsar_support import quiet_client
 from test_tiered_storage import bucket, moto
 from test_websocket import consumer, payload, produce
+
+pytestmark = pytest.mark.long
 
 assert bucket and moto  # Fixtures.
 

@@ -61,6 +61,7 @@ def test_the_ports_of_a_standalone_server_and_a_proxy(configured, proxied):
     check(proxy.web_port, READER, UPGRADE)
 
 
+@pytest.mark.long
 def test_the_ports_of_a_cluster(tmp_path):
     cluster = Cluster(tmp_path, etcd(tmp_path / "etcd"), [HERE])
     with contextlib.ExitStack() as stack:

@@ -86,6 +86,7 @@ def test_a_bookie_and_a_proxy_have_their_own_filter(server, proxied, tmp_path):
         bookie.stop()
 
 
+@pytest.mark.long
 def test_a_server_keeps_answering_while_nobody_reads_its_log(tmp_path):
     server = Server(tmp_path / "data")
     ports = [f"--set=brokerServicePort={server.port}", f"--set=webServicePort={server.web_port}"]

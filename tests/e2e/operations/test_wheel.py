@@ -14,6 +14,8 @@ from every_protocol import publish_amqp, publish_kafka, publish_mqtt
 from hulse import BINARY, until
 from wheel_run import PARALLEL, Installation
 
+pytestmark = pytest.mark.long
+
 FIXTURES = """
 import json, os, urllib.request, hulse, pytest
 

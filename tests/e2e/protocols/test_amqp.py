@@ -61,6 +61,7 @@ def numbers(count, first=0):
     return [str(number).encode() for number in range(first, first + count)]
 
 
+@pytest.mark.long
 def test_confirmed_messages_are_plain_messages_of_the_topic(channel, queue, client):
     name = queue()
     reader = client.subscribe(name, "copy")
@@ -70,6 +71,7 @@ def test_confirmed_messages_are_plain_messages_of_the_topic(channel, queue, clie
     assert Inbox(channel, name, auto_ack=True).wait(1000) == numbers(1000)
 
 
+@pytest.mark.long
 def test_clients_declare_a_new_queue_at_the_same_time(broker):
     together = threading.Barrier(12)
 

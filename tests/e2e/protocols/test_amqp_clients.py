@@ -6,9 +6,12 @@ import subprocess
 import sys
 
 import languages
+import pytest
 from amqp_support import connect, java, listening, port_of, ready
 from harness import E2E
 from hulse import until
+
+pytestmark = pytest.mark.long
 
 # For hangs: an interpreter or a JVM has to start.
 SECONDS = 240

@@ -112,6 +112,7 @@ def test_a_prefetch_limit_lifts_the_limit_of_unacknowledged_bytes(channel):
     channel.queue_delete(dead)
 
 
+@pytest.mark.long
 def test_messages_that_expire_while_their_queue_is_unloaded_have_one_dead_letter(peer, channel):
     dead, burst = declare(channel), channel.connection.channel()
     name = declare(channel, message_ttl=1, dead_letter_exchange="", dead_letter_routing_key=dead)

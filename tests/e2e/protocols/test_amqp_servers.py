@@ -202,6 +202,7 @@ def test_a_stopping_server_says_so(configured):
         connection.sleep(SECONDS)
 
 
+@pytest.mark.long
 def test_every_broker_serves_every_queue_through_moves_and_a_failover(tmp_path):
     running = cluster.Cluster(tmp_path, cluster.etcd(tmp_path / "etcd"), hosts=[HERE])
     try:
@@ -449,6 +450,7 @@ def test_after_a_reset_the_last_publishes_are_stored_and_nothing_is_delivered(co
     assert sorted(Inbox(channel, "q").wait(len(sent))) == sent
 
 
+@pytest.mark.long
 def test_bad_input_costs_one_connection(configured):
     server = configured(**listening())
     channel = confirming(connect(server))

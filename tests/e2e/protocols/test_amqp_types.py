@@ -105,6 +105,7 @@ def test_an_ordinary_exchange_delays_too_and_mandatory_goes_by_the_present_bindi
         delay(own, later, "5s", b"")
 
 
+@pytest.mark.long
 def test_a_due_message_waits_for_a_full_queue_and_is_not_repeated_in_the_others(broker, own):
     # In this namespace, the topic of the waiting messages refuses the copy for the full queue.
     assert broker.call("PUT", namespace := "/admin/v2/namespaces/public/limited")[0] == 204
@@ -275,6 +276,7 @@ def fill(broker, name, priorities, **options):
     client.close()
 
 
+@pytest.mark.long
 def test_an_urgent_job_overtakes_a_long_backlog_of_changing_priorities(broker, own):
     name, count = declare(own, max_priority=9), 68_000
     publish(own, name, b"not due", priority=9, headers={"x-delay": 600_000})
@@ -286,6 +288,7 @@ def test_an_urgent_job_overtakes_a_long_backlog_of_changing_priorities(broker, o
     own.queue_delete(name)
 
 
+@pytest.mark.long
 def test_a_backlog_with_too_many_priorities_to_remember_keeps_its_order(broker, own):
     name, count = declare(own, max_priority=255), 43_000
     fill(broker, name, [number % 131 for number in range(count)])

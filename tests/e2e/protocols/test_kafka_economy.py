@@ -3,6 +3,7 @@
 import contextlib
 import struct
 
+import pytest
 from confluent_kafka import KafkaError
 from hulse import free_port, until
 from kafka_groups_wire import commit_from_outside, set_quota
@@ -11,6 +12,8 @@ from kafka_support import consume, kafka
 from test_kafka import guarded, plain
 from test_kafka_groups import CLASSIC, KIP_848
 from test_kafka_isolation import Flexible
+
+pytestmark = pytest.mark.long
 
 assert kafka and guarded  # Fixtures.
 

@@ -94,6 +94,7 @@ def test_naming_a_tenant_gives_no_way_into_its_transactional_ids_or_group_config
     alice.commit_transaction(SECONDS)
 
 
+@pytest.mark.long
 def test_the_transactional_ids_of_one_tenant_leave_memory_for_others(guarded):  # noqa: F811
     server = guarded("--memory-limit", "128MB", kafkaTxnLogTopicNumPartitions=1)
     assert server.call("PUT", "/admin/v2/tenants/shop", {"allowedClusters": ["standalone"]})[0] == 204
@@ -149,6 +150,7 @@ def test_a_share_group_drops_no_message_of_the_pulsar_consumers_on_its_subscript
         assert server.get(f"{TOPICS}/jobs/subscriptions") == []
 
 
+@pytest.mark.long
 def test_share_consumers_that_do_not_read_are_closed_when_others_need_their_memory(kafka):  # noqa: F811
     server = kafka("--memory-limit", "128MB")
     server.announce("connection closed")

@@ -168,6 +168,7 @@ def test_the_last_tombstone_stays_when_only_the_compacted_ledger_is_left(own):
     assert wire.read_all(topic) == [(1, None)]
 
 
+@pytest.mark.long
 def test_compaction_frees_the_space_and_keeps_its_lags(clients):
     topic = clients.topic(cleanup_policy="compact", segment_bytes="200000", min_compaction_lag_ms="3600000")
     wire = clients.wire()
@@ -241,6 +242,7 @@ def test_pulsars_compaction_keeps_the_log_start(clients):
         assert log_start(wire, topic) == 2
 
 
+@pytest.mark.long
 def test_a_consumer_reaches_the_end_of_a_compacted_topic_that_ends_in_a_marker(own):
     clients = own()
     topic, producer = clients.topic(cleanup_policy="compact,delete"), clients.producer(transactional_id="t")
@@ -321,6 +323,7 @@ def test_what_only_a_subscription_keeps_is_gone_for_kafka_clients(own, limit):
     assert [consumer.receive(60_000).data() for _ in range(3)] == numbered(3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("policy", "size"), [("delete", 1), ("delete", 150_000), ("compact,delete", 1)])
 def test_a_record_stays_until_its_timestamp_has_expired(own, policy, size):
     clients = own(maxMessageSize=100_000)
@@ -345,6 +348,7 @@ def test_a_record_stays_until_its_timestamp_has_expired(own, policy, size):
     until(lambda: stored_bytes(clients, topic) == 0, what="the space")
 
 
+@pytest.mark.long
 def test_retention_by_size_and_a_purge(clients):
     topic, wire = clients.topic(retention_bytes="500000", segment_bytes="100000"), clients.wire()
 
@@ -514,6 +518,7 @@ def test_a_large_batch_keeps_its_offsets_through_a_crash_a_deletion_and_compacti
     assert wire.read_all(topic, 2, isolation=1) == [(6, values[5])]
 
 
+@pytest.mark.long
 def test_a_record_of_many_chunks_outlives_its_size_limit(own):
     clients = own(maxMessageSize=100_000)
     topic, wire = clients.topic(max_message_bytes="5000000"), clients.wire()
@@ -524,6 +529,7 @@ def test_a_record_of_many_chunks_outlives_its_size_limit(own):
     assert clients.wire().read_all(topic) == list(enumerate(values, offset))
 
 
+@pytest.mark.long
 def test_any_size_limit_is_accepted_and_works_up_to_the_limit_for_requests(own):
     clients = own()
     topic, value = clients.topic(max_message_bytes="104857600"), os.urandom(50 << 20)
@@ -660,6 +666,7 @@ def test_batches_of_pulsar_producers_go_by_their_first_key(clients):
     until(lambda: all(one["msgOutCounter"] for one in clients.server.get(path)["subscriptions"]["s"]["consumers"]))
 
 
+@pytest.mark.long
 def test_an_unreadable_ledger_is_kept_until_it_can_be_read(own, tmp_path):
     store = tmp_path / "objects"
     store.mkdir()
@@ -688,6 +695,7 @@ def test_an_unreadable_ledger_is_kept_until_it_can_be_read(own, tmp_path):
     until(lambda: not written & listed_ledgers(clients, topic), 2 * SECONDS, "the expiry")
 
 
+@pytest.mark.long
 def test_no_offset_is_used_twice_after_the_only_bookie_is_restored(start_cluster, tmp_path):
     running, port = start_cluster(), free_port()
     (bookie,), broker = running.bookies, running.broker(kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}")
@@ -743,6 +751,7 @@ def call_etcd(nodes, verb, **fields):
         return json.load(response)
 
 
+@pytest.mark.long
 def test_consumers_notice_a_truncation_of_which_the_only_node_has_no_sign(tmp_path):
     with running_nodes(tmp_path) as nodes:
         port = free_port()

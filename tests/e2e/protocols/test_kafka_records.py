@@ -483,6 +483,7 @@ def test_ten_consumers_cost_one_conversion(clients):
     assert [clients.counter(name, topic) for name in ("CONSUME_MESSAGE_CONVERSIONS", "MESSAGE_OUT")] == [50, 500]
 
 
+@pytest.mark.long
 def test_consumers_that_do_not_read_are_closed_when_others_need_their_memory(kafka):  # noqa: F811
     server = kafka("--memory-limit", "128MB")
     server.announce("connection closed")
@@ -587,6 +588,7 @@ def test_unloading_loses_and_repeats_nothing(own):
     disturbed(clients, clients.topic(), [lambda: clients.rest("PUT", f"{NAMESPACE}/unload")] * 5)
 
 
+@pytest.mark.long
 def test_clients_follow_a_partition_whose_owner_is_killed(tmp_path):
     with contextlib.ExitStack() as cleanup:
         running = cleanup.enter_context(faulty_cluster(tmp_path))

@@ -13,6 +13,8 @@ from kafka_share_wire import ShareSession
 from kafka_support import SECONDS, kafka, produce, result  # noqa: F401
 from kafka_transactions_wire import TransactionalWire
 
+pytestmark = pytest.mark.long
+
 INVALID_RECORD_STATE = 121
 
 

@@ -236,6 +236,7 @@ def test_consumers_pass_pulsars_transactions_and_markers(server):
     assert read(server, partitions=1) == ([["committed"]], [5])
 
 
+@pytest.mark.long
 def test_transactions_span_brokers_and_outlive_their_coordinators(start_cluster):
     running = start_cluster(bookies=3)
     brokers = [broker_with_kafka(running) for _ in range(2)]
@@ -259,6 +260,7 @@ def test_transactions_span_brokers_and_outlive_their_coordinators(start_cluster)
     assert read(server, partitions=count)[0] == [["0a", "0b", "2a", "2b", "3a", "3b"]] * count
 
 
+@pytest.mark.long
 def test_offsets_are_sent_after_the_coordinator_of_the_group_has_left(start_cluster):
     running = start_cluster()
     leaving = create_topics(broker_with_kafka(running))

@@ -13,6 +13,8 @@ from hulse import until
 from mqtt_support import DISCONNECT, PUBACK, Device, Will, Wire, admin_path, listener, packet, publish_packet
 from pika.exceptions import ChannelClosedByBroker
 
+pytestmark = pytest.mark.long
+
 TOPICS = "/admin/v2/persistent/public/default"
 SESSIONS = "public/__mqtt/__system_log_sessions-partition-0"
 

@@ -348,6 +348,7 @@ def abandon(server, client_id, topic_filter, **options):
     return code
 
 
+@pytest.mark.long
 def test_abandoned_sessions_of_one_tenant_leave_room_for_others(mqtt):
     server = mqtt(mqttMaxSessions=100)
     add_tenant(server, "other")

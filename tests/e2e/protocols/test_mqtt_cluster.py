@@ -9,6 +9,8 @@ from harness import running_cluster
 from hulse import until
 from mqtt_support import DISCONNECT, PUBACK, PUBREC, Device, Will, Wire, listener, packet, publish_packet, text
 
+pytestmark = pytest.mark.long
+
 CLIENTS = [f"client-{n}" for n in range(6)]
 
 

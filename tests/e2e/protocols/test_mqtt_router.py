@@ -233,6 +233,7 @@ def test_a_repeated_qos_2_message_is_stored_once_although_its_rule_has_changed(m
     assert take(server.wire().resume("reader"), 2) == [b"once", b"last"]
 
 
+@pytest.mark.long
 def test_rules_change_while_clients_run_and_nothing_is_stranded_or_reordered(start_cluster):
     with owner_and_other(start_cluster()) as brokers, ThreadPoolExecutor(1) as pool:
         owner, other = brokers

@@ -26,6 +26,7 @@ def test_a_page_in_python(name, tmp_path):
     follow(steps(name), tmp_path)
 
 
+@pytest.mark.long
 def test_kafka(tmp_path):
     languages.need("mvn")
     tools = {"kafka-topics.sh": "TopicCommand", "kafka-acls.sh": "AclCommand"}
@@ -33,6 +34,7 @@ def test_kafka(tmp_path):
     follow(steps("kafka") + sh("hulse standalone") + blocks("docs/protocols/kafka-log.md"), tmp_path, programs)
 
 
+@pytest.mark.long
 def test_rocketmq(tmp_path):
     *_, class_path, _ = rocketmq_support.java(tmp_path, "", "")
     # Loading the classes of TLS can take longer than the default timeout on a busy machine.
@@ -40,6 +42,7 @@ def test_rocketmq(tmp_path):
     follow(steps("rocketmq"), tmp_path, CLASSPATH=class_path, JDK_JAVA_OPTIONS=options)
 
 
+@pytest.mark.long
 def test_the_schema_registry(tmp_path):
     languages.need("jq")
     rest = "## Records between the protocols"

@@ -73,6 +73,7 @@ def tls_settings(authority):
     return {"tlsCertificateFilePath": certificate, "tlsKeyFilePath": key, "tlsTrustCertsFilePath": trusted}
 
 
+@pytest.mark.long
 def test_the_go_client_creates_and_lists_topics_and_filters_by_sql(configured, tmp_path):
     languages.need("go")
     program = languages.BUILD / "rocketmq-go"
@@ -95,6 +96,7 @@ def test_only_admins_create_topics_and_queues_are_never_removed(guarded, tmp_pat
     assert admin.pull("T", 0, expressionType="SQL92").code == 24
 
 
+@pytest.mark.long
 def test_the_java_client(configured, guarded, tmp_path):
     server = listening(configured, rocketmqLockMaxLiveTimeMs=5000, transactionCheckMax=1000, **FAST)
     with_tls = secured(guarded, tmp_path, "rocketmq+ssl", **tls_settings(Authority(tmp_path / "tls")))
@@ -502,6 +504,7 @@ def test_a_grpc_client_is_told_that_its_protocol_is_not_supported(configured):
     assert b"grpc-status\x0212" in answer
 
 
+@pytest.mark.long
 def test_any_broker_serves_any_queue_through_moves_and_a_crash(start_cluster, tmp_path):
     """The brokers have only TLS ports for RocketMQ, and reach each other through those."""
     authority = Authority(tmp_path / "tls")

@@ -605,6 +605,7 @@ def test_the_proxy_forwards_the_api(server, proxied):
     assert ask(server, "GET /subjects") == ["a/b.avsc"]
 
 
+@pytest.mark.long
 def test_races_and_a_crash_give_no_id_to_two_schemas(start_cluster):
     running = start_cluster()
     doomed, survivor = running.broker(), running.broker()

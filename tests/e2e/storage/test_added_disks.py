@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pulsar
+import pytest
 from harness import E2E
 from hulse import BINARY, Server, until
 from nodes import AFTER_A_FAULT, refusal, running_nodes
@@ -66,6 +67,7 @@ def run(*words: Path | str) -> None:
     subprocess.run(words, check=True, timeout=120)
 
 
+@pytest.mark.long
 def test_disks_are_added_and_moved_between_crashes(configured: Start, tmp_path: Path) -> None:
     server, second, third = configured(**SETTINGS), tmp_path / "second", tmp_path / "third"
     sent: list[bytes] = []
@@ -208,6 +210,7 @@ def test_backups_cover_all_disks(configured: Start, tmp_path: Path) -> None:
     check(server, sent)
 
 
+@pytest.mark.long
 def test_a_node_takes_the_disks_over_and_adds_one(configured: Start, tmp_path: Path) -> None:
     second, third = tmp_path / "second", tmp_path / "third"
     server = configured(journalDirectories=second, **SETTINGS)

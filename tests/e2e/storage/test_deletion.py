@@ -126,6 +126,7 @@ def use_every_feature(broker, client, mqtt):
         retain(mqtt, "state")
 
 
+@pytest.mark.long
 def test_a_deleted_tenant_leaves_nothing_although_the_owner_of_its_state_is_down(store, tmp_path):
     (mqtt, address), objects = listener(), tmp_path / "objects"
     objects.mkdir()
@@ -165,6 +166,7 @@ def test_a_deleted_tenant_leaves_nothing_although_the_owner_of_its_state_is_down
         assert sorted(everything(store, client, objects) ^ before) == []
 
 
+@pytest.mark.long
 def test_a_new_topic_inherits_nothing(store):
     mqtt, address = listener()
     kafka = f"PLAINTEXT://127.0.0.1:{free_port()}"
@@ -199,6 +201,7 @@ def test_the_ledgers_of_an_interrupted_deletion_go_only_if_their_topic_has(store
     assert [name for name in ledgers if f"persistent/{name}".encode() in left] == ["kept"]
 
 
+@pytest.mark.long
 def test_orphaned_cursor_ledgers_go_with_their_namespace(store):
     broker, names = store.broker(**FORCE), ["foreign", "kept", "gone"]
 

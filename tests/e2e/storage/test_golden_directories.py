@@ -7,6 +7,7 @@ import tarfile
 import amqp_support as amqp
 import cluster
 import pulsar
+import pytest
 import runtimes_support
 from confluent_kafka import Consumer, TopicCollection, TopicPartition
 from harness import E2E
@@ -100,6 +101,7 @@ def test_properties_of_topics_cursors_and_schemas_that_0_4_0_wrote(kafka, tmp_pa
     assert server.get(f"{TOPICS}/q/internalStats")["cursors"]["left"]["properties"]["hulse.unused-ms"] > 60_000
 
 
+@pytest.mark.long
 def test_the_next_index_in_the_label_of_a_compacted_ledger(tmp_path, monkeypatch):
     """A node of 0.4.0, and a backup from before the five messages of which only the compacted ledger is left."""
     unpack("compacted-label-1", tmp_path)
@@ -116,6 +118,7 @@ def test_the_next_index_in_the_label_of_a_compacted_ledger(tmp_path, monkeypatch
             assert reader.read_next(120_000).data() == b"4"
 
 
+@pytest.mark.long
 def test_the_offsets_of_restored_topics(tmp_path, monkeypatch):
     """A node, and a backup of its store after restores. Only the topic `old` was in the backup that brought it back."""
     unpack("restored-1", tmp_path)
@@ -132,6 +135,7 @@ def test_the_offsets_of_restored_topics(tmp_path, monkeypatch):
             assert [one.offset for one in consumer.committed(asked, SECONDS)] == [1, 1, 1]
 
 
+@pytest.mark.long
 def test_expired_and_skipped_offsets_of_a_killed_node(tmp_path, monkeypatch):
     """Two records expired before the retention became unlimited, and a subscription keeps them. The other topic got its
     only record between two kills."""
@@ -157,6 +161,7 @@ def test_expired_and_skipped_offsets_of_a_killed_node(tmp_path, monkeypatch):
         assert [one.offset() for one in consume(consumer, 2)] == [2**40, 2**40 + 1]
 
 
+@pytest.mark.long
 def test_leader_epochs_and_records_dated_ahead(tmp_path, monkeypatch):
     """The node was killed, opened only the topic `noted`, stored one more record there, and was stopped. The second
     record of `noted` is dated ahead by a Kafka producer, and that of `checked` by a Pulsar producer."""

@@ -20,6 +20,8 @@ from hulse import until
 from offloading import SETTINGS, Topic, payload, send, verify
 from wire import field
 
+pytestmark = pytest.mark.long
+
 LEDGERS = int(os.environ.get("HULSE_TEST_LEDGERS", "200"))
 TINY_LEDGERS = {
     **SETTINGS,

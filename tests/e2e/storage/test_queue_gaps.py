@@ -73,6 +73,7 @@ def stored_bytes(server):
     return server.get(f"{TOPIC}/stats")["storageSize"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("moves", [False, True], ids=["one owner", "moved"])
 def test_with_default_settings_a_held_message_keeps_two_small_ledgers(configured, moves):
     server = configured(**listening())
@@ -94,6 +95,7 @@ def test_with_default_settings_a_held_message_keeps_two_small_ledgers(configured
     assert Inbox(connect(server.start()).channel(), "q").wait(1) == [b"held"]
 
 
+@pytest.mark.long
 def test_a_held_message_keeps_the_marker_of_its_transaction(configured):
     kafka = f"127.0.0.1:{free_port()}"
     server = configured(

@@ -75,6 +75,7 @@ def entries_as_pulsar_reads_them(index, data):
     return entries
 
 
+@pytest.mark.long
 def test_ledgers_move_to_s3_are_read_back_and_are_deleted_with_their_topic(configured, bucket):
     server = configured(**SETTINGS, **bucket.settings())
     topic, size = Topic(server, "t"), 300_000
@@ -292,6 +293,7 @@ def test_a_directory_that_is_not_mounted_is_not_created(configured, tmp_path):
     assert not cold.exists()
 
 
+@pytest.mark.long
 def test_an_upload_that_a_kill_interrupted_is_removed_and_a_bad_store_loses_nothing(configured, bucket, gate):
     server = configured(**SETTINGS, **bucket.settings(gate.port))
     server.announce("cannot offload ledger|cannot read|cannot verify|cannot delete")
@@ -387,6 +389,7 @@ def test_a_renewed_credentials_file_is_read_again(configured, bucket, gate, tmp_
     assert gate.last_key.value == b"renewed"
 
 
+@pytest.mark.long
 def test_clusters_with_key_prefixes_share_a_bucket(start_cluster, bucket):
     settings = {**SETTINGS, **AT_ONCE, **bucket.settings(), "metadataStoreSessionTimeoutMillis": 30_000}
     first, second = start_cluster(), start_cluster()
