@@ -17,6 +17,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use admin::OriginCheck;
+pub(crate) use amqp_listener::peak_publish_bytes;
 use async_trait::async_trait;
 use authentication::Authenticator;
 use broker::api::{Broker, ClientOptions, DeleteNodes};
