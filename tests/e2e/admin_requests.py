@@ -1,4 +1,4 @@
-"""The requests of the original's administration client: `cargo xtask admin-requests`, after a change of the table or of its version."""
+"""The requests of the original's administration client: `cargo xtask differential admin-requests`, after a change of the table or of its version."""
 
 import os
 import pathlib

@@ -1,4 +1,4 @@
-"""Every verb of `pulsar-admin` against Hulse and the original: `cargo xtask admin-verbs` writes docs/reference/verbs.md."""
+"""Every verb of `pulsar-admin` against Hulse and the original: `cargo xtask differential admin-verbs` writes docs/reference/verbs.md."""
 
 import collections
 import contextlib
@@ -20,7 +20,7 @@ from test_java_broker import OPENED
 PAGE = pathlib.Path(__file__).parents[2] / "docs/reference/verbs.md"
 HEAD = """# Compatibility of pulsar-admin verbs
 
-This page compares the result of each `pulsar-admin` verb on Hulse and on Pulsar. `cargo xtask admin-verbs` generates it.
+This page compares the result of each `pulsar-admin` verb on Hulse and on Pulsar. `cargo xtask differential admin-verbs` generates it.
 
 The comparison sets up `hulse standalone` and Pulsar 4.0.1 standalone in the same way, with transactions and packages and without a functions
 worker. Each verb runs twice against each server: through the Java admin library that `pulsar-admin` calls, and through `hulse admin`. The Java

@@ -1,4 +1,4 @@
-"""Memory after many topics were created and deleted, twice: `cargo xtask churn`."""
+"""Memory after many topics were created and deleted, twice: `cargo xtask bench churn`."""
 
 import argparse
 import concurrent.futures

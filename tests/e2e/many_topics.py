@@ -1,4 +1,4 @@
-"""How long lists and statistics take with many open topics, and how long others wait meanwhile: `cargo xtask many-topics`."""
+"""How long lists and statistics take with many open topics, and how long others wait meanwhile: `cargo xtask bench many-topics`."""
 
 import argparse
 import concurrent.futures

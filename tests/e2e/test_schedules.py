@@ -1,4 +1,4 @@
-"""Random schedules of consumers, unloads, stops and kills, checked against a model; `cargo xtask schedules` plays them for hours."""
+"""Random schedules of consumers, unloads, stops and kills, checked against a model; `cargo xtask sim schedules` plays them for hours."""
 
 import subprocess
 

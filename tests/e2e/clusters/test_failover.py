@@ -1,6 +1,6 @@
 """Topics keep working when brokers and bookies fail, without waiting for a timeout.
 
-No time is measured here; `cargo xtask failover` does that. Instead the timeouts are longer than any test waits.
+No time is measured here; `cargo xtask soak failover` does that. Instead the timeouts are longer than any test waits.
 """
 
 import itertools

@@ -1,6 +1,6 @@
 """Nodes on machines whose names, addresses and disks fail. Sessions and timeouts are longer than any test waits.
 
-`cargo xtask machines` also checks the times, and has the cases that take longer.
+`cargo xtask soak machines` also checks the times, and has the cases that take longer.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""What Pulsar 4.1 to 5.0 have added, and what their brokers store. `cargo xtask pulsar-5` runs the real ones."""
+"""What Pulsar 4.1 to 5.0 have added, and what they store. `cargo xtask clients pulsar-5` runs the real ones."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""The commands of the V5 client on scalable topics. `cargo xtask pulsar-5` runs the client itself."""
+"""The commands of the V5 client on scalable topics. `cargo xtask clients pulsar-5` runs the client itself."""
 
 import socket
 from concurrent.futures import ThreadPoolExecutor

@@ -1,4 +1,4 @@
-"""Signing in to the console with OpenID Connect, through a proxy. `cargo xtask console` does it with Keycloak."""
+"""Signing in to the console with OpenID Connect, through a proxy. `cargo xtask bench console` does it with Keycloak."""
 
 import base64
 import hashlib

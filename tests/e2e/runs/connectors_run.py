@@ -44,7 +44,7 @@ def run(target, options, folder):
 
 def main():
     targets = {target.__name__: target for target in suite.all_targets()}
-    parser = argparse.ArgumentParser(prog="cargo xtask connectors", description=__doc__)
+    parser = argparse.ArgumentParser(prog="cargo xtask soak connectors", description=__doc__)
     parser.add_argument("--records", type=int, default=100_000, help="for each connector (default: %(default)s)")
     parser.add_argument("--only", nargs="+", choices=targets, default=list(targets), help="the targets (default: all)")
     parser.add_argument("--part", choices=["faults", "rate"], help="only the suite, or only the rates (default: both)")

@@ -1,4 +1,4 @@
-"""Checks the web console with many topics, in a cluster, with axe, Firefox and Keycloak: `cargo xtask console`."""
+"""Checks the web console with many topics, in a cluster, with axe, Firefox and Keycloak."""
 
 import argparse
 import contextlib

@@ -1,4 +1,4 @@
-"""Checks that the disk use of the compose cluster stays flat: cargo xtask disk-use
+"""Checks that the disk use of the compose cluster stays flat: cargo xtask soak disk-use
 
 The cluster runs as local processes, with the keys of its compose file and no others. Clients write and consume a
 multiple of a bookie's disk quota while every bookie and broker is restarted. The bookies are not told the quota, so it

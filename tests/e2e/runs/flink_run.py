@@ -141,7 +141,7 @@ def owner_of(nodes, topic, partition):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="cargo xtask flink", description=__doc__)
+    parser = argparse.ArgumentParser(prog="cargo xtask soak flink", description=__doc__)
     parser.add_argument("--rounds", type=int, default=3, help="of the three faults (default: %(default)s)")
     parser.add_argument("--seed", type=int, default=1, help="of the kills")
     options = parser.parse_args()

@@ -230,7 +230,7 @@ def distance(folder: pathlib.Path, messages: int, kind: type[geo.Hulse]) -> None
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="cargo xtask geo-replication", description=__doc__)
+    parser = argparse.ArgumentParser(prog="cargo xtask soak geo-replication", description=__doc__)
     parser.add_argument("--messages", type=int, default=1_000_000, help="messages in each mesh")
     parser.add_argument("--seconds", type=float, default=40, help="time over which they are published")
     parser.add_argument("--measured", type=int, default=200_000, help="messages in each measurement")

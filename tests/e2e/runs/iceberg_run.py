@@ -206,7 +206,7 @@ def run(bench, options):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="cargo xtask iceberg", description=__doc__)
+    parser = argparse.ArgumentParser(prog="cargo xtask soak iceberg", description=__doc__)
     parser.add_argument("--records", type=int, default=5_000_000, help="default: %(default)s")
     parser.add_argument("--kills", type=int, default=20, help="default: %(default)s")
     parser.add_argument("--seed", type=int, default=1, help="of the kills")

@@ -1,4 +1,4 @@
-"""Measures a standalone server with the threads of a large machine: cargo xtask large-machine
+"""Measures a standalone server with the threads of a large machine: cargo xtask bench large-machine
 
 `threads` shows how the CPU time of a full load on 64 partitions is spread over 16 shards and the other threads.
 `compaction` compares the CPU time for 300 000 keys with 64 shards and with 2, which take turns.
@@ -104,7 +104,7 @@ def compaction(options: argparse.Namespace) -> None:
 
 def main() -> None:
     cases = {"threads": threads, "compaction": compaction}
-    parser = argparse.ArgumentParser(prog="cargo xtask large-machine", description=__doc__)
+    parser = argparse.ArgumentParser(prog="cargo xtask bench large-machine", description=__doc__)
     parser.add_argument("--cases", nargs="+", default=list(cases), choices=cases)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--connections", type=int, default=16, help="of the producer, and as many of the consumer")

@@ -88,7 +88,7 @@ def test_a_power_loss_needs_no_operator_although_a_machine_stays_down(tmp_path, 
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="cargo xtask machines", description=__doc__)
+    parser = argparse.ArgumentParser(prog="cargo xtask soak machines", description=__doc__)
     parser.add_argument("--repeat", type=int, default=10, help="runs of the tests of lost messages on the first store")
     parser.add_argument("--stores", nargs="+", choices=STORES, default=list(STORES))
     options, rest = parser.parse_known_args()

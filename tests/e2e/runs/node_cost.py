@@ -1,4 +1,4 @@
-"""Measures the servers' CPU time per message under the load of `hulse perf`: cargo xtask node-cost
+"""Measures the servers' CPU time per message under the load of `hulse perf`: cargo xtask bench node-cost
 
 `nodes` is three nodes, `separate` is one broker with three bookies of --baseline, both with quorums of 3/3/2 on etcd,
 whose CPU time is not counted. `baseline` is a standalone server of --baseline. The systems take turns, and each line
@@ -134,7 +134,7 @@ def compare_starts(baseline: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="cargo xtask node-cost", description=__doc__)
+    parser = argparse.ArgumentParser(prog="cargo xtask bench node-cost", description=__doc__)
     option = parser.add_argument
     option("--systems", nargs="+", default=["separate", "nodes"], help="also standalone, baseline or URL@PID+PID")
     option("--cases", nargs="+", default=["rate", "full", "backlog"], choices=[*CASES, "idle"])

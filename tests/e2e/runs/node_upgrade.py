@@ -1,4 +1,4 @@
-"""`cargo xtask rolling-upgrade --nodes`: three nodes with tokens and TLS, each on a machine of its own.
+"""`cargo xtask soak rolling-upgrade --nodes`: three nodes with tokens and TLS, each on a machine of its own.
 
 Under load in all protocols, they are restarted one by one with the old program, upgraded, and restarted again.
 """

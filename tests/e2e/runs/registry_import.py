@@ -1,4 +1,4 @@
-"""Imports subjects into a cluster on a default etcd, and measures each quarter: cargo xtask registry-import
+"""Imports subjects into a cluster on a default etcd, and measures each quarter: cargo xtask bench registry-import
 
 Each topic has a subject for its keys and one for its values, and each subject has a schema of its own. The run fails if
 the last quarter takes half as many bytes again as the first, or twice its CPU time, if a lookup reads more than 4 KiB

@@ -186,7 +186,7 @@ def upgrade(running: Any, pause: float) -> dict[str, set[bytes]]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="cargo xtask rolling-upgrade", description=__doc__)
+    parser = argparse.ArgumentParser(prog="cargo xtask soak rolling-upgrade", description=__doc__)
     parser.add_argument("old", metavar="PROGRAM", help="the `hulse` of the earlier release")
     parser.add_argument("--pause", type=float, default=10, help="seconds after each server (default: %(default)s)")
     parser.add_argument("--nodes", action="store_true", help="three secured nodes on machines instead; needs root")

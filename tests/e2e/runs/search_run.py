@@ -1,4 +1,4 @@
-"""Finds the last of a million messages, and measures publishes to another topic meanwhile: `cargo xtask search`."""
+"""Finds the last of a million messages, and measures publishes to another topic meanwhile."""
 
 import argparse
 import concurrent.futures

@@ -1,4 +1,4 @@
-"""Offloads to SeaweedFS and reads back, with kills and with a slow and failing store: `cargo xtask tiered-storage`."""
+"""Offloads to SeaweedFS and reads back, with kills and with a slow and failing store."""
 
 import argparse
 import collections
