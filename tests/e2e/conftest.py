@@ -12,7 +12,7 @@ pytest.register_assert_rewrite("bookies", "cluster", "crashing", "exchange", "hu
 
 import languages  # noqa: E402
 from bookies import ZooKeeper  # noqa: E402
-from crashing import Cluster  # noqa: E402
+from crashing import start_bookies  # noqa: E402
 from hulse import BINARY, Server  # noqa: E402
 from proxies import Proxy  # noqa: E402
 
@@ -81,7 +81,7 @@ def cluster(tmp_path):
     started = []
 
     def start(**settings):
-        started.append(Cluster(tmp_path, **settings))
+        started.append(start_bookies(tmp_path, **settings))
         return started[-1]
 
     yield start

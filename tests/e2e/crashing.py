@@ -17,9 +17,6 @@ def start_bookies(folder, bookies=4, **settings):
     return cluster.Cluster(folder, zookeeper, [HERE] * bookies, uri=zookeeper.uri, **settings)
 
 
-Cluster = start_bookies
-
-
 def play(running, command, answer=lambda *order: None):
     """What the program prints; it has to end well. `kill PORT` and `start PORT` are orders that it waits for; others are up to
     `answer`, which returns a line, or nothing if it was no order."""
