@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use xtask::build;
 use xtask::run::{self, Failed, cargo};
 
-use crate::cli::Action;
+use crate::cli::{Action, Request};
 use crate::steps::{IfMissing, Steps};
 
 fn main() -> ExitCode {
@@ -37,24 +37,16 @@ fn main() -> ExitCode {
 }
 
 fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
-    let (name, arguments) = match command_line {
-        [] | ["help" | "--help" | "-h"] => {
-            print!("{}", cli::help());
+    let (action, arguments) = match cli::parse(command_line)? {
+        Request::Help(text) => {
+            print!("{text}");
             return Ok(());
         }
-        ["help", name] => return dispatch(&[name, "--help"]),
-        [name, arguments @ ..] => (*name, arguments),
+        Request::Run(action, arguments) => (action, arguments),
     };
-    let (action, about) =
-        cli::find(name).ok_or_else(|| Failed(format!("unknown command `{name}`\n\n{}", cli::help())))?;
-    if matches!(arguments, ["--help" | "-h"]) && !action.has_own_help() {
-        println!("{about}");
-        return Ok(());
-    }
     match (action, arguments) {
         (Action::Test, parts) => with_step_table(|steps| tiers::run(steps, parts)),
         (Action::Lint, []) => with_step_table(|steps| lint::quick(steps).and_then(|()| lint::clippy(steps))),
-        (Action::Order, []) => python::run(&build::release_binary_with_symbols()?, &["tests/e2e/order.py"]),
         (Action::SimPlatform, [seeds]) => {
             let test = [
                 "test",
@@ -68,7 +60,8 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
             run::command(&run::cargo_program(), &test, &[("SIM_SEEDS", seeds)])
         }
         (Action::PlainScript(script), []) => python::script(script, &[]),
-        (Action::Lint | Action::SimPlatform | Action::Order | Action::PlainScript(_), _) => {
+        (Action::Lint | Action::SimPlatform | Action::PlainScript(_), _) => {
+            let name = command_line[..command_line.len() - arguments.len()].join(" ");
             Err(Failed(format!("wrong arguments: see `cargo xtask {name} --help`")))
         }
         (Action::EndToEnd, _) => end_to_end::command(arguments),
@@ -79,7 +72,9 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
         (Action::Platforms, _) => python::platforms(arguments),
         (Action::TryPackages, _) => python::try_packages(arguments),
         (Action::Script(script), _) => python::script(script, arguments),
-        (Action::Devtools, _) => run::command(&build::dev_binary("devtools")?, command_line, &[]),
+        (Action::Devtools(name), _) => {
+            run::command(&build::dev_binary("devtools")?, &[&[name], arguments].concat(), &[])
+        }
     }
 }
 

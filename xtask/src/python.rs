@@ -1,5 +1,7 @@
 //! Runs the Python tests and scripts in `tests/e2e`, in a virtual environment under the build directory.
 
+use std::path::Path;
+
 use xtask::build;
 use xtask::run::{self, Failed};
 
@@ -43,12 +45,16 @@ const MOTO_PACKAGES: [&str; 3] = ["moto==5.2.7", "flask==3.1.3", "flask-cors==6.
 /// The C compiler and linker for other platforms.
 const CROSS_PACKAGES: [&str; 2] = ["ziglang==0.15.2", "cargo-zigbuild==0.24.1"];
 
+/// Starts the long run that its first argument names.
+const RUN: &str = "tests/e2e/run.py";
+
 /// Runs Python with `arguments` against the server binary at `server`.
 pub(crate) fn run(server: &str, arguments: &[&str]) -> Result<(), Failed> {
     let needs_s3 = arguments.contains(&"pytest") || arguments.contains(&"packages_run");
     let moto = if needs_s3 { interpreter_with(&MOTO_PACKAGES)? } else { String::new() };
     let python = interpreter_with(TEST_PACKAGES)?;
-    let devtools = build::dev_binary("devtools")?;
+    let devtools =
+        if needs_devtools(Path::new(""), arguments) { build::dev_binary("devtools")? } else { String::new() };
     let variables = [
         ("HULSE_BIN", server),
         ("HULSE_XTASK", &devtools),
@@ -58,20 +64,39 @@ pub(crate) fn run(server: &str, arguments: &[&str]) -> Result<(), Failed> {
     run::command(&python, arguments, &variables)
 }
 
-/// Runs the long run `name` of `tests/e2e` against the release binary.
+/// Returns whether Python may start `devtools`. It does not if the `arguments` name only files below `root` that do not
+/// mention its variable, nor the one module through which others use it.
+fn needs_devtools(root: &Path, arguments: &[&str]) -> bool {
+    let mentions = |file: &str| {
+        let text = std::fs::read_to_string(root.join(file)).ok()?;
+        Some(text.contains("XTASK") || text.contains("wheel_run"))
+    };
+    if let [RUN, name, ..] = arguments {
+        let script =
+            mentions(&format!("tests/e2e/{name}.py")).or_else(|| mentions(&format!("tests/e2e/runs/{name}.py")));
+        return script.unwrap_or(true);
+    }
+    let mut chosen = arguments.iter().filter(|argument| argument.starts_with("tests/")).peekable();
+    chosen.peek().is_none()
+        || arguments.iter().any(|argument| ["--ignore", "--deselect"].contains(argument))
+        || chosen.any(|test| mentions(test.split_once("::").map_or(*test, |(file, _)| file)).unwrap_or(true))
+}
+
+/// Runs the long run `name` of `tests/e2e` against the release binary, which its help does not wait for.
 pub(crate) fn script(name: &str, arguments: &[&str]) -> Result<(), Failed> {
-    run(&build::release_binary()?, &[&["tests/e2e/run.py", name], arguments].concat())
+    let server = if matches!(arguments, ["--help" | "-h"]) { String::new() } else { build::release_binary()? };
+    run(&server, &[&[RUN, name], arguments].concat())
 }
 
 /// Runs `cargo xtask try-packages`, which builds its own binaries unless it is given some.
 pub(crate) fn try_packages(arguments: &[&str]) -> Result<(), Failed> {
-    run("", &[&["tests/e2e/run.py", "packages_run"], arguments].concat())
+    run("", &[&[RUN, "packages_run"], arguments].concat())
 }
 
 /// Runs `cargo xtask platforms`, which builds its own binaries.
 pub(crate) fn platforms(arguments: &[&str]) -> Result<(), Failed> {
     let python = interpreter_with(&[&CROSS_PACKAGES, TEST_PACKAGES].concat())?;
-    run::command(&python, &[&["tests/e2e/run.py", "platforms"], arguments].concat(), &[])
+    run::command(&python, &[&[RUN, "platforms"], arguments].concat(), &[])
 }
 
 /// Returns the interpreter of a virtual environment with these pinned `packages`, and creates it if it is missing
@@ -89,4 +114,24 @@ pub(crate) fn interpreter_with(packages: &[&str]) -> Result<String, Failed> {
             .map_err(|error| Failed(format!("cannot write {}: {error}", complete.display())))?;
     }
     Ok(python)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn devtools_is_built_unless_the_chosen_files_do_not_use_it() {
+        for (line, expected) in [
+            ("-m pytest tests/e2e/test_rest.py::test_a tests/e2e/protocols/test_mqtt.py", false),
+            ("-m pytest tests/e2e/test_rest.py tests/e2e/test_schedules.py", true),
+            ("-m pytest tests/e2e/operations/test_wheel.py", true),
+            ("-m pytest -k rest", true),
+            ("-m pytest tests/e2e", true),
+            ("-m pytest --ignore tests/e2e/test_rest.py", true),
+            ("tests/e2e/run.py soak --minutes 0", false),
+            ("tests/e2e/run.py outage", true),
+            ("tests/e2e/run.py wheel_run", true),
+        ] {
+            assert_eq!(super::needs_devtools("..".as_ref(), &Vec::from_iter(line.split(' '))), expected, "{line}");
+        }
+    }
 }

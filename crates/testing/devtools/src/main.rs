@@ -28,15 +28,19 @@ use crate::run::Failed;
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 enum Command {
     /// Run random schedules of consumers, unloads and kills against the real server, until a guarantee is violated
+    #[command(override_usage = "cargo xtask sim schedules [OPTIONS]")]
     Schedules(schedules::Args),
     /// Measure CPU, disk writes, memory, throughput and latency of Hulse, Pulsar, Kafka and a baseline server
+    #[command(override_usage = "cargo xtask bench [compare] [OPTIONS]")]
     Bench(bench::Args),
     /// Run the baseline server, which only receives, fsyncs and sends; `bench` starts it
     #[command(hide = true)]
     Floor(bench::baseline::Args),
     /// Count the instructions per message and compare with the recorded counts; needs valgrind
+    #[command(override_usage = "cargo xtask bench instructions [OPTIONS]")]
     Instructions(instructions::Args),
     /// Measure latency, throughput, CPU and disk writes of bookies over the BookKeeper protocol
+    #[command(override_usage = "cargo xtask bench bookie [OPTIONS] --target <TARGET>")]
     BenchBookie(bench::bookie::Args),
     /// Test Hulse's BookKeeper client against a running cluster of Hulse or Java bookies
     #[command(subcommand)]
@@ -44,6 +48,7 @@ enum Command {
     /// Build a static binary and pack it as an archive, a Debian package and a container image
     Package(package::Args),
     /// Measure start-up time, idle memory and the size of the binary
+    #[command(override_usage = "cargo xtask bench startup [OPTIONS]")]
     Startup(bench::StartupArgs),
 }
 

@@ -124,7 +124,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
             functions.iter().take(40).for_each(|(function, count)| println!("{count:8} {function}"));
         }
     }
-    let advice = "`cargo xtask instructions --write` stores the new counts";
+    let advice = "`cargo xtask bench instructions --write` stores the new counts";
     if args.write {
         let text = serde_json::to_string_pretty(&Expected { compiler, ..expected }).map_err(failed)?;
         fs::write(EXPECTED, text + "\n").map_err(failed)?;

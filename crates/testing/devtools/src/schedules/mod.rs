@@ -68,7 +68,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
             };
             figures += played.map_err(|Failed(why)| {
                 let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
-                let again = format!("cargo xtask schedules --minutes 1 --seed {seed} --kind {}", kinds.join(" "));
+                let again = format!("cargo xtask sim schedules --minutes 1 --seed {seed} --kind {}", kinds.join(" "));
                 Failed(format!("{why}\nseed {seed}; to reproduce: {again}\ndata kept in: {}", folder.display()))
             })?;
             if now() >= until {
