@@ -21,7 +21,7 @@ pub fn since_start() -> Duration {
 /// Reads the wall clock, which can jump in both directions.
 #[inline]
 pub fn wall() -> SystemTime {
-    return_if_simulated!(world => UNIX_EPOCH + crate::simulation::UNIX_START + world.elapsed());
+    return_if_simulated!(world => UNIX_EPOCH + world.unix());
     SystemTime::now()
 }
 

@@ -3,6 +3,7 @@
 //!
 //! Time passes only while no task can run. The caller injects faults through [`Process`] and [`partition`].
 
+mod device;
 pub(crate) mod network;
 mod scheduler;
 #[cfg(test)]
@@ -19,13 +20,14 @@ use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use tokio::time::Instant;
 
+pub use self::device::Device;
 use self::network::Network;
 pub(crate) use self::scheduler::scheduled;
 use self::scheduler::{ProcessState, Scheduler, Status};
 use crate::TaskKind;
 
 /// The wall-clock time at which every simulation starts.
-pub(crate) const UNIX_START: Duration = Duration::from_secs(1_800_000_000);
+const UNIX_START: Duration = Duration::from_secs(1_800_000_000);
 
 thread_local! {
     static WORLD: RefCell<Option<Arc<World>>> = const { RefCell::new(None) };
@@ -52,6 +54,8 @@ pub(crate) struct World {
     pub(crate) values: Mutex<SmallRng>,
     pub(crate) failures: Mutex<Vec<String>>,
     pub(crate) injected_bug: Mutex<Option<&'static str>>,
+    /// The wall-clock time at `began`, plus all leaps since.
+    wall_origin: Mutex<Duration>,
     began: Instant,
     scheduler: Mutex<Scheduler>,
     network: Mutex<Network>,
@@ -69,6 +73,7 @@ pub fn run<T: 'static>(seed: u64, main: impl Future<Output = T> + 'static) -> Ou
         values: Mutex::new(SmallRng::from_rng(&mut streams)),
         failures: Mutex::default(),
         injected_bug: Mutex::default(),
+        wall_origin: Mutex::new(UNIX_START),
         began: runtime.block_on(async { Instant::now() }),
         scheduler: Mutex::new(Scheduler::new(SmallRng::from_rng(&mut streams))),
         network: Mutex::new(Network::new(SmallRng::from_rng(&mut streams))),
@@ -102,6 +107,11 @@ pub fn heal() {
     World::entered().network.lock().nameless.clear();
 }
 
+/// Sets the wall clock of all processes forward. Timers and the monotonic clock do not notice.
+pub fn leap(time: Duration) {
+    *World::entered().wall_origin.lock() += time;
+}
+
 /// Switches on the code behind [`has_injected_bug`](crate::has_injected_bug) with this name, in all processes.
 pub fn inject_bug(name: &'static str) {
     *World::entered().injected_bug.lock() = Some(name);
@@ -120,6 +130,11 @@ impl Process {
             process.kill();
         });
         process
+    }
+
+    /// Returns the process whose code is running, unless that is the first one or there is no simulation.
+    pub fn running() -> Option<Process> {
+        World::current().map(|world| world.running()).filter(|process| *process != Process::FIRST)
     }
 
     /// Drops the tasks of the process without polling them again, which closes its sockets.
@@ -154,6 +169,11 @@ impl World {
 
     pub(crate) fn elapsed(&self) -> Duration {
         self.began.elapsed()
+    }
+
+    /// The wall-clock time since 1970.
+    pub(crate) fn unix(&self) -> Duration {
+        *self.wall_origin.lock() + self.elapsed()
     }
 
     /// The process whose code is running.

@@ -8,14 +8,16 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
-use futures_util::future::Either;
+use futures_util::future::{BoxFuture, Either};
 use rand::Rng as _;
 use rand::rngs::SmallRng;
 
+use super::device::{self, Deferred, Device};
 use super::{Process, World};
 
-type TaskId = usize;
+pub(super) type TaskId = usize;
 
 pub(super) struct Scheduler {
     pub(super) processes: Vec<ProcessState>,
@@ -26,6 +28,9 @@ pub(super) struct Scheduler {
     ready: Vec<TaskId>,
     /// The task that is taking a step, or may do so when tokio polls it.
     turn: Option<TaskId>,
+    /// What the current step has done from its first blocking call on.
+    deferred: Vec<Deferred>,
+    is_in_step: bool,
     /// Wakes [`give_turns`].
     waker: Waker,
     random: SmallRng,
@@ -49,7 +54,7 @@ pub(crate) fn scheduled<F: Future + Unpin>(future: F) -> impl Future<Output = F:
     let Some(world) = World::current() else { return Either::Left(future) };
     let (id, process) = world.scheduler.lock().add_task();
     let waker = Arc::new(TaskWaker(Arc::downgrade(&world), id)).into();
-    Either::Right(Box::new(Scheduled { world, id, process, waker, future: Some(future) }))
+    Either::Right(Box::new(Scheduled { world, id, process, waker, future: Some(future), blocked: None }))
 }
 
 /// Draws a turn when something other than a step has woken tasks, such as a timer. It never ends.
@@ -73,6 +78,8 @@ impl Scheduler {
             tasks: Vec::new(),
             ready: Vec::new(),
             turn: None,
+            deferred: Vec::new(),
+            is_in_step: false,
             waker: Waker::noop().clone(),
             random,
         };
@@ -112,11 +119,26 @@ impl Scheduler {
         if self.turn == Some(id) {
             self.turn = None;
             self.waker.wake_by_ref();
+            // The task has panicked in its step.
+            for deferred in self.end_step() {
+                if let Deferred::Wake(id) = deferred {
+                    self.wake(id);
+                }
+            }
         }
     }
 
-    fn wake(&mut self, id: TaskId) {
-        if let Some((process, _)) = &self.tasks[id]
+    /// A call outside of any step, as from a destructor at the end of a task, takes no time.
+    pub(super) fn defer_call(&mut self, device: Device, time: Duration) {
+        if self.is_in_step {
+            self.deferred.push(Deferred::Call(device, time));
+        }
+    }
+
+    pub(super) fn wake(&mut self, id: TaskId) {
+        if !self.deferred.is_empty() {
+            self.deferred.push(Deferred::Wake(id));
+        } else if let Some((process, _)) = &self.tasks[id]
             && self.processes[process.0].status != Status::Frozen
             && let Err(place) = self.ready.binary_search(&id)
         {
@@ -125,6 +147,11 @@ impl Scheduler {
                 self.waker.wake_by_ref();
             }
         }
+    }
+
+    fn end_step(&mut self) -> Vec<Deferred> {
+        self.is_in_step = false;
+        std::mem::take(&mut self.deferred)
     }
 
     /// Ends the current turn, and gives the next one to any task that is ready.
@@ -156,20 +183,27 @@ impl Wake for TaskWaker {
     }
 }
 
-struct Scheduled<F> {
+struct Scheduled<F: Future> {
     world: Arc<World>,
     id: TaskId,
     process: Process,
     waker: Waker,
     /// `None` after the process has died.
     future: Option<F>,
+    blocked: Option<Blocked<F::Output>>,
+}
+
+/// A step that is still in its blocking calls.
+struct Blocked<T> {
+    calls: BoxFuture<'static, ()>,
+    result: Poll<Box<T>>,
 }
 
 impl<F: Future + Unpin> Future for Scheduled<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let Scheduled { world, id, process, waker, future } = self.get_mut();
+        let Scheduled { world, id, process, waker, future, blocked } = self.get_mut();
         let mut scheduler = world.scheduler.lock();
         if !scheduler.has_turn(*id, cx.waker()) {
             return Poll::Pending;
@@ -178,20 +212,39 @@ impl<F: Future + Unpin> Future for Scheduled<F> {
         drop(scheduler);
         let _inside = world.enter(*process);
         if is_dead {
-            *future = None;
+            (*future, *blocked) = (None, None);
         }
-        let polled =
-            future.as_mut().map_or(Poll::Pending, |future| Pin::new(future).poll(&mut Context::from_waker(waker)));
+        let cx = &mut Context::from_waker(waker);
+        let polled = loop {
+            if let Some(mut step) = blocked.take() {
+                if step.calls.as_mut().poll(cx).is_pending() {
+                    *blocked = Some(step);
+                    break Poll::Pending;
+                }
+                if let Poll::Ready(result) = step.result {
+                    break Poll::Ready(*result);
+                }
+            }
+            let Some(future) = future else { break Poll::Pending };
+            world.scheduler.lock().is_in_step = true;
+            let result = Pin::new(future).poll(cx);
+            let deferred = world.scheduler.lock().end_step();
+            if deferred.is_empty() {
+                break result;
+            }
+            let calls = Box::pin(device::replay(world.clone(), deferred));
+            *blocked = Some(Blocked { calls, result: result.map(Box::new) });
+        };
         world.scheduler.lock().draw_turn(world);
         polled
     }
 }
 
-impl<F> Drop for Scheduled<F> {
+impl<F: Future> Drop for Scheduled<F> {
     fn drop(&mut self) {
         // A destructor may start tasks, which belong to the same process.
         let _inside = self.world.enter(self.process);
-        self.future = None;
+        (self.future, self.blocked) = (None, None);
         self.world.scheduler.lock().remove_task(self.id);
     }
 }

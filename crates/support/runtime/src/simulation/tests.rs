@@ -103,3 +103,36 @@ fn the_kind_of_a_task_decides_whether_its_process_survives() {
         assert_eq!((outcome.result, outcome.failures.len()), (survives, failures), "{kind:?}: {ending}");
     }
 }
+
+#[test]
+fn blocking_calls_share_their_device_and_delay_results_and_wake_ups() {
+    run(1, async {
+        let device = Device::idle();
+        let calls = |count| {
+            let device = device.clone();
+            crate::blocking("calls", move || (0..count).for_each(|_| device.occupy(Duration::from_micros(250))))
+        };
+        let (long, short) = (calls(4000), calls(40));
+        short.await.unwrap();
+        assert!((10..50).contains(&clock::since_start().as_millis()), "{:?}", clock::since_start());
+        long.await.unwrap();
+        assert!((1010..1015).contains(&clock::since_start().as_millis()), "{:?}", clock::since_start());
+
+        let (done, is_done) = tokio::sync::oneshot::channel();
+        spawn(TaskKind::Job("commit"), async move {
+            device.occupy(MINUTE);
+            done.send(()).unwrap();
+            pending().await
+        });
+        is_done.await.unwrap();
+        assert_eq!(clock::since_start().as_secs(), 61);
+    });
+}
+
+#[test]
+fn a_leap_moves_only_the_wall_clock() {
+    run(1, async {
+        leap(MINUTE);
+        assert_eq!((clock::unix(), clock::since_start()), (UNIX_START + MINUTE, Duration::ZERO));
+    });
+}
