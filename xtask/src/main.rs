@@ -9,6 +9,7 @@ mod fuzz;
 mod lint;
 mod prerequisites;
 mod python;
+mod site;
 mod steps;
 mod tiers;
 
@@ -47,6 +48,7 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
     match (action, arguments) {
         (Action::Test, parts) => with_step_table(|steps| tiers::run(steps, parts)),
         (Action::Lint, []) => with_step_table(|steps| lint::quick(steps).and_then(|()| lint::clippy(steps))),
+        (Action::Docs, []) => site::build(),
         (Action::SimPlatform, [seeds]) => {
             let test = [
                 "test",
@@ -60,7 +62,7 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
             run::command(&run::cargo_program(), &test, &[("SIM_SEEDS", seeds)])
         }
         (Action::PlainScript(script), []) => python::script(script, &[]),
-        (Action::Lint | Action::SimPlatform | Action::PlainScript(_), _) => {
+        (Action::Lint | Action::Docs | Action::SimPlatform | Action::PlainScript(_), _) => {
             let name = command_line[..command_line.len() - arguments.len()].join(" ");
             Err(Failed(format!("wrong arguments: see `cargo xtask {name} --help`")))
         }
