@@ -2,8 +2,11 @@
 
 import subprocess
 
+import pytest
 from crashing import XTASK
 from hulse import BINARY
+
+pytestmark = pytest.mark.long
 
 
 def test_no_schedule_breaks_a_promise():

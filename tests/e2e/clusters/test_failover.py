@@ -55,6 +55,7 @@ def load():
         assert verdict.is_clean(), verdict
 
 
+@pytest.mark.long
 def test_a_bundle_always_arrives_at_its_destination(running, load):
     brokers = [running.broker(**PATIENT) for _ in range(3)]
     flow = load(*brokers)
@@ -117,6 +118,7 @@ def test_a_live_broker_that_refuses_connections_keeps_its_bundles(running):
         other.stop()
 
 
+@pytest.mark.long
 def test_a_stopping_broker_hands_over_and_a_killed_one_is_not_waited_for(running, load):
     first, second = running.broker(**PATIENT), running.broker(**PATIENT)
     flow = load(first, second)
@@ -135,6 +137,7 @@ def test_a_stopping_broker_hands_over_and_a_killed_one_is_not_waited_for(running
     assert second.get("/admin/v2/brokers") == [second.id]
 
 
+@pytest.mark.long
 def test_a_broker_that_is_killed_and_restarted_at_once_serves_its_bundle_again(running):
     first, second = running.broker(**PATIENT), running.broker(**PATIENT)
     namespace = f"public/{next(NAMESPACES)}"
@@ -194,6 +197,7 @@ def test_a_bookie_that_stands_still_is_replaced(running, load):
     assert "bookie replaced" in broker.log_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stripes", ["false", "true"])
 def test_no_publish_fails_while_a_bookie_without_a_spare_is_away(running, load, stripes):
     for bookie in running.bookies:

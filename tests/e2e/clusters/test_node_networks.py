@@ -20,6 +20,8 @@ from nodes import AFTER_A_FAULT, refusal
 from pulsar_support import connected
 from test_nodes import FEW_PARTITIONS, QUICK, check_backlog, quorums, shell, unload, write
 
+pytestmark = pytest.mark.long
+
 PATIENT = {"metadataStoreSessionTimeoutMillis": 600_000, "bookkeeperClientTimeoutInSeconds": 600} | FEW_PARTITIONS
 PATIENT["journalPrefillSegments"] = False
 # A new node tries to join for the length of a session.

@@ -114,6 +114,7 @@ def test_the_new_requests_and_verbs(server):
     assert "NOT_STARTED" in admin(server, "metadata-migration status")
 
 
+@pytest.mark.long
 def test_what_a_newer_broker_has_stored_is_kept(start_cluster):
     running = start_cluster(store=cluster.zookeeper)
     broker, nodes = running.broker(forceDeleteNamespaceAllowed="true"), Nodes(running.server.port)
@@ -152,6 +153,7 @@ def test_what_a_newer_broker_has_stored_is_kept(start_cluster):
     assert FUTURE in nodes.get(locator)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_bookie_frozen", [False, True])
 def test_a_migration_to_oxia_is_held_up_and_a_migrated_store_is_refused(start_cluster, is_bookie_frozen):
     running = start_cluster(store=cluster.zookeeper)

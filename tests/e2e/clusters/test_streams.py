@@ -133,6 +133,7 @@ def test_a_java_producer_is_told_twice_to_give_up_its_sends_to_a_sealed_segment(
     assert wire.send(without_layout, b"late")[0] == CLOSE_PRODUCER
 
 
+@pytest.mark.long
 def test_a_sealed_segment_is_assigned_anew_to_a_java_consumer_that_acknowledges_nothing(configured):
     server = configured(**FIXED)
     change(server, "PUT", "x", {})
@@ -219,6 +220,7 @@ def test_the_end_of_a_segment_confirms_its_acknowledgements(configured):
     assert consume(server, PARENT).read()[0] == END_OF_TOPIC
 
 
+@pytest.mark.long
 def test_a_subscription_expires_when_it_is_unused_on_all_segments(start_cluster):
     running = start_cluster(store=cluster.zookeeper)
     server = running.broker(subscriptionExpirationTimeMinutes=60, scalableTopicAutoScaleIntervalSeconds=1, **FIXED)
@@ -253,6 +255,7 @@ def test_a_subscription_at_the_end_of_a_sealed_segment_begins_then_on_its_childr
     consume(server, LOW, earliest=False).receive(b"after")
 
 
+@pytest.mark.long
 def test_a_group_spans_brokers_and_waits_for_a_lost_member(start_cluster):
     running = start_cluster(store=cluster.zookeeper)
     one, other = (running.broker(scalableTopicConsumerSessionGracePeriodSeconds=3600, **FIXED) for _ in range(2))

@@ -5,11 +5,14 @@ import hashlib
 import secrets
 import urllib.parse
 
+import pytest
 from console_support import CHECKS, drive
 from keycloak import PROVIDER
 from proxies import Proxy
 from test_console import browse
 from test_open_id import Pages, encode, issuer
+
+pytestmark = pytest.mark.long
 
 assert browse and issuer  # Fixtures.
 
