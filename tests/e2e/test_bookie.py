@@ -97,6 +97,7 @@ def test_other_folders_and_other_clusters_are_refused(bookie_of, tmp_path):
     assert bookie.connect().read(1, 0) == b"x"
 
 
+@pytest.mark.long
 def test_a_lost_session_and_a_restarted_zookeeper(bookie_of, zookeeper):
     first, second = bookie_of().start(), bookie_of().start()
     for pattern in ("no longer registered", "metadata", "cannot register", "zookeeper_client"):

@@ -10,6 +10,8 @@ import pytest
 import wire
 from hulse import OUTAGE_SECONDS, Server, until
 
+pytestmark = pytest.mark.long
+
 MB = 1 << 20
 EARLIEST = pulsar.InitialPosition.Earliest
 PERSISTENCE_ERROR, SERVICE_NOT_READY = 2, 6

@@ -216,6 +216,7 @@ def test_keys_stay_in_order_while_consumers_come_and_go(server, batched):
     assert (final["msgInReplay"], final["drainingHashesCount"]) == (0, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["failover", "key_shared"])
 def test_keys_stay_in_order_when_the_server_is_killed(server, kind):
     keys, per_key, topic = 50, 200, "crashed"
@@ -294,6 +295,7 @@ def test_every_size_of_the_receiver_queue(server, kind, queue):
         assert seen == sorted(seen)
 
 
+@pytest.mark.long
 def test_the_chunks_of_a_message_go_to_one_consumer(server):
     client = pulsar.Client(server.url)
     consumers = [client.subscribe("chunks", "sub", consumer_type=KINDS["shared"]) for _ in range(3)]

@@ -41,6 +41,7 @@ def running(tmp_path):
     running.stop()
 
 
+@pytest.mark.long
 def test_brokers_share_the_policies_of_topics(running):
     brokers = one, two = running.broker(), running.broker()
     for index, name in enumerate(NAMES):

@@ -18,6 +18,8 @@ from kafka_support import client_options, consume
 from mqtt_support import PUBACK, Wire, packet, publish_packet, text
 from test_authentication import CLASSES, SECRET, token
 
+pytestmark = pytest.mark.long
+
 ADMIN = token("admin")
 OLD_SECRET = "the-secret-of-an-earlier-release"
 LIMIT = 3

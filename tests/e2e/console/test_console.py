@@ -35,6 +35,7 @@ def browse():
     return functools.partial(drive, CHECKS / "browser.js")
 
 
+@pytest.mark.long
 def test_everyday_work_in_the_console(browse, configured):
     # On a busy machine, the browser reaches the unused topics only after minutes.
     server = configured(brokerDeleteInactiveTopicsEnabled="false")
@@ -128,6 +129,7 @@ def test_the_files_are_compressed_and_revalidated(server):
     assert fetch(if_none_match='"other"')[::2] == (200, plain)
 
 
+@pytest.mark.long
 def test_the_console_has_only_the_rights_of_the_token(browse, guarded):
     server = guarded(authorizationEnabled="true", superUserRoles="admin")
     assert server.call("PUT", f"{TOPICS}/visible")[0] == 204
@@ -149,11 +151,13 @@ def test_the_console_has_only_the_rights_of_the_token(browse, guarded):
         assert server.call("GET", path)[0] == 401
 
 
+@pytest.mark.long
 def test_the_anonymous_role_follows_a_session(browse, guarded):
     server = guarded(authorizationEnabled="true", superUserRoles="admin", anonymousUserRole="guest")
     browse("anonymous", server, token("admin"))
 
 
+@pytest.mark.long
 def test_a_read_only_console_changes_nothing(browse, configured):
     server = configured(consoleReadOnly="true")
     app = client(server)

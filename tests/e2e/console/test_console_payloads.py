@@ -69,6 +69,7 @@ def test_every_look_at_a_message_is_audited(guarded):
     assert "private" not in server.log_text()
 
 
+@pytest.mark.long
 def test_a_console_that_hides_payloads_gets_none(browse, configured):
     server = configured(consoleHidePayloads="true", httpAllowedOrigins="shop.example,console.example")
     app = client(server)

@@ -194,6 +194,7 @@ def test_the_copy_to_another_cluster_is_a_step(tmp_path):
         west.stop()
 
 
+@pytest.mark.long
 def test_a_slow_bookie_is_named_as_the_cause_and_a_silent_node_as_missing(start_cluster):
     running = start_cluster(bookies=2, zkTimeout=30_000)
     fast, slow = running.bookies
@@ -367,6 +368,7 @@ def test_a_dead_or_silent_collector_costs_only_a_counter(configured, monkeypatch
     assert server.log_text().count("cannot export spans") == (0 if is_listening else 1)
 
 
+@pytest.mark.long
 def test_the_console_shows_a_waterfall(browse, server):
     app = client(server)
     consumer = app.subscribe("traced", '<b>"x" 😀 שלום')

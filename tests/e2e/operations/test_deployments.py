@@ -75,6 +75,7 @@ def test_a_standalone_server_advertises_its_service_by_default(tmp_path):
     assert container.probes == [("http", 8080, "/status.html")] * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("store", "members"), [("etcd", 3), ("zookeeper", 1)])
 def test_the_chart_runs_a_cluster(tmp_path, store, members):
     resources = render_chart(tmp_path, {"mode": "cluster", "metadata": {"store": store, "replicas": members}})
@@ -181,6 +182,7 @@ def test_listeners_in_the_keys_get_service_ports(tmp_path):
     assert {port["port"] for port in resources["Service", "demo"]["spec"]["ports"]} == {6650, 8080, 1884, 19092, 5672}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("mode", "role"), [("standalone", "standalone"), ("cluster", "broker"), ("nodes", "node")])
 def test_the_switches_secure_every_protocol(tmp_path, mode, role):
     authority, is_cluster = Authority(tmp_path / "certificates"), mode != "standalone"
@@ -227,6 +229,7 @@ def test_the_switches_secure_every_protocol(tmp_path, mode, role):
         assert running.complaints_about_keys() == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("more", [("-f", "authentication.yaml"), ("--env-file", "zookeeper.env")], ids=["etcd", "zk"])
 def test_the_compose_file_runs_a_cluster(tmp_path, more):
     token, (option, file) = admin_token(), more
@@ -243,6 +246,7 @@ def test_the_compose_file_runs_a_cluster(tmp_path, more):
         assert running.complaints_about_keys() == []
 
 
+@pytest.mark.long
 def test_the_compose_file_of_nodes_runs_a_cluster(tmp_path):
     with Deployment(tmp_path, compose_services("-f", PACKAGING / "cluster/nodes.yaml")) as running:
         exchange(f"pulsar://{running.start().address('proxy', 6650)}")

@@ -222,6 +222,7 @@ def test_exchanges_give_each_matching_queue_one_copy(channel, queue):
     assert drain(channel, two) == [b"both", b"alternate", b"blind"]
 
 
+@pytest.mark.long
 def test_large_messages_reach_more_queues_than_fit_into_memory_at_once(channel, queue):
     channel.exchange_declare("wide", "fanout")
     names, bodies = [queue() for _ in range(6)], [bytes([number]) * (3 << 20) for number in range(2)]
@@ -365,6 +366,7 @@ def test_temporary_queues_go_with_their_users(broker, connection, channel, queue
     assert is_gone(unused)
 
 
+@pytest.mark.long
 def test_a_queue_does_not_expire_while_it_is_being_declared(broker):
     def declare(client):
         with connect(broker, heartbeat=0) as connection:

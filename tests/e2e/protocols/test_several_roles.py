@@ -89,6 +89,7 @@ def test_every_role_counts_in_every_protocol(guarded):
         assert until(lambda: amqp.drain(channel, "dead")) == [b"m"]
 
 
+@pytest.mark.long
 def test_mqtt_sessions_keep_their_roles_between_brokers(start_cluster):
     running, listeners = start_cluster(), [listener(), listener()]
     settings = GUARDED | own_token(token("admin")) | {"authenticationProviders": f"{CLASSES}Token"}
