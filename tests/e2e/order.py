@@ -1,17 +1,18 @@
-"""Writes `crates/hulse/order.txt`: the functions that a server runs for each message, then those of its start.
+"""`order.py FILE` writes a linker script with the functions that a server runs for each message, then those of its start.
 
-The system maps a program by blocks of pages, so functions that lie together cost less memory and fewer misses of caches. A list that is
-out of date loses some of that, and nothing else. Needs `valgrind`, `objdump`, and a binary with its symbols."""
+`xtask/src/order.rs` calls it for each release build. Needs `valgrind`, `objdump`, and a binary with its symbols."""
 
 import collections
+import itertools
 import pathlib
 import re
+import shutil
 import subprocess
+import sys
 import tempfile
 
-from hulse import BINARY, HERE, Host, Server
+from hulse import BINARY, HERE, Host, Server, until
 
-ORDER = pathlib.Path(__file__).parents[2] / "crates/hulse/order.txt"
 MESSAGES = 2000
 
 
@@ -31,8 +32,9 @@ def calls(binary, folder):
     """How often each function is called while a server starts and passes messages on, and the hashes of its called instances."""
     counts = folder / "counts"
     counting = ("valgrind", "--tool=callgrind", "--demangle=no", "--compress-strings=no", f"--callgrind-out-file={counts}")
-    server = Server(folder / "data", binary=binary, host=Host(HERE.address, counting)).start()
+    server = Server(folder / "data", binary=binary, host=Host(HERE.address, counting)).start(wait=False)
     try:
+        until(server.healthy, 300, "the server under valgrind")
         load = lambda *what: subprocess.Popen([binary, "perf", *what, "t", "-u", server.url, "-m", str(MESSAGES)], stdout=subprocess.DEVNULL)
         both = [load("consume", "-sp", "Earliest"), load("produce", "-r", "200", "--warmup-time", "0")]
         assert [one.wait(120) for one in both] == [0, 0]
@@ -52,12 +54,32 @@ def calls(binary, folder):
     return found, hashes
 
 
+def linker_script(names, hashes):
+    """Places the functions in the order of `names`. Each is `CRATE NAME`, or a whole symbol of the standard library."""
+    exact, by_name = [], []
+    for name in names:
+        crate, _, symbol = name.rpartition(" ")
+        files, prefix = (f"*.{crate}.*.o", f"_ZN{symbol}17h") if crate else ("*", symbol)
+        exact += [(files, f"{prefix}{one}E") for one in sorted(hashes[name])]
+        by_name.append((files, f"{prefix}*"))
+    # A name matches all instances of a generic function, and most of those never run. So the instances that have run come first.
+    # The linker goes through all sections once for each rule, so the functions of a crate share one.
+    rules = [
+        f"{files}({' '.join(f'.text.{symbol} .text.unlikely.{symbol}' for _, symbol in group)})\n"
+        for symbols in (exact, by_name)
+        for files, group in itertools.groupby(symbols, key=lambda pair: pair[0])
+    ]
+    return f"SECTIONS {{ .text.used : {{\n{''.join(rules)}}} }} INSERT BEFORE .text;\n"
+
+
 def main():
+    if missing := [program for program in ("valgrind", "objdump") if not shutil.which(program)]:
+        sys.exit(f"cannot order the functions: install {' and '.join(missing)}")
     with tempfile.TemporaryDirectory() as folder:
         found, hashes = calls(BINARY, pathlib.Path(folder))
     names = sorted(found, key=lambda name: (found[name] < MESSAGES // 4, name))
-    ORDER.write_text("".join(" ".join([name, *sorted(hashes[name])]) + "\n" for name in names))
-    print(f"{len(found)} functions")
+    pathlib.Path(sys.argv[1]).write_text(linker_script(names, hashes))
+    print(f"{len(found)} functions are ordered")
 
 
 if __name__ == "__main__":

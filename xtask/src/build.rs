@@ -2,9 +2,9 @@
 
 use crate::run::{self, Failed, cargo};
 
-/// Builds the release binary of the server and returns its path.
+/// Builds the release binary of the server, with its functions ordered as in the packages, and returns its path.
 pub fn release_binary() -> Result<String, Failed> {
-    cargo(&["build", "--release", "--package", "hulse"])?;
+    crate::order::build(path("release/hulse").as_ref(), &[], &[])?;
     Ok(path("release/hulse"))
 }
 

@@ -6,4 +6,5 @@
 pub mod build;
 pub mod compute;
 pub mod fuzz_targets;
+pub mod order;
 pub mod run;

@@ -15,6 +15,7 @@ import pytest
 pytest.register_assert_rewrite("bookies", "cluster", "hulse", "languages", "wire")
 
 import cluster  # noqa: E402
+import languages  # noqa: E402
 from hulse import HERE  # noqa: E402
 
 E2E = pathlib.Path(__file__).resolve().parents[1]
@@ -25,6 +26,12 @@ CLONE_NEWNET = 0x40000000
 def pytest_configure():
     # The default memory limit follows the machine, and no test may depend on that.
     os.environ.setdefault("HULSE_TEST_MEMORY", "4G")
+
+
+def pytest_runtest_setup(item):
+    # Without valgrind the functions of the release binary are not ordered, and its memory figures do not hold.
+    if item.get_closest_marker("release") and not shutil.which("valgrind"):
+        languages.missing("valgrind")
 
 
 def threads_named(server, name):

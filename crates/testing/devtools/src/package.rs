@@ -16,9 +16,9 @@ use clap::Parser;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use tar::{Builder, EntryType, Header};
-use xtask::compute;
+use xtask::{compute, order};
 
-use crate::run::{self, Failed, command, failed};
+use crate::run::{self, Failed, failed};
 
 #[derive(Parser)]
 pub(crate) struct Args {
@@ -103,9 +103,9 @@ fn static_binary() -> Result<PathBuf, Failed> {
         Err(_) => VERSION.to_owned(),
     };
     let flags = [("HULSE_VERSION", version.as_str()), STATIC];
-    let arguments = ["build", "--release", "--locked", "--package", "hulse", "--target", &target];
-    command(&run::cargo_program(), &arguments, &flags)?;
-    Ok(run::target().join(target).join("release/hulse"))
+    let binary = run::target().join(&target).join("release/hulse");
+    order::build(&binary, &["--locked", "--target", &target], &flags)?;
+    Ok(binary)
 }
 
 /// Returns the architecture name that Debian and container images use.

@@ -1,7 +1,7 @@
 //! Runs programs and futures. The functions for programs come from the `xtask` crate.
 
 pub(crate) use xtask::build::{release_binary, release_binary_with_symbols};
-pub(crate) use xtask::run::{Failed, cargo, cargo_program, clients, command, failed, output, target};
+pub(crate) use xtask::run::{Failed, cargo, clients, command, failed, output, target};
 
 /// Runs `work` to its end on the current thread.
 pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failed>>) -> Result<T, Failed> {
