@@ -67,7 +67,17 @@ pub struct AuthenticationConfig {
 }
 
 /// The authentication settings of the Pulsar listener and of the HTTP listener. `None` if authentication is disabled.
-pub type ListenerAuthentication = Option<(pulsar_listener::Authentication, admin::Authentication)>;
+pub type ListenerAuthentication = Option<(pulsar_listener::Authentication, HttpAuthentication)>;
+
+/// The authentication settings of the HTTP ports.
+#[derive(Clone, Debug)]
+pub struct HttpAuthentication {
+    pub authenticator: Authenticator,
+    /// Whether the metrics endpoint also requires authentication.
+    pub authenticates_metrics: bool,
+    /// Whether requests never get the anonymous role.
+    pub is_strict: bool,
+}
 
 /// The reason why the credentials with which a broker authenticates to other brokers cannot be loaded.
 #[derive(Debug, Error)]
@@ -106,7 +116,7 @@ impl AuthenticationConfig {
         let renewal_time = Duration::from_secs(self.keys.renewal_seconds.0.into());
         let pulsar = pulsar_listener::Authentication { authenticator: authenticator.clone(), renewal_time };
         let (authenticates_metrics, is_strict) = (self.keys.guards_metrics, self.keys.is_strict);
-        Ok(Some((pulsar, admin::Authentication { authenticator, authenticates_metrics, is_strict })))
+        Ok(Some((pulsar, HttpAuthentication { authenticator, authenticates_metrics, is_strict })))
     }
 }
 

@@ -57,16 +57,20 @@ keys! {
 impl Values {
     /// Adds the keys of a `functions_worker.yml` that are not set yet, and returns those that have a value and no
     /// effect. A worker inside a broker takes its addresses and security from that broker, so it uses only
-    /// [`FunctionKeys`].
+    /// [`FunctionKeys`]. The caller brings the parser, so that a server without functions is built without one.
     ///
     /// # Errors
     /// The file is not a YAML mapping, or has a security key that cannot be enforced.
-    pub fn add_worker_file(&mut self, path: &Path, is_own_process: bool) -> Result<Vec<String>, ConfigError> {
+    pub fn add_worker_file(
+        &mut self,
+        path: &Path,
+        is_own_process: bool,
+        parse_yaml: fn(&str) -> Option<BTreeMap<String, Yaml>>,
+    ) -> Result<Vec<String>, ConfigError> {
         let unreadable = |source| ConfigError::Unreadable { path: path.to_owned(), source };
         let text = java_properties::text(&std::fs::read(path).map_err(unreadable)?);
-        // The parser's message quotes lines of the file, which may hold secrets.
-        let not_yaml = |_| unreadable(std::io::Error::other("expected YAML with one `key: value` for each key"));
-        let mut file: BTreeMap<String, Yaml> = serde_saphyr::from_str(&text).map_err(not_yaml)?;
+        let not_yaml = || unreadable(std::io::Error::other("expected YAML with one `key: value` for each key"));
+        let mut file = parse_yaml(&text).ok_or_else(not_yaml)?;
         if let Some(Yaml::Object(properties)) = file.remove("properties") {
             file.extend(properties);
         }
@@ -119,7 +123,7 @@ mod tests {
         let sets = ["functionsDirectory=set".to_owned()];
         let mut values = Values::collect(ProcessKind::Standalone, None, std::iter::empty(), &sets).unwrap();
         assert_eq!(
-            values.add_worker_file(file.path(), false).unwrap(),
+            values.add_worker_file(file.path(), false, |text| serde_saphyr::from_str(text).ok()).unwrap(),
             ["functionRuntimeFactoryConfigs", "workerPort"]
         );
         let keys = FunctionKeys::parse(&values).unwrap();

@@ -59,7 +59,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 use tracing::warn;
 
-pub use authentication_keys::{AuthenticationKeys, ListenerAuthentication, OwnCredentialsError};
+pub use authentication_keys::{AuthenticationKeys, HttpAuthentication, ListenerAuthentication, OwnCredentialsError};
 pub use bookie_ignored::IgnoredKey;
 pub use bookie_keys::{Bookie, PolicyClass};
 pub use cluster_keys::{Cluster, Names, SessionExpiredPolicy};

@@ -1,7 +1,7 @@
 //! The keys that limit the connections and request sizes of untrusted clients, shared by `hulse standalone` and `hulse
 //! broker`.
 
-use admin::{Limits, Site};
+use http_server::{Limits, Site};
 
 use super::cluster_keys::Names;
 use super::limit;

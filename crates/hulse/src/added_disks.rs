@@ -15,7 +15,7 @@ use thiserror::Error;
 use tracing::{info, warn};
 
 use crate::data_folder::{self, DataFolderError};
-use crate::metadata_command::write_durably;
+use crate::files::{bookie_folder, write_durably};
 use crate::recovery_report;
 
 /// A JSON list of pairs: the id of a log, and its last path. A relative path is inside the data directory.
@@ -113,7 +113,7 @@ impl AddedDisks {
         }
         let log = match identify_log(&*disk, &BookieConfig::default().folder).map_err(failed(&full))? {
             LogFinding::Number(log) if self.listed.iter().any(|(listed, _)| *listed == log) => Some(log),
-            LogFinding::Empty if !crate::bookie::folder(&full.to_string_lossy()).cookie_file().exists() => None,
+            LogFinding::Empty if !bookie_folder(&full.to_string_lossy()).cookie_file().exists() => None,
             LogFinding::Number(_) | LogFinding::Empty | LogFinding::Unreadable => {
                 return Err(DisksError::Foreign(full));
             }

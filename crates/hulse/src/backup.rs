@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use cli_common::terminal::print_line;
 use disk::{OpenDiskError, RealDisk};
 use hulse_config::memory::ByteSize;
 use runtime::clock;
@@ -104,7 +105,7 @@ pub(crate) fn run(args: &Args) -> Result<(), AnyError> {
     let copied = copy(root, &target, &mut meter)?;
     meter.end();
     let seconds = now().duration_since(began).as_secs_f64();
-    cli_tools::print_line(&format!(
+    print_line(&format!(
         "copied `{}` to `{}`: {} in {seconds:.1} s\n\
          not copied: objects in tiered storage, if any ledgers were offloaded",
         root.display(),
@@ -133,7 +134,7 @@ fn copy(root: &Path, target: &Path, meter: &mut ProgressMeter) -> Result<u64, An
                         std::thread::sleep(Duration::from_millis(50));
                     }
                     Err(error @ ControlError::Unreachable { .. }) => {
-                        return Err(format!("{}: {in_use}", cli_tools::chain(&error)).into());
+                        return Err(format!("{}: {in_use}", cli_common::chain(&error)).into());
                     }
                     copied => return Ok(copied?),
                 }

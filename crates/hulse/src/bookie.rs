@@ -46,7 +46,7 @@ use thiserror::Error;
 use tracing::{info, warn};
 
 use self::folders::{Folders, Tiers};
-pub(crate) use self::folders::{cookie, folder, has_cookie};
+pub(crate) use self::folders::{cookie, has_cookie};
 pub(crate) use self::settings::{Budget, ClusterSettings, remote_config};
 pub(crate) use self::web::{HttpPorts, process_metrics};
 use crate::machine::{Machine, RealMachine};

@@ -139,6 +139,7 @@ impl BookieAccess for InProcess {
     }
 }
 
+#[cfg(feature = "cli")]
 #[async_trait]
 impl metadata_backup::Inventory for InProcess {
     async fn ledgers(&self) -> Result<BTreeSet<LedgerId>, BookieError> {

@@ -160,7 +160,7 @@ async fn serve_command(
     };
     let answer = match copy(&mut connection, data, target, stopped).await {
         Ok(copied) => format!("done {copied}\n"),
-        Err(error) => format!("failed {}\n", cli_tools::chain(&error).replace('\n', " ")),
+        Err(error) => format!("failed {}\n", cli_common::chain(&error).replace('\n', " ")),
     };
     tokio::time::timeout(COMMAND_TIMEOUT, connection.write_all(answer.as_bytes())).await?
 }
@@ -220,7 +220,7 @@ async fn copy(
     let result = result.unwrap_or_else(|_| Err(failed(io::Error::other("the backup thread panicked"))));
     match &result {
         Ok(bytes) => info!(target = %target.display(), bytes, "backup finished"),
-        Err(error) => info!(target = %target.display(), error = cli_tools::chain(error), "backup failed"),
+        Err(error) => info!(target = %target.display(), error = cli_common::chain(error), "backup failed"),
     }
     result
 }

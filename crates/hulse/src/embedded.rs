@@ -12,10 +12,11 @@ use thiserror::Error;
 use tokio::sync::oneshot;
 
 use crate::frontend::Frontend;
-use crate::listeners;
 use crate::process::{self, AnyError};
 use crate::standalone::{Args, Config, Running};
+use crate::{features, listeners};
 
+/// The keys of a listener that is not built are left out.
 const DEFAULTS: &[(&str, &str)] = &[
     ("advertisedAddress", "127.0.0.1"),
     ("brokerServicePort", "0"),
@@ -67,6 +68,7 @@ impl Server {
     /// Starts a server whose data is deleted when it is dropped, and blocks until it is ready.
     ///
     /// `settings` are keys of `hulse standalone` with their values. Keys in environment variables do not apply.
+    /// A key of a Cargo feature that is not built is an error.
     pub fn start(settings: &[(&str, &str)]) -> Result<Self, StartError> {
         let directory = TempDir::with_prefix("hulse-").map_err(|error| StartError(error.into()))?;
         let mut server = Self::start_in(directory.path(), settings)?;
@@ -84,27 +86,27 @@ impl Server {
         &self.addresses.pulsar
     }
 
-    /// The URL of the REST API, the WebSockets and the console.
+    /// The URL of the REST API, the WebSockets and the console. Without the Cargo feature `http`, it refuses every request.
     pub fn http_url(&self) -> &str {
         &self.addresses.http
     }
 
-    /// The `host:port` for Kafka's clients, unless the settings have turned the protocol off.
+    /// The `host:port` for Kafka's clients, unless the settings or the Cargo features leave the protocol out.
     pub fn kafka_bootstrap_servers(&self) -> Option<&str> {
         self.addresses.kafka.as_deref()
     }
 
-    /// The URL for MQTT clients, unless the settings have turned the protocol off.
+    /// The URL for MQTT clients, unless the settings or the Cargo features leave the protocol out.
     pub fn mqtt_url(&self) -> Option<&str> {
         self.addresses.mqtt.as_deref()
     }
 
-    /// The URL for AMQP 0.9.1 clients, unless the settings have turned the protocol off.
+    /// The URL for AMQP 0.9.1 clients, unless the settings or the Cargo features leave the protocol out.
     pub fn amqp_url(&self) -> Option<&str> {
         self.addresses.amqp.as_deref()
     }
 
-    /// The `host:port` for RocketMQ's clients, unless the settings have turned the protocol off.
+    /// The `host:port` for RocketMQ's clients, unless the settings or the Cargo features leave the protocol out.
     pub fn rocketmq_name_server(&self) -> Option<&str> {
         self.addresses.rocketmq.as_deref()
     }
@@ -154,9 +156,11 @@ fn configure(data_dir: &Path, settings: &[(&str, &str)]) -> Result<(Args, Config
     let mut option = OsString::from("--data-dir=");
     option.push(std::path::absolute(data_dir)?);
     let args = Args::try_parse_from(["standalone".into(), option])?;
-    let sets = Vec::from_iter(DEFAULTS.iter().chain(settings).map(|(key, value)| format!("{key}={value}")));
-    let mut values =
-        Values::collect_known(listeners::known_keys(), ProcessKind::Standalone, None, std::iter::empty(), &sets)?;
+    settings.iter().try_for_each(|(key, value)| features::check_setting(key, value))?;
+    let known = listeners::known_keys();
+    let defaults = DEFAULTS.iter().filter(|(key, _)| known.is_used(ProcessKind::Standalone, key));
+    let sets = Vec::from_iter(defaults.chain(settings).map(|(key, value)| format!("{key}={value}")));
+    let mut values = Values::collect_known(known, ProcessKind::Standalone, None, std::iter::empty(), &sets)?;
     if values.text(FUNCTIONS) != Some("false") {
         return Err(values.bad_value(FUNCTIONS, "false, because only the program `hulse` can run functions").into());
     }

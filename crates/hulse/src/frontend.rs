@@ -3,14 +3,13 @@
 //! itself.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin::{Admin, Sample, Settings};
-use authentication::BadSettings;
+use authentication::{Authenticator, BadSettings};
 use broker::{Broker, BrokerConfig, DynamicSettings, Listener, SettingOverrides, TransactionsConfig};
-use client::{ClientOptions, UrlError};
+use cli_common::terminal::print_line;
+use client::ClientOptions;
 use hulse_config::memory::Budget;
 use hulse_config::{
     CLUSTER_DYNAMIC_KEYS, ConfigError, DYNAMIC_KEYS, ListenerAuthentication, ListenerConfig, LoadBalancerKeys,
@@ -19,29 +18,28 @@ use hulse_config::{
 use managed_ledger::Context;
 use network::{ConnectionLimits, Network};
 use peers::{Peers, Registration};
-use pulsar_listener::LocalPort;
 use runtime::TaskKind;
 use runtime::net::BoundPort;
+use telemetry::Sample;
 use thiserror::Error;
 use tls::ServerTls;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tracing::warn;
-use web_console::{Console, SqlService};
-use websocket::WebSockets;
 
 use crate::functions::{self, FunctionsConfig};
+use crate::http_api::{self, HttpApi, WebSockets};
 use crate::listeners::{
-    Binding, BoundListeners, CheckedListeners, ListenError, ListenerError, Listeners, PULSAR_VERSION, RunningListeners,
-    Services, listen_at, listen_extra,
+    Binding, BoundListeners, CheckedListeners, ListenError, ListenerError, Listeners, RunningListeners, Services,
+    listen_at, listen_extra,
 };
 use crate::offloading::Offloading;
 use crate::outbound_tls::{self, OutboundTlsError};
 use crate::process::{self, AnyError};
-use crate::samples;
 use crate::tls_ports::{self, TlsPortError};
 use crate::tracer::{self, SpanExport};
+use crate::{features, samples};
 
 /// The configuration of all ports of a broker.
 pub(crate) struct PortConfig {
@@ -60,8 +58,8 @@ pub(crate) struct Ports {
     /// The additional HTTP and HTTPS ports of `bindAddresses`.
     extra_web: Vec<(BoundPort, Option<ServerTls>)>,
     protocols: BoundListeners,
-    web_limits: admin::Limits,
-    origins: admin::OriginCheck,
+    web_limits: http_server::Limits,
+    origins: http_server::OriginCheck,
     /// The limit on binary-protocol connections that have not completed their handshake. `None` means no limit.
     max_half_open: Option<usize>,
     has_proxy_protocol: bool,
@@ -122,6 +120,18 @@ pub(crate) struct Deployment {
     pub(crate) runtime: Vec<(&'static str, String)>,
 }
 
+/// What a functions worker needs to know of the broker that it runs in.
+pub(crate) struct WorkerHost<'a> {
+    pub(crate) broker: &'a Broker,
+    pub(crate) storage: &'a Context,
+    pub(crate) advertised: &'a str,
+    pub(crate) is_loopback: bool,
+    pub(crate) authenticator: Option<&'a Authenticator>,
+    pub(crate) client: &'a ClientOptions,
+    /// The plaintext ports of the binary protocol and of HTTP.
+    pub(crate) ports: [Option<&'a BoundPort>; 2],
+}
+
 /// A running broker with its listeners.
 pub(crate) struct Frontend {
     /// A non-loopback address that is served without authentication, if there is one.
@@ -141,7 +151,7 @@ pub(crate) struct Frontend {
     export: SpanExport,
     /// The WebSocket service, if it is enabled.
     sockets: Option<WebSockets>,
-    worker: Option<Arc<functions_worker::Worker>>,
+    worker: Option<Arc<functions::Worker>>,
 }
 
 /// The validated TLS and authentication settings of the ports, built before any port is bound.
@@ -232,33 +242,6 @@ pub(crate) fn check(keys: &ServingKeys, config: &PortConfig) -> Result<(), AnyEr
     Ok(())
 }
 
-/// Builds the WebSocket service. Its sessions reach this broker through `local`, and other brokers with `options`.
-fn sockets(
-    keys: &ServingKeys,
-    budget: &Budget,
-    broker: &Broker,
-    local: LocalPort,
-    options: ClientOptions,
-) -> Result<WebSockets, UrlError> {
-    let settings = websocket::Settings {
-        max_frame_bytes: keys.web_socket_max_frame_bytes.0 as usize,
-        idle_timeout: Duration::from_millis(keys.web_socket_idle_timeout_ms.0.into()),
-        ping_every: u64::try_from(keys.web_socket_ping_seconds)
-            .ok()
-            .filter(|every| *every > 0)
-            .map(Duration::from_secs),
-        shared_memory_bytes: budget.web_sockets(),
-    };
-    let config = broker.config();
-    let own_url = config.service_url_tls.as_ref().filter(|_| options.tls.is_some()).unwrap_or(&config.service_url);
-    let connect = Box::new(move |caller| local.connect(caller));
-    Ok(WebSockets::new(
-        websocket::Brokers { own_url: own_url.parse()?, connect, options },
-        broker.session_memory().clone(),
-        settings,
-    ))
-}
-
 /// HTTP and WebSockets get one thread for this many shards.
 const SHARDS_PER_WEB_THREAD: usize = 4;
 
@@ -280,7 +263,9 @@ impl Frontend {
         on_initialized: impl FnOnce(),
         more_samples: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
     ) -> Result<Frontend, AnyError> {
-        let Deployment { host, is_standalone, transactions, web_sockets, offloading, load_balancer, .. } = deployment;
+        features::check_data(&*storage.metadata).await?;
+        let Deployment { ref host, is_standalone, transactions, .. } = deployment;
+        let (offloading, load_balancer) = (deployment.offloading.clone(), deployment.load_balancer.clone());
         let (offload, has_topic_metrics) = (offloading.defaults.clone(), keys.expose_topic_level_metrics);
         let addresses = keys.bind_addresses.0.iter().map(|port| port.address.ip()).chain([ports.address]);
         let exposed = ports.protocols.addresses().chain(addresses).filter(|address| !address.is_loopback()).last();
@@ -299,7 +284,7 @@ impl Frontend {
         let Listener { broker_service_url, broker_service_url_tls, broker_http_url, broker_https_url } =
             hulse_config::first_listener(keys)?.cloned().unwrap_or_default();
         let (cluster, broker_id) =
-            (deployment.cluster, own_web.map_or_else(|| host.clone(), |(_, own)| own.to_owned()));
+            (deployment.cluster.clone(), own_web.map_or_else(|| host.clone(), |(_, own)| own.to_owned()));
         let export = tracer::start_for_broker(
             &deployment.tracing,
             &broker_id,
@@ -331,12 +316,12 @@ impl Frontend {
         let broker = Broker::start(configure(keys, load_balancer.as_ref()), storage.clone()).await?;
         ports.protocols.follow_deletions(&broker);
         on_initialized();
-        let worker = deployment.functions.embedded(functions::Host {
+        let worker = deployment.functions.embedded(WorkerHost {
             broker: &broker,
             storage: &storage,
-            advertised: &host,
+            advertised: host,
             is_loopback,
-            authentication: ports.authentication.as_ref().map(|(_, http)| http),
+            authenticator: ports.authentication.as_ref().map(|(_, http)| &http.authenticator),
             client: &ports.between_brokers,
             ports: [plaintext_port, ports.web.as_ref()],
         });
@@ -367,80 +352,30 @@ impl Frontend {
             broker.set_dial(peers.dial());
             network.join_cluster(peers);
         }
-        let (binary_authentication, admin_authentication) = ports.authentication.unzip();
-        let token_issuing = web_console::TokenIssuing::new(
-            keys.console_jwt_max_seconds,
-            admin_authentication.as_ref(),
-            broker.is_authorization_enabled(),
-        )?;
-        let open_id = web_console::OpenIdClientSettings {
-            id: &keys.console_open_id_client,
-            secret_file: &keys.console_open_id_auth_file,
-            scopes: &keys.console_open_id_scopes,
-        };
-        let open_id =
-            web_console::OpenIdClient::new(&open_id, admin_authentication.as_ref().map(|one| &one.authenticator))?;
-        let origins = ports.origins.with_hosts([&*host]);
+        let (binary_authentication, http_authentication) = ports.authentication.unzip();
+        let api = HttpApi::new(keys, &deployment, &broker, http_authentication)?;
+        let origins = ports.origins.with_hosts([host.as_str()]);
         let services = Services {
             network: &network,
             storage: &storage,
             serving: keys,
-            host: &host,
+            host,
             authentication: binary_authentication.as_ref(),
             text_limits: ports.text_limits,
             to_brokers: &ports.between_brokers,
             origins: &origins,
-            web_apis: Default::default(),
+            web_apis: functions::web_apis(worker.as_ref()).into(),
             local_port: Default::default(),
         };
         let protocols = ports.protocols.serve(&services).await?;
-        let (web_apis, local_port) = (services.web_apis.take(), services.local_port.take());
         let protocol_samples = protocols.samples_source();
         let inspections = network.serve_inspections();
         let registration = match network.peers() {
             Some(peers) => Some(peers.register().await),
             None => None,
         };
-        let options = ports.between_brokers.clone();
-        let sockets = local_port
-            .filter(|_| web_sockets)
-            .map(|local| sockets(keys, &budget, &broker, local, options))
-            .transpose()?;
-        let console = web_console::Settings {
-            sql: SqlService::new(&keys.sql_service_url, &keys.sql_service_trusted)?,
-            is_read_only: keys.console_read_only,
-            is_local_only: admin_authentication.is_none() && !deployment.is_console_open,
-            token_issuing,
-            open_id,
-            are_payloads_hidden: keys.console_hide_payloads,
-            masked_fields: keys.console_masked_fields.clone(),
-            protocols: protocols.names(),
-        };
-        let console = Console::new(console, &network);
-        let settings = Settings {
-            authentication: admin_authentication,
-            broker_client: ports.between_brokers,
-            version: PULSAR_VERSION,
-            status_file: (!keys.status_file_path.is_empty()).then(|| PathBuf::from(&keys.status_file_path)),
-            topic_metrics: keys.expose_topic_level_metrics,
-            consumer_metrics: keys.expose_consumer_level_metrics,
-            producer_metrics: keys.expose_producer_level_metrics,
-            bundle_metrics: keys.expose_bundles_metrics,
-            ledger_metrics: keys.expose_ledger_metrics,
-            cursor_metrics: keys.expose_cursor_metrics,
-            partition_label: keys.split_partition_label,
-            property_labels: keys.expose_property_labels.then(|| Vec::from_iter(keys.property_labels.0.clone())),
-            grants_on_missing_topics: keys.grants_on_missing_topics,
-            has_tiered_storage: offloading.is_usable,
-            metadata_url: deployment.metadata_url,
-            configuration_url: deployment.configuration_url,
-            bookies: deployment.bookies,
-            runtime: [&deployment.runtime, deployment.functions.runtime(), &deployment.tracing.runtime].concat(),
-            stop: deployment.stop,
-            is_secret: Some(hulse_config::is_secret),
-        };
         let memory = Vec::from_iter(broker.memory_budgets().cloned());
-        let admin = Admin::new(&network, settings, move || {
+        let samples = move || {
             protocol_samples()
                 .into_iter()
                 .chain(more_samples())
@@ -449,12 +384,8 @@ impl Frontend {
                 .chain(samples::client_memory(&memory))
                 .chain(samples::process())
                 .collect()
-        })
-        .with_websockets(sockets.clone())
-        .with_extension(Some(console))
-        .with_extension(Some(Arc::new(admin::SchemaRegistryApi(broker.clone()))))
-        .with_extension(worker.clone().map(|worker| worker as _));
-        let admin = web_apis.into_iter().map(Some).fold(admin, Admin::with_extension);
+        };
+        let (api, sockets) = api.start(&services, &deployment, &budget, protocols.names(), samples)?;
         let http_port = ports.web.map(|listener| (listener, None));
         let https_port = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));
         let advertised = keys.advertised_listeners.by_name.values();
@@ -470,7 +401,8 @@ impl Frontend {
         }
         let listener = |(socket, tls)| {
             let _entered = web_thread.enter();
-            admin::Listener::new(socket, tls, &origins).map(|port| admin::Listener { threads: threads.clone(), ..port })
+            http_server::Listener::new(socket, tls, &origins)
+                .map(|port| http_server::Listener { threads: threads.clone(), ..port })
         };
         let web_ports = http_port
             .into_iter()
@@ -480,7 +412,7 @@ impl Frontend {
             .collect::<std::io::Result<_>>()?;
         let (stop_web, web_stopped) = oneshot::channel::<()>();
         let web = runtime::spawn_on(&web_thread, TaskKind::Critical("HTTP server"), async move {
-            admin::serve(web_ports, web_limits, admin, async {
+            http_api::serve(web_ports, web_limits, api, async {
                 // Dropping the sender also stops the HTTP listener.
                 let _ = web_stopped.await;
             })
@@ -514,26 +446,26 @@ impl Frontend {
         let (url, web) = (&config.service_url, &config.web_service_url);
         let secured = config.service_url_tls.as_ref().filter(|secured| *secured != url);
         let secured = secured.map_or_else(String::new, |secured| format!("\n            {secured}"));
-        cli_tools::print_line(process::READY);
-        cli_tools::print_line(&format!("  clients   {url}{secured}\n  REST      {web}"));
+        print_line(process::READY);
+        print_line(&format!("  clients   {url}{secured}\n  REST      {web}"));
         if let Some(secured) = config.web_service_url_tls.as_ref().filter(|secured| *secured != web) {
-            cli_tools::print_line(&format!("            {secured}"));
+            print_line(&format!("            {secured}"));
         }
-        cli_tools::print_line(&format!("  console   {web}/console/\n  {more}"));
+        print_line(&format!("  console   {web}/console/\n  {more}"));
         for line in &self.more_ports {
-            cli_tools::print_line(line);
+            print_line(line);
         }
         self.protocols.announce();
         if let Some(address) = self.unauthenticated_address {
-            cli_tools::print_line(&format!("  WARNING   {address} is OPEN: {UNAUTHENTICATED_WARNING}"));
+            print_line(&format!("  WARNING   {address} is OPEN: {UNAUTHENTICATED_WARNING}"));
             if self.worker.is_some() {
-                cli_tools::print_line(functions::OPEN_TO_ALL);
+                print_line(functions::OPEN_TO_ALL);
             }
         }
-        cli_tools::print_line(&format!("  try       curl {web}/admin/v2/brokers/health"));
+        print_line(&format!("  try       curl {web}/admin/v2/brokers/health"));
         // Test containers and scripts wait for this line, which Pulsar prints.
         let (_, port) = config.broker_id.rsplit_once(':').unwrap_or_default();
-        cli_tools::print_line(&format!(
+        print_line(&format!(
             "messaging service is ready, bootstrap service port = {port}, broker url= {url}, cluster={}",
             config.cluster
         ));

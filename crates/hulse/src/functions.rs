@@ -1,20 +1,19 @@
 //! Assembles the functions worker: inside `hulse standalone` and `hulse broker`, and as `hulse functions-worker`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::api::{NamespaceName, Packages, TopicName};
-use broker::{Broker, api::Domain};
+use broker::api::{Domain, NamespaceName, Packages, TopicName};
 use clap::Parser;
 use client::{ClientOptions, Credentials, ServiceUrl};
 use function_model::WorkerInfo;
 use function_runtime::BrokerAccess;
-use functions_worker::{Rights, Settings, UPLOAD_LIMITS, Worker, key_source};
+pub(crate) use functions_worker::Worker;
+use functions_worker::{Rights, Settings, UPLOAD_LIMITS, key_source};
 use hulse_config::{FunctionKeys, ListenerConfig, ProcessKind, ServingKeys, Values, WorkerKeys};
-use managed_ledger::Context;
 use metadata::{ConnectOptions, MetadataStore};
 use runtime::TaskKind;
 use runtime::net::BoundPort;
@@ -23,6 +22,8 @@ use tls::{ClientSettings, ClientTls};
 use tracing::{info, warn};
 use x509_cert::der::Decode as _;
 
+use crate::frontend::WorkerHost;
+use crate::http_api::{self, Extension};
 use crate::process::{self, AnyError, Log, ShutdownSignal};
 use crate::{listeners, origins, outbound_tls, tls_ports};
 
@@ -66,18 +67,6 @@ pub(crate) struct FunctionsConfig {
     has_body_limit: bool,
 }
 
-/// What a worker needs to know of the broker that it runs in.
-pub(crate) struct Host<'a> {
-    pub(crate) broker: &'a Broker,
-    pub(crate) storage: &'a Context,
-    pub(crate) advertised: &'a str,
-    pub(crate) is_loopback: bool,
-    pub(crate) authentication: Option<&'a admin::Authentication>,
-    pub(crate) client: &'a ClientOptions,
-    /// The plaintext ports of the binary protocol and of HTTP.
-    pub(crate) ports: [Option<&'a BoundPort>; 2],
-}
-
 impl FunctionsConfig {
     /// `file` is a `functions_worker.yml`, and `conf` the file that `values` come from.
     pub(crate) fn read(
@@ -86,7 +75,8 @@ impl FunctionsConfig {
         conf: Option<&Path>,
         data_dir: Option<&Path>,
     ) -> Result<Self, AnyError> {
-        let unused_keys = file.map(|file| values.add_worker_file(file, false)).transpose()?.unwrap_or_default();
+        let unused_keys =
+            file.map(|file| values.add_worker_file(file, false, parse_yaml)).transpose()?.unwrap_or_default();
         Self::parse(values, [file, conf, data_dir], unused_keys)
     }
 
@@ -159,14 +149,14 @@ impl FunctionsConfig {
     }
 
     /// Returns the worker of a broker, or `None` if it has none. Every broker accepts the tokens of functions.
-    pub(crate) async fn embedded(&self, host: Host<'_>) -> Result<Option<Arc<Worker>>, AnyError> {
+    pub(crate) async fn embedded(&self, host: WorkerHost<'_>) -> Result<Option<Arc<Worker>>, AnyError> {
         let (store, config) = (host.storage.metadata.clone(), host.broker.config());
-        if let Some(authentication) = host.authentication {
-            authentication.authenticator.accept_internal_tokens(key_source(store.clone()));
+        if let Some(authenticator) = host.authenticator {
+            authenticator.accept_internal_tokens(key_source(store.clone()));
         }
         let is_standalone = self.data_dir.is_some();
         // The anonymous role may be a tenant's admin, now or later.
-        let is_guarded = host.authentication.is_some() && !self.has_anonymous_role;
+        let is_guarded = host.authenticator.is_some() && !self.has_anonymous_role;
         // Nodes go on with the functions of the standalone server that they have grown from, under the same conditions.
         let is_expected = is_standalone || self.node_dir.is_some() && self.has_had_functions(&*store).await?;
         if !self.keys.is_enabled.0.unwrap_or(is_expected && (host.is_loopback || is_guarded)) {
@@ -221,7 +211,7 @@ impl FunctionsConfig {
                 tls_trust_certs: own_certificate.or_else(|| self.trusted.clone()),
                 ..defaults.instance_access
             },
-            is_authentication_enabled: host.authentication.is_some(),
+            is_authentication_enabled: host.authenticator.is_some(),
             rights: Rights::Broker(host.broker.clone()),
             refuses_proxies: !is_guarded && self.keys.is_enabled.0.is_none(),
             lease: defaults.lease.filter(|_| !is_standalone),
@@ -322,6 +312,16 @@ impl FunctionsConfig {
     }
 }
 
+/// Returns the routes that a broker's worker adds to its REST API.
+pub(crate) fn web_apis(worker: Option<&Arc<Worker>>) -> Vec<Extension> {
+    Vec::from_iter(worker.map(|worker| worker.clone() as Extension))
+}
+
+/// Drops the parser's message, because it quotes lines of the file, which may hold secrets.
+fn parse_yaml(text: &str) -> Option<BTreeMap<String, serde_json::Value>> {
+    serde_saphyr::from_str(text).ok()
+}
+
 /// Metadata stores and bookies usually serve whoever connects, and they hold the key of the worker's tokens and the data
 /// of all tenants.
 fn closed_ports(keys: &FunctionKeys, values: &Values, is_standalone: bool) -> Result<BTreeSet<u16>, AnyError> {
@@ -365,8 +365,12 @@ fn reachable(bound: SocketAddr) -> SocketAddr {
 /// Runs `hulse functions-worker` until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let mut values = Values::read(listeners::known_keys(), ProcessKind::Broker, None, &args.sets)?;
-    let mut unused =
-        args.conf.as_deref().map(|file| values.add_worker_file(file, true)).transpose()?.unwrap_or_default();
+    let mut unused = args
+        .conf
+        .as_deref()
+        .map(|file| values.add_worker_file(file, true, parse_yaml))
+        .transpose()?
+        .unwrap_or_default();
     let is_used = |key: &str| WorkerKeys::is_known(key) || listeners::known_keys().is_used(ProcessKind::Broker, key);
     unused.extend(
         args.sets.iter().filter_map(|set| set.split('=').next()).filter(|key| !is_used(key)).map(str::to_owned),
@@ -384,7 +388,8 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
             "a functions worker needs the brokers' metadata store: set metadataStoreUrl, such as zk:HOST:2181".into()
         );
     };
-    let authentication = listener.authentication.listener_authentication()?.map(|(_, http)| http);
+    let authentication =
+        listener.authentication.listener_authentication()?.map(|(_, http)| http_api::authentication(http));
     let is_tls = keys.service_url.starts_with("pulsar+ssl:").then_some(true).or(listener.broker_client_tls.is_on.0);
     let credentials = listener.authentication.own_credentials()?;
     let client = outbound_tls::to_brokers_with_switch(

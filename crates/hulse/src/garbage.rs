@@ -79,7 +79,7 @@ async fn collect(
         Ok(_) | Err(GarbageError::Empty) => {}
         Err(error) => {
             warn!(
-                error = cli_tools::chain(&error),
+                error = cli_common::chain(&error),
                 "cannot garbage-collect the ledgers that were deleted before the last shutdown"
             )
         }

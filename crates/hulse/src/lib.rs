@@ -7,6 +7,9 @@
 //! // Dropping the server stops it and deletes its data.
 //! # Ok::<(), hulse::StartError>(())
 //! ```
+//!
+//! The Cargo features `kafka`, `mqtt`, `amqp`, `rocketmq`, `http`, `tiered-storage` and `cli` are on by default. Without
+//! any, the server speaks only Pulsar's binary protocol.
 
 // This crate assembles the others into processes, and must not depend on their internals.
 // Read `standalone` and `frontend` first. Unit tests are in
@@ -23,9 +26,11 @@
 // # Where to change what
 //
 // - The commands: `cli`; a server inside another program: `embedded`.
+// - The Cargo features: `features`; what takes the place of a module that is not built: `not_built`.
 // - Startup and shutdown order of a process: `standalone`, `node`, `broker`, `bookie`, `proxy`, `autorecovery`.
 // - Ports and listeners that standalone and broker share: `frontend`; their certificates: `tls_ports`; TLS to
 //   bookies and other brokers: `outbound_tls`.
+// - The REST API, WebSockets and console of a broker: `http_api`.
 // - The keys, ports and start of Kafka, MQTT, AMQP and RocketMQ: `listeners`.
 // - Signals, and what else all servers have in common: `process`; secrets on the command line: `process_list`; log
 //   output: `logging`.
@@ -41,6 +46,7 @@
 // - `hulse config`: `config_command`; shell completion: `completion`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
+#![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports, reason = "the build with all features checks this"))]
 #![cfg_attr(
     not(test),
     deny(
@@ -50,49 +56,77 @@
     )
 )]
 
+// `samples` takes `Sample` from `admin`, which only re-exports it.
+#[cfg(not(feature = "http"))]
+extern crate telemetry as admin;
+
 mod added_disks;
+#[cfg(feature = "cli")]
 mod autorecovery;
 mod backup;
+#[cfg(feature = "cli")]
 mod bookie;
 mod bookie_access;
+#[cfg(feature = "cli")]
 mod broker;
+#[cfg(feature = "cli")]
 mod cli;
+#[cfg(feature = "cli")]
 mod cluster_init;
+#[cfg(feature = "cli")]
 mod completion;
+#[cfg(feature = "cli")]
 mod config_command;
 mod consistency;
 mod container;
 mod control;
 mod data_folder;
 mod embedded;
+mod features;
+mod files;
 mod frontend;
+#[cfg_attr(not(feature = "cli"), path = "not_built/functions.rs")]
 mod functions;
 mod garbage;
+#[cfg_attr(not(feature = "http"), path = "not_built/http_api.rs")]
+mod http_api;
 mod ipv6;
+#[cfg(feature = "cli")]
 mod java_runtime;
 mod listeners;
 mod logging;
 mod machine;
+#[cfg(feature = "cli")]
 mod metadata_command;
+#[cfg(feature = "cli")]
 mod node;
+#[cfg_attr(not(feature = "tiered-storage"), path = "not_built/offloading.rs")]
 mod offloading;
 mod origins;
 mod outbound_tls;
 mod process;
+#[cfg(feature = "cli")]
 mod process_list;
+#[cfg(feature = "cli")]
 mod proxy;
+#[cfg(feature = "cli")]
 mod recovery_daemon;
 mod recovery_report;
 mod samples;
+#[cfg(feature = "cli")]
 mod shell;
 #[cfg(test)]
+#[cfg(feature = "cli")]
 mod simulation;
+#[cfg(feature = "cli")]
 mod sql;
 mod standalone;
+#[cfg(feature = "cli")]
 mod starting_store;
 mod tls_ports;
 mod tracer;
 
+#[cfg(feature = "cli")]
 #[doc(hidden)]
 pub use cli::main;
 pub use embedded::{Server, StartError};

@@ -3,11 +3,15 @@
 //! A protocol has one module here, with its keys and the code that starts its crate. The rest of the binary sees all of
 //! them together, as [`Listeners`], [`CheckedListeners`], [`BoundListeners`] and [`RunningListeners`] in turn.
 
+#[cfg(feature = "amqp")]
 mod amqp;
+#[cfg(feature = "kafka")]
 mod kafka;
+#[cfg(feature = "mqtt")]
 mod mqtt;
 mod ports;
 mod pulsar;
+#[cfg(feature = "rocketmq")]
 mod rocketmq;
 mod switches;
 mod values;
@@ -16,11 +20,13 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use admin::OriginCheck;
+#[cfg(feature = "amqp")]
 pub(crate) use amqp_listener::peak_publish_bytes;
 use async_trait::async_trait;
 use authentication::Authenticator;
 use broker::api::{Broker, ClientOptions, DeleteNodes};
+use cli_common::terminal::print_line;
+use http_server::OriginCheck;
 use hulse_config::{ConfigError, KnownKeys, ListenerConfig, ListenerKeys, ServingKeys, Tls, Values};
 use managed_ledger::Context;
 use network::{AuditLog, Network};
@@ -41,9 +47,13 @@ use crate::tls_ports::{self, TlsPortError};
 /// starting. RocketMQ starts first, because it creates tenants in which the others may keep their state.
 const LISTENERS: &[Entry] = &[
     Entry { is_primary: true, ..Entry::of::<pulsar::Pulsar>(5) },
+    #[cfg(feature = "amqp")]
     Entry::of::<amqp::Amqp>(3),
+    #[cfg(feature = "kafka")]
     Entry::of::<kafka::Kafka>(4),
+    #[cfg(feature = "mqtt")]
     Entry::of::<mqtt::Mqtt>(2),
+    #[cfg(feature = "rocketmq")]
     Entry::of::<rocketmq::RocketMq>(1),
 ];
 
@@ -117,7 +127,7 @@ pub(crate) struct Services<'a> {
     /// The web pages that may use a loopback port.
     pub(crate) origins: &'a OriginCheck,
     /// Collects what the listeners add to the broker's HTTP ports.
-    pub(crate) web_apis: std::cell::RefCell<Vec<Arc<dyn admin::Extension>>>,
+    pub(crate) web_apis: std::cell::RefCell<Vec<crate::http_api::Extension>>,
     /// Receives the port through which WebSocket sessions reach this broker without a socket.
     pub(crate) local_port: std::cell::Cell<Option<LocalPort>>,
 }
@@ -176,6 +186,12 @@ struct Configured {
 /// Returns all keys of the binary.
 pub(crate) fn known_keys() -> KnownKeys {
     KnownKeys { listeners: LISTENERS.iter().map(|entry| (entry.protocol)().keys).collect() }
+}
+
+/// Returns how much a publish buffer of this size may hold. AMQP has its own rule, because its messages can be larger.
+#[cfg(not(feature = "amqp"))]
+pub(crate) fn peak_publish_bytes(buffer_bytes: usize, max_message_bytes: usize) -> usize {
+    buffer_bytes - max_message_bytes.min(buffer_bytes / 2) + max_message_bytes
 }
 
 impl Entry {
@@ -289,7 +305,7 @@ impl RunningListeners {
     /// Prints the listeners' lines of the ready message.
     pub(crate) fn announce(&self) {
         for (protocol, served) in self.announced() {
-            cli_tools::print_line(&format!("  {protocol:<10}{}", served.addresses.join(", ")));
+            print_line(&format!("  {protocol:<10}{}", served.addresses.join(", ")));
         }
     }
 

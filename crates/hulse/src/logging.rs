@@ -41,11 +41,14 @@ pub(crate) enum Console {
 const DEFAULT_FILTER: &str = "info,zookeeper_client=error,object_store=error";
 
 /// Log targets of released versions, each with the name that its crate has now. `HULSE_LOG` accepts both.
-const RENAMED_TARGETS: [(&str, &str); 4] = [
+const RENAMED_TARGETS: [(&str, &str); 7] = [
     ("native", "pulsar_listener"),
     ("identity", "authentication"),
     ("http_port", "http_server"),
     ("hulse::config", "hulse_config"),
+    ("metadata::etcd", "metadata_remote::etcd"),
+    ("metadata::remote", "metadata_remote::remote"),
+    ("metadata::zookeeper", "metadata_remote::zookeeper"),
 ];
 
 /// Starts logging for a server. `HULSE_LOG` filters by level and crate (`info`, `warn,broker=debug`).

@@ -8,7 +8,6 @@ use broker::api::HostSample;
 use disk::Disk;
 use hulse_config::memory::ByteSize;
 use metadata::{Address, ConnectError, ConnectOptions, MetadataStore};
-use tiered_storage::ObjectStore;
 
 use crate::data_folder::{self, DataFolderError};
 
@@ -18,6 +17,7 @@ const TEST_MEMORY: &str = "HULSE_TEST_MEMORY";
 /// The machine on which a broker or a bookie runs. The simulation has the other implementation.
 #[async_trait]
 pub(crate) trait Machine: Sync {
+    #[cfg(feature = "cli")]
     async fn connect_store(
         &self,
         address: &Address,
@@ -28,7 +28,8 @@ pub(crate) trait Machine: Sync {
     fn open_folder(&self, path: &Path) -> Result<OpenFolder, DataFolderError>;
 
     /// Returns the object store that takes the place of those which the settings name.
-    fn object_store(&self) -> Option<Arc<dyn ObjectStore>>;
+    #[cfg(feature = "tiered-storage")]
+    fn object_store(&self) -> Option<Arc<dyn tiered_storage::ObjectStore>>;
 
     /// Returns the function that measures the load, given the memory limit in bytes.
     fn usage_probe(&self) -> fn(u64) -> HostSample;
@@ -52,6 +53,7 @@ pub(crate) struct RealMachine;
 
 #[async_trait]
 impl Machine for RealMachine {
+    #[cfg(feature = "cli")]
     async fn connect_store(
         &self,
         address: &Address,
@@ -64,7 +66,8 @@ impl Machine for RealMachine {
         data_folder::open(path, false).map(|disk| OpenFolder { supports_direct: disk.supports_direct(), disk })
     }
 
-    fn object_store(&self) -> Option<Arc<dyn ObjectStore>> {
+    #[cfg(feature = "tiered-storage")]
+    fn object_store(&self) -> Option<Arc<dyn tiered_storage::ObjectStore>> {
         None
     }
 

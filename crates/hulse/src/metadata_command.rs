@@ -2,8 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +23,7 @@ use tokio::runtime::Handle;
 
 use crate::added_disks::AddedDisks;
 use crate::bookie_access::InProcess;
+use crate::files::write_durably;
 use crate::process::{AnyError, now_ms};
 use crate::{consistency, data_folder, listeners, offloading, outbound_tls, standalone};
 
@@ -178,17 +178,6 @@ async fn back_up(store: &Store, file: &Path, values: &Values, progress: Progress
     write_durably(file, &backup.encode()).map_err(|error| format!("cannot write `{}`: {error}", file.display()))?;
     cli_tools::print_line(&format!("copied {} nodes to `{}`", backup.nodes.len(), file.display()));
     Ok(())
-}
-
-/// Only the owner may read the file, because the metadata has keys and credentials.
-pub(crate) fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
-    let path = std::path::absolute(path)?;
-    let unfinished = path.with_added_extension("unfinished");
-    let mut file = disk::create_private_file(&unfinished)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&unfinished, &path)?;
-    File::open(path.parent().unwrap_or(&path))?.sync_all()
 }
 
 async fn restore(store: &Store, args: &Restore, values: &Values, progress: Progress<'_>) -> Result<(), AnyError> {

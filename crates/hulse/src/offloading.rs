@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use admin::Sample;
 use broker::api::{Offload, TopicName};
 use hulse_config::OffloadKeys;
 use hulse_config::memory::Budget;
 use managed_ledger::{StorageError, StoreSettings, TieredStorage};
 use runtime::TaskKind;
+use telemetry::Sample;
 use tiered_storage::{Config, Latencies, ObjectStorage, TopicMetrics};
 
 use crate::machine::Machine;

@@ -1,6 +1,6 @@
 //! Which web pages and host names may use the loopback or published ports of this process.
 
-use admin::{OriginCheck, Site};
+use http_server::{OriginCheck, Site};
 use hulse_config::ListenerConfig;
 
 /// Returns the check for a broker, proxy or worker. It admits all if every request needs credentials, because a

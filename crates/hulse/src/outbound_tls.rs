@@ -122,7 +122,7 @@ mod tests {
         match (configure(&values), expected) {
             (Ok(uses_tls), Ok(expected)) => assert_eq!(uses_tls, expected, "{sets}"),
             (Err(error), Err(expected)) => {
-                let message = cli_tools::chain(&error);
+                let message = cli_common::chain(&error);
                 assert!(message.contains(expected), "{message}");
             }
             (found, _) => panic!("{sets}: {found:?}"),

@@ -234,7 +234,7 @@ fn authentication(
         }
         return Ok(None);
     };
-    let web = Arc::new(web);
+    let web = Arc::new(crate::http_api::authentication(web));
     Ok(Some(Authentication {
         authenticator: binary.authenticator,
         renewal_time: binary.renewal_time,

@@ -280,7 +280,7 @@ impl Storage {
             prefill: keys.prefill_segments,
             // The publish buffer bounds the queues together, and all of it may wait for one disk.
             queue_bytes: disks.len()
-                * (amqp_listener::peak_publish_bytes(budget.publish_buffer, max_message_bytes as usize)
+                * (listeners::peak_publish_bytes(budget.publish_buffer, max_message_bytes as usize)
                     + max_message_bytes as usize),
             queue_requests: disks.len() * BookieConfig::default().queue_requests,
             max_commit_bytes: BookieConfig::max_commit_for(budget.publish_buffer),
@@ -310,7 +310,7 @@ impl Storage {
             digest: DigestType::Crc32c,
             config: Arc::new(hulse_config::managed_ledger_config(keys)),
             cache: Arc::new(CacheBudget::new(budget.entry_cache as u64).with_read_budget(budget.read_cache as u64)),
-            tiered: Some(offloading.storage()),
+            tiered: offloading.storage().into(),
         }
     }
 

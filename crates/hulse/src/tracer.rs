@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use admin::Sample;
 use bookie::CommitReport;
 use bookkeeper_proto::LedgersRoot;
 use hulse_config::TracingKeys;
 use metadata::{MetadataError, MetadataStore};
+use telemetry::Sample;
 use traces::{Commit, EntryKey, ExportSettings, Exporter, Node, Sampling, Settings, Tracer};
 use tracing::warn;
 
@@ -45,7 +45,7 @@ pub(crate) fn start(keys: &TracingKeys, node: Node) -> SpanExport {
     };
     let tracer = Tracer::install(node, &settings);
     SpanExport(export.map(|export| Exporter::start(tracer, export)).transpose().unwrap_or_else(|error| {
-        warn!(error = cli_tools::chain(&error), "cannot set up TLS to the OTLP endpoint; no spans are exported");
+        warn!(error = cli_common::chain(&error), "cannot set up TLS to the OTLP endpoint; no spans are exported");
         None
     }))
 }

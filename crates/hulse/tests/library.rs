@@ -1,18 +1,17 @@
 //! Servers inside the process of the test.
 
-use std::net::TcpStream;
-
 use hulse::Server;
 
 use crate::{first_message, send};
 
 const RETENTION: [(&str, &str); 2] = [("defaultRetentionTimeInMinutes", "-1"), ("defaultRetentionSizeInMB", "-1")];
 
+#[cfg(all(feature = "kafka", feature = "mqtt", feature = "amqp", feature = "rocketmq"))]
 #[tokio::test]
 async fn servers_of_one_process_are_separate() {
     let (first, second) = (Server::start(&[]).unwrap(), Server::start(&[("mqttListeners", "")]).unwrap());
     for address in [first.kafka_bootstrap_servers(), first.mqtt_url(), first.amqp_url(), first.rocketmq_name_server()] {
-        TcpStream::connect(address.unwrap().rsplit('/').next().unwrap()).unwrap();
+        std::net::TcpStream::connect(address.unwrap().rsplit('/').next().unwrap()).unwrap();
     }
     assert_eq!(second.mqtt_url(), None);
     send(first.pulsar_url(), "t", "first").await;

@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types, reason = "test code")]
 
+mod features;
 mod library;
+#[cfg(feature = "cli")]
 mod protocols;
 
 use std::time::Duration;

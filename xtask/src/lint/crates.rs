@@ -305,9 +305,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "hulse-config",
         &[
-            "functions-worker",
             "network",
-            "admin",
+            "http-server",
             "authentication",
             "authorization",
             "bookie",

@@ -15,7 +15,7 @@ use runtime::random;
 use tracing::warn;
 
 use super::ClusterSettings;
-use crate::metadata_command::write_durably;
+use crate::files::write_durably;
 use crate::process::AnyError;
 
 /// A copy of the key in each directory, for a start without metadata.

@@ -20,7 +20,8 @@ use runtime::HashMap;
 use thiserror::Error;
 use tracing::{error, warn};
 
-use crate::data_folder::{self, DataFolderError};
+use crate::data_folder::DataFolderError;
+use crate::files::bookie_folder;
 use crate::machine::{Machine, OpenFolder};
 
 /// The configured directories, all locked by this process.
@@ -83,7 +84,7 @@ impl Folders {
                 check_disks(key, folders)?;
             }
             for configured in folders {
-                let folder = folder(configured);
+                let folder = bookie_folder(configured);
                 let is_log = key == "journalDirectories";
                 let taken = locked.lock(machine, configured);
                 if is_log && without_lost && (taken.is_err() || !folder.cookie_file().exists()) {
@@ -157,14 +158,9 @@ pub(crate) fn cookie(keys: &Keys, bookie: &BookieId, instance_id: Option<String>
     }
 }
 
-pub(crate) fn folder(configured: &str) -> Folder {
-    let home = Path::new(configured).join(HOME_FOLDER);
-    Folder { configured: configured.to_owned(), home, ignored: data_folder::HOUSEKEEPING_FILES }
-}
-
 /// Whether a bookie has ever started in one of the journal directories.
 pub(crate) fn has_cookie(keys: &Keys) -> bool {
-    journals(keys).iter().any(|configured| folder(configured).cookie_file().exists())
+    journals(keys).iter().any(|configured| bookie_folder(configured).cookie_file().exists())
 }
 
 fn check_names(key: &'static str, folders: &[String]) -> Result<(), FoldersError> {

@@ -7,13 +7,13 @@ use hulse_config::Bookie as Keys;
 use metadata::{Expected, MetadataStore};
 use tracing::info;
 
-use super::folders::{TIER_FILE, folder, journals};
-use crate::metadata_command::write_durably;
+use super::folders::{TIER_FILE, journals};
+use crate::files::{bookie_folder, write_durably};
 use crate::process::AnyError;
 
 /// Returns the cookie of the first journal directory that has a readable one.
 pub(super) fn stored_cookie(keys: &Keys) -> Option<Cookie> {
-    journals(keys).iter().find_map(|configured| match folder(configured).inspect() {
+    journals(keys).iter().find_map(|configured| match bookie_folder(configured).inspect() {
         Ok(FolderContents::Cookie { cookie, .. }) => Some(cookie),
         Ok(FolderContents::Empty | FolderContents::NoCookie) | Err(_) => None,
     })
@@ -61,7 +61,7 @@ pub(super) async fn follow_path(
     };
     let has_moved = [&stored, &registered].iter().any(|one| one.journal_folders != wanted.journal_folders);
     if has_moved && [wanted, &stored, &registered].into_iter().all(is_movable) {
-        let folder = folder(&wanted.journal_folders[0]);
+        let folder = bookie_folder(&wanted.journal_folders[0]);
         store.put(&path, wanted.encode().into(), Expected::Version(node.stat.version)).await?;
         write_durably(&folder.home.join(TIER_FILE), folder.configured.as_bytes())?;
         folder.write_cookie(wanted)?;

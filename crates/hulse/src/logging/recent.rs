@@ -38,7 +38,7 @@ impl<S: Subscriber + for<'span> LookupSpan<'span>, N: 'static> Layer<S> for Keep
             }
         }
         event.record(&mut fields);
-        web_console::keep_log_line(*event.metadata().level(), event.metadata().target(), &fields.0);
+        crate::http_api::keep_log_line(*event.metadata().level(), event.metadata().target(), &fields.0);
     }
 }
 

@@ -28,7 +28,8 @@ use super::joining::{CLUSTER_NAME, check_name};
 use super::settings::Settings;
 use crate::added_disks::{self, AddedDisks};
 use crate::consistency::{self, AcceptedLoss};
-use crate::metadata_command::{throttled, write_durably};
+use crate::files::{bookie_folder, write_durably};
+use crate::metadata_command::throttled;
 use crate::process::AnyError;
 use crate::{data_folder, standalone};
 
@@ -163,7 +164,7 @@ pub(super) async fn adopt(
     let instance_id = bookie_server::cluster::instance_id(&**store, &ledgers).await?;
     let is_same_cluster = instance_id.as_ref().is_some_and(|id| ticket.starts_with(id.as_bytes()));
     let cookie = crate::bookie::cookie(&settings.bookie, id, instance_id);
-    let folder = crate::bookie::folder(&settings.folder);
+    let folder = bookie_folder(&settings.folder);
     if ticket_file.ends_with(TICKET_FILE_WITH_DISKS) && !root.join(added_disks::LIST_FILE).exists() {
         return Err(GrowthError::NoList(root.join(added_disks::LIST_FILE)).into());
     }
@@ -180,7 +181,7 @@ pub(super) async fn adopt(
         }
         (Some(node), _) if node.value == ticket => {
             drop(data_folder::open(&folder.home, false)?);
-            folders.iter().try_for_each(|path| crate::bookie::folder(path).write_cookie(&cookie))?;
+            folders.iter().try_for_each(|path| bookie_folder(path).write_cookie(&cookie))?;
             move_log(root, &folder.home)?;
             let (replicas, progress) =
                 (settings.broker.keys.write_quorum.0 as usize, throttled(|line| info!("{line}")));
