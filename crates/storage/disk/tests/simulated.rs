@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
-use disk::simulated::{Fault, SimDisk, is_crashed};
+use disk::simulated::{Counts, Fault, SimDisk, Speed, is_crashed};
 use disk::{Disk, DiskFile, OpenMode, SyncPoint};
 use proptest::prelude::*;
 
@@ -287,4 +287,20 @@ fn the_same_seed_gives_the_same_disk_and_a_flipped_bit_stays() {
     disk.create(Path::new("f"), OpenMode::Write).unwrap().write_all_at(&[0; 10], 0).unwrap();
     disk.flip_bit(Path::new("f"), 3, 4).unwrap();
     assert_eq!(read(&disk, Path::new("f")).unwrap(), [0, 0, 0, 16, 0, 0, 0, 0, 0, 0]);
+}
+
+#[test]
+fn operations_are_counted_and_take_the_time_of_the_stricter_limit() {
+    let (disk, (spent, times)) = (SimDisk::new(0), mpsc::channel());
+    disk.set_speed(Speed::CLOUD_VOLUME, move |time| spent.send(time.as_micros()).unwrap());
+    let file = disk.create(Path::new("file"), OpenMode::Write).unwrap();
+    file.write_all_at(&vec![1; 1_000_000], 0).unwrap();
+    file.sync(FILE).unwrap();
+    file.read_at(&mut [0; 1000], 0).unwrap();
+
+    assert_eq!(Vec::from_iter(times.try_iter()), [8000, 333, 333]);
+    assert_eq!(disk.counts(), Counts { reads: 1, read_bytes: 1000, writes: 1, written_bytes: 1_000_000, syncs: 1 });
+    assert_eq!(disk.open_files(), 1);
+    drop(file);
+    assert_eq!(disk.open_files(), 0);
 }

@@ -16,7 +16,10 @@ use crate::{BLOCK, Disk, DiskFile, OpenMode, SyncPoint};
 impl SimDisk {
     fn open_file(&self, state: &State, inode: Inode, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         match &state.nodes[&inode] {
-            Node::File(_) => Ok(Arc::new(SimFile { disk: self.clone(), inode, path: path.to_owned(), mode })),
+            Node::File(_) => {
+                let (disk, path) = (self.clone(), path.to_owned());
+                Ok(Arc::new(SimFile { disk, inode, path, mode, _counted: state.open_files.clone() }))
+            }
             Node::Folder(_) => Err(path_error(io::ErrorKind::IsADirectory, path)),
         }
     }
@@ -100,7 +103,7 @@ impl Disk for SimDisk {
         if let Node::File(_) = state.nodes[&inode] {
             return Err(path_error(io::ErrorKind::NotADirectory, path));
         }
-        *state.syncs.entry(point).or_default() += 1;
+        state.count_sync(point);
         match state.count(Op::SyncDir(path.to_owned(), point))? {
             OpOutcome::Perform if state.skipped.contains(&point) => Ok(()),
             OpOutcome::Perform => {
@@ -132,6 +135,7 @@ struct SimFile {
     inode: Inode,
     path: PathBuf,
     mode: OpenMode,
+    _counted: Arc<()>,
 }
 
 impl SimFile {
@@ -172,7 +176,9 @@ impl DiskFile for SimFile {
         self.check_alignment(buf, offset)?;
         let mut state = self.disk.0.lock();
         state.check_not_crashed()?;
-        state.read_bytes += buf.len() as u64;
+        state.counts.reads += 1;
+        state.counts.read_bytes += buf.len() as u64;
+        state.occupy(buf.len());
         Ok(state.content(self.inode)?.read(buf, offset))
     }
 
@@ -186,7 +192,9 @@ impl DiskFile for SimFile {
         if state.content(self.inode)?.bytes_to_allocate(offset, buf.len()) > state.available_bytes() {
             return Err(Fault::NoSpace.error());
         }
-        state.written_bytes += buf.len() as u64;
+        state.counts.writes += 1;
+        state.counts.written_bytes += buf.len() as u64;
+        state.occupy(buf.len());
         buf.hash(&mut state.trace);
         let op = Op::Write { path: self.path.clone(), offset, len: buf.len() };
         state.perform(op, |state| {
@@ -199,7 +207,7 @@ impl DiskFile for SimFile {
     fn sync(&self, point: SyncPoint) -> io::Result<()> {
         let mut state = self.disk.0.lock();
         state.check_not_crashed()?;
-        *state.syncs.entry(point).or_default() += 1;
+        state.count_sync(point);
         match state.count(Op::Sync(self.path.clone(), point))? {
             OpOutcome::Perform if state.skipped.contains(&point) => Ok(()),
             OpOutcome::Perform => {

@@ -17,6 +17,7 @@ mod crash_model;
 mod disk_traits;
 mod file;
 mod folder;
+mod speed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,6 +25,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand::SeedableRng;
@@ -32,6 +34,8 @@ use rand::rngs::SmallRng;
 use self::crash_model::CrashModel;
 use self::file::FileContent;
 use self::folder::{Folder, Inode};
+use self::speed::Throttle;
+pub use self::speed::{Counts, Speed};
 use crate::SyncPoint;
 
 /// Handle to a simulated disk.
@@ -104,8 +108,10 @@ struct State {
     /// The faults still to be injected, by operation number.
     faults: BTreeMap<u64, Fault>,
     capacity_bytes: Option<u64>,
-    written_bytes: u64,
-    read_bytes: u64,
+    throttle: Option<Throttle>,
+    counts: Counts,
+    /// Each open file has a clone.
+    open_files: Arc<()>,
 }
 
 /// What an inode refers to.
@@ -133,8 +139,9 @@ impl SimDisk {
             syncs: BTreeMap::new(),
             faults: BTreeMap::new(),
             capacity_bytes: None,
-            written_bytes: 0,
-            read_bytes: 0,
+            throttle: None,
+            counts: Counts::default(),
+            open_files: Arc::default(),
         })))
     }
 
@@ -223,6 +230,12 @@ impl SimDisk {
         self.0.lock().capacity_bytes = capacity;
     }
 
+    /// Gives the disk a speed. This crate has no clock, so each read, write and fsync passes its time to `occupy`, which
+    /// must not call the disk. The speed does not carry over to the disk after a crash or a kill.
+    pub fn set_speed(&self, speed: Speed, occupy: impl Fn(Duration) + Send + Sync + 'static) {
+        self.0.lock().throttle = Some(Throttle { speed, occupy: Box::new(occupy) });
+    }
+
     /// Returns the total size of the written blocks of all files that are still linked, in bytes.
     pub fn used_bytes(&self) -> u64 {
         self.0.lock().used_bytes()
@@ -230,12 +243,22 @@ impl SimDisk {
 
     /// Returns the bytes written since the disk was created.
     pub fn written_bytes(&self) -> u64 {
-        self.0.lock().written_bytes
+        self.0.lock().counts.written_bytes
     }
 
     /// Returns the bytes requested by reads since the disk was created.
     pub fn read_bytes(&self) -> u64 {
-        self.0.lock().read_bytes
+        self.0.lock().counts.read_bytes
+    }
+
+    /// Returns the reads, writes and fsyncs since the disk was created.
+    pub fn counts(&self) -> Counts {
+        self.0.lock().counts
+    }
+
+    /// Returns how many file descriptors are open.
+    pub fn open_files(&self) -> usize {
+        Arc::strong_count(&self.0.lock().open_files) - 1
     }
 
     /// Returns the number of operations so far, which is also the number of the next operation.
@@ -294,6 +317,19 @@ enum OpOutcome {
 impl State {
     fn check_not_crashed(&self) -> io::Result<()> {
         if self.crashed { Err(io::Error::other(Crashed)) } else { Ok(()) }
+    }
+
+    /// Spends the time of one operation on this many bytes.
+    fn occupy(&self, bytes: usize) {
+        if let Some(Throttle { speed, occupy }) = &self.throttle {
+            occupy(speed.time_for(bytes));
+        }
+    }
+
+    fn count_sync(&mut self, point: SyncPoint) {
+        *self.syncs.entry(point).or_default() += 1;
+        self.counts.syncs += 1;
+        self.occupy(0);
     }
 
     /// Records an operation under the next number, and returns the outcome that is scheduled for that number.
