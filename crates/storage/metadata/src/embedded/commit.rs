@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use disk::Disk;
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Mutex, RwLock};
 use redb::{Database, Durability, StorageError};
+use runtime::Condvar;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::tables::{self, WriteTables};
@@ -267,7 +268,7 @@ struct QueuedWrite {
 
 impl Queue {
     pub(super) fn new() -> Queue {
-        Queue { state: Mutex::default(), filled: Condvar::new(), capacity: Arc::new(Semaphore::new(QUEUE_BYTES)) }
+        Queue { state: Mutex::default(), filled: Condvar::default(), capacity: Arc::new(Semaphore::new(QUEUE_BYTES)) }
     }
 
     /// Waits for queue capacity, then for the commit of the operation.
@@ -296,8 +297,8 @@ impl Queue {
     }
 
     /// Main loop of the commit thread. Returns when the queue is closed and empty.
-    pub(super) fn run(&self, committer: &Committer) {
-        while let Some(batch) = self.take() {
+    pub(super) async fn run(&self, committer: &Committer) {
+        while let Some(batch) = self.take().await {
             let (ops, answers): (Vec<Op>, Vec<_>) =
                 batch.into_iter().map(|waiting| (waiting.op, (waiting.answer, waiting._permit))).unzip();
             for ((sender, permit), answer) in answers.into_iter().zip(committer.commit(&ops)) {
@@ -308,13 +309,14 @@ impl Queue {
         }
     }
 
-    fn take(&self) -> Option<Vec<QueuedWrite>> {
+    #[expect(clippy::await_holding_lock, reason = "the wait unlocks the mutex")]
+    async fn take(&self) -> Option<Vec<QueuedWrite>> {
         let mut state = self.state.lock();
         while state.waiting.is_empty() {
             if state.closed {
                 return None;
             }
-            self.filled.wait(&mut state);
+            (state, _) = self.filled.wait(state, None).await;
         }
         Some(std::mem::take(&mut state.waiting))
     }

@@ -156,8 +156,8 @@ impl EmbeddedStore {
         let queue = (mode == Mode::Threaded).then(|| Arc::new(Queue::new()));
         let thread = queue.clone().map(|queue| {
             let committer = committer.clone();
-            Worker::start("metadata", TaskKind::Critical("metadata commits"), async move || queue.run(&committer))
-                .map_err(OpenError::Thread)
+            let commit = async move || queue.run(&committer).await;
+            Worker::start("metadata", TaskKind::Critical("metadata commits"), commit).map_err(OpenError::Thread)
         });
         Ok(EmbeddedStore { committer, close_marker, queue, thread: Mutex::new(thread.transpose()?) })
     }
