@@ -144,56 +144,101 @@ mod tests {
     use super::*;
     use crate::{Unpacked, names, unpack};
 
-    /// `a1` is chunk 1 of message `a`, which has three. `A` is another message with that id. `-n`: entry n is discarded.
-    fn check(entries: &str, limit_bytes: usize, expected: &str) {
+    /// A chunk of a message that has three: the message's id, the chunk's index, and its payload.
+    type Piece<'a> = (&'a str, i32, &'a str);
+
+    /// What becomes of the entries, which are numbered in the order of their arrival.
+    #[derive(Debug, PartialEq)]
+    enum Outcome {
+        Discarded { entry: usize },
+        Joined { body: String, entries: Vec<usize> },
+        TooLarge { last_payload: String, entries: Vec<usize> },
+    }
+
+    fn joined(body: &str, entries: [usize; 3]) -> Outcome {
+        Outcome::Joined { body: body.to_owned(), entries: entries.into() }
+    }
+
+    fn too_large(last_payload: &str, entries: [usize; 3]) -> Outcome {
+        Outcome::TooLarge { last_payload: last_payload.to_owned(), entries: entries.into() }
+    }
+
+    fn discarded(entry: usize) -> Outcome {
+        Outcome::Discarded { entry }
+    }
+
+    fn reassemble(pieces: &[Piece<'_>], limit_bytes: usize) -> Vec<Outcome> {
         let (mut reassembly, mut seen) = (Reassembly::new(), Vec::new());
-        for (handle, name) in entries.split(' ').enumerate() {
+        for (number, &(id, index, payload)) in pieces.iter().enumerate() {
             let metadata = MessageMetadata {
-                uuid: Some(name[..name.len() - 1].to_lowercase()),
-                chunk_id: name[name.len() - 1..].parse().ok(),
+                uuid: Some(id.to_owned()),
+                chunk_id: Some(index),
                 num_chunks_from_msg: Some(3),
                 ..Default::default()
             };
-            let entry = PayloadBlock::build(&metadata, name.as_bytes()).into_bytes();
-            let Unpacked::Chunk(chunk) = unpack(&entry, limit_bytes) else { panic!("{name} is not a chunk") };
-            let whole = reassembly.push(chunk, entry, handle, limit_bytes, |handle| seen.push(format!("-{handle}")));
-            if let Some((mut messages, handles)) = whole {
+            let entry = PayloadBlock::build(&metadata, payload.as_bytes()).into_bytes();
+            let Unpacked::Chunk(chunk) = unpack(&entry, limit_bytes) else { panic!("entry {number} is not a chunk") };
+            let whole = reassembly.push(chunk, entry, number, limit_bytes, |entry| seen.push(discarded(entry)));
+            if let Some((mut messages, entries)) = whole {
                 let (_, message) = messages.next().unwrap();
-                let reason = message.text(names::UNDECODED).unwrap_or_default();
-                seen.push(format!("{}{handles:?}{reason}", message.body.escape_ascii()));
+                let (body, entries) = (message.body.escape_ascii().to_string(), entries.to_vec());
+                seen.push(match message.text(names::UNDECODED) {
+                    None => Outcome::Joined { body, entries },
+                    Some(reason) => {
+                        assert_eq!(reason, "too large");
+                        Outcome::TooLarge { last_payload: body, entries }
+                    }
+                });
             }
         }
-        assert_eq!(seen.join(" "), expected);
+        seen
+    }
+
+    const APPLES: [Piece<'_>; 3] = [("a", 0, "ap"), ("a", 1, "pl"), ("a", 2, "es")];
+    const BANANA: [Piece<'_>; 3] = [("b", 0, "ba"), ("b", 1, "na"), ("b", 2, "na")];
+
+    #[test]
+    fn the_chunks_of_interleaved_messages_are_joined() {
+        let pieces = [APPLES[0], BANANA[0], APPLES[1], BANANA[1], BANANA[2], APPLES[2]];
+        assert_eq!(reassemble(&pieces, 1000), [joined("banana", [1, 3, 4]), joined("apples", [0, 2, 5])]);
     }
 
     #[test]
-    fn chunks_are_joined() {
-        check("a0 b0 a1 b1 b2 a2", 1000, "b0b1b2[1, 3, 4] a0a1a2[0, 2, 5]");
-        check("b1 a0 a1 a0 a1 a2", 1000, "-0 -3 -4 a0a1a2[1, 2, 5]");
-        check("a0 a1 a2", 150, "a2[0, 1, 2]too large");
+    fn a_chunk_without_its_beginning_and_repeated_chunks_are_discarded() {
+        let pieces = [BANANA[1], APPLES[0], APPLES[1], APPLES[0], APPLES[1], APPLES[2]];
+        assert_eq!(reassemble(&pieces, 1000), [discarded(0), discarded(3), discarded(4), joined("apples", [1, 2, 5])]);
     }
 
     #[test]
-    fn a_first_chunk_with_other_bytes_is_no_repetition() {
-        check("a0 a1 A0 A1 A2", 1000, "-0 -1 A0A1A2[2, 3, 4]");
+    fn a_message_beyond_the_limit_is_marked_and_keeps_its_entries() {
+        assert_eq!(reassemble(&APPLES, 150), [too_large("es", [0, 1, 2])]);
+    }
+
+    #[test]
+    fn a_first_chunk_with_other_bytes_begins_another_message_of_that_id() {
+        let pieces = [APPLES[0], APPLES[1], ("a", 0, "al"), ("a", 1, "mo"), ("a", 2, "nd")];
+        assert_eq!(reassemble(&pieces, 1000), [discarded(0), discarded(1), joined("almond", [2, 3, 4])]);
     }
 
     #[test]
     fn the_chunks_of_a_forgotten_message_stay_unacknowledged() {
-        let others: Vec<_> = (0..MAX_INCOMPLETE).map(|number| format!("m{number}-0")).collect();
-        check(&format!("a0 {} a1 a2", others.join(" ")), 1 << 20, "");
+        let ids = Vec::from_iter((0..MAX_INCOMPLETE).map(|number| format!("m{number}")));
+        let others = Vec::from_iter(ids.iter().map(|id| (id.as_str(), 0, "xx")));
+        assert_eq!(reassemble(&[&APPLES[..1], &others, &APPLES[1..]].concat(), 1 << 20), []);
     }
 
     #[test]
     fn no_chunk_of_many_interleaved_messages_is_discarded() {
-        let entries: Vec<_> = (0..3).flat_map(|index| ('a'..='t').map(move |uuid| format!("{uuid}{index}"))).collect();
-        let whole = |(at, uuid): (usize, char)| format!("{uuid}0{uuid}1{uuid}2[{at}, {}, {}]", at + 20, at + 40);
-        let all: Vec<_> = ('a'..='t').enumerate().map(whole).collect();
-        check(&entries.join(" "), 1000, &all.join(" "));
+        // Each chunk of the 20 messages has the id as its payload.
+        let ids = Vec::from_iter(('a'..='t').map(String::from));
+        let pieces =
+            Vec::from_iter((0..3).flat_map(|index| ids.iter().map(move |id| (id.as_str(), index, id.as_str()))));
+        let entries = |first: usize| [first, first + 20, first + 40];
+        let all = ids.iter().enumerate().map(|(first, id)| joined(&id.repeat(3), entries(first)));
+        assert_eq!(reassemble(&pieces, 1000), Vec::from_iter(all));
 
         // Every chunk exceeds the limit, so only the 16 newest messages have room.
-        let last = |(at, uuid): (usize, char)| format!("{uuid}2[{at}, {}, {}]too large", at + 20, at + 40);
-        let newest: Vec<_> = ('a'..='t').enumerate().skip(4).map(last).collect();
-        check(&entries.join(" "), 1, &newest.join(" "));
+        let newest = ids.iter().enumerate().skip(4).map(|(first, id)| too_large(id, entries(first)));
+        assert_eq!(reassemble(&pieces, 1), Vec::from_iter(newest));
     }
 }

@@ -145,35 +145,81 @@ fn is_partial(id: &AckId) -> bool {
 mod tests {
     use super::*;
 
-    /// `a3` delivers entry 3 of the source `a`, and `A3` a chunk that is not the last. `R` is a redelivery. `=1`
-    /// acknowledges the second delivery, `<1` all up to it, and `~1` all up to a part of it.
-    fn check(script: &str, expected: &str) {
+    use Step::*;
+
+    /// The numbers in acknowledgements count the deliveries from 0.
+    #[derive(Clone, Copy)]
+    enum Step {
+        /// The source, and the number of its entry.
+        Deliver(char, i64),
+        /// Delivers a chunk that is not the last of its message.
+        DeliverChunk(char, i64),
+        Rewind,
+        Acknowledge(i64),
+        AcknowledgeUpTo(i64),
+        AcknowledgeUpToPartOf(i64),
+    }
+
+    /// Returns the acknowledgements that reach the sources: `a6` is that of entry 6 of the source `a`.
+    fn forwarded(steps: &[&[Step]]) -> Vec<String> {
         let (mut numbering, mut acks) = (Numbering::new(9), Vec::new());
-        for word in script.split(' ') {
-            let (kind, number) = (char::from(word.as_bytes()[0]), word[1..].parse().unwrap_or(0));
-            let id = AckId { position: Position::new(9, number), ack_set: (kind == '~').then(|| [2].into()) };
-            match kind {
-                'R' => numbering.rewind(),
-                '=' => acks.extend(numbering.individual(&id)),
-                '<' | '~' => acks.extend(numbering.cumulative(&id)),
-                _ => _ = numbering.add(kind.to_ascii_lowercase(), Position::new(1, number), kind.is_lowercase()),
+        let id = |number| AckId { position: Position::new(9, number), ack_set: None };
+        for step in steps.concat() {
+            match step {
+                Deliver(source, entry) => _ = numbering.add(source, Position::new(1, entry), true),
+                DeliverChunk(source, entry) => _ = numbering.add(source, Position::new(1, entry), false),
+                Rewind => numbering.rewind(),
+                Acknowledge(number) => acks.extend(numbering.individual(&id(number))),
+                AcknowledgeUpTo(number) => acks.extend(numbering.cumulative(&id(number))),
+                AcknowledgeUpToPartOf(number) => {
+                    acks.extend(numbering.cumulative(&AckId { ack_set: Some([2].into()), ..id(number) }));
+                }
             }
         }
         assert!(numbering.runs.len() <= MAX_RUNS);
         let show = |(source, id): &(char, AckId)| {
-            format!("{source}{}{}", id.position.entry.0, if is_partial(id) { "~" } else { "" })
+            format!("{}{source}{}", if is_partial(id) { "part of " } else { "" }, id.position.entry.0)
         };
-        assert_eq!(Vec::from_iter(acks.iter().map(show)).join(" "), expected, "{script:.100}");
+        acks.iter().map(show).collect()
     }
 
     #[test]
-    fn acknowledgements_reach_what_was_delivered() {
-        check("a5 a6 a7 b0 =1 =1 =3 =2 =0 =4 =-1", "a6 b0 a7 a5");
-        check("a5 b0 a6 a7 b1 <2 <2 <5 <4", "a6 b0 a7 b1");
-        check("a0 b0 b1 ~2 <2", "a0 b0 b1~ b1");
-        check("a0 a1 b0 R a0 =2 <3", "b0 a0");
-        check("a0 R a1 b0 <0", "a0");
-        check("a0 A1 b0 a2 <2 =1 =3", "a0 b0 a1 a2");
-        check(&format!("c7 {}<{MAX_RUNS}", "a0 b0 ".repeat(MAX_RUNS / 2)), "a0 b0 c7");
+    fn a_single_acknowledgement_reaches_its_entry_once_and_an_unknown_one_nothing() {
+        let deliveries = [Deliver('a', 5), Deliver('a', 6), Deliver('a', 7), Deliver('b', 0)];
+        assert_eq!(forwarded(&[&deliveries, &[1, 1, 3, 2, 0, 4, -1].map(Acknowledge)]), ["a6", "b0", "a7", "a5"]);
+    }
+
+    #[test]
+    fn a_cumulative_acknowledgement_reaches_the_last_covered_entry_of_each_source() {
+        let deliveries = [Deliver('a', 5), Deliver('b', 0), Deliver('a', 6), Deliver('a', 7), Deliver('b', 1)];
+        assert_eq!(forwarded(&[&deliveries, &[2, 2, 5, 4].map(AcknowledgeUpTo)]), ["a6", "b0", "a7", "b1"]);
+    }
+
+    #[test]
+    fn a_part_of_a_batch_is_acknowledged_as_a_part() {
+        let deliveries = [Deliver('a', 0), Deliver('b', 0), Deliver('b', 1)];
+        let acks = [AcknowledgeUpToPartOf(2), AcknowledgeUpTo(2)];
+        assert_eq!(forwarded(&[&deliveries, &acks]), ["a0", "b0", "part of b1", "b1"]);
+    }
+
+    #[test]
+    fn a_cumulative_acknowledgement_stays_on_its_side_of_a_redelivery() {
+        let deliveries = [Deliver('a', 0), Deliver('a', 1), Deliver('b', 0), Rewind, Deliver('a', 0)];
+        assert_eq!(forwarded(&[&deliveries, &[Acknowledge(2), AcknowledgeUpTo(3)]]), ["b0", "a0"]);
+        let deliveries = [Deliver('a', 0), Rewind, Deliver('a', 1), Deliver('b', 0)];
+        assert_eq!(forwarded(&[&deliveries, &[AcknowledgeUpTo(0)]]), ["a0"]);
+    }
+
+    #[test]
+    fn a_cumulative_acknowledgement_spares_the_chunks_of_an_unfinished_message() {
+        let deliveries = [Deliver('a', 0), DeliverChunk('a', 1), Deliver('b', 0), Deliver('a', 2)];
+        let acks = [AcknowledgeUpTo(2), Acknowledge(1), Acknowledge(3)];
+        assert_eq!(forwarded(&[&deliveries, &acks]), ["a0", "b0", "a1", "a2"]);
+    }
+
+    #[test]
+    fn a_cumulative_acknowledgement_also_covers_the_runs_that_no_longer_fit() {
+        let many = [Deliver('a', 0), Deliver('b', 0)].repeat(MAX_RUNS / 2);
+        assert_eq!(forwarded(&[&[Deliver('c', 7)], &many, &[AcknowledgeUpTo(MAX_RUNS as i64)]]), ["a0", "b0", "c7"]);
     }
 }
