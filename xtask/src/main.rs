@@ -57,6 +57,7 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
                 "--lib",
                 "clients_lose_nothing",
                 "--",
+                "--include-ignored",
                 "--nocapture",
             ];
             run::command(&run::cargo_program(), &test, &[("SIM_SEEDS", seeds)])

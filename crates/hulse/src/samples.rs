@@ -7,7 +7,7 @@ use std::sync::Arc;
 use admin::Sample;
 use bookie::{DiskSpace, Storage};
 use broker::api::{NO_TENANT, TenantBudget};
-use disk::{Disk as _, RealDisk};
+use disk::Disk;
 use runtime::clock::since_start;
 use telemetry::Window;
 
@@ -54,9 +54,9 @@ pub(crate) fn sums(lists: impl Iterator<Item = Vec<Sample>>) -> Vec<Sample> {
 /// BookKeeper's names, so that the same alerts cover them.
 pub(crate) fn embedded_bookie(
     bookie: Arc<Storage>,
-    disks: Vec<Arc<RealDisk>>,
+    disks: Vec<Arc<dyn Disk>>,
 ) -> impl Fn() -> Vec<Sample> + Send + Sync {
-    let space = |disk: &Arc<RealDisk>| {
+    let space = |disk: &Arc<dyn Disk>| {
         Some(DiskSpace { total: disk.total_bytes().ok()?, usable: disk.available_bytes().ok()? })
     };
     storage(bookie, move |_| disks.iter().filter_map(space).collect())

@@ -9,6 +9,8 @@
 //!
 //! Even seeds play nodes instead ([`node_clusters`]), which also get the [`machine_faults`].
 //!
+//! A test of one timer or fault is a [`script`], and those tests are in [`scripted`].
+//!
 //! Each history runs in a process of its own ([`isolation`]).
 //! `SIM_SEEDS=FIRST..END` chooses the seeds, and `SIM_LOG=info` prints the log of all processes.
 
@@ -19,6 +21,7 @@ mod faults;
 mod groups;
 mod isolation;
 mod large_clusters;
+mod log;
 mod machine_faults;
 mod mqtt_moves;
 mod mqtt_sessions;
@@ -31,6 +34,8 @@ mod producers;
 mod protocols;
 mod remains;
 mod scaling;
+mod script;
+mod scripted;
 mod store;
 mod subscriptions;
 mod suspicion;
@@ -50,7 +55,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::clients::{Stream, Workload};
 use self::cluster::Cluster;
-use self::isolation::play;
+use self::isolation::{History, chosen_seeds};
 use self::protocols::{Changelog, POLL_TIME, Protocol};
 
 /// How long a step may take once there are no more faults.
@@ -59,50 +64,29 @@ const PATIENCE: Duration = Duration::from_secs(240);
 /// The names of the features and faults of a history, or the rule that it violated.
 type Verdict = Result<BTreeSet<String>, String>;
 
-/// `bug` may begin with the name of a script of [`outages`] and a colon.
-async fn history(seed: u64, bug: &'static str) -> Verdict {
-    if let Some(name) = bug.strip_prefix(suspicion::PREFIX) {
-        return Box::pin(suspicion::history(name)).await;
-    }
-    if let Some(bug) = bug.strip_prefix(groups::PREFIX) {
-        return Box::pin(groups::history(seed, bug)).await;
-    }
-    if bug == mqtt_moves::NAME {
-        return Box::pin(mqtt_moves::history()).await;
-    }
-    if let Some(name) = bug.strip_prefix(mqtt_sessions::PREFIX) {
-        return Box::pin(mqtt_sessions::history(name, seed)).await;
-    }
-    if let Some(nodes) = bug.strip_prefix(large_clusters::PREFIX) {
-        return Box::pin(large_clusters::history(nodes.parse().unwrap())).await;
-    }
-    if bug == scaling::NAME {
-        return Box::pin(scaling::history(seed)).await;
-    }
-    if let Some(bug) =
-        bug.strip_prefix(node_clusters::PREFIX).or((bug.is_empty() && seed.is_multiple_of(2)).then_some(""))
-    {
-        return Box::pin(node_clusters::history(seed, bug)).await;
-    }
-    if bug == protocols::queue_moves::NAME {
-        return Box::pin(protocols::queue_moves::history()).await;
-    }
-    let shards = shards_of(seed, bug);
-    let (script, bug) = bug.split_once(':').unwrap_or(("", bug));
-    runtime::simulation::inject_bug(bug);
+/// Returns the history whose seed draws everything, also the kind of cluster.
+fn any_cluster() -> History {
+    History::new(async |seed| {
+        // The length is prime, so each number meets all else that the seeds take in turn.
+        const SHARDS: [usize; 7] = [2, 1, 3, 64, 7, 4, 16];
+        let shards = SHARDS[seed as usize % SHARDS.len()];
+        match seed % 2 {
+            0 => Box::pin(node_clusters::history(seed, shards, true)).await,
+            _ => Box::pin(history(seed, shards, Some(groups::Kind::of(seed / 2)))).await,
+        }
+    })
+}
+
+/// Plays brokers and bookies. `kind` is that of the group of clients, if there is one.
+async fn history(seed: u64, shards: usize, kind: Option<groups::Kind>) -> Verdict {
     let mut random = SmallRng::seed_from_u64(seed);
     let cluster = in_time("starting the cluster", Cluster::start(&mut random, shards)).await??;
-    if !script.is_empty() {
-        return Box::pin(outages::run(script, &cluster, &mut random)).await.map(|()| BTreeSet::new());
-    }
     let workloads = Workload::ALL.into_iter().filter(|workload| *workload == Workload::Pulsar || random.random());
     let workloads = Vec::from_iter(workloads);
     let opening = workloads.iter().map(|workload| Stream::open(&cluster, *workload));
     let streams = in_time("subscribing", try_join_all(opening)).await??;
     let changelog = workloads.contains(&Workload::Other(Protocol::Kafka)).then(|| Changelog::create(&cluster));
     let changelog = in_time("creating the changelog", join_all(changelog)).await?;
-    // A group makes a history much slower, and would report an injected bug in other words.
-    let kind = (seed % 2 == 1 && bug.is_empty()).then(|| groups::Kind::of(seed / 2));
     let group = in_time("preparing the group", join_all(kind.map(|kind| kind.open(&cluster)))).await?;
 
     let is_calm = Cell::new(false);
@@ -123,13 +107,6 @@ async fn history(seed: u64, bug: &'static str) -> Verdict {
     happened.extend(cluster.remote.iter().map(|_| "replication".to_owned()));
     happened.extend(cluster.home.objects.was_read().then(|| "offloading".to_owned()));
     Ok(happened)
-}
-
-/// Returns how many shards each broker has. Scripts and injected bugs get one for each core.
-fn shards_of(seed: u64, bug: &str) -> usize {
-    // The length is prime, so each number meets all else that the seeds take in turn.
-    const SHARDS: [usize; 7] = [2, 1, 3, 64, 7, 4, 16];
-    if bug.is_empty() { SHARDS[seed as usize % SHARDS.len()] } else { runtime::cores() }
 }
 
 async fn in_time<T>(step: &str, work: impl Future<Output = T>) -> Result<T, String> {
@@ -174,15 +151,19 @@ async fn pause(range_ms: Range<u64>) {
 }
 
 #[test]
+fn clients_of_brokers_and_bookies_survive_one_history() {
+    History::new(async |seed| history(seed, runtime::cores(), None).await).check([0]);
+}
+
+#[test]
+#[ignore = "long"]
 fn clients_lose_nothing_whatever_fails() {
-    isolation::serve_parent();
-    let chosen = std::env::var("SIM_SEEDS").ok();
-    let (first, end) = chosen.as_deref().unwrap_or("0..12").split_once("..").unwrap();
-    let seeds = Mutex::new(first.parse::<u64>().unwrap()..end.parse().unwrap());
+    let history = any_cluster();
+    let seeds = Mutex::new(chosen_seeds().unwrap_or(0..12));
     let (happened, failed) = (Mutex::new(BTreeSet::new()), Mutex::new(Vec::new()));
     let play_seeds = || {
         for seed in std::iter::from_fn(|| seeds.lock().next()) {
-            let outcome = play(seed, "");
+            let outcome = history.play(seed, "");
             println!("seed {seed}: {outcome:?}");
             match outcome.result {
                 Ok(names) if outcome.failures.is_empty() => happened.lock().extend(names),
@@ -195,20 +176,25 @@ fn clients_lose_nothing_whatever_fails() {
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
     // The last two are offloading and replication.
     let all = Workload::ALL.len() + groups::KINDS.len() + faults::KINDS + machine_faults::FAULTS.len() + 2;
-    assert!(chosen.is_some() || happened.len() == all, "only {happened:?} happened");
+    assert!(chosen_seeds().is_some() || happened.len() == all, "only {happened:?} happened");
 }
 
 #[test]
+#[ignore = "long"]
 #[cfg(target_os = "linux")]
 fn the_same_seed_gives_the_same_trace() {
+    let history = any_cluster();
     // This seed draws all five protocols, offloading and replication.
-    let first = play(5, "");
+    let first = history.play(5, "");
     assert_ne!(first.trace, 0, "{first:?}");
-    assert_eq!(first, play(5, ""));
+    assert_eq!(first, history.play(5, ""));
 }
 
 #[test]
+#[ignore = "long"]
 fn injected_bugs_are_found() {
+    // A group makes a history much slower, and would report an injected bug in other words.
+    let history = History::new(async |seed| history(seed, runtime::cores(), None).await);
     for (bug, symptom, known_seed) in [
         ("no garbage collection", "keeps the deleted ledger", 6),
         ("no fsync", "reading", 7),
@@ -217,12 +203,6 @@ fn injected_bugs_are_found() {
         ("retained message outlives its tenant", "a retained message has outlived", 6),
         ("coordinator panics", "an injected bug", 6),
     ] {
-        let is_found = |seed| {
-            let outcome = format!("{:?}", play(seed, bug));
-            println!("{bug}, seed {seed}: {outcome}");
-            outcome.contains(symptom)
-        };
-        // Any change of the servers changes the histories, so the known seed may miss the bug.
-        assert!([known_seed, 27, 20].into_iter().chain(0..20).any(is_found), "`{bug}` was not found");
+        history.check_finds(bug, symptom, [known_seed, 27, 20].into_iter().chain(0..20));
     }
 }

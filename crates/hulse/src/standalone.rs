@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bookie::{BookieConfig, StorageConfig};
 use bookkeeper_proto::DigestType;
 use clap::Parser;
-use disk::RealDisk;
+use disk::{Disk, RealDisk};
 use futures_util::future::join;
 use hulse_config::memory::Budget;
 use hulse_config::{Host, OffloadKeys, ProcessKind, ServingKeys, Standalone, TracingKeys, Values};
@@ -30,7 +30,7 @@ use crate::control::Control;
 use crate::frontend::{self, Deployment, Frontend, PortConfig, Ports};
 use crate::functions::FunctionsConfig;
 use crate::logging::Console;
-use crate::machine::RealMachine;
+use crate::machine::{Machine, RealMachine};
 use crate::offloading::{self, Offloading};
 use crate::process::{self, AnyError, Log, MemoryLimit, stop_signal};
 use crate::{data_folder, garbage, listeners, samples, tracer};
@@ -81,10 +81,7 @@ struct MetadataStopped {
 
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
-    args.original.check()?;
-    let sets: Vec<String> = args.original.settings().into_iter().chain(args.sets.iter().cloned()).collect();
-    let mut values = args.protocols.read(ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
-    let config = Config::read(&args, &mut values)?;
+    let (config, values) = configure(&args)?;
     args.limit.limit_heaps();
     args.log.start_with(Console::Served);
     values.warn_about_unused_keys();
@@ -104,6 +101,14 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
         server.stop().await;
         Ok(())
     })
+}
+
+/// Reads the configuration from the command line, the file and the environment.
+pub(crate) fn configure(args: &Args) -> Result<(Config, Values), AnyError> {
+    args.original.check()?;
+    let sets: Vec<String> = args.original.settings().into_iter().chain(args.sets.iter().cloned()).collect();
+    let mut values = args.protocols.read(ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
+    Ok((Config::read(args, &mut values)?, values))
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
@@ -143,7 +148,7 @@ impl Config {
 /// A standalone server that serves its clients.
 pub(crate) struct Running {
     pub(crate) frontend: Frontend,
-    storage: Storage,
+    pub(crate) storage: Storage,
     log_end_tracker: JoinHandle<()>,
     collecting: garbage::StartupCollection,
     control: Option<Control>,
@@ -152,10 +157,23 @@ pub(crate) struct Running {
 impl Running {
     /// Starts a server. `stop` is what the REST API calls to shut it down.
     pub(crate) async fn start(args: &Args, config: Config, stop: Option<fn()>) -> Result<Self, AnyError> {
+        Self::start_on(&RealMachine, None, args, config, stop).await
+    }
+
+    /// With a `simulated_disk`, which takes the log and the metadata store, the server leaves out what a simulation
+    /// cannot run: the control socket, and the record of metadata commits, for which one thread blocks on another.
+    pub(crate) async fn start_on(
+        machine: &dyn Machine,
+        simulated_disk: Option<Arc<dyn Disk>>,
+        args: &Args,
+        config: Config,
+        stop: Option<fn()>,
+    ) -> Result<Self, AnyError> {
+        let is_real = simulated_disk.is_none();
         let Config { functions, ref serving, ref keys, ref port_config, ref offload_keys, tracing } = config;
         let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
-        let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(&RealMachine), &RealMachine)?;
-        let storage = Storage::open(args, serving, keys, &budget).await?;
+        let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(machine), machine)?;
+        let storage = Storage::open(args, serving, keys, &budget, simulated_disk).await?;
         let metadata_url =
             format!("embedded://{}", std::path::absolute(args.data_dir.join(consistency::STORE_FOLDER))?.display());
         let deployment = Deployment {
@@ -179,7 +197,11 @@ impl Running {
         };
         let log_samples = samples::embedded_bookie(Arc::clone(&storage.bookie), storage.disks.clone());
         let context = storage.context(serving, &budget, &offloading);
-        let on_initialized = || consistency::record_commits_in_log(&storage.metadata, &storage.bookie);
+        let on_initialized = || {
+            if is_real {
+                consistency::record_commits_in_log(&storage.metadata, &storage.bookie);
+            }
+        };
         let frontend = Frontend::open(ports, deployment, serving, &budget, context, on_initialized, log_samples).await;
         let frontend = match frontend {
             Ok(frontend) => frontend,
@@ -202,7 +224,7 @@ impl Running {
             metadata: storage.metadata.clone(),
             logs: storage.bookie.logs(),
         };
-        let control = Control::serve(data);
+        let control = if is_real { Control::serve(data) } else { None };
         Ok(Self { frontend, storage, log_end_tracker, collecting, control })
     }
 
@@ -233,7 +255,9 @@ pub(crate) struct Storage {
     pub(crate) metadata: Arc<EmbeddedStore>,
     pub(crate) bookie: Arc<bookie::Storage>,
     /// The data directory and the added disks.
-    disks: Vec<Arc<RealDisk>>,
+    disks: Vec<Arc<dyn Disk>>,
+    /// Those of the disks that are real.
+    locked: Vec<Arc<RealDisk>>,
     access: Arc<dyn BookieAccess>,
     pub(crate) ledgers: Arc<Ledgers>,
     /// The BookKeeper instance id of the cluster that this node forms.
@@ -246,6 +270,7 @@ impl Storage {
         serving: &ServingKeys,
         keys: &Standalone,
         budget: &Budget,
+        simulated_disk: Option<Arc<dyn Disk>>,
     ) -> Result<Self, AnyError> {
         let max_message_bytes = serving.max_message_size.0;
         let (root, mut folders) = (&args.data_dir, &keys.journal_directories.0[..]);
@@ -261,10 +286,12 @@ impl Storage {
             let _lock = data_folder::open(root, false)?;
             AddedDisks::configured(root, folders, true)?.wipe()?;
         }
-        let disk: Arc<RealDisk> = data_folder::open(root, args.wipe_data)?;
+        let own = data_folder::open(root, args.wipe_data)?;
         let added = AddedDisks::configured(root, folders, args.accept_log_loss)?;
-        let disks = Vec::from_iter([&disk].into_iter().chain(added.disks()).cloned());
-        for disk in disks.iter().filter(|disk| !disk.supports_direct()) {
+        let locked = Vec::from_iter(simulated_disk.is_none().then_some(&own).into_iter().chain(added.disks()).cloned());
+        let disk = simulated_disk.unwrap_or(own);
+        let disks = Vec::from_iter([disk.clone()].into_iter().chain(added.disks().map(|it| it.clone() as _)));
+        for disk in locked.iter().filter(|disk| !disk.supports_direct()) {
             warn!(
                 folder = %disk.root().display(),
                 "the file system does not support direct I/O; buffered writes use several times as much CPU"
@@ -300,7 +327,7 @@ impl Storage {
             ledger::LedgersConfig { verify: ledger::Verify::Identity, ..Default::default() },
             random::generator(),
         ));
-        Ok(Self { metadata, bookie, disks, access, ledgers, instance_id })
+        Ok(Self { metadata, bookie, disks, locked, access, ledgers, instance_id })
     }
 
     fn context(&self, keys: &ServingKeys, budget: &Budget, offloading: &Offloading) -> Context {
@@ -316,9 +343,9 @@ impl Storage {
 
     /// Closes the storage and lets another server open its directory, even if tasks of this one still refer to it.
     async fn release(self) {
-        let disks = self.disks.clone();
+        let locked = self.locked.clone();
         self.close().await;
-        disks.iter().for_each(|disk| disk.unlock());
+        locked.iter().for_each(|disk| disk.unlock());
     }
 
     /// Stops the storage threads. Everything that was acknowledged is durable already.

@@ -20,7 +20,8 @@ async fn open(root: &Path) -> Result<Storage, AnyError> {
     let args = standalone::Args::try_parse_from(["standalone", "--data-dir", root.to_str().unwrap()])?;
     let values = Values::collect(ProcessKind::Standalone, None, std::iter::empty(), &[])?;
     let budget = Budget::divide(ByteSize(64 << 20));
-    let storage = Storage::open(&args, &ServingKeys::parse(&values)?, &Standalone::parse(&values)?, &budget).await?;
+    let (serving, keys) = (ServingKeys::parse(&values)?, Standalone::parse(&values)?);
+    let storage = Storage::open(&args, &serving, &keys, &budget, None).await?;
     consistency::record_commits_in_log(&storage.metadata, &storage.bookie);
     Ok(storage)
 }

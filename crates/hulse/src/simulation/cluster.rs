@@ -89,6 +89,11 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Returns a cluster of one region, without deduplication and offloading.
+    pub(super) fn of(home: Region) -> Cluster {
+        Cluster { home, remote: None, deduplicates: false, offloads: false }
+    }
+
     /// Creates the clients' tenant and namespace in every region.
     pub(super) async fn create_namespace(&self) {
         let names = Vec::from_iter(self.regions().map(|region| region.name));
@@ -192,22 +197,7 @@ impl Region {
 
     /// Sends a request of the admin API to any broker, and follows redirects. Returns the status and the body.
     pub(super) async fn admin(&self, method: &str, path: &str, body: &Value) -> Option<(u16, Bytes)> {
-        let mut url = format!("http://{}:8080/admin/v2/{path}", self.any_broker());
-        let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
-        for _ in 0..5 {
-            let headers =
-                [("content-type".parse().unwrap(), "application/json".parse().unwrap())].into_iter().collect();
-            let request =
-                http_client::Request { method: method.parse().unwrap(), url: &url, headers, body: body.clone() };
-            let limits = http_client::Limits { time: Duration::from_secs(30), response_bytes: 1 << 20 };
-            let response = http_client::send(request, limits, None).await.ok()?;
-            tracing::info!(method, url, status = %response.status, body = ?response.body, "simulated admin request");
-            match response.headers.get("location") {
-                Some(location) => url = location.to_str().unwrap().to_owned(),
-                None => return Some((response.status.as_u16(), response.body)),
-            }
-        }
-        None
+        request(method, format!("http://{}:8080/admin/v2/{path}", self.any_broker()), body, None).await
     }
 
     /// Repeats a request until it succeeds, or until the answer says that an earlier attempt has.
@@ -217,4 +207,23 @@ impl Region {
             sleep(Duration::from_secs(1)).await;
         }
     }
+}
+
+/// Sends an HTTP request and follows redirects. Returns the status and the body, if there is a response.
+pub(super) async fn request(method: &str, mut url: String, body: &Value, token: Option<&str>) -> Option<(u16, Bytes)> {
+    let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
+    for _ in 0..5 {
+        let headers = token.map(|token| ("authorization", format!("Bearer {token}"))).into_iter();
+        let headers = headers.chain([("content-type", "application/json".to_owned())]);
+        let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+        let request = http_client::Request { method: method.parse().unwrap(), url: &url, headers, body: body.clone() };
+        let limits = http_client::Limits { time: Duration::from_secs(30), response_bytes: 1 << 20 };
+        let response = http_client::send(request, limits, None).await.ok()?;
+        tracing::info!(method, url, status = %response.status, body = ?response.body, "simulated admin request");
+        match response.headers.get("location") {
+            Some(location) => url = location.to_str().unwrap().to_owned(),
+            None => return Some((response.status.as_u16(), response.body)),
+        }
+    }
+    None
 }

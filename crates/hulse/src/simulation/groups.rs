@@ -8,12 +8,10 @@ use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 
 use super::cluster::Cluster;
+use super::isolation::History;
 use super::protocols::{Group, GroupProtocol};
 use super::subscriptions::Subscription;
-use super::{Verdict, faults, in_time, play, too_late};
-
-/// Precedes the name of a bug, for a history without other workloads.
-pub(super) const PREFIX: &str = "group:";
+use super::{Verdict, faults, in_time, too_late};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
@@ -67,8 +65,8 @@ impl Clients<'_> {
     }
 }
 
-pub(super) async fn history(seed: u64, bug: &'static str) -> Verdict {
-    runtime::simulation::inject_bug(bug);
+/// Plays a group without other workloads.
+async fn history(seed: u64) -> Verdict {
     let (mut random, is_calm) = (SmallRng::seed_from_u64(seed), Cell::new(false));
     let cluster = in_time("starting the cluster", Cluster::start(&mut random, runtime::cores())).await??;
     let clients = in_time("preparing the group", Kind::of(seed).open(&cluster)).await?;
@@ -77,7 +75,15 @@ pub(super) async fn history(seed: u64, bug: &'static str) -> Verdict {
 }
 
 #[test]
+#[ignore = "long"]
+fn a_key_shared_subscription_survives_one_history() {
+    History::new(history).check([0]);
+}
+
+#[test]
+#[ignore = "long"]
 fn injected_bugs_are_found() {
+    let history = History::new(history);
     for (bug, first_seed, symptom) in [
         ("keys move without draining", 0, "without the unacknowledged"),
         ("failover without rewinding", 1, "without the unacknowledged"),
@@ -87,11 +93,6 @@ fn injected_bugs_are_found() {
         ("producers share sequence ids", 4, "of producer"),
         ("policy change is not written", 4, "a confirmed change is lost"),
     ] {
-        let is_found = |seed| {
-            let outcome = format!("{:?}", play(seed, &format!("{PREFIX}{bug}")));
-            println!("{bug}, seed {seed}: {outcome}");
-            outcome.contains(symptom)
-        };
-        assert!((first_seed..).step_by(KINDS.len()).take(20).any(is_found), "`{bug}` was not found");
+        history.check_finds(bug, symptom, (first_seed..).step_by(KINDS.len()).take(20));
     }
 }

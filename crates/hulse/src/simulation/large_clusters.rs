@@ -10,11 +10,8 @@ use tokio::time::sleep;
 
 use super::clients::retry;
 use super::cluster::{Cluster, NAMESPACE, Region};
-use super::isolation::play;
+use super::isolation::History;
 use super::{Verdict, faults, in_time, node_clusters};
-
-/// Takes the place of a bug's name, followed by the number of nodes.
-pub(super) const PREFIX: &str = "large cluster: ";
 
 /// The optional listeners are off, because their constant work would hide what grows.
 const KEYS: &str = "metadataStoreUrl=zk:never-dialled.invalid:2181 tracingEnabled=false";
@@ -24,13 +21,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Counts for the average node, by their names.
 type Figures = BTreeMap<String, f64>;
 
-pub(super) async fn history(nodes: u8) -> Verdict {
-    let cluster = Cluster {
-        home: node_clusters::start_with(nodes, 1, KEYS).await,
-        remote: None,
-        deduplicates: false,
-        offloads: false,
-    };
+async fn history(nodes: u8) -> Verdict {
+    let cluster = Cluster::of(node_clusters::start_with(nodes, 1, KEYS).await);
     let home = &cluster.home;
     in_time("starting the nodes", until_all_serve(home)).await?;
     in_time("creating the namespace", cluster.create_namespace()).await?;
@@ -95,9 +87,12 @@ async fn count(home: &Region, phase: &str, work: impl Future<Output = ()>) -> Re
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_among_30_connects_and_reads_at_most_twice_as_often_as_among_3() {
+    // The seed is also the number of nodes.
+    let history = History::new(async |seed| history(seed as u8).await);
     let [small, large] = [3, 30].map(|nodes| {
-        let outcome = play(0, &format!("{PREFIX}{nodes}"));
+        let outcome = history.play(nodes, "");
         assert!(outcome.failures.is_empty(), "{outcome:?}");
         serde_json::from_str::<Figures>(outcome.result.unwrap().first().unwrap()).unwrap()
     });

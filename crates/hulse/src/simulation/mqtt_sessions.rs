@@ -18,13 +18,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Cluster, Region};
 use super::faults::{self, cut_from_store};
-use super::isolation::play;
-use super::mqtt_moves::{Device, draw_ms, text, unload};
+use super::in_time;
+use super::isolation::History;
+use super::mqtt_moves::{connect_to, draw_ms, unload};
 use super::node::Node;
-use super::{Verdict, in_time};
-
-/// With the name of a history, it takes the place of a bug's name.
-pub(super) const PREFIX: &str = "MQTT sessions, ";
+use super::protocols::mqtt::{Device, text};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -42,17 +40,15 @@ struct Echo {
     unreleased: BTreeSet<Vec<u8>>,
 }
 
-pub(super) async fn history(name: &str, seed: u64) -> Verdict {
-    let home = Region::start("home", 0, (3, 3), "loadBalancerSheddingEnabled=false mqttSessionLogPartitions=1").await;
-    let cluster = Cluster { home, remote: None, deduplicates: false, offloads: false };
-    match name {
-        "faults" => in_time(name, each_message_comes_once(&cluster, seed)).await?.map(drop)?,
-        "rules" => in_time(name, rules_change_during_faults(&cluster, seed)).await??,
-        "names" => in_time(name, sessions_come_to_the_router_together(&cluster.home)).await?,
-        "outage" => in_time(name, clients_come_and_go_without_the_store(&cluster.home)).await?,
-        _ => in_time(name, no_will_is_published_for_the_owner_s_fault(&cluster.home, name)).await?,
-    }
-    cluster.check_processes().map(|()| BTreeSet::new())
+/// Plays a script on three brokers, one of which stores all sessions.
+fn check(script: impl AsyncFnOnce(&Cluster, u64) + Send + 'static) {
+    const KEYS: &str = "loadBalancerSheddingEnabled=false mqttSessionLogPartitions=1";
+    let history = History::new(async move |seed| {
+        let cluster = Cluster::of(Region::start("home", 0, (3, 3), KEYS).await);
+        in_time("the script", script(&cluster, seed)).await?;
+        cluster.check_processes().map(|()| BTreeSet::new())
+    });
+    history.check([0]);
 }
 
 /// A session that is away throughout gets the messages of each name in order, from all topics that have had them.
@@ -124,7 +120,7 @@ async fn each_message_comes_once(cluster: &Cluster, seed: u64) -> Result<Vec<u32
 }
 
 async fn sessions_come_to_the_router_together(home: &Region) {
-    let connect = async |number: usize| Device::connect_to(home.any_broker(), &number.to_string(), 60).await;
+    let connect = async |number: usize| connect_to(home.any_broker(), &number.to_string(), 60).await;
     let (mut publisher, mut readers) = (connect(0).await, join_all((1..5).map(connect)).await);
     join_all(readers.iter_mut().map(|reader| reader.subscribe("w/+"))).await;
     let names = BTreeSet::from_iter((0..18).map(|number| format!("w/{number}")));
@@ -160,50 +156,26 @@ async fn clients_come_and_go_without_the_store(home: &Region) {
     tokio::join!(outage, join_all(home.brokers.iter().filter(|one| one.host != owner).enumerate().map(run)));
 }
 
-async fn no_will_is_published_for_the_owner_s_fault(home: &Region, fault: &str) {
-    let owner = owner(home).await;
-    let host = home.brokers.iter().find(|one| one.host != owner.host).unwrap().host;
-    let mut witness = Device::connect_to(host, "witness", 60).await;
-    let leaving = Device::connect_to(host, "leaving", 0).await;
-    witness.subscribe("wills").await;
-    match fault {
-        "restart" => {
-            let machine = owner.machine();
-            owner.process().kill();
-            sleep(draw_ms(50)).await;
-            owner.restart(machine.disk.after_kill(0));
-            sleep(5 * SECOND).await;
-            machine.store.close().await;
-            leaving.disconnect().await;
-        }
-        "freeze" => {
-            owner.process().freeze();
-            tokio::join!(leaving.disconnect(), sleep(8 * SECOND));
-            owner.process().resume();
-        }
-        "deletion" => {
-            for _ in 0..8 {
-                home.change("PUT", "namespaces/public/other", json!({"bundles": {"numBundles": 1}})).await;
-                let moving = async {
-                    sleep(draw_ms(200)).await;
-                    unload(home, "__mqtt").await;
-                };
-                tokio::join!(home.change("DELETE", "namespaces/public/other", Value::Null), moving);
-                sleep(2 * SECOND).await;
-            }
-        }
-        other => panic!("there is no history `{other}`"),
-    }
-    sleep(5 * SECOND).await;
-    let mut publisher = Device::connect_to(host, "publisher", 0).await;
-    publisher.publish("wills", "none").await;
-    assert_eq!(witness.receive().await, "none");
+/// `fault` gets the broker that stores the sessions, and a client of another broker that it may disconnect.
+fn check_that_no_will_is_published(fault: impl AsyncFnOnce(&Region, &Node, &mut Device) + Send + 'static) {
+    check(async move |cluster, _| {
+        let owner = owner(&cluster.home).await;
+        let host = cluster.home.brokers.iter().find(|one| one.host != owner.host).unwrap().host;
+        let mut witness = connect_to(host, "witness", 60).await;
+        let mut other = connect_to(host, "leaving", 0).await;
+        witness.subscribe("wills").await;
+        fault(&cluster.home, owner, &mut other).await;
+        sleep(5 * SECOND).await;
+        let mut publisher = connect_to(host, "publisher", 0).await;
+        publisher.publish("wills", "none").await;
+        assert_eq!(witness.receive().await, "none");
+    });
 }
 
 /// Returns the broker that stores the sessions.
 async fn owner(home: &Region) -> &Node {
     const BUNDLES: &str = "/namespace/public/__mqtt";
-    Device::connect_to(home.any_broker(), "first", 0).await.disconnect().await;
+    connect_to(home.any_broker(), "first", 0).await.disconnect().await;
     let bundles = home.store.children(BUNDLES).await.unwrap();
     assert_eq!(bundles.len(), 1);
     let node = home.store.get(&format!("{BUNDLES}/{}", bundles[0])).await.unwrap().unwrap();
@@ -278,36 +250,62 @@ impl Echo {
     }
 }
 
-fn check(name: &str) {
-    let seeds = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..1".to_owned());
-    let (first, end) = seeds.split_once("..").unwrap();
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
-        let outcome = play(seed, &format!("{PREFIX}{name}"));
-        assert!(outcome.result.is_ok() && outcome.failures.is_empty(), "{name}, seed {seed}: {outcome:?}");
-    }
-}
-
 #[test]
+#[ignore = "long"]
 fn qos_2_is_exactly_once_whatever_fails() {
-    check("faults");
+    check(async |cluster, seed| drop(each_message_comes_once(cluster, seed).await.unwrap()));
 }
 
 #[test]
+#[ignore = "long"]
 fn changes_of_the_rules_strand_and_reorder_nothing() {
-    check("rules");
+    check(async |cluster, seed| rules_change_during_faults(cluster, seed).await.unwrap());
 }
 
 #[test]
 fn wildcards_take_their_backlog_to_the_router() {
-    check("names");
+    check(async |cluster, _| sessions_come_to_the_router_together(&cluster.home).await);
 }
 
 #[test]
+#[ignore = "long"]
 fn sessions_resume_without_the_store() {
-    check("outage");
+    check(async |cluster, _| clients_come_and_go_without_the_store(&cluster.home).await);
 }
 
 #[test]
-fn wills_wait_for_their_own_clients() {
-    ["restart", "freeze", "deletion"].into_iter().for_each(check);
+fn a_restart_of_the_owner_publishes_no_will() {
+    check_that_no_will_is_published(async |_, owner, leaving| {
+        let machine = owner.machine();
+        owner.process().kill();
+        sleep(draw_ms(50)).await;
+        owner.restart(machine.disk.after_kill(0));
+        sleep(5 * SECOND).await;
+        machine.store.close().await;
+        leaving.disconnect().await;
+    });
+}
+
+#[test]
+fn a_freeze_of_the_owner_publishes_no_will() {
+    check_that_no_will_is_published(async |_, owner, leaving| {
+        owner.process().freeze();
+        tokio::join!(leaving.disconnect(), sleep(8 * SECOND));
+        owner.process().resume();
+    });
+}
+
+#[test]
+fn the_deletion_of_a_namespace_while_the_sessions_move_publishes_no_will() {
+    check_that_no_will_is_published(async |home, _, _| {
+        for _ in 0..8 {
+            home.change("PUT", "namespaces/public/other", json!({"bundles": {"numBundles": 1}})).await;
+            let moving = async {
+                sleep(draw_ms(200)).await;
+                unload(home, "__mqtt").await;
+            };
+            tokio::join!(home.change("DELETE", "namespaces/public/other", Value::Null), moving);
+            sleep(2 * SECOND).await;
+        }
+    });
 }

@@ -10,7 +10,8 @@ use async_trait::async_trait;
 use broker::api::HostSample;
 use clap::Parser as _;
 use disk::simulated::SimDisk;
-use metadata::{Address, ConnectError, ConnectOptions, MemoryStore, MetadataStore};
+use metadata::{Address, ConnectError, ConnectOptions, Event, MemoryStore, MetadataStore};
+use runtime::TaskKind;
 use runtime::simulation::Process;
 use tiered_storage::ObjectStore;
 use tokio::sync::oneshot;
@@ -18,10 +19,10 @@ use tokio::sync::oneshot;
 use super::objects::Objects;
 use super::store::{SESSION_TIMEOUT, StoreConnection};
 use crate::cli::{Cli, Command};
-use crate::cluster_init;
 use crate::data_folder::DataFolderError;
 use crate::machine::{Machine, OpenFolder};
 use crate::process::{AnyError, ShutdownSignal};
+use crate::{cluster_init, standalone};
 
 const DATA_DIR: &str = "--data-dir=";
 const BOOKIE_ID: &str = "--set=bookieId=";
@@ -61,7 +62,7 @@ impl Node {
     pub(super) fn check(&self) -> Result<(), String> {
         match self.process().is_alive() {
             true => Ok(()),
-            false => Err(format!("{} has exited: {}", self.host, self.life.borrow().error.borrow())),
+            false => Err(format!("{} has exited: {}", self.host, self.error())),
         }
     }
 
@@ -83,6 +84,19 @@ impl Node {
         let SimulatedMachine { store, objects, .. } = self.machine();
         let machine = SimulatedMachine::new(&store.0, objects, disk);
         self.life.replace(Life::start(self.host, self.command_line.borrow().clone(), machine));
+    }
+
+    /// Gives a key this value from the next start on. `setting` has the form `KEY=VALUE`.
+    pub(super) fn set(&self, setting: &str) {
+        let (mut words, earlier) =
+            (self.command_line.borrow_mut(), format!("--set={}=", setting.split('=').next().unwrap()));
+        words.retain(|word| !word.starts_with(&earlier));
+        words.push(format!("--set={setting}"));
+    }
+
+    /// The error with which the process has ended, or an empty text.
+    pub(super) fn error(&self) -> String {
+        self.life.borrow().error.borrow().clone()
     }
 
     /// The directory with the cookie and the store mark of `hulse node`.
@@ -127,7 +141,7 @@ impl Life {
 
 pub(super) async fn run(
     command_line: &[String],
-    machine: &dyn Machine,
+    machine: &SimulatedMachine,
     shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
     match Cli::try_parse_from(command_line)?.command {
@@ -135,8 +149,32 @@ pub(super) async fn run(
         Command::Bookie(args) => crate::bookie::configure(&args, machine)?(shutdown).await,
         Command::Broker(args) => crate::broker::configure(&args, machine)?(shutdown).await,
         Command::Node(args) => crate::node::configure(&args, machine)?(shutdown).await,
+        Command::Standalone(args) => Box::pin(run_standalone(&args, machine, shutdown)).await,
         other => panic!("{other:?} is not simulated"),
     }
+}
+
+async fn run_standalone(
+    args: &standalone::Args,
+    machine: &SimulatedMachine,
+    shutdown: ShutdownSignal,
+) -> Result<(), AnyError> {
+    let (config, values) = standalone::configure(args)?;
+    values.warn_about_unused_keys();
+    let server =
+        standalone::Running::start_on(machine, Some(Arc::new(machine.disk.clone())), args, config, None).await?;
+    // The embedded store takes the place of the machine's, which only counts.
+    let (mut changes, counter) = (server.storage.metadata.watch("/"), machine.store.clone());
+    runtime::spawn(TaskKind::Job("counting metadata writes"), async move {
+        while let Some(event) = changes.next().await {
+            if !matches!(event, Event::ChildrenChanged { .. }) {
+                counter.count_write();
+            }
+        }
+    });
+    shutdown.wait().await;
+    server.stop().await;
+    Ok(())
 }
 
 impl SimulatedMachine {

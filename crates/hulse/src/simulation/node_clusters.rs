@@ -16,23 +16,19 @@ use tokio::time::sleep;
 
 use super::clients::{Stream, Workload};
 use super::cluster::{BROKER_KEYS, Cluster, Region};
-use super::isolation::play;
+use super::isolation::History;
 use super::node::{Node, SimulatedMachine};
 use super::objects::Objects;
 use super::{Verdict, faults, in_time, machine_faults, run_all};
 
-/// Takes the place of a bug's name, followed by that of a bug.
-pub(super) const PREFIX: &str = "nodes: ";
-
 const KEYS: &str = "clusterName=home advertisedAddress=HOST bookieId=HOST:3181 localScrubInterval=0
     journalPrefillSegments=false openLedgerRereplicationGracePeriod=3000 managedLedgerMaxEntriesPerLedger=30";
 
-pub(super) async fn history(seed: u64, bug: &'static str) -> Verdict {
-    runtime::simulation::inject_bug(bug);
+pub(super) async fn history(seed: u64, shards: usize, has_usual_faults: bool) -> Verdict {
     let (turn, kinds) = ((seed / 2) as usize, machine_faults::FAULTS.len());
     let (fault, count) = (machine_faults::FAULTS[turn % kinds], 3 + (turn / kinds % 2) as u8);
-    let home = start_with(count, super::shards_of(seed, bug), BROKER_KEYS).await;
-    let cluster = Cluster { home, remote: None, deduplicates: false, offloads: false };
+    let home = start_with(count, shards, BROKER_KEYS).await;
+    let cluster = Cluster::of(home);
     cluster.check_processes()?;
     in_time("creating the namespace", cluster.create_namespace()).await?;
     let (is_calm, mut random) = (Cell::new(false), SmallRng::seed_from_u64(seed));
@@ -42,8 +38,7 @@ pub(super) async fn history(seed: u64, bug: &'static str) -> Verdict {
     let streams = in_time("subscribing", try_join_all(opening)).await??;
     let faults = async {
         machine_faults::inject(fault, &cluster.home, &mut random).await?;
-        // The injected bugs need no other fault.
-        let happened = if bug.is_empty() { faults::inject(&cluster, &mut random).await? } else { Default::default() };
+        let happened = if has_usual_faults { faults::inject(&cluster, &mut random).await? } else { Default::default() };
         is_calm.set(true);
         Ok(happened)
     };
@@ -76,22 +71,16 @@ pub(super) async fn start_with(count: u8, shards: usize, broker_keys: &str) -> R
 }
 
 #[test]
-fn a_broken_node_is_replaced_as_soon_as_a_broker() {
-    super::suspicion::check(&["node frozen"]);
+fn clients_of_nodes_survive_a_fault_of_a_machine() {
+    History::new(async |seed| history(seed, runtime::cores(), false).await).check([0]);
 }
 
 #[test]
+#[ignore = "long"]
 fn believing_the_wrong_bookie_is_found() {
+    let history = History::new(async |seed| history(seed, runtime::cores(), false).await);
     for (bug, first_seed) in [("any bookie is believed", 60), ("a reverted disk is believed", 2)] {
-        let is_found = |seed| {
-            let outcome = play(seed, &format!("{PREFIX}{bug}"));
-            println!("{bug}, seed {seed}: {outcome:?}");
-            outcome.result.is_err_and(|violation| violation.contains("is lost"))
-        };
         // These seeds have the same fault, on three nodes.
-        assert!(
-            (first_seed..).step_by(4 * machine_faults::FAULTS.len()).take(5).any(is_found),
-            "`{bug}` was not found"
-        );
+        history.check_finds(bug, "is lost", (first_seed..).step_by(4 * machine_faults::FAULTS.len()).take(5));
     }
 }

@@ -1,40 +1,41 @@
 //! Scripted histories around lost metadata sessions and partitions. The seed draws the settings and the timing.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use client::{Client, ClientOptions, Consumer, ConsumerOptions, InitialPosition, Producer, ProducerOptions};
 use futures_util::future::{join_all, try_join_all};
 use metadata::{MetadataStore as _, REJOIN_TIME};
-use rand::Rng as _;
 use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::clients::{Stream, Workload, retry};
 use super::cluster::{Cluster, Region};
 use super::faults::cut_from_store;
+use super::isolation::History;
 use super::node::Node;
 use super::store::SESSION_TIMEOUT;
-use super::{checker, in_time, play, run_all};
+use super::{checker, in_time, run_all};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TOPIC: &str = "persistent://public/default/t";
 
-/// Plays the script with this name.
-pub(super) async fn run(script: &str, cluster: &Cluster, random: &mut SmallRng) -> Result<(), String> {
-    let home = &cluster.home;
-    match script {
-        "frozen store" => long_outage(cluster, random, cut_from_store).await,
-        "killed store" => long_outage(cluster, random, refuse_requests).await,
-        "two owners" => in_time(script, two_owners(home)).await?,
-        "former owner" => in_time(script, former_owner(home)).await?,
-        "cut off alone" => in_time(script, cut_off_alone(home)).await?,
-        "outdated policies" => in_time(script, outdated_policies(home)).await?,
-        "interrupted starts" => interrupted_starts(home, random).await,
-        other => panic!("there is no script `{other}`"),
-    }?;
-    cluster.check_processes()
+/// Returns the history of a script on a cluster with drawn settings.
+fn history(script: impl AsyncFnOnce(&Cluster, &mut SmallRng) -> Result<(), String> + Send + 'static) -> History {
+    History::new(async move |seed| {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let cluster = in_time("starting the cluster", Cluster::start(&mut random, runtime::cores())).await??;
+        script(&cluster, &mut random).await?;
+        cluster.check_processes().map(|()| BTreeSet::new())
+    })
+}
+
+/// Like [`history`], for a script that must end in time and needs only the region of the clients.
+fn short_history(script: impl AsyncFnOnce(&Region) -> Result<(), String> + Send + 'static) -> History {
+    history(async move |cluster, _| in_time("the script", script(&cluster.home)).await?)
 }
 
 /// Ends the session, and fails all requests for `time`.
@@ -273,48 +274,41 @@ async fn interrupted_starts(region: &Region, random: &mut SmallRng) -> Result<()
     Ok(())
 }
 
-fn check(script: &str, seeds: std::ops::Range<u64>) {
-    for seed in seeds {
-        let outcome = play(seed, &format!("{script}:"));
-        assert!(outcome.result.is_ok() && outcome.failures.is_empty(), "{script}, seed {seed}: {outcome:?}");
-    }
-}
-
-fn check_finds(script_and_bug: &str, symptom: &str) {
-    let is_found = |seed| format!("{:?}", play(seed, script_and_bug)).contains(symptom);
-    assert!((0..12).any(is_found), "`{script_and_bug}` was not found");
-}
-
 #[test]
+#[ignore = "long"]
 fn loaded_topics_go_on_in_all_protocols_without_the_store() {
-    check("frozen store", 0..1);
-    check("killed store", 2..3);
+    history(async |cluster, random| long_outage(cluster, random, cut_from_store).await).check([0]);
+    history(async |cluster, random| long_outage(cluster, random, refuse_requests).await).check([2]);
 }
 
 #[test]
 fn fencing_and_not_the_session_keeps_two_owners_from_confirming() {
-    check("two owners", 0..2);
-    check_finds("two owners:no fencing", "two owners have confirmed");
+    let history = short_history(two_owners);
+    history.check(0..2);
+    history.check_finds("no fencing", "two owners have confirmed", 0..12);
 }
 
 #[test]
 fn a_broker_without_a_session_deletes_nothing() {
-    check("former owner", 0..3);
-    check_finds("former owner:a former owner trims", "message 1 is lost");
+    let history = short_history(former_owner);
+    history.check(0..3);
+    history.check_finds("a former owner trims", "message 1 is lost", 0..12);
 }
 
 #[test]
 fn a_broker_that_alone_is_cut_off_lets_its_clients_go() {
-    check("cut off alone", 0..2);
+    short_history(cut_off_alone).check(0..2);
 }
 
 #[test]
 fn a_change_of_policies_keeps_those_that_its_broker_had_not_read() {
-    check("outdated policies", 0..2);
-    check_finds("outdated policies:policies change without catching up", "a confirmed change is undone");
+    let history = short_history(outdated_policies);
+    history.check(0..2);
+    history.check_finds("policies change without catching up", "a confirmed change is undone", 0..12);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_start_outlasts_lost_sessions() {
-    check("interrupted starts", 0..2);
+    history(async |cluster, random| interrupted_starts(&cluster.home, random).await).check(0..2);
 }

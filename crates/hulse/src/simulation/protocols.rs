@@ -1,11 +1,13 @@
 //! Minimal clients of Kafka, MQTT, AMQP and RocketMQ. The libraries of these protocols open real sockets, so they cannot
 //! be simulated.
+//!
+//! Each protocol has a [`Client`] that outlasts faults, and a connection for scripts, which share their encoding.
 
-mod amqp;
-mod kafka;
-mod mqtt;
-pub(super) mod queue_moves;
-mod rocketmq;
+pub(super) mod amqp;
+pub(super) mod kafka;
+pub(super) mod mqtt;
+mod queue_moves;
+pub(super) mod rocketmq;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -21,6 +23,7 @@ pub(super) use self::kafka::group::Group;
 pub(super) use self::kafka::membership::GroupProtocol;
 pub(super) use self::kafka::{TransactionalProducer, committed_offset, follow_offset};
 pub(super) use self::mqtt::retained_message;
+use super::PATIENCE;
 use super::cluster::Region;
 use crate::process::AnyError;
 
@@ -79,6 +82,11 @@ pub(super) async fn retry<T>(region: &Region, mut call: impl AsyncFnMut(IpAddr) 
 async fn attempt<T>(call: impl Future<Output = Attempt<T>>) -> Attempt<T> {
     let result = timeout(Duration::from_secs(8), call).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     result.inspect_err(|error| tracing::info!(%error, "a simulated client has failed"))
+}
+
+/// Waits for something that must come.
+pub(super) async fn patiently<T>(what: &str, waiting: impl Future<Output = T>) -> T {
+    timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("waited in vain for {what}"))
 }
 
 /// Takes the open connection, or connects.

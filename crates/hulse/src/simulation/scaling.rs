@@ -18,11 +18,8 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, NAMESPACE, Region};
-use super::isolation::play;
+use super::isolation::History;
 use super::{Verdict, faults, in_time, remains};
-
-/// Takes the place of a bug's name.
-pub(super) const NAME: &str = "scalable topic";
 
 const KEYS: u32 = 8;
 const SECOND: Duration = Duration::from_secs(1);
@@ -36,9 +33,9 @@ struct Scene<'a> {
     is_calm: Cell<bool>,
 }
 
-pub(super) async fn history(seed: u64) -> Verdict {
+async fn history(seed: u64) -> Verdict {
     let home = Region::start("home", 0, (3, 4), "scalableTopicAutoScaleIntervalSeconds=5").await;
-    let cluster = Cluster { home, remote: None, deduplicates: false, offloads: false };
+    let cluster = Cluster::of(home);
     in_time("creating the namespace", cluster.create_namespace()).await?;
     let (home, path) = (&cluster.home, format!("scalable/{NAMESPACE}/x"));
     in_time("creating the topic", home.change("PUT", &path, Value::Null)).await?;
@@ -150,12 +147,7 @@ impl Scene<'_> {
 }
 
 #[test]
+#[ignore = "long"]
 fn segments_change_safely_whatever_fails() {
-    let seeds = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..1".to_owned());
-    let (first, end) = seeds.split_once("..").unwrap();
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
-        let outcome = play(seed, NAME);
-        println!("seed {seed}: {outcome:?}");
-        assert!(outcome.result.is_ok() && outcome.failures.is_empty());
-    }
+    History::new(history).check([0]);
 }

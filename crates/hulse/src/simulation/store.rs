@@ -2,6 +2,7 @@
 //! answers. Watches report changes at once, also during an outage.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,19 +17,27 @@ use tokio::time::sleep;
 
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A session, and the number of its reads of each path.
-pub(super) struct StoreConnection(pub(super) MemoryStore, Mutex<BTreeMap<String, u32>>);
+/// A session, the number of its reads of each path, and the number of its writes.
+pub(super) struct StoreConnection(pub(super) MemoryStore, Mutex<BTreeMap<String, u32>>, AtomicU64);
 
 type Answer<T> = Result<T, MetadataError>;
 
 impl StoreConnection {
     pub(super) fn new(session: MemoryStore) -> Self {
-        StoreConnection(session, Mutex::default())
+        StoreConnection(session, Mutex::default(), AtomicU64::default())
     }
 
     /// Returns how often each path has been read since the last call.
     pub(super) fn take_reads(&self) -> BTreeMap<String, u32> {
         std::mem::take(&mut self.1.lock())
+    }
+
+    pub(super) fn count_write(&self) {
+        self.2.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn writes(&self) -> u64 {
+        self.2.load(Ordering::Relaxed)
     }
 
     /// Waits for one trip over the network and for the end of an outage. Returns whether there was one.
@@ -51,6 +60,7 @@ impl StoreConnection {
     }
 
     async fn write<T>(&self, request: impl Future<Output = Answer<T>>) -> Answer<T> {
+        self.count_write();
         let generation = self.0.session().current().generation;
         let has_expired = || self.0.session().current().generation != generation;
         self.travel().await;

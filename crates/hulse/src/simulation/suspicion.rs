@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
 use metadata::{Event, MetadataStore as _, Watch};
 use rand::Rng as _;
 use runtime::{random, simulation};
@@ -15,13 +15,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::clients::{Stream, Workload};
 use super::cluster::{Cluster, NAMESPACE, Region};
-use super::isolation::play;
+use super::isolation::History;
 use super::node::Node;
 use super::protocols::Protocol;
-use super::{Verdict, in_time, run_all};
-
-/// Takes the place of a bug's name, followed by the name of the history.
-pub(super) const PREFIX: &str = "suspicion: ";
+use super::{Verdict, in_time, node_clusters, run_all};
 
 /// The topic whose owner has the fault. It is an AMQP queue, which other brokers reach through a link.
 const TOPIC: &str = "watched";
@@ -35,12 +32,11 @@ struct Scene<'a> {
     witness: &'a Node,
 }
 
-pub(super) async fn history(name: &str) -> Verdict {
-    let (home, name) = match name.strip_prefix("node ") {
-        Some(name) => (super::node_clusters::start(3).await, name),
-        None => (Region::start("home", 0, (3, 4), "loadBalancerSheddingEnabled=false").await, name),
-    };
-    let cluster = Cluster { home, remote: None, deduplicates: false, offloads: false };
+/// Injects a fault and judges its consequences. The result is a figure for the test's output.
+type Fault = for<'a> fn(&'a Scene<'a>) -> LocalBoxFuture<'a, Result<String, String>>;
+
+async fn history(home: Region, fault: Fault) -> Verdict {
+    let cluster = Cluster::of(home);
     in_time("creating the namespace", cluster.create_namespace()).await?;
     let opening = Workload::ALL.map(|workload| Stream::open(&cluster, workload));
     let streams = in_time("subscribing", try_join_all(opening)).await??;
@@ -48,65 +44,17 @@ pub(super) async fn history(name: &str) -> Verdict {
     let owner = owner_at(home, &home.brokers[0]).await.ok_or("no owner")?;
     let scene = Scene { home, victim: &home.brokers[owner], witness: &home.brokers[(owner + 1) % 3] };
     let is_calm = Cell::new(false);
-    let fault = async {
+    let faults = async {
         sleep(draw_ms(2000..4000)).await;
-        in_time(name, scene.play(name)).await?.inspect(|_| is_calm.set(true))
+        in_time("the fault", fault(&scene)).await?.inspect(|_| is_calm.set(true))
     };
-    let (figure, _) = tokio::try_join!(fault, run_all(streams.iter().map(|stream| stream.run(&is_calm))))?;
+    let (figure, _) = tokio::try_join!(faults, run_all(streams.iter().map(|stream| stream.run(&is_calm))))?;
     run_all(streams.into_iter().map(Stream::audit)).await?;
     cluster.check_processes()?;
     Ok(BTreeSet::from([figure]))
 }
 
 impl Scene<'_> {
-    async fn play(&self, name: &str) -> Result<String, String> {
-        let Scene { home, victim, .. } = *self;
-        let cut = |one: &Node, others: &[Node]| others.iter().for_each(|it| simulation::partition(one.host, it.host));
-        let pause = async || {
-            sleep(20 * SECOND).await;
-            simulation::heal();
-        };
-        match name {
-            "frozen" => self.moves_within(5 * SECOND, || victim.process().freeze()).await,
-            "machine gone" => {
-                self.moves_within(5 * SECOND, || {
-                    victim.process().freeze();
-                    cut(victim, &home.brokers);
-                })
-                .await
-            }
-            "no bookie" => self.moves_within(10 * SECOND, || cut(victim, &home.bookies)).await,
-            "no bookie for anyone" => {
-                home.brokers.iter().for_each(|broker| cut(broker, &home.bookies));
-                self.is_steady(0, pause()).await
-            }
-            "cut from other brokers" => {
-                cut(victim, &home.brokers);
-                // Two brokers challenge the victim, and it challenges both.
-                self.is_steady(4, pause()).await
-            }
-            "store away" => {
-                let suspend = |is_away| home.nodes().for_each(|node| node.machine().store.0.suspend_session(is_away));
-                self.is_steady(0, async {
-                    for _ in 0..4 {
-                        suspend(true);
-                        sleep(SECOND * 14 / 5).await;
-                        suspend(false);
-                        sleep(Duration::from_millis(1)).await;
-                    }
-                })
-                .await
-            }
-            "all starved" => self.is_steady(0, join_all(home.brokers.iter().map(|it| starve(it, 0..1500, 60)))).await,
-            "one stalls" => {
-                // The first stall cannot be told from a freeze.
-                self.moves_within(5 * SECOND, || victim.process().freeze()).await?;
-                self.is_steady(0, starve(victim, 3000..6000, 12)).await
-            }
-            other => Err(format!("there is no history `{other}`")),
-        }
-    }
-
     /// Checks that the topic gets a new owner, which confirms a message of a connection that the witness already had.
     /// Then ends the fault, and checks that the victim can own bundles again.
     async fn moves_within(&self, limit: Duration, fault: impl FnOnce()) -> Result<String, String> {
@@ -176,26 +124,100 @@ async fn owner_at(home: &Region, asked: &Node) -> Option<usize> {
     home.brokers.iter().position(|broker| found["brokerUrl"] == format!("pulsar://{}:6650", broker.host))
 }
 
-pub(super) fn check(names: &[&str]) {
-    let seeds = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..1".to_owned());
-    let (first, end) = seeds.split_once("..").unwrap();
-    let mut failed = Vec::new();
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
-        for name in names {
-            let outcome = play(seed, &format!("{PREFIX}{name}"));
-            println!("{name}, seed {seed}: {outcome:?}");
-            failed.extend((outcome.result.is_err() || !outcome.failures.is_empty()).then_some((name, seed)));
-        }
-    }
-    assert!(failed.is_empty(), "these histories failed: {failed:?}");
+fn cut(one: &Node, others: &[Node]) {
+    others.iter().for_each(|other| simulation::partition(one.host, other.host));
+}
+
+async fn heal_later() {
+    sleep(20 * SECOND).await;
+    simulation::heal();
+}
+
+/// Plays a fault on three brokers and four bookies.
+fn check(fault: Fault) {
+    let start = || Region::start("home", 0, (3, 4), "loadBalancerSheddingEnabled=false");
+    History::new(async move |_| history(start().await, fault).await).check([0]);
 }
 
 #[test]
-fn a_broken_broker_is_replaced_in_seconds() {
-    check(&["frozen", "machine gone", "no bookie"]);
+#[ignore = "long"]
+fn a_frozen_broker_is_replaced_in_seconds() {
+    check(|scene| Box::pin(scene.moves_within(5 * SECOND, || scene.victim.process().freeze())));
 }
 
 #[test]
-fn suspicion_does_not_flap() {
-    check(&["all starved", "one stalls", "cut from other brokers", "store away", "no bookie for anyone"]);
+#[ignore = "long"]
+fn a_frozen_node_is_replaced_as_soon_as_a_broker() {
+    let fault: Fault = |scene| Box::pin(scene.moves_within(5 * SECOND, || scene.victim.process().freeze()));
+    History::new(async move |_| history(node_clusters::start(3).await, fault).await).check([0]);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_broker_whose_machine_is_gone_is_replaced_in_seconds() {
+    check(|scene| {
+        Box::pin(scene.moves_within(5 * SECOND, || {
+            scene.victim.process().freeze();
+            cut(scene.victim, &scene.home.brokers);
+        }))
+    });
+}
+
+#[test]
+#[ignore = "long"]
+fn a_broker_that_reaches_no_bookie_is_replaced_in_seconds() {
+    check(|scene| Box::pin(scene.moves_within(10 * SECOND, || cut(scene.victim, &scene.home.bookies))));
+}
+
+#[test]
+#[ignore = "long"]
+fn nothing_moves_if_no_broker_reaches_a_bookie() {
+    check(|scene| {
+        scene.home.brokers.iter().for_each(|broker| cut(broker, &scene.home.bookies));
+        Box::pin(scene.is_steady(0, heal_later()))
+    });
+}
+
+#[test]
+#[ignore = "long"]
+fn nothing_moves_if_a_broker_is_cut_only_from_the_others() {
+    check(|scene| {
+        cut(scene.victim, &scene.home.brokers);
+        // Two brokers challenge the victim, and it challenges both.
+        Box::pin(scene.is_steady(4, heal_later()))
+    });
+}
+
+#[test]
+#[ignore = "long"]
+fn nothing_moves_in_short_outages_of_the_store() {
+    check(|scene| {
+        let suspend = |is_away| scene.home.nodes().for_each(|node| node.machine().store.0.suspend_session(is_away));
+        Box::pin(scene.is_steady(0, async move {
+            for _ in 0..4 {
+                suspend(true);
+                sleep(SECOND * 14 / 5).await;
+                suspend(false);
+                sleep(Duration::from_millis(1)).await;
+            }
+        }))
+    });
+}
+
+#[test]
+#[ignore = "long"]
+fn nothing_moves_if_all_brokers_are_starved() {
+    check(|scene| Box::pin(scene.is_steady(0, join_all(scene.home.brokers.iter().map(|it| starve(it, 0..1500, 60))))));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_broker_that_keeps_stalling_loses_its_bundles_only_once() {
+    check(|scene| {
+        Box::pin(async move {
+            // The first stall cannot be told from a freeze.
+            scene.moves_within(5 * SECOND, || scene.victim.process().freeze()).await?;
+            scene.is_steady(0, starve(scene.victim, 3000..6000, 12)).await
+        })
+    });
 }

@@ -1,5 +1,7 @@
 //! A publisher with confirms, and a consumer with acknowledgements, of a durable queue.
 
+mod channel;
+
 use std::net::IpAddr;
 
 use async_trait::async_trait;
@@ -7,8 +9,12 @@ use bytes::Bytes;
 use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+pub(crate) use self::channel::*;
 use super::{Attempt, Client, connect, expect, long, poll_byte, read_long};
-use crate::simulation::cluster::NAMESPACE;
+use crate::simulation::cluster::{NAMESPACE, TENANT};
+
+/// The clients' namespace within its tenant.
+pub(super) const VIRTUAL_HOST: &str = NAMESPACE.split_at(TENANT.len() + 1).1;
 
 pub(super) struct Amqp {
     queue: String,
@@ -21,24 +27,30 @@ impl Amqp {
     }
 
     /// Opens a channel and declares the queue.
-    pub(super) async fn open(&self, broker: IpAddr) -> Attempt<TcpStream> {
-        let mut socket = connect(broker, 5672).await?;
-        let login = [long(b""), short("PLAIN"), long(b"\0guest\0guest"), short("en_US")].concat();
-        let tune_ok = method(0, [10, 31], &[0, 1, 0, 2, 0, 0, 0, 0]);
-        let open = method(0, [10, 40], &[short(NAMESPACE.split_once('/').unwrap().1), vec![0, 0]].concat());
-        let durable_queue = [vec![0, 0], short(&self.queue), vec![2], long(b"")].concat();
-        for (request, answer) in [
-            (b"AMQP\0\0\x09\x01".to_vec(), [10, 10]),        // connection.start
-            (method(0, [10, 11], &login), [10, 30]),         // connection.tune
-            ([tune_ok, open].concat(), [10, 41]),            // connection.open-ok
-            (method(1, [20, 10], &[0]), [20, 11]),           // channel.open-ok
-            (method(1, [85, 10], &[0]), [85, 11]),           // confirm.select-ok
-            (method(1, [50, 10], &durable_queue), [50, 11]), // queue.declare-ok
-        ] {
-            call(&mut socket, &request, answer).await?;
-        }
+    async fn open(&self, broker: IpAddr) -> Attempt<TcpStream> {
+        let mut socket = open_channel(broker, VIRTUAL_HOST).await?;
+        let durable_queue = [vec![0, 0], short(&self.queue), vec![DURABLE], long(b"")].concat();
+        call(&mut socket, &method(1, [85, 10], &[0]), [85, 11]).await?; // confirm.select-ok
+        call(&mut socket, &method(1, [50, 10], &durable_queue), [50, 11]).await?; // queue.declare-ok
         Ok(socket)
     }
+}
+
+/// Connects without heartbeats, and opens channel 1.
+async fn open_channel(broker: IpAddr, virtual_host: &str) -> Attempt<TcpStream> {
+    let mut socket = connect(broker, 5672).await?;
+    let login = [long(b""), short("PLAIN"), long(b"\0guest\0guest"), short("en_US")].concat();
+    let tune_ok = method(0, [10, 31], &[0, 1, 0, 2, 0, 0, 0, 0]);
+    let open = method(0, [10, 40], &[short(virtual_host), vec![0, 0]].concat());
+    for (request, answer) in [
+        (b"AMQP\0\0\x09\x01".to_vec(), [10, 10]), // connection.start
+        (method(0, [10, 11], &login), [10, 30]),  // connection.tune
+        ([tune_ok, open].concat(), [10, 41]),     // connection.open-ok
+        (method(1, [20, 10], &[0]), [20, 11]),    // channel.open-ok
+    ] {
+        call(&mut socket, &request, answer).await?;
+    }
+    Ok(socket)
 }
 
 #[async_trait(?Send)]
@@ -77,31 +89,31 @@ impl Client for Amqp {
     }
 }
 
-pub(super) async fn call(socket: &mut TcpStream, request: &[u8], [class, method]: [u8; 2]) -> Attempt<()> {
+async fn call(socket: &mut TcpStream, request: &[u8], [class, method]: [u8; 2]) -> Attempt<()> {
     socket.write_all(request).await?;
     let answer = read_frame(socket).await?;
     expect(answer.starts_with(&[0, class, 0, method]), answer)
 }
 
-pub(super) async fn read_frame(socket: &mut TcpStream) -> Attempt<Bytes> {
+async fn read_frame(socket: &mut TcpStream) -> Attempt<Bytes> {
     socket.read_u8().await?;
     read_rest(socket).await
 }
 
 /// Reads a frame after its type, and returns its body.
-pub(super) async fn read_rest(socket: &mut TcpStream) -> Attempt<Bytes> {
+async fn read_rest(socket: &mut TcpStream) -> Attempt<Bytes> {
     let (_channel, body, _end) = (socket.read_u16().await?, read_long(socket).await?, socket.read_u8().await?);
     Ok(body)
 }
 
-pub(super) fn method(channel: u8, [class, method]: [u8; 2], arguments: &[u8]) -> Vec<u8> {
+fn method(channel: u8, [class, method]: [u8; 2], arguments: &[u8]) -> Vec<u8> {
     frame(1, channel, &[&[0, class, 0, method][..], arguments].concat())
 }
 
-pub(super) fn frame(kind: u8, channel: u8, body: &[u8]) -> Vec<u8> {
+fn frame(kind: u8, channel: u8, body: &[u8]) -> Vec<u8> {
     [vec![kind, 0, channel], long(body), vec![0xce]].concat()
 }
 
-pub(super) fn short(text: &str) -> Vec<u8> {
+fn short(text: &str) -> Vec<u8> {
     [&[u8::try_from(text.len()).unwrap()], text.as_bytes()].concat()
 }

@@ -1,6 +1,7 @@
 //! An idempotent producer, a transactional one, and a consumer that continues at its group's committed offset.
 
 pub(super) mod changelog;
+mod connection;
 pub(super) mod group;
 pub(super) mod membership;
 
@@ -25,6 +26,7 @@ use runtime::clock;
 use runtime::net::TcpStream;
 use tokio::io::AsyncWriteExt as _;
 
+pub(crate) use self::connection::{Connection, NULL};
 use super::{Attempt, Client, POLL_TIME, attempt, connect, expect, long, read_long, require, take_or_connect};
 use crate::simulation::checker::Fate;
 use crate::simulation::cluster::{NAMESPACE, Region};
@@ -141,27 +143,14 @@ impl Client for Kafka {
         };
         let record = Record {
             transactional: self.transactional_id.is_some(),
-            control: false,
-            delete_horizon: false,
-            partition_leader_epoch: -1,
             producer_id,
             producer_epoch,
-            timestamp_type: TimestampType::Creation,
-            offset: 0,
             sequence: self.sequence,
-            timestamp: clock::unix_ms() as i64,
-            key: self.key.clone().or(Some(payload.clone())),
-            value: Some(payload.clone()),
-            headers: Default::default(),
+            ..record(self.key.clone().or(Some(payload.clone())), Some(payload.clone()))
         };
-        let (mut batch, options) =
-            (BytesMut::new(), RecordEncodeOptions { version: 2, compression: Compression::None });
-        RecordBatchEncoder::encode(&mut batch, [&record], &options)?;
-        let partition = PartitionProduceData::default().with_index(self.partition).with_records(Some(batch.freeze()));
-        let topic = TopicProduceData::default().with_name(self.topic.clone()).with_partition_data(vec![partition]);
-        let request = ProduceRequest::default().with_transactional_id(self.transactional_id.clone()).with_acks(-1);
-        let response =
-            call(&mut leader, self.produce_version, request.with_timeout_ms(5000).with_topic_data(vec![topic])).await?;
+        let request = produce_request(self.topic.clone(), self.partition, &[record])?;
+        let request = request.with_transactional_id(self.transactional_id.clone());
+        let response = call(&mut leader, self.produce_version, request).await?;
         expect(response.responses[0].partition_responses[0].error_code == 0, response)?;
         (self.leader, self.sequence) = (Some(leader), self.sequence + 1);
         Ok(())
@@ -304,6 +293,33 @@ pub(crate) async fn follow_offset(home: &Region, remote: &Region, topic: &str, o
     super::retry(home, commit).await?;
     let expected = super::retry(home, &next_message).await?;
     super::retry(remote, async |broker| expect(next_message(broker).await? == expected, "another message")).await
+}
+
+/// Returns a record of the present time without a producer.
+fn record(key: Option<Bytes>, value: Option<Bytes>) -> Record {
+    Record {
+        transactional: false,
+        control: false,
+        delete_horizon: false,
+        partition_leader_epoch: -1,
+        producer_id: -1,
+        producer_epoch: -1,
+        timestamp_type: TimestampType::Creation,
+        offset: 0,
+        sequence: -1,
+        timestamp: clock::unix_ms() as i64,
+        key,
+        value,
+        headers: Default::default(),
+    }
+}
+
+fn produce_request(topic: TopicName, partition: i32, records: &[Record]) -> Attempt<ProduceRequest> {
+    let (mut batch, options) = (BytesMut::new(), RecordEncodeOptions { version: 2, compression: Compression::None });
+    RecordBatchEncoder::encode(&mut batch, records, &options)?;
+    let partition = PartitionProduceData::default().with_index(partition).with_records(Some(batch.freeze()));
+    let topic = TopicProduceData::default().with_name(topic).with_partition_data(vec![partition]);
+    Ok(ProduceRequest::default().with_acks(-1).with_timeout_ms(5000).with_topic_data(vec![topic]))
 }
 
 /// `key_type` is 0 for the group and 1 for the transactional id.

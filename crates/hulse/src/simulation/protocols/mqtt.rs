@@ -1,5 +1,7 @@
 //! MQTT 3.1.1: a publisher of retained messages at QoS 1, and a subscriber with a persistent session.
 
+mod device;
+
 use std::net::IpAddr;
 
 use async_trait::async_trait;
@@ -7,6 +9,7 @@ use bytes::{Buf as _, Bytes};
 use runtime::net::TcpStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+pub(crate) use self::device::*;
 use super::{Attempt, Client, connect, expect, poll_byte, require};
 use crate::simulation::cluster::NAMESPACE;
 
@@ -70,7 +73,7 @@ pub(crate) async fn retained_message(broker: IpAddr, topic: &str) -> Attempt<Opt
 /// Connects without a keep-alive. Also returns whether the session was stored.
 async fn open(broker: IpAddr, client_id: &str, is_clean: bool) -> Attempt<(TcpStream, bool)> {
     let mut socket = connect(broker, 1883).await?;
-    socket.write_all(&packet(0x10, &[&text("MQTT"), &[4, u8::from(is_clean) << 1, 0, 0], &text(client_id)])).await?;
+    socket.write_all(&Login { is_version_3: true, resumes: !is_clean, ..Login::clean(client_id) }.encode()).await?;
     let answer = socket.read_u32().await?.to_be_bytes();
     expect(matches!(answer, [0x20, 2, _, 0]), answer)?;
     Ok((socket, answer[2] == 1))
@@ -88,12 +91,16 @@ async fn next_message(socket: &mut TcpStream) -> Attempt<Option<Bytes>> {
     Ok(Some(body))
 }
 
-/// All packets are short enough for a length of one byte.
 fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
     let body = parts.concat();
-    [&[first][..], &i8::try_from(body.len()).unwrap().to_be_bytes(), &body].concat()
+    [vec![first], variable(body.len()), body].concat()
 }
 
-fn text(text: &str) -> Vec<u8> {
+/// Encodes a variable byte integer.
+fn variable(number: usize) -> Vec<u8> {
+    if number < 0x80 { vec![number as u8] } else { [vec![number as u8 | 0x80], variable(number >> 7)].concat() }
+}
+
+pub(crate) fn text(text: &str) -> Vec<u8> {
     [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
 }

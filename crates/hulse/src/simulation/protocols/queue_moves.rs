@@ -5,36 +5,24 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use metadata::MetadataStore as _;
-use runtime::net::TcpStream;
 use runtime::simulation;
 use serde_json::{Value, json};
-use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::amqp::{Amqp, call, frame, method, read_frame, read_rest, short};
-use super::{Attempt, Protocol, connect, expect, long, poll_byte, rocketmq};
+use super::amqp::{AUTO_DELETE, Channel, Content, VIRTUAL_HOST};
+use super::{Attempt, Protocol, connect, expect, rocketmq};
 use crate::simulation::cluster::{Cluster, NAMESPACE, Region};
-use crate::simulation::isolation::play;
+use crate::simulation::isolation::History;
 use crate::simulation::node::Node;
 use crate::simulation::{Verdict, in_time};
 
-/// Takes the place of a bug's name.
-pub(crate) const NAME: &str = "queue moves";
-
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The flags of `queue.declare`.
-const PASSIVE: u8 = 1;
-const AUTO_DELETE: u8 = 8;
-
-/// A connection with one channel.
-struct Channel(TcpStream);
-
-pub(crate) async fn history() -> Verdict {
+async fn history(_: u64) -> Verdict {
     let home = Region::start("home", 0, (3, 3), "loadBalancerSheddingEnabled=false").await;
-    let cluster = Cluster { home, remote: None, deduplicates: false, offloads: false };
+    let cluster = Cluster::of(home);
     in_time("creating the namespace", cluster.create_namespace()).await?;
     let home = &cluster.home;
     in_time("binding", bindings_hold_at_once(home)).await?.map_err(|error| format!("binding: {error}"))?;
@@ -49,8 +37,8 @@ pub(crate) async fn history() -> Verdict {
 /// A second queue matches too, so the publisher's broker has no reason to look for new bindings.
 async fn bindings_hold_at_once(home: &Region) -> Attempt<()> {
     let (near, far) = (&home.brokers[0], &home.brokers[1]);
-    let (mut binder, mut publisher) = (Channel::open(near, "bound").await?, Channel::open(far, "all").await?);
-    publisher.bind("all", "#").await?;
+    let (mut binder, mut publisher) = (open(near, "bound").await, open(far, "all").await);
+    publisher.bind("all", "amq.topic", "#").await;
     move_to(home, "bound", near).await?;
     for round in 0..12 {
         match round {
@@ -58,12 +46,12 @@ async fn bindings_hold_at_once(home: &Region) -> Attempt<()> {
             11 => far.process().freeze(),
             _ => {}
         }
-        timeout(3 * SECOND, binder.bind("bound", &round.to_string())).await??;
+        timeout(3 * SECOND, binder.bind("bound", "amq.topic", &round.to_string())).await?;
         far.process().resume();
         simulation::heal();
-        publisher.publish("amq.topic", &round.to_string()).await?;
+        publisher.try_publish("amq.topic", &round.to_string(), &Content::default()).await.unwrap();
     }
-    let length = binder.declare("bound", PASSIVE).await?;
+    let length = binder.ready("bound").await;
     expect(length == 12, ("messages", length))
 }
 
@@ -90,55 +78,51 @@ async fn a_producer_turns_to_the_standby(home: &Region) -> Attempt<Duration> {
 /// Kills the first broker.
 async fn jobs_stay_with_workers(home: &Region) -> Attempt<()> {
     let (victim, other) = (&home.brokers[0], &home.brokers[1]);
-    let (mut client, mut workers) = (Channel::open(other, "jobs").await?, Vec::new());
+    let (mut client, mut workers) = (open(other, "jobs").await, Vec::new());
     move_to(home, "jobs", victim).await?;
     for broker in &home.brokers[1..] {
-        let mut worker = Channel::open(broker, "jobs").await?;
-        worker.consume("jobs").await?;
+        let mut worker = open(broker, "jobs").await;
+        worker.consume("jobs").await;
         workers.push(worker);
     }
     sleep(SECOND).await;
-    for _ in 0..4 {
-        client.publish("", "jobs").await?;
-    }
+    client.publish("jobs", [""; 4]).await;
     sleep(SECOND).await;
     for owner in [other, victim] {
         move_to(home, "jobs", owner).await?;
         sleep(SECOND).await;
     }
     for worker in &mut workers {
-        let flags = worker.deliveries().await?;
+        let flags = redelivered(worker).await;
         expect(flags == [false; 2], ("deliveries after two moves", flags))?;
     }
 
     victim.process().kill();
-    let purge = method(1, [50, 30], &[vec![0, 0], short("jobs"), vec![0]].concat());
     // One worker comes to the new owner later than the purge.
     let stall = async {
         home.brokers[2].process().freeze();
         sleep(2 * SECOND).await;
         home.brokers[2].process().resume();
     };
-    let ((), purged) = tokio::join!(stall, call(&mut client.0, &purge, [50, 31]));
-    purged?;
+    tokio::join!(stall, client.purge("jobs"));
 
     drop(workers);
     sleep(SECOND).await;
-    client.consume("jobs").await?;
-    let flags = client.deliveries().await?;
+    client.consume("jobs").await;
+    let flags = redelivered(&mut client).await;
     expect(flags == [true; 4], ("deliveries after a crash and a purge", flags))
 }
 
 async fn an_abandoned_queue_goes(home: &Region) -> Attempt<()> {
-    let mut consumer = Channel::open(&home.brokers[2], "all").await?;
-    consumer.declare("temporary", AUTO_DELETE).await?;
-    consumer.consume("temporary").await?;
-    let mut witness = Channel::open(&home.brokers[1], "all").await?;
-    witness.declare("temporary", PASSIVE).await?;
+    let mut consumer = open(&home.brokers[2], "all").await;
+    consumer.try_declare("temporary", AUTO_DELETE, Value::Null).await.unwrap();
+    consumer.consume("temporary").await;
+    let mut witness = open(&home.brokers[1], "all").await;
+    witness.inspect("temporary").await.unwrap();
     home.brokers[2].ask_to_stop();
     sleep(30 * SECOND).await;
-    let answer = witness.declare("temporary", PASSIVE).await;
-    expect(answer.as_ref().is_err_and(|error| error.to_string().contains("NOT_FOUND")), answer)
+    let answer = witness.inspect("temporary").await;
+    expect(answer == Err(404), answer)
 }
 
 async fn move_to(home: &Region, topic: &str, owner: &Node) -> Attempt<()> {
@@ -157,56 +141,18 @@ async fn move_to(home: &Region, topic: &str, owner: &Node) -> Attempt<()> {
     Ok(())
 }
 
-impl Channel {
-    async fn open(broker: &Node, durable_queue: &str) -> Attempt<Channel> {
-        Ok(Channel(Amqp::new(durable_queue).open(broker.host).await?))
-    }
+async fn open(broker: &Node, durable_queue: &str) -> Channel {
+    let mut channel = Channel::confirming(broker.host, VIRTUAL_HOST).await;
+    channel.declare(durable_queue, Value::Null).await;
+    channel
+}
 
-    /// Returns the length of the queue.
-    async fn declare(&mut self, queue: &str, flags: u8) -> Attempt<u32> {
-        self.0.write_all(&method(1, [50, 10], &[vec![0, 0], short(queue), vec![flags], long(b"")].concat())).await?;
-        let answer = read_frame(&mut self.0).await?;
-        expect(answer.starts_with(&[0, 50, 0, 11]), &answer)?;
-        Ok(answer.slice(5 + queue.len()..).get_u32())
-    }
-
-    async fn bind(&mut self, queue: &str, key: &str) -> Attempt<()> {
-        let arguments = [vec![0, 0], short(queue), short("amq.topic"), short(key), vec![0], long(b"")].concat();
-        call(&mut self.0, &method(1, [50, 20], &arguments), [50, 21]).await
-    }
-
-    /// Returns when a message without a body is confirmed.
-    async fn publish(&mut self, exchange: &str, key: &str) -> Attempt<()> {
-        let publish = method(1, [60, 40], &[vec![0, 0], short(exchange), short(key), vec![1]].concat());
-        let header = frame(2, 1, &[vec![0, 60], vec![0; 12]].concat());
-        call(&mut self.0, &[publish, header].concat(), [60, 80]).await
-    }
-
-    async fn consume(&mut self, queue: &str) -> Attempt<()> {
-        let arguments = [vec![0, 0], short(queue), short("c"), vec![0], long(b"")].concat();
-        call(&mut self.0, &method(1, [60, 20], &arguments), [60, 21]).await
-    }
-
-    /// Returns the flag `redelivered` of each message that has come.
-    async fn deliveries(&mut self) -> Attempt<Vec<bool>> {
-        let mut flags = Vec::new();
-        while poll_byte(&mut self.0).await?.is_some() {
-            let deliver = read_rest(&mut self.0).await?;
-            expect(deliver.starts_with(b"\0\x3c\0\x3c\x01c"), &deliver)?;
-            flags.push(deliver[14] == 1);
-            read_frame(&mut self.0).await?;
-        }
-        Ok(flags)
-    }
+/// Returns the flag `redelivered` of each message that has come.
+async fn redelivered(channel: &mut Channel) -> Vec<bool> {
+    channel.deliveries().await.iter().map(|delivery| delivery.is_redelivered).collect()
 }
 
 #[test]
 fn queues_keep_their_promises_through_moves_and_crashes() {
-    let seeds = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..1".to_owned());
-    let (first, end) = seeds.split_once("..").unwrap();
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
-        let outcome = play(seed, NAME);
-        println!("seed {seed}: {outcome:?}");
-        assert!(outcome.result.is_ok() && outcome.failures.is_empty());
-    }
+    History::new(history).check([0]);
 }

@@ -1,5 +1,8 @@
 //! A producer, and an ordered consumer that locks its queue and checks that nobody else can.
 
+mod connection;
+
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -10,14 +13,25 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::Instant;
 
+pub(crate) use self::connection::*;
 use super::{Attempt, Client, POLL_TIME, expect, long, read_long, require, take_or_connect};
 use crate::simulation::cluster::NAMESPACE;
 
 const PORT: u16 = 9876;
 /// A lock lasts for a minute, and a request may take some of that.
 const LOCKED_FOR: Duration = Duration::from_secs(30);
-/// Where a message has the length of its body.
+/// Where a message has its offset, the time when it was stored, and the length of its body.
+const OFFSET_AT: usize = 20;
+const STORED_AT: usize = 56;
 const BODY_AT: usize = 84;
+
+#[derive(Debug)]
+pub(crate) struct Message {
+    body: Bytes,
+    pub(crate) offset: u64,
+    pub(crate) stored_ms: u64,
+    pub(crate) properties: BTreeMap<String, String>,
+}
 
 pub(super) struct RocketMq {
     topic: String,
@@ -67,25 +81,49 @@ impl Client for RocketMq {
             "consumerGroup": "g", "topic": self.topic, "queueId": "0", "queueOffset": self.next_offset, "maxMsgNums": "32",
             "sysFlag": "6", "suspendTimeoutMillis": POLL_TIME.as_millis().to_string(), "subscription": "*",
         });
-        let (header, mut body) = call(&mut socket, 11, fields, b"").await?;
+        let (header, body) = call(&mut socket, 11, fields, b"").await?;
         expect(matches!(header["code"].as_i64(), Some(0 | 19 | 20)), &header)?;
         self.next_offset = header["extFields"]["nextBeginOffset"].as_str().unwrap().to_owned();
-        let mut received = Vec::new();
-        while !body.is_empty() {
-            let mut message = body.split_to((&body[..]).get_u32() as usize).split_off(BODY_AT);
-            let length = message.get_u32();
-            received.push(message.split_to(length as usize));
-        }
         self.socket = Some(socket);
-        Ok(received)
+        Ok(messages(body).into_iter().map(|message| message.body).collect())
     }
+}
+
+impl Message {
+    pub(crate) fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).into_owned()
+    }
+}
+
+fn messages(mut bytes: Bytes) -> Vec<Message> {
+    let mut messages = Vec::new();
+    while !bytes.is_empty() {
+        let mut head = bytes.split_to((&bytes[..]).get_u32() as usize);
+        let mut rest = head.split_off(BODY_AT);
+        let body_bytes = rest.get_u32();
+        let body = rest.split_to(body_bytes as usize);
+        // The topic comes first, and then the length of the properties.
+        let properties = String::from_utf8_lossy(&rest[3 + usize::from(rest[0])..]);
+        let properties = properties.split('\x02').filter_map(|pair| pair.split_once('\x01'));
+        let properties = properties.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let (offset, stored_ms) = ((&head[OFFSET_AT..]).get_u64(), (&head[STORED_AT..]).get_u64());
+        messages.push(Message { body, offset, stored_ms, properties });
+    }
+    messages
 }
 
 /// Returns the header and the body of the response.
 pub(super) async fn call(socket: &mut TcpStream, code: u8, fields: Value, body: &[u8]) -> Attempt<(Value, Bytes)> {
-    let header = json!({"code": code, "extFields": fields});
-    socket.write_all(&long(&[&long(header.to_string().as_bytes()), body].concat())).await?;
-    let mut response = read_long(socket).await?;
-    let header_bytes = response.get_u32();
-    Ok((serde_json::from_slice(&response.split_to(header_bytes as usize))?, response))
+    write(socket, &json!({"code": code, "extFields": fields}), body).await?;
+    read(socket).await
+}
+
+async fn write(socket: &mut TcpStream, header: &Value, body: &[u8]) -> std::io::Result<()> {
+    socket.write_all(&long(&[&long(header.to_string().as_bytes()), body].concat())).await
+}
+
+async fn read(socket: &mut TcpStream) -> Attempt<(Value, Bytes)> {
+    let mut command = read_long(socket).await?;
+    let header_bytes = command.get_u32();
+    Ok((serde_json::from_slice(&command.split_to(header_bytes as usize))?, command))
 }

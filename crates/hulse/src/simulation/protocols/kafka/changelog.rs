@@ -4,17 +4,13 @@ use std::cell::Cell;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::FetchRequest;
-use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
-use kafka_protocol::messages::fetch_response::PartitionData;
-use kafka_protocol::records::RecordBatchDecoder;
-use runtime::net::TcpStream;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{Kafka, PORT, call};
+use super::connection::{fetch, take_batch};
+use super::{Kafka, PORT};
 use crate::simulation::cluster::{Cluster, NAMESPACE};
 use crate::simulation::protocols::{Attempt, Client as _, connect, expect, require, retry};
 use crate::simulation::{checker, in_time};
@@ -66,7 +62,7 @@ impl<'a> Changelog<'a> {
         }
         in_time("changing the changelog's configs", self.configure(3, "compact,delete")).await?;
         let expired = retry(&self.0.home, async |broker| {
-            let answer = fetch(&mut connect(broker, PORT).await?, sent as i64 - 1).await?;
+            let answer = fetch(&mut connect(broker, PORT).await?, Kafka::new(TOPIC).topic, sent as i64 - 1).await?;
             expect(answer.error_code == ResponseError::OffsetOutOfRange.code(), answer)
         });
         in_time("expiring the changelog", expired).await?
@@ -93,7 +89,7 @@ impl Reader {
     async fn read_all(&mut self, broker: IpAddr) -> Attempt<Vec<Bytes>> {
         let mut socket = connect(broker, PORT).await?;
         loop {
-            let answer = fetch(&mut socket, self.offset).await?;
+            let answer = fetch(&mut socket, Kafka::new(TOPIC).topic, self.offset).await?;
             expect(answer.error_code == 0, &answer)?;
             if self.offset == answer.high_watermark {
                 return Ok(std::mem::take(self).values);
@@ -101,22 +97,11 @@ impl Reader {
             let mut batches = answer.records.unwrap_or_default();
             expect(!batches.is_empty(), "the answer has no batch")?;
             while !batches.is_empty() {
-                // The base offset and the last offset delta. They lead past a gap that no record follows.
-                let end = (&batches[..8]).get_i64() + i64::from((&batches[23..27]).get_i32()) + 1;
+                let (records, end) = take_batch(&mut batches, self.offset)?;
                 require(end > self.offset, format_args!("reading the changelog: stuck at offset {}", self.offset))?;
-                let records = RecordBatchDecoder::decode(&mut batches)?.records.into_iter();
-                let new = records.filter(|record| !record.control && record.offset >= self.offset);
-                self.values.extend(new.filter_map(|record| record.value));
+                self.values.extend(records.into_iter().filter_map(|record| record.value));
                 self.offset = end;
             }
         }
     }
-}
-
-async fn fetch(socket: &mut TcpStream, offset: i64) -> Attempt<PartitionData> {
-    let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
-    let topic = FetchTopic::default().with_topic(Kafka::new(TOPIC).topic).with_partitions(vec![partition]);
-    let request = FetchRequest::default().with_topics(vec![topic]);
-    let mut response = call(socket, 11, request).await?;
-    Ok(response.responses.pop().and_then(|mut topic| topic.partitions.pop()).ok_or("the answer has no partition")?)
 }

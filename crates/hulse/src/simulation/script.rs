@@ -1,0 +1,142 @@
+//! The interface of scripted tests. `docs/contributing/simulation.md` shows how to write one.
+//!
+//! A script starts a [`standalone`] or some [`nodes`], and then acts on each [`Server`] as a client, as an operator or as
+//! a fault. Every call panics if it fails or if nothing answers.
+
+mod pulsar;
+mod server;
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, Location, resume_unwind};
+pub(super) use std::time::Duration;
+
+use authentication::signing::SigningKey;
+pub(super) use disk::simulated::Speed;
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+pub(super) use futures_util::future::join_all;
+pub(super) use runtime::clock::unix_ms;
+pub(super) use runtime::simulation::heal;
+pub(super) use serde_json::{Value, json};
+pub(super) use tokio::time::{Instant, sleep as wait};
+use tracing::Level;
+
+pub(super) use self::pulsar::{Receiving as _, Sending as _, message};
+pub(super) use self::server::{Server, nodes, standalone};
+use super::isolation::History;
+use super::{PATIENCE, log};
+
+pub(super) const MILLISECOND: Duration = Duration::from_millis(1);
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(super) const MINUTE: Duration = Duration::from_secs(60);
+pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The setting that makes a server ask for a [`token`]. The operator's role is the superuser `admin`.
+pub(super) const TOKENS: &str = "authenticationEnabled=true authorizationEnabled=true superUserRoles=admin
+    authenticationProviders=org.apache.pulsar.broker.authentication.AuthenticationProviderToken
+    tokenSecretKey=data:;base64,YSBzZWNyZXQgb2YgdGhpcnR5LXR3byBieXRlcywgb2s=";
+
+/// With default settings, the periodic checks of a broker come at least every five minutes.
+const ALL_CHECKS: Duration = Duration::from_secs(5 * 60 + 10);
+
+/// A script that runs for longer than this is taken to hang. Skipped time does not count.
+const LONGEST_SCRIPT: Duration = Duration::from_secs(3 * 60 * 60);
+
+/// The number of lines of the servers' log that a failing script prints.
+const LOG_TAIL: usize = 30;
+
+thread_local! {
+    static ANNOUNCED: RefCell<Vec<&'static str>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Plays a script with seed 0, or with those of `SIM_SEEDS`. Afterwards the servers must stop cleanly, and must have
+/// logged no warning and no error that was not [announced](announce).
+pub(super) fn script(steps: impl AsyncFnOnce() + Send + 'static) {
+    check(Box::new(move || async move { steps().await }.boxed_local()));
+}
+
+fn check(steps: Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>) {
+    let history = History::new(async move |_| {
+        log::begin_recording();
+        let played = async {
+            tokio::time::timeout(LONGEST_SCRIPT, steps()).await.expect("the script hangs");
+            server::stop_all().await;
+        };
+        if let Err(panic) = AssertUnwindSafe(played).catch_unwind().await {
+            let lines = log::recorded();
+            lines[lines.len().saturating_sub(LOG_TAIL)..].iter().for_each(|line| eprintln!("{}", line.text));
+            resume_unwind(panic);
+        }
+        let is_announced = |text: &str| ANNOUNCED.with_borrow(|parts| parts.iter().any(|part| text.contains(part)));
+        match log::recorded().into_iter().find(|line| line.level <= Level::WARN && !is_announced(&line.text)) {
+            Some(line) => Err(format!("this was not announced: {}", line.text)),
+            None => Ok(BTreeSet::new()),
+        }
+    });
+    history.check([0]);
+}
+
+/// Allows the warnings and errors that contain this text.
+pub(super) fn announce(text: &'static str) {
+    ANNOUNCED.with_borrow_mut(|parts| parts.push(text));
+}
+
+/// Returns whether a server has logged a line that contains this text.
+pub(super) fn is_logged(text: &str) -> bool {
+    log::recorded().iter().any(|line| line.text.contains(text))
+}
+
+/// Advances the date by days or months, at the cost of five minutes: the wall clock leaps, and then every periodic check
+/// runs once. What counts monotonic time, such as a keep-alive or a session, sees only those minutes.
+pub(super) async fn skip(time: Duration) {
+    runtime::simulation::leap(time.saturating_sub(ALL_CHECKS));
+    wait(time.min(ALL_CHECKS)).await;
+}
+
+/// Lets time pass until the condition holds.
+#[track_caller]
+pub(super) fn until(holds: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
+    until_equal(holds, true)
+}
+
+/// Lets time pass until `probe` returns the expected value. It asks less and less often, so that long waits are cheap.
+#[track_caller]
+pub(super) fn until_equal<T: PartialEq<E> + Debug, E: Debug>(
+    mut probe: impl AsyncFnMut() -> T,
+    expected: E,
+) -> impl Future<Output = ()> {
+    let caller = Location::caller();
+    async move {
+        let began = Instant::now();
+        loop {
+            let found = probe().await;
+            if found == expected {
+                return;
+            }
+            assert!(began.elapsed() < ALL_CHECKS + PATIENCE, "{caller}: {found:?} does not become {expected:?}");
+            wait((began.elapsed() / 4).max(10 * MILLISECOND)).await;
+        }
+    }
+}
+
+/// Returns the admin API's path of a topic in `public/default`, or of something below it, such as `t/stats`.
+pub(super) fn topic(name: &str) -> String {
+    format!("persistent/public/default/{name}")
+}
+
+/// Returns the numbers of a range as texts.
+pub(super) fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
+    range.map(|number| number.to_string()).collect()
+}
+
+/// Returns a token of this role for a server with [`TOKENS`].
+pub(super) fn token(role: &str) -> String {
+    expiring_token(role, 1000 * DAY)
+}
+
+pub(super) fn expiring_token(role: &str, lifetime: Duration) -> String {
+    let key = SigningKey::secret(TOKENS.split_once("tokenSecretKey=").unwrap().1).unwrap();
+    key.sign(role, Some(runtime::clock::wall() + lifetime), &[]).unwrap()
+}
