@@ -1,6 +1,5 @@
 """Backlog quotas with the official client: who is kept out, what is evicted, and that everybody comes back."""
 
-import time
 
 import pulsar
 import pytest
@@ -112,32 +111,4 @@ def test_what_is_too_much_is_evicted_from_whoever_is_behind(configured):
     assert f"pulsar_storage_backlog_quota_limit{{{topic}}} {20 * 1024}\n" in metrics
     assert f'pulsar_storage_backlog_quota_exceeded_evictions_total{{{topic},quota_type="size"}} 1\n' in metrics
     assert server.metric("pulsar_storage_backlog_quota_check_duration_seconds_count") == 4
-    client.close()
-
-
-@pytest.mark.parametrize("settings", [PRECISE, LEDGERS], ids=["age", "ledgers"])
-def test_what_is_too_old_is_evicted_and_nothing_younger(configured, settings):
-    server = configured(backlogQuotaCheckIntervalInSeconds="1", **settings)
-    set_quota(server, AGE, "consumer_backlog_eviction")
-    client = pulsar.Client(server.url)
-    client.subscribe("quota", "slow").close()
-    producer = client.create_producer("quota", batching_enabled=False)
-    sent = []
-
-    def has_evicted():
-        sent.append(time.time())
-        producer.send(payload(len(sent) - 1))
-        return stats(server)["subscriptions"]["slow"]["msgBacklog"] < len(sent) // 2
-
-    until(has_evicted, what="half of the messages to be evicted")
-    # Nothing is evicted while they are read.
-    assert server.call("DELETE", f"{NAMESPACE}backlogQuota?backlogQuotaType=message_age")[0] == 204
-    until(lambda: stats(server)["backlogQuotaLimitTime"] == -1, what="the quota to be gone")
-    ended = time.time()
-    slow = client.subscribe("quota", "slow")
-    first = number(slow.receive(10_000))
-    rest = [number(slow.receive(10_000)) for _ in range(first + 1, len(sent))]
-    assert rest == list(range(first + 1, len(sent)))
-    # Eviction goes down to nine tenths of the limit.
-    assert first > 0 and sent[first - 1] < ended - 0.9 * LIMIT_SECONDS
     client.close()

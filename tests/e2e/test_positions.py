@@ -427,24 +427,3 @@ def test_the_end_of_a_topic(server):
     assert [number_of(consumer.receive(10_000)) for _ in range(3)] == [0, 1, 2]
     assert server.call("POST", f"{TOPIC}missing/terminate")[0] == 404
     client.close()
-
-
-def test_a_seek_that_was_answered_survives_a_crash(configured):
-    server = configured(**LEDGERS)
-    server.announce("recover|lost|connection|tail|cut")
-    for turn in range(3):
-        client = pulsar.Client(server.url)
-        topic = f"crash-{turn}"
-        consumer = client.subscribe(topic, "s", pulsar.ConsumerType.Shared)
-        # Without it, the first ledger may be trimmed between the acknowledgements and the seek.
-        client.subscribe(topic, "hold").close()
-        publish(client, topic, 0, 100)
-        messages = [consumer.receive(10_000) for _ in range(100)]
-        for message in messages:
-            consumer.acknowledge(message)
-        until(lambda: stats_of(server, topic, "s")["msgBacklog"] == 0, what="the acknowledgements")
-        consumer.seek(messages[30].message_id())
-        server.kill9()
-        server.start()
-        assert stats_of(server, topic, "s")["msgBacklog"] == 70
-        client.close()

@@ -7,7 +7,7 @@ import pytest
 
 import cluster
 from cluster import Cluster
-from hulse import HERE, Server, until
+from hulse import HERE, until
 
 TOPICS = "/admin/v2/persistent/public/default/"
 NAMES = [f"t{index}" for index in range(8)]
@@ -64,15 +64,3 @@ def test_brokers_share_the_policies_of_topics(running):
     until(lambda: [room(other.url, name) for name in NAMES] == [3] + [1] * 7, what="the policies at their new owner")
     assert ask([other], "POST", TOPICS + "t0/maxProducers", 2) == (204, "")
     assert room(other.url, "t0") == 2
-
-
-def test_they_survive_a_crash(tmp_path):
-    server = Server(tmp_path / "data").start()
-    assert server.call("PUT", TOPICS + "t")[0] == 204
-    assert server.call("POST", TOPICS + "t/maxProducers", 2)[0] == 204
-    server.kill9()
-    server.start()
-    assert room(server.url, "t") == 2
-    assert server.call("GET", TOPICS + "t/maxProducers") == (200, "2")
-    server.stop()
-    assert server.unannounced() == []

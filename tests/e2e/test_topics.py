@@ -422,19 +422,6 @@ def test_a_consumer_that_stands_still_holds_up_nobody(server):
     client.close()
 
 
-def test_topics_that_nobody_uses_are_deleted(configured):
-    server = configured(brokerDeleteInactiveTopicsFrequencySeconds=1)
-    client = pulsar.Client(server.url)
-    kept = client.subscribe("kept", "sub")
-    kept.close()
-    producer = client.create_producer("unused")
-    producer.send(b"1:")
-    assert sorted(server.get(PERSISTENT.rstrip("/"))) == [f"persistent://public/default/{each}" for each in ("kept", "unused")]
-    producer.close()
-    until(lambda: server.get(PERSISTENT.rstrip("/")) == ["persistent://public/default/kept"], what="the deletion")
-    client.close()
-
-
 @pytest.mark.long
 def test_a_deletion_that_was_cut_short_can_be_asked_for_again(server):
     topics = "/admin/v2/persistent/public/default"

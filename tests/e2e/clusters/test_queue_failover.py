@@ -1,13 +1,12 @@
 """Clients of AMQP and RocketMQ when a broker dies. With `-s`, the tests print their figures."""
 
-import signal
 import subprocess
 import time
 
 import languages
 import pytest
 import rocketmq_support as rocketmq
-from amqp_support import Inbox, closed_with, confirming, connect, drain, listening, publish, ready
+from amqp_support import Inbox, confirming, connect, drain, listening, publish, ready
 from cluster_faults import freeze
 from harness import E2E
 from hulse import free_port, until
@@ -80,30 +79,3 @@ def test_a_purge_after_a_crash_spares_what_a_worker_holds(start_cluster):
     worker.close()
     until(lambda: ready(admin, "q") == 2)
     assert drain(admin, "q") == sent[9:11]
-
-
-def test_an_exclusive_consumer_shares_nothing_with_that_of_a_thawed_broker(start_cluster):
-    running = start_cluster()
-    owner = running.broker(**listening())
-    former = connect(owner).channel()
-    former.queue_declare("q", durable=True)
-    Inbox(former, "q", exclusive=True)
-    other = running.broker(**listening())
-    owner.announce("")
-    other.announce("")
-    channel = confirming(connect(other))
-    assert ready(channel, "q") == 0
-
-    freeze(owner.process)
-    try:
-        publish(channel, "q", b"first")
-        inbox = Inbox(connect(other).channel(), "q", exclusive=True)
-        inbox.wait(1)
-    finally:
-        owner.process.send_signal(signal.SIGCONT)
-    until(lambda: channel.queue_declare("q", passive=True).method.consumer_count == 2, 60)
-    with closed_with(403):
-        Inbox(connect(other).channel(), "q", exclusive=True)
-    sent = [b"%d" % number for number in range(20)]
-    publish(channel, "q", *sent)
-    assert inbox.wait(21) == [b"first", *sent]

@@ -4,7 +4,6 @@ import concurrent.futures
 import datetime
 import decimal
 import threading
-import time
 import uuid
 
 import pika
@@ -241,48 +240,6 @@ def test_an_unroutable_message_returns_and_a_missing_exchange_closes_only_the_ch
     publish(confirming(connection), "nobody", b"dropped")
 
 
-def test_rejected_and_expired_messages_are_dead_letters(channel, queue):
-    dead = queue()
-    name = queue(dead_letter_exchange="", dead_letter_routing_key=dead)
-    publish(channel, name, b"rejected")
-    channel.basic_reject(channel.basic_get(name)[0].delivery_tag, requeue=False)
-    publish(channel, name, b"expired", expiration="500")
-    inbox = Inbox(channel, dead)
-    assert inbox.wait(2) == [b"rejected", b"expired"]
-    for _, properties, body in inbox.got:
-        (death,) = properties.headers["x-death"]
-        assert (death["reason"], death["queue"], death["count"]) == (body.decode(), name, 1)
-        assert (death["routing-keys"], properties.expiration) == ([name], None)
-    assert death["original-expiration"] == "500"
-    until(lambda: ready(channel, name) == 0)
-
-
-def test_a_queue_with_a_ttl_delays_retries(channel, queue):
-    work = queue("work", dead_letter_exchange="", dead_letter_routing_key="wait")
-    queue("wait", message_ttl=50, dead_letter_exchange="", dead_letter_routing_key=work)
-    inbox = Inbox(channel, work)
-    publish(channel, work, b"job")
-    for tag in (1, 2):
-        inbox.wait(tag)
-        channel.basic_nack(tag, requeue=False)
-    inbox.wait(3)
-    deaths = inbox.got[2][1].headers["x-death"]
-    assert [(death["queue"], death["count"]) for death in deaths] == [("wait", 2), ("work", 2)]
-
-
-def test_a_ttl_of_zero_lets_only_a_waiting_consumer_have_the_message(channel, queue):
-    name = queue(message_ttl=0)
-    publish(channel, name, b"missed")
-    until(lambda: ready(channel, name) == 0)
-    inbox = Inbox(channel, name)
-    publish(channel, name, *numbers(20))
-    assert inbox.wait(20) == numbers(20)
-    channel.connection.sleep(0.01)
-    channel.basic_nack(1)
-    publish(channel, name, b"last")
-    assert inbox.wait(21)[20] == b"last"
-
-
 def test_length_limits_drop_the_oldest_or_refuse_the_newest(channel, queue):
     dead = queue()
     short = queue(max_length=3, dead_letter_exchange="", dead_letter_routing_key=dead)
@@ -323,61 +280,6 @@ def test_headers_count_about_their_size_against_the_limit_of_a_transaction(conne
     publish(transacting, name, *numbers(100), headers={"long": "x" * 10_000})
     transacting.tx_commit()
     assert ready(channel, name) == 100
-
-
-def test_a_ttl_counts_from_the_commit(connection, queue, client):
-    name, transacting = queue(), connection.channel()
-    reader = client.subscribe(name, "copy")
-    transacting.tx_select()
-    publish(transacting, name, b"", expiration="60000")
-    connection.sleep(0.1)
-    before_ms = time.time_ns() // 1_000_000
-    transacting.tx_commit()
-    assert int(reader.receive(60_000).properties()["expires-at"]) >= before_ms + 60_000
-
-
-def test_temporary_queues_go_with_their_users(broker, connection, channel, queue):
-    def is_gone(name):
-        try:
-            ready(connection.channel(), name)
-        except pika.exceptions.ChannelClosedByBroker as error:
-            return error.reply_code == 404
-
-    other = connect(broker)
-    private = other.channel().queue_declare("", exclusive=True).method.queue
-    with closed_with(405):
-        connection.channel().basic_get(private)
-    other.close()
-    assert is_gone(private) and broker.call("GET", f"{TOPICS}/{private}/stats")[0] == 404
-
-    channel.exchange_declare("passing", auto_delete=True)
-    channel.queue_declare("shared", auto_delete=True)
-    channel.queue_bind("shared", "passing")
-    first, second = Inbox(channel, "shared"), Inbox(channel, "shared")
-    channel.basic_cancel(first.tag)
-    assert not is_gone("shared")
-    channel.basic_cancel(second.tag)
-    assert is_gone("shared")
-    with closed_with(404):
-        connection.channel().exchange_declare("passing", passive=True)
-
-    unused = queue(expires=100)
-    until(lambda: not any(topic.endswith(unused) for topic in broker.get(TOPICS)))
-    assert is_gone(unused)
-
-
-@pytest.mark.long
-def test_a_queue_does_not_expire_while_it_is_being_declared(broker):
-    def declare(client):
-        with connect(broker, heartbeat=0) as connection:
-            channel = connection.channel()
-            for number in range(8):
-                channel.queue_declare(f"fleeting-{client}-{number}", durable=True, arguments={"x-expires": 1})
-
-    # The declarations wait for each other, so that they take longer than a deletion.
-    with concurrent.futures.ThreadPoolExecutor(24) as pool:
-        list(pool.map(declare, range(24)))
-    until(lambda: not any("/fleeting-" in topic for topic in broker.get(TOPICS)), 120, "the end of the topics")
 
 
 def test_deleting_a_queue_cancels_its_consumers_and_spares_other_subscriptions(

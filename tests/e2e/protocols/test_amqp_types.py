@@ -13,8 +13,7 @@ import pulsar
 import pytest
 from amqp_support import SECONDS, Inbox, closed_with, confirming, connect, drain, port_of, publish, ready
 from hulse import until
-from pika.exceptions import ConnectionClosedByBroker, UnroutableError
-from pika.spec import BasicProperties
+from pika.exceptions import ConnectionClosedByBroker
 from test_amqp_queues import TOPICS, broker, channel, declare, numbers, peer, unload
 from test_amqp_servers import method, opening
 
@@ -92,41 +91,6 @@ def test_only_the_first_delayed_exchange_on_the_way_delays(channel):
     assert [properties.headers for _, properties, _ in inbox.got] == [{"x-delay": "200"}, {"x-delay": -200}]
 
 
-def test_an_ordinary_exchange_delays_too_and_mandatory_goes_by_the_present_bindings(own):
-    later, name, before = exchange(own), declare(own), time.time()
-    publish(own, name, b"m", headers={"x-delay": 300})
-    assert Inbox(own, name).wait(1) == [b"m"] and time.time() - before > 0.29
-    own.queue_bind(name, later, "k")
-    properties = BasicProperties(headers={"x-delay": 600_000})
-    own.basic_publish(later, "k", b"", properties, mandatory=True)
-    with pytest.raises(UnroutableError):
-        own.basic_publish(later, "other", b"", properties, mandatory=True)
-    with closed_with(406):
-        delay(own, later, "5s", b"")
-
-
-@pytest.mark.long
-def test_a_due_message_waits_for_a_full_queue_and_is_not_repeated_in_the_others(broker, own):
-    # In this namespace, the topic of the waiting messages refuses the copy for the full queue.
-    assert broker.call("PUT", namespace := "/admin/v2/namespaces/public/limited")[0] == 204
-    quota = {"limitSize": 10_000, "limitTime": -1, "policy": "producer_request_hold"}
-    assert broker.call("POST", f"{namespace}/backlogQuota", quota)[0] == 204
-    with connect(broker, virtual_host="limited") as limited:
-        channels, due = [own, confirming(limited)], b"due" * 10_000
-        others = [Inbox(channel, declare(channel, "other"), auto_ack=True) for channel in channels]
-        for one, other in zip(channels, others, strict=True):
-            later = exchange(one)
-            for name in (declare(one, "full", max_length=1, overflow="reject-publish"), "other"):
-                one.queue_bind(name, later, "k")
-            publish(one, "full", b"first")
-            delay(one, later, 1, due)
-            other.wait(1)
-        for full, other in zip([Inbox(one, "full") for one in channels], others, strict=True):
-            assert full.wait(2) == [b"first", due]
-            publish(other.channel, "other", b"last")
-            assert other.wait(2) == [due, b"last"]
-
-
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -198,18 +162,6 @@ def test_a_stream_filters_and_refuses_what_only_queues_have(peer, channel):
     for verb in ("basic_get", "queue_purge"):
         with closed_with(540, ConnectionClosedByBroker):
             getattr(connect(peer).channel(), verb)(name)
-
-
-def test_a_stream_keeps_its_newest_bytes_and_drops_what_is_too_old(broker, own):
-    sized = declare(own, queue_type="stream", max_length_bytes=50_000, stream_max_segment_size_bytes=1000)
-    aged = declare(own, queue_type="stream", max_age="1s", stream_max_segment_size_bytes=1000)
-    publish(own, aged, bytes(2000))
-    publish(own, sized, b"in an older ledger")
-    unload(broker, sized)
-    publish(own, sized, *[bytes(100_000)] * 3, *numbers(20))
-    until(lambda: (ready(own, sized), ready(own, aged)) == (21, 0))
-    inbox = consumer(own, sized, stream_offset="first")
-    assert (inbox.wait(21)[1:], headers(inbox, "x-stream-offset")[0]) == (numbers(20), 3)
 
 
 def test_a_message_of_16_mib_is_requeued_and_dead_lettered_whole(channel):

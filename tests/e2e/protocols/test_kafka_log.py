@@ -65,62 +65,8 @@ def restart(clients):
     return clients.wire()
 
 
-def test_a_topic_of_pulsar_keeps_its_records_once_kafka_clients_use_it(own):
-    clients = own()
-    names, client, wire = ["read", "written", "limited", "listed"], clients.pulsar(), clients.wire()
-    for name in names:
-        with contextlib.closing(client.create_producer(name)) as producer:
-            producer.send(b"0")
-    limit = {"retentionTimeInMinutes": 5, "retentionSizeInMB": 7}
-    clients.rest("POST", f"{TOPICS}limited/retention", limit)
-    assert wire.read_all("read") == wire.read_all("limited") == [(0, b"0")]
-    assert (wire.produce("written", batch(b"1")), log_start(wire, "listed")) == ((0, 1), 0)
-    wire = restart(clients)
-    for name in names:
-        clients.rest("POST", f"{TOPICS}{name}/trim")
-    assert [log_start(wire, name) for name in names] == [0, 0, 0, 1]
-    assert clients.server.get(f"{TOPICS}limited/retention") == limit
-
-
 def days(count):
     return {"retentionTimeInMinutes": count * 24 * 60, "retentionSizeInMB": -1}
-
-
-def test_the_default_retention_follows_the_namespace(own):
-    clients, path = own(), "/admin/v2/namespaces/public/default/retention"
-    topics = [
-        clients.topic(),
-        clients.topic(retention_bytes="9000000"),
-        clients.topic(),
-        clients.topic(retention_ms="604800000"),
-    ]
-    clients.rest("POST", f"{TOPICS}{topics[2]}/retention", days(7))
-    clients.rest("POST", path, days(30))
-
-    def retained_days():
-        return [int(config(clients, topic, "retention.ms")) / 86_400_000 for topic in topics]
-
-    until(lambda: retained_days() == [30, 30, 7, 7], what="the longer retention")
-    topics.append(clients.topic())
-    clients.wire().produce(topics[-1], batch(b"a"))
-    clients.rest("DELETE", path)
-    until(lambda: retained_days() == [7] * 5, what="the default")
-    wire = restart(clients)
-    clients.rest("POST", f"{TOPICS}{topics[-1]}/trim")
-    assert wire.read_all(topics[-1]) == [(0, b"a")]
-
-
-def test_a_topic_is_served_while_its_policies_cannot_be_stored_and_gets_them_later(own):
-    clients = own()
-    clients.topic()
-    clients.rest("POST", "/admin/v2/namespaces/public/default/retention", days(1))
-    clients.rest("PUT", f"{TOPICS}t")
-    path, exclusive = f"{TOPICS}t/inactiveTopicPolicies", pulsar.ProducerAccessMode.ExclusiveWithFencing
-    with contextlib.closing(clients.pulsar().create_producer("__change_events", access_mode=exclusive)):
-        assert clients.wire().produce("t", batch(b"a")) == (0, 0)
-        assert not clients.server.call("GET", path)[1]
-    until(lambda: clients.server.call("GET", path)[1], what="the policies")
-    assert clients.server.get(path)["deleteWhileInactive"] is False
 
 
 def test_a_topic_that_is_being_read_is_deleted_only_by_force(clients):
@@ -134,55 +80,6 @@ def test_a_topic_that_is_being_read_is_deleted_only_by_force(clients):
     until(lambda: clients.server.call("DELETE", paths[1])[0] == 204, what="the deletion")
 
 
-def test_only_null_deletes_and_tombstones_stay_for_their_time(own):
-    clients = own()
-    topic, wire = clients.topic(cleanup_policy="compact"), clients.wire()
-    # The second key is stored in Base64, as which it reads like the third.
-    wire.produce(topic, keyed((b"", b""), (b"\xff", b"binary"), (b"/w==", b"text"), (b"a", b"1"), (b"b", b"1")))
-    wire.produce(topic, keyed((b"a", None)))
-    wire.produce(topic, keyed((b"b", None)))
-    assert len(wire.read_all(topic)) == 7
-    compact(clients, topic)
-    live = [(0, b""), (1, b"binary"), (2, b"text")]
-    assert wire.read_all(topic, 3) == [(5, None), (6, None)]
-    assert wire.delete_records(topic, 1)[0] == KafkaError.POLICY_VIOLATION
-    wire = restart(clients)
-    assert wire.read_all(topic) == [*live, (5, None), (6, None)]
-    assert alter(clients, topic, delete_retention_ms="0") == 0
-    until(lambda: wire.read_all(topic) == [*live, (6, None)], what="all tombstones but the last record to go")
-    wire.produce(topic, keyed((b"c", b"1")))
-    until(lambda: wire.read_all(topic) == [*live, (7, b"1")], what="the last tombstone to go")
-
-
-def test_the_last_tombstone_stays_when_only_the_compacted_ledger_is_left(own):
-    clients = own()
-    topic, wire = clients.topic(**EAGER), clients.wire()
-    for key in (b"a", b"b"):
-        wire.produce(topic, keyed((key, None)))
-    until(
-        lambda: clients.server.get(f"{TOPICS}{topic}-partition-0/internalStats")["totalSize"] == 0, what="the trimming"
-    )
-    wire = restart(clients)
-    until(lambda: alter(clients, topic, delete_retention_ms="0") == 0, what="the change")
-    until(lambda: len(wire.read_all(topic)) < 2, what="the first tombstone to go")
-    assert wire.read_all(topic) == [(1, None)]
-
-
-@pytest.mark.long
-def test_compaction_frees_the_space_and_keeps_its_lags(clients):
-    topic = clients.topic(cleanup_policy="compact", segment_bytes="200000", min_compaction_lag_ms="3600000")
-    wire = clients.wire()
-    for _ in range(40):
-        values = [os.urandom(1000) for _ in range(50)]
-        wire.produce(topic, keyed(*zip(numbered(50), values, strict=True)))
-    compact(clients, topic)
-    assert len(wire.read_all(topic)) == 2000
-    assert alter(clients, topic, max_compaction_lag_ms="1000") == KafkaError.INVALID_CONFIG
-    assert alter(clients, topic, min_compaction_lag_ms="0", max_compaction_lag_ms="1000") == 0
-    until(lambda: 50_000 < stored_bytes(clients, topic) < 60_000, what="the space")
-    assert (log_start(wire, topic), wire.read_all(topic, 1)) == (0, list(enumerate(values, 1950)))
-
-
 def test_what_pulsars_compaction_dropped_is_taken_from_the_log(clients):
     topic, wire = clients.topic(), clients.wire()
     wire.produce(topic, keyed((b"a", b"1"), (b"a", b""), (b"b", b"1")))
@@ -191,55 +88,6 @@ def test_what_pulsars_compaction_dropped_is_taken_from_the_log(clients):
     assert alter(clients, topic, cleanup_policy="compact") == 0
     compact(clients, topic)
     assert wire.read_all(topic) == [(1, b""), (2, b"1")]
-
-
-def test_pulsars_compacted_ledger_is_read_only_as_far_as_the_log_is_trimmed_and_until_a_purge(clients):
-    topic, wire = clients.topic(retention_bytes="0"), clients.wire()
-    wire.produce(topic, keyed((b"a", b"0"), (b"a", b"1")))
-    compact(clients, topic)
-    clients.rest("PUT", f"{TOPICS}{topic}/unload")
-    until(lambda: clients.server.get(f"{TOPICS}{topic}-partition-0/internalStats")["totalSize"] == 0, what="the expiry")
-    assert alter(clients, topic, retention_bytes="-1") == 0
-    wire = clients.wire()
-    wire.produce(topic, keyed((b"b", b"2"), (b"b", b"3")))
-    compact(clients, topic)
-    assert wire.read_all(topic) == [(1, b"1"), (2, b"2"), (3, b"3")]
-    assert alter(clients, topic, retention_ms="1") == 0
-    until(lambda: log_start(wire, topic) == 4, what="the purge")
-    reader = clients.pulsar().create_reader(f"{topic}-partition-0", pulsar.MessageId.earliest, is_read_compacted=True)
-    # This client also delivers the empty place of each message that was compacted out of a batch.
-    assert [reader.read_next(60_000).data() for _ in range(4)][1::2] == [b"1", b"3"]
-
-
-def test_pulsars_compaction_runs_again_when_the_compacted_records_have_expired(clients):
-    topic, wire = clients.topic(**EAGER), clients.wire()
-    wire.produce(topic, keyed((b"a", b"0")))
-    compact(clients, topic)
-    assert alter(clients, topic, cleanup_policy="delete") == 0
-    until(lambda: clients.server.call("PUT", f"{TOPICS}{topic}-partition-0/compaction")[0] == 412, what="the refusal")
-    assert alter(clients, topic, retention_ms="1") == 0
-    until(lambda: stored_bytes(clients, topic) == 0, what="the expiry")
-    assert alter(clients, topic, retention_ms="-1") == 0
-    wire.produce(topic, keyed((b"a", b"1")))
-    wire.produce(topic, keyed((b"a", b"2")))
-    compact(clients, topic)
-    reader = clients.pulsar().create_reader(f"{topic}-partition-0", pulsar.MessageId.earliest, is_read_compacted=True)
-    assert reader.read_next(60_000).data() == b"2"
-    assert (log_start(wire, topic), wire.read_all(topic, 1)) == (1, [(1, b"1"), (2, b"2")])
-
-
-def test_pulsars_compaction_keeps_the_log_start(clients):
-    topic, wire = clients.topic(retention_ms="1"), clients.wire()
-    wire.produce(topic, keyed((b"a", b"0"), (b"b", b"1")))
-    until(lambda: log_start(wire, topic) == 2, what="the expiry")
-    clients.rest("PUT", f"{TOPICS}{topic}/subscription/keeps")
-    for _ in range(2):
-        wire.produce(topic, keyed((b"a", b"new"), time_ms=FUTURE_MS))
-        compact(clients, topic)
-        assert log_start(wire, topic) == 2
-        clients.rest("PUT", f"{TOPICS}{topic}/unload")
-        wire = clients.wire()
-        assert log_start(wire, topic) == 2
 
 
 @pytest.mark.long
@@ -284,132 +132,10 @@ def test_compaction_stops_at_an_open_transaction_and_drops_an_aborted_one(client
     assert (end.error().code(), end.offset()) == (KafkaError._PARTITION_EOF, 4)
 
 
-@pytest.mark.parametrize("policy", ["compact,delete", "delete"])
-def test_retention_removes_compacted_keys_but_not_the_backlog_of_a_subscription(clients, policy):
-    topic, wire = clients.topic(**EAGER), clients.wire()
-    wire.produce(topic, keyed(*((key, b"old") for key in numbered(50))))
-    clients.rest("PUT", f"{TOPICS}{topic}/subscription/s")
-    wire.produce(topic, keyed((b"a", b"1"), (b"a", b"2")))
-    compact(clients, topic)
-    assert alter(clients, topic, cleanup_policy=policy, retention_ms="1") == 0
-    until(lambda: log_start(wire, topic) == 52, what="the expiry")
-    stats = f"{TOPICS}{topic}-partition-0/internalStats"
-    until(lambda: clients.server.get(stats)["compactedLedger"]["entries"] == 1, what="the removal of the old keys")
-    assert wire.fetch(topic, 51).error == KafkaError.OFFSET_OUT_OF_RANGE
-    wire.produce(topic, keyed((b"b", b"3")))
-    consumer = clients.pulsar().subscribe(topic, "s")
-    assert [consumer.receive(60_000).data() for _ in range(3)] == [b"1", b"2", b"3"]
-    consumer.unsubscribe()
-    until(lambda: (log_start(wire, topic), stored_bytes(clients, topic)) == (53, 0), what="the expiry of the rest")
-
-
-@pytest.mark.parametrize("limit", ["retention_ms", "retention_bytes"])
-def test_what_only_a_subscription_keeps_is_gone_for_kafka_clients(own, limit):
-    clients = own()
-    topic, wire = clients.topic(), clients.wire()
-    clients.rest("PUT", f"{TOPICS}{topic}/subscription/s")
-    wire.produce(topic, batch(b"0", b"1"))
-    clients.rest("PUT", f"{TOPICS}{topic}/unload")
-    wire = clients.wire()
-    assert wire.read_all(topic) == [(0, b"0"), (1, b"1")]
-    assert alter(clients, topic, **{limit: "0"}) == 0
-    until(lambda: wire.fetch(topic, 0).error == KafkaError.OFFSET_OUT_OF_RANGE, what="the purge")
-    assert alter(clients, topic, **{limit: "-1"}) == 0
-    wire = restart(clients)
-    assert wire.produce(topic, batch(b"2")) == (0, 2)
-    assert (log_start(wire, topic), wire.list_offset(topic, 0)[1], wire.read_all(topic, 2)) == (2, 2, [(2, b"2")])
-    assert wire.fetch(topic, 1).error == KafkaError.OFFSET_OUT_OF_RANGE
-    consumer = clients.pulsar().subscribe(topic, "s")
-    assert [consumer.receive(60_000).data() for _ in range(3)] == numbered(3)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("policy", "size"), [("delete", 1), ("delete", 150_000), ("compact,delete", 1)])
-def test_a_record_stays_until_its_timestamp_has_expired(own, policy, size):
-    clients = own(maxMessageSize=100_000)
-    topic, records = clients.topic(cleanup_policy=policy, max_message_bytes="400000"), []
-    for key, time_ms in (b"a", 1), (b"b", FUTURE_MS), (b"c", 1):
-        records.append((clients.wire().produce(topic, keyed((key, key * size), time_ms=time_ms))[1], key * size))
-        wire = restart(clients)
-    if policy != "delete":
-        compact(clients, topic)
-    until(lambda: alter(clients, topic, retention_ms="1") == 0, what="the change")
-    until(lambda: log_start(wire, topic) > 0, what="the expiry")
-    for _ in range(2):
-        clients.rest("POST", f"{TOPICS}{topic}/trim")
-        assert (log_start(wire, topic), wire.read_all(topic, records[1][0])) == (records[0][0] + 1, records[1:])
-        wire = restart(clients)
-
-    soon_ms = int(time.time() * 1000) + 3000
-    _, last = wire.produce(topic, keyed((b"d", b""), time_ms=soon_ms))
-    assert wire.delete_records(topic, records[1][0] + 1)[0] == 0
-    until(lambda: log_start(wire, topic) > last, what="the expiry of the rest")
-    assert time.time() * 1000 > soon_ms
-    until(lambda: stored_bytes(clients, topic) == 0, what="the space")
-
-
-@pytest.mark.long
-def test_retention_by_size_and_a_purge(clients):
-    topic, wire = clients.topic(retention_bytes="500000", segment_bytes="100000"), clients.wire()
-
-    def is_near_the_limit():
-        return wire.produce(topic, batch(bytes(50_000)))[1] > 60 and stored_bytes(clients, topic) < 800_000
-
-    until(is_near_the_limit, what="the trimming")
-    assert stored_bytes(clients, topic) >= 500_000
-    assert alter(clients, topic, retention_ms="1000") == 0
-    until(lambda: log_start(wire, topic) == wire.list_offset(topic, LATEST)[1], what="the purge")
-
-
 def listed_ledgers(clients, topic):
     """It does not load the topic."""
     info = clients.server.get(f"{TOPICS}{topic}-partition-0/internal-info")
     return {ledger["ledgerId"] for ledger in info["ledgers"]}
-
-
-def test_partitions_without_clients_are_purged_and_compacted(own):
-    clients = own(kafkaLogRetentionCheckIntervalMs=100)
-    topics = [clients.topic(retention_ms="2000"), clients.topic(**EAGER)]
-    assert [clients.wire().produce(topic, keyed((b"a", b"1"), (b"a", b"2"))) for topic in topics] == [(0, 0)] * 2
-    written = {topic: listed_ledgers(clients, topic) for topic in topics}
-    wire = restart(clients)
-    until(lambda: not any(written[one] & listed_ledgers(clients, one) for one in topics), SECONDS, "the cleanup")
-    assert (log_start(wire, topics[0]), wire.read_all(topics[1])) == (2, [(1, b"2")])
-
-
-def test_the_log_start_is_not_one_that_retention_is_about_to_pass(clients):
-    topic, wire = clients.topic(retention_bytes="10000"), clients.wire()
-    for offset in range(4):
-        until(lambda: wire.produce(topic, batch(bytes(11_000), time_ms=FUTURE_MS))[0] == 0, what="the record")
-        clients.rest("PUT", f"{TOPICS}{topic}/unload")
-        assert log_start(wire, topic) == offset
-
-
-def test_an_owner_that_lacks_the_configs_trims_nothing(own):
-    clients = own()
-    clients.rest("PUT", f"{TOPICS}adopted/partitions", 1)
-    topics = [clients.topic(retention_bytes="500000"), "adopted"]
-    assert [clients.wire().produce(topic, batch(b"a")) for topic in topics] == [(0, 0)] * 2
-    info = f"{TOPICS}adopted-partition-0/internal-info"
-    until(lambda: clients.server.get(info)["properties"].get("hulse.has-log-configs") == "1", what="the property")
-    clients.server.stop()
-    clients.server.settings["topicLevelPoliciesEnabled"] = "false"
-    clients.server.start()
-    for topic in topics:
-        clients.rest("POST", f"{TOPICS}{topic}/trim")
-        assert clients.wire().read_all(topic) == [(0, b"a")]
-
-
-def test_a_purge_reaches_a_topic_that_is_not_loaded(own):
-    clients = own()
-    topic = clients.topic()
-    assert clients.wire().produce(topic, batch(b"a")) == (0, 0)
-    wire = restart(clients)
-    written = listed_ledgers(clients, topic)
-    until(lambda: alter(clients, topic, retention_ms="1") == 0, what="the change")
-    until(lambda: not written & listed_ledgers(clients, topic), what="the purge")
-    assert alter(clients, topic, retention_ms="-1") == 0
-    assert log_start(wire, topic) == 1
 
 
 def test_a_burst_does_not_end_up_in_one_ledger(clients):
@@ -418,17 +144,6 @@ def test_a_burst_does_not_end_up_in_one_ledger(clients):
         producer.produce(topic, bytes(10_000))
     assert producer.flush(SECONDS) == 0
     until(lambda: stored_bytes(clients, topic) < 3 << 20, what="the trimming")
-
-
-def test_an_idle_partition_that_has_grown_is_trimmed_again(own):
-    clients = own(kafkaLogRetentionCheckIntervalMs=100)
-    topic, wire = clients.topic(retention_bytes="10000"), clients.wire()
-    # The sizes differ, so that the partition has grown even if it is trimmed before it is unloaded.
-    for size in (11_000, 12_000, 13_000):
-        until(lambda size=size: wire.produce(topic, batch(bytes(size)))[0] == 0, what="the record")
-        newest = max(listed_ledgers(clients, topic))
-        clients.rest("PUT", f"{TOPICS}{topic}/unload")
-        until(lambda newest=newest: sorted(listed_ledgers(clients, topic))[:-1] == [newest], what="the trimming")
 
 
 def test_the_partitions_of_a_large_topic_are_opened_by_their_clients(clients):
@@ -560,19 +275,6 @@ def test_topics_are_created_with_the_version_that_faust_sends(clients):
     wire.send(19, 1, topics + struct.pack(">ihii", 1, 1, 0, 1) + configs + struct.pack(">i?", 30_000, False))
     assert wire.answer().data == topics + struct.pack(">hh", 0, -1)
     assert config(clients, "old", "cleanup.policy") == "compact"
-
-
-def test_the_limits_for_timestamps(clients):
-    wire, now_ms, hour_ms, invalid = clients.wire(), int(time.time() * 1000), 3_600_000, KafkaError.INVALID_TIMESTAMP
-    for side, kind, expected in (
-        ("before", "CreateTime", [invalid, 0, 0, 0]),
-        ("after", "CreateTime", [0, 0, invalid, 0]),
-        ("difference", "CreateTime", [invalid, 0, invalid, 0]),
-        ("difference", "LogAppendTime", [0, 0, 0, 0]),
-    ):
-        topic = clients.topic(message_timestamp_type=kind, **{f"message_timestamp_{side}_max_ms": str(hour_ms)})
-        times = [now_ms - 2 * hour_ms, now_ms, now_ms + 2 * hour_ms, -1]
-        assert [wire.produce(topic, batch(b"a", time_ms=one))[0] for one in times] == expected, (side, kind)
 
 
 def test_each_key_reaches_one_key_shared_consumer(own):

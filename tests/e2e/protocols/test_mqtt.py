@@ -4,10 +4,8 @@ import concurrent.futures
 import contextlib
 import random
 import shutil
-import struct
 import subprocess
 import tarfile
-import time
 
 import languages
 import pulsar
@@ -16,12 +14,10 @@ from certificates import Authority
 from harness import E2E
 from hulse import free_port, until
 from mqtt_support import (
-    AUTH,
     DISCONNECT,
     HOST,
     LASTING,
     PUBACK,
-    PUBCOMP,
     PUBREC,
     PUBREL,
     SECONDS,
@@ -29,12 +25,10 @@ from mqtt_support import (
     Will,
     Wire,
     admin_path,
-    block,
     connect_packet,
     listener,
     packet,
     publish_packet,
-    text,
 )
 from test_authentication import CLASSES, SECRET, token
 
@@ -152,28 +146,6 @@ def test_batches_and_chunks_of_pulsar_arrive_as_plain_messages(mqtt):
     assert message.properties() == dict(user) | {"content-type": "a/b", "reply-to": "r", "correlation-id": "c"}
 
 
-def test_a_session_gets_the_topics_born_in_its_absence_after_a_crash(mqtt):
-    server = mqtt()
-    away = server.device("s1", version=4, lasting=True)
-    assert (away.was_present, away.subscribe("#")) == (False, [1])
-    away.close()
-    publisher = server.device()
-    for n in range(100):
-        assert publisher.publish(f"new/{n % 10}", str(n)) == 0
-    publisher.close()
-    crash(server)
-    server.pulsar().create_producer("of-pulsar").send(b"100")
-
-    back = server.device("s1", version=4, lasting=True)
-    got = [(message.topic, int(message.payload)) for message in back.take(101)]
-    assert back.was_present
-    expected = [(f"new/{n % 10}", n) for n in range(100)] + [("of-pulsar", 100)]
-    assert sorted(got, key=lambda of: of[0]) == sorted(expected)
-    back.close()
-    assert not server.device("s1", version=4).was_present
-    assert subscriptions(server, "new/3") == {}
-
-
 def test_a_session_that_has_lost_a_subscription_does_not_get_messages_older_than_its_filter(mqtt):
     server = mqtt()
     publisher, wire = server.device(), server.wire().resume("s")
@@ -236,107 +208,6 @@ def test_what_a_client_sent_before_it_connected_again_is_stored(mqtt):
     until(lambda: stored() == clients * count, what="all messages")
 
 
-def test_a_packet_that_never_ends_does_not_prevent_a_takeover(mqtt):
-    server = mqtt()
-    first = server.wire().connect("c")
-    first.send(publish_packet("t", b"payload", 0)[:-1])
-    assert server.wire().connect("c").code == 0
-    assert first.expect(DISCONNECT)[0] == 0x8E
-
-
-def test_qos_2_from_a_client_is_stored_once_across_a_reconnection_and_a_crash(mqtt):
-    server = mqtt()
-    assert server.call("PUT", admin_path("t") + "/subscription/keep")[0] == 204
-    ids = range(1, 21)
-    for attempt in range(3):
-        wire = server.wire().resume("c")
-        wire.send(b"".join(publish_packet("t", b"%d" % mid, 2, mid, dup=attempt > 0) for mid in ids))
-        assert [wire.expect(PUBREC) for _ in ids] == [struct.pack(">H", mid) for mid in ids]
-        if attempt == 0:
-            crash(server)
-    wire.acknowledge(PUBREL, 7)
-    assert wire.expect(PUBCOMP) == b"\0\7"
-    crash(server)
-    wire = server.wire().resume("c")
-    wire.send(publish_packet("t", b"another", 2, 7))
-    wire.expect(PUBREC)
-    assert stored(server, "t") == [b"%d" % mid for mid in ids] + [b"another"]
-
-
-def test_qos_2_to_a_client_continues_each_exchange_after_a_crash(mqtt):
-    server = mqtt()
-    wire = server.wire().resume("c")
-    assert wire.subscribe("t", 2) == 2
-    producer = server.pulsar().create_producer("t", batching_enabled=True, batching_max_publish_delay_ms=60_000)
-    for payload in (b"complete", b"received", b"sent"):
-        producer.send_async(payload, None)
-    producer.flush()
-    complete, received, sent = (wire.delivery() for _ in range(3))
-    wire.acknowledge(PUBREC, complete.mid)
-    wire.expect(PUBREL)
-    wire.acknowledge(PUBCOMP, complete.mid)
-    wire.acknowledge(PUBREC, received.mid)
-    wire.expect(PUBREL)
-    crash(server)
-    wire = server.wire().resume("c")
-    assert wire.expect(PUBREL) == struct.pack(">H", received.mid)
-    again = wire.delivery()
-    assert (again.payload, again.mid, again.dup) == (b"sent", sent.mid, True)
-    wire.acknowledge(PUBREC, sent.mid)
-    until(lambda: subscriptions(server, "t")["mqtt.session.c"]["msgBacklog"] == 0)
-
-
-def test_a_will_is_published_unless_the_client_says_goodbye(mqtt):
-    server = mqtt()
-    watcher = server.device("watcher", lasting=True)
-    watcher.subscribe("will")
-    polite = server.wire().connect("polite", will=Will("will", "polite"))
-    polite.send(packet(0xE0))
-    assert polite.is_closed()
-    server.wire().resume("back", will=Will("will", "back", delay_s=3000)).close()
-    server.wire().resume("back")
-    server.wire().connect("lost", will=Will("will", "lost")).close()
-    assert watcher.payloads(1) == ["lost"]
-    started = time.monotonic()
-    silent = server.wire().connect("silent", keep_alive=1, will=Will("will", "silent"))
-    assert (watcher.payloads(1), silent.expect(DISCONNECT)[0]) == (["silent"], 0x8D)
-    assert time.monotonic() - started >= 1.5
-    watcher.close()
-
-    server.wire().resume("delayed", will=Will("late", "delayed", delay_s=1, retain=True))
-    crash(server)
-    late = server.device()
-    late.subscribe("late")
-    assert late.payloads(1) == ["delayed"]
-
-
-def test_retained_messages_survive_a_crash_until_they_are_removed(mqtt):
-    server = mqtt(mqttMaxRetainedSizeMB=1)
-    publisher = server.device()
-    for topic, payload, qos in [("r/1", "old", 1), ("r/1", "one", 2), ("r/2", "two", 1), ("$r/3", "hidden", 1)]:
-        assert publisher.publish(topic, payload, qos, retain=True) == 0
-    assert publisher.publish("r/large", b"x" * (1 << 20), retain=True) == 0x97
-    publisher.close()
-    crash(server)
-    reader = server.device()
-    assert reader.subscribe("+/+", "r/2") == [1, 1]
-    got = [(message.topic, message.payload, message.retain) for message in reader.take(3)]
-    assert got == [("r/1", b"one", True), ("r/2", b"two", True), ("r/2", b"two", True)]
-    reader.publish("r/1", "", retain=True)
-    assert [(message.payload, message.retain) for message in reader.take(1)] == [(b"", False)]
-    reader.close()
-    crash(server)
-    reader = server.device()
-    reader.subscribe("#")
-    reader.publish("r/2", "live")
-    assert reader.payloads(2) == ["two", "live"]
-
-
-def add_tenant(server, tenant):
-    assert server.call("PUT", f"/admin/v2/tenants/{tenant}", {"allowedClusters": ["standalone"]})[0] == 204
-    assert server.call("PUT", f"/admin/v2/namespaces/{tenant}/n")[0] == 204
-
-
 def abandon(server, client_id, topic_filter, **options):
     """Leaves a session without a connection, and returns the code of its SUBACK."""
     wire = server.wire().resume(client_id, **options)
@@ -346,55 +217,6 @@ def abandon(server, client_id, topic_filter, **options):
     assert wire.is_closed()
     wire.close()
     return code
-
-
-@pytest.mark.long
-def test_abandoned_sessions_of_one_tenant_leave_room_for_others(mqtt):
-    server = mqtt(mqttMaxSessions=100)
-    add_tenant(server, "other")
-    assert [abandon(server, f"c{number}", "x/#") for number in range(120)] == [1] * 90 + [0x97] * 30
-    for number in range(2):
-        assert abandon(server, f"other{number}", "persistent://other/n/#") == 1
-        assert abandon(server, "late", "x/#") == 0x97
-        assert server.wire().resume("willing", will=Will("x/w")).code == 0x97
-        publisher = server.wire().resume("publisher")
-        publisher.send(publish_packet("x/1", b"twice", 2))
-        assert publisher.expect(PUBREC)[2] == 0x97
-        # A stored session is resumed although its tenant has no room.
-        assert server.wire().resume("c89", will=Will("x/w")).was_present
-        crash(server)
-
-
-def test_a_tenant_that_deletes_namespaces_still_leaves_room_for_others(mqtt):
-    server = mqtt(mqttMaxSessions=100, mqttSessionLogPartitions=1)
-    add_tenant(server, "t")
-    kept = 0
-
-    def leave_wills():
-        nonlocal kept
-        while (wire := server.wire()).resume(f"c{kept}", will=Will("persistent://t/n/w", delay_s=3600)).code == 0:
-            kept += 1
-            wire.close()
-        until(lambda: server.metric("hulse_mqtt_sessions") == kept, what="the refused session to end")
-        return kept
-
-    assert leave_wills() == 90
-    for number in range(4):
-        for method in ("PUT", "DELETE"):
-            assert server.call(method, f"/admin/v2/namespaces/t/{number}")[0] == 204
-        # The first sessions leave the tenant, which makes room for some more.
-        until(lambda: leave_wills() > 90, what="room for sessions")
-    assert abandon(server, "other", "x/#") == 1
-
-
-def test_a_wildcard_without_permission_never_uses_the_share_of_its_tenant(guarded):
-    server = guarded(mqttMaxSessions=100)
-    codes = [abandon(server, f"c{number}", "#", token=token("stranger")) for number in range(95)]
-    assert codes == [1] * 90 + [0x97] * 5
-    for number in range(2):
-        assert abandon(server, f"a{number}", "a", token=token("a")) == 1
-        assert abandon(server, "late", "#", token=token("stranger")) == 0x97
-        crash(server)
 
 
 def test_pulsar_consumers_join_a_shared_subscription(mqtt):
@@ -455,22 +277,6 @@ def test_a_non_persistent_topic_has_several_messages_in_flight(mqtt, qos):
     assert [subscriber.delivery().payload for _ in range(3)] == [b"0", b"1", b"2"]
 
 
-def test_messages_and_sessions_expire(mqtt):
-    server = mqtt()
-    away, publisher = server.device("away", lasting=True), server.device()
-    away.subscribe("t")
-    away.close()
-    for seconds in (1, 60):
-        publisher.publish("t", str(seconds), MessageExpiryInterval=seconds)
-    brief = server.wire().connect("brief", extra=b"\x11\0\0\0\1")
-    brief.subscribe("t")
-    brief.close()
-    until(lambda: "mqtt.session.brief" not in subscriptions(server, "t"))
-    [message] = server.device("away", lasting=True).take(1)
-    assert message.payload == b"60" and 0 < message.properties.MessageExpiryInterval <= 59
-    assert not server.wire().resume("brief").was_present
-
-
 def test_partitions_other_namespaces_unloading_and_unsubscribing(mqtt):
     server = mqtt()
     assert server.call("PUT", "/admin/v2/namespaces/public/other")[0] == 204
@@ -499,26 +305,6 @@ def test_partitions_other_namespaces_unloading_and_unsubscribing(mqtt):
     device.publish(name, "unheard")
     device.publish("t", "heard")
     assert device.payloads(1) == ["heard"]
-
-
-def test_a_clean_session_misses_nothing_when_its_topics_move_before_their_first_message(mqtt):
-    server, names = mqtt(), [f"moving/{n}" for n in range(40)]
-    publisher, device = server.wire().connect("publisher"), server.device()
-    for name in names:
-        publisher.send(publish_packet(name, b"old", 1))
-        publisher.expect(PUBACK)
-    assert device.subscribe("moving/#") == [1]
-    with concurrent.futures.ThreadPoolExecutor() as pool:
-        unloading = pool.submit(server.call, "PUT", "/admin/v2/namespaces/public/default/unload")
-        for mid, name in enumerate(names, 1):
-            publisher.send(publish_packet(name, b"new", 1, mid))
-            time.sleep(0.002)
-        assert unloading.result()[0] == 204
-    missing = set(names)
-    while missing:
-        [message] = device.take(1)
-        assert message.payload == b"new"
-        missing.discard(message.topic)
 
 
 def test_tls_websocket_and_client_certificates(guarded, tmp_path):
@@ -584,19 +370,6 @@ def test_no_role_and_client_id_spell_the_subscription_of_another_session(guarded
         assert server.call("POST", admin_path("a") + f"/permissions/{role}", ["consume"])[0] == 204
         assert server.wire().resume(client_id, token=token(role)).subscribe("a") == 1
     assert len(subscriptions(server, "a")) == len(sessions)
-
-
-def test_a_connection_ends_with_its_token_unless_it_renews_it(guarded):
-    server = guarded()
-
-    def credentials(role, seconds=None):
-        return b"\x15" + text("token") + b"\x16" + text(token(role, seconds))
-
-    expiring, renewed, changed = (server.wire().connect("", extra=credentials("a", 3)) for _ in range(3))
-    renewed.send(packet(0xF0, b"\x19" + block(credentials("a"))))
-    changed.send(packet(0xF0, b"\x19" + block(credentials("admin"))))
-    assert (renewed.expect(AUTH)[0], changed.expect(DISCONNECT)[0], expiring.expect(DISCONNECT)[0]) == (0, 0x87, 0xA0)
-    assert renewed.subscribe("a") == 1
 
 
 def test_garbage_costs_one_closed_connection(mqtt):

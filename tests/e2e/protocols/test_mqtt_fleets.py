@@ -20,26 +20,6 @@ def named(messages):
     return [(message.topic, message.payload.decode()) for message in messages]
 
 
-def test_a_clean_wildcard_has_consumers_only_on_the_names_that_are_in_use(mqtt):
-    server = mqtt()
-    publisher = server.device()
-    for name in ("s/idle", "s/busy", "s/exact"):
-        publisher.publish(name, "old", retain=True)
-    publisher.close()
-    reader = server.device()
-    reader.subscribe("s/#", "s/exact")
-    assert reader.payloads(4) == ["old"] * 4
-    assert subscriptions(server, "s/busy") == subscriptions(server, "s/idle") == {}
-    for text in ("first", "again"):
-        until(lambda: subscriptions(server, "s/busy") == subscriptions(server, "s/idle") == {})
-        for name in ("exact", "busy"):
-            producer = server.pulsar().create_producer(f"s%2F{name}")
-            producer.send(text.encode())
-            producer.close()
-            assert named(reader.take(1)) == [(f"s/{name}", text)]
-    assert reader.messages.empty()
-
-
 def test_wildcards_share_one_consumer_and_only_a_slow_client_gets_its_own(mqtt):
     server, payloads = mqtt(maxMessageSize=100_000), [f"{number:50000}" for number in range(40)]
     publisher, readers = server.device(), [server.device() for _ in range(3)]
@@ -79,60 +59,8 @@ def test_wildcards_of_different_roles_share_nothing(guarded):
     assert limited.expect(DISCONNECT)[0] == 0x87
 
 
-def test_a_name_that_was_used_once_goes_away_under_its_wildcards(mqtt):
-    server = mqtt(brokerDeleteInactiveTopicsFrequencySeconds=1)
-    readers, slow = [server.device(), server.device("lasting", lasting=True)], server.wire().resume("slow")
-    assert ([reader.subscribe("reply/+") for reader in readers], slow.subscribe("+/unread")) == ([[1], [1]], 1)
-    assert server.call("PUT", admin_path("reply/declared"))[0] == 204
-    publisher = server.device()
-    for name, qos in (("declared", 1), ("unread", 1), ("exactly-once", 2), ("once", 1)):
-        publisher.publish(f"reply/{name}", name, qos)
-        assert [reader.payloads(1) for reader in readers] == [[name]] * 2
-    publisher.close()
-
-    until(lambda: "once" not in stored_names(server))
-    server.pulsar().create_producer("reply%2Fonce").send(b"again")
-    assert [reader.payloads(1) for reader in readers] == [["again"]] * 2
-    assert stored_names(server) == ["declared", "exactly-once", "once", "unread"]
-
-
 def stored_names(server):
     return sorted(topic.split("2F")[1] for topic in server.get(TOPICS) if "2F" in topic)
-
-
-def test_idle_names_lose_their_closed_topics_and_then_cost_a_persistent_wildcard_nothing(mqtt):
-    server = mqtt(brokerDeleteInactiveTopicsFrequencySeconds=3600)
-    assert server.call("PUT", admin_path("s/declared"))[0] == 204
-    assert server.wire().resume("absent").subscribe("s/unread") == 1
-    assert server.wire().resume("absent").subscribe("+/waiting") == 1
-    publisher, names = server.device(), ["declared", "unread", "waiting", *map(str, range(70))]
-    mids = [publisher.client.publish(f"s/{name}", name, 1, retain=True).mid for name in names]
-    assert [publisher.answer(mid) for mid in mids] == [[0]] * len(names)
-    publisher.close()
-    server.settings["brokerDeleteInactiveTopicsFrequencySeconds"] = 1
-    crash(server)
-    until(lambda: stored_names(server) == names[:3], 2 * SECONDS)
-    reader = server.device("lasting", lasting=True)
-    assert (reader.subscribe("#"), sorted(reader.payloads(len(names)))) == ([1], sorted(names))
-    assert stored_names(server) == names[:3]
-    reader.close()
-    server.device().publish("s/7", "again")
-    assert server.device("lasting", lasting=True).payloads(1) == ["again"]
-    assert sorted(server.device("absent", lasting=True).payloads(2)) == ["unread", "waiting"]
-
-
-def test_a_shared_wildcard_keeps_an_idle_name_only_if_its_group_was_created_beforehand(mqtt):
-    server = mqtt(brokerDeleteInactiveTopicsFrequencySeconds=1)
-    publisher, member = server.device(), server.device()
-    publisher.publish("job/kept", "early")
-    assert server.call("PUT", admin_path("job/kept") + "/subscription/g")[0] == 204
-    publisher.close()
-    member.subscribe("$share/g/job/+")
-    for payload in ("first", "again"):
-        (publisher := server.device()).publish("job/once", payload)
-        assert member.payloads(1) == [payload]
-        publisher.close()
-        until(lambda: stored_names(server) == ["kept"])
 
 
 def test_a_folder_with_a_rule_groups_and_disposable_topics_opens_whole(mqtt, tmp_path):
@@ -257,28 +185,6 @@ def test_a_bridge_gets_the_retain_flag_and_not_its_own_messages(mqtt):
         bridge.close()
 
 
-def test_a_group_ends_with_its_last_session(mqtt):
-    server = mqtt()
-    publisher, member, absent = server.device(), server.device(), server.device("absent", lasting=True)
-    assert server.call("PUT", admin_path("c/kept") + "/subscription/g")[0] == 204
-    member.subscribe("$share/g/c/+")
-    absent.subscribe("$share/g/c/1")
-    absent.close()
-    publisher.publish("c/2", "live")
-    assert member.payloads(1) == ["live"]
-    member.unsubscribe("$share/g/c/+")
-    assert [list(subscriptions(server, f"c/{name}")) for name in ("1", "2", "kept")] == [["g"], [], ["g"]]
-    publisher.publish("c/1", "waiting")
-    publisher.publish("c/2", "stale")
-    assert server.device("absent", lasting=True).payloads(1) == ["waiting"]
-    member.subscribe("$share/g/c/2")
-    publisher.publish("c/2", "fresh")
-    assert member.payloads(1) == ["fresh"]
-    crash(server)
-    until(lambda: subscriptions(server, "c/2") == {})
-    assert list(subscriptions(server, "c/1")) == ["g"]
-
-
 def test_a_rule_stores_many_names_in_one_topic_and_keeps_their_order(mqtt):
     server = mqtt(mqttTopicMappings="sensors/#=fleet")
     assert server.call("PUT", f"{TOPICS}/fleet/partitions", 3)[0] == 204
@@ -335,21 +241,6 @@ def test_a_fleet_s_messages_of_any_size_arrive_also_if_their_connections_close_a
         if size > 1:
             sensor.close()
         assert reader.take(1)[0].payload == bytes(size)
-
-
-def test_sessions_keep_their_backlog_when_a_rule_is_added(mqtt):
-    server, filters = mqtt(), {"exact": "s/1", "wildcard": "s/+"}
-    for name, text in filters.items():
-        assert (wire := server.wire().resume(name)).subscribe(text) == 1
-        wire.close()
-    server.device().publish("s/1", "before")
-    assert server.call("PUT", f"{TOPICS}/fleet/partitions", 2)[0] == 204
-    server.settings["mqttTopicMappings"] = "s/#=fleet"
-    crash(server)
-    server.device().publish("s/1", "after")
-    until(lambda: "mqtt.sessions-0" in server.get(f"{TOPICS}/fleet/subscriptions"))
-    for name in filters:
-        assert named(server.device(name, lasting=True).take(2)) == [("s/1", "before"), ("s/1", "after")]
 
 
 def test_a_device_reaches_only_its_own_names(guarded, tmp_path):

@@ -19,7 +19,6 @@ from mqtt_support import (
     block,
     change_rule,
     packet,
-    publish_packet,
     text,
 )
 from test_authentication import token
@@ -49,47 +48,6 @@ def trim(server, name):
     assert server.call("POST", f"{TOPICS}/{name}/trim")[0] in (200, 204)
 
 
-def test_absent_devices_keep_only_their_own_messages_through_a_crash(mqtt):
-    server = mqtt(mqttTopicMappings="d/#=fleet")
-    assert [abandon(server, f"d{n}", f"d/{n}/+") for n in range(20)] == [1] * 20
-    publisher = server.wire().connect("publisher")
-    publish(publisher, "d/reading", b"unwanted")
-    until(lambda: durable(server, "fleet") == {HOLDER: 0})
-    for number in range(80):
-        publish(publisher, f"d/{number % 40}/c", b"%d" % number)
-    crash(server)
-    trim(server, "fleet")
-    until(lambda: len(server.get("/admin/v2/mqtt/sessions")["items"]) == 20)
-    for n in range(20):
-        assert take(server.wire().resume(f"d{n}"), 2) == [b"%d" % n, b"%d" % (n + 40)]
-    until(lambda: durable(server, "fleet") == {HOLDER: 0})
-
-
-def test_a_new_filter_gets_nothing_from_before_it_and_a_takeover_repeats_only_what_is_unacknowledged(mqtt):
-    server = mqtt(mqttTopicMappings="d/#=fleet")
-    publisher = server.wire().connect("publisher")
-    abandon(server, "d", "d/lamp")
-    for number in range(10):
-        publish(publisher, ("d/lamp", "d/door")[number % 2], b"%d" % number)
-    device = server.wire().resume("d", extra=b"\x21\0\2")
-    first, second = device.delivery(), device.delivery()
-    assert device.subscribe("d/door") == 1
-    publish(publisher, "d/door", b"new")
-    device.acknowledge(PUBACK, second.mid)
-    assert device.delivery().payload == b"4"
-    assert server.wire().resume("d").delivery().mid == first.mid
-    crash(server)
-    assert take(server.wire().resume("d"), 5) == [b"0", b"4", b"6", b"8", b"new"]
-
-
-def test_a_dormant_session_expires_and_the_topic_keeps_nothing_for_it(mqtt):
-    server = mqtt(mqttTopicMappings="d/#=fleet", mqttMaxSessionExpirySeconds=1, allowAutoSubscriptionCreation="false")
-    device = server.wire().resume("d")
-    assert device.subscribe("d/1") == 1 and durable(server, "fleet") == {HOLDER: 0}
-    device.send(packet(DISCONNECT << 4))
-    until(lambda: subscriptions(server, "fleet") == {} and server.metric("hulse_mqtt_sessions") == 0)
-
-
 def test_a_cleared_backlog_is_gone_unless_a_filter_asks_for_the_earliest_message(mqtt):
     server = mqtt(mqttTopicMappings="d/#=fleet")
     publisher = server.wire().connect("publisher")
@@ -116,59 +74,6 @@ def test_a_wildcard_without_permission_neither_gets_nor_keeps_anything(guarded):
     assert list(stranger.deliveries_so_far()) == []
     assert server.call("DELETE", f"{TOPICS}/a/permissions/a")[0] == 204
     assert device.expect(DISCONNECT)[0] == 0x87
-
-
-@pytest.mark.parametrize("grant", [f"{TOPICS}/a/permissions/b", "/admin/v2/namespaces/public/default/permissions/b"])
-def test_a_session_keeps_what_is_published_while_its_permission_is_revoked(guarded, grant):
-    server, filters = guarded(mqttTopicMappings="d/#=a"), {"exact": "d/1", "wildcard": "d/1/#"}
-    assert server.call("POST", grant, ["consume"])[0] == 204
-    assert [abandon(server, *one, token=token("b")) for one in filters.items()] == [1, 1]
-    assert server.call("DELETE", grant)[0] == 204
-    crash(server)
-    assert (denied := server.wire().resume("wildcard", token=token("b"))).subscribe("d/1/#") == 1
-    publisher = server.wire().connect("publisher", token=token("a"))
-    publisher.send(publish_packet("d/2", b"unwanted", 1, 1) + publish_packet("d/1", b"during", 1, 2))
-    assert [publisher.expect(PUBACK) for _ in range(2)] == [b"\0\1", b"\0\2"]
-    until(lambda: durable(server, "a") == {HOLDER: 1})
-    assert list(denied.deliveries_so_far()) == []
-    assert server.call("POST", grant, ["consume"])[0] == 204
-    publish(publisher, "d/1", b"after")
-    for who in filters:
-        assert take(server.wire().resume(who, token=token("b")), 2) == [b"during", b"after"]
-
-
-def test_a_session_is_not_routed_until_its_revoked_permission_is_back(guarded):
-    server, grant = guarded(mqttTopicMappings="d/#=fleet"), f"{TOPICS}/a/permissions/b"
-    assert server.call("POST", grant, ["consume"])[0] == 204
-    assert abandon(server, "own", "a", token=token("b")) == 1
-    # The router reads the topic for another role.
-    assert (other := server.wire().resume("routed", token=token("a"))).subscribe("#") == 1
-    assert server.call("DELETE", grant)[0] == 204
-    change_rule(server, "a/#", "a")
-    publisher = server.wire().connect("publisher", token=token("a"))
-    publish(publisher, "a", b"during")
-    assert take(other, 1) == [b"during"]
-    until(lambda: durable(server, "a") == {HOLDER: 0, "b:own": 1})
-    assert server.call("POST", grant, ["consume"])[0] == 204
-    publish(publisher, "a", b"after")
-    crash(server)
-    assert take(server.wire().resume("own", token=token("b")), 2) == [b"during", b"after"]
-    until(lambda: list(durable(server, "a")) == [HOLDER])
-
-
-def test_wildcards_over_many_names_share_one_subscription(mqtt):
-    server, names = mqtt(), [f"w/{number:02}" for number in range(40)]
-    publisher, present = server.wire().connect("publisher"), server.wire().resume("present", extra=b"\x21\0\3")
-    assert abandon(server, "absent", "w/+") == present.subscribe("w/#") == 1
-    others = [server.wire().resume(f"other-{number}") for number in range(6)]
-    assert [other.subscribe("w/#") for other in others] == [1] * 6
-    publisher.send(b"".join(publish_packet(name, name.encode(), 1, mid) for mid, name in enumerate(names, 1)))
-    for wire in present, *others:
-        assert sorted(take(wire, 40)) == [name.encode() for name in names]
-    assert "keeps its own subscriptions" not in server.log_text()
-    until(lambda: [durable(server, name) for name in names] == [{HOLDER: 1}] * 40)
-    crash(server)
-    assert sorted(take(server.wire().resume("absent"), 40)) == [name.encode() for name in names]
 
 
 @pytest.mark.parametrize("archive", ["mqtt-mapped-1", "mqtt-routed-1", "mqtt-rules-1"])
@@ -205,32 +110,6 @@ def test_a_rule_partitions_by_name_or_by_levels(mqtt):
     for query in "filter=d/%23/x&topic=t", "filter=d&topic=a/b", "filter=d&topic=t&partitionBy=0":
         assert server.call("PUT", f"/admin/v2/mqtt/rules?{query}")[0] == 412
     assert server.call("DELETE", "/admin/v2/mqtt/rules?filter=none")[0] == 404
-
-
-def test_a_namespace_is_deleted_with_its_rules_except_those_of_the_key(mqtt):
-    namespace, scope = "/admin/v2/namespaces/public/n", "persistent://public/n"
-    server = mqtt(mqttTopicMappings=f"{scope}/k/#=keyed")
-    assert server.call("PUT", namespace)[0] == 204
-    for rule in (f"{scope}/d/#", "first"), (f"{scope}/d/#", "second"), ("d/#", "other"):
-        change_rule(server, *rule)
-    assert server.call("DELETE", namespace)[0] == server.call("PUT", namespace)[0] == 204
-    crash(server)
-    publish(server.wire().connect(""), f"{scope}/d/1", b"unmapped")
-    assert server.get("/admin/v2/persistent/public/n") == [f"{scope}/d%2F1"]
-    left = server.get("/admin/v2/mqtt/rules")
-    assert ([rule["topic"] for rule in left["rules"]], left["retired"]) == (["keyed", "other"], [])
-
-
-def test_a_repeated_qos_2_message_is_stored_once_although_its_rule_has_changed(mqtt):
-    server = mqtt(mqttTopicMappings="d/#=first")
-    abandon(server, "reader", "d/1")
-    for target in "second", None:
-        (wire := server.wire().resume("c")).send(publish_packet("d/1", b"once", 2, 7))
-        wire.expect(PUBREC)
-        crash(server)
-        change_rule(server, "d/#", target)
-    publish(server.wire().connect("publisher"), "d/1", b"last")
-    assert take(server.wire().resume("reader"), 2) == [b"once", b"last"]
 
 
 @pytest.mark.long

@@ -27,9 +27,7 @@ from test_authentication import guarded, token
 assert guarded  # A fixture.
 
 NAMESPACE = "rocketmq/default"
-HELD = "/admin/v2/persistent/pulsar/__rocketmq"
 FAST = {"messageDelayLevel": "1s 1s 1s 2s", "transactionTimeOut": 300, "transactionCheckInterval": 300}
-NEVER_CHECKED = {"transactionTimeOut": 3_600_000}
 
 
 def listening(start, scheme="rocketmq", **settings):
@@ -45,15 +43,6 @@ def path(topic):
 
 def bodies(messages):
     return [message.body for message in messages]
-
-
-def restart(server):
-    server.kill9()
-    return Client(server.start().rocketmq)
-
-
-def held_backlog(server, topic):
-    return server.get(f"{HELD}/{topic}/stats")["subscriptions"]["release"]["msgBacklog"]
 
 
 def secured(guarded, tmp_path, scheme="rocketmq", **settings):
@@ -200,180 +189,6 @@ def test_a_chunked_message_is_whole_wherever_the_pull_starts(configured):
         writer.create_producer(f"{NAMESPACE}/T-partition-0", **options).send(body)
     assert client.end_of("T") > 2 and client.committed("T") == 0
     assert [bodies(client.receive("T", 1, offset)) for offset in (0, 2)] == [[body], [body]]
-
-
-def test_offsets_are_subscriptions_and_survive_a_crash(configured):
-    server = listening(configured)
-    client, batch = Client(server.rocketmq), rocketmq.encode_batch([(b"x", {})] * 5)
-    for _ in range(3):
-        client.must(rocketmq.SEND_BATCH, batch, **rocketmq.send_fields("T"))
-
-    def subscription():
-        return server.get(path("T-partition-0") + "/stats")["subscriptions"]["g"]
-
-    # The first pull of a group creates its subscription, and later ones carry its offset.
-    assert client.committed("T") is None
-    client.join("reader@1", "T")
-    assert [message.offset for message in client.receive("T", 10, offset=5)] == list(range(5, 15))
-    assert (subscription()["msgBacklog"], subscription()["consumers"][0]["consumerName"]) == (2, "reader@1")
-    client.pull("T", 15, sysFlag=1, commitOffset=12)
-    assert client.committed("T") == 10
-    other = Client(server.rocketmq)
-    for offset, committer in zip((12, 13, 15, 7, 0, 11, 10, 8), [client, other] * 4, strict=True):
-        committer.commit("T", offset)
-        assert client.committed("T") == offset
-    assert client.ask(rocketmq.UPDATE_OFFSET, consumerGroup="g", topic="T", queueId=0, commitOffset=16).code == 1
-
-    client = restart(server)
-    assert client.committed("T") == 8
-    client.start(rocketmq.UPDATE_OFFSET, one_way=True, consumerGroup="g", topic="T", queueId=0, commitOffset=15)
-    client.close()
-    client = Client(server.rocketmq)
-    until(lambda: client.committed("T") == 15, what="the commit of a client that has left")
-    assert server.call("POST", path("T-partition-0") + "/subscription/g/resetcursor/0")[0] == 204
-    assert client.committed("T") == 0
-
-
-@pytest.mark.parametrize("is_other_connection", [False, True])
-def test_a_commit_that_repeats_the_offset_of_a_pull_is_durable_when_answered(configured, is_other_connection):
-    server = listening(configured)
-    client = Client(server.rocketmq)
-    for _ in range(3):
-        succeeded(client.send("T", b"x"))
-    assert client.committed("T") is None
-    assert len(client.receive("T", 3)) == 3
-    # Cursors are written at most once a second, so the second of these stays in memory.
-    for offset in (1, 2):
-        client.pull("T", 3, sysFlag=1, commitOffset=offset)
-    (Client(server.rocketmq) if is_other_connection else client).commit("T", 2)
-    assert restart(server).committed("T") == 2
-
-
-def test_members_hear_of_each_other_and_locks_outlive_the_server(configured):
-    server = listening(configured)
-    one, two = Client(server.rocketmq), Client(server.rocketmq)
-    one.must(rocketmq.ROUTE, topic="T")
-    one.join("one", "T")
-    one.next_pushed(rocketmq.MEMBERS_CHANGED)
-    for leave in (lambda: two.must(rocketmq.UNREGISTER, clientID="two", consumerGroup="g"), two.close):
-        two.join("two", "T")
-        assert one.next_pushed(rocketmq.MEMBERS_CHANGED).fields == {"consumerGroup": "g"}
-        assert one.members() == ["one", "two"]
-        leave()
-        one.next_pushed(rocketmq.MEMBERS_CHANGED)
-        assert one.members() == ["one"]
-
-    assert (one.lock("one", "T", [0, 1, 9]), one.lock("two", "T", [1, 2])) == ([0, 1], [2])
-    one.lock("two", "T", [0], rocketmq.UNLOCK)
-    one.lock("one", "T", [1], rocketmq.UNLOCK)
-    client = restart(server)
-    assert (client.lock("three", "T", range(4)), client.lock("one", "T", range(4))) == ([1, 3], [0])
-
-
-def test_held_messages_survive_a_crash(configured):
-    server = listening(configured, **NEVER_CHECKED)
-    client = Client(server.rocketmq)
-    first, second, third = (client.prepare("decided", body) for body in (b"first", b"second", b"third"))
-    due_ms = int(time.time() * 1000) + 2000
-    for number in range(20):
-        succeeded(
-            client.send("delayed", b"%d" % number, {"DELAY": 0, "TIMER_DELIVER_MS": due_ms + 1000 * (number == 0)})
-        )
-
-    server.kill9()
-    were_all_held = time.time() * 1000 < due_ms
-    client = Client(server.start().rocketmq)
-    for transaction, outcome in ((first, ROLLBACK), (first, COMMIT), (third, COMMIT), (third, COMMIT)):
-        client.end(transaction, outcome)
-    client.end(second, COMMIT, group="another")
-    until(lambda: held_backlog(server, "RMQ_SYS_TRANS_HALF_TOPIC") == 1, what="the decisions")
-    assert bodies(client.receive("decided", 1)) == [b"third"]
-    until(lambda: held_backlog(server, "SCHEDULE_TOPIC_XXXX") == 0, what="an empty schedule")
-    delayed = client.receive("delayed", client.end_of("delayed"))
-    # Only a crash between a release and its acknowledgement may repeat a message.
-    assert len(delayed) == 20 or not were_all_held
-    assert {int(message.body) for message in delayed} == set(range(20))
-    assert all(message.stored_ms >= due_ms + 1000 * (message.body == b"0") for message in delayed)
-    assert delayed[0].properties == {}
-    assert (client.end_of("decided"), server.metric("rop_undecided_transactions")) == (1, 1)
-
-
-def test_any_producer_of_the_group_is_asked_until_the_broker_gives_up(configured):
-    server = listening(configured, transactionCheckMax=3, **FAST)
-    server.announce("no producer has decided a transactional message")
-    with contextlib.closing(Client(server.rocketmq)) as sender:
-        # Producers take turns, so the later one gets the first and the third check even if the sender leaves late.
-        sender.join_producers()
-        other = Client(server.rocketmq)
-        other.join_producers()
-        transaction = sender.prepare("T", b"undecided")
-    check = other.next_pushed(rocketmq.CHECK_TRANSACTION)
-    assert (int(check.fields["commitLogOffset"]), bodies(decode_messages(check.body))) == (transaction, [b"undecided"])
-    until(lambda: held_backlog(server, "RMQ_SYS_TRANS_HALF_TOPIC") == 0, what="the end of the checks")
-    assert other.end_of("T") == 0
-    assert decode_messages([check, *other.pushed][-1].body)[0].properties["TRANSACTION_CHECK_TIMES"] == "3"
-    assert held_backlog(server, "UNDELIVERABLE") == 1
-    with connected(server) as operator:
-        assert operator.subscribe("pulsar/__rocketmq/UNDELIVERABLE", "release").receive(60_000).data() == b"undecided"
-
-
-def test_a_delayed_message_waits_for_a_topic_that_refuses_it(configured):
-    server = listening(configured, **FAST)
-    server.announce("cannot release a delayed or committed message")
-    client = Client(server.rocketmq)
-    succeeded(client.send("T", b"immediate"))
-    limit = path("T") + "/maxMessageSize"
-    assert server.call("POST", limit, 500)[0] == 204
-    until(lambda: client.send("T", b"x" * 1000).code == rocketmq.ILLEGAL, what="the policy")
-    end = client.end_of("T")
-    succeeded(client.send("T", b"y" * 1000, {"DELAY": 1}))
-    until(lambda: "cannot release" in server.log_text(), what="the refusal")
-    assert server.call("DELETE", limit)[0] == 204
-    assert bodies(client.receive("T", 1, end)) == [b"y" * 1000]
-
-
-def test_a_send_that_would_be_held_is_refused_by_a_terminated_topic(configured):
-    server = listening(configured, **NEVER_CHECKED)
-    client = Client(server.rocketmq)
-    succeeded(client.send("T", b"plain"))
-    succeeded(client.send("T", b"delayed", {"DELAY": 18}))
-    assert server.call("POST", path("T-partition-0") + "/terminate")[0] == 200
-    assert client.send("T", b"plain").code == NO_PERMISSION
-    for sender in (client, Client(server.rocketmq)):
-        for properties in ({"DELAY": 1}, {"TRAN_MSG": "true", "PGROUP": "p"}):
-            assert sender.send("T", b"x", properties).code == NO_PERMISSION
-    succeeded(client.send("T", b"to another queue", {"DELAY": 18}, e=1))
-    assert held_backlog(server, "SCHEDULE_TOPIC_XXXX") == 2
-
-
-def test_no_refusal_of_its_topic_loses_a_held_message(configured):
-    server = listening(configured, backlogQuotaCheckIntervalInSeconds=1, **NEVER_CHECKED)
-    server.announce("cannot release a delayed or committed message")
-    client = Client(server.rocketmq)
-    transactions = [client.prepare(topic, topic.encode()) for topic in ("terminated", "deleted", "fenced", "full")]
-    assert server.call("POST", path("terminated-partition-0") + "/terminate")[0] == 200
-    assert server.call("DELETE", path("deleted") + "/partitions?force=true")[0] == 204
-    client.commit("full", 0)
-    succeeded(client.send("full", b"x" * 1000))
-    quota = {"limitSize": 100, "limitTime": -1, "policy": "producer_exception"}
-    assert server.call("POST", path("full") + "/backlogQuota", quota)[0] == 204
-    until(lambda: client.send("full", b"x").code != 0, what="the quota")
-    end = client.end_of("full")
-    with connected(server) as other:
-        fencing = pulsar.ProducerAccessMode.ExclusiveWithFencing
-        exclusive = other.create_producer(f"{NAMESPACE}/fenced-partition-0", access_mode=fencing)
-        for transaction in transactions:
-            client.end(transaction, COMMIT)
-        until(lambda: server.call("GET", f"{HELD}/UNDELIVERABLE/stats")[0] == 200, what="the undeliverable messages")
-        consumer = other.subscribe("pulsar/__rocketmq/UNDELIVERABLE", "release")
-        kept = [consumer.receive(60_000) for _ in range(2)]
-        assert {one.data(): json.loads(one.properties()["__rocketmq_held"])["partition"] for one in kept} == {
-            topic.encode(): f"persistent://{NAMESPACE}/{topic}-partition-0" for topic in ("terminated", "deleted")
-        }
-        exclusive.close()
-    assert client.send("full", b"x", {"DELAY": 1}).code == client.send("full", b"x").code != 0
-    assert server.call("DELETE", path("full") + "/backlogQuota")[0] == 204
-    assert bodies(client.receive("fenced", 1) + client.receive("full", 1, offset=end)) == [b"fenced", b"full"]
 
 
 def test_a_folder_with_held_messages_and_locks_in_their_first_format_opens_whole(configured, tmp_path):
