@@ -1,7 +1,8 @@
 //! Locks a data directory, and checks that this version supports its format.
 
-use std::fs::{self, File};
+use std::fs::{self, DirEntry, File};
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -24,6 +25,8 @@ const DISKS_VERSION: u32 = 3;
 const UNFINISHED_FILE: &str = "UNFINISHED-COPY";
 /// The lock file that [`RealDisk`] creates to hold the directory for this process.
 const LOCK_FILE: &str = "LOCK";
+/// The directory that `mkfs` creates at the top of an ext4 file system. Usually only root can read it.
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// The reason why a directory was rejected. Nothing in it was changed.
 #[derive(Debug, Error)]
@@ -31,10 +34,10 @@ pub(crate) enum DataFolderError {
     #[error(transparent)]
     Unusable(#[from] OpenDiskError),
     #[error(
-        "{} is not empty and is not a hulse data directory (no {FORMAT_FILE} file); choose an empty directory with --data-dir or the corresponding configuration key",
-        root.display()
+        "{} is not empty and is not a hulse data directory (no {FORMAT_FILE} file): it holds {}; choose an empty directory with --data-dir or the corresponding configuration key",
+        root.display(), first_names(names)
     )]
-    Foreign { root: PathBuf },
+    Foreign { root: PathBuf, names: Vec<String> },
     #[error(
         "{} is a backup that was not finished: delete it, and take a new one with `hulse backup`",
         root.display()
@@ -59,6 +62,12 @@ pub(crate) enum DataFolderError {
     OfStandalone { root: PathBuf },
     #[error("cannot use the data directory {}", root.display())]
     Io { root: PathBuf, source: io::Error },
+}
+
+fn first_names(names: &[String]) -> String {
+    const SHOWN: usize = 5;
+    let first = Vec::from_iter(names.iter().take(SHOWN).map(|name| format!("{name:?}"))).join(", ");
+    if names.len() > SHOWN { format!("{first} and {} more", names.len() - SHOWN) } else { first }
 }
 
 /// Name prefixes of the files that a directory contains before any data is stored in it.
@@ -116,19 +125,38 @@ pub(crate) fn check_format(root: &Path) -> Result<(), DataFolderError> {
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             // A first start that was killed before it wrote the format file leaves only the lock file.
-            let names = match fs::read_dir(root) {
+            let mut names = match names_in(root) {
                 Ok(names) => names,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
                 Err(error) => return Err(io(error)),
             };
-            let mut names = names.map(|entry| entry.map(|entry| entry.file_name()));
-            let ours = names.all(|name| {
-                name.is_ok_and(|name| name == LOCK_FILE || name.to_string_lossy().starts_with(FORMAT_FILE))
-            });
-            if ours { Ok(()) } else { Err(DataFolderError::Foreign { root: root.to_owned() }) }
+            names.retain(|name| name != LOCK_FILE && !name.starts_with(FORMAT_FILE));
+            if names.is_empty() { Ok(()) } else { Err(DataFolderError::Foreign { root: root.to_owned(), names }) }
         }
         Err(error) => Err(io(error)),
     }
+}
+
+/// Returns the sorted names in a directory, without what a new file system has.
+pub(crate) fn names_in(root: &Path) -> io::Result<Vec<String>> {
+    // The files that `fsck` has put there may be those of a data directory, which must not seem to be new.
+    let is_of_mkfs = |entry: &DirEntry| {
+        // Each directory in it adds a link, which can be seen without permission to list it.
+        let has_no_folders = || entry.metadata().is_ok_and(|found| found.is_dir() && found.nlink() <= 2);
+        let has_no_files = || match fs::read_dir(entry.path()) {
+            Ok(mut files) => files.next().is_none(),
+            Err(error) => {
+                tracing::info!(folder = %entry.path().display(), %error, "cannot check for files that fsck has recovered");
+                true
+            }
+        };
+        entry.file_name() == LOST_AND_FOUND && has_no_folders() && has_no_files()
+    };
+    let entries: Vec<DirEntry> = fs::read_dir(root)?.collect::<io::Result<_>>()?;
+    let others = entries.iter().filter(|entry| !is_of_mkfs(entry));
+    let mut names = Vec::from_iter(others.map(|entry| entry.file_name().to_string_lossy().into_owned()));
+    names.sort();
+    Ok(names)
 }
 
 fn version_of(format: &[u8]) -> Option<u32> {
@@ -205,7 +233,7 @@ pub(crate) fn remove_all(root: &Path) -> io::Result<()> {
         let entry = entry?;
         // The format file is removed last: an interrupted wipe must leave a directory that is still recognized as a
         // data directory.
-        if [LOCK_FILE, FORMAT_FILE, UNFINISHED_FILE].iter().any(|name| entry.file_name() == *name) {
+        if [LOCK_FILE, FORMAT_FILE, UNFINISHED_FILE, LOST_AND_FOUND].iter().any(|name| entry.file_name() == *name) {
             continue;
         }
         if entry.file_type()?.is_dir() {
@@ -248,6 +276,30 @@ mod tests {
         fs::write(folder.path().join(FORMAT_FILE), "hulse data folder 7\n").unwrap();
         assert!(matches!(open(folder.path(), true), Err(DataFolderError::Newer { found: 7, .. })));
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn the_top_of_a_new_file_system_counts_as_empty() {
+        let claims: [fn(&Path) -> Result<(), DataFolderError>; 3] =
+            [|root| open(root, false).map(drop), |root| open(root, true).map(drop), claim_for_node];
+        for claim in claims {
+            let folder = tempfile::tempdir().unwrap();
+            fs::create_dir(folder.path().join("lost+found")).unwrap();
+            claim(folder.path()).unwrap();
+            assert!(folder.path().join("lost+found").is_dir() && folder.path().join(FORMAT_FILE).exists());
+        }
+    }
+
+    #[test]
+    fn a_refusal_names_what_it_found() {
+        let folder = tempfile::tempdir().unwrap();
+        let refusal = || check_format(folder.path()).unwrap_err().to_string();
+        fs::create_dir_all(folder.path().join("lost+found/#12")).unwrap();
+        assert!(refusal().contains(r#"it holds "lost+found";"#), "{}", refusal());
+        for name in [LOCK_FILE, "f", "e", "d", "c", "b", "a"] {
+            fs::write(folder.path().join(name), "").unwrap();
+        }
+        assert!(refusal().contains(r#"it holds "a", "b", "c", "d", "e" and 2 more;"#), "{}", refusal());
     }
 
     #[test]

@@ -38,7 +38,7 @@ impl Target {
         if data_folder::is_unfinished(root) {
             return Err(BackupError::Unfinished { target: root.to_owned() });
         }
-        let is_new = match fs::read_dir(root).map(|mut names| names.next().is_none()) {
+        let is_new = match data_folder::names_in(root).map(|names| names.is_empty()) {
             Ok(false) => return Err(BackupError::NotEmpty { target: root.to_owned() }),
             Ok(true) => false,
             Err(error) if error.kind() == io::ErrorKind::NotFound => true,
@@ -91,6 +91,9 @@ impl Target {
 fn restrict_permissions(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
+        if entry.file_name() == data_folder::LOST_AND_FOUND {
+            continue;
+        }
         let is_folder = entry.file_type()?.is_dir();
         if is_folder {
             restrict_permissions(&entry.path())?;
