@@ -3,7 +3,7 @@
 //! A bookie appends all entries to its log, which consists of files called segments. Compaction rewrites segments to
 //! free the space of deleted ledgers.
 
-use super::table::{AtLeastOne, Host, Parse, Threshold, keys};
+use super::table::{AtLeastOne, Host, Optional, Parse, Threshold, keys};
 use super::tls_keys::OptionalBool;
 
 /// A comma-separated list of directories.
@@ -65,6 +65,17 @@ impl Parse for Interval {
     const EXPECTED: &'static str = "a whole number, 0 or less to disable";
     fn parse(text: &str) -> Option<Self> {
         text.parse::<i64>().ok().map(|ms| Self(u64::try_from(ms).ok().filter(|ms| *ms > 0)))
+    }
+}
+
+/// A value of [`bookie::ScrubConfig::bytes_per_second`], which is 0 if the key is empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScrubRate(pub u32);
+
+impl Parse for ScrubRate {
+    const EXPECTED: &'static str = "a whole number from 1 to 4294967295, or an empty value";
+    fn parse(text: &str) -> Option<Self> {
+        if text.is_empty() { Some(Self(0)) } else { AtLeastOne::parse(text).map(|rate| Self(rate.0)) }
     }
 }
 
@@ -133,13 +144,13 @@ keys! {
     "minorCompactionThreshold" minor_compaction_threshold: Threshold = "0.2", "share", "Minor compaction rewrites segments whose fraction of live bytes is below this value. 0 disables minor compaction.";
     "minorCompactionInterval" minor_compaction_interval: i64 = "3600", "s", "Interval between minor compactions. 0 or less disables them.";
     "minorCompactionMaxTimeMillis" minor_compaction_max_time_ms: i64 = "-1", "ms", "Time after which a running minor compaction starts no further merges. -1 means no limit.";
-    "majorCompactionThreshold" major_compaction_threshold: Threshold = "0.8", "share", "Major compaction rewrites segments whose fraction of live bytes is below this value. 0 disables major compaction.";
+    "majorCompactionThreshold" major_compaction_threshold: Threshold = "0.8", "share", "Major compaction rewrites segments whose fraction of live bytes is below this value. 0 disables major compaction. While disk space is short, segments are merged without regard to the interval and time limit, and below 0.9 unless this value is below 0.5.";
     "majorCompactionInterval" major_compaction_interval: i64 = "86400", "s", "Interval between major compactions. 0 or less disables them.";
     "majorCompactionMaxTimeMillis" major_compaction_max_time_ms: i64 = "-1", "ms", "Time after which a running major compaction starts no further merges. -1 means no limit.";
     "isThrottleByBytes" is_throttle_by_bytes: bool = "false", "", "Throttle segment compaction by compactionRateByBytes instead of compactionRateByEntries.";
-    "compactionRateByEntries" compaction_rate_by_entries: u32 = "1000", "1/s", "Rate limit for segment compaction in entries per second, used if isThrottleByBytes is false. 0 means no limit.";
+    "compactionRateByEntries" compaction_rate_by_entries: Optional = "", "1/s", "Rate limit for segment compaction in entries per second, used if isThrottleByBytes is false. 0 means no limit. If empty, compaction is as fast as the log is written, and has no limit while disk space is short. BookKeeper's default is 1000.";
     "compactionRateByBytes" compaction_rate_by_bytes: u32 = "1000000", "bytes/s", "Rate limit for segment compaction in bytes per second, used if isThrottleByBytes is true. 0 means no limit.";
-    "isForceGCAllowWhenNoSpace" is_force_gc_allow_when_no_space: bool = "false", "", "Keep compacting segments while the disk is full, using reserved space.";
+    "isForceGCAllowWhenNoSpace" is_force_gc_allow_when_no_space: bool = "true", "", "Keep compacting segments while the disk is full, using the space that is kept free for that. If false, writes resume only when whole segments are dead. BookKeeper's default is false.";
     "readOnlyModeEnabled" read_only_mode_enabled: bool = "true", "", "Keep serving reads when the bookie cannot accept writes. If false, the bookie shuts down instead.";
     "forceReadOnlyBookie" force_read_only_bookie: bool = "false", "", "Always run the bookie in read-only mode.";
     "diskUsageThreshold" disk_usage_threshold: Fraction = "0.95", "share", "Disk usage above which a directory accepts no more entries. If all directories are above it, the bookie becomes read-only.";
@@ -149,7 +160,7 @@ keys! {
     "readOnlyModeOnAnyDiskFullEnabled" read_only_mode_on_any_disk_full: bool = "false", "", "Make the whole bookie read-only as soon as any one of its disks is full.";
     "diskCheckInterval" disk_check_interval: AtLeastOne = "10000", "ms", "Interval between checks of the disk usage.";
     "localScrubInterval" local_scrub_interval: Interval = "604800", "s", "Interval between the starts of two scrub passes, which check all stored records for corruption. 0 disables scrubbing, which is BookKeeper's default.";
-    "localScrubBytesPerSecond" local_scrub_bytes_per_second: AtLeastOne = "5000000", "bytes/s", "Rate limit for the background check (scrub) that reads all stored data to detect corruption, per journal directory. Not in BookKeeper.";
+    "localScrubBytesPerSecond" local_scrub_bytes_per_second: ScrubRate = "", "bytes/s", "Rate limit for the background check (scrub) that reads all stored data to detect corruption, per disk. If empty, it is 5 MB/s, or as much more as a pass needs to end within a week or a longer localScrubInterval. Not in BookKeeper.";
     "autoRecoveryDaemonEnabled" auto_recovery_daemon_enabled: bool = "false", "", "Run auto-recovery inside the bookie process. Auto-recovery replaces a lost bookie in all of its ledgers.";
     "lostBookieRecoveryDelay" lost_bookie_recovery_delay: u32 = "0", "s", "Time for which a single bookie may be unavailable before its ledgers are re-replicated. Applies only if the cluster has no stored value yet (see `hulse shell lostbookierecoverydelay`).";
     "auditorPeriodicBookieCheckInterval" auditor_periodic_bookie_check_interval: Interval = "86400", "s", "Interval between the auditor's checks of which bookies the ledgers refer to. With 0, the check runs only when a bookie is lost.";

@@ -13,7 +13,7 @@ use managed_ledger::{ListConfig, ManagedLedgerConfig, Retention};
 use rate_limit::{Rate, Rates};
 
 use super::keys::{InactiveTopicMode, Listeners, ReplicationStart, TopicKind};
-use super::{ConfigError, ServingKeys, Standalone};
+use super::{Bookie, ConfigError, ServingKeys, Standalone};
 use crate::memory::Budget;
 
 /// Converts a limit for which Pulsar uses 0 as "no limit": 0 becomes `None`.
@@ -276,14 +276,31 @@ pub fn compaction_config(keys: &Standalone, budget: &Budget) -> CompactionConfig
             keys.major_compaction_interval,
             keys.major_compaction_max_time_millis,
         ),
-        rate: if keys.is_throttle_by_bytes {
-            CompactionRate::BytesPerSecond(u64::from(keys.compaction_rate_by_bytes.0))
-        } else {
-            CompactionRate::EntriesPerSecond(u64::from(keys.compaction_rate_by_entries.0))
-        },
+        rate: compaction_rate(
+            keys.is_throttle_by_bytes.then_some(keys.compaction_rate_by_bytes.0),
+            keys.compaction_rate_by_entries.0,
+        ),
         when_full: keys.is_force_gc_allow_when_no_space,
         memory_bytes: budget.compaction,
         ..CompactionConfig::default()
+    }
+}
+
+impl Bookie {
+    /// The rate limit of segment compaction.
+    pub fn compaction_rate(&self) -> CompactionRate {
+        let by_bytes = self.is_throttle_by_bytes.then_some(self.compaction_rate_by_bytes);
+        compaction_rate(by_bytes, self.compaction_rate_by_entries.0)
+    }
+}
+
+/// `by_bytes` is `compactionRateByBytes` if `isThrottleByBytes` is set, and `by_entries` is `compactionRateByEntries`.
+fn compaction_rate(by_bytes: Option<u32>, by_entries: Option<u32>) -> CompactionRate {
+    match (by_bytes, by_entries) {
+        (Some(0), _) | (None, Some(0)) => CompactionRate::Unlimited,
+        (Some(bytes), _) => CompactionRate::BytesPerSecond(bytes.into()),
+        (None, Some(entries)) => CompactionRate::EntriesPerSecond(entries.into()),
+        (None, None) => CompactionRate::Adaptive,
     }
 }
 
@@ -341,6 +358,22 @@ mod tests {
         check(&["internalListenerName=in"], Ok(None));
         for wrong in ["pulsar://a:1", "a:pulsar://b", "a:pulsar://b:1,a:pulsar://c:1", "a:ftp://b:1", "a:pulsar://:1"] {
             check(&[&format!("advertisedListeners={wrong}")], Err("expected NAME:pulsar://HOST:PORT"));
+        }
+    }
+
+    #[test]
+    fn compaction_adapts_its_rate_unless_one_is_set() {
+        for (set, expected) in [
+            ("compactionRateByEntries=", CompactionRate::Adaptive),
+            ("compactionRateByEntries=1000", CompactionRate::EntriesPerSecond(1000)),
+            ("compactionRateByEntries=0", CompactionRate::Unlimited),
+            ("isThrottleByBytes=true", CompactionRate::BytesPerSecond(1_000_000)),
+        ] {
+            let sets = [set.to_owned()];
+            let values = crate::Values::collect(crate::ProcessKind::Standalone, None, std::iter::empty(), &sets);
+            let keys = Standalone::parse(&values.unwrap()).unwrap();
+            let config = compaction_config(&keys, &Budget::divide(crate::memory::ByteSize(384 << 20)));
+            assert_eq!((config.rate, config.when_full), (expected, true), "{set}");
         }
     }
 

@@ -423,13 +423,13 @@ keys! {
     "minorCompactionThreshold" minor_compaction_threshold: Threshold = "0.2", "", "Minor compaction merges log segments whose fraction of live bytes is below this value. 0 or less disables minor compaction.";
     "minorCompactionInterval" minor_compaction_interval: i64 = "3600", "s", "Interval between minor compactions. 0 or -1 disables them.";
     "minorCompactionMaxTimeMillis" minor_compaction_max_time_millis: i64 = "-1", "ms", "Time after which a running minor compaction starts no further merges. -1 means no limit.";
-    "majorCompactionThreshold" major_compaction_threshold: Threshold = "0.5", "", "Major compaction merges log segments whose fraction of live bytes is below this value. 0 or less disables major compaction.";
+    "majorCompactionThreshold" major_compaction_threshold: Threshold = "0.5", "", "Major compaction merges log segments whose fraction of live bytes is below this value. 0 or less disables major compaction. While disk space is short, segments are merged without regard to the interval and time limit, and below 0.9 unless this value is below 0.5.";
     "majorCompactionInterval" major_compaction_interval: i64 = "86400", "s", "Interval between major compactions. 0 or -1 disables them.";
     "majorCompactionMaxTimeMillis" major_compaction_max_time_millis: i64 = "-1", "ms", "Time after which a running major compaction starts no further merges. -1 means no limit.";
     "isThrottleByBytes" is_throttle_by_bytes: bool = "false", "", "Throttle segment compaction by compactionRateByBytes instead of compactionRateByEntries.";
-    "compactionRateByEntries" compaction_rate_by_entries: AtLeastOne = "1000", "1/s", "Rate limit for segment compaction in entries per second, used if isThrottleByBytes is false.";
+    "compactionRateByEntries" compaction_rate_by_entries: Optional = "", "1/s", "Rate limit for segment compaction in entries per second, used if isThrottleByBytes is false. 0 means no limit. If empty, compaction is as fast as the log is written, and has no limit while disk space is short. BookKeeper's default is 1000.";
     "compactionRateByBytes" compaction_rate_by_bytes: AtLeastOne = "1000000", "bytes/s", "Rate limit for segment compaction in bytes per second, used if isThrottleByBytes is true.";
-    "isForceGCAllowWhenNoSpace" is_force_gc_allow_when_no_space: bool = "false", "", "Keep compacting segments while the disk is full, using up to half of the space that is kept in reserve.";
+    "isForceGCAllowWhenNoSpace" is_force_gc_allow_when_no_space: bool = "true", "", "Keep compacting segments while the disk is full, using the space that is kept free for that. If false, writes resume only when whole segments are dead. BookKeeper's default is false.";
 }
 
 #[cfg(test)]

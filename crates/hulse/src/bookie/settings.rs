@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bookie::{CompactionConfig, CompactionRate, PeriodicCompaction};
+use bookie::{CompactionConfig, PeriodicCompaction};
 use bookie_server::cluster::LayoutMode;
 use bookie_server::identity::IdentitySettings;
 use bookie_server::wire::{TlsConfig, WireConfig};
@@ -63,11 +63,6 @@ pub(crate) enum SettingsError {
 /// sorted by ledger. `sort_immediately` is set if that tier is on other disks than the log; each segment is then moved
 /// as soon as it is full.
 pub(super) fn compaction(keys: &Keys, budget: &Budget, sort_immediately: bool) -> CompactionConfig {
-    let rate = |number: u32| hulse_config::limit(number).map(u64::from);
-    let rate = match keys.is_throttle_by_bytes {
-        true => rate(keys.compaction_rate_by_bytes).map(CompactionRate::BytesPerSecond),
-        false => rate(keys.compaction_rate_by_entries).map(CompactionRate::EntriesPerSecond),
-    };
     CompactionConfig {
         minor: PeriodicCompaction::from_keys(
             keys.minor_compaction_threshold.0,
@@ -79,7 +74,7 @@ pub(super) fn compaction(keys: &Keys, budget: &Budget, sort_immediately: bool) -
             keys.major_compaction_interval,
             keys.major_compaction_max_time_ms,
         ),
-        rate: rate.unwrap_or(CompactionRate::Unlimited),
+        rate: keys.compaction_rate(),
         sort_immediately,
         when_full: keys.is_force_gc_allow_when_no_space,
         memory_bytes: budget.compaction,

@@ -4,6 +4,8 @@
 //! A *segment* is one file of the log; it is *sealed* once it takes no more writes. An entry is *live* until its ledger
 //! is deleted, and *dead* afterwards. The *sorted tier* is the directory of the segments that compaction writes.
 //!
+//! Merges start on a schedule, and earlier if dead bytes pile up or disk space is short (`pressure.rs`).
+//!
 //! One merge has these steps:
 //! 1. Some sealed segments are chosen as sources (`choice.rs`) and marked, so that they are not freed meanwhile.
 //! 2. Their live entries are written to a file in the sorted tier, ordered by ledger and entry. The file is fsynced and
@@ -25,6 +27,7 @@
 mod choice;
 mod config;
 mod merge;
+mod pressure;
 mod recount;
 mod status;
 mod switch;
@@ -32,6 +35,7 @@ mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use disk::SyncPoint;
@@ -39,6 +43,7 @@ use disk::SyncPoint;
 use self::choice::{Candidate, Limits, Selection};
 pub use self::config::{CompactionConfig, CompactionRate, InterleavedSorting, PeriodicCompaction};
 use self::merge::{Merge, MergeError};
+use self::pressure::Space;
 use self::recount::Recounts;
 pub(crate) use self::status::{CompactionControl, Garbage};
 pub use self::status::{CompactionKind, CompactionStatus, RunStatus};
@@ -48,7 +53,7 @@ use crate::format::SegmentId;
 use crate::reader::Shared;
 use crate::state::{CompactionRole, Index, LogState, Segment, Tier};
 use crate::stats::Counters;
-use crate::{BookieConfig, BookieReader};
+use crate::{Admission, BookieConfig, BookieReader};
 
 /// Makes the sorted tier's directory durable in its parent before anything in it is relied on.
 pub const SYNC_SORTED_FOLDER: SyncPoint = SyncPoint("sorted-folder");
@@ -80,6 +85,8 @@ pub struct Compactor {
     due: BTreeMap<CompactionKind, Duration>,
     /// After a failure, no merge outside a minor or major compaction starts before this time.
     retry_at: Duration,
+    /// The pause after the next failure. It grows until a merge succeeds, because each attempt writes its whole output.
+    retry_pause: Duration,
     /// When to check again for nearly empty segments.
     sweep_at: Duration,
     /// When each sealed log segment was first seen.
@@ -87,6 +94,8 @@ pub struct Compactor {
     /// The sealed log segments that are old and interleaved enough to be sorted.
     interleaved: BTreeSet<SegmentId>,
     recounts: Recounts,
+    /// Whether it has been logged that the dead bytes on a full disk cannot be reclaimed.
+    has_reported_blockage: bool,
 }
 
 /// What the compactor is doing with the current merge.
@@ -111,8 +120,18 @@ struct CompactionRun {
     end: SegmentId,
 }
 
+/// What compaction can do about a shortage of disk space.
+struct Shortage {
+    selection: Selection<'static>,
+    /// What merging all selected segments would reclaim.
+    dead_bytes: u64,
+    /// The free space that is enough for the smallest merge.
+    needed_bytes: u64,
+}
+
 /// The pause after a failure, and the interval between checks that superseded segments have been freed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(300);
 /// The interval between checks that a tombstone has become durable.
 const TOMBSTONE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest interval between two checks for work.
@@ -139,10 +158,12 @@ impl Compactor {
             run: None,
             due: BTreeMap::new(),
             retry_at: Duration::ZERO,
+            retry_pause: RETRY_INTERVAL,
             sweep_at: Duration::ZERO,
             seen: BTreeMap::new(),
             interleaved: BTreeSet::new(),
             recounts: Recounts::default(),
+            has_reported_blockage: false,
         }
     }
 
@@ -150,6 +171,10 @@ impl Compactor {
     /// step, unless compaction is requested meanwhile.
     pub fn step(&mut self, now: CompactionNow) -> Duration {
         self.shared.remove_garbage();
+        let written_bytes = self.shared.counters.written_bytes.load(Ordering::Relaxed);
+        if self.throttle.measure_log(now.monotonic, written_bytes) && matches!(self.phase, Phase::Merging(_)) {
+            self.throttle.is_urgent |= self.shortage().is_some();
+        }
         if let Some(wait) = self.throttle.wait(now.monotonic) {
             return wait;
         }
@@ -206,7 +231,14 @@ impl Compactor {
         if sort_immediately && may_retry && self.start_merge(Selection::Log, true) {
             return Duration::ZERO;
         }
+        if self.space().is_some_and(Space::is_nearly_gone) {
+            self.recounts.hurry();
+        }
         if self.recounts.step(&self.reader(), now.monotonic) {
+            return Duration::ZERO;
+        }
+        // These come before a run, which may take hours and leaves out the segments that are written meanwhile.
+        if may_retry && (self.relieve_shortage() || self.merge_nearly_empty(now.monotonic)) {
             return Duration::ZERO;
         }
         if let Some(run) = &self.run {
@@ -218,9 +250,7 @@ impl Compactor {
             }
             return Duration::ZERO;
         }
-        if may_retry && self.merge_nearly_empty(now.monotonic)
-            || sorts_interleaved && may_retry && self.merge_interleaved()
-        {
+        if sorts_interleaved && may_retry && self.merge_interleaved() {
             return Duration::ZERO;
         }
         let next = self.due.values().min().copied().into_iter().chain(sort_immediately.then_some(self.retry_at));
@@ -232,18 +262,80 @@ impl Compactor {
     fn merge_nearly_empty(&mut self, now: Duration) -> bool {
         let is_due = now >= self.sweep_at && !self.is_held_back(CompactionKind::Minor);
         let Some(minor) = self.config().minor.filter(|_| is_due) else { return false };
+        let (candidates, minor_selection) = (self.candidates(), Selection::NearlyEmpty(minor.threshold));
+        let live_bytes = candidates.iter().map(|candidate| candidate.live_bytes).sum();
+        if pressure::may_start_early(minor)
+            && pressure::is_excess(minor_selection.gain(&candidates), live_bytes, self.shared.config.segment_bytes)
+        {
+            return self.start_merge(minor_selection, false);
+        }
         self.sweep_at = now + SWEEP_INTERVAL;
         self.start_merge(Selection::NearlyEmpty(minor.threshold.min(NEARLY_EMPTY_THRESHOLD)), false)
     }
 
+    /// Starts a merge if disk space is short. Returns whether one started.
+    fn relieve_shortage(&mut self) -> bool {
+        let shortage = self.shortage();
+        self.throttle.is_urgent = shortage.is_some();
+        let Some(Shortage { selection, dead_bytes, needed_bytes }) = shortage else {
+            self.has_reported_blockage = false;
+            return false;
+        };
+        let is_full = self.is_log_read_only() || self.shared.gate.admission() != Admission::Everybody;
+        let when_full = self.config().when_full;
+        if (when_full || !is_full) && self.start_merge(selection, false) {
+            return true;
+        }
+        if is_full && !std::mem::replace(&mut self.has_reported_blockage, true) {
+            let way_out = match when_full {
+                true => "free needed_bytes on the disk, or delete more data",
+                false => "remove isForceGCAllowWhenNoSpace=false",
+            };
+            tracing::warn!(
+                dead_bytes,
+                needed_bytes,
+                way_out,
+                "disk is full and compaction cannot reclaim its dead bytes"
+            );
+        }
+        false
+    }
+
+    /// Returns what can be done if disk space is short. Nothing can while compaction is disabled or suspended.
+    fn shortage(&self) -> Option<Shortage> {
+        let space = self.space().filter(|space| space.is_low())?;
+        let status = self.shared.compaction.status();
+        let major = self.config().major.filter(|_| !status.is_suspended(CompactionKind::Major));
+        let minor = self.config().minor.filter(|_| !status.is_suspended(CompactionKind::Minor));
+        let threshold = major.map(pressure::shortage_threshold).or(minor.map(|minor| minor.threshold))?;
+        let selection = Selection::Gainful(threshold);
+        let candidates = self.candidates_for(selection);
+        let dead_bytes = selection.gain(&candidates);
+        let least = candidates.iter().filter(|one| selection.includes(one)).map(Candidate::output_bytes).min()?;
+        let needed_bytes = least + self.shared.config.reserve_bytes / 4;
+        space.is_short(dead_bytes).then_some(Shortage { selection, dead_bytes, needed_bytes })
+    }
+
+    /// Returns `None` if the disk cannot be measured.
+    fn space(&self) -> Option<Space> {
+        Some(Space {
+            spare_bytes: self.shared.spare_bytes(Tier::Sorted).ok()?,
+            total_bytes: self.shared.sorted_disk.total_bytes().ok()?,
+            segment_bytes: self.shared.config.segment_bytes,
+        })
+    }
+
+    fn is_log_read_only(&self) -> bool {
+        self.shared.counters.read_only.load(Ordering::Relaxed) != 0
+    }
+
     /// Whether automatic compaction of this kind must not start now.
     fn is_held_back(&self, kind: CompactionKind) -> bool {
-        let is_full = self.shared.counters.read_only.load(std::sync::atomic::Ordering::Relaxed) != 0;
         let status = self.shared.compaction.status();
         if status.is_forced(kind) {
             return false;
         }
-        (is_full && !self.config().when_full) || status.is_suspended(kind)
+        (self.is_log_read_only() && !self.config().when_full) || status.is_suspended(kind)
     }
 
     fn start_run(&mut self, now: CompactionNow) {
@@ -300,40 +392,61 @@ impl Compactor {
 
     /// Chooses segments and starts to merge them. Returns whether any were chosen.
     fn start_merge(&mut self, want: Selection<'_>, is_unthrottled: bool) -> bool {
-        let mut candidates = self.candidates();
-        if let (Selection::Below(_), Some(run)) = (want, &self.run) {
-            candidates.retain(|candidate| candidate.id < run.end);
-        }
-        let chosen = choice::choose(candidates, want, self.limits());
-        if chosen.is_empty() {
+        let candidates = self.candidates_for(want);
+        if !candidates.iter().any(|candidate| want.includes(candidate)) {
             return false;
         }
+        let mut choices = self.limits(want).into_iter().map(|limits| choice::choose(&candidates, want, limits));
+        let Some(chosen) = choices.find(|chosen| !chosen.is_empty()) else { return false };
         self.throttle.set_unthrottled(is_unthrottled);
         tracing::debug!(sources = chosen.len(), ?want, "segment merge started");
         self.phase = Phase::Merging(Box::new(Merge::begin(self.shared.clone(), &chosen)));
         true
     }
 
-    fn limits(&self) -> Limits {
+    /// Returns the usual limits of a merge, and those of a merge of one segment for when nothing fits into them; see
+    /// `space.rs`.
+    fn limits(&self, want: Selection<'_>) -> [Limits; 2] {
         let BookieConfig { reserve_bytes, segment_bytes, .. } = self.shared.config;
-        let config = self.config();
         let is_forced = self.run.as_ref().is_some_and(|run| self.shared.compaction.status().is_forced(run.kind));
-        // The rest of the reserve is enough for fences, deletions and this node's metadata.
-        let reserved = if config.when_full || is_forced { reserve_bytes / 2 } else { reserve_bytes };
+        let may_use_reserve = match want {
+            Selection::Gainful(_) => self.config().when_full,
+            Selection::Below(_) => is_forced,
+            Selection::NearlyEmpty(_) | Selection::Log | Selection::These(_) => false,
+        };
         let available = self.shared.sorted_disk.available_bytes().unwrap_or(0);
-        // In the worst case, all entries belong to one ledger.
-        let entries = (config.memory_bytes / 4 / PLANNED_BYTES) as u64;
-        Limits {
-            batch_bytes: self.batch_bytes(),
-            entries,
-            space_bytes: available.saturating_sub(reserved),
+        // Other programs may have taken most of the reserve.
+        let left =
+            if may_use_reserve { (reserve_bytes / 4).min(available / 2) } else { self.shared.kept_bytes(Tier::Sorted) };
+        // A larger output would raise the space that is kept free, and so worsen a shortage.
+        let max_bytes = if matches!(want, Selection::Gainful(_)) { segment_bytes } else { u64::MAX };
+        let usual = Limits {
+            batch_bytes: self.batch_bytes().min(max_bytes),
+            // In the worst case, all entries belong to one ledger.
+            entries: (self.config().memory_bytes / 4 / PLANNED_BYTES) as u64,
+            space_bytes: self.shared.spare_bytes(Tier::Sorted).unwrap_or(0) / 2,
             small_bytes: segment_bytes / 2,
-        }
+        };
+        [usual, Limits { batch_bytes: 0, space_bytes: available.saturating_sub(left), ..usual }]
     }
 
     fn batch_bytes(&self) -> u64 {
         let config = self.config();
-        config.batch_bytes.min(MAX_READS_PER_SOURCE * config.memory_bytes as u64).min(MAX_BATCH_BYTES)
+        let wanted = config.batch_bytes.min(MAX_READS_PER_SOURCE * config.memory_bytes as u64).min(MAX_BATCH_BYTES);
+        wanted.min(self.shared.max_live_bytes())
+    }
+
+    fn candidates_for(&self, want: Selection<'_>) -> Vec<Candidate> {
+        let mut candidates = self.candidates();
+        match (want, &self.run) {
+            (Selection::Below(_), Some(run)) => candidates.retain(|candidate| candidate.id < run.end),
+            // A segment on the log's own disk would only take space from the sorted tier's.
+            (Selection::Gainful(_), _) if self.shared.has_separate_tiers() => {
+                candidates.retain(|candidate| candidate.tier == Tier::Sorted);
+            }
+            _ => {}
+        }
+        candidates
     }
 
     fn candidates(&self) -> Vec<Candidate> {
@@ -400,7 +513,9 @@ impl Compactor {
             MergeError::RenameUncertain { .. } => {
                 tracing::error!("{error}{chain}: compaction is disabled until the next restart; no data is lost");
             }
-            MergeError::Output { .. } => tracing::warn!("{error}{chain}: compaction will be retried later"),
+            MergeError::Output { .. } | MergeError::Descriptors(_) => {
+                tracing::warn!("{error}{chain}: compaction will be retried later")
+            }
         }
         self.shared.compaction.note(|status| {
             status.failures += 1;
@@ -408,7 +523,8 @@ impl Compactor {
         });
         // One bad segment does not stop the others; a bad or full disk does.
         if !matches!(error, MergeError::Source { .. }) {
-            self.retry_at = now.saturating_add(RETRY_INTERVAL);
+            self.retry_at = now.saturating_add(self.retry_pause);
+            self.retry_pause = (2 * self.retry_pause).min(MAX_RETRY_PAUSE);
             if let Some(run) = &mut self.run {
                 run.max_time = Some(Duration::ZERO);
             }
@@ -416,6 +532,7 @@ impl Compactor {
     }
 
     fn switch(&mut self, mut switch: Box<Switch>) {
+        self.retry_pause = RETRY_INTERVAL;
         match switch.step(&self.shared) {
             false => self.phase = Phase::Switching(switch),
             true => self.shared.compaction.request_collection(),
@@ -462,6 +579,11 @@ fn candidate(segment: &Segment) -> Candidate {
         live_bytes: segment.live.bytes(),
         entries: (segment.totals.entries as f64 * live_share).ceil() as u64,
     }
+}
+
+/// Returns an upper bound on the disk space that a merge of this segment alone takes, in bytes.
+pub(crate) fn output_bytes(segment: &Segment) -> u64 {
+    if segment.live.is_dead() { 0 } else { candidate(segment).output_bytes() }
 }
 
 /// Returns the size of the files that a minor compaction would free, minus what it would write, in bytes.

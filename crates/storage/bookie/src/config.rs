@@ -40,10 +40,11 @@ pub struct BookieConfig {
     /// Cache size for catch-up reads, in bytes; 0 disables it. Half holds entries read ahead for sequential readers,
     /// and half holds spans of the log that readers of interleaved ledgers share.
     pub read_ahead_bytes: usize,
-    /// Entries are refused while the disk has fewer free bytes than this. The reserve is for fences and deletions.
+    /// Entries are refused while the disk has fewer free bytes than this, or than half of this plus the live bytes of
+    /// the fullest segment. That space is for fences, deletions and compaction.
     pub reserve_bytes: u64,
     /// The number of dead segments kept for reuse. Further ones are removed, unless [more are expected to be
-    /// needed](crate::BookieStateMachine::set_expected_bytes).
+    /// needed](crate::BookieStateMachine::set_expected_bytes). A nearly full disk keeps fewer.
     pub pool_segments: usize,
     /// The number that seeds the checksums of a new log; `None` picks a random one. Only simulations set it.
     pub log_number: Option<u64>,

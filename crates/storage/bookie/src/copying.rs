@@ -119,7 +119,7 @@ impl LogCopy {
 
     /// Whether the log is about to run out of disk space while this copy pins segments that could otherwise be freed.
     pub fn blocks_needed_space(&self) -> bool {
-        let wanted = 2 * self.shared.config.reserve_bytes;
+        let wanted = self.shared.kept_bytes(Tier::Log) + self.shared.config.reserve_bytes;
         if self.shared.disk.available_bytes().is_ok_and(|available| available >= wanted) {
             return false;
         }

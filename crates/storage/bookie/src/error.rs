@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Why a log cannot be opened. The log's content is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -22,6 +23,15 @@ pub enum OpenError {
     Foreign { path: PathBuf },
     #[error("`{}` is missing although ledgers may have entries in it: put it back", .path.display())]
     Missing { path: PathBuf },
+    /// Like [`OpenError::Missing`], for a segment that may have been in either tier.
+    #[error(
+        "`{}` or `{}` is missing although ledgers may have entries in it: put it back", .log.display(), .sorted.display()
+    )]
+    MissingInEitherTier { log: PathBuf, sorted: PathBuf },
+    #[error(
+        "the process has run out of file descriptors, and no data is lost: raise the limit of open files (`ulimit -n`, or LimitNOFILE with systemd); {detail}"
+    )]
+    Descriptors { detail: Arc<str> },
     #[error("cannot start the log thread")]
     Thread { source: io::Error },
     /// The caller cancelled the open; see [`Bookie::open_if`](crate::Bookie::open_if).
@@ -37,10 +47,33 @@ impl OpenError {
             | OpenError::OtherVersion { path, .. }
             | OpenError::Foreign { path }
             | OpenError::Missing { path } => *path = full(path),
-            OpenError::SegmentBytes { .. } | OpenError::Thread { .. } | OpenError::Cancelled => {}
+            OpenError::MissingInEitherTier { log, sorted } => (*log, *sorted) = (full(log), full(sorted)),
+            OpenError::SegmentBytes { .. }
+            | OpenError::Descriptors { .. }
+            | OpenError::Thread { .. }
+            | OpenError::Cancelled => {}
         }
         self
     }
+
+    /// Whether the cause is in the log's directory or disk, and not in the settings or limits of the process.
+    pub(crate) fn concerns_the_directory(&self) -> bool {
+        !matches!(self, OpenError::SegmentBytes { .. } | OpenError::Descriptors { .. } | OpenError::Thread { .. })
+    }
+
+    /// The error of a failed operation on a file or directory.
+    pub(crate) fn io(tried: &'static str, path: &Path, source: io::Error) -> OpenError {
+        match source.to_string() {
+            detail if is_lack_of_descriptors(&detail) => OpenError::Descriptors { detail: detail.into() },
+            _ => OpenError::Io { tried, path: path.to_owned(), source },
+        }
+    }
+}
+
+/// Whether this is the message of `ENFILE` or `EMFILE`, which say nothing about the file. They have no stable
+/// [`io::ErrorKind`], and their number remains only in the message once a path has been added.
+pub(crate) fn is_lack_of_descriptors(message: &str) -> bool {
+    message.ends_with("(os error 23)") || message.ends_with("(os error 24)")
 }
 
 /// A corrupt range of a file. Reads of entries in it fail; entries after it are served.

@@ -38,7 +38,7 @@
 //!
 //! | offset | size | field |
 //! |---|---|---|
-//! | 0 | 1 | kind: 1 entry, 2 ledger state, 3 freed segment, 4 trail, 5 sorted segments; with 16 set: an entry written by recovery |
+//! | 0 | 1 | kind: 1 entry, 2 ledger state, 3 freed segment, 4 trail, 5 existing segments; with 16 set: an entry written by recovery |
 //! | 1 | 1 | the commit's tag |
 //! | 2 | 2 | hash of the ledger id of an entry or a state |
 //! | 4 | 4 | length of the body |
@@ -52,9 +52,10 @@
 //! The last commit may be followed by an *end marker*: an empty commit that holds only its trail. It proves that the
 //! last commit was durable. The next commit overwrites it and reuses its sequence number.
 //!
-//! A *sorted segments* record (version 3) lists the sorted segments created since the header was written; see
-//! `sorted.rs`. Version 2 had neither these records nor the ranges of sorted segments in the header. Version 2 segments
-//! can be read, but receive no further commits.
+//! An *existing segments* record (version 3) lists segments that the header does not: the sorted segments created since
+//! it was written (see `sorted.rs`), and those of both tiers if it had no space for its ranges. Version 2 had neither
+//! these records nor the ranges of sorted segments in the header. Version 2 segments can be read, but receive no
+//! further commits.
 //!
 //! A *stamped* checksum is seeded with the log's number and the segment's generation. Neither the former content of a
 //! recycled file nor a client's payload that imitates a commit can therefore pass as a commit.
@@ -183,14 +184,17 @@ impl Header {
     }
 
     pub(crate) fn decode(block: &[u8]) -> Result<Header, HeaderError> {
-        let version = check_block(block, &HEADER_MAGIC)?;
+        let mut header = Header::decode_without_list(block)?;
         let (log, sorted) = (u32_at(block, 56) as usize, u32_at(block, 60) as usize);
-        let fits = log.checked_add(sorted).is_some_and(|count| count <= MAX_RANGES);
-        let alive = if fits {
-            Some(SegmentSet { log: ids_in(block, 0..log)?, sorted: ids_in(block, log..log + sorted)? })
-        } else {
-            None
-        };
+        if log.checked_add(sorted).is_some_and(|count| count <= MAX_RANGES) {
+            header.alive = Some(SegmentSet { log: ids_in(block, 0..log)?, sorted: ids_in(block, log..log + sorted)? });
+        }
+        Ok(header)
+    }
+
+    /// Leaves out [`Header::alive`], which for all segments together would grow with the square of their number.
+    pub(crate) fn decode_without_list(block: &[u8]) -> Result<Header, HeaderError> {
+        let version = check_block(block, &HEADER_MAGIC)?;
         Ok(Header {
             version,
             log: u64_at(block, 16),
@@ -198,7 +202,7 @@ impl Header {
             first_sequence: u64_at(block, 32),
             previous: Some(SegmentId(u64_at(block, 40))).filter(|id| id.0 != 0),
             segment_bytes: u64_at(block, 48),
-            alive,
+            alive: None,
         })
     }
 }
@@ -323,8 +327,8 @@ pub(crate) enum RecordKind {
     Freed = 3,
     /// The ledgers that the preceding commits wrote to.
     Trail = 4,
-    /// The ids of new sorted segments.
-    Sorted = 5,
+    /// The ids of segments that the header does not list.
+    Existing = 5,
 }
 
 /// The fixed-size part before a record's body; the module documentation gives its layout.
@@ -362,7 +366,7 @@ impl RecordHead {
             2 => RecordKind::State,
             3 => RecordKind::Freed,
             4 => RecordKind::Trail,
-            5 => RecordKind::Sorted,
+            5 => RecordKind::Existing,
             _ => return None,
         };
         // The checksum comes last, because recovery tries every byte of a hole in a commit.
@@ -432,7 +436,7 @@ pub(crate) fn decode_freed(body: &[u8]) -> Option<SegmentId> {
     Some(SegmentId(u64::from_le_bytes(body.try_into().ok()?)))
 }
 
-/// The body of a record of sorted segments: their ids, u64 each.
+/// The body of a record of existing segments: their ids, u64 each.
 pub(crate) fn encode_ids(ids: &[SegmentId]) -> Vec<u8> {
     ids.iter().flat_map(|id| id.0.to_le_bytes()).collect()
 }

@@ -27,6 +27,7 @@
 //! - A ledger lives in one log directory. Before it is created, every other directory has recorded a higher ledger id,
 //!   so that after the loss of a directory the ledgers that may have been in it can be distinguished from new ones.
 //! - No segment is freed before a running backup has copied it.
+//! - Entries never take the disk space that compaction needs to merge any one segment.
 //! - On purpose, the group commit has no fixed delay and there is no switch to turn fsync off.
 //!
 //! # Where to start a change
@@ -38,13 +39,15 @@
 //! - What survives a crash: `state.rs`, `open.rs`.
 //! - Which ledgers corruption may have affected: `corruption.rs`, `scan.rs`, `LogState::missing_entry_error`.
 //!   [`BookieStateMachine::mark_end`] distinguishes corruption from a torn write.
-//! - Background scrubbing: `scrub.rs` (what is verified), `storage/scrubbing.rs` (when and how fast).
+//! - Background scrubbing: `scrub.rs` (what is verified), `storage/scrubbing.rs` and
+//!   `storage/scrub_progress.rs` (when and how fast).
 //! - Where an entry is in a sealed segment: `index.rs`, `sealed_runs.rs`, `index_cache.rs`. Which segment holds it:
 //!   `segment_list.rs`, `overlap.rs`.
 //! - How much of the sealed segments' indexes stays in memory: `summaries.rs`, `run_pages.rs`.
 //! - Read caches: `read_ahead.rs` (one ledger), `span_cache.rs` (interleaved ledgers), `recent.rs` (entries just
 //!   written).
 //! - Compaction and the sorted tier: `compaction.rs`, `compaction/`; the reasons are in `docs/decisions/compaction.md`.
+//! - How much disk space stays free: `space.rs`. When dead bytes cannot wait: `compaction/pressure.rs`.
 //! - Returning dead space and memory to the system: [`BookieStateMachine::release_idle_resources`] and
 //!   [`BookieStateMachine::set_expected_bytes`]; `driver/load.rs` decides when.
 //! - Which log directory a ledger lives in: `storage.rs`, `storage/routes.rs`.
@@ -84,6 +87,7 @@ mod scrub;
 mod sealed_runs;
 mod segment_list;
 mod sorted;
+mod space;
 mod span_cache;
 mod state;
 mod state_machine;

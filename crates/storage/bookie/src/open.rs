@@ -15,7 +15,7 @@ use runtime::random;
 use rustc_hash::FxHashMap;
 
 use crate::corruption::{CorruptRange, SuspectLedgers, Trail};
-use crate::format::{FORMAT_VERSION, Footer, Header, HeaderError, SegmentId, SegmentStamp};
+use crate::format::{FORMAT_VERSION, Footer, Header, HeaderError, SegmentId, SegmentSet, SegmentStamp};
 use crate::index::{Summary, decode_summary};
 use crate::reader::Shared;
 use crate::run_pages::SealedIndex;
@@ -83,11 +83,12 @@ pub(crate) fn action_for(header: HeaderFinding, has_footer: bool, is_newest: boo
     }
 }
 
-/// A log segment whose header has been read, but not its content.
+/// A log segment whose header has been read, but not its content. Its file is closed, because there may be more segments
+/// than descriptors.
 struct DiscoveredSegment {
     id: SegmentId,
-    file: Arc<dyn DiskFile>,
     file_bytes: u64,
+    /// Only that of the newest segment has its list of segments.
     header: Result<Header, HeaderError>,
 }
 
@@ -96,7 +97,7 @@ struct Tail {
     header: Header,
     /// The segments that its commits record as freed.
     freed: Vec<SegmentId>,
-    /// The sorted segments that its commits record as created.
+    /// The segments that its commits record as existing.
     announced: Vec<SegmentId>,
 }
 
@@ -112,7 +113,7 @@ pub(crate) fn open(
     let folder = config.folder.clone();
     let failed = |tried: &'static str, path: &Path| {
         let path = path.to_owned();
-        move |source: io::Error| OpenError::Io { tried, path, source }
+        move |source: io::Error| OpenError::io(tried, &path, source)
     };
     let parent = folder.parent().map_or_else(PathBuf::new, Path::to_path_buf);
     disk.create_dir(&folder).map_err(failed("create", &folder))?;
@@ -143,8 +144,9 @@ pub(crate) fn open(
         let path = folder.join(file_name(*id));
         let file = disk.open(&path, OpenMode::Direct).map_err(failed("open", &path))?;
         let file_bytes = file.len().map_err(failed("get the size of", &path))?;
-        let header = read_header(&file).map_err(failed("read", &path))?;
-        found.push(DiscoveredSegment { id: *id, file, file_bytes, header });
+        let decode = if Some(id) == ids.last() { Header::decode } else { Header::decode_without_list };
+        let header = read_first_block(&file, decode).map_err(failed("read", &path))?;
+        found.push(DiscoveredSegment { id: *id, file_bytes, header });
     }
 
     let (sorted, max_sorted_id) = find_sorted(&config, &sorted_disk, before_write)?;
@@ -219,11 +221,15 @@ pub fn identify_log(disk: &dyn Disk, folder: &Path) -> io::Result<LogFinding> {
     Ok(finding)
 }
 
-/// Reads and decodes the first block of a segment.
+/// Reads the header of a segment, without its list of segments.
 pub(crate) fn read_header(file: &Arc<dyn DiskFile>) -> io::Result<Result<Header, HeaderError>> {
+    read_first_block(file, Header::decode_without_list)
+}
+
+fn read_first_block<T>(file: &Arc<dyn DiskFile>, decode: fn(&[u8]) -> T) -> io::Result<T> {
     let mut block = AlignedBuf::zeroed(BLOCK);
     let read = file.read_at(&mut block, 0)?;
-    Ok(Header::decode(&block[..read]))
+    Ok(decode(&block[..read]))
 }
 
 /// Loads one log segment. If it is the newest and its commits were scanned, returns what it records about the other
@@ -236,12 +242,13 @@ fn load(
     before_write: BeforeWrite<'_>,
     recovered: &mut Recovered,
 ) -> Result<Option<Tail>, OpenError> {
-    let DiscoveredSegment { id, file, file_bytes, header } = &all[at];
+    let DiscoveredSegment { id, file_bytes, header } = &all[at];
     let path = state_machine.shared.config.folder.join(file_name(*id));
     let failed = |tried: &'static str| {
         let path = path.clone();
         move |source: io::Error| OpenError::Io { tried, path, source }
     };
+    let file = &open_segment(&state_machine.shared, *id)?;
     let stamp = SegmentStamp::new(state_machine.log, *id);
     let finding = match header {
         Ok(header) if (header.log, header.generation) == (state_machine.log, *id) => HeaderFinding::Valid,
@@ -296,7 +303,7 @@ fn load(
     if index.is_none() && next_first_sequence.is_some_and(|next_first| next_first > last_sequence.wrapping_add(1)) {
         let suspects = match all.get(at + 1) {
             Some(next) => suspects_before(
-                &next.file,
+                &open_segment(&state_machine.shared, next.id)?,
                 &SegmentStamp::new(state_machine.log, next.id),
                 next.file_bytes,
                 last_sequence + 1,
@@ -320,7 +327,7 @@ fn load(
     let (entries, state_bytes) = scanned.as_ref().map_or((0, 0), |scanned| (scanned.entries, scanned.state_bytes));
     let tail = match (&scanned, header) {
         (Some(scanned), Ok(header)) if is_tail => {
-            let (freed, announced) = (scanned.freed.clone(), scanned.sorted.clone());
+            let (freed, announced) = (scanned.freed.clone(), scanned.existing.clone());
             Some(Tail { header: header.clone(), freed, announced })
         }
         _ => None,
@@ -371,7 +378,6 @@ fn load(
                 end,
                 entries,
                 state_bytes,
-                is_allocated: false,
                 prefilled_to: end,
                 is_prefilling: true,
                 unchecked_bytes: u64::MAX / 2,
@@ -383,30 +389,41 @@ fn load(
     Ok(tail)
 }
 
+fn open_segment(shared: &Shared, id: SegmentId) -> Result<Arc<dyn DiskFile>, OpenError> {
+    let path = shared.config.folder.join(file_name(id));
+    shared.disk.open(&path, OpenMode::Direct).map_err(|source| OpenError::io("open", &path, source))
+}
+
 /// Checks that no segment is missing. The newest segment records which segments existed when it was created, and which
-/// were added or freed since. Sorted segments that it does not list are scheduled to be recorded in the log.
+/// were added or freed since. Segments that it does not list are scheduled to be recorded in the log.
 fn check_for_missing_segments(state_machine: &BookieStateMachine, tail: Option<&Tail>) -> Result<(), OpenError> {
     let mut state = state_machine.shared.state.write();
     let alive = tail.and_then(|tail| tail.header.alive.clone()).unwrap_or_default();
     let announced = tail.map_or(&[][..], |tail| &tail.announced);
     let freed = tail.map_or(&[][..], |tail| &tail.freed);
-    let sorted: BTreeSet<SegmentId> = alive.sorted.iter().chain(announced).copied().collect();
-    state.unrecorded_sorted = state.segment_set().sorted.into_iter().filter(|id| !sorted.contains(id)).collect();
-    let named = alive.log.iter().chain(&sorted).chain(freed);
+    let listed: BTreeSet<SegmentId> = alive.sorted.iter().chain(announced).copied().collect();
+    // A header without a list leaves the log's segments to the commits too.
+    let without_list = tail.filter(|tail| tail.header.alive.is_none()).map(|tail| tail.header.generation);
+    let SegmentSet { log, sorted } = state.segment_set();
+    let log = log.into_iter().filter(|id| without_list.is_some_and(|newest| *id != newest));
+    state.unrecorded = log.chain(sorted).filter(|id| !listed.contains(id)).collect();
+    let named = alive.log.iter().chain(&listed).chain(freed);
     state_machine.shared.skip_ids_below(named.map(|id| id.0 + 1).max().unwrap_or(0));
     // The record that freed a missing segment may be among the data that the operator gave up.
     if state_machine.shared.config.accept_corruption {
         return Ok(());
     }
-    let is_missing = |id: &&SegmentId| !freed.contains(id) && !state.segments.contains_key(id);
+    let is_missing = |id: &&SegmentId| !state.segments.contains_key(id) && !freed.contains(id);
     let config = &state_machine.shared.config;
     if let Some(id) = alive.log.iter().find(is_missing) {
         return Err(OpenError::Missing { path: config.folder.join(file_name(*id)) });
     }
-    if let Some(id) = sorted.iter().find(is_missing) {
-        return Err(OpenError::Missing { path: config.sorted_folder.join(sorted_name(*id)) });
-    }
-    Ok(())
+    let Some(id) = listed.iter().find(is_missing) else { return Ok(()) };
+    let sorted = config.sorted_folder.join(sorted_name(*id));
+    Err(match without_list {
+        Some(_) => OpenError::MissingInEitherTier { log: config.folder.join(file_name(*id)), sorted },
+        None => OpenError::Missing { path: sorted },
+    })
 }
 
 /// Returns `None` if the segment is not sealed or its index is corrupt.

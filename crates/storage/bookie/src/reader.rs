@@ -28,6 +28,7 @@ use crate::index_cache::{Cache, CacheLookup, IndexCache};
 use crate::read_ahead::{ReadAhead, RecordPosition};
 use crate::scan::{Scanned, scan};
 use crate::sealed_runs::SealedRuns;
+use crate::space::Headroom;
 use crate::span_cache::SpanCache;
 use crate::state::{Candidate, LogState, SharedTable, Tier, file_name};
 use crate::stats::{Counters, Stats};
@@ -45,6 +46,7 @@ pub(crate) struct Shared {
     pub(crate) commits: CommitCounters,
     /// Which adds are currently admitted, as set from outside the log.
     pub(crate) gate: AdmissionGate,
+    pub(crate) headroom: Headroom,
     /// The id of the next segment of either tier. Ids are never reused.
     next_id: AtomicU64,
     pub(crate) compaction: CompactionControl,
@@ -701,6 +703,7 @@ impl Shared {
             counters: Counters::default(),
             commits: CommitCounters::default(),
             gate: AdmissionGate::default(),
+            headroom: Headroom::default(),
             files: Mutex::new(VecDeque::new()),
             blocks: Arc::new(BlockPool::for_reads()),
         }

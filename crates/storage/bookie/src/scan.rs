@@ -26,8 +26,8 @@ pub(crate) struct Scanned {
     pub(crate) states: BTreeMap<LedgerId, StateRecord>,
     /// The segments that the commits record as freed.
     pub(crate) freed: Vec<SegmentId>,
-    /// The sorted segments that the commits record, in log order.
-    pub(crate) sorted: Vec<SegmentId>,
+    /// The segments that the commits record as existing, in log order.
+    pub(crate) existing: Vec<SegmentId>,
     /// The end of the last commit that is certain to have been durable, whether it is intact or corrupt.
     pub(crate) end: u64,
     /// The offset and padded length of the last commit that could be read, at least in part.
@@ -113,7 +113,7 @@ pub(crate) fn scan(
         runs: FxHashMap::default(),
         states: BTreeMap::new(),
         freed: Vec::new(),
-        sorted: Vec::new(),
+        existing: Vec::new(),
         end: BLOCK as u64,
         last_commit: None,
         last_sequence: first_sequence.map_or(0, |first| first.wrapping_sub(1)),
@@ -202,7 +202,7 @@ fn read_commit(window: &mut Window<'_>, stamp: &SegmentStamp, at: u64, limit: u6
         let (entry, body) = match head.kind {
             _ if !is_intact => (None, Box::default()),
             RecordKind::Entry => (EntryHeader::decode(body).ok(), Box::default()),
-            RecordKind::State | RecordKind::Freed | RecordKind::Trail | RecordKind::Sorted => (None, body.into()),
+            RecordKind::State | RecordKind::Freed | RecordKind::Trail | RecordKind::Existing => (None, body.into()),
         };
         gaps.extend((offset < found_at).then_some((offset, found_at)));
         heads.extend_from_slice(&bytes[..RECORD_HEAD_LEN]);
@@ -280,7 +280,7 @@ fn is_well_formed(kind: RecordKind, body: &[u8]) -> bool {
         RecordKind::State => StateRecord::decode(body).is_some_and(|(_, len)| len == body.len()),
         RecordKind::Freed => decode_freed(body).is_some(),
         RecordKind::Trail => Trail::decode(body).is_some(),
-        RecordKind::Sorted => decode_ids(body).is_some(),
+        RecordKind::Existing => decode_ids(body).is_some(),
     }
 }
 
@@ -305,7 +305,7 @@ fn apply_commit(at: u64, commit: &Commit, scanned: &mut Scanned) {
                 }
             }
             RecordKind::Freed => scanned.freed.extend(decode_freed(body)),
-            RecordKind::Sorted => scanned.sorted.extend(decode_ids(body).into_iter().flatten()),
+            RecordKind::Existing => scanned.existing.extend(decode_ids(body).into_iter().flatten()),
             RecordKind::Trail => {}
         }
     }

@@ -25,19 +25,31 @@ use crate::state::{Index, Tier};
 /// The settings of background scrubbing.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScrubConfig {
-    /// The read rate limit of a pass, per log directory. At the default rate, a pass over 3 TB takes a week.
+    /// The read rate limit of a pass, per log directory. With 0, it is 5 MB per second, or as much more as a pass needs
+    /// to end within a week or a longer `interval`.
     pub bytes_per_second: u64,
     /// The time from the start of one pass to the start of the next. A pass that takes longer is followed by the next
     /// immediately.
     pub interval: Duration,
-    /// The time from startup to the first pass. The times of passes are not persisted across restarts.
+    /// The time from startup to the first pass of a log. Later starts keep its schedule and continue its pass.
     pub first_after: Duration,
 }
 
 impl Default for ScrubConfig {
     fn default() -> Self {
-        const HOUR: Duration = Duration::from_secs(3600);
-        ScrubConfig { bytes_per_second: 5_000_000, interval: 7 * 24 * HOUR, first_after: HOUR }
+        ScrubConfig { bytes_per_second: 0, interval: WEEK, first_after: Duration::from_secs(3600) }
+    }
+}
+
+const WEEK: Duration = Duration::from_secs(7 * 86_400);
+const MIN_BYTES_PER_SECOND: u64 = 5_000_000;
+
+impl ScrubConfig {
+    /// Returns the rate limit for a pass over `stored_bytes`.
+    pub(crate) fn rate_for(&self, stored_bytes: u64) -> u64 {
+        // The rate is that of the pauses between reads. The rest of the time is left for the reads themselves.
+        let seconds = self.interval.max(WEEK).as_secs() / 4 * 3;
+        if self.bytes_per_second > 0 { self.bytes_per_second } else { MIN_BYTES_PER_SECOND.max(stored_bytes / seconds) }
     }
 }
 

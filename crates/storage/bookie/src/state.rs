@@ -316,8 +316,8 @@ pub(crate) struct LogState {
     pub(crate) segments: BTreeMap<SegmentId, Segment>,
     /// Deleted ledgers whose tombstone is not durable yet, because its commit is in flight or has failed.
     pub(crate) pending_tombstones: BTreeSet<LedgerId>,
-    /// Sorted segments that are not recorded in the log yet.
-    pub(crate) unrecorded_sorted: BTreeSet<SegmentId>,
+    /// Segments that neither the header nor a commit of the newest log segment lists yet. All are in `segments`.
+    pub(crate) unrecorded: BTreeSet<SegmentId>,
     /// Contains at least every segment that has corrupt ranges.
     pub(crate) corrupt: BTreeSet<SegmentId>,
     pub(crate) recent: RecentCommits,
@@ -331,7 +331,7 @@ impl LogState {
             ledgers: FxHashMap::default(),
             segments: BTreeMap::new(),
             pending_tombstones: BTreeSet::new(),
-            unrecorded_sorted: BTreeSet::new(),
+            unrecorded: BTreeSet::new(),
             corrupt: BTreeSet::new(),
             recent: RecentCommits::default(),
             summary_bytes: 0,

@@ -26,7 +26,7 @@ use crate::format::{
 use crate::index::Location;
 use crate::pieces::{self, Body, Encoder, Piece};
 use crate::reader::{BookieReader, Shared};
-use crate::state::file_name;
+use crate::state::{Tier, file_name};
 use crate::stats::Counters;
 use crate::{BookieConfig, CommitReport, OpenError, Recovered, open};
 
@@ -176,8 +176,6 @@ pub(crate) struct Writer {
     pub(crate) entries: u64,
     /// The total length of the segment's ledger state records, for the same estimate.
     pub(crate) state_bytes: u64,
-    /// Whether all blocks of the file are allocated, so that a full disk cannot make a write fail.
-    pub(crate) is_allocated: bool,
     /// The blocks from `end` up to this offset have been prefilled with zeros, or need no prefilling.
     pub(crate) prefilled_to: u64,
     /// Whether prefilling is under way. Once it is far enough ahead, it pauses until half of that distance is used.
@@ -191,7 +189,8 @@ pub(crate) struct Writer {
 /// A file in the reuse pool: a freed segment, or a new file that is not a segment yet.
 pub(crate) struct FreeFile {
     pub(crate) name: String,
-    /// Whether all blocks of the file are allocated.
+    /// Whether the file has been written, so that it needs no prefilling. Overwriting it may still take disk space: it may
+    /// have holes, and a copy-on-write file system allocates new blocks.
     pub(crate) is_allocated: bool,
     /// The ledgers with records in the former segment, as long as a crash could still bring that segment back.
     pub(crate) former_ledgers: Option<Vec<LedgerId>>,
@@ -458,7 +457,7 @@ impl BookieStateMachine {
                     _ => continue,
                 },
                 Record::State(record) => record.ledger,
-                Record::Freed(_) | Record::Sorted(_) => continue,
+                Record::Freed(_) | Record::Existing(_) => continue,
             };
             if let WriteError::Unknown { segment, .. } = error {
                 state.add_holder(*segment, id);
@@ -542,6 +541,7 @@ impl BookieStateMachine {
             Err(error) => return Err(self.fail_segment(&error)),
         }
         writer.end += commit_bytes;
+        writer.unchecked_bytes += commit_bytes;
         writer.is_end_marked = false;
         writer.entries += plan.entries;
         writer.state_bytes += plan.state_bytes;
@@ -562,7 +562,7 @@ impl BookieStateMachine {
     /// Keeps the buffers of one commit for the next. A nearly full disk gets short commits, which fill it to its reserve.
     fn apply_commit_limit(&mut self) {
         let Shared { config, disk, .. } = &*self.shared;
-        let needed = config.reserve_bytes + 2 * config.segment_bytes;
+        let needed = self.shared.kept_bytes(Tier::Log) + 2 * config.segment_bytes;
         if self.commit_limit.has_grown() && disk.available_bytes().is_ok_and(|available| available < needed) {
             self.commit_limit.reset();
         }
@@ -609,7 +609,7 @@ impl BookieStateMachine {
                         segment.states.insert(record.ledger);
                     }
                 }
-                Record::Freed(_) | Record::Sorted(_) => {}
+                Record::Freed(_) | Record::Existing(_) => {}
             }
         }
         if let Some(found) = state.segments.get_mut(&segment) {
@@ -667,7 +667,7 @@ fn lay_out<'a>(
                 Body::Other(RecordKind::State, Some(state.ledger), state.encode())
             }
             Record::Freed(segment) => Body::Other(RecordKind::Freed, None, segment.0.to_le_bytes().to_vec()),
-            Record::Sorted(segments) => Body::Other(RecordKind::Sorted, None, encode_ids(segments)),
+            Record::Existing(segments) => Body::Other(RecordKind::Existing, None, encode_ids(segments)),
         };
         end += body.record_bytes();
         bodies.push(body);

@@ -18,6 +18,7 @@ pub(crate) mod members;
 mod opening;
 mod reconcile;
 mod routes;
+mod scrub_progress;
 mod scrubbing;
 
 use std::sync::Arc;
@@ -44,7 +45,7 @@ pub use self::scrubbing::{ScrubPass, ScrubStats};
 use crate::driver::Refused;
 use crate::{
     Bookie, BookieReader, CommitStats, CompactionKind, CompactionStatus, EntryRun, LastAddConfirmed, LogEnd, OpenError,
-    Priority, Request, RequestCallback, ScrubFinding, Stats,
+    Priority, Request, RequestCallback, ScrubConfig, ScrubFinding, Stats,
 };
 
 /// Every fsync that a [`Storage`] issues in addition to those of its logs. Skipping any of them can hide what a lost
@@ -171,12 +172,21 @@ impl Storage {
             .map_err(|source| OpenStorageError::Log(OpenError::Thread { source }))?;
         let storage = Storage { shared, threads: Mutex::new(vec![maintenance_thread]), doubts: Doubts::default() };
         if let Some(scrub) = &config.scrub {
-            for folder in &storage.shared.folders {
-                let thread = scrubbing::spawn(folder.scrubbing.clone(), folder.reader.clone(), scrub.clone());
-                storage.threads.lock().push(thread.map_err(OpenStorageError::Log)?);
-            }
+            storage.start_scrubbing(scrub).map_err(OpenStorageError::Log)?;
         }
         Ok((storage, found))
+    }
+
+    /// Starts background scrubbing in a storage that has none, as after [`Storage::of_logs`]. It cannot be simulated.
+    ///
+    /// # Errors
+    /// [`OpenError::Thread`].
+    pub fn start_scrubbing(&self, config: &ScrubConfig) -> Result<(), OpenError> {
+        for folder in &self.shared.folders {
+            let thread = scrubbing::spawn(folder.scrubbing.clone(), folder.reader.clone(), config.clone())?;
+            self.threads.lock().push(thread);
+        }
+        Ok(())
     }
 
     /// See [`Bookie::add`].
@@ -380,9 +390,9 @@ impl Storage {
     }
 
     /// Verifies all sealed segments on this thread, without a rate limit, and logs and returns the findings. See
-    /// [`ScrubConfig`](crate::ScrubConfig) for background scrubbing.
+    /// [`ScrubConfig`] for background scrubbing.
     pub fn scrub(&self) -> Vec<ScrubFinding> {
-        let pass = |folder: &Folder| folder.scrubbing.pass(&folder.reader, None).unwrap_or_default();
+        let pass = |folder: &Folder| folder.scrubbing.pass_now(&folder.reader);
         self.shared.folders.iter().flat_map(pass).collect()
     }
 

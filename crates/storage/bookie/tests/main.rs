@@ -11,6 +11,8 @@ mod inline_commits;
 mod inspect;
 mod long_tables;
 mod many_ledgers;
+mod many_segments;
+mod reclaiming;
 mod rules;
 mod scrub;
 mod storage;

@@ -28,8 +28,10 @@ pub(super) struct Candidate {
 pub(super) enum Selection<'a> {
     /// Segments whose live fraction is below this threshold.
     Below(f64),
-    /// Nearly empty log segments: their live fraction is below this threshold, which is so low that they need not wait
-    /// for a periodic compaction.
+    /// Those of [`Selection::Below`] that take more space than their output would.
+    Gainful(f64),
+    /// Nearly empty log segments: their live fraction is below this threshold, and they need not wait for a periodic
+    /// compaction.
     NearlyEmpty(f64),
     /// All log segments.
     Log,
@@ -57,31 +59,48 @@ impl Candidate {
 
     /// Returns the bytes that a compaction with this threshold would reclaim from the segment.
     pub(super) fn gain(&self, threshold: f64) -> u64 {
-        if self.usage() < threshold { self.used_bytes.saturating_sub(self.output_bytes()) } else { 0 }
+        let left_bytes = match self.tier {
+            Tier::Log => self.output_bytes(),
+            // Its padding and index are not part of `used_bytes` either.
+            Tier::Sorted => self.live_bytes,
+        };
+        if self.usage() < threshold { self.used_bytes.saturating_sub(left_bytes) } else { 0 }
     }
 
     /// Returns an upper bound on the size of the segment's live records in a sorted segment.
-    fn output_bytes(&self) -> u64 {
+    pub(super) fn output_bytes(&self) -> u64 {
         self.live_bytes + self.live_bytes / 32 + self.entries * 16 + 4 * disk::BLOCK as u64
+    }
+}
+
+impl Selection<'_> {
+    /// Dead segments are never included, because they are freed without being read.
+    pub(super) fn includes(self, candidate: &Candidate) -> bool {
+        let is_included = match self {
+            Selection::Below(threshold) => candidate.usage() < threshold,
+            Selection::Gainful(threshold) => candidate.gain(threshold) > 0,
+            Selection::NearlyEmpty(threshold) => {
+                candidate.tier == Tier::Log && candidate.was_filled && candidate.gain(threshold) >= MIN_SWEEP_GAIN_BYTES
+            }
+            Selection::Log => candidate.tier == Tier::Log,
+            Selection::These(ids) => ids.contains(&candidate.id),
+        };
+        is_included && candidate.live_bytes > 0
+    }
+
+    /// Returns the bytes that merging all selected segments would reclaim.
+    pub(super) fn gain(self, all: &[Candidate]) -> u64 {
+        all.iter().filter(|candidate| self.includes(candidate)).map(|candidate| candidate.gain(1.0)).sum()
     }
 }
 
 /// Returns the segments to merge, lowest usage first. The result is empty if there is nothing to do or not enough disk
 /// space.
-pub(super) fn choose(mut all: Vec<Candidate>, selection: Selection<'_>, limits: Limits) -> Vec<SegmentId> {
-    // Dead segments are freed without being read.
-    all.retain(|candidate| candidate.live_bytes > 0);
-    let is_wanted = |candidate: &Candidate| match selection {
-        Selection::Below(threshold) => candidate.usage() < threshold,
-        Selection::NearlyEmpty(threshold) => {
-            candidate.tier == Tier::Log && candidate.was_filled && candidate.gain(threshold) >= MIN_SWEEP_GAIN_BYTES
-        }
-        Selection::Log => candidate.tier == Tier::Log,
-        Selection::These(ids) => ids.contains(&candidate.id),
-    };
-    let (mut wanted, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_wanted);
+pub(super) fn choose(all: &[Candidate], selection: Selection<'_>, limits: Limits) -> Vec<SegmentId> {
+    let with_entries = all.iter().filter(|candidate| candidate.live_bytes > 0);
+    let (mut wanted, mut others): (Vec<&Candidate>, Vec<_>) = with_entries.partition(|one| selection.includes(one));
     match selection {
-        Selection::Below(_) | Selection::NearlyEmpty(_) => {
+        Selection::Below(_) | Selection::Gainful(_) | Selection::NearlyEmpty(_) => {
             wanted.sort_by(|a, b| a.usage().total_cmp(&b.usage()).then(a.id.cmp(&b.id)))
         }
         Selection::Log | Selection::These(_) => wanted.sort_by_key(|candidate| candidate.id),
@@ -106,7 +125,7 @@ pub(super) fn choose(mut all: Vec<Candidate>, selection: Selection<'_>, limits: 
     }
     // Add small sorted segments, because the outputs of many small merges would otherwise pile up. The extra data
     // rewritten is kept in proportion to the data that is rewritten anyway.
-    if !chosen.is_empty() && matches!(selection, Selection::Below(_) | Selection::NearlyEmpty(_)) {
+    if !chosen.is_empty() && !matches!(selection, Selection::Log | Selection::These(_)) {
         others.retain(|candidate| candidate.tier == Tier::Sorted && candidate.used_bytes < limits.small_bytes);
         others.sort_by_key(|candidate| (candidate.used_bytes, candidate.id));
         let mut small_bytes = 0;
@@ -153,7 +172,7 @@ mod tests {
                 entries: live_bytes >> 10,
             }
         };
-        let chosen = choose(segments.split(' ').map(candidate).collect(), want, limits);
+        let chosen = choose(&Vec::from_iter(segments.split(' ').map(candidate)), want, limits);
         assert_eq!(chosen.iter().map(|id| id.0).collect::<Vec<u64>>(), expected, "{segments} {want:?} {limits:?}");
     }
 
@@ -163,6 +182,7 @@ mod tests {
         let below = Selection::Below(0.5);
         check("1:60 2:30 3:10 4:0", below, limits, &[3, 2]);
         check("1:64 2:63", below, limits, &[]);
+        check("1:63 2:50 3:0", Selection::Gainful(1.0), Limits { batch_bytes: 200 * MB, ..limits }, &[2]);
         check("1:31 2:30 3:29 4:28", below, limits, &[4, 3, 2]);
         check("5:60 3:60 4:0", Selection::Log, limits, &[3]);
         check("5:40 3:40 s4:40", Selection::Log, limits, &[3, 5]);

@@ -23,11 +23,12 @@ pub struct CompactionConfig {
     /// When to also sort old segments with heavily interleaved ledgers. With `None`, only mostly dead segments are
     /// rewritten.
     pub interleaved: Option<InterleavedSorting>,
-    /// Whether minor and major compaction continue while the disk is full, using half of
-    /// [`crate::BookieConfig::reserve_bytes`] (`isForceGCAllowWhenNoSpace`). Dead segments are freed in any case.
+    /// Whether compaction continues while the disk is full, using the space that is [kept
+    /// free](crate::BookieConfig::reserve_bytes) for it (`isForceGCAllowWhenNoSpace`). Dead segments are freed in any
+    /// case.
     pub when_full: bool,
     /// The maximum live bytes per merge, exceeded only if a single segment holds more. A merge temporarily needs this
-    /// much disk space. Capped at 2 GiB.
+    /// much disk space. Capped at 2 GiB, and at a 32nd of the disk.
     pub batch_bytes: u64,
     /// Memory for one merge, in bytes. A merge reads its sources once for each time that their live bytes fill this
     /// memory.
@@ -63,6 +64,9 @@ impl PeriodicCompaction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionRate {
     Unlimited,
+    /// As fast as the log is written, but at least 8 MiB and at least 1000 entries per second. There is no limit while
+    /// disk space is short.
+    Adaptive,
     BytesPerSecond(u64),
     EntriesPerSecond(u64),
 }
@@ -72,7 +76,7 @@ impl CompactionRate {
     pub(crate) fn shared_by(self, n: usize) -> CompactionRate {
         let share = |rate: u64| (rate / n.max(1) as u64).max(1);
         match self {
-            CompactionRate::Unlimited => CompactionRate::Unlimited,
+            CompactionRate::Unlimited | CompactionRate::Adaptive => self,
             CompactionRate::BytesPerSecond(rate) => CompactionRate::BytesPerSecond(share(rate)),
             CompactionRate::EntriesPerSecond(rate) => CompactionRate::EntriesPerSecond(share(rate)),
         }
@@ -92,15 +96,16 @@ pub struct InterleavedSorting {
 }
 
 impl Default for CompactionConfig {
-    /// BookKeeper's defaults: threshold 0.2 every hour, threshold 0.8 every day, and 1000 entries per second.
+    /// BookKeeper's schedule: threshold 0.2 every hour, and 0.8 every day. With its rate and its pause on a full disk,
+    /// dead bytes could grow until writes fail for good.
     fn default() -> CompactionConfig {
         CompactionConfig {
             minor: PeriodicCompaction::from_keys(0.2, 3600, -1),
             major: PeriodicCompaction::from_keys(0.8, 86_400, -1),
-            rate: CompactionRate::EntriesPerSecond(1000),
+            rate: CompactionRate::Adaptive,
             sort_immediately: false,
             interleaved: None,
-            when_full: false,
+            when_full: true,
             batch_bytes: 1 << 30,
             memory_bytes: 128 << 20,
         }

@@ -17,6 +17,7 @@ use super::throttle::CompactionThrottle;
 use super::{SYNC_SORTED_CONTENT, SYNC_SORTED_FOLDER, SYNC_SORTED_NAME, WINDOW_ENTRY_BYTES};
 use crate::block::{Block, BlockPool};
 use crate::corruption::Trail;
+use crate::error::is_lack_of_descriptors;
 use crate::format::{COMMIT_HEADER_LEN, RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, SegmentStamp, round_up};
 use crate::index::{self, Location, OpenRun, SealedRun, Summary, Table};
 use crate::open::read_index;
@@ -41,6 +42,8 @@ pub(super) enum MergeError {
     Source { segment: SegmentId, file: String, offset: u64, source: io::Error },
     #[error("cannot write the sorted segment `{file}`")]
     Output { file: String, source: io::Error },
+    #[error("cannot compact, because the process has run out of file descriptors")]
+    Descriptors(#[source] io::Error),
     #[error("cannot tell whether the rename of the sorted segment `{file}` is durable")]
     RenameUncertain { file: String, source: io::Error },
 }
@@ -580,6 +583,8 @@ impl Merge {
     }
 
     fn rename_output(&mut self) -> Result<Merged, MergeError> {
+        // The fsync of the directory needs a descriptor, and its failure stops compaction.
+        self.sources.iter_mut().for_each(|source| source.file = None);
         let id = self.stamp.generation;
         let (disk, folder) = self.shared.tier(Tier::Sorted);
         let segment = match self.output.finished.take() {
@@ -632,6 +637,9 @@ impl Source {
     }
 
     fn failed(&self, offset: u64, source: io::Error) -> MergeError {
+        if is_lack_of_descriptors(&source.to_string()) {
+            return MergeError::Descriptors(source);
+        }
         MergeError::Source { segment: self.stamp.generation, file: self.name.clone(), offset, source }
     }
 }

@@ -55,7 +55,7 @@ impl Switch {
                 }
                 if held.is_empty() {
                     if let Some(segment) = self.merged.segment.take() {
-                        state.unrecorded_sorted.insert(self.id);
+                        state.unrecorded.insert(self.id);
                         state.summary_bytes += segment.summary_bytes();
                         state.segments.insert(self.id, segment);
                     }

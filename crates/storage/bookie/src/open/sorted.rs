@@ -21,7 +21,6 @@ use crate::{BookieConfig, Corruption, OpenError, Recovered};
 pub(super) struct FoundSorted {
     id: SegmentId,
     path: PathBuf,
-    file: Arc<dyn DiskFile>,
     pub(super) header: Result<SortedHeader, HeaderError>,
     /// Whether the header was taken from its backup copy, because the first block is corrupt.
     is_backup_header: bool,
@@ -39,7 +38,7 @@ pub(super) struct LoadedSorted {
 enum Content {
     Indexed(Summary),
     /// The index is intact, but was not kept for lack of memory.
-    IndexedIn(PathBuf, Arc<dyn DiskFile>),
+    IndexedIn(PathBuf),
     /// The index is corrupt.
     Scanned(Box<Scanned>),
 }
@@ -54,7 +53,7 @@ pub(super) fn find_sorted(
     let folder = &config.sorted_folder;
     let failed = |tried: &'static str, path: &Path| {
         let path = path.to_owned();
-        move |source: io::Error| OpenError::Io { tried, path, source }
+        move |source: io::Error| OpenError::io(tried, &path, source)
     };
     let names = match disk.list(folder) {
         // The directory is created by the first merge.
@@ -73,7 +72,7 @@ pub(super) fn find_sorted(
                 max_id = max_id.max(id);
                 let file = disk.open(&path, OpenMode::Direct).map_err(failed("open", &path))?;
                 let (header, is_backup_header) = read_header(&file).map_err(failed("read", &path))?;
-                found.push(FoundSorted { id: SegmentId(id), path, file, header, is_backup_header });
+                found.push(FoundSorted { id: SegmentId(id), path, header, is_backup_header });
             }
             (Ok(id), "unfinished") => {
                 max_id = max_id.max(id);
@@ -115,12 +114,12 @@ pub(super) fn load_sorted(
 ) -> Result<Vec<LoadedSorted>, OpenError> {
     let mut summary_bytes = 0;
     let load_one = |found: FoundSorted| {
-        let (path, file) = (found.path.clone(), found.file.clone());
+        let path = found.path.clone();
         let mut loaded = load(state_machine, found, recovered)?;
         if let Content::Indexed(summary) = &loaded.content {
             summary_bytes += summary.runs.memory_bytes();
             if summary_bytes > state_machine.shared.config.half_of_summary_bytes() {
-                loaded.content = Content::IndexedIn(path, file);
+                loaded.content = Content::IndexedIn(path);
             }
         }
         Ok(loaded)
@@ -133,7 +132,7 @@ fn load(
     found: FoundSorted,
     recovered: &mut Recovered,
 ) -> Result<LoadedSorted, OpenError> {
-    let FoundSorted { id, path, file, header, is_backup_header } = found;
+    let FoundSorted { id, path, header, is_backup_header } = found;
     let header = match header {
         Ok(header) if (header.log, header.generation) == (state_machine.log, id) => header,
         Err(HeaderError::OtherVersion { version }) => {
@@ -145,6 +144,7 @@ fn load(
     if is_backup_header {
         recovered.corruption.push(Corruption { path: path.clone(), offset: 0, len: BLOCK as u64 });
     }
+    let file = reopen(state_machine, &path)?;
     let stamp = SegmentStamp::new(state_machine.log, id);
     if let Some((footer, summary)) = read_index(&file, &stamp, header.file_bytes).map_err(failed)? {
         let segment = Segment::sorted(stamp, &header, footer.end, footer.last_sequence);
@@ -169,6 +169,11 @@ fn load(
     Ok(LoadedSorted { segment, supersedes: Vec::new(), content: Content::Scanned(Box::new(scanned)) })
 }
 
+/// No file stays open between the steps of a start, because there may be more segments than descriptors.
+fn reopen(state_machine: &BookieStateMachine, path: &Path) -> Result<Arc<dyn DiskFile>, OpenError> {
+    state_machine.shared.sorted_disk.open(path, OpenMode::Direct).map_err(|source| OpenError::io("open", path, source))
+}
+
 impl LoadedSorted {
     /// Applies the segment to the state; see [`apply`].
     pub(super) fn apply(
@@ -181,8 +186,8 @@ impl LoadedSorted {
         }
         let (summary, scanned) = match self.content {
             Content::Indexed(summary) => (Some(summary), None),
-            Content::IndexedIn(path, file) => {
-                let index = read_index(&file, &self.segment.stamp, self.segment.file_bytes)
+            Content::IndexedIn(path) => {
+                let index = read_index(&reopen(state_machine, &path)?, &self.segment.stamp, self.segment.file_bytes)
                     .and_then(|index| index.ok_or_else(|| io::ErrorKind::InvalidData.into()));
                 (Some(index.map_err(|source| OpenError::Io { tried: "read", path, source })?.1), None)
             }

@@ -33,8 +33,8 @@ pub(super) enum Record {
     State(StateRecord),
     /// Records that this segment file is freed.
     Freed(SegmentId),
-    /// Records that these sorted segments exist.
-    Sorted(Vec<SegmentId>),
+    /// Records that these segments exist.
+    Existing(Vec<SegmentId>),
 }
 
 /// Capacity is reserved up front for at most this many requests of a commit.
@@ -74,7 +74,7 @@ impl CommitPlan {
                 },
                 Record::State(state) => crc32c::crc32c(&state.encode()),
                 Record::Freed(segment) => segment.0 as u32,
-                Record::Sorted(segments) => crc32c::crc32c(&encode_ids(segments)),
+                Record::Existing(segments) => crc32c::crc32c(&encode_ids(segments)),
             };
             mark.rotate_left(5) ^ body
         });
@@ -94,9 +94,9 @@ impl CommitPlan {
         self.records.push(Record::Freed(segment));
     }
 
-    pub(super) fn push_sorted(&mut self, segments: Vec<SegmentId>) {
+    pub(super) fn push_existing(&mut self, segments: Vec<SegmentId>) {
         self.bytes += RECORD_HEAD_LEN + segments.len() * 8;
-        self.records.push(Record::Sorted(segments));
+        self.records.push(Record::Existing(segments));
     }
 
     pub(super) fn push_state_if_any(&mut self, record: Option<StateRecord>) {

@@ -105,19 +105,19 @@ impl BookieStateMachine {
         opened
     }
 
-    /// Whether the disk has space for `bytes` more in the active segment.
+    /// Whether the disk has space for `bytes` more in the active segment. A recycled file is no exception; see
+    /// [`FreeFile::is_allocated`].
     pub(super) fn has_space(&mut self, bytes: u64) -> bool {
-        let reserve = self.shared.config.reserve_bytes;
         let Some(writer) = &mut self.writer else { return false };
-        if writer.is_allocated {
-            return true;
-        }
-        writer.unchecked_bytes += bytes;
-        if writer.unchecked_bytes < reserve / 8 && self.mode == Mode::Writable {
+        if writer.unchecked_bytes + bytes < self.shared.config.reserve_bytes / 8 && self.mode == Mode::Writable {
             return true;
         }
         writer.unchecked_bytes = 0;
-        self.shared.disk.available_bytes().map_or(true, |available| available >= reserve + bytes)
+        if let Some(active) = self.shared.state.read().segments.get(&writer.stamp.generation) {
+            self.shared.headroom.include(active);
+        }
+        let needed = self.shared.kept_bytes(Tier::Log) + bytes;
+        self.shared.disk.available_bytes().map_or(true, |available| available >= needed)
     }
 
     pub(super) fn set_mode(&mut self, mode: Mode) {
@@ -140,10 +140,9 @@ impl BookieStateMachine {
     }
 
     pub(super) fn try_resume_writes(&mut self) {
-        // This also removes pooled files left by an earlier process, which cannot be used without free space.
         self.limit_pool(0);
         if self.writer.is_none() {
-            match self.open_segment(true) {
+            match self.open_segment(false) {
                 Ok(()) => {}
                 Err(error) if is_full(&error) => return self.set_mode(Mode::Full),
                 Err(error) => return self.set_mode(Mode::Failed(format!("cannot open a segment: {error}").into())),
@@ -152,14 +151,42 @@ impl BookieStateMachine {
         // Require more than is needed: with space for only one entry, adds would alternate between accepted and refused
         // every second.
         let wanted = (self.shared.config.commit_bytes as u64).max(self.shared.config.reserve_bytes / 8);
-        let mut has_space = self.has_space(wanted);
-        if !has_space && self.free.iter().any(|free| free.is_allocated) {
-            // A recycled segment needs no space.
-            self.seal();
-            has_space = self.open_segment(true).is_ok() && self.has_space(wanted);
+        if self.has_space(wanted) {
+            return self.set_mode(Mode::Writable);
         }
-        if has_space {
-            self.set_mode(Mode::Writable);
+        self.set_mode(Mode::Full);
+        if self.active_segment_wastes_reserve() {
+            self.replace_active_segment();
+        }
+        self.shared.compaction.wake_compactor();
+    }
+
+    /// Whether a full log should seal its active segment, so that the dead bytes in it can be reclaimed. Each fence or
+    /// deletion takes a block, and they would otherwise use up the space that compaction needs.
+    fn active_segment_wastes_reserve(&self) -> bool {
+        const FEW_BLOCKS: u64 = 8 * BLOCK as u64;
+        let Some(writer) = &self.writer else { return false };
+        let active = |segment: &Segment| (segment.live.bytes(), segment.ledger_count() as u64);
+        let Some((live_bytes, ledgers)) = self.shared.state.read().segments.get(&writer.stamp.generation).map(active)
+        else {
+            return false;
+        };
+        // State records may have to be written again, and their heads are shorter than their bodies.
+        let state_bytes = 2 * writer.state_bytes;
+        let dead_bytes = writer.end.saturating_sub(live_bytes + state_bytes);
+        let needed = index_bound(writer.entries, ledgers, writer.state_bytes) + state_bytes + FEW_BLOCKS;
+        dead_bytes >= (self.shared.config.reserve_bytes / 16).max(FEW_BLOCKS)
+            && self.shared.disk.available_bytes().is_ok_and(|available| available >= needed)
+    }
+
+    /// Seals the active segment before it is full, and frees it if it is dead.
+    fn replace_active_segment(&mut self) {
+        self.seal();
+        self.collect();
+        if self.writer.is_none() {
+            // Open a new segment: a missing segment is detected from the list in the newest one, and that check is
+            // skipped if the newest is sealed.
+            self.ensure_space(0, None);
         }
     }
 
@@ -240,7 +267,7 @@ impl BookieStateMachine {
     fn begin_segment(&mut self, for_entries: bool) -> io::Result<()> {
         let BookieConfig { segment_bytes, reserve_bytes, .. } = self.shared.config;
         let id = self.shared.allocate_id();
-        // A recycled file costs no space, so the check is only for a new one.
+        // Whether entries may be written to the file is checked when they arrive.
         let (free, file) = match self.take_free() {
             Some(mut free) => {
                 if let Some(mentioned) = free.former_ledgers.take() {
@@ -272,8 +299,8 @@ impl BookieStateMachine {
         }
         let alive = self.shared.state.read().segment_set();
         if !Header::can_list(&alive) {
-            // The header cannot list all sorted segments, so the first commit does.
-            self.shared.state.write().unrecorded_sorted.extend(&alive.sorted);
+            // The header cannot list the segments, so the next collection does.
+            self.shared.state.write().unrecorded.extend(alive.log.iter().chain(&alive.sorted));
             self.may_collect = true;
         }
         let header = Header {
@@ -310,7 +337,6 @@ impl BookieStateMachine {
             end,
             entries: 0,
             state_bytes: 0,
-            is_allocated,
             prefilled_to: if is_allocated { segment_bytes } else { end },
             is_prefilling: true,
             unchecked_bytes: u64::MAX / 2,
@@ -350,6 +376,8 @@ impl BookieStateMachine {
         (self.may_collect, self.has_more_to_free) = (false, false);
         // Every seal and every merge is followed by a collection.
         self.shared.state.write().limit_summaries(self.shared.config.half_of_summary_bytes());
+        self.shared.measure_headroom();
+        let pool_limit = self.trim_pool();
         let (mut rows, mut is_cut_short) = (0, false);
         let current = self.writer.as_ref().map(|writer| writer.stamp.generation);
         let mut plan = CommitPlan::default();
@@ -360,9 +388,9 @@ impl BookieStateMachine {
             let state = self.shared.state.read();
             // Record new sorted segments no later than the freeing of their sources. From then on, losing a sorted
             // segment loses data.
-            announced = state.unrecorded_sorted.iter().copied().collect();
+            announced = state.unrecorded.iter().copied().collect();
             if !announced.is_empty() {
-                plan.push_sorted(announced.clone());
+                plan.push_existing(announced.clone());
             }
             // Entries are dead as soon as the tombstone is in memory. If segments were freed before the tombstone is
             // durable, a crash would bring the ledger back with only some of its entries.
@@ -405,8 +433,8 @@ impl BookieStateMachine {
             // Nothing is lost: the next deletion, seal or tick tries again.
             return;
         }
-        self.shared.state.write().unrecorded_sorted.retain(|id| announced.binary_search(id).is_err());
-        dead.iter().for_each(|id| self.free_segment(*id));
+        self.shared.state.write().unrecorded.retain(|id| announced.binary_search(id).is_err());
+        dead.iter().for_each(|id| self.free_segment(*id, pool_limit));
         // If a segment could not be freed, do not retry at once.
         let is_freed = |id| !self.shared.state.read().segments.contains_key(id);
         self.has_more_to_free = is_cut_short && dead.iter().all(is_freed);
@@ -421,7 +449,7 @@ impl BookieStateMachine {
         }
     }
 
-    fn free_segment(&mut self, id: SegmentId) {
+    fn free_segment(&mut self, id: SegmentId, pool_limit: usize) {
         let evicted = self.read_evicted_runs(id);
         let shared = self.shared.clone();
         let pinned = shared.pinned_segments.lock();
@@ -431,12 +459,17 @@ impl BookieStateMachine {
         }
         let name = format!("{id}.free");
         let is_of_log = self.shared.state.read().segments.get(&id).is_some_and(|segment| segment.tier == Tier::Log);
-        let to_pool = is_of_log && self.is_pooling && self.free.len() < self.max_pooled_segments;
+        let to_pool = is_of_log && self.is_pooling && self.free.len() < pool_limit;
         if to_pool && let Err(error) = self.shared.disk.rename(&self.path(&file_name(id)), &self.path(&name)) {
             tracing::warn!(segment = %id, %error, "cannot rename a dead segment for reuse");
             return;
         }
-        let gone = self.shared.state.write().segments.remove(&id);
+        let gone = {
+            let mut state = self.shared.state.write();
+            // A later segment must not list it, because only this one records that it is freed.
+            state.unrecorded.remove(&id);
+            state.segments.remove(&id)
+        };
         self.shared.forget_segment(id);
         let Some(mut gone) = gone else { return };
         if let Index::Sealed(SealedIndex { runs: runs @ None, .. }) = &mut gone.index {
@@ -482,9 +515,18 @@ impl BookieStateMachine {
     fn limit_pool(&mut self, bytes: u64) {
         let BookieConfig { segment_bytes, pool_segments, .. } = self.shared.config;
         self.max_pooled_segments = pool_segments.max((bytes / segment_bytes) as usize);
-        if self.free.len() > self.max_pooled_segments {
-            self.shrink_pool_to(self.max_pooled_segments);
+        self.trim_pool();
+    }
+
+    /// Removes the pooled files that are too many, and returns how many may be kept. A filling disk gets them all back,
+    /// because compaction cannot use them and they count towards its usage.
+    fn trim_pool(&mut self) -> usize {
+        let affordable = self.shared.spare_bytes(Tier::Log).unwrap_or(0) / 4 / self.shared.config.segment_bytes;
+        let limit = self.max_pooled_segments.min(usize::try_from(affordable).unwrap_or(usize::MAX));
+        if self.free.len() > limit {
+            self.shrink_pool_to(limit);
         }
+        limit
     }
 
     fn shrink_pool_to(&mut self, segments: usize) {
@@ -504,13 +546,7 @@ impl BookieStateMachine {
             return;
         }
         if self.is_mostly_dead() {
-            self.seal();
-            self.collect();
-            if self.writer.is_none() {
-                // Open a new segment: a missing segment is detected from the list in the newest one, and that check is
-                // skipped if the newest is sealed.
-                self.ensure_space(0, None);
-            }
+            self.replace_active_segment();
         }
         (self.is_pooling, self.zeros) = (false, None);
         self.max_pooled_segments = self.shared.config.pool_segments;
@@ -551,7 +587,7 @@ impl BookieStateMachine {
         if !self.wants_prefill() {
             return;
         }
-        let needed = self.shared.config.reserve_bytes + PREFILL_BYTES;
+        let needed = self.shared.kept_bytes(Tier::Log) + PREFILL_BYTES;
         let has_space = self.shared.disk.available_bytes().is_ok_and(|available| available >= needed);
         let Some(writer) = &mut self.writer else { return };
         let from = writer.prefilled_to.max(writer.end);

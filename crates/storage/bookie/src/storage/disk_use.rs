@@ -200,6 +200,13 @@ impl DiskUse {
         }
     }
 
+    /// The free bytes that the directory's disk must have for the directory to accept entries.
+    pub(super) fn threshold_bytes(&self, folder: usize) -> u64 {
+        let Folder { space, level, .. } = &self.folders[folder];
+        let low_water_mark = self.config.low_water_mark.filter(|_| *level == DiskLevel::Full);
+        space.map_or(0, |space| (space.total as f64 * (1.0 - low_water_mark.unwrap_or(self.config.threshold))) as u64)
+    }
+
     pub(super) fn state(&self) -> StorageState {
         let own = |folder: &Folder| folder.admission(&self.config);
         let any_full = self.folders.iter().find(|folder| folder.level == DiskLevel::Full);
@@ -341,6 +348,15 @@ mod tests {
             disk_use.on_event(measured(0, percent));
             assert_eq!(disk_use.state().folders[0].level, level, "step {step}");
             assert_eq!(show(&disk_use), expected, "step {step}");
+        }
+    }
+
+    #[test]
+    fn compaction_is_told_how_much_must_be_free() {
+        let mut disk_use = disk_use(config(), 1);
+        for (percent, expected_gib) in [(94, 5.0), (96, 20.0), (85, 20.0), (79, 5.0)] {
+            disk_use.on_event(measured(0, percent));
+            assert_eq!((disk_use.threshold_bytes(0) as f64 / GIB as f64).round(), expected_gib, "{percent}");
         }
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use parking_lot::Mutex;
 
 use super::Shared;
-use super::disk_use::{DiskSpace, DiskUse, DiskUseConfig, Event, StorageState};
+use super::disk_use::{DiskLevel, DiskSpace, DiskUse, DiskUseConfig, Event, StorageState};
 
 type Watch = Box<dyn Fn(&Arc<StorageState>) + Send>;
 
@@ -75,8 +75,13 @@ impl Shared {
             decisions.disk_use.on_event(Event::Log { folder: i, refuses, refuses_new_ledgers });
         }
         let state = Arc::new(decisions.disk_use.state());
-        for (folder, now) in self.folders.iter().zip(&state.folders) {
-            folder.reader.shared.gate.set(now.admission, &now.reason);
+        for (i, (folder, now)) in self.folders.iter().zip(&state.folders).enumerate() {
+            let log = &folder.reader.shared;
+            log.gate.set(now.admission, &now.reason);
+            log.headroom.set_threshold_bytes(decisions.disk_use.threshold_bytes(i));
+            if now.level == DiskLevel::Full {
+                log.compaction.wake_compactor();
+            }
         }
         let before = std::mem::replace(&mut *self.health.state.lock(), state.clone());
         if before.is_equivalent_to(&state) {

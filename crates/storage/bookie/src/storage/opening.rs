@@ -10,6 +10,7 @@ use runtime::HashSet;
 use super::config::{FoundFolder, LogFolder, OpenStorageError, StorageConfig};
 use super::members::{self, MAX_FOLDERS, Members, MembersFile};
 use super::reconcile::{FolderContent, FolderDecision, FolderFinding, LostFolder, reconcile};
+use crate::error::is_lack_of_descriptors;
 use crate::open::{identify_log, random_log_number};
 use crate::{Bookie, BookieConfig, OpenError, Recovered};
 
@@ -63,6 +64,14 @@ pub(super) fn open(
     }
     let log = config.per_folder_log_config(folders.len());
     let findings = map_in_parallel(&folders, |folder| inspect(folder, &log));
+    // A directory must not count as lost, and perhaps be given up, because of a limit of this process.
+    for finding in &findings {
+        if let FolderContent::Unusable(detail) = &finding.content
+            && is_lack_of_descriptors(detail)
+        {
+            return Err(OpenStorageError::Log(OpenError::Descriptors { detail: detail.clone() }));
+        }
+    }
     let taken: HashSet<u64> = findings.iter().flat_map(FolderFinding::numbers).collect();
     let mut fixed = log.log_number;
     let mut new_number = || loop {
@@ -125,7 +134,7 @@ pub(super) fn open(
                 used.push(OpenedFolder { number, path: path.clone(), disk, bookie, refuses_new_ledgers: false });
                 Ok(recovered)
             }
-            (_, Some(Err(error @ (OpenError::SegmentBytes { .. } | OpenError::Thread { .. }))), _) => {
+            (_, Some(Err(error)), _) if !error.concerns_the_directory() => {
                 return Err(OpenStorageError::Log(error));
             }
             (FolderDecision::Use(number) | FolderDecision::Join(number), Some(Err(error)), _) => {

@@ -10,6 +10,8 @@ use disk::{DiskFile, SyncPoint};
 use parking_lot::{Condvar, Mutex};
 use runtime::{TaskKind, Worker, clock};
 
+use super::scrub_progress::Progress;
+use crate::format::SegmentId;
 use crate::scrub::{CorruptPart, ScrubConfig, ScrubFinding};
 use crate::{BookieReader, OpenError};
 
@@ -94,16 +96,41 @@ impl Scrubbing {
         !*is_stopped
     }
 
-    /// Scrubs the segments that are sealed now. Returns the findings, or `None` if scrubbing was stopped.
-    pub(super) fn pass(
+    /// Scrubs the segments that are sealed now, without a rate limit. The background passes are not affected.
+    pub(super) fn pass_now(self: &Arc<Scrubbing>, reader: &BookieReader) -> Vec<ScrubFinding> {
+        self.pass(reader, new_pass(reader), None, drop).unwrap_or_default()
+    }
+
+    /// Continues the `last` background pass, or makes the next. Returns its end, or `None` if scrubbing was stopped.
+    fn pass_after(
+        self: &Arc<Scrubbing>,
+        last: Option<Progress>,
+        reader: &BookieReader,
+        config: &ScrubConfig,
+    ) -> Option<Progress> {
+        let start = last.filter(|last| !last.is_complete()).unwrap_or_else(|| new_pass(reader));
+        let store = |progress: Progress| {
+            if let Err(error) = progress.write(&*reader.shared.disk) {
+                tracing::debug!(folder = self.path, %error, "cannot store the progress of scrubbing");
+            }
+        };
+        let stats = reader.stats();
+        self.pass(reader, start, Some(config.rate_for(stats.segment_bytes + stats.sorted_bytes)), store)?;
+        Some(Progress { next: start.end, ..start })
+    }
+
+    /// Scrubs the sealed segments that `start` has left. Returns the findings, or `None` if scrubbing was stopped.
+    fn pass(
         self: &Arc<Scrubbing>,
         reader: &BookieReader,
+        start: Progress,
         bytes_per_second: Option<u64>,
+        on_progress: impl Fn(Progress),
     ) -> Option<Vec<ScrubFinding>> {
         let _one_at_a_time = self.pass.lock();
-        let began = clock::now();
         let throttle = ScrubThrottle { scrubbing: self.clone(), bytes_per_second };
-        let segments = reader.sealed_segments();
+        let mut segments = reader.sealed_segments();
+        segments.retain(|id| (start.next..start.end).contains(id));
         self.stats.lock().pass_segments = segments.len() as u64;
         let mut all = Vec::new();
         for segment in segments {
@@ -122,12 +149,14 @@ impl Scrubbing {
                 }
             }
             self.stats.lock().pass_done += 1;
+            on_progress(Progress { next: SegmentId(segment.0 + 1), ..start });
         }
+        on_progress(Progress { next: start.end, ..start });
         let mut stats = self.stats.lock();
         stats.passes += 1;
         (stats.pass_segments, stats.pass_done) = (0, 0);
         let ended = clock::wall();
-        stats.last_pass = Some(ScrubPass { ended, took: clock::now() - began });
+        stats.last_pass = Some(ScrubPass { ended, took: start.age(clock::unix_ms()) });
         Some(all)
     }
 
@@ -148,7 +177,7 @@ impl Scrubbing {
                     entries = entries.len(),
                     ledgers = ledgers.len(),
                     ?first,
-                    "scrubbing found corrupt entries: reads of them fail on this bookie until they are repaired from other bookies; check the disk"
+                    "scrubbing found corrupt entries: reads of them fail on this bookie until they are repaired from other bookies or restored from a backup; check the disk"
                 );
             } else {
                 tracing::warn!(
@@ -167,17 +196,19 @@ impl Scrubbing {
     }
 }
 
+fn new_pass(reader: &BookieReader) -> Progress {
+    Progress { began_unix_ms: clock::unix_ms(), next: SegmentId(0), end: reader.shared.next_id() }
+}
+
 /// Starts the scrubbing thread of one directory.
 pub(super) fn spawn(scrubbing: Arc<Scrubbing>, reader: BookieReader, config: ScrubConfig) -> Result<Worker, OpenError> {
     // Its pauses block, also in the middle of a read, so a simulation must leave scrubbing off.
     let run = async move || {
-        let mut wait = config.first_after;
+        let mut last = Progress::read(&*reader.shared.disk);
+        let mut wait = Progress::first_pause(last, &config, clock::unix_ms());
         while scrubbing.pause(wait) {
-            let began = clock::now();
-            if scrubbing.pass(&reader, Some(config.bytes_per_second.max(1))).is_none() {
-                break;
-            }
-            wait = config.interval.saturating_sub(clock::now() - began);
+            let Some(ended) = scrubbing.pass_after(last, &reader, &config) else { break };
+            (last, wait) = (Some(ended), ended.pause(&config, clock::unix_ms()));
         }
     };
     Worker::start("bookie-scrub", TaskKind::Job("scrubbing"), run).map_err(|source| OpenError::Thread { source })
@@ -220,5 +251,52 @@ impl DiskFile for ThrottledFile {
     }
     fn sync(&self, _point: SyncPoint) -> io::Result<()> {
         Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use bookkeeper_proto::{LedgerId, MasterKey};
+    use disk::simulated::SimDisk;
+
+    use super::*;
+    use crate::{BookieConfig, BookieStateMachine, Request};
+
+    #[test]
+    fn a_pass_continues_after_a_restart() {
+        let disk = SimDisk::new(1);
+        let config = BookieConfig { segment_bytes: 32 << 10, ..BookieConfig::default() };
+        let (mut log, _) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
+        for ledger in (0..6).map(LedgerId) {
+            log.commit_only([Request::Fence { ledger, key: MasterKey([0; 20]), done: Box::new(drop) }].into());
+            log.seal();
+        }
+        // Each segment has a finding, which shows that it was verified.
+        (1..=6).for_each(|id| disk.flip_bit(Path::new(&format!("log/{id}.seg")), 20, 0).unwrap());
+        // Runs the scrubbing of one process until the pass ends or has verified `limit` segments.
+        let process = |limit: usize| {
+            let (scrubbing, verified) = (Scrubbing::new(""), Arc::new(Mutex::new(String::new())));
+            let (to_stop, to) = (Arc::downgrade(&scrubbing), verified.clone());
+            scrubbing.watch(Arc::new(Box::new(move |finding: &ScrubFinding| {
+                to.lock().push_str(&finding.file["log/".len()..][..1]);
+                if to.lock().len() == limit {
+                    to_stop.upgrade().unwrap().stop();
+                }
+            })));
+            let config = ScrubConfig { bytes_per_second: u64::MAX, ..ScrubConfig::default() };
+            scrubbing.pass_after(Progress::read(&disk), &log.reader(), &config);
+            verified.lock().clone()
+        };
+        assert_eq!([2, 3, 9, 9].map(process), ["12", "345", "6", "123456"]);
+    }
+
+    #[test]
+    fn a_pass_ends_within_a_week_unless_a_rate_is_set() {
+        const TB: u64 = 1_000_000_000_000;
+        let days = |config: ScrubConfig, bytes| bytes / config.rate_for(bytes) / 86_400;
+        assert_eq!([TB / 2, 10 * TB, 100 * TB].map(|bytes| days(ScrubConfig::default(), bytes)), [1, 5, 5]);
+        assert_eq!(days(ScrubConfig { bytes_per_second: 5_000_000, ..ScrubConfig::default() }, 10 * TB), 23);
     }
 }

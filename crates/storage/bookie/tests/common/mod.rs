@@ -70,12 +70,22 @@ pub fn entry_bytes(ledger: i64, entry: i64, lac: i64, len: usize, salt: u8) -> B
 }
 
 pub fn add_op(ledger: i64, entry: i64, len: usize) -> AddOp {
+    op_with(ledger, entry, entry_bytes(ledger, entry, entry - 1, len, 0))
+}
+
+/// Like [`add_op`] with a payload of one repeated byte, which an unoptimized test makes much faster.
+pub fn plain_op(ledger: i64, entry: i64, len: usize) -> AddOp {
+    let header = entry_bytes(ledger, entry, entry - 1, 0, 0);
+    op_with(ledger, entry, [&header[..], &vec![(ledger * 7 + entry) as u8; len][..]].concat().into())
+}
+
+fn op_with(ledger: i64, entry: i64, bytes: Bytes) -> AddOp {
     AddOp {
         ledger: LedgerId(ledger),
         entry: EntryId(entry),
         key: KEY,
         recovery: false,
-        bytes: EntryBuf::verbatim(entry_bytes(ledger, entry, entry - 1, len, 0)).unwrap(),
+        bytes: EntryBuf::verbatim(bytes).unwrap(),
         owner: 42,
         slot: EnsembleSlotId(0),
     }

@@ -1,0 +1,105 @@
+//! Divides the free space of a log's disks between new entries and compaction.
+//!
+//! A merge needs space for its output before it frees anything. Any segment may become worth merging after the disk has
+//! filled, so entries are refused while there is still space to merge the segment with the most live bytes.
+//!
+//! | Free space, from zero upwards | May be used by |
+//! |---|---|
+//! | a quarter of the reserve | fences, deletions and the metadata store |
+//! | up to [`Shared::kept_bytes`] | also a merge of one segment, if no other merge fits |
+//! | the rest, [`Shared::spare_bytes`] | entries, and merges for half of it |
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::compaction::output_bytes;
+use crate::reader::Shared;
+use crate::state::{Segment, Tier};
+
+/// What a log keeps free besides its reserve.
+#[derive(Debug, Default)]
+pub(crate) struct Headroom {
+    /// The output of a merge of the segment with the most live bytes. Only the log thread changes it.
+    merge_bytes: AtomicU64,
+    /// The free bytes below which the log's `Storage` refuses entries, because of its usage threshold.
+    threshold_bytes: AtomicU64,
+}
+
+impl Headroom {
+    /// Accounts for a segment that has grown since the last [`Shared::measure_headroom`].
+    pub(crate) fn include(&self, segment: &Segment) {
+        self.merge_bytes.fetch_max(output_bytes(segment), Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_threshold_bytes(&self, bytes: u64) {
+        self.threshold_bytes.store(bytes, Ordering::Relaxed);
+    }
+}
+
+impl Shared {
+    /// The most live bytes that a segment may have, because the space to merge it stays free for as long as it lives.
+    pub(crate) fn max_live_bytes(&self) -> u64 {
+        (self.sorted_disk.total_bytes().unwrap_or(0) / 32).max(self.config.segment_bytes)
+    }
+
+    /// No space is kept for the larger segments of earlier releases, which could stop writes on a half-empty disk.
+    pub(crate) fn measure_headroom(&self) {
+        let limit = self.max_live_bytes();
+        let state = self.state.read();
+        let bytes = state.segments.values().filter(|segment| segment.live.bytes() <= limit).map(output_bytes).max();
+        self.headroom.merge_bytes.store(bytes.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// The bytes on the tier's disk that new entries must leave free.
+    pub(crate) fn kept_bytes(&self, tier: Tier) -> u64 {
+        let reserve = self.config.reserve_bytes;
+        if tier == Tier::Log && self.has_separate_tiers() {
+            return reserve;
+        }
+        // Of this half, a merge leaves one half alone. The other covers what is written between two checks of the disk,
+        // and the commits of a full log.
+        reserve.max(reserve / 2 + self.headroom.merge_bytes.load(Ordering::Relaxed))
+    }
+
+    /// The bytes that can be added to the tier's disk before entries are refused.
+    pub(crate) fn spare_bytes(&self, tier: Tier) -> io::Result<u64> {
+        let has_threshold = tier == Tier::Log || !self.has_separate_tiers();
+        let threshold = if has_threshold { self.headroom.threshold_bytes.load(Ordering::Relaxed) } else { 0 };
+        Ok(self.tier(tier).0.available_bytes()?.saturating_sub(self.kept_bytes(tier).max(threshold)))
+    }
+
+    /// Whether the sorted tier is on another file system than the log. Two [`disk::Disk`]s may share one.
+    pub(crate) fn has_separate_tiers(&self) -> bool {
+        self.config.compaction.sort_immediately
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use disk::simulated::SimDisk;
+
+    use super::*;
+    use crate::BookieConfig;
+
+    #[test]
+    fn the_reserve_the_largest_merge_and_the_threshold_limit_the_spare_bytes() {
+        // The disk has 1000 bytes free, and the reserve is 64.
+        for (is_separate, merge_bytes, threshold_bytes, log, sorted) in [
+            (false, 10, 0, 936, 936),
+            (false, 100, 50, 868, 868),
+            (false, 100, 500, 500, 500),
+            (true, 100, 0, 936, 868),
+            (true, 100, 500, 500, 868),
+        ] {
+            let (disk, mut config) = (SimDisk::new(0), BookieConfig { reserve_bytes: 64, ..BookieConfig::default() });
+            disk.set_capacity_bytes(Some(1000));
+            config.compaction.sort_immediately = is_separate;
+            let shared = Shared::new(config, Arc::new(disk.clone()), Arc::new(disk), 1);
+            shared.headroom.merge_bytes.store(merge_bytes, Ordering::Relaxed);
+            shared.headroom.set_threshold_bytes(threshold_bytes);
+            assert_eq!([Tier::Log, Tier::Sorted].map(|tier| shared.spare_bytes(tier).unwrap()), [log, sorted]);
+        }
+    }
+}
