@@ -12,7 +12,7 @@ use serde::Deserialize;
 use xtask::compute;
 use xtask::run::{self, Failed, cargo};
 
-use crate::prerequisites::{CARGO_DENY, CLIPPY, GIT, NODE, PYTHON, RUSTFMT, WASM_TARGET};
+use crate::prerequisites::{CARGO_DENY, CLIPPY, GIT, MDBOOK, NODE, PYTHON, RUSTFMT, WASM_TARGET};
 use crate::steps::Steps;
 
 /// Runs the checks that compile nothing, and stops at the first that fails.
@@ -29,6 +29,7 @@ pub(crate) fn quick(steps: &mut Steps) -> Result<(), Failed> {
             .map_err(|Failed(why)| Failed(format!("{why}\n{advice}")))
     })?;
     steps.run_with("documents", &[GIT], documents::check)?;
+    steps.run_with("manual", &[PYTHON, MDBOOK], crate::site::build)?;
     steps.run_with("size of the core", &[GIT], core_size::check)?;
     steps.run_with("ruff and mypy", &[GIT, PYTHON], python::check)?;
     steps.run_with("eslint and tsc", &[NODE], console::check)
@@ -39,6 +40,7 @@ pub(crate) fn clippy(steps: &mut Steps) -> Result<(), Failed> {
     steps.run_with("clippy", &[CLIPPY], || {
         cargo(&["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"])
     })?;
+    steps.run_with("clippy: no features", &[CLIPPY], || clippy_with_feature(""))?;
     let clippy =
         |selection: &[&str]| compute::cargo("clippy", &[selection, &["--", "--deny", "warnings"]].concat(), &[]);
     steps.run_with("clippy: compute", &[CLIPPY], || clippy(&["--workspace", "--all-targets"]))?;
@@ -46,6 +48,13 @@ pub(crate) fn clippy(steps: &mut Steps) -> Result<(), Failed> {
     steps.run_with("clippy: WebAssembly", &[CLIPPY, WASM_TARGET], || {
         clippy(&["--package=hulse-function", "--lib", "--examples", "--target", compute::MODULE_TARGET])
     })
+}
+
+/// Runs clippy on the library `hulse` with only this feature, which may be empty.
+pub(crate) fn clippy_with_feature(feature: &str) -> Result<(), Failed> {
+    // With `unified-features`, the libraries are those that have been checked already.
+    let packages = ["clippy", "--package=hulse", "--package=unified-features", "--lib", "--no-default-features"];
+    cargo(&[&packages[..], &["--features", feature, "--", "--deny", "warnings"]].concat())
 }
 
 /// A crate of the workspace or a library, as `cargo metadata` describes it.

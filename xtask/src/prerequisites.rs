@@ -48,6 +48,9 @@ pub(crate) const NODE: Prerequisite = Prerequisite {
     advice: "install Node.js 20 or newer, and npm",
 };
 
+pub(crate) const MDBOOK: Prerequisite =
+    Prerequisite { provide: || succeeds("mdbook", &["--version"]), advice: "install mdbook 0.5" };
+
 pub(crate) const VALGRIND: Prerequisite =
     Prerequisite { provide: || succeeds("valgrind", &["--version"]), advice: "install valgrind" };
 

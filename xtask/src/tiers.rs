@@ -6,7 +6,7 @@
 use xtask::run::{self, Failed, cargo};
 use xtask::{build, compute};
 
-use crate::prerequisites::{ETCD, PYTHON, VALGRIND, ZOOKEEPER};
+use crate::prerequisites::{CLIPPY, ETCD, PYTHON, VALGRIND, ZOOKEEPER};
 use crate::steps::Steps;
 use crate::{end_to_end, lint, python};
 
@@ -22,6 +22,9 @@ const UNMARKED: &str = "not (long or release or compute)";
 /// binary too, whose overflow checks and debug assertions find what the release binary would pass over.
 const UNUSUAL_INPUT: [&str; 6] =
     ["test_admin.py", "test_faults.py", "test_messages.py", "test_rest.py", "test_strangers.py", "test_websocket.py"];
+
+/// The features of `hulse` that a program can choose one by one.
+const FEATURES: [&str; 6] = ["kafka", "mqtt", "amqp", "rocketmq", "http", "tiered-storage"];
 
 /// Runs the parts with these `names`, or all of them if there are none.
 pub(crate) fn run(steps: &mut Steps, names: &[&str]) -> Result<(), Failed> {
@@ -51,8 +54,17 @@ fn gate(steps: &mut Steps) -> Result<(), Failed> {
 
 fn long(steps: &mut Steps) -> Result<(), Failed> {
     let ignored = |packages: &[&str]| cargo(&[&["test", "--no-fail-fast"], packages, &["--", "--ignored"]].concat());
-    steps.run("cargo test: long", || ignored(&["--workspace", "--exclude=metadata-remote"]))?;
+    steps.run("cargo test: long", || {
+        ignored(&["--workspace", "--exclude=metadata", "--exclude=sim", "--exclude=metadata-remote"])?;
+        // These open the embedded store thousands of times, which pays for a second build of their crates.
+        ignored(&["--package=metadata", "--package=sim", "--config=profile.dev.package.redb.opt-level=1"])
+    })?;
     steps.run_with("etcd and ZooKeeper", &[ETCD, ZOOKEEPER], || ignored(&["--package=metadata-remote"]))?;
+    steps
+        .run_with("clippy: each feature", &[CLIPPY], || FEATURES.into_iter().try_for_each(lint::clippy_with_feature))?;
+    steps.run("cargo test: no features", || {
+        cargo(&["test", "--package=hulse", "--no-default-features", "--test=integration"])
+    })?;
     let selection = [&["-m", "long"], &UNUSUAL_INPUT[..]].concat();
     end_to_end::step(steps, "end-to-end: long", &build::dev_binary("hulse")?, &selection)
 }

@@ -96,6 +96,7 @@ fn embedded_with_its_thread() {
 }
 
 #[test]
+#[ignore = "long"]
 fn embedded_inline() {
     for (name, rule) in RULES {
         println!("{name}");
@@ -106,6 +107,7 @@ fn embedded_inline() {
 }
 
 #[test]
+#[ignore = "long"]
 fn embedded_on_the_simulated_disk() {
     for (name, rule) in RULES {
         println!("{name}");

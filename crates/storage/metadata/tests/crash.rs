@@ -150,10 +150,20 @@ fn ops_of_whole_history() -> Vec<Op> {
 }
 
 #[test]
+fn some_crashes_keep_acknowledged_writes_and_no_partial_write() {
+    crash_at_every_nth_operation(11);
+}
+
+#[test]
+#[ignore = "long"]
 fn every_crash_keeps_acknowledged_writes_and_no_partial_write() {
+    crash_at_every_nth_operation(1);
+}
+
+fn crash_at_every_nth_operation(step: usize) {
     let ops = ops_of_whole_history();
     assert!(ops.iter().any(|op| matches!(op, Op::Sync(_, sync_points::GROW))), "the history makes the file grow");
-    for cut in 0..ops.len() as u64 {
+    for cut in (0..ops.len() as u64).step_by(step) {
         let disk = SimDisk::new(cut);
         disk.crash_at(cut);
         let known = play(&disk, HISTORY);
@@ -166,6 +176,7 @@ fn every_crash_keeps_acknowledged_writes_and_no_partial_write() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_crash_while_starting_again_loses_nothing_either() {
     let ops = ops_of_whole_history().len() as u64;
     for cut in (0..ops).step_by(19) {
@@ -183,6 +194,7 @@ fn a_crash_while_starting_again_loses_nothing_either() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_sync_is_needed() {
     let ops = ops_of_whole_history().len() as u64;
     let points =
@@ -201,8 +213,18 @@ fn every_sync_is_needed() {
 
 #[test]
 fn a_failed_write_or_sync_stops_the_store_and_reports_the_outcome() {
+    fail_every_nth_operation(7);
+}
+
+#[test]
+#[ignore = "long"]
+fn every_failed_write_or_sync_stops_the_store_and_reports_the_outcome() {
+    fail_every_nth_operation(1);
+}
+
+fn fail_every_nth_operation(step: usize) {
     let ops = ops_of_whole_history();
-    for (at, op) in (0..).zip(&ops) {
+    for (at, op) in (0..).zip(&ops).step_by(step) {
         let fault = if matches!(op, Op::Write { .. }) && at % 2 == 0 { Fault::NoSpace } else { Fault::Io };
         let disk = SimDisk::new(at);
         disk.fail_op(at, fault);

@@ -124,6 +124,7 @@ fn the_golden_files_open() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_crash_while_the_format_changes_loses_nothing() {
     let disk = SimDisk::new(0);
     disk.create_dir(Path::new("metadata")).unwrap();

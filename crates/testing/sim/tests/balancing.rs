@@ -7,6 +7,7 @@ fn small(seed: u64, bug: Option<InjectedBug>) -> Plan {
 }
 
 #[test]
+#[ignore = "long"]
 fn two_hundred_brokers_stay_balanced_without_oscillating() {
     let summary = play(Plan { seed: 0, brokers: 200, bundles: 20_000, bug: None }).unwrap();
     println!("{summary}");

@@ -22,6 +22,7 @@ fn the_same_seed_gives_the_same_history() {
 }
 
 #[test]
+#[ignore = "long"]
 fn injected_bugs_are_found() {
     for bug in InjectedBug::ALL {
         let fails = |seed| play(&Plan::draw(seed).with(Some(bug)), false).0.err();

@@ -20,6 +20,7 @@ fn the_same_seed_gives_the_same_history() {
 }
 
 #[test]
+#[ignore = "long"]
 fn injected_bugs_are_found() {
     for bug in InjectedBug::ALL {
         let found = (0..300).find_map(|seed| Some((seed, play(seed, Some(bug)).err()?)));

@@ -7,6 +7,7 @@ use metadata::sync_points;
 use sim::{MetadataHistory, Plan, Tally, crash_at_every_operation, find_missing_sync, play};
 
 #[test]
+#[ignore = "long"]
 fn invariants_hold_after_a_crash_at_any_point() {
     let mut tally = Tally::default();
     for seed in 0..3 {
@@ -22,6 +23,7 @@ fn invariants_hold_after_a_crash_at_any_point() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_sync_is_needed() {
     for point in sync_points::ALL {
         let violation = find_missing_sync::<MetadataHistory>(point, 25, 0..20, 50);

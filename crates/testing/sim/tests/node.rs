@@ -34,7 +34,37 @@ fn expect_no_violation(result: Result<HistoryResult, Box<Violation>>) -> History
     result.unwrap_or_else(|violation| panic!("{}", explain::<NodeHistory>(violation)))
 }
 
+fn long_history(seed: u64) -> Plan {
+    Plan { seed, steps: 200, cut: (!seed.is_multiple_of(4)).then_some(seed * 7919 % 3000), ..Plan::default() }
+}
+
+fn failing_operation(seed: u64) -> Plan {
+    let fault = if seed.is_multiple_of(3) { Fault::NoSpace } else { Fault::Io };
+    Plan { seed, steps: 80, fault: Some((seed * 7919 % 900, fault)), ..Plan::default() }
+}
+
+/// The capacity covers the free-space reserves of the bookie and the metadata store, an empty metadata store, and little
+/// more.
+fn full_disk(seed: u64) -> Plan {
+    Plan { seed, steps: 120, capacity: Some(9_800_000 + (seed % 20) * 60_000), ..Plan::default() }
+}
+
+fn corruption(seed: u64) -> Plan {
+    Plan { seed, steps: 100, flips: 1 + (seed % 3) as u32, ..Plan::default() }
+}
+
+/// Plays the first seeds of the long tests below.
 #[test]
+fn invariants_hold_in_a_few_histories_of_each_kind() {
+    for n in 0..5 {
+        for plan in [long_history(1000 + n), failing_operation(2000 + n), full_disk(3000 + n), corruption(4000 + n)] {
+            expect_no_violation(play::<NodeHistory>(plan));
+        }
+    }
+}
+
+#[test]
+#[ignore = "long"]
 fn invariants_hold_after_a_crash_at_any_point_of_a_short_history() {
     let mut tally = Tally::default();
     for seed in 0..4 {
@@ -46,11 +76,11 @@ fn invariants_hold_after_a_crash_at_any_point_of_a_short_history() {
 }
 
 #[test]
+#[ignore = "long"]
 fn invariants_hold_in_long_histories() {
     let mut tally = Tally::default();
     for seed in 1000..1300 {
-        let cut = (seed % 4 != 0).then_some(seed * 7919 % 3000);
-        tally.add(&expect_no_violation(play::<NodeHistory>(Plan { seed, steps: 200, cut, ..Plan::default() })));
+        tally.add(&expect_no_violation(play::<NodeHistory>(long_history(seed))));
     }
     println!(
         "long histories: {} played, {} cuts, {} recoveries, {:?}",
@@ -66,12 +96,12 @@ fn invariants_hold_in_long_histories() {
 }
 
 #[test]
+#[ignore = "long"]
 fn invariants_hold_when_an_operation_fails() {
     let mut failed = 0;
     for seed in 2000..2300 {
-        let fault = if seed % 3 == 0 { Fault::NoSpace } else { Fault::Io };
-        let plan = Plan { seed, steps: 80, fault: Some((seed * 7919 % 900, fault)), ..Plan::default() };
-        failed += expect_no_violation(play::<NodeHistory>(plan)).counts.get("add unknown").copied().unwrap_or(0);
+        let counts = expect_no_violation(play::<NodeHistory>(failing_operation(seed))).counts;
+        failed += counts.get("add unknown").copied().unwrap_or(0);
     }
     assert!(failed > 0);
 }
@@ -95,19 +125,18 @@ fn invariants_hold_in_regression_histories() {
 }
 
 #[test]
+#[ignore = "long"]
 fn invariants_hold_when_the_disk_is_full() {
     let mut tally = Tally::default();
     for seed in 3000..3120 {
-        // The capacity covers the free-space reserves of the bookie and the metadata store, an empty metadata store,
-        // and little more.
-        let capacity = Some(9_800_000 + (seed % 20) * 60_000);
-        tally.add(&expect_no_violation(play::<NodeHistory>(Plan { seed, steps: 120, capacity, ..Plan::default() })));
+        tally.add(&expect_no_violation(play::<NodeHistory>(full_disk(seed))));
     }
     println!("full disks: {:?}", tally.counts);
     assert!(tally.counts["add refused"] > 0 && tally.counts["space came back"] > 0);
 }
 
 #[test]
+#[ignore = "long"]
 fn copies_contain_everything_acknowledged_before_they_began() {
     let mut tally = Tally::default();
     for seed in 5000..5015 {
@@ -119,17 +148,18 @@ fn copies_contain_everything_acknowledged_before_they_began() {
 }
 
 #[test]
+#[ignore = "long"]
 fn corruption_is_detected_and_never_served() {
     let mut tally = Tally::default();
     for seed in 4000..4200 {
-        let plan = Plan { seed, steps: 100, flips: 1 + (seed % 3) as u32, ..Plan::default() };
-        tally.add(&expect_no_violation(play::<NodeHistory>(plan)));
+        tally.add(&expect_no_violation(play::<NodeHistory>(corruption(seed))));
     }
     println!("corruption: {:?}", tally.counts);
     assert!(tally.counts["damage found"] > 0);
 }
 
 #[test]
+#[ignore = "long"]
 fn every_sync_of_the_log_is_needed() {
     // Without `SYNC_SORTED_GONE` a deleted ledger may reappear, which no topic would notice. The `bookie` crate's own
     // tests cover it.
