@@ -10,10 +10,12 @@ use crate::run::{self, Failed, failed};
 /// The names of symbols and object files in the linker script are known to fit only this system.
 const IS_SUPPORTED: bool = cfg!(all(target_os = "linux", target_env = "gnu", target_arch = "x86_64"));
 
+const PROGRAMS: [&str; 3] = ["python3", "valgrind", "objdump"];
+
 /// Builds the server with further `options` and environment `variables` for cargo, which must put it at `binary`.
 ///
-/// Only the thin crate of the binary is compiled twice. If the functions cannot be ordered, for example without
-/// valgrind, this warns and leaves a binary with the linker's own order.
+/// Only the thin crate of the binary is compiled twice. Without the programs that find the functions, this warns and
+/// leaves a binary with the linker's own order.
 pub fn build(binary: &Path, options: &[&str], variables: &[(&str, &str)]) -> Result<(), Failed> {
     let link = |flags: &[&str]| {
         let arguments = [&["rustc", "--release", "--package", "hulse", "--bin", "hulse"], options, &["--"], flags];
@@ -22,12 +24,12 @@ pub fn build(binary: &Path, options: &[&str], variables: &[(&str, &str)]) -> Res
     if !IS_SUPPORTED {
         return link(&[]);
     }
+    if let Some(missing) = PROGRAMS.iter().find(|program| run::output(program, &["--version"]).is_err()) {
+        eprintln!("warning: `{missing}` is missing, so the functions are not ordered and the server takes more memory");
+        return link(&[]);
+    }
     link(&["-C", "strip=none"])?;
-    let ordered = linker_script(binary).and_then(|script| link(&["-C", &format!("link-arg=-T{script}")]));
-    ordered.or_else(|Failed(why)| {
-        eprintln!("warning: the functions of this binary are not ordered, so it takes more memory: {why}");
-        link(&[])
-    })
+    link(&["-C", &format!("link-arg=-T{}", linker_script(binary)?)])
 }
 
 /// Returns the path of the script for a `binary` with symbols, and writes the script unless it is newer than that.
