@@ -210,7 +210,7 @@ pub(crate) async fn serve(
             ..hulse_config::managed_ledger_config(serving)
         }),
         cache: Arc::new(cache.without_blocks()),
-        tiered: Some(offloading.storage()),
+        tiered: offloading.storage(),
     };
     let mut deployment = Deployment {
         cluster: cluster_settings.cluster.clone(),

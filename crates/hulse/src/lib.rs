@@ -56,10 +56,6 @@
     )
 )]
 
-// `samples` takes `Sample` from `admin`, which only re-exports it.
-#[cfg(not(feature = "http"))]
-extern crate telemetry as admin;
-
 mod added_disks;
 #[cfg(feature = "cli")]
 mod autorecovery;

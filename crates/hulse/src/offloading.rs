@@ -61,8 +61,8 @@ impl Offloading {
         Ok((Offloading { storage, defaults: keys.settings().without_credentials(), is_usable }, budget))
     }
 
-    pub(crate) fn storage(&self) -> Arc<dyn TieredStorage> {
-        self.storage.clone()
+    pub(crate) fn storage(&self) -> Option<Arc<dyn TieredStorage>> {
+        Some(self.storage.clone())
     }
 
     /// Checks and records the broker's own store. The server starts without waiting for that, and also if the store is unusable,

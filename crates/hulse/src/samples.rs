@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use admin::Sample;
 use bookie::{DiskSpace, Storage};
 use broker::api::{NO_TENANT, TenantBudget};
 use disk::Disk;
 use runtime::clock::since_start;
-use telemetry::Window;
+use telemetry::{Sample, Window};
 
 /// Returns the connection metrics of a Pulsar listener. `host` is the advertised host of this broker.
 pub(crate) fn connections(stats: &pulsar_listener::PulsarListenerStats, host: &str) -> Vec<Sample> {

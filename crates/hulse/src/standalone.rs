@@ -337,7 +337,7 @@ impl Storage {
             digest: DigestType::Crc32c,
             config: Arc::new(hulse_config::managed_ledger_config(keys)),
             cache: Arc::new(CacheBudget::new(budget.entry_cache as u64).with_read_budget(budget.read_cache as u64)),
-            tiered: offloading.storage().into(),
+            tiered: offloading.storage(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! What a server does with and without each Cargo feature. Run these tests also with `--no-default-features`.
+//! What a server does with and without each Cargo feature. `cargo xtask test long` runs these tests without any.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

@@ -98,7 +98,7 @@ fn a_copy_of_any_moment_opens_with_everything_that_was_acknowledged_before() {
                 known.iter().map(|known| known.lock().unwrap().clone()).collect();
 
             let copy =
-                block_on(open(&target)).unwrap_or_else(|error| panic!("copy {round}: {}", cli_tools::chain(&*error)));
+                block_on(open(&target)).unwrap_or_else(|error| panic!("copy {round}: {}", cli_common::chain(&*error)));
             let (in_log, in_metadata) = (copy.bookie.ledgers(), block_on(copy.ledgers.list()).unwrap());
             for (before, after) in before.iter().zip(&after) {
                 for (ledger, is_there) in before.iter().filter(|(ledger, was)| after.get(ledger) == Some(was)) {
@@ -218,7 +218,7 @@ fn a_cancelled_backup_leaves_nothing() {
         Err(io::Error::other("enough"))
     };
     let error = running(&root, &storage).copy(&target, &mut report).unwrap_err();
-    assert_eq!(cli_tools::chain(&error), "cannot copy the metadata store: enough");
+    assert_eq!(cli_common::chain(&error), "cannot copy the metadata store: enough");
     assert!(seen.len() == 1 && seen[0].copied < seen[0].total && !target.exists());
     // A target directory that existed before is kept, and can be used again.
     fs::create_dir(&target).unwrap();
