@@ -280,7 +280,8 @@ mod tests {
 
     #[test]
     fn the_top_of_a_new_file_system_counts_as_empty() {
-        let claims: [fn(&Path) -> Result<(), DataFolderError>; 3] =
+        type Claim = fn(&Path) -> Result<(), DataFolderError>;
+        let claims: [Claim; 3] =
             [|root| open(root, false).map(drop), |root| open(root, true).map(drop), claim_for_node];
         for claim in claims {
             let folder = tempfile::tempdir().unwrap();
