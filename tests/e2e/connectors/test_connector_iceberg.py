@@ -14,6 +14,7 @@ import languages
 import pytest
 import wire
 from connector_suite import ADMIN, PATIENCE, details_of, hulse_io
+from harness import ROOT
 from hulse import until
 from lake import Catalog, Files, record
 from object_stores import Moto, Seaweed
@@ -36,8 +37,34 @@ def send(bench, rows, schema=NUMBERED, topic="in"):
     bench.send(rows, topic, schema=AvroSchema(None, schema))
 
 
+def send_json(bench, *rows):
+    bench.send(plain(*(json.dumps(row).encode() for row in rows)))
+    bench.settle()
+
+
 def numbers(rows):
     return sorted(row["n"] for row in rows)
+
+
+def create_table(catalog, columns, partitions=(), properties=None):
+    """Creates the table as its owner. `partitions` are pairs of a column and a transform."""
+    ids = {name: place for place, name in enumerate(columns, 1)}
+    fields = [{"id": ids[name], "name": name, "type": of, "required": False} for name, of in columns.items()]
+    spec = [
+        {"source-id": ids[name], "field-id": number, "name": name if how == "identity" else f"p{number}"}
+        | {"transform": how}
+        for number, (name, how) in enumerate(partitions, 1000)
+    ]
+    request = {"name": "t", "location": f"file://{catalog.folder}/lake/t", "properties": properties or {}}
+    catalog.create(request | {"schema": {"type": "struct", "fields": fields}, "partition-spec": {"fields": spec}})
+
+
+def replay(bench):
+    """Reads the whole topic again. A subscription that was created first must have kept it."""
+    name = f"replay{len(bench.instances)}"
+    instance = bench.start(source={"subscriptionName": name})
+    instance.until(lambda: bench.backlog("in", name) == 0, "the replay")
+    instance.stop()
 
 
 @pytest.mark.parametrize("kind", [Catalog, Files])
@@ -53,8 +80,7 @@ def test_every_type_is_exact_through_a_change_of_the_schema(bench, kind):
     assert reasons(bench) == []
     target, readings = bench.target, [bench.target.rows()]
     if kind is Catalog:
-        (path := target.folder / "v1.metadata.json").write_text(target.metadata.model_dump_json())
-        readings.append(lake.duckdb("avro", "iceberg").sql(f"FROM iceberg_scan('{path}')").to_arrow_table().to_pylist())
+        readings.append(target.query())
         condition = "seen < '1970-01-01T00:00:00+00:00' AND n >= 30"
         assert numbers(target.rows(row_filter=condition)) == [30, 33]
         assert len(list(target.table().scan(condition).plan_files())) <= 2
@@ -138,7 +164,7 @@ def test_a_large_answer_fails_no_commit_and_large_metadata_has_a_way_out(bench):
     send(bench, [0])
     bench.settle()
     assert "cannot work" not in instance.log_text()
-    catalog.loaded = lambda: (200, padding)
+    catalog.loaded = lambda _: (200, padding)
     send(bench, [1])
     instance.until(lambda: "expire its snapshots" in instance.error(), "the reason")
     del catalog.loaded
@@ -211,7 +237,7 @@ def test_changes_untyped_payloads_and_chunks_are_kept(bench):
     assert (changed["price"], changed["__operation__"]) == (Decimal("12.50"), "delete")
     columns = ("id", "__key__", "__properties__", "__event_time__")
     assert [fitting[name] for name in columns] == [2, "k", [("a", "b")], lake.utc(7000)]
-    assert (text["id"], text["__text__"], binary["__bytes__"] == large) == (None, '{"id":3,"new":1}', True)
+    assert (text["id"], text["__text__"], binary["__bytes__"] == large) == (3, '{"id":3,"new":1}', True)
 
 
 def test_a_commit_of_plain_files_is_completed_after_a_kill_unless_its_version_is_unknown(bench):
@@ -264,3 +290,98 @@ def test_a_bucket_takes_a_table_and_plain_files(bench, tmp_path, request):
             files = [entry["data_file"]["file_path"] for entry in entries]
         assert all("/publish_time_hour=" in file for file in files)
         assert numbers(row for file in files for row in pyarrow.parquet.read_table(read(file)).to_pylist()) == [0, 1]
+
+
+def test_plain_json_fills_the_columns_of_the_owner_or_is_a_dead_letter(bench):
+    bench = bench(Catalog)
+    create_table(bench.target, {"amount": "long", "at": "timestamptz"})
+    bench.start()
+    times = [{"amount": 10, "at": at} for at in (1767225600000, "2026-01-01T02:00:00+02:00")]
+    amounts = [{"amount": 10}, {"amount": "10"}, {"Amount": 10}, {"amount": 10, "new": 1}, {"amount": "ten"}]
+    send_json(bench, *times, *amounts)
+    [found] = bench.target.query('SELECT sum(amount) s, list(DISTINCT "at") FILTER ("at" NOTNULL) a FROM t')
+    assert found == {"s": 60, "a": [lake.utc(1767225600000000)]}
+    assert {row["__text__"] for row in bench.target.rows()} == {None, '{"amount": 10, "new": 1}'}
+    assert [reason.split(":")[0] for reason in reasons(bench)] == ["field `amount`"]
+
+
+def test_a_rollback_is_repaired_by_a_replay_and_a_renamed_table_keeps_its_location_for_itself(bench):
+    bench = bench(Catalog)
+    bench.listen("in", "kept")
+    catalog, instance = bench.target, bench.start()
+    for n in (1, 2, 3, 4):
+        if n == 4:
+            table = catalog.table()
+            table.manage_snapshots().rollback_to_snapshot(table.snapshots()[0].snapshot_id).commit()
+        send(bench, [n])
+        bench.settle()
+    assert numbers(catalog.rows()) == [1, 4] and "the table was rolled back" in instance.log_text()
+    for _ in range(2):
+        replay(bench)
+        assert numbers(catalog.rows()) == [1, 2, 3, 4]
+
+    catalog.tables["former"] = catalog.tables.pop("t")
+    send(bench, [5])
+    instance.until(lambda: bench.backlog() == 0, "the new table")
+    assert (numbers(catalog.rows("former")), numbers(catalog.rows())) == ([1, 2, 3, 4], [5])
+    assert not f"{catalog.metadata.location}/".startswith(f"{catalog.tables['former'].location}/")
+
+
+def test_a_refused_commit_leaves_one_copy(bench):
+    bench, refusals = bench(Catalog), []
+    catalog, instance = bench.target, bench.start()
+    catalog.around_append = lambda _: refusals.append(1) or (403, {})
+    send(bench, [1])
+    instance.until(lambda: len(refusals) >= 4 and "403" in instance.error(), "the refusals")
+    del catalog.around_append
+    bench.settle()
+    assert sorted(file.suffix for file in (catalog.folder / "lake").rglob("*.*")) == [".avro", ".avro", ".parquet"]
+    assert numbers(catalog.rows()) == [1]
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_partitions_bounds_and_merged_manifests_let_readers_find_each_row(bench, version):
+    bench, columns = bench(Catalog), {"n": "int", "region": "string", "price": "decimal(20, 2)", "note": "string"}
+    catalog, properties = bench.target, {"format-version": version, "commit.manifest.min-count-to-merge": "3"}
+    partitions = [("region", "identity"), ("n", "bucket[4]"), ("price", "truncate[500]")]
+    create_table(catalog, columns, partitions, properties)
+    bench.start()
+    rows = [{"n": n, "Region": ["a/é", None][n % 2], "price": n - 3, "note": f"{n}" + "é" * 20} for n in range(8)]
+    for row in rows:
+        send_json(bench, row)
+        # pyiceberg cannot write format version 3. Its manifests, with a deleted entry, are merged too.
+        if (version, row["n"]) == (2, 3):
+            table = catalog.table()
+            first = table.scan("n = 0").to_arrow()
+            table.delete("n = 0")
+            table.append(first)
+    table = catalog.table()
+    assert len(table.current_snapshot().manifests(table.io)) <= 3
+    expected = [(row["n"], row["Region"], row["price"]) for row in rows]
+    for found in (catalog.rows(), catalog.query()):
+        assert sorted((row["n"], row["region"], row["price"]) for row in found) == expected
+    for row in rows:
+        for condition in (f"n = {row['n']}", f"note = '{row['note']}'", f"price = {row['price']}.00"):
+            assert [task.file.record_count for task in table.scan(condition).plan_files()] == [1], condition
+    assert numbers(catalog.query("FROM t WHERE region = 'a/é' AND n = 6")) == [6]
+    assert numbers(catalog.rows(row_filter="region IS NULL")) == [1, 3, 5, 7]
+
+
+def test_each_source_table_has_a_table_whose_current_state_the_query_of_the_manual_gives(bench):
+    bench = bench(Catalog)
+    bench.listen("in", "kept")
+    changes = [("c", 9, "old"), ("t", 0, ""), ("c", 1, "a"), ("c", 2, "b"), *(("u", 1, str(n)) for n in range(12))]
+    changes += [("d", 2, None), ("c", 3, "c"), ("d", 3, None), ("c", 3, "again")]
+    messages = [event("Orders", operation, id=key, v=value) for operation, key, value in changes]
+    others = [event(table, "c", id=1, v=table) for table in ("items", "ORDERS")]
+    bench.send([*others, *messages, *plain(b"other")], batching_max_messages=11)
+    catalog, configs = bench.target, {"tableName": "lake.*"}
+    for name in ("c", "again"):
+        instance = bench.start(configs, source={"subscriptionName": name})
+        instance.until(lambda name=name: bench.backlog("in", name) == 0, "the commits")
+        instance.stop()
+    assert [(row["v"], row["__source_table__"]) for row in catalog.rows("items")] == [("items", "s.items")]
+    assert len(catalog.rows("orders")) == len(changes) + 1 and all("no change event" in one for one in reasons(bench))
+    [query] = re.findall(r"```sql\n([^`]*__order__[^`]*)```", (ROOT / "docs/processing/iceberg.md").read_text())
+    state = sorted((row["id"], row["v"]) for row in catalog.query(query, "orders"))
+    assert state == [(1, "11"), (1, "ORDERS"), (3, "again")]

@@ -81,6 +81,13 @@ def duckdb(*extensions):
     return connection.execute("SET TimeZone = 'UTC'")
 
 
+def metadata_json(metadata):
+    """pyiceberg checks and applies commits to format version 3, but its metadata refuses to be written."""
+    from pyiceberg.typedef import IcebergBaseModel
+
+    return IcebergBaseModel.model_dump_json(metadata)
+
+
 class Files(SinkTarget):
     """A directory without a catalog, or a `bucket` if that is set."""
 
@@ -103,11 +110,15 @@ class Files(SinkTarget):
 
 
 class Catalog(Files):
-    """A REST catalog of one table, in which pyiceberg checks and applies the requests.
+    """A REST catalog of the namespace `lake`, in which pyiceberg checks and applies the requests.
 
     `around_append` gets the function that commits a snapshot, and returns the status and the body."""
 
-    metadata, token = None, "first"
+    token = "first"
+
+    @property
+    def metadata(self):
+        return self.tables["t"]
 
     def configs(self):
         login = {"catalogUri": f"http://127.0.0.1:{self.port}", "clientId": "sink", "clientSecret": PASSWORD}
@@ -117,7 +128,7 @@ class Catalog(Files):
         return commit()
 
     def start(self):
-        catalog, self.lock = self, threading.Lock()
+        catalog, self.lock, self.tables = self, threading.Lock(), {}
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_POST(self):
@@ -144,15 +155,17 @@ class Catalog(Files):
             return 200, {"defaults": {}, "overrides": {"prefix": "p"}}
         if path == "/v1/p/namespaces/lake/tables":
             return self.create(json.loads(body))
-        assert path == "/v1/p/namespaces/lake/tables/t"
+        parent, name = path.rsplit("/", 1)
+        assert parent == "/v1/p/namespaces/lake/tables"
         if "add-snapshot" in body:
-            return self.around_append(lambda: self.commit(body))
-        return self.commit(body) if body else self.loaded()
+            return self.around_append(lambda: self.commit(name, body))
+        return self.commit(name, body) if body else self.loaded(name)
 
-    def loaded(self):
-        if not self.metadata:
+    def loaded(self, name):
+        if name not in self.tables:
             return 404, {}
-        return 200, {"metadata-location": "file:///none", "metadata": json.loads(self.metadata.model_dump_json())}
+        location = f"{self.tables[name].location}/metadata/none"
+        return 200, {"metadata-location": location, "metadata": json.loads(metadata_json(self.tables[name]))}
 
     def create(self, request):
         from pyiceberg.partitioning import PartitionSpec
@@ -161,32 +174,39 @@ class Catalog(Files):
         from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
 
         schema, spec = Schema.model_validate(request["schema"]), PartitionSpec.model_validate(request["partition-spec"])
+        name, properties = request["name"], request["properties"]
         with self.lock:
-            if self.metadata:
+            if name in self.tables:
                 return 409, {}
-            self.metadata = new_table_metadata(schema, spec, UNSORTED_SORT_ORDER, request["location"], {})
-        return self.loaded()
+            self.tables[name] = new_table_metadata(schema, spec, UNSORTED_SORT_ORDER, request["location"], properties)
+        return self.loaded(name)
 
-    def commit(self, body):
+    def commit(self, name, body):
         from pyiceberg.exceptions import CommitFailedException
         from pyiceberg.table import CommitTableRequest
         from pyiceberg.table.update import update_table_metadata
 
-        name = {"identifier": {"namespace": ["lake"], "name": "t"}}
-        request = CommitTableRequest.model_validate(json.loads(body) | name)
+        identifier = {"identifier": {"namespace": ["lake"], "name": name}}
+        request = CommitTableRequest.model_validate(json.loads(body) | identifier)
         with self.lock:
             try:
                 for requirement in request.requirements:
-                    requirement.validate(self.metadata)
+                    requirement.validate(self.tables[name])
             except CommitFailedException:
                 return 409, {}
-            self.metadata = update_table_metadata(self.metadata, request.updates)
-        return self.loaded()
+            self.tables[name] = update_table_metadata(self.tables[name], request.updates)
+        return self.loaded(name)
 
-    def table(self):
+    def table(self, name="t"):
         from pyiceberg.catalog.rest import RestCatalog
 
-        return RestCatalog("test", uri=f"http://127.0.0.1:{self.port}", token=self.token).load_table(TABLE)
+        return RestCatalog("test", uri=f"http://127.0.0.1:{self.port}", token=self.token).load_table(f"lake.{name}")
 
-    def rows(self, **scan):
-        return self.table().scan(**scan).to_arrow().to_pylist()
+    def rows(self, name="t", **scan):
+        return self.table(name).scan(**scan).to_arrow().to_pylist()
+
+    def query(self, sql="FROM t", name="t"):
+        """Returns the rows of a query in DuckDB, which sees the table under its name."""
+        (path := self.folder / "v1.metadata.json").write_text(metadata_json(self.tables[name]))
+        connection = duckdb("avro", "iceberg").execute(f"CREATE VIEW {name} AS FROM iceberg_scan('{path}')")
+        return connection.sql(sql).to_arrow_table().to_pylist()

@@ -65,11 +65,17 @@ impl Conversion {
                 micros(at.epoch_nanos()?)?
             }
             (P::Timestamp | P::Timestamptz, Value::Text(text)) => micros(Civil::parse(text)?.epoch_nanos()?)?,
+            (P::TimestampNs, Value::DateTime { at, .. }) | (P::TimestamptzNs, Value::Instant { at, .. }) => {
+                at.epoch_nanos()?.try_into().ok()?
+            }
+            (P::TimestampNs | P::TimestamptzNs, Value::Text(text)) => {
+                Civil::parse(text)?.epoch_nanos()?.try_into().ok()?
+            }
             _ => return None,
         }))
     }
 
-    pub(crate) fn number(self, value: &Value<'_>, column: Primitive) -> Option<i64> {
+    fn number(self, value: &Value<'_>, column: Primitive) -> Option<i64> {
         if let Cell::Number(number) = self.cell(value, column)? { Some(number) } else { None }
     }
 

@@ -14,8 +14,9 @@ use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::{Type, TypePtr};
 
 use crate::cell::{Cell, Conversion, decimal_bytes};
-use crate::schema::{Field, Kind, Primitive};
-use crate::table::Metrics;
+use crate::metrics::{Metrics, Modes};
+use crate::scalar::Scalar;
+use crate::schema::{Field, Kind, Primitive, column_for, is_alike};
 
 /// About this many values are handed to the library at a time. Its form of a string is larger than most strings.
 const SLICE: usize = 4096;
@@ -31,6 +32,8 @@ pub(crate) struct Layout {
 struct Node {
     parquet: TypePtr,
     is_required: bool,
+    /// The value of a field that a row lacks.
+    default: Value<'static>,
     /// The columns below this node.
     columns: Range<usize>,
     content: Content,
@@ -77,11 +80,50 @@ impl Layout {
         let mut columns = 0;
         Ok(Layout { fields: Node::all(fields, &mut columns)?, columns })
     }
+
+    /// Returns what [`Rows::push`] stores for the column with this id, which is in no list or map.
+    pub(crate) fn value_of<'a>(&'a self, id: i32, row: &'a Fields<'a>) -> Option<&'a Value<'a>> {
+        value_of(&self.fields, id, row).filter(|value| !is_null(value))
+    }
+}
+
+fn value_of<'a>(nodes: &'a [Node], id: i32, row: &'a Fields<'a>) -> Option<&'a Value<'a>> {
+    let (place, node) = nodes.iter().enumerate().find(|(_, node)| node.contains(id))?;
+    let own = || row.0.iter().filter(|(name, _)| is_for(name, place, nodes)).map(|(_, value)| value);
+    // If a row has several fields for a column, it is stored with the only one that is not null, or not at all.
+    let value = own().find(|value| !is_null(value)).or_else(|| own().next()).unwrap_or(&node.default);
+    match (&node.content, value) {
+        (Content::Struct(nodes), Value::Record(fields)) => value_of(nodes, id, fields),
+        (Content::Struct(_), _) => None,
+        _ => Some(value),
+    }
+}
+
+/// Returns whether a field belongs to the node at `place`.
+fn is_for(field: &str, place: usize, nodes: &[Node]) -> bool {
+    let name = nodes[place].parquet.name();
+    field == name || is_alike(field, name) && column_for(field, names(nodes)) == Some(place)
+}
+
+fn names(nodes: &[Node]) -> impl Iterator<Item = &str> + Clone {
+    nodes.iter().map(|node| node.parquet.name())
 }
 
 impl Node {
     fn all(fields: &[Field], next: &mut usize) -> Result<Vec<Node>, ParquetError> {
-        fields.iter().map(|field| Node::new(&field.name, field.id, field.required, &field.kind, next)).collect()
+        let node = |field: &Field| -> Result<Node, ParquetError> {
+            let node = Node::new(&field.name, field.id, field.required, &field.kind, next)?;
+            Ok(Node { default: field.write_default(), ..node })
+        };
+        fields.iter().filter(|field| field.required || field.kind.is_written()).map(node).collect()
+    }
+
+    fn id(&self) -> i32 {
+        self.parquet.get_basic_info().id()
+    }
+
+    fn contains(&self, id: i32) -> bool {
+        self.id() == id || matches!(&self.content, Content::Struct(nodes) if nodes.iter().any(|node| node.contains(id)))
     }
 
     fn new(name: &str, id: i32, is_required: bool, kind: &Kind, next: &mut usize) -> Result<Node, ParquetError> {
@@ -119,8 +161,11 @@ impl Node {
                 let group = group.with_fields(repeated("key_value", &nodes)?);
                 (group.with_logical_type(Some(LogicalType::Map)).build(), Content::Map(nodes.into()))
             }
+            Kind::Unsupported(of) => {
+                return Err(ParquetError::General(format!("`{name}` is required, and the sink cannot write {of}")));
+            }
         };
-        Ok(Node { parquet: Arc::new(parquet?), is_required, columns: first..*next, content })
+        Ok(Node { parquet: Arc::new(parquet?), is_required, default: Value::Null, columns: first..*next, content })
     }
 }
 
@@ -148,6 +193,8 @@ fn stored_as(of: Primitive) -> (Physical, Option<LogicalType>, i32) {
         Primitive::Time => (Physical::INT64, Some(LogicalType::time(false, TimeUnit::MICROS)), -1),
         Primitive::Timestamp => (Physical::INT64, Some(LogicalType::timestamp(false, TimeUnit::MICROS)), -1),
         Primitive::Timestamptz => (Physical::INT64, Some(LogicalType::timestamp(true, TimeUnit::MICROS)), -1),
+        Primitive::TimestampNs => (Physical::INT64, Some(LogicalType::timestamp(false, TimeUnit::NANOS)), -1),
+        Primitive::TimestamptzNs => (Physical::INT64, Some(LogicalType::timestamp(true, TimeUnit::NANOS)), -1),
         Primitive::String => (Physical::BYTE_ARRAY, Some(LogicalType::String), -1),
         Primitive::Uuid => (Physical::FIXED_LEN_BYTE_ARRAY, Some(LogicalType::Uuid), 16),
         Primitive::Fixed(bytes) => (Physical::FIXED_LEN_BYTE_ARRAY, None, bytes.into()),
@@ -195,19 +242,20 @@ impl Rows {
         conversion: Conversion,
     ) -> Result<(), String> {
         let (Fields(fields), mut next, mut taken) = (fields, 0, 0);
-        for node in nodes {
+        for (place, node) in nodes.iter().enumerate() {
             // Fields mostly have the order of their columns.
             let name = node.parquet.name();
-            let found = (next..fields.len()).chain(0..next).find(|index| fields[*index].0 == name);
-            let value = found.map_or(&Value::Null, |index| &fields[index].1);
-            (next, taken) = (found.map_or(next, |index| index + 1), taken + usize::from(!is_null(value)));
+            let found = (next..fields.len()).chain(0..next).find(|index| is_for(&fields[*index].0, place, nodes));
+            let value = found.map_or(&node.default, |index| &fields[index].1);
+            next = found.map_or(next, |index| index + 1);
+            taken += usize::from(found.is_some() && !is_null(value));
             self.push_value(node, value, levels, conversion).map_err(|reason| format!("field `{name}`: {reason}"))?;
         }
         let mut present = fields.iter().filter(|(_, value)| !is_null(value));
         if present.clone().count() == taken {
             return Ok(());
         }
-        Err(match present.find(|(name, _)| nodes.iter().all(|node| node.parquet.name() != name)) {
+        Err(match present.find(|(name, _)| column_for(name, names(nodes)).is_none()) {
             Some((name, _)) => format!("field `{name}` is neither in the schema nor in the table"),
             None => "two fields have the same name".into(),
         })
@@ -272,20 +320,25 @@ impl Rows {
         }
     }
 
-    /// Returns what lets a reader skip the file, for the top-level integers and times.
-    pub(crate) fn metrics(&self, layout: &Layout) -> Vec<Metrics> {
-        let of_node = |node: &Node| {
-            let width = match node.content {
-                Content::Primitive(Primitive::Int | Primitive::Date) => 4,
-                Content::Primitive(Primitive::Long | Primitive::Timestamp | Primitive::Timestamptz) => 8,
-                _ => return None,
-            };
-            let numbers = &self.columns[node.columns.start].numbers;
-            let bounds =
-                [numbers.iter().min()?, numbers.iter().max()?].map(|bound| bound.to_le_bytes()[..width].to_vec());
-            Some(Metrics { id: node.parquet.get_basic_info().id(), nulls: self.count - numbers.len(), bounds })
-        };
-        layout.fields.iter().filter_map(of_node).collect()
+    /// Returns what lets a reader skip the file, for all columns outside lists and maps.
+    pub(crate) fn metrics(&self, layout: &Layout, modes: &Modes) -> Vec<Metrics> {
+        self.metrics_of(&layout.fields, "", modes)
+    }
+
+    fn metrics_of(&self, nodes: &[Node], prefix: &str, modes: &Modes) -> Vec<Metrics> {
+        let mut all = Vec::new();
+        for node in nodes {
+            let path = format!("{prefix}{}", node.parquet.name());
+            match &node.content {
+                Content::Primitive(of) => {
+                    let values = self.columns[node.columns.start].values(*of);
+                    all.extend(Metrics::new(node.id(), *of, self.count, values, modes.of(&path)));
+                }
+                Content::Struct(nodes) => all.extend(self.metrics_of(nodes, &format!("{path}."), modes)),
+                Content::List(_) | Content::Map(_) => {}
+            }
+        }
+        all
     }
 
     pub(crate) fn into_file(self, layout: &Layout) -> Result<Vec<u8>, ParquetError> {
@@ -316,6 +369,18 @@ impl Rows {
 }
 
 impl Column {
+    fn values(&self, of: Primitive) -> impl Iterator<Item = Scalar<'_>> {
+        let has_bytes = matches!(stored_as(of).0, Physical::BYTE_ARRAY | Physical::FIXED_LEN_BYTE_ARRAY);
+        let mut start = 0;
+        self.numbers.iter().map(move |number| {
+            if !has_bytes {
+                return Scalar::of_cell(Cell::Number(*number), of);
+            }
+            let end = *number as usize;
+            Scalar::of_cell(Cell::Bytes(self.bytes[std::mem::replace(&mut start, end)..end].into()), of)
+        })
+    }
+
     fn write<T: DataType>(
         &self,
         out: &mut ColumnWriterImpl<'_, T>,

@@ -4,13 +4,14 @@ use connector::values::{Shape, Value, avro, json};
 
 use crate::cell::Conversion;
 use crate::columns::{Layout, Rows};
-use crate::manifest::Append;
+use crate::manifest::{Append, Listed};
 use crate::schema::Schema;
 
 /// Copies the input as the manifest list of a parent snapshot, and then the copy.
 pub fn manifest_lists(input: &[u8]) {
-    if let Ok(copy) = Append::default().list(None, Some(input)) {
-        assert!(Append::default().list(None, Some(&copy)).is_ok());
+    let append = Append { format_version: 3, ..Append::default() };
+    if let Ok((copy, _)) = Listed::all(input).and_then(|listed| append.list(listed, "")) {
+        assert!(Listed::all(&copy).and_then(|listed| append.list(listed, "")).is_ok());
     }
 }
 

@@ -1,8 +1,9 @@
-//! The sink `iceberg`, which appends topics to an Iceberg table of format version 2, or to plain Parquet files.
+//! The sink `iceberg`, which appends topics to Iceberg tables of format version 2 or 3, or to plain Parquet files.
 //!
-//! Positions, retries and dead letters belong to `connector`. Read `sink` first. `row` makes a row of a record, `schema`
-//! fits the table to it, and `columns` collects rows as a Parquet file. A `table::Catalog` commits the files: `rest` with
-//! Iceberg's `manifest`s, and `plain` with a log of its own. The tests are in `tests/e2e/connectors/test_connector_iceberg.py`.
+//! Positions, retries and dead letters belong to `connector`. Read `sink`, which chooses a record's table, and `writer`
+//! first. `row` makes a row of a record, `schema` fits the table to it, and `columns` collects rows as a Parquet file. A
+//! `table::Catalog` commits the files: `rest` with Iceberg's `manifest`s, and `plain` with a log of its own. `tests` plays
+//! a table's owner on a mock catalog, and `tests/e2e/connectors/test_connector_iceberg.py` has real readers.
 //!
 //! **Invariant:** files and positions are committed in one step, which fails if the table has changed since it was read.
 //!
@@ -16,15 +17,23 @@ mod columns;
 #[doc(hidden)]
 pub mod fuzz;
 mod manifest;
+mod merge;
+mod metrics;
 mod partition;
 mod plain;
 mod rest;
 mod row;
 mod s3;
+mod scalar;
 mod schema;
+mod signing;
 mod sink;
 mod storage;
 mod table;
+#[cfg(test)]
+mod tests;
+mod untyped;
+mod writer;
 
 use std::time::{Duration, SystemTime};
 

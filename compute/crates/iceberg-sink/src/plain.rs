@@ -11,6 +11,7 @@ use connector::{Error, async_trait};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::metrics::Modes;
 use crate::partition::Partitioning;
 use crate::schema::Schema;
 use crate::storage::Storage;
@@ -89,7 +90,8 @@ impl Catalog for PlainFiles {
             self.complete(storage, number, commit).await?;
         }
         let Commit { uuid, schema, partitioning, mut positions, .. } = self.latest.clone();
-        Ok(Some(Table { uuid, schema, partitioning, positions: positions.remove(&self.sink) }))
+        let (partitioning, positions) = (Vec::from_iter(partitioning), positions.remove(&self.sink));
+        Ok(Some(Table { uuid, schema, partitioning, metrics: Modes::none(), positions }))
     }
 
     async fn create(

@@ -3,18 +3,23 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use connector::values::change::{self, Operation};
+use connector::values::change::{self, Change, Operation};
 use connector::values::{Fields, Shape, Type, Value};
 use connector::{BadRecord, Record, SchemaType};
 
+use crate::schema::Field;
+use crate::untyped;
+
 pub(crate) const PUBLISH_TIME: &str = "__publish_time__";
-const MESSAGE_COLUMNS: [&str; 6] =
+pub(crate) const MESSAGE_COLUMNS: [&str; 6] =
     ["__topic__", "__message_id__", PUBLISH_TIME, "__event_time__", "__key__", "__properties__"];
 const VALUE: &str = "__value__";
-const TEXT: &str = "__text__";
-const BYTES: &str = "__bytes__";
+pub(crate) const TEXT: &str = "__text__";
+pub(crate) const BYTES: &str = "__bytes__";
 const OPERATION: &str = "__operation__";
 const UNCHANGED: &str = "__unchanged__";
+const SOURCE_TABLE: &str = "__source_table__";
+const ORDER: &str = "__order__";
 
 pub(crate) struct Row<'a> {
     pub fields: Fields<'a>,
@@ -32,45 +37,62 @@ pub(crate) enum Declared<'a> {
 }
 
 impl<'a> Row<'a> {
-    /// Returns the row with the record's own types, or with its payload in one column if it has none.
-    pub(crate) fn of(record: &'a Record) -> Result<Self, BadRecord> {
-        let single = |name: &'static str, value| Fields(vec![(name.into(), value)]);
-        let column = |name, of, value| (single(name, value), Declared::Column(name, of));
+    /// Returns the row with the record's own types. A payload that has none is read for the table's `columns`.
+    pub(crate) fn of(record: &'a Record, columns: &[Field]) -> Result<Self, BadRecord> {
         let (datum, change) = (&record.value, record.change()?);
-        let (fields, declared) = match (change, datum.bytes(), datum.shape()) {
+        let row = match (change, datum.bytes(), datum.shape()) {
             (Some(change), ..) => {
                 let has_types = change.operation != Operation::Truncate || !record.lacks_types();
+                let id = record.message.id().id();
                 let types = record.property(change::TYPES).filter(|_| has_types);
-                (changed(change.row, change.operation), Declared::Change(types.map(Cow::Borrowed)))
+                Row::of_change(change, types, (id.ledger_id, id.entry_id, id.batch_index))
             }
-            (_, None, _) => (Fields::default(), Declared::Nothing),
+            (_, None, _) => Row { fields: Fields::default(), declared: Declared::Nothing },
             (_, _, Some(shape)) => {
                 let fields = match **shape {
                     _ if datum.is_tombstone() => Fields::default(),
                     Shape::Record(_) => record.row()?,
-                    _ => single(VALUE, datum.value()?),
+                    _ => Fields(vec![(VALUE.into(), datum.value()?)]),
                 };
-                (fields, Declared::Schema(shape.clone()))
+                Row { fields, declared: Declared::Schema(shape.clone()) }
             }
-            (_, Some(bytes), None) if is_untyped(record) => match std::str::from_utf8(bytes) {
-                Ok(text) => column(TEXT, Type::Text, Value::Text(text.into())),
-                Err(_) => column(BYTES, Type::Bytes, Value::Bytes(bytes[..].into())),
-            },
-            _ => column(VALUE, primitive_type(datum.kind()), datum.value()?),
+            (_, Some(bytes), None) if is_untyped(record) => {
+                untyped::row(bytes, columns, || untyped::fields_of(record, columns))?
+            }
+            _ => Row::of_column(VALUE, primitive_type(datum.kind()), datum.value()?),
         };
-        Self::with_message(record, fields, declared)
+        row.with_message(record)
     }
 
-    /// Returns the fields of a JSON object that has no schema. The table may have columns for them.
-    pub(crate) fn of_untyped(record: &'a Record) -> Option<Self> {
-        let fields = (is_untyped(record) && matches!(record.change(), Ok(None))).then(|| record.value.row().ok())??;
-        // The numbers and strings that are taken from a change event do not mean what they seem to.
-        let is_plain = record.source_table().is_none() && record.property(change::AMBIGUOUS).is_none();
-        let has_value = fields.0.iter().any(|(_, value)| *value != Value::Null);
-        Self::with_message(record, fields, Declared::Nothing).ok().filter(|_| is_plain && has_value)
+    pub(crate) fn of_column(name: &'static str, of: Type, value: Value<'a>) -> Self {
+        Row { fields: Fields(vec![(name.into(), value)]), declared: Declared::Column(name, of) }
     }
 
-    fn with_message(record: &'a Record, mut fields: Fields<'a>, declared: Declared<'a>) -> Result<Self, BadRecord> {
+    /// `types` describes the event's table, and `id` has the ledger, the entry and the batch index of its message.
+    pub(crate) fn of_change(change: Change<'a>, types: Option<&'a str>, id: (i64, i64, i32)) -> Self {
+        let Change { table, operation, row: mut fields, .. } = change;
+        let operation = match operation {
+            Operation::Insert => "insert",
+            Operation::Update => "update",
+            Operation::Delete => "delete",
+            Operation::Truncate => "truncate",
+            Operation::Tombstone => "tombstone",
+        };
+        let unchanged = fields.0.iter().filter(|(_, value)| *value == Value::Unchanged);
+        let unchanged = Value::Array(unchanged.map(|(name, _)| Value::Text(name.clone())).collect());
+        // The source's own positions give no order: all rows of a snapshot have one, and another server has others.
+        let order = format!("{}{:012}{:07}", id.0, id.1, id.2.max(0));
+        fields.0.extend([
+            (OPERATION.into(), Value::Text(operation.into())),
+            (UNCHANGED.into(), unchanged),
+            (SOURCE_TABLE.into(), Value::Text(format!("{}.{}", table.schema, table.name).into())),
+            (ORDER.into(), Value::Decimal(order.into())),
+        ]);
+        Row { fields, declared: Declared::Change(types.map(Cow::Borrowed)) }
+    }
+
+    fn with_message(self, record: &'a Record) -> Result<Self, BadRecord> {
+        let Row { mut fields, declared } = self;
         if let Some((name, _)) =
             fields.0.iter().find(|(name, _)| name.starts_with("__") && MESSAGE_COLUMNS.contains(&&**name))
         {
@@ -135,7 +157,12 @@ impl Declared<'_> {
             Declared::Nothing => Vec::new(),
             Declared::Schema(shape) => fields(Shape::clone(shape)),
             Declared::Change(types) => {
-                let own = vec![(OPERATION.into(), text()), (UNCHANGED.into(), Shape::List(text().into()))];
+                let own = vec![
+                    (OPERATION.into(), text()),
+                    (UNCHANGED.into(), Shape::List(text().into())),
+                    (SOURCE_TABLE.into(), text()),
+                    (ORDER.into(), Shape::Scalar(Type::Decimal(Some((38, 0))))),
+                ];
                 let table = types.as_deref().map(change::Table::parse).transpose()?;
                 [table.map_or_else(Vec::new, |table| fields(Shape::of_columns(&table.columns))), own].concat()
             }
@@ -148,7 +175,7 @@ impl Declared<'_> {
     }
 }
 
-fn is_untyped(record: &Record) -> bool {
+pub(crate) fn is_untyped(record: &Record) -> bool {
     record.value.shape().is_none() && matches!(record.value.kind(), SchemaType::None | SchemaType::Json)
 }
 
@@ -162,18 +189,4 @@ fn primitive_type(kind: SchemaType) -> Type {
         SchemaType::Date | SchemaType::Timestamp => Type::Instant(3),
         _ => Type::Int(64),
     }
-}
-
-fn changed(mut row: Fields<'_>, operation: Operation) -> Fields<'_> {
-    let operation = match operation {
-        Operation::Insert => "insert",
-        Operation::Update => "update",
-        Operation::Delete => "delete",
-        Operation::Truncate => "truncate",
-        Operation::Tombstone => "tombstone",
-    };
-    let unchanged = row.0.iter().filter(|(_, value)| *value == Value::Unchanged);
-    let unchanged = Value::Array(unchanged.map(|(name, _)| Value::Text(name.clone())).collect());
-    row.0.extend([(OPERATION.into(), Value::Text(operation.into())), (UNCHANGED.into(), unchanged)]);
-    row
 }

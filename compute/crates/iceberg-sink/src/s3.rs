@@ -1,30 +1,35 @@
-//! Signed requests to one bucket. Credentials come only from the configuration.
+//! Signed requests to one bucket. Credentials come from the configuration or the catalog, and never from the machine,
+//! whose rights are not those of the sink's creator.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 
 use aws_credential_types::Credentials;
-use aws_sigv4::http_request::{
-    PayloadChecksumKind, PercentEncodingMode, SignableBody, SignableRequest, SigningSettings, UriPathNormalizationMode,
-    sign,
-};
-use aws_sigv4::sign::v4::SigningParams;
 use connector::{Config, Error, InvalidConfig, Key};
 use reqwest::{Method, StatusCode};
 use url::Url;
 use web_connectors::transport::{self, Reply, Transport};
 
+use crate::signing::Signer;
+
 pub(crate) const KEYS: &[Key] = &[
     Key::text("bucket", "The bucket of S3 that has the files."),
     Key::text("region", "The bucket's region.").default("us-east-1"),
     Key::text("endpoint", "The URL of the object store, if it is not Amazon's."),
-    Key::text("accessKeyId", "The access key.").secret(),
+    Key::text("accessKeyId", "The access key. Without one, the sink asks the catalog for credentials.").secret(),
     Key::text("secretAccessKey", "Its secret.").secret(),
     Key::text("sessionToken", "The token of temporary credentials.").secret(),
 ];
 
+/// The properties that a catalog sends with a table, such as `s3.access-key-id`.
+pub(crate) type Vended = BTreeMap<String, String>;
+
 pub(crate) struct Bucket {
+    pub is_vended: bool,
     name: String,
     url: Url,
     region: String,
-    credentials: Credentials,
+    signer: RefCell<Option<Signer>>,
     transport: Transport,
 }
 
@@ -41,30 +46,43 @@ impl Bucket {
         if name.contains('/') || region.contains('/') || escaped(name) != name || escaped(region) != region {
             return Err("the keys `bucket` and `region` must be plain names".into());
         }
-        let (Some(key), Some(secret)) = (config.optional("accessKeyId"), config.optional("secretAccessKey")) else {
-            return Err("a bucket needs `accessKeyId` and `secretAccessKey`".into());
-        };
+        let signer = Signer::of(config, "s3");
+        let has_part = ["accessKeyId", "secretAccessKey", "sessionToken"].iter().any(|key| config.is_set(key));
+        if signer.is_none() && (has_part || !config.is_set("catalogUri")) {
+            return Err(
+                "a bucket needs `accessKeyId` and `secretAccessKey`, or a catalog that vends credentials".into()
+            );
+        }
         let amazon = format!("https://s3.{region}.amazonaws.com");
         Ok(Some(Bucket {
+            is_vended: signer.is_none(),
             name: name.into(),
             url: transport::join(
                 &transport::parse_url("endpoint", config.optional("endpoint").unwrap_or(&amazon))?,
                 &[name],
             ),
             region: region.into(),
-            credentials: Credentials::new(
-                key,
-                secret,
-                config.optional("sessionToken").map(Into::into),
-                None,
-                "configuration",
-            ),
+            signer: RefCell::new(signer),
             transport: Transport::new(config)?,
         }))
     }
 
     pub(crate) fn connect(&mut self) -> Result<(), Error> {
         self.transport.reset(&self.url)
+    }
+
+    pub(crate) fn accept(&self, vended: &Vended) -> Result<(), Error> {
+        let [key, secret, token] =
+            ["s3.access-key-id", "s3.secret-access-key", "s3.session-token"].map(|name| vended.get(name).cloned());
+        let (key, secret) = key.zip(secret).ok_or_else(no_credentials)?;
+        let is_plain = |region: &&String| region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        let region = ["s3.region", "client.region"].iter().find_map(|name| vended.get(*name)).filter(is_plain);
+        self.signer.replace(Some(Signer {
+            service: "s3".into(),
+            region: region.unwrap_or(&self.region).clone(),
+            credentials: Credentials::new(key, secret, token, None, "catalog"),
+        }));
+        Ok(())
     }
 
     pub(crate) async fn send(
@@ -74,24 +92,43 @@ impl Bucket {
         header: Option<(&str, &str)>,
         body: Vec<u8>,
     ) -> Result<Reply, Error> {
-        let failed = |error: &dyn std::error::Error| Error::unavailable("cannot sign the request", error);
         let mut url = self.url.clone();
         url.set_path(&format!("{}/{}", self.url.path(), escaped(key)));
-        let mut settings = SigningSettings::default();
-        settings.percent_encoding_mode = PercentEncodingMode::Single;
-        settings.uri_path_normalization_mode = UriPathNormalizationMode::Disabled;
-        settings.payload_checksum_kind = PayloadChecksumKind::XAmzSha256;
-        let identity = self.credentials.clone().into();
-        let params = SigningParams::builder().identity(&identity).region(&self.region).name("s3").time(crate::now());
-        let params = params.settings(settings).build().map_err(|error| failed(&error))?;
-        let signable =
-            SignableRequest::new(method.as_str(), url.as_str(), header.into_iter(), SignableBody::Bytes(&body));
-        let signed = sign(signable.map_err(|error| failed(&error))?, &params.into()).map_err(|error| failed(&error))?;
-        let mut request = self.transport.request(method, url).header(reqwest::header::CONTENT_LENGTH, body.len());
-        for (name, value) in header.into_iter().chain(signed.output().headers()) {
-            request = request.header(name, value);
+        self.send_to(method, url, header, body).await
+    }
+
+    async fn send_to(
+        &self,
+        method: Method,
+        url: Url,
+        header: Option<(&str, &str)>,
+        body: Vec<u8>,
+    ) -> Result<Reply, Error> {
+        let signer = self.signer.borrow().clone().ok_or_else(no_credentials)?;
+        let request = signer.request(&self.transport, method, url, header, body)?;
+        let mut reply = transport::send(request.timeout(crate::REQUEST_TIME)).await?;
+        // An error may quote the request. The status masks only the secrets of the configuration.
+        if let Some(token) = signer.credentials.session_token().filter(|token| !token.is_empty())
+            && !reply.status.is_success()
+        {
+            reply.body = String::from_utf8_lossy(&reply.body).replace(token, "********").into_bytes();
         }
-        transport::send(request.body(body).timeout(crate::REQUEST_TIME)).await
+        Ok(reply)
+    }
+
+    pub(crate) async fn exists(&self, key: &str) -> Result<bool, Error> {
+        let reply = self.send(Method::HEAD, key, None, Vec::new()).await?;
+        // S3 answers 403 for a missing object unless the client may list the bucket.
+        let is_missing = matches!(reply.status, StatusCode::NOT_FOUND | StatusCode::FORBIDDEN);
+        if is_missing { Ok(false) } else { reply.successful().map(|_| true) }
+    }
+
+    /// Returns whether no object is below a directory.
+    pub(crate) async fn is_unused(&self, directory: &str) -> Result<bool, Error> {
+        let mut url = self.url.clone();
+        url.set_query(Some(&format!("list-type=2&max-keys=1&prefix={}/", escaped(directory))));
+        let reply = self.send_to(Method::GET, url, None, Vec::new()).await?.successful()?;
+        Ok(reply.contains("</ListBucketResult>") && !reply.contains("<Contents>") && !reply.contains("Truncated>true"))
     }
 
     /// Moves an object, unless it is gone.
@@ -107,6 +144,10 @@ impl Bucket {
         }
         self.send(Method::DELETE, from, None, Vec::new()).await?.successful().map(drop)
     }
+}
+
+fn no_credentials() -> Error {
+    Error::Unavailable("the catalog has vended no credentials for S3: give `accessKeyId` and `secretAccessKey`".into())
 }
 
 /// Escapes a key in the one way that signatures allow.

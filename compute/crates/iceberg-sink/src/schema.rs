@@ -1,6 +1,6 @@
 //! Iceberg's schemas, in their JSON form, and the rules by which they follow the schemas of records.
 
-use connector::values::{Shape, Type};
+use connector::values::{Shape, Type, Value, hex};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -43,6 +43,9 @@ pub(crate) enum Kind {
     },
     #[serde(untagged)]
     Primitive(Primitive),
+    /// A type such as `variant`. Files leave out such a column, so that it is null.
+    #[serde(untagged)]
+    Unsupported(String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -58,6 +61,8 @@ pub(crate) enum Primitive {
     Time,
     Timestamp,
     Timestamptz,
+    TimestampNs,
+    TimestamptzNs,
     String,
     Uuid,
     Fixed(u16),
@@ -78,17 +83,64 @@ impl Schema {
     }
 }
 
+impl Field {
+    /// Returns the field with this id, also within structs.
+    pub(crate) fn find(fields: &[Field], id: i32) -> Option<&Field> {
+        fields.iter().find_map(|field| match &field.kind {
+            _ if field.id == id => Some(field),
+            Kind::Struct { fields } => Field::find(fields, id),
+            _ => None,
+        })
+    }
+
+    /// Returns the value for rows that lack the field, which a column of format version 3 may have.
+    pub(crate) fn write_default(&self) -> Value<'static> {
+        use serde_json::Value as Json;
+        let Kind::Primitive(of) = self.kind else { return Value::Null };
+        let value = match (self.others.get("write-default"), of) {
+            (Some(Json::Bool(flag)), _) => Some(Value::Bool(*flag)),
+            (Some(Json::Number(number)), Primitive::Float) => number.as_f64().map(|one| Value::Float(one as f32)),
+            (Some(Json::Number(number)), Primitive::Double) => number.as_f64().map(Value::Double),
+            (Some(Json::Number(number)), _) => Some(Value::Decimal(number.to_string().into())),
+            (Some(Json::String(text)), Primitive::Binary | Primitive::Fixed(_)) => {
+                hex::decode(text).map(|bytes| Value::Bytes(bytes.into()))
+            }
+            (Some(Json::String(text)), Primitive::Time) => Type::Time(6).parse(text.clone().into()),
+            (Some(Json::String(text)), Primitive::Timestamptz | Primitive::TimestamptzNs) => {
+                Some(Value::Text(text.replace("+00:00", "Z").into()))
+            }
+            (Some(Json::String(text)), _) => Some(Value::Text(text.clone().into())),
+            _ => None,
+        };
+        value.unwrap_or(Value::Null)
+    }
+}
+
+/// Returns the index of the column that takes a field: that of its name, or else the first that differs only in case.
+pub(crate) fn column_for<'a>(field: &str, mut columns: impl Iterator<Item = &'a str> + Clone) -> Option<usize> {
+    columns.clone().position(|column| column == field).or_else(|| columns.position(|column| is_alike(column, field)))
+}
+
+/// Returns whether two names are equal apart from case.
+pub(crate) fn is_alike(one: &str, other: &str) -> bool {
+    if one.is_ascii() && other.is_ascii() {
+        return one.eq_ignore_ascii_case(other);
+    }
+    one.chars().flat_map(char::to_lowercase).eq(other.chars().flat_map(char::to_lowercase))
+}
+
 fn fit_fields(fields: &mut Vec<Field>, wanted: &[(String, Shape)], last_id: &mut i32) -> Result<(), String> {
     for (name, shape) in wanted {
-        match fields.iter_mut().find(|field| field.name == *name) {
-            Some(field) => field.kind.fit(shape, last_id).map_err(|conflict| format!("column `{name}`: {conflict}"))?,
-            None => {
-                let folded = || name.chars().flat_map(char::to_lowercase);
-                // Most engines ignore case, and could read neither of the two columns.
-                let is_alike = |field: &&Field| field.name.chars().flat_map(char::to_lowercase).eq(folded());
-                if let Some(field) = fields.iter().find(is_alike) {
-                    return Err(format!("column `{}`: the field `{name}` differs from it only in case", field.name));
+        match column_for(name, fields.iter().map(|field| field.name.as_str())) {
+            Some(index) => {
+                let Field { name: column, kind, .. } = &mut fields[index];
+                // Most engines ignore case, and could read neither of two such columns.
+                if column != name && wanted.iter().any(|(other, _)| other != name && is_alike(other, name)) {
+                    return Err(format!("column `{column}`: the field `{name}` differs from another only in case"));
                 }
+                kind.fit(shape, last_id).map_err(|conflict| format!("column `{column}`: {conflict}"))?;
+            }
+            None => {
                 let (id, kind) = (next(last_id), Kind::new(shape, last_id)?);
                 fields.push(Field { id, name: name.clone(), required: false, kind, others: serde_json::Map::new() });
             }
@@ -103,6 +155,27 @@ fn next(last_id: &mut i32) -> i32 {
 }
 
 impl Kind {
+    /// Returns whether files have a column for it.
+    pub(crate) fn is_written(&self) -> bool {
+        match self {
+            Kind::Struct { fields } => fields.iter().any(|field| field.kind.is_written()),
+            Kind::List { element, .. } => element.is_written(),
+            Kind::Map { key, value, .. } => key.is_written() && value.is_written(),
+            Kind::Primitive(_) => true,
+            Kind::Unsupported(_) => false,
+        }
+    }
+
+    /// Returns whether the column is meant for values of a type.
+    pub(crate) fn takes(&self, of: &Type) -> bool {
+        match (self, of) {
+            (Kind::Primitive(Primitive::String), _) => true,
+            (Kind::List { element, .. }, Type::Array(of)) => element.takes(of),
+            (Kind::Primitive(column), _) => column.holding(of).is_some(),
+            _ => false,
+        }
+    }
+
     fn new(shape: &Shape, last_id: &mut i32) -> Result<Kind, String> {
         Ok(match shape {
             Shape::Scalar(of) => Kind::Primitive(Primitive::of(of)),
@@ -132,6 +205,7 @@ impl Kind {
         match (self, shape) {
             // Every value has a text, and a field without a fixed type is judged by its values.
             (Kind::Primitive(Primitive::String), _) | (_, Shape::Scalar(Type::Json)) => Ok(()),
+            (Kind::Unsupported(name), _) => Err(format!("the sink cannot write the type {name}")),
             (Kind::Struct { fields }, Shape::Record(wanted)) => fit_fields(fields, wanted, last_id),
             (Kind::List { element: inner, .. }, Shape::List(of)) | (Kind::Map { value: inner, .. }, Shape::Map(of)) => {
                 inner.fit(of, last_id)
@@ -179,12 +253,10 @@ impl Primitive {
             | (Self::Double, _, Type::Float)
             | (Self::Decimal { .. }, _, Type::Decimal(_))
             | (Self::Time, _, Type::Time(_))
-            | (Self::Timestamp, _, Type::DateTime(_))
-            | (Self::Timestamptz, _, Type::Instant(_))
+            | (Self::Timestamp | Self::TimestampNs, _, Type::DateTime(_) | Type::Text)
+            | (Self::Timestamptz | Self::TimestamptzNs, _, Type::Instant(_) | Type::Text)
             | (Self::Fixed(_), _, Type::Bytes)
-            | (Self::Binary | Self::Uuid | Self::Date | Self::Timestamp | Self::Timestamptz, _, Type::Text) => {
-                Some(self)
-            }
+            | (Self::Binary | Self::Uuid | Self::Date, _, Type::Text) => Some(self),
             (_, wanted, _) => (self == wanted).then_some(self),
         }
     }
@@ -195,7 +267,7 @@ impl From<Primitive> for String {
         match of {
             Primitive::Decimal { precision, scale } => format!("decimal({precision}, {scale})"),
             Primitive::Fixed(bytes) => format!("fixed[{bytes}]"),
-            _ => format!("{of:?}").to_lowercase(),
+            _ => format!("{of:?}").replace("Ns", "_ns").to_lowercase(),
         }
     }
 }
@@ -206,10 +278,11 @@ impl TryFrom<String> for Primitive {
     fn try_from(name: String) -> Result<Self, String> {
         use Primitive::{Binary, Boolean, Date, Double, Float, Int, Long, Time, Timestamp, Timestamptz, Uuid};
         let plain = [Boolean, Int, Long, Float, Double, Date, Time, Timestamp, Timestamptz, Self::String, Uuid, Binary];
+        let mut plain = plain.into_iter().chain([Self::TimestampNs, Self::TimestamptzNs]);
         let fixed = || name.strip_prefix("fixed[")?.strip_suffix(']')?.parse().ok().map(Self::Fixed);
         let decimal =
             || Some(Self::of(&Type::named(&name.replace(' ', ""))?)).filter(|of| matches!(of, Self::Decimal { .. }));
-        let found = plain.into_iter().find(|of| String::from(*of) == name).or_else(fixed).or_else(decimal);
+        let found = plain.find(|of| String::from(*of) == name).or_else(fixed).or_else(decimal);
         found.ok_or_else(|| format!("the type {name} is not supported"))
     }
 }
@@ -220,11 +293,13 @@ mod tests {
 
     #[test]
     fn no_column_is_added_that_differs_from_another_only_in_case() {
-        let flat = |name: &str| vec![(name.to_owned(), Shape::Scalar(Type::Text))];
-        let nested = |name: &str| vec![("in".to_owned(), Shape::Record(flat(name)))];
-        for [first, second] in [["état", "État"].map(flat), ["état", "État"].map(nested)] {
+        let flat = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), Shape::Scalar(Type::Text))).collect();
+        let nested = |names: &[&str]| vec![("in".to_owned(), Shape::Record(flat(names)))];
+        let names: [&[&str]; 3] = [&["état"], &["État"], &["état", "État"]];
+        for [first, second, both] in [names.map(flat), names.map(nested)] {
             let schema = Schema::default().fitted(&first).unwrap();
-            assert!(schema.fitted(&second).unwrap_err().contains("column `état`: the field `État` differs"));
+            assert_eq!(schema.fitted(&second).unwrap(), schema);
+            assert!(schema.fitted(&both).unwrap_err().contains("column `état`: the field `État` differs"));
         }
     }
 
@@ -239,6 +314,7 @@ mod tests {
             ("int", "double", None),
             ("long", "instant(3)", None),
             ("timestamp", "instant(6)", None),
+            ("timestamptz_ns", "instant(9)", Some("timestamptz_ns")),
             ("fixed[4]", "bytes", Some("fixed[4]")),
         ] {
             let found = Primitive::try_from(column.to_owned()).unwrap().holding(&Type::named(field).unwrap());

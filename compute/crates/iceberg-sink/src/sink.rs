@@ -1,37 +1,34 @@
-//! Collects rows by partition, keeps the table's schema wide enough for them, and commits their files.
+//! The configuration of the sink, and the choice of a table for each record.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::rc::Rc;
 
+use connector::values::change::{self, Table as SourceTable};
 use connector::{
     AppendingSink, Batching, Config, Connector, Error, InvalidConfig, Key, Positions, Record, Rejection, Role,
-    async_trait,
+    async_trait, changes,
 };
-use tracing::info;
-use uuid::Uuid;
 
-use crate::cell::Conversion;
-use crate::columns::{Layout, Rows};
-use crate::partition::{Partitioning, Period};
+use crate::partition::Transform;
 use crate::plain::PlainFiles;
 use crate::rest::{self, RestCatalog};
-use crate::row::{Declared, PUBLISH_TIME, Row};
+use crate::row::PUBLISH_TIME;
 use crate::s3;
-use crate::schema::Schema;
 use crate::storage::Storage;
-use crate::table::{Catalog, DataFile, Table};
+use crate::table::Catalog;
+use crate::writer::{Shared, Writer};
 
 pub(crate) const SINK: Connector = Connector {
     name: "iceberg",
     description: "Appends each message exactly once to an Iceberg table, or to plain Parquet files. See \
         [Iceberg and Parquet](iceberg.md). Not in Pulsar.",
     keys: &[KEYS, rest::KEYS, s3::KEYS, connector::tls::KEYS],
-    role: Role::AppendingSink(IcebergSink::make),
+    role: Role::AppendingSink(|config| Ok(Box::new(IcebergSink::new(config)?))),
 };
 
 #[rustfmt::skip]
 const KEYS: &[Key] = &[
-    Key::text("tableName", "The table, as `NAMESPACE.TABLE`. Its parts are also the directories of a new table.").required(),
+    Key::text("tableName", "The table, as `NAMESPACE.TABLE`. Its parts are also the directories of a new table. A last part `*` stands for the source table of each change event, and `*.*` for its schema and table.").required(),
     Key::directory("directory", "The directory that has the files, if they are in no bucket."),
     Key::text("pathPrefix", "The path in the bucket or the directory below which the files are."),
     Key::choice("partitionBy", &["HOUR", "DAY", "MONTH", "YEAR"], "The period of a partition, in UTC. By default a new table has none."),
@@ -42,147 +39,109 @@ const KEYS: &[Key] = &[
     Key::bool("truncateNanos", "Whether a timestamp that is finer than microseconds is cut off, and not a dead letter.").default("false"),
 ];
 
-/// How often a change is tried while other writers are faster.
-const ATTEMPTS: u64 = 10;
-/// The number of partitions, and that of schemas, at which a commit is made.
+/// The number of tables, that of partitions and that of schemas at which a commit is made.
 const MAX_OPEN: usize = 1000;
+/// The limit on the bytes that a name takes from a change event. A directory's name has at most 255.
+const MAX_NAME_BYTES: usize = 200;
+const NO_TABLE: &str = "the message is no change event with types, so a `tableName` with `*` gives it no table";
 
-struct IcebergSink {
-    catalog: Box<dyn Catalog>,
-    storage: Storage,
+pub(crate) struct IcebergSink {
+    shared: Shared,
+    client: Option<Rc<rest::Client>>,
+    /// The sink's full name.
+    name: String,
+    /// The key `tableName`.
+    pattern: String,
+    chooses_locations: bool,
     batching: Batching,
-    partition_by: Option<(String, Period)>,
-    truncates_nanos: bool,
-    /// The table for which the rows are made, if it exists.
-    table: Option<(Table, Layout)>,
-    batch: Batch,
-}
-
-/// What belongs to the next commit.
-#[derive(Default)]
-struct Batch {
-    /// What the table is known to have columns for.
-    fitted: Vec<Declared<'static>>,
-    rows: BTreeMap<Option<i32>, Rows>,
-    bytes: usize,
-    files: Vec<DataFile>,
+    /// The writers of this commit and the previous one, by the names of their tables.
+    writers: BTreeMap<String, Writer>,
+    /// The tables of this commit's change events, by the property that describes their source tables.
+    routes: BTreeMap<String, Option<String>>,
+    can_commit_again: bool,
 }
 
 impl IcebergSink {
-    fn make(config: &Config) -> Result<Box<dyn AppendingSink>, InvalidConfig> {
-        let (storage, table, own) = (Storage::new(config)?, config.text("tableName"), &config.instance);
-        let location = format!("{}/{}", storage.root, table.replace('.', "/"));
-        if table.split('.').any(|part| part.is_empty() || part.contains('/')) || storage.path(&location).is_err() {
+    pub(crate) fn new(config: &Config) -> Result<Self, InvalidConfig> {
+        let (storage, pattern, own) = (Storage::new(config)?, config.text("tableName"), &config.instance);
+        let location = format!("{}/{}", storage.root, pattern.replace('.', "/"));
+        if pattern.split('.').any(|part| part.is_empty() || part.contains('/')) || storage.path(&location).is_err() {
             return Err("`tableName` must be names with dots between them, and no path may have `..`".into());
         }
-        let name = format!("{}/{}/{}", own.tenant, own.namespace, own.name);
-        let catalog: Box<dyn Catalog> = match rest::Client::new(config)? {
-            Some(client) => {
-                let location = (config.is_set("directory") || config.is_set("pathPrefix")).then_some(location);
-                Box::new(RestCatalog::new(client, table, location, &name)?)
-            }
-            None => Box::new(PlainFiles::new(location, name)),
-        };
-        let period: Option<Period> = serde_json::from_value(config.text("partitionBy").to_lowercase().into()).ok();
+        let parts: Vec<_> = pattern.split('.').collect();
+        let wildcards = parts.iter().rev().take_while(|part| **part == "*").count().min(2);
+        if parts[..parts.len() - wildcards].contains(&"*") {
+            return Err("only the last part of `tableName`, or the last two, can be `*`".into());
+        }
+        let client = rest::Client::new(config, storage.is_vended())?.map(Rc::new);
+        if client.is_some() && parts.len() == 1 {
+            return Err("with a catalog, `tableName` is `NAMESPACE.TABLE`".into());
+        }
+        let period = Transform::try_from(config.text("partitionBy").to_lowercase()).ok();
         if period.is_none() && config.is_set("partitionColumn") {
             return Err("`partitionColumn` needs `partitionBy`".into());
         }
-        Ok(Box::new(IcebergSink {
-            catalog,
-            storage,
+        Ok(IcebergSink {
+            shared: Shared {
+                storage,
+                partition_by: period.map(|period| (config.text("partitionColumn").to_owned(), period)),
+                truncates_nanos: config.bool("truncateNanos"),
+            },
+            client,
+            name: format!("{}/{}/{}", own.tenant, own.namespace, own.name),
+            pattern: pattern.into(),
+            chooses_locations: config.is_set("directory") || config.is_set("pathPrefix"),
             batching: Batching {
                 max_records: config.count("batchSize"),
                 max_bytes: config.count("maxBatchBytes"),
                 max_delay: config.millis("batchTimeMs"),
                 ..Batching::default()
             },
-            partition_by: period.map(|period| (config.text("partitionColumn").to_owned(), period)),
-            truncates_nanos: config.bool("truncateNanos"),
-            table: None,
-            batch: Batch::default(),
-        }))
+            writers: BTreeMap::new(),
+            routes: BTreeMap::new(),
+            can_commit_again: false,
+        })
     }
 
-    /// Reads the table again. All rows must be in files, which stay valid under any later schema.
-    async fn reload(&mut self) -> Result<(), Error> {
-        assert!(self.batch.rows.is_empty(), "rows are written with the layout that they were made for");
-        let table = self.catalog.load(&self.storage).await?;
-        let identity = |table: &Table| (table.uuid.clone(), table.partitioning.clone());
-        if self.table.take().is_some_and(|(former, _)| Some(identity(&former)) != table.as_ref().map(identity)) {
-            return Err(Error::Unavailable("the table was dropped or partitioned anew during a commit".into()));
-        }
-        self.batch.fitted.clear();
-        let Some(table) = table else { return Ok(()) };
-        let found = table.partitioning.as_ref().map(|field| {
-            let nested = || Error::Unavailable("the sink cannot partition by a nested column".into());
-            Ok::<_, Error>((field.source(&table.schema).ok_or_else(nested)?.name.clone(), field.transform))
-        });
-        if found.transpose()? != self.partition_by && self.partition_by.is_some() {
-            return Err(Error::Unavailable("the table is partitioned in another way: remove `partitionBy`".into()));
-        }
-        let layout = Layout::new(&table.schema.fields)
-            .map_err(|error| Error::unavailable("cannot use the table's schema", &error))?;
-        self.table = Some((table, layout));
-        Ok(())
+    fn has_one_table(&self) -> bool {
+        self.pattern != "*" && !self.pattern.ends_with(".*")
     }
 
-    /// Creates or changes the table so that it has the columns for such rows.
-    async fn fit(&mut self, declared: Declared<'static>) -> Result<(), Error> {
-        let columns = declared.columns().map_err(|bad| Error::Unavailable(bad.0))?;
-        for _ in 0..ATTEMPTS {
-            let current = self.table.as_ref().map(|(table, _)| &table.schema);
-            let schema = current.unwrap_or(&Schema::default()).fitted(&columns).map_err(Error::Unavailable)?;
-            if current == Some(&schema) {
-                self.batch.fitted.push(declared);
-                return Ok(());
-            }
-            info!(columns = schema.fields.len(), "setting the schema of the table");
-            if current.is_some() {
-                self.write_files().await?;
-                self.catalog.set_schema(&self.storage, schema).await?;
-            } else {
-                let partitioning =
-                    self.partition_by.as_ref().map(|(column, period)| Partitioning::new(&schema, column, *period));
-                self.catalog
-                    .create(&self.storage, schema, partitioning.transpose().map_err(Error::Unavailable)?)
-                    .await?;
-            }
-            self.reload().await?;
+    /// Returns the name of the table for the records of a source table, or for those that have none.
+    pub(crate) fn table_for(&self, source: Option<&SourceTable>) -> Option<String> {
+        if self.has_one_table() {
+            return Some(self.pattern.clone());
         }
-        Err(contended())
+        let (source, mut parts) = (source?, self.pattern.split('.').map(str::to_owned).collect::<Vec<_>>());
+        for (part, name) in parts.iter_mut().rev().take_while(|part| *part == "*").zip([&source.name, &source.schema]) {
+            *part = plain_name(name);
+        }
+        Some(parts.join("."))
     }
 
-    /// Adds a row. The inner error says why it does not fit.
-    async fn push(&mut self, row: Row<'_>, conversion: Conversion) -> Result<Result<(), String>, Error> {
-        if !self.batch.fitted.iter().any(|known| known.is(&row.declared)) {
-            Box::pin(self.fit(row.declared.into_owned())).await?;
+    /// Reads a table unless this commit has done so, and returns its writer.
+    pub(crate) async fn writer(&mut self, table: &str) -> Result<(&mut Writer, &Shared), Error> {
+        if !self.writers.contains_key(table) {
+            let location = format!("{}/{}", self.shared.storage.root, table.replace('.', "/"));
+            let catalog: Box<dyn Catalog> = match &self.client {
+                Some(client) => {
+                    let location = self.chooses_locations.then_some(location);
+                    Box::new(RestCatalog::new(client.clone(), table, location, &self.name))
+                }
+                None => Box::new(PlainFiles::new(location, self.name.clone())),
+            };
+            self.writers.insert(table.into(), Writer::new(catalog));
         }
-        let (table, layout) = self.table.as_ref().expect("a table that fits exists");
-        let partition =
-            table.partitioning.as_ref().map_or(Ok(None), |field| field.of(&table.schema, &row.fields, conversion));
-        Ok(partition.and_then(|partition| {
-            let rows = self.batch.rows.entry(partition).or_insert_with(|| Rows::new(layout));
-            let (before, outcome) = (rows.bytes, rows.push(layout, &row.fields, conversion));
-            self.batch.bytes += rows.bytes - before;
-            outcome
-        }))
+        let label = (!self.has_one_table()).then_some(table);
+        let writer = self.writers.get_mut(table).expect("it has just been inserted");
+        if !writer.has_begun() {
+            Box::pin(writer.begin(&self.shared)).await.map_err(|error| about(label, error))?;
+        }
+        Ok((writer, &self.shared))
     }
 
-    async fn write_files(&mut self) -> Result<(), Error> {
-        let Some((table, layout)) = &self.table else { return Ok(()) };
-        self.batch.bytes = 0;
-        for (partition, rows) in std::mem::take(&mut self.batch.rows).into_iter().filter(|(_, rows)| rows.count > 0) {
-            let directory =
-                table.partitioning.as_ref().map(|field| field.directory(partition) + "/").unwrap_or_default();
-            let name = format!("{directory}{}.parquet", Uuid::new_v4());
-            let (location, count, metrics) = (self.catalog.location_of(&name), rows.count, rows.metrics(layout));
-            let content =
-                rows.into_file(layout).map_err(|error| Error::unavailable("cannot make a Parquet file", &error))?;
-            let bytes = content.len();
-            self.storage.write(&location, content).await?;
-            self.batch.files.push(DataFile { name, location, partition, rows: count, bytes, metrics });
-        }
-        Ok(())
+    fn sum(&self, count: impl Fn(&Writer) -> usize) -> usize {
+        self.writers.values().map(count).sum()
     }
 }
 
@@ -193,35 +152,55 @@ impl AppendingSink for IcebergSink {
     }
 
     fn connect(&mut self) -> Result<(), Error> {
-        self.storage.connect()?;
-        self.catalog.connect()
+        self.shared.storage.connect()?;
+        self.client.as_deref().map_or(Ok(()), rest::Client::connect)
     }
 
-    async fn begin(&mut self) -> Result<Option<String>, Error> {
-        (self.table, self.batch) = (None, Batch::default());
-        self.reload().await?;
-        Ok(self.table.as_ref().and_then(|(table, _)| table.positions.clone()))
+    async fn begin(&mut self) -> Result<(), Error> {
+        self.routes.clear();
+        self.writers.retain(|_, writer| writer.has_begun());
+        self.writers.values_mut().for_each(Writer::forget);
+        let Some(table) = self.table_for(None) else { return Ok(()) };
+        self.writer(&table).await.map(drop)
+    }
+
+    async fn positions(&mut self, properties: &[(String, String)]) -> Result<Option<&mut Positions>, Error> {
+        let table = self.table_for(None).or_else(|| {
+            let (_, types) = properties.iter().find(|(name, _)| name == change::TYPES)?;
+            if !self.routes.contains_key(types) {
+                let table = self.table_for(SourceTable::parse(types).ok().as_ref());
+                self.routes.insert(types.clone(), table);
+            }
+            self.routes[types].clone()
+        });
+        let Some(table) = table else { return Ok(None) };
+        Ok(Some(self.writer(&table).await?.0.positions()))
     }
 
     async fn append(&mut self, records: &[Record]) -> Result<Vec<Rejection>, Error> {
-        let mut rejections = Vec::new();
+        let (mut rejections, has_many) = (Vec::new(), !self.has_one_table());
         for (index, record) in records.iter().enumerate() {
             // The last entry of a commit may exceed its limits a little, so that it needs no files of its own.
-            if self.batch.bytes > self.batching.max_bytes + self.batching.max_bytes / 4
-                || self.batch.rows.len() > 2 * MAX_OPEN
+            if self.sum(Writer::bytes) > self.batching.max_bytes + self.batching.max_bytes / 4
+                || self.sum(Writer::partitions) > 2 * MAX_OPEN
             {
-                self.write_files().await?;
+                for writer in self.writers.values_mut() {
+                    writer.write_files(&self.shared).await?;
+                }
             }
-            let conversion =
-                Conversion { is_json: !record.value.is_binary_record(), truncates_nanos: self.truncates_nanos };
-            if let Some(row) = Row::of_untyped(record)
-                && self.push(row, conversion).await?.is_ok()
-            {
-                continue;
-            }
-            let outcome = match Row::of(record) {
-                Ok(row) => self.push(row, conversion).await?,
-                Err(bad) => Err(bad.0),
+            let outcome = match self.table_for(record.source_table()) {
+                Some(table) => {
+                    let (writer, shared) = self.writer(&table).await?;
+                    writer
+                        .append(shared, record)
+                        .await
+                        .map_err(|error| about(has_many.then_some(table.as_str()), error))?
+                }
+                // The message that ends a transaction has no row.
+                None if record.property(changes::TRANSACTION).is_some() && record.property(change::TYPES).is_none() => {
+                    Ok(())
+                }
+                None => Err(NO_TABLE.into()),
             };
             rejections.extend(outcome.err().map(|reason| Rejection { index, reason }));
         }
@@ -229,29 +208,40 @@ impl AppendingSink for IcebergSink {
     }
 
     fn is_full(&self) -> bool {
-        let Batch { fitted, rows, bytes, files } = &self.batch;
-        *bytes >= self.batching.max_bytes || rows.len().max(fitted.len()) >= MAX_OPEN || !files.is_empty()
+        self.sum(Writer::bytes) >= self.batching.max_bytes
+            || self.sum(Writer::partitions).max(self.sum(Writer::schemas)).max(self.routes.len()) >= MAX_OPEN
+            || self.writers.values().any(Writer::has_files)
     }
 
-    async fn commit(&mut self, positions: &Positions) -> Result<bool, Error> {
-        if self.table.is_none() {
-            self.fit(Declared::Nothing).await?;
-        }
-        self.write_files().await?;
-        for attempt in 1..=ATTEMPTS {
-            self.reload().await?;
-            let stored = self.table.as_ref().and_then(|(table, _)| table.positions.as_deref());
-            let Some(positions) = positions.after(stored)? else { return Ok(false) };
-            if self.catalog.append(&self.storage, &self.batch.files, positions).await? {
-                return Ok(true);
+    async fn commit(&mut self) -> Result<bool, Error> {
+        let has_many = !self.has_one_table();
+        for (table, writer) in &mut self.writers {
+            let outcome = writer.commit(&self.shared).await;
+            self.can_commit_again = writer.can_commit_again();
+            if !outcome.map_err(|error| about(has_many.then_some(table.as_str()), error))? {
+                return Ok(false);
             }
-            let random_ms = u64::from(Uuid::new_v4().as_bytes()[0]);
-            tokio::time::sleep(Duration::from_millis(attempt * random_ms)).await;
         }
-        Err(contended())
+        Ok(true)
+    }
+
+    fn can_commit_again(&self) -> bool {
+        self.can_commit_again
     }
 }
 
-fn contended() -> Error {
-    Error::Unavailable(format!("{ATTEMPTS} changes of the table in a row have met a conflict"))
+/// Makes a name of a change event safe as that of a directory. Two writers of one table would skip each other's messages,
+/// so it is also in lower case, which some catalogs make of every name.
+fn plain_name(name: &str) -> String {
+    let mut name = name.to_lowercase().replace(|one: char| !one.is_alphanumeric() && one != '-', "_");
+    name.truncate(name.floor_char_boundary(MAX_NAME_BYTES));
+    if name.is_empty() { "_".into() } else { name }
+}
+
+/// Names the table that an error is about, if the sink has several.
+fn about(table: Option<&str>, error: Error) -> Error {
+    match table {
+        Some(table) => Error::Unavailable(format!("table `{table}`: {error}")),
+        None => error,
+    }
 }

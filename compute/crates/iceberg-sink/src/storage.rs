@@ -8,7 +8,7 @@ use connector::{Config, Error, InvalidConfig};
 use reqwest::{Method, StatusCode};
 use uuid::Uuid;
 
-use crate::s3::Bucket;
+use crate::s3::{Bucket, Vended};
 
 pub(crate) struct Storage {
     /// The URL below which all files are, without a slash at its end.
@@ -29,6 +29,16 @@ impl Storage {
 
     pub(crate) fn connect(&mut self) -> Result<(), Error> {
         self.bucket.as_mut().map_or(Ok(()), Bucket::connect)
+    }
+
+    /// Returns whether the catalog must provide the credentials.
+    pub(crate) fn is_vended(&self) -> bool {
+        self.bucket.as_ref().is_some_and(|bucket| bucket.is_vended)
+    }
+
+    /// Takes the credentials for the table that has just been loaded, if there are none in the configuration.
+    pub(crate) fn accept(&self, vended: &Vended) -> Result<(), Error> {
+        self.bucket.as_ref().filter(|bucket| bucket.is_vended).map_or(Ok(()), |bucket| bucket.accept(vended))
     }
 
     /// Returns the path of a file, or the key of an object.
@@ -54,6 +64,33 @@ impl Storage {
             return Ok(None);
         }
         Ok(Some(reply.successful()?.body))
+    }
+
+    /// Returns the first of some files that does not exist.
+    pub(crate) async fn missing<'a>(&self, all: impl Iterator<Item = &'a String>) -> Result<Option<&'a str>, Error> {
+        for location in all {
+            let path = self.path(location)?;
+            let exists = match &self.bucket {
+                Some(bucket) => bucket.exists(path).await?,
+                None => on_disk("find", path, Path::try_exists).await?,
+            };
+            if !exists {
+                return Ok(Some(location));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether a directory is known to contain nothing.
+    pub(crate) async fn is_unused(&self, location: &str) -> bool {
+        let Ok(path) = self.path(location) else { return false };
+        let is_empty = |path: &Path| -> io::Result<bool> {
+            Ok(unless(ErrorKind::NotFound, fs::read_dir(path))?.is_none_or(|mut entries| entries.next().is_none()))
+        };
+        match &self.bucket {
+            Some(bucket) => bucket.is_unused(path).await == Ok(true),
+            None => on_disk("list", path, is_empty).await == Ok(true),
+        }
     }
 
     /// Writes a file whose name is unique, and which nobody reads before this returns.

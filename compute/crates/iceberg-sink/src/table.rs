@@ -2,7 +2,8 @@
 
 use connector::{Error, async_trait};
 
-use crate::partition::Partitioning;
+use crate::metrics::{Metrics, Modes};
+use crate::partition::{Partition, Partitioning};
 use crate::schema::Schema;
 use crate::storage::Storage;
 
@@ -10,8 +11,9 @@ pub(crate) struct Table {
     /// A table that is dropped and created again has another one.
     pub uuid: String,
     pub schema: Schema,
-    pub partitioning: Option<Partitioning>,
-    /// The positions of this sink.
+    pub partitioning: Vec<Partitioning>,
+    pub metrics: Modes,
+    /// The positions of this sink, as far as the table has their rows.
     pub positions: Option<String>,
 }
 
@@ -20,28 +22,22 @@ pub(crate) struct DataFile {
     /// The path below the table's data.
     pub name: String,
     pub location: String,
-    pub partition: Option<i32>,
+    pub partition: Partition,
     pub rows: usize,
     pub bytes: usize,
     pub metrics: Vec<Metrics>,
-}
-
-pub(crate) struct Metrics {
-    pub id: i32,
-    pub nulls: usize,
-    /// The lowest and the highest value, little-endian.
-    pub bounds: [Vec<u8>; 2],
 }
 
 /// Each change applies to the table as it was last loaded, and has no effect if another writer was faster. After an
 /// error its outcome is unknown.
 #[async_trait(?Send)]
 pub(crate) trait Catalog {
-    fn connect(&mut self) -> Result<(), Error> {
+    async fn load(&mut self, storage: &Storage) -> Result<Option<Table>, Error>;
+
+    /// Gives the storage fresh credentials for this table, if the catalog vends them. It does not load the table anew.
+    async fn renew_credentials(&self, _storage: &Storage) -> Result<(), Error> {
         Ok(())
     }
-
-    async fn load(&mut self, storage: &Storage) -> Result<Option<Table>, Error>;
 
     /// The columns may get other ids.
     async fn create(

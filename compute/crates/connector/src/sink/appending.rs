@@ -1,7 +1,8 @@
 //! Runs a sink that appends each message exactly once, by committing its [`Positions`] together with the records.
 //!
-//! The sink converts records as they come, so only their ids wait for the commit. After a failure the broker delivers
-//! all that is unacknowledged again, and the stored positions tell what the target has.
+//! The sink converts records as they come, so only their ids wait for the commit. A commit that fails is repeated.
+//! After any other failure the broker delivers all that is unacknowledged again, and the stored positions tell what the
+//! target has.
 //!
 //! **Invariant:** a message is acknowledged only when a stored position covers it. Its dead letter is stored before that.
 
@@ -30,8 +31,11 @@ pub trait AppendingSink {
     /// Replaces the connections. It is called first, and after each error.
     fn connect(&mut self) -> Result<(), Error>;
 
-    /// Forgets the records that are not committed, and returns the stored positions.
-    async fn begin(&mut self) -> Result<Option<String>, Error>;
+    /// Forgets the records that are not committed, and the positions that it has read.
+    async fn begin(&mut self) -> Result<(), Error>;
+
+    /// Returns the positions of the table that takes a message with these properties, or `None` if no table does.
+    async fn positions(&mut self, properties: &[(String, String)]) -> Result<Option<&mut Positions>, Error>;
 
     /// Adds records to the next commit, and returns those that can never be written.
     async fn append(&mut self, records: &[Record]) -> Result<Vec<Rejection>, Error>;
@@ -39,12 +43,15 @@ pub trait AppendingSink {
     /// Returns whether the commit should not wait for more records.
     fn is_full(&self) -> bool;
 
-    /// Stores the records and [the new positions](Positions::after) in one step, which must fail if the stored positions
-    /// have changed since they were read. Returns false if there are no new positions, and nothing is stored.
+    /// Stores the records of each table and [its new positions](Positions::after) in one step, which must fail if the
+    /// stored positions have changed since they were read. Returns false if they have, and that table has got nothing.
     ///
     /// # Errors
     /// The outcome is unknown.
-    async fn commit(&mut self, positions: &Positions) -> Result<bool, Error>;
+    async fn commit(&mut self) -> Result<bool, Error>;
+
+    /// Returns whether a commit that has failed can be repeated. Beginning anew would store its records once more.
+    fn can_commit_again(&self) -> bool;
 }
 
 struct Driver {
@@ -116,14 +123,16 @@ impl Driver {
             match self.attempt().await {
                 Err(Interruption::Fatal(fatal)) => return fatal,
                 Err(Interruption::Overtaken) => info!("another instance has written the messages first"),
-                Err(Interruption::Failed(error)) => {
-                    self.status.unavailable(&error.to_string());
-                    self.failures = self.failures.saturating_add(1);
-                    sleep(backoff::delay(self.failures)).await;
-                }
+                Err(Interruption::Failed(error)) => self.pause(&error).await,
             }
             self.consumer.redeliver_unacknowledged();
         }
+    }
+
+    async fn pause(&mut self, error: &Error) {
+        self.status.unavailable(&error.to_string());
+        self.failures = self.failures.saturating_add(1);
+        sleep(backoff::delay(self.failures)).await;
     }
 
     async fn attempt(&mut self) -> Result<Infallible, Interruption> {
@@ -155,7 +164,7 @@ impl Driver {
     /// Writes and acknowledges an entry, and those that follow it until the commit is due. It may leave the first
     /// entry of the next commit in `entry`.
     async fn commit_from(&mut self, entry: &mut Vec<Message>) -> Result<(), Interruption> {
-        let mut positions = Positions::parse(self.sink.begin().await?.as_deref()).map_err(Error::Unavailable)?;
+        self.sink.begin().await?;
         let Batching { max_records, max_delay, .. } = self.sink.batching();
         let (mut ids, mut new, mut written, due) = (Vec::new(), Vec::new(), 0, Instant::now() + max_delay);
         loop {
@@ -165,11 +174,7 @@ impl Driver {
             }
             for message in entry.drain(..) {
                 ids.push(message.id());
-                let (topic, id) = (message.topic(), message.id().id());
-                let at = (id.ledger_id, id.entry_id, id.batch_index);
-                if !is_part_of(topic, &self.dead_letters.name)
-                    && positions.admit(topic, at, message.publish_time_ms()).map_err(Error::Unavailable)?
-                {
+                if !is_part_of(message.topic(), &self.dead_letters.name) && self.admit(&message).await? {
                     new.push(message);
                 }
             }
@@ -179,7 +184,7 @@ impl Driver {
                 break;
             }
         }
-        if positions.has_new() && !self.sink.commit(&positions).await? {
+        if !self.commit().await? {
             return Err(Interruption::Overtaken);
         }
         self.status.stats.lock().processed(written);
@@ -187,6 +192,24 @@ impl Driver {
         ids.into_iter().for_each(|id| _ = self.consumer.acknowledge(id));
         self.consumer.flush_acknowledgements();
         Ok(())
+    }
+
+    /// Returns whether a message belongs to this commit. The sink judges one that no table takes.
+    async fn admit(&mut self, message: &Message) -> Result<bool, Error> {
+        let Some(positions) = self.sink.positions(&message.properties).await? else { return Ok(true) };
+        let id = message.id().id();
+        let at = (id.ledger_id, id.entry_id, id.batch_index);
+        positions.admit(message.topic(), at, message.publish_time_ms()).map_err(Error::Unavailable)
+    }
+
+    async fn commit(&mut self) -> Result<bool, Error> {
+        loop {
+            match self.sink.commit().await {
+                Err(error) if self.sink.can_commit_again() => self.pause(&error).await,
+                outcome => return outcome,
+            }
+            self.sink.connect()?;
+        }
     }
 
     /// Takes messages of one entry, and returns the number of records that the sink has accepted.

@@ -1,7 +1,8 @@
 //! Decides which messages a target that is only appended to has already. This module does no I/O.
 //!
 //! The target stores, with each commit, the range of messages that it has of every partition:
-//! `{"version":1,"topics":{"NAME":{"first":[ledger,entry,index],"last":[…],"newestMs":…}}}`.
+//! `{"version":1,"topics":{"NAME":{"first":[ledger,entry,index],"last":[…],"newestMs":…}}}`. Version 2 adds the
+//! `gaps` that a rollback of the target has left in a range, and is written only if there are any.
 //!
 //! **Invariant:** a commit continues each of its partitions exactly where the stored range ends.
 
@@ -11,24 +12,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 
-const VERSION: u32 = 1;
-
 /// Ledger, entry and batch index.
-pub(super) type Position = (i64, i64, i32);
+type Position = (i64, i64, i32);
+
+const BEFORE_ALL: Position = (-1, -1, -1);
 
 /// The stored ranges when a commit was begun, and those that it extends.
+#[derive(Default)]
 pub struct Positions {
     stored: BTreeMap<String, Range>,
     extended: BTreeMap<String, Range>,
 }
 
-#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Range {
     first: Position,
     last: Position,
     /// The latest publish time. Another cluster, or one that has started afresh, has the same ids for other messages.
     newest_ms: u64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    gaps: Vec<Gap>,
+}
+
+/// Messages within a range that the target has lost.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Gap {
+    after: Position,
+    last: Position,
+    /// A replay has written `after`, and goes on from there.
+    is_replaying: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -38,10 +52,12 @@ struct Stored {
 }
 
 impl Positions {
-    pub(super) fn parse(text: Option<&str>) -> Result<Self, String> {
+    /// # Errors
+    /// The text is invalid, or of an unknown version.
+    pub fn parse(text: Option<&str>) -> Result<Self, String> {
         let stored = match text.map(serde_json::from_str) {
             None => BTreeMap::new(),
-            Some(Ok(Stored { version: VERSION, topics })) => topics,
+            Some(Ok(Stored { version: 1 | 2, topics })) => topics,
             Some(_) => {
                 return Err("the stored positions are invalid, or a newer version of Hulse has written them".into());
             }
@@ -49,14 +65,40 @@ impl Positions {
         Ok(Positions { stored, extended: BTreeMap::new() })
     }
 
-    /// Returns whether a message is new, in which case it belongs to this commit.
-    pub(super) fn admit(&mut self, topic: &str, at: Position, publish_time_ms: u64) -> Result<bool, String> {
-        let range = match self.extended.get(topic).or_else(|| self.stored.get(topic)) {
-            None => Range { first: at, last: at, newest_ms: publish_time_ms },
-            Some(range) if at > range.last => {
-                Range { last: at, newest_ms: range.newest_ms.max(publish_time_ms), ..*range }
+    /// Returns the positions of a target that has committed `newest`, and was then rolled back to `kept`. What lies
+    /// between is written when it is replayed, also after newer messages.
+    ///
+    /// # Errors
+    /// As [`parse`](Self::parse).
+    pub fn rolled_back(newest: &str, kept: Option<&str>) -> Result<String, String> {
+        let mut topics = Self::parse(kept)?.stored;
+        // A replay that was going on then has moved on since.
+        topics.values_mut().flat_map(|range| &mut range.gaps).for_each(|gap| gap.is_replaying = false);
+        for (topic, lost) in Self::parse(Some(newest))?.stored {
+            let nothing = Range { first: BEFORE_ALL, last: BEFORE_ALL, newest_ms: 0, gaps: Vec::new() };
+            let range = topics.entry(topic).or_insert(nothing);
+            if lost.last > range.last {
+                range.gaps.push(Gap { after: range.last, last: lost.last, is_replaying: false });
+                (range.last, range.newest_ms) = (lost.last, range.newest_ms.max(lost.newest_ms));
             }
-            Some(range) if at >= range.first && publish_time_ms <= range.newest_ms => return Ok(false),
+        }
+        Ok(text_of(topics))
+    }
+
+    /// Returns whether a message is new, in which case it belongs to this commit.
+    ///
+    /// # Errors
+    /// The message is neither new nor one that was written.
+    pub fn admit(&mut self, topic: &str, at: Position, publish_time_ms: u64) -> Result<bool, String> {
+        let range = match self.extended.get(topic).or_else(|| self.stored.get(topic)) {
+            None => Range { first: at, last: at, newest_ms: publish_time_ms, gaps: Vec::new() },
+            Some(range) if at > range.last => {
+                Range { last: at, newest_ms: range.newest_ms.max(publish_time_ms), ..range.clone() }
+            }
+            Some(range) if at >= range.first && publish_time_ms <= range.newest_ms => {
+                let Some(filled) = range.filled(at) else { return Ok(false) };
+                filled
+            }
             Some(_) => {
                 return Err(format!(
                     "message {at:?} of {topic} is before the stored position, but was never written: if the subscription \
@@ -71,7 +113,7 @@ impl Positions {
         Ok(true)
     }
 
-    pub(super) fn has_new(&self) -> bool {
+    pub fn has_new(&self) -> bool {
         !self.extended.is_empty()
     }
 
@@ -82,12 +124,32 @@ impl Positions {
     pub fn after(&self, current: Option<&str>) -> Result<Option<String>, Error> {
         let mut topics = Self::parse(current).map_err(Error::Unavailable)?.stored;
         for (topic, range) in &self.extended {
-            if topics.insert(topic.clone(), *range).as_ref() != self.stored.get(topic) {
+            if topics.insert(topic.clone(), range.clone()).as_ref() != self.stored.get(topic) {
                 return Ok(None);
             }
         }
-        Ok(Some(serde_json::to_string(&Stored { version: VERSION, topics }).expect("it has only strings and numbers")))
+        Ok(Some(text_of(topics)))
     }
+}
+
+impl Range {
+    /// Returns the range that has a message of one of its gaps, or `None` if the message is in none.
+    fn filled(&self, at: Position) -> Option<Range> {
+        let index = self.gaps.iter().position(|gap| gap.after < at && at <= gap.last)?;
+        let (mut range, gap) = (self.clone(), self.gaps[index]);
+        range.gaps[index] = Gap { after: at, is_replaying: true, ..gap };
+        // Ids do not tell whether a replay has begun with the first message of the gap.
+        if !gap.is_replaying {
+            range.gaps.push(Gap { last: (at.0, at.1, at.2.saturating_sub(1)), ..gap });
+        }
+        range.gaps.retain(|gap| gap.after < gap.last);
+        Some(range)
+    }
+}
+
+fn text_of(topics: BTreeMap<String, Range>) -> String {
+    let version = if topics.values().all(|range| range.gaps.is_empty()) { 1 } else { 2 };
+    serde_json::to_string(&Stored { version, topics }).expect("it has only strings and numbers")
 }
 
 #[cfg(test)]
@@ -108,7 +170,21 @@ mod tests {
         {
             assert_eq!(stored().admit("t", at, time).ok(), expected, "{at:?} {time}");
         }
-        assert!(Positions::parse(Some(&GOLDEN.replacen('1', "2", 1))).is_err() && Positions::parse(Some("")).is_err());
+        assert!(Positions::parse(Some(&GOLDEN.replacen('1', "3", 1))).is_err() && Positions::parse(Some("")).is_err());
+    }
+
+    #[test]
+    fn what_a_rollback_has_removed_is_written_once_by_any_replays() {
+        let newest = GOLDEN.replace("[4,0,2]", "[4,4,-1]");
+        let mut stored = Positions::rolled_back(&newest, Some(GOLDEN)).unwrap();
+        let gaps = r#"70,"gaps":[{"after":[4,0,2],"last":[4,4,-1],"isReplaying":false}]"#;
+        assert_eq!(stored, newest.replacen('1', "2", 1).replace("70", gaps));
+        for (delivered, expected) in [(5..6, vec![5]), (3..4, vec![3]), (0..7, vec![1, 2, 4, 6]), (0..7, vec![])] {
+            let mut positions = Positions::parse(Some(&stored)).unwrap();
+            let written: Vec<_> = delivered.filter(|entry| positions.admit("t", (4, *entry, -1), 1).unwrap()).collect();
+            assert_eq!(written, expected);
+            stored = positions.after(Some(&stored)).unwrap().unwrap();
+        }
     }
 
     /// Three instances read two partitions at once. They are sent back, and lose acknowledgements.

@@ -1,12 +1,15 @@
 //! The requests to a REST catalog, with its sign-in and its prefix.
 
+use std::cell::RefCell;
+
 use connector::{Config, Error, InvalidConfig, Key, Value};
 use reqwest::header::{CONTENT_TYPE, HeaderValue};
-use reqwest::{Method, StatusCode};
+use reqwest::{Method, RequestBuilder, StatusCode};
 use url::{Url, form_urlencoded};
 use web_connectors::transport::{self, Reply, Transport};
 
 use crate::REQUEST_TIME;
+use crate::signing::Signer;
 
 pub(crate) const KEYS: &[Key] = &[
     Key::text(
@@ -19,24 +22,31 @@ pub(crate) const KEYS: &[Key] = &[
     Key::text("clientSecret", "Its secret.").secret(),
     Key::text("oauth2ServerUri", "The token endpoint, if it is not the catalog's own."),
     Key::text("scope", "The scope of the token.").default("catalog"),
+    Key::text(
+        "catalogSigningName",
+        "The service, such as `glue`, for which requests to the catalog are signed with SigV4 and the bucket's key.",
+    ),
 ];
 
 /// How much of the answer to a change is read. It has all snapshots of the table, and only its status or error is needed.
 const CHANGE_REPLY_BYTES: usize = 1 << 20;
 
+/// All tables of a sink share one client.
 pub(crate) struct Client {
-    transport: Transport,
+    transport: RefCell<Transport>,
     url: Url,
     warehouse: Option<String>,
     /// The token endpoint and the form for it.
     sign_in: Option<(Url, String)>,
-    authorization: Option<HeaderValue>,
+    authorization: RefCell<Option<HeaderValue>>,
+    signer: Option<Signer>,
+    wants_credentials: bool,
     /// The URL with the catalog's prefix, once that is known.
-    base: Option<Url>,
+    base: RefCell<Option<Url>>,
 }
 
 impl Client {
-    pub(crate) fn new(config: &Config) -> Result<Option<Self>, InvalidConfig> {
+    pub(crate) fn new(config: &Config, wants_credentials: bool) -> Result<Option<Self>, InvalidConfig> {
         for (key, needed) in [
             ("warehouse", "catalogUri"),
             ("token", "catalogUri"),
@@ -45,10 +55,19 @@ impl Client {
             ("clientSecret", "clientId"),
             ("oauth2ServerUri", "clientId"),
             ("scope", "clientId"),
+            ("catalogSigningName", "catalogUri"),
+            ("catalogSigningName", "accessKeyId"),
         ] {
             if config.is_set(key) && !config.is_set(needed) {
                 return Err(format!("`{key}` needs `{needed}`").into());
             }
+        }
+        let service = config.optional("catalogSigningName");
+        if service.is_some() && (config.is_set("token") || config.is_set("clientId")) {
+            return Err("a signed request has no token: remove `catalogSigningName`, or `token` and `clientId`".into());
+        }
+        if service.is_some_and(|name| !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')) {
+            return Err("the key `catalogSigningName` must be a plain name".into());
         }
         let parse = |key| config.optional(key).map(|url| transport::parse_url(key, url)).transpose();
         let Some(url) = parse("catalogUri")?.map(|url| transport::join(&url, &["v1"])) else { return Ok(None) };
@@ -58,33 +77,42 @@ impl Client {
             form.append_pair(name, config.text(key));
         }
         Ok(Some(Client {
-            transport: Transport::new(config)?,
+            transport: Transport::new(config)?.into(),
             url,
             warehouse: config.optional("warehouse").map(Into::into),
             sign_in: config.is_set("clientId").then(|| (endpoint, form.finish())),
-            authorization: config.optional("token").map(bearer).transpose()?,
-            base: None,
+            authorization: config.optional("token").map(bearer).transpose()?.into(),
+            signer: service.and_then(|service| Signer::of(config, service)),
+            wants_credentials,
+            base: RefCell::default(),
         }))
     }
 
-    pub(super) fn connect(&mut self) -> Result<(), Error> {
-        self.base = None;
+    pub(crate) fn connect(&self) -> Result<(), Error> {
+        self.base.take();
         let secure = self.sign_in.as_ref().map(|(url, _)| url).filter(|url| url.scheme() == "https");
-        self.transport.reset(secure.unwrap_or(&self.url))
+        self.transport.borrow_mut().reset(secure.unwrap_or(&self.url))
     }
 
-    /// Sends a POST if there is a body, and otherwise asks for a table without its old snapshots.
-    pub(super) async fn call(&mut self, path: &[&str], body: Option<Value>) -> Result<Reply, Error> {
+    pub(super) async fn get(&self, path: &[&str], query: &str) -> Result<Reply, Error> {
+        let mut url = self.url_of(path).await?;
+        url.set_query(Some(query));
+        self.send(&url, None).await
+    }
+
+    pub(super) async fn post(&self, path: &[&str], body: &Value) -> Result<Reply, Error> {
+        self.send(&self.url_of(path).await?, Some(body)).await
+    }
+
+    async fn url_of(&self, path: &[&str]) -> Result<Url, Error> {
         let base = match self.base.take() {
             Some(base) => base,
             None => self.find_base().await?,
         };
-        let mut url = transport::join(self.base.insert(base), path);
-        url.set_query(body.is_none().then_some("snapshots=refs"));
-        self.send(&url, body.as_ref()).await
+        Ok(transport::join(self.base.borrow_mut().insert(base), path))
     }
 
-    async fn find_base(&mut self) -> Result<Url, Error> {
+    async fn find_base(&self) -> Result<Url, Error> {
         let mut url = transport::join(&self.url, &["config"]);
         if let Some(warehouse) = &self.warehouse {
             url.query_pairs_mut().append_pair("warehouse", warehouse);
@@ -97,31 +125,40 @@ impl Client {
         Ok(base)
     }
 
-    async fn send(&mut self, url: &Url, body: Option<&Value>) -> Result<Reply, Error> {
-        let max_bytes = if body.is_some() { CHANGE_REPLY_BYTES } else { transport::MAX_REPLY_BYTES };
-        let send = |this: &Self| {
-            let request = match body {
-                None => this.transport.request(Method::GET, url.clone()),
-                Some(body) => this.transport.request(Method::POST, url.clone()).body(body.to_string()),
-            };
-            let request = request.header(CONTENT_TYPE, "application/json").timeout(REQUEST_TIME);
-            transport::send_within(transport::authorized(request, this.authorization.as_ref()), max_bytes)
+    fn request(&self, url: &Url, body: Option<&Value>) -> Result<RequestBuilder, Error> {
+        let (transport, url) = (self.transport.borrow(), url.clone());
+        let mut request = match (&self.signer, body.map(Value::to_string)) {
+            (None, None) => transport.request(Method::GET, url),
+            (None, Some(body)) => transport.request(Method::POST, url).body(body),
+            (Some(signer), None) => signer.request(&transport, Method::GET, url, None, Vec::new())?,
+            (Some(signer), Some(body)) => signer.request(&transport, Method::POST, url, None, body.into_bytes())?,
         };
-        let Some((endpoint, form)) = self.sign_in.clone() else { return send(self).await };
-        if self.authorization.is_some() {
-            let reply = send(self).await?;
+        if self.wants_credentials {
+            request = request.header("x-iceberg-access-delegation", "vended-credentials");
+        }
+        let request = request.header(CONTENT_TYPE, "application/json").timeout(REQUEST_TIME);
+        Ok(transport::authorized(request, self.authorization.borrow().as_ref()))
+    }
+
+    async fn send(&self, url: &Url, body: Option<&Value>) -> Result<Reply, Error> {
+        let max_bytes = if body.is_some() { CHANGE_REPLY_BYTES } else { transport::MAX_REPLY_BYTES };
+        let send = async || transport::send_within(self.request(url, body)?, max_bytes).await;
+        let Some((endpoint, form)) = self.sign_in.clone() else { return send().await };
+        let has_token = self.authorization.borrow().is_some();
+        if has_token {
+            let reply = send().await?;
             // The specification also has 419 for a token that has expired.
             if reply.status != StatusCode::UNAUTHORIZED && reply.status != 419 {
                 return Ok(reply);
             }
         }
-        let sign_in = self.transport.request(Method::POST, endpoint).body(form).timeout(REQUEST_TIME);
+        let sign_in = self.transport.borrow().request(Method::POST, endpoint).body(form).timeout(REQUEST_TIME);
         let reply = transport::send(sign_in.header(CONTENT_TYPE, "application/x-www-form-urlencoded")).await?;
         // The answer is not quoted, because it may have a token.
         let token = reply.json::<Value>().ok().and_then(|answer| bearer(answer["access_token"].as_str()?).ok());
         let refused = || Error::Unavailable(format!("cannot sign in to the catalog: {} and no token", reply.status));
-        self.authorization = Some(token.ok_or_else(refused)?);
-        send(self).await
+        self.authorization.replace(Some(token.ok_or_else(refused)?));
+        send().await
     }
 }
 

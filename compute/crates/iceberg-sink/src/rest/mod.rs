@@ -2,20 +2,29 @@
 //!
 //! The positions are a property of the table, because maintenance removes snapshots with their summaries. A commit cannot
 //! require a property's value. So the property changes only together with a new snapshot, and the commit requires its parent.
+//! `history` checks that a rollback has not removed that snapshot.
 
 mod client;
+mod history;
+mod metadata;
+mod snapshot;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::UNIX_EPOCH;
 
-use connector::{Error, Value, async_trait, json};
+use connector::{Error, Positions, Value, async_trait, json};
 use reqwest::StatusCode;
-use serde::Deserialize;
+use tracing::warn;
 use uuid::Uuid;
 use web_connectors::transport::{MAX_REPLY_BYTES, Reply};
 
 pub(crate) use self::client::{Client, KEYS};
-use crate::manifest::Append;
+use self::history::{Latest, Verdict};
+use self::metadata::{Loaded, Metadata};
+use self::snapshot::{Parts, Prepared};
+use crate::manifest;
+use crate::metrics::Modes;
 use crate::partition::Partitioning;
 use crate::schema::Schema;
 use crate::storage::Storage;
@@ -25,73 +34,146 @@ use crate::table::{Catalog, DataFile, Table};
 const LEVEL_SEPARATOR: &str = "\x1f";
 
 pub(crate) struct RestCatalog {
-    client: Client,
+    client: Rc<Client>,
     namespace: String,
     name: String,
     /// The location of a new table, unless the catalog chooses it.
     location: Option<String>,
-    /// The name of the property with the positions.
-    property: String,
+    sink: String,
+    /// The names of the properties with the positions, and with the commit that has stored them.
+    positions_property: String,
+    commit_property: String,
     loaded: Metadata,
-}
-
-#[derive(Deserialize)]
-struct Loaded {
-    metadata: Metadata,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "kebab-case")]
-struct Metadata {
-    format_version: u32,
-    table_uuid: String,
-    location: String,
-    last_sequence_number: i64,
-    last_updated_ms: u64,
-    last_column_id: i32,
-    current_schema_id: i64,
-    schemas: Vec<Value>,
-    default_spec_id: i64,
-    partition_specs: Vec<Value>,
-    properties: BTreeMap<String, String>,
-    current_snapshot_id: Option<i64>,
-    snapshots: Vec<Snapshot>,
-    refs: BTreeMap<String, serde_json::Map<String, Value>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "kebab-case")]
-struct Snapshot {
-    snapshot_id: i64,
-    manifest_list: String,
-    summary: BTreeMap<String, String>,
+    /// The snapshot of a commit that has not succeeded, and what it was made of.
+    prepared: Option<(Value, Prepared)>,
+    unmergeable: BTreeSet<String>,
+    /// The table's last sequence number when a rollback was logged.
+    reported: Option<i64>,
 }
 
 impl RestCatalog {
-    pub(crate) fn new(client: Client, table: &str, location: Option<String>, sink: &str) -> Result<Self, String> {
-        let (namespace, name) = table.rsplit_once('.').ok_or("with a catalog, `tableName` is `NAMESPACE.TABLE`")?;
-        let (namespace, property) = (namespace.replace('.', LEVEL_SEPARATOR), format!("hulse.positions.{sink}"));
-        Ok(RestCatalog { client, namespace, name: name.into(), location, property, loaded: Metadata::default() })
+    pub(crate) fn new(client: Rc<Client>, table: &str, location: Option<String>, sink: &str) -> Self {
+        let (namespace, name) = table.rsplit_once('.').unwrap_or(("", table));
+        RestCatalog {
+            client,
+            namespace: namespace.replace('.', LEVEL_SEPARATOR),
+            name: name.into(),
+            location,
+            sink: sink.into(),
+            positions_property: format!("hulse.positions.{sink}"),
+            commit_property: format!("hulse.commit.{sink}"),
+            loaded: Metadata::default(),
+            prepared: None,
+            unmergeable: BTreeSet::new(),
+            reported: None,
+        }
     }
 
-    async fn call(&mut self, body: Option<Value>) -> Result<Reply, Error> {
-        self.client.call(&["namespaces", &self.namespace, "tables", &self.name], body).await
+    fn path(&self) -> [&str; 4] {
+        ["namespaces", &self.namespace, "tables", &self.name]
     }
 
-    async fn commit(&mut self, mut requirements: Vec<Value>, updates: Value) -> Result<bool, Error> {
+    async fn commit(&self, mut requirements: Vec<Value>, updates: Value) -> Result<bool, Error> {
         requirements.push(json!({"type": "assert-table-uuid", "uuid": self.loaded.table_uuid}));
-        was_first(self.call(Some(json!({"requirements": requirements, "updates": updates}))).await?)
+        was_first(self.client.post(&self.path(), &json!({"requirements": requirements, "updates": updates})).await?)
+    }
+
+    fn accept(&mut self, storage: &Storage, reply: &Reply) -> Result<(), Error> {
+        let loaded: Loaded = reply.json()?;
+        let table = &loaded.metadata;
+        if !matches!(table.format_version, 2 | 3) {
+            let version = table.format_version;
+            return Err(Error::Unavailable(format!(
+                "the table has format version {version}, and the sink writes 2 and 3"
+            )));
+        }
+        if table.properties.contains_key("encryption.key-id") {
+            return Err(Error::Unavailable("the table is encrypted, and the sink writes only plain files".into()));
+        }
+        storage.path(&table.location_of("data", ""))?;
+        storage.accept(&loaded.vended())?;
+        self.loaded = loaded.metadata;
+        Ok(())
+    }
+
+    fn latest(&self) -> Result<Option<Latest>, Error> {
+        self.loaded.properties.get(&self.commit_property).map(|text| Latest::parse(text)).transpose()
+    }
+
+    fn verdict(&self) -> Result<Verdict<'_>, Error> {
+        if !self.loaded.properties.contains_key(&self.positions_property) {
+            return Ok(Verdict::Kept);
+        }
+        history::judge(&self.loaded, &self.sink, self.latest()?)
+    }
+
+    /// Returns the positions, without the messages whose rows a rollback has removed.
+    async fn positions(&mut self, storage: &Storage) -> Result<Option<String>, Error> {
+        let Some(newest) = self.loaded.properties.get(&self.positions_property) else { return Ok(None) };
+        let doubt = || {
+            let Self { positions_property, commit_property, .. } = &*self;
+            let mut reason = format!(
+                "the table was rolled back or replaced, and its history does not tell which messages it still has: \
+                remove its property `{positions_property}` to write all that you replay"
+            );
+            if self.loaded.properties.contains_key(commit_property) {
+                reason += &format!(", or `{commit_property}` if it lacks none");
+            }
+            Error::Unavailable(reason)
+        };
+        let list = match self.verdict()? {
+            Verdict::Kept | Verdict::Assumed => return Ok(Some(newest.clone())),
+            Verdict::Doubt => return Err(doubt()),
+            Verdict::RolledBack(None) => None,
+            Verdict::RolledBack(Some(own)) => Some(storage.read(&own.manifest_list).await?.ok_or_else(doubt)?),
+        };
+        let kept = list.as_deref().map(|list| manifest::positions_in(list).ok_or_else(doubt)).transpose()?;
+        let positions = Positions::rolled_back(newest, kept).map_err(Error::Unavailable)?;
+        let at = self.loaded.last_sequence_number;
+        if self.reported.replace(at) != Some(at) {
+            warn!(table = self.name, "the table was rolled back; replay the topics to write the removed rows again");
+        }
+        Ok(Some(positions))
+    }
+
+    /// Returns the location for a new table, or `None` to leave it to the catalog. A table that was renamed keeps the
+    /// location of its former name, and removing the orphan files of one of two tables there would destroy the other.
+    async fn unused_location(&self, storage: &Storage, request: &Value) -> Result<Option<String>, Error> {
+        let usual = match &self.location {
+            Some(location) => location.clone(),
+            None => {
+                let mut staged = request.clone();
+                staged["stage-create"] = true.into();
+                let reply = self.client.post(&self.path()[..3], &staged).await?;
+                // Not every catalog can stage a table. An outage must not be taken for that.
+                let is_outage = matches!(reply.status.as_u16(), 408 | 429 | 500 | 502..=504);
+                let reply = if is_outage { reply.successful()? } else { reply };
+                let Ok(Loaded { metadata, .. }) = reply.json() else {
+                    warn!(
+                        table = self.name,
+                        "the catalog cannot stage a table, which may get a renamed one's location: set `pathPrefix`"
+                    );
+                    return Ok(None);
+                };
+                let location = metadata.location.trim_end_matches('/');
+                // The catalog has made any other location unique itself.
+                if !location.to_lowercase().ends_with(&format!("/{}", self.name.to_lowercase())) {
+                    return Ok(None);
+                }
+                location.to_owned()
+            }
+        };
+        if storage.is_unused(&usual).await {
+            return Ok(self.location.clone());
+        }
+        Ok(Some(format!("{usual}-{}", Uuid::new_v4().simple())))
     }
 }
 
 #[async_trait(?Send)]
 impl Catalog for RestCatalog {
-    fn connect(&mut self) -> Result<(), Error> {
-        self.client.connect()
-    }
-
     async fn load(&mut self, storage: &Storage) -> Result<Option<Table>, Error> {
-        let reply = self.call(None).await?;
+        let reply = self.client.get(&self.path(), "snapshots=refs").await?;
         if reply.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
@@ -100,39 +182,51 @@ impl Catalog for RestCatalog {
             let limit = MAX_REPLY_BYTES >> 20;
             return Err(Error::Unavailable(format!("the table's metadata is above {limit} MiB: expire its snapshots")));
         }
-        self.loaded = reply.json::<Loaded>()?.metadata;
-        let table = &self.loaded;
-        if table.format_version != 2 {
-            return Err(Error::Unavailable(format!(
-                "the table has format version {}, and the sink writes 2",
-                table.format_version
-            )));
+        self.accept(storage, &reply)?;
+        if !matches!(self.verdict()?, Verdict::Kept) {
+            let reply = self.client.get(&self.path(), "snapshots=all").await?.successful()?;
+            // A history that is too long to read is judged like one that has expired.
+            if !reply.is_cut {
+                self.accept(storage, &reply)?;
+            }
         }
-        storage.path(&self.location_of(""))?;
-        let fields = Vec::deserialize(&table.schema()["fields"]);
-        let fields = fields.map_err(|error| Error::unavailable("cannot use the table's schema", &error))?;
+        let (positions, table) = (self.positions(storage).await?, &self.loaded);
         Ok(Some(Table {
             uuid: table.table_uuid.clone(),
-            schema: Schema { fields, last_column_id: table.last_column_id },
+            schema: Schema { fields: table.columns()?, last_column_id: table.last_column_id },
             partitioning: table.partitioning()?,
-            positions: table.properties.get(&self.property).cloned(),
+            metrics: Modes::new(&table.properties),
+            positions,
         }))
     }
 
-    async fn create(&mut self, _: &Storage, schema: Schema, partitioning: Option<Partitioning>) -> Result<(), Error> {
+    async fn renew_credentials(&self, storage: &Storage) -> Result<(), Error> {
+        if !storage.is_vended() {
+            return Ok(());
+        }
+        let reply = self.client.get(&self.path(), "snapshots=refs").await?.successful()?;
+        storage.accept(&reply.json::<Loaded>()?.vended())
+    }
+
+    async fn create(
+        &mut self,
+        storage: &Storage,
+        schema: Schema,
+        partitioning: Option<Partitioning>,
+    ) -> Result<(), Error> {
         // The namespace may exist, or only others may create one. The next request tells whether that matters.
         let levels: Vec<_> = self.namespace.split(LEVEL_SEPARATOR).collect();
-        self.client.call(&["namespaces"], Some(json!({"namespace": levels, "properties": {}}))).await?;
-        let table = json!({
+        self.client.post(&["namespaces"], &json!({"namespace": levels, "properties": {}})).await?;
+        let mut table = json!({
             "name": self.name,
-            "location": self.location,
             "schema": {"type": "struct", "schema-id": 0, "fields": schema.fields},
             "partition-spec": {"spec-id": 0, "fields": partitioning.as_slice()},
             "stage-create": false,
             // Otherwise every commit leaves a copy of the metadata behind.
             "properties": {"format-version": "2", "write.metadata.delete-after-commit.enabled": "true"},
         });
-        was_first(self.client.call(&["namespaces", &self.namespace, "tables"], Some(table)).await?).map(drop)
+        table["location"] = json!(self.unused_location(storage, &table).await?);
+        was_first(self.client.post(&self.path()[..3], &table).await?).map(drop)
     }
 
     async fn set_schema(&mut self, _: &Storage, schema: Schema) -> Result<(), Error> {
@@ -155,111 +249,46 @@ impl Catalog for RestCatalog {
     }
 
     async fn append(&mut self, storage: &Storage, files: &[DataFile], positions: String) -> Result<bool, Error> {
-        let (table, unique) = (&self.loaded, Uuid::new_v4());
-        let (parent, partitioning, (high, low)) = (table.snapshot()?, table.partitioning()?, unique.as_u64_pair());
-        let append = Append {
-            id: ((high ^ low) >> 1).cast_signed(),
-            parent: parent.map(|parent| parent.snapshot_id),
-            sequence_number: table.last_sequence_number + 1,
-            spec_id: table.default_spec_id,
-            partitioning: partitioning.as_ref(),
-            files,
-        };
-        let unreadable = |why| Error::Unavailable(format!("cannot read the manifest list of the table: {why}"));
-        let former = match parent {
-            Some(parent) => {
-                Some(storage.read(&parent.manifest_list).await?.ok_or_else(|| unreadable("it is missing"))?)
+        let table = &self.loaded;
+        let names: Vec<_> = files.iter().map(|file| &file.name).collect();
+        let parent = table.snapshot()?.map(|parent| parent.snapshot_id);
+        let versions = json!([table.format_version, table.current_schema_id, table.last_sequence_number]);
+        let basis = json!([table.table_uuid, versions, parent, names, positions]);
+        // A commit that is refused again and again writes its manifests once.
+        let prepared = match self.prepared.take().filter(|(former, _)| *former == basis) {
+            Some((_, prepared)) if storage.missing(prepared.written.iter()).await?.is_none() => prepared,
+            _ => {
+                let (sink, unmergeable) = (&self.sink, &mut self.unmergeable);
+                Parts { table, storage, files, sink, positions: &positions, unmergeable }.write().await?
             }
-            None => None,
         };
-        let (manifest, location) =
-            (append.manifest(table.schema()), table.location_of("metadata", &format!("{unique}-m0.avro")));
-        let listed = (!files.is_empty()).then_some((location.as_str(), manifest.len()));
-        let list = append.list(listed, former.as_deref()).map_err(unreadable)?;
-        if listed.is_some() {
-            storage.write(&location, manifest).await?;
-        }
-        let location = table.location_of("metadata", &format!("snap-{}-{unique}.avro", append.id));
-        storage.write(&location, list).await?;
-
+        let (id, sequence_number) = (prepared.append.id, prepared.append.sequence_number);
+        let mut snapshot = prepared.json.clone();
+        self.prepared = Some((basis, prepared));
         let now_ms = crate::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-        let mut snapshot = json!({
-            "snapshot-id": append.id,
-            "sequence-number": append.sequence_number,
-            "timestamp-ms": now_ms.max(table.last_updated_ms),
-            "manifest-list": location,
-            "schema-id": table.current_schema_id,
-            "summary": summary(&append, parent),
-        });
-        if let Some(parent) = append.parent {
-            snapshot["parent-snapshot-id"] = parent.into();
-        }
+        snapshot["timestamp-ms"] = now_ms.max(table.last_updated_ms).into();
+        let first = match table.properties.contains_key(&self.positions_property) {
+            true => self.latest()?.map_or(0, |latest| latest.first_sequence_number),
+            false => sequence_number,
+        };
+        let properties = json!({&self.positions_property: positions, &self.commit_property: Latest::text(id, sequence_number, first)});
         // The branch keeps its rules of retention.
         let mut branch = table.refs.get("main").cloned().unwrap_or_default();
         let new = [
             ("action", json!("set-snapshot-ref")),
             ("ref-name", json!("main")),
             ("type", json!("branch")),
-            ("snapshot-id", json!(append.id)),
+            ("snapshot-id", json!(id)),
         ];
         branch.extend(new.map(|(name, value)| (name.to_owned(), value)));
         let updates = json!([
             {"action": "add-snapshot", "snapshot": snapshot},
             branch,
-            {"action": "set-properties", "updates": {&self.property: positions}},
+            {"action": "set-properties", "updates": properties},
         ]);
-        self.commit(
-            vec![json!({"type": "assert-ref-snapshot-id", "ref": "main", "snapshot-id": append.parent})],
-            updates,
-        )
-        .await
+        self.commit(vec![json!({"type": "assert-ref-snapshot-id", "ref": "main", "snapshot-id": parent})], updates)
+            .await
     }
-}
-
-impl Metadata {
-    fn schema(&self) -> &Value {
-        self.schemas.iter().find(|schema| schema["schema-id"] == self.current_schema_id).unwrap_or(&Value::Null)
-    }
-
-    fn partitioning(&self) -> Result<Option<Partitioning>, Error> {
-        let spec = self.partition_specs.iter().find(|spec| spec["spec-id"] == self.default_spec_id);
-        match spec.map(|spec| Vec::deserialize(&spec["fields"])) {
-            Some(Ok(mut fields)) if fields.len() <= 1 => Ok(fields.pop()),
-            _ => Err(Error::Unavailable(
-                "the sink can partition only by the hour, day, month or year of one column".into(),
-            )),
-        }
-    }
-
-    fn snapshot(&self) -> Result<Option<&Snapshot>, Error> {
-        let Some(id) = self.current_snapshot_id.filter(|id| *id != -1) else { return Ok(None) };
-        let found = self.snapshots.iter().find(|snapshot| snapshot.snapshot_id == id);
-        found.map(Some).ok_or_else(|| Error::Unavailable("the catalog has not sent the current snapshot".into()))
-    }
-
-    /// `kind` is `data` or `metadata`.
-    fn location_of(&self, kind: &str, name: &str) -> String {
-        match self.properties.get(&format!("write.{kind}.path")) {
-            Some(path) => format!("{}/{name}", path.trim_end_matches('/')),
-            None => format!("{}/{kind}/{name}", self.location.trim_end_matches('/')),
-        }
-    }
-}
-
-/// Engines estimate the size of a table by the totals. One that the parent lacks stays unknown.
-fn summary(append: &Append<'_>, parent: Option<&Snapshot>) -> BTreeMap<String, String> {
-    let mut summary = BTreeMap::from([("operation".to_owned(), "append".to_owned())]);
-    let bytes = append.files.iter().map(|file| file.bytes).sum();
-    let added = [("data-files", append.files.len()), ("records", append.rows()), ("files-size", bytes)];
-    summary.extend(added.map(|(name, count)| (format!("added-{name}"), count.to_string())));
-    for (name, count) in
-        added.into_iter().chain([("delete-files", 0), ("position-deletes", 0), ("equality-deletes", 0)])
-    {
-        let name = format!("total-{name}");
-        let before = parent.map_or(Some(0), |parent| parent.summary.get(&name)?.parse::<usize>().ok());
-        summary.extend(before.map(|before| (name, before.saturating_add(count).to_string())));
-    }
-    summary
 }
 
 fn was_first(reply: Reply) -> Result<bool, Error> {

@@ -1,0 +1,160 @@
+//! Decides whether the table's current history has the sink's latest commit. No I/O.
+//!
+//! A rollback leaves the table's properties alone, and with them the positions. So a second property names the snapshot
+//! that they belong to. The summary of each snapshot names its sink, and its manifest list has the positions of its time.
+
+use std::collections::BTreeMap;
+
+use connector::Error;
+use serde::{Deserialize, Serialize};
+
+use super::metadata::{Metadata, Snapshot};
+
+/// The entry of a snapshot's summary that names its sink.
+pub(super) const SINK: &str = "hulse.sink";
+const VERSION: u32 = 1;
+
+/// The property that names the sink's latest commit.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Latest {
+    version: u32,
+    snapshot_id: i64,
+    sequence_number: i64,
+    /// The sequence number of the sink's first commit, or 0 if that is unknown.
+    pub first_sequence_number: i64,
+}
+
+pub(super) enum Verdict<'a> {
+    Kept,
+    /// The snapshots that would tell have expired, as they do after every compaction, and nothing points to a rollback.
+    Assumed,
+    /// With the sink's newest snapshot that is left, if any is.
+    RolledBack(Option<&'a Snapshot>),
+    /// The latest commit is gone, and nothing tells which earlier ones are left.
+    Doubt,
+}
+
+impl Latest {
+    pub(super) fn parse(text: &str) -> Result<Self, Error> {
+        serde_json::from_str(text).ok().filter(|latest: &Latest| latest.version == VERSION).ok_or_else(|| {
+            Error::Unavailable("the stored commit is invalid, or a newer version of Hulse has written it".into())
+        })
+    }
+
+    pub(super) fn text(snapshot_id: i64, sequence_number: i64, first_sequence_number: i64) -> String {
+        let latest = Latest { version: VERSION, snapshot_id, sequence_number, first_sequence_number };
+        serde_json::to_string(&latest).expect("it has only numbers")
+    }
+}
+
+/// Judges a table that has positions. It lacks `latest` if Hulse 0.5.0 has stored them.
+pub(super) fn judge<'a>(table: &'a Metadata, sink: &str, latest: Option<Latest>) -> Result<Verdict<'a>, Error> {
+    let Some(current) = table.snapshot()? else { return Ok(Verdict::RolledBack(None)) };
+    let by_id: BTreeMap<_, _> = table.snapshots.iter().map(|snapshot| (snapshot.snapshot_id, snapshot)).collect();
+    let parent = |child: &&'a Snapshot| {
+        by_id.get(&child.parent_snapshot_id?).copied().filter(|parent| parent.sequence_number < child.sequence_number)
+    };
+    let history: Vec<&Snapshot> = std::iter::successors(Some(current), parent).collect();
+    let oldest = history[history.len() - 1];
+    let has = |id: i64| history.iter().any(|one| one.snapshot_id == id) || oldest.parent_snapshot_id == Some(id);
+
+    let Some(latest) = latest else {
+        let newest = table.snapshots.iter().filter(|one| is_unmarked(one)).max_by_key(|one| one.sequence_number);
+        return Ok(match newest {
+            Some(newest) if newest.sequence_number > oldest.sequence_number && !has(newest.snapshot_id) => {
+                Verdict::Doubt
+            }
+            _ if is_unmarked(current) && current.sequence_number == table.last_sequence_number => Verdict::Kept,
+            _ => Verdict::Assumed,
+        });
+    };
+    if has(latest.snapshot_id) {
+        return Ok(Verdict::Kept);
+    }
+    if let Some(own) = history.iter().find(|one| one.summary.get(SINK).is_some_and(|name| name == sink)) {
+        return Ok(Verdict::RolledBack(Some(own)));
+    }
+    // A missing parent proves nothing, because pyiceberg removes the id of one that it expires.
+    let is_passed = oldest.sequence_number < latest.sequence_number;
+    let is_sibling = oldest.sequence_number - 1 == latest.sequence_number && oldest.parent_snapshot_id.is_some();
+    // Expiry takes older snapshots first, unless a tag or another branch keeps them.
+    let is_held = table.refs.iter().filter(|(name, _)| *name != "main").any(|(_, other)| {
+        other.get("type").is_some_and(|kind| kind == "branch")
+            || other.get("snapshot-id").is_some_and(|id| *id == latest.snapshot_id)
+    });
+    let has_outlived = by_id.contains_key(&latest.snapshot_id) && !is_held;
+    Ok(match is_passed || is_sibling || has_outlived {
+        false => Verdict::Assumed,
+        true if oldest.sequence_number < latest.first_sequence_number => Verdict::RolledBack(None),
+        true => Verdict::Doubt,
+    })
+}
+
+/// Returns whether Hulse 0.5.0 has written a snapshot. Other writers have an attempt in the name of the manifest list.
+fn is_unmarked(snapshot: &Snapshot) -> bool {
+    let name = snapshot.manifest_list.rsplit('/').next().unwrap_or_default();
+    let rest =
+        name.strip_prefix(&format!("snap-{}-", snapshot.snapshot_id)).and_then(|rest| rest.strip_suffix(".avro"));
+    !snapshot.summary.contains_key(SINK) && rest.is_some_and(|rest| uuid::Uuid::try_parse(rest).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use connector::json;
+
+    use super::*;
+
+    /// `s3<2` is a snapshot of the sink with the id and sequence number 3 and the parent 2. `o` is one of the owner, and
+    /// `u` one of Hulse 0.5.0. The last is the current one, and `*` marks a tag. The sink's first commit was 2, and its latest 4.
+    fn check(snapshots: &str, expected: &str) {
+        let snapshot = |text: &str| {
+            let number = |index: usize| text.get(index..=index).map(|digit| digit.parse::<i64>().unwrap());
+            let attempt = if text.starts_with('o') { "1-" } else { "" };
+            json!({
+                "snapshot-id": number(1), "sequence-number": number(1), "parent-snapshot-id": number(3),
+                "manifest-list": format!("/snap-{}-{attempt}{}.avro", &text[1..2], uuid::Uuid::nil()),
+                "summary": if text.starts_with('s') { json!({SINK: "me"}) } else { json!({}) },
+            })
+        };
+        let all: Vec<_> = snapshots.split(' ').map(snapshot).collect();
+        let current = &all[all.len() - 1]["snapshot-id"];
+        let mut table = json!({"current-snapshot-id": current, "snapshots": all, "last-sequence-number": 4});
+        table["refs"] = json!({"main": {"type": "branch", "snapshot-id": current}});
+        if let Some(index) = snapshots.split(' ').position(|one| one.ends_with('*')) {
+            table["refs"]["tag"] = json!({"type": "tag", "snapshot-id": all[index]["snapshot-id"]});
+        }
+        let table: Metadata = serde_json::from_value(table).unwrap();
+        let golden = r#"{"version":1,"snapshotId":4,"sequenceNumber":4,"firstSequenceNumber":2}"#;
+        assert_eq!(Latest::text(4, 4, 2), golden);
+        let latest = (!snapshots.contains('u')).then(|| Latest::parse(golden).unwrap());
+        let found = match judge(&table, "me", latest).unwrap() {
+            Verdict::Kept => "kept".into(),
+            Verdict::Assumed => "assumed".into(),
+            Verdict::RolledBack(to) => format!("back to {}", to.map_or(0, |to| to.snapshot_id)),
+            Verdict::Doubt => "doubt".to_owned(),
+        };
+        assert_eq!(found, expected, "{snapshots}");
+    }
+
+    #[test]
+    fn positions_count_unless_the_history_speaks_against_them() {
+        check("s4<3 o5<4 o6<5", "kept");
+        check("o5<4", "kept");
+        check("o6<5", "assumed");
+        check("o5", "assumed");
+        check("s4<3 s3<2", "back to 3");
+        check("s2<1 o3<2 s4<3 o5<3", "back to 2");
+        check("s2<1 s4<2 o1", "back to 0");
+        check("o3<2", "doubt");
+        check("o5<3", "doubt");
+        // The table was replaced.
+        check("s4<3 o7", "doubt");
+        check("s2<1* s4<3 o7", "doubt");
+        check("s4<3* o7", "assumed");
+        check("u3 u4<3", "kept");
+        check("u3 u4<3 o5<4", "assumed");
+        check("u4<3 u3", "doubt");
+        assert!(Latest::parse(&Latest::text(4, 4, 2).replacen('1', "2", 1)).is_err());
+    }
+}
