@@ -3,15 +3,19 @@
 import contextlib
 import json
 import re
+import shutil
 import subprocess
+import tarfile
 
+import languages
 import pulsar
 import pymysql
 import pytest
 from connector_suite import ADMIN, PATIENCE, assert_same, details_of, hulse_io
 from connector_targets_database import Mariadb, Postgres
-from database_copy import Copy, Workload
-from database_support import ALL, MYSQLS, bench, databases, db, on  # noqa: F401
+from database_copy import Copy, Workload, read
+from database_support import ALL, MYSQLS, DatabaseBench, bench, databases, db, on  # noqa: F401
+from harness import E2E
 from round_trip import RoundTrip
 from test_connector_change_data import numbers
 
@@ -237,6 +241,31 @@ def test_a_table_without_transactions_is_refused(bench, db):
         bench.wait_for_error("shop.s (a sequence)")
     db.sql("DROP TABLE IF EXISTS s", "ALTER TABLE t ENGINE = InnoDB")
     copy.wait("t")
+
+
+def test_a_copy_goes_on_from_what_0_5_0_has_stored(configured, tmp_path):
+    """The archive is never written anew. The copy has the row 2 of a prepared XA transaction, the topic has an update
+    that the sink has not read, and the binlog goes on with the commit and the row 3. The source's table is gone, so a
+    new snapshot would bring nothing."""
+    if Mariadb.missing():
+        languages.missing(Mariadb.missing())
+    with tarfile.open(E2E / "golden/database-copy-1.tar.gz") as archive:
+        archive.extractall(tmp_path)
+
+    class Restored(Mariadb):
+        def install(self, options):
+            super().install(options)
+            shutil.copytree(tmp_path / "binlog", self.data, dirs_exist_ok=True)
+
+    with DatabaseBench(configured(), Restored(tmp_path / "mariadb"), tmp_path) as bench:
+        copy = Copy(bench)
+        copy.target.sql(*(tmp_path / "copy.sql").read_text().splitlines())
+        assert read(copy.target, ["t"]) == [[(1, 0), (2, 0)]]
+        copy.start_sink()
+        copy.start_source()
+        copy.sink.until(lambda: read(copy.target, ["t"]) == [[(1, 1), (2, 0), (3, 0)]], "the later changes")
+        assert copy.source.exceptions == []
+        assert "snapshot" not in copy.source.log_text()
 
 
 def test_options_that_would_break_transactions_are_refused():
