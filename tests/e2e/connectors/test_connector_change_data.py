@@ -731,3 +731,39 @@ def test_enums_and_sets_keep_their_members_in_every_character_set(bench, db):
     db.sql("CREATE TABLE v AS SELECT * FROM t")
     for _ in range(3):
         assert [change["data"] for change in changes.take(2)] == expected
+
+
+@on(*MYSQLS)
+def test_the_binlog_has_every_character_as_the_server_converts_it(bench, db):
+    pairs = [bytes([first, second]) for first in range(0x80, 0x100) for second in range(0x40, 0x100)]
+    longer = {
+        2: pairs,
+        3: pairs + [b"\x8f" + pair for pair in pairs],
+        4: pairs + [chr(point).encode("gb18030") for point in (*range(0x80, 0xD800), *range(0xE000, 0x110000, 17))],
+    }
+    unicode = "".join(map(chr, (*range(0xD800), *range(0xE000, 0x10000), *range(0x10000, 0x110000, 257))))
+    changes, expected = Changes(bench, "out"), {}
+    db.sql("CREATE TABLE codes (code varbinary(4), width int)", TABLE, "INSERT INTO t VALUES (1, '')")
+    with db.connect() as connection, connection.cursor() as cursor:
+        singles = [(bytes([byte]), 0) for byte in range(256)]
+        codes = singles + [(code, width) for width, codes in longer.items() for code in codes]
+        cursor.executemany("INSERT INTO codes VALUES (%s, %s)", codes)
+        bench.source(MAXWELL | {"table.exclude.list": "shop.codes"})
+        changes.take(1)
+        cursor.execute("SET sql_mode = '', group_concat_max_len = 4000000")
+        for name, width in db.sql("SELECT character_set_name, maxlen FROM information_schema.character_sets"):
+            if name == "binary":
+                continue
+            cursor.execute(f"CREATE TABLE t_{name} (a mediumtext CHARSET {name})")
+            if name.startswith(("utf", "ucs")):
+                cursor.execute(f"INSERT INTO t_{name} VALUES (%s)", [unicode])
+            else:
+                text = f"CONVERT(code USING {name})"
+                valid = f"width IN (0, {width}) AND CHAR_LENGTH({text}) = 1 AND HEX({text}) = HEX(code)"
+                joined = f"SELECT GROUP_CONCAT({text} SEPARATOR '') FROM codes WHERE {valid}"
+                cursor.execute(f"INSERT INTO t_{name} {joined}")
+            expected[name] = db.sql(f"SELECT a FROM t_{name}")[0][0]
+    assert "〜" in expected["sjis"] and min(map(len, expected.values())) >= 128
+    for name, text in expected.items():
+        found = changes.take(1)[0]["data"]["a"]
+        assert [pair for pair in zip(found, text, strict=True) if pair[0] != pair[1]][:5] == [], name

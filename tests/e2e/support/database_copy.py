@@ -52,7 +52,8 @@ class Copy:
     def wait(self, *tables: str) -> None:
         def is_equal() -> bool:
             time.sleep(0.05)
-            with contextlib.suppress(psycopg.ProgrammingError, pymysql.ProgrammingError):
+            # The sink may not have made a table or a column yet.
+            with contextlib.suppress(psycopg.ProgrammingError, pymysql.ProgrammingError, pymysql.OperationalError):
                 return read(self.target, tables) == expected
             return False
 

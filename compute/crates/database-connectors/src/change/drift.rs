@@ -93,6 +93,10 @@ impl Drifts {
         self.0.is_empty()
     }
 
+    pub(crate) fn names(&self) -> BTreeSet<Name> {
+        self.0.iter().map(|drift| drift.name.clone()).collect()
+    }
+
     pub(crate) fn get(&self, name: &Name) -> Option<&Drift> {
         self.0.iter().find(|drift| drift.name == *name)
     }
@@ -146,7 +150,7 @@ impl Drifts {
 
 impl Drift {
     /// Whether its snapshot begins with a truncation, and so needs all rows.
-    pub(crate) fn truncates(&self, repair: Repair) -> bool {
+    fn truncates(&self, repair: Repair) -> bool {
         repair == Repair::Replace && self.needs_truncation()
     }
 

@@ -8,6 +8,7 @@ mod json;
 mod maxwell;
 pub(crate) mod settings;
 pub(crate) mod transaction;
+pub(crate) mod unlogged;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use connector::values::time::{DAY_NANOS, time_text};
 use connector::values::{self, Type, Value};
 use connector::{Error, OutgoingMessage, Output, Schema, SchemaType, SourceRecord};
 
+use self::drift::Name;
 use self::settings::{Decimals, Envelope, Settings};
 use self::transaction::{Number, Stamper, Step};
 
@@ -96,6 +98,8 @@ pub(crate) struct Publisher<'a> {
     stamper: Option<Stamper>,
     /// Foreign keys may have changed further rows for the next changes, and the log lacks those.
     pub cascades: bool,
+    /// One of the properties in [`unlogged`], for the next changes.
+    pub property: Option<(&'static str, String)>,
 }
 
 impl Table {
@@ -242,9 +246,25 @@ impl<'a> Publisher<'a> {
         let bytes = schema::of(SchemaType::None, "");
         let pair = Arc::new(schema::key_value(&bytes, &bytes, Encoding::Separated));
         let schema = (settings.envelope == Envelope::Debezium).then_some(pair);
-        let stamper =
-            next.filter(|_| settings.has_transactions).map(|number| Stamper { number, index: 0, place: String::new() });
-        Publisher { settings, output, schema, held: None, truncated: HashSet::new(), stamper, cascades: false }
+        let stamper = next.filter(|_| settings.has_transactions).map(Stamper::new);
+        let truncated = HashSet::new();
+        Publisher { settings, output, schema, held: None, truncated, stamper, cascades: false, property: None }
+    }
+
+    /// Makes the next transaction the snapshot of some tables. See [`Stamp::replaces`](transaction::Stamp::replaces).
+    pub(crate) fn replace(&mut self, tables: Vec<Name>) {
+        if let Some(stamper) = &mut self.stamper {
+            stamper.replaces = tables;
+        }
+    }
+
+    /// Sends a message with the property [`unlogged::SEQUENCES`]. A transaction must have been committed.
+    pub(crate) async fn publish_sequences(&self, property: String) -> Result<(), Error> {
+        let Some(stamper) = &self.stamper else { return Ok(()) };
+        let mut message = schema::pair(Encoding::Separated, b"", Some(br#"{"status":"SEQUENCES"}"#.as_slice()));
+        message.properties.push((unlogged::SEQUENCES.into(), property));
+        stamper.stamp_as_repetition(&mut message);
+        self.output.send(SourceRecord { topic: None, schema: self.schema.clone(), message }).await
     }
 
     pub(crate) async fn publish(&mut self, table: &Table, change: Change<'_>, origin: Origin<'_>) -> Result<(), Error> {
@@ -275,6 +295,7 @@ impl<'a> Publisher<'a> {
                     stamper.place = origin.place.text();
                 }
                 stamper.stamp(&mut message, change.step(), self.cascades);
+                message.properties.extend(self.property.clone().map(|(name, value)| (name.into(), value)));
             }
             let record = SourceRecord { topic: table.topic.clone(), schema: self.schema.clone(), message };
             let is_held = matches!(change, Change::Read(_)) && self.stamper.is_none();
@@ -311,14 +332,14 @@ impl<'a> Publisher<'a> {
         }
     }
 
-    /// Sends the last row of the snapshot.
-    pub(crate) async fn end_snapshot(&mut self) -> Result<(), Error> {
-        self.commit().await?;
-        let Some(mut last) = self.held.take() else { return Ok(()) };
+    /// Sends the last row of the snapshot. Returns what [`commit`](Self::commit) does.
+    pub(crate) async fn end_snapshot(&mut self) -> Result<Option<Number>, Error> {
+        let next = self.commit().await?;
+        let Some(mut last) = self.held.take() else { return Ok(next) };
         if self.settings.envelope == Envelope::Debezium {
             last.message.payload = debezium::mark_last(last.message.payload.to_vec()).into();
         }
-        self.output.send(last).await
+        self.output.send(last).await.map(|()| next)
     }
 }
 

@@ -1,7 +1,10 @@
 //! Numbers the messages of a source with `topic.mode=database`, so that a sink finds every gap and repetition.
 //!
-//! A snapshot always has all tables, and is the transaction 0 of a new series. The transactions of the log follow. The
-//! next number is stored in the offset, so a source that reads the log again gives them the same numbers.
+//! A snapshot of all tables is the transaction 0 of a new series. The transactions of the log follow. The next number
+//! is stored in the offset, so a source that reads the log again gives them the same numbers.
+//!
+//! After DDL, a snapshot of some tables takes the next number of the series. It cannot be repeated at the same place of
+//! the log, so a source that is interrupted in it takes a snapshot of all tables.
 //!
 //! Each `topic.prefix` has an offset of its own, so the newest snapshot of a topic is stored apart from them.
 
@@ -9,6 +12,7 @@ use connector::changes::TRANSACTION;
 use connector::{OutgoingMessage, Output, Record};
 use serde::{Deserialize, Serialize};
 
+use super::drift::Name;
 use super::now_ms;
 use super::settings::Settings;
 
@@ -32,6 +36,10 @@ pub(crate) struct Stamp {
     pub step: Step,
     /// The source's foreign keys may have changed further rows, which the log lacks.
     pub cascades: bool,
+    /// In the first message of a snapshot of some tables: those whose earlier changes a copy may leave out, because the
+    /// snapshot replaces them, and no foreign key makes another table depend on them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaces: Vec<Name>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -50,6 +58,7 @@ pub(super) struct Stamper {
     pub number: Number,
     pub index: u64,
     pub place: String,
+    pub replaces: Vec<Name>,
 }
 
 impl Number {
@@ -87,19 +96,36 @@ impl Stamp {
         (self.number.transaction, self.index) == (0, 0)
     }
 
+    fn add_to(&self, message: &mut OutgoingMessage) {
+        message.properties.push((TRANSACTION.into(), serde_json::to_string(self).expect("it has no map")));
+        // Messages with one key share their batches.
+        message.key = Some(String::new());
+    }
+
     fn parse(property: &str) -> Option<Stamp> {
         serde_json::from_str(property).ok().filter(|stamp: &Stamp| stamp.version == VERSION)
     }
 }
 
 impl Stamper {
+    pub(super) fn new(number: Number) -> Stamper {
+        Stamper { number, index: 0, place: String::new(), replaces: Vec::new() }
+    }
+
     pub(super) fn stamp(&mut self, message: &mut OutgoingMessage, step: Step, cascades: bool) {
-        let stamp = Stamp { version: VERSION, number: self.number, index: self.index, step, cascades };
+        let replaces = std::mem::take(&mut self.replaces);
+        let stamp = Stamp { version: VERSION, number: self.number, index: self.index, step, cascades, replaces };
         (self.number, self.index) =
             if matches!(stamp.step, Step::Commit(_)) { (self.number.next(), 0) } else { (self.number, self.index + 1) };
-        message.properties.push((TRANSACTION.into(), serde_json::to_string(&stamp).expect("it has no map")));
-        // Messages with one key share their batches.
-        message.key = Some(String::new());
+        stamp.add_to(message);
+    }
+
+    /// Stamps a message that is not in the log, and so must not take a number. To the order of transactions, and to a
+    /// sink that does not know its property, it repeats a change of the latest commit.
+    pub(super) fn stamp_as_repetition(&self, message: &mut OutgoingMessage) {
+        let number = Number { transaction: self.number.transaction.saturating_sub(1), ..self.number };
+        Stamp { version: VERSION, number, index: 1, step: Step::Insert, cascades: false, replaces: Vec::new() }
+            .add_to(message);
     }
 }
 
@@ -118,7 +144,11 @@ mod tests {
     fn the_stored_form() {
         let golden = r#"{"version":1,"number":{"snapshot":7,"transaction":2},"index":3,"step":{"commit":"0-1-9"},"cascades":false}"#;
         let number = Number { snapshot: 7, transaction: 2 };
-        let stamp = Stamp { version: 1, number, index: 3, step: Step::Commit("0-1-9".into()), cascades: false };
+        let step = Step::Commit("0-1-9".into());
+        let stamp = Stamp { version: 1, number, index: 3, step, cascades: false, replaces: Vec::new() };
+        assert_eq!(serde_json::to_string(&stamp).unwrap(), golden);
+        let partial = Stamp::parse(&golden.replace("false", r#"false,"replaces":[["s","t"]]"#));
+        assert_eq!(partial, Some(Stamp { replaces: vec![("s".into(), "t".into())], ..stamp.clone() }));
         assert_eq!(Stamp::parse(golden), Some(stamp));
         assert_eq!(Stamp::parse(&golden.replace(":1,", ":2,")), None);
         let steps = [Step::Insert, Step::Update, Step::Delete, Step::Truncate];

@@ -12,6 +12,7 @@ use connector::values::{Civil, Times, Type, Value, decimal, hex};
 use super::Dialect;
 
 const INEXACT: &str = "the column cannot hold the value exactly: widen the column, or set roundValues";
+const IMPOSSIBLE: &str = "the database has no such value: impossibleValues=NULL stores NULL instead";
 const NO_INTEGER: &str = "expected an integer";
 const NO_SECONDS: &str = "a number without a type counts seconds, and this one is over 31 years: convert it to text";
 const NO_MILLISECONDS: &str = "a number without a type counts milliseconds, and this one is outside the years 0 to \
@@ -64,6 +65,7 @@ pub(super) struct Conversion {
     pub format: Format,
     pub may_round: bool,
     pub takes_untyped_times: bool,
+    pub nulls_impossible: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,10 +90,46 @@ impl Conversion {
     pub(super) fn cell<'a>(self, value: &Value<'a>, kind: &Kind) -> Result<Cell<'a>, String> {
         match (value, kind) {
             (Value::Int(number), Kind::Integer(_)) => Ok(Cell::Integer(*number)),
+            (Value::Text(text) | Value::Json(text), Kind::Other | Kind::Json | Kind::Array(_))
+                if !text.contains('\0') =>
+            {
+                Ok(Cell::Text(text.clone()))
+            }
+            _ if self.is_impossible(value, kind) => {
+                if self.nulls_impossible {
+                    Ok(Cell::Null)
+                } else {
+                    Err(IMPOSSIBLE.into())
+                }
+            }
             (Value::Text(text) | Value::Json(text), Kind::Other | Kind::Json | Kind::Array(_)) => {
                 Ok(Cell::Text(text.clone()))
             }
             _ => self.converted(value, kind),
+        }
+    }
+
+    /// Whether no column of this kind has the value in this database, however wide it is.
+    fn is_impossible(self, value: &Value<'_>, kind: &Kind) -> bool {
+        let is_postgres = self.dialect == Dialect::Postgres;
+        match (value, kind) {
+            (
+                Value::Date(at) | Value::DateTime { at, .. } | Value::Instant { at, .. },
+                Kind::Date | Kind::Timestamp(_) | Kind::Instant(_),
+            ) => {
+                if is_postgres {
+                    at.days().is_none()
+                } else {
+                    !(0..=9999).contains(&at.year)
+                }
+            }
+            (Value::Text(text), Kind::Other) => is_postgres && text.contains('\0'),
+            _ if is_postgres => false,
+            (Value::Infinity { .. }, Kind::Date | Kind::Timestamp(_)) => true,
+            (Value::Float(number), Kind::Float | Kind::Double) => !number.is_finite(),
+            (Value::Double(number), Kind::Float | Kind::Double) => !number.is_finite(),
+            (Value::Decimal(text), Kind::Decimal(_)) => matches!(&**text, "NaN" | "Infinity" | "-Infinity"),
+            _ => false,
         }
     }
 
@@ -326,9 +364,33 @@ mod tests {
                 format: Format::Json,
                 may_round: false,
                 takes_untyped_times: true,
+                nulls_impossible: false,
             }
             .cell(&value.unwrap(), &kind);
             assert_eq!(cell.map_or_else(|error| error, |cell| format!("{cell:?}")), expected, "{field}");
+        }
+    }
+
+    #[test]
+    fn an_impossible_value_is_refused_or_null() {
+        for (of, text, kind, lacking) in [
+            ("date", "0000-00-00", Kind::Date, Dialect::Postgres),
+            ("datetime(0)", "2020-02-30 01:02:03", Kind::Timestamp(6), Dialect::Postgres),
+            ("text", "a\0", Kind::Other, Dialect::Postgres),
+            ("date", "10000-01-01", Kind::Date, Dialect::Mariadb),
+            ("date", "infinity", Kind::Date, Dialect::Mariadb),
+            ("double", "NaN", Kind::Double, Dialect::Mariadb),
+            ("decimal", "NaN", Kind::Decimal(Some((9, 2))), Dialect::Mariadb),
+        ] {
+            let value = Type::named(of).unwrap().parse(text.into()).unwrap();
+            let cell = |dialect, nulls_impossible| {
+                let format = Format::Change;
+                Conversion { dialect, format, may_round: false, takes_untyped_times: true, nulls_impossible }
+                    .cell(&value, &kind)
+            };
+            assert_eq!([cell(lacking, false), cell(lacking, true)], [Err(IMPOSSIBLE.into()), Ok(Cell::Null)], "{text}");
+            let other = if lacking == Dialect::Postgres { Dialect::Mariadb } else { Dialect::Postgres };
+            assert!(matches!(cell(other, true), Ok(Cell::Text(_))), "{text}");
         }
     }
 }

@@ -7,28 +7,47 @@
 //! | `topic TOPIC` | The [`Position`] as JSON, or `null` |
 //! | `table TABLE` | The topic, the schema and the name of the table that this one is a copy of, as a JSON array |
 //!
+//! The modules below do what no log has: `partitions`, `cascades` of foreign keys, and `sequences`.
+//!
 //! **Invariant:** a table is written only if it was empty when the copy took it.
 
-use std::collections::HashMap;
+mod cascades;
+mod partitions;
+mod sequences;
+
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
-use connector::values::change::{self, EXACT_BEFORE, TYPES};
+use connector::values::change::{EXACT_BEFORE, TYPES};
+use connector::values::{Times, Value};
 use connector::{Error, Record, TransactionalSink, async_trait, json};
 
-use super::ddl::Shape;
-use super::order::{Order, Position};
-use super::row::{Layout, Table};
+use self::cascades::{Cascade, Changed};
+use self::partitions::Attachment;
+use self::sequences::Sequences;
+use super::cell::Cell;
+use super::ddl::{Need, Shape};
+use super::order::{Order, Plan, Position, Replaced};
+use super::row::{Layout, Range, Table};
 use super::rows::Rows;
 use super::{Dialect, Options, Session, apply_all, missing_table};
-use crate::change::transaction::{Stamp, Step, VERSION};
+use crate::change::drift::Name;
+use crate::change::transaction::{Number, Stamp, Step, VERSION};
+use crate::change::unlogged::{self, CASCADES, PARTITIONS, Partitioning, SEQUENCES};
 
 const STATE_TABLE: &str = "hulse_copies";
 const WAY_OUT: &str = "correct the copy, or give the source another topic.prefix for a new snapshot";
+const BEGINS_AGAIN: &str = "the transaction begins again, because one of its tables was altered";
+/// What PostgreSQL says of a row that fits no partition. Its code is that of any check constraint.
+const NO_PARTITION: &str = "no partition of relation";
+/// The most characters of a row's key that an error quotes.
+const MAX_KEY_CHARACTERS: usize = 200;
 
 pub(super) struct DatabaseCopy {
     options: Rc<Options>,
     /// The newest snapshot whose beginning has been found in the backlog.
     newest_snapshot: i64,
+    replaced: Replaced,
     /// The connection before the first record, which tells the topic.
     session: Option<Box<dyn Session>>,
     /// Taken out during a write, so that an error ends the connection and its transaction.
@@ -46,23 +65,35 @@ struct Target {
     /// The text of the position that was last read or committed.
     position: String,
     /// By the schema and the name in the source.
-    tables: HashMap<(String, String), Copied>,
+    tables: HashMap<Name, Copied>,
+    /// By the property [`CASCADES`].
+    cascades: HashMap<String, Option<Rc<Cascade>>>,
     is_in_transaction: bool,
     /// Whether foreign keys act in this transaction, if that has been set.
-    cascades: Option<bool>,
+    has_foreign_keys: Option<bool>,
+    /// What is done before the next commit.
+    attachments: Vec<Attachment>,
+    sequences: Sequences,
+    /// The statements that create indexes after the next commit.
+    indexes: BTreeSet<String>,
+    /// The table and the transaction of the change that is being applied.
+    current: Option<(Name, Number)>,
 }
 
 struct Copied {
     layout: Layout,
-    /// The property `hulse.types` with which the table was last compared.
+    /// The properties [`TYPES`] and [`PARTITIONS`] with which the table was last compared.
     types: String,
+    partitions: Option<String>,
+    /// The indexes of the columns that have a sequence, each with that sequence.
+    numbered: Vec<(usize, String)>,
     /// Whether `hulse_copies` is known to give the table to this copy.
     is_owned: bool,
 }
 
 impl DatabaseCopy {
     pub(super) fn new(options: Rc<Options>) -> DatabaseCopy {
-        DatabaseCopy { options, newest_snapshot: 0, session: None, open: None }
+        DatabaseCopy { options, newest_snapshot: 0, replaced: Replaced::default(), session: None, open: None }
     }
 
     async fn apply(&mut self, records: &[Record]) -> Result<usize, Error> {
@@ -81,15 +112,17 @@ impl DatabaseCopy {
         let records = &records[skipped..];
         let stamps = records.iter().map(Stamp::of).collect::<Result<Vec<_>, _>>().map_err(Error::Rejected)?;
         let entries = records.iter().map(|record| record.message.id().id()).map(|id| (id.ledger_id, id.entry_id));
-        let plan = order.plan(&stamps, entries).map_err(Error::Rejected)?;
-        if plan.rolls_back {
-            target.roll_back().await?;
+        let mut plan = order.plan(&stamps, entries).map_err(Error::Rejected)?;
+        let is_needed = |at: &usize| {
+            let source = records[*at].source_table();
+            source.is_none_or(|table| !self.replaced.has(&table.schema, &table.name, stamps[*at].number))
+        };
+        plan.whole.retain(is_needed);
+        plan.unfinished.retain(is_needed);
+        if let Err(error) = target.perform(records, &stamps, &plan).await {
+            self.replaced.rejected = target.current;
+            return Err(error);
         }
-        target.write(records, &stamps, &plan.whole).await?;
-        if let Some(position) = &plan.commit {
-            target.commit(position).await?;
-        }
-        target.write(records, &stamps, &plan.unfinished).await?;
         self.open = Some((target, order));
         Ok(skipped + plan.finished)
     }
@@ -108,9 +141,10 @@ impl TransactionalSink for DatabaseCopy {
     }
 
     fn look_ahead(&mut self, records: &[Record]) -> bool {
-        let beginnings = records.iter().flat_map(Stamp::of).filter(Stamp::begins_snapshot);
+        let stamps: Vec<Stamp> = records.iter().flat_map(Stamp::of).collect();
+        let beginnings = stamps.iter().filter(|stamp| stamp.begins_snapshot());
         let newest = beginnings.map(|stamp| stamp.number.snapshot).fold(self.newest_snapshot, i64::max);
-        std::mem::replace(&mut self.newest_snapshot, newest) < newest
+        std::mem::replace(&mut self.newest_snapshot, newest) < newest || self.replaced.look_ahead(&stamps)
     }
 }
 
@@ -150,8 +184,13 @@ impl Target {
             state_table,
             position: "null".into(),
             tables: HashMap::new(),
+            cascades: HashMap::new(),
             is_in_transaction: false,
-            cascades: None,
+            has_foreign_keys: None,
+            attachments: Vec::new(),
+            sequences: Sequences::default(),
+            indexes: BTreeSet::new(),
+            current: None,
         };
         let name = target.position_name();
         match target.locked_state(&name).await? {
@@ -167,6 +206,15 @@ impl Target {
 
     fn position_name(&self) -> String {
         format!("topic {}", self.topic)
+    }
+
+    fn schema_of<'a>(&'a self, (schema, _): &'a Name) -> &'a str {
+        if self.options.table == "*.*" { schema } else { &self.schema }
+    }
+
+    /// Returns the name that a table or sequence of the source has in the copy, for [`Session::describe`].
+    fn name_of(&self, source: &Name) -> Result<String, Error> {
+        qualified(self.options.mapping.dialect, self.schema_of(source), &source.1)
     }
 
     async fn locked_state(&mut self, name: &str) -> Result<Option<String>, Error> {
@@ -186,7 +234,7 @@ impl Target {
     async fn begin(&mut self) -> Result<(), Error> {
         if !self.is_in_transaction {
             self.session.execute("BEGIN").await?;
-            (self.is_in_transaction, self.cascades) = (true, None);
+            (self.is_in_transaction, self.has_foreign_keys) = (true, None);
             if self.locked_state(&self.position_name()).await?.as_ref() != Some(&self.position) {
                 return Err(Error::Unavailable(format!("another process has changed the position in {STATE_TABLE}")));
             }
@@ -196,23 +244,49 @@ impl Target {
 
     async fn commit(&mut self, position: &Position) -> Result<(), Error> {
         self.begin().await?;
+        self.attach().await?;
+        self.advance_sequences().await?;
         let (name, [first, second]) = (self.position_name(), self.options.mapping.dialect.placeholders());
         (self.position, self.is_in_transaction) = (json!(position).to_string(), false);
         let statement = format!("UPDATE {} SET value = {first} WHERE name = {second}", self.state_table);
         self.session.text(&statement, &[&self.position, &name]).await?;
-        self.session.execute("COMMIT").await
+        self.session.execute("COMMIT").await?;
+        self.create_indexes().await;
+        Ok(())
     }
 
     async fn roll_back(&mut self) -> Result<(), Error> {
         self.is_in_transaction = false;
-        self.tables.clear();
+        self.forget_tables();
+        self.attachments.clear();
         self.session.execute("ROLLBACK").await
+    }
+
+    fn forget_tables(&mut self) {
+        self.tables.clear();
+        self.cascades.clear();
+    }
+
+    async fn perform(&mut self, records: &[Record], stamps: &[Stamp], plan: &Plan) -> Result<(), Error> {
+        if plan.rolls_back {
+            self.roll_back().await?;
+        }
+        self.write(records, stamps, &plan.whole).await?;
+        if let Some(position) = &plan.commit {
+            self.commit(position).await?;
+        }
+        self.write(records, stamps, &plan.unfinished).await?;
+        for property in records.iter().filter_map(|record| record.property(SEQUENCES)) {
+            self.follow_sequences(property).await?;
+        }
+        Ok(())
     }
 
     /// Applies the records with the indexes `chosen`, and leaves the transaction open.
     async fn write(&mut self, records: &[Record], stamps: &[Stamp], chosen: &[usize]) -> Result<(), Error> {
         let is_alike = |one: &usize, next: &usize| {
-            let kind = |at: usize| (&stamps[at].step, stamps[at].cascades, records[at].property(TYPES));
+            let properties = |at: usize| [TYPES, PARTITIONS].map(|name| records[at].property(name));
+            let kind = |at: usize| (&stamps[at].step, stamps[at].cascades, properties(at));
             one + 1 == *next && kind(*one) == kind(*next)
         };
         let mut runs = Vec::new();
@@ -221,32 +295,53 @@ impl Target {
             let (records, stamp) = (&records[run[0]..][..run.len()], &stamps[run[0]]);
             let source =
                 records[0].source_table().ok_or_else(|| Error::Rejected(format!("a change has no valid {TYPES}")))?;
-            if !self.options.mapping.skips(&records[0]) && self.prepare(source, &records[0], stamp).await? {
-                runs.push((source, records, stamp));
+            let name = (source.schema.clone(), source.name.clone());
+            self.current = Some((name.clone(), stamp.number));
+            if !self.options.mapping.skips(&records[0]) && self.prepare(&name, &records[0], stamp).await? {
+                runs.push((name, records, stamp));
             }
         }
-        for (source, records, stamp) in runs {
+        for (name, records, stamp) in runs {
             self.begin().await?;
-            let described = |reason| format!("cannot apply a change of {}.{}: {reason}", source.schema, source.name);
-            self.write_run(source, records, stamp).await.map_err(|error| explained(error, described))?;
+            self.current = Some((name.clone(), stamp.number));
+            let mut copied = self.tables.remove(&name).expect("the table has been prepared");
+            let outcome = self.write_run(&name, &mut copied, records, stamp).await;
+            if let Err(Error::Rejected(reason)) = &outcome
+                && copied.is_owned
+                && matches!(stamp.step, Step::Insert | Step::Update)
+            {
+                self.adapt(&copied.layout, records, reason).await?;
+            }
+            let described = |reason| format!("cannot apply a change of {}.{}: {reason}", name.0, name.1);
+            outcome.map_err(|error| explained(error, described))?;
+            self.tables.insert(name, copied);
         }
         Ok(())
     }
 
     /// Makes sure that the table has all columns of a record. Returns `false` if there is no table to truncate.
-    async fn prepare(&mut self, source: &change::Table, record: &Record, stamp: &Stamp) -> Result<bool, Error> {
-        let key = (source.schema.clone(), source.name.clone());
+    async fn prepare(&mut self, source: &Name, record: &Record, stamp: &Stamp) -> Result<bool, Error> {
         // A truncation in the binlog does not tell the types.
-        let shape = Shape::of(record).filter(|_| stamp.step != Step::Truncate || stamp.number.transaction == 0);
-        let types = shape.and(record.property(TYPES)).unwrap_or_default();
-        if self.tables.get(&key).is_some_and(|known| known.types == types) {
+        let has_types = stamp.step != Step::Truncate
+            || stamp.number.transaction == 0
+            || self.options.evolves && !record.lacks_types();
+        let shape = Shape::of(record).filter(|_| has_types);
+        let (types, partitions) = (shape.and(record.property(TYPES)).unwrap_or_default(), record.property(PARTITIONS));
+        let known = self.tables.get(source).filter(|known| known.partitions.as_deref() == partitions);
+        if known.is_some_and(|known| known.types == types) {
             return Ok(true);
         }
         let options = self.options.clone();
-        let (mapping, schema) = (&options.mapping, if options.table == "*.*" { &source.schema } else { &self.schema });
-        let name = qualified(mapping.dialect, schema, &source.name)?;
+        let (mapping, name) = (&options.mapping, self.name_of(source)?);
+        // If the lists have only the parent, the copy may have partitions of its own choice.
+        if let Some(partitioning) = self.partitioning(record)?
+            && partitioning.levels.last().is_some_and(|leaf| leaf.table == *source)
+        {
+            self.place(&partitioning, shape).await?;
+        }
         if self.session.describe(&name).await?.is_none() {
-            let Some(shape) = shape else { return Ok(false) };
+            let is_needed = stamp.step != Step::Truncate || stamp.number.transaction == 0 || options.creates;
+            let Some(shape) = shape.filter(|_| is_needed) else { return Ok(false) };
             // After a rejection the sink looks for a newer snapshot, which may not have the table.
             if !options.creates {
                 return Err(Error::Rejected(missing_table(&name)));
@@ -255,25 +350,70 @@ impl Target {
             created.map_err(|error| Error::Rejected(error.to_string()))?;
             tracing::info!(table = name, "table created");
         }
-        let mut layout = options.layout(self.session.as_mut(), &name).await?;
-        if let Some(shape) = shape {
-            if options.evolves
-                && let Some(statement) =
-                    mapping.dialect.evolve(&layout.table, shape, mapping).map_err(Error::Rejected)?
-            {
+        let layout = match shape {
+            Some(shape) => self.fitted(&name, shape, Some(source)).await?,
+            None => options.layout(self.session.as_mut(), &name).await?,
+        };
+        let numbered = self.numbered_columns(&layout.table).await?;
+        let (types, partitions) = (types.into(), partitions.map(Into::into));
+        self.tables.insert(source.clone(), Copied { layout, types, partitions, numbered, is_owned: false });
+        self.cascades.clear();
+        Ok(true)
+    }
+
+    /// Returns the layout of a table once it has the columns of `shape`. It is the copy of `source`, or else a parent.
+    async fn fitted(&mut self, name: &str, shape: Shape<'_>, source: Option<&Name>) -> Result<Layout, Error> {
+        let options = self.options.clone();
+        let (mapping, mut layout) = (&options.mapping, options.layout(self.session.as_mut(), name).await?);
+        if options.evolves
+            && let Some(statement) = mapping.dialect.evolve(&layout.table, shape, mapping).map_err(Error::Rejected)?
+        {
+            if let Some(source) = source {
                 self.check_owner(source, &layout.table).await?;
-                self.alter(&statement).await?;
-                layout = options.layout(self.session.as_mut(), &name).await?;
             }
-            if let Some((column, _)) = shape.matched(&layout.table, mapping).find(|(_, existing)| existing.is_none()) {
-                return Err(Error::Rejected(format!(
-                    "{name} lacks the column `{}`, and autoEvolve is off",
-                    column.name
-                )));
+            self.alter(&statement).await?;
+            layout = options.layout(self.session.as_mut(), name).await?;
+        }
+        if let Some((column, _)) = shape.matched(&layout.table, mapping).find(|(_, existing)| existing.is_none()) {
+            return Err(Error::Rejected(format!("{name} lacks the column `{}`, and autoEvolve is off", column.name)));
+        }
+        Ok(layout)
+    }
+
+    fn partitioning(&self, record: &Record) -> Result<Option<Partitioning>, Error> {
+        let property = record.property(PARTITIONS).filter(|_| self.options.mapping.dialect == Dialect::Postgres);
+        property.map(|text| unlogged::parse(PARTITIONS, text)).transpose()
+    }
+
+    /// Alters a table that has rejected `records` for a `reason` that a migration of the source explains. Then the
+    /// transaction has to begin again, which is an error.
+    async fn adapt(&mut self, layout: &Layout, records: &[Record], reason: &str) -> Result<(), Error> {
+        let options = self.options.clone();
+        let (mapping, mut needs) = (&options.mapping, vec![Need::default(); layout.table.columns.len()]);
+        for change in records.iter().filter(|_| mapping.relaxes).filter_map(|record| record.change().ok()?) {
+            for (index, cell) in layout.cells(mapping, &change.row).unwrap_or_default() {
+                needs[index].add(&layout.table.columns[index], &cell);
             }
         }
-        self.tables.insert(key, Copied { layout, types: types.into(), is_owned: false });
-        Ok(true)
+        if let Some(statement) = mapping.dialect.relax(&layout.table, &needs) {
+            self.roll_back().await?;
+            self.alter(&statement).await?;
+        } else if let Some(partitioning) = self.partitioning(&records[0])?
+            && options.creates
+            && reason.contains(NO_PARTITION)
+        {
+            self.roll_back().await?;
+            self.place(&partitioning, None).await?;
+            if self.attachments.is_empty() {
+                return Ok(());
+            }
+            self.begin().await?;
+            self.attach().await?;
+            self.session.execute("COMMIT").await?;
+        } else {
+            return Ok(());
+        }
+        Err(Error::Unavailable(BEGINS_AGAIN.into()))
     }
 
     /// DDL has a connection of its own, because MariaDB would commit the open transaction.
@@ -284,16 +424,22 @@ impl Target {
             Err(_) if self.is_in_transaction => {
                 self.roll_back().await?;
                 other.execute(statement).await?;
-                Err(Error::Unavailable("the transaction begins again, because one of its tables was altered".into()))
+                Err(Error::Unavailable(BEGINS_AGAIN.into()))
             }
             outcome => outcome,
         }
     }
 
+    /// Whether `hulse_copies` gives the table with this quoted name to this topic.
+    async fn owns(&mut self, table: &str) -> Result<bool, Error> {
+        let owner = self.locked_state(&format!("table {table}")).await?;
+        Ok(owner.and_then(|owner| owner.parse::<connector::Value>().ok()).is_some_and(|owner| owner[0] == *self.topic))
+    }
+
     /// Returns the entry of `hulse_copies` that is missing if the table is free.
-    async fn check_owner(&mut self, source: &change::Table, table: &Table) -> Result<Option<[String; 2]>, Error> {
+    async fn check_owner(&mut self, source: &Name, table: &Table) -> Result<Option<[String; 2]>, Error> {
         let Table { quoted: table, own_rows: rows, .. } = table;
-        let (name, own) = (format!("table {table}"), json!([self.topic, source.schema, source.name]).to_string());
+        let (name, own) = (format!("table {table}"), json!([self.topic, source.0, source.1]).to_string());
         match self.locked_state(&name).await? {
             Some(owner) if owner == own => Ok(None),
             Some(owner) => Err(Error::Rejected(format!("{STATE_TABLE} says that {table} is the copy of {owner}"))),
@@ -304,44 +450,92 @@ impl Target {
         }
     }
 
+    async fn use_foreign_keys(&mut self, are_on: bool) -> Result<(), Error> {
+        if self.has_foreign_keys.replace(are_on) != Some(are_on) {
+            self.session.set_foreign_keys(are_on).await?;
+        }
+        Ok(())
+    }
+
     /// Applies records with one table and one step.
-    async fn write_run(&mut self, source: &change::Table, records: &[Record], stamp: &Stamp) -> Result<(), Error> {
-        let key = (source.schema.clone(), source.name.clone());
-        let mut copied = self.tables.remove(&key).expect("the table has been prepared");
-        let (layout, table) = (&copied.layout, &copied.layout.table);
-        if !std::mem::replace(&mut copied.is_owned, true)
-            && let Some([name, own]) = self.check_owner(source, table).await?
+    async fn write_run(
+        &mut self,
+        source: &Name,
+        copied: &mut Copied,
+        records: &[Record],
+        stamp: &Stamp,
+    ) -> Result<(), Error> {
+        if !copied.is_owned
+            && let Some([name, own]) = self.check_owner(source, &copied.layout.table).await?
         {
             self.add_state(&name, &own).await?;
         }
-        let (session, mapping) = (self.session.as_mut(), &self.options.mapping);
-        if self.cascades.replace(stamp.cascades) != Some(stamp.cascades) {
-            session.set_foreign_keys(stamp.cascades).await?;
-        }
+        copied.is_owned = true;
+        let (options, layout) = (self.options.clone(), &copied.layout);
         match stamp.step {
             Step::Insert => {
-                let rows = apply_all(session, Rows::rest(layout, mapping, records, 0)).await?;
-                if let Some(rejection) = rows.into_rejections().pop() {
-                    return Err(Error::Rejected(rejection.reason));
+                self.use_foreign_keys(stamp.cascades).await?;
+                let mut rows = Rows::rest(layout, &options.mapping, records, 0);
+                rows.ranges = copied.numbered.iter().map(|(column, _)| (*column, None)).collect();
+                let rows = apply_all(self.session.as_mut(), rows).await?;
+                for ((_, sequence), (_, range)) in copied.numbered.iter().zip(&rows.ranges) {
+                    range.iter().for_each(|range| self.sequences.note(sequence, *range));
+                }
+                match rows.into_rejections().into_iter().next() {
+                    Some(rejection) => Err(of_row(&records[rejection.index], rejection.reason)),
+                    None => Ok(()),
                 }
             }
             Step::Update | Step::Delete => {
                 for record in records {
-                    let edit = record.change().and_then(|change| {
-                        layout.edit(mapping, &change.ok_or("it has no envelope")?, record.property(EXACT_BEFORE))
-                    });
-                    let count = session.edit(layout, &edit?).await?;
-                    if count != 1 {
-                        return Err(Error::Rejected(format!("the copy has {count} rows for it instead of one")));
-                    }
+                    self.edit(source, copied, record, stamp).await?;
                 }
+                Ok(())
             }
-            Step::Truncate => session.execute(&format!("DELETE FROM {}", table.own_rows)).await?,
+            Step::Truncate => {
+                self.use_foreign_keys(stamp.cascades).await?;
+                self.session.execute(&format!("DELETE FROM {}", layout.table.own_rows)).await
+            }
             Step::Commit(_) => unreachable!("a plan lists only changes"),
         }
-        self.tables.insert(key, copied);
-        Ok(())
     }
+
+    /// Applies an update or a delete.
+    async fn edit(&mut self, source: &Name, copied: &Copied, record: &Record, stamp: &Stamp) -> Result<(), Error> {
+        let (options, layout) = (self.options.clone(), &copied.layout);
+        let change = record.change()?.ok_or_else(|| Error::Rejected("it has no envelope".into()))?;
+        let edit = layout.edit(&options.mapping, &change, record.property(EXACT_BEFORE));
+        let edit = edit.map_err(|bad| of_row(record, bad.0))?;
+        let cascade = match record.property(CASCADES) {
+            Some(property) => self.cascade(property).await?,
+            None => None,
+        };
+        self.use_foreign_keys(stamp.cascades && cascade.is_none()).await?;
+        let count = self.session.edit(layout, &edit).await?;
+        if count != 1 {
+            return Err(of_row(record, format!("the copy has {count} rows for it instead of one")));
+        }
+        for (column, sequence) in &copied.numbered {
+            let new = edit.new.iter().flatten().find(|cell| cell.0 == *column && !edit.former.contains(cell));
+            if let Some((_, Cell::Integer(number))) = new {
+                self.sequences.note(sequence, Range::of(*number));
+            }
+        }
+        let Some(cascade) = cascade else { return Ok(()) };
+        let before = change.exact_before(record.property(EXACT_BEFORE))?;
+        let former = layout.cells(&options.mapping, before.as_ref().unwrap_or(&change.row)).map_err(Error::Rejected)?;
+        let mut new = edit.new;
+        new.iter_mut().for_each(|new| new.retain(|cell| !former.contains(cell)));
+        let row = Changed { table: source, layout, former: &former, new: new.as_deref() };
+        cascade.follow(self.session.as_mut(), row, 0).await
+    }
+}
+
+/// Adds the key of the record's row to the reason for its rejection.
+fn of_row(record: &Record, reason: String) -> Error {
+    let key = record.change().ok().flatten().and_then(|change| change.key().ok()).filter(|key| !key.is_empty());
+    let Some(key) = key.map(|key| Value::Record(key).to_json(Times::Text)) else { return Error::Rejected(reason) };
+    Error::Rejected(format!("row {}: {reason}", key.chars().take(MAX_KEY_CHARACTERS).collect::<String>()))
 }
 
 /// Returns a name for [`Session::describe`].

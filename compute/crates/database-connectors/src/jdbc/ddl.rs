@@ -7,9 +7,19 @@ use connector::values::{self, Type};
 use postgres_protocol::escape::escape_identifier;
 
 use super::Dialect;
-use super::cell::Kind;
-use super::row::{Column, Mapping, Table};
+use super::cell::{Cell, Kind};
+use super::row::{Column, Limit, Mapping, Table};
 use crate::postgres::types::NATIVE;
+
+/// The most characters of up to four bytes that MariaDB's `varchar` has.
+const MAX_VARCHAR: usize = 16_383;
+
+/// What the rows of a copy need of one of its columns, beyond what their types tell.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Need {
+    pub takes_null: bool,
+    pub length: Option<usize>,
+}
 
 /// The columns that the types of a record declare.
 #[derive(Clone, Copy)]
@@ -57,6 +67,13 @@ impl<'a> Shape<'a> {
     }
 }
 
+impl Need {
+    pub(super) fn add(&mut self, column: &Column, cell: &Cell<'_>) {
+        self.takes_null |= *cell == Cell::Null && column.is_not_null && !column.is_primary;
+        self.length = self.length.max(column.excess(cell));
+    }
+}
+
 impl Dialect {
     /// `collation` is MySQL's or MariaDB's name for comparing text by its bytes.
     pub(super) fn create(
@@ -96,15 +113,65 @@ impl Dialect {
                 items.push(format!("ADD COLUMN {} {}", self.quote(&column.name)?, self.type_name(column)));
                 continue;
             };
-            let Some(wider) = widened(&existing.kind, &column.of).filter(|_| existing.can_widen) else { continue };
-            let (name, of) = (&existing.quoted, self.type_name(&values::Column::new("", wider)));
-            match self {
-                Dialect::Postgres => items.push(format!("ALTER COLUMN {name} TYPE {of}")),
-                Dialect::Mariadb if of == "longtext" => {}
-                Dialect::Mariadb => items.push(format!("MODIFY COLUMN {name} {of}")),
+            // MariaDB forgets the attributes that a statement does not repeat.
+            let can_widen = existing.can_widen || mapping.relaxes && existing.attributes.is_some();
+            let Some(wider) = widened(&existing.kind, &column.of).filter(|_| can_widen) else { continue };
+            let of = self.type_name(&values::Column::new("", wider));
+            if self == Dialect::Postgres || of != "longtext" {
+                items.extend(self.altered(existing, Some(of), false));
             }
         }
-        Ok((!items.is_empty()).then(|| format!("ALTER TABLE {} {}", table.quoted, items.join(", "))))
+        if mapping.relaxes {
+            // The source has dropped or renamed these, so its new rows have no value for them.
+            let kept: Vec<_> = shape.matched(table, mapping).filter_map(|(_, existing)| existing).collect();
+            let required = table.columns.iter().filter(|column| column.is_not_null && !column.falls_back_to_default);
+            for column in required.filter(|column| !column.is_primary && kept.iter().all(|one| one.name != column.name))
+            {
+                items.extend(self.altered(column, None, true));
+            }
+        }
+        Ok(alter_table(table, &items))
+    }
+
+    /// Returns the statement that makes each column meet its need, unless none can be altered or has to be.
+    pub(super) fn relax(self, table: &Table, needs: &[Need]) -> Option<String> {
+        let items = |(column, need): (&Column, &Need)| {
+            let wider = need.length.zip(column.limit).map(|(length, limit)| {
+                // The source's limit is unknown. Powers of two keep the number of changes small.
+                let length = (length + 1).next_power_of_two() - 1;
+                match (self, limit, &column.kind) {
+                    (Dialect::Postgres, ..) => column.type_name.clone(),
+                    (Dialect::Mariadb, _, Kind::Binary) if length <= MAX_VARCHAR => format!("varbinary({length})"),
+                    (Dialect::Mariadb, _, Kind::Binary) => "longblob".into(),
+                    (Dialect::Mariadb, Limit::Characters(_), _) if length < MAX_VARCHAR => format!("varchar({length})"),
+                    (Dialect::Mariadb, ..) => "longtext".into(),
+                }
+            });
+            let can_alter = self == Dialect::Postgres || column.attributes.is_some();
+            if can_alter { self.altered(column, wider, need.takes_null) } else { Vec::new() }
+        };
+        alter_table(table, &table.columns.iter().zip(needs).flat_map(items).collect::<Vec<_>>())
+    }
+
+    /// Returns the items of `ALTER TABLE` that give a column the type `wider`, and that let it be NULL.
+    fn altered(self, column: &Column, wider: Option<String>, takes_null: bool) -> Vec<String> {
+        let (name, attributes) = (&column.quoted, column.attributes.as_deref().unwrap_or_default());
+        match self {
+            Dialect::Postgres => {
+                let nullable = takes_null.then(|| format!("ALTER COLUMN {name} DROP NOT NULL"));
+                wider
+                    .map(|of| format!("ALTER COLUMN {name} TYPE {of}{attributes}"))
+                    .into_iter()
+                    .chain(nullable)
+                    .collect()
+            }
+            Dialect::Mariadb if wider.is_none() && !takes_null => Vec::new(),
+            Dialect::Mariadb => {
+                let attributes =
+                    if takes_null { attributes.replacen(" NOT NULL", " NULL", 1) } else { attributes.into() };
+                vec![format!("MODIFY COLUMN {name} {}{attributes}", wider.as_ref().unwrap_or(&column.type_name))]
+            }
+        }
     }
 
     /// Returns how a statement names its first two parameters.
@@ -162,6 +229,10 @@ impl Dialect {
     }
 }
 
+fn alter_table(table: &Table, items: &[String]) -> Option<String> {
+    (!items.is_empty()).then(|| format!("ALTER TABLE {} {}", table.root, items.join(", ")))
+}
+
 /// Returns a type of the same family that holds the values of both, unless the column does.
 fn widened(column: &Kind, of: &Type) -> Option<Type> {
     match (column, of) {
@@ -175,5 +246,51 @@ fn widened(column: &Kind, of: &Type) -> Option<Type> {
         }
         (Kind::Array(column), Type::Array(of)) => widened(column, of).map(|wider| Type::Array(Box::new(wider))),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::row::Action;
+    use super::super::row::tests::{layout, mapping};
+    use super::*;
+
+    /// The table of [`layout`], in which `name` is a `varchar(3)` that cannot be NULL.
+    fn table(type_name: &str, attributes: Option<&str>) -> Table {
+        let mut table = layout(&mapping(Action::Insert)).table;
+        let name = &mut table.columns[1];
+        (name.is_not_null, name.limit) = (true, Some(Limit::Characters(3)));
+        (name.type_name, name.attributes) = (type_name.into(), attributes.map(Into::into));
+        table
+    }
+
+    #[test]
+    fn a_column_that_the_source_has_dropped_may_be_null_in_a_copy() {
+        let (table, columns) = (table("character varying", None), [values::Column::new("id", Type::Int(32))]);
+        let evolve = |relaxes| {
+            let mapping = Mapping { relaxes, ..mapping(Action::Insert) };
+            Dialect::Postgres.evolve(&table, Shape { parts: [&[], &columns], key: &[] }, &mapping).unwrap()
+        };
+        assert_eq!(evolve(true).unwrap(), r#"ALTER TABLE t ALTER COLUMN "name" DROP NOT NULL"#);
+        assert_eq!(evolve(false), None);
+    }
+
+    #[test]
+    fn a_column_is_relaxed_for_the_values_that_break_it() {
+        let postgres = (Dialect::Postgres, table("character varying", None));
+        let mariadb = (Dialect::Mariadb, table("varchar(3)", Some(" NOT NULL DEFAULT ' NOT NULL'")));
+        let text = |text: &'static str| Cell::Text(text.into());
+        for ((dialect, table), cell, expected) in [
+            (&postgres, text("äöü"), ""),
+            (&postgres, text("abc "), r#"ALTER TABLE t ALTER COLUMN "name" TYPE character varying"#),
+            (&postgres, Cell::Null, r#"ALTER TABLE t ALTER COLUMN "name" DROP NOT NULL"#),
+            (&mariadb, text("abcd"), r#"ALTER TABLE t MODIFY COLUMN "name" varchar(7) NOT NULL DEFAULT ' NOT NULL'"#),
+            (&mariadb, Cell::Null, r#"ALTER TABLE t MODIFY COLUMN "name" varchar(3) NULL DEFAULT ' NOT NULL'"#),
+        ] {
+            let mut needs = [Need::default(); 3];
+            needs[0].add(&table.columns[0], &Cell::Null);
+            needs[1].add(&table.columns[1], &cell);
+            assert_eq!(dialect.relax(table, &needs).unwrap_or_default(), expected);
+        }
     }
 }

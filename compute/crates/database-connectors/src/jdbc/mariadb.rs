@@ -6,7 +6,7 @@ use mysql_async::{Conn, DriverError, Value};
 
 use super::cell::{Cell, Kind};
 use super::ddl::Shape;
-use super::row::{Action, Column, Edit, Layout, Mapping, Row, Table};
+use super::row::{Action, Column, Edit, Layout, Limit, Mapping, Row, Table};
 use super::rows::Rows;
 use super::{Dialect, LOCK_TIMEOUT_SECONDS, Session};
 use crate::endpoint::Endpoint;
@@ -105,6 +105,7 @@ impl Session for Mariadb {
         let mut table = Table {
             quoted: quoted(name),
             own_rows: quoted(name),
+            root: quoted(name),
             columns: Vec::new(),
             generated: Vec::new(),
             takes_copy: false,
@@ -113,13 +114,22 @@ impl Session for Mariadb {
             Err(mysql_async::Error::Server(error)) if error.code == NO_SUCH_TABLE => return Ok(None),
             rows => rows.map_err(connection::unavailable)?,
         };
+        // Without it, as for a view that the user may not show, fewer columns can be altered.
+        let shown = connection::texts(&mut self.connection, &format!("SHOW CREATE TABLE {}", table.quoted)).await;
+        let [_, definition] = shown.unwrap_or_default().pop().unwrap_or_default();
         for (name, type_name, null, key, default, extra) in rows {
             let extra = extra.unwrap_or_default();
             if extra.contains(" GENERATED") {
                 table.generated.push(name);
                 continue;
             }
+            let beginning = format!("  {} {type_name}", quote(&name));
+            let attributes = definition.lines().find_map(|line| line.strip_prefix(&beginning));
+            let attributes = attributes.filter(|rest| !rest.contains(char::REPLACEMENT_CHARACTER));
             table.columns.push(Column {
+                attributes: attributes.map(|rest| rest.strip_suffix(',').unwrap_or(rest).into()),
+                is_not_null: null == "NO",
+                limit: limit(&type_name),
                 quoted: quote(&name),
                 name,
                 kind: kind(&type_name),
@@ -159,22 +169,7 @@ impl Session for Mariadb {
 
     async fn edit(&mut self, layout: &Layout, edit: &Edit<'_>) -> Result<u64, Error> {
         let Table { quoted: table, columns, .. } = &layout.table;
-        let condition = |(index, _): &(usize, Cell<'_>)| {
-            let Column { quoted: name, kind, is_primary, .. } = &columns[*index];
-            match kind {
-                // The server would compare a decimal with a text as doubles.
-                Kind::Decimal(Some((precision @ ..=65, scale))) => {
-                    format!("{name} <=> CAST(? AS DECIMAL({precision}, {scale}))")
-                }
-                _ if edit.has_key || *is_primary => format!("{name} = ?"),
-                // The collation may find the texts of different rows equal.
-                Kind::Other => format!("CAST(CONVERT({name} USING utf8mb4) AS BINARY) <=> ?"),
-                Kind::Json => format!("{name} <=> JSON_EXTRACT(?, '$')"),
-                Kind::Geometry => format!("CAST({name} AS BINARY) <=> ?"),
-                _ => format!("{name} <=> ?"),
-            }
-        };
-        let matches = edit.former.iter().map(condition).collect::<Vec<_>>().join(" AND ");
+        let matches = conditions(columns, &edit.former, edit.has_key);
         let action = edit.new.as_ref().map_or_else(
             || format!("DELETE FROM {table}"),
             |new| {
@@ -186,6 +181,32 @@ impl Session for Mariadb {
         let limit = if edit.has_key { "" } else { " LIMIT 1" };
         self.connection.exec_drop(format!("{action} WHERE {matches}{limit}"), values).await.map_err(classify)?;
         Ok(self.connection.affected_rows())
+    }
+
+    async fn select(
+        &mut self,
+        layout: &Layout,
+        columns: &[usize],
+        matching: &[(usize, Cell<'_>)],
+        limit: usize,
+    ) -> Result<Vec<Vec<Cell<'static>>>, Error> {
+        let Table { quoted: table, columns: all, .. } = &layout.table;
+        let selected = layout.list(columns, ", ", |name, index| match all[index].kind {
+            Kind::Integer(_) => format!("{name} + 0"),
+            Kind::Binary => name.into(),
+            _ => format!("CAST({name} AS CHAR)"),
+        });
+        let query = format!("SELECT {selected} FROM {table} WHERE {} LIMIT {limit}", conditions(all, matching, true));
+        let values: Vec<_> = matching.iter().map(|(_, cell)| parameter(cell)).collect();
+        let rows: Vec<mysql_async::Row> = self.connection.exec(query, values).await.map_err(classify)?;
+        let cell = |value| match value {
+            Value::Int(number) => Cell::Integer(number),
+            Value::UInt(number) => number.try_into().map_or(Cell::Unsigned(number), Cell::Integer),
+            Value::Bytes(bytes) => String::from_utf8(bytes)
+                .map_or_else(|bad| Cell::Bytes(bad.into_bytes()), |text| Cell::Text(text.into())),
+            _ => Cell::Null,
+        };
+        Ok(rows.into_iter().map(|row| row.unwrap().into_iter().map(cell).collect()).collect())
     }
 
     async fn apply<'a>(&mut self, first: Row<'a>, batch: &mut Rows<'a>) -> Result<(), Error> {
@@ -213,6 +234,26 @@ impl Session for Mariadb {
             Action::Update | Action::Patch | Action::Delete => self.change(batch, rows).await,
         }
     }
+}
+
+/// Returns the condition that a row has `cells`, which are its parameters. See [`Edit::has_key`].
+fn conditions(columns: &[Column], cells: &[(usize, Cell<'_>)], has_key: bool) -> String {
+    let condition = |(index, _): &(usize, Cell<'_>)| {
+        let Column { quoted: name, kind, is_primary, .. } = &columns[*index];
+        match kind {
+            // The server would compare a decimal with a text as doubles.
+            Kind::Decimal(Some((precision @ ..=65, scale))) => {
+                format!("{name} <=> CAST(? AS DECIMAL({precision}, {scale}))")
+            }
+            _ if has_key || *is_primary => format!("{name} = ?"),
+            // The collation may find the texts of different rows equal.
+            Kind::Other => format!("CAST(CONVERT({name} USING utf8mb4) AS BINARY) <=> ?"),
+            Kind::Json => format!("{name} <=> JSON_EXTRACT(?, '$')"),
+            Kind::Geometry => format!("CAST({name} AS BINARY) <=> ?"),
+            _ => format!("{name} <=> ?"),
+        }
+    };
+    cells.iter().map(condition).collect::<Vec<_>>().join(" AND ")
 }
 
 /// `ON DUPLICATE KEY UPDATE` changes the row that conflicts in any unique index. Returns the assignment that makes the
@@ -264,6 +305,18 @@ fn kind(type_name: &str) -> Kind {
         "datetime" | "timestamp" => Kind::Timestamp(digits),
         _ => Kind::Other,
     }
+}
+
+fn limit(type_name: &str) -> Option<Limit> {
+    let mut parts = type_name.split(['(', ')', ' ']);
+    Some(match (parts.next()?, parts.next().and_then(|length| length.parse().ok())) {
+        ("char" | "varchar", length) => Limit::Characters(length?),
+        ("binary" | "varbinary", length) => Limit::Bytes(length?),
+        ("tinytext" | "tinyblob", _) => Limit::Bytes(0xff),
+        ("text" | "blob", _) => Limit::Bytes(0xffff),
+        ("mediumtext" | "mediumblob", _) => Limit::Bytes(0xff_ffff),
+        _ => return None,
+    })
 }
 
 /// Only integer columns get numbers. The server would compare a text column with a number as numbers, so that the key 1

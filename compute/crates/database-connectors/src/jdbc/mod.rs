@@ -19,6 +19,7 @@ use connector::{
     async_trait,
 };
 
+use self::cell::Cell;
 use self::copy::DatabaseCopy;
 use self::ddl::Shape;
 use self::row::{Action, Edit, Layout, Mapping, Row, Table};
@@ -60,11 +61,17 @@ const KEYS: &[Key] = &[
     Key::bool("autoCreate", "Whether a missing table is created from the types of a change event or a schema.")
         .alias("auto.create")
         .default("false"),
-    Key::bool("autoEvolve", "Whether columns are added and widened when those types need it.")
+    Key::bool("autoEvolve", "Whether columns are added and widened when those types need it. A copy also follows other migrations.")
         .alias("auto.evolve")
         .default("false"),
     Key::bool("roundValues", "Whether a number or time that its column cannot hold is rounded, and not a dead letter.")
         .default("false"),
+    Key::choice(
+        "impossibleValues",
+        &["FAIL", "NULL"],
+        "Whether a value that the database does not have, such as `0000-00-00` in PostgreSQL, is refused or stored as NULL.",
+    )
+    .default("FAIL"),
     Key::bool("untypedTimes", "Whether a number without a type can be a time or an interval, and is not a dead letter.")
         .default("true"),
     Key::list(
@@ -111,6 +118,15 @@ trait Session {
 
     /// Returns the number of rows that have matched.
     async fn edit(&mut self, layout: &Layout, edit: &Edit<'_>) -> Result<u64, Error>;
+
+    /// Returns `columns` of at most `limit` rows that have the values of `matching`, as [`Session::edit`] takes them.
+    async fn select(
+        &mut self,
+        layout: &Layout,
+        columns: &[usize],
+        matching: &[(usize, Cell<'_>)],
+        limit: usize,
+    ) -> Result<Vec<Vec<Cell<'static>>>, Error>;
 
     /// Writes `first` and the next rows that [join](Row::joins) it, with the effect of writing them one after the other.
     async fn apply<'a>(&mut self, first: Row<'a>, rows: &mut Rows<'a>) -> Result<(), Error>;
@@ -172,6 +188,7 @@ impl JdbcSink {
         if url.endpoint.user.is_empty() {
             return Err("userName is required, unless jdbcUrl has the parameter `user`".into());
         }
+        let copies_database = config.text("tableName").rsplit('.').next() == Some("*");
         let mapping = Mapping {
             key: config.list("key"),
             non_key: config.list("nonKey"),
@@ -179,7 +196,9 @@ impl JdbcSink {
             action: Action::parse(config.text("insertMode"))?,
             null_deletes: config.text("nullValueAction") == "DELETE",
             dialect,
-            copies_database: config.text("tableName").rsplit('.').next() == Some("*"),
+            copies_database,
+            relaxes: copies_database && config.bool("autoEvolve"),
+            nulls_impossible: config.text("impossibleValues") == "NULL",
             may_round: config.bool("roundValues"),
             takes_untyped_times: config.bool("untypedTimes"),
             source_tables: config.list("sourceTables"),

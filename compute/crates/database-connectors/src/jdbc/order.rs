@@ -9,6 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::change::drift::Name;
 use crate::change::transaction::{Number, Stamp, Step, VERSION};
 
 /// The ledger and the entry of a message.
@@ -44,6 +45,34 @@ pub(super) struct Plan {
     pub unfinished: Vec<usize>,
     /// The number of leading messages that can then be acknowledged.
     pub finished: usize,
+}
+
+/// The tables whose changes are left out, because one did not fit the copy and a snapshot ahead replaces them.
+#[derive(Default)]
+pub(super) struct Replaced {
+    /// The table and the transaction of the latest change that has failed.
+    pub rejected: Option<(Name, Number)>,
+    /// Each with the number of its snapshot.
+    tables: Vec<(Name, Number)>,
+}
+
+impl Replaced {
+    /// Returns whether one of the messages begins a snapshot that makes the rejected change unnecessary.
+    pub(super) fn look_ahead(&mut self, stamps: &[Stamp]) -> bool {
+        let Some((table, rejected)) = &self.rejected else { return false };
+        let is_ahead = |stamp: &&Stamp| stamp.number.snapshot == rejected.snapshot && stamp.number > *rejected;
+        let Some(snapshot) = stamps.iter().filter(is_ahead).find(|stamp| stamp.replaces.contains(table)) else {
+            return false;
+        };
+        self.tables.retain(|(name, number)| !snapshot.replaces.contains(name) || *number > snapshot.number);
+        self.tables.extend(snapshot.replaces.iter().map(|name| (name.clone(), snapshot.number)));
+        self.rejected = None;
+        true
+    }
+
+    pub(super) fn has(&self, schema: &str, table: &str, change: Number) -> bool {
+        self.tables.iter().any(|(name, snapshot)| change < *snapshot && name.0 == schema && name.1 == table)
+    }
 }
 
 impl Order {
@@ -123,6 +152,7 @@ mod tests {
             index: at % 4,
             step,
             cascades: false,
+            replaces: Vec::new(),
         }
     }
 
@@ -145,6 +175,19 @@ mod tests {
         for stamps in [[stamp(1, 3), stamp(0, 9)], [stamp(2, 0), stamp(1, 4)]] {
             assert!(plan(&stamps).unwrap_err().contains("only one source"));
         }
+    }
+
+    #[test]
+    fn only_a_later_snapshot_of_its_table_replaces_a_rejected_change() {
+        let name = |table: &str| ("s".to_owned(), table.to_owned());
+        let snapshot =
+            |at, tables: &[&str]| Stamp { replaces: tables.iter().copied().map(name).collect(), ..stamp(1, at) };
+        let mut replaced = Replaced { rejected: Some((name("t"), stamp(1, 8).number)), ..Replaced::default() };
+        assert!(!replaced.look_ahead(&[snapshot(8, &["t"]), stamp(1, 12), snapshot(16, &["v"])]));
+        assert!(replaced.look_ahead(&[snapshot(20, &["t", "u"])]));
+        assert!(!replaced.look_ahead(&[snapshot(20, &["t", "u"])]));
+        let has = |table, at| replaced.has("s", table, stamp(1, at).number);
+        assert_eq!([has("t", 8), has("u", 19), has("v", 8), has("t", 20)], [true, true, false, false]);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::cell::{Cell, Kind};
 use super::ddl::Shape;
-use super::row::{Action, Column, Edit, Layout, Mapping, Row, Table};
+use super::row::{Action, Column, Edit, Layout, Limit, Mapping, Row, Table};
 use super::rows::Rows;
 use super::url::JdbcUrl;
 use super::{Dialect, LOCK_TIMEOUT_SECONDS, Session};
@@ -36,7 +36,10 @@ const COLUMNS: &str = "
            coalesce(a.attnum = ANY (i.indkey), false), a.attnotnull AND (a.atthasdef OR a.attidentity <> ''),
            greatest(a.atttypmod, d.typtypmod, m.typtypmod), a.attgenerated <> '',
            d.typtype <> 'd' AND coalesce(m.oid = e.oid, true) AND t.typname NOT LIKE '%money', a.attidentity = 'a',
-           c.relkind = 'r'
+           c.relkind = 'r', a.attnotnull, d.typname IN ('varchar', 'bpchar') AND a.atttypmod > 4,
+           CASE WHEN c.relispartition THEN pg_partition_root(c.oid)::text END,
+           (SELECT format(' COLLATE %s.%I', collnamespace::regnamespace, collname) FROM pg_collation
+            WHERE oid = a.attcollation AND oid <> d.typcollation)
     FROM pg_class c
     JOIN pg_namespace n ON n.oid = c.relnamespace
     JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
@@ -162,10 +165,14 @@ impl Session for Postgres {
             can_widen: row.get(11),
             is_fixed: row.get(12),
             is_auto_increment: false,
+            is_not_null: row.get(14),
+            limit: row.get::<_, bool>(15).then(|| Limit::Characters(row.get::<_, i32>(9) as usize - 4)),
+            attributes: row.get(17),
         };
         let quoted = format!("{}.{}", escape_identifier(first.get(0)), escape_identifier(first.get(1)));
         Ok(Some(Table {
             own_rows: if first.get(13) { format!("ONLY {quoted}") } else { quoted.clone() },
+            root: first.get::<_, Option<String>>(16).unwrap_or_else(|| quoted.clone()),
             quoted,
             takes_copy: first.get(2),
             columns: rows.iter().filter(|row| !row.get::<_, bool>(10)).map(column).collect(),
@@ -231,6 +238,27 @@ impl Session for Postgres {
         };
         let parameters: Vec<_> = values.iter().map(|value| (value as &(dyn ToSql + Sync), Type::TEXT)).collect();
         self.client.execute_typed(&statement, &parameters).await.map_err(classify)
+    }
+
+    async fn select(
+        &mut self,
+        layout: &Layout,
+        columns: &[usize],
+        matching: &[(usize, Cell<'_>)],
+        limit: usize,
+    ) -> Result<Vec<Vec<Cell<'static>>>, Error> {
+        let Table { own_rows: table, columns: all, .. } = &layout.table;
+        let condition = |((index, _), number): (&(usize, Cell<'_>), usize)| {
+            format!("{} = ${number}::{}", all[*index].quoted, all[*index].type_name)
+        };
+        let matches = matching.iter().zip(1..).map(condition).collect::<Vec<_>>().join(" AND ");
+        let texts = layout.list(columns, ", ", |name, _| format!("{name}::text"));
+        let values: Vec<_> = matching.iter().map(|(_, cell)| text(cell)).collect();
+        let parameters: Vec<_> = values.iter().map(|value| (value as &(dyn ToSql + Sync), Type::TEXT)).collect();
+        let query = format!("SELECT {texts} FROM {table} WHERE {matches} LIMIT {limit}");
+        let rows = self.client.query_typed(&query, &parameters).await.map_err(classify)?;
+        let cell = |text: Option<String>| text.map_or(Cell::Null, |text| Cell::Text(text.into()));
+        Ok(rows.iter().map(|row| (0..row.len()).map(|index| cell(row.get(index))).collect()).collect())
     }
 
     async fn apply<'a>(&mut self, first: Row<'a>, rows: &mut Rows<'a>) -> Result<(), Error> {

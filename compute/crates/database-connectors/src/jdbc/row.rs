@@ -16,6 +16,8 @@ pub(super) struct Table {
     pub quoted: String,
     /// The same, for the rows without those of tables that inherit from it.
     pub own_rows: String,
+    /// The same, for the table whose columns are altered. For a partition, that is the root of its tree.
+    pub root: String,
     pub columns: Vec<Column>,
     /// The names of the generated columns.
     pub generated: Vec<String>,
@@ -38,6 +40,24 @@ pub(super) struct Column {
     /// Whether the column is `GENERATED ALWAYS AS IDENTITY`, so that a new row takes a value, but no update changes it.
     pub is_fixed: bool,
     pub is_auto_increment: bool,
+    pub is_not_null: bool,
+    /// How long its text or bytes may be, if a wider type exists.
+    pub limit: Option<Limit>,
+    /// What a change of the type must repeat: the rest of MariaDB's definition, or PostgreSQL's collation.
+    pub attributes: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Limit {
+    Characters(usize),
+    Bytes(usize),
+}
+
+/// The least and the greatest of some integers.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Range {
+    pub least: i64,
+    pub greatest: i64,
 }
 
 /// The keys of the configuration that say how records become rows.
@@ -52,6 +72,9 @@ pub(super) struct Mapping {
     pub takes_untyped_times: bool,
     /// Each change arrives once and in order, so an insert replaces no row.
     pub copies_database: bool,
+    /// A copy with `autoEvolve` removes `NOT NULL` and limits on length once the source's rows break them.
+    pub relaxes: bool,
+    pub nulls_impossible: bool,
     /// The tables whose change events are applied, unless all are.
     pub source_tables: Vec<String>,
     /// Whether the configuration shows that all rows come from one captured table.
@@ -108,16 +131,53 @@ pub(super) const NO_ROW_TO_PATCH: &str = "the change lacks its unchanged large v
 
 impl Mapping {
     fn conversion(&self, format: Format) -> Conversion {
-        let Mapping { dialect, may_round, takes_untyped_times, .. } = *self;
-        Conversion { dialect, format, may_round, takes_untyped_times }
+        let Mapping { dialect, may_round, takes_untyped_times, nulls_impossible, .. } = *self;
+        Conversion { dialect, format, may_round, takes_untyped_times, nulls_impossible }
     }
 
     /// Whether the record comes from a captured table that is not for this sink.
     pub(super) fn skips(&self, record: &Record) -> bool {
-        record.source_table().filter(|_| !self.source_tables.is_empty()).is_some_and(|table| {
-            !self.source_tables.contains(&table.name)
-                && !self.source_tables.contains(&format!("{}.{}", table.schema, table.name))
-        })
+        record.source_table().is_some_and(|table| self.skips_table(&table.schema, &table.name))
+    }
+
+    pub(super) fn skips_table(&self, schema: &str, table: &str) -> bool {
+        !self.source_tables.is_empty()
+            && !self.source_tables.iter().any(|name| name == table)
+            && !self.source_tables.contains(&format!("{schema}.{table}"))
+    }
+}
+
+impl Column {
+    /// Returns the length of a value that is beyond the limit.
+    pub(super) fn excess(&self, cell: &Cell<'_>) -> Option<usize> {
+        let (length, limit) = match (self.limit?, cell) {
+            (Limit::Characters(limit), Cell::Text(text)) if text.len() > limit => (text.chars().count(), limit),
+            (Limit::Bytes(limit), Cell::Text(text)) => (text.len(), limit),
+            (Limit::Bytes(limit), Cell::Bytes(bytes)) => (bytes.len(), limit),
+            _ => return None,
+        };
+        (length > limit).then_some(length)
+    }
+
+    /// Refuses a value for which the column is to be relaxed. The databases would cut off trailing spaces, and MariaDB
+    /// would put the time or the next number in place of a NULL.
+    fn check(&self, mapping: &Mapping, cell: &Cell<'_>) -> Result<(), String> {
+        match cell {
+            _ if !mapping.relaxes => Ok(()),
+            Cell::Null if self.is_not_null => Err(format!("column `{}`: it cannot be NULL", self.name)),
+            _ if self.excess(cell).is_some() => Err(format!("column `{}`: the value is too long", self.name)),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Range {
+    pub(super) fn of(number: i64) -> Range {
+        Range { least: number, greatest: number }
+    }
+
+    pub(super) fn with(self, other: Range) -> Range {
+        Range { least: self.least.min(other.least), greatest: self.greatest.max(other.greatest) }
     }
 }
 
@@ -307,24 +367,27 @@ impl Layout {
         change: &Change<'a>,
         exact: Option<&'a str>,
     ) -> Result<Edit<'a>, BadRecord> {
-        let conversion = mapping.conversion(Format::Change);
-        let cells = |row: &Fields<'a>| {
-            let fields = self.table.columns.iter().enumerate().filter_map(|(index, column)| {
-                let cell =
-                    conversion.cell(self.field(row, column).filter(|value| **value != Value::Unchanged)?, &column.kind);
-                Some(cell.map(|cell| (index, cell)).map_err(|cause| format!("column `{}`: {cause}", column.name)))
-            });
-            fields.collect::<Result<Vec<_>, String>>()
-        };
         // PostgreSQL logs no former row if the key stays.
         let (key, mut before) = (&change.table.key, change.exact_before(exact)?.unwrap_or_else(|| change.row.clone()));
         before.0.retain(|(name, _)| key.is_empty() || key.iter().any(|other| other == name));
-        let former = cells(&before)?;
+        let former = self.cells(mapping, &before)?;
         if former.len() < key.len().max(1) {
             return Err("the change or the copy lacks a column of the key".into());
         }
-        let new = (change.operation == Operation::Update).then(|| cells(&change.row)).transpose()?;
+        let new = (change.operation == Operation::Update).then(|| self.cells(mapping, &change.row)).transpose()?;
+        new.iter().flatten().try_for_each(|(index, cell)| self.table.columns[*index].check(mapping, cell))?;
         Ok(Edit { former, has_key: !key.is_empty(), new })
+    }
+
+    /// Converts those values of a change's row that are known, each with the index of its column.
+    pub(super) fn cells<'a>(&self, mapping: &Mapping, row: &Fields<'a>) -> Result<Vec<(usize, Cell<'a>)>, String> {
+        let conversion = mapping.conversion(Format::Change);
+        let fields = self.table.columns.iter().enumerate().filter_map(|(index, column)| {
+            let cell =
+                conversion.cell(self.field(row, column).filter(|value| **value != Value::Unchanged)?, &column.kind);
+            Some(cell.map(|cell| (index, cell)).map_err(|cause| format!("column `{}`: {cause}", column.name)))
+        });
+        fields.collect()
     }
 
     fn convert<'a>(
@@ -380,6 +443,7 @@ impl Layout {
                 (None, _) => Ok(Cell::Null),
             };
             cells[index] = cell.map_err(|cause| format!("column `{}`: {cause}", column.name))?;
+            column.check(mapping, &cells[index])?;
         }
         let row = Row {
             action,
@@ -429,6 +493,8 @@ pub(super) mod tests {
             may_round: false,
             takes_untyped_times: true,
             copies_database: false,
+            relaxes: false,
+            nulls_impossible: false,
             source_tables: vec![],
             has_one_source: true,
         }
@@ -446,11 +512,21 @@ pub(super) mod tests {
             can_widen: true,
             is_fixed: false,
             is_auto_increment: false,
+            is_not_null: name != "name",
+            limit: None,
+            attributes: None,
         };
         let columns =
             vec![column("id", Kind::Integer(32)), column("name", Kind::Other), column("rank", Kind::Integer(32))];
         Layout::new(
-            Table { quoted: "t".into(), own_rows: "t".into(), columns, generated: vec![], takes_copy: true },
+            Table {
+                quoted: "t".into(),
+                own_rows: "t".into(),
+                root: "t".into(),
+                columns,
+                generated: vec![],
+                takes_copy: true,
+            },
             mapping,
         )
         .unwrap()

@@ -7,7 +7,7 @@ use connector::values::{Type, Value, change};
 use connector::{BadRecord, Error, Record, Rejection};
 
 use super::cell::{Cell, Format};
-use super::row::{Action, Layout, Mapping, NO_ROW_TO_PATCH, Row};
+use super::row::{Action, Layout, Mapping, NO_ROW_TO_PATCH, Range, Row};
 use crate::change::PLACEHOLDER;
 
 /// The rows of some records.
@@ -17,6 +17,8 @@ pub(super) struct Rows<'a> {
     records: &'a [Record],
     /// The index of the first record that is not converted.
     pub position: usize,
+    /// The columns whose integers are observed, each with those of the rows so far.
+    pub ranges: Vec<(usize, Option<Range>)>,
     /// The converted row that has not been taken.
     ahead: Option<Row<'a>>,
     /// The second row of the latest record.
@@ -35,6 +37,7 @@ impl<'a> Rows<'a> {
             mapping,
             records,
             position: 0,
+            ranges: Vec::new(),
             ahead: None,
             second: None,
             rejections: None,
@@ -107,6 +110,11 @@ impl<'a> Rows<'a> {
                 }
                 (Ok(Some(row)), _) => {
                     self.position += 1;
+                    for (column, range) in &mut self.ranges {
+                        if let Cell::Integer(number) = row.cells[*column] {
+                            *range = Some(range.unwrap_or(Range::of(number)).with(Range::of(number)));
+                        }
+                    }
                     return Some(Row { record: Some(index), ..row });
                 }
             }

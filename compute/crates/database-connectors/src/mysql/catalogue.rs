@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::definition::{Definition, charset_option};
+use super::foreign_keys::ForeignKeys;
 use super::tokens::{Cursor, SqlMode, Token, tokenize};
 use crate::change::drift::Name;
 
@@ -18,6 +19,9 @@ pub(super) struct Catalogue {
     /// The server has `lower_case_table_names`.
     pub ignores_case: bool,
     pub databases: BTreeMap<String, Database>,
+    /// Only with `topic.mode=database`, once the server has been asked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub foreign_keys: Option<ForeignKeys>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -55,6 +59,12 @@ pub(super) enum Statement {
 impl std::fmt::Display for TableName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}.{}", self.database, self.table)
+    }
+}
+
+impl From<Name> for TableName {
+    fn from((database, table): Name) -> TableName {
+        TableName { database, table }
     }
 }
 

@@ -9,11 +9,11 @@ use std::fmt::Write;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use connector::values::{Civil, Fields, Times, Type, Value, hex};
-use encoding_rs::Encoding;
 use mysql_common::binlog::jsonb;
 use mysql_common::constants::ColumnType;
 use mysql_common::io::ParseBuf;
 
+use super::charsets::{Charset, Charsets};
 use super::definition::{Definition, Kind};
 use super::event::{is_set, packed};
 use crate::reader::{Malformed, Reader};
@@ -71,15 +71,8 @@ pub(super) enum Storage {
 #[derive(Debug)]
 pub(super) struct Decoder {
     storage: Vec<Storage>,
-    /// The hidden columns at the end have no entry.
-    columns: Vec<(Kind, Charset)>,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Charset {
-    Binary,
-    Utf32,
-    Other(&'static Encoding),
+    /// The hidden columns at the end have no entry, and only text has a character set.
+    columns: Vec<(Kind, Option<Charset>)>,
 }
 
 /// Parses the types and their parameters in a table map.
@@ -156,22 +149,6 @@ pub(super) fn fits(storage: &[Storage], definition: &Definition) -> bool {
     })
 }
 
-/// Decodes a statement of a session whose character set has the name `charset`.
-pub(super) fn statement<'a>(sql: &'a [u8], charset: Option<&str>) -> Cow<'a, str> {
-    match charset.and_then(Charset::named) {
-        Some(Charset::Other(encoding)) => encoding.decode_without_bom_handling(sql).0,
-        _ => String::from_utf8_lossy(sql),
-    }
-}
-
-/// Returns `None` if the character set is not supported.
-pub(super) fn text(bytes: &[u8], charset: &str) -> Option<String> {
-    match string(bytes, 0, &Kind::Text(charset.into()), Charset::named(charset)?).ok()? {
-        Value::Text(text) => Some(text.into_owned()),
-        _ => Some(String::from_utf8_lossy(bytes).into_owned()),
-    }
-}
-
 impl Storage {
     pub(super) fn type_of(self, kind: &Kind) -> Type {
         match (self, kind) {
@@ -203,13 +180,14 @@ impl Storage {
 
 impl Decoder {
     /// `storage` must [fit](fits) the definition.
-    pub(super) fn new(storage: Vec<Storage>, definition: &Definition) -> Result<Decoder, String> {
+    pub(super) fn new(storage: Vec<Storage>, definition: &Definition, charsets: &Charsets) -> Result<Decoder, String> {
         let column = |column: &super::definition::Column| match &column.kind {
-            Kind::Text(name) => match Charset::named(name) {
-                Some(charset) => Ok((column.kind.clone(), charset)),
+            Kind::Text(name) => match charsets.get(name) {
+                Some(Charset::Binary) => Ok((column.kind.clone(), None)),
+                charset @ Some(_) => Ok((column.kind.clone(), charset)),
                 None => Err(format!("the character set {name} of the column `{}` is not supported", column.name)),
             },
-            other => Ok((other.clone(), Charset::Binary)),
+            other => Ok((other.clone(), None)),
         };
         Ok(Decoder { storage, columns: definition.columns.iter().map(column).collect::<Result<_, _>>()? })
     }
@@ -223,33 +201,12 @@ impl Decoder {
         let nulls = images.take(self.storage.len().div_ceil(8))?;
         let mut row = Vec::with_capacity(self.storage.len());
         for (index, storage) in self.storage.iter().enumerate() {
-            let (kind, charset) = self.columns.get(index).unwrap_or(&(Kind::Signed, Charset::Binary));
-            row.push(if is_set(nulls, index) { Value::Null } else { value(images, *storage, kind, *charset)? });
+            let column = self.columns.get(index);
+            let (kind, charset) = column.map_or((&Kind::Signed, None), |(kind, charset)| (kind, charset.as_ref()));
+            row.push(if is_set(nulls, index) { Value::Null } else { value(images, *storage, kind, charset)? });
         }
         row.truncate(self.columns.len());
         Ok(row)
-    }
-}
-
-impl Charset {
-    fn named(name: &str) -> Option<Charset> {
-        let label = match name {
-            "binary" => return Some(Charset::Binary),
-            "utf32" => return Some(Charset::Utf32),
-            "utf8mb3" | "utf8mb4" | "ascii" => "utf-8",
-            "ucs2" | "utf16" => "utf-16be",
-            "utf16le" => "utf-16le",
-            "latin7" => "iso-8859-13",
-            "koi8r" => "koi8-r",
-            "koi8u" => "koi8-u",
-            "cp932" => "sjis",
-            "ujis" | "eucjpms" => "euc-jp",
-            "euckr" => "euc-kr",
-            "tis620" => "tis-620",
-            "macroman" => "macintosh",
-            same => same,
-        };
-        Encoding::for_label(label.as_bytes()).map(Charset::Other)
     }
 }
 
@@ -257,7 +214,7 @@ fn value<'a>(
     data: &mut Reader<'a>,
     storage: Storage,
     kind: &'a Kind,
-    charset: Charset,
+    charset: Option<&Charset>,
 ) -> Result<Value<'a>, Malformed> {
     Ok(match storage {
         Storage::Integer { bytes } => match (data.little_endian(bytes)?, kind) {
@@ -323,7 +280,7 @@ fn value<'a>(
     })
 }
 
-fn string<'a>(bytes: &'a [u8], width: usize, kind: &Kind, charset: Charset) -> Result<Value<'a>, Malformed> {
+fn string<'a>(bytes: &'a [u8], width: usize, kind: &Kind, charset: Option<&Charset>) -> Result<Value<'a>, Malformed> {
     let padded = |width: usize| match width.saturating_sub(bytes.len()) {
         0 => Cow::Borrowed(bytes),
         missing => Cow::Owned([bytes, &vec![0; missing]].concat()),
@@ -336,12 +293,8 @@ fn string<'a>(bytes: &'a [u8], width: usize, kind: &Kind, charset: Charset) -> R
             let octets = <[u8; 16]>::try_from(&*padded(16)).map_err(|_| Malformed("an INET6 is too long"))?;
             Value::Text(inet6_text(octets.into()).into())
         }
-        (_, Charset::Binary) => Value::Bytes(padded(width)),
-        (_, Charset::Other(encoding)) => Value::Text(encoding.decode_without_bom_handling(bytes).0),
-        (_, Charset::Utf32) => {
-            let character = |unit: &[u8; 4]| char::from_u32(u32::from_be_bytes(*unit)).unwrap_or('\u{fffd}');
-            Value::Text(bytes.as_chunks().0.iter().map(character).collect())
-        }
+        (_, None) => Value::Bytes(padded(width)),
+        (_, Some(charset)) => Value::Text(charset.decode(bytes)),
     })
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::cells;
+use super::charsets::Charsets;
 use super::tokens::{Cursor, Token};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -353,7 +353,7 @@ fn members(list: Cursor<'_>, charset: &str) -> Option<Vec<String>> {
         [Token::Word(x), Token::Quoted(hex)] if x.eq_ignore_ascii_case("x") => {
             let byte = |at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
             let bytes: Option<Vec<u8>> = (0..hex.len()).step_by(2).map(byte).collect();
-            Some(cells::text(&bytes?, charset)?.trim_end_matches(' ').to_owned())
+            Some(Charsets::default().get(charset)?.decode(&bytes?).trim_end_matches(' ').to_owned())
         }
         _ => None,
     };

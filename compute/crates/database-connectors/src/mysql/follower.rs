@@ -10,13 +10,17 @@ use std::rc::Rc;
 use connector::values::{Column, Type};
 use serde::{Deserialize, Serialize};
 
+use super::cascades::Cascades;
 use super::catalogue::{Catalogue, Statement, TableName};
 use super::cells::{self, Decoder};
+use super::charsets::Charsets;
 use super::ddl::Unlogged;
-use super::definition::Definition;
+use super::definition::{Definition, Kind};
 use super::event::{self, Event, Header, Operation, Rows};
 use super::gtid::Gtids;
+use super::tokens::SqlMode;
 use crate::change::Table;
+use crate::change::drift::Cause;
 use crate::change::settings::Settings;
 use crate::reader::Malformed;
 
@@ -48,8 +52,7 @@ pub(super) struct Follower<'a> {
     pub has_new_catalogue: bool,
     /// What DDL has done to rows since the driver has cleared this.
     pub unlogged: Unlogged,
-    /// The server's character sets, by the ids of their collations.
-    pub charsets: HashMap<u16, String>,
+    pub charsets: Charsets,
     /// The XA transactions whose changes have been published, and which have not ended.
     pub prepared: BTreeSet<String>,
     /// The end of the latest event. `None` beyond 4 GiB, which a request cannot name, until the next file.
@@ -70,6 +73,7 @@ pub(super) struct Follower<'a> {
 pub(super) struct Layout {
     pub table: Table,
     pub decoder: Decoder,
+    pub cascades: Option<Cascades>,
     /// The part of the table map from which it was made.
     columns: Vec<u8>,
 }
@@ -126,6 +130,8 @@ pub(super) enum Stop {
     Undefined(TableName),
     /// A member of an `ENUM` or `SET` has a `?`. After [`Follower::complete`] the event can be given again.
     Doubtful(TableName),
+    /// Text is in this character set. Once [`Follower::charsets`] has its conversion, the event can be given again.
+    Charset(String),
     /// The event changes captured rows in a way that cannot be published. Reading can go on only with a gap.
     Unreadable(String),
     /// The file is not the one in which the position was taken.
@@ -178,7 +184,7 @@ impl<'a> Follower<'a> {
             catalogue,
             has_new_catalogue: false,
             unlogged: Unlogged::default(),
-            charsets: HashMap::new(),
+            charsets: Charsets::default(),
             prepared: BTreeSet::new(),
             has_format: false,
             gtid: None,
@@ -223,9 +229,15 @@ impl<'a> Follower<'a> {
             Event::Query { database, mode, collation, sql } => {
                 // Within a transaction, the server itself writes the definition of `CREATE TABLE … SELECT`, in UTF-8.
                 let is_generated = self.transaction.is_some() && std::str::from_utf8(&sql).is_ok();
-                let charset = collation.filter(|_| !is_generated).and_then(|id| self.charsets.get(&id));
-                let (settings, sql) = (self.settings, cells::statement(&sql, charset.map(String::as_str)));
+                let charset = collation.filter(|_| !is_generated).and_then(|id| self.charsets.names.get(&id));
+                if let Some(name) = charset.filter(|name| !sql.is_ascii() && self.charsets.lacks(name)) {
+                    return Err(Stop::Charset(name.clone()));
+                }
+                let charset = charset.filter(|_| !sql.is_ascii()).and_then(|name| self.charsets.get(name));
+                let sql = charset.map_or_else(|| String::from_utf8_lossy(&sql), |charset| charset.decode(&sql));
+                let settings = self.settings;
                 self.unlogged.add(&self.catalogue, &sql, mode, database);
+                self.follow_foreign_keys(&sql, mode, database);
                 let statement = self.catalogue.apply(&sql, mode, database, |database| tracks(settings, database));
                 self.statement(statement, header, out)?;
             }
@@ -282,6 +294,31 @@ impl<'a> Follower<'a> {
         self.has_new_catalogue |= self.catalogue.set(name, definition.clone()) != definition;
         self.completed.insert(name.clone());
         is_complete
+    }
+
+    /// Notes that the foreign keys of the catalogue have changed.
+    pub(super) fn note_foreign_keys(&mut self) {
+        self.has_new_catalogue = true;
+        self.layouts.clear();
+    }
+
+    fn follow_foreign_keys(&mut self, sql: &str, mode: SqlMode, database: &str) {
+        let Some(former) = self.catalogue.foreign_keys.as_ref().filter(|_| !matches!(sql, "BEGIN" | "COMMIT")) else {
+            return;
+        };
+        let mut keys = former.clone();
+        keys.apply(&self.catalogue, sql, mode, database);
+        for table in std::mem::take(&mut keys.misjudged) {
+            let below = former.reachable(&table, |_| true).into_iter().map(|key| key.child.clone());
+            let all = below.chain([table.clone()]);
+            self.unlogged.causes.extend(all.map(|name| (name.into(), Cause::Changed(None))));
+        }
+        keys.keys.retain(|key| tracks(self.settings, &key.child.0));
+        keys.doubtful.retain(|(database, _)| tracks(self.settings, database));
+        if keys != *former {
+            self.catalogue.foreign_keys = Some(keys);
+            self.note_foreign_keys();
+        }
     }
 
     fn statement(&mut self, statement: Statement, header: Header, out: &mut Vec<Effect>) -> Result<(), Stop> {
@@ -366,9 +403,17 @@ impl<'a> Follower<'a> {
         if definition.has_doubtful_members() && !self.completed.contains(&name) {
             return Err(Stop::Doubtful(name));
         }
-        let decoder = Decoder::new(storage, definition).map_err(unreadable)?;
+        for column in &definition.columns {
+            if let Kind::Text(charset) = &column.kind
+                && self.charsets.lacks(charset)
+            {
+                return Err(Stop::Charset(charset.clone()));
+            }
+        }
+        let decoder = Decoder::new(storage, definition, &self.charsets).map_err(unreadable)?;
         let table = table(self.settings, &name, definition, decoder.types()).map_err(Stop::Unreadable)?;
-        let layout = Rc::new(Layout { table, decoder, columns: columns.to_vec() });
+        let cascades = Cascades::of(self.settings, &self.catalogue, &name);
+        let layout = Rc::new(Layout { table, decoder, cascades, columns: columns.to_vec() });
         self.layouts.insert(name, Rc::clone(&layout));
         Ok(Some(layout))
     }

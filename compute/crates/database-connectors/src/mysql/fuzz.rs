@@ -4,6 +4,7 @@ use connector::values::{Type, Value};
 
 use super::catalogue::Catalogue;
 use super::cells::{self, Decoder};
+use super::charsets::Charsets;
 use super::definition::{Column, Definition, Kind};
 use super::event::Header;
 use super::follower::{Effect, Follower, Position};
@@ -52,7 +53,8 @@ pub(crate) fn decode(input: &[u8], mut each: impl FnMut(&Type, &Value<'_>)) -> O
     let definition = |kind| Definition { columns: vec![Column { name: "c".into(), kind }], ..Definition::default() };
     let all = texts.into_iter().chain(numbers).chain(others).map(definition);
     let fitting: Vec<_> = all.filter(|definition| cells::fits(&storage, definition)).collect();
-    let decoder = Decoder::new(storage, fitting.get(usize::from(*choice).checked_rem(fitting.len())?)?).ok()?;
+    let definition = fitting.get(usize::from(*choice).checked_rem(fitting.len())?)?;
+    let decoder = Decoder::new(storage, definition, &Charsets::default()).ok()?;
     let not_null = [&[0], image].concat();
     decoder.row(&mut Reader(&not_null)).ok()?.iter().zip(decoder.types()).for_each(|(value, of)| each(&of, value));
     Some(())

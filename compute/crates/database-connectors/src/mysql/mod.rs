@@ -1,12 +1,15 @@
 //! The source `debezium-mysql`: a snapshot of MySQL or MariaDB, and then its binlog.
 
+mod cascades;
 mod catalogue;
 mod cells;
+mod charsets;
 pub(crate) mod connection;
 mod ddl;
 mod definition;
 mod event;
 mod follower;
+mod foreign_keys;
 pub(crate) mod fuzz;
 mod gtid;
 mod prepared;
@@ -22,9 +25,10 @@ use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use serde::{Deserialize, Serialize};
 
-use self::catalogue::{Catalogue, TableName};
+use self::catalogue::Catalogue;
 use self::connection::{texts, unavailable};
 use self::follower::Position;
+use self::stream::End;
 use crate::change::coverage::Coverage;
 use crate::change::drift::Drifts;
 use crate::change::settings::{self, Settings, Snapshot, TIME_MODES, TUNING};
@@ -205,28 +209,16 @@ impl MysqlSource {
         Err(Error::Unavailable(problem))
     }
 
-    async fn report_cascades(&self, connection: &mut Conn, output: &Output) -> Result<(), Error> {
-        let query = "SELECT DISTINCT table_schema, table_name FROM information_schema.key_column_usage
-                     WHERE referenced_table_name IS NOT NULL ORDER BY 1, 2";
-        let mut names = Vec::new();
-        for [database, table] in texts(connection, query).await? {
-            if !self.settings.captures(&database, &table) {
-                continue;
-            }
-            // MariaDB hides `referential_constraints` from a user who may only read. A table that is locked or gone
-            // must not stop the source.
-            let show = format!("SHOW CREATE TABLE {}.{}", connection::quote(&database), connection::quote(&table));
-            let [_, definition] = texts(connection, &show).await.unwrap_or_default().pop().unwrap_or_default();
-            if ddl::CASCADES.iter().any(|action| definition.contains(action)) {
-                names.push(TableName { database, table });
-            }
-        }
-        warn_of_cascades(&self.settings, output, &names);
-        Ok(())
-    }
-
     /// Goes on from `stored`, or starts anew. Returns when another snapshot is due, or after the only one.
-    async fn capture(&self, output: &Output, mut stored: Option<Offset>, mut tables: usize) -> Result<(), Failure> {
+    ///
+    /// `is_at_ddl` says that nothing has been published since the DDL for which a snapshot is due.
+    async fn capture(
+        &self,
+        output: &Output,
+        mut stored: Option<Offset>,
+        mut tables: usize,
+        is_at_ddl: bool,
+    ) -> Result<(), Failure> {
         let mut connection = self.connect().await?;
         let server_id = self.check_server(&mut connection).await?;
         if let Some(moved) = stored.as_mut().filter(|stored| stored.server_id != server_id) {
@@ -243,12 +235,13 @@ impl MysqlSource {
         let covered = Coverage::former(&self.settings, output, None)?
             .filter(|_| is_complete && matches!(self.settings.snapshot, Snapshot::Initial | Snapshot::WhenNeeded));
         let is_due = is_complete && !Drifts::due(&self.settings, output)?.is_empty();
+        let has_other_lists = covered.is_some();
         let mut covered = covered.or_else(|| is_due.then(Coverage::all));
         let needs_snapshot = |offset: &mut Offset| {
             let is_current = offset.next.is_some_and(|next| next.is_current(&self.settings, output));
-            !is_current || offset.in_snapshot || covered.is_some()
+            !is_current || offset.in_snapshot || has_other_lists
         };
-        // A snapshot of transactions replaces all that came before it.
+        // With other tables, the transactions of the log would get other numbers. So all that came before is replaced.
         if self.settings.has_transactions
             && let Some(former) = stored.take_if(needs_snapshot)
         {
@@ -260,25 +253,37 @@ impl MysqlSource {
                 let mut snapshot = self.begin_snapshot(&mut connection).await?;
                 // A row that the interrupted snapshot has published may have been deleted since, and only the binlog
                 // tells of that.
-                let tables = match interrupted {
+                let End { tables, next, changed } = match interrupted {
                     Some(offset) => {
                         self.stream(self.connect().await?, output, offset, Some(&snapshot.position)).await?
                     }
-                    None => tables,
+                    None => End { tables, next: None, changed: BTreeSet::new() },
                 };
                 output.clear_error();
                 // A snapshot of only some tables is repeated until the new coverage and drifts are stored.
                 let due = Drifts::due(&self.settings, output)?;
+                let mut wanted = due.names();
+                if next.is_some() {
+                    // A change since the DDL may not fit the copy. That can leave it out only together with the changes
+                    // of all tables whose foreign keys would miss it. A cascade changes tables without logging them.
+                    let keys = snapshot.catalogue.foreign_keys.clone().unwrap_or_default();
+                    let doubted = if is_at_ddl { &wanted & &keys.connected(changed) } else { wanted.clone() };
+                    let replaced = keys.connected(doubted);
+                    wanted.extend(replaced.iter().cloned());
+                    snapshot.replaces = replaced.into_iter().collect();
+                } else if self.settings.has_transactions {
+                    covered = None;
+                }
                 snapshot.tables.retain(|name| {
                     covered.as_ref().is_none_or(|covered| !covered.has(&name.database, &name.table))
-                        || due.get(&snapshot.catalogue.folded(name)).is_some()
+                        || wanted.contains(&snapshot.catalogue.folded(name))
                 });
                 let has_rows = self.settings.snapshot != Snapshot::NoData;
-                let number = Number::begin_snapshot(&self.settings, output);
+                let number = next.or_else(|| Number::begin_snapshot(&self.settings, output));
                 let mut offset = Offset {
                     server_id,
                     position: snapshot.position.clone(),
-                    in_snapshot: has_rows && !is_complete,
+                    in_snapshot: has_rows && !is_complete || number.is_some(),
                     next: number.map(Number::next),
                     prepared: BTreeSet::new(),
                     tables,
@@ -287,7 +292,7 @@ impl MysqlSource {
                 snapshot.catalogue.remember_columns(&self.catalogue(output, &offset).unwrap_or_default());
                 self.store(output, &mut offset, &snapshot.catalogue).await?;
                 if has_rows {
-                    self.publish_snapshot(&mut connection, output, &snapshot, &due, number).await?;
+                    offset.next = self.publish_snapshot(&mut connection, output, &snapshot, &due, number).await?;
                 }
                 connection.query_drop("COMMIT").await.map_err(unavailable)?;
                 offset.in_snapshot = false;
@@ -318,13 +323,13 @@ impl Source for MysqlSource {
     async fn run(&mut self, output: &Output) -> Result<(), Error> {
         let latest = || self.latest(output);
         Drifts::report(&self.settings, output).await?;
-        let (mut stored, mut tables) = (latest()?, 0);
+        let (mut stored, mut tables, mut is_at_ddl) = (latest()?, 0, false);
         loop {
             let is_new = stored.is_none();
-            let cause = match self.capture(output, stored.take(), tables).await {
+            let cause = match self.capture(output, stored.take(), tables, std::mem::take(&mut is_at_ddl)).await {
                 Ok(()) if self.settings.snapshot == Snapshot::InitialOnly => return Ok(()),
                 Ok(()) => {
-                    stored = latest()?;
+                    (stored, is_at_ddl) = (latest()?, true);
                     continue;
                 }
                 Err(Failure::Other(error)) => return Err(error),
@@ -343,18 +348,6 @@ impl Source for MysqlSource {
     }
 }
 
-fn warn_of_cascades(settings: &Settings, output: &Output, tables: &[TableName]) {
-    if !tables.is_empty() {
-        let advice = if settings.has_transactions {
-            "the copy needs the same foreign keys"
-        } else {
-            "a copy needs topic.mode=database"
-        };
-        let names = tables.iter().map(TableName::to_string).collect::<Vec<_>>().join(", ");
-        output.warn(&format!("the binlog lacks what foreign keys change in {names}: {advice}"));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -367,6 +360,12 @@ mod tests {
         let golden = r#"{"server_id":"1","position":{"file":"log.000002","offset":330,"created":1798300000},
             "in_snapshot":false,"tables":1}"#;
         assert_eq!(serde_json::from_str::<Offset>(golden).unwrap(), offset);
+        let of_copy = r#"{"server_id":"1","position":{"file":"log.000002","offset":330,"created":1798300000},
+            "in_snapshot":false,"next":{"snapshot":7,"transaction":2},"prepared":["X,61,X,,1"],"tables":1}"#;
+        let next = Some(Number { snapshot: 7, transaction: 2 });
+        let expected = Offset { next, prepared: ["X,61,X,,1".to_owned()].into(), ..offset };
+        assert_eq!(connector::json!(expected), of_copy.parse::<connector::Value>().unwrap());
+        assert_eq!(serde_json::from_str::<Offset>(of_copy).unwrap(), expected);
         let with_xa = golden.replace(r#""tables""#, r#""prepared":["X,61,X,,1"],"tables""#);
         assert_eq!(serde_json::from_str::<Offset>(&with_xa).unwrap().prepared, ["X,61,X,,1".to_owned()].into());
     }

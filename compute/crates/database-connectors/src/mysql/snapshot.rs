@@ -13,7 +13,7 @@ use super::definition::{Definition, Kind};
 use super::follower::{self, Position};
 use super::gtid::Gtids;
 use super::{MysqlSource, cells};
-use crate::change::drift::Drifts;
+use crate::change::drift::{Drifts, Name};
 use crate::change::transaction::Number;
 use crate::change::{Change, Origin, Place, Publisher, now_ms};
 use crate::reader::Malformed;
@@ -27,6 +27,8 @@ pub(super) struct Snapshot {
     pub position: Position,
     pub catalogue: Catalogue,
     pub tables: Vec<TableName>,
+    /// See [`Stamp::replaces`](crate::change::transaction::Stamp::replaces).
+    pub replaces: Vec<Name>,
 }
 
 impl MysqlSource {
@@ -36,7 +38,7 @@ impl MysqlSource {
         let time_limit = if version.contains("MariaDB") { "max_statement_time" } else { "max_execution_time" };
         execute(connection, &format!("SET {time_limit} = 0, autocommit = 1")).await?;
         execute(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ").await?;
-        let (catalogue, tables) = self.read_catalogue(connection).await?;
+        let (mut catalogue, tables) = self.read_catalogue(connection).await?;
         if self.settings.has_transactions {
             check_engines(connection, &tables).await?;
         }
@@ -61,13 +63,19 @@ impl MysqlSource {
         // The first check only spares the writers a needless lock. It can miss a table whose engine was being changed.
         if self.settings.has_transactions {
             check_engines(connection, &tables).await?;
+            self.complete_foreign_keys(connection, &mut catalogue).await?;
         }
         if tables.is_empty() {
             tracing::warn!("no table that the user can read matches the include and exclude lists");
         }
         // For MariaDB they are looked up when the binlog is opened.
         let gtids = Gtids::default().with(&gtids).filter(|_| !gtids.is_empty());
-        Ok(Snapshot { position: Position { file, offset, created: None, gtids }, catalogue, tables })
+        Ok(Snapshot {
+            position: Position { file, offset, created: None, gtids },
+            catalogue,
+            tables,
+            replaces: Vec::new(),
+        })
     }
 
     /// Begins the transaction again while a second connection holds off all writers.
@@ -122,6 +130,7 @@ impl MysqlSource {
         Ok((catalogue, tables))
     }
 
+    /// Returns the number of the next transaction, with `topic.mode=database`.
     pub(super) async fn publish_snapshot(
         &self,
         connection: &mut Conn,
@@ -129,8 +138,9 @@ impl MysqlSource {
         snapshot: &Snapshot,
         due: &Drifts,
         number: Option<Number>,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<Number>, Error> {
         let mut publisher = Publisher::new(&self.settings, output, number);
+        publisher.replace(snapshot.replaces.clone());
         let Position { file, offset, .. } = &snapshot.position;
         let place = Place::Binlog { server_id: 0, gtid: None, file, position: (*offset).into(), row: 0 };
         let origin = Origin { time_ms: now_ms(), transaction: None, index: 0, ends_transaction: false, place };
@@ -156,9 +166,9 @@ impl MysqlSource {
             }
             tracing::info!(database = name.database, table = name.table, rows, "snapshot of table read");
         }
-        publisher.end_snapshot().await?;
+        let next = publisher.end_snapshot().await?;
         let read = snapshot.tables.iter().map(|name| snapshot.catalogue.folded(name)).collect();
-        due.settle(&self.settings, output, &read).await
+        due.settle(&self.settings, output, &read).await.map(|()| next)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Reads the binlog as a replica, and performs the effects of the [`Follower`].
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use connector::values::hex;
@@ -9,16 +10,20 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{BinlogStream, BinlogStreamRequest, Conn};
 
 use super::catalogue::TableName;
+use super::charsets::Conversion;
 use super::connection::{describe, texts, unavailable};
 use super::ddl::Unlogged;
 use super::event::{self, Event, Header, Operation};
 use super::follower::{Batch, Effect, Follower, Position, Stop, captures};
 use super::gtid::Gtids;
 use super::prepared::{FIRST_OFFSET, Found, Search, previous_file};
-use super::{Failure, MysqlSource, Offset, snapshot, warn_of_cascades};
+use super::{Failure, MysqlSource, Offset, cascades, snapshot};
+use crate::change::coverage::Names;
 use crate::change::drift::{Drifts, Name};
 use crate::change::settings::Snapshot;
-use crate::change::{Change, Origin, Place, Publisher};
+use crate::change::transaction::Number;
+use crate::change::unlogged::CASCADES;
+use crate::change::{Change, Origin, Place, Publisher, Table};
 use crate::reader::Reader;
 
 /// An idle server sends a heartbeat every second. It sends none while it looks through a large file.
@@ -27,21 +32,31 @@ const SILENCE: Duration = Duration::from_secs(120);
 /// The server cannot read its binlog at the requested position.
 const FATAL_ERROR_READING_BINLOG: u16 = 1236;
 
+/// Where a stream has ended.
+pub(super) struct End {
+    /// See [`Offset::tables`].
+    pub tables: usize,
+    /// The number of the next transaction, unless only a snapshot of all tables can correct the copy of a database.
+    pub next: Option<Number>,
+    /// With `topic.mode=database`, the tables whose changes it has published before `until`.
+    pub changed: Names,
+}
+
 impl MysqlSource {
     /// Publishes the changes after `offset`, up to `until`, or without that until a snapshot is due.
-    /// Returns the index of the stored catalogue.
     pub(super) async fn stream(
         &self,
         mut connection: Conn,
         output: &Output,
         mut offset: Offset,
         until: Option<&Position>,
-    ) -> Result<usize, Failure> {
+    ) -> Result<End, Failure> {
         let mut follower = Follower::new(&self.settings, offset.position.clone(), self.catalogue(output, &offset)?);
         follower.prepared.clone_from(&offset.prepared);
         let collations =
             texts(&mut connection, "SELECT id, character_set_name FROM information_schema.collations").await?;
-        follower.charsets = collations.into_iter().filter_map(|[id, name]| Some((id.parse().ok()?, name))).collect();
+        follower.charsets.names =
+            collations.into_iter().filter_map(|[id, name]| Some((id.parse().ok()?, name))).collect();
         let Position { file, offset: start, gtids, .. } = &offset.position;
         if gtids.is_none() {
             // Only MariaDB has this function, and only it runs the comment.
@@ -53,8 +68,14 @@ impl MysqlSource {
         let mut events = request(connection, self.request_at(file, *start)).await?;
         tracing::info!(from = %offset.position, "reading changes");
         let mut publisher = Publisher::new(&self.settings, output, offset.next);
-        let (mut effects, mut index) = (Vec::new(), 0);
-        loop {
+        let (mut effects, mut index, mut changed) = (Vec::new(), 0, Names::new());
+        let mut note_change = |table: &Table| {
+            if until.is_some() && self.settings.has_transactions {
+                changed.insert((table.schema.clone(), table.name.clone()));
+            }
+        };
+        let mut limits = None;
+        let is_whole = 'events: loop {
             let event = next(&mut events).await?;
             self.follow(&mut follower, header(&event), event.data(), &mut effects, output).await?;
             for effect in effects.drain(..) {
@@ -62,11 +83,13 @@ impl MysqlSource {
                 match effect {
                     Effect::Publish { batch, xid, ends_transaction } => {
                         let origin = Origin { transaction: xid, index, ends_transaction, ..origin(batch.header, file) };
+                        note_change(&batch.layout.table);
                         publisher.cascades = batch.checks_foreign_keys;
                         index += publish(&mut publisher, &batch, origin).await?;
                     }
                     Effect::Truncate { table, header } => {
-                        publisher.cascades = false;
+                        note_change(&table);
+                        (publisher.cascades, publisher.property) = (false, None);
                         publisher.publish(&table, Change::Truncate, origin(header, file)).await?;
                     }
                     Effect::PublishPrepared(xid) => {
@@ -89,6 +112,7 @@ impl MysqlSource {
                         offset.prepared.clone_from(&follower.prepared);
                         offset.next = publisher.commit().await?;
                         index = 0;
+                        self.check_foreign_keys(&mut follower, output, &mut limits).await?;
                         let is_snapshot_due = self.record_ddl(&mut follower, output).await?;
                         if std::mem::take(&mut follower.has_new_catalogue) {
                             self.store(output, &mut offset, &follower.catalogue).await?;
@@ -96,10 +120,10 @@ impl MysqlSource {
                             self.checkpoint(output, &offset);
                         }
                         if until.map_or(is_snapshot_due, |until| offset.position.reaches(until)) {
-                            return Ok(offset.tables);
+                            break 'events true;
                         }
                     }
-                    Effect::CaughtUp if until.is_some() => return Ok(offset.tables),
+                    Effect::CaughtUp if until.is_some() => break 'events true,
                     Effect::CaughtUp => output.connected(),
                     Effect::Warn(text) => {
                         output.warn(&format!("{text}, after {}", follower.position));
@@ -107,12 +131,42 @@ impl MysqlSource {
                             // Only a new snapshot corrects the copy.
                             offset.in_snapshot = true;
                             self.checkpoint(output, &offset);
-                            return Ok(offset.tables);
+                            break 'events false;
                         }
                     }
                 }
             }
+        };
+        let changed = changed.into_iter().map(|name| follower.catalogue.folded(&name.into())).collect();
+        // The server sends a transaction a moment before a snapshot can see it.
+        let is_whole = is_whole && until.is_none_or(|until| until.reaches(&offset.position));
+        Ok(End {
+            tables: offset.tables,
+            next: offset.next.filter(|_| is_whole && self.settings.has_transactions),
+            changed,
+        })
+    }
+
+    /// Completes the foreign keys, and warns of their limits unless those are among the `reported` ones.
+    async fn check_foreign_keys(
+        &self,
+        follower: &mut Follower<'_>,
+        output: &Output,
+        reported: &mut Option<Vec<String>>,
+    ) -> Result<(), Error> {
+        if self.lacks_foreign_keys(&follower.catalogue) {
+            let mut connection = self.connect().await?;
+            self.complete_foreign_keys(&mut connection, &mut follower.catalogue).await?;
+            connection.disconnect().await.map_err(unavailable)?;
+            follower.note_foreign_keys();
         }
+        if reported.is_none() || follower.has_new_catalogue {
+            let limits = cascades::limits(&self.settings, &follower.catalogue);
+            let is_new = |limit: &&String| !reported.iter().flatten().any(|old| old == *limit);
+            limits.iter().filter(is_new).for_each(|limit| output.warn(limit));
+            *reported = Some(limits);
+        }
+        Ok(())
     }
 
     fn request_at<'a>(&self, file: &'a str, offset: u32) -> BinlogStreamRequest<'a> {
@@ -200,7 +254,7 @@ impl MysqlSource {
     async fn record_ddl(&self, follower: &mut Follower<'_>, output: &Output) -> Result<bool, Error> {
         let Unlogged { causes, mut cascades } = std::mem::take(&mut follower.unlogged);
         cascades.retain(|name| captures(&self.settings, name));
-        warn_of_cascades(&self.settings, output, &cascades);
+        self.warn_of_cascades(output, &cascades);
         let captured = causes.iter().filter(|(name, _)| captures(&self.settings, name));
         let found: Vec<_> = captured.map(|(name, cause)| (follower.catalogue.folded(name), *cause)).collect();
         if found.is_empty() && !follower.has_new_catalogue {
@@ -282,10 +336,18 @@ impl MysqlSource {
             };
             connection.disconnect().await.map_err(unavailable)?;
         }
+        while let Err(Stop::Charset(name)) = result {
+            let mut connection = self.connect().await?;
+            let conversion = Conversion::load(&mut connection, &name).await?;
+            connection.disconnect().await.map_err(unavailable)?;
+            follower.charsets.conversions.insert(name, Rc::new(conversion));
+            result = follower.follow(header, body, effects);
+        }
         let problem = match result {
             Ok(()) => return Ok(()),
             Err(Stop::Replaced) => return Err(Failure::Gap("the binlog was reset, and this file is a new one".into())),
             Err(Stop::Unreadable(problem)) => problem,
+            Err(Stop::Charset(_)) => unreachable!("the loop above has loaded it"),
             Err(Stop::Undefined(name) | Stop::Doubtful(name)) => {
                 format!("the logged rows of {name} do not fit any known definition of it")
             }
@@ -357,6 +419,8 @@ async fn publish(publisher: &mut Publisher<'_>, batch: &Batch, first: Origin<'_>
         if let Place::Binlog { gtid, row, .. } = &mut origin.place {
             (*gtid, *row) = (batch.gtid.as_deref(), count as usize);
         }
+        let cascades = batch.layout.cascades.as_ref().filter(|_| batch.checks_foreign_keys);
+        publisher.property = cascades.and_then(|cascades| Some((CASCADES, cascades.property(change)?)));
         publisher.publish(&batch.layout.table, change, origin).await?;
         count += 1;
     }

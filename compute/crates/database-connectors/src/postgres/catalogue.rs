@@ -7,12 +7,35 @@ use super::connection::Connection;
 use super::pgoutput::{Attribute, Field, Relation};
 use super::{PostgresSource, types};
 use crate::change::Table;
+use crate::change::unlogged::{self, PARTITIONS, Partitioning};
 use crate::reader::Malformed;
 
 /// The condition that the table of the column `a` has a primary key without generated columns.
 pub(super) const HAS_LOGGED_KEY: &str = "EXISTS (SELECT FROM pg_index WHERE indrelid = a.attrelid AND indisprimary
     AND NOT EXISTS (SELECT FROM pg_attribute k
                     WHERE k.attrelid = indrelid AND k.attnum = ANY (indkey) AND k.attgenerated <> ''))";
+
+/// The [`Partitioning`] of the table `c`. Its bounds are read without the table's id, which would take a lock.
+const PARTITIONING: &str = "
+    SELECT json_build_object(
+        'levels', ARRAY(
+            SELECT json_build_object(
+                'table', ARRAY[nspname, l.relname], 'bound', pg_get_expr(l.relpartbound, 0),
+                'key', (SELECT json_build_array(partstrat, ARRAY(
+                            SELECT attname FROM unnest(partattrs::int2[]) WITH ORDINALITY AS k(number, place)
+                            LEFT JOIN pg_attribute ON attrelid = l.oid AND attnum = number ORDER BY k.place))
+                        FROM pg_partitioned_table WHERE partrelid = l.oid))
+            FROM (SELECT id::oid, depth FROM pg_partition_ancestors(c.oid) WITH ORDINALITY AS a(id, depth)
+                  UNION SELECT c.oid, 1) AS a
+            JOIN pg_class l ON l.oid = a.id JOIN pg_namespace n ON n.oid = l.relnamespace ORDER BY depth DESC),
+        'others', ARRAY(
+            SELECT json_build_array(nspname, o.relname)
+            FROM pg_partitioned_table JOIN pg_class o ON o.oid = partrelid JOIN pg_namespace n ON n.oid = o.relnamespace
+            WHERE pg_partition_root(o.oid) IS DISTINCT FROM pg_partition_root(c.oid) AND NOT EXISTS (
+                SELECT attname FROM pg_attribute WHERE attrelid = o.oid AND attnum > 0 AND NOT attisdropped
+                EXCEPT SELECT attname FROM pg_attribute WHERE attrelid = c.oid)
+            ORDER BY o.oid))
+    FROM pg_class c";
 
 /// A captured table.
 pub(super) struct Described {
@@ -24,6 +47,8 @@ pub(super) struct Described {
     pub is_deferrable: bool,
     /// The number of generated columns at the end of the relation, which the log lacks.
     pub generated: usize,
+    /// The property [`PARTITIONS`], if a copy needs it.
+    pub partitions: Option<(&'static str, String)>,
     kinds: Vec<Type>,
 }
 
@@ -66,7 +91,8 @@ impl Described {
         let table = Table::new(settings, (&schema, &name), columns, identity).map_err(Error::Unavailable)?;
         let position = |name: &String| relation.columns.iter().position(|column| column.name == *name);
         let (key, generated) = (key.iter().filter_map(position).collect(), relation.columns.len() - logged);
-        Ok(Described { relation, table, key, is_deferrable, generated, kinds })
+        let partitions = if settings.has_transactions { partitions(connection, relation.id).await? } else { None };
+        Ok(Described { relation, table, key, is_deferrable, generated, partitions, kinds })
     }
 
     pub(super) fn values<'a>(
@@ -100,6 +126,14 @@ pub(super) async fn attributes(
     };
     let attributes: Option<_> = connection.texts(&query).await?.into_iter().map(attribute).collect();
     Ok(attributes.ok_or(Malformed("a column's type is not a number"))?)
+}
+
+async fn partitions(connection: &mut Connection, table: u32) -> Result<Option<(&'static str, String)>, Error> {
+    let Some([text]) = connection.texts(&format!("{PARTITIONING} WHERE c.oid = {table}")).await?.pop() else {
+        return Ok(None);
+    };
+    let found: Partitioning = unlogged::parse(PARTITIONS, &text)?;
+    Ok((found.levels.len() > 1 || !found.others.is_empty()).then(|| (PARTITIONS, connector::json!(found).to_string())))
 }
 
 /// Returns the columns of the index that is the replica identity, or else of the primary key, and whether it is

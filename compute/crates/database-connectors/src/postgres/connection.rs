@@ -19,7 +19,7 @@ use crate::reader::{Malformed, Reader, utf8};
 /// Compiling a query of the catalogue would take longer than running it.
 const OPTIONS: &str = "-c DateStyle=ISO -c TimeZone=UTC -c IntervalStyle=iso_8601 -c bytea_output=hex \
     -c extra_float_digits=3 -c lc_monetary=C -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 \
-    -c row_security=off -c jit=off";
+    -c row_security=off -c jit=off -c standard_conforming_strings=on";
 
 const READ_BYTES: usize = 64 << 10;
 

@@ -32,6 +32,7 @@ const SHAPES: &str = "
                                WHERE t.oid = c.reltype AND NOT (t.xmin = b.xmin AND t.cmin = b.cmin)),
         'attachments', ARRAY(SELECT i.xmin::text::int8 FROM pg_inherits i
             WHERE inhrelid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(l.oid))) ORDER BY inhrelid),
+        'ancestors', ARRAY(SELECT relid::oid::int8 FROM pg_partition_ancestors(l.oid) WHERE relid <> l.oid),
         'was_attached', EXISTS (SELECT FROM pg_inherits JOIN pg_attribute b ON attrelid = inhrelid AND attname = 'ctid'
             WHERE inhrelid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(l.oid))) AND NOT EXISTS (
                 SELECT FROM pg_attribute a
@@ -58,6 +59,9 @@ struct Shape {
     was_renamed: bool,
     /// The transactions that made partitions of the table and its ancestors.
     attachments: Vec<u32>,
+    /// With `topic.mode=database`, the tables of which it is a partition. A copy has its rows in those too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ancestors: Option<Vec<u32>>,
     /// One of these existed before it became a partition.
     was_attached: bool,
     /// It is a partition that the publication names by its root, so the WAL lacks its truncations.
@@ -144,8 +148,10 @@ impl PostgresSource {
             let mut shape: Shape = serde_json::from_str(&shape).map_err(unreadable)?;
             // Such a table is published in the same way whether it is a partition or not.
             if has_all == "t" && id == leaf && name == shape.name {
-                (shape.attachments, shape.was_attached) = (Vec::new(), false);
+                shape.attachments.clear();
+                shape.was_attached &= self.settings.has_transactions;
             }
+            shape.ancestors.take_if(|_| !self.settings.has_transactions);
             // The name of a parent says nothing about the rows of its new partition.
             shape.was_renamed &= id == leaf && name == shape.name;
             let listed: Option<Vec<String>> = serde_json::from_str(&listed).ok();
@@ -178,6 +184,9 @@ impl Shape {
     }
 
     fn has_other_values(&self, former: &Shape) -> bool {
+        if self.ancestors.as_ref().zip(former.ancestors.as_ref()).is_some_and(|(new, old)| new != old) {
+            return true;
+        }
         let is_rewritten = self.file != former.file;
         self.columns.iter().any(|column| match former.columns.iter().find(|old| old.name == column.name) {
             Some(old) => old.number != column.number || is_rewritten && old.version != column.version,
@@ -245,6 +254,19 @@ mod tests {
         check(&[(r#""a""#, r#""b""#)], &[changed]);
         check(&[("7", "8")], &[Cause::Dropped]);
         check(&[("[]", "[6]")], &[Cause::Dropped, changed]);
+    }
+
+    #[test]
+    fn a_copy_learns_of_attached_and_detached_tables() {
+        let with = |ancestors: &str| GOLDEN.replace("]}}", &format!(r#"],"ancestors":{ancestors}}}}}"#));
+        let golden: connector::Value = with("[3]").parse().unwrap();
+        assert_eq!(connector::json!(serde_json::from_value::<Shapes>(golden.clone()).unwrap()), golden);
+        for (former, present, count) in
+            [(with("[]"), "[3]", 1), (with("[3]"), "[]", 1), (with("[3]"), "[3]", 0), (GOLDEN.into(), "[3]", 0)]
+        {
+            let mut present = serde_json::from_str(&with(present)).unwrap();
+            assert_eq!(compare(&serde_json::from_str(&former).unwrap(), &mut present).len(), count, "{former}");
+        }
     }
 
     #[test]

@@ -11,10 +11,13 @@ pub(crate) mod fuzz;
 mod gaps;
 mod pgoutput;
 mod publication;
+mod sequences;
 mod snapshot;
 mod stream;
 mod superseded;
 pub(crate) mod types;
+
+use std::collections::HashMap;
 
 use connector::{Config, Connector, Error, InvalidConfig, Key, Output, Role, Source, async_trait};
 use postgres_protocol::escape::escape_identifier;
@@ -22,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use self::connection::{Connection, Mode};
 use self::pgoutput::Lsn;
+use crate::change::Publisher;
 use crate::change::coverage::Coverage;
 use crate::change::drift::Drifts;
 use crate::change::settings::{self, Settings, Snapshot, TIME_MODES};
@@ -249,9 +253,9 @@ impl PostgresSource {
 
         let is_whole = |offset: &Offset| {
             let is_current = offset.next.is_some_and(|next| next.is_current(&self.settings, output));
-            is_current && !offset.in_snapshot && covered.is_none() && !is_due
+            is_current && !offset.in_snapshot && covered.is_none()
         };
-        // A snapshot of transactions replaces all that came before it.
+        // With other tables, the transactions of the log would get other numbers. So all that came before is replaced.
         let stored = stored.filter(|offset| !self.settings.has_transactions || is_whole(offset));
         let offset = match (stored, self.settings.snapshot, slot) {
             (Some(offset), Snapshot::NoData, _) => Offset { in_snapshot: false, ..offset },
@@ -271,6 +275,10 @@ impl PostgresSource {
             }
             (interrupted, _, slot) => {
                 let offset = self.snapshot(&mut connection, output, system, interrupted, slot.is_some(), None).await?;
+                if only_snapshot {
+                    let publisher = Publisher::new(&self.settings, output, offset.next);
+                    self.publish_sequences(&mut connection, &publisher, &mut HashMap::new()).await?;
+                }
                 if only_snapshot && slot.is_none() {
                     // Nothing will read the slot, so it would keep the WAL for ever.
                     self.checkpoint(output, &offset);
@@ -287,7 +295,7 @@ impl PostgresSource {
             tracing::warn!(slot = self.slot, "the snapshot is complete; the slot keeps WAL until it is dropped");
             return Ok(());
         }
-        self.stream(connection, output, offset, None).await
+        self.stream(connection, output, offset, None).await.map(drop)
     }
 }
 
@@ -325,6 +333,10 @@ mod tests {
         let golden = connector::json!({"system": "7", "lsn": 100, "in_snapshot": false});
         let offset = Offset::parse(Some(golden.clone())).ok().flatten().unwrap();
         assert_eq!(connector::json!(offset), golden);
+        let of_copy = r#"{"system":"7","lsn":100,"in_snapshot":false,"next":{"snapshot":7,"transaction":2}}"#;
+        let expected = Offset { next: Some(Number { snapshot: 7, transaction: 2 }), ..offset.clone() };
+        assert_eq!(serde_json::to_string(&expected).unwrap(), of_copy);
+        assert_eq!(Offset::parse(of_copy.parse().ok()), Ok(Some(expected)));
         let slot = |confirmed, is_lost| Slot { confirmed: Lsn(confirmed), is_lost, is_active: false };
         assert_eq!(offset.gap("7", Some(&slot(100, false))), None);
         assert!(offset.gap("7", Some(&slot(101, false))).unwrap().contains("to 0/65"));

@@ -20,7 +20,7 @@ impl PostgresSource {
     /// snapshot has published and that was deleted afterwards would stay in the topic's view for ever.
     ///
     /// The tables that are `covered` are left out, unless DDL has made their snapshot due. Such a snapshot is repeated
-    /// until the new coverage and drifts are stored.
+    /// until the new coverage and drifts are stored. With `topic.mode=database`, it is the next transaction.
     pub(super) async fn snapshot(
         &self,
         connection: &mut Connection,
@@ -41,22 +41,28 @@ impl PostgresSource {
         let tables = self.lock_tables(connection, covered, &due).await?;
         output.clear_error();
 
+        let mut next = None;
         if let Some(offset) = interrupted {
             let changes = Connection::open(&self.endpoint, Mode::Replication).await?;
-            self.stream(changes, output, offset, Some(lsn)).await?;
+            next = self.stream(changes, output, offset, Some(lsn)).await?;
         }
-        let number = Number::begin_snapshot(&self.settings, output);
-        let offset = Offset { system, lsn: lsn.0, in_snapshot: covered.is_none(), next: number.map(Number::next) };
+        let number = next.or_else(|| Number::begin_snapshot(&self.settings, output));
+        let in_snapshot = covered.is_none() || number.is_some();
+        let offset = Offset { system, lsn: lsn.0, in_snapshot, next: number.map(Number::next) };
         self.checkpoint(output, &offset);
         output.flush().await?;
 
         let mut publisher = Publisher::new(&self.settings, output, number);
+        if next.is_some() {
+            publisher.replace(due.names().into_iter().collect());
+        }
         let place = Place::Wal { database: self.database(), lsn: lsn.0 };
         let origin = Origin { time_ms: now_ms(), transaction: None, index: 0, ends_transaction: false, place };
         let mut read = Names::new();
         for (described, query) in tables {
             let name = (described.table.schema.clone(), described.table.name.clone());
             let truncates = due.truncates(&self.settings, &name);
+            publisher.property.clone_from(&described.partitions);
             // Several partitions may have the name.
             if read.insert(name) && truncates {
                 publisher.publish(&described.table, Change::Truncate, origin).await?;
@@ -75,13 +81,13 @@ impl PostgresSource {
                 "snapshot of table read"
             );
         }
-        publisher.end_snapshot().await?;
+        let next = publisher.end_snapshot().await?;
         due.settle(&self.settings, output, &read).await?;
         connection.execute("COMMIT").await?;
         if has_slot {
             connection.execute(&format!("DROP_REPLICATION_SLOT {temporary}")).await?;
         }
-        Ok(Offset { in_snapshot: false, ..offset })
+        Ok(Offset { in_snapshot: false, next, ..offset })
     }
 
     /// Keeps the captured tables from being altered, and returns each with the query for its rows.
@@ -107,7 +113,7 @@ impl PostgresSource {
             match due.get(&captured) {
                 _ if covered.is_none_or(|covered| !covered.has(&captured.0, &captured.1)) => {}
                 None => continue,
-                Some(drift) if drift.truncates(self.settings.repair) || drift.parts.contains(&id) => {}
+                Some(drift) if due.truncates(&self.settings, &captured) || drift.parts.contains(&id) => {}
                 Some(drift) if kind == "p" => {
                     let parts: Vec<String> = drift.parts.iter().map(u32::to_string).collect();
                     condition += &format!(" AND tableoid = ANY ('{{{}}}')", parts.join(","));

@@ -17,6 +17,7 @@ use super::pgoutput::{self, Field, Lsn, Message, Relation};
 use super::superseded::Superseded;
 use super::{Offset, PostgresSource, quote};
 use crate::change::drift::{Cause, Drifts};
+use crate::change::transaction::Number;
 use crate::change::{Change, Origin, Place, Publisher, now_ms};
 use crate::reader::Malformed;
 
@@ -47,13 +48,14 @@ struct Stream<'a> {
 
 impl PostgresSource {
     /// Publishes the transactions that commit after `offset`, up to `until`, or without that until a snapshot is due.
+    /// Returns the number of the next one, with `topic.mode=database`.
     pub(super) async fn stream(
         &self,
         mut connection: Connection,
         output: &Output,
         mut offset: Offset,
         until: Option<Lsn>,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<Number>, Error> {
         let publication = escape_identifier(&self.publication).replace('\'', "''");
         let (slot, from) = (&self.slot, Lsn(offset.lsn));
         let options = format!("(proto_version '1', publication_names '{publication}')");
@@ -74,8 +76,11 @@ impl PostgresSource {
         };
         let (mut heard_at, mut told_at) = (Instant::now(), Instant::now());
         let (mut checked_at, mut missing, mut seen) = (Instant::now(), String::new(), Seen::default());
+        let mut sequences = HashMap::new();
         if until.is_none() {
-            self.check_gaps(reopened(&mut stream.catalogue, self).await?, output, &mut seen).await?;
+            let catalogue = reopened(&mut stream.catalogue, self).await?;
+            self.check_gaps(catalogue, output, &mut seen).await?;
+            self.publish_sequences(catalogue, &stream.publisher, &mut sequences).await?;
         }
         let mut is_snapshot_due = false;
         let works = if until.is_some() { Output::clear_error } else { Output::connected };
@@ -124,6 +129,7 @@ impl PostgresSource {
                 let catalogue = reopened(&mut stream.catalogue, self).await?;
                 self.check_publication(catalogue, output, &mut missing).await?;
                 self.check_gaps(catalogue, output, &mut seen).await?;
+                self.publish_sequences(catalogue, &stream.publisher, &mut sequences).await?;
                 is_snapshot_due = !Drifts::due(&self.settings, output)?.is_empty();
                 checked_at = Instant::now();
             }
@@ -132,7 +138,7 @@ impl PostgresSource {
             }
         }
         connection.close().await;
-        Ok(())
+        Ok(offset.next.filter(|_| self.settings.has_transactions))
     }
 }
 
@@ -266,6 +272,7 @@ impl Stream<'_> {
                     (Some(row), None) => Change::Delete(row),
                     (None, None) => return Err(Malformed("a change has no row").into()),
                 };
+                self.publisher.property.clone_from(&described.partitions);
                 let ends_transaction = begun.ends_transaction && holder.is_none();
                 let (own, flag) = (Origin { ends_transaction, ..origin(at) }, is_superseded.then_some(SUPERSEDED));
                 self.publisher.publish_with(&described.table, change, own, flag).await?;
@@ -280,8 +287,9 @@ impl Stream<'_> {
             Message::Truncate { at, relations } => {
                 for relation in relations {
                     self.superseded.forget_table(relation);
-                    let Some(Described { relation, table, .. }) = table(relation)? else { continue };
+                    let Some(Described { relation, table, partitions, .. }) = table(relation)? else { continue };
                     if (&relation.schema, &relation.name) == (&table.schema, &table.name) {
+                        self.publisher.property.clone_from(partitions);
                         self.publisher.publish(table, Change::Truncate, origin(at)).await?;
                     } else {
                         let found = [((table.schema.clone(), table.name.clone()), Cause::Removed)];

@@ -6,6 +6,7 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::change::tests::settings;
 use crate::mysql::catalogue::shown_definition;
+use crate::mysql::charsets::Conversion;
 use crate::mysql::prepared::{Found, Search, previous_file};
 use crate::reader::Reader;
 use crate::testing::{hex, mutate};
@@ -297,4 +298,14 @@ fn resuming_at_any_checkpoint_leaves_no_gap() {
         lines.extend(play(&mut second, &rest.cloned().collect::<Vec<_>>()));
         assert_eq!(published(&lines), published(&whole));
     }
+}
+
+#[test]
+fn rows_wait_for_the_servers_conversion_of_their_character_set() {
+    let (settings, log) = (settings(json!({})), golden());
+    let mut follower = start(&settings);
+    follower.charsets.names.insert(8, "latin1".into());
+    assert_eq!(play(&mut follower, &log).pop().unwrap(), r#"Charset("latin1")"#);
+    follower.charsets.conversions.insert("latin1".into(), Rc::new(Conversion::new([(0xe9, '〜')].into())));
+    assert!(play(&mut follower, &log[5..]).iter().any(|line| line.starts_with("Insert -1 〜 ")));
 }

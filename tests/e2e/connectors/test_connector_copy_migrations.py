@@ -1,0 +1,267 @@
+"""The copy of a database follows what the logs lack: partitions, migrations, cascades and sequences."""
+
+import datetime
+import re
+
+import pytest
+from connector_targets_database import Mariadb, Postgres
+from database_copy import Copy, read
+from database_support import ALL, MYSQLS, bench, databases, db, on  # noqa: F401
+from test_connector_change_data import numbers
+
+# ruff: noqa: F811
+
+AUTO = {"autoCreate": True, "autoEvolve": True}
+REPLACE = {"ddl.handling.mode": "replace"}
+PARTITIONED = "CREATE TABLE t (id int, day date, a varchar(3) NOT NULL, PRIMARY KEY (id, day)) PARTITION BY RANGE (day)"
+
+
+def year(number):
+    return f"FOR VALUES FROM ('{number}-01-01') TO ('{number + 1}-01-01')"
+
+
+def start(copy, tables, source=None, **sink):
+    copy.start_sink(**AUTO | sink)
+    copy.start_source(source)
+    copy.wait(*tables)
+    copy.source.until(lambda: "reading changes" in copy.source.log_text(), "the stream")
+
+
+def snapshots(copy):
+    """The names of the tables that the source has read, in order."""
+    return re.findall(r"snapshot of table read.*table\W+(\w+)", copy.source.log_text())
+
+
+@on(Postgres)
+@pytest.mark.parametrize("tables", ["public[.].*", "public[.]t"])
+def test_new_partitions_get_their_rows_and_columns(bench, db, tables):
+    copy = Copy(bench)
+    copy.both(PARTITIONED, f"CREATE TABLE t20 PARTITION OF t {year(2020)}")
+    db.sql("INSERT INTO t VALUES (1, '2020-05-05', 'a')")
+    start(copy, ["t"], {"table.include.list": tables})
+    db.sql(f"CREATE TABLE t21 PARTITION OF t {year(2021)}", "INSERT INTO t VALUES (2, '2021-05-05', 'b')")
+    copy.wait("t")
+    db.sql(
+        f"CREATE TABLE t22 PARTITION OF t {year(2022)} PARTITION BY HASH (id)",
+        *(f"CREATE TABLE t22_{n} PARTITION OF t22 FOR VALUES WITH (MODULUS 2, REMAINDER {n})" for n in (0, 1)),
+        "INSERT INTO t SELECT i, '2022-06-06', 'c' FROM generate_series(1, 9) i",
+        "ALTER TABLE t ADD b int, ALTER a TYPE varchar(9)",
+        "UPDATE t SET a = 'longer', b = id, day = day + 365 WHERE day < '2022-01-01'",
+    )
+    copy.wait("t", "t21", "t22_0", "t22_1")
+
+
+@on(Postgres)
+def test_partitions_are_split_from_the_default_attached_and_detached(bench, db):
+    copy = Copy(bench)
+    copy.both(PARTITIONED, "CREATE TABLE rest PARTITION OF t DEFAULT", f"CREATE TABLE t20 PARTITION OF t {year(2020)}")
+    db.sql("INSERT INTO t VALUES (1, '2020-05-05', 'a'), (2, '2021-05-05', 'b')")
+    start(copy, ["t"], REPLACE)
+    db.sql(
+        *("BEGIN", "CREATE TABLE t21 (LIKE t INCLUDING ALL)", "INSERT INTO t21 TABLE rest", "DELETE FROM rest"),
+        *(f"ALTER TABLE t ATTACH PARTITION t21 {year(2021)}", "COMMIT"),
+        *("CREATE TABLE t22 (LIKE t INCLUDING ALL)", "INSERT INTO t22 VALUES (3, '2022-05-05', 'c')"),
+    )
+    copy.wait("t", "t21", "t22")
+    db.sql(f"ALTER TABLE t ATTACH PARTITION t22 {year(2022)}", "ALTER TABLE t DETACH PARTITION t20")
+    copy.wait("t", "t20", "t22")
+    assert snapshots(copy).count("rest") == 1
+
+
+@on(*ALL)
+@pytest.mark.parametrize("target", [Postgres, Mariadb])
+def test_columns_are_dropped_widened_and_allowed_to_be_null(bench, db, databases, target):
+    copy, is_postgres = Copy(bench, databases(target)), isinstance(db, Postgres)
+    columns = "gone int NOT NULL, a varchar(3) NOT NULL DEFAULT 'x', b varchar(1), c int NOT NULL, n smallint NOT NULL"
+    copy.both(f"CREATE TABLE t (id int PRIMARY KEY, {columns})")
+    db.sql("INSERT INTO t VALUES (1, 1, 'a', 'b', 1, 1)")
+    start(copy, ["t"])
+    postgres = "ALTER a TYPE varchar(300), ALTER b TYPE varchar(2), ALTER c DROP NOT NULL, ALTER n TYPE int"
+    mysql = "MODIFY a varchar(300) NOT NULL, MODIFY b varchar(2), MODIFY c int, MODIFY n int NOT NULL"
+    db.sql(
+        f"ALTER TABLE t DROP gone, {postgres if is_postgres else mysql}",
+        "INSERT INTO t VALUES (2, repeat('é', 300), 'b', 2, 100000)",
+        # Both databases would cut this off without an error.
+        "UPDATE t SET b = 'b ' WHERE id = 1",
+        "UPDATE t SET c = NULL WHERE id = 2",
+    )
+    copy.wait("(SELECT id, a, b, c, n FROM t) kept")
+    copy.target.sql("INSERT INTO t (id, n) VALUES (3, 3)")
+    assert copy.target.sql("SELECT gone, a FROM t WHERE id <> 2 ORDER BY id") == [(1, "a"), (None, "x")]
+
+
+@on(Mariadb)
+def test_a_zero_date_stops_the_copy_until_it_may_be_null(bench, db, databases):
+    copy = Copy(bench, databases(Postgres))
+    copy.both("CREATE TABLE t (id int PRIMARY KEY, day date NOT NULL)")
+    db.sql("INSERT INTO t VALUES (6, '2020-01-02'), (7, '0000-00-00')")
+    copy.start_sink(**AUTO)
+    copy.start_source()
+    copy.wait_for_error('shop.t: row {"id":7}: column `day`: the database has no such value: impossibleValues=NULL')
+    copy.sink.stop()
+    copy.start_sink(**AUTO, impossibleValues="NULL")
+    db.sql("INSERT INTO t VALUES (8, '2020-01-02')", "UPDATE t SET day = '2020-00-01' WHERE id = 8")
+    expected = [[(6, datetime.date(2020, 1, 2)), (7, None), (8, None)]]
+    copy.sink.until(lambda: read(copy.target, ["t"]) == expected, "the rows")
+
+
+@on(*MYSQLS)
+@pytest.mark.parametrize("target", [Postgres, Mariadb])
+def test_cascades_reach_tables_without_foreign_keys(bench, db, databases, target):
+    copy, cascade = Copy(bench, databases(target)), "ON DELETE CASCADE ON UPDATE CASCADE"
+    # The copy has the first key. All other tables are made by autoCreate.
+    copy.both(
+        "CREATE TABLE p (id int PRIMARY KEY, code varchar(9) UNIQUE)",
+        f"CREATE TABLE c (p int, n int, PRIMARY KEY (p, n), FOREIGN KEY (p) REFERENCES p (id) {cascade})",
+    )
+    db.sql(
+        f"CREATE TABLE g (p int, n int, FOREIGN KEY (p, n) REFERENCES c (p, n) {cascade})",
+        "CREATE TABLE s (id int PRIMARY KEY, code varchar(9), "
+        "FOREIGN KEY (code) REFERENCES p (code) ON DELETE SET NULL ON UPDATE CASCADE)",
+        "INSERT INTO p VALUES (1, 'a'), (2, 'b'), (3, 'c'), (4, 'd')",
+        f"INSERT INTO c SELECT 1, i FROM {numbers(db, 1010)}",
+        "INSERT INTO c VALUES (2, 1), (3, 1), (4, 1)",
+        "INSERT INTO g VALUES (1, 1), (1, 1010), (2, 1), (2, 1), (2, NULL), (3, 1), (4, 1)",
+        "INSERT INTO s VALUES (1, 'a'), (2, 'b'), (3, NULL)",
+    )
+    tables = ["p", "c", "g", "s"]
+    start(copy, tables, batchSize=500)
+    db.sql("DELETE FROM p WHERE id = 1", "UPDATE p SET id = 5, code = 'e' WHERE id = 2")
+    db.sql("SET foreign_key_checks = 0", "DELETE FROM p WHERE id = 3")
+    copy.wait(*tables)
+
+    # The source reads these late, and must use the keys that each change has had.
+    copy.source.stop()
+    db.sql(
+        "CREATE TABLE tree (id int PRIMARY KEY, up int, FOREIGN KEY (up) REFERENCES tree (id) ON DELETE CASCADE)",
+        "INSERT INTO tree VALUES (1, 1), (2, 1), (3, 2), (4, NULL), (5, 4)",
+        "DELETE FROM tree WHERE id = 1",
+        "ALTER TABLE tree DROP FOREIGN KEY tree_ibfk_1",
+        "DELETE FROM tree WHERE id = 4",
+        "INSERT INTO tree VALUES (4, NULL), (6, NULL), (7, 6)",
+        "ALTER TABLE tree ADD FOREIGN KEY (up) REFERENCES tree (id) ON DELETE SET NULL",
+        "DELETE FROM tree WHERE id = 6",
+    )
+    copy.start_source()
+    copy.wait("tree", *tables)
+    assert snapshots(copy) == sorted(tables)
+    indexes = (
+        "SELECT FROM pg_indexes WHERE tablename = 'g'"
+        if target is Postgres
+        else "SHOW INDEX FROM g WHERE Seq_in_index = 1"
+    )
+    assert len(copy.target.sql(indexes.replace("SELECT", "SELECT 1"))) == 1
+
+
+@on(*MYSQLS)
+@pytest.mark.parametrize("target", [Postgres, Mariadb])
+def test_cascades_through_keys_and_columns_that_a_migration_has_changed(bench, db, databases, target):
+    copy, tables = Copy(bench, databases(target)), ["p", "s", "g"]
+    key = "CONSTRAINT {} FOREIGN KEY (up) REFERENCES {} (id) ON DELETE {}"
+    child = "CREATE TABLE {} (id int PRIMARY KEY, up int, {})"
+    copy.both("CREATE TABLE p (id int PRIMARY KEY)", child.format("s", key.format("k", "p", "CASCADE")))
+    db.sql("INSERT INTO p VALUES (1), (2), (3)", "INSERT INTO s VALUES (1, 1)")
+    start(copy, ["p", "s"], REPLACE)
+    db.sql("ALTER TABLE s DROP FOREIGN KEY k", f"ALTER TABLE s ADD {key.format('k', 'p', 'SET NULL')}")
+    db.sql("DELETE FROM p WHERE id = 1")
+    copy.wait("p", "s")
+
+    db.sql(child.format("t", key.format("l", "p", "CASCADE")), child.format("g", key.format("m", "t", "CASCADE")))
+    db.sql("INSERT INTO t VALUES (2, 2), (3, 3)", "INSERT INTO g VALUES (2, 2), (3, 3)")
+    copy.wait("t", "g")
+    copy.source.stop()
+    db.sql("ALTER TABLE t RENAME COLUMN up TO parent", "DELETE FROM p WHERE id = 2")
+    copy.start_source(REPLACE)
+    copy.wait("(SELECT id, parent FROM t) kept", *tables)
+
+
+@on(*ALL)
+def test_only_the_altered_tables_are_published_again(bench, db):
+    copy = Copy(bench)
+    copy.both(
+        "CREATE TABLE large (id int PRIMARY KEY)", "CREATE TABLE t (id int PRIMARY KEY)", "CREATE TABLE u (id int)"
+    )
+    db.sql("INSERT INTO large VALUES (1)", "INSERT INTO t VALUES (1), (2)", "INSERT INTO u VALUES (1), (2)")
+    if isinstance(db, Postgres):
+        db.sql("ALTER TABLE u REPLICA IDENTITY FULL")
+    start(copy, ["large", "t", "u"], REPLACE)
+    db.sql("ALTER TABLE t ADD a int NOT NULL DEFAULT 7", "INSERT INTO large VALUES (2)")
+    copy.wait("large", "t")
+    # The copy cannot find this row by all its values, so it has to go on to the snapshot.
+    copy.source.until(lambda: copy.source.log_text().count("reading changes") == 3, "the end of the snapshot")
+    copy.source.stop()
+    db.sql("ALTER TABLE u ADD a int DEFAULT 7", "UPDATE u SET id = 3 WHERE id = 1", "INSERT INTO large VALUES (3)")
+    copy.start_source(REPLACE)
+    copy.wait("large", "t", "u")
+    db.sql("UPDATE u SET a = 8", "INSERT INTO large VALUES (4)")
+    copy.wait("large", "t", "u")
+    assert snapshots(copy) == ["large", "t", "u", "t", "u"]
+
+
+@on(*MYSQLS)
+def test_changes_that_are_left_out_take_the_tables_of_their_foreign_keys_along(bench, db):
+    copy = Copy(bench)
+    copy.both(
+        "CREATE TABLE other (id int PRIMARY KEY)",
+        "CREATE TABLE p (id int PRIMARY KEY)",
+        "CREATE TABLE u (p int, FOREIGN KEY (p) REFERENCES p (id))",
+    )
+    db.sql("INSERT INTO p VALUES (1), (2)", "INSERT INTO u VALUES (1), (2)")
+    start(copy, ["p", "u"], REPLACE)
+    copy.source.stop()
+    db.sql("ALTER TABLE u ADD a int DEFAULT 7", "DELETE FROM u WHERE p = 1", "DELETE FROM p WHERE id = 1")
+    copy.start_source(REPLACE)
+    copy.wait("p", "u")
+    copy.source.until(lambda: len(snapshots(copy)) >= 5, "the snapshot")
+    assert snapshots(copy) == ["other", "p", "u", "p", "u"]
+
+
+@on(Postgres)
+def test_an_interrupted_snapshot_of_one_table_loses_nothing(bench, db):
+    copy = Copy(bench)
+    copy.both("CREATE TABLE t (id int PRIMARY KEY, a text)", "CREATE TABLE u (id int PRIMARY KEY)")
+    db.sql(f"INSERT INTO t SELECT i, repeat('x', 2000) FROM {numbers(db, 6000)}", "INSERT INTO u VALUES (1)")
+    start(copy, ["u"], REPLACE, batchSize=500)
+    copy.sink.until(lambda: bench.backlog("out") == 0, "an empty backlog")
+    copy.sink.stop()
+    copy.source.stop()
+    db.sql("ALTER TABLE t ADD b int DEFAULT 7")
+    copy.start_source(REPLACE)
+    copy.source.until(lambda: bench.backlog("out"), "the first rows")
+    copy.source.kill()
+    db.sql("DELETE FROM t WHERE id > 2", "INSERT INTO u VALUES (2)")
+    copy.start_source(REPLACE)
+    copy.start_sink(**AUTO, batchSize=500)
+    copy.wait("u", "t")
+
+
+@on(Postgres)
+def test_sequences_are_past_the_rows_of_each_commit(bench, db, databases):
+    copy = Copy(bench, databases(Postgres))
+    db.sql("CREATE TABLE t (id int PRIMARY KEY, down int, ahead int)", "INSERT INTO t VALUES (200, -5, 1), (3, -1, 2)")
+    copy.target.sql(
+        "CREATE SEQUENCE down INCREMENT -1; CREATE SEQUENCE ahead START 1000",
+        "CREATE TABLE t (id int PRIMARY KEY GENERATED BY DEFAULT AS IDENTITY, down int DEFAULT nextval('down'), "
+        "ahead int DEFAULT nextval('ahead'))",
+    )
+    start(copy, ["t"])
+    assert copy.target.sql("SELECT last_value FROM t_id_seq") == [(200,)]
+    db.sql("UPDATE t SET id = 300 WHERE id = 3")
+    copy.wait("t")
+    assert copy.target.sql("INSERT INTO t DEFAULT VALUES RETURNING *") == [(301, -6, 1000)]
+
+
+@on(Postgres)
+def test_sequences_follow_those_of_the_source(bench, db):
+    copy = Copy(bench)
+    copy.both("CREATE TABLE t (id serial PRIMARY KEY)", "CREATE SEQUENCE invoices")
+    db.sql(
+        "INSERT INTO t DEFAULT VALUES", "SELECT setval('t_id_seq', 200)", "CREATE SEQUENCE own", "SELECT nextval('own')"
+    )
+    start(copy, ["t"])
+    copy.wait("(SELECT last_value, is_called FROM t_id_seq) s")
+    db.sql("SELECT nextval('invoices') FROM generate_series(1, 3)")
+    copy.wait("(SELECT last_value, is_called FROM invoices) s")
+    db.sql("INSERT INTO t DEFAULT VALUES")
+    copy.wait("t")
+    assert "correct the copy" not in copy.sink.log_text()
