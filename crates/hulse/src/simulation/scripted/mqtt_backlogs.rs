@@ -1,0 +1,1 @@
+//! The backlogs of absent MQTT sessions: what they keep, and what they cost.

@@ -1,0 +1,1 @@
+//! A tenant that is busy or held back does not delay another.

@@ -1,0 +1,1 @@
+//! What is reclaimed, and when: retention and TTL, also of topics that nobody opens.

@@ -1,0 +1,1 @@
+//! A year on default settings, in which nothing may grow.
