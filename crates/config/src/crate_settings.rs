@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bookie::{CompactionConfig, CompactionRate, PeriodicCompaction};
+use bookie::{CompactionConfig, CompactionRate, PeriodicCompaction, ScrubConfig};
 use broker::scalable::{AutoScalePolicy, ScalableConfig};
 use broker::{
     BrokerConfig, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics, Listener, RatesConfig,
@@ -12,6 +12,7 @@ use managed_ledger::formats::NodeCompression;
 use managed_ledger::{ListConfig, ManagedLedgerConfig, Retention};
 use rate_limit::{Rate, Rates};
 
+use super::bookie_keys::{Interval, ScrubRate};
 use super::keys::{InactiveTopicMode, Listeners, ReplicationStart, TopicKind};
 use super::{Bookie, ConfigError, ServingKeys, Standalone};
 use crate::memory::Budget;
@@ -286,12 +287,30 @@ pub fn compaction_config(keys: &Standalone, budget: &Budget) -> CompactionConfig
     }
 }
 
+impl Standalone {
+    /// The schedule and the rate of scrubbing, unless it is disabled.
+    pub fn scrubbing(&self) -> Option<ScrubConfig> {
+        scrubbing(self.local_scrub_interval, self.local_scrub_bytes_per_second)
+    }
+}
+
 impl Bookie {
+    /// The schedule and the rate of scrubbing, unless it is disabled.
+    pub fn scrubbing(&self) -> Option<ScrubConfig> {
+        scrubbing(self.local_scrub_interval, self.local_scrub_bytes_per_second)
+    }
+
     /// The rate limit of segment compaction.
     pub fn compaction_rate(&self) -> CompactionRate {
         let by_bytes = self.is_throttle_by_bytes.then_some(self.compaction_rate_by_bytes);
         compaction_rate(by_bytes, self.compaction_rate_by_entries.0)
     }
+}
+
+fn scrubbing(Interval(seconds): Interval, ScrubRate(rate): ScrubRate) -> Option<ScrubConfig> {
+    let interval = Duration::from_secs(seconds?);
+    let first_after = ScrubConfig::default().first_after.min(interval);
+    Some(ScrubConfig { interval, bytes_per_second: rate.into(), first_after })
 }
 
 /// `by_bytes` is `compactionRateByBytes` if `isThrottleByBytes` is set, and `by_entries` is `compactionRateByEntries`.

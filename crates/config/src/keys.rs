@@ -9,7 +9,7 @@ use broker::api::{BacklogPolicy, SchemaCompatibility};
 use managed_ledger::formats::CompressionType;
 
 use super::authorization::{Provider, Roles};
-use super::bookie_keys::Folders;
+use super::bookie_keys::{Folders, Interval, ScrubRate};
 use super::table::{AtLeastOne, BindAddress, Host, Optional, Parse, Threshold, keys};
 
 /// A message size in bytes, from 1 byte to 1 GiB.
@@ -420,6 +420,8 @@ keys! {
     "numReadWorkerThreads" num_read_worker_threads: u32 = "8", "threads", "Maximum number of concurrent reads for each disk. Fewer delay producers less while a backlog is read. With 0, only the memory limits them.";
     "journalCommitOnIoThreads" commit_on_io_threads: bool = "true", "", "Let an otherwise idle I/O thread write and fsync a small commit itself, as long as fsyncs take less than a millisecond. If false, I/O threads never wait for the disk. Not in Pulsar.";
     "journalPrefillSegments" prefill_segments: bool = "true", "", "Write zeros ahead of the commits in a new segment of the log while less than 32 MB/s arrive. This makes each fsync cheaper, but writes those bytes twice. Reused segments need none. Not in Pulsar.";
+    "localScrubInterval" local_scrub_interval: Interval = "604800", "s", "Interval between the starts of two scrub passes, which check all stored records for corruption. 0 disables scrubbing, which is BookKeeper's default.";
+    "localScrubBytesPerSecond" local_scrub_bytes_per_second: ScrubRate = "", "bytes/s", "Rate limit for scrubbing, per disk. If empty, it is 5 MB/s, or as much more as a pass needs to end within a week or a longer localScrubInterval. Not in BookKeeper.";
     "minorCompactionThreshold" minor_compaction_threshold: Threshold = "0.2", "", "Minor compaction merges log segments whose fraction of live bytes is below this value. 0 or less disables minor compaction.";
     "minorCompactionInterval" minor_compaction_interval: i64 = "3600", "s", "Interval between minor compactions. 0 or -1 disables them.";
     "minorCompactionMaxTimeMillis" minor_compaction_max_time_millis: i64 = "-1", "ms", "Time after which a running minor compaction starts no further merges. -1 means no limit.";

@@ -530,11 +530,7 @@ async fn open_storage(
         min_usable_for_high_priority_bytes: keys.min_usable_size_for_high_priority_writes.0,
         read_only_on_any_full: keys.read_only_mode_on_any_disk_full,
     };
-    let scrub = keys.local_scrub_interval.0.map(|seconds| bookie::ScrubConfig {
-        interval: Duration::from_secs(seconds),
-        bytes_per_second: keys.local_scrub_bytes_per_second.0.into(),
-        first_after: bookie::ScrubConfig::default().first_after.min(Duration::from_secs(seconds)),
-    });
+    let scrub = keys.scrubbing();
     let config = StorageConfig { log, disk_use, scrub, accept_lost_folders: repairs.accept_lost_folders };
     let logs = folders.logs.clone();
     // Recovery after a crash can take long. It runs on a blocking thread so that shutdown signals are still handled.

@@ -174,6 +174,10 @@ impl Running {
         let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
         let (offloading, budget) = Offloading::new(offload_keys, args.limit.budget(machine), machine)?;
         let storage = Storage::open(args, serving, keys, &budget, simulated_disk).await?;
+        if let Some(Err(error)) = keys.scrubbing().map(|config| storage.bookie.start_scrubbing(&config)) {
+            storage.release().await;
+            return Err(error.into());
+        }
         let metadata_url =
             format!("embedded://{}", std::path::absolute(args.data_dir.join(consistency::STORE_FOLDER))?.display());
         let deployment = Deployment {

@@ -24,8 +24,9 @@ use crate::simulation::store::SESSION_TIMEOUT;
 
 /// The settings that differ from the defaults. The tracer is one for the whole program, filling a segment with zeros
 /// costs more than most scripts, and scrubbing blocks its thread.
-const COMMON_KEYS: &str = "advertisedAddress=HOST tracingEnabled=false journalPrefillSegments=false";
-const NODE_KEYS: &str = "metadataStoreUrl=zk:never-dialled.invalid:2181 bookieId=HOST:3181 localScrubInterval=0";
+const COMMON_KEYS: &str =
+    "advertisedAddress=HOST tracingEnabled=false journalPrefillSegments=false localScrubInterval=0";
+const NODE_KEYS: &str = "metadataStoreUrl=zk:never-dialled.invalid:2181 bookieId=HOST:3181";
 
 thread_local! {
     static SERVERS: RefCell<Vec<Server>> = const { RefCell::new(Vec::new()) };
