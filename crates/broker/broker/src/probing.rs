@@ -46,7 +46,7 @@ impl Prober for TcpProber {
     }
 
     fn now(&self) -> Duration {
-        runtime::clock::since_start()
+        runtime::clock::session_time()
     }
 }
 

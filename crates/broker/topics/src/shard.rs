@@ -283,7 +283,8 @@ impl<G: ShardRuntime> Shard<G> {
         let completions = self.completions.clone();
         let mut batch: Vec<Command> = Vec::new();
         let mut last_tick = self.runtime.now().monotonic_ms;
-        let mut last_iteration = last_tick;
+        let session_ms = |monotonic_ms| monotonic_ms - ::runtime::clock::skipped().as_millis() as u64;
+        let mut last_iteration = session_ms(last_tick);
         let mut was_idle = false;
         // One timer serves all iterations: registering a new one each time would wake this thread's own poll each time.
         let mut alarm = pin!(self.runtime.sleep(TICK));
@@ -313,14 +314,15 @@ impl<G: ShardRuntime> Shard<G> {
             // With open topics the loop runs at least once a second. A pause longer than the session's remaining
             // lifetime counts as a lost session, even if that has not been reported yet. Requests sent meanwhile belong
             // to the next owners.
-            if now.monotonic_ms - last_iteration > self.session_left_ms && !self.topics.is_empty() {
+            let still_ms = session_ms(now.monotonic_ms) - last_iteration;
+            if still_ms > self.session_left_ms && !self.topics.is_empty() {
                 tracing::warn!(
-                    still_ms = now.monotonic_ms - last_iteration,
+                    still_ms,
                     "process paused for longer than the metadata session may have lasted; closing all topics"
                 );
                 self.close_all(now, |_| true);
             }
-            last_iteration = now.monotonic_ms;
+            last_iteration += still_ms;
             mailbox.take(&mut batch);
             let work = batch.len();
             for command in batch.drain(..) {

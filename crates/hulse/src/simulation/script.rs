@@ -31,6 +31,7 @@ use super::{PATIENCE, log};
 pub(super) const MILLISECOND: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
+pub(super) const HOUR: Duration = Duration::from_secs(60 * 60);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The setting that makes a server ask for a [`token`]. The operator's role is the superuser `admin`.
@@ -41,8 +42,11 @@ pub(super) const TOKENS: &str = "authenticationEnabled=true authorizationEnabled
 /// With default settings, the periodic checks of a broker come at least every five minutes.
 const ALL_CHECKS: Duration = Duration::from_secs(5 * 60 + 10);
 
+/// What becomes due during a [`skip`] happens at most this part of the skipped time late.
+const SKIP_STEPS: u32 = 24;
+
 /// A script that runs for longer than this is taken to hang. Skipped time does not count.
-const LONGEST_SCRIPT: Duration = Duration::from_secs(3 * 60 * 60);
+const LONGEST_SCRIPT: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// The number of lines of the servers' log that a failing script prints.
 const LOG_TAIL: usize = 30;
@@ -88,11 +92,23 @@ pub(super) fn is_logged(text: &str) -> bool {
     log::recorded().iter().any(|line| line.text.contains(text))
 }
 
-/// Advances the date by days or months, at the cost of five minutes: the wall clock leaps, and then every periodic check
-/// runs once. What counts monotonic time, such as a keep-alive or a session, sees only those minutes.
+/// Lets days or months pass, at the cost of six minutes. The time [leaps](leap) in equal steps, so that one thing can
+/// follow from another, such as the retention from the closing of a ledger. Then every periodic check runs once.
 pub(super) async fn skip(time: Duration) {
-    runtime::simulation::leap(time.saturating_sub(ALL_CHECKS));
-    wait(time.min(ALL_CHECKS)).await;
+    let skipped = time.saturating_sub(ALL_CHECKS);
+    for _ in 0..SKIP_STEPS {
+        leap(skipped / SKIP_STEPS).await;
+    }
+    wait(time - skipped / SKIP_STEPS * SKIP_STEPS).await;
+}
+
+/// Lets time pass in one step, at the cost of three seconds. Dates, ages and long schedules count all of it. Timeouts,
+/// keep-alives, sessions and most checks that come every few minutes count only those seconds.
+pub(super) async fn leap(time: Duration) {
+    // A write that is in flight during a leap is taken to be stuck.
+    wait(time.min(SECOND)).await;
+    runtime::simulation::leap(time.saturating_sub(3 * SECOND));
+    wait(time.saturating_sub(SECOND).min(2 * SECOND)).await;
 }
 
 /// Lets time pass until the condition holds.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use broker::api::{Access, BrokerError, Domain, LogRecord, TopicName};
 use broker::coordinator::{Coordinators, Input, Log, Replay, StateMachine, Tenure};
-use runtime::clock::since_start;
+use runtime::clock::session_time;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::oneshot;
@@ -118,7 +118,7 @@ impl StateMachine for Machine {
 
     async fn start(shared: &Arc<Shared>, _: &Tenure<Self>, replay: Replay) -> Result<(Self, Log), BrokerError> {
         let mut table = LockTable::new(shared.settings.lock_time, shared.broker.memory().clone());
-        let log = replay.run(|record| decode(&record).map(|change| table.restore(since_start(), change))).await?;
+        let log = replay.run(|record| decode(&record).map(|change| table.restore(session_time(), change))).await?;
         Ok((Machine { table, expiry: interval(shared.settings.lock_time) }, log))
     }
 
@@ -128,7 +128,7 @@ impl StateMachine for Machine {
             Input::Request(Request { is_lock, holder, keys, reply }) => {
                 let mut changes = Vec::new();
                 let apply = |key| match is_lock {
-                    true => self.table.lock(since_start(), key, &holder, &mut changes),
+                    true => self.table.lock(session_time(), key, &holder, &mut changes),
                     false => {
                         self.table.unlock(key, &holder, &mut changes);
                         false
@@ -139,7 +139,7 @@ impl StateMachine for Machine {
                 // A renewal waits too, because it may follow a grant that is not durable yet.
                 log.reply(reply, granted);
             }
-            Input::Event(()) => append(self.table.expire(since_start())),
+            Input::Event(()) => append(self.table.expire(session_time())),
             Input::Durable(_) => {}
         }
     }

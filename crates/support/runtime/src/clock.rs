@@ -11,11 +11,33 @@ pub fn now() -> Instant {
 }
 
 /// Returns the monotonic time since an origin that all threads of the process share.
+///
+/// Unlike an `Instant`, it includes the days that a simulation has [`skipped`]. So use it for ages and schedules of more
+/// than five minutes.
 #[inline]
 pub fn since_start() -> Duration {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    return_if_simulated!(world => world.elapsed());
+    return_if_simulated!(world => world.elapsed() + world.skipped());
     START.elapsed()
+}
+
+/// Returns the part of [`since_start`] that a simulation has skipped. It is zero everywhere else.
+#[inline]
+pub fn skipped() -> Duration {
+    return_if_simulated!(world => world.skipped());
+    Duration::ZERO
+}
+
+/// Like [`since_start`], for sessions and leases: it leaves out the [`skipped`] time, in which nobody could renew them.
+#[inline]
+pub fn session_time() -> Duration {
+    since_start() - skipped()
+}
+
+/// Sleeps for `time` by the clock of [`since_start`]. Use it for pauses of more than five minutes.
+pub async fn sleep_long(time: Duration) {
+    return_if_simulated!(world => world.sleep_long(time).await);
+    tokio::time::sleep(time).await;
 }
 
 /// Reads the wall clock, which can jump in both directions.

@@ -11,6 +11,7 @@
 //! | a thread that blocks | [`Worker`], [`Condvar`] |
 //! | `tokio::select!` | [`select!`] |
 //! | the clocks of `std` | [`clock`] |
+//! | a timer or an `Instant` for more than five minutes | [`clock::sleep_long`], [`clock::since_start`] |
 //! | `rand::random`, `Uuid::new_v4` | [`random`] |
 //! | the hash maps of `std` | [`HashMap`], [`HashSet`] |
 //! | the TCP sockets of `std` and tokio | [`net`] |

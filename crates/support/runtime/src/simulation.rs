@@ -18,7 +18,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 
 pub use self::device::Device;
 use self::network::Network;
@@ -54,8 +55,10 @@ pub(crate) struct World {
     pub(crate) values: Mutex<SmallRng>,
     pub(crate) failures: Mutex<Vec<String>>,
     pub(crate) injected_bug: Mutex<Option<&'static str>>,
-    /// The wall-clock time at `began`, plus all leaps since.
-    wall_origin: Mutex<Duration>,
+    /// The sum of all leaps.
+    skipped: Mutex<Duration>,
+    /// Wakes its waiters at each leap.
+    pub(crate) on_leap: Notify,
     began: Instant,
     scheduler: Mutex<Scheduler>,
     network: Mutex<Network>,
@@ -73,7 +76,8 @@ pub fn run<T: 'static>(seed: u64, main: impl Future<Output = T> + 'static) -> Ou
         values: Mutex::new(SmallRng::from_rng(&mut streams)),
         failures: Mutex::default(),
         injected_bug: Mutex::default(),
-        wall_origin: Mutex::new(UNIX_START),
+        skipped: Mutex::default(),
+        on_leap: Notify::new(),
         began: runtime.block_on(async { Instant::now() }),
         scheduler: Mutex::new(Scheduler::new(SmallRng::from_rng(&mut streams))),
         network: Mutex::new(Network::new(SmallRng::from_rng(&mut streams))),
@@ -81,7 +85,7 @@ pub fn run<T: 'static>(seed: u64, main: impl Future<Output = T> + 'static) -> Ou
     });
     WORLD.set(Some(world.clone()));
     runtime.spawn_local(scheduler::give_turns(world.clone()));
-    let result = runtime.block_on(runtime.spawn_local(scheduled(Box::pin(main))));
+    let result = runtime.block_on(runtime.spawn_local(scheduled("main", Box::pin(main))));
     let (trace, failures) = (world.trace.lock().finish(), world.failures.lock().clone());
     drop(runtime);
     WORLD.set(None);
@@ -107,9 +111,13 @@ pub fn heal() {
     World::entered().network.lock().nameless.clear();
 }
 
-/// Sets the wall clock of all processes forward. Timers and the monotonic clock do not notice.
+/// Skips time in all processes. The wall clock, [`since_start`](crate::clock::since_start) and
+/// [`sleep_long`](crate::clock::sleep_long) count it, and workers wake up to look at the time. tokio's timers and an
+/// `Instant` do not notice, so no timeout or keep-alive expires.
 pub fn leap(time: Duration) {
-    *World::entered().wall_origin.lock() += time;
+    let world = World::entered();
+    *world.skipped.lock() += time;
+    world.on_leap.notify_waiters();
 }
 
 /// Switches on the code behind [`has_injected_bug`](crate::has_injected_bug) with this name, in all processes.
@@ -152,6 +160,11 @@ impl Process {
         World::entered().scheduler.lock().set_status(self, Status::Running);
     }
 
+    /// Returns the name of each task that has not ended.
+    pub fn tasks(self) -> Vec<&'static str> {
+        World::entered().scheduler.lock().tasks_of(self)
+    }
+
     pub fn is_alive(self) -> bool {
         World::entered().scheduler.lock().processes[self.0].status != Status::Dead
     }
@@ -171,9 +184,18 @@ impl World {
         self.began.elapsed()
     }
 
+    pub(crate) fn skipped(&self) -> Duration {
+        *self.skipped.lock()
+    }
+
+    pub(crate) async fn sleep_long(&self, time: Duration) {
+        let began = self.unix();
+        while timeout(time.saturating_sub(self.unix() - began), self.on_leap.notified()).await.is_ok() {}
+    }
+
     /// The wall-clock time since 1970.
     pub(crate) fn unix(&self) -> Duration {
-        *self.wall_origin.lock() + self.elapsed()
+        UNIX_START + self.skipped() + self.elapsed()
     }
 
     /// The process whose code is running.

@@ -116,7 +116,7 @@ fn blocking_boxed(name: &'static str, work: Box<dyn FnOnce() -> AnyResult + Send
 fn supervised<F: Future + ?Sized>(kind: TaskKind, future: Pin<Box<F>>) -> impl Future<Output = F::Output> {
     let task = Supervised { kind, future };
     #[cfg(simulation)]
-    let task = crate::simulation::scheduled(task);
+    let task = crate::simulation::scheduled(kind.name(), task);
     task
 }
 

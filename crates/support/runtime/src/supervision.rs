@@ -89,6 +89,12 @@ impl<F: Future + ?Sized> Future for Supervised<F> {
 }
 
 impl TaskKind {
+    #[cfg(simulation)]
+    pub(crate) fn name(self) -> &'static str {
+        let (Self::Duty(name) | Self::Critical(name) | Self::Connection(name) | Self::Job(name)) = self;
+        name
+    }
+
     fn on_return(self) {
         if let TaskKind::Duty(name) = self
             && is_serving()

@@ -46,17 +46,21 @@ impl Worker {
 
 impl Condvar {
     /// Unlocks the mutex until a notification or the deadline. Returns its guard, and whether the deadline has passed.
+    /// A wait with a deadline also ends when a simulation skips time.
     #[allow(clippy::await_holding_lock, reason = "the guard is dropped first")]
     pub async fn wait<'a, T>(
         &self,
         mut guard: MutexGuard<'a, T>,
         deadline: Option<Instant>,
     ) -> (MutexGuard<'a, T>, bool) {
-        return_if_simulated!(_ => {
+        return_if_simulated!(world => {
             let (mutex, notified) = (MutexGuard::mutex(&guard), self.tasks.notified());
             drop(guard);
             let is_late = match deadline {
-                Some(deadline) => tokio::time::timeout_at(deadline.into(), notified).await.is_err(),
+                Some(deadline) => {
+                    let (notified, leapt) = (std::pin::pin!(notified), std::pin::pin!(world.on_leap.notified()));
+                    tokio::time::timeout_at(deadline.into(), futures_util::future::select(notified, leapt)).await.is_err()
+                }
                 None => notified.map(|()| false).await,
             };
             (mutex.lock(), is_late)

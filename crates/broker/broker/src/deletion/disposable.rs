@@ -9,7 +9,8 @@ use futures_util::future::join_all;
 use managed_ledger::{ManagedLedger, Retention, RetentionTime};
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::HashMap;
-use tokio::time::{Instant, sleep};
+use runtime::clock::since_start;
+use tokio::time::sleep;
 use topics::TopicRequest;
 use topics::options::TopicFlag;
 
@@ -31,8 +32,8 @@ pub struct DisposableSweep(HashMap<TopicName, Seen>);
 #[derive(Clone, Copy)]
 struct Seen {
     /// The version of the node and its last ledger, and since when it has them. `None` if the topic stays.
-    node: Option<((i64, Option<i64>), Instant)>,
-    next_look: Instant,
+    node: Option<((i64, Option<i64>), Duration)>,
+    next_look: Duration,
 }
 
 impl DisposableSweep {
@@ -48,7 +49,7 @@ impl DisposableSweep {
         let (before, has_any, mut due) = (std::mem::take(&mut self.0), !topics.is_empty(), Vec::new());
         for topic in topics {
             match before.get(&topic).copied() {
-                Some(seen) if Instant::now() < seen.next_look => _ = self.0.insert(topic, seen),
+                Some(seen) if since_start() < seen.next_look => _ = self.0.insert(topic, seen),
                 _ if !broker.lookup(&topic).await.is_ok_and(|found| found.local) => {}
                 _ if broker.inner().catalog.is_open(&topic).await => {}
                 seen => due.push((topic, seen)),
@@ -67,7 +68,7 @@ impl DisposableSweep {
 
 /// Opens a topic for its deletion if that is due. Returns what to remember of it, which is nothing after a failure.
 async fn look(broker: &Broker, topic: &TopicName, before: Option<Seen>) -> Option<Seen> {
-    let (inner, stays) = (broker.inner(), Seen { node: None, next_look: Instant::now() + LONGEST_WAIT });
+    let (inner, stays) = (broker.inner(), Seen { node: None, next_look: since_start() + LONGEST_WAIT });
     let policies = inner.router.grant(topic, Creation::Never).await.ok()?.policies.for_topic(topic);
     let retention = policies.retention.as_ref().map_or(inner.storage.config.retention, |policy| {
         Retention::from_policy(policy.retention_time_in_minutes, policy.retention_size_in_mb)
@@ -81,8 +82,7 @@ async fn look(broker: &Broker, topic: &TopicName, before: Option<Seen>) -> Optio
     {
         return Some(stays);
     }
-    let (node, now) =
-        ((stored.stat.version, stored.info.ledger_info.last().map(|last| last.ledger_id)), Instant::now());
+    let (node, now) = ((stored.stat.version, stored.info.ledger_info.last().map(|last| last.ledger_id)), since_start());
     let since = before.and_then(|seen| seen.node).filter(|(old, _)| *old == node).map_or(now, |(_, since)| since);
     let needed = retained.max(Duration::from_secs(policies.inactive_topics.max_inactive_duration_seconds.into()));
     if let Some(left) = needed.checked_sub(now - since) {

@@ -74,6 +74,26 @@ fn a_ttl_of_a_month_expires_only_what_is_older() {
 }
 
 #[test]
+fn skipped_days_close_a_ledger_and_end_its_retention_but_no_connection() {
+    script(async || {
+        let [node] = nodes("").await;
+        let retention = json!({"retentionTimeInMinutes": 24 * 60, "retentionSizeInMB": -1});
+        node.post("namespaces/public/default/retention", retention).await;
+        let (consumer, producer) = (node.subscribe("t", "s").await, node.producer("t").await);
+        let connected_since = async || node.get(&topic("t/stats")).await["publishers"][0]["connectedSince"].clone();
+        let before = connected_since().await;
+        producer.publish(["old"]).await;
+        consumer.take(1).await;
+        leap(5 * HOUR).await;
+        assert_eq!(node.read("t").await, ["old"]);
+        skip(2 * DAY).await;
+        producer.publish(["young"]).await;
+        assert_eq!(node.read("t").await, ["young"]);
+        assert!(before.is_string() && connected_since().await == before);
+    });
+}
+
+#[test]
 fn nodes_keep_what_they_confirm_while_one_is_cut_off_and_another_loses_power() {
     script(async || {
         announce("");

@@ -8,8 +8,9 @@ use std::time::Duration;
 use broker::api::log_configs::LogRules;
 use broker::api::{BrokerError, TopicName};
 use broker::log_rules::{LogRulesStore, RECORDS};
+use runtime::clock::since_start;
 use runtime::{HashMap, TaskKind};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tracing::debug;
 use uuid::Uuid;
 
@@ -27,7 +28,7 @@ const LONGEST_TIME_MS: u64 = 8 * 24 * 60 * 60 * 1000;
 const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// When each partition that was loaded here may be loaded again, and the size that it had.
-type Resting = HashMap<TopicName, (Instant, i64)>;
+type Resting = HashMap<TopicName, (Duration, i64)>;
 
 pub(super) fn start(shared: &Arc<Shared>) {
     let (weak, interval) = (Arc::downgrade(shared), shared.settings.records.retention_check_interval);
@@ -38,7 +39,7 @@ async fn keep_loading(shared: Weak<Shared>, interval: Duration) {
     let mut resting = Resting::default();
     for pause in std::iter::once(interval.min(MAX_WAIT)).chain(std::iter::repeat(interval)) {
         sleep(pause).await;
-        let (Some(shared), now) = (shared.upgrade(), Instant::now()) else { return };
+        let (Some(shared), now) = (shared.upgrade(), since_start()) else { return };
         resting.retain(|_, (until, _)| *until > now);
         // Whatever fails is tried again in the next round.
         for id in shared.store.children(RECORDS).await.unwrap_or_default() {
@@ -71,7 +72,7 @@ async fn load_partitions(shared: &Shared, id: Uuid, resting: &mut Resting) -> Re
         }
         match load_if_changed(broker.log_rules(), &partition, rested_bytes).await {
             Ok(None) => continue,
-            Ok(Some(bytes)) => _ = resting.insert(partition, (Instant::now() + rest(rules, minutes), bytes)),
+            Ok(Some(bytes)) => _ = resting.insert(partition, (since_start() + rest(rules, minutes), bytes)),
             Err(error) => debug!(topic = %partition, %error, "cannot load an idle Kafka partition"),
         }
         sleep(LOAD_PAUSE).await;

@@ -15,7 +15,7 @@ use kafka_protocol::messages::{
 };
 use parking_lot::Mutex;
 use policies::acls::{Kind, Operation};
-use runtime::clock::since_start;
+use runtime::clock::session_time;
 use runtime::{HashMap, HashSet};
 
 use super::check_id;
@@ -54,7 +54,7 @@ impl Directory {
     fn with<T>(&self, cx: &Cx, id: &str, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let mut namespaces = self.0.lock();
         let group = namespaces.get_mut(&cx.client.metadata_namespace)?.get_mut(id)?;
-        group.membership.expire(since_start());
+        group.membership.expire(session_time());
         let result = group.tenure.is_current().then(|| work(group));
         group.charge();
         result
@@ -69,7 +69,7 @@ impl Directory {
         let is_full = || account.room() < GROUP_BYTES + bytes;
         let is_crowded = is_full();
         groups.retain(|_, group| {
-            group.membership.expire(since_start());
+            group.membership.expire(session_time());
             group.charge();
             group.tenure.is_current() && !(is_crowded && group.membership.members.is_empty())
         });
@@ -165,7 +165,7 @@ async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGrou
         directory(cx).reserve(cx, id, tenure, profile.bytes() - known_bytes)?;
     }
     let beat = directory(cx).with(cx, id, |group| {
-        let beat = group.membership.heartbeat(member, epoch, profile, since_start() + config.session_timeout)?;
+        let beat = group.membership.heartbeat(member, epoch, profile, session_time() + config.session_timeout)?;
         group.topics.extend(topics.into_iter().take(MAX_TOPICS.saturating_sub(group.topics.len())));
         Ok::<_, HeartbeatError>(beat)
     });

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use runtime::TaskKind;
+use runtime::clock::{since_start, sleep_long};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 use tracing::{error, warn};
 
 use super::{Collector, GarbageError};
@@ -71,11 +71,11 @@ impl Drop for GarbageTask {
 
 async fn run(mut collector: Collector, intervals: Intervals, mut forced: mpsc::Receiver<()>, stats: Arc<GarbageStats>) {
     let Intervals { deleted_ledgers, over_replicated } = intervals;
-    let mut over_replicated_at = over_replicated.map(|interval| Instant::now() + interval);
+    let mut over_replicated_at = over_replicated.map(|interval| since_start() + interval);
     loop {
         let pause = async {
             match deleted_ledgers {
-                Some(interval) => tokio::time::sleep(interval).await,
+                Some(interval) => sleep_long(interval).await,
                 None => std::future::pending().await,
             }
         };
@@ -88,9 +88,9 @@ async fn run(mut collector: Collector, intervals: Intervals, mut forced: mpsc::R
             },
         }
         let mut deleted = 0;
-        if over_replicated_at.is_some_and(|at| Instant::now() >= at) {
+        if over_replicated_at.is_some_and(|at| since_start() >= at) {
             record_pass(collector.pass_over_replicated().await, &stats, &mut deleted);
-            over_replicated_at = over_replicated.map(|interval| Instant::now() + interval);
+            over_replicated_at = over_replicated.map(|interval| since_start() + interval);
         }
         record_pass(collector.pass().await, &stats, &mut deleted);
         stats.deleted.fetch_add(deleted, Ordering::Relaxed);

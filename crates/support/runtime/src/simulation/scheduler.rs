@@ -22,8 +22,8 @@ pub(super) type TaskId = usize;
 pub(super) struct Scheduler {
     pub(super) processes: Vec<ProcessState>,
     pub(super) running: Process,
-    /// The process of each task that has not ended, and the waker that makes tokio poll it.
-    tasks: Vec<Option<(Process, Waker)>>,
+    /// The process of each task that has not ended, the waker that makes tokio poll it, and its name.
+    tasks: Vec<Option<(Process, Waker, &'static str)>>,
     /// The tasks that were woken, sorted. Each is in `tasks`, and its process is not frozen.
     ready: Vec<TaskId>,
     /// The task that is taking a step, or may do so when tokio polls it.
@@ -50,9 +50,9 @@ pub(super) enum Status {
 }
 
 /// Inside a simulation, makes `future` a task of the running process that moves only in its turns.
-pub(crate) fn scheduled<F: Future + Unpin>(future: F) -> impl Future<Output = F::Output> {
+pub(crate) fn scheduled<F: Future + Unpin>(name: &'static str, future: F) -> impl Future<Output = F::Output> {
     let Some(world) = World::current() else { return Either::Left(future) };
-    let (id, process) = world.scheduler.lock().add_task();
+    let (id, process) = world.scheduler.lock().add_task(name);
     let waker = Arc::new(TaskWaker(Arc::downgrade(&world), id)).into();
     Either::Right(Box::new(Scheduled { world, id, process, waker, future: Some(future), blocked: None }))
 }
@@ -96,17 +96,21 @@ impl Scheduler {
     pub(super) fn set_status(&mut self, process: Process, status: Status) {
         if self.processes[process.0].status != Status::Dead {
             self.processes[process.0].status = status;
-            let is_own = |id: &TaskId| matches!(&self.tasks[*id], Some((owner, _)) if *owner == process);
+            let is_own = |id: &TaskId| matches!(&self.tasks[*id], Some((owner, ..)) if *owner == process);
             self.ready.retain(|id| !is_own(id));
             // This also makes up for the wake-ups that were ignored while the process was frozen.
             Vec::from_iter((0..self.tasks.len()).filter(is_own)).into_iter().for_each(|id| self.wake(id));
         }
     }
 
-    fn add_task(&mut self) -> (TaskId, Process) {
+    pub(super) fn tasks_of(&self, process: Process) -> Vec<&'static str> {
+        self.tasks.iter().flatten().filter(|(owner, ..)| *owner == process).map(|(.., name)| *name).collect()
+    }
+
+    fn add_task(&mut self, name: &'static str) -> (TaskId, Process) {
         let id = self.tasks.len();
         // tokio polls a new task without a wake-up.
-        self.tasks.push(Some((self.running, Waker::noop().clone())));
+        self.tasks.push(Some((self.running, Waker::noop().clone(), name)));
         self.wake(id);
         (id, self.running)
     }
@@ -138,7 +142,7 @@ impl Scheduler {
     pub(super) fn wake(&mut self, id: TaskId) {
         if !self.deferred.is_empty() {
             self.deferred.push(Deferred::Wake(id));
-        } else if let Some((process, _)) = &self.tasks[id]
+        } else if let Some((process, ..)) = &self.tasks[id]
             && self.processes[process.0].status != Status::Frozen
             && let Err(place) = self.ready.binary_search(&id)
         {

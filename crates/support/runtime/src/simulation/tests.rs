@@ -2,6 +2,7 @@ use std::future::{pending, ready};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
@@ -130,9 +131,14 @@ fn blocking_calls_share_their_device_and_delay_results_and_wake_ups() {
 }
 
 #[test]
-fn a_leap_moves_only_the_wall_clock() {
+fn a_leap_counts_for_ages_and_long_sleeps_but_not_for_sessions_and_timers() {
     run(1, async {
-        leap(MINUTE);
-        assert_eq!((clock::unix(), clock::since_start()), (UNIX_START + MINUTE, Duration::ZERO));
+        let long = spawn_with_result("long", clock::sleep_long(10 * MINUTE).map(|()| clock::session_time()));
+        let timer = spawn_with_result("timer", sleep(10 * MINUTE).map(|()| clock::session_time()));
+        sleep(MINUTE).await;
+        assert_eq!(Process::FIRST.tasks(), ["main", "long", "timer"]);
+        leap(7 * MINUTE);
+        assert_eq!((clock::unix(), clock::since_start()), (UNIX_START + 8 * MINUTE, 8 * MINUTE));
+        assert_eq!((long.await.unwrap(), timer.await.unwrap()), (3 * MINUTE, 10 * MINUTE));
     });
 }
