@@ -13,7 +13,7 @@ pytest.register_assert_rewrite("bookies", "cluster", "crashing", "exchange", "hu
 import languages  # noqa: E402
 from bookies import ZooKeeper  # noqa: E402
 from crashing import start_bookies  # noqa: E402
-from hulse import BINARY, Server  # noqa: E402
+from hulse import Server  # noqa: E402
 from proxies import Proxy  # noqa: E402
 
 
@@ -27,8 +27,6 @@ def pytest_collection_modifyitems(items):
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item):
     languages.is_in_gate = not any(map(item.get_closest_marker, ("long", "release", "compute")))
-    if item.get_closest_marker("release") and pathlib.Path(BINARY).parent.name == "debug":
-        pytest.skip("needs the release binary: use `cargo xtask end-to-end --release`")
 
 
 @pytest.fixture

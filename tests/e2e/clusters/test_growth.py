@@ -42,7 +42,7 @@ def standalone(node):
         server.kill9()
 
 
-def publish(server, count):
+def publish_to_kept(server, count):
     """Returns the ids of the messages."""
     with connected(server) as client:
         client.subscribe("kept", "all").close()
@@ -82,7 +82,7 @@ def test_a_standalone_grows_to_three_nodes_and_loses_its_disk(tmp_path, store):
         kinds = [protocol_load.Kafka, protocol_load.Mqtt, protocol_load.Amqp]
         streams = [kind(kind.__name__, addresses) for kind in kinds]
         with standalone(first) as server:
-            ids = publish(server, 200)
+            ids = publish_to_kept(server, 200)
             receive(server, "odd", 200, acknowledged=range(0, 200, 2))
             with group(addresses[0]) as member:
                 member.commit(offsets=[confluent_kafka.TopicPartition("kept", 0, 7)], asynchronous=False)
@@ -98,7 +98,7 @@ def test_a_standalone_grows_to_three_nodes_and_loses_its_disk(tmp_path, store):
         assert first.get("/admin/v2/clusters/standalone")["brokerServiceUrl"] == first.url
         with group(addresses[0]) as member:
             assert member.committed([confluent_kafka.TopicPartition("kept", 0)], SECONDS)[0].offset == 7
-        ids += publish(first, 10)
+        ids += publish_to_kept(first, 10)
         assert ids == sorted(set(ids))
         protocol_load.wait_for_traffic(streams)
         assert first.metric("hulse_ledgers_awaiting_replicas") >= 4
@@ -186,7 +186,7 @@ def test_an_interrupted_growth_leaves_a_standalone_or_a_step_to_repeat(tmp_path)
         grow = ("grow", "--data-dir", node.folder)
         for text in ["/kept/all", "/admin/clusters/standalone", "/clusters/standalone /idgen", "INSTANCEID"]:
             with standalone(node) as server:
-                ids += publish(server, 3)
+                ids += publish_to_kept(server, 3)
             kill_at(nodes.command(*grow), nodes.server, text)
             assert "hulse node grow" in refusal(node.command())
         nodes.run(*grow)
@@ -203,7 +203,7 @@ def test_an_interrupted_growth_leaves_a_standalone_or_a_step_to_repeat(tmp_path)
             kill_at(node.command(), nodes.server, text)
         assert f"as the node {node.id}" in refusal(node.command(bookieId="other"))
         kill_at(node.command(), nodes.server, "/marks/")
-        ids += publish(node.start(), 3)
+        ids += publish_to_kept(node.start(), 3)
         assert receive(node, "all", len(ids)) == ids == sorted(set(ids))
 
         stranger = nodes.add()

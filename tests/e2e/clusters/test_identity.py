@@ -35,7 +35,7 @@ def owner_first(site, **settings):
     return ledger, owner, *(node for node in site.all if node is not owner)
 
 
-def publish(node):
+def publish_the_rest(node):
     with connected(node) as client:
         send_each(client, "t", [b"%d" % number for number in range(5, MESSAGES)], send_timeout_millis=120_000)
 
@@ -82,7 +82,7 @@ def test_a_node_at_the_address_of_another_is_not_believed(tmp_path):
     with running_site(tmp_path) as site:
         ledger, victim, absent, holder = owner_first(site)
         absent.stop()
-        publish(victim)
+        publish_the_rest(victim)
         victim.kill9()
         address = victim.machine.address
         victim.machine.move_to(site.new_address())
@@ -103,7 +103,7 @@ def test_a_node_with_a_reverted_disk_is_not_believed(tmp_path):
         absent.stop()
         with frozen(victim.process):
             snapshot = victim.machine.snapshot()
-        publish(victim)
+        publish_the_rest(victim)
         victim.kill9()
         victim.machine.replace_disk(snapshot)
         with frozen(holder.process):
@@ -133,7 +133,7 @@ def test_a_reverted_disk_that_looks_like_a_crash_is_not_believed(tmp_path, await
             until(lambda: site.stored(absences) == b'[["%s"]]' % absent.id.encode(), 120)
         with frozen(victim.process):
             recorded, snapshot = site.stored(progress), victim.machine.snapshot()
-        publish(victim)
+        publish_the_rest(victim)
         victim.kill9()
         holder.kill9()
         victim.machine.replace_disk(snapshot)

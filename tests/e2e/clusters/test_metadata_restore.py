@@ -30,17 +30,17 @@ def texts(topic, numbers):
     return [f"{topic} {number}" for number in numbers]
 
 
-def publish(client, topic, numbers):
+def publish_keyed(client, topic, numbers):
     """Returns the ledgers of the messages."""
     with contextlib.closing(client.create_producer(topic)) as producer:
         return [producer.send(text.encode(), partition_key=text[-1]).ledger_id() for text in texts(topic, numbers)]
 
 
 def fill(client, topic, numbers):
-    """Like `publish`, but waits for the rollover after every tenth message."""
+    """Like `publish_keyed`, but waits for the rollover after every tenth message."""
     ledgers = []
     for first in numbers[::5]:
-        ledgers += publish(client, topic.name.rsplit("/")[-1], range(first, first + 5))
+        ledgers += publish_keyed(client, topic.name.rsplit("/")[-1], range(first, first + 5))
         if first % 10 == 5:
             until(lambda full=ledgers[-1]: full in [one["ledgerId"] for one in topic.closed()], what="the rollover")
     return ledgers
@@ -108,7 +108,7 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
         change(broker, "DELETE", "persistent/public/default/again")
         for topic in later:
             client.subscribe(topic, "s").close()
-            ledgers[topic] = publish(client, topic, range(100, 125))
+            ledgers[topic] = publish_keyed(client, topic, range(100, 125))
         client.subscribe("old", "a new one", initial_position=EARLIEST).close()
         client.subscribe("records", "s").close()
     change(broker, "POST", f"{old.path}/subscription/a%20new%20one/skip/22")
@@ -160,14 +160,14 @@ def test_every_confirmed_message_is_in_its_own_topic(start_cluster, tmp_path, lo
     broker = running.broker(STRIPED, **settings)
 
     with connected(broker) as client:
-        [fresh] = publish(client, "fresh", [0])
+        [fresh] = publish_keyed(client, "fresh", [0])
         assert fresh > max(max(ids) for ids in ledgers.values())
         assert fresh >> 32 == 2, "effectively-once functions rely on this counter"
         change(broker, "DELETE", "persistent/public/default/fresh")
         await_collection(running.bookies, fresh)
         # A producer with the name of one from before the restore would lose its messages to deduplication.
         for topic in ("cold", "old"):
-            publish(client, topic, range(45, 50))
+            publish_keyed(client, topic, range(45, 50))
             assert read_all(client, topic) == texts(topic, range(50))
         for topic in later:
             assert read_all(client, topic) == texts(topic, range(100, 125))
@@ -228,10 +228,10 @@ def test_a_missed_replica_is_repaired_and_a_deleted_one_is_not_asked_for(start_c
     metadata("backup", "--metadata-store", running.store, backup)
     with connected(broker) as client:
         client.subscribe("missed", "s").close()
-        [deleted] = publish(client, "deleted", [0])
+        [deleted] = publish_keyed(client, "deleted", [0])
         until(lambda: holds(quick, deleted))
         quick.stop()
-        [missed] = publish(client, "missed", [0])
+        [missed] = publish_keyed(client, "missed", [0])
     change(broker, "DELETE", "persistent/public/default/deleted")
     broker.stop()
     quick.settings["gcWaitTime"] = 500
@@ -399,7 +399,7 @@ def test_a_list_of_ledgers_that_outgrows_one_node(start_cluster, tmp_path, monke
 def test_the_embedded_store_is_copied_to_etcd_and_back(server, tmp_path):
     with connected(server) as client:
         client.subscribe("t", "s").close()
-        publish(client, "t", range(5))
+        publish_keyed(client, "t", range(5))
     server.kill9()
     first, second = tmp_path / "first", tmp_path / "second"
     metadata("backup", "--data-dir", server.folder, first)
@@ -422,5 +422,5 @@ def test_the_embedded_store_is_copied_to_etcd_and_back(server, tmp_path):
     assert "truncated or corrupt" in metadata("restore", "--data-dir", server.folder, first, code=1)
     metadata("restore", "--data-dir", server.folder, second, "--yes")
     with connected(server.start()) as client:
-        publish(client, "t", range(5, 10))
+        publish_keyed(client, "t", range(5, 10))
         assert read_all(client, "t") == texts("t", range(10))

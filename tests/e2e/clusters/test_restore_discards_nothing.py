@@ -13,7 +13,7 @@ from kafka_support import client_options, produce, result
 from offloading import NAMESPACE, Topic, command
 from pulsar_support import connected, read_all
 from restoring import BackedUpCluster, metadata
-from test_metadata_restore import await_collection, change, publish, texts
+from test_metadata_restore import await_collection, change, publish_keyed, texts
 from test_repairs import PATIENT, verify
 
 pytestmark = pytest.mark.long
@@ -60,7 +60,7 @@ def offloaded(start, tmp_path):
         ledgers = set()
         for name in "t", "own":
             for numbers in range(5), range(5, 10):
-                ledgers.update(publish(client, name, numbers))
+                ledgers.update(publish_keyed(client, name, numbers))
                 site.topic(name).unload()
             site.topic(name).offload()
             site.topic(name).await_offloaded()
@@ -113,7 +113,7 @@ def test_a_repair_attaches_offloaded_ledgers_and_never_deletes_them(offloaded, t
     site.broker.announce("fenced|closed without storing its final state")
     # The subscription passes the place of the missing ledgers.
     with connected(site.broker) as client:
-        publish(client, "t", [10])
+        publish_keyed(client, "t", [10])
     change(site.broker, "POST", f"{site.topic('t').path}/subscription/s/skip_all")
     site.accept()
     code, report = verify(site.broker, *REPAIR)
@@ -183,10 +183,10 @@ def test_a_repair_attaches_a_ledger_on_bookies_that_an_outdated_node_lacks(start
     site.broker.announce("fenced|closed without storing its final state")
     with connected(site.broker) as client:
         client.subscribe("t", "s").close()
-        publish(client, "t", range(3))
+        publish_keyed(client, "t", range(3))
         outdated = subprocess.check_output([*etcdctl, "get", node, "--print-value-only"], timeout=60)[:-1]
         site.topic("t").unload()
-        publish(client, "t", range(3, 6))
+        publish_keyed(client, "t", range(3, 6))
         change(site.broker, "PUT", f"{site.topic('t').path}/unload")
         subprocess.run([*etcdctl, "put", node], input=outdated, check=True, timeout=60)
         assert verify(site.broker, *REPAIR)[0] == 3
@@ -200,13 +200,13 @@ def test_a_ledger_stays_detached_when_its_topic_trims_past_it(start):
     site.broker.announce("fenced|closed without storing its final state")
     with connected(site.broker) as client:
         client.subscribe("t", "s").close()
-        publish(client, "t", [0])
+        publish_keyed(client, "t", [0])
         outdated = subprocess.check_output([*etcdctl, "get", node, "--print-value-only"], timeout=60)[:-1]
         topic.unload()
-        [detached] = publish(client, "t", [1])
+        [detached] = publish_keyed(client, "t", [1])
         change(site.broker, "PUT", f"{topic.path}/unload")
         subprocess.run([*etcdctl, "put", node], input=outdated, check=True, timeout=60)
-        publish(client, "t", [2])
+        publish_keyed(client, "t", [2])
         change(site.broker, "POST", f"{topic.path}/subscription/s/skip_all")
 
         def is_passed():
@@ -261,14 +261,14 @@ def test_no_policy_removes_messages_until_the_restore_is_accepted(start, policy,
     with connected(site.broker) as client:
         for name in "idle", "t":
             client.subscribe(name, "s").close()
-        publish(client, "idle", range(5))
+        publish_keyed(client, "idle", range(5))
         change(site.broker, "PUT", f"{site.topic('idle').path}/unload")
         change(site.broker, "POST", f"{NAMESPACE}/{policy}", value)
         change(site.broker, "PUT", f"{NAMESPACE}/compactionThreshold", 1)
         site.back_up()
         for name in policy, "compactionThreshold":
             change(site.broker, "DELETE", f"{NAMESPACE}/{name}")
-        publish(client, "t", range(50))
+        publish_keyed(client, "t", range(50))
     site.restore(**CHECKS, messageExpiryCheckIntervalInMinutes=1)
     assert (site.backlog("idle"), site.backlog("t")) == (5, 50)
     assert site.broker.call("DELETE", f"{NAMESPACE}/properties")[0] == 204
@@ -276,7 +276,7 @@ def test_no_policy_removes_messages_until_the_restore_is_accepted(start, policy,
     with connected(site.broker) as client:
         for name in "new", "control":
             client.subscribe(name, "s").close()
-            publish(client, name, range(3))
+            publish_keyed(client, name, range(3))
         # A policy that is newer than the restore shows that the checks have run.
         own = policy if value == EVICTION else f"{policy}?{policy}={value}"
         change(site.broker, "POST", f"{site.topic('control').path}/{own}", value)
@@ -326,12 +326,12 @@ def test_partition_counts_return(start):
     site = start()
     change(site.broker, "PUT", "persistent/public/default/grown/partitions", 2)
     with connected(site.broker) as client:
-        [before] = publish(client, "grown-partition-0", [0])
+        [before] = publish_keyed(client, "grown-partition-0", [0])
         site.back_up()
         change(site.broker, "PUT", "persistent/public/default/new/partitions", 8)
         change(site.broker, "POST", "persistent/public/default/grown/partitions", 5)
-        publish(client, "new-partition-1", [0])
-        until(lambda: publish(client, "grown-partition-0", [1])[0] != before, what="the rollover")
+        publish_keyed(client, "new-partition-1", [0])
+        until(lambda: publish_keyed(client, "grown-partition-0", [1])[0] != before, what="the rollover")
     site.restore()
     for name, count in ("new", 8), ("grown", 5):
         assert site.broker.get(f"{site.topic(name).path}/partitions")["partitions"] == count

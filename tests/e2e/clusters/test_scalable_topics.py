@@ -43,7 +43,7 @@ def at_any(brokers, *request):
     until(lambda: any(broker.call(*request)[0] == 204 for broker in brokers))
 
 
-def publish(server, topic, count=1):
+def try_publish(server, topic, count=1):
     """Returns the code with which the producer is refused, if it is."""
     with contextlib.closing(wire.Connection(server.port, 60)) as connection:
         kind, answer = wire.create_producer(connection, topic)
@@ -64,13 +64,13 @@ def test_the_verbs_change_a_topic(server):
     assert run("list public/default -p team=a") == "topic://public/default/x"
     assert server.get(CLASSIC) == []
     run("create-subscription x -s s")
-    assert publish(server, FIRST, 3) is None
+    assert try_publish(server, FIRST, 3) is None
     admin(server, "topics unload x")
     assert server.get(f"{X}/segments/0/stats")["msgInCounter"] == 0
     run("split-segment x -s 0")
-    assert publish(server, FIRST) == TERMINATED
-    assert publish(server, "segment://public/default/x/8000-ffff-2", 2) is None
-    assert publish(server, "segment://public/default/x/0000-ffff-3") == NOT_FOUND
+    assert try_publish(server, FIRST) == TERMINATED
+    assert try_publish(server, "segment://public/default/x/8000-ffff-2", 2) is None
+    assert try_publish(server, "segment://public/default/x/0000-ffff-3") == NOT_FOUND
     run("merge-segments x --segment-id-1 1 --segment-id-2 2")
     run("rebucket-segment x -s 3 -b 3")
     server.kill9()
@@ -98,7 +98,7 @@ def test_the_verbs_change_a_topic(server):
     assert server.get(f"{X}/permissions") == {"app": ["produce"]}
     run("delete x")
     run("create x")
-    assert (publish(server, FIRST), server.get(f"{X}/permissions")) == (None, {})
+    assert (try_publish(server, FIRST), server.get(f"{X}/permissions")) == (None, {})
     assert server.call("GET", f"{CLASSIC}/x/retention")[1] == ""
 
 
@@ -201,16 +201,16 @@ def test_a_migrated_topic_keeps_its_subscriptions_and_policies(configured):
         change(server, "POST", f"{CLASSIC}/x/maxProducers", 7)
         connection = wire.Connection(server.port)
         connection.subscribe(parts[0], "s")
-        publish(server, parts[0], 3)
+        try_publish(server, parts[0], 3)
         assert server.call("POST", f"{X}/migrate")[0] == 409
         admin(server, "scalable-topics migrate x --force")
         connection.close()
         children = list(range(count, 2 * count))
         assert backlogs(server) == {0: 3} | dict.fromkeys(children, 0)
         # The plain name leads to the new segments.
-        assert publish(server, "x") is None
+        assert try_publish(server, "x") is None
         assert (backlogs(server)[0], sum(backlogs(server).values())) == (3, 4)
-        assert count == 1 or publish(server, parts[0]) == TERMINATED
+        assert count == 1 or try_publish(server, parts[0]) == TERMINATED
         change(server, "POST", f"{X}/subscriptions/s/skip-all")
         until(lambda count=count: len(server.get(X)["segments"]) == count)
         assert server.get(CLASSIC) == server.get(f"{CLASSIC}/partitioned") == []
@@ -274,7 +274,7 @@ def test_the_next_controller_finishes_a_change(start_cluster):
         Nodes(running.server.port).put("/topics/public/default/x", json.dumps(layout).encode())
         until(lambda survivor=survivor, parent=parent: active(survivor) == [parent + 1], 90)
         found = names(survivor)
-        assert [publish(survivor, found[one]) for one in (parent, parent + 1)] == [TERMINATED, None]
+        assert [try_publish(survivor, found[one]) for one in (parent, parent + 1)] == [TERMINATED, None]
         victim.start()
     assert backlogs(brokers[0]) == {0: 0, 1: 1, 2: 1, 3: 1}
 
@@ -285,10 +285,10 @@ def test_a_restore_finds_the_segments_after_the_backup(start_cluster, tmp_path):
     broker = running.broker()
     change(broker, "PUT", X)
     change(broker, "PUT", f"{X}/subscriptions/s")
-    publish(broker, FIRST, 2)
+    try_publish(broker, FIRST, 2)
     metadata("backup", "--metadata-store", running.store, backup)
     change(broker, "POST", f"{X}/split/0")
-    publish(broker, names(broker)[2], 3)
+    try_publish(broker, names(broker)[2], 3)
     lose_store(running, cluster.etcd)
     with without_metadata(running.bookies):
         assert "layout of topic://public/default/x" in metadata(
@@ -297,7 +297,7 @@ def test_a_restore_finds_the_segments_after_the_backup(start_cluster, tmp_path):
     running.bookies[0].start()
     broker = running.broker()
     assert active(broker) == [3]
-    assert [publish(broker, names(broker)[one]) for one in (0, 2, 3)] == [TERMINATED, TERMINATED, None]
+    assert [try_publish(broker, names(broker)[one]) for one in (0, 2, 3)] == [TERMINATED, TERMINATED, None]
     assert {key: count for key, count in backlogs(broker).items() if count} == {0: 2, 2: 3, 3: 1}
 
 

@@ -73,7 +73,7 @@ def site(request, tmp_path):
     assert not any("panicked" in process.log_text() for process in made.processes)
 
 
-def publish(broker, topic):
+def publish_ten(broker, topic):
     """Returns the ledger that holds the ten messages."""
     with connected(broker) as client:
         client.subscribe(topic, "s").close()
@@ -97,7 +97,7 @@ def logs(process, text):
 def test_background_duties_need_no_http_port(site):
     plain = {"httpServerEnabled": "false"}
     first, broker = site.bookie(**plain), site.broker()
-    ledger = publish(broker, "deleted")
+    ledger = publish_ten(broker, "deleted")
     assert holds(first, ledger)
     assert broker.call("DELETE", f"{TOPICS}/deleted?force=true")[0] == 204
     until(lambda: not holds(first, ledger), what="garbage collection")
@@ -117,7 +117,7 @@ def test_background_duties_need_no_http_port(site):
 def test_mass_deletion_is_collected_unless_the_operator_limits_it(site, limit):
     bookie = site.bookie(gcWaitTime=0, **limit)
     broker = site.broker()
-    kept = publish(broker, "kept")
+    kept = publish_ten(broker, "kept")
     assert broker.call("PUT", f"{TOPICS}/many/partitions", 150)[0] == 204
     assert broker.call("PUT", f"{TOPICS}/many/subscription/s")[0] == 204
     with contextlib.closing(pulsar.Client(broker.url)) as client:
@@ -140,9 +140,9 @@ def test_mass_deletion_is_collected_unless_the_operator_limits_it(site, limit):
 @pytest.mark.parametrize("processes", ["running", "restarted"])
 def test_an_older_store_is_refused_until_it_is_accepted(site, processes):
     bookie, broker, recovery = site.bookie(), site.broker(), site.bookie(AutoRecovery)
-    publish(broker, "early")
+    publish_ten(broker, "early")
     snapshot = site.snapshot()
-    ledger = publish(broker, "a")
+    ledger = publish_ten(broker, "a")
     if processes == "restarted":
         for process in site.processes:
             process.kill9()
@@ -170,14 +170,14 @@ def test_an_older_store_is_refused_until_it_is_accepted(site, processes):
     assert holds(bookie, ledger)
     accepting.stop()
     bookie.start()
-    assert publish(broker.start(), "b") > ledger
+    assert publish_ten(broker.start(), "b") > ledger
     assert (read(broker, "early"), read(broker, "b")) == (["early"] * 10, ["b"] * 10)
 
 
 @BOTH_STORES
 def test_a_bookie_waits_for_its_own_cluster(site):
     bookie, broker = site.bookie(), site.broker()
-    publish(broker, "a")
+    publish_ten(broker, "a")
     real = site.replace_store(None)
     cluster.initialize(site.server.store)
     logs(bookie, "belongs to another cluster")
@@ -205,12 +205,12 @@ def test_a_broker_whose_watch_is_in_the_future_is_not_healthy(site):
 @BOTH_STORES
 def test_a_restart_of_the_store_is_no_restore(site):
     bookie, broker = site.bookie(), site.broker()
-    publish(broker, "a")
+    publish_ten(broker, "a")
     site.server.stop()
     logs(bookie, "metadata session lost")
     site.server.start()
     until(broker.healthy, what="the broker")
-    assert holds(bookie, publish(broker, "b"))
+    assert holds(bookie, publish_ten(broker, "b"))
     assert "went back in time" not in bookie.log_text() + broker.log_text()
 
 

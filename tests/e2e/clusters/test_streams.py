@@ -57,7 +57,7 @@ def change(server, method, path, body=None):
     assert server.call(method, f"{REST}/{path}", body) == (204, "")
 
 
-def publish(server, topic, payload, **options):
+def send_entry(server, topic, payload, **options):
     producer = Client(server)
     wire.create_producer(producer, topic)
     assert wire.send(producer, payload, **options)[0] == wire.SEND_RECEIPT
@@ -108,7 +108,7 @@ def test_the_rights_of_the_topic_apply_through_a_proxy(guarded, proxied):
 def test_children_follow_their_acknowledged_parent_and_a_seek_goes_back(configured):
     server = configured(**FIXED)
     change(server, "PUT", "x", {})
-    publish(server, PARENT, b"old")
+    send_entry(server, PARENT, b"old")
     change(server, "POST", "x/split/0")
     consumer, member = consume(server, PARENT), Client(server)
     position = consumer.receive(b"old")
@@ -138,7 +138,7 @@ def test_a_sealed_segment_is_assigned_anew_to_a_java_consumer_that_acknowledges_
     server = configured(**FIXED)
     change(server, "PUT", "x", {})
     consumer, member = consume(server, PARENT, version=JAVA), Client(server)
-    publish(server, PARENT, b"old")
+    send_entry(server, PARENT, b"old")
     ledger, entry = consumer.receive(b"old")
     assert member.join("a") == [PARENT]
     change(server, "POST", "x/split/0")
@@ -166,7 +166,7 @@ def test_a_slow_java_consumer_answers_a_probe_and_is_not_silent(configured):
     server = configured(**FIXED)
     change(server, "PUT", "x", {})
     change(server, "PUT", "x/subscriptions/s")
-    publish(server, PARENT, b"old")
+    send_entry(server, PARENT, b"old")
     change(server, "POST", "x/split/0")
     server.call("PUT", "/admin/v2/persistent/public/default/x/unload")
     consumer = Client(server, version=JAVA)
@@ -207,7 +207,7 @@ def test_the_end_of_a_segment_confirms_its_acknowledgements(configured):
     change(server, "PUT", "x", {})
     consumer = consume(server, PARENT)
     for _ in range(2):
-        publish(server, PARENT, b"old")
+        send_entry(server, PARENT, b"old")
     first, (ledger, entry) = consumer.receive(b"old"), consumer.receive(b"old")
     change(server, "POST", "x/split/0")
     # The next write of the cursor is not due for a second after this one.
@@ -249,9 +249,9 @@ def test_a_subscription_at_the_end_of_a_sealed_segment_begins_then_on_its_childr
     server = configured(**FIXED)
     change(server, "PUT", "x", {})
     change(server, "POST", "x/split/0")
-    publish(server, LOW, b"before")
+    send_entry(server, LOW, b"before")
     consume(server, PARENT, earliest=False)
-    publish(server, LOW, b"after")
+    send_entry(server, LOW, b"after")
     consume(server, LOW, earliest=False).receive(b"after")
 
 
@@ -306,12 +306,12 @@ def test_a_bucket_moves_as_a_whole_once_it_is_acknowledged(configured):
         return answer.get(3, consumer)
 
     first = share("a")
-    publish(server, PARENT, b"held", more=field(6, "hello"))
+    send_entry(server, PARENT, b"held", more=field(6, "hello"))
     held = first.receive(b"held")
     second = share("b")
     assert b"the same for all consumers" in share("c", split=5)
-    publish(server, PARENT, b"high", more=field(33, 40_000))
-    publish(server, PARENT, b"low", more=field(33, 0))
+    send_entry(server, PARENT, b"high", more=field(33, 40_000))
+    send_entry(server, PARENT, b"low", more=field(33, 0))
     first.receive(b"low")
     second.command(wire.PING, b"")
     assert second.read()[0] == wire.PONG
@@ -354,8 +354,8 @@ def test_a_transaction_stays_open_across_a_split_and_a_kill(configured, aborts):
     client.ask(CONNECT_COORDINATOR, 1, 0, 1)
     number = client.ask(NEW_TXN, 2, 600_000, 0, 1).get(2, 0)
     client.ask(ADD_PARTITION, 3, number, 0, PARENT, 1)
-    publish(server, PARENT, b"within", transaction=number, more=field(22, number) + field(23, 0))
-    publish(server, PARENT, b"after")
+    send_entry(server, PARENT, b"within", transaction=number, more=field(22, number) + field(23, 0))
+    send_entry(server, PARENT, b"after")
     change(server, "POST", "x/split/0")
     server.kill9()
     server.start()

@@ -20,7 +20,7 @@ watch = functools.partial(drive, CHECKS / "devices.js")
 READINGS = f"{TOPICS}/readings"
 
 
-def publish(server):
+def publish_readings(server):
     """Waits for the page's reader, and publishes readings with one alarm, and three other messages."""
     assert server.call("PUT", READINGS)[0] == 204
     until(lambda: server.get(f"{READINGS}/stats")["subscriptions"], seconds=60, what="the page's reader")
@@ -33,7 +33,7 @@ def publish(server):
 
 def test_no_reading_is_lost_when_the_server_is_killed(browse, server):
     def publish_and_subscribe():
-        publish(server)
+        publish_readings(server)
         assert server.call("PUT", f"{READINGS}/subscription/check")[0] == 204
 
     def count_stored():
@@ -63,7 +63,7 @@ def test_the_page_has_only_the_rights_of_the_token(browse, guarded):
 
     def publish_and_revoke():
         """The page is open by then, and still offers the simulator."""
-        publish(server)
+        publish_readings(server)
         assert server.call("POST", permissions, ["consume"])[0] == 204
 
     def wait_until_unused():

@@ -113,7 +113,7 @@ def owner_and_other(store, **settings):
         yield owner, start()
 
 
-def publish(wire, name, payload, **options):
+def publish_qos1(wire, name, payload, **options):
     wire.send(publish_packet(name, payload, 1, **options))
     assert wire.expect(PUBACK) == b"\0\1"
 
@@ -126,7 +126,7 @@ def test_devices_outlast_the_broker_that_owns_their_sessions(start_cluster):
         owner.stop()
         assert [device.subscribe("later") for device in devices] == [1, 1]
         for name in ("wills", "down/1", "later"):
-            publish(publisher, name, name.encode())
+            publish_qos1(publisher, name, name.encode())
             assert [device.delivery().payload for device in devices] == [name.encode()] * 2
         devices[1].close()
         assert devices[0].delivery().payload == b"gone"
@@ -144,10 +144,10 @@ def test_the_will_of_a_client_of_a_stopped_broker_is_published(start_cluster):
 def test_a_session_takes_its_unfinished_exchanges_from_broker_to_broker(start_cluster):
     with owner_and_other(start_cluster(), forceDeleteNamespaceAllowed="true") as (owner, other):
         publisher, device = owner.wire().connect("publisher"), other.wire().resume("device")
-        publish(publisher, "down/1", b"retained", retain=True)
+        publish_qos1(publisher, "down/1", b"retained", retain=True)
         assert (device.was_present, device.subscribe("down/+"), publisher.subscribe("up")) == (False, 1, 1)
         sent = [device.delivery()]
-        publish(publisher, "down/2", b"live")
+        publish_qos1(publisher, "down/2", b"live")
         sent.append(device.delivery())
         for broker in (other, owner, other):
             device.send(publish_packet("up", b"once", 2, 7))
@@ -155,7 +155,7 @@ def test_a_session_takes_its_unfinished_exchanges_from_broker_to_broker(start_cl
             old, device = device, broker.wire().resume("device")
             assert (old.expect(DISCONNECT)[0], device.was_present) == (0x8E, True)
             assert [device.delivery() for _ in sent] == [dataclasses.replace(one, dup=True) for one in sent]
-        publish(device, "up", b"last")
+        publish_qos1(device, "up", b"last")
         assert [publisher.delivery().payload for _ in range(2)] == [b"once", b"last"]
         assert owner.call("DELETE", "/admin/v2/namespaces/public/fleet?force=true")[0] == 204
         assert device.expect(DISCONNECT)[0] == 0x98

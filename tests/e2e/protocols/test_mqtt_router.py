@@ -23,7 +23,7 @@ from mqtt_support import (
 )
 from test_authentication import token
 from test_mqtt import abandon, crash, guarded, mqtt, stored, subscriptions
-from test_mqtt_cluster import owner_and_other, publish
+from test_mqtt_cluster import owner_and_other, publish_qos1
 
 assert guarded and mqtt  # Fixtures.
 
@@ -52,9 +52,9 @@ def test_a_cleared_backlog_is_gone_unless_a_filter_asks_for_the_earliest_message
     server = mqtt(mqttTopicMappings="d/#=fleet")
     publisher = server.wire().connect("publisher")
     abandon(server, "d", "d/1")
-    publish(publisher, "d/1", b"old")
+    publish_qos1(publisher, "d/1", b"old")
     assert server.call("POST", f"{TOPICS}/fleet/subscription/{HOLDER}/skip_all")[0] == 204
-    publish(publisher, "d/1", b"new")
+    publish_qos1(publisher, "d/1", b"new")
     assert take(server.wire().resume("d"), 1) == [b"new"]
     for wire in server.wire().connect("clean"), server.wire().resume("lasting"):
         wire.send(packet(0x82, b"\0\1" + block(b"\x26" + text("InitialPosition") + text("1")) + text("d/+") + b"\1"))
@@ -68,7 +68,7 @@ def test_a_wildcard_without_permission_neither_gets_nor_keeps_anything(guarded):
     assert abandon(server, "s", "#", token=token("stranger")) == 1 and subscriptions(server, "a") == {}
     device, stranger = (server.wire().resume("d", token=token(role)) for role in ("a", "stranger"))
     assert device.subscribe("d/1") == stranger.subscribe("d/#") == 1
-    publish(server.wire().connect("publisher", token=token("a")), "d/1", b"secret")
+    publish_qos1(server.wire().connect("publisher", token=token("a")), "d/1", b"secret")
     assert take(device, 1) == [b"secret"]
     until(lambda: durable(server, "a") == {HOLDER: 0})
     assert list(stranger.deliveries_so_far()) == []
@@ -88,7 +88,7 @@ def test_stored_sessions_get_exactly_their_backlog(mqtt, tmp_path, archive):
     crash(server)
     publisher = server.wire().connect("publisher")
     for name in ("d/1", "d/3"):
-        publish(publisher, name, b"12")
+        publish_qos1(publisher, name, b"12")
     for who, numbers in ("one", [0, 6, 9, 12]), ("late", [*range(6, 13)]), ("done", [12]):
         assert take(server.wire().resume(who), len(numbers)) == [b"%d" % number for number in numbers]
 
@@ -102,7 +102,7 @@ def test_a_rule_partitions_by_name_or_by_levels(mqtt):
     abandon(server, "reader", "d/#")
     sent = [b"%d" % number for number in range(8)]
     for number, payload in enumerate(sent):
-        publish(server.wire().connect(f"c{number}"), f"d/1/{number}" if number % 2 else "d/1", payload)
+        publish_qos1(server.wire().connect(f"c{number}"), f"d/1/{number}" if number % 2 else "d/1", payload)
     assert sent in [stored(server, f"fleet-partition-{index}") for index in range(4)]
     admin(server, "mqtt remove-rule d/#")
     assert len(admin(server, "mqtt rules")["rules"]) == 1
@@ -123,7 +123,7 @@ def test_rules_change_while_clients_run_and_nothing_is_stranded_or_reordered(sta
 
         def send():
             while not done.wait(0.005):
-                publish(publishers[len(sent) % 2], "d/1", payload := b"%d" % len(sent))
+                publish_qos1(publishers[len(sent) % 2], "d/1", payload := b"%d" % len(sent))
                 sent.append(payload)
 
         sending = pool.submit(send)
@@ -144,7 +144,7 @@ def test_rules_change_while_clients_run_and_nothing_is_stranded_or_reordered(sta
         other.settings["mqttTopicMappings"] = "e/#=keyed"
         other.start()
         until(lambda: len(other.get("/admin/v2/mqtt/rules")["rules"]) == 2)
-        publish(other.wire().connect(""), "e/1", b"keyed")
+        publish_qos1(other.wire().connect(""), "e/1", b"keyed")
         assert take(readers[2], 1) == [b"keyed"]
 
 
@@ -153,7 +153,7 @@ def test_the_members_of_a_group_take_turns(mqtt):
     members, publisher = [server.wire().connect("") for _ in range(3)], server.wire().connect("")
     assert [member.subscribe("$share/g/jobs") for member in members] == [1] * 3
     for _ in range(30):
-        publish(publisher, "jobs", b"job")
+        publish_qos1(publisher, "jobs", b"job")
     assert [take(member, 10) for member in members] == [[b"job"] * 10] * 3
 
 

@@ -25,7 +25,7 @@ def has(folder: Path, text: bytes) -> bool:
         return text in segment.read(16 << 20)
 
 
-def publish(server: Server, sent: list[bytes], *disks: Path) -> None:
+def publish_onto_disks(server: Server, sent: list[bytes], *disks: Path) -> None:
     """Sends messages until each of the disks has one of them."""
     mark = b"message %d-" % len(sent)
     with connected(server) as client:
@@ -71,11 +71,11 @@ def run(*words: Path | str) -> None:
 def test_disks_are_added_and_moved_between_crashes(configured: Start, tmp_path: Path) -> None:
     server, second, third = configured(**SETTINGS), tmp_path / "second", tmp_path / "third"
     sent: list[bytes] = []
-    publish(server, sent)
+    publish_onto_disks(server, sent)
     assert Path(server.folder, "FORMAT").read_text() == "hulse data folder 1\n"
     for disks in [[second], [third, second]]:
         crash_and_start(server, *disks)
-        publish(server, sent, *disks)
+        publish_onto_disks(server, sent, *disks)
     assert Path(server.folder, "FORMAT").read_text() == "hulse data folder 3\n"
     server.kill9()
     crash_and_start(server, Path(server.folder), second.rename(tmp_path / "moved"), third)
@@ -94,7 +94,7 @@ def test_the_first_disk_is_added_only_on_request(configured: Start, tmp_path: Pa
     for allowed, is_used in [("false", False), ("true", True), ("false", True)]:
         server.settings["allowStorageExpansion"] = allowed
         crash_and_start(server, disk)
-        publish(server, sent, *([disk] if is_used else []))
+        publish_onto_disks(server, sent, *([disk] if is_used else []))
         assert disk.exists() == is_used
     check(server, sent)
 
@@ -102,7 +102,7 @@ def test_the_first_disk_is_added_only_on_request(configured: Start, tmp_path: Pa
 def test_an_interrupted_addition_is_finished(configured: Start, tmp_path: Path) -> None:
     server, disks = configured(**SETTINGS), list[Path]()
     sent: list[bytes] = []
-    publish(server, sent)
+    publish_onto_disks(server, sent)
     # Each obstacle ends the start at another step: before the format is raised, the log is listed, or it is renamed.
     for number, name in enumerate(["FORMAT.new", "DISKS-1.unfinished", tmp_path / "disk2/hulse/log/obstacle"]):
         server.kill9()
@@ -113,13 +113,13 @@ def test_an_interrupted_addition_is_finished(configured: Start, tmp_path: Path) 
         assert "cannot use" in refused(server.folder, *disks)
         obstacle.rmdir()
         crash_and_start(server, *disks)
-        publish(server, sent, disks[-1])
+        publish_onto_disks(server, sent, disks[-1])
     check(server, sent)
 
 
 def test_a_replaced_disk_is_noticed_once_and_a_new_one_is_not(configured: Start, tmp_path: Path) -> None:
     server, disk, copy = configured(**SETTINGS), tmp_path / "disk", tmp_path / "copy"
-    publish(server, [])
+    publish_onto_disks(server, [])
     server.stop()
     for _ in range(2):
         crash_and_start(server, disk)
@@ -164,7 +164,7 @@ def test_a_missing_foreign_or_older_disk_is_refused(configured: Start, tmp_path:
     server.stop()
     run("cp", "-a", disk, old_disk)
     run("cp", "-a", server.folder, old_data)
-    publish(server.start(), sent, disk)
+    publish_onto_disks(server.start(), sent, disk)
     server.stop()
 
     assert f"`{disk}` is missing" in refused(server.folder)
@@ -193,7 +193,7 @@ def test_backups_cover_all_disks(configured: Start, tmp_path: Path) -> None:
     disk, file = tmp_path / "disk", tmp_path / "metadata"
     server = configured(journalDirectories=disk, **SETTINGS)
     sent: list[bytes] = []
-    publish(server, sent, disk)
+    publish_onto_disks(server, sent, disk)
     run(BINARY, "backup", "--data-dir", server.folder, tmp_path / "data1")
     server.kill9()
     run(BINARY, "backup", "--data-dir", server.folder, tmp_path / "data2")
@@ -215,7 +215,7 @@ def test_a_node_takes_the_disks_over_and_adds_one(configured: Start, tmp_path: P
     second, third = tmp_path / "second", tmp_path / "third"
     server = configured(journalDirectories=second, **SETTINGS)
     sent: list[bytes] = []
-    publish(server, sent, second)
+    publish_onto_disks(server, sent, second)
     server.kill9()
     with running_nodes(tmp_path) as nodes:
         node, keys = nodes.add(**SETTINGS), ["journalDirectories", "ledgerDirectories"]
@@ -234,7 +234,7 @@ def test_a_node_takes_the_disks_over_and_adds_one(configured: Start, tmp_path: P
         node.settings |= dict.fromkeys(keys, f"{folders},{third}")
         assert "allowStorageExpansion=true" in refusal(node.command())
         node.settings["allowStorageExpansion"] = "true"
-        publish(node.start(), sent, third)
+        publish_onto_disks(node.start(), sent, third)
         nodes.announce(AFTER_A_FAULT)
         node.kill9()
         unmounted = third.rename(tmp_path / "unmounted")

@@ -27,7 +27,7 @@ def sized(data):
     return struct.pack(">I", len(data)) + data
 
 
-def publish(server, topic, batches, style="go", has_ids=True):
+def send_batches(server, topic, batches, style="go", has_ids=True):
     """Sends batches as the producer `p`. Messages take the keys in turn, and their number is their body."""
     index, has_highest = STYLES[style]
     with contextlib.closing(wire.Connection(server.port, 60)) as link:
@@ -117,7 +117,7 @@ def test_a_program_that_continues_after_its_last_id_may_reuse_higher_ones(config
 def test_reused_ids_that_a_delayed_message_has_overtaken_are_new_after_a_crash(configured):
     server = configured(brokerDeduplicationEnabled="true")
     subscribe(server, "t")
-    publish(server, "t", [("a", [0, 2, 4, 6]), ("b", [1, 3, 5, 7])])
+    send_batches(server, "t", [("a", [0, 2, 4, 6]), ("b", [1, 3, 5, 7])])
     with connected(server) as client:
         client.create_producer("t", "p").send(b"8", sequence_id=4, deliver_after=datetime.timedelta(milliseconds=1))
     server.kill9()
@@ -134,7 +134,7 @@ def test_an_overtaken_batch_of_one_message_counts_for_no_lower_id(configured):
     subscribe(server, "t")
     with connected(server) as client:
         client.create_producer("t", "p").send(b"3", sequence_id=3, deliver_after=datetime.timedelta(milliseconds=1))
-    publish(server, "t", [("b", [1]), ("a", [0, 2])] * 2, "earlier-cpp")
+    send_batches(server, "t", [("b", [1]), ("a", [0, 2])] * 2, "earlier-cpp")
     expect(server, "t", 4)
 
 
@@ -145,7 +145,7 @@ def test_interleaved_batches_are_stored_once_across_reloads(configured):
             if count == 1:
                 subscribe(server, style)
             sent = sorted(BATCHES, key=lambda batch, index=index: batch[1][index])[:count]
-            publish(server, style, sent + sent, style)
+            send_batches(server, style, sent + sent, style)
             if count == 1:
                 assert server.call("PUT", f"{TOPICS}/{style}/unload")[0] == 204
         server.kill9()
@@ -158,11 +158,11 @@ def test_interleaved_batches_are_stored_once_across_reloads(configured):
 def test_a_program_that_starts_again_may_form_other_batches(configured, is_scalable):
     server = configured(**DEDUPLICATING)
     create(server, "t", "s") if is_scalable else subscribe(server, "t")
-    publish(server, "t", [("a", [0, 2]), ("b", [1, 3])])
+    send_batches(server, "t", [("a", [0, 2]), ("b", [1, 3])])
     if is_scalable:
         change(server, "t", 0)
     for _ in range(2):
-        publish(server, "t", [("a", [0, 2, 6]), ("b", [1, 3, 5, 7]), ("c", [4, 8])])
+        send_batches(server, "t", [("a", [0, 2, 6]), ("b", [1, 3, 5, 7]), ("c", [4, 8])])
         server.kill9()
         server.start()
     expect(server, "t", 9)
@@ -172,9 +172,9 @@ def test_the_relay_stores_interleaved_batches_once_across_a_split(configured):
     server = configured(**DEDUPLICATING)
     for style, (index, _) in STYLES.items():
         create(server, style, "s")
-        publish(server, style, sorted(BATCHES, key=lambda batch, index=index: batch[1][index])[:2], style)
+        send_batches(server, style, sorted(BATCHES, key=lambda batch, index=index: batch[1][index])[:2], style)
         change(server, style, 0)
-        publish(server, style, BATCHES + BATCHES, style)
+        send_batches(server, style, BATCHES + BATCHES, style)
         expect(server, style, 14)
 
 
@@ -184,7 +184,7 @@ def test_a_client_may_number_its_batches_instead_of_its_messages(configured):
     create(server, "scalable", "s")
     for topic in "classic", "scalable":
         for end in 20, 40:
-            publish(server, topic, [("abcdefg", range(n, n + 10)) for n in range(0, end, 10)], has_ids=False)
+            send_batches(server, topic, [("abcdefg", range(n, n + 10)) for n in range(0, end, 10)], has_ids=False)
         expect(server, topic, 40)
 
 
@@ -194,5 +194,5 @@ def test_a_stored_snapshot_drops_only_resends(configured, tmp_path, directory):
     unpack(directory, tmp_path / "data0")
     server = configured(**DEDUPLICATING)
     for style in STYLES:
-        publish(server, style, BATCHES, style)
+        send_batches(server, style, BATCHES, style)
         expect(server, style, 14)

@@ -16,7 +16,7 @@ pytest.register_assert_rewrite("bookies", "cluster", "hulse", "languages", "wire
 
 import cluster  # noqa: E402
 import languages  # noqa: E402
-from hulse import HERE  # noqa: E402
+from hulse import BINARY, HERE  # noqa: E402
 
 E2E = pathlib.Path(__file__).resolve().parents[1]
 ROOT = E2E.parents[1]
@@ -29,8 +29,12 @@ def pytest_configure():
 
 
 def pytest_runtest_setup(item):
+    if not item.get_closest_marker("release"):
+        return
+    if pathlib.Path(BINARY).parent.name == "debug":
+        pytest.skip("needs the release binary: use `cargo xtask end-to-end --release`")
     # Without valgrind the functions of the release binary are not ordered, and its memory figures do not hold.
-    if item.get_closest_marker("release") and not shutil.which("valgrind"):
+    if not shutil.which("valgrind"):
         languages.missing("valgrind")
 
 
