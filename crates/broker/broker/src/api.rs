@@ -40,7 +40,7 @@ pub use client::{ClientOptions, Credentials};
 pub use ledger::ErrorChain;
 pub use ledger::OnDamage;
 pub use managed_ledger::audit::{LedgerCheck, ScannedObject};
-pub use managed_ledger::{OffloadStatus, Position, Scanned, leader_epoch, node_created_ms, node_property};
+pub use managed_ledger::{OffloadStatus, Position, Scanned, discarding, leader_epoch, node_created_ms, node_property};
 pub use packages::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
 pub use policies::avro::AvroJson;
 pub use policies::log as log_configs;

@@ -14,6 +14,7 @@ use broker_types::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ledger::{ErrorChain, LedgerError, Ledgers};
+use managed_ledger::discarding::DiscardCounts;
 use managed_ledger::{Context, quorums_of_policy};
 use metadata::CreateMode;
 use packages::Packages;
@@ -160,6 +161,7 @@ pub(crate) struct Inner {
     memory: TenantBudget,
     session_memory: Option<TenantBudget>,
     topic_memory: Arc<topics::TopicMemory>,
+    discards: Arc<DiscardCounts>,
     /// Held by the one topic list watcher that may use the blocking pool to match its pattern.
     pub(crate) long_search: Arc<tokio::sync::Mutex<()>>,
     pub(crate) shards: Arc<Shards>,
@@ -241,6 +243,7 @@ impl Broker {
         let (remotes, remote_tasks) = Remotes::new();
         let unacked = Arc::new(topics::BrokerUnacked::default());
         let topic_memory = Arc::new(topics::TopicMemory::new(config.max_topic_bytes, storage.cache.clone()));
+        let discards = Arc::new(DiscardCounts::default());
         let compaction_pool = Arc::new(topics::CompactionPool::default());
         let shard_placement = topics::ShardPlacement::new(count);
         let mut threads = Vec::new();
@@ -253,6 +256,7 @@ impl Broker {
                 limits: limits.clone(),
                 unacked: unacked.clone(),
                 memory: topic_memory.clone(),
+                discards: discards.clone(),
                 compaction_pool: compaction_pool.clone(),
                 shard: index,
                 placement: shard_placement.clone(),
@@ -318,6 +322,7 @@ impl Broker {
             memory: resources.memory,
             session_memory: config.max_session_bytes.map(|bytes| TenantBudget::new("the memory for sessions", bytes)),
             topic_memory,
+            discards,
             dynamic_settings: OnceLock::new(),
             settings_reload_lock: tokio::sync::Mutex::default(),
             config: resources.config,
@@ -532,6 +537,11 @@ impl Broker {
     /// Returns the memory of the open topics, and the records of the evicted ones.
     pub fn topic_memory(&self) -> &topics::TopicMemory {
         &self.inner.topic_memory
+    }
+
+    /// Returns what this broker has discarded, by reason.
+    pub fn discards(&self) -> &DiscardCounts {
+        &self.inner.discards
     }
 
     /// Returns each budget for the state of clients once.

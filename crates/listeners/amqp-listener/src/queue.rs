@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
+use broker::api::discarding::{Gate, Permit, Reason};
 use broker::api::work_queue::{HIGH_PRIORITY, PRIORITY, Worker};
 use broker::api::{
     Broker, BrokerError, BrokerErrorKind, Domain, NamespaceName, NewConsumer, Outbox, SubscribeOptions,
@@ -143,6 +144,11 @@ impl Queue {
     /// then be outdated, so they remove nothing. Sweeps and consumers read the statistics before their first message.
     pub(crate) fn is_held(&self) -> bool {
         self.is_held.load(Relaxed)
+    }
+
+    /// Returns the permit to remove what exceeds the queue's arguments. They are no policies, so they are never in doubt.
+    pub(crate) fn permit(&self) -> Option<Permit> {
+        Gate { is_in_doubt: false, is_held: self.is_held() }.pass(Reason::QueueLimit)
     }
 
     pub(crate) fn mark_deleted(&self) {
@@ -336,13 +342,13 @@ impl Queue {
 
     pub(crate) fn has_expired(&self, message: &Message, at_ms: u64) -> bool {
         let expiry = self.expiry_ms(message.publish_time_ms, message.deliver_at_ms, message.expires_at_ms());
-        expiry.is_some_and(|expiry| expiry < at_ms) && !self.is_held()
+        expiry.is_some_and(|expiry| expiry < at_ms) && self.permit().is_some()
     }
 
     /// Whether a message that clients have returned so many times is delivered no more.
     pub(crate) fn exceeds_delivery_limit(&self, returns: u32) -> bool {
         self.spec.arguments.effective_delivery_limit().is_some_and(|limit| u64::from(returns) > limit)
-            && !self.is_held()
+            && self.permit().is_some()
     }
 
     pub(crate) fn note_cancelled(&self, consumer: &str) {

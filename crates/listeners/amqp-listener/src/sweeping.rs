@@ -10,6 +10,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use broker::api::discarding::{Permit, Unit};
 use broker::api::{Ack, AckId, AckIds, NewConsumer, Peer, Position, StoredMessage};
 use gateway::{ConsumerId, LinkEvent, Links, names, now_ms};
 use pulsar_proto::EntryFacts;
@@ -162,7 +163,7 @@ async fn sweep_and_expire(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Opt
     }
     let swept = sweep(vhost, queue).await;
     let Some(expires_ms) = queue.spec.arguments.expires_ms else { return swept };
-    let is_used = !queue.depth(vhost.broker()).await?.is_unused() || queue.is_held();
+    let is_used = !queue.depth(vhost.broker()).await?.is_unused() || queue.permit().is_none();
     let _expiry = queue.expiry.lock().await;
     // These two are read before the time of the last use, which is set before they change.
     let version = *queue.record_version.lock();
@@ -187,9 +188,7 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Option<u64>, E
     let mut sizes = queue.sweeper.sizes.lock().await;
     for _ in 0..MAX_ROUNDS {
         let depth = queue.depth(vhost.broker()).await?;
-        if queue.is_held() {
-            return Ok(None);
-        }
+        let Some(permit) = queue.permit() else { return Ok(None) };
         // What consumers are about to get has not waited in the queue.
         if depth.ready() <= depth.permits {
             return Ok((depth.ready() > 0).then(|| now_ms() + RECHECK_MS));
@@ -211,7 +210,7 @@ async fn sweep(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Option<u64>, E
         }
         let first_kept = sizes.entries.front().filter(|_| depth.has_chunks);
         let allowed = Allowed { entries: allowed, from: first_kept.map_or(Position::LATEST, |first| first.position) };
-        if !remove(vhost, queue, due.min(WINDOW.into()) as u32, depth, allowed).await? {
+        if !remove(vhost, queue, permit, due.min(WINDOW.into()) as u32, depth, allowed).await? {
             return Ok(None);
         }
     }
@@ -283,6 +282,7 @@ impl Sizes {
 async fn remove(
     vhost: &Arc<VirtualHost>,
     queue: &Queue,
+    permit: Permit,
     count: u32,
     before: Depth,
     allowed: Allowed,
@@ -337,6 +337,7 @@ async fn remove(
     if let Some(((), error)) = forwarder.flush().await.pop() {
         return Err(error.into());
     }
+    broker.discards().add(permit, Unit::Entries, removed);
     let acks = feed.take_effects().acks;
     if !acks.is_empty() {
         // Without the acknowledgements, the next sweep removes these messages again.

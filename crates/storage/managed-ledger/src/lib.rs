@@ -27,7 +27,7 @@
 //!
 //! # Where to start
 //!
-//! - To change rollover or trimming, start in `limits`.
+//! - To change rollover or trimming, start in `limits`. To add a reason for discarding anything, start in [`discarding`].
 //! - To change how the list of ledgers is stored, start in [`stored_list`]; `tests/long_lists.rs` tests it.
 //! - To change what a cursor stores, start in `acks`, `cursor_ledger` and `ack_groups`.
 //! - To change the formats shared with Java brokers, start in [`formats`] and [`unknown`]; `tests/handover.rs` tests
@@ -45,6 +45,7 @@
 
 pub mod audit;
 pub mod detached;
+pub mod discarding;
 pub mod formats;
 #[doc(hidden)]
 pub mod fuzz;

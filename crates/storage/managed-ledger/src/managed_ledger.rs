@@ -22,6 +22,7 @@ use small_collections::{OnDemand, SmallMap};
 use crate::appender::{Appender, WriterResponse};
 use crate::cache::{CacheBudget, EntryCache};
 use crate::config::{ManagedLedgerConfig, Retention};
+use crate::discarding::{DiscardCounts, Gate, Permit, Reason, Unit};
 use crate::effect::{AddError, CursorError, CursorId, Effect, Effects, Event, NewEntry, Now};
 use crate::expired::{EXPIRED, Expired};
 use crate::formats::KeyValue;
@@ -74,6 +75,9 @@ pub struct ManagedLedger {
     owner: u64,
     config: Arc<ManagedLedgerConfig>,
     budget: Arc<CacheBudget>,
+    /// See [`ManagedLedger::set_gate`].
+    gate: Gate,
+    discards: Option<Arc<DiscardCounts>>,
 
     ledger_list: LedgerList,
     properties: OnDemand<Vec<KeyValue>>,
@@ -264,6 +268,16 @@ impl ManagedLedger {
     /// Replaces the settings.
     pub fn set_config(&mut self, config: Arc<ManagedLedgerConfig>) {
         self.config = config;
+    }
+
+    /// Sets the gate that trimming must pass, and where it is counted. A log that is no topic has neither doubt nor counts.
+    pub fn set_gate(&mut self, gate: Gate, counts: &Arc<DiscardCounts>) {
+        self.gate = gate;
+        self.discards.get_or_insert_with(|| counts.clone());
+    }
+
+    fn count_discarded(&self, permit: Permit, unit: Unit, count: u64) {
+        self.discards.iter().for_each(|counts| counts.add(permit, unit, count));
     }
 
     /// Returns the last confirmed entry, up to which readers may read. Its entry id is -1 while there are no entries.

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use broker_types::BrokerError;
+use managed_ledger::discarding::{Gate, Reason, ReasonKind};
 use metadata::Expected;
 use pulsar_proto::TopicName;
 use pulsar_proto::topic_name::{decode_form, encode_form};
@@ -55,7 +56,9 @@ impl ScalableTopics {
     /// To be called once in each regular survey.
     pub(super) async fn expire_subscriptions(&self, topic: &TopicName, layout: &Layout) -> Result<(), BrokerError> {
         let (policies, path) = (self.followed.effective_policies(topic).await?, groups_path(topic));
-        if policies.is_in_doubt {
+        // The hold is among the subscriptions, and leaves none of them unused.
+        let gate = Gate { is_in_doubt: policies.is_in_doubt, ..Gate::default() };
+        if !gate.allows(ReasonKind::UnusedSubscription) {
             return Ok(());
         }
         let limit = policies.subscription_expiration.unwrap_or_default();
@@ -67,7 +70,8 @@ impl ScalableTopics {
             }
         }
         for name in unused {
-            if self.add_unused_time(topic, &name).await? >= limit {
+            let unused = self.add_unused_time(topic, &name).await?;
+            if gate.pass(Reason::UnusedSubscription { unused, limit }).is_some() {
                 self.delete_unused(topic, layout, &name).await?;
             }
         }

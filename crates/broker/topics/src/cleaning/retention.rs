@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bookkeeper_proto::LedgerId;
 use broker_types::is_system;
 use ledger::ErrorChain;
+use managed_ledger::discarding::{Gate, Reason, ReasonKind, Unit};
 use managed_ledger::{Expired, ManagedLedger, ManagedLedgerConfig, Position, Retention, TrimKeeps};
 use policies::Effective;
 use pulsar_proto::TopicName;
@@ -40,8 +41,7 @@ pub(crate) struct RetainedLog<'a> {
     /// The topic is neither closed nor closing.
     pub is_serving: bool,
     pub is_shadow: bool,
-    /// A restore of the metadata has not been accepted yet.
-    pub is_held: bool,
+    pub gate: Gate,
     pub log: &'a mut ManagedLedger,
     pub compaction: &'a Compaction,
     /// What the topic does after the call, in this order.
@@ -203,9 +203,7 @@ impl LogRetention {
             Err(error) => checks.failed(topic.name, &error, ctx),
             // A compaction may have moved the records that were not found.
             Ok(found) if found.has_skipped && basis != topic.basis() => {}
-            // The check went by policies that may be outdated.
-            Ok(_) if topic.policies.is_in_doubt => {}
-            Ok(found) => {
+            Ok(found) if let Some(permit) = topic.gate.pass(Reason::LogRetention { through: found.through }) => {
                 checks.unexpired = Some((basis, found.unexpired));
                 match &found.error {
                     Some(error) => checks.failed(topic.name, error, ctx),
@@ -219,11 +217,15 @@ impl LogRetention {
                 if basis.is_table {
                     checks.table_expired = checks.table_expired.max(Some(new.through));
                 } else if new != old {
+                    let entries = topic.log.entries_after(old.through) - topic.log.entries_after(new.through);
+                    ctx.env.discards.add(permit, Unit::Entries, entries);
                     let (reply, stored) = oneshot::channel();
                     checks.step = Step::Storing(stored);
                     topic.effects.push(RetentionEffect::Store(LogFact::Expired(new), reply));
                 }
             }
+            // The check went by policies that may be outdated.
+            Ok(_) => {}
         }
         self.advance(topic, ctx);
     }
@@ -235,7 +237,8 @@ impl LogRetention {
         ctx: &ShardContext<'_>,
     ) -> Option<(ExpiryJob, Step)> {
         let (checks, compaction, log) = (self.0.as_deref(), topic.compaction, &*topic.log);
-        let keeps_all = topic.is_held || log.config().retention == Retention::from_policy(-1, -1);
+        let keeps_all =
+            !topic.gate.allows(ReasonKind::LogRetention) || log.config().retention == Retention::from_policy(-1, -1);
         if keeps_all || !topic.is_serving || checks.is_some_and(|checks| !checks.backoff.is_due(ctx.now.monotonic_ms)) {
             return None;
         }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind, HOLDING_CURSOR};
+use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::discarding::Permit;
 use managed_ledger::{CursorError, InitialPosition as CursorStart, ManagedLedger, NewCursor, Position, ReadError};
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
@@ -59,7 +60,7 @@ impl Topic {
             }
             return drop(reply.send(self.join(&name, *request, ctx)));
         }
-        if request.options.subscribed_since_ms.is_some() && self.consuming.subscriptions.contains_key(HOLDING_CURSOR) {
+        if request.options.subscribed_since_ms.is_some() && self.consuming.is_held() {
             // A crash before the cursor is at that time must lose nothing.
             (request.initial_position, request.start_rollback) = (InitialPosition::Earliest, Some(Duration::MAX));
         }
@@ -420,7 +421,7 @@ impl Topic {
                 }
                 // No `CloseConsumer` is needed: the consumer's own connection requested this.
                 self.remove_consumer(key, ctx);
-                self.delete_cursor(&name, reply, ctx);
+                self.delete_cursor(&name, Permit::REQUESTED, reply, ctx);
             }
             ConsumerCommand::Seek { to, reply } => self.seek(&name, to, reply, ctx),
             ConsumerCommand::LastMessageId { reply } => self.last_message_id(Some(name), reply, ctx),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use broker_types::{COMPACTION_CURSOR, is_system};
+use managed_ledger::discarding::ReasonKind;
 use managed_ledger::{ManagedLedger, Now, Position, Stats, after};
 
 use super::backlog_quota::{bytes_after, closed_ms_after};
@@ -43,7 +44,8 @@ impl Topic {
         let is_swept = self.ledger.has(TopicFlag::Disposable) && self.consuming.subscriptions.is_empty();
         let log = self.ledger.managed().filter(|_| !is_swept && !is_system(&self.name))?;
         let (now, storage, backlog_entries) = (ctx.now, log.stats(), self.backlog_entries());
-        let slowest = self.backlogs().slowest().filter(|_| backlog_entries > 0 && !self.consuming.is_held());
+        let may_expire = backlog_entries > 0 && self.consuming.gate(&self.policies).allows(ReasonKind::Ttl);
+        let slowest = self.backlogs().slowest().filter(|_| may_expire);
         let expiry_ms = slowest.and_then(|(_, mark_delete)| {
             let by_quota = self.maintenance.quota.max_backlog_age(self.backlogs(), now);
             let age = self.policies.message_ttl.into_iter().chain(by_quota).min()?;
@@ -77,7 +79,7 @@ impl Topic {
 
     /// How long a compaction by the threshold waits if the topic is evicted now; `None` if none is needed.
     fn compaction_delay(&self, storage: &Stats, ctx: &ShardContext<'_>) -> Option<Duration> {
-        let applies = self.policies.log.is_none() && !self.consuming.is_held();
+        let applies = self.policies.log.is_none() && self.consuming.gate(&self.policies).allows(ReasonKind::Compaction);
         let threshold = self.policies.compaction_threshold_bytes.filter(|_| applies)?;
         let end = self.ledger.cursor_named(COMPACTION_CURSOR).and_then(|cursor| self.ledger.mark_delete(cursor));
         // A compaction that has left these messages is likely to do so again.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::discarding::{Reason, ReasonKind};
 use managed_ledger::{Position, ReadError};
 use pulsar_proto::TopicName;
 
@@ -25,20 +26,27 @@ impl Topic {
             return;
         }
         let Some(age) = self.policies.message_ttl else { return };
-        if !matches!(self.state, State::Open) || self.consuming.is_held() {
+        if !matches!(self.state, State::Open) || !self.consuming.gate(&self.policies).allows(ReasonKind::Ttl) {
             return;
         }
         // The TTL does not apply to readers: they have no backlog to consume and see everything that is stored.
         for name in self.backlogs().behind(Position::LATEST) {
             // The result is ignored, because having nothing to expire is normal.
             let (reply, _) = tokio::sync::oneshot::channel();
-            self.expire(&name, Expiry::OlderThan(age), reply, ctx);
+            self.expire(&name, Expiry::OlderThan(age), Reason::Ttl(age), reply, ctx);
         }
     }
 
     /// Expires messages. Fails with `AlreadyExists` (HTTP 409 in Pulsar) if there is nothing to expire or an expiry is
     /// in progress.
-    pub(super) fn expire(&mut self, name: &Arc<str>, expiry: Expiry, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
+    pub(super) fn expire(
+        &mut self,
+        name: &Arc<str>,
+        expiry: Expiry,
+        reason: Reason,
+        reply: Reply<()>,
+        ctx: &mut ShardContext<'_>,
+    ) {
         let (backlog, after) = {
             let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
             (self.ledger.backlog_entries(subscription.cursor), self.ledger.mark_delete(subscription.cursor))
@@ -57,10 +65,11 @@ impl Topic {
                     0 => 0,
                     age_ms => ctx.now.unix_ms.saturating_sub(age_ms),
                 };
-                let token = self.token(PendingOperation::Find(TimeSearch::Expire { name: name.clone(), reply }));
+                let token =
+                    self.token(PendingOperation::Find(TimeSearch::Expire { name: name.clone(), reason, reply }));
                 self.ledger.find_expired(before_ms, after.unwrap_or(Position::EARLIEST), token, ctx.effects);
             }
-            Expiry::Through(position) => self.expire_through(name, position, reply, ctx),
+            Expiry::Through(position) => self.expire_through(name, position, reason, reply, ctx),
         }
     }
 
@@ -68,6 +77,7 @@ impl Topic {
         &mut self,
         name: &Arc<str>,
         found: Result<Option<Position>, ReadError>,
+        reason: Reason,
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) {
@@ -77,7 +87,7 @@ impl Topic {
         subscription.expiring = false;
         let connected = !subscription.consumers().is_empty();
         match found {
-            Ok(Some(position)) => self.expire_through(name, position, reply, ctx),
+            Ok(Some(position)) => self.expire_through(name, position, reason, reply, ctx),
             Ok(None) if connected && self.ledger.backlog_entries(subscription.cursor) < SMALL_BACKLOG => {
                 drop(reply.send(not_expired(&self.name, name, &Expiry::OlderThan(std::time::Duration::ZERO))));
             }
@@ -89,12 +99,17 @@ impl Topic {
         }
     }
 
-    fn expire_through(&mut self, name: &Arc<str>, position: Position, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
-        let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
-        let cursor = subscription.cursor;
-        let before = self.ledger.backlog_entries(cursor);
-        self.acknowledge_through(name, position, reply, ctx);
-        let expired = before.saturating_sub(self.ledger.backlog_entries(cursor));
+    fn expire_through(
+        &mut self,
+        name: &Arc<str>,
+        position: Position,
+        reason: Reason,
+        reply: Reply<()>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        // A request always passes, and nobody waits for the reply to a policy.
+        let Some(permit) = self.consuming.gate(&self.policies).pass(reason) else { return };
+        let expired = self.acknowledge_through(name, position, permit, reply, ctx);
         if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
             subscription.counters.expired += expired;
             subscription.counters.last_expire_ms = ctx.now.unix_ms;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use broker_types::{BrokerError, InactiveMode, InactiveTopics, is_system};
 use managed_ledger::RetentionTime;
+use managed_ledger::discarding::{Reason, ReasonKind};
 use policies::InactiveTopicDeleteMode;
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
@@ -162,7 +163,9 @@ impl Topic {
 
     /// Whether no subscription needs the stored messages, by the criterion of `mode`.
     fn is_without_readers(&self, mode: InactiveMode) -> bool {
-        if self.followers.all().any(|follower| follower.keeps_topic(&self.ledger)) || self.consuming.is_held() {
+        if self.followers.all().any(|follower| follower.keeps_topic(&self.ledger))
+            || !self.consuming.gate(&self.policies).allows(ReasonKind::InactiveTopic)
+        {
             return false;
         }
         match mode {
@@ -222,26 +225,24 @@ impl Topic {
         }
         let Some(since_ms) = self.maintenance.idleness.inactive_since_ms else { return };
         let earlier_ms = 1000 * u64::from(self.maintenance.idleness.earlier_s);
-        let inactive_ms = u128::from(earlier_ms + ctx.now.monotonic_ms.saturating_sub(since_ms));
+        let inactive = Duration::from_millis(earlier_ms + ctx.now.monotonic_ms.saturating_sub(since_ms));
         if ctx.env.config.closes_inactive_topics {
-            if inactive_ms >= policy.max_inactive_duration.as_millis() {
+            if inactive >= policy.max_inactive_duration {
                 self.close_if_unused(ctx);
             }
             return;
         }
-        if self.deletion_delay(ctx).is_none_or(|delay| inactive_ms < delay.as_millis()) {
+        let Some(limit) = self.deletion_delay(ctx) else { return };
+        let Some(permit) = self.consuming.gate(&self.policies).pass(Reason::InactiveTopic { inactive, limit }) else {
             return;
-        }
+        };
         // If too many deletions are in progress, this topic waits for the next check. Disposable topics may be
         // created faster than that would delete them, so they wait only for their next tick.
         self.maintenance.idleness.is_due = self.ledger.has(TopicFlag::Disposable);
-        let Ok(permit) = ctx.env.inactive_deletions.try_reserve() else { return };
+        let Ok(slot) = ctx.env.inactive_deletions.try_reserve() else { return };
         tracing::info!(topic = %self.name, "deleting the inactive topic");
         let (reply, closed) = oneshot::channel();
-        permit.send(InactiveTopicDeletion { topic: self.name.clone(), closed });
-        // The result of the close is ignored.
-        let (closed, _) = oneshot::channel();
-        self.delete = Some(reply);
-        self.close(closed, ctx);
+        slot.send(InactiveTopicDeletion { topic: self.name.clone(), closed });
+        self.close_for_deletion(permit, reply, ctx);
     }
 }

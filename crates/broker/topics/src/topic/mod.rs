@@ -53,6 +53,7 @@ use std::sync::Arc;
 use bookkeeper_proto::{AddDone, BookieError, LedgerId};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits, is_system};
 use ledger::ErrorChain;
+use managed_ledger::discarding::{DiscardCounts, Permit, Unit};
 use managed_ledger::{Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, Position};
 use policies::{ClusterUrl, Effective};
 use pulsar_proto::{TopicName, TxnId};
@@ -146,6 +147,7 @@ pub struct Env {
     pub limits: SharedLimits,
     pub unacked: Arc<BrokerUnacked>,
     pub memory: Arc<TopicMemory>,
+    pub discards: Arc<DiscardCounts>,
     pub compaction_pool: Arc<crate::CompactionPool>,
     /// The index of this shard in the broker.
     pub shard: usize,
@@ -351,6 +353,9 @@ impl Topic {
         }
         self.ledger.set_config(config);
         self.policies = policies;
+        if let Some(log) = self.ledger.managed_mut() {
+            log.set_gate(self.consuming.gate(&self.policies), &ctx.env.discards);
+        }
         self.throttling.group = group;
         self.tell_retention(RetentionEvent::Tick, ctx);
         self.apply_settings(ctx);
@@ -502,12 +507,20 @@ impl Topic {
                 if let (false, Err(error)) = (force, self.followers.replication.check_no_backlog()) {
                     return drop(reply.send(Err(error)));
                 }
-                self.delete = Some(reply);
-                // The caller waits for the deletion, not for the close.
-                let (closed, _) = oneshot::channel();
-                self.close(closed, ctx);
+                self.close_for_deletion(Permit::REQUESTED, reply, ctx);
             }
         }
+    }
+
+    /// Closes the topic, and replies with what deletes it.
+    fn close_for_deletion(&mut self, permit: Permit, reply: Reply<ClosedTopic>, ctx: &mut ShardContext<'_>) {
+        let stored = self.ledger.stats();
+        for (unit, count) in [(Unit::Topics, 1), (Unit::Entries, stored.entries), (Unit::Bytes, stored.bytes)] {
+            ctx.env.discards.add(permit, unit, count);
+        }
+        self.delete = Some(reply);
+        // The caller waits for the deletion, not for the close.
+        self.close(oneshot::channel().0, ctx);
     }
 
     /// Handles an effect of the managed ledger that is addressed to the topic.
@@ -661,7 +674,7 @@ impl Topic {
         if self.is_serving() {
             self.close_stalling_consumers(ctx);
             for (name, reply) in self.consuming.tick_queues(&mut self.ledger, &mut self.dirty, ctx) {
-                self.skip_all(&name, reply, ctx);
+                self.skip_all(&name, Permit::REQUESTED, reply, ctx);
             }
             self.resuming_readers.tick(
                 &self.name,

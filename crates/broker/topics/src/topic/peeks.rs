@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
+use managed_ledger::discarding::Reason;
 use managed_ledger::{CursorId, Entry, Position, Read, ReadError, ReadLimit, Scanned};
 
 use super::followers::transactions::{DeferredQuery, Visibility};
@@ -302,7 +303,7 @@ impl Topic {
                 Err(error) => drop(reply.send(Err(read_error(&error)))),
             },
             TimeSearch::Join { request, reply } => self.on_rollback_found(request, reply, result, ctx),
-            TimeSearch::Expire { name, reply } => self.expire_found(&name, result, reply, ctx),
+            TimeSearch::Expire { name, reason, reply } => self.expire_found(&name, result, reason, reply, ctx),
         }
     }
 }
@@ -323,6 +324,7 @@ pub(super) enum TimeSearch {
     },
     Expire {
         name: Arc<str>,
+        reason: Reason,
         reply: Reply<()>,
     },
 }

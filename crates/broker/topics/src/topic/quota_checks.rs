@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use broker_types::{BrokerConfig, BrokerError};
+use managed_ledger::discarding::Reason;
 use managed_ledger::{Entry, Now, Position, Stats};
 use policies::{BacklogPolicy, Effective};
 use tokio::sync::oneshot;
@@ -166,22 +167,25 @@ impl Topic {
             return self.read_first_message(mark_delete, None, ctx);
         }
         let Some((quota, remedy)) = checking.action(self.backlogs(), ctx.now) else { return };
+        let Quotas { size, age, .. } = &checking.quotas;
+        let reason = Reason::BacklogQuota { limit_bytes: size.limit_bytes, limit_seconds: age.limit_seconds };
         // The results of evictions are ignored, because having nothing to expire is normal.
-        match remedy {
-            QuotaAction::DisconnectProducers if self.publishing.producers.is_empty() => return,
-            QuotaAction::DisconnectProducers => {
+        match (remedy, self.consuming.gate(&self.policies).pass(reason)) {
+            (QuotaAction::DisconnectProducers, _) if self.publishing.producers.is_empty() => return,
+            (QuotaAction::DisconnectProducers, _) => {
                 tracing::info!(topic = %self.name, ?quota, "backlog over its quota: disconnecting producers");
                 self.state = State::DisconnectingProducers;
                 return self.after_publish(ctx);
             }
-            QuotaAction::EvictThrough(position) => {
+            (QuotaAction::EvictThrough(_) | QuotaAction::EvictOlderThan(_), None) => return,
+            (QuotaAction::EvictThrough(position), Some(permit)) => {
                 for name in self.backlogs().behind(position) {
-                    self.acknowledge_through(&name, position, oneshot::channel().0, ctx);
+                    self.acknowledge_through(&name, position, permit, oneshot::channel().0, ctx);
                 }
             }
-            QuotaAction::EvictOlderThan(age) => {
+            (QuotaAction::EvictOlderThan(age), Some(_)) => {
                 for name in self.backlogs().behind(Position::LATEST) {
-                    self.expire(&name, Expiry::OlderThan(age), oneshot::channel().0, ctx);
+                    self.expire(&name, Expiry::OlderThan(age), reason, oneshot::channel().0, ctx);
                 }
             }
         }

@@ -1,17 +1,24 @@
 //! What a topic does for a restore of the metadata.
 //!
-//! A topic with the [`HOLDING_CURSOR`] is *held*. That cursor stops trimming, and every policy that would remove messages,
-//! cursors or the topic asks [`Consuming::is_held`] first. An operator's explicit requests still work.
+//! A topic with the [`HOLDING_CURSOR`] is *held*. That cursor stops trimming, and the topic's [`Gate`] suspends every
+//! policy that would remove messages, cursors or the topic. An operator's explicit requests still work.
 
 use broker_types::HOLDING_CURSOR;
+use managed_ledger::discarding::Gate;
+use policies::Effective;
 
 use super::subscriptions::Consuming;
 use super::{ShardContext, Topic};
 
 impl Consuming {
-    /// Whether the topic was restored, and the operator has not accepted that yet.
+    /// Whether the topic was restored, and the operator has not accepted that yet. What discards asks [`Self::gate`].
     pub(super) fn is_held(&self) -> bool {
         self.subscriptions.contains_key(HOLDING_CURSOR)
+    }
+
+    /// The gate of the topic that has these subscriptions and policies.
+    pub(super) fn gate(&self, policies: &Effective) -> Gate {
+        Gate { is_in_doubt: policies.is_in_doubt, is_held: self.is_held() }
     }
 }
 

@@ -19,7 +19,7 @@ impl Topic {
             policies,
             is_serving,
             is_shadow,
-            is_held: self.consuming.is_held(),
+            gate: self.consuming.gate(policies),
             log,
             compaction,
             effects: Vec::new(),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind, DelayLimits};
+use managed_ledger::discarding::{Permit, Reason, Unit};
 use managed_ledger::{CursorError, CursorId, InitialPosition as CursorStart, NewCursor, Position, Scanned};
 use rustc_hash::FxHashMap;
 use small_collections::{OnDemand, SmallMap};
@@ -360,11 +361,13 @@ impl Topic {
         match request {
             SubscriptionRequest::Delete { force, reply } => self.delete_subscription(name, force, reply, ctx),
             SubscriptionRequest::Seek { to, reply } => self.seek(name, to, reply, ctx),
-            SubscriptionRequest::Skip { entries, reply } => self.skip(name, entries, reply, ctx),
-            SubscriptionRequest::SkipAll { reply } => self.skip_all(name, reply, ctx),
+            SubscriptionRequest::Skip { entries, reply } => self.skip(name, entries, Permit::REQUESTED, reply, ctx),
+            SubscriptionRequest::SkipAll { reply } => self.skip_all(name, Permit::REQUESTED, reply, ctx),
             SubscriptionRequest::Flush { reply } => self.flush_acks(name, PendingOperation::Moved { reply }, ctx),
-            SubscriptionRequest::SkipEntry { position, reply } => self.skip_entry(name, position, reply, ctx),
-            SubscriptionRequest::Expire { expiry, reply } => self.expire(name, expiry, reply, ctx),
+            SubscriptionRequest::SkipEntry { position, reply } => {
+                self.skip_entry(name, position, Permit::REQUESTED, reply, ctx)
+            }
+            SubscriptionRequest::Expire { expiry, reply } => self.expire(name, expiry, Reason::Requested, reply, ctx),
             SubscriptionRequest::Peek { n, reply } => self.peek(name, n, reply, ctx),
             SubscriptionRequest::Unacked { from, reply } => self.unacked(name, from, reply, ctx),
             SubscriptionRequest::Properties { reply } => drop(reply.send(Ok(subscription.properties.clone()))),
@@ -430,13 +433,23 @@ impl Topic {
             let message = "Subscription has active connected consumers";
             return drop(reply.send(refused(BrokerErrorKind::PreconditionFailed, message)));
         }
-        self.delete_cursor(name, reply, ctx);
+        self.delete_cursor(name, Permit::REQUESTED, reply, ctx);
     }
 
-    pub(super) fn delete_cursor(&mut self, name: &Arc<str>, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
+    pub(super) fn delete_cursor(
+        &mut self,
+        name: &Arc<str>,
+        permit: Permit,
+        reply: Reply<()>,
+        ctx: &mut ShardContext<'_>,
+    ) {
         self.disconnect_consumers(name, ctx);
         // A non-durable subscription was removed with its last consumer.
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return drop(reply.send(Ok(()))) };
+        if subscription.durable && !subscription.deleting {
+            ctx.env.discards.add(permit, Unit::Subscriptions, 1);
+            ctx.env.discards.add(permit, Unit::Entries, self.ledger.backlog_entries(subscription.cursor));
+        }
         subscription.deleting = true;
         let token = self.token(PendingOperation::Delete { name: name.clone(), reply });
         self.delete_index_and_cursor(name, token, ctx);

@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use managed_ledger::discarding::{Reason, ReasonKind};
+
 use super::{MAX_TICKS_APART, ShardContext, State, Topic, TopicLog, Window};
 use crate::formats::cursors::UnusedRecord;
 use crate::options::SubscriptionFlag;
@@ -44,7 +46,7 @@ enum Action {
     Nothing,
     Write(UnusedRecord),
     EraseRecord,
-    DeleteSubscription,
+    DeleteSubscription(Reason),
 }
 
 impl Usage {
@@ -85,7 +87,10 @@ impl Usage {
             }
         };
         let (is_recorded, step) = match limit_ms {
-            Some(limit_ms) if unused_ms >= limit_ms => (has_record, Action::DeleteSubscription),
+            Some(limit_ms) if unused_ms >= limit_ms => {
+                let [unused, limit] = [unused_ms, limit_ms].map(Duration::from_millis);
+                (has_record, Action::DeleteSubscription(Reason::UnusedSubscription { unused, limit }))
+            }
             Some(_) => (true, Action::Write(UnusedRecord { unused_ms, entry })),
             None => (has_record, Action::Nothing),
         };
@@ -136,8 +141,9 @@ impl Topic {
 
     fn unused_limit_ms(&self) -> Option<u64> {
         let limit_ms = self.policies.subscription_expiration?.as_millis() as u64;
+        let applies = self.consuming.gate(&self.policies).allows(ReasonKind::UnusedSubscription);
         // A segment has no consumers while they read other segments, so its controller decides.
-        (limit_ms > 0 && !self.sealing.is_in_layout(&self.ledger) && !self.consuming.is_held()).then_some(limit_ms)
+        (limit_ms > 0 && !self.sealing.is_in_layout(&self.ledger) && applies).then_some(limit_ms)
     }
 
     /// To be called once a second.
@@ -147,7 +153,7 @@ impl Topic {
         let is_due = self.maintenance.unused_window.ended(ctx.now.monotonic_ms, interval_ms).is_some();
         let limit_ms = if is_due { self.unused_limit_ms() } else { None };
         let (State::Open, ledger @ TopicLog::Managed(_)) = (&self.state, &mut self.ledger) else { return };
-        let mut expired: Vec<Arc<str>> = Vec::new();
+        let mut expired: Vec<(Arc<str>, Reason)> = Vec::new();
         for (name, subscription) in
             self.consuming.subscriptions.iter_mut().filter(|(_, subscription)| subscription.durable)
         {
@@ -164,15 +170,16 @@ impl Topic {
                 Action::Nothing => {}
                 Action::Write(record) => ledger.set_record(ctx.now, cursor, Some(record), None, ctx.effects),
                 Action::EraseRecord => ledger.set_record(ctx.now, cursor, None::<UnusedRecord>, None, ctx.effects),
-                Action::DeleteSubscription if !subscription.may_expire() => {}
-                Action::DeleteSubscription => expired.push(name.clone()),
+                Action::DeleteSubscription(_) if !subscription.may_expire() => {}
+                Action::DeleteSubscription(reason) => expired.push((name.clone(), reason)),
             }
         }
-        for name in expired {
+        for (name, reason) in expired {
+            let Some(permit) = self.consuming.gate(&self.policies).pass(reason) else { continue };
             tracing::info!(topic = %self.name, subscription = %name, "deleting the unused subscription (subscriptionExpirationTimeMinutes)");
             // The result is ignored.
             let (reply, _) = tokio::sync::oneshot::channel();
-            self.delete_cursor(&name, reply, ctx);
+            self.delete_cursor(&name, permit, reply, ctx);
         }
     }
 }
@@ -226,7 +233,7 @@ mod tests {
                     kept = None;
                     seen.push("e".to_owned());
                 }
-                Action::DeleteSubscription => seen.push("d".to_owned()),
+                Action::DeleteSubscription(_) => seen.push("d".to_owned()),
             }
         }
         assert_eq!(seen.join(" "), expected, "{input}");
@@ -247,7 +254,7 @@ mod tests {
     fn rare_ticks_count_for_all_their_time() {
         let mut state = Usage::Used;
         state.tick_unused(7, || None, 0, None);
-        assert!(matches!(state.tick_unused(7, || None, 16_000, Some(16_000)), Action::DeleteSubscription));
+        assert!(matches!(state.tick_unused(7, || None, 16_000, Some(16_000)), Action::DeleteSubscription(_)));
     }
 
     #[test]

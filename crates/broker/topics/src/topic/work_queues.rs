@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use broker_types::BrokerErrorKind;
+use managed_ledger::discarding::{Permit, Unit};
 use managed_ledger::{Ack, Position};
 use rustc_hash::FxHashMap;
 use small_collections::OnDemand;
@@ -157,12 +158,13 @@ impl Subscription {
     }
 
     /// Acknowledges the entries that no consumer holds.
-    pub(super) fn purge(&mut self, token: u64, log: &mut TopicLog, ctx: &mut ShardContext<'_>) {
-        let mut after = Position::EARLIEST;
+    pub(super) fn purge(&mut self, permit: Permit, token: u64, log: &mut TopicLog, ctx: &mut ShardContext<'_>) {
+        let (mut after, backlog) = (Position::EARLIEST, log.backlog_entries(self.cursor));
         for before in self.forget_unheld().into_iter().chain([Position::LATEST]) {
             log.ack_between(ctx.now, self.cursor, after, before, ctx.effects);
             after = before;
         }
+        ctx.env.discards.add(permit, Unit::Entries, backlog.saturating_sub(log.backlog_entries(self.cursor)));
         self.discard_delays();
         self.reset_read_backoff();
         // This changes nothing, and is answered when the acknowledgements before it are durable.

@@ -1,6 +1,7 @@
-//! The memory of topics, and the sums over the evicted ones, which no other metric includes.
+//! The memory of topics, the sums over the unloaded ones, which no other metric includes, and what topics have discarded.
 
 use broker::Broker;
+use broker::api::discarding::{ReasonKind, Unit};
 
 use super::{Page, Sums};
 
@@ -14,6 +15,17 @@ impl Page {
         ] {
             self.family(name, kind);
             self.value(name, &[], value.into());
+        }
+        for (name, unit) in [
+            ("hulse_discarded_entries_total", Unit::Entries),
+            ("hulse_discarded_bytes_total", Unit::Bytes),
+            ("hulse_discarded_subscriptions_total", Unit::Subscriptions),
+            ("hulse_discarded_topics_total", Unit::Topics),
+        ] {
+            self.family(name, "counter");
+            for (kind, label) in ReasonKind::ALL {
+                self.value(name, &[("reason", label)], broker.discards().get(kind, unit).into());
+            }
         }
         let mut namespaces = memory.evicted.stats();
         for namespace in sums.namespaces.keys() {

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Method};
 use amq_protocol::types::{AMQPValue, ShortString};
+use broker::api::discarding::Unit;
 use broker::api::work_queue::Notice;
 use broker::api::{Ack, AckIds, BrokerError, OutgoingMessage, Redeliver, unpinned};
 use bytes::Bytes;
@@ -234,11 +235,17 @@ impl Connection {
             } else {
                 return Some(item);
             };
+            self.count_removal(&consumer.queue);
             let source = Some(Origin { consumer: id, id: item.id, lacks_body: false });
             if !self.dead_letter(consumer.channel, &consumer.queue, item.message, reason, source) {
                 consumer.feed.settle(item.id);
             }
         }
+    }
+
+    /// Counts a message that leaves its queue for a TTL or a delivery limit.
+    fn count_removal(&self, queue: &Queue) {
+        queue.permit().into_iter().for_each(|permit| self.vhost().broker().discards().add(permit, Unit::Entries, 1));
     }
 
     /// `method` makes the method from the delivery tag, the redelivered flag, the exchange and the routing key.
@@ -391,6 +398,11 @@ impl Connection {
         if was_full {
             channel.consumers.rotate_left(channel.consumers.len().min(1));
             self.wake_consumers_of(number);
+        }
+        if matches!(fate, Fate::Dead(Reason::DeliveryLimit))
+            && let Some(queue) = self.wake(id).map(|consumer| consumer.queue.clone())
+        {
+            self.count_removal(&queue);
         }
         let Some(consumer) = self.wake(id) else { return };
         match (fate, kept) {

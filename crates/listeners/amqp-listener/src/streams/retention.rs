@@ -31,7 +31,7 @@ pub(crate) async fn enforce(
     removed: &mut Removed,
 ) -> Result<(), BrokerError> {
     let segment_bytes = limits.segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES);
-    if queue.stats(broker).await?.0.backlog_size <= segment_bytes || queue.is_held() {
+    if queue.stats(broker).await?.0.backlog_size <= segment_bytes || queue.permit().is_none() {
         return Ok(());
     }
     if let Some(age_ms) = limits.max_age.as_deref().and_then(interval_ms) {

@@ -165,7 +165,7 @@ impl VirtualHost {
     async fn is_here_without_consumers(&self, queue: &Queue) -> bool {
         sweeping::is_local(self, queue).await
             && queue.depth(self.broker()).await.is_ok_and(|depth| depth.is_unused())
-            && !queue.is_held()
+            && queue.permit().is_some()
             && self.reaches_store().await
     }
 }

@@ -110,6 +110,8 @@ enum InfoChange {
     /// These ledgers are no longer listed and can be deleted.
     Trimmed {
         ledgers: Vec<LedgerId>,
+        /// One for each of `ledgers`.
+        permits: Vec<Permit>,
         /// Tokens of the trim requests that this change completes.
         tokens: Vec<u64>,
         /// The deletions of the ledgers' objects in tiered storage.
@@ -251,7 +253,13 @@ impl ManagedLedger {
             return;
         }
         let is_truncated = self.trim_requests.iter().any(|(kept, _)| *kept == TrimKeeps::Unconsumed);
-        let retention = if is_truncated { Retention::default() } else { self.config.retention };
+        let by_policy =
+            self.gate.pass(if is_truncated { Reason::Requested } else { Reason::Retention(self.config.retention) });
+        let retention = match by_policy {
+            Some(_) if is_truncated => Retention::default(),
+            Some(_) => self.config.retention,
+            None => Retention::from_policy(-1, -1),
+        };
         let slowest = self.slowest_durable();
         let mut ledgers = trimmable(&self.ledger_list, slowest, retention, now.unix_ms);
         let requested = self.trim_requests.iter().filter_map(|(kept, _)| match kept {
@@ -270,11 +278,14 @@ impl ManagedLedger {
                 ledgers.truncate(count(Some(position), Retention::default()).max(count(None, limit)));
             }
         }
+        let mut replaced = None;
         if let Some(kept) = self.property(RELEASED_BEFORE).and_then(|ledger| ledger.parse().ok()).map(LedgerId)
             && self.start().ledger < kept
+            && let Some(permit) = self.gate.pass(Reason::Replaced { before: kept })
         {
             let consumed = trimmable(&self.ledger_list, slowest, Retention::default(), now.unix_ms);
             ledgers.extend(consumed.into_iter().skip(ledgers.len()).take_while(|ledger| *ledger < kept));
+            replaced = Some((kept, permit));
         }
         if let (Some(newest), Some(slowest)) = (ledgers.last(), slowest) {
             assert!(*newest <= slowest.ledger, "ledger {newest} is trimmed while a durable cursor is at {slowest}");
@@ -295,9 +306,13 @@ impl ManagedLedger {
         if ledgers.is_empty() {
             return self.answer(tokens, &Ok(()), out);
         }
+        let permit_of =
+            |ledger: &LedgerId| replaced.filter(|(kept, _)| ledger < kept).map(|(_, permit)| permit).or(by_policy);
+        let permits =
+            ledgers.iter().map(|ledger| permit_of(ledger).expect("unlimited retention selects no ledger")).collect();
         let changes = ledgers.iter().map(|&ledger| (ledger, None)).collect();
         let deletions = self.deletions_of(&ledgers);
-        self.start_put(changes, None, InfoChange::Trimmed { ledgers, tokens, deletions }, out);
+        self.start_put(changes, None, InfoChange::Trimmed { ledgers, permits, tokens, deletions }, out);
     }
 
     /// Starts the node write that replaces the offload context of a ledger.
@@ -581,8 +596,12 @@ impl ManagedLedger {
                 }
                 self.trim(now, out);
             }
-            InfoChange::Trimmed { ledgers, tokens, .. } => {
-                for ledger in ledgers {
+            InfoChange::Trimmed { ledgers, permits, tokens, .. } => {
+                for (ledger, permit) in ledgers.into_iter().zip(permits) {
+                    if let Some(part) = self.ledger_list.get(ledger) {
+                        self.count_discarded(permit, Unit::Entries, part.entries);
+                        self.count_discarded(permit, Unit::Bytes, part.bytes);
+                    }
                     tracing::info!(managed_ledger = %self.name, %ledger, "ledger trimmed");
                     self.ledger_list.remove(ledger);
                     out.push(delete_ledger(ledger));

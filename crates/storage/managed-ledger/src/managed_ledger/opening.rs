@@ -310,6 +310,8 @@ impl ManagedLedger {
             owner: options.owner,
             config,
             budget: Arc::clone(&context.cache),
+            gate: Gate::default(),
+            discards: None,
             ledger_list,
             properties: info.properties.into(),
             skipped: OnDemand::default(),

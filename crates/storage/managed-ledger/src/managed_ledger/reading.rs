@@ -332,6 +332,7 @@ impl ManagedLedger {
         out: &mut Effects,
     ) -> Option<Position> {
         let lost = error.lost().filter(|_| self.config.skips_lost_entries || error.is_given_up())?;
+        let permit = self.gate.pass(Reason::Lost { at: from })?;
         let last = match lost {
             Lost::Entry => from,
             Lost::Ledger => {
@@ -339,7 +340,9 @@ impl ManagedLedger {
                 Position { entry: from.entry.max(EntryId(entries - 1)), ..from }
             }
         };
+        let before = self.backlog_entries(cursor);
         self.ack_run(now, cursor, from, last.entry, out);
+        self.count_discarded(permit, Unit::Entries, before.saturating_sub(self.backlog_entries(cursor)));
         Some(last.next_entry())
     }
 }

@@ -27,6 +27,7 @@ use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log, is_system};
 use compaction::{CompactionRules, KafkaRules};
 use ledger::ErrorChain;
+use managed_ledger::discarding::{Permit, Reason, Unit};
 use managed_ledger::{Ack, CursorError, CursorId, Effect, InitialPosition, ManagedLedger, Now, Position};
 use small_collections::{OnDemand, StaticDefault};
 
@@ -52,12 +53,15 @@ pub(crate) use self::trimmed::TrimmedBacklog;
 /// The name of the compaction cursor, as in Pulsar.
 pub(in crate::topic) const CURSOR: &str = broker_types::COMPACTION_CURSOR;
 
+/// The reason of a compaction that the broker starts by itself.
+const AUTOMATIC: Reason = Reason::Compaction { is_requested: false };
+
 /// The compaction state of a topic.
 pub(crate) struct Compaction {
     cursor: SystemCursor,
     step: Step,
-    /// A compaction has been requested and has not finished.
-    is_requested: bool,
+    /// The permit of the compaction that has begun and has not finished.
+    running: Option<Permit>,
     latest: CompactedLedgerState,
     cleaning: Cleaning,
     /// The log start of a Kafka topic when Pulsar's rules began to compact it. Trimming no longer tells it.
@@ -122,7 +126,7 @@ impl Default for Compaction {
         Self {
             cursor: SystemCursor::new(CURSOR, TokenOwner::Compaction),
             step: Step::Idle,
-            is_requested: false,
+            running: None,
             latest: CompactedLedgerState::None,
             cleaning: Cleaning::default(),
             log_start: None,
@@ -189,7 +193,7 @@ impl Follower for OnDemand<Compaction> {
     fn closed(&mut self) {
         let Some(compaction) = self.if_used() else { return };
         compaction.step = Step::Idle;
-        compaction.is_requested = false;
+        compaction.running = None;
         // Waiting callers see the dropped reply.
         compaction.waiting_queries.clear();
         compaction.waiting_counts.clear();
@@ -197,7 +201,7 @@ impl Follower for OnDemand<Compaction> {
     }
 
     fn is_busy(&self) -> bool {
-        self.is_requested || !self.truncations.is_empty() || matches!(self.step, Step::Truncating(..))
+        self.running.is_some() || !self.truncations.is_empty() || matches!(self.step, Step::Truncating(..))
     }
 
     /// A compacted topic is used as a table, whose readers acknowledge nothing.
@@ -305,7 +309,7 @@ impl Compaction {
     }
 
     fn ended(&mut self, outcome: CompactionStatus, now: Now) {
-        self.is_requested = false;
+        self.running = None;
         self.cleaning.plan = None;
         self.outcome = outcome;
         self.stats.last_compaction_duration_time_in_mills = now.unix_ms.saturating_sub(self.started_ms);
@@ -416,16 +420,16 @@ impl Compaction {
             let message = format!("topic {} holds no messages, and cannot be compacted", topic.name);
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
         }
-        if self.is_requested {
+        if self.running.is_some() {
             return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "Compaction already in progress"));
         }
-        self.check_compactable(topic)?;
-        self.begin(topic, ctx);
+        let permit = self.check_compactable(topic)?;
+        self.begin(permit, topic, ctx);
         Ok(())
     }
 
-    fn begin(&mut self, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
-        self.is_requested = true;
+    fn begin(&mut self, permit: Permit, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
+        self.running = Some(permit);
         self.started_ms = ctx.now.unix_ms;
         self.next_step(topic, ctx);
     }
@@ -436,8 +440,7 @@ impl Compaction {
     }
 
     pub(in crate::topic) fn status(&self) -> CompactionStatus {
-        let Compaction { is_requested, outcome, .. } = self;
-        if *is_requested { CompactionStatus::Running } else { outcome.clone() }
+        if self.running.is_some() { CompactionStatus::Running } else { self.outcome.clone() }
     }
 
     /// Starts the next step of a requested compaction, unless one is running. The cursor is created before there is
@@ -454,14 +457,14 @@ impl Compaction {
         match (cursor, &self.latest) {
             (_, CompactedLedgerState::Opening(_)) => {}
             (Some(cursor), _) if !self.truncations.is_empty() => self.start_truncating(cursor, topic, ctx),
-            (None, _) if self.is_requested || is_automatic && self.backoff.is_due(ctx.now.monotonic_ms) => {
+            (None, _) if self.running.is_some() || is_automatic && self.backoff.is_due(ctx.now.monotonic_ms) => {
                 self.cursor.create(InitialPosition::Earliest, topic, ctx);
             }
-            (Some(_), CompactedLedgerState::Unreadable { error, .. }) if self.is_requested => {
+            (Some(_), CompactedLedgerState::Unreadable { error, .. }) if self.running.is_some() => {
                 let error = error.clone();
                 self.failed(error, ctx.now);
             }
-            (Some(_), CompactedLedgerState::None | CompactedLedgerState::Open(_)) if self.is_requested => {
+            (Some(_), CompactedLedgerState::None | CompactedLedgerState::Open(_)) if self.running.is_some() => {
                 let has_work = if self.cleaning.plan.is_some() || self.is_cleaned(topic) {
                     let on_request = || self.due_cleaning(|state| state.plan_on_request(), topic, ctx.now.unix_ms);
                     self.cleaning.plan = self.cleaning.plan.or_else(on_request);
@@ -578,6 +581,9 @@ impl Compaction {
     fn compacted(&mut self, compacted: CompactedLedger, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
         let (ledger, entries) = (compacted.ledger, compacted.last.0 + 1);
         self.latest = CompactedLedgerState::Open(Arc::new(compacted));
+        if let Some(permit) = self.running {
+            ctx.env.discards.add(permit, Unit::Entries, self.stats.last_compaction_removed_event_count);
+        }
         self.succeeded(ctx.now);
         self.delete_obsolete(ctx.background_tasks);
         tracing::info!(topic = %topic.name, %ledger, entries, "topic compacted");
@@ -701,7 +707,7 @@ impl Compaction {
     fn is_replacement_due(&self, unix_ms: u64) -> bool {
         const RETRY_MS: u64 = 60_000;
         matches!(&self.latest, CompactedLedgerState::Open(compacted) if compacted.has_lost_entries())
-            && !self.is_requested
+            && self.running.is_none()
             && !matches!(self.outcome, CompactionStatus::Succeeded)
             && unix_ms.abs_diff(self.started_ms) >= RETRY_MS
     }
@@ -711,7 +717,7 @@ impl Compaction {
         if self.is_replacement_due(ctx.now.unix_ms)
             && topic.is_serving
             && !broker_types::is_system_log(topic.name)
-            && !topic.consuming.is_held()
+            && topic.gate().pass(AUTOMATIC).is_some()
         {
             // After a refusal, the next tick asks again.
             drop(self.request(topic, ctx));
@@ -759,12 +765,12 @@ impl Compaction {
             // The last owner has not compacted the log, and this one may not keep it until the next check either.
             self.checked_ms = checked_before_ms;
         }
-        if !self.is_requested
+        if self.running.is_none()
             && may_start
             && bytes_after(&ledgers, mark_delete) > threshold
-            && !topic.consuming.is_held()
+            && let Some(permit) = topic.gate().pass(AUTOMATIC)
         {
-            self.begin(topic, ctx);
+            self.begin(permit, topic, ctx);
         }
     }
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, is_amqp_delayed, is_system, iso};
 use ledger::ErrorChain;
+use managed_ledger::discarding::{Permit, Reason, Unit};
 use managed_ledger::{Ack, CursorError, CursorId, Effect, Entry, InitialPosition, NewCursor, Now, Position};
 use policies::events::CHANGE_EVENTS;
 use pulsar_proto::TopicName;
@@ -402,7 +403,13 @@ impl State {
         tracing::info!(topic = %topic.name, cluster, through = %position, "entries are skipped on request and will not be replicated");
         let token = topic.tokens.next(TokenOwner::Replication);
         self.skips.push(Skip { token, cursor, reply });
+        let before = topic.log.backlog_entries(cursor);
         topic.log.ack(ctx.now, cursor, &Ack::Cumulative { position, remaining: Vec::new() }, Some(token), ctx.effects);
+        ctx.env.discards.add(
+            Permit::REQUESTED,
+            Unit::Entries,
+            before.saturating_sub(topic.log.backlog_entries(cursor)),
+        );
     }
 
     fn take_skip(&mut self, token: u64) -> Option<Skip> {
@@ -425,11 +432,11 @@ impl State {
         let epoch = self.epoch;
         self.replicators.retain(|cluster, stage| {
             // Topic-level policies that are unread or unreadable may name the cluster, and so may those that a restore lost.
-            let is_wanted = wanted.contains(cluster) || topic.policies.is_in_doubt || topic.consuming.is_held();
+            let removal = topic.gate().pass(Reason::RemovedCluster).filter(|_| !wanted.contains(cluster));
             if let Stage::Running(forwarder) = stage {
                 forwarder.is_suspended = !wanted.contains(cluster) && topic.consuming.is_held();
             }
-            stage.reconcile(cluster, is_wanted, epoch, topic, ctx)
+            stage.reconcile(cluster, removal, epoch, topic, ctx)
         });
         if !self.waiting.is_empty() && !self.is_creating() {
             topic.ask(Request::Admit(std::mem::take(&mut self.waiting)));
@@ -493,18 +500,18 @@ impl State {
 }
 
 impl Stage {
-    /// Takes the next step towards running or towards being gone. Returns false once the replicator is gone.
+    /// Takes the next step towards running, or with `removal` towards being gone. Returns false once the replicator is gone.
     fn reconcile(
         &mut self,
         cluster: &str,
-        is_wanted: bool,
+        removal: Option<Permit>,
         epoch: u64,
         topic: &mut FollowedTopic<'_>,
         ctx: &mut ShardContext<'_>,
     ) -> bool {
         let now_ms = ctx.now.monotonic_ms;
         match self {
-            Stage::Creating { token: None, .. } if !is_wanted => return false,
+            Stage::Creating { token: None, .. } if removal.is_some() => return false,
             Stage::Creating { after, token: token @ None, backoff, .. } if backoff.is_due(now_ms) => {
                 let may_have_head = *after == Position::EARLIEST
                     && !shadow::is_shadow(cluster)
@@ -524,18 +531,22 @@ impl Stage {
                 let token = *token.insert(topic.tokens.next(TokenOwner::Replication));
                 topic.log.create_cursor(ctx.now, new, token, ctx.effects);
             }
-            Stage::Running(forwarder) if is_wanted => forwarder.set_rates(topic, ctx),
             Stage::Running(forwarder) => {
+                let Some(permit) = removal else {
+                    forwarder.set_rates(topic, ctx);
+                    return true;
+                };
                 topic.log.forget_reader(forwarder.reader());
                 let Some(cursor) = forwarder.cursor() else { return false };
                 match forwarder.backlog(topic.log) {
                     0 => tracing::info!(topic = %topic.name, cluster, "replicator removed"),
                     entries => {
+                        ctx.env.discards.add(permit, Unit::Entries, entries);
                         tracing::warn!(topic = %topic.name, cluster, entries, "replicator removed with a backlog: the cluster will not get these entries");
                     }
                 }
                 *self = Stage::Deleting { cursor, token: None, backoff: Backoff::default() };
-                return self.reconcile(cluster, is_wanted, epoch, topic, ctx);
+                return self.reconcile(cluster, removal, epoch, topic, ctx);
             }
             Stage::Deleting { cursor, token: token @ None, backoff } if backoff.is_due(now_ms) => {
                 let token = *token.insert(topic.tokens.next(TokenOwner::Replication));

@@ -158,6 +158,7 @@ impl Process {
             let env = Env {
                 unacked: Default::default(),
                 memory: memory.clone(),
+                discards: Default::default(),
                 compaction_pool: Default::default(),
                 remotes: topics::Remotes::new().0,
                 config: config.clone(),

@@ -3,15 +3,18 @@
 
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::discarding::{Permit, Reason};
 use managed_ledger::{ManagedLedger, Position, ReadLimit};
 use policies::Effective;
 
-use super::{CompactedLedgerState, Compaction};
+use super::{AUTOMATIC, CompactedLedgerState, Compaction};
 use crate::background_tasks::compacted::ReadCompacted;
 use crate::cleaning::{Head, LogFact, LogState, Plan, segment_bytes};
 use crate::subscription::Subscription;
 use crate::topic::ShardContext;
 use crate::topic::followers::{FollowedTopic, Request};
+
+const ON_REQUEST: Reason = Reason::Compaction { is_requested: true };
 
 /// The state of a topic that is cleaned.
 #[derive(Default)]
@@ -68,13 +71,13 @@ impl Compaction {
     }
 
     /// Fails if a compaction would remove records that Kafka consumers must still get.
-    pub(super) fn check_compactable(&self, topic: &FollowedTopic<'_>) -> Result<(), BrokerError> {
-        if topic.policies.is_in_doubt {
+    pub(super) fn check_compactable(&self, topic: &FollowedTopic<'_>) -> Result<Permit, BrokerError> {
+        let Some(permit) = topic.gate().pass(ON_REQUEST) else {
             let message = format!("the policies of topic {} cannot be read at the moment", topic.name);
             return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
-        }
+        };
         if !self.is_cleaned(topic) || topic.policies.log.as_ref().is_none_or(|rules| rules.compacts) {
-            return Ok(());
+            return Ok(permit);
         }
         let message = format!(
             "topic {} has records that Kafka's rules have compacted: add compact to its cleanup.policy, or wait until \
@@ -84,15 +87,15 @@ impl Compaction {
         Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message))
     }
 
-    /// Returns the state of a topic with log configs as if it had no subscriptions, unless its policies are in doubt or
-    /// its compacted ledger is not open.
+    /// Returns the state of a topic with log configs as if it had no subscriptions, unless its compacted ledger is not
+    /// open.
     pub(crate) fn log_state<'a>(
         &self,
         log: &'a ManagedLedger,
         policies: &'a Effective,
         now_ms: u64,
     ) -> Option<LogState<'a>> {
-        let rules = policies.log.as_ref().filter(|_| !policies.is_in_doubt)?;
+        let rules = policies.log.as_ref()?;
         let (head_end, head_bytes) = match &self.latest {
             CompactedLedgerState::Open(head) if self.cleaning.head.is_some() || !self.has_ledger() => {
                 (head.end, head.bytes)
@@ -130,7 +133,8 @@ impl Compaction {
         topic: &FollowedTopic<'_>,
         now_ms: u64,
     ) -> Option<Plan> {
-        let log = topic.log.managed()?;
+        // A request may have waited since it passed the gate.
+        let log = topic.log.managed().filter(|_| topic.gate().pass(ON_REQUEST).is_some())?;
         let consumed_by = |subscription: &Subscription| {
             let has_trimmed_backlog = subscription.trimmed.as_ref().is_some_and(|trimmed| trimmed.is_pending());
             topic.log.mark_delete(subscription.cursor).filter(|_| !has_trimmed_backlog).unwrap_or(Position::EARLIEST)
@@ -151,10 +155,13 @@ impl Compaction {
         if self.cursor.id(topic.log).is_none() {
             return self.next_step(topic, ctx);
         }
-        if !self.is_requested && ctx.now.monotonic_ms >= self.cleaning.paused_until_ms && !topic.consuming.is_held() {
+        if self.running.is_none()
+            && ctx.now.monotonic_ms >= self.cleaning.paused_until_ms
+            && let Some(permit) = topic.gate().pass(AUTOMATIC)
+        {
             self.cleaning.plan = self.due_cleaning(|state| state.plan(), topic, ctx.now.unix_ms);
             if self.cleaning.plan.is_some() {
-                self.begin(topic, ctx);
+                self.begin(permit, topic, ctx);
             }
         }
     }

@@ -1,0 +1,212 @@
+//! The gate for discarding: whatever trims ledgers, skips entries or deletes a subscription or a topic takes a [`Permit`].
+//!
+//! Only [`Gate::pass`] makes a permit for a policy, from a [`Reason`] that carries the fact on which the policy acts. It
+//! is the one place that decides what doubt and hold suspend. A permit is used in the step that obtained it: work that
+//! waits keeps the reason, and passes the gate again. [`DiscardCounts`] counts what was discarded, by reason.
+//!
+//! `docs/decisions/discarding.md` lists the proofs that these types cannot express.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bookkeeper_proto::LedgerId;
+
+use crate::config::Retention;
+use crate::position::Position;
+
+/// Why something is discarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// An operator or a client has asked for it.
+    Requested,
+    /// All durable cursors have passed a closed ledger, and this retention does not keep it.
+    Retention(Retention),
+    /// The topic's node says that a compacted ledger replaces the ledgers before this one.
+    Replaced { before: LedgerId },
+    /// By their timestamps or sizes, the records through this position are beyond the topic's Kafka configs.
+    LogRetention { through: Position },
+    /// The messages are older than this TTL.
+    Ttl(Duration),
+    /// The backlog exceeds an evicting quota. A limit that is not positive is not set.
+    BacklogQuota { limit_bytes: i64, limit_seconds: i64 },
+    /// Later committed messages have the same keys.
+    Compaction { is_requested: bool },
+    /// The subscription has had no consumer for this long while a broker served it.
+    UnusedSubscription { unused: Duration, limit: Duration },
+    /// The topic has been inactive for this long.
+    InactiveTopic { inactive: Duration, limit: Duration },
+    /// The policies no longer name the cluster of a replicator.
+    RemovedCluster,
+    /// Storage has answered that the entry is corrupt or missing, and the operator has accepted such losses.
+    Lost { at: Position },
+    /// A message exceeds a TTL or a limit of its queue.
+    QueueLimit,
+}
+
+/// A [`Reason`] without its fact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReasonKind {
+    Requested,
+    Retention,
+    Replaced,
+    LogRetention,
+    Ttl,
+    BacklogQuota,
+    Compaction,
+    UnusedSubscription,
+    InactiveTopic,
+    RemovedCluster,
+    Lost,
+    QueueLimit,
+}
+
+/// What is known about a topic that can make its policies wrong.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Gate {
+    /// The stored policies may be newer than those in effect, and cannot be read.
+    pub is_in_doubt: bool,
+    /// The topic's metadata was restored, and the operator has not accepted that yet.
+    pub is_held: bool,
+}
+
+/// A reason that has passed the [`Gate`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Permit(Reason);
+
+/// What is counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unit {
+    /// The entries that have left a topic, and the unacknowledged ones that a subscription has given up.
+    Entries,
+    /// The size of the ledgers that have left a topic.
+    Bytes,
+    Subscriptions,
+    Topics,
+}
+
+/// What one broker has discarded since its start.
+#[derive(Debug, Default)]
+pub struct DiscardCounts([[AtomicU64; 4]; ReasonKind::ALL.len()]);
+
+impl Reason {
+    #[must_use]
+    pub fn kind(self) -> ReasonKind {
+        match self {
+            Reason::Requested => ReasonKind::Requested,
+            Reason::Retention(_) => ReasonKind::Retention,
+            Reason::Replaced { .. } => ReasonKind::Replaced,
+            Reason::LogRetention { .. } => ReasonKind::LogRetention,
+            Reason::Ttl(_) => ReasonKind::Ttl,
+            Reason::BacklogQuota { .. } => ReasonKind::BacklogQuota,
+            Reason::Compaction { .. } => ReasonKind::Compaction,
+            Reason::UnusedSubscription { .. } => ReasonKind::UnusedSubscription,
+            Reason::InactiveTopic { .. } => ReasonKind::InactiveTopic,
+            Reason::RemovedCluster => ReasonKind::RemovedCluster,
+            Reason::Lost { .. } => ReasonKind::Lost,
+            Reason::QueueLimit => ReasonKind::QueueLimit,
+        }
+    }
+}
+
+impl ReasonKind {
+    /// Every kind, with its label in metrics.
+    pub const ALL: [(ReasonKind, &'static str); 12] = [
+        (ReasonKind::Requested, "requested"),
+        (ReasonKind::Retention, "retention"),
+        (ReasonKind::Replaced, "replaced"),
+        (ReasonKind::LogRetention, "log_retention"),
+        (ReasonKind::Ttl, "ttl"),
+        (ReasonKind::BacklogQuota, "backlog_quota"),
+        (ReasonKind::Compaction, "compaction"),
+        (ReasonKind::UnusedSubscription, "unused_subscription"),
+        (ReasonKind::InactiveTopic, "inactive_topic"),
+        (ReasonKind::RemovedCluster, "removed_cluster"),
+        (ReasonKind::Lost, "lost"),
+        (ReasonKind::QueueLimit, "queue_limit"),
+    ];
+}
+
+impl Gate {
+    /// Whether a policy of this kind is in force. It tells whether to look for a fact, and permits nothing.
+    #[must_use]
+    pub fn allows(self, kind: ReasonKind) -> bool {
+        match kind {
+            // These do not depend on the current policies.
+            ReasonKind::Requested | ReasonKind::Replaced | ReasonKind::Lost => true,
+            // A hold is a durable cursor, so it already keeps the ledgers that the operator has not moved it past.
+            ReasonKind::Retention => !self.is_in_doubt,
+            ReasonKind::LogRetention
+            | ReasonKind::Ttl
+            | ReasonKind::BacklogQuota
+            | ReasonKind::Compaction
+            | ReasonKind::UnusedSubscription
+            | ReasonKind::InactiveTopic
+            | ReasonKind::RemovedCluster
+            | ReasonKind::QueueLimit => !self.is_in_doubt && !self.is_held,
+        }
+    }
+
+    /// Returns a permit, unless the reason is suspended or its fact does not bear it out.
+    #[must_use]
+    pub fn pass(self, reason: Reason) -> Option<Permit> {
+        let passes = match reason {
+            // The policies choose between Pulsar's rules and Kafka's.
+            Reason::Compaction { is_requested: true } => !self.is_in_doubt,
+            Reason::UnusedSubscription { unused: time, limit } | Reason::InactiveTopic { inactive: time, limit } => {
+                time >= limit && self.allows(reason.kind())
+            }
+            _ => self.allows(reason.kind()),
+        };
+        passes.then_some(Permit(reason))
+    }
+}
+
+impl Permit {
+    /// The permit for what an operator or a client has asked for, which passes every gate.
+    pub const REQUESTED: Permit = Permit(Reason::Requested);
+}
+
+impl DiscardCounts {
+    pub fn add(&self, Permit(reason): Permit, unit: Unit, count: u64) {
+        if count > 0 {
+            tracing::debug!(?reason, ?unit, count, "discarded");
+            self.0[reason.kind() as usize][unit as usize].fetch_add(count, Ordering::Relaxed);
+        }
+    }
+
+    #[must_use]
+    pub fn get(&self, kind: ReasonKind, unit: Unit) -> u64 {
+        self.0[kind as usize][unit as usize].load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn doubt_and_hold_suspend_policies_and_no_request() {
+        let (at, short, long) = (Position::new(1, 0), Duration::from_secs(1), Duration::from_secs(2));
+        // The letters say where a reason passes: `o` normally, `d` in doubt, `h` under a hold.
+        for (reason, expected) in [
+            (Reason::Requested, "odh"),
+            (Reason::Replaced { before: at.ledger }, "odh"),
+            (Reason::Lost { at }, "odh"),
+            (Reason::Retention(Retention::default()), "oh"),
+            (Reason::Compaction { is_requested: true }, "oh"),
+            (Reason::Compaction { is_requested: false }, "o"),
+            (Reason::LogRetention { through: at }, "o"),
+            (Reason::Ttl(short), "o"),
+            (Reason::BacklogQuota { limit_bytes: 1, limit_seconds: -1 }, "o"),
+            (Reason::RemovedCluster, "o"),
+            (Reason::QueueLimit, "o"),
+            (Reason::UnusedSubscription { unused: long, limit: long }, "o"),
+            (Reason::UnusedSubscription { unused: short, limit: long }, ""),
+            (Reason::InactiveTopic { inactive: long, limit: short }, "o"),
+            (Reason::InactiveTopic { inactive: short, limit: long }, ""),
+        ] {
+            let passes = |at: &char| Gate { is_in_doubt: *at == 'd', is_held: *at == 'h' }.pass(reason).is_some();
+            assert_eq!("odh".chars().filter(passes).collect::<String>(), expected, "{reason:?}");
+        }
+    }
+}
