@@ -133,6 +133,8 @@ def metadata_store(options: argparse.Namespace, ports: Iterator[int]) -> tuple[N
         settings = options.dir / "zoo.cfg"
         settings.write_text(
             f"dataDir={data}\nclientPort={port}\nclientPortAddress={HOST}\ntickTime=2000\nadmin.enableServer=false\n"
+            # Otherwise ZooKeeper keeps every snapshot and transaction log.
+            "autopurge.purgeInterval=1\n"
         )
         main_class = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
         command = ["java", "-Xmx256m", "-cp", ZOOKEEPER_JAR, main_class, str(settings)]
