@@ -1,8 +1,10 @@
 """The loop and the checker that the long runs share. A defect in them would let every such run pass."""
 
+import random
+
 import long_runs
 import pytest
-from long_runs import Deliveries, evenly, kill_under_load, report, run_cases
+from long_runs import Deliveries, Options, evenly, fault_schedule, kill_under_load, report, run_cases
 
 
 @pytest.mark.parametrize(
@@ -18,6 +20,7 @@ from long_runs import Deliveries, evenly, kill_under_load, report, run_cases
 )
 def test_deliveries_of_three_confirmed_messages(seen, expected):
     assert Deliveries.of(range(3), seen) == expected
+    assert expected.is_once_each == (sorted(seen) == [0, 1, 2])
 
 
 def test_kills_fall_into_the_load_and_none_may_be_left_over():
@@ -40,3 +43,24 @@ def test_a_miss_fails_the_run_after_its_last_case(monkeypatch, tmp_path):
     with pytest.raises(SystemExit, match="^MISSED:\nslow$"):
         run_cases(["slow", "fast"], lambda name, _: report(name, name == "fast"), keep=tmp_path)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["fast", "slow"]
+
+
+def test_planned_faults_come_first_and_random_ones_follow_while_the_load_lasts():
+    def faults(checks_under_load):
+        answers = iter([True] * checks_under_load + [False])
+        return list(fault_schedule(["full", "cut"], ["kill"], lambda: next(answers), random.Random(0)))
+
+    assert faults(0) == ["full", "cut"]
+    assert faults(2) == ["full", "cut", "kill", "kill"]
+
+
+def test_an_option_has_the_type_of_its_default_and_the_help_shows_it():
+    parser = Options("soak example", "")
+    parser.add("--seconds", 1.0, "of the load")
+    parser.add("--kills", 3)
+    parser.add("--quick", False)
+    parser.add_list("--cases", ["fast", "slow"])
+    assert vars(parser.parse_args([])) == {"seconds": 1, "kills": 3, "quick": False, "cases": ["fast", "slow"]}
+    given = parser.parse_args("--seconds 0.5 --kills 4 --quick --cases slow".split())
+    assert vars(given) == {"seconds": 0.5, "kills": 4, "quick": True, "cases": ["slow"]}
+    assert "of the load (default: 1.0)" in parser.format_help()

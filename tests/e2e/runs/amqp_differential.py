@@ -4,7 +4,6 @@ Set HULSE_RABBITMQ to the path of `rabbitmq-server`. Hulse may flag more message
 RabbitMQ needs its plug-in for delayed exchanges; see `support/rabbitmq.py`.
 """
 
-import argparse
 import collections
 import contextlib
 import pathlib
@@ -18,6 +17,7 @@ import rabbitmq
 from amqp_support import confirming, connect, listening, serve
 from harness import running_cluster
 from hulse import until
+from long_runs import Options
 
 QUEUES = ["a", "b", "c"]
 EXCHANGES = ["direct", "fanout", "topic", "headers", "x-delayed-message", "x-consistent-hash"]
@@ -330,9 +330,9 @@ def play(peer: Side, hulse: Side, brokers: list[Any], steps: int, totals: collec
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("seeds", nargs="?", default="0..8", help="the range of seeds; the default is 0..8")
-    parser.add_argument("--steps", type=int, default=120, help="operations for each seed")
+    parser = Options("differential rabbitmq", __doc__)
+    parser.add("seeds", "0..8", "the range of seeds", nargs="?")
+    parser.add("--steps", 120, "operations for each seed")
     options = parser.parse_args()
     if not rabbitmq.PROGRAM:
         parser.error("set HULSE_RABBITMQ to the path of rabbitmq-server")

@@ -17,7 +17,7 @@ from typing import Any
 import pika
 from amqp_support import SECONDS, connect, java, listening, port_of, ready
 from hulse import Server, free_port, until
-from long_runs import Deliveries, kill_under_load, report, restart, run_cases
+from long_runs import Deliveries, Options, kill_under_load, report, restart, run_cases
 from processes import cpu_seconds
 
 # The most messages that are unconfirmed, and the prefetch limit.
@@ -192,13 +192,13 @@ def main() -> None:
     parts = {"kills": kills, "cpu": cpu}
     # Debian's program on the PATH changes the user and the directories; the one that it wraps does not.
     installed = shutil.which("rabbitmq-server", path=f"/usr/lib/rabbitmq/bin:{os.environ['PATH']}")
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--only", choices=parts, help="run one part")
-    parser.add_argument("--messages", type=int, default=100_000, help="confirmed messages of the part with kills")
-    parser.add_argument("--kills", type=int, default=10, help="how often the server is killed")
-    parser.add_argument("--cpu-messages", type=int, default=300_000, help="messages over which CPU is measured")
-    parser.add_argument("--bytes", type=int, default=100, help="size of those messages")
-    parser.add_argument("--rabbitmq", default=installed, help="path of RabbitMQ's rabbitmq-server")
+    parser = Options("soak amqp", __doc__)
+    parser.add("--only", about="run one part", choices=parts)
+    parser.add("--messages", 100_000, "confirmed messages of the part with kills")
+    parser.add("--kills", 10, "how often the server is killed")
+    parser.add("--cpu-messages", 300_000, "messages over which CPU is measured")
+    parser.add("--bytes", 100, "size of those messages")
+    parser.add("--rabbitmq", installed, "path of RabbitMQ's rabbitmq-server")
     options = parser.parse_args()
     run_cases([options.only] if options.only else parts, lambda name, folder: parts[name](options, folder))
 

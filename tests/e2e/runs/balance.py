@@ -1,6 +1,5 @@
 """Three brokers with default settings under a skewed load: how soon, and with how many moves, it is evened out."""
 
-import argparse
 import collections
 import subprocess
 import time
@@ -9,7 +8,7 @@ import cluster
 from balancing import QUICK, SteadyLoad, create_namespace, owner, shares, topic_of_each_bundle
 from harness import faulty_cluster
 from hulse import BINARY
-from long_runs import report, run_cases
+from long_runs import Options, report, run_cases
 
 MAX_SHARE = 1.2
 MAX_MOVES = 10
@@ -17,13 +16,13 @@ MAX_SECONDS = 300
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--store", choices=["zookeeper", "etcd"], default="zookeeper")
-    parser.add_argument("--topics", type=int, default=60)
-    parser.add_argument("--bundles", type=int, default=12)
-    parser.add_argument("--rate", type=float, default=1000, help="messages per second over all topics")
-    parser.add_argument("--quiet-seconds", type=int, default=600, help="how long nothing may move afterwards")
-    parser.add_argument("--quick", action="store_true", help="shorten the intervals of the load manager")
+    parser = Options("soak balance", __doc__)
+    parser.add("--store", "zookeeper", choices=["zookeeper", "etcd"])
+    parser.add("--topics", 60)
+    parser.add("--bundles", 12)
+    parser.add("--rate", 1000.0, "messages per second over all topics")
+    parser.add("--quiet-seconds", 600, "how long nothing may move afterwards")
+    parser.add("--quick", False, "shorten the intervals of the load manager")
     options = parser.parse_args()
     settings = {"metadataStoreSessionTimeoutMillis": 30_000, **(QUICK if options.quick else {})}
 

@@ -2,7 +2,6 @@
 column. Afterwards the index must equal the table. Then Kafka's 2.7 client sends Maxwell's messages into the same
 pipeline, and at last the example itself is run. Before all that come `database_copy.py` and `round_trip.py`."""
 
-import argparse
 import contextlib
 import json
 import os
@@ -27,6 +26,8 @@ from functions_support import PYTHON, Functions
 from harness import E2E, ROOT
 from hulse import BINARY, until
 from kafka_support import KafkaServer
+from long_runs import Options, kill_under_load, restart
+from measuring import standalone
 from round_trip import RoundTrip
 
 EXAMPLE = ROOT / "examples/cdc-to-search"
@@ -100,7 +101,7 @@ class Pipeline:
             key: (name, float(price), stock) for key, name, price, stock in self.database.sql("SELECT * FROM products")
         }
 
-    def change(self, count, keys, has_stock):
+    def change(self, count, keys):
         """Changes `count` rows in small transactions. `keys` has those that exist."""
         with self.database.connect() as connection, connection.cursor() as cursor:
             connection.autocommit(False)
@@ -110,7 +111,7 @@ class Pipeline:
                     random.randrange(10, self.rows),
                     random.getrandbits(19),
                 )
-                stock = f", stock = {number}" if has_stock else ""
+                stock = f", stock = {number}" if self.has_stock else ""
                 if key not in keys:
                     statement = f"INSERT INTO products SET id = {key}, name = 'é', price = {number / 100}{stock}"
                     keys.add(key)
@@ -134,8 +135,7 @@ class Pipeline:
 
     def kill_broker(self):
         self.server.announce("torn|not closed cleanly|recover")
-        self.server.kill9()
-        self.server.start()
+        restart(self.server)
 
     def kill_database(self):
         self.database.stop()
@@ -143,10 +143,10 @@ class Pipeline:
 
     def survive(self, count):
         """Each fault comes in the middle of a fifth of the changes, while the pipeline is at work."""
-        self.rows, keys = 10 + max(20, count // 20), set()
+        self.rows, self.has_stock, keys = 10 + max(20, count // 20), False, set()
         self.server.announce("instance")
         self.database.sql(*(EXAMPLE / "shop.sql").read_text().split(";")[:-1])
-        self.change(count // 10, keys, has_stock=False)
+        self.change(count // 10, keys)
         source = filled("source.yaml", self.folder, DATABASE_PORT=self.database.port, DATABASE_PASSWORD=PASSWORD)
         self.admin.run("create", "--source-config-file", source, group="sources")
 
@@ -154,15 +154,19 @@ class Pipeline:
             # The source reads the changes on both sides of it afterwards.
             self.kill_source()
             self.database.sql("ALTER TABLE products ADD stock int")
+            self.has_stock = True
 
-        has_stock = False
-        for fault in (self.kill_source, add_column, self.kill_broker, self.kill_database):
-            before = self.documents_published() or 0
-            self.change(count * 9 // 80, keys, has_stock)
-            until(lambda before=before: (self.documents_published() or 0) > before, 120, "a document")
-            fault()
-            has_stock |= fault is add_column
-            self.change(count * 9 // 80, keys, has_stock)
+        faults = [self.kill_source, add_column, self.kill_broker, self.kill_database]
+
+        def load():
+            for part in range(len(faults)):
+                before = self.documents_published() or 0
+                self.change(count * 9 // 80, keys)
+                until(lambda before=before: (self.documents_published() or 0) > before, 120, "a document")
+                yield part
+                self.change(count * 9 // 80, keys)
+
+        kill_under_load(load(), range(len(faults)), lambda number: faults[number]())
         table = self.table()
         self.wait_for(table)
         until(lambda: not self.source_status()["error"], 60, "a status without an error")
@@ -190,24 +194,17 @@ class Pipeline:
 
 
 def round_trip(database: type, envelope: str, changes: int, seed: int) -> None:
-    with tempfile.TemporaryDirectory(prefix="hulse-round-trip-") as name:
-        folder = pathlib.Path(name)
-        server = KafkaServer(folder / "broker")
-        server.start()
-        try:
-            with DatabaseBench(server, database(folder / "database"), folder) as bench:
-                RoundTrip(bench, envelope, seed).run(changes)
-        finally:
-            server.stop()
+    with standalone(kind=KafkaServer) as server:
+        folder = pathlib.Path(server.folder).parent
+        with DatabaseBench(server, database(folder / "database"), folder) as bench:
+            RoundTrip(bench, envelope, seed).run(changes)
     print(f"{database.__name__}, {envelope}: the copies equal the table after {changes} changes", flush=True)
 
 
 def copy_database(origin: type, target: type, transactions: int, seed: int) -> None:
-    with tempfile.TemporaryDirectory(prefix="hulse-copy-") as name, contextlib.ExitStack() as stack:
-        folder = pathlib.Path(name)
-        server, other = KafkaServer(folder / "broker"), target(folder / "target")
-        server.start()
-        stack.callback(server.stop)
+    with standalone(kind=KafkaServer) as server, contextlib.ExitStack() as stack:
+        folder = pathlib.Path(server.folder).parent
+        other = target(folder / "target")
         stack.enter_context(contextlib.closing(other)).start()
         bench = stack.enter_context(DatabaseBench(server, origin(folder / "origin"), folder))
         bench.target.sql("DROP TABLE items")
@@ -218,13 +215,13 @@ def copy_database(origin: type, target: type, transactions: int, seed: int) -> N
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--changes", type=int, default=100_000, help="inserts, updates and deletes")
-    parser.add_argument("--seed", type=int, default=random.getrandbits(32), help="of the changes")
-    parser.add_argument("--without-example", action="store_true", help="leave out the run of the example")
-    parser.add_argument("--only-round-trip", action="store_true", help="with a tenth of the changes; needs no Java")
-    parser.add_argument("--only-copy", action="store_true", help="of related tables; needs no Java")
-    parser.add_argument("--hulse-io", metavar="PROGRAM", help="the program to test (default: a release build)")
+    parser = Options("soak change-data", __doc__)
+    parser.add("--changes", 100_000, "inserts, updates and deletes")
+    parser.add("--seed", random.getrandbits(32), "of the changes")
+    parser.add("--without-example", False, "leave out the run of the example")
+    parser.add("--only-round-trip", False, "with a tenth of the changes; needs no Java")
+    parser.add("--only-copy", False, "of related tables; needs no Java")
+    parser.add("--hulse-io", about="the program to test (default: a release build)", metavar="PROGRAM")
     options = parser.parse_args()
     for server in ALL if options.only_round_trip or options.only_copy else [*ALL, OpenSearch]:
         if server.missing():

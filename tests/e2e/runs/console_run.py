@@ -15,6 +15,7 @@ import languages
 import wire
 from console_support import CHECKS, TOPICS, drive, fill, install_packages
 from hulse import HERE, Server, until
+from long_runs import Options
 from many_topics import open_topics
 from pulsar_support import connected
 
@@ -174,10 +175,10 @@ def main() -> int:
         "layout": check_layout,
         "pages": check_pages,
     }
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--topics", type=int, default=100_000, help="of the part `crowded`; at least 200")
-    parser.add_argument("--minutes", type=float, default=60, help="for which the part `pages` leaves the overview open")
-    parser.add_argument("--only", choices=parts, help="run only this part")
+    parser = Options("bench console", __doc__)
+    parser.add("--topics", 100_000, "of the part `crowded`; at least 200")
+    parser.add("--minutes", 60.0, "for which the part `pages` leaves the overview open")
+    parser.add("--only", about="run only this part", choices=parts)
     options = parser.parse_args()
     if options.topics < 200:
         parser.error("--topics must be at least 200, which fill three pages")

@@ -5,7 +5,6 @@ multiple of a bookie's disk quota while every bookie and broker is restarted. Th
 is ordinary garbage collection that must keep them below it.
 """
 
-import argparse
 import contextlib
 import pathlib
 import tempfile
@@ -15,6 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pulsar
 from containers import PACKAGING, Deployment, compose_services
+from long_runs import Options
+from processes import disk_mb
 
 BOOKIES = ["bookie-1", "bookie-2", "bookie-3"]
 BROKERS = ["broker-1", "broker-2", "broker-3"]
@@ -53,14 +54,6 @@ class Load:
                 return
 
 
-def used_mb(directory: pathlib.Path) -> int:
-    blocks = 0
-    for file in directory.rglob("*"):
-        with contextlib.suppress(FileNotFoundError):
-            blocks += file.stat().st_blocks
-    return blocks * 512 >> 20
-
-
 def restart_all(cluster: Deployment, load: Load) -> None:
     """Restarts one server after the other, during the middle third of the load."""
     for index, name in enumerate(BOOKIES + BROKERS):
@@ -82,7 +75,7 @@ def measure(cluster: Deployment, load: Load, quota_mb: int) -> list[int]:
         try:
             while len([task.result() for task in tasks if task.done()]) < len(tasks):
                 time.sleep(0.25)
-                used, progress = [used_mb(cluster.folder / name / "data") for name in BOOKIES], load.progress()
+                used, progress = [int(disk_mb(cluster.folder / name / "data")) for name in BOOKIES], load.progress()
                 third = min(int(progress * 3), 2)
                 peaks[third], fullest = max(peaks[third], sum(used)), max(fullest, *used)
                 assert fullest <= quota_mb, f"a bookie is above its quota after {sum(load.consumed)} MB: {used} MB"
@@ -96,10 +89,10 @@ def measure(cluster: Deployment, load: Load, quota_mb: int) -> list[int]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--quota-mb", type=int, default=1024, help="disk space that each bookie may use")
-    parser.add_argument("--times", type=float, default=10, help="multiple of the quota that is written")
-    parser.add_argument("--rate-mb", type=float, default=48, help="highest rate, in MB a second")
+    parser = Options("soak disk-use", __doc__)
+    parser.add("--quota-mb", 1024, "disk space that each bookie may use")
+    parser.add("--times", 10.0, "multiple of the quota that is written")
+    parser.add("--rate-mb", 48.0, "highest rate, in MB a second")
     options = parser.parse_args()
     services = compose_services("-f", PACKAGING / "cluster/compose.yaml")
     with tempfile.TemporaryDirectory() as folder, Deployment(pathlib.Path(folder), services) as cluster:

@@ -14,7 +14,7 @@ from bookies import ZooKeeper
 from cluster import Broker, Cluster
 from harness import faulty_cluster
 from hulse import until
-from long_runs import report, restart, run_cases
+from long_runs import Options, report, restart, run_cases
 from pulsar_support import service_url
 from steady_load import JavaLoad, Lap, PythonLoad
 
@@ -183,19 +183,19 @@ def play(store: str, options: argparse.Namespace, folder: pathlib.Path) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = Options("soak failover", __doc__)
     stores, clients = list(STORES), ["python", "java"]
-    parser.add_argument("--stores", nargs="+", choices=stores, default=stores)
-    parser.add_argument("--clients", nargs="+", choices=clients, default=clients)
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--topics", type=int, default=60, help="of all clients together")
-    parser.add_argument("--rate", type=int, default=600, help="messages per second of all clients together")
-    parser.add_argument("--moves", type=int, default=60)
-    parser.add_argument("--move-interval", type=float, default=1, help="seconds between two moves")
-    parser.add_argument("--outage", type=int, default=10, help="seconds for a killed bookie; twice that for SIGSTOP")
-    parser.add_argument("--warm-up", type=int, default=15, help="seconds of load before the first case")
-    parser.add_argument("--ack-group-ms", type=int, default=0, help="how long the Java client groups acknowledgements")
-    parser.add_argument("--keep", type=pathlib.Path, help="a new directory in which data and logs are kept")
+    parser.add_list("--stores", stores)
+    parser.add_list("--clients", clients)
+    parser.add_list("--cases", CASES)
+    parser.add("--topics", 60, "of all clients together")
+    parser.add("--rate", 600, "messages per second of all clients together")
+    parser.add("--moves", 60)
+    parser.add("--move-interval", 1.0, "seconds between two moves")
+    parser.add("--outage", 10, "seconds for a killed bookie; twice that for SIGSTOP")
+    parser.add("--warm-up", 15, "seconds of load before the first case")
+    parser.add("--ack-group-ms", 0, "how long the Java client groups acknowledgements")
+    parser.add("--keep", about="a new directory in which data and logs are kept", type=pathlib.Path)
     options = parser.parse_args()
     run_cases(options.stores, lambda store, folder: play(store, options, folder), options.keep)
 

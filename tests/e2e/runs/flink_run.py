@@ -1,7 +1,6 @@
 """Runs a Flink job with state from a Pulsar source to a Pulsar sink, on three nodes behind a proxy. Kills a node, kills
 the job and restores it from its checkpoint, and then kills both at once. Each input must have exactly one output."""
 
-import argparse
 import contextlib
 import pathlib
 import random
@@ -13,7 +12,7 @@ import time
 import languages
 import pulsar
 from hulse import until
-from long_runs import Deliveries
+from long_runs import Deliveries, Options, kill_under_load
 from nodes import AFTER_A_FAULT, running_nodes
 from proxies import Proxy
 from pulsar_support import send_all
@@ -63,7 +62,7 @@ class Job:
         assert self.process.returncode == 0, self.log.read_text()[-8000:]
 
 
-def publish(client, numbers):
+def publish_inputs(client, numbers):
     """Sends no batches, because the connector skips the rest of a batch in which a checkpoint has fallen."""
     producer = client.create_producer("numbers", send_timeout_millis=0, block_if_queue_full=True)
     send_all(producer, [b"%d" % number for number in numbers], PATIENCE, is_keyed=True)
@@ -101,34 +100,42 @@ def check(client, count):
         ("ranks", ((n % 10, n // 10) for n in range(count)), ((number % 10, rank) for number, rank in found)),
     ]:
         outputs = Deliveries.of(expected, list(actual))
-        assert not (outputs.lost or outputs.unconfirmed or outputs.repeated), f"{what}: {outputs}"
+        assert outputs.is_once_each, f"{what}: {outputs}"
 
 
 def run(nodes, client, job, options):
-    rng, count = random.Random(options.seed), 0
+    rng, count = random.Random(options.seed), SHARE * len(FAULTS) * options.rounds
+    firsts = range(0, count, SHARE)
     for topic in ("numbers", "ranks"):
         assert nodes[0].call("PUT", f"{TOPICS}/{topic}/partitions", PARTITIONS)[0] == 204
     assert nodes[0].call("PUT", f"{TOPICS}/numbers/subscription/flink")[0] == 204
     assert nodes[0].call("PUT", f"{TOPICS}/ranks/subscription/check")[0] == 204
     # A producer sends a message again if a kill has taken its receipt.
     assert nodes[0].call("POST", "/admin/v2/namespaces/public/default/deduplication", True)[0] == 204
-    job.start()
-    for fault in FAULTS * options.rounds:
-        publish(client, range(count, count + SHARE))
-        count += SHARE
-        job.wait_for(count - SHARE + 1)
+
+    def load():
+        for first in firsts:
+            publish_inputs(client, range(first, first + SHARE))
+            job.wait_for(first + 1)
+            yield first
+
+    def kill(number):
+        fault, published = FAULTS[number % len(FAULTS)], firsts[number] + SHARE
         owner = owner_of(nodes, rng.choice(("numbers", "ranks")), rng.randrange(PARTITIONS))
         time.sleep(rng.random() / 2)
-        left = count - job.covered()
+        left = published - job.covered()
         if "node" in fault:
             owner.kill9()
         if "job" in fault:
             job.kill()
             job.start()
-        job.wait_for(count)
+        job.wait_for(published)
         if "node" in fault:
             owner.start()
         print(f"killed the {' and the '.join(fault)} with {left} of {SHARE} inputs left", flush=True)
+
+    job.start()
+    kill_under_load(load(), firsts, kill)
     job.stop()
     orphans = abort_orphans(nodes)
     check(client, count)
@@ -141,9 +148,9 @@ def owner_of(nodes, topic, partition):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="cargo xtask soak flink", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="of the three faults (default: %(default)s)")
-    parser.add_argument("--seed", type=int, default=1, help="of the kills")
+    parser = Options("soak flink", __doc__)
+    parser.add("--rounds", 3, "of the three faults")
+    parser.add("--seed", 1, "of the kills")
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))

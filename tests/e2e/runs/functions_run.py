@@ -1,7 +1,6 @@
 """Sends messages through a function in each runtime while its instances and workers are killed at random, and
 measures the rate and memory of a function that copies its input."""
 
-import argparse
 import contextlib
 import functools
 import itertools
@@ -12,17 +11,15 @@ import random
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 
-import languages
+import measuring
 import runtimes_support as support
 import wasm_support
 from cluster import etcd
 from functions_support import Worker
-from harness import ROOT
-from hulse import BINARY, Server, until
-from long_runs import Deliveries, exit_on_misses, kill_under_load, report, restart
+from hulse import BINARY, until
+from long_runs import Deliveries, Options, exit_on_misses, kill_under_load, report, restart
 from processes import peak_mb
 from pulsar_support import connected
 from runtimes_support import Function
@@ -46,9 +43,7 @@ while True:
 def provide_hulse_io():
     """Builds `hulse-io` unless it is beside the server."""
     if not pathlib.Path(BINARY).with_name("hulse-io").exists():
-        print("building hulse-io", flush=True)
-        build = ["cargo", "build", "--release", "--locked", "--target-dir", str(wasm_support.BUILD), "-p", "hulse-io"]
-        languages.build(build, ROOT / "compute")
+        wasm_support.build_hulse_io()
         os.environ["PATH"] = wasm_support.path_with_hulse_io("release")
 
 
@@ -133,10 +128,8 @@ def creator(runtime, package, server, client, worker=None):
 @contextlib.contextmanager
 def standalone(*arguments, **settings):
     """Yields a server on a new directory, and a client."""
-    with tempfile.TemporaryDirectory(prefix="hulse-functions-") as folder:
-        server = Server(pathlib.Path(folder) / "data", *arguments, settings=SETTINGS | settings)
-        with server.running(), connected(server) as client:
-            yield server, client
+    with measuring.standalone(*arguments, settings=SETTINGS | settings) as server, connected(server) as client:
+        yield server, client
 
 
 def play_on_workers(runtime, package, options):
@@ -215,18 +208,17 @@ def count_in_state(server, client, count):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--runtimes", nargs="+", choices=PACKAGES, default=list(PACKAGES))
-    parser.add_argument("--messages", type=int, default=100_000, help="for each guarantee; 0 leaves the kills out")
-    parser.add_argument("--kills", type=int, default=9, help="at least 1; in standalone every third hits the server")
-    parser.add_argument(
+    parser = Options("soak functions", __doc__)
+    parser.add_list("--runtimes", PACKAGES)
+    parser.add("--messages", 100_000, "for each guarantee; 0 leaves the kills out")
+    parser.add("--kills", 9, "at least 1; in standalone every third hits the server")
+    parser.add(
         "--workers",
-        type=int,
-        default=3,
-        help="for a second run, in which every other kill hits one of them; it needs etcd, and 0 leaves it out",
+        3,
+        "for a second run, in which every other kill hits one of them; it needs etcd, and 0 leaves it out",
     )
-    parser.add_argument("--rate-messages", type=int, default=300_000, help="for Python, others get 4 times as many")
-    parser.add_argument("--increments", type=int, default=10_000, help="of a counter in Python; 0 leaves them out")
+    parser.add("--rate-messages", 300_000, "for Python, others get 4 times as many")
+    parser.add("--increments", 10_000, "of a counter in Python; 0 leaves them out")
     options = parser.parse_args()
     for runtime in options.runtimes:
         package = PACKAGES[runtime][1]()

@@ -6,7 +6,6 @@ import os
 import pathlib
 import random
 import signal
-import statistics
 import subprocess
 import threading
 import time
@@ -15,9 +14,10 @@ from collections.abc import Iterator
 import geo
 import pulsar
 from geo import ask, caught_up, connected, join, path, replicator, topic
-from hulse import BINARY, until
-from long_runs import report, run_cases
-from processes import cpu_seconds
+from hulse import until
+from long_runs import Deliveries, Options, fault_schedule, report, run_cases
+from measuring import medians, perf
+from processes import CpuMeter
 
 
 @contextlib.contextmanager
@@ -58,16 +58,18 @@ def fill(disk: pathlib.Path, server: geo.Hulse) -> None:
             producer.send(bytes(1 << 20))
 
 
-def mesh(folder: pathlib.Path, messages: int, seconds: float, last: type[geo.Hulse]) -> None:
+def mesh(folder: pathlib.Path, options: argparse.Namespace, last: type[geo.Hulse]) -> None:
     """Each of three clusters publishes a third of the messages, while one fault follows the other."""
     with own_disk(folder) as disk:
         b = geo.Hulse(disk or folder, "b")
         b.log_path = str(folder / "b.log")
         with running(geo.Hulse(folder, "a"), b, last(folder, "c")) as servers:
-            run_mesh(servers, disk, messages // 3 + 1, seconds)
+            run_mesh(servers, disk, options.messages // 3 + 1, options.seconds, random.Random(options.seed))
 
 
-def run_mesh(servers: list[geo.Hulse], disk: pathlib.Path | None, each: int, seconds: float) -> None:
+def run_mesh(
+    servers: list[geo.Hulse], disk: pathlib.Path | None, each: int, seconds: float, dice: random.Random
+) -> None:
     links, confirmed = join(servers, deduplicationEnabled=True), {server.name: 0 for server in servers}
     for server in servers:
         ask(server, "PUT", path("t") + "/subscription/check")
@@ -94,20 +96,19 @@ def run_mesh(servers: list[geo.Hulse], disk: pathlib.Path | None, each: int, sec
     until(lambda: all(confirmed.values()), seconds=120, what="the producers")
     faults, plan = {"cut": 0, "kill": 0, "full": 0}, ["full" if disk else "cut", "kill", "cut", "kill"]
     victims = [server for server in servers if not isinstance(server, geo.Java)]
-    while plan or any(thread.is_alive() for thread in publishers):
-        fault = plan.pop(0) if plan else random.choice(["cut", "kill"])
+    for fault in fault_schedule(plan, ["cut", "kill"], lambda: any(one.is_alive() for one in publishers), dice):
         faults[fault] += 1
         if fault == "cut":
-            cut = random.sample(list(links.values()), 2)
+            cut = dice.sample(list(links.values()), 2)
             for link in cut:
                 link.cut()
-            time.sleep(random.uniform(1, 3))
+            time.sleep(dice.uniform(1, 3))
             for link in cut:
                 link.heal()
         elif fault == "kill":
             victim = victims[faults["kill"] % len(victims)]
             victim.kill9()
-            time.sleep(random.uniform(0, 1))
+            time.sleep(dice.uniform(0, 1))
             victim.start()
         elif disk:
             fill(disk, servers[1])
@@ -116,7 +117,7 @@ def run_mesh(servers: list[geo.Hulse], disk: pathlib.Path | None, each: int, sec
             report(f"while the disk of b is full, the replicator in a says: {reason}", "full" in reason)
             (disk / "filler").unlink()
         healed = time.monotonic()
-        time.sleep(random.uniform(2, 4))
+        time.sleep(dice.uniform(2, 4))
 
     pairs = [(one, other.name) for one in servers for other in servers if one is not other]
     until(lambda: all(caught_up(one, "t", other) for one, other in pairs), seconds=180, what="the replicators")
@@ -128,16 +129,16 @@ def run_mesh(servers: list[geo.Hulse], disk: pathlib.Path | None, each: int, sec
     for server in servers:
         with connected(server) as client:
             consumer = client.subscribe(topic("t"), "check", receiver_queue_size=20_000)
-            expected, wrong = {ord(name): 0 for name in confirmed}, 0
+            seen: dict[str, list[int]] = {name: [] for name in confirmed}
             with contextlib.suppress(pulsar.Timeout):
                 while True:
-                    data = consumer.receive(1000 if min(expected.values()) == each else 30_000).data()
-                    number = int(data[1:])
-                    wrong += number != expected[data[0]]
-                    expected[data[0]] = number + 1
-        is_complete = set(expected.values()) == {each}
-        line = f"  {server.name}: complete: {is_complete}; lost, repeated or out of order: {wrong}"
-        report(line, is_complete and not wrong)
+                    is_complete = all(numbers[-1:] == [each - 1] for numbers in seen.values())
+                    data = consumer.receive(1000 if is_complete else 30_000).data().decode()
+                    seen[data[0]].append(int(data[1:]))
+        for origin, numbers in seen.items():
+            found = Deliveries.of(range(each), numbers)
+            line = f"  {server.name} from {origin}: {found}, {len(found.reordered)} out of order"
+            report(line, found.is_once_each and not found.reordered)
 
 
 def failover(folder: pathlib.Path, rate: int, skip_every: int) -> None:
@@ -166,15 +167,10 @@ def failover(folder: pathlib.Path, rate: int, skip_every: int) -> None:
             consumer, received = client.subscribe(topic("t"), "s", **options), set()
             while True:
                 received.add(int(consumer.receive(3000).data()))
-    lost, repeated = total - len(done | received), len(done & received)
+    found = Deliveries.of(range(total), [*done, *received])
     which = f"every {skip_every}th message unacknowledged" if skip_every else "all acknowledged"
-    line = f"failover, {which}: lost {lost}; repeated {repeated}, or {repeated / speed:.2f} s of work (target: 1 s)"
-    report(line, lost == 0 and repeated <= speed)
-
-
-def perf(verb: str, server: geo.Hulse, name: str, messages: int, *more: str) -> subprocess.Popen[bytes]:
-    command = [BINARY, "perf", verb, "-u", server.url, "-m", str(messages), *more, topic(name)]
-    return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    line = f"failover, {which}: {found}, or {found.repeated / speed:.2f} s of work (target: 1 s)"
+    report(line, not found.lost and not found.unconfirmed and found.repeated <= speed)
 
 
 def cpu(folder: pathlib.Path, messages: int, rounds: int, kind: type[geo.Hulse]) -> None:
@@ -188,21 +184,21 @@ def cpu(folder: pathlib.Path, messages: int, rounds: int, kind: type[geo.Hulse])
             # The second subscription keeps the cost of trimming out of the measurement.
             for subscription in ("s", "keep"):
                 ask(a, "PUT", f"{path(name)}/subscription/{subscription}")
-            assert perf("produce", a, name, messages, "-r", "0", "--disable-batching").wait(600) == 0
+            perf(a.url, f"produce {topic(name)} -m {messages} -r 0 --disable-batching")
             time.sleep(2)
-            start = cpu_seconds(a.process.pid)
-            assert perf("consume", a, name, messages, "--subscriptions", "s").wait(600) == 0
-            consumed = cpu_seconds(a.process.pid)
+            meter = CpuMeter(a.process.pid)
+            perf(a.url, f"consume {topic(name)} -m {messages} --subscriptions s")
+            consumed = meter.lap()
             link.heal()
             while not caught_up(a, name, "b"):
                 time.sleep(0.5)
-            replicated = cpu_seconds(a.process.pid)
+            replicated = meter.lap()
             for server in (a, b):
                 server.call("DELETE", path(name) + "?force=true")
-            return (consumed - start) / messages * 1e6, (replicated - consumed) / messages * 1e6
+            return consumed / messages * 1e6, replicated / messages * 1e6
 
         runs = [run(f"t{index}") for index in range(rounds)]
-    subscription, replication = (statistics.median(column) for column in zip(*runs, strict=True))
+    subscription, replication = medians(runs)
     line = (
         f"{kind.__name__}: CPU per message of 1 KiB: {subscription:.2f} us for a subscription, {replication:.2f} us "
         f"for a replicator (target: at most 1.5 times as much); rounds: {[f'{s:.2f}/{r:.2f}' for s, r in runs]}"
@@ -215,7 +211,7 @@ def distance(folder: pathlib.Path, messages: int, kind: type[geo.Hulse]) -> None
     with running(kind(folder, "a"), geo.Hulse(folder, "b")) as (a, b):
         link = join([a, b], delay=0.05)["a", "b"]
         link.cut()
-        assert perf("produce", a, "t", messages, "-r", "0", "--disable-batching").wait(600) == 0
+        perf(a.url, f"produce {topic('t')} -m {messages} -r 0 --disable-batching")
         link.heal()
 
         def reaches(share: float) -> tuple[float, int]:
@@ -230,15 +226,15 @@ def distance(folder: pathlib.Path, messages: int, kind: type[geo.Hulse]) -> None
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="cargo xtask soak geo-replication", description=__doc__)
-    parser.add_argument("--messages", type=int, default=1_000_000, help="messages in each mesh")
-    parser.add_argument("--seconds", type=float, default=40, help="time over which they are published")
-    parser.add_argument("--measured", type=int, default=200_000, help="messages in each measurement")
-    parser.add_argument("--rounds", type=int, default=3, help="repetitions of the CPU measurement")
-    parser.add_argument("--seed", type=int, default=1, help="seed of the faults")
+    parser = Options("soak geo-replication", __doc__)
+    parser.add("--messages", 1_000_000, "messages in each mesh")
+    parser.add("--seconds", 40.0, "time over which they are published")
+    parser.add("--measured", 200_000, "messages in each measurement")
+    parser.add("--rounds", 3, "repetitions of the CPU measurement")
+    parser.add("--seed", 1, "seed of the faults")
     parts = {
-        "mesh": lambda folder: mesh(folder, arguments.messages, arguments.seconds, geo.Hulse),
-        "mesh-java": lambda folder: mesh(folder, arguments.messages, arguments.seconds, geo.Java),
+        "mesh": lambda folder: mesh(folder, arguments, geo.Hulse),
+        "mesh-java": lambda folder: mesh(folder, arguments, geo.Java),
         "failover": lambda folder: failover(folder, 2000, 0),
         "failover-holes": lambda folder: failover(folder, 2000, 100),
         "cpu": lambda folder: cpu(folder, arguments.measured, arguments.rounds, geo.Hulse),
@@ -246,9 +242,8 @@ def main() -> None:
         "cpu-java": lambda folder: cpu(folder, arguments.measured, arguments.rounds, geo.Java),
         "distance-java": lambda folder: distance(folder, arguments.measured, geo.Java),
     }
-    parser.add_argument("--only", nargs="+", choices=list(parts), default=list(parts), help="the parts to run")
+    parser.add_list("--only", parts, "the parts to run")
     arguments = parser.parse_args()
-    random.seed(arguments.seed)
     # The servers are stopped and the disk is unmounted on the way out.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     run_cases(arguments.only, lambda part, folder: parts[part](folder))

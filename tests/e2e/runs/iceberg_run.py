@@ -1,14 +1,12 @@
 """Lands records in an Iceberg table through a schema change and kills of two instances. Reads them with pyiceberg,
 DuckDB and Spark, and compares the sink's CPU time with that of a Python consumer that appends with pyiceberg."""
 
-import argparse
 import functools
 import io
 import os
 import pathlib
 import random
 import sys
-import tempfile
 import time
 import urllib.request
 
@@ -18,11 +16,11 @@ import languages
 import pyarrow
 import pyarrow.dataset
 import sql_support
-import wasm_support
-from connector_suite import ADMIN, PATIENCE, Bench, Process
-from harness import E2E, ROOT
-from hulse import Server
-from processes import cpu_seconds
+from connector_suite import ADMIN, PATIENCE, Bench, Process, use_hulse_io
+from harness import E2E
+from long_runs import Deliveries, Options, evenly, exit_on_misses, kill_under_load, report
+from measuring import standalone
+from processes import cpu_seconds, peak_mb
 from pyiceberg.catalog.rest import RestCatalog
 from sql_engines import JVM_OPTIONS, output
 
@@ -68,7 +66,7 @@ def encoded(n, version):
     return number + repeating_part(n % PERIOD, version) + (b"\2" + number if version else b"")
 
 
-def publish(server, numbers, version):
+def publish_records(server, numbers, version):
     assert sql_support.upload(server, "in", "AVRO", lake.SCHEMAS[version]) == version
     producers = [sql_support.Producer(server, topic) for topic in TOPICS]
     for start in range(0, len(numbers), BATCH):
@@ -82,26 +80,32 @@ def backlog(bench, subscription="c"):
     return sum(bench.backlog(topic, subscription) for topic in TOPICS)
 
 
-def peak_mb(instance):
-    return int(pathlib.Path(f"/proc/{instance.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024
-
-
 def land_through_kills(bench, options):
     """Returns the number of kills at which there was a backlog."""
-    rng, whole, busy = random.Random(options.seed), backlog(bench), 0
+    rng, whole, backlogs = random.Random(options.seed), backlog(bench), []
     configs = {"batchSize": max(1, options.records // (8 * options.kills + 1)), "batchTimeMs": 1000}
     instances = [bench.start(configs, instance_id=index, parallelism=2) for index in range(2)]
-    for kill in range(options.kills):
-        left = whole * (1 - (kill + 1) / (options.kills + 2))
-        instances[0].until(lambda left=left: backlog(bench) < left, "progress")
+
+    def landed():
+        left = whole
+        while left:
+            instances[0].until(lambda left=left: backlog(bench) < left, "progress")
+            left = backlog(bench)
+            yield whole - left
+        # On a fast machine, the last kills may come after the work.
+        yield from [whole] * options.kills
+
+    def kill(_):
         time.sleep(rng.random() / 10)
-        busy += backlog(bench) > 0
+        backlogs.append(backlog(bench))
         instances[index := rng.randrange(2)].kill()
         instances[index] = bench.start(configs, instance_id=index, parallelism=2)
+
+    kill_under_load(landed(), evenly(options.kills + 1, whole)[:-1], kill)
     instances[0].until(lambda: backlog(bench) == 0, "an empty backlog")
     for instance in instances:
         instance.stop()
-    return busy
+    return sum(map(bool, backlogs))
 
 
 def spark(catalog):
@@ -134,11 +138,10 @@ READERS = {
 
 def check(batches, count, period):
     """Compares whole columns with what was sent. `period` has the first records."""
-    seen = bytearray(count)
+    seen = []
     for batch in filter(len, batches):
         numbers = batch["n"].to_pylist()
-        for n in numbers:
-            seen[n] += 1
+        seen += numbers
         expected = period.take([n % PERIOD for n in numbers])
         for name, values in ("n", numbers), ("added", [n if n >= count // 2 else None for n in numbers]):
             expected = expected.set_column(COLUMNS.get_field_index(name), name, pyarrow.array(values, pyarrow.int64()))
@@ -151,7 +154,7 @@ def check(batches, count, period):
         # A cast could hide a wrong type, such as a time without its zone.
         [first], [wanted] = batch[:1].to_pylist(), expected[:1].to_pylist()
         assert lake.comparable(first) == lake.comparable(wanted), (first, wanted)
-    assert seen.count(1) == count, f"{seen.count(0)} records are missing, and {seen.count(1)} are there once"
+    assert (rows := Deliveries.of(range(count), seen)).is_once_each, str(rows)
 
 
 def python_seconds(bench, count):
@@ -179,8 +182,8 @@ def run(bench, options):
     lake.allow_widening(server)
     for name in ("c", "again", "measured", "python"):
         assert server.call("PUT", f"{ADMIN}in/subscription/{name}")[0] == 204
-    publish(server, range(count // 2), 0)
-    publish(server, range(count // 2, count), 1)
+    publish_records(server, range(count // 2), 0)
+    publish_records(server, range(count // 2, count), 1)
     print(f"{land_through_kills(bench, options)} of {options.kills} kills came during the work", flush=True)
     assert bench.dead_letters() == []
     first = [lake.comparable(lake.sent(n, 0)) for n in range(min(count, PERIOD))]
@@ -189,7 +192,7 @@ def run(bench, options):
         check(READERS[name](bench.target), count, period)
         print(f"{name}: {count} records, each once, with exact values", flush=True)
 
-    publish(server, range(count, count + 1), 1)
+    publish_records(server, range(count, count + 1), 1)
     again = bench.start({"batchTimeMs": 1000}, source={"subscriptionName": "again"})
     again.until(lambda: backlog(bench, "again") == 0, "the replay")
     again.stop()
@@ -198,32 +201,29 @@ def run(bench, options):
 
     measured = bench.start({"tableName": "lake.measured", "batchTimeMs": 10_000}, name="measured")
     measured.until(lambda: time.sleep(0.5) or backlog(bench, "measured") == 0, "an empty backlog")
-    own, megabytes, sample = cpu_seconds(measured.process.pid) / count, peak_mb(measured), min(count, 500_000)
+    own, megabytes, sample = (
+        cpu_seconds(measured.process.pid) / count,
+        peak_mb(measured.process.pid),
+        min(count, 500_000),
+    )
     other = python_seconds(bench, sample) / sample
-    print(f"CPU for a record: {own * 1e6:.1f} µs, against {other * 1e6:.1f} µs in Python; at most {megabytes:.0f} MB")
-    if megabytes > MAX_MB or own > MAX_CPU_SHARE * other:
-        sys.exit(f"the sink may take {MAX_MB} MB, and {MAX_CPU_SHARE:.0%} of Python's CPU time")
+    line = f"CPU for a record: {own * 1e6:.1f} µs, against {other * 1e6:.1f} µs in Python"
+    report(f"{line}; the limit is {MAX_CPU_SHARE:.0%} of that", own <= MAX_CPU_SHARE * other)
+    report(f"memory: at most {megabytes:.0f} MB; the limit is {MAX_MB} MB", megabytes <= MAX_MB)
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="cargo xtask soak iceberg", description=__doc__)
-    parser.add_argument("--records", type=int, default=5_000_000, help="default: %(default)s")
-    parser.add_argument("--kills", type=int, default=20, help="default: %(default)s")
-    parser.add_argument("--seed", type=int, default=1, help="of the kills")
-    parser.add_argument("--readers", nargs="+", choices=READERS, default=list(READERS), help="default: all")
-    parser.add_argument("--hulse-io", metavar="PROGRAM", help="the program to test (default: a release build)")
+    parser = Options("soak iceberg", __doc__)
+    parser.add("--records", 5_000_000)
+    parser.add("--kills", 20)
+    parser.add("--seed", 1, "of the kills")
+    parser.add_list("--readers", READERS)
+    parser.add("--hulse-io", about="the program to test (default: a release build)", metavar="PROGRAM")
     options = parser.parse_args()
-    if not options.hulse_io:
-        build = ["cargo", "build", "--release", "--locked", "--target-dir", str(wasm_support.BUILD), "-p", "hulse-io"]
-        languages.build(build, ROOT / "compute")
-    os.environ["HULSE_IO_BIN"] = options.hulse_io or str(wasm_support.BUILD / "release/hulse-io")
-    with tempfile.TemporaryDirectory() as folder:
-        server = Server(pathlib.Path(folder) / "broker").start()
-        try:
-            with Bench(server, JavaCatalog(pathlib.Path(folder) / "lake")) as bench:
-                run(bench, options)
-        finally:
-            server.stop()
+    use_hulse_io(options.hulse_io)
+    with standalone() as server, Bench(server, JavaCatalog(pathlib.Path(server.folder).with_name("lake"))) as bench:
+        run(bench, options)
+    exit_on_misses()
 
 
 if __name__ == "__main__":

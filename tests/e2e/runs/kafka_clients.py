@@ -1,6 +1,5 @@
 """Runs Kafka's own clients, tools and applications against a standalone or three nodes. Fails if any part does."""
 
-import argparse
 import collections
 import contextlib
 import functools
@@ -25,6 +24,7 @@ from harness import E2E
 from hulse import BINARY, Server, free_port, until
 from kafka_records_wire import Wire
 from kafka_support import SECONDS, KafkaServer, client_options, consume, produce, result
+from long_runs import Options
 from nodes import AFTER_A_FAULT, running_nodes
 from pages import blocks
 
@@ -515,8 +515,8 @@ PARTS = {
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; all by default")
+    parser = Options("clients kafka", __doc__)
+    parser.add("parts", about=f"{', '.join(PARTS)}; all by default", nargs="*", metavar="PART")
     parts = parser.parse_args().parts or list(PARTS)
     if unknown := [part for part in parts if part not in PARTS]:
         parser.error(f"there is no part {unknown[0]}: choose from {', '.join(PARTS)}")

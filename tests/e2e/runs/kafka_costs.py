@@ -4,12 +4,12 @@ import argparse
 import contextlib
 import os
 import pathlib
-import statistics
 import struct
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 from confluent_kafka import ConsumerGroupTopicPartitions
 from hulse import BINARY, Host, until
@@ -17,22 +17,22 @@ from kafka import KafkaConsumer, TopicPartition
 from kafka_groups_wire import commit_from_outside
 from kafka_records_wire import Wire, batch, keyed
 from kafka_support import SECONDS, KafkaServer, result
-from long_runs import exit_on_misses, report
-from processes import cpu_seconds, peak_mb
+from long_runs import Options, report, run_cases
+from measuring import in_turns, medians, standalone
+from processes import CpuMeter, cpu_seconds, disk_mb, peak_mb
 
 PARTITION = "/admin/v2/persistent/public/default/t-partition-0"
-MB = 1 << 20
 # Where a batch has its size, and the offset delta of its last record.
 BATCH_HEAD = struct.Struct(">qi11xi")
 
 
-@contextlib.contextmanager
-def standalone(*arguments: str, binary: str = BINARY, under: tuple[str, ...] = ()) -> Iterator[KafkaServer]:
-    with tempfile.TemporaryDirectory(prefix="hulse-kafka-") as folder:
-        server = KafkaServer(pathlib.Path(folder) / "data", *arguments)
-        server.binary, server.host = binary, Host(server.host.address, under)
-        with server.running():
-            yield server
+def kafka_standalone(*arguments: str, binary: str = BINARY, under: tuple[str, ...] = ()) -> Any:
+    def server(folder: pathlib.Path) -> KafkaServer:
+        made = KafkaServer(folder, *arguments)
+        made.binary, made.host = binary, Host(made.host.address, under)
+        return made
+
+    return standalone(kind=server)
 
 
 def send_all(server: KafkaServer, batches: Iterable[bytes]) -> None:
@@ -68,16 +68,12 @@ def updates(keys: int, value: bytes, per_batch: int) -> list[bytes]:
 def disk(options: argparse.Namespace) -> None:
     """Updates 10 000 keys at 20 MB/s, with the default settings."""
     batches, samples = updates(10_000, os.urandom(1000), 100), []
-    with standalone() as server:
+    with kafka_standalone() as server:
         server.create_topic("t", config={"cleanup.policy": "compact"})
         for _ in range(options.disk_mb // 10):
             due = time.monotonic() + 0.5
             send_all(server, batches)
-            # A file may be recycled while it is listed.
-            with contextlib.suppress(FileNotFoundError):
-                samples.append(
-                    sum(file.stat().st_blocks for file in pathlib.Path(server.folder).rglob("*")) * 512 // MB
-                )
+            samples.append(int(disk_mb(server.folder)))
             time.sleep(max(due - time.monotonic(), 0))
     peaks = [max(samples[len(samples) * part // 4 : len(samples) * (part + 1) // 4]) for part in range(4)]
     line = f"{options.disk_mb} MB of updates: the data directory had at most {peaks} MB in the four quarters"
@@ -92,7 +88,7 @@ def keys(options: argparse.Namespace) -> None:
 
 def compact_keys(count: int) -> None:
     limit_mb = 128
-    with standalone("--memory-limit", f"{limit_mb}MB") as server:
+    with kafka_standalone("--memory-limit", f"{limit_mb}MB") as server:
         server.create_topic("t", config={"cleanup.policy": "compact"})
         send_all(server, 2 * updates(count, b"value", 1000))
         until(lambda: server.call("PUT", f"{PARTITION}/compaction")[0] == 204, 600, "the start of the compaction")
@@ -105,7 +101,7 @@ def compact_keys(count: int) -> None:
 
 def idle_partitions(options: argparse.Namespace) -> None:
     """Counts the bytes that a consumer exchanges for one record. Unlike librdkafka, kafka-python has fetch sessions."""
-    with standalone() as server:
+    with kafka_standalone() as server:
         server.create_topic("t", options.partitions + 1)
         consumer = KafkaConsumer(bootstrap_servers=server.bootstrap)
         partitions = [TopicPartition("t", index) for index in range(options.partitions + 1)]
@@ -129,7 +125,7 @@ def idle_partitions(options: argparse.Namespace) -> None:
 
 def groups(options: argparse.Namespace) -> None:
     """Commits 100 offsets for each of many groups, and loads them all after kill -9."""
-    with standalone() as server:
+    with kafka_standalone() as server:
         server.create_topic("t", 100)
 
         def commit(first: int) -> None:
@@ -154,24 +150,25 @@ def groups(options: argparse.Namespace) -> None:
 
 def cpu_per_record(binary: str, records: int) -> tuple[float, float]:
     """Returns the microseconds for a record of 1 KB at full load with a consumer, and as a backlog after a restart."""
-    with standalone(binary=binary) as server, ThreadPoolExecutor(1) as threads:
+    with kafka_standalone(binary=binary) as server, ThreadPoolExecutor(1) as threads:
         server.create_topic("t")
-        before, reader = cpu_seconds(server.process.pid), threads.submit(read_to, server, records)
+        meter, reader = CpuMeter(server.process.pid), threads.submit(read_to, server, records)
         send_all(server, [batch(*[os.urandom(1024)] * 100)] * (records // 100))
         reader.result()
-        full = cpu_seconds(server.process.pid) - before
+        full = meter.lap()
         server.stop()
         server.start()
-        before = cpu_seconds(server.process.pid)
+        meter = CpuMeter(server.process.pid)
         read_to(server, records)
-        return full * 1e6 / records, (cpu_seconds(server.process.pid) - before) * 1e6 / records
+        return full * 1e6 / records, meter.lap() * 1e6 / records
 
 
 def cpu(options: argparse.Namespace) -> None:
     binaries = [BINARY, *filter(None, [options.baseline])]
-    rounds = [[cpu_per_record(binary, options.records) for binary in binaries] for _ in range(options.rounds)]
-    for index, case in enumerate(["full load", "reading a backlog"]):
-        own, baseline = (statistics.median(one[side][index] for one in rounds) for side in (0, -1))
+    sides = range(len(binaries))
+    rounds = list(in_turns(sides, options.rounds, lambda side: cpu_per_record(binaries[side], options.records)))
+    typical = [medians(one[side] for one in rounds) for side in sides]
+    for case, own, baseline in zip(["full load", "reading a backlog"], typical[0], typical[-1], strict=True):
         compared = f", {own / baseline:.2f} of the baseline's {baseline:.2f} µs" if options.baseline else ""
         report(f"{case}: {own:.2f} µs per record{compared}", own <= baseline)
 
@@ -180,7 +177,7 @@ def count_instructions(binary: str, records: int, batches: int) -> int:
     """Counts from the start of a server to its end. Each batch is produced and fetched before the next."""
     with tempfile.NamedTemporaryFile("r") as counts:
         valgrind = ("valgrind", "--tool=cachegrind", "--cache-sim=no", f"--cachegrind-out-file={counts.name}")
-        with standalone("--set=numIOThreads=1", binary=binary, under=valgrind) as server:
+        with kafka_standalone("--set=numIOThreads=1", binary=binary, under=valgrind) as server:
             server.create_topic("t")
             one = batch(*[os.urandom(1024)] * records)
             with contextlib.closing(Wire(server.kafka_port)) as wire:
@@ -213,20 +210,17 @@ CASES = {
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    option = parser.add_argument
-    option("--cases", nargs="+", choices=CASES, default=list(CASES)[:-1], help="instructions needs valgrind")
-    option("--disk-mb", type=int, default=1600, help="the size of all updates of the case disk")
-    option("--keys", type=int, default=60_000, help="a multiple of 1000")
-    option("--partitions", type=int, default=2000, help="the number of idle partitions")
-    option("--groups", type=int, default=20_000)
-    option("--records", type=int, default=600_000, help="the records of one round of the case cpu; a multiple of 100")
-    option("--rounds", type=int, default=3)
-    option("--baseline", help="another binary, whose CPU time must not be exceeded")
+    parser = Options("bench kafka-costs", __doc__)
+    parser.add("--cases", list(CASES)[:-1], "instructions needs valgrind", nargs="+", choices=CASES)
+    parser.add("--disk-mb", 1600, "the size of all updates of the case disk")
+    parser.add("--keys", 60_000, "a multiple of 1000")
+    parser.add("--partitions", 2000, "the number of idle partitions")
+    parser.add("--groups", 20_000)
+    parser.add("--records", 600_000, "the records of one round of the case cpu; a multiple of 100")
+    parser.add("--rounds", 3)
+    parser.add("--baseline", about="another binary, whose CPU time must not be exceeded")
     options = parser.parse_args()
-    for case in options.cases:
-        CASES[case](options)
-    exit_on_misses()
+    run_cases(options.cases, lambda case, _: CASES[case](options))
 
 
 if __name__ == "__main__":

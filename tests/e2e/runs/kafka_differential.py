@@ -9,7 +9,6 @@ A second topic gets transactions whose requests are delayed and repeated, and is
 both topics, the final positions and lags of the Java client, librdkafka and franz-go are compared.
 """
 
-import argparse
 import contextlib
 import pathlib
 import random
@@ -39,6 +38,7 @@ from kafka_groups_wire import commit_from_outside
 from kafka_records_wire import INIT_PRODUCER_ID, LATEST, PRODUCE, Wire, keyed, string
 from kafka_support import SECONDS, KafkaServer, client_options, error_code, result
 from kafka_transactions_wire import Request, TransactionalWire
+from long_runs import Options
 
 KEYS = [None, b"", b"a", b"b", b"\xff", b"/w==", b"\0", "ключ".encode(), b"k" * 70_000]
 VALUES = [None, None, b"", b"\0", b"value", b"\xfe" * 3000]
@@ -338,8 +338,8 @@ def play(pairs: list[tuple[Side, Side]], server: KafkaServer) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("seeds", nargs="?", default="0..20", help="the range of seeds; the default is 0..20")
+    parser = Options("differential kafka", __doc__)
+    parser.add("seeds", "0..20", "the range of seeds", nargs="?")
     seeds = range(*map(int, parser.parse_args().seeds.split("..")))
     settings: dict[str, object] = {
         "log.cleaner.backoff.ms": 500,

@@ -1,6 +1,5 @@
 """Two longer checks of consumer groups: the time to a new group's first record, and Java members of both protocols."""
 
-import argparse
 import contextlib
 import pathlib
 import subprocess
@@ -9,7 +8,7 @@ from typing import Any
 
 from kafka_clients import java
 from kafka_support import SECONDS, KafkaServer, consume, produce, result
-from long_runs import run_cases
+from long_runs import Options, run_cases
 
 FIRST_RECORD_MS = 300
 
@@ -71,8 +70,8 @@ def mixed_group(server: KafkaServer) -> None:
 
 def main() -> None:
     parts = {"first-record": first_record, "mixed-group": mixed_group}
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=parts, help="run one check instead of both")
+    parser = Options("clients kafka-groups", __doc__)
+    parser.add("--only", about="run one check instead of both", choices=parts)
     only = parser.parse_args().only
 
     def play(part: str, folder: pathlib.Path) -> None:

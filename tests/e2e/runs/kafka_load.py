@@ -28,7 +28,7 @@ from confluent_kafka.cimpl import NewTopic
 from harness import faulty_cluster
 from hulse import free_port, until
 from kafka_support import KafkaServer, client_options
-from long_runs import Deliveries, kill_under_load, report, run_cases
+from long_runs import Deliveries, Options, kill_under_load, report, run_cases
 from pulsar_support import quiet_client
 
 # How long something may make no progress before it counts as stuck.
@@ -302,22 +302,21 @@ CASES: dict[str, Callable[[argparse.Namespace, pathlib.Path], None]] = {
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    option = parser.add_argument
-    option("--cases", nargs="+", choices=CASES, default=list(CASES))
-    option("--partitions", type=int, default=12)
-    option("--size", type=int, default=200, help="bytes of a value")
-    option("--compression", choices=["none", "gzip", "snappy", "lz4", "zstd"], default="none")
-    option("--messages", type=int, default=1_000_000, help="of round-trip")
-    option("--seconds", type=int, default=600, help="of failover")
-    option("--kills", type=int, default=10, help="of failover")
-    option("--rate", type=int, default=1000, help="messages per second of failover")
-    option("--consumers", type=int, default=4, help="the most members of the group at a time")
-    option("--group-protocol", choices=["classic", "consumer"], default="classic")
-    option("--store", choices=["etcd", "zookeeper"], default="etcd")
-    option("--rounds", type=int, default=3, help="of cpu")
-    option("--bench-seconds", type=int, default=10, help="of each round of cpu")
-    option("--keep", type=pathlib.Path, help="a new directory in which data and logs are kept")
+    parser = Options("soak kafka", __doc__)
+    parser.add_list("--cases", CASES)
+    parser.add("--partitions", 12)
+    parser.add("--size", 200, "bytes of a value")
+    parser.add("--compression", "none", choices=["none", "gzip", "snappy", "lz4", "zstd"])
+    parser.add("--messages", 1_000_000, "of round-trip")
+    parser.add("--seconds", 600, "of failover")
+    parser.add("--kills", 10, "of failover")
+    parser.add("--rate", 1000, "messages per second of failover")
+    parser.add("--consumers", 4, "the most members of the group at a time")
+    parser.add("--group-protocol", "classic", choices=["classic", "consumer"])
+    parser.add("--store", "etcd", choices=["etcd", "zookeeper"])
+    parser.add("--rounds", 3, "of cpu")
+    parser.add("--bench-seconds", 10, "of each round of cpu")
+    parser.add("--keep", about="a new directory in which data and logs are kept", type=pathlib.Path)
     options = parser.parse_args()
     run_cases(options.cases, lambda case, folder: CASES[case](options, folder), options.keep)
 

@@ -9,39 +9,15 @@ import argparse
 import collections
 import contextlib
 import pathlib
-import statistics
-import subprocess
-import tempfile
 import time
-from collections.abc import Iterator
 
-from hulse import BINARY, Server
+from hulse import Server
+from long_runs import Options, run_cases
+from measuring import in_turns, median_and_range, perf, running_perf, standalone
 
 TOPIC = "/admin/v2/persistent/public/default/t"
 MESSAGES = 1_000_000
 KEYS = 300_000
-
-
-@contextlib.contextmanager
-def standalone(shards: int) -> Iterator[Server]:
-    with tempfile.TemporaryDirectory() as folder:
-        server = Server(pathlib.Path(folder, "data"), settings={"numIOThreads": shards}).start()
-        try:
-            yield server
-        finally:
-            server.kill9()
-
-
-@contextlib.contextmanager
-def perf(server: Server, arguments: str) -> Iterator[None]:
-    """Runs `hulse perf` beside the block, and then waits for its end."""
-    command = [BINARY, "perf", *arguments.split(), "-u", server.url, "t"]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
-        try:
-            yield
-            assert process.wait(600) == 0
-        finally:
-            process.kill()
 
 
 def cpu_ns_by_thread(server: Server) -> collections.Counter[tuple[str, str]]:
@@ -55,36 +31,31 @@ def cpu_ns_by_thread(server: Server) -> collections.Counter[tuple[str, str]]:
     return times
 
 
-def summary(values: list[float]) -> str:
-    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
-
-
 def threads(options: argparse.Namespace) -> None:
     figures: dict[str, list[float]] = collections.defaultdict(list)
     load = f"-m {MESSAGES} -c {options.connections}"
     for _ in range(options.rounds):
-        with standalone(16) as server:
+        with standalone(settings={"numIOThreads": 16}) as server:
             assert server.call("PUT", f"{TOPIC}/partitions", 64)[0] == 204
             assert server.call("PUT", f"{TOPIC}/subscription/s")[0] == 204
             before = cpu_ns_by_thread(server)
-            with perf(server, f"consume {load} -ss s"), perf(server, f"produce {load} -r 0 --warmup-time 0"):
-                pass
+            with running_perf(server.url, f"consume t {load} -ss s"):
+                perf(server.url, f"produce t {load} -r 0 --warmup-time 0")
             used = cpu_ns_by_thread(server) - before
         figures["all threads, µs per message"].append(used.total() / MESSAGES / 1000)
         busiest = {name: ns for (name, _), ns in reversed(used.most_common())}
         for name, ns in busiest.items():
             figures[f"busiest `{name}`, % of that"].append(100 * ns / used.total())
     for name, values in sorted(figures.items()):
-        print(f"{name:42}{summary(values)}")
+        print(f"{name:42}{median_and_range(values)}")
 
 
 def compaction_seconds(shards: int) -> float:
-    with standalone(shards) as server:
+    with standalone(settings={"numIOThreads": shards}) as server:
         assert server.call("PUT", f"{TOPIC}/subscription/s")[0] == 204
-        each_key = f"produce -m {KEYS} -r 0 --warmup-time 0 -s 100 --message-key-generation-mode autoIncrement"
+        each_key = f"produce t -m {KEYS} -r 0 --warmup-time 0 -s 100 --message-key-generation-mode autoIncrement"
         for _ in range(2):
-            with perf(server, each_key):
-                pass
+            perf(server.url, each_key)
         before = cpu_ns_by_thread(server)
         assert server.call("PUT", f"{TOPIC}/compaction")[0] == 204
         # Frequent requests would count as compaction.
@@ -97,20 +68,19 @@ def compaction_seconds(shards: int) -> float:
 
 
 def compaction(options: argparse.Namespace) -> None:
-    rounds = [(compaction_seconds(2), compaction_seconds(64)) for _ in range(options.rounds)]
-    print("compaction with 2 shards, CPU seconds:", summary([few for few, _ in rounds]))
-    print("with 64 shards, times that:", summary([many / few for few, many in rounds]))
+    rounds = list(in_turns([2, 64], options.rounds, compaction_seconds))
+    print("compaction with 2 shards, CPU seconds:", median_and_range([one[2] for one in rounds]))
+    print("with 64 shards, times that:", median_and_range([one[64] / one[2] for one in rounds]))
 
 
 def main() -> None:
     cases = {"threads": threads, "compaction": compaction}
-    parser = argparse.ArgumentParser(prog="cargo xtask bench large-machine", description=__doc__)
-    parser.add_argument("--cases", nargs="+", default=list(cases), choices=cases)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--connections", type=int, default=16, help="of the producer, and as many of the consumer")
+    parser = Options("bench large-machine", __doc__)
+    parser.add_list("--cases", cases)
+    parser.add("--rounds", 5)
+    parser.add("--connections", 16, "of the producer, and as many of the consumer")
     options = parser.parse_args()
-    for case in options.cases:
-        cases[case](options)
+    run_cases(options.cases, lambda case, _: cases[case](options))
 
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 This file also has the cases that take too long for the tests. Further options go to pytest.
 """
 
-import argparse
 import os
 import pathlib
 import subprocess
@@ -13,6 +12,7 @@ import time
 
 import pytest
 from harness import E2E
+from long_runs import Options
 from machines import STORES, running_site
 
 sys.path.append(str(E2E / "clusters"))
@@ -88,9 +88,9 @@ def test_a_power_loss_needs_no_operator_although_a_machine_stays_down(tmp_path, 
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="cargo xtask soak machines", description=__doc__)
-    parser.add_argument("--repeat", type=int, default=10, help="runs of the tests of lost messages on the first store")
-    parser.add_argument("--stores", nargs="+", choices=STORES, default=list(STORES))
+    parser = Options("soak machines", __doc__)
+    parser.add("--repeat", 10, "runs of the tests of lost messages on the first store")
+    parser.add_list("--stores", STORES)
     options, rest = parser.parse_known_args()
     # Where machines cannot be made, this fails instead of every test being skipped.
     with tempfile.TemporaryDirectory() as folder, running_site(pathlib.Path(folder)):

@@ -19,8 +19,8 @@ import wire
 from failover import STORES
 from harness import faulty_cluster
 from hulse import BINARY
-from long_runs import exit_on_misses, report
-from processes import cpu_seconds
+from long_runs import Options, exit_on_misses, report
+from processes import CpuMeter
 from wire import field
 
 LOOKUP, LOOKUP_RESPONSE = 23, 24
@@ -90,10 +90,6 @@ def serve(owners: dict[int, list[int]]) -> list[tuple[wire.Connection, list[Any]
         return list(pool.map(attach, owners, owners.values()))
 
 
-def cpu_of(servers: list[Any]) -> float:
-    return cpu_seconds(*(server.process.pid for server in servers))
-
-
 def measure(options: argparse.Namespace, binary: str, cleanup: contextlib.ExitStack) -> dict[str, Any]:
     folder = pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
     running = cleanup.enter_context(faulty_cluster(folder, 3, STORES[options.store], binary=binary, zkTimeout=10_000))
@@ -114,7 +110,7 @@ def measure(options: argparse.Namespace, binary: str, cleanup: contextlib.ExitSt
     print(f"killing the owner of {len(moved)} topics", file=sys.stderr)
     groups = {"store": [running.server], "brokers": survivors, "bookies": running.bookies}
     logs = [(server, len(server.log_text())) for server in [*survivors, *running.bookies]]
-    before = {name: cpu_of(servers) for name, servers in groups.items()}
+    meters = {name: CpuMeter(*(one.process.pid for one in servers)) for name, servers in groups.items()}
     victim.kill9()
     began = time.monotonic()
     while victim.port in (owners := look_up(survivors[0].port, moved)):
@@ -125,17 +121,17 @@ def measure(options: argparse.Namespace, binary: str, cleanup: contextlib.ExitSt
         "topics": sum(len(receipts) for _, receipts in served),
         "seconds": round(time.monotonic() - began, 2),
         "lookup_seconds": round(looked_up - began, 2),
-        "cpu_seconds": {name: round(cpu_of(servers) - before[name], 2) for name, servers in groups.items()},
+        "cpu_seconds": {name: round(meter.lap(), 2) for name, meter in meters.items()},
         "sessions_lost": sum("session lost" in server.log_text()[start:] for server, start in logs),
     }
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--store", choices=STORES, default="etcd")
-    parser.add_argument("--topics", type=int, default=20_000, help="of all brokers together")
-    parser.add_argument("--quick", action="store_true", help="create only the topics of the broker that is killed")
-    parser.add_argument("--baseline", help="another binary, which is measured afterwards")
+    parser = Options("soak mass-failover", __doc__)
+    parser.add("--store", "etcd", choices=STORES)
+    parser.add("--topics", 20_000, "of all brokers together")
+    parser.add("--quick", False, "create only the topics of the broker that is killed")
+    parser.add("--baseline", about="another binary, which is measured afterwards")
     options = parser.parse_args()
     with contextlib.ExitStack() as cleanup:
         figures = measure(options, BINARY, cleanup)

@@ -4,7 +4,6 @@ Bundles must go where the leader says, each leader must move bundles of the othe
 lost when brokers of both kinds are killed under load. Last, Hulse must refuse to join the extensible load manager.
 """
 
-import argparse
 import contextlib
 import http.client
 import json
@@ -16,6 +15,7 @@ import cluster
 from balancing import QUICK, SteadyLoad, create_namespace, leader, logged, owner, topic_of_each_bundle
 from harness import faulty_cluster
 from hulse import until
+from long_runs import Options
 from pulsar_support import quiet_client
 from test_java_broker import JavaBroker
 
@@ -39,9 +39,9 @@ SHEDDING = "/admin/v2/brokers/configuration/loadBalancerSheddingEnabled"
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rate", type=float, default=20, help="messages per second on each topic")
-    parser.add_argument("--logs", type=pathlib.Path, help="keep the data and the logs in this new directory")
+    parser = Options("soak mixed-cluster", __doc__)
+    parser.add("--rate", 20.0, "messages per second on each topic")
+    parser.add("--logs", about="keep the data and the logs in this new directory", type=pathlib.Path)
     options = parser.parse_args()
     with contextlib.ExitStack() as cleanup:
         folder = options.logs or pathlib.Path(cleanup.enter_context(tempfile.TemporaryDirectory()))

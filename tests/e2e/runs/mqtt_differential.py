@@ -5,7 +5,6 @@ Half of the seeds also add, change and remove rules, which mosquitto does not ha
 The comparison allows only what docs/protocols/mqtt.md lists under "Differences from mosquitto".
 """
 
-import argparse
 import dataclasses
 import pathlib
 import random
@@ -16,7 +15,7 @@ from typing import Any
 
 from harness import running_cluster
 from hulse import Server
-from long_runs import report, run_cases
+from long_runs import Options, report, run_cases
 from mqtt_support import (
     DISCONNECT,
     LASTING,
@@ -294,10 +293,10 @@ def moving(folder: pathlib.Path, seeds: range, steps: int) -> str:
 
 def main() -> None:
     cases = {"standalone": standalone, "moving": moving}
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("seeds", nargs="?", default="0..20", help="the range of seeds; the default is 0..20")
-    parser.add_argument("--steps", type=int, default=150, help="of each history")
-    parser.add_argument("--cases", nargs="+", choices=cases, default=cases)
+    parser = Options("differential mosquitto", __doc__)
+    parser.add("seeds", "0..20", "the range of seeds", nargs="?")
+    parser.add("--steps", 150, "of each history")
+    parser.add_list("--cases", cases)
     options = parser.parse_args()
     seeds = range(*map(int, options.seeds.split("..")))
     run_cases(options.cases, lambda case, folder: report(cases[case](folder, seeds, options.steps)))

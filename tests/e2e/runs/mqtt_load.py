@@ -31,7 +31,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import wire
 from hulse import Server, until
-from long_runs import Deliveries, evenly, kill_under_load, report, restart, run_cases
+from long_runs import Deliveries, Options, evenly, kill_under_load, report, restart, run_cases
 from mqtt_support import (
     CONNACK,
     DISCONNECT,
@@ -46,7 +46,7 @@ from mqtt_support import (
     publish_packet,
     text,
 )
-from processes import cpu_seconds, peak_mb, status_mb
+from processes import CpuMeter, cpu_seconds, peak_mb, status_mb
 
 STUCK_SECONDS = 120
 MAX_KB_PER_CONNECTION = 20
@@ -169,7 +169,7 @@ def measure(pid: int, port: int, protocol: str, connections: int, options: argpa
         for connection, _ in publishers:
             selector.register(connection, selectors.EVENT_READ, bytearray())
         total, sent, answered = options.rate * options.seconds, 0, 0
-        started, before_s = time.monotonic(), cpu_seconds(pid)
+        started, meter = time.monotonic(), CpuMeter(pid)
         while answered < total:
             elapsed = time.monotonic() - started
             assert elapsed < options.seconds + STUCK_SECONDS, f"only {answered} of {total} messages were answered"
@@ -181,7 +181,7 @@ def measure(pid: int, port: int, protocol: str, connections: int, options: argpa
                 assert isinstance(key.fileobj, socket.socket)
                 key.data.extend(key.fileobj.recv(1 << 16))
                 answered += count_answers(key.data)
-        cpu_us = (cpu_seconds(pid) - before_s) / total * 1e6
+        cpu_us = meter.lap() / total * 1e6
     for connection, _ in publishers:
         connection.close()
     rate = total / (time.monotonic() - started)
@@ -242,11 +242,11 @@ def retained(options: argparse.Namespace, folder: pathlib.Path) -> None:
             print(f"  their topics were deleted after {time.monotonic() - started:.0f} s", flush=True)
         connect, seconds = Wire.resume if options.persistent else Wire.connect, []
         for number in range(10):
-            before_s = cpu_seconds(pid)
+            meter = CpuMeter(pid)
             subscribers.append(subscriber := connect(Wire(port), f"subscriber-{number}"))
             assert subscriber.subscribe("#", 0) == 0
             assert count_names(subscriber, options.retained) == options.retained
-            seconds.append(cpu_seconds(pid) - before_s)
+            seconds.append(meter.lap())
         line = f"  ten subscribers: at most {max(seconds):.2f} s of CPU each, peak {peak_mb(pid):.0f} MB"
         report(line, max(seconds) <= MAX_SUBSCRIBER_SECONDS and peak_mb(pid) <= 256)
         # Each persistent session has a cursor on each name that is in use.
@@ -327,11 +327,11 @@ def exercise(pid: int, port: int, present: int, absent: int, options: argparse.N
     for send in readings, commands:
         for first in range(0, present, each):
             send(list(range(first, min(first + each, present))))
-        started, before_s = time.monotonic(), cpu_seconds(pid)
+        started, meter = time.monotonic(), CpuMeter(pid)
         for first in range(0, total, each):
             time.sleep(max(0.0, started + first / options.rate - time.monotonic()))
             send([number % present for number in range(first, first + each)])
-        costs[send.__name__] = max(cpu_seconds(pid) - before_s, 0.01) / total * 1e6
+        costs[send.__name__] = max(meter.lap(), 0.01) / total * 1e6
         rate = total / (time.monotonic() - started)
         print(f"  {present + absent} devices: {send.__name__} take {costs[send.__name__]:.1f} µs at {rate:.0f}/s")
     send_all(backend, [f"devices/{number}/cmd" for number in range(present, present + absent)], payload)
@@ -408,23 +408,22 @@ CASES = {case.__name__: case for case in (kills, connections, retained, names, m
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    option = parser.add_argument
-    option("--cases", nargs="+", choices=CASES, help="by default all, and conformance only with --paho")
-    option("--messages", type=int, default=100_000, help="of kills, at each QoS")
-    option("--kills", type=int, default=10, help="of kills, at each QoS")
-    option("--connections", type=int, default=10_000, help="of connections, mapped and fleet")
-    option("--absent", type=int, default=90_000, help="devices of fleet")
-    option("--foreign", type=int, default=1_000_000, help="messages of fleet before a device returns")
-    option("--rate", type=int, default=10_000, help="messages per second of connections, mapped and fleet")
-    option("--seconds", type=int, default=20, help="of each measurement of connections, mapped and fleet")
-    option("--size", type=int, default=100, help="bytes of a message of connections, mapped and fleet")
-    option("--retained", type=int, default=20_000, help="names of retained")
-    option("--persistent", action="store_true", help="retained: persistent sessions, once the names are idle")
-    option("--idle-seconds", type=int, default=60, help="after which retained deletes an inactive topic")
-    option("--names", type=int, default=1_000_000, help="of names")
-    option("--paho", type=pathlib.Path, help="the checkout for conformance")
-    option("--keep", type=pathlib.Path, help="a new directory in which data and logs are kept")
+    parser = Options("soak mqtt", __doc__)
+    parser.add("--cases", about="by default all, and conformance only with --paho", nargs="+", choices=CASES)
+    parser.add("--messages", 100_000, "of kills, at each QoS")
+    parser.add("--kills", 10, "of kills, at each QoS")
+    parser.add("--connections", 10_000, "of connections, mapped and fleet")
+    parser.add("--absent", 90_000, "devices of fleet")
+    parser.add("--foreign", 1_000_000, "messages of fleet before a device returns")
+    parser.add("--rate", 10_000, "messages per second of connections, mapped and fleet")
+    parser.add("--seconds", 20, "of each measurement of connections, mapped and fleet")
+    parser.add("--size", 100, "bytes of a message of connections, mapped and fleet")
+    parser.add("--retained", 20_000, "names of retained")
+    parser.add("--persistent", False, "retained: persistent sessions, once the names are idle")
+    parser.add("--idle-seconds", 60, "after which retained deletes an inactive topic")
+    parser.add("--names", 1_000_000, "of names")
+    parser.add("--paho", about="the checkout for conformance", type=pathlib.Path)
+    parser.add("--keep", about="a new directory in which data and logs are kept", type=pathlib.Path)
     options = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     chosen = options.cases or [case for case in CASES if case != "conformance" or options.paho]

@@ -2,26 +2,24 @@
 
 `nodes` is three nodes, `separate` is one broker with three bookies of --baseline, both with quorums of 3/3/2 on etcd,
 whose CPU time is not counted. `baseline` is a standalone server of --baseline. The systems take turns, and each line
-has its ratio to the first system of the round.
+has its ratio to the first of --systems in the same round.
 """
 
 import argparse
 import collections
 import contextlib
-import json
 import pathlib
 import signal
-import statistics
 import subprocess
-import tempfile
 import time
 from collections.abc import Iterator
-from typing import Any
 
 from harness import running_cluster
 from hulse import BINARY, Server
+from long_runs import Options, run_cases
+from measuring import in_turns, medians, perf, running_perf
 from nodes import running_nodes
-from processes import cpu_seconds
+from processes import CpuMeter
 
 # The number of messages at --scale 1, and the options of the producer and of the consumer.
 CASES = {
@@ -86,29 +84,16 @@ def measure(system: System, case: str, options: argparse.Namespace) -> tuple[flo
     """Returns the CPU time per message in microseconds, and the other figures."""
     (url, pids), (count, producing, consuming), topic = system, CASES[case], f"{case}-{time.time_ns()}"
     count = int(count * options.scale)
-    with contextlib.ExitStack() as cleanup:
-
-        def perf(verb: str, more: str) -> subprocess.Popen[bytes]:
-            command = [options.generator, "perf", verb, topic, "-u", url, "--json", "-m", str(count), *more.split()]
-            process = cleanup.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
-            cleanup.callback(process.kill)
-            return process
-
-        def summary(process: subprocess.Popen[bytes]) -> Any:
-            output = process.communicate(timeout=600)[0]
-            assert process.returncode == 0, output
-            return json.loads(output.splitlines()[-1])
-
-        # This creates the topic and the subscription.
-        summary(perf("consume", f"{consuming} -time 1"))
-        if case == "backlog":
-            summary(perf("produce", producing))
-        if options.system_calls:
-            cleanup.enter_context(counting_calls(pids, count))
-        before, began, consumer = cpu_seconds(*pids), time.monotonic(), perf("consume", consuming)
-        produced = None if case == "backlog" else summary(perf("produce", producing))
-        consumed = summary(consumer)
-        cost = (cpu_seconds(*pids) - before) / count * 1e6
+    produce, consume = f"produce {topic} -m {count} {producing}", f"consume {topic} -m {count} {consuming}"
+    # This creates the topic and the subscription.
+    perf(url, f"{consume} -time 1", options.generator)
+    if case == "backlog":
+        perf(url, produce, options.generator)
+    with counting_calls(pids, count) if options.system_calls else contextlib.nullcontext():
+        meter, began = CpuMeter(*pids), time.monotonic()
+        with running_perf(url, consume, options.generator) as consumed:
+            produced = None if case == "backlog" else perf(url, produce, options.generator)
+        cost = meter.lap() / count * 1e6
         figures = f"{count / (time.monotonic() - began):8.0f} msg/s"
     if produced:
         publish, whole = (each["latencyMs"]["p99"] for each in (produced, consumed))
@@ -116,49 +101,47 @@ def measure(system: System, case: str, options: argparse.Namespace) -> tuple[flo
     return cost, figures
 
 
-def compare_starts(baseline: str) -> None:
+def compare_starts(folder: pathlib.Path, baseline: str) -> None:
     """Starts standalone servers on empty directories, and prints the medians."""
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as cleanup:
+    with contextlib.ExitStack() as cleanup:
         starts: dict[str, list[tuple[float, Server]]] = {baseline: [], BINARY: []}
         for number, binary in enumerate(15 * list(starts)):
-            server = Server(pathlib.Path(folder, str(number)), binary=binary).start(wait=False)
+            server = Server(folder / str(number), binary=binary).start(wait=False)
             cleanup.callback(server.kill9)
             assert "is ready" in server.process.stdout.readline() and server.healthy()
             starts[binary].append((time.monotonic() - server.started, server))
             time.sleep(0.1)
         time.sleep(3)
         for binary, found in starts.items():
-            ready_ms = statistics.median(seconds for seconds, _ in found) * 1000
-            memory_mb = statistics.median(server.rss_mb() for _, server in found)
+            ready_ms, memory_mb = medians((seconds * 1000, server.rss_mb()) for seconds, server in found)
             print(f"{binary}: healthy after {ready_ms:.1f} ms, {memory_mb:.1f} MB when idle")
 
 
+def compare(case: str, folder: pathlib.Path, options: argparse.Namespace) -> None:
+    if case == "idle":
+        return compare_starts(folder, options.baseline)
+    with contextlib.ExitStack() as cleanup:
+        systems = {
+            name: cleanup.enter_context(started(name, folder / str(number), options.baseline))
+            for number, name in enumerate(options.systems)
+        }
+        for results in in_turns(systems, options.rounds, lambda name: measure(systems[name], case, options)):
+            first, _ = results[options.systems[0]]
+            for name, (cost, figures) in results.items():
+                print(f"{case:11}{name:11.10}{cost:8.2f} µs/msg {cost / (first or 1):5.2f}  {figures}", flush=True)
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="cargo xtask bench node-cost", description=__doc__)
-    option = parser.add_argument
-    option("--systems", nargs="+", default=["separate", "nodes"], help="also standalone, baseline or URL@PID+PID")
-    option("--cases", nargs="+", default=["rate", "full", "backlog"], choices=[*CASES, "idle"])
-    option("--baseline", default=BINARY, help="the binary of `separate` and `baseline`")
-    option("--generator", default=BINARY, help="the binary for `hulse perf`")
-    option("--scale", type=float, default=1, help="multiplies the number of messages")
-    option("--rounds", type=int, default=2, help="the first rounds warm a JVM up")
-    option("--system-calls", action="store_true", help="count them with strace, which distorts the other figures")
+    parser = Options("bench node-cost", __doc__)
+    parser.add("--systems", ["separate", "nodes"], "also standalone, baseline or URL@PID+PID", nargs="+")
+    parser.add("--cases", ["rate", "full", "backlog"], nargs="+", choices=[*CASES, "idle"])
+    parser.add("--baseline", BINARY, "the binary of `separate` and `baseline`")
+    parser.add("--generator", BINARY, "the binary for `hulse perf`")
+    parser.add("--scale", 1.0, "multiplies the number of messages")
+    parser.add("--rounds", 2, "the first rounds warm a JVM up")
+    parser.add("--system-calls", False, "count them with strace, which distorts the other figures")
     options = parser.parse_args()
-    for case in options.cases:
-        if case == "idle":
-            compare_starts(options.baseline)
-            continue
-        with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as cleanup:
-            systems = {
-                name: cleanup.enter_context(started(name, pathlib.Path(folder, str(number)), options.baseline))
-                for number, name in enumerate(options.systems)
-            }
-            for _ in range(options.rounds):
-                first = 0.0
-                for name, system in systems.items():
-                    cost, figures = measure(system, case, options)
-                    first = first or cost
-                    print(f"{case:11}{name:11.10}{cost:8.2f} µs/msg {cost / (first or 1):5.2f}  {figures}", flush=True)
+    run_cases(options.cases, lambda case, folder: compare(case, folder, options))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,5 @@
 """Checks Hulse with the V5 client of Pulsar 5.0.1, against its broker and in a cluster with it. It needs Java 25."""
 
-import argparse
 import base64
 import contextlib
 import json
@@ -15,7 +14,7 @@ import languages
 import pulsar
 from harness import E2E, running_cluster
 from hulse import BINARY, Server, until
-from long_runs import run_cases
+from long_runs import Options, run_cases
 from proxies import Proxy
 from pulsar_support import connected
 from scalable_load import pulsar_broker, start
@@ -208,11 +207,11 @@ def mixed(java: list[str], folder: pathlib.Path) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "--only", choices=("clients", "proxied", "mixed", "replicated", "pulsar"), help="run one part instead of all"
+    parser = Options("clients pulsar-5", __doc__)
+    parser.add(
+        "--only", about="run one part instead of all", choices=("clients", "proxied", "mixed", "replicated", "pulsar")
     )
-    parser.add_argument("--checks", nargs="+", choices=CHECKS, default=CHECKS, help="what the V5 client does")
+    parser.add_list("--checks", CHECKS, "what the V5 client does")
     arguments = parser.parse_args()
     only, checks = arguments.only, arguments.checks
     parts: dict[str, Callable[[list[str], pathlib.Path], None]] = {

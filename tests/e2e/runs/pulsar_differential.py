@@ -5,7 +5,6 @@ types, seeks, unloads and admin calls. Probes then check docs/start/differences.
 needs no Pulsar: it compares a classic topic of Hulse with a scalable one that splits and merges.
 """
 
-import argparse
 import base64
 import contextlib
 import difflib
@@ -25,6 +24,7 @@ import pulsar_probes
 from driven_clients import Driver
 from harness import E2E
 from hulse import Server, until
+from long_runs import Options
 from pulsar_histories import MAX_MESSAGE_SIZE, ClassicTopic, History, KeyedTopic, ScalableTopic, create_namespaces
 from test_authentication import CLASSES, SECRET
 
@@ -195,11 +195,11 @@ def java_command():
 
 def main():
     parts = {"histories": compare_histories, "probes": compare_probes, "scalable": compare_scalable}
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("seeds", nargs="?", default="0..100", help="the range of seeds; the default is 0..100")
-    parser.add_argument("--only", choices=parts, help="run one part instead of all")
-    parser.add_argument("--jobs", type=int, default=8, help="how many histories run at once; the default is 8")
-    parser.add_argument("--recordings", type=pathlib.Path, help="keep Pulsar's histories here, and reuse them")
+    parser = Options("differential pulsar", __doc__)
+    parser.add("seeds", "0..100", "the range of seeds", nargs="?")
+    parser.add("--only", about="run one part instead of all", choices=parts)
+    parser.add("--jobs", 8, "how many histories run at once")
+    parser.add("--recordings", about="keep Pulsar's histories here, and reuse them", type=pathlib.Path)
     arguments = parser.parse_args()
     java, folder = java_command(), pathlib.Path(tempfile.mkdtemp(prefix="hulse-differential-"))
     if not all([parts[name](java, folder, arguments) for name in ([arguments.only] if arguments.only else parts)]):

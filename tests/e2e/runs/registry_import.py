@@ -5,7 +5,6 @@ the last quarter takes half as many bytes again as the first, or twice its CPU t
 from etcd, or if a translated record takes twice the CPU time that it takes with one subject.
 """
 
-import argparse
 import http.client
 import json
 import pathlib
@@ -20,7 +19,8 @@ import pulsar
 from harness import running_cluster
 from hulse import free_port
 from kafka_support import client_options
-from processes import cpu_seconds
+from long_runs import Options
+from processes import CpuMeter, cpu_seconds
 from pulsar_support import connected
 
 NAMESPACE, REGISTRY = "/admin/v2/namespaces/public/imported", "/schema-registry/public/imported"
@@ -75,17 +75,17 @@ def translate(broker: Any, kafka: str) -> float:
     with connected(broker) as app:
         reader = app.create_reader(f"persistent://{TOPIC}", pulsar.MessageId.latest, typed)
         for count in (1, RECORDS):
-            before = cpu_seconds(broker.process.pid)
+            meter = CpuMeter(broker.process.pid)
             for _ in range(count):
                 producer.produce(TOPIC, b"\0\0\0\0\x01\x54\x06tea")
             assert producer.flush(60) == 0
             assert all(reader.read_next(60_000).data() == b"\x54\x06tea" for _ in range(count))
-        return (cpu_seconds(broker.process.pid) - before) / RECORDS * 1e6
+        return meter.lap() / RECORDS * 1e6
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--subjects", type=int, default=20_000, help="at least 800")
+    parser = Options("bench registry-import", __doc__)
+    parser.add("--subjects", 20_000, "at least 800")
     quarter, costs, kafka = parser.parse_args().subjects // 4, [], f"127.0.0.1:{free_port()}"
     with tempfile.TemporaryDirectory() as folder, running_cluster(pathlib.Path(folder), zkTimeout=30_000) as running:
         broker = running.broker(metadataStoreSessionTimeoutMillis=30_000, kafkaListeners=f"PLAINTEXT://{kafka}")

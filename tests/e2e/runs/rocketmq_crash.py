@@ -1,13 +1,12 @@
 """Kills a standalone again and again under RocketMQ's Java client. No confirmed message may be lost, whether it is
 plain, delayed, transactional or retried, and none that was rolled back may arrive."""
 
-import argparse
 import pathlib
 import subprocess
 from collections.abc import Iterable, Iterator
 
 from hulse import Server, free_port
-from long_runs import evenly, kill_under_load, report, restart, run_cases
+from long_runs import Options, evenly, kill_under_load, report, restart, run_cases
 from rocketmq_support import java
 
 SETTINGS = {"messageDelayLevel": "1s", "transactionTimeOut": 1000, "transactionCheckInterval": 2000}
@@ -41,9 +40,9 @@ def run(folder: pathlib.Path, messages: int, kills: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--messages", type=int, default=100_000)
-    parser.add_argument("--kills", type=int, default=10)
+    parser = Options("soak rocketmq", __doc__)
+    parser.add("--messages", 100_000)
+    parser.add("--kills", 10)
     options = parser.parse_args()
     run_cases(["kills"], lambda _, folder: run(folder, options.messages, options.kills))
 

@@ -1,7 +1,6 @@
 """Upgrades three bookies and three brokers one by one while clients of all five protocols publish, and checks that
 every confirmed message is delivered afterwards. It prints the errors that the clients get at each step."""
 
-import argparse
 import collections
 import contextlib
 import itertools
@@ -23,6 +22,7 @@ import rocketmq_support as rocketmq
 from harness import running_cluster
 from hulse import BINARY, free_port, until
 from kafka_support import client_options, result
+from long_runs import Options
 from mqtt_support import PUBACK, Wire, publish_packet
 
 QUIET = pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull)
@@ -186,10 +186,10 @@ def upgrade(running: Any, pause: float) -> dict[str, set[bytes]]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="cargo xtask soak rolling-upgrade", description=__doc__)
-    parser.add_argument("old", metavar="PROGRAM", help="the `hulse` of the earlier release")
-    parser.add_argument("--pause", type=float, default=10, help="seconds after each server (default: %(default)s)")
-    parser.add_argument("--nodes", action="store_true", help="three secured nodes on machines instead; needs root")
+    parser = Options("soak rolling-upgrade", __doc__)
+    parser.add("old", about="the `hulse` of the earlier release", metavar="PROGRAM")
+    parser.add("--pause", 10.0, "seconds after each server")
+    parser.add("--nodes", False, "three secured nodes on machines instead; needs root")
     options = parser.parse_args()
     if options.nodes:
         with tempfile.TemporaryDirectory() as folder:

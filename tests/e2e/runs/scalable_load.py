@@ -1,8 +1,11 @@
 """Checks scalable topics under splits, merges and kills, and beside Pulsar 5.0.1. It needs Java 25."""
 
 import argparse
+import collections
 import contextlib
+import itertools
 import json
+import math
 import pathlib
 import random
 import signal
@@ -20,7 +23,9 @@ import pulsar
 from geo import OPENED
 from harness import E2E, running_cluster
 from hulse import Server, until
-from processes import cpu_seconds
+from long_runs import Options, kill_under_load, run_cases
+from measuring import in_turns, medians, standalone
+from processes import CpuMeter
 from pulsar_support import connected, service_url
 from scalable_diagnosis import diagnose
 from scalable_traffic import (
@@ -181,7 +186,7 @@ def wait_for(orders: dict[str, Order], count: int, brokers: list[cluster.Broker]
 def history(kind: str, options: argparse.Namespace) -> None:
     """A kill makes brokers deliver again what was not acknowledged, so what is stored is read once more afterwards."""
     dice, began, per_step = random.Random(options.seed), time.monotonic(), options.messages // options.changes
-    total, kills, is_mixed = per_step * options.changes, 0, kind == "mixed"
+    total, kills, is_mixed = per_step * options.changes, min(options.kills, options.changes), kind == "mixed"
     audits = ["audit", "other"] if kind == "v5" else ["audit"]
     # The Python client cannot ask for the receipt of an acknowledgement.
     followers = ["live", "receipts"] if kind == "python" else ["live"]
@@ -189,23 +194,31 @@ def history(kind: str, options: argparse.Namespace) -> None:
         create(brokers[1], "x", *followers, *audits, segments=6 if is_mixed else 2)
         with clients(kind, brokers) as (publish, consume):
             live = {name: consume(name) for name in followers}
-            for step in range(options.changes):
-                if is_mixed:
-                    give_segment(brokers[1], brokers[0])
-                publish(range(step * per_step, (step + 1) * per_step))
-                wait_for(live, step * per_step + 1, brokers, options.patience)
-                victim, survivor = brokers[kills % 3], brokers[2 if kills % 3 == 1 else 1]
-                is_fatal = kills < (step + 1) * options.kills // options.changes
-                change_at_random(survivor, "x", dice)
-                if is_fatal:
+            # The victim of each kill, and a Hulse broker that survives it.
+            roles = collections.deque([(brokers[0], brokers[1]), (brokers[1], brokers[2]), (brokers[2], brokers[1])])
+
+            def changes() -> Iterator[int]:
+                for step in range(options.changes):
                     if is_mixed:
-                        give_segment(survivor, victim)
-                    time.sleep(dice.uniform(0, 0.1))
-                    victim.kill9()
-                    kills += 1
-                    wait_for(live, (step + 1) * per_step, brokers, options.patience)
-                    start(victim)
-                    print(f"{kind}: {live['live'].count} messages, {step + 1} changes, {kills} kills", flush=True)
+                        give_segment(brokers[1], brokers[0])
+                    publish(range(step * per_step, (step + 1) * per_step))
+                    wait_for(live, step * per_step + 1, brokers, options.patience)
+                    change_at_random(roles[0][1], "x", dice)
+                    yield step + 1
+
+            def kill(number: int) -> None:
+                victim, survivor = roles[0]
+                roles.rotate(-1)
+                if is_mixed:
+                    give_segment(survivor, victim)
+                time.sleep(dice.uniform(0, 0.1))
+                victim.kill9()
+                wait_for(live, marks[number] * per_step, brokers, options.patience)
+                start(victim)
+                print(f"{kind}: {live['live'].count} messages, {marks[number]} changes, {number + 1} kills", flush=True)
+
+            marks = [math.ceil(number * options.changes / kills) for number in range(1, kills + 1)]
+            kill_under_load(changes(), marks, kill)
             wait_for(live, total, brokers, options.patience)
             stored = {name: consume(name) for name in audits}
             wait_for(stored, total, brokers, options.patience)
@@ -286,18 +299,18 @@ def batch_costs(server: Server, topic: str, kind: object) -> tuple[int, float, f
         consumer = client.subscribe(topic, "s", kind, receiver_queue_size=1000)
         options = {"batching_max_messages": 500, "batching_max_publish_delay_ms": 600_000}
         producer = producer_of(client, topic, compression_type=pulsar.CompressionType.ZSTD, **options)
-        start_s = cpu_seconds(server.process.pid)
+        meter = CpuMeter(server.process.pid)
         for number in range(records):
             record = {"order": number, "customer": dice.randrange(1000), "status": "paid", "sum": dice.randrange(9999)}
             producer.send_async(json.dumps(record).encode(), None, partition_key=f"customer-{record['customer']}")
         producer.flush()
-        stored_s = cpu_seconds(server.process.pid) - start_s
+        stored_s = meter.lap()
         size = server.get(path)["storageSize"]
-        start_s = cpu_seconds(server.process.pid)
+        meter.lap()
         for _ in range(records):
             consumer.acknowledge(consumer.receive(60_000))
         consumer.close()
-        return size, stored_s, stored_s + cpu_seconds(server.process.pid) - start_s
+        return size, stored_s, stored_s + meter.lap()
 
 
 def cost(_: str, options: argparse.Namespace) -> None:
@@ -309,20 +322,19 @@ def cost(_: str, options: argparse.Namespace) -> None:
         "by bucket": (1, key_shared),
         "by segment": (4, key_shared),
     }
-    rounds: dict[str, list[tuple[int, float, float]]] = {name: [] for name in cases}
-    with tempfile.TemporaryDirectory(prefix="hulse-scalable-") as folder:
-        server = Server(pathlib.Path(folder) / "data", settings={"scalableTopicAutoScaleEnabled": "false"}).start()
-        try:
-            for turn in range(options.rounds):
-                for index, (name, (segments, kind)) in enumerate(cases.items()):
-                    if segments:
-                        create(server, f"t{turn}-{index}", segments=segments)
-                    rounds[name].append(batch_costs(server, f"t{turn}-{index}", kind))
-        finally:
-            server.stop()
-    medians = {name: [statistics.median(column) for column in zip(*rows, strict=True)] for name, rows in rounds.items()}
-    for name, figures in medians.items():
-        size, stored, consumed = (own / classic for own, classic in zip(figures, medians["classic"], strict=True))
+    topics = (f"t{number}" for number in itertools.count())
+
+    def measure(name: str) -> tuple[int, float, float]:
+        topic, (segments, kind) = next(topics), cases[name]
+        if segments:
+            create(server, topic, segments=segments)
+        return batch_costs(server, topic, kind)
+
+    with standalone(settings={"scalableTopicAutoScaleEnabled": "false"}) as server:
+        rounds = list(in_turns(cases, options.rounds, measure))
+    typical = {name: medians(one[name] for one in rounds) for name in cases}
+    for name, figures in typical.items():
+        size, stored, consumed = (own / classic for own, classic in zip(figures, typical["classic"], strict=True))
         print(
             f"cost: {name}: {size:.2f} times the bytes ({figures[0] / 1000:.0f} kB), {stored:.2f} times the CPU"
             f" to store ({figures[1] * 1e3:.0f} ms), {consumed:.2f} to store and consume ({figures[2] * 1e3:.0f} ms)"
@@ -332,14 +344,13 @@ def cost(_: str, options: argparse.Namespace) -> None:
 def main() -> None:
     parts = {"v5": history, "python": history, "mixed": history, "sealed": sealed, "pause": pause, "sql": sql}
     parts["cost"] = cost
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=parts, help="run one check instead of all")
+    parser = Options("soak scalable", __doc__)
+    parser.add("--only", about="run one check instead of all", choices=parts)
     for name, default in ("messages", 1_000_000), ("changes", 50), ("kills", 10), ("seed", 0), ("rounds", 7):
-        parser.add_argument(f"--{name}", type=int, default=default, help="default: %(default)s")
-    parser.add_argument("--patience", type=int, default=180, help="seconds without a message before the diagnosis")
+        parser.add(f"--{name}", default)
+    parser.add("--patience", 180, "seconds without a message before the diagnosis")
     options = parser.parse_args()
-    for part in [options.only] if options.only else parts:
-        parts[part](part, options)
+    run_cases([options.only] if options.only else parts, lambda part, _: parts[part](part, options))
 
 
 if __name__ == "__main__":

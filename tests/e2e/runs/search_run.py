@@ -1,19 +1,16 @@
 """Finds the last of a million messages, and measures publishes to another topic meanwhile."""
 
-import argparse
 import concurrent.futures
-import contextlib
 import json
-import pathlib
-import statistics
-import sys
-import tempfile
 import time
 from collections.abc import Callable
 
 import pulsar
 from console_support import TOPICS
 from hulse import Server
+from long_runs import Options, exit_on_misses, report
+from measuring import p99, standalone
+from pulsar_support import connected
 
 MAX_SECONDS, MAX_RATIO = 5, 2
 
@@ -44,7 +41,7 @@ def publish_during(producer: pulsar.Producer, work: Callable[..., None], *argume
     return latencies
 
 
-def measure(server: Server, producer: pulsar.Producer, topic: str, last: int, rounds: int) -> bool:
+def measure(server: Server, producer: pulsar.Producer, topic: str, last: int, rounds: int) -> None:
     conditions = [f"key=key-{last}", f"text=PARCEL-{last}-", f"field=order.id={last}"]
     seconds: dict[str, list[float]] = {condition: [] for condition in conditions}
 
@@ -60,34 +57,26 @@ def measure(server: Server, producer: pulsar.Producer, topic: str, last: int, ro
     for condition in conditions * rounds:
         quiet += publish_during(producer, time.sleep, 1)
         busy += publish_during(producer, search, condition)
-    before, during = (statistics.quantiles(one, n=100, method="inclusive")[98] for one in (quiet, busy))
     for condition, times in seconds.items():
-        print(f"{topic}, {condition}: found among {last + 1} in at most {max(times):.2f} s")
-    print(
-        f"{topic}: publish p99 {before:.2f} ms without a search, {during:.2f} ms with one, ratio {during / before:.2f}"
-    )
-    return max(map(max, seconds.values())) <= MAX_SECONDS and during <= MAX_RATIO * before
+        line = f"{topic}, {condition}: found among {last + 1} in at most {max(times):.2f} s"
+        report(f"{line}; the limit is {MAX_SECONDS} s", max(times) <= MAX_SECONDS)
+    before, during = p99(quiet), p99(busy)
+    line = f"{topic}: publish p99 {before:.2f} ms without a search, {during:.2f} ms with one"
+    report(f"{line}, ratio {during / before:.2f}; the limit is {MAX_RATIO}", during <= MAX_RATIO * before)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--messages", type=int, default=1_000_000, help="of about 100 bytes, with and without batches")
-    parser.add_argument("--rounds", type=int, default=3, help="of a search by key, by text and by field")
-    options, passed = parser.parse_args(), []
-    with tempfile.TemporaryDirectory() as folder:
-        server = Server(pathlib.Path(folder) / "data").start()
-        try:
-            logger = pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)
-            with contextlib.closing(pulsar.Client(server.url, logger=logger)) as app:
-                other = app.create_producer("other")
-                for topic in ("batched", "unbatched"):
-                    fill(server, app, topic, options.messages)
-                    passed.append(measure(server, other, topic, options.messages - 1, options.rounds))
-        finally:
-            server.kill9()
-    print(f"The targets of {MAX_SECONDS} s and a ratio of {MAX_RATIO} are {'met' if all(passed) else 'missed'}.")
-    return 0 if all(passed) else 1
+def main() -> None:
+    parser = Options("bench search", __doc__)
+    parser.add("--messages", 1_000_000, "of about 100 bytes, with and without batches")
+    parser.add("--rounds", 3, "of a search by key, by text and by field")
+    options = parser.parse_args()
+    with standalone() as server, connected(server) as app:
+        other = app.create_producer("other")
+        for topic in ("batched", "unbatched"):
+            fill(server, app, topic, options.messages)
+            measure(server, other, topic, options.messages - 1, options.rounds)
+    exit_on_misses()
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

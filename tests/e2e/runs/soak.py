@@ -23,6 +23,7 @@ import protocol_load
 from cluster_faults import FAULTS
 from ensembles import EtcdEnsemble, ZooKeeperEnsemble
 from hulse import until
+from long_runs import Options, fault_schedule
 from namespaces import Network
 from proxies import Proxy
 from pulsar_support import service_url
@@ -169,20 +170,20 @@ def growth(samples: list[dict[str, float]]) -> list[str]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="cargo xtask soak", description=__doc__)
-    parser.add_argument("--store", choices=STORES, default="etcd")
-    parser.add_argument("--minutes", type=float, default=30, help="0 plays each fault once (default: %(default)s)")
-    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS), help="(default: all)")
-    parser.add_argument("--outage", type=float, default=90, help="seconds without the store (default: %(default)s)")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="decides the faults")
+    parser = Options("soak", __doc__)
+    parser.add("--store", "etcd", choices=STORES)
+    parser.add("--minutes", 30.0, "0 plays each fault once")
+    parser.add_list("--faults", FAULTS)
+    parser.add("--outage", 90.0, "seconds without the store")
+    parser.add("--seed", random.randrange(1 << 32), "decides the faults")
     options = parser.parse_args()
     folder = pathlib.Path(tempfile.mkdtemp(prefix="hulse-soak-"))
     print(f"seed {options.seed}; data and logs are in {folder}, and stay there if the run fails", flush=True)
     with contextlib.ExitStack() as cleanup:
         soak, samples = Soak(folder, options, cleanup), []
-        end, unplayed = time.monotonic() + options.minutes * 60, list(options.faults)
-        while unplayed or time.monotonic() < end:
-            soak.play(unplayed.pop(0) if unplayed else soak.random.choice(options.faults))
+        end = time.monotonic() + options.minutes * 60
+        for fault in fault_schedule(options.faults, options.faults, lambda: time.monotonic() < end, soak.random):
+            soak.play(fault)
             samples.append(soak.resources())
             print("   ", ", ".join(f"{name} {value:.0f}" for name, value in samples[-1].items()), flush=True)
         failures = soak.finish() + (growth(samples) if options.minutes >= MIN_MINUTES_FOR_GROWTH else [])

@@ -1,13 +1,11 @@
 """Measures SQL over topics: the rate and memory of an aggregate, a query of the last minute of a large topic that is
 partly offloaded, and the latency of another topic meanwhile. With --engine, it runs the tutorial's examples instead."""
 
-import argparse
 import contextlib
 import json
 import os
 import pathlib
 import random
-import statistics
 import struct
 import subprocess
 import tempfile
@@ -19,7 +17,8 @@ import offloading
 import sql_engines
 import sql_support
 from hulse import BINARY, Server
-from long_runs import exit_on_misses, report
+from long_runs import Options, exit_on_misses, report
+from measuring import p99
 from pulsar_support import quiet_client
 from sql_support import Producer, avro_long, avro_text, batch, record, upload
 from wasm_support import BUILD
@@ -29,7 +28,7 @@ AGGREGATE = "SELECT device, count(*) AS n, avg(pm25) AS mean, max(humidity) AS t
 LAST_MINUTE = "SELECT count(*) AS n FROM history WHERE __publish_time__ > now() - INTERVAL '1 minute'"
 
 
-def publish(producer, payload, count, times, version=None):
+def publish_at(producer, payload, count, times, version=None):
     """Publishes the same entry at each of the times."""
     for first in range(0, len(times), 16):
         window = times[first : first + 16]
@@ -46,7 +45,7 @@ def fill_readings(server, topic, rows):
         for number in range(BATCH)
     ]
     producer = Producer(server, topic)
-    publish(producer, batch(readings), BATCH, [time.time()] * (rows // BATCH), version)
+    publish_at(producer, batch(readings), BATCH, [time.time()] * (rows // BATCH), version)
     producer.close()
 
 
@@ -57,7 +56,7 @@ def fill_history(server, gigabytes):
     for day in range(10):
         producer = Producer(server, "history")
         start = now - 3600 - 86_400 * (10 - day)
-        publish(producer, payload, BATCH, [start + 86_400 * number / entries for number in range(entries)])
+        publish_at(producer, payload, BATCH, [start + 86_400 * number / entries for number in range(entries)])
         producer.close()
         topic.unload()
         if day == 4:
@@ -147,28 +146,25 @@ def measure(server, options):
             quiet += latencies(server, options.seconds / ROUNDS)
             with repeating(work):
                 busy += latencies(server, options.seconds / ROUNDS)
-        quiet, busy = (1000 * statistics.quantiles([one[column] for one in side], n=100)[98] for side in (quiet, busy))
+        quiet, busy = (1000 * p99(one[column] for one in side) for side in (quiet, busy))
         yield f"{name}: {busy:.2f} ms, and {quiet:.2f} ms without", busy <= 1.3 * quiet
 
 
 def on_one_server(options, folder):
     (folder / "cold").mkdir()
     cold = {"managedLedgerOffloadDriver": "filesystem", "fileSystemURI": f"file://{folder}/cold"}
-    server = Server(folder / "data", settings=offloading.SETTINGS | cold).start()
-    try:
+    with Server(folder / "data", settings=offloading.SETTINGS | cold).running() as server:
         yield from measure(server, options)
-    finally:
-        server.stop()
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rows", type=int, default=10_000_000, help="records of the aggregate, a multiple of 10 000")
-    parser.add_argument("--gigabytes", type=float, default=5, help="size of the topic whose last minute is queried")
-    parser.add_argument("--seconds", type=float, default=20, help="duration of each measurement of latency")
-    parser.add_argument("--profile", default="sql", help="directory of hulse-sql in target/compute; `sql` is built")
+    parser = Options("bench sql", __doc__)
+    parser.add("--rows", 10_000_000, "records of the aggregate, a multiple of 10 000")
+    parser.add("--gigabytes", 5.0, "size of the topic whose last minute is queried")
+    parser.add("--seconds", 20.0, "duration of each measurement of latency")
+    parser.add("--profile", "sql", "directory of hulse-sql in target/compute; `sql` is built")
     about = "compare the example of docs/start/iot.md for this engine with hulse sql; it needs Java and Maven"
-    parser.add_argument("--engine", action="append", choices=sql_engines.ENGINES, help=about)
+    parser.add("--engine", about=about, action="append", choices=sql_engines.ENGINES)
     options = parser.parse_args()
     if options.profile == "sql" and not pathlib.Path(BINARY).with_name("hulse-sql").exists():
         print("building hulse-sql", flush=True)

@@ -1,6 +1,5 @@
 """Offloads to SeaweedFS and reads back, with kills and with a slow and failing store."""
 
-import argparse
 import collections
 import concurrent.futures
 import contextlib
@@ -16,21 +15,15 @@ import time
 
 import wire
 from hulse import Server, until
-from long_runs import exit_on_misses, report
+from long_runs import Options, exit_on_misses, report
+from measuring import p99
 from object_stores import Gate, Seaweed
 from offloading import SETTINGS, Topic, payload, send, verify
+from processes import disk_mb
 
 MB = 1 << 20
 SIZE = 256 << 10
 PARTS = ["bulk", "slow", "faults", "large", "kills"]
-
-
-def disk_mb(server):
-    total = 0
-    for file in pathlib.Path(server.folder).rglob("*"):
-        with contextlib.suppress(FileNotFoundError):
-            total += file.stat().st_blocks * 512
-    return total / MB
 
 
 @contextlib.contextmanager
@@ -81,14 +74,14 @@ def move_and_read(topic, ledgers, entries):
     megabytes = len(numbers) * SIZE / MB
     topic.fill(numbers, SIZE, entries)
     restart(topic)
-    full, closed = disk_mb(server), len(topic.closed())
+    full, closed = disk_mb(server.folder), len(topic.closed())
     with measured(server, f"{closed} ledgers offloaded, verified and deleted from the bookies", megabytes):
         topic.offload()
         topic.await_offloaded(600)
     began, little = time.monotonic(), max(256, full / 10)
     with contextlib.suppress(AssertionError):
-        until(lambda: time.sleep(0.5) or disk_mb(server) < little, 180)
-    left = disk_mb(server)
+        until(lambda: time.sleep(0.5) or disk_mb(server.folder) < little, 180)
+    left = disk_mb(server.folder)
     report(f"disk: {full:.0f} MB before, {left:.0f} MB {time.monotonic() - began:.0f} s later", left < little)
     restart(topic)
     with measured(server, "read back byte for byte", megabytes):
@@ -175,7 +168,7 @@ def faults(topic, numbers, gate, rounds):
                 time.sleep(SIZE / (10 * MB))
             requests += bool(failing) * (gate.requests.value - before)
     phase.value = -1
-    idle, good, bad = (sorted(times)[len(times) * 99 // 100] * 1000 for _, times in sorted(results.get().items()))
+    idle, good, bad = (p99(times) * 1000 for _, times in sorted(results.get().items()))
     errors = topic.server.metric("brk_ledgeroffloader_read_offload_error_total")
     counts = f"{gate.failed.value - failed} of {requests} requests failed"
     report(f"30 % failures, 500 ms latency: {counts}, {read} messages read, {errors:.0f} failed reads", errors == 0)
@@ -236,14 +229,14 @@ def kills(server, bucket, gate, count):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--weed", default="weed", help="the program of SeaweedFS, which conda-forge has as `seaweedfs`")
-    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="slow and faults include bulk")
-    parser.add_argument("--ledgers", type=int, default=50)
-    parser.add_argument("--ledger-mb", type=int, default=103)
-    parser.add_argument("--large-mb", type=int, default=2048)
-    parser.add_argument("--rounds", type=int, default=6, help="of 12 s, in the part with faults")
-    parser.add_argument("--kills", type=int, default=200)
+    parser = Options("bench tiered-storage", __doc__)
+    parser.add("--weed", "weed", "the program of SeaweedFS, which conda-forge has as `seaweedfs`")
+    parser.add_list("--parts", PARTS, "slow and faults include bulk")
+    parser.add("--ledgers", 50)
+    parser.add("--ledger-mb", 103)
+    parser.add("--large-mb", 2048)
+    parser.add("--rounds", 6, "of 12 s, in the part with faults")
+    parser.add("--kills", 200)
     options = parser.parse_args()
     program = shutil.which(options.weed) or parser.error(f"cannot find {options.weed}: install it, or use --weed")
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:

@@ -4,17 +4,13 @@ One server changes its sampling between short turns, because two processes with 
 tracing costs.
 """
 
-import argparse
 import collections
-import pathlib
-import statistics
-import tempfile
 
 import wire
 from cliffs import frame, wait_for
-from hulse import Server
-from long_runs import exit_on_misses, report
-from processes import cpu_seconds
+from long_runs import Options, exit_on_misses, report
+from measuring import in_turns, medians, standalone
+from processes import CpuMeter
 from waiting import NUMBER, UNLIMITED, Client
 from wire import field
 
@@ -28,42 +24,38 @@ def cpu_per_message_us(client, messages, size):
     """Publishes, receives and acknowledges, with each message as an entry of its own."""
     metadata = field(1, "p") + field(2, 0) + field(3, 1)
     send = frame(wire.SEND, field(1, 1) + field(2, 0), NUMBER.pack(len(metadata)) + metadata + bytes(size))
-    portions, before = max(1, messages // IN_FLIGHT), cpu_seconds(client.server.process.pid)
+    portions, meter = max(1, messages // IN_FLIGHT), CpuMeter(client.server.process.pid)
     for _ in range(portions):
         client.producer.socket.sendall(send * IN_FLIGHT)
         wait_for(client.producer, wire.SEND_RECEIPT, IN_FLIGHT)
         list(client.receive(IN_FLIGHT))
-    return (cpu_seconds(client.server.process.pid) - before) / (portions * IN_FLIGHT) * 1e6
+    return meter.lap() / (portions * IN_FLIGHT) * 1e6
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--messages", type=int, default=4000, help="in one turn")
-    parser.add_argument("--rounds", type=int, default=300, help="in each of which every case has a turn")
-    parser.add_argument("--size", type=int, default=1024, help="bytes of a payload")
+    parser = Options("bench tracing-cost", __doc__)
+    parser.add("--messages", 4000, "in one turn")
+    parser.add("--rounds", 300, "in each of which every case has a turn")
+    parser.add("--size", 1024, "bytes of a payload")
     options = parser.parse_args()
-    rounds, spans = [], collections.Counter()
-    with tempfile.TemporaryDirectory(prefix="hulse-tracing-") as folder:
-        server = Server(pathlib.Path(folder) / "data", settings=UNLIMITED).start()
-        try:
-            client, order = Client(server, "t"), collections.deque(CASES)
-            # This only warms up.
-            cpu_per_message_us(client, 10 * options.messages, options.size)
-            for _ in range(options.rounds):
-                rounds.append({})
-                order.rotate()
-                for case in order:
-                    sampling = {"tracesPerSecond": 10, "sampleRatio": CASES[case], "exportRatio": 1}
-                    status, _ = server.call("PUT", "/admin/v2/traces/sampling", sampling)
-                    assert status < 300, status
-                    before = server.metric(SPANS)
-                    rounds[-1][case] = cpu_per_message_us(client, options.messages, options.size)
-                    spans[case] += server.metric(SPANS) - before
-        finally:
-            server.stop()
+    spans = collections.Counter()
+
+    def measure(case):
+        sampling = {"tracesPerSecond": 10, "sampleRatio": CASES[case], "exportRatio": 1}
+        status, _ = server.call("PUT", "/admin/v2/traces/sampling", sampling)
+        assert status < 300, status
+        before = server.metric(SPANS)
+        cost = cpu_per_message_us(client, options.messages, options.size)
+        spans[case] += server.metric(SPANS) - before
+        return cost
+
+    with standalone(settings=UNLIMITED) as server:
+        client = Client(server, "t")
+        # This only warms up.
+        cpu_per_message_us(client, 10 * options.messages, options.size)
+        rounds = list(in_turns(CASES, options.rounds, measure))
     for case in CASES:
-        added = statistics.median(100 * (one[case] / one["none"] - 1) for one in rounds)
-        each_us = statistics.median(one[case] for one in rounds)
+        each_us, added = medians((one[case], 100 * (one[case] / one["none"] - 1)) for one in rounds)
         line = f"{case:10} {each_us:7.2f} µs a message, {added:+5.1f} %, {spans[case]:.0f} spans"
         report(f"{line}; the limit is {MAX_PERCENT} %", added <= MAX_PERCENT)
     exit_on_misses()

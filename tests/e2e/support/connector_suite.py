@@ -17,7 +17,8 @@ import time
 
 import pulsar
 from hulse import OUTAGE_SECONDS, free_port, until
-from wasm_support import BUILD
+from processes import status_mb
+from wasm_support import BUILD, build_hulse_io
 
 # Targets use it wherever their server takes a password. It must appear in no log and no status.
 PASSWORD = "pw-4f1c9e7a2b"
@@ -28,6 +29,11 @@ PATIENCE = 180
 
 def hulse_io():
     return os.environ.get("HULSE_IO_BIN") or str(BUILD / "debug/hulse-io")
+
+
+def use_hulse_io(program):
+    """Makes all instances run this program, or a release build if it is `None`."""
+    os.environ["HULSE_IO_BIN"] = program or str(build_hulse_io())
 
 
 def all_targets():
@@ -212,8 +218,7 @@ class Instance:
         return self.log_path.read_text(errors="replace")
 
     def rss_mb(self):
-        status = pathlib.Path(f"/proc/{self.process.pid}/status").read_text()
-        return int(status.split("VmRSS:")[1].split()[0]) / 1024
+        return status_mb(self.process.pid, "VmRSS")
 
     def kill(self):
         self.process.kill()

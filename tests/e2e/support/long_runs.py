@@ -1,8 +1,10 @@
-"""What the long runs share: the loop that kills servers under load, the checker of deliveries, and the report."""
+"""What the long runs share: the options, the loops that apply faults, the checker of deliveries, and the report."""
 
+import argparse
 import dataclasses
 import itertools
 import pathlib
+import random
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -10,6 +12,28 @@ from typing import Any
 
 # The lines that were reported as missed.
 MISSES: list[str] = []
+
+
+class Options(argparse.ArgumentParser):
+    """The command line of `cargo xtask COMMAND`. The help shows the default of each option."""
+
+    def __init__(self, command: str, description: str) -> None:
+        formatter = argparse.RawDescriptionHelpFormatter
+        super().__init__(f"cargo xtask {command}", description=description, formatter_class=formatter)
+
+    def add(self, name: str, default: Any = None, about: str = "", **more: Any) -> None:
+        """Adds an option with the type of its default. With the default `False`, it takes no value."""
+        if default is False:
+            more["action"] = "store_true"
+        elif default is not None:
+            about = f"{about} (default: %(default)s)"
+            if isinstance(default, int | float):
+                more["type"] = type(default)
+        self.add_argument(name, default=default, help=about, **more)
+
+    def add_list(self, name: str, choices: Iterable[str], about: str = "") -> None:
+        """Adds an option that takes some of the choices."""
+        self.add_argument(name, nargs="+", choices=choices, default=list(choices), help=f"{about} (default: all)")
 
 
 def report(line: str, is_met: bool = True) -> bool:
@@ -55,6 +79,15 @@ def kill_under_load(load: Iterator[float], marks: Sequence[float], kill: Callabl
     assert kills == len(marks), f"the load has ended after {kills} of {len(marks)} kills"
 
 
+def fault_schedule(
+    plan: Iterable[str], choices: Sequence[str], is_loading: Callable[[], bool], dice: random.Random
+) -> Iterator[str]:
+    """Yields the faults of a load that runs by itself: all of the `plan`, and then random ones until the load ends."""
+    yield from plan
+    while is_loading():
+        yield dice.choice(choices)
+
+
 def restart(server: Any) -> None:
     server.kill9()
     server.start()
@@ -76,13 +109,19 @@ class Deliveries:
     @classmethod
     def of(cls, confirmed: Iterable[Any], seen: Sequence[Any]) -> "Deliveries":
         """Takes the numbers of the messages. Those in `seen` are in the order of their arrival."""
-        confirmed, firsts = set(confirmed), dict.fromkeys(seen)
+        # A range of millions of numbers takes no memory.
+        confirmed, firsts = confirmed if isinstance(confirmed, range) else set(confirmed), dict.fromkeys(seen)
         return cls(
-            lost=sorted(confirmed.difference(firsts)),
+            lost=sorted(number for number in confirmed if number not in firsts),
             unconfirmed=[number for number in firsts if number not in confirmed],
             reordered=[later for earlier, later in itertools.pairwise(firsts) if later < earlier],
             repeated=len(seen) - len(firsts),
         )
+
+    @property
+    def is_once_each(self) -> bool:
+        """Whether exactly the confirmed messages were delivered, each once, in any order."""
+        return not (self.lost or self.unconfirmed or self.repeated)
 
     def __str__(self) -> str:
         """Leaves the order out, which many subscriptions do not keep."""

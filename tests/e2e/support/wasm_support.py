@@ -56,3 +56,11 @@ def path_with_hulse_io(profile: str = "debug") -> str:
     folder = BUILD / profile
     assert (folder / "hulse-io").is_file(), f"{folder}/hulse-io is missing: run the tests with `cargo xtask`"
     return f"{folder}{os.pathsep}{os.environ['PATH']}"
+
+
+def build_hulse_io() -> Path:
+    """Makes the release build that the long runs measure, and returns the program."""
+    print("building hulse-io", flush=True)
+    command = ["cargo", "build", "--release", "--locked", "--target-dir", str(BUILD), "-p", "hulse-io"]
+    languages.build(command, ROOT / "compute")
+    return BUILD / "release/hulse-io"
