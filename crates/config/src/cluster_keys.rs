@@ -4,6 +4,7 @@ use bookkeeper_proto::DigestType;
 
 use super::bookie_keys::Fraction;
 use super::table::{AtLeastOne, BindAddress, Host, Optional, Parse, keys};
+use super::tls_keys::OptionalBool;
 
 /// The digest type that protects entries against corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +67,7 @@ keys! {
     "metadataStoreSessionTimeoutMillis" metadata_store_session_timeout_ms: AtLeastOne = "30000", "ms", "Metadata session timeout. If the metadata store has no contact with this broker for this long, its topics move to other brokers. The store's servers clamp the value to their own bounds.";
     "fastFailoverEnabled" fast_failover: bool = "true", "", "Take over the topics of a broker whose process has ended or stands still without waiting for its metadata session to expire. Such a broker refuses connections or leaves heartbeats unanswered, and does not restore its registration when that is deleted. Also hand all topics over while only other brokers reach the bookies.";
     "metadataStoreOperationTimeoutSeconds" metadata_store_operation_timeout_seconds: AtLeastOne = "30", "s", "Timeout for one read from or write to the metadata store.";
+    "etcdCompactionEnabled" etcd_compaction: OptionalBool = "", "", "Whether to compact the history of an etcd that is the metadata store, and to defragment it when it is full. If empty, this is done only while etcd has no keys of other programs.";
     "metadataStoreConfigPath" metadata_store_config_path: String = "", "file", "File with the TLS certificates and credentials for the metadata store: YAML for etcd, client properties for ZooKeeper.";
     "configurationStoreConfigPath" configuration_store_config_path: String = "", "file", "File with the TLS certificates and credentials for a configuration store at a separate address, in the same format as metadataStoreConfigPath.";
     "zkEnableSecurity" zk_enable_security: bool = "false", "", "Create ZooKeeper nodes with an ACL that admits only clients authenticated with the same identity as this process.";

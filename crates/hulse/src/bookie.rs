@@ -49,11 +49,13 @@ use self::folders::{Folders, Tiers};
 pub(crate) use self::folders::{cookie, has_cookie};
 pub(crate) use self::settings::{Budget, ClusterSettings, remote_config};
 pub(crate) use self::web::{HttpPorts, process_metrics};
+use crate::capacity::etcd::EtcdForecast;
+use crate::capacity::{self, DiskForecast};
 use crate::machine::{Machine, RealMachine};
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
 use crate::recovery_daemon::BookieDecommissioner;
 use crate::starting_store::Starting;
-use crate::{listeners, recovery_daemon, recovery_report, tracer};
+use crate::{listeners, recovery_daemon, recovery_report, samples, tracer};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -123,6 +125,8 @@ pub(crate) struct Running {
     pub(crate) store: Arc<dyn MetadataStore>,
     pub(crate) storage: Arc<Storage>,
     pub(crate) health: Arc<Health>,
+    pub(crate) disks: Arc<DiskForecast>,
+    pub(crate) etcd: Arc<EtcdForecast>,
 }
 
 /// The reason why the process could not start.
@@ -220,7 +224,9 @@ pub(crate) async fn serve(
     // Bind the ports before opening the storage, so that a port conflict fails before a lengthy log recovery.
     let web = web::HttpPorts::bind(keys)?;
     let mut identity = cluster_settings.identity.identity(&ThisMachine, address.port())?;
-    let store = machine.connect_store(&cluster_settings.metadata.store, &cluster_settings.connect_options).await?;
+    let (url, options) = (cluster_settings.metadata.store.clone(), cluster_settings.connect_options.clone());
+    let etcd = EtcdForecast::start(&url, &options, keys.etcd_compaction.0)?;
+    let store = machine.connect_store(&url, &options).await?;
     let checking = Starting::default();
     let store = checking.wrap(store);
     if matches!(cluster_settings.metadata.store, Address::Memory { .. }) {
@@ -276,7 +282,6 @@ pub(crate) async fn serve(
     if repairs.accept_older_store {
         mark.accept_older(&*store).await?;
     }
-    let (url, options) = (cluster_settings.metadata.store.clone(), cluster_settings.connect_options.clone());
     let reconnect: Reconnect = Box::new(move |within| {
         let url = url.clone();
         let options = ConnectOptions { connect_deadline: within, operation_timeout: within, ..options.clone() };
@@ -338,14 +343,25 @@ pub(crate) async fn serve(
     };
     drop(starting_up);
     let metrics_stats = recovery.is_some().then_some(recovery_stats);
+    let measured = Arc::downgrade(&storage);
+    let spaces = move || measured.upgrade().map_or_else(Vec::new, |storage| samples::spaces_of(&storage));
+    let disks = DiskForecast::start(keys.disk_usage_threshold.0, spaces);
+    let (of_disks, of_etcd) = (disks.clone(), [etcd.clone()]);
     let more_metrics = move || {
+        let own = [vec![of_disks.sample()], capacity::etcd::samples(&of_etcd), tracer::samples()].concat();
         let recovery = metrics_stats.iter().flat_map(|stats| recovery_daemon::families(stats));
-        recovery.chain(web::families(tracer::samples())).chain(web::process_metrics()).collect()
+        recovery.chain(web::families(own)).chain(web::process_metrics()).collect()
     };
     let peers = Arc::new(peers::RemotePeers { store: Arc::clone(&store), root: cluster.root.clone(), remote });
     let self_repair = self_repair::start(&storage, identity.id.clone(), peers.clone());
-    let running =
-        Running { id: identity.id.clone(), store: store.clone(), storage: storage.clone(), health: health.clone() };
+    let running = Running {
+        id: identity.id.clone(),
+        store: store.clone(),
+        storage: storage.clone(),
+        health: health.clone(),
+        disks,
+        etcd,
+    };
     let pages = BookieHttpContext {
         bookie: identity.id.clone(),
         removal: Arc::new(decommissioner),

@@ -32,6 +32,7 @@ use tracing::info;
 pub(crate) use self::bookies::peak_add_bytes;
 pub(crate) use self::settings::ClusterSettings;
 use self::stores::Stores;
+use crate::capacity::etcd::{self, EtcdForecast};
 use crate::frontend::{self, Deployment, Frontend, PortConfig, Ports};
 use crate::functions::FunctionsConfig;
 use crate::listeners;
@@ -91,6 +92,8 @@ pub(crate) struct InNode {
     pub(crate) narrowing: Narrowing,
     /// One more line of the ready message.
     pub(crate) banner: String,
+    /// The upkeep of the bookie's store.
+    pub(crate) etcd: Arc<EtcdForecast>,
     pub(crate) samples: Arc<dyn Fn() -> Vec<Sample> + Send + Sync>,
 }
 
@@ -191,7 +194,7 @@ pub(crate) async fn serve(
     crate::ipv6::listen_if_needed_for(&host);
     let ports = Ports::bind(keys.bind_address.0, serving, port_config)?;
     let starting = Starting::default();
-    let stores = Stores::connect(&cluster_settings, keys, machine, &starting).await?;
+    let stores = Stores::connect(&cluster_settings, keys, machine, &starting, node.is_some()).await?;
     stores.check_cluster(&cluster_settings).await?;
 
     let bookies = bookies::connect(&stores, &cluster_settings, &host, config, node, tls_to_bookies, &budget).await?;
@@ -234,7 +237,8 @@ pub(crate) async fn serve(
         name.clone_from(&cluster_settings.cluster);
     }
     let of_node = node.map(|node| node.samples.clone());
-    let samples = move || of_node.as_ref().map_or_else(Vec::new, |samples| samples());
+    let forecasts = Vec::from_iter(stores.forecasts.iter().chain(node.map(|node| &node.etcd)).cloned());
+    let samples = move || of_node.iter().flat_map(|samples| samples()).chain(etcd::samples(&forecasts)).collect();
     let running = Frontend::open(ports, deployment, serving, &budget, context, || {}, samples).await?;
     if let Some(node) = node {
         let (path, id) = (format!("{}/{}", broker::NODE_BROKERS, node.bookie.id), &running.broker.config().broker_id);

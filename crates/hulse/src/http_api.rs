@@ -74,6 +74,10 @@ impl HttpApi {
             .map(|local| sockets(keys, budget, broker, local, services.to_brokers.clone()))
             .transpose()?;
         let console = Console::new(web_console::Settings { protocols, ..self.console }, services.network);
+        let samples = Arc::new(samples);
+        if let Some(bookie) = deployment.own_bookie.clone().filter(|_| !deployment.is_standalone) {
+            console.show_own_bookie(bookie, samples.clone());
+        }
         let settings = Settings {
             authentication: self.authentication,
             broker_client: services.to_brokers.clone(),
@@ -96,7 +100,7 @@ impl HttpApi {
             stop: deployment.stop,
             is_secret: Some(hulse_config::is_secret),
         };
-        let admin = Admin::new(services.network, settings, samples)
+        let admin = Admin::new(services.network, settings, move || samples())
             .with_websockets(sockets.clone())
             .with_extension(Some(console))
             .with_extension(Some(Arc::new(admin::SchemaRegistryApi(broker.clone()))));

@@ -42,7 +42,7 @@
 // - The adapter between the ledger client and a bookie in the same process: `bookie_access`.
 // - The settings, start-up check and metrics of tiered storage: `offloading`.
 // - The simulation of whole clusters: `simulation`; what it replaces: `machine`.
-// - Metrics that are not about topics: `samples`.
+// - Metrics that are not about topics: `samples`; how long the disks and etcd will last: `capacity`.
 // - `hulse config`: `config_command`; shell completion: `completion`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -65,6 +65,7 @@ mod bookie;
 mod bookie_access;
 #[cfg(feature = "cli")]
 mod broker;
+mod capacity;
 #[cfg(feature = "cli")]
 mod cli;
 #[cfg(feature = "cli")]

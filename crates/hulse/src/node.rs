@@ -232,7 +232,7 @@ async fn serve(
 async fn serve_broker(
     settings: &Settings,
     (cluster, is_new): (String, bool),
-    bookie::Running { id, store, storage, health }: bookie::Running,
+    bookie::Running { id, store, storage, health, disks, etcd }: bookie::Running,
     machine: &dyn Machine,
     shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
@@ -241,6 +241,8 @@ async fn serve_broker(
         bookies: bookies(&store, &settings.bookie)?,
         id: id.clone(),
         settings: diagnosis::shared_settings(settings.broker.runtime()),
+        disks: disks.clone(),
+        etcd: etcd.clone(),
     };
     let answering = runtime::spawn(TaskKind::Critical("answering checks"), answerer.run());
     if is_new {
@@ -270,7 +272,7 @@ async fn serve_broker(
     let max_message_bytes = settings.broker.serving.max_message_size.0 as usize;
     let access = InProcess::new(storage.clone(), settings.budget.reads, max_message_bytes);
     let access = Arc::new(access.with_read_threads(settings.bookie.num_read_worker_threads.0 as usize));
-    let of_storage = samples::node_storage(storage);
+    let of_storage = samples::node_storage(storage, disks);
     let samples = move || {
         let mut all = of_storage();
         all.push(Sample::gauge("hulse_ledgers_awaiting_replicas", narrow_ledgers.load(Ordering::Relaxed)));
@@ -279,6 +281,7 @@ async fn serve_broker(
     let node = broker::InNode {
         cluster,
         banner: joining::banner(&*store, &id).await,
+        etcd,
         bookie: LocalBookie { id, access },
         narrowing: settings.narrowing,
         samples: Arc::new(samples),

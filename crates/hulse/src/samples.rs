@@ -10,6 +10,8 @@ use disk::Disk;
 use runtime::clock::since_start;
 use telemetry::{Sample, Window};
 
+use crate::capacity::DiskForecast;
+
 /// Returns the connection metrics of a Pulsar listener. `host` is the advertised host of this broker.
 pub(crate) fn connections(stats: &pulsar_listener::PulsarListenerStats, host: &str) -> Vec<Sample> {
     // Pulsar exports these as gauges, even the ones that only increase.
@@ -58,17 +60,30 @@ pub(crate) fn embedded_bookie(
     let space = |disk: &Arc<dyn Disk>| {
         Some(DiskSpace { total: disk.total_bytes().ok()?, usable: disk.available_bytes().ok()? })
     };
-    storage(bookie, move |_| disks.iter().filter_map(space).collect())
+    // The forecast must not keep the directories locked after the server has stopped.
+    let measured = Vec::from_iter(disks.iter().map(Arc::downgrade));
+    let forecast =
+        DiskForecast::start(1.0, move || measured.iter().filter_map(|disk| space(&disk.upgrade()?)).collect());
+    storage(bookie, forecast, move |_| disks.iter().filter_map(space).collect())
 }
 
 /// Returns the same metrics for the bookie of a node.
-pub(crate) fn node_storage(bookie: Arc<Storage>) -> impl Fn() -> Vec<Sample> + Send + Sync {
-    storage(bookie, |bookie| bookie.state().folders.iter().filter_map(|folder| folder.space).collect())
+pub(crate) fn node_storage(
+    bookie: Arc<Storage>,
+    forecast: Arc<DiskForecast>,
+) -> impl Fn() -> Vec<Sample> + Send + Sync {
+    storage(bookie, forecast, spaces_of)
+}
+
+/// Returns the space of each directory at its last check.
+pub(crate) fn spaces_of(bookie: &Storage) -> Vec<DiskSpace> {
+    bookie.state().folders.iter().filter_map(|folder| folder.space).collect()
 }
 
 /// The latency is that of the slowest disk, and the usage that of the fullest.
 fn storage(
     bookie: Arc<Storage>,
+    forecast: Arc<DiskForecast>,
     spaces: impl Fn(&Storage) -> Vec<DiskSpace> + Send + Sync,
 ) -> impl Fn() -> Vec<Sample> + Send + Sync {
     let logs = Vec::from_iter(bookie.logs().into_iter().map(|log| (log, Window::default())));
@@ -91,6 +106,7 @@ fn storage(
         if let Some(value) = spaces(&bookie).into_iter().map(|space| space.used_share() * 100.0).reduce(f64::max) {
             all.push(Sample { value, ..Sample::gauge("bookie_ledger_dir_data_usage", 0) });
         }
+        all.push(forecast.sample());
         all
     }
 }

@@ -392,6 +392,51 @@ groups:
         labels: { severity: critical }
         annotations: *disk
 
+      # The forecasts go by the growth of the last hour. Sizes also rise for hours between two deletions.
+      - alert: HulseDiskFullSoon
+        expr: min by (cluster, instance) (hulse_disk_seconds_until_full) < 604800
+        for: 6h
+        labels: { severity: warning }
+        annotations: &disk-time
+          summary: A disk of {{ $labels.instance }} will be full in {{ $value | humanizeDuration }} at the present rate.
+          description: >-
+            It then accepts no more entries. Drain backlogs, shorten retention, offload to tiered storage, or add disks
+            or bookies.
+      - alert: HulseDiskFullSoon
+        expr: min by (cluster, instance) (hulse_disk_seconds_until_full) < 86400
+        for: 30m
+        labels: { severity: critical }
+        annotations: *disk-time
+
+      - alert: HulseMetadataStoreFilling
+        expr: max by (cluster) (100 * hulse_metadata_store_used_bytes / hulse_metadata_store_quota_bytes) > 75
+        for: 1h
+        labels: { severity: warning }
+        annotations: &store
+          summary: etcd has used {{ $value | printf "%.0f" }} % of its quota.
+          description: &store-remedy >-
+            A full etcd refuses writes, and no server can start. If the log says that Hulse does not compact its
+            history, set `etcdCompactionEnabled=true`, or run etcd with `--auto-compaction-retention=15m`. Otherwise
+            raise its `--quota-backend-bytes`.
+      - alert: HulseMetadataStoreFilling
+        expr: max by (cluster) (100 * hulse_metadata_store_used_bytes / hulse_metadata_store_quota_bytes) > 90
+        for: 5m
+        labels: { severity: critical }
+        annotations: *store
+
+      - alert: HulseMetadataStoreFullSoon
+        expr: min by (cluster) (hulse_metadata_store_seconds_until_full) < 2592000
+        for: 2h
+        labels: { severity: warning }
+        annotations: &store-time
+          summary: etcd will be full in {{ $value | humanizeDuration }} at the present rate.
+          description: *store-remedy
+      - alert: HulseMetadataStoreFullSoon
+        expr: min by (cluster) (hulse_metadata_store_seconds_until_full) < 259200
+        for: 15m
+        labels: { severity: critical }
+        annotations: *store-time
+
       # The metric counts the ledgers that the auditor has marked, not those that still wait for their copies.
       - alert: HulseLedgersUnderReplicated
         expr: sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])) > 0

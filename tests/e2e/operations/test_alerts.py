@@ -80,6 +80,14 @@ def disks(*percents):
     return [series(f"bookie_ledger_dir__disk{index}_usage", percent) for index, percent in enumerate(percents)]
 
 
+def lasting(what, days):
+    return [series(f"hulse_{what}_seconds_until_full", int(days * 86400))]
+
+
+def store(percent):
+    return [series("hulse_metadata_store_used_bytes", percent), series("hulse_metadata_store_quota_bytes", 100)]
+
+
 def brokers(*megabytes, standalone=False):
     found = [series("pulsar_broker_throughput_in", each * 10**6, instance=n) for n, each in enumerate(megabytes)]
     return found + [series("hulse_lb_leader", 0, instance=n) for n in range(len(megabytes)) if not standalone]
@@ -210,6 +218,13 @@ CASES = {
         ([series("hulse_log_read_only", 0)], QUIET),
     ],
     "HulseBookieDiskFilling": [(disks(91, 92), BOTH), (disks(10, 76), WARNING), (disks(74, 74), QUIET)],
+    "HulseDiskFullSoon": [(lasting("disk", 0.9), BOTH), (lasting("disk", 6), WARNING), (lasting("disk", 8), QUIET)],
+    "HulseMetadataStoreFilling": [(store(91), BOTH), (store(76), WARNING), (store(74), QUIET)],
+    "HulseMetadataStoreFullSoon": [
+        (lasting("metadata_store", 2), BOTH),
+        (lasting("metadata_store", 29), WARNING),
+        (lasting("metadata_store", 31), QUIET),
+    ],
     "HulseLedgersUnderReplicated": [
         ([series("auditor_NUM_UNDER_REPLICATED_LEDGERS", growing(1))], BOTH),
         ([series("auditor_NUM_UNDER_REPLICATED_LEDGERS", "0x400 7x20")], WARNING),

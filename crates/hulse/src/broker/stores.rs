@@ -19,6 +19,7 @@ use thiserror::Error;
 
 use super::outages::{COPY_WITH_ABSENCE, REMEMBERED};
 use super::settings::ClusterSettings;
+use crate::capacity::etcd::EtcdForecast;
 use crate::machine::Machine;
 use crate::starting_store::Starting;
 
@@ -32,6 +33,8 @@ pub(super) struct Stores {
     pub(super) bookkeeper: Arc<dyn MetadataStore>,
     /// The same store as `bookkeeper`, which reports when it has gone back in time.
     pub(super) checked: Arc<CheckedStore>,
+    /// The upkeep of each store, except that of a node's bookie.
+    pub(super) forecasts: Vec<Arc<EtcdForecast>>,
 }
 
 /// The reason why the broker cannot join its cluster.
@@ -62,6 +65,7 @@ impl Stores {
         keys: &Keys,
         machine: &dyn Machine,
         starting: &Starting,
+        is_node: bool,
     ) -> Result<Stores, StoresError> {
         let options = ConnectOptions {
             session_timeout: Duration::from_millis(u64::from(keys.metadata_store_session_timeout_ms.0)),
@@ -71,6 +75,7 @@ impl Stores {
             ..ConnectOptions::default()
         };
         let mut open: Vec<(Address, Arc<dyn MetadataStore>)> = Vec::new();
+        let mut forecasts = Vec::new();
         let own = keys.metadata_store_config_path.as_str();
         // BookKeeper's store has no key for a configuration file, so it uses that of the metadata store if both are of
         // the same kind.
@@ -88,9 +93,11 @@ impl Stores {
             if open.iter().all(|(known, _)| known != address) {
                 let options =
                     ConnectOptions { config_path: (!file.is_empty()).then(|| file.into()), ..options.clone() };
-                let store = machine.connect_store(address, &options).await;
-                let store = store.map_err(|source| StoresError::Connect { address: address.clone(), source })?;
-                open.push((address.clone(), store));
+                let failed = |source| StoresError::Connect { address: address.clone(), source };
+                if !is_node || *address != cluster_settings.bookkeeper.store {
+                    forecasts.push(EtcdForecast::start(address, &options, keys.etcd_compaction.0).map_err(failed)?);
+                }
+                open.push((address.clone(), machine.connect_store(address, &options).await.map_err(failed)?));
             }
         }
         let of = |address: &Address| {
@@ -111,7 +118,7 @@ impl Stores {
         };
         let bookkeeper =
             LastKnownStore::start(of(&cluster_settings.bookkeeper.store), &[(&root.available(), COPY_WITH_ABSENCE)]);
-        Ok(Stores { all: LastKnownStore::start(all, REMEMBERED), configuration, bookkeeper, checked })
+        Ok(Stores { all: LastKnownStore::start(all, REMEMBERED), configuration, bookkeeper, checked, forecasts })
     }
 
     pub(super) async fn check_cluster(&self, cluster_settings: &ClusterSettings) -> Result<(), StoresError> {

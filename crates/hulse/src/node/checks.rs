@@ -22,6 +22,8 @@ use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::capacity::DiskForecast;
+use crate::capacity::etcd::{EtcdForecast, Outlook};
 use crate::process::AnyError;
 
 /// Each child has a random name, and a list of [`Target`] as JSON.
@@ -84,6 +86,11 @@ pub(super) struct Report {
     /// When the node saw the question, in Unix milliseconds.
     pub(super) clock_ms: u64,
     pub(super) disk_used_percent: Option<u8>,
+    /// The time until the first disk is full. `None` if none is known to grow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) disk_seconds_left: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) etcd: Option<Outlook>,
     /// The settings that must be the same on all nodes.
     pub(super) settings: BTreeMap<String, String>,
     pub(super) failures: Vec<(Target, Failure)>,
@@ -95,6 +102,8 @@ pub(super) struct Answerer {
     pub(super) bookies: RemoteBookies,
     pub(super) id: BookieId,
     pub(super) settings: BTreeMap<String, String>,
+    pub(super) disks: Arc<DiskForecast>,
+    pub(super) etcd: Arc<EtcdForecast>,
 }
 
 impl Member {
@@ -203,6 +212,8 @@ impl Answerer {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             clock_ms,
             disk_used_percent: disk.ok().flatten(),
+            disk_seconds_left: self.disks.time_left().map(|left| left.as_secs()),
+            etcd: self.etcd.outlook(),
             settings: self.settings.clone(),
             failures: targets
                 .into_iter()
@@ -261,6 +272,9 @@ mod tests {
     #[test]
     fn golden_report() {
         let golden = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"settings":{"k":"v"},"failures":[[{"node":"a","address":"a:1","expects":{"greeting":9}},"unresolved"],[{"node":"b","address":"b:1","expects":"bookie"},{"stranger":"10.0.0.1:1"}],[{"node":"b","address":"b:2","expects":"nothing"},{"unconnected":["10.0.0.1:2","timed out"]}]]}"#;
-        assert_eq!(serde_json::to_string(&serde_json::from_str::<Report>(golden).unwrap()).unwrap(), golden);
+        let with_forecasts = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"diskSecondsLeft":9,"etcd":{"usedBytes":1,"quotaBytes":2,"secondsLeft":3,"historyKept":"why"},"settings":{},"failures":[]}"#;
+        for golden in [golden, with_forecasts] {
+            assert_eq!(serde_json::to_string(&serde_json::from_str::<Report>(golden).unwrap()).unwrap(), golden);
+        }
     }
 }

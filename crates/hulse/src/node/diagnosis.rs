@@ -1,11 +1,14 @@
 //! Turns what the nodes report into the findings of `hulse node status`. It does no I/O.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use auto_recovery::fragments::Presence;
 use bookkeeper_proto::BookieId;
 
 use super::checks::{Member, Report};
+use crate::capacity::etcd::Outlook;
+use crate::capacity::roughly;
 
 /// With different values of these keys, what happens to a topic depends on the node that owns it. None is a secret.
 const SHARED_KEYS: &str = "authenticationEnabled authenticationProviders authorizationEnabled superUserRoles proxyRoles
@@ -22,6 +25,9 @@ const SHARED_KEYS: &str = "authenticationEnabled authenticationProviders authori
 const LISTENER_KEYS: [&str; 4] = ["kafkaListeners", "mqttListeners", "amqpListeners", "rocketmqListeners"];
 
 const NEARLY_FULL_PERCENT: u8 = 90;
+
+/// A disk that lasts for less than this is a problem.
+const SOON: Duration = Duration::from_secs(7 * 86_400);
 
 /// This is more than the time that a node may take to see a question.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 10_000;
@@ -65,6 +71,8 @@ pub(super) fn findings(members: &[Member], reports: &Reports) -> Vec<Finding> {
         }
         if let Some(used @ NEARLY_FULL_PERCENT..) = report.and_then(|report| report.disk_used_percent) {
             add(format!("the disk of {id} is {used} % full"), "Enlarge it, add a node, or shorten the retention");
+        } else if let Some(left) = report.and_then(disk_time_left).filter(|left| *left < SOON) {
+            add(disk_forecast(id, left), "Enlarge it, add a node, or shorten the retention");
         }
         if member.presence == Presence::ReadOnly {
             add(
@@ -79,6 +87,9 @@ pub(super) fn findings(members: &[Member], reports: &Reports) -> Vec<Finding> {
             let addresses = Vec::from_iter(failures.iter().map(|(target, _)| &*target.address)).join(", ");
             add(format!("{id} cannot reach {} at {addresses}: {failure}", target.node), failure.remedy());
         }
+    }
+    if let Some(etcd) = etcd_outlook(reports).filter(|etcd| etcd.is_alarming()) {
+        add(etcd.summary(), &etcd.remedy());
     }
     if let Some(values) = differences(reports, |report| Some(&report.release)) {
         add(format!("the releases differ: {values}"), "Finish the upgrade, one node at a time");
@@ -101,6 +112,28 @@ pub(super) fn findings(members: &[Member], reports: &Reports) -> Vec<Finding> {
         add("the cluster does not survive the loss of a node".to_owned(), "Run at least three nodes");
     }
     found
+}
+
+/// Says how long the disks and the metadata store will last.
+pub(super) fn forecasts(reports: &Reports) -> Vec<String> {
+    let first = reports.iter().filter_map(|(id, report)| Some((disk_time_left(report)?, id))).min();
+    let disks = first.map_or("no growth of a disk has been measured".to_owned(), |(left, id)| disk_forecast(id, left));
+    [(!reports.is_empty()).then_some(disks), etcd_outlook(reports).map(Outlook::summary)]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+fn disk_time_left(report: &Report) -> Option<Duration> {
+    report.disk_seconds_left.map(Duration::from_secs)
+}
+
+fn disk_forecast(id: &BookieId, left: Duration) -> String {
+    format!("the disk of {id} will be full in {} at the present rate", roughly(left))
+}
+
+fn etcd_outlook(reports: &Reports) -> Option<&Outlook> {
+    reports.values().filter_map(|report| report.etcd.as_ref()).min_by_key(|etcd| etcd.rank())
 }
 
 fn of_absent(members: &[Member]) -> Option<Finding> {
@@ -156,6 +189,20 @@ mod tests {
         check(|_, report| report.release = "2".into(), &["the releases differ: `1` on a, b; `2` on c"]);
         check(|_, report| report.clock_ms = 60_000, &["the clock of c is 60 s ahead of that of a"]);
         check(|_, report| report.disk_used_percent = Some(93), &["the disk of c is 93 % full"]);
+        let days = |count: u64| Some(count * 86_400);
+        check(|_, report| report.disk_seconds_left = days(8), &[]);
+        check(
+            |_, report| report.disk_seconds_left = days(6),
+            &["the disk of c will be full in 6 days at the present rate"],
+        );
+        let etcd = |seconds_left| {
+            Some(Outlook { used_bytes: 1 << 29, quota_bytes: 1 << 31, seconds_left, history_kept: None })
+        };
+        check(|_, report| report.etcd = etcd(days(31)), &[]);
+        check(
+            |_, report| report.etcd = etcd(days(24)),
+            &["etcd has used 25 % of its 2048 MB, and will be full in 24 days at the present rate"],
+        );
         check(|member, _| member.presence = Presence::Gone, &["down: c"]);
         check(|member, _| member.presence = Presence::ReadOnly, &["c takes no new entries"]);
         check(

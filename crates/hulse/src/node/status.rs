@@ -162,6 +162,9 @@ impl Status {
         if reports.len() > 1 && reports.values().all(|report| report.failures.is_empty()) {
             cli_tools::print_line(&format!("{} nodes have answered, and each reaches all that are up", reports.len()));
         }
+        for line in diagnosis::forecasts(&reports) {
+            cli_tools::print_line(&cli_tools::escape_value(&line));
+        }
         print_findings(found, cli_tools::print_line);
         Ok(())
     }

@@ -35,6 +35,9 @@ const SUMMARIES = {
   HulseTooFewWritableBookies: (missing) => `A new ledger lacks ${plural(missing, "writable bookie")}`,
   HulseStandaloneReadOnly: () => "Accepts no messages: the disk is full or failing",
   HulseBookieDiskFilling: (used) => `A disk is ${count(used)} % full`,
+  HulseDiskFullSoon: (minusSeconds) => `A disk will be full in ${duration(-minusSeconds)} at the present rate`,
+  HulseMetadataStoreFilling: (used) => `etcd has used ${count(used)} % of its quota`,
+  HulseMetadataStoreFullSoon: (minusSeconds) => `etcd will be full in ${duration(-minusSeconds)} at the present rate`,
   HulseLedgersUnderReplicated: (ledgers) => `${plural(ledgers, "ledger")} with too few copies`,
   HulseReplicationDelayed: (seconds) => `The remote cluster is ${duration(seconds)} behind`,
   HulseReplicationDisconnected: () => "Cannot send to the remote cluster",
@@ -64,6 +67,7 @@ function cause({ name, topic, subscription, remoteCluster, bookie, broker, tenan
   if (group !== undefined) return [link(`${group} on ${shortName(topic)}`, "group", { tenant, group }), stall && muted(diagnoseLag({ stall }).title)];
   if (subscription !== undefined) return link(`${subscription} on ${shortName(topic)}`, "subscription", { topic, name: subscription });
   if (topic) return [topicLink(topic), remoteCluster && ` to ${remoteCluster}`];
+  if (name.startsWith("HulseMetadataStore")) return link("Metadata store", "bookies");
   if (!broker) return link(bookie ?? "Bookies", "bookies");
   return name === "HulseServerDown" ? link(broker, "brokers") : link("Slow publishes", "traces", { tab: "notable" });
 }

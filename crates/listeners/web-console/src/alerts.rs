@@ -22,7 +22,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::rules::OpenAlerts;
-use crate::bookie_figures::{self, Figures};
+use crate::bookie_figures::{self, Figures, StoreFigures};
 use crate::{Console, topic_list};
 
 /// All callers get the same report for this long, so that more of them cause no more work.
@@ -79,7 +79,7 @@ impl Report {
             in_time(broker.check_metadata()),
             ping_other_brokers(admin),
             in_time(bookie_figures::states_of_all(admin)),
-            bookie_figures::figures_of_running(admin),
+            bookie_figures::figures_of_running(admin, caller),
             in_time(bookie_figures::under_replicated_ledgers(admin)),
         );
         let (mut report, own) = (Self { alerts: of_topics?, ..Self::default() }, &broker.config().broker_id);
@@ -103,6 +103,10 @@ impl Report {
         }
         let lacking = report.answered("The list of under-replicated ledgers", lacking).unwrap_or(0);
         report.alerts.judge(&rules::UNDER_REPLICATED, lacking as f64, &[]);
+        if let Some(store) = StoreFigures::of(&admin.samples()) {
+            report.alerts.judge(&rules::STORE, store.usage_percent, &[]);
+            report.alerts.judge_time_left(&rules::STORE_TIME, store.seconds_left, &[]);
+        }
         Ok(report)
     }
 
@@ -127,6 +131,7 @@ impl Report {
             }
             self.unanswered.extend(now.error.clone().map(|error| (format!("Bookie {id}"), error)));
             alerts.judge(&rules::DISK, now.disk_usage_percent.unwrap_or(0.0), &labels);
+            alerts.judge_time_left(&rules::DISK_TIME, now.disk_seconds_left, &labels);
             let Some((age, before)) = earlier.and_then(|(age, all)| Some((age, all.get(id)?))) else { continue };
             for (rule, p99_ms, requests) in [
                 (rules::JOURNAL_SYNC, now.journal_sync_p99_ms, now.adds.zip(before.adds)),
@@ -177,6 +182,10 @@ mod tests {
             &["BookieNotWritable warning b", "ServerDown critical c", "TooFewWritableBookies critical"],
         );
         check(&two, Figures { disk_usage_percent: Some(76.0), ..idle() }, &["BookieDiskFilling warning a"]);
+        let lasting = |days: f64| Figures { disk_seconds_left: Some(days * 86_400.0), ..idle() };
+        check(&two, lasting(8.0), &[]);
+        check(&two, lasting(6.0), &["DiskFullSoon warning a"]);
+        check(&two, lasting(0.0), &["DiskFullSoon critical a"]);
         let slow =
             |adds| Figures { adds: Some(adds), add_p99_ms: Some(501.0), journal_sync_p99_ms: Some(21.0), ..idle() };
         check(&two, slow(109.0), &[]);

@@ -1,17 +1,26 @@
 //! The state and the main figures of each bookie, for the web console. Pulsar does not have these endpoints.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use admin::reply::{self, Answer};
 use admin::{Admin, NODE_LIMITS, Routes, get, in_time};
-use authorization::Permission;
+use authorization::{Caller, Permission};
+use axum::Extension;
 use axum::extract::State;
 use broker::api::ErrorChain;
 use broker::{BrokerError, BrokerErrorKind};
 use futures_util::future::join_all;
+use network::Question;
 use serde::Serialize;
 use serde_json::json;
-use telemetry::Page;
+use telemetry::{Page, Sample};
+
+use crate::{Console, INSPECTOR};
+
+/// The question for the metrics of a node's bookie, and the time for its answer.
+pub(crate) const VERB: &str = "bookie";
+const PATIENCE: Duration = Duration::from_secs(3);
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -24,6 +33,8 @@ pub(crate) fn routes() -> Routes {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Figures {
     pub(crate) disk_usage_percent: Option<f64>,
+    /// `None` if no disk is known to grow.
+    pub(crate) disk_seconds_left: Option<f64>,
     pub(crate) journal_sync_p99_ms: Option<f64>,
     /// Why the bookie's metrics cannot be read.
     pub(crate) error: Option<String>,
@@ -40,13 +51,32 @@ pub(crate) struct Figures {
     pub(crate) is_log_read_only: bool,
 }
 
+/// How full etcd is, as this broker sees it.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct StoreFigures {
+    pub(crate) usage_percent: f64,
+    /// `None` if it is not known to grow.
+    pub(crate) seconds_left: Option<f64>,
+}
+
 async fn states(State(admin): State<Admin>) -> Answer {
     reply::json(states_of_all(&admin).await?)
 }
 
-async fn figures(State(admin): State<Admin>) -> Answer {
-    let (bookies, lacking) = (figures_of_running(&admin).await?, under_replicated_ledgers(&admin).await?);
-    reply::json(json!({ "bookies": bookies, "underReplicatedLedgers": lacking }))
+async fn figures(State(admin): State<Admin>, Extension(caller): Extension<Caller>) -> Answer {
+    let (bookies, lacking) = (figures_of_running(&admin, &caller).await?, under_replicated_ledgers(&admin).await?);
+    let store = StoreFigures::of(&admin.samples());
+    reply::json(json!({ "bookies": bookies, "underReplicatedLedgers": lacking, "metadataStore": store }))
+}
+
+/// Returns the id of the bookie in this process, with a page of its metrics.
+pub(crate) fn own_page(console: &Console) -> Option<(&str, String)> {
+    let ((id, samples), mut page) = (console.own_bookie.get()?, Page::default());
+    let mut samples = samples();
+    samples.retain(|sample| ["bookie_", "hulse_disk_"].iter().any(|start| sample.name.starts_with(start)));
+    page.samples(&samples);
+    Some((id, page.text().to_owned()))
 }
 
 /// Returns `writable`, `readOnly` or `down` for each bookie that has joined the cluster, and `running` for that of a
@@ -66,7 +96,10 @@ pub(crate) async fn states_of_all(admin: &Admin) -> Result<BTreeMap<String, &'st
 }
 
 /// Reads the metrics page of each running bookie, because bookies of Hulse and of BookKeeper both have one.
-pub(crate) async fn figures_of_running(admin: &Admin) -> Result<BTreeMap<String, Figures>, BrokerError> {
+pub(crate) async fn figures_of_running(
+    admin: &Admin,
+    caller: &Caller,
+) -> Result<BTreeMap<String, Figures>, BrokerError> {
     if let [own] = &admin.settings().bookies[..] {
         let mut page = Page::default();
         page.samples(&admin.samples());
@@ -78,7 +111,22 @@ pub(crate) async fn figures_of_running(admin: &Admin) -> Result<BTreeMap<String,
         let figures = in_time(ask(admin, &id)).await.unwrap_or_else(failed);
         (id, figures)
     });
-    Ok(join_all(asking).await.into_iter().collect())
+    let (figures, of_nodes) = tokio::join!(join_all(asking), pages_of_nodes(Console::of(admin), caller));
+    let mut figures = BTreeMap::from_iter(figures);
+    for (id, page) in of_nodes {
+        if let Some(failed) = figures.get_mut(&id).filter(|figures| figures.error.is_some()) {
+            *failed = Figures::of(&page);
+        }
+    }
+    Ok(figures)
+}
+
+/// In a cluster of nodes, asks each broker for the metrics of its bookie.
+async fn pages_of_nodes(console: &Console, caller: &Caller) -> Vec<(String, String)> {
+    match console.own_bookie.get() {
+        Some(_) => console.network.inspect_all(&Question::new(INSPECTOR, VERB, caller), PATIENCE).await.given,
+        None => Vec::new(),
+    }
 }
 
 /// A standalone server has no auditor that would mark any.
@@ -101,6 +149,18 @@ async fn ask(admin: &Admin, id: &str) -> Result<Figures, BrokerError> {
     }
 }
 
+impl StoreFigures {
+    /// Returns `None` for another store than etcd.
+    pub(crate) fn of(samples: &[Sample]) -> Option<Self> {
+        let value = |name: &str| samples.iter().find(|sample| sample.name == name).map(|sample| sample.value);
+        Some(Self {
+            usage_percent: 100.0 * value("hulse_metadata_store_used_bytes")?
+                / value("hulse_metadata_store_quota_bytes")?,
+            seconds_left: value("hulse_metadata_store_seconds_until_full").filter(|seconds| seconds.is_finite()),
+        })
+    }
+}
+
 impl Figures {
     /// Finds the figures on a metrics page. Lines that cannot be read are skipped.
     fn of(page: &str) -> Self {
@@ -118,6 +178,7 @@ impl Figures {
         let p99 = |name| of_successes(name, "quantile=\"0.99\"");
         Self {
             disk_usage_percent: highest(&|name, _| name.starts_with("bookie_ledger_dir_") && name.ends_with("_usage")),
+            disk_seconds_left: highest(&|name, _| name == "hulse_disk_seconds_until_full"),
             journal_sync_p99_ms: p99("bookie_journal_JOURNAL_SYNC"),
             error: None,
             add_p99_ms: p99("bookkeeper_server_ADD_ENTRY_REQUEST"),

@@ -46,7 +46,7 @@ mod tests;
 mod tokens;
 mod topic_list;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use admin::reply::Refusal;
 use admin::{Admin, Extension, Routes};
@@ -67,6 +67,9 @@ pub use self::tokens::{CannotIssueTokens, TokenIssuing};
 
 const INSPECTOR: &str = "console";
 
+/// Reads the metrics of this process that are not about topics.
+pub type Samples = Arc<dyn Fn() -> Vec<telemetry::Sample> + Send + Sync>;
+
 /// The web console of one broker. Mount it with [`Admin::with_extension`].
 pub struct Console {
     settings: Settings,
@@ -77,6 +80,8 @@ pub struct Console {
     topic_snapshots: topic_list::SharedSnapshots,
     alerts: alerts::SharedReport,
     history: activity::History,
+    /// The id of the bookie in this process, and the metrics that include its own.
+    own_bookie: OnceLock<(String, Samples)>,
 }
 
 /// The settings of the console. Each field names its configuration key.
@@ -116,10 +121,16 @@ impl Console {
             topic_snapshots: Default::default(),
             alerts: Default::default(),
             history: Default::default(),
+            own_bookie: OnceLock::new(),
         });
         network.add_inspector(INSPECTOR, &console);
         runtime::spawn(runtime::TaskKind::Job("history of the console"), activity::record(Arc::downgrade(&console)));
         console
+    }
+
+    /// Lets all consoles show the figures of a node's bookie, which usually has no admin port.
+    pub fn show_own_bookie(&self, id: String, samples: Samples) {
+        self.own_bookie.get_or_init(|| (id, samples));
     }
 
     fn of(admin: &Admin) -> &Self {
@@ -140,6 +151,7 @@ impl Inspector for Console {
                 browsing::READ => return json_answer(&browsing::read(gateway.broker(), question).await?),
                 activity::BACKLOGS => activity::own_backlogs(gateway.broker(), question).await?,
                 activity::HISTORY => return json_answer(&activity::own_history(&self, question).await?),
+                bookie_figures::VERB => return json_answer(&bookie_figures::own_page(&self)),
                 topic_list::VERB => return topic_list::answer(&self, question).await,
                 _ => return Err(question.unknown()),
             })

@@ -13,6 +13,7 @@
 //! - To change the retry logic, start in `remote`.
 //! - To change certificates and credentials, start in `zookeeper::config`, `zookeeper::tunnel` and `etcd::config`.
 //! - To change the size limit of a ZooKeeper node, start in `zookeeper::sizes`.
+//! - To change when etcd's history is compacted, start in `etcd::upkeep`.
 //! - To change how a lost response or session is handled, start in `requests` and `session` of `zookeeper` or `etcd`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -29,3 +30,4 @@ mod security;
 mod zookeeper;
 
 pub use connect::{connect, connect_server};
+pub use etcd::upkeep::{EtcdUpkeep, EtcdUsage, History};

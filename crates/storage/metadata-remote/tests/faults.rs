@@ -157,6 +157,27 @@ fn a_watch_whose_revision_is_compacted_starts_over() {
     }));
 }
 
+#[test]
+#[ignore = "needs etcd and ZooKeeper; `cargo xtask test` runs it"]
+fn a_deletion_at_the_compacted_revision_is_not_missed_silently() {
+    let server = Server::start(crate::Kind::Etcd);
+    run(crate::within(async {
+        let remote = Remote::new(&server, "").await;
+        let others = connect(&server.address(), &options()).await.unwrap();
+        let mut watch = remote.store().watch("/a");
+        others.put("/a", value("x"), Expected::Absent).await.unwrap();
+        wait_for_event(&mut watch, "/a").await;
+        remote.proxy.set(NetworkCondition::Cut);
+        others.delete("/a", Expected::Any).await.unwrap();
+        // A new etcd is at revision 1.
+        compact(&server, 3);
+        remote.proxy.set(NetworkCondition::Healthy);
+        others.put("/a", value("y"), Expected::Absent).await.unwrap();
+        assert_eq!(watch.next().await, Some(Event::Resync));
+        assert_eq!(watch.next().await, Some(Event::Created { path: "/a".into() }));
+    }));
+}
+
 /// Compacts etcd's history up to `revision` through its JSON gateway.
 fn compact(server: &Server, revision: i64) {
     let body = format!(r#"{{"revision":"{revision}","physical":true}}"#);

@@ -13,6 +13,7 @@ mod scale;
 mod secured;
 mod servers;
 mod unanswered;
+mod upkeep;
 
 use std::sync::Arc;
 use std::time::Duration;

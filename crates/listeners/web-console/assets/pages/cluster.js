@@ -2,7 +2,7 @@
 
 import { get, getIfAvailable, namespacePath, request, segment } from "../api.js";
 import { ask } from "../dialog.js";
-import { count, dateTime, plural, rate } from "../format.js";
+import { count, dateTime, duration, plural, rate } from "../format.js";
 import { badge, card, changeButton, changeColumn, empty, h, heading, href, link, muted, notice, number, row, table, text, tiles } from "../ui.js";
 import { BOOKIE_STATES, stateButton } from "./bookie.js";
 
@@ -132,11 +132,16 @@ export async function bookies(view) {
         text("Group", (id) => placed.get(id)?.group ?? "–"),
         figure("Disk used", "diskUsagePercent", (percent) =>
           row(h("meter", { value: percent, max: 100, low: 75, high: 90, optimum: 0, "aria-hidden": "true" }), `${count(percent)} %`)),
+        figure("Full in", "diskSecondsLeft", duration),
         figure("Journal fsync p99", "journalSyncP99Ms", (ms) => (ms > 0 ? `${ms.toFixed(ms < 10 ? 2 : 0)} ms` : "idle")),
         ...(Object.keys(states).some(isInCluster) ? changeColumn((id) => isInCluster(id) &&
           row(stateButton(id, states[id]), changeButton("Decommission…", () => (location.hash = href("bookie", { id }))))) : []),
       ], [...new Set([...Object.keys(states), ...placed.keys()])].sort(), empty("No bookie is registered", "Bookies store the messages of a cluster.", "hulse bookie")),
       unanswered.map(([id, { error }]) => muted(`${id} gave no figures: ${error}`))]),
+      figures.metadataStore && card("Metadata store", tiles({
+        "Quota used": `${count(figures.metadataStore.usagePercent)} %`,
+        "Full in": figures.metadataStore.secondsLeft === null ? "–" : duration(figures.metadataStore.secondsLeft),
+      })),
     ];
   })];
 }

@@ -13,11 +13,13 @@ const MAX_CASES: usize = 5;
 const MIN_SAMPLES_PER_MINUTE: f64 = 100.0;
 
 const GIB: f64 = (1u64 << 30) as f64;
+const DAY: f64 = 86_400.0;
 
 /// The threshold of a severity that a rule does not have.
 const NEVER: f64 = f64::INFINITY;
 
-/// An alert is open while its figure is above a threshold. The figure of a condition is 1 if it holds.
+/// An alert is open while its figure is above a threshold. The figure of a condition is 1 if it holds. That of a
+/// time left is negative, so that the highest figure is the worst here too.
 pub(super) struct Rule {
     name: &'static str,
     warning: f64,
@@ -53,6 +55,9 @@ rules! {
     TOO_FEW_WRITABLE "HulseTooFewWritableBookies" NEVER, 0.0;
     STANDALONE_READ_ONLY "HulseStandaloneReadOnly" NEVER, 0.0;
     DISK "HulseBookieDiskFilling" 75.0, 90.0;
+    DISK_TIME "HulseDiskFullSoon" -7.0 * DAY, -DAY;
+    STORE "HulseMetadataStoreFilling" 75.0, 90.0;
+    STORE_TIME "HulseMetadataStoreFullSoon" -30.0 * DAY, -3.0 * DAY;
     UNDER_REPLICATED "HulseLedgersUnderReplicated" 0.0, NEVER;
     REPLICATION_DELAY "HulseReplicationDelayed" 60.0, 600.0;
     REPLICATION_CUT "HulseReplicationDisconnected" NEVER, 0.0;
@@ -99,6 +104,11 @@ impl OpenAlerts {
             cases.worst.insert(rank, Case { severity: severity.to_owned(), value, labels });
             cases.worst.truncate(MAX_CASES);
         }
+    }
+
+    /// Opens an alert if fewer seconds are left than the rule allows. `None` means that there is no end.
+    pub(super) fn judge_time_left(&mut self, rule: &Rule, seconds: Option<f64>, labels: &[(&'static str, &str)]) {
+        self.judge(rule, -seconds.unwrap_or(NEVER), labels);
     }
 
     /// Adds the alerts of another broker.
@@ -194,7 +204,8 @@ mod tests {
                 // A broker does not know for how long ledgers have been under-replicated.
                 let needs_history = rule.name == UNDER_REPLICATED.name && severity == "critical";
                 assert_eq!(found.is_some() && !needs_history, threshold != NEVER, "{} {severity}", rule.name);
-                let is_same = |text: &str| threshold == 0.0 || text.contains(&format!("> {threshold}\n"));
+                let end = format!("{} {}\n", if threshold < 0.0 { '<' } else { '>' }, threshold.abs());
+                let is_same = |text: &str| threshold == 0.0 || text.contains(&end);
                 assert!(needs_history || found.is_none_or(is_same), "{} {severity}", rule.name);
             }
         }

@@ -40,7 +40,9 @@ pub(super) async fn follow(etcd: Etcd, prefix: String, watchers: Arc<Watchers>, 
 
 /// Starts one stream and publishes its changes until it ends.
 async fn follow_stream(etcd: &Etcd, prefix: &str, watchers: &Watchers, progress: &mut Progress) -> Result<(), Status> {
-    let mut responses = etcd.watch(prefix, progress.next).await?;
+    // Before 3.4.34 and 3.5.16, a compaction drops the deletions of its own revision, and a watch that starts there is not
+    // told. One that starts a revision earlier is.
+    let mut responses = etcd.watch(prefix, (progress.next - 1).max(1)).await?;
     while let Some(response) = responses.message().await? {
         if progress.on_response(response, watchers).is_break() {
             break;
@@ -63,7 +65,7 @@ impl Progress {
         if response.canceled {
             if response.compact_revision > 0 {
                 // etcd has compacted the earlier revisions, including changes that this watch missed.
-                self.next = response.compact_revision.max(self.next);
+                self.next = (response.compact_revision + 1).max(self.next);
                 watchers.publish(&[Event::Resync]);
             }
             return ControlFlow::Break(());
@@ -72,7 +74,7 @@ impl Progress {
         if response.events.is_empty() && !response.created && self.held.is_empty() {
             self.next = self.next.max(response.header.map_or(0, |header| header.revision) + 1);
         }
-        self.held.extend(response.events);
+        self.held.extend(response.events.into_iter().filter(|change| revision(change) >= self.next));
         let unfinished = self.held.last().map(revision).filter(|_| response.fragment);
         let complete = self.held.partition_point(|change| Some(revision(change)) != unfinished);
         for together in self.held[..complete].chunk_by(|one, other| revision(one) == revision(other)) {

@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
+use metadata::{BadConfig, ConnectOptions};
 use tls::{ClientSettings, Identity};
 
-use crate::security::Login;
+use crate::security::{self, Login};
 
 /// The content of the file that `metadataStoreConfigPath` names.
 #[derive(Debug, Default)]
@@ -18,6 +19,11 @@ pub(super) struct Config {
 }
 
 impl Config {
+    /// Reads the file that the options name, if any.
+    pub(super) fn read(options: &ConnectOptions) -> Result<Config, BadConfig> {
+        options.config_path.as_deref().map_or_else(|| Ok(Config::default()), |path| security::read(path, Config::parse))
+    }
+
     /// Parses the file. Only one `name: value` pair per line is supported, which is all that Pulsar's file uses.
     pub(super) fn parse(bytes: &[u8]) -> Result<Config, String> {
         let mut config = Config::default();

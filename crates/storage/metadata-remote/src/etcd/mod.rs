@@ -10,6 +10,7 @@
 //!
 //! `wire` has the gRPC calls and `members` their connections, `session` keeps the lease alive, `changes` runs
 //! the watch, and `requests` translates store operations to etcd transactions, which `batching` combines under load.
+//! `upkeep` keeps the server's history from filling it.
 //!
 //! **Differences from Pulsar on etcd.** Missing parents are written as empty keys in the transaction that adds their
 //! child. Pulsar does that only on ZooKeeper, but the keys do not disturb it, because it finds children by prefix. An
@@ -27,6 +28,7 @@ pub(crate) mod config;
 mod members;
 mod requests;
 mod session;
+pub(crate) mod upkeep;
 mod wire;
 
 use std::sync::Arc;

@@ -19,7 +19,7 @@ use super::wire::proto::request_op::Request as Op;
 use super::wire::proto::{
     Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
-use super::wire::{self, Failure, found_key, inner, key, nested, when};
+use super::wire::{self, Failure, NO_SPACE, found_key, inner, key, nested, when};
 use crate::remote::InFlight;
 
 /// Delay before a request is sent again.
@@ -34,9 +34,6 @@ const DEFAULT_MAX_REQUEST_BYTES: usize = 1_572_864;
 
 /// An empty key. Writing it cancels the writes that have been sent and not yet applied.
 const BARRIER: &str = "/hulse-write-barrier";
-
-const NO_SPACE: &str = "etcd answered `database space exceeded`; compact and defragment it or raise its \
-                        `--quota-backend-bytes`, and then run `etcdctl alarm disarm`";
 
 /// One store operation with its deadline.
 pub(super) struct Request<'a> {

@@ -16,10 +16,9 @@ use super::changes;
 use super::config::Config;
 use super::members::Members;
 use super::wire::proto::{RangeRequest, ResponseHeader};
-use super::wire::{Etcd, below, describe};
+use super::wire::{Etcd, Failure, NO_SPACE, below, describe};
 use crate::on_demand::OnDemand;
 use crate::remote::{Attempts, BACKOFF, InFlightLimit, NoSession, first_session, log_interruption};
-use crate::security;
 
 /// Timeout for revoking the lease on close. After that, the lease is left to expire.
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
@@ -70,8 +69,7 @@ impl EtcdSession {
         endpoints: &[String],
         options: &ConnectOptions,
     ) -> Result<(EtcdSession, i64), ConnectError> {
-        let config = options.config_path.as_deref().map(|path| security::read(path, Config::parse));
-        let config = config.transpose()?.unwrap_or_default();
+        let config = Config::read(options)?;
         let etcd_session = EtcdSession {
             etcd: Etcd::new(Members::new(endpoints, &config)?, config.login),
             endpoints: endpoints.join(","),
@@ -95,6 +93,7 @@ impl EtcdSession {
                 Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument => {
                     NoSession::Permanent(ConnectError::Refused { reason: status.message().to_owned() })
                 }
+                _ if Failure::of(&status) == Failure::NoSpace => NoSession::Temporary(NO_SPACE.to_owned()),
                 _ => NoSession::Temporary(describe(&status)),
             })
         };

@@ -38,6 +38,10 @@ use proto::{
 const PROBE_EVERY: Duration = Duration::from_millis(500);
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
+pub(super) const NO_SPACE: &str = "etcd answered `database space exceeded`; run `etcdctl compact --physical REVISION` \
+    with the revision in `etcdctl endpoint status -w fields`, then `etcdctl defrag --cluster`, and then \
+    `etcdctl alarm disarm`. If it stays full, raise its `--quota-backend-bytes`";
+
 /// A connection to any of several etcd servers, established and re-established on demand. Clones share it.
 #[derive(Clone)]
 pub(super) struct Etcd {
@@ -123,7 +127,7 @@ impl Etcd {
 
     /// Makes a unary call. A call that is rejected because of its token had no effect, and is retried once with a new
     /// token.
-    async fn unary<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Status>
+    pub(super) async fn unary<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Status>
     where
         Q: prost::Message + Clone + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,

@@ -1,0 +1,129 @@
+//! Forecasts how long the disks will last at their present rate of growth. [`etcd`] does that for the metadata store.
+
+#[cfg(feature = "cli")]
+pub(crate) mod etcd;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bookie::DiskSpace;
+use parking_lot::Mutex;
+use rate_limit::aligned_pause;
+use runtime::TaskKind;
+use runtime::clock::since_start;
+use telemetry::Sample;
+
+/// The present rate is that of this much time.
+const WINDOW: Duration = Duration::from_secs(3600);
+
+/// Measurements over less time than this make a forecast only if they show a quarter of the free space being used up.
+const SHORTEST_WINDOW: Duration = Duration::from_secs(600);
+
+const DISK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The forecast for the disks of a bookie.
+#[derive(Default)]
+pub(crate) struct DiskForecast(Mutex<Option<Duration>>);
+
+/// The recent sizes of something that can become full.
+#[derive(Default)]
+struct Trend {
+    /// The time and the used bytes of each measurement, the oldest first.
+    sizes: VecDeque<(Duration, u64)>,
+}
+
+impl DiskForecast {
+    /// Measures the disks until the forecast is dropped. A disk counts as full when `full_share` of it is used.
+    pub(crate) fn start(full_share: f64, spaces: impl Fn() -> Vec<DiskSpace> + Send + 'static) -> Arc<DiskForecast> {
+        let forecast = Arc::<DiskForecast>::default();
+        let (weak, mut trends) = (Arc::downgrade(&forecast), Vec::new());
+        runtime::spawn(TaskKind::Job("forecasting the disks"), async move {
+            loop {
+                tokio::time::sleep(aligned_pause(DISK_INTERVAL, since_start())).await;
+                let Some(forecast) = weak.upgrade() else { return };
+                let spaces = spaces();
+                if trends.len() != spaces.len() {
+                    trends = Vec::from_iter(spaces.iter().map(|_| Trend::default()));
+                }
+                let left = trends.iter_mut().zip(spaces).filter_map(|(trend, DiskSpace { total, usable })| {
+                    trend.time_left(since_start(), total.saturating_sub(usable), (total as f64 * full_share) as u64)
+                });
+                *forecast.0.lock() = left.min();
+            }
+        });
+        forecast
+    }
+
+    /// Returns the time until the first disk is full, or `None` if none is known to grow.
+    pub(crate) fn time_left(&self) -> Option<Duration> {
+        *self.0.lock()
+    }
+
+    pub(crate) fn sample(&self) -> Sample {
+        seconds_sample("hulse_disk_seconds_until_full", self.time_left())
+    }
+}
+
+impl Trend {
+    /// Records a measurement, and returns the time until `limit_bytes` are used. `None` means that no growth is known.
+    ///
+    /// The rate is taken between the lowest sizes of the two halves of the window, so that what is written and soon
+    /// freed again does not count.
+    fn time_left(&mut self, now: Duration, used_bytes: u64, limit_bytes: u64) -> Option<Duration> {
+        while self.sizes.pop_front_if(|(at, _)| now - *at > WINDOW).is_some() {}
+        self.sizes.push_back((now, used_bytes));
+        let free_bytes = limit_bytes.saturating_sub(used_bytes);
+        if free_bytes == 0 {
+            return Some(Duration::ZERO);
+        }
+        let (first, middle) = (self.sizes[0].0, self.sizes.len() / 2);
+        let lowest = |half: std::ops::Range<usize>| self.sizes.range(half).map(|(_, bytes)| *bytes).min();
+        let grown_bytes = lowest(middle..self.sizes.len())?.saturating_sub(lowest(0..middle)?);
+        let is_known = now - first >= SHORTEST_WINDOW || grown_bytes > free_bytes / 4;
+        let seconds = (self.sizes[middle].0 - first).as_secs_f64() * free_bytes as f64 / grown_bytes as f64;
+        // Without growth, the quotient is not finite.
+        Duration::try_from_secs_f64(seconds).ok().filter(|_| is_known)
+    }
+}
+
+/// Words a time for an operator, who needs no precision.
+pub(crate) fn roughly(time: Duration) -> String {
+    match time.as_secs() {
+        seconds @ ..120 => format!("{seconds} seconds"),
+        seconds @ ..7200 => format!("{} minutes", seconds / 60),
+        seconds @ ..172_800 => format!("{} hours", seconds / 3600),
+        seconds @ ..63_072_000 => format!("{} days", seconds / 86_400),
+        seconds => format!("{} years", seconds / 31_536_000),
+    }
+}
+
+fn seconds_sample(name: &'static str, time: Option<Duration>) -> Sample {
+    Sample { value: time.map_or(f64::INFINITY, |time| time.as_secs() as f64), ..Sample::gauge(name, 0) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Measures once a minute, and returns the minutes left until 10 000 bytes are used.
+    fn forecast(minutes: u64, size_at: impl Fn(u64) -> u64) -> Option<u64> {
+        let (mut trend, mut left) = (Trend::default(), None);
+        for minute in 0..=minutes {
+            left = trend.time_left(Duration::from_secs(60 * minute), size_at(minute), 10_000);
+        }
+        left.map(|time| time.as_secs() / 60)
+    }
+
+    #[test]
+    fn only_lasting_growth_makes_a_forecast() {
+        assert_eq!(forecast(100, |minute| 10 * minute), Some(900));
+        assert_eq!(forecast(100, |minute| 10 * minute + 300 * (minute % 5)), Some(900), "growth below a sawtooth");
+        assert_eq!(forecast(100, |minute| 300 * (minute % 15)), None, "a sawtooth");
+        assert_eq!(forecast(100, |minute| 5000 - minute), None);
+        assert_eq!(forecast(100, |minute| 100 * minute.min(30)), None, "growth that has ended");
+        assert_eq!(forecast(9, |minute| 10 * minute), None, "too early to tell");
+        assert_eq!(forecast(4, |minute| 1000 * minute), Some(6), "too fast to wait");
+        assert_eq!(forecast(0, |_| 10_000), Some(0));
+    }
+}
