@@ -7,9 +7,11 @@
 //! A page never changes. A write creates its new pages, replaces the head by compare-and-set, and then deletes the
 //! pages that it has replaced, so the node's version fences former owners in both forms.
 //!
-//! `format` has the bytes, `tree` the reading and changing of pages, and `writing` the choice between the forms.
+//! `format` has the bytes, `tree` the reading and changing of pages, and `writing` the choice between the forms. With
+//! `pacing`, a long list does not block its thread.
 
 pub(crate) mod format;
+pub(crate) mod pacing;
 mod tree;
 pub(crate) mod writing;
 
@@ -128,7 +130,7 @@ async fn read_covering(
     loop {
         let Some(node) = store.get(&path).await.map_err(metadata_error)? else { return Ok(None) };
         let head = Head::of_node(&node.value).map_err(format_error)?.map(Arc::new);
-        let (value, pages) = match &head {
+        let (value, pages): (Bytes, _) = match &head {
             None => (uncompressed(&node.value).map_err(format_error)?.into_owned().into(), BTreeSet::new()),
             Some(head) => {
                 match Box::pin(tree.get_or_insert_with(|| Pages::new(store, name)).read(head, &range)).await {
@@ -141,7 +143,8 @@ async fn read_covering(
             }
         };
         drop(tree);
-        let info = ManagedLedgerInfo::decode(Bytes::clone(&value)).map_err(|error| format_error(error.into()))?;
+        let mut info = ManagedLedgerInfo::default();
+        pacing::in_parts(&value, |part| info.merge(part)).await.map_err(|error| format_error(error.into()))?;
         return Ok(Some(StoredList { stat: node.stat, info, value, node: node.value, head, pages }));
     }
 }

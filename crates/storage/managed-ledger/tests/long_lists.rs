@@ -21,7 +21,7 @@ use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::fixture::{Driver, Fixture, NAME, block_on};
+use crate::fixture::{Driver, Fixture, NAME, block_on, count_pauses};
 
 const NODE: &str = "/managed-ledgers/public/default/persistent/t";
 
@@ -162,6 +162,23 @@ fn rollovers_write_about_as_much_with_100_000_ledgers_as_with_2000() {
         *topic.fixture.store.written_bytes.lock() / 500
     });
     assert!(written_bytes.iter().all(|bytes| *bytes < 8000), "{written_bytes:?}");
+}
+
+#[test]
+fn each_pass_over_a_long_list_yields_to_other_topics() {
+    // Opening decodes the pages and the list, looks for unknown fields, builds and encodes the list, splits it in its old
+    // and its new form, and compares these.
+    for (ledgers, passes) in [(900, 0), (1024 + 64 * 100, 8)] {
+        let mut topic = Topic::open(limited(1, 15_728));
+        topic.add(1);
+        let older = ManagedLedgerInfo { ledger_info: (-ledgers..0).map(closed).collect(), ..Default::default() };
+        let value = [&older.encode_to_vec(), &stored(&topic.fixture).value[..]].concat().into();
+        block_on(stored_list::write(&*topic.fixture.store, NAME, value, Expected::Any)).unwrap();
+        let now = Now { unix_ms: 1 << 40, monotonic_ms: 0, monotonic_us: 0 };
+        let options = OpenOptions { owner: 1, create_if_missing: false, config: None, properties: Vec::new(), now };
+        let (opened, pauses) = count_pauses(ManagedLedger::open(&topic.fixture.context, NAME, options));
+        assert_eq!((opened.unwrap().stats().entries, (pauses + 50) / 100), (ledgers as u64 + 1, passes));
+    }
 }
 
 #[test]

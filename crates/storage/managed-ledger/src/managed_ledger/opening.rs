@@ -2,6 +2,7 @@
 //! cursors. This module also deletes managed ledgers.
 
 use std::borrow::Cow;
+use std::convert::Infallible;
 
 use bookkeeper_proto::LedgersRoot;
 use bytes::Bytes;
@@ -30,6 +31,7 @@ use crate::offload::deletions::{self, Deletion};
 use crate::offload::{StoreSettings, WRITTEN_BY};
 use crate::source::LedgerLocations;
 use crate::stored_list::format::LEDGER_FIELD;
+use crate::stored_list::pacing::{in_parts, pace};
 use crate::stored_list::writing::{Content, Written};
 use crate::stored_list::{self, StoredList, path_of};
 use crate::task::{self, Context, remove};
@@ -180,7 +182,12 @@ impl ManagedLedger {
         let (mut info, unknown, version, created_ms) = match node {
             Some(node) => {
                 let info = node.info;
-                let unknown = MANAGED_LEDGER_INFO.unknown(&node.value);
+                let mut unknown = Vec::new();
+                let collect = |part: &[u8]| {
+                    unknown.extend(MANAGED_LEDGER_INFO.unknown(part));
+                    Ok::<(), Infallible>(())
+                };
+                let Ok(()) = in_parts(&node.value, collect).await;
                 let created_ms = creation::created_ms(&info, &node.stat, options.now.unix_ms);
                 (info, unknown, Expected::Version(node.stat.version), created_ms)
             }
@@ -210,6 +217,7 @@ impl ManagedLedger {
         let count = info.ledger_info.len();
         let newest = info.ledger_info.iter().map(|ledger| LedgerId(ledger.ledger_id)).max();
         for (index, ledger_info) in info.ledger_info.drain(..).enumerate() {
+            pace(index).await;
             let ledger = LedgerId(ledger_info.ledger_id);
             let is_closed = ledger_info.timestamp.unwrap_or(0) > 0 && ledger_info.entries.is_some();
             let is_offloaded = ledger_info.offload_context.as_ref().is_some_and(|offload| offload.is_offloaded());
@@ -360,7 +368,8 @@ impl ManagedLedger {
             opened.ledger_list.insert(appender.ledger(), LedgerSummary::default());
         }
         // Write the node even for a terminated topic, because the new version fences earlier owners.
-        let put = opened.list_put(Content::Whole { value: opened.whole_value(), before }, version);
+        let value = opened.whole_value().await;
+        let put = opened.list_put(Content::Whole { value, before }, version);
         match put.run(&*context.metadata).await {
             Ok(Written { stat, head }) => (opened.info_version, opened.head) = (stat.version, head),
             Err(source) => {
@@ -386,10 +395,13 @@ impl ManagedLedger {
     }
 
     /// Encodes the node one ledger at a time, because a copy of a long offloaded list takes many times its encoded size.
-    fn whole_value(&self) -> Bytes {
+    async fn whole_value(&self) -> Bytes {
         let mut value = Vec::new();
-        for (ledger, summary) in self.ledger_list.iter().filter(|(ledger, _)| !self.borrows(*ledger)) {
-            prost::encoding::message::encode(LEDGER_FIELD, &summary.to_info(ledger), &mut value);
+        for (index, (ledger, summary)) in self.ledger_list.iter().enumerate() {
+            if !self.borrows(ledger) {
+                prost::encoding::message::encode(LEDGER_FIELD, &summary.to_info(ledger), &mut value);
+            }
+            pace(index).await;
         }
         value.extend(self.info_of(Vec::new(), self.terminated).encode_to_vec());
         MANAGED_LEDGER_INFO.with_unknown(value, &self.unknown).into()

@@ -13,6 +13,7 @@ use prost::Message;
 
 use super::PAGES_ROOT;
 use super::format::{Head, Item, Page, PageId, digest, join};
+use super::pacing::pace;
 use crate::formats::{CompressionType, NodeCompression, decode_node};
 use crate::task;
 
@@ -129,9 +130,15 @@ impl<'a> Pages<'a> {
 
     async fn load(&mut self, pages: &[PageId]) -> Result<(), MetadataError> {
         let missing: Vec<PageId> = pages.iter().copied().filter(|id| !self.loaded.contains_key(id)).collect();
+        let mut count = 0;
         for batch in missing.chunks(CONCURRENCY) {
             for (id, items) in batch.iter().zip(join_all(batch.iter().map(|id| self.get(*id))).await) {
-                self.loaded.insert(*id, items?);
+                let items = items?;
+                for _ in &items {
+                    count += 1;
+                    pace(count).await;
+                }
+                self.loaded.insert(*id, items);
             }
         }
         Ok(())

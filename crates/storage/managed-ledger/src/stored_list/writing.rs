@@ -9,6 +9,7 @@ use ledger::ErrorChain;
 use metadata::{Expected, MetadataError, MetadataStore, Stat};
 
 use super::format::{Head, PageId, digest, split};
+use super::pacing::{in_parts, pace};
 use super::tree::{Change, Pages, as_damage, damage};
 use super::{PAGES_ROOT, path_of};
 use crate::config::ListConfig;
@@ -116,7 +117,7 @@ impl ListPut {
     ) -> Result<Written, MetadataError> {
         let path = path_of(&self.name);
         let undecodable = |error| damage(format!("cannot decode the list for `{path}`: {}", ErrorChain(&error)));
-        let (mut base, changes) = self.plan().map_err(undecodable)?;
+        let (mut base, changes) = self.plan().await.map_err(undecodable)?;
         if let Content::Whole { before: Some((_, in_use)), .. } = &self.content {
             unused.retain(|id| !in_use.contains(id));
         }
@@ -151,9 +152,9 @@ impl ListPut {
     }
 
     /// Returns the head to start from, and the changes of its ledgers.
-    fn plan(&self) -> Result<(Head, Vec<Change>), FormatError> {
+    async fn plan(&self) -> Result<(Head, Vec<Change>), FormatError> {
         let (Content::Whole { value, .. } | Content::Changes { value, .. }) = &self.content;
-        let (mut ledgers, rest) = split(&uncompressed(value)?.into_owned().into())?;
+        let (mut ledgers, rest) = split_paced(&uncompressed(value)?.into_owned().into()).await?;
         let new = || Head { page_bytes: MAX_PAGE_BYTES, refused_ledgers: u64::MAX, ..Head::default() };
         let mut head = Head { rest, ..self.head.as_deref().cloned().unwrap_or_else(new) };
         head.page_bytes = head.page_bytes.min(self.config.max_node_bytes.unwrap_or(u32::MAX)).max(MIN_PAGE_BYTES);
@@ -166,8 +167,13 @@ impl ListPut {
                 removed.clone()
             }
             Content::Whole { before: Some((before, _)), .. } if self.head.is_some() => {
-                let (mut before, _) = split(before)?;
-                ledgers.retain(|ledger, info| before.remove(ledger).as_ref() != Some(info));
+                let (mut before, _) = split_paced(before).await?;
+                for (index, (ledger, info)) in std::mem::take(&mut ledgers).into_iter().enumerate() {
+                    if before.remove(&ledger).as_ref() != Some(&info) {
+                        ledgers.insert(ledger, info);
+                    }
+                    pace(index).await;
+                }
                 before.into_keys().collect()
             }
             Content::Whole { .. } => {
@@ -185,6 +191,19 @@ impl ListPut {
         let node = store.get(&path_of(&self.name)).await?;
         Ok(self.expected == node.map_or(Expected::Absent, |node| Expected::Version(node.stat.version)))
     }
+}
+
+/// Works like [`split`], with pauses.
+async fn split_paced(info: &Bytes) -> Result<(BTreeMap<i64, Bytes>, Bytes), FormatError> {
+    let (mut ledgers, mut rest) = (BTreeMap::new(), Vec::new());
+    let add = |part: &[u8]| {
+        split(&info.slice_ref(part)).map(|(some, other)| {
+            ledgers.extend(some);
+            rest.extend_from_slice(&other);
+        })
+    };
+    in_parts(info, add).await?;
+    Ok((ledgers, rest.into()))
 }
 
 /// Fails with [`MetadataError::TooLarge`] unless the store accepts a value of this size. It changes nothing.
