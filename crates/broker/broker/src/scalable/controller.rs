@@ -226,9 +226,7 @@ impl ScalableTopics {
             Step::Open { children, parents } => self.open_children(topic, &children, &parents).await?,
             Step::Seal(segments) => {
                 // The producers of one parent would otherwise wait while another is being loaded.
-                for segment in &segments {
-                    self.prepare_seal(&segment.topic(topic)).await?;
-                }
+                self.prepare_seal(topic, &segments).await?;
                 let sealing = Vec::from_iter(segments.iter().map(|segment| self.seal_segment(segment.topic(topic))));
                 try_join_all(sealing).await?;
             }

@@ -24,6 +24,9 @@ const CONCURRENT_CREATIONS: usize = 16;
 const RESEND_CHECKS: u32 = 1600;
 const RESEND_INTERVAL: Duration = Duration::from_millis(50);
 
+/// A wait that ends within this many checks is not logged.
+const SILENT_RESEND_CHECKS: u32 = 20;
+
 /// The statistics that tell a backlog.
 pub(super) const COUNTS_ONLY: StatsDetail =
     StatsDetail { publishers: false, consumers: false, backlog_size: false, earliest_time: false };
@@ -100,17 +103,37 @@ impl ScalableTopics {
         self.unless_removed(segment, deleted).await.map(drop)
     }
 
-    /// Loads a segment, and gives its producers time to resend what has no receipt. The V5 client would send that to
+    /// Loads segments, and gives their producers time to resend what has no receipt. The V5 client would send that to
     /// the children under new sequence ids, where it does not look like duplicates.
-    pub(super) async fn prepare_seal(&self, segment: &TopicName) -> Result<(), BrokerError> {
-        for _ in 0..RESEND_CHECKS {
-            let stats = self.unless_removed(segment, self.host.stats(segment, COUNTS_ONLY).await).await?;
-            if stats.is_none_or(|stats| !stats.awaits_resends) {
+    ///
+    /// That time begins when a segment is loaded, so all are loaded before the wait for the first.
+    pub(super) async fn prepare_seal(&self, topic: &TopicName, segments: &[Segment]) -> Result<(), BrokerError> {
+        let mut waiting = Vec::new();
+        for segment in segments {
+            if self.awaits_resends(&segment.topic(topic)).await? {
+                waiting.push(segment.topic(topic));
+            }
+        }
+        for check in 0..RESEND_CHECKS {
+            while let Some(segment) = waiting.last()
+                && !self.awaits_resends(segment).await?
+            {
+                waiting.pop();
+            }
+            if waiting.is_empty() {
                 break;
+            }
+            if check == SILENT_RESEND_CHECKS {
+                tracing::info!(%topic, segments = waiting.len(), "the change of the layout waits up to 80 seconds for producers to resend their unconfirmed messages");
             }
             tokio::time::sleep(RESEND_INTERVAL).await;
         }
         Ok(())
+    }
+
+    async fn awaits_resends(&self, segment: &TopicName) -> Result<bool, BrokerError> {
+        let stats = self.unless_removed(segment, self.host.stats(segment, COUNTS_ONLY).await).await?;
+        Ok(stats.is_some_and(|stats| stats.awaits_resends))
     }
 
     pub(super) async fn seal_segment(&self, segment: TopicName) -> Result<(), BrokerError> {
