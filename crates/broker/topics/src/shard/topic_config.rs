@@ -6,7 +6,9 @@ use broker_types::{EffectivePolicies, Namespace, is_coordinator_log};
 use ledger::placement::Groups;
 use managed_ledger::{ManagedLedgerConfig, Now, Retention, quorums_of_policy};
 use policies::Effective;
+use policies::events::CHANGE_EVENTS;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
+use transactions::formats::snapshots::SNAPSHOTS;
 
 use super::{Shard, ShardRuntime, TopicSlot, topics_of_namespace};
 use crate::cleaning::ledger_limits;
@@ -51,7 +53,9 @@ impl<G: ShardRuntime> Shard<G> {
             let retention = Retention::default();
             return Arc::new(ManagedLedgerConfig { adds_entry_metadata: false, retention, ..(*config).clone() });
         }
-        if broker_types::is_system_log(name) {
+        // These are tables, whose readers all begin with the compacted ledger.
+        let is_table = || [CHANGE_EVENTS, SNAPSHOTS].contains(&name.partitioned_topic().local_name());
+        if broker_types::is_system_log(name) || broker_types::is_system(name) && is_table() {
             // Only what has been compacted is trimmed.
             let (retention, required_cursor) = (Retention::default(), Some("__compaction"));
             return Arc::new(ManagedLedgerConfig { retention, required_cursor, ..(*config).clone() });
