@@ -1,5 +1,7 @@
 //! Endpoints for subscriptions, their cursor positions, and access to individual messages.
 
+mod holders;
+
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,6 +34,7 @@ pub(crate) fn routes() -> Routes {
     let (expiry, peeking) = (Permission::Topic(Do::ExpireMessages), Permission::Topic(Do::PeekMessages));
     Routes::new()
         .route(&of_topic("subscriptions"), get(Permission::Topic(Do::GetSubscriptions), list))
+        .route(&of_topic("holders"), get(Permission::Topic(Do::GetStats), holders::list))
         .route(&of_topic("all_subscription/expireMessages/{number}"), post(expiry, expire_all))
         .route(
             &subscription(""),
