@@ -138,6 +138,17 @@ impl EffectivePolicies {
         self.state.read().topic_policies.get(topic, scope).cloned()
     }
 
+    /// Whether the policies of any topic itself have a retention or a TTL.
+    pub fn has_own_retention_or_ttl(&self) -> bool {
+        let table = &self.state.read().topic_policies;
+        let has = |topic, scope| {
+            table
+                .get(topic, scope)
+                .is_some_and(|own| own.retention_policies.is_some() || own.message_ttl_in_seconds.is_some())
+        };
+        table.topics().any(|topic| has(topic, Scope::Local) || has(topic, Scope::Global))
+    }
+
     /// The rate limits shared by all topics of the namespace's resource group.
     pub fn group(&self) -> SharedLimits {
         self.state.read().group.clone()

@@ -1,18 +1,25 @@
 //! Opens [evicted topics](topics::evicted) when their TTL, retention or deletion is due, or their policies have changed.
+//! [`survey`] makes the records of the topics that no broker has had open.
+
+mod survey;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, Namespace};
 use futures_util::future::join_all;
+use managed_ledger::Context;
 use pulsar_proto::TopicName;
 use runtime::clock::since_start;
-use tenancy::{Owner, OwnershipDriver};
+use tenancy::{Owner, OwnershipDriver, Tenancy};
 use tokio::time::{sleep, timeout};
 use topics::TopicMemory;
 use topics::evicted::EvictedTopic;
 
 use crate::catalog::Catalog;
+use crate::dynamic_settings::Settings;
+use crate::owners::Owners;
+use crate::registration::Registration;
 use crate::routing::TopicRouter;
 use crate::topic_policies::FollowedNamespaces;
 
@@ -22,11 +29,16 @@ const OPENING_PAUSE: Duration = Duration::from_millis(10);
 /// How long the topics of one namespace may hold up the others. An opening goes on after the timeout.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The task that goes through the records of evicted topics.
+/// The tasks that make and go through the records of topics that are not open.
 pub(crate) struct Upkeep {
     pub(crate) config: Arc<BrokerConfig>,
     pub(crate) memory: Arc<TopicMemory>,
     pub(crate) ownership: Arc<OwnershipDriver>,
+    pub(crate) storage: Context,
+    pub(crate) tenancy: Arc<Tenancy>,
+    pub(crate) registration: Arc<Registration>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) owners: Arc<Owners>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) followed: Arc<FollowedNamespaces>,
     pub(crate) router: Arc<TopicRouter>,
@@ -35,6 +47,10 @@ pub(crate) struct Upkeep {
 impl Upkeep {
     /// Runs until its shard stops.
     pub(crate) async fn run(self) {
+        let ((), ()) = tokio::join!(Box::pin(self.follow_records()), Box::pin(self.keep_surveying()));
+    }
+
+    async fn follow_records(&self) {
         let inactive = self.config.inactive_topics.map_or(Duration::MAX, |policy| policy.check_interval);
         let shortest = self.config.message_expiry_check_interval.min(inactive);
         let rest = shortest.clamp(Duration::from_secs(1), Duration::from_secs(60));
@@ -67,6 +83,11 @@ impl Upkeep {
         }
         let Some(namespace) = namespace.filter(|_| !owned.is_empty()) else { return Ok(()) };
         let policies = self.followed.load_effective_policies(first, &namespace).await;
+        let outdated = Vec::from_iter(
+            owned.extract_if(.., |(topic, record, _)| record.needs_new_survey(&policies.for_topic(topic))),
+        );
+        let outdated = Vec::from_iter(outdated.into_iter().map(|(topic, _, owner)| (topic, owner)));
+        self.survey_batch(&outdated, &namespace, &policies).await;
         owned.retain(|(topic, record, _)| record.is_due(&policies.for_topic(topic), now_ms));
         if !owned.is_empty() {
             join_all(owned.iter().map(|(topic, _, owner)| self.open(topic, &namespace, owner))).await;

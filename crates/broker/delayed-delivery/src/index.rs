@@ -33,6 +33,8 @@ pub const MAX_OPEN: usize = 100_000;
 pub struct Index {
     /// The open bucket. It is not stored, because its entries can be found in the log again.
     open: BTreeSet<Delay>,
+    /// What the open bucket had before a rewind and the reader has not found again. It is counted, and never released.
+    unread: BTreeSet<Delay>,
     buckets: BTreeMap<BucketId, Bucket>,
     last_bucket_id: BucketId,
     /// Buckets that the reader has not passed, by their first positions.
@@ -56,8 +58,10 @@ impl Index {
     /// The number of delays that are not due yet. Delays in buckets count until their segment is due, even if they are
     /// acknowledged.
     pub fn waiting(&self, now_ms: u64) -> usize {
-        let overdue = self.open.iter().take_while(|delay| delay.at_ms <= now_ms).count();
-        self.open.len() - overdue + self.buckets.values().map(|bucket| bucket.later_than(now_ms)).sum::<usize>()
+        let later = |all: &BTreeSet<Delay>| all.len() - all.iter().take_while(|delay| delay.at_ms <= now_ms).count();
+        later(&self.open)
+            + later(&self.unread)
+            + self.buckets.values().map(|bucket| bucket.later_than(now_ms)).sum::<usize>()
     }
 
     /// Whether the index has any sealed bucket.
@@ -67,7 +71,7 @@ impl Index {
 
     /// Whether the index has no entries and no bucket is being opened.
     pub fn is_empty(&self) -> bool {
-        self.open.is_empty() && self.buckets.is_empty() && !self.is_opening()
+        self.open.is_empty() && self.unread.is_empty() && self.buckets.is_empty() && !self.is_opening()
     }
 
     /// Whether the reader must wait, because buckets are being opened or the open bucket is full.
@@ -77,6 +81,7 @@ impl Index {
 
     /// Adds an entry that the reader found before its delivery time.
     pub fn insert(&mut self, delay: Delay) {
+        self.unread.remove(&delay);
         self.open.insert(delay);
     }
 
@@ -184,12 +189,20 @@ impl Index {
     /// Drops the open bucket's delays up to and including `position`, which are acknowledged.
     pub fn acked_up_to(&mut self, position: Position) {
         self.open.retain(|delay| delay.position > position);
+        self.unread.retain(|delay| delay.position > position);
+    }
+
+    /// Frees the memory of the delays from before a rewind that are due, which no longer count.
+    pub fn forget_due(&mut self, now_ms: u64) {
+        while self.unread.first().is_some_and(|delay| delay.at_ms <= now_ms) {
+            self.unread.pop_first();
+        }
     }
 
     /// Restarts the reader, so that all unacknowledged entries are released again. The cursor must not have moved
     /// backwards.
     pub fn rewind(&mut self) {
-        self.open.clear();
+        self.unread.append(&mut self.open);
         self.heads.clear();
         self.buckets.values_mut().for_each(Bucket::rewind);
         self.ahead = self.buckets.iter().map(|(number, bucket)| (bucket.summary.first, *number)).collect();
@@ -198,6 +211,7 @@ impl Index {
     /// Forgets all entries and schedules the ledgers for deletion. The reader must restart.
     pub fn discard(&mut self) {
         self.open.clear();
+        self.unread.clear();
         Vec::from_iter(self.buckets.keys().copied()).into_iter().for_each(|number| self.remove(number));
         self.storage.discard();
     }

@@ -1,17 +1,27 @@
 //! The records of *evicted* topics: those that were closed to free memory. A record tells when its topic has to be opened
 //! for *upkeep*, which is its TTL, backlog quota, retention, offloading, compaction, subscription expiry or deletion.
 //!
+//! A topic that a restart or a move has left unloaded gets a *surveyed* record, which is made from its metadata. Its upkeep
+//! is only the TTL and the retention, and closes it again.
+//!
 //! **Invariant:** opening a topic removes its record. A record only causes an opening; the open topic decides what to discard.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::ops::Bound;
 
+use broker_types::HOLDING_CURSOR;
+use managed_ledger::discarding::{Gate, ReasonKind};
+use managed_ledger::unloaded::UnloadedLog;
+use managed_ledger::{ManagedLedgerConfig, Retention};
 use parking_lot::Mutex;
 use policies::Effective;
 use pulsar_proto::{NamespaceName, TopicName};
 use rustc_hash::FxBuildHasher;
 use tokio::sync::Notify;
+
+use crate::is_reserved;
+use crate::options::TopicFlag;
 
 /// The memory of a record besides the text of its name, in a tree whose nodes are half full.
 const RECORD_BYTES: usize = 2 * size_of::<(TopicName, EvictedTopic)>() + 32;
@@ -43,6 +53,8 @@ pub struct EvictedTopic {
     /// Its policies include Kafka's rules, which are not known while it is closed.
     pub(crate) has_log_rules: bool,
     pub(crate) is_opened_for_upkeep: bool,
+    /// No client has used the topic on this broker, so nothing is known of its inactivity.
+    pub(crate) is_surveyed: bool,
 }
 
 /// The sums over the evicted topics of a namespace.
@@ -70,6 +82,8 @@ struct Records {
     bytes: usize,
     /// The number of records that were dropped for lack of room.
     dropped: u64,
+    /// How many of those had to give way to others.
+    displaced: u64,
     /// When the last batch was asked for, and when the first one after the last pause was.
     asked_ms: u64,
     running_since_ms: u64,
@@ -85,6 +99,49 @@ struct NamespaceRecords {
 }
 
 impl EvictedTopic {
+    /// Returns the surveyed record of a topic. `config` is that of the broker, and `now_ms` is monotonic.
+    pub fn of_unloaded(
+        log: &UnloadedLog,
+        policies: &Effective,
+        config: &ManagedLedgerConfig,
+        now_ms: u64,
+        unix_ms: u64,
+    ) -> Self {
+        let subscriptions = || log.cursors.iter().filter(|cursor| !is_reserved(&cursor.name));
+        let is_held = subscriptions().any(|cursor| cursor.name == HOLDING_CURSOR);
+        let ttl = policies
+            .message_ttl
+            .filter(|_| Gate { is_in_doubt: policies.is_in_doubt, is_held }.allows(ReasonKind::Ttl));
+        let since_ms = subscriptions().filter_map(|cursor| log.backlog_since_ms(cursor.mark_delete)).min();
+        let expiry_ms = since_ms.zip(ttl).map(|(since_ms, ttl)| managed_ledger::after(since_ms, ttl));
+        let retention = policies.retention.as_ref().map_or(config.retention, |policy| {
+            Retention::from_policy(policy.retention_time_in_minutes, policy.retention_size_in_mb)
+        });
+        // Their listeners load the topics with Kafka's rules, and delete the disposable ones whose node stays unchanged.
+        let is_swept = policies.inactive_topics.delete_while_inactive
+            && subscriptions().next().is_none()
+            && log.properties.iter().any(|key| key == TopicFlag::Disposable.key());
+        let trim_ms = log
+            .next_trim_ms(&ManagedLedgerConfig { retention, ..config.clone() })
+            .filter(|_| policies.log.is_none() && !is_swept);
+        let due_ms = expiry_ms.into_iter().chain(trim_ms).min();
+        Self {
+            due_ms: due_ms.map_or(u64::MAX, |at_ms| now_ms.saturating_add(at_ms.saturating_sub(unix_ms))),
+            inactive_since_ms: u64::MAX,
+            backlog_entries: subscriptions().map(|cursor| log.entries_after(cursor.mark_delete)).sum(),
+            storage_bytes: log.bytes(),
+            policies: digest(policies),
+            has_log_rules: policies.log.is_some(),
+            is_surveyed: true,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the record was made from metadata for other policies. Reading that again is cheaper than an opening.
+    pub fn needs_new_survey(&self, policies: &Effective) -> bool {
+        self.is_surveyed && !policies.is_in_doubt && !self.has_log_rules && self.policies != digest(policies)
+    }
+
     /// Whether the topic has to be opened, given its current policies.
     pub fn is_due(&self, policies: &Effective, now_ms: u64) -> bool {
         !policies.is_in_doubt
@@ -130,6 +187,23 @@ impl EvictedTopics {
         record.map(|record| record.is_opened_for_upkeep = true).is_some()
     }
 
+    /// Whether the topic has a record, and if so, whether that is a surveyed one.
+    pub fn is_surveyed(&self, topic: &TopicName) -> Option<bool> {
+        Some(self.records.lock().get(topic)?.is_surveyed)
+    }
+
+    /// Adds a surveyed record, unless an eviction has left a better one.
+    pub fn insert_surveyed(&self, topic: TopicName, record: EvictedTopic, now_ms: u64) {
+        let mut records = self.records.lock();
+        if records.get(&topic).is_none_or(|old| old.is_surveyed) {
+            self.insert_into(
+                &mut records,
+                topic,
+                EvictedTopic { is_opened_for_upkeep: record.due_ms <= now_ms, ..record },
+            );
+        }
+    }
+
     pub fn remove(&self, topic: &TopicName) -> Option<EvictedTopic> {
         self.records.lock().remove(topic)
     }
@@ -156,8 +230,16 @@ impl EvictedTopics {
 
     /// Adds a record. If there is no room, the namespace with the most records loses some.
     pub(crate) fn insert(&self, topic: TopicName, record: EvictedTopic) {
-        let mut records = self.records.lock();
+        self.insert_into(&mut self.records.lock(), topic, record);
+    }
+
+    fn insert_into(&self, records: &mut Records, topic: TopicName, record: EvictedTopic) {
         records.remove(&topic);
+        // The next survey finds the topic again, whereas nothing brings back the record of an eviction.
+        if record.is_surveyed && !record.is_opened_for_upkeep && records.bytes > self.limit_bytes / 2 {
+            records.dropped += 1;
+            return;
+        }
         records.bytes += RECORD_BYTES + topic.as_str().len();
         let NamespaceRecords { topics, stats, .. } = records.namespaces.entry(topic.namespace()).or_default();
         stats.topics += 1;
@@ -169,8 +251,9 @@ impl EvictedTopics {
             let Some(topic) = largest.and_then(|one| one.topics.keys().next().cloned()) else { break };
             records.remove(&topic);
             records.dropped += 1;
-            if records.dropped.is_power_of_two() {
-                tracing::warn!(%topic, topics = records.dropped, "too many topics for --memory-limit: the retention, TTL and deletion of some wait until they are next used");
+            records.displaced += 1;
+            if records.displaced.is_power_of_two() {
+                tracing::warn!(%topic, topics = records.displaced, "too many topics for --memory-limit: the deletion, offloading and compaction of some wait until they are next used");
             }
         }
         self.added.notify_one();
@@ -178,6 +261,10 @@ impl EvictedTopics {
 }
 
 impl Records {
+    fn get(&self, topic: &TopicName) -> Option<&EvictedTopic> {
+        self.namespaces.get(&topic.namespace())?.topics.get(topic)
+    }
+
     fn namespace_in_turn(&mut self, now_ms: u64) -> Option<NamespaceName> {
         let current = self.turn.as_ref().and_then(|name| self.namespaces.get(name));
         if now_ms >= self.turn_ends_ms || current.is_none_or(|one| one.passed.is_none()) {
@@ -261,6 +348,23 @@ mod tests {
             evicted.next_batch(asked_s * 1000, 0);
             assert_eq!(evicted.running_ms(5000, now_s * 1000), expected_s * 1000);
         }
+    }
+
+    #[test]
+    fn surveyed_records_take_half_of_the_room_and_replace_no_eviction() {
+        let evicted = EvictedTopics::new(10 * (RECORD_BYTES + "persistent://a/n/0".len()) - 1);
+        let name = |index: u64| TopicName::parse(&format!("persistent://a/n/{index}")).unwrap();
+        evicted.insert(name(0), EvictedTopic::default());
+        for index in 0..8 {
+            // Only the last is due.
+            evicted.insert_surveyed(
+                name(index),
+                EvictedTopic { due_ms: 7 - index, is_surveyed: true, ..EvictedTopic::default() },
+                0,
+            );
+        }
+        let found = [0, 4, 5, 7].map(|index| evicted.is_surveyed(&name(index)));
+        assert_eq!((found, evicted.dropped()), ([Some(false), Some(true), None, Some(true)], 2));
     }
 
     #[test]

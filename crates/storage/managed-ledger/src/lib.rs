@@ -53,6 +53,7 @@ pub mod leader_epoch;
 pub mod stored_backlog;
 pub mod stored_list;
 pub mod unknown;
+pub mod unloaded;
 
 mod ack_groups;
 mod acks;

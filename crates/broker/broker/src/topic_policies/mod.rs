@@ -40,7 +40,7 @@ const READ_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// How long the deletion of a topic waits for the latest policies.
 const CATCH_UP_BEFORE_REMOVAL: Duration = Duration::from_secs(2);
 
-fn change_events_topic(namespace: &NamespaceName) -> Result<TopicName, BrokerError> {
+pub(crate) fn change_events_topic(namespace: &NamespaceName) -> Result<TopicName, BrokerError> {
     TopicName::of(Domain::Persistent, namespace, CHANGE_EVENTS)
         .map_err(|error| BrokerError::new(BrokerErrorKind::InvalidTopicName, error.to_string()))
 }

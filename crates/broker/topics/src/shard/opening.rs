@@ -171,9 +171,8 @@ impl<G: ShardRuntime> Shard<G> {
                 for subscription in ack_logs {
                     self.with_topic(key, now, |topic, ctx| topic.read_ack_log(&subscription, ctx));
                 }
-                if let Some(record) = self.env.memory.evicted.remove(&name) {
-                    self.with_topic(key, now, |topic, ctx| topic.resume_upkeep(record, ctx));
-                }
+                let record = self.env.memory.evicted.remove(&name);
+                self.with_topic(key, now, |topic, ctx| topic.resume_upkeep(record, ctx));
                 for (grant, request) in waiting {
                     self.open(name.clone(), grant, request, now);
                 }

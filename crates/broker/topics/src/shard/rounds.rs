@@ -119,6 +119,9 @@ impl<G: ShardRuntime> Shard<G> {
         let Some(topic) = self.topics.get_mut(&key) else { return };
         if topic.activity.tick() {
             self.rounds.mark_active(key);
+        } else if topic.is_for_survey {
+            // It has had no event for some ticks, so its upkeep is done.
+            return self.evict(key, now);
         } else {
             topic.shrink();
         }

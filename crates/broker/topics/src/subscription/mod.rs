@@ -166,6 +166,15 @@ pub(crate) enum ReadKind {
     Replay,
 }
 
+/// Whether a subscription's backlog is being searched for expired messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Expiring {
+    No,
+    Yes,
+    /// The topic has just been opened, and its messages may have expired long ago. Nothing is read until that is known.
+    BeforeDispatch,
+}
+
 /// The dispatch state of one subscription.
 ///
 /// Invariants: a position is in at most one of these places: unacknowledged at one consumer, in `replay`, set aside
@@ -215,8 +224,7 @@ pub(crate) struct Subscription {
     /// The number of consumers that will join once the cursor has been moved. They keep even a non-durable subscription
     /// alive.
     pub pending_joins: usize,
-    /// Messages are being expired.
-    pub expiring: bool,
+    pub expiring: Expiring,
     /// Since when a non-durable subscription has been waiting for its reader to reconnect after a seek, in monotonic
     /// milliseconds.
     pub abandoned_ms: Option<u64>,
@@ -325,7 +333,7 @@ impl Subscription {
             deleting: false,
             resetting: false,
             pending_joins: 0,
-            expiring: false,
+            expiring: Expiring::No,
             abandoned_ms: None,
             in_use: Usage::default(),
             properties: BTreeMap::new(),

@@ -18,7 +18,12 @@ use crate::outbound::{Outboxes, Outgoing, OutgoingMessage};
 impl Subscription {
     /// Returns the next read, or `None` while a read is in flight or no consumer can take a message.
     pub(crate) fn next_read(&mut self, out: &mut Outboxes) -> Option<ReadRequest> {
-        if self.reading.is_some() || self.blocked || self.due_ms().is_some() || self.awaits_workers() {
+        if self.reading.is_some()
+            || self.blocked
+            || self.due_ms().is_some()
+            || self.awaits_workers()
+            || self.expiring == super::Expiring::BeforeDispatch
+        {
             return None;
         }
         if let Some(Mode::KeyShared(_)) = self.mode {

@@ -54,12 +54,13 @@ pub(super) fn user_properties(mut properties: BTreeMap<String, String>) -> BTree
 
 impl Consuming {
     /// Returns whether the topic must be dispatched.
-    pub(super) fn tick_delays(&mut self, log: &TopicLog) -> bool {
+    pub(super) fn tick_delays(&mut self, log: &TopicLog, unix_ms: u64) -> bool {
         let mut has_index = false;
         for subscription in self.subscriptions.values_mut() {
             let has_no_consumers = subscription.consumers().is_empty();
             subscription.delays.take_if(|delayed| has_no_consumers && delayed.index.is_unused());
             if let Some(delayed) = &mut subscription.delays {
+                delayed.index.forget_due(unix_ms);
                 delayed.index.tick(&IndexCursor(log, subscription.cursor));
                 has_index |= !delayed.index.is_unused();
             }

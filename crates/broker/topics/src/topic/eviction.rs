@@ -7,11 +7,12 @@ use managed_ledger::discarding::ReasonKind;
 use managed_ledger::{ManagedLedger, Now, Position, Stats, after};
 
 use super::backlog_quota::{bytes_after, closed_ms_after};
-use super::{ShardContext, Topic, Window};
+use super::{ShardContext, Topic};
 use crate::evicted::{EvictedTopic, digest};
 use crate::mailbox::CompactionStatus;
 use crate::memory::Charge;
 use crate::options::TopicFlag;
+use crate::subscription::Expiring;
 
 /// Estimates from resident memory: 5.9 KB for a topic with a producer, and 11.5 KB with a consumer too.
 const TOPIC_BYTES: usize = 4608;
@@ -74,6 +75,7 @@ impl Topic {
             policies: digest(&self.policies),
             has_log_rules,
             is_opened_for_upkeep: false,
+            is_surveyed: self.is_for_survey,
         })
     }
 
@@ -90,9 +92,15 @@ impl Topic {
         (bytes_after(&storage.ledgers, end.unwrap_or(Position::EARLIEST)) > threshold).then_some(delay)
     }
 
-    /// Catches up on the periodic checks, because the topic may be evicted again before their next turn.
-    pub(crate) fn resume_upkeep(&mut self, record: EvictedTopic, ctx: &mut ShardContext<'_>) {
-        self.maintenance.expiry_window = Window::new(0);
+    /// Catches up on the periodic checks when the topic has been opened, because it may be evicted again before their next
+    /// turn. No consumer may have joined yet.
+    pub(crate) fn resume_upkeep(&mut self, record: Option<EvictedTopic>, ctx: &mut ShardContext<'_>) {
+        self.expire_by_age(ctx);
+        for subscription in self.consuming.subscriptions.values_mut().filter(|one| one.expiring != Expiring::No) {
+            subscription.expiring = Expiring::BeforeDispatch;
+        }
+        self.is_for_survey = record.is_some_and(|record| record.is_surveyed && record.is_opened_for_upkeep);
+        let Some(record) = record.filter(|record| !record.is_surveyed) else { return };
         // Each opening writes the node, so this proves that the topic had no client on another broker meanwhile.
         let is_untouched =
             self.ledger.managed().is_some_and(|log| (log.created_ms(), log.version() - 1) == record.node);

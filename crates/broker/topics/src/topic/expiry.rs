@@ -12,19 +12,15 @@ use super::subscriptions::{PendingOperation, refused};
 use super::{ShardContext, State, Topic};
 use crate::consuming::Expiry;
 use crate::mailbox::Reply;
+use crate::subscription::Expiring;
 
 /// An expiry request is rejected if the backlog has fewer entries than this, has a consumer, and has no message that is
 /// old enough.
 const SMALL_BACKLOG: u64 = 1000;
 
 impl Topic {
-    /// Periodically acknowledges the messages that are older than the TTL.
+    /// Acknowledges the messages that are older than the TTL.
     pub(super) fn expire_by_age(&mut self, ctx: &mut ShardContext<'_>) {
-        let config = &ctx.env.config;
-        let interval_ms = config.message_expiry_check_interval.as_millis() as u64;
-        if self.maintenance.expiry_window.ended(ctx.now.monotonic_ms, interval_ms).is_none() {
-            return;
-        }
         let Some(age) = self.policies.message_ttl else { return };
         if !matches!(self.state, State::Open) || !self.consuming.gate(&self.policies).allows(ReasonKind::Ttl) {
             return;
@@ -54,12 +50,12 @@ impl Topic {
         let has_no_backlog = backlog == 0 && matches!(expiry, Expiry::OlderThan(_));
         let beyond = matches!(expiry, Expiry::Through(position) if position > self.ledger.last_confirmed());
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
-        if has_no_backlog || beyond || subscription.expiring {
+        if has_no_backlog || beyond || subscription.expiring != Expiring::No {
             return drop(reply.send(not_expired(&self.name, name, &expiry)));
         }
         match expiry {
             Expiry::OlderThan(age) => {
-                subscription.expiring = true;
+                subscription.expiring = Expiring::Yes;
                 // An age of zero expires nothing.
                 let before_ms = match age.as_millis() as u64 {
                     0 => 0,
@@ -84,7 +80,7 @@ impl Topic {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else {
             return drop(reply.send(Err(no_subscription(name, self.name.as_str()))));
         };
-        subscription.expiring = false;
+        self.dirty |= std::mem::replace(&mut subscription.expiring, Expiring::No) == Expiring::BeforeDispatch;
         let connected = !subscription.consumers().is_empty();
         match found {
             Ok(Some(position)) => self.expire_through(name, position, reason, reply, ctx),

@@ -113,7 +113,7 @@ impl Topic {
 
     /// The topic's policy for deletion when inactive; `None` if it is never deleted for that.
     fn inactivity(&self, ctx: &ShardContext<'_>) -> Option<InactiveTopics> {
-        let broker = ctx.env.config.inactive_topics?;
+        let broker = ctx.env.config.inactive_topics.filter(|_| !self.is_for_survey)?;
         let policy = self.policies.inactive_topics;
         policy.delete_while_inactive.then(|| InactiveTopics {
             mode: match policy.inactive_topic_delete_mode {

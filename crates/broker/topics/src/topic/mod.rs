@@ -191,6 +191,9 @@ pub(crate) struct Topic {
     moving: Option<MoveEnd>,
     /// Whether that move is to another broker.
     pub is_handed_over: bool,
+    /// The topic was [unloaded](crate::evicted), and is open only for its TTL and retention. It is closed when it is idle,
+    /// and neither it nor a subscription is deleted for disuse. Any further request ends this.
+    pub is_for_survey: bool,
     /// Set if the topic is to be deleted once it is closed.
     pub delete: Option<Reply<ClosedTopic>>,
     /// Pending-ack log tasks for the shard to spawn.
@@ -287,6 +290,7 @@ impl Topic {
             charge: Charge::default(),
             moving: None,
             is_handed_over: false,
+            is_for_survey: false,
             delete: None,
             new_ack_logs: OnDemand::default(),
             publishing: Publishing::new(epoch),
@@ -431,6 +435,7 @@ impl Topic {
             let message = format!("Topic {} is non-persistent: it keeps no messages", self.name);
             return request.refuse(BrokerError::new(BrokerErrorKind::NotAllowed, message));
         }
+        self.is_for_survey &= matches!(request, TopicRequest::Touch { .. });
         match request {
             TopicRequest::CreateProducer { request, reply } => {
                 self.create_producer_with_subscription(request, reply, ctx);
@@ -667,7 +672,7 @@ impl Topic {
         self.advance_fetching(ctx);
         self.fetching.take_if(|fetching| fetching.is_unused());
         self.consuming.tick_ack_logs(ctx.now);
-        self.dirty |= self.consuming.tick_delays(&self.ledger);
+        self.dirty |= self.consuming.tick_delays(&self.ledger, ctx.now.unix_ms);
         for token in self.work_queues.overdue(ctx.now.monotonic_ms) {
             self.ack_done(token, Ok(()), ctx);
         }
@@ -691,7 +696,10 @@ impl Topic {
         self.continue_sealing(ctx);
         self.note_idleness(ctx);
         self.report_unacked(ctx);
-        self.expire_by_age(ctx);
+        let interval_ms = ctx.env.config.message_expiry_check_interval.as_millis() as u64;
+        if self.maintenance.expiry_window.ended(ctx.now.monotonic_ms, interval_ms).is_some() {
+            self.expire_by_age(ctx);
+        }
         self.delete_unused_subscriptions(ctx);
         if let State::Draining { until_ms, .. } = self.state
             && until_ms <= ctx.now.monotonic_ms

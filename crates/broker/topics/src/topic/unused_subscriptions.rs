@@ -141,7 +141,7 @@ impl Topic {
 
     fn unused_limit_ms(&self) -> Option<u64> {
         let limit_ms = self.policies.subscription_expiration?.as_millis() as u64;
-        let applies = self.consuming.gate(&self.policies).allows(ReasonKind::UnusedSubscription);
+        let applies = !self.is_for_survey && self.consuming.gate(&self.policies).allows(ReasonKind::UnusedSubscription);
         // A segment has no consumers while they read other segments, so its controller decides.
         (limit_ms > 0 && !self.sealing.is_in_layout(&self.ledger) && applies).then_some(limit_ms)
     }

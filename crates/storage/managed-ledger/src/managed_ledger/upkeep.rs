@@ -29,7 +29,7 @@ impl ManagedLedger {
 }
 
 /// `rollover_ms` is when the open ledger is due to be closed. Its retention time begins only then.
-fn next_trim_ms(
+pub(crate) fn next_trim_ms(
     list: &LedgerList,
     config: &ManagedLedgerConfig,
     slowest: Option<Position>,
