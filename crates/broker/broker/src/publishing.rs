@@ -14,7 +14,7 @@ use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::MessageIdData;
 use pulsar_proto::transaction::{Role, TxnId, in_transaction, role_of};
 use pulsar_proto::{PayloadBlock, TopicName};
-use rate_limit::Limit;
+use rate_limit::{Limit, SenderThrottle};
 use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, shadow, source_property};
 use runtime::clock::since_start;
 use topics::{
@@ -40,7 +40,7 @@ pub struct Producer {
     /// Whether this is the replicator of a shadow topic's source.
     is_announcer: bool,
     /// `None` while no rate limit applies.
-    limits: Mutex<Option<Arc<[Arc<Limit>]>>>,
+    throttle: Mutex<Option<SenderThrottle>>,
 }
 
 /// What a client says about a message or batch, outside of its metadata.
@@ -132,7 +132,7 @@ impl Producer {
             encryption_required,
             is_replicator,
             is_announcer,
-            limits: Mutex::new(None),
+            throttle: Mutex::new(created.limits.clone().map(SenderThrottle::behind_debt)),
         }
     }
 
@@ -268,22 +268,32 @@ impl Producer {
 
     /// Applies the rate limits of an `Outgoing::Limits`.
     pub fn set_limits(&self, limits: Arc<[Arc<Limit>]>) {
-        *self.limits.lock() = Some(limits).filter(|limits| !limits.is_empty());
+        match &mut *self.throttle.lock() {
+            throttle if limits.is_empty() => *throttle = None,
+            Some(throttle) => throttle.set_limits(limits),
+            throttle @ None => *throttle = Some(SenderThrottle::behind_debt(limits)),
+        }
     }
 
     /// Whether any rate limit applies.
     pub fn is_rate_limited(&self) -> bool {
-        self.limits.lock().is_some()
+        self.throttle.lock().is_some()
+    }
+
+    /// Returns how long the client must still wait before it sends more. A new producer waits for the debt that its
+    /// rate limits already have.
+    #[inline]
+    pub fn remaining_wait(&self) -> Duration {
+        self.throttle.lock().as_ref().map_or(Duration::ZERO, |throttle| throttle.remaining_wait(since_start()))
     }
 
     /// Charges traffic to the rate limits, and returns how long the client must wait before it sends more.
     #[inline]
     pub fn charge(&self, messages: u32, bytes: usize) -> Duration {
-        let limits = self.limits.lock();
-        let Some(limits) = &*limits else { return Duration::ZERO };
+        let Some(throttle) = &mut *self.throttle.lock() else { return Duration::ZERO };
         let now = since_start();
-        let until = limits.iter().map(|limit| limit.charge(now, 0, messages.into(), bytes as u64)).max();
-        until.unwrap_or_default().saturating_sub(now)
+        throttle.charge(now, 0, messages.into(), bytes as u64);
+        throttle.throttled_until(now).map_or(Duration::ZERO, |until| until - now)
     }
 
     /// The mailbox of the topic's shard, for [`Broker::shard_with`].

@@ -23,6 +23,9 @@ use policies::log::{COMPACTION_THRESHOLD_BYTES, DEFAULT_RETENTION_MINUTES, LogRu
 const MIN_SEGMENT_BYTES: u64 = 16 << 10;
 const MIN_SEGMENT_MS: u64 = 1000;
 
+/// The smallest ledger of a topic whose retention size comes from a policy of Pulsar.
+const MIN_INHERITED_SEGMENT_BYTES: u64 = 1 << 20;
+
 /// A limit of retention or a compaction lag is divided into at most this many ledgers.
 const MAX_SEGMENTS: u64 = 32;
 
@@ -152,6 +155,11 @@ pub(crate) fn ledger_limits(policies: &Effective, rounded: Retention) -> (Retent
         size: size.map_or(rounded.size, RetentionSize::Bytes),
     };
     let mut bytes = size.map_or(u64::MAX, |size| rules.segment_bytes.max(size / MAX_SEGMENTS));
+    if let (None, RetentionSize::Bytes(size), true) = (size, retention.size, rules.deletes) {
+        // Kafka's consumers leave no backlog for a quota to act on, so only this size bounds the topic, and only closed
+        // ledgers are deleted.
+        bytes = (size / 4).min(rules.segment_bytes).max(size / MAX_SEGMENTS).max(MIN_INHERITED_SEGMENT_BYTES);
+    }
     let mut age_ms = time_ms.map_or(u64::MAX, |ms| rules.segment_ms.clamp(ms / MAX_SEGMENTS, ms));
     if rules.compacts {
         bytes = bytes.min(segment_bytes(rules, policies));

@@ -130,6 +130,8 @@ pub struct ProducerCreated {
     /// The producer is another cluster's replicator. It may send markers, and none of its messages may be stored after
     /// one that was refused.
     pub is_replicator: bool,
+    /// The publish rate limits at its creation, if there are any. `Outgoing::Limits` reports them too, and their changes.
+    pub limits: Option<Arc<[Arc<rate_limit::Limit>]>>,
 }
 
 /// A message or batch to be stored as one entry.

@@ -27,7 +27,7 @@ mod throttle;
 mod traffic_counters;
 
 pub use attempts::AttemptLimiter;
-pub use limit::Limit;
+pub use limit::{Charged, Limit};
 pub use pacing::aligned_pause;
 pub use queues::ThrottledQueues;
 pub use rate::{Rate, Rates};

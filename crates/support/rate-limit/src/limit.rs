@@ -18,6 +18,14 @@ pub struct Limit {
     waits: AtomicU64,
 }
 
+/// The messages or the bytes that a [shared](Limit::shared) limit has been charged for.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Charged {
+    pub total: u64,
+    /// The part of the total that is not paid for yet.
+    pub debt: f64,
+}
+
 impl Limit {
     /// Creates a limit for traffic that few threads share, such as that of one topic.
     pub fn new(rates: Rates) -> Self {
@@ -49,6 +57,14 @@ impl Limit {
     /// rate changed.
     pub fn paid_at(&self) -> Duration {
         self.messages.meter.paid_at().max(self.bytes.meter.paid_at())
+    }
+
+    /// Returns the charges in messages and in bytes. Only a limit that was made for threads counts its totals.
+    pub fn charged(&self, now: Duration) -> [Charged; 2] {
+        [&self.messages, &self.bytes].map(|account| Charged {
+            total: account.reserves.iter().map(|reserve| reserve.charged.load(Relaxed)).sum(),
+            debt: account.meter.debt(now),
+        })
     }
 
     /// Returns whether the debt in messages, and that in bytes, lasts beyond this time.
@@ -89,11 +105,15 @@ struct Account {
     reserves: Box<[ThreadReserve]>,
 }
 
-/// The allowance that a thread has reserved but not used. It is kept in nanoseconds, so it stays equally small when the
-/// rate changes. Each is on its own cache line.
+/// The part of an account that belongs to one thread. Each is on its own cache line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct ThreadReserve(AtomicI64);
+struct ThreadReserve {
+    /// The allowance that the thread has reserved but not used. It is kept in nanoseconds, so it stays equally small when
+    /// the rate changes.
+    unused_ns: AtomicI64,
+    charged: AtomicU64,
+}
 
 impl Account {
     fn charge(&self, now: Duration, thread: usize, amount: u64) -> Duration {
@@ -104,7 +124,8 @@ impl Account {
         if self.reserves.is_empty() {
             return self.meter.charge(now, cost_ns, 0).0;
         }
-        let reserve = &self.reserves[thread % self.reserves.len()].0;
+        let ThreadReserve { unused_ns: reserve, charged } = &self.reserves[thread % self.reserves.len()];
+        charged.fetch_add(amount, Relaxed);
         let left = |reserve_ns: i64| (reserve_ns >= cost_ns).then(|| reserve_ns - cost_ns);
         if reserve.fetch_update(Relaxed, Relaxed, left).is_ok() {
             return Duration::ZERO;

@@ -74,6 +74,12 @@ impl Meter {
         time(self.paid_ns.load(Relaxed))
     }
 
+    /// Returns the amount that has been charged and is not paid for yet.
+    pub(crate) fn debt(&self, now: Duration) -> f64 {
+        let price = f64::from_bits(self.price.load(Relaxed));
+        if price > 0.0 { self.paid_at().saturating_sub(now).as_nanos() as f64 / price } else { 0.0 }
+    }
+
     /// Changes the rate. The remaining allowance or debt stays the same number of messages or bytes, so a debt is paid
     /// sooner at a higher rate. A newly introduced limit starts with a full allowance.
     ///

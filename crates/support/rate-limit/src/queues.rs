@@ -95,7 +95,7 @@ impl<T> ThrottledQueues<T> {
             None => {
                 _ = self.queues.insert(
                     sender,
-                    SenderQueue { throttle: SenderThrottle::new(limits), held: VecDeque::new(), due: None },
+                    SenderQueue { throttle: SenderThrottle::behind_debt(limits), held: VecDeque::new(), due: None },
                 )
             }
             Some(queue) if is_unlimited && queue.held.is_empty() => _ = self.queues.remove(&sender),
@@ -300,11 +300,24 @@ mod tests {
     }
 
     #[test]
+    fn a_new_sender_waits_for_the_debt_of_its_limits() {
+        let (mut lines, now, limits) = (ThrottledQueues::new(0), seconds(0), limits(1));
+        limits[0].charge(now, 0, 6, 0);
+        lines.set_limits(1, limits);
+        assert!(!send(&mut lines, now, 1, 'a'));
+        assert_eq!(
+            (released(&mut lines, seconds(4)), released(&mut lines, seconds(5))),
+            (String::new(), "1a".to_owned())
+        );
+    }
+
+    #[test]
     fn a_drained_sender_is_charged_for_its_queue() {
         let (mut lines, now) = (ThrottledQueues::new(0), seconds(0));
         let limits = limits(1);
+        lines.set_limits(1, limits.clone());
+        lines.set_limits(2, limits.clone());
         for sender in [1, 2] {
-            lines.set_limits(sender, limits.clone());
             for message in "abc".chars() {
                 send(&mut lines, now, sender, message);
             }

@@ -22,6 +22,17 @@ impl SenderThrottle {
         Self { limits, throttled_until: Duration::ZERO }
     }
 
+    /// Creates the throttle of a sender that waits for the debt that its limits already have. Otherwise a client could
+    /// escape its debt by connecting again.
+    pub fn behind_debt(limits: Arc<[Arc<Limit>]>) -> Self {
+        Self { throttled_until: paid_at(&limits), limits }
+    }
+
+    /// Returns how long the sender still has to wait, at the present rates of its limits.
+    pub fn remaining_wait(&self, now: Duration) -> Duration {
+        self.throttled_until(now).map_or(Duration::ZERO, |until| until.min(paid_at(&self.limits)).saturating_sub(now))
+    }
+
     /// Returns the time until which the sender must not send, or `None` if it may send now.
     pub fn throttled_until(&self, now: Duration) -> Option<Duration> {
         Some(self.throttled_until).filter(|until| *until > now)
@@ -64,8 +75,11 @@ impl SenderThrottle {
 
     /// Replaces the limits, or takes note of their changed rates. A wait in progress is shortened as far as they allow.
     pub fn set_limits(&mut self, limits: Arc<[Arc<Limit>]>) {
-        let paid_at = limits.iter().map(|limit| limit.paid_at()).max().unwrap_or_default();
-        self.throttled_until = self.throttled_until.min(paid_at);
+        self.throttled_until = self.throttled_until.min(paid_at(&limits));
         self.limits = limits;
     }
+}
+
+fn paid_at(limits: &[Arc<Limit>]) -> Duration {
+    limits.iter().map(|limit| limit.paid_at()).max().unwrap_or_default()
 }

@@ -42,6 +42,8 @@ pub(super) struct Backlog<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AgeReference {
     Published(u64),
+    /// The broker's timestamp of the message.
+    Stored(u64),
     /// The message has not been read. Its ledger was closed at this time, so the message is at least that old.
     LedgerClosed(u64),
 }
@@ -59,7 +61,9 @@ pub(super) enum QuotaAction {
 impl AgeReference {
     pub(super) fn unix_ms(self) -> u64 {
         match self {
-            AgeReference::Published(since_ms) | AgeReference::LedgerClosed(since_ms) => since_ms,
+            AgeReference::Published(since_ms)
+            | AgeReference::Stored(since_ms)
+            | AgeReference::LedgerClosed(since_ms) => since_ms,
         }
     }
 }
@@ -68,6 +72,11 @@ impl Quotas {
     /// Whether an age limit is set.
     pub(super) fn has_age_limit(&self) -> bool {
         self.age.limit_seconds > 0
+    }
+
+    /// Whether an age limit is set that blocks producers.
+    pub(super) fn blocks_by_age(&self) -> bool {
+        self.has_age_limit() && self.age.policy != BacklogPolicy::ConsumerBacklogEviction
     }
 
     /// Whether a size limit or an age limit is set.
@@ -125,7 +134,11 @@ impl Quotas {
             (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Age, Some(AgeReference::Published(_))) => {
                 QuotaAction::EvictOlderThan(Duration::from_secs(self.age.limit_seconds.unsigned_abs()).mul_f64(TARGET))
             }
-            (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Age, Some(AgeReference::LedgerClosed(_)) | None) => {
+            (
+                BacklogPolicy::ConsumerBacklogEviction,
+                QuotaType::Age,
+                Some(AgeReference::Stored(_) | AgeReference::LedgerClosed(_)) | None,
+            ) => {
                 let limit_ms = self.age.limit_seconds.unsigned_abs().saturating_mul(1000);
                 QuotaAction::EvictThrough(backlog.end_of_ledgers_closed_before(unix_ms.saturating_sub(limit_ms))?)
             }

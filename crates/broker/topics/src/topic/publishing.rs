@@ -289,6 +289,7 @@ impl Topic {
             encryption_required,
             is_non_persistent: self.ledger.managed().is_none(),
             is_replicator,
+            limits: self.throttling.producer_limits(),
         };
         Ok(ProducerOutcome::Created(handle, created))
     }

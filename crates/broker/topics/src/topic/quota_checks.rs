@@ -22,7 +22,7 @@ use crate::stats::BacklogQuotaMetrics;
 pub(super) struct QuotaChecking {
     quotas: Quotas,
     /// The age quota goes by the publish time of the backlog's first message. Otherwise only statistics do, because
-    /// that time comes from a producer's clock.
+    /// that time comes from a producer's clock, and producers are blocked by the broker's timestamp of that message.
     is_precise: bool,
     /// The last read of the backlog's first message, which gives the backlog's age.
     first: Option<Box<FirstMessage>>,
@@ -37,6 +37,8 @@ struct FirstMessage {
     mark_delete: Position,
     /// `None` if there was no readable message.
     published_ms: Option<u64>,
+    /// `None` also if it was stored without a timestamp.
+    stored_ms: Option<u64>,
     /// The request that triggered the read is being handled, so the result counts even if the subscription has moved
     /// on.
     is_fresh: bool,
@@ -72,10 +74,7 @@ impl QuotaChecking {
         // Two clusters that are behind each other would otherwise refuse each other's replicators for ever.
         let start =
             if producer.is_replicator() { backlogs.slowest().map(|(_, start)| start) } else { self.start(backlogs) };
-        match self
-            .quotas
-            .refusal(&backlog(backlogs, &backlogs.log.stats(), start, self.deciding_message()), now.unix_ms)
-        {
+        match self.quotas.refusal(&self.backlog(backlogs, &backlogs.log.stats(), start, self.is_precise), now.unix_ms) {
             Some(kind) => refused(kind, "Cannot create producer on topic with backlog quota exceeded"),
             None => Ok(()),
         }
@@ -84,11 +83,13 @@ impl QuotaChecking {
     /// The mark-delete position after which the backlog begins, if its first message must be read before a producer is
     /// admitted.
     pub(super) fn start_to_read(&self, backlogs: Backlogs<'_>) -> Option<Position> {
-        self.start_of_unknown_age(backlogs).filter(|_| self.is_precise)
+        let has_backlog = |start: &Position| *start < backlogs.log.last_confirmed();
+        self.start_of_unknown_age(backlogs)
+            .filter(|start| self.is_precise || self.quotas.blocks_by_age() && has_backlog(start))
     }
 
     pub(super) fn metrics(&self, backlogs: Backlogs<'_>, storage: &Stats, now: Now) -> BacklogQuotaMetrics {
-        let backlog = backlog(backlogs, storage, self.start(backlogs), self.first.as_deref());
+        let backlog = self.backlog(backlogs, storage, self.start(backlogs), true);
         let age_ms = backlog.since.map(|since| now.unix_ms.saturating_sub(since.unix_ms()));
         BacklogQuotaMetrics {
             limit_bytes: self.quotas.size.limit_bytes,
@@ -109,7 +110,7 @@ impl QuotaChecking {
 
     fn action(&self, backlogs: Backlogs<'_>, now: Now) -> Option<(QuotaType, QuotaAction)> {
         let storage = backlogs.log.stats();
-        self.quotas.action(&backlog(backlogs, &storage, self.start(backlogs), self.deciding_message()), now.unix_ms)
+        self.quotas.action(&self.backlog(backlogs, &storage, self.start(backlogs), self.is_precise), now.unix_ms)
     }
 
     /// The position after which the backlog begins. Replicators count only for quotas that block producers, because
@@ -124,28 +125,25 @@ impl QuotaChecking {
         self.start(backlogs).filter(|start| !self.first.as_ref().is_some_and(|first| first.applies_to(*start)))
     }
 
-    /// The message by whose publish time the age quota is enforced.
-    fn deciding_message(&self) -> Option<&FirstMessage> {
-        self.first.as_deref().filter(|_| self.is_precise)
+    /// Describes the backlog after `start`. Its age goes by the producer's clock if `is_precise`, or else by the broker's.
+    fn backlog<'a>(
+        &self,
+        backlogs: Backlogs<'_>,
+        storage: &'a Stats,
+        start: Option<Position>,
+        is_precise: bool,
+    ) -> Backlog<'a> {
+        // An empty backlog has no age, whatever an earlier read found.
+        let since = start.filter(|start| *start < backlogs.log.last_confirmed()).and_then(|start| {
+            let closed = || closed_ms_after(&storage.ledgers, start).map(AgeReference::LedgerClosed);
+            match self.first.as_deref().filter(|first| first.applies_to(start)) {
+                Some(first) if is_precise => first.published_ms.map(AgeReference::Published),
+                Some(first) if self.quotas.blocks_by_age() => first.stored_ms.map(AgeReference::Stored).or_else(closed),
+                Some(_) | None => closed(),
+            }
+        });
+        Backlog { ledgers: &storage.ledgers, mark_delete: start, since }
     }
-}
-
-fn backlog<'a>(
-    backlogs: Backlogs<'_>,
-    storage: &'a Stats,
-    backlog_start: Option<Position>,
-    first: Option<&FirstMessage>,
-) -> Backlog<'a> {
-    let since = match backlog_start {
-        // The backlog is empty, whatever an earlier read found.
-        Some(mark_delete) if mark_delete >= backlogs.log.last_confirmed() => None,
-        Some(mark_delete) => match first.filter(|first| first.applies_to(mark_delete)) {
-            Some(first) => first.published_ms.map(AgeReference::Published),
-            None => closed_ms_after(&storage.ledgers, mark_delete).map(AgeReference::LedgerClosed),
-        },
-        None => None,
-    };
-    Backlog { ledgers: &storage.ledgers, mark_delete: backlog_start, since }
 }
 
 impl Topic {
@@ -203,7 +201,7 @@ impl Topic {
         self.start_peek(first, Peek::First(FirstMessagePeek { mark_delete, joining }), ctx);
     }
 
-    /// Records the publish time of the backlog's first message and continues the check. An unreadable entry has no age.
+    /// Records the times of the backlog's first message and continues the check. An unreadable entry has no age.
     pub(super) fn first_message_read(
         &mut self,
         peek: FirstMessagePeek,
@@ -211,7 +209,8 @@ impl Topic {
         ctx: &mut ShardContext<'_>,
     ) {
         let published_ms = entry.and_then(|entry| entry.facts.publish_time_ms);
-        let first = FirstMessage { mark_delete: peek.mark_delete, published_ms, is_fresh: true };
+        let stored_ms = entry.and_then(|entry| entry.broker_metadata()?.broker_timestamp);
+        let first = FirstMessage { mark_delete: peek.mark_delete, published_ms, stored_ms, is_fresh: true };
         self.maintenance.quota.first = Some(Box::new(first));
         match peek.joining {
             Some(joining) => joining.resume(self, ctx),

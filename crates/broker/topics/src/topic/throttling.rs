@@ -212,11 +212,14 @@ impl Throttling {
         false
     }
 
+    /// The publish rate limits of the topic's producers, if there are any.
+    pub(super) fn producer_limits(&self) -> Option<Arc<[Arc<Limit>]>> {
+        self.limiters.as_ref().map(|limiters| &limiters.producer_limits).filter(|limits| !limits.is_empty()).cloned()
+    }
+
     /// Sends a new producer's rate limits to its listener.
     pub(super) fn send_limits(&self, producer: u64, publishing: &Publishing, ctx: &mut ShardContext<'_>) {
-        let Some(limiters) = self.limiters.as_ref().filter(|own| !own.producer_limits.is_empty()) else { return };
-        if let Some(producer) = publishing.producers.get(&producer) {
-            let limits = limiters.producer_limits.clone();
+        if let Some((limits, producer)) = self.producer_limits().zip(publishing.producers.get(&producer)) {
             ctx.out.push(producer.slot, Outgoing::Limits { producer_id: producer.producer_id, limits });
             // The limits must arrive before the client is told that it may publish.
             ctx.out.flush_slot(producer.slot);

@@ -12,7 +12,7 @@ use pulsar_proto::PayloadBlock;
 use rate_limit::Limit;
 use runtime::{TaskKind, random};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::opening::{FIRST_DELAY, PATIENCE, Task, is_transient, persist};
 use super::relayed::{Admission, Relayed};
@@ -328,9 +328,20 @@ impl<T> ProducerLink<T> {
         };
         let task = Task::spawn(TaskKind::Critical("opening a producer link"), async move {
             let opened = persist(delay, Some(deadline), also, || open(&context, id, &topic, &name, must_exist)).await;
+            if let Ok((Opened::Local(producer), _)) = &opened {
+                wait_for_rate_limits(producer).await;
+            }
             context.inbox.push(Notice::Producer(id, opened.map(|(producer, _)| producer)));
         });
         self.state = State::Opening { _task: task, limits: None, checks: Vec::new() };
+    }
+}
+
+/// Waits for the debt that a new producer's rate limits have, so that a client gains nothing by connecting again.
+async fn wait_for_rate_limits(producer: &Producer) {
+    // The limits may be raised meanwhile.
+    while !producer.remaining_wait().is_zero() {
+        sleep(producer.remaining_wait().min(Duration::from_secs(1))).await;
     }
 }
 

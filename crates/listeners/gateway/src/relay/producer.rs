@@ -196,6 +196,7 @@ pub(super) async fn start(
         encryption_required: false,
         is_non_persistent: false,
         is_replicator: false,
+        limits: None,
     };
     let producer = session.relayed_producer(relay.client.mailbox.clone(), &created);
     relay.client.close =

@@ -28,7 +28,8 @@ use crate::{Call, Code, ConnectionState, Refusal, Reply};
 /// The first version with record batches.
 const FIRST_VERSION: i16 = 3;
 
-/// The longest pause for a rate limit. Clients give a request 30 s, and the debt remains for the next one.
+/// The longest pause for a rate limit. Clients give a request 30 s, and have up to five in flight. A batch that would
+/// have to wait for longer is refused with an error that they retry.
 const MAX_THROTTLE: Duration = Duration::from_secs(5);
 
 /// The pause between the attempts of a producer that a backlog quota holds.
@@ -184,7 +185,7 @@ impl Producing {
                 self.preparing = None;
                 request.parts = parts.ok_or(Reply::Close("the broker is stopping"))?;
                 self.adopt_targets();
-            } else {
+            } else if request.parts.iter().any(Part::is_received) {
                 for part in &mut request.parts {
                     part.target = self.by_key.get(&part.key).filter(|target| !target.topic.is_stale()).cloned();
                 }
@@ -195,6 +196,11 @@ impl Producing {
                     self.preparing = Some(Box::pin(prepare(preparation, std::mem::take(&mut request.parts))));
                     continue;
                 }
+            }
+            if let Some(wait) = self.requests[self.submitted].wait_for_rate_limits() {
+                // The end of the pause polls the connection again.
+                state.throttle(wait);
+                break;
             }
             self.submit_next(state);
         }
@@ -237,6 +243,13 @@ impl Producing {
                 (Stage::Ready(_), _) if follows_failed_start(&mut self.failed_starts, part) => Stage::failed(
                     Failure::new(Code::NotLeaderOrFollower, "the first batch of this producer was not stored"),
                 ),
+                (Stage::Ready(_), Some(target)) if target.producer.remaining_wait() > MAX_THROTTLE => {
+                    request.throttle = request.throttle.max(MAX_THROTTLE);
+                    Stage::failed(Failure::new(
+                        HELD_BY_QUOTA,
+                        "the publish rate is exceeded: send the batch again later",
+                    ))
+                }
                 (Stage::Ready(publish), Some(target)) => {
                     request.throttle = request.throttle.max(target.producer.send(publish).min(MAX_THROTTLE));
                     request.unanswered += 1;
@@ -360,6 +373,14 @@ impl Retries {
 }
 
 impl Request {
+    /// Returns how long the request waits for the debt of its producers before it is looked at again. A client that wants
+    /// no answer could not be told to retry, so its request waits for any debt.
+    fn wait_for_rate_limits(&self) -> Option<Duration> {
+        let waits = self.parts.iter().filter_map(|part| Some(part.target.as_ref()?.producer.remaining_wait()));
+        let longest = waits.filter(|wait| *wait <= MAX_THROTTLE || !self.wants_answer).max()?;
+        (!longest.is_zero()).then_some(longest.min(MAX_THROTTLE))
+    }
+
     fn into_reply(self) -> Reply {
         if !self.wants_answer {
             // Only a closed connection tells such a producer to refresh its metadata.
