@@ -15,7 +15,8 @@ pub(crate) enum Action {
     Platforms,
     TryPackages,
     Sim,
-    SimPlatform,
+    /// Plays this test of the platform simulation in an optimised build.
+    SimPlatform(&'static str),
     /// Runs this script of `tests/e2e` against the release binary. The script parses the options.
     Script(&'static str),
     /// Runs a script of `tests/e2e` that takes no options against the release binary.
@@ -87,8 +88,8 @@ const GROUPS: [(&str, &[Row<Command>]); 4] = [
 #[rustfmt::skip]
 const SIMULATIONS: Kinds = Kinds { placeholder: "KIND", has_default: true, rows: &[
     ("state-machines", Action::Sim, "Simulate clusters of bookies and brokers under faults, one history for each seed"),
-    ("platform", Action::SimPlatform, "Simulate real brokers with all protocols, tiered storage and two regions: FIRST..END, the seeds"),
-    ("schedules", Devtools("schedules"), "Run random schedules of consumers, unloads and kills against the real server"),
+    ("platform", Action::SimPlatform("clients_lose_nothing"), "Simulate real brokers with all protocols, tiered storage and two regions: FIRST..END, the seeds"),
+    ("schedules", Action::SimPlatform("all_schedules"), "Simulate consumers that act at random beside unloads and crashes: FIRST..END, the seeds"),
 ] };
 
 #[rustfmt::skip]
@@ -260,7 +261,7 @@ mod tests {
         check("soak kafka --help", Script("kafka_load"), &["--help"]);
         check("differential kafka 0..5", Script("kafka_differential"), &["0..5"]);
         check("bench bookie --rounds 2", Devtools("bench-bookie"), &["--rounds", "2"]);
-        check("sim platform 3..4", Action::SimPlatform, &["3..4"]);
+        check("sim platform 3..4", Action::SimPlatform("clients_lose_nothing"), &["3..4"]);
         check("dashboards mine", Script("dashboards"), &["mine"]);
     }
 

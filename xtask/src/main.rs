@@ -49,13 +49,13 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
         (Action::Test, parts) => with_step_table(|steps| tiers::run(steps, parts)),
         (Action::Lint, []) => with_step_table(|steps| lint::quick(steps).and_then(|()| lint::clippy(steps))),
         (Action::Docs, []) => site::build(),
-        (Action::SimPlatform, [seeds]) => {
+        (Action::SimPlatform(test), [seeds]) => {
             let test = [
                 "test",
                 "--profile=simulation",
                 "--package=hulse",
                 "--lib",
-                "clients_lose_nothing",
+                test,
                 "--",
                 "--include-ignored",
                 "--nocapture",
@@ -63,7 +63,7 @@ fn dispatch(command_line: &[&str]) -> Result<(), Failed> {
             run::command(&run::cargo_program(), &test, &[("SIM_SEEDS", seeds)])
         }
         (Action::PlainScript(script), []) => python::script(script, &[]),
-        (Action::Lint | Action::Docs | Action::SimPlatform | Action::PlainScript(_), _) => {
+        (Action::Lint | Action::Docs | Action::SimPlatform(_) | Action::PlainScript(_), _) => {
             let name = command_line[..command_line.len() - arguments.len()].join(" ");
             Err(Failed(format!("wrong arguments: see `cargo xtask {name} --help`")))
         }

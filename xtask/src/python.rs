@@ -122,7 +122,7 @@ mod tests {
     fn devtools_is_built_unless_the_chosen_files_do_not_use_it() {
         for (line, expected) in [
             ("-m pytest tests/e2e/test_rest.py::test_a tests/e2e/protocols/test_mqtt.py", false),
-            ("-m pytest tests/e2e/test_rest.py tests/e2e/test_schedules.py", true),
+            ("-m pytest tests/e2e/test_rest.py tests/e2e/test_package.py", true),
             ("-m pytest tests/e2e/operations/test_wheel.py", true),
             ("-m pytest -k rest", true),
             ("-m pytest tests/e2e", true),

@@ -9,7 +9,8 @@
 //!
 //! Even seeds play nodes instead ([`node_clusters`]), which also get the [`machine_faults`].
 //!
-//! A test of one timer or fault is a [`script`], and those tests are in [`scripted`].
+//! A test of one timer or fault is a [`script`], and those tests are in [`scripted`]. The [`schedules`] are scripts whose
+//! consumers act at random.
 //!
 //! Each history runs in a process of its own ([`isolation`]).
 //! `SIM_SEEDS=FIRST..END` chooses the seeds, and `SIM_LOG=info` prints the log of all processes.
@@ -34,6 +35,7 @@ mod producers;
 mod protocols;
 mod remains;
 mod scaling;
+mod schedules;
 mod script;
 mod scripted;
 mod store;

@@ -1,14 +1,13 @@
 //! The `cargo xtask` commands that link product crates or large libraries: benchmarks, checkers and packaging.
 //!
 //! `xtask` builds this program and passes the command line on, so that it stays quick to compile itself. No other crate
-//! may depend on this one. Tests are beside the code; `tests/e2e` runs `ledgers`, `schedules` and `package`.
+//! may depend on this one. Tests are beside the code; `tests/e2e` runs `ledgers` and `package`.
 //!
 //! | to change | start in |
 //! |---|---|
 //! | a benchmark or one of its figures | [`bench`](mod@bench) |
 //! | the number of instructions that a message may take | `instructions.json`; they are counted in [`instructions`] |
 //! | what a BookKeeper client is tested for on a running cluster | [`ledgers`] |
-//! | the guarantees that consumers get under random schedules | [`schedules`] |
 //! | what users install | [`package`], and the files in `packaging/` |
 
 mod bench;
@@ -16,7 +15,6 @@ mod instructions;
 mod ledgers;
 mod package;
 mod run;
-mod schedules;
 
 use std::process::ExitCode;
 
@@ -27,9 +25,6 @@ use crate::run::Failed;
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 enum Command {
-    /// Run random schedules of consumers, unloads and kills against the real server, until a guarantee is violated
-    #[command(override_usage = "cargo xtask sim schedules [OPTIONS]")]
-    Schedules(schedules::Args),
     /// Measure CPU, disk writes, memory, throughput and latency of Hulse, Pulsar, Kafka and a baseline server
     #[command(override_usage = "cargo xtask bench [compare] [OPTIONS]")]
     Bench(bench::Args),
@@ -54,7 +49,6 @@ enum Command {
 
 fn main() -> ExitCode {
     let done = match Command::parse() {
-        Command::Schedules(args) => schedules::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Floor(args) => bench::baseline::run(&args).map_err(run::failed),
         Command::Instructions(args) => instructions::run(&args),

@@ -69,29 +69,37 @@ impl Deliveries {
     }
 }
 
-/// `+` adds a consumer. `d12` delivers entry 2 to consumer 1, `a12` acknowledges it, and `r12` is the receipt. The log
-/// has the entries 0 to 2, of which 0 and 2 share a key.
+/// Each step is a consumer, what it does, and an entry. The log has the entries 0 to 2, of which 0 and 2 share a key.
 #[test]
 fn each_violation_is_named() {
     for (steps, expected) in [
-        ("+ + d21 d10 a10 d22 a21 a22", ""),
-        ("+ + d10 d20 d22 d21 a10 r10 a20 r20 a21 a22", ""),
-        ("+ d12 d10", "(0, 2, 0) has overtaken (0, 0, 0)"),
-        ("+ + d10 d22", "consumer 2 got (0, 2, 0) without the unacknowledged (0, 0, 0)"),
-        ("+ d10 a10 r10 + d20 a20 r20", "consumer 2 got (0, 0, 0) after the receipt for its acknowledgement"),
-        ("+ d10 d12 a10 a12", "(0, 1, 0) is Some(1) in the log, but None was delivered"),
-        ("+ d10 d11 d12 a10 a12", "(0, 1, 0) is not delivered again"),
+        ("1 joins, 2 joins, 2 gets 1, 1 gets 0, 1 acks 0, 2 gets 2, 2 acks 1, 2 acks 2", ""),
+        (
+            "1 joins, 2 joins, 1 gets 0, 2 gets 0, 2 gets 2, 2 gets 1, 1 acks 0, 1 has receipt for 0,
+             2 acks 0, 2 has receipt for 0, 2 acks 1, 2 acks 2",
+            "",
+        ),
+        ("1 joins, 1 gets 2, 1 gets 0", "(0, 2, 0) has overtaken (0, 0, 0)"),
+        ("1 joins, 2 joins, 1 gets 0, 2 gets 2", "consumer 2 got (0, 2, 0) without the unacknowledged (0, 0, 0)"),
+        (
+            "1 joins, 1 gets 0, 1 acks 0, 1 has receipt for 0, 2 joins, 2 gets 0, 2 acks 0, 2 has receipt for 0",
+            "consumer 2 got (0, 0, 0) after the receipt for its acknowledgement",
+        ),
+        ("1 joins, 1 gets 0, 1 gets 2, 1 acks 0, 1 acks 2", "(0, 1, 0) is Some(1) in the log, but None was delivered"),
+        ("1 joins, 1 gets 0, 1 gets 1, 1 gets 2, 1 acks 0, 1 acks 2", "(0, 1, 0) is not delivered again"),
     ] {
         let id = |number: usize| (0, number as i64, 0);
         let play = || {
             let mut deliveries = Deliveries::default();
-            for step in steps.split(' ').map(str::as_bytes) {
-                let digit = |index: usize| usize::from(step[index] - b'0');
-                match step[0] {
-                    b'd' => deliveries.deliver(digit(1), id(digit(2)), digit(2) % 2, digit(2))?,
-                    b'a' => deliveries.acknowledge(id(digit(2))),
-                    b'r' => deliveries.confirm(digit(1), id(digit(2)))?,
-                    _ => _ = deliveries.add_consumer(),
+            for step in steps.split(',') {
+                let words: Vec<&str> = step.split_whitespace().collect();
+                let (consumer, entry) = (words[0].parse().unwrap(), words[words.len() - 1].parse().unwrap_or(0));
+                match words[1] {
+                    "joins" => assert_eq!(deliveries.add_consumer(), consumer),
+                    "gets" => deliveries.deliver(consumer, id(entry), entry % 2, entry)?,
+                    "acks" => deliveries.acknowledge(id(entry)),
+                    "has" => deliveries.confirm(consumer, id(entry))?,
+                    other => panic!("unknown step `{other}`"),
                 }
             }
             deliveries.check_all_of(&(0..3).map(|number| (id(number), number)).collect())

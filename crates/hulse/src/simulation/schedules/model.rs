@@ -7,27 +7,28 @@
 //! A consumer *holds* a message that was delivered to it until the server takes the message back in order to redeliver
 //! it (a *takeback*). All times are ticks of a logical clock.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::history::{Event, History};
+/// The number of most recent lines that are shown of a long history.
+const SHOWN: usize = 80;
 
 /// The index of a message among all messages sent to a topic.
-pub(crate) type MessageNumber = usize;
+pub(super) type MessageNumber = usize;
 
 /// The position of one copy of a message. A producer that gets no receipt resends, so a message may have several
 /// copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct MessagePosition {
-    pub(crate) partition: u32,
-    pub(crate) ledger: i64,
-    pub(crate) entry: i64,
+pub(super) struct MessagePosition {
+    pub(super) partition: u32,
+    pub(super) ledger: i64,
+    pub(super) entry: i64,
     /// The batch index, or 0 if the entry is not a batch.
-    pub(crate) index: i32,
+    pub(super) index: i32,
 }
 
 /// The scope within which a subscription guarantees order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(super) enum Order {
     Partitions,
     /// Order per key. As in Pulsar, a negatively acknowledged message is redelivered after later messages of its key
     /// that the consumer has already received.
@@ -38,38 +39,41 @@ pub(crate) enum Order {
 
 /// The guarantees of a subscription type.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Rules {
-    pub(crate) order: Order,
+pub(super) struct Rules {
+    pub(super) order: Order,
     /// Whether an unacknowledged message is held by at most one consumer. This is false for failover, where the
     /// previously active consumer keeps its messages and the next one receives them too.
-    pub(crate) one_holder: bool,
+    pub(super) one_holder: bool,
 }
 
 /// A violated guarantee and the messages involved.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Violation {
-    pub(crate) what: String,
-    pub(crate) messages: Vec<MessageNumber>,
+pub(super) struct Violation {
+    pub(super) what: String,
+    pub(super) messages: Vec<MessageNumber>,
 }
 
 /// The record of what was sent, delivered and acknowledged on one subscription.
-pub(crate) struct Model {
+pub(super) struct Model {
     rules: Rules,
     /// A logical clock that orders the events.
     tick: u64,
     messages: Vec<Message>,
     /// The unacknowledged messages of each ordering scope (partition or key).
-    unacknowledged_by_scope: HashMap<String, BTreeSet<MessageNumber>>,
+    unacknowledged_by_scope: BTreeMap<String, BTreeSet<MessageNumber>>,
     copies: BTreeMap<MessagePosition, Copy>,
     /// The copies that have no confirmed acknowledgement.
     unconfirmed: BTreeSet<MessagePosition>,
-    consumers: HashMap<u32, Consumer>,
+    consumers: BTreeMap<u32, Consumer>,
     /// The tick at which the server last exited.
     restarted_at: u64,
     /// Whether the server is taking back the messages of all consumers, from [`Self::begin_takeback`] until that has
     /// finished.
     is_taking_back_all: bool,
-    pub(crate) history: History,
+    /// The time of the next event, which only the history shows.
+    pub(super) now_ms: u128,
+    /// A line for each event, with the message that it concerns.
+    history: Vec<(Option<MessageNumber>, String)>,
 }
 
 /// A message that was given to a producer.
@@ -132,29 +136,37 @@ struct Consumer {
 const END_UNKNOWN: u64 = u64::MAX;
 
 impl Model {
-    pub(crate) fn new(rules: Rules) -> Self {
+    pub(super) fn new(rules: Rules) -> Self {
         Model {
             rules,
             tick: 0,
             messages: Vec::new(),
-            unacknowledged_by_scope: HashMap::new(),
+            unacknowledged_by_scope: BTreeMap::new(),
             copies: BTreeMap::new(),
             unconfirmed: BTreeSet::new(),
-            consumers: HashMap::new(),
+            consumers: BTreeMap::new(),
             restarted_at: 0,
             is_taking_back_all: false,
-            history: History::default(),
+            now_ms: 0,
+            history: Vec::new(),
         }
     }
 
-    fn note(&mut self, event: Event) -> u64 {
+    fn note(&mut self, message: Option<MessageNumber>, event: &str) -> u64 {
         self.tick += 1;
-        self.history.push(event);
+        self.history.push((message, format!("{:>7} ms  {event}", self.now_ms)));
         self.tick
     }
 
+    /// Returns the last events of these messages, between those of the consumers and the server.
+    pub(super) fn history_of(&self, messages: &[MessageNumber]) -> String {
+        let events = self.history.iter().filter(|(message, _)| message.is_none_or(|it| messages.contains(&it)));
+        let lines: Vec<&str> = events.map(|(_, line)| line.as_str()).collect();
+        lines[lines.len().saturating_sub(SHOWN)..].join("\n")
+    }
+
     /// Records that the next message was given to a partition's producer, and returns its number.
-    pub(crate) fn sent(&mut self, partition: u32, key: Option<&str>) -> MessageNumber {
+    pub(super) fn sent(&mut self, partition: u32, key: Option<&str>) -> MessageNumber {
         let number = self.messages.len();
         let order_scope = match (self.rules.order, key) {
             (Order::Partitions, _) => Some(format!("partition {partition}")),
@@ -165,19 +177,19 @@ impl Model {
             self.unacknowledged_by_scope.entry(scope.clone()).or_default().insert(number);
         }
         self.messages.push(Message { order_scope, stored_at: None, copies: Vec::new() });
-        self.note(Event::Sent { number });
+        self.note(Some(number), &format!("message {number} is sent"));
         number
     }
 
     /// Records the receipt of a published message.
-    pub(crate) fn stored(&mut self, number: MessageNumber, position: MessagePosition) {
+    pub(super) fn stored(&mut self, number: MessageNumber, position: MessagePosition) {
         self.messages[number].stored_at = Some(position);
-        self.note(Event::Stored { number, position });
+        self.note(Some(number), &format!("message {number} has a receipt: {position}"));
     }
 
     /// Records a new consumer. Call it before the consumer subscribes.
-    pub(crate) fn joins(&mut self, consumer: u32, connection: u32) {
-        let joined_at = self.note(Event::Joins { consumer, connection });
+    pub(super) fn joins(&mut self, consumer: u32, connection: u32) {
+        let joined_at = self.note(None, &format!("consumer {consumer} joins on connection {connection}"));
         let uncertain_until = if self.is_taking_back_all { END_UNKNOWN } else { 0 };
         let (nacked, nacked_again) = Default::default();
         self.consumers.insert(
@@ -187,16 +199,16 @@ impl Model {
     }
 
     /// Records that a consumer leaves, which frees its messages for others. Call it before the server can know.
-    pub(crate) fn leaves(&mut self, consumer: u32) {
-        self.note(Event::Leaves { consumer });
+    pub(super) fn leaves(&mut self, consumer: u32) {
+        self.note(None, &format!("consumer {consumer} leaves"));
         self.consumers.remove(&consumer);
         self.release_messages(consumer);
     }
 
     /// Records that a consumer requested redelivery of everything on a subscription with per-partition order. Its next
     /// delivery starts from the first unacknowledged message, because clients discard the messages that were in flight.
-    pub(crate) fn redeliver_all(&mut self, consumer: u32) {
-        self.note(Event::RedeliverAll { consumer });
+    pub(super) fn redeliver_all(&mut self, consumer: u32) {
+        self.note(None, &format!("consumer {consumer} requests redelivery of everything"));
         self.release_messages(consumer);
     }
 
@@ -207,7 +219,7 @@ impl Model {
     }
 
     /// Records that the consumer has taken every message that had arrived.
-    pub(crate) fn queue_is_empty(&mut self, consumer: u32) {
+    pub(super) fn queue_is_empty(&mut self, consumer: u32) {
         self.tick += 1;
         if let Some(consumer) = self.consumers.get_mut(&consumer) {
             consumer.empty_at = self.tick;
@@ -217,8 +229,8 @@ impl Model {
     /// Records that the server starts taking back unacknowledged messages without individual requests. This affects one
     /// consumer when it requests redelivery of everything, or all consumers (`None`) when the topic is unloaded or the
     /// server stops.
-    pub(crate) fn begin_takeback(&mut self, consumer: Option<u32>, why: &'static str) {
-        self.note(Event::TakebackStarted { consumer, why });
+    pub(super) fn begin_takeback(&mut self, consumer: Option<u32>, why: &str) {
+        self.note(None, &consumer.map_or(why.to_owned(), |consumer| format!("consumer {consumer} {why}")));
         self.is_taking_back_all |= consumer.is_none();
         for (_, one) in self.consumers.iter_mut().filter(|(id, _)| consumer.is_none_or(|only| only == **id)) {
             one.uncertain_until = END_UNKNOWN;
@@ -230,8 +242,8 @@ impl Model {
 
     /// Records that all messages sent before the takeback have arrived. `began` is the value of [`Self::now`] before
     /// [`Self::begin_takeback`] was called.
-    pub(crate) fn finish_takeback(&mut self, consumer: Option<u32>, began: u64) {
-        let now = self.note(Event::TakebackFinished { consumer });
+    pub(super) fn finish_takeback(&mut self, consumer: Option<u32>, began: u64) {
+        let now = self.note(None, "everything that was sent before has arrived");
         self.is_taking_back_all &= consumer.is_some();
         for (_, one) in self.consumers.iter_mut().filter(|(id, _)| consumer.is_none_or(|only| only == **id)) {
             one.uncertain_until = now;
@@ -246,14 +258,14 @@ impl Model {
     }
 
     /// Records that the server has exited and that everything it sent has arrived.
-    pub(crate) fn ended(&mut self) {
-        self.restarted_at = self.note(Event::Ended);
+    pub(super) fn ended(&mut self) {
+        self.restarted_at = self.note(None, "the server has ended");
         self.is_taking_back_all = false;
         self.copies.values_mut().for_each(|copy| copy.holders.clear());
         self.consumers.values_mut().for_each(|one| one.uncertain_until = self.restarted_at);
     }
 
-    pub(crate) fn now(&self) -> u64 {
+    pub(super) fn now(&self) -> u64 {
         self.tick
     }
 
@@ -261,13 +273,13 @@ impl Model {
     ///
     /// # Errors
     /// A [`Violation`] if the delivery violates a guarantee.
-    pub(crate) fn delivered(
+    pub(super) fn delivered(
         &mut self,
         consumer: u32,
         number: MessageNumber,
         position: MessagePosition,
     ) -> Result<(), Violation> {
-        let now = self.note(Event::Delivered { consumer, number, position });
+        let now = self.note(Some(number), &format!("consumer {consumer} receives message {number} ({position})"));
         let violation = |what: String, messages: &[MessageNumber]| Err(Violation { what, messages: messages.to_vec() });
         if number >= self.messages.len() {
             return violation(format!("message {number} was never sent"), &[]);
@@ -360,14 +372,14 @@ impl Model {
     }
 
     /// Records that a consumer has acknowledged a message.
-    pub(crate) fn acknowledged(&mut self, consumer: u32, position: MessagePosition) {
+    pub(super) fn acknowledged(&mut self, consumer: u32, position: MessagePosition) {
         self.mark_acknowledged(position);
         let number = self.copies.get(&position).map_or(MessageNumber::MAX, |copy| copy.number);
-        self.note(Event::Acknowledged { consumer, number });
+        self.note(Some(number), &format!("consumer {consumer} acknowledges message {number}"));
     }
 
     /// Records that a consumer has acknowledged everything in the partition up to and including a message.
-    pub(crate) fn acknowledged_through(&mut self, consumer: u32, position: MessagePosition) {
+    pub(super) fn acknowledged_through(&mut self, consumer: u32, position: MessagePosition) {
         for at in self.through(position) {
             if !self.copies[&at].acknowledged {
                 self.acknowledged(consumer, at);
@@ -394,10 +406,10 @@ impl Model {
     }
 
     /// Records the receipt for the acknowledgement of a message.
-    pub(crate) fn confirmed(&mut self, consumer: u32, position: MessagePosition) {
+    pub(super) fn confirmed(&mut self, consumer: u32, position: MessagePosition) {
         let Some(copy) = self.copies.get(&position) else { return };
         let number = copy.number;
-        let at = self.note(Event::Confirmed { consumer, number });
+        let at = self.note(Some(number), &format!("consumer {consumer} has the receipt for message {number}"));
         let connection = self.consumers.get(&consumer).map_or(u32::MAX, |one| one.connection);
         if let Some(copy) = self.copies.get_mut(&position)
             && copy.confirmed.is_none()
@@ -408,7 +420,7 @@ impl Model {
     }
 
     /// Records the receipt for the acknowledgement of all messages of an entry.
-    pub(crate) fn confirmed_entry(&mut self, consumer: u32, position: MessagePosition) {
+    pub(super) fn confirmed_entry(&mut self, consumer: u32, position: MessagePosition) {
         for at in self.through(MessagePosition { index: i32::MAX, ..position }) {
             if (at.ledger, at.entry) == (position.ledger, position.entry) {
                 self.confirmed(consumer, at);
@@ -417,16 +429,16 @@ impl Model {
     }
 
     /// Records the receipt for a cumulative acknowledgement up to and including a message.
-    pub(crate) fn confirmed_through(&mut self, consumer: u32, position: MessagePosition) {
+    pub(super) fn confirmed_through(&mut self, consumer: u32, position: MessagePosition) {
         for at in self.through(position) {
             self.confirmed(consumer, at);
         }
     }
 
     /// Records that a consumer has negatively acknowledged a message, and thereby its whole batch.
-    pub(crate) fn nacked(&mut self, consumer: u32, position: MessagePosition) {
+    pub(super) fn nacked(&mut self, consumer: u32, position: MessagePosition) {
         let number = self.copies.get(&position).map_or(MessageNumber::MAX, |copy| copy.number);
-        self.note(Event::Nacked { consumer, number });
+        self.note(Some(number), &format!("consumer {consumer} negatively acknowledges message {number}"));
         if let Some(one) = self.consumers.get_mut(&consumer) {
             one.nacked.insert(position);
             let mut holders = self.copies.get(&position).into_iter().flat_map(|copy| &copy.holders);
@@ -442,7 +454,7 @@ impl Model {
     }
 
     /// Returns the first few messages that were sent but are not yet acknowledged.
-    pub(crate) fn unfinished(&self) -> Vec<MessageNumber> {
+    pub(super) fn unfinished(&self) -> Vec<MessageNumber> {
         let is_done = |message: &Message| {
             !message.copies.is_empty() && message.copies.iter().all(|position| self.copies[position].acknowledged)
         };
@@ -454,7 +466,7 @@ impl Model {
     ///
     /// # Errors
     /// A [`Violation`] if a message was lost.
-    pub(crate) fn check_complete(&self, other: &Model) -> Result<(), Violation> {
+    pub(super) fn check_complete(&self, other: &Model) -> Result<(), Violation> {
         let lost = |number: MessageNumber, position: &MessagePosition| Violation {
             what: format!("message {number}, stored at {position}, never came"),
             messages: vec![number],
@@ -468,12 +480,6 @@ impl Model {
             Some((position, copy)) => Err(lost(copy.number, position)),
             None => Ok(()),
         }
-    }
-
-    /// Returns the numbers of sent messages, deliveries and confirmed acknowledgements.
-    pub(crate) fn figures(&self) -> [usize; 3] {
-        let confirmed = self.copies.values().filter(|copy| copy.confirmed.is_some()).count();
-        [self.messages.len(), self.history.deliveries(), confirmed]
     }
 }
 
