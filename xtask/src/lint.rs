@@ -6,6 +6,7 @@ mod crates;
 mod documents;
 mod python;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::Deserialize;
@@ -50,8 +51,15 @@ pub(crate) fn clippy(steps: &mut Steps) -> Result<(), Failed> {
     })
 }
 
+/// Runs clippy on the library `hulse` once for each feature that a program can choose by itself.
+pub(crate) fn clippy_with_each_feature() -> Result<(), Failed> {
+    let packages = packages()?;
+    let features = packages.iter().filter(|package| package.name == "hulse").flat_map(|hulse| hulse.features.keys());
+    features.map(String::as_str).filter(|name| !["default", "cli"].contains(name)).try_for_each(clippy_with_feature)
+}
+
 /// Runs clippy on the library `hulse` with only this feature, which may be empty.
-pub(crate) fn clippy_with_feature(feature: &str) -> Result<(), Failed> {
+fn clippy_with_feature(feature: &str) -> Result<(), Failed> {
     // With `unified-features`, the libraries are those that have been checked already.
     let packages = ["clippy", "--package=hulse", "--package=unified-features", "--lib", "--no-default-features"];
     cargo(&[&packages[..], &["--features", feature, "--", "--deny", "warnings"]].concat())
@@ -66,6 +74,7 @@ struct Package {
     manifest_path: PathBuf,
     dependencies: Vec<Dependency>,
     targets: Vec<Target>,
+    features: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Deserialize)]

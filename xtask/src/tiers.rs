@@ -23,9 +23,6 @@ const UNMARKED: &str = "not (long or release or compute)";
 const UNUSUAL_INPUT: [&str; 6] =
     ["test_admin.py", "test_faults.py", "test_messages.py", "test_rest.py", "test_strangers.py", "test_websocket.py"];
 
-/// The features of `hulse` that a program can choose one by one.
-const FEATURES: [&str; 6] = ["kafka", "mqtt", "amqp", "rocketmq", "http", "tiered-storage"];
-
 /// Runs the parts with these `names`, or all of them if there are none.
 pub(crate) fn run(steps: &mut Steps, names: &[&str]) -> Result<(), Failed> {
     select(names)?.into_iter().try_for_each(|(_, part)| part(steps))?;
@@ -60,8 +57,7 @@ fn long(steps: &mut Steps) -> Result<(), Failed> {
         ignored(&["--package=metadata", "--package=sim", "--config=profile.dev.package.redb.opt-level=1"])
     })?;
     steps.run_with("etcd and ZooKeeper", &[ETCD, ZOOKEEPER], || ignored(&["--package=metadata-remote"]))?;
-    steps
-        .run_with("clippy: each feature", &[CLIPPY], || FEATURES.into_iter().try_for_each(lint::clippy_with_feature))?;
+    steps.run_with("clippy: each feature", &[CLIPPY], lint::clippy_with_each_feature)?;
     steps.run("cargo test: no features", || {
         cargo(&["test", "--package=hulse", "--no-default-features", "--test=integration"])
     })?;
