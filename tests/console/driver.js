@@ -94,6 +94,7 @@ export const PAGES = [
   ["topic", { topic: topic("orders"), tab: "storage" }, "Bookies"],
   ["subscription", { topic: topic("orders"), name: "silent" }, /^Pulsar$/],
   ["subscription", { topic: topic("orders"), name: "silent", tab: "delayed" }, "No delayed messages"],
+  ["subjects", {}, "No subjects here"],
   ["traces", {}, "Until the answer"],
   ["tenants", {}, "public/default"],
   ["namespace", { namespace: "public/default" }, "Broker default"],

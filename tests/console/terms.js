@@ -15,9 +15,9 @@ const terms = {
     assert.deepEqual(await cells("Topic", card("Largest backlogs")), ["public/default/orders", "public/default/mails"]);
   },
 
-  async "Kafka's readers are consumers"() {
+  async "a Kafka consumer of four partitions is one consumer"() {
     await open("topics");
-    await see(/^4$/, main.getByRole("row", { name: "few" }).locator("[data-title=Consumers]"));
+    await see(/^1$/, main.getByRole("row", { name: "few" }).locator("[data-title=Consumers]"));
   },
 
   async "a chart begins before its page was opened"() {

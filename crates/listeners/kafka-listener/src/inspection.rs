@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use network::{Inspector, Question, json_answer};
 
-use crate::admin::config_views;
+use crate::admin::{acl_views, config_views};
 use crate::groups::{progress, views};
 use crate::{Client, Code, Cx, Refusal, Shared, records, transactions};
 
@@ -27,6 +27,9 @@ impl Inspector for Shared {
                 "configs" => config_views::list(&self, &question).await,
                 "set-config" => config_views::set(&self, &question).await,
                 "remove-config" => config_views::remove(&self, &question).await,
+                "acls" => acl_views::list(&self, &question).await,
+                "add-acl" => acl_views::add(&self, &question).await,
+                "remove-acl" => acl_views::remove(&self, &question).await,
                 "transactions" => transactions::list_open(&self, &question).await,
                 progress::VERB => return json_answer(&progress::answer(&self, &question).await?),
                 _ => return Err(question.unknown()),
@@ -77,12 +80,16 @@ impl Cx {
 
 pub(crate) fn to_broker_error(refusal: Refusal) -> BrokerError {
     let kind = match refusal.code {
-        Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed => BrokerErrorKind::Unauthorized,
+        Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed | Code::ClusterAuthorizationFailed => {
+            BrokerErrorKind::Unauthorized
+        }
         Code::UnknownTopicOrPartition | Code::GroupIdNotFound => BrokerErrorKind::NotFound,
         Code::InvalidRequest | Code::InvalidConfig | Code::InvalidGroupId | Code::InvalidTopicException => {
             BrokerErrorKind::InvalidArgument
         }
-        Code::NonEmptyGroup | Code::UnknownMemberId | Code::PolicyViolation => BrokerErrorKind::PreconditionFailed,
+        Code::NonEmptyGroup | Code::UnknownMemberId | Code::PolicyViolation | Code::SecurityDisabled => {
+            BrokerErrorKind::PreconditionFailed
+        }
         _ => BrokerErrorKind::ServiceNotReady,
     };
     BrokerError::new(kind, refusal.message)

@@ -73,7 +73,7 @@ export class ApiError extends Error {
  * Sends a request, and throws an `ApiError` unless it succeeds.
  * @param {string} method
  * @param {string} path Absolute, or relative to `/admin/v2/`.
- * @param {Json} [body]
+ * @param {Json | FormData} [body]
  * @param {Record<string, string>} [moreHeaders]
  */
 export async function request(method, path, body, moreHeaders) {
@@ -82,11 +82,12 @@ export async function request(method, path, body, moreHeaders) {
   if (dueRenewal() && !path.startsWith("/console/")) await session.renewIfDue();
   const headers = new Headers({ "X-Hulse-CSRF": session.csrf() ?? "none", ...moreHeaders });
   // The server refuses a POST that looks like the form of another site, which a reverse proxy could make of this one.
-  if (method !== "GET") headers.set("Content-Type", "application/json");
+  const isForm = body instanceof FormData;
+  if (method !== "GET" && !isForm) headers.set("Content-Type", "application/json");
   const response = await fetch(path.startsWith("/") ? path : `/admin/v2/${path}`, {
     method,
     headers,
-    body: JSON.stringify(body),
+    body: isForm ? body : JSON.stringify(body),
     cache: "no-store",
     redirect: "manual",
     // Under the page's own policy, a browser may send `Origin: null`.
@@ -101,7 +102,8 @@ export async function request(method, path, body, moreHeaders) {
   if (response.ok) return response;
   if (response.type === "opaqueredirect") throw new ApiError("elsewhere", "Another broker serves this request.");
   const { status } = response;
-  const reason = await response.json().then((json) => json?.reason, () => undefined);
+  // The schema registry gives its reason in Confluent's format.
+  const reason = await response.json().then((json) => json?.reason ?? (json?.error_code && json.message), () => undefined);
   // Failed authentication is an HTML page, or the proxy's fixed text. A missing permission can also be 401, with another reason.
   if (status === 401 && (!reason || reason === "Authentication required")) throw new ApiError("unauthenticated", "The token is not valid, or it has expired.");
   const kind = status === 401 || status === 403 ? "denied" : status === 404 ? "missing" : status === 503 ? "unavailable" : "refused";

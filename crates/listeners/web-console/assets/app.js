@@ -18,6 +18,7 @@ import { mqtt } from "./pages/mqtt.js";
 import { overview } from "./pages/overview.js";
 import { query } from "./pages/query.js";
 import { replication } from "./pages/replication.js";
+import { subject, subjects } from "./pages/subjects.js";
 import { subscription } from "./pages/subscription.js";
 import { namespace, tenants } from "./pages/tenants.js";
 import { topic } from "./pages/topic.js";
@@ -30,12 +31,13 @@ import { announce, badge, button, h, heading, href, input, link, muted, notice, 
 /** @typedef {import("./ui.js").Child} Child */
 
 /** @type {Record<string, (view: View) => Promise<Child>>} */
-const PAGES = { "": overview, topics, topic, subscription, traces, tenants, namespace, query, iot, functions, groups, group, mqtt, amqp, transactions, replication, brokers, bookies, bookie, access, logs };
+const PAGES = { "": overview, topics, topic, subscription, subjects, subject, traces, tenants, namespace, query, iot, functions, groups, group, mqtt, amqp, transactions, replication, brokers, bookies, bookie, access, logs };
 
 /** The title, the pages and the icon of each item of the navigation. The item leads to its first page. */
 const NAVIGATION = /** @type {[string, string[], string][]} */ ([
   ["Overview", [""], "M2 12h5l3-8 4 16 3-8h5"],
   ["Topics", ["topics", "topic", "subscription"], "M4 6h16M4 12h16M4 18h10"],
+  ["Subjects", ["subjects", "subject"], "M9 4H8a2 2 0 00-2 2v4l-2 2 2 2v4a2 2 0 002 2h1M15 4h1a2 2 0 012 2v4l2 2-2 2v4a2 2 0 01-2 2h-1"],
   ["Traces", ["traces"], "M3 6h11M7 12h10M13 18h8"],
   ["Tenants", ["tenants", "namespace"], "M3 5h7l2 3h9v11H3z"],
   ["Query", ["query"], "M4 7l5 5-5 5M12 18h8"],
@@ -181,6 +183,7 @@ async function ownerUrl(params) {
 const isOffered = (title) => ({
   Query: server.sql && !server.hidesPayloads,
   IoT: !server.hidesPayloads,
+  Subjects: server.protocols.includes("Kafka"),
   "Kafka groups": server.protocols.includes("Kafka"),
   MQTT: server.protocols.includes("MQTT"),
   AMQP: server.protocols.includes("AMQP"),

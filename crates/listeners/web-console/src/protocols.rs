@@ -33,7 +33,11 @@ pub(crate) fn routes() -> Routes {
     let configs = get(open, |asked: Asked| asked.here("kafka", "configs"))
         .put(open, |asked: Asked| asked.here("kafka", "set-config"))
         .delete(open, |asked: Asked| asked.here("kafka", "remove-config"));
+    let acls = get(open, |asked: Asked| asked.here("kafka", "acls"))
+        .put(open, |asked: Asked| asked.here("kafka", "add-acl"))
+        .delete(open, |asked: Asked| asked.here("kafka", "remove-acl"));
     Routes::new()
+        .route("/kafka/acls", acls)
         .route("/kafka/configs", configs)
         .route("/kafka/groups", get(open, |asked: Asked| asked.list("kafka", "groups")))
         .route("/kafka/group", get(open, |asked: Asked| asked.one("kafka", "group", NO_GROUP)))
@@ -108,7 +112,7 @@ impl Asked {
         reply::json(answer.ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, missing))?)
     }
 
-    /// Every broker can read and change MQTT's mapping rules and Kafka's configs.
+    /// Every broker can read and change MQTT's mapping rules, and Kafka's configs and ACLs.
     async fn here(self, protocol: &'static str, verb: &'static str) -> Answer {
         let answer: Option<Value> = self.network.inspect_here(&self.question(protocol, verb)).await?;
         reply::json(answer.ok_or_else(|| not_served(protocol))?)

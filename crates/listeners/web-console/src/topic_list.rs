@@ -204,7 +204,7 @@ async fn loaded(State(admin): State<Admin>, Query(query): Query<PageQuery>) -> A
     let (mut rows, mut sums) = (Vec::new(), BTreeMap::<TopicName, TopicSummary>::new());
     for (topic, figures) in &loaded.topics {
         if query.grouped && topic.is_partition() {
-            sums.entry(topic.partitioned_topic()).or_default().add(figures);
+            sums.entry(topic.partitioned_topic()).or_default().add_partition(figures);
         } else {
             rows.push(Row { name: topic.as_str(), partitioned: false, figures });
         }
@@ -318,7 +318,11 @@ impl LoadedTopics {
             let readers: BTreeMap<String, u64> = console.network.inspect_here(&question).await?.unwrap_or_default();
             let topics = Vec::from_iter(topics.into_iter().map(|mut one| {
                 one.summary.backlog_messages = one.backlogs.iter().map(|backlog| backlog.messages).sum();
-                one.summary.kafka_readers = readers.get(one.topic.as_str()).copied().unwrap_or(0);
+                let readers_of = |topic: &TopicName| readers.get(topic.as_str()).copied().unwrap_or(0);
+                one.summary.kafka_readers = readers_of(&one.topic);
+                if one.summary.kafka_readers > 0 && one.topic.is_partition() {
+                    one.summary.kafka_topic_readers = readers_of(&one.topic.partitioned_topic());
+                }
                 (one.topic, one.summary)
             }));
             let publishes = broker.stats_collector().publishes().await.recent;
@@ -377,7 +381,7 @@ impl NamespaceTopics {
             let base = name.as_str().rsplit_once('-').filter(|(_, number)| number.parse::<u32>().is_ok());
             let base = base.and_then(|(rest, _)| rest.strip_suffix("-partition"));
             match (base.and_then(|base| partitioned.get_mut(base)), index) {
-                (Some(sum), Some(index)) => sum.add(&loaded.topics[index].1),
+                (Some(sum), Some(index)) => sum.add_partition(&loaded.topics[index].1),
                 (Some(_), None) => {}
                 (None, _) => plain.push((name, index)),
             }

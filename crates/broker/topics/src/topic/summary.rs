@@ -20,9 +20,11 @@ pub struct TopicSummary {
     pub bytes_out_counter: u64,
     /// In entries.
     pub msg_backlog: u64,
-    /// The topic leaves this and `kafka_readers` at 0, for the collector to fill in.
+    /// The topic leaves this and the next two at 0, for the collector to fill in.
     pub backlog_messages: u64,
     pub kafka_readers: u64,
+    /// For a partition, the connections to its broker that read any partition of its topic. Sums leave it out.
+    pub kafka_topic_readers: u64,
     pub storage_size: u64,
     pub producers: u64,
     pub subscriptions: u64,
@@ -52,6 +54,16 @@ impl TopicSummary {
         self.consumers += other.consumers;
         self.replicators += other.replicators;
         self.replication_backlog += other.replication_backlog;
+    }
+
+    /// Adds a partition to the figures of its topic. A client has a producer or consumer on each partition that it
+    /// uses, so the topic gets the largest count and not the sum.
+    pub fn add_partition(&mut self, partition: &Self) {
+        let before = *self;
+        self.add(partition);
+        self.producers = before.producers.max(partition.producers);
+        self.consumers = before.consumers.max(partition.consumers);
+        self.kafka_readers = before.kafka_readers.max(partition.kafka_readers).max(partition.kafka_topic_readers);
     }
 }
 

@@ -4,6 +4,7 @@
 //! and the metadata namespace for groups and transactional ids.
 
 mod storage;
+pub(crate) mod views;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,6 +1,6 @@
 //! The connections that fetch from each partition, for operators. A consumer without a group is known in no other way.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
@@ -35,10 +35,17 @@ impl Readers {
     }
 }
 
-/// Returns the number of connections that read each partition. No REST route asks this, so it checks no permission.
+/// Returns the number of connections that read each partition, and of those that read any partition of each
+/// partitioned topic. No REST route asks this, so it checks no permission.
 pub(crate) fn count_readers(shared: &Shared) -> Value {
     let partitions = shared.areas.records.partitions.with_readers();
-    partitions.iter().map(|one| (one.name.as_str(), one.readers.load(Relaxed))).collect()
+    let mut of_topics = BTreeMap::<String, BTreeSet<Arc<Reader>>>::new();
+    for partition in partitions.iter().filter(|one| one.name.is_partition()) {
+        let readers = of_topics.entry(partition.name.partitioned_topic().to_string()).or_default();
+        readers.extend(partition.clients.0.lock().iter().filter_map(Weak::upgrade));
+    }
+    let of_topics = of_topics.iter().map(|(name, readers)| (name.as_str(), json!(readers.len())));
+    partitions.iter().map(|one| (one.name.as_str(), json!(one.readers.load(Relaxed)))).chain(of_topics).collect()
 }
 
 /// Returns the connections to this broker that read a topic or partition.

@@ -1,9 +1,10 @@
 // The roles that may use a namespace, and their tokens.
 
-import { get, getIfAvailable, namespacePath, request, segment, someNamespaces } from "../api.js";
+import { get, getIfAvailable, namespacePath, request, segment, server, someNamespaces } from "../api.js";
 import { ask, show } from "../dialog.js";
 import { dateTime, duration } from "../format.js";
-import { badge, button, card, changeButton, changeColumn, checkbox, copyButton, empty, facts, h, heading, input, linkForm, muted, namespaceInput, notice, row, select, table, text } from "../ui.js";
+import { badge, button, card, changeButton, changeColumn, checkbox, copyButton, empty, facts, h, heading, input, linkForm, muted, namespaceInput, notice, row, select, table, tabs, text } from "../ui.js";
+import { acls } from "./acls.js";
 
 const ACTIONS = ["produce", "consume", "functions", "sources", "sinks", "packages"];
 
@@ -13,6 +14,11 @@ const LIFETIMES = [3600, 86_400, 604_800, 2_592_000, 31_536_000];
 /** @param {import("../ui.js").View} view */
 export async function access(view) {
   const namespace = view.param("namespace", "public/default");
+  const sections = server.protocols.includes("Kafka") && tabs(view, { "": "Permissions", acls: "Kafka ACLs" });
+  if (sections && view.param("tab") === "acls") {
+    const filter = input("Role or name contains", "filter", { type: "search", value: view.param("filter") });
+    return [heading("Access"), linkForm(view, "Show", {}, namespaceInput(namespace, await someNamespaces()), filter), sections, await acls(view, namespace)];
+  }
   const path = `namespaces/${namespacePath(namespace)}/permissions`;
   /** @param {string} role @param {string[]} granted */
   const grant = (role, granted) => ask(`Permissions in ${namespace}`, "Save", [
@@ -45,6 +51,7 @@ export async function access(view) {
     heading("Access"),
     String(configuration?.authorizationEnabled) === "false" && notice("warn", "Authorization is off", "Permissions are stored, but have no effect until authorizationEnabled=true."),
     linkForm(view, "Show", {}, namespaceInput(namespace, suggestions)),
+    sections,
     list,
     tenant && card("Roles that may do everything here", facts({
       "Tenant admins": tenant.adminRoles?.join(", ") || "none",

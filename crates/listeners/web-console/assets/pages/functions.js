@@ -3,7 +3,8 @@
 import { fullTopicName, get, getIfAvailable, namespacePath, request, segment, server, someNamespaces } from "../api.js";
 import { ask } from "../dialog.js";
 import { count, plural } from "../format.js";
-import { badge, card, changeButton, empty, h, heading, input, link, linkForm, muted, namespaceInput, notice, number, reasonOf, table, tabs, text, topicLink } from "../ui.js";
+import { badge, card, changeButton, empty, h, heading, input, link, linkForm, muted, namespaceInput, notice, number, reasonOf, row, table, tabs, text, topicLink } from "../ui.js";
+import { createConnector } from "./connector.js";
 
 /** @typedef {import("../api.js").Json} Json */
 /**
@@ -55,10 +56,12 @@ export async function functions(view) {
     /** @type {string[]} */
     const all = await get(root);
     const names = all.filter((name) => name.includes(view.param("filter"))).sort();
-    if (all.length === 0) return empty(`No ${kind.noun}s here`, kind.advice, kind.command);
-    if (names.length === 0) return empty(`No ${kind.noun} matches`, `No name contains "${view.param("filter")}".`);
+    // Listing needs the same permission as creating.
+    const create = kind.noun !== "function" && !server.readOnly && row(changeButton(`Create ${kind.noun}`, () => createConnector(kind.noun, namespace), "primary"));
+    if (all.length === 0) return [create, empty(`No ${kind.noun}s here`, kind.advice, kind.command)];
+    if (names.length === 0) return [create, empty(`No ${kind.noun} matches`, `No name contains "${view.param("filter")}".`)];
     const cards = await Promise.all(names.slice(0, PAGE).map((name) => cardOf(view, kind, `${root}/${segment(name)}`, name)));
-    return [cards, names.length > PAGE && muted(`${PAGE} of ${plural(names.length, kind.noun)} are shown. Filter to find the others.`)];
+    return [create, cards, names.length > PAGE && muted(`${PAGE} of ${plural(names.length, kind.noun)} are shown. Filter to find the others.`)];
   }).catch((error) => {
     if (error.kind === "unauthenticated" || error.kind === "unreachable") throw error;
     return notice("warn", `The ${kind.noun}s cannot be listed`, reasonOf(error));

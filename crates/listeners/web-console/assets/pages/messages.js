@@ -33,15 +33,17 @@ export async function messages(view, whole, partitions) {
   // The form puts the zone into the link, so that its times mean the same to whoever receives it.
   const ownZone = Intl.DateTimeFormat().resolvedOptions().timeZone;
   const zone = view.param("zone", ownZone);
-  const isFollowing = Boolean(view.param("follow"));
+  const isOldestFirst = view.param("order") === "oldest";
+  const isFollowing = Boolean(view.param("follow")) && !isOldestFirst;
   const offset = /^\d+$/.test(id) ? Number(id) : undefined;
   const instant = (/** @type {string} */ local) => local && String(instantOf(local, zone));
-  const upTo = view.param("older", /^\d+:\d+/.exec(id)?.[0]);
-  const readPage = pageReader(topic, isMerged, { upTo, offset: String(offset ?? ""), since: instant(since), before: instant(time) });
+  const [position, ledger, entry] = /^(\d+):(\d+)/.exec(id) ?? [];
+  const start = isOldestFirst ? view.param("newer", position && `${ledger}:${Number(entry) - 1}`) : view.param("older", position);
+  const readPage = pageReader(topic, isMerged, { ...(isOldestFirst ? { order: "oldest", after: start } : { upTo: start }), offset: String(offset ?? ""), since: instant(since), before: instant(time) });
   let mustOpen = Boolean(view.param("open"));
 
   const list = isMerged && id ? empty("Choose a partition", "Each partition has its own offsets and ids.") : await view.live(async () => {
-    const { all, older, failures, kafka } = await readPage();
+    const { all, further, failures, kafka } = await readPage();
     // The offset itself can be a transaction's marker, or be gone.
     const wanted = offset === undefined ? undefined : all.find((one) => one.offset === offset && !one.entry["marker-type"]);
     const found = wanted ? all.slice(all.indexOf(wanted)) : all;
@@ -51,28 +53,31 @@ export async function messages(view, whole, partitions) {
     const matching = found.filter(({ key, properties, decoded }) =>
       [key ?? "", ...Object.entries(properties).flat(), decoded.text].some((part) => part.toLowerCase().includes(search)));
     const go = (/** @type {string} */ title, /** @type {Record<string, string>} */ to) =>
-      h("a", { class: "button", href: view.link({ id: "", older: "", open: "", time: "", follow: "", ...to }) }, title);
+      h("a", { class: "button", href: view.link({ id: "", older: "", newer: "", open: "", [isOldestFirst ? "since" : "time"]: "", follow: "", ...to }) }, title);
     const nothing = found.length > 0
       ? empty("No match on this page", `${plural(found.length, "message")} were searched.`)
       : empty("No messages", id || since || time ? "Nothing is stored in that range." : "Nothing is stored. Use Produce to publish a message.");
     const instead = offset !== undefined && !wanted && (await nextRecord(view, topic, offset));
-    return [unanswered(failures), instead, card(search ? `${matching.length} of ${plural(found.length, "message")}` : "Messages, newest first", table([
+    const moves = isOldestFirst
+      ? [go("Newest", { order: "", time: "" }), (id || start || since) && go("Oldest", {}), further && go("Newer", { newer: further })]
+      : [isFollowing ? go("Pause", {}) : go("Follow", { follow: "true" }), (id || start || time) && go("Newest", {}), go("Oldest", { order: "oldest", since: "" }), further && go("Older", { older: further })];
+    return [unanswered(failures), instead, card(search ? `${matching.length} of ${plural(found.length, "message")}` : `Messages, ${isOldestFirst ? "oldest" : "newest"} first`, table([
       ...(partitions > 0 ? [text("Partition", (message) => partitionIndex(message.topic))] : []),
       text(byOffset ? "Offset" : "Id", (message) => button(String((byOffset ? message.offset : null) ?? message.id), () => inspect(message, zone))),
       text("Published", (message) => h("time", {}, dateTime(message.entry["publish-time"], zone))),
       text("Key", (message) => h("span", { class: "line" }, message.key)),
       text("Value", (message) => [remarks(message), h("code", { class: "line" }, message.decoded.text.slice(0, 300))]),
       number("Size", (message) => bytes(message.payload.length)),
-    ], matching, nothing, 2000), isFollowing ? go("Pause", {}) : go("Follow", { follow: "true" }), (id || upTo || time) && go("Newest", {}), older && go("Older", { older }))];
+    ], matching, nothing, 2000), moves)];
   }, isFollowing ? 1000 : Infinity);
 
   return [
-    linkForm(view, "Show", { follow: "", older: "", open: "" },
+    linkForm(view, "Show", { follow: "", older: "", newer: "", open: "" },
       partitions > 0 && input("Partition", "partition", { type: "number", min: 0, max: partitions - 1, value: chosen, placeholder: "all" }),
       input("From", "since", { type: "datetime-local", step: 1, value: since }),
       input("Before", "time", { type: "datetime-local", step: 1, value: time }),
       select("Time zone", "zone", zone, { [ownZone]: ownZone, UTC: "UTC", [zone]: zone }),
-      input("Up to offset or id", "id", { value: id, size: 10, placeholder: "42 or 7:15", pattern: "\\d+(:\\d+.*)?" }),
+      input(`${isOldestFirst ? "From" : "Up to"} offset or id`, "id", { value: id, size: 10, placeholder: "42 or 7:15", pattern: "\\d+(:\\d+.*)?" }),
       input("Search this page", "search", { type: "search", size: 14, value: view.param("search") })),
     list,
   ];
@@ -89,28 +94,36 @@ async function nextRecord(view, topic, offset) {
   return notice("warn", `No record has the offset ${offset}`, next ? h("a", { href: view.link({ id: String(next.offset) }) }, `The next is at ${next.offset}.`) : "No later one was found.");
 }
 
-/** Returns a function that reads the newest page within `bounds`. It fetches only the entries that its last page lacked.
+/** Returns a function that reads the first page within `bounds`. It fetches only the entries that its last page lacked.
  * @param {Topic} topic @param {boolean} isMerged @param {Record<string, string>} bounds */
 function pageReader(topic, isMerged, bounds) {
   const read = entryReader(topic);
-  let last = { newest: "", older: "", entries: /** @type {Map<string, Shown[]>} */ (new Map()), all: /** @type {Shown[]} */ ([]) };
+  const isOldestFirst = bounds.order === "oldest";
+  let last = { newest: "", further: "", entries: /** @type {Map<string, Shown[]>} */ (new Map()), all: /** @type {Shown[]} */ ([]) };
   return async () => {
     /** @type {{ids: {part: number, id: string, previous: string}[] | null, newest: string, kafka: boolean, unanswered: Record<string, string>}} */
-    const { ids, newest, kafka, unanswered: failures } = await get(`${topic.path}/entryIds?${new URLSearchParams({ ...bounds, limit: String(PAGE_MESSAGES), unless: last.newest })}`);
+    const { ids, newest, kafka, unanswered: failures } = await get(`${topic.path}/entryIds?${new URLSearchParams({ ...bounds, limit: String(PAGE_MESSAGES), unless: isOldestFirst ? "" : last.newest })}`);
     if (!ids) return { ...last, kafka, failures };
     const [entries, all, loaded, next] = [new Map(), /** @type {Shown[]} */ ([]), new Map(last.entries), newest.split(",")];
+    // A partition that has been read to its end can still grow, so its place is the last entry that was shown.
+    const after = next.map((_, part) => bounds.after?.split(",")[part] || "-");
     for (const { part, id, previous } of ids) {
       if (all.length >= PAGE_MESSAGES || all.reduce((sum, message) => sum + message.payload.length, 0) >= PAGE_BYTES) break;
+      const load = async (/** @type {string} */ upTo, /** @type {string} */ first) => {
+        for (const [at, shown] of await read(isMerged ? partitionOf(topic, part) : topic, upTo, first.split(":")[1], PAGE_MESSAGES - all.length)) loaded.set(at, shown);
+      };
       if (!loaded.has(id)) {
         // One request, and so one audit record, covers what is missing of this ledger.
-        const oldest = ids.findLast((other) => other.id.split(":")[0] === id.split(":")[0] && !loaded.has(other.id))?.id ?? id;
-        for (const [at, shown] of await read(isMerged ? partitionOf(topic, part) : topic, id, oldest.split(":")[1], PAGE_MESSAGES - all.length)) loaded.set(at, shown);
+        const end = ids.findLast((other) => other.id.split(":")[0] === id.split(":")[0] && !loaded.has(other.id))?.id ?? id;
+        await (isOldestFirst ? load(end, id) : load(id, end));
+        // The server reads backwards, and may have reached its limit before this entry.
+        if (isOldestFirst && !loaded.has(id)) await load(id, id);
       }
       entries.set(id, loaded.get(id) ?? []);
-      all.push(...entries.get(id).toReversed());
-      next[part] = previous;
+      all.push(...(isOldestFirst ? entries.get(id) : entries.get(id).toReversed()));
+      [next[part], after[part]] = [previous, id];
     }
-    last = { newest, entries, all, older: next.some((id) => id !== "-") ? next.join(",") : "" };
+    last = { newest, entries, all, further: next.some((id) => id !== "-") ? (isOldestFirst ? after : next).join(",") : "" };
     return { ...last, kafka, failures };
   };
 }

@@ -20,7 +20,9 @@ import { replicatorColumns } from "./replication.js";
 import { scalable } from "./scalable.js";
 import { search } from "./search.js";
 import { storage } from "./storage.js";
+import { subjectLinks } from "./subjects.js";
 
+/** @typedef {import("../api.js").Json} Json */
 /** @typedef {import("../api.js").Topic} Topic */
 /** @typedef {import("../ui.js").View} View */
 
@@ -114,10 +116,11 @@ async function activity(view, topic, partitions, maySubscribe) {
       maySubscribe && topic.isPersistent && changeButton("Create subscription", () => subscribe(topic))),
       traffic.charts(),
       card("Producers", table([
-        text("Producer", (one) => one.producerName),
-        ...clientColumns,
-        number("In/s", (one) => rate(one.msgRateIn)),
-      ], stats.publishers, muted("No producer is connected."))),
+        text("Producer", (all) => distinct(all.map((/** @type {Json} */ one) => one.producerName))),
+        ...clientColumns.map(({ title, cell }) => text(title, (all) => (title === "Address" ? distinct(all.map(cell)) : cell(all[0])))),
+        ...(partitions > 0 ? [number("Partitions", (all) => count(all.length))] : []),
+        number("In/s", (/** @type {Json[]} */ all) => rate(all.reduce((sum, one) => sum + one.msgRateIn, 0))),
+      ], producersByClient(parts.length > 0 ? parts.map(([, one]) => one) : [stats]), muted("No producer is connected."))),
       readers.items.length > 0 && card("Kafka connections that read", listTable([
         text("Client id", (one) => one.clientId),
         text("Address", (one) => one.address),
@@ -136,12 +139,37 @@ async function activity(view, topic, partitions, maySubscribe) {
   }, 2000);
 }
 
+/** The first of some values, and how many others there are. @param {string[]} values */
+function distinct(values) {
+  const [first, ...others] = new Set(values);
+  return others.length > 0 ? h("span", { title: others.slice(0, 20).join("\n") }, `${first} and ${others.length} more`) : first;
+}
+
+/** A client has a producer on each partition, perhaps with another name, and with another port for each broker. So the
+ * n-th producers of one host and library on all partitions count as one. @param {Json[]} parts Their statistics. */
+function producersByClient(parts) {
+  /** @type {Map<string, Json[]>} */
+  const clients = new Map();
+  const addressOf = (/** @type {Json} */ one) => String(one.metadata?.["hulse.client-address"] ?? one.address);
+  for (const part of parts) {
+    const seen = new Map();
+    for (const one of /** @type {Json[]} */ (part.publishers).toSorted((a, b) => addressOf(a).localeCompare(addressOf(b)))) {
+      const kind = `${addressOf(one).replace(/:\d+$/, "")} ${clientColumns[1].cell(one)}`;
+      seen.set(kind, (seen.get(kind) ?? 0) + 1);
+      const key = `${seen.get(kind)} ${kind}`;
+      if (!clients.get(key)?.push(one)) clients.set(key, [one]);
+    }
+  }
+  return [...clients.values()];
+}
+
 /** @param {Topic} topic */
 async function schema(topic) {
   const found = await get(topic.schemaPath).catch((error) => (error.kind === "missing" ? null : Promise.reject(error)));
-  if (!found) return card("Schema", empty("No schema", "Messages are plain bytes. A producer with a schema registers it when it connects."));
+  const subjects = await subjectLinks(wholeTopic(topic));
+  if (!found) return card("Schema", empty("No schema", "Messages are plain bytes. A producer with a schema registers it when it connects."), subjects);
   const about = facts({ Type: found.type, Version: found.version, Registered: dateTime(found.timestamp) });
-  return card("Schema", [about, found.data && h("pre", {}, indent(found.data))]);
+  return card("Schema", [about, found.data && h("pre", {}, indent(found.data))], subjects);
 }
 
 /** @param {Topic} topic */

@@ -65,7 +65,7 @@ export async function topics(view) {
     ], page.topics, nothing);
     const go = (/** @type {string} */ title, /** @type {string} */ to) => h("a", { class: "button", href: view.link({ after: to }) }, title);
     return card(`${plural(page.count, "topic")} ${namespace ? `in ${namespace}` : "in your namespaces"}`,
-      [unanswered(page.unanswered), rows, muted("A topic has figures while a broker has it loaded. Rates are averages over the last statistics interval. A client counts once for each of its partitions. A topic gets an owner when it is used.")],
+      [unanswered(page.unanswered), rows, muted("A topic has figures while a broker has it loaded. Rates are averages over the last statistics interval. Clients are counted on the partition that has the most, and Kafka's consumers on the broker that has the most. A topic gets an owner when it is used.")],
       row(after && go("First page", ""), page.next && go("Next page", page.next)));
   });
   const path = namespacePath(namespace || "public/default");

@@ -1,4 +1,4 @@
-//! Pages of a topic's newest entries, over all of its partitions and wherever those are owned.
+//! Pages of a topic's newest or oldest entries, over all of its partitions and wherever those are owned.
 //!
 //! Listing the ids shows no content, so a page that follows a topic leaves an audit record only for what is new.
 
@@ -28,13 +28,17 @@ const CONCURRENT_PARTITIONS: usize = 8;
 /// Stands in `upTo` for a partition without older entries.
 const NO_ENTRY: &str = "-";
 
+/// Stands in `upTo` of a question for the opposite order. An earlier release refuses it, whereas it would ignore a new
+/// parameter and answer in the wrong order.
+const OLDEST: &str = "oldest";
+
 /// The publish time of an entry, and the number of its messages.
 type Outline = (u64, usize);
 
 /// What is left to list of one partition.
 struct Part {
     topic: TopicName,
-    /// Newest first.
+    /// In the order of the list.
     ids: VecDeque<String>,
     /// Of the first of `ids`.
     outline: Outline,
@@ -42,9 +46,21 @@ struct Part {
     failure: Option<String>,
 }
 
-/// Lists the ids of the newest entries by publish time, each with the one before it in its partition.
+#[derive(Clone, Copy)]
+enum Order {
+    NewestFirst,
+    OldestFirst,
+}
+
+/// Lists the ids of the newest or oldest entries by publish time, each with the one that follows it in that order in
+/// its partition.
 pub(super) async fn ids(TopicInPath(topic): TopicInPath, asked: Asked) -> Answer {
     let (network, question) = (&asked.network, asked.question(INSPECTOR, NEWEST));
+    let (order, question, bound) = match question.text("order") {
+        None | Some("newest") => (Order::NewestFirst, question.clone(), "upTo"),
+        Some("oldest") => (Order::OldestFirst, question.clone().with("upTo", OLDEST), "after"),
+        Some(_) => return Err(Question::invalid("order", "newest or oldest").into()),
+    };
     let limit = question.limit()?.min(MAX_SHOWN);
     let is_kafka_log = network.broker().effective_policies(&topic).await.is_ok_and(|policies| policies.log.is_some());
     let topics = match network.broker().partitioned_metadata(&topic).await?.map(|metadata| metadata.partitions) {
@@ -54,11 +70,11 @@ pub(super) async fn ids(TopicInPath(topic): TopicInPath, asked: Asked) -> Answer
             return Err(Refusal::precondition(format!("{topic} has over {MAX_PARTITIONS} partitions: name one")));
         }
     };
-    let bounds = question.text("upTo").map_or(vec![""; topics.len()], |bounds| bounds.split(',').collect());
+    let bounds = question.text(bound).map_or(vec![""; topics.len()], |bounds| bounds.split(',').collect());
     let (mut parts, mut unanswered) = (Vec::new(), BTreeMap::new());
     for some in topics.chunks(CONCURRENT_PARTITIONS) {
         let asking = Vec::from_iter(some.iter().zip(parts.len()..).map(|(topic, index)| {
-            ask(network, topic, question.clone().with("upTo", bounds.get(index).unwrap_or(&NO_ENTRY)))
+            ask(network, topic, question.clone().with(bound, bounds.get(index).unwrap_or(&NO_ENTRY)))
         }));
         for (answer, topic) in join_all(asking).await.into_iter().zip(some) {
             match &answer {
@@ -75,7 +91,7 @@ pub(super) async fn ids(TopicInPath(topic): TopicInPath, asked: Asked) -> Answer
     }
     let mut newest = Vec::from_iter(parts.iter().map(Part::next_id)).join(",");
     let is_known = question.text("unless") == Some(newest.as_str());
-    let ids = if is_known { None } else { Some(merge(&asked, &mut parts, limit).await) };
+    let ids = if is_known { None } else { Some(merge(&asked, &mut parts, order, limit).await) };
     if parts.iter().any(|part| part.failure.is_some()) {
         // With a surplus bound it never matches as `unless`, so a page that follows the topic tries again.
         newest = format!("{newest},{NO_ENTRY}");
@@ -101,30 +117,62 @@ pub(crate) async fn newest(broker: &Broker, question: &Question) -> Result<Vec<S
     let topic = question.topic("topic")?;
     let mut last = match question.text("upTo") {
         Some(NO_ENTRY) => return Ok(Vec::new()),
+        Some(OLDEST) => return oldest(broker, question).await,
         Some(id) => position(id)?,
         None => Position::new(i64::MAX, i64::MAX),
     };
     if let Some(offset) = question.number("offset")? {
         last = broker.position_of_index(&topic, offset).await?.map_or(last, |found| found.min(last));
     }
+    stored(broker, question, Position::EARLIEST, last, Order::NewestFirst).await
+}
+
+/// Like [`newest`], oldest first. The bounds `after` and `offset` say where the list begins.
+async fn oldest(broker: &Broker, question: &Question) -> Result<Vec<String>, BrokerError> {
+    let mut first = match question.text("after").filter(|id| *id != NO_ENTRY).map(position).transpose()? {
+        Some(after) => Position::new(after.ledger.0, after.entry.0.saturating_add(1)),
+        None => Position::EARLIEST,
+    };
+    if let Some(offset) = question.number("offset")? {
+        let Some(found) = broker.position_of_index(&question.topic("topic")?, offset).await? else {
+            return Ok(Vec::new());
+        };
+        first = first.max(found);
+    }
+    stored(broker, question, first, Position::new(i64::MAX, i64::MAX), Order::OldestFirst).await
+}
+
+/// Returns one more than `limit` ids from `first` to `last` inclusive, within the bounds `before` and `since`.
+async fn stored(
+    broker: &Broker,
+    question: &Question,
+    mut first: Position,
+    mut last: Position,
+    order: Order,
+) -> Result<Vec<String>, BrokerError> {
+    let (topic, count) = (question.topic("topic")?, question.limit()?.min(MAX_SHOWN) + 1);
     if let Some(before_ms) = question.number("before")? {
         let next = broker.message_id_by_time(&topic, before_ms).await?;
         last = last.min(Position::new(next.ledger.0, next.entry.0 - 1));
     }
-    let first = match question.number("since")? {
-        Some(since_ms) => broker.message_id_by_time(&topic, since_ms).await?,
-        None => Position::EARLIEST,
-    };
+    if let Some(since_ms) = question.number("since")? {
+        first = first.max(broker.message_id_by_time(&topic, since_ms).await?);
+    }
     let stats = broker.topic_internal_stats(&topic).await?;
     let confirmed = position(&stats.last_confirmed_entry)?;
     let last = last.min(confirmed);
-    let all = stats.ledgers.iter().rev().filter(|one| one.ledger_id <= last.ledger.0).flat_map(|one| {
+    let ledgers = stats.ledgers.iter().filter(|one| (first.ledger.0..=last.ledger.0).contains(&one.ledger_id));
+    let all = ledgers.flat_map(|one| {
         // The statistics leave out the entries of the open ledger.
         let end = if one.ledger_id == confirmed.ledger.0 { confirmed.entry.0 } else { one.entries as i64 - 1 };
         let end = if one.ledger_id == last.ledger.0 { end.min(last.entry.0) } else { end };
-        (0..=end).rev().map(|entry| Position::new(one.ledger_id, entry))
+        let start = if one.ledger_id == first.ledger.0 { first.entry.0.max(0) } else { 0 };
+        (start..=end).map(move |entry| Position::new(one.ledger_id, entry).to_string())
     });
-    Ok(all.take_while(|at| *at >= first).take(question.limit()?.min(MAX_SHOWN) + 1).map(|at| at.to_string()).collect())
+    Ok(match order {
+        Order::NewestFirst => all.rev().take(count).collect(),
+        Order::OldestFirst => all.take(count).collect(),
+    })
 }
 
 pub(crate) async fn outline(broker: &Broker, question: &Question) -> Result<Outline, BrokerError> {
@@ -139,9 +187,9 @@ pub(crate) async fn read(broker: &Broker, question: &Question) -> Result<Message
     MessagePage::read(broker, &topic, newest, first, limit, Some(&translator)).await
 }
 
-/// Takes the newest entry of all parts until there are `limit` messages. A single part needs no reads for that, and
+/// Takes the next entry of all parts until there are `limit` messages. A single part needs no reads for that, and
 /// each of its entries counts as one.
-async fn merge(asked: &Asked, parts: &mut [Part], limit: usize) -> Vec<Value> {
+async fn merge(asked: &Asked, parts: &mut [Part], order: Order, limit: usize) -> Vec<Value> {
     let (mut listed, mut messages, has_several) = (Vec::new(), 0, parts.len() > 1);
     if has_several {
         for some in parts.chunks_mut(CONCURRENT_PARTITIONS) {
@@ -150,8 +198,12 @@ async fn merge(asked: &Asked, parts: &mut [Part], limit: usize) -> Vec<Value> {
         }
     }
     while messages < limit {
-        let newest = parts.iter_mut().enumerate().max_by_key(|(_, part)| (!part.ids.is_empty(), part.outline.0));
-        let Some((index, part)) = newest else { break };
+        let left = parts.iter_mut().enumerate().filter(|(_, part)| !part.ids.is_empty());
+        let next = match order {
+            Order::NewestFirst => left.max_by_key(|(_, part)| part.outline.0),
+            Order::OldestFirst => left.min_by_key(|(_, part)| part.outline.0),
+        };
+        let Some((index, part)) = next else { break };
         let Some(id) = part.ids.pop_front() else { break };
         listed.push(json!({ "part": index, "id": id, "previous": part.next_id() }));
         messages += part.outline.1;
