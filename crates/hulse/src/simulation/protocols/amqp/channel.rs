@@ -217,6 +217,8 @@ impl Channel {
                 found if found == expected => return Ok(arguments),
                 // `channel.close`
                 [20, 40] => return Err(arguments.get_u16()),
+                // `basic.nack`, which has no code.
+                [60, 120] => return Err(0),
                 // `basic.return`, which a confirmation follows.
                 [60, 50] => {
                     self.read_content().await;
@@ -267,13 +269,19 @@ impl Channel {
     }
 }
 
-/// Encodes an object of strings and integers.
+/// Encodes an object of strings, integers, arrays and objects.
 fn table(object: &Value) -> Vec<u8> {
-    let field = |(name, value): (&String, &Value)| match value {
-        Value::String(text) => [short(name), vec![b'S'], long(text.as_bytes())].concat(),
-        number => [short(name), vec![b'l'], number.as_i64().unwrap().to_be_bytes().to_vec()].concat(),
-    };
-    long(&Vec::from_iter(object.as_object().into_iter().flatten().flat_map(field)))
+    let fields = object.as_object().into_iter().flatten();
+    long(&Vec::from_iter(fields.flat_map(|(name, value)| [short(name), field(value)].concat())))
+}
+
+fn field(value: &Value) -> Vec<u8> {
+    match value {
+        Value::String(text) => [vec![b'S'], long(text.as_bytes())].concat(),
+        Value::Array(items) => [vec![b'A'], long(&Vec::from_iter(items.iter().flat_map(field)))].concat(),
+        Value::Object(_) => [vec![b'F'], table(value)].concat(),
+        number => [vec![b'l'], number.as_i64().unwrap().to_be_bytes().to_vec()].concat(),
+    }
 }
 
 fn take_field(kind: u8, bytes: &mut Bytes) -> Value {
