@@ -18,8 +18,8 @@ fn versions_are_registered_and_deleted() {
             POST {t}/schema {"type":"AVRO","schema":"{}"} => 422
             POST {t}/schema {"type":"AVRO","schema":"\"int\"","properties":{"k":"v"}} => 200 {"version":{"version":0}}
             POST {t}/schema {"type":"AVRO","schema":"\"int\"","properties":{"k":"v"}} => 200 {"version":{"version":0}}
-            POST {t}/schema {"type":"AVRO","schema":"\"string\""} => 409
-            POST {t}/schema {"type":"STRING","schema":""} => 409
+            POST {t}/schema {"type":"AVRO","schema":"\"string\""} => 409 reason: Error during schema compatibility check with strategy FULL: org.apache.avro.SchemaValidationException: Unable to read schema: *
+            POST {t}/schema {"type":"STRING","schema":""} => 409 reason: Incompatible schema: exists schema type AVRO, new schema type STRING
             POST {t}/compatibility {"type":"AVRO","schema":"\"string\""} => 200 {"compatibility":false,"schemaCompatibilityStrategy":"FULL"}
             POST {t}/version {"type":"AVRO","schema":"\"int\""} => 200 {"version":0}
             POST {t}/version {"type":"AVRO","schema":"\"long\""} => 200 {"version":null}

@@ -26,6 +26,9 @@ fn each_policy_is_set_read_and_removed() {
             GET {t}/backlogQuotaMap?applied=true => 200 {"destination_storage":{"limit":-1,"limitSize":-1,"limitTime":-1,"policy":"producer_request_hold"},"message_age":{"limit":-1,"limitSize":-1,"limitTime":-1,"policy":"producer_request_hold"}}
             POST /admin/v2/namespaces/public/default/backlogQuota {"limitSize":9,"limitTime":-1,"policy":"producer_exception"} => 204
             GET {t}/backlogQuotaMap?applied=true => 200 {"destination_storage":{"limit":9,"limitSize":9,"limitTime":-1,"policy":"producer_exception"}}
+            POST {t}/backlogQuota?backlogQuotaType=message_age {"limitSize":-1,"limitTime":60,"policy":"producer_exception"} => 204
+            GET {t}/backlogQuotaMap?applied=true => 200 {"message_age":{"limit":-1,"limitSize":-1,"limitTime":60,"policy":"producer_exception"}}
+            DELETE {t}/backlogQuota?backlogQuotaType=message_age => 204
             DELETE /admin/v2/namespaces/public/default/backlogQuota => 204
             DELETE {t}/retention => 204
             GET {t}/retention => 200
