@@ -241,6 +241,24 @@ def test_what_is_added_to_a_held_topic_is_held(start):
     assert held() == []
 
 
+@pytest.mark.parametrize("policies_before", [0, 1])
+def test_topic_policies_return_from_the_compacted_ledger_that_has_replaced_their_events(start, policies_before):
+    site, names = start(brokerServiceCompactionMonitorIntervalInSeconds=1), ["a", "b", "c"]
+    for name in names:
+        change(site.broker, "PUT", f"{site.topic(name).path}/subscription/s")
+    events = site.topic("__change_events")
+    for number, name in enumerate(names):
+        if number == policies_before:
+            site.back_up()
+        change(site.broker, "POST", f"{site.topic(name).path}/maxConsumers", number + 1)
+        ledger = events.ledgers()[-1]["ledgerId"]
+        events.unload()
+        until(lambda ledger=ledger: events.ledgers()[0]["ledgerId"] > ledger, what="the trimming of the event")
+    await_collection(site.running.bookies, ledger)
+    site.restore()
+    assert [site.broker.get(f"{site.topic(name).path}/maxConsumers") for name in names] == [1, 2, 3]
+
+
 def test_a_restore_names_the_namespaces_without_topics_too(start):
     site = start()
     change(site.broker, "PUT", "namespaces/public/empty")
