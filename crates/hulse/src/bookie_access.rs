@@ -6,7 +6,7 @@ use std::vec::Drain;
 
 use async_trait::async_trait;
 use bookie::{BookieReader, Priority, Request, Storage};
-use bookkeeper_proto::wire::Availability;
+use bookkeeper_proto::wire::{Availability, ReadAccount};
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryId, Fenced, LedgerId, MasterKey};
 use bytes::Bytes;
 use ledger::{BookieAccess, ExplicitLac};
@@ -17,6 +17,8 @@ pub(crate) struct InProcess {
     bookie: Arc<Storage>,
     /// Limits the memory of the reads in progress. One permit is one KiB.
     reads: Arc<Semaphore>,
+    /// Each has as many permits as `reads`. So the further reads of one tenant wait here, and not ahead of other tenants.
+    tenant_reads: Vec<Semaphore>,
     /// The total number of permits in `reads`.
     reads_kib: u32,
     /// What each read counts for at least.
@@ -31,13 +33,14 @@ impl InProcess {
         Self {
             bookie,
             reads: Arc::new(Semaphore::new(reads_kib as usize)),
+            tenant_reads: (0..ReadAccount::TENANTS).map(|_| Semaphore::new(reads_kib as usize)).collect(),
             reads_kib,
             min_read_bytes: max_message_bytes,
         }
     }
 
-    /// Also limits the number of reads in progress, unless `per_disk` is 0. A commit waits behind them in the disk's
-    /// queue, so more than the disk needs only delay the producers.
+    /// Also limits the number of reads in progress, unless `per_disk` is 0. Each takes a thread, also while it waits
+    /// for the disk's scheduler.
     pub(crate) fn with_read_threads(self, per_disk: usize) -> Self {
         let threads = per_disk * self.bookie.folders().len();
         let share = ((self.reads_kib as usize) << 10).checked_div(threads).unwrap_or(0);
@@ -67,11 +70,11 @@ impl InProcess {
         &self,
         ledger: LedgerId,
         max_bytes: usize,
-        read: impl FnOnce(&BookieReader) -> Result<T, BookieError> + Send + 'static,
+        read: impl FnOnce(BookieReader) -> Result<T, BookieError> + Send + 'static,
     ) -> Result<T, BookieError> {
         let bookie = Arc::clone(&self.bookie);
         let _share = self.reads.acquire_many(self.share_kib(max_bytes)).await;
-        runtime::blocking("reading entries", move || read(&bookie.reader_of(ledger)?))
+        runtime::blocking("reading entries", move || read(bookie.reader_of(ledger)?))
             .await
             .unwrap_or(Err(BookieError::Gone { ledger }))
     }
@@ -106,6 +109,17 @@ impl BookieAccess for InProcess {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError> {
+        self.read_for(ReadAccount::default(), ledger, first, last, max_bytes).await
+    }
+
+    async fn read_for(
+        &self,
+        account: ReadAccount,
+        ledger: LedgerId,
+        first: EntryId,
+        last: EntryId,
+        max_bytes: usize,
+    ) -> Result<Vec<Bytes>, BookieError> {
         let with_doubt = self.bookie.doubts().before_read(ledger, first);
         // A recovery reads single entries, which are often recent or absent. Those need no other thread.
         if first == last
@@ -115,9 +129,10 @@ impl BookieAccess for InProcess {
         }
         // One entry without a limit counts as one message. It would otherwise take all permits, and be read alone.
         let max_bytes = if first == last && max_bytes == usize::MAX { 0 } else { max_bytes };
-        let reading =
-            self.read_blocking(ledger, max_bytes, move |bookie| bookie.read_many(ledger, first, last, max_bytes));
-        reading.await.map_err(with_doubt)
+        let of_tenant = &self.tenant_reads[usize::from(account.tenant % ReadAccount::TENANTS)];
+        let _share = of_tenant.acquire_many(self.share_kib(max_bytes)).await;
+        let read = move |bookie: BookieReader| bookie.on_behalf_of(account).read_many(ledger, first, last, max_bytes);
+        self.read_blocking(ledger, max_bytes, read).await.map_err(with_doubt)
     }
 
     async fn fence(&self, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError> {
@@ -199,6 +214,22 @@ mod tests {
         drop(all);
         assert_eq!(access.reads.available_permits(), 15 << 10);
         assert_eq!(read.await.unwrap(), [stored]);
+    }
+
+    #[tokio::test]
+    async fn the_waiting_reads_of_one_tenant_are_not_ahead_of_another_tenant() {
+        let (access, order) = (access(1, 5), parking_lot::Mutex::new(Vec::new()));
+        let all = access.reads.try_acquire_many(access.reads_kib).unwrap();
+        let read = async |tenant: u8| {
+            let account = ReadAccount { tenant, ..ReadAccount::default() };
+            access.read_for(account, LedgerId(1), EntryId(0), EntryId(9), 1 << 20).await.unwrap_err();
+            order.lock().push(tenant);
+        };
+        let mut reads = futures_util::future::join_all([1, 1, 1, 1, 2].map(read));
+        assert!((&mut reads).now_or_never().is_none());
+        drop(all);
+        reads.await;
+        assert_eq!(*order.lock(), [1, 2, 1, 1, 1]);
     }
 
     #[test]

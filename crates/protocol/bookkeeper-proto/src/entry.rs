@@ -69,6 +69,7 @@ impl EntryHeader {
 pub struct EntryBuf {
     head: [u8; HEAD_LEN],
     head_len: u8,
+    is_caught_up: bool,
     crc32c: u32,
     payload: Bytes,
 }
@@ -92,7 +93,7 @@ impl EntryBuf {
             head_len += part.len();
         }
         let crc32c = past_payload.join(crc32c::crc32c(&head[..head_len]), payload_crc);
-        EntryBuf { head, head_len: head_len as u8, crc32c, payload }
+        EntryBuf { head, head_len: head_len as u8, is_caught_up: false, crc32c, payload }
     }
 
     /// Wraps an entry that is already encoded, without verifying its digest.
@@ -102,7 +103,18 @@ impl EntryBuf {
     pub fn verbatim(entry: Bytes) -> Result<EntryBuf, EntryError> {
         EntryHeader::decode(&entry)?;
         let crc32c = checksum::of_payload(&entry);
-        Ok(EntryBuf { head: [0; HEAD_LEN], head_len: 0, crc32c, payload: entry })
+        Ok(EntryBuf { head: [0; HEAD_LEN], head_len: 0, is_caught_up: false, crc32c, payload: entry })
+    }
+
+    /// Whether the writer expects that nobody will read the ledger's earlier entries again, and that they are deleted
+    /// soon. A bookie then does not sort them. This is only a hint: it is not stored, and permits no deletion.
+    pub fn is_caught_up(&self) -> bool {
+        self.is_caught_up
+    }
+
+    /// See [`EntryBuf::is_caught_up`].
+    pub fn set_caught_up(&mut self, is_caught_up: bool) {
+        self.is_caught_up = is_caught_up;
     }
 
     /// The bytes before the payload: header, digest and prefix. Empty for an entry created with [`EntryBuf::verbatim`].

@@ -61,6 +61,7 @@ fn adds() {
             key: MasterKey::from_password(b"golden"),
             recovery: false,
             deferred_sync: false,
+            is_caught_up: false,
             body: body.clone(),
         };
         assert_eq!(request, RequestFrame { envelope, priority: 0, request: Request::Add(add) });
@@ -120,6 +121,7 @@ fn batch_reads() {
         max_count: 2,
         max_bytes: 1 << 20,
         fence: None,
+        account: Default::default(),
     };
     assert_eq!(request.request, Request::BatchRead(expected));
     let Response::BatchRead { entries, request_id: 1, .. } = response.response else { panic!("no batch") };

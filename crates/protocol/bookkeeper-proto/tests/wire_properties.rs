@@ -4,9 +4,9 @@ use std::io::IoSlice;
 
 use bookkeeper_proto::wire::{
     AddRequest, AuthMessage, Availability, BatchReadRequest, BookieInfo, Envelope, FRAME_LENGTH_LEN, Fence,
-    FrameSplitter, HIGH_PRIORITY, InfoRequest, LacBlob, LongPoll, Operation, Output, ReadMode, ReadRequest, Request,
-    RequestFrame, Response, ResponseFrame, Status, WriteLacRequest, decode_request, decode_response, encode_add,
-    encode_request, encode_response,
+    FrameSplitter, HIGH_PRIORITY, InfoRequest, LacBlob, LongPoll, Operation, Output, ReadAccount, ReadMode,
+    ReadPurpose, ReadRequest, Request, RequestFrame, Response, ResponseFrame, Status, WriteLacRequest, decode_request,
+    decode_response, encode_add, encode_request, encode_response,
 };
 use bookkeeper_proto::{DigestType, Digester, ENTRY_HEADER_LEN, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey};
 use bytes::{Bytes, BytesMut};
@@ -59,10 +59,11 @@ prop_compose! {
     /// The ids match those in the body, because version 2 has no separate ones.
     fn add(may_defer: bool)(
         ledger in ledger(), entry in entry(), key in key(), recovery: bool, deferred_sync: bool, more in bytes(),
+        is_caught_up: bool,
     ) -> Request {
         let body = [&ledger.0.to_be_bytes()[..], &entry.0.to_be_bytes(), &more].concat().into();
         let deferred_sync = may_defer && deferred_sync;
-        Request::Add(AddRequest { ledger, entry, key, recovery, deferred_sync, body })
+        Request::Add(AddRequest { ledger, entry, key, recovery, deferred_sync, is_caught_up, body })
     }
 }
 
@@ -75,9 +76,12 @@ fn read(how: impl Strategy<Value = ReadMode>) -> impl Strategy<Value = Request> 
 }
 
 fn v2_request() -> impl Strategy<Value = RequestFrame> {
-    let batch = (ledger(), entry(), any::<i64>(), any::<i32>(), any::<i64>(), option::of(fence())).prop_map(
-        |(ledger, first, request_id, max_count, max_bytes, fence)| {
-            Request::BatchRead(BatchReadRequest { ledger, first, request_id, max_count, max_bytes, fence })
+    let purposes = [ReadPurpose::Serving, ReadPurpose::Replication, ReadPurpose::Offloading];
+    let account = (0..purposes.len(), 0..ReadAccount::TENANTS)
+        .prop_map(move |(purpose, tenant)| ReadAccount { purpose: purposes[purpose], tenant });
+    let batch = (ledger(), entry(), any::<i64>(), any::<i32>(), any::<i64>(), option::of(fence()), account).prop_map(
+        |(ledger, first, request_id, max_count, max_bytes, fence, account)| {
+            Request::BatchRead(BatchReadRequest { ledger, first, request_id, max_count, max_bytes, fence, account })
         },
     );
     let how = prop_oneof![Just(ReadMode::Plain), fence().prop_map(ReadMode::Fence)];
@@ -242,7 +246,7 @@ proptest! {
         let built = EntryBuf::new(&header, &digester, &[], payload.clone(), crc32c::crc32c(&payload));
         let body = built.to_bytes();
         prop_assert!(body.len() > ENTRY_HEADER_LEN);
-        let add = AddRequest { ledger, entry, key, recovery: true, deferred_sync: false, body };
+        let add = AddRequest { ledger, entry, key, recovery: true, deferred_sync: false, is_caught_up: true, body };
         for envelope in [Envelope::V2, Envelope::v3(txn)] {
             let (mut parts, mut whole) = (Output::default(), Output::default());
             encode_add(envelope, priority, &add, &built, &mut parts);

@@ -4,7 +4,8 @@
 //! A *segment* is one file of the log; it is *sealed* once it takes no more writes. An entry is *live* until its ledger
 //! is deleted, and *dead* afterwards. The *sorted tier* is the directory of the segments that compaction writes.
 //!
-//! Merges start on a schedule, and earlier if dead bytes pile up or disk space is short (`pressure.rs`).
+//! Merges start on a schedule, and earlier if dead bytes pile up or disk space is short (`pressure.rs`). Interleaved
+//! segments are merged soon after they were written (`sorting.rs`). The disk's scheduler decides how fast.
 //!
 //! One merge has these steps:
 //! 1. Some sealed segments are chosen as sources (`choice.rs`) and marked, so that they are not freed meanwhile.
@@ -29,11 +30,13 @@ mod config;
 mod merge;
 mod pressure;
 mod recount;
+mod slices;
+mod sorting;
 mod status;
 mod switch;
 mod throttle;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -41,10 +44,12 @@ use std::time::Duration;
 use disk::SyncPoint;
 
 use self::choice::{Candidate, Limits, Selection};
-pub use self::config::{CompactionConfig, CompactionRate, InterleavedSorting, PeriodicCompaction};
+pub use self::config::{CompactionConfig, CompactionRate, PeriodicCompaction};
 use self::merge::{Merge, MergeError};
 use self::pressure::Space;
 use self::recount::Recounts;
+use self::sorting::Sorting;
+pub(crate) use self::sorting::is_worth_sealing;
 pub(crate) use self::status::{CompactionControl, Garbage};
 pub use self::status::{CompactionKind, CompactionStatus, RunStatus};
 use self::switch::Switch;
@@ -53,7 +58,7 @@ use crate::format::SegmentId;
 use crate::reader::Shared;
 use crate::state::{CompactionRole, Index, LogState, Segment, Tier};
 use crate::stats::Counters;
-use crate::{Admission, BookieConfig, BookieReader};
+use crate::{Admission, BookieConfig, BookieReader, IoClass};
 
 /// Makes the sorted tier's directory durable in its parent before anything in it is relied on.
 pub const SYNC_SORTED_FOLDER: SyncPoint = SyncPoint("sorted-folder");
@@ -89,10 +94,11 @@ pub struct Compactor {
     retry_pause: Duration,
     /// When to check again for nearly empty segments.
     sweep_at: Duration,
-    /// When each sealed log segment was first seen.
-    seen: BTreeMap<SegmentId, Duration>,
-    /// The sealed log segments that are old and interleaved enough to be sorted.
-    interleaved: BTreeSet<SegmentId>,
+    sorting: Sorting,
+    /// When the next segment may be due for sorting.
+    sort_at: Option<Duration>,
+    /// Whether the last merge was for sorting. Sorting and a run take turns, because each can last for hours.
+    has_just_sorted: bool,
     recounts: Recounts,
     /// Whether it has been logged that the dead bytes on a full disk cannot be reclaimed.
     has_reported_blockage: bool,
@@ -160,8 +166,9 @@ impl Compactor {
             retry_at: Duration::ZERO,
             retry_pause: RETRY_INTERVAL,
             sweep_at: Duration::ZERO,
-            seen: BTreeMap::new(),
-            interleaved: BTreeSet::new(),
+            sorting: Sorting::default(),
+            sort_at: None,
+            has_just_sorted: false,
             recounts: Recounts::default(),
             has_reported_blockage: false,
         }
@@ -171,10 +178,6 @@ impl Compactor {
     /// step, unless compaction is requested meanwhile.
     pub fn step(&mut self, now: CompactionNow) -> Duration {
         self.shared.remove_garbage();
-        let written_bytes = self.shared.counters.written_bytes.load(Ordering::Relaxed);
-        if self.throttle.measure_log(now.monotonic, written_bytes) && matches!(self.phase, Phase::Merging(_)) {
-            self.throttle.is_urgent |= self.shortage().is_some();
-        }
         if let Some(wait) = self.throttle.wait(now.monotonic) {
             return wait;
         }
@@ -206,7 +209,7 @@ impl Compactor {
     }
 
     fn reader(&self) -> BookieReader {
-        BookieReader { shared: self.shared.clone() }
+        self.shared.reader(IoClass::Compaction)
     }
 
     fn config(&self) -> &CompactionConfig {
@@ -224,10 +227,8 @@ impl Compactor {
             return RETRY_INTERVAL;
         }
         self.start_run(now);
-        self.find_interleaved(now.monotonic);
         let may_retry = now.monotonic >= self.retry_at;
-        let (sort_immediately, sorts_interleaved) =
-            (self.config().sort_immediately, self.config().interleaved.is_some());
+        let sort_immediately = self.config().sort_immediately;
         if sort_immediately && may_retry && self.start_merge(Selection::Log, true) {
             return Duration::ZERO;
         }
@@ -241,6 +242,10 @@ impl Compactor {
         if may_retry && (self.relieve_shortage() || self.merge_nearly_empty(now.monotonic)) {
             return Duration::ZERO;
         }
+        let is_turn_of_run = std::mem::take(&mut self.has_just_sorted) && self.run.is_some();
+        if may_retry && !is_turn_of_run && self.sort(now.monotonic) {
+            return Duration::ZERO;
+        }
         if let Some(run) = &self.run {
             let is_over = run.max_time.is_some_and(|max| now.monotonic.saturating_sub(run.began) >= max);
             let (threshold, kind) = (run.threshold, run.kind);
@@ -250,10 +255,8 @@ impl Compactor {
             }
             return Duration::ZERO;
         }
-        if sorts_interleaved && may_retry && self.merge_interleaved() {
-            return Duration::ZERO;
-        }
-        let next = self.due.values().min().copied().into_iter().chain(sort_immediately.then_some(self.retry_at));
+        let retry_at = sort_immediately.then_some(self.retry_at);
+        let next = self.due.values().min().copied().into_iter().chain(retry_at).chain(self.sort_at);
         let wait = next.map(|due| due.saturating_sub(now.monotonic)).filter(|wait| !wait.is_zero()).min();
         wait.unwrap_or(MAX_CHECK_INTERVAL).min(MAX_CHECK_INTERVAL)
     }
@@ -264,7 +267,7 @@ impl Compactor {
         let Some(minor) = self.config().minor.filter(|_| is_due) else { return false };
         let (candidates, minor_selection) = (self.candidates(), Selection::NearlyEmpty(minor.threshold));
         let live_bytes = candidates.iter().map(|candidate| candidate.live_bytes).sum();
-        if pressure::may_start_early(minor)
+        if pressure::may_start_early(CompactionKind::Minor, minor)
             && pressure::is_excess(minor_selection.gain(&candidates), live_bytes, self.shared.config.segment_bytes)
         {
             return self.start_merge(minor_selection, false);
@@ -275,21 +278,20 @@ impl Compactor {
 
     /// Starts a merge if disk space is short. Returns whether one started.
     fn relieve_shortage(&mut self) -> bool {
-        let shortage = self.shortage();
-        self.throttle.is_urgent = shortage.is_some();
-        let Some(Shortage { selection, dead_bytes, needed_bytes }) = shortage else {
+        let Some(Shortage { selection, dead_bytes, needed_bytes }) = self.shortage(|_, _| true) else {
             self.has_reported_blockage = false;
             return false;
         };
-        let is_full = self.is_log_read_only() || self.shared.gate.admission() != Admission::Everybody;
-        let when_full = self.config().when_full;
-        if (when_full || !is_full) && self.start_merge(selection, false) {
+        let (is_full, when_full) = (self.is_full(), self.config().when_full);
+        let allowed = self.shortage(pressure::may_start_early).map(|shortage| shortage.selection);
+        if (when_full || !is_full) && allowed.is_some_and(|selection| self.start_merge(selection, false)) {
             return true;
         }
         if is_full && !std::mem::replace(&mut self.has_reported_blockage, true) {
-            let way_out = match when_full {
-                true => "free needed_bytes on the disk, or delete more data",
-                false => "remove isForceGCAllowWhenNoSpace=false",
+            let way_out = match (when_full, allowed == Some(selection)) {
+                (true, true) => "free needed_bytes on the disk, or delete more data",
+                (true, false) => "wait for the next compaction, or remove its configured interval and time limit",
+                (false, _) => "remove isForceGCAllowWhenNoSpace=false",
             };
             tracing::warn!(
                 dead_bytes,
@@ -301,19 +303,36 @@ impl Compactor {
         false
     }
 
-    /// Returns what can be done if disk space is short. Nothing can while compaction is disabled or suspended.
-    fn shortage(&self) -> Option<Shortage> {
+    /// Returns what the kinds of compaction that `is_usable` accepts can do if disk space is short.
+    fn shortage(&self, is_usable: impl Fn(CompactionKind, PeriodicCompaction) -> bool) -> Option<Shortage> {
         let space = self.space().filter(|space| space.is_low())?;
-        let status = self.shared.compaction.status();
-        let major = self.config().major.filter(|_| !status.is_suspended(CompactionKind::Major));
-        let minor = self.config().minor.filter(|_| !status.is_suspended(CompactionKind::Minor));
-        let threshold = major.map(pressure::shortage_threshold).or(minor.map(|minor| minor.threshold))?;
-        let selection = Selection::Gainful(threshold);
-        let candidates = self.candidates_for(selection);
-        let dead_bytes = selection.gain(&candidates);
-        let least = candidates.iter().filter(|one| selection.includes(one)).map(Candidate::output_bytes).min()?;
-        let needed_bytes = least + self.shared.config.reserve_bytes / 4;
-        space.is_short(dead_bytes).then_some(Shortage { selection, dead_bytes, needed_bytes })
+        let usable = |kind| self.enabled(kind).filter(|periodic| is_usable(kind, *periodic));
+        let of_minor = || Some([usable(CompactionKind::Minor)?.threshold; 2]);
+        let [usual, last_resort] =
+            usable(CompactionKind::Major).map(pressure::shortage_thresholds).or_else(of_minor)?;
+        let below = |threshold| {
+            let selection = Selection::Gainful(threshold);
+            let candidates = self.candidates_for(selection);
+            let dead_bytes = selection.gain(&candidates);
+            let least = candidates.iter().filter(|one| selection.includes(one)).map(Candidate::output_bytes).min()?;
+            let needed_bytes = least + self.shared.config.reserve_bytes / 4;
+            space.is_short(dead_bytes).then_some(Shortage { selection, dead_bytes, needed_bytes })
+        };
+        below(usual).or_else(|| self.is_full().then(|| below(last_resort))?)
+    }
+
+    /// Returns the settings of a kind of compaction, unless it is disabled or suspended.
+    fn enabled(&self, kind: CompactionKind) -> Option<PeriodicCompaction> {
+        let periodic = match kind {
+            CompactionKind::Minor => self.config().minor,
+            CompactionKind::Major => self.config().major,
+        };
+        periodic.filter(|_| !self.shared.compaction.status().is_suspended(kind))
+    }
+
+    /// Whether entries are refused.
+    fn is_full(&self) -> bool {
+        self.is_log_read_only() || self.shared.gate.admission() != Admission::Everybody
     }
 
     /// Returns `None` if the disk cannot be measured.
@@ -400,7 +419,15 @@ impl Compactor {
         let Some(chosen) = choices.find(|chosen| !chosen.is_empty()) else { return false };
         self.throttle.set_unthrottled(is_unthrottled);
         tracing::debug!(sources = chosen.len(), ?want, "segment merge started");
-        self.phase = Phase::Merging(Box::new(Merge::begin(self.shared.clone(), &chosen)));
+        // A log that is emptied into other disks may be small.
+        let is_urgent = self.config().rate == CompactionRate::Unlimited || want == Selection::Log;
+        let pressure = if is_urgent { 1.0 } else { self.space().map_or(0.0, Space::pressure) };
+        [Tier::Log, Tier::Sorted].into_iter().for_each(|tier| self.shared.scheduler(tier).set_pressure(pressure));
+        // Reclaiming waits for the merge in progress, so under pressure every merge has its weight.
+        let is_sorting = matches!(want, Selection::These(_));
+        let class = if is_sorting && pressure == 0.0 { IoClass::Sorting } else { IoClass::Compaction };
+        let may_slice = is_sorting || want == Selection::Log;
+        self.phase = Phase::Merging(Box::new(Merge::begin(self.shared.clone(), &chosen, class, may_slice)));
         true
     }
 
@@ -411,7 +438,7 @@ impl Compactor {
         let is_forced = self.run.as_ref().is_some_and(|run| self.shared.compaction.status().is_forced(run.kind));
         let may_use_reserve = match want {
             Selection::Gainful(_) => self.config().when_full,
-            Selection::Below(_) => is_forced,
+            Selection::Below(_) => is_forced || self.config().when_full && self.is_full(),
             Selection::NearlyEmpty(_) | Selection::Log | Selection::These(_) => false,
         };
         let available = self.shared.sorted_disk.available_bytes().unwrap_or(0);
@@ -425,7 +452,7 @@ impl Compactor {
             // In the worst case, all entries belong to one ledger.
             entries: (self.config().memory_bytes / 4 / PLANNED_BYTES) as u64,
             space_bytes: self.shared.spare_bytes(Tier::Sorted).unwrap_or(0) / 2,
-            small_bytes: segment_bytes / 2,
+            small_bytes: if matches!(want, Selection::These(_)) { segment_bytes / 4 } else { segment_bytes / 2 },
         };
         [usual, Limits { batch_bytes: 0, space_bytes: available.saturating_sub(left), ..usual }]
     }
@@ -454,32 +481,22 @@ impl Compactor {
         state.segments.values().filter(|segment| is_candidate(segment)).map(candidate).collect()
     }
 
-    fn find_interleaved(&mut self, now: Duration) {
-        let Some(InterleavedSorting { min_age, max_run_bytes }) = self.config().interleaved else { return };
-        let state = self.shared.state.read();
-        self.seen.retain(|id, _| state.segments.contains_key(id));
-        self.interleaved.retain(|id| state.segments.contains_key(id));
-        for (id, segment) in
-            state.segments.iter().filter(|(_, segment)| segment.tier == Tier::Log && is_candidate(segment))
-        {
-            let seen = *self.seen.entry(*id).or_insert(now);
-            if now.saturating_sub(seen) >= min_age && mean_run_bytes(segment) < max_run_bytes {
-                self.interleaved.insert(*id);
-            }
-        }
-    }
-
-    /// Sorts interleaved segments once there are enough of them to make each ledger's contiguous stretches of entries
-    /// much longer.
-    fn merge_interleaved(&mut self) -> bool {
-        let live_bytes =
-            |id: &SegmentId| self.shared.state.read().segments.get(id).map_or(0, |segment| segment.live.bytes());
-        let waiting: u64 = self.interleaved.iter().map(live_bytes).sum();
-        if waiting < self.batch_bytes() / 2 {
+    /// Does the next step towards sorting interleaved segments. Returns whether there was one.
+    fn sort(&mut self, now: Duration) -> bool {
+        self.sort_at = None;
+        let Some(rest) = self.config().sort_after else { return false };
+        // Sorting frees nothing, so it must not take the last space from entries.
+        let has_space = self.space().is_some_and(|space| !space.is_nearly_gone());
+        if !has_space || self.enabled(CompactionKind::Minor).or(self.enabled(CompactionKind::Major)).is_none() {
             return false;
         }
-        let interleaved: Vec<SegmentId> = self.interleaved.iter().copied().collect();
-        self.start_merge(Selection::These(&interleaved), false)
+        let work = self.sorting.step(&self.shared.reader(IoClass::Sorting), now, rest, self.batch_bytes());
+        self.sort_at = work.due;
+        if let Some(active) = work.to_seal {
+            self.shared.compaction.request_seal(active);
+        }
+        self.has_just_sorted = work.is_incomplete || self.start_merge(Selection::These(&work.sources), false);
+        self.has_just_sorted
     }
 
     fn merge(&mut self, mut merge: Box<Merge>, now: CompactionNow) {
@@ -591,11 +608,6 @@ pub(crate) fn reclaimable_bytes(state: &LogState, config: &CompactionConfig) -> 
     let Some(PeriodicCompaction { threshold, .. }) = config.minor else { return 0 };
     let candidates = state.segments.values().filter(|segment| is_candidate(segment)).map(candidate);
     candidates.map(|candidate| candidate.gain(threshold)).sum()
-}
-
-/// Returns the average number of bytes per live ledger in the segment.
-fn mean_run_bytes(segment: &Segment) -> u64 {
-    segment.live.bytes().checked_div(segment.live.runs()).unwrap_or(u64::MAX)
 }
 
 impl Shared {

@@ -28,7 +28,7 @@ pub struct BookieConfig {
     pub queue_requests: usize,
     /// Whether [`Bookie::add_all_maybe_inline`](crate::Bookie::add_all_maybe_inline) may commit on its caller's thread.
     pub allow_inline_commits: bool,
-    /// Whether new segments are filled with zeros ahead of the commits while the load is low.
+    /// Whether new segments are filled with zeros ahead of the commits while the load is low, if that pays.
     pub prefill: bool,
     /// Bytes of recent commits kept in memory for tailing reads, as long as such reads occur.
     pub recent_bytes: usize,

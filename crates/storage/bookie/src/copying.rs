@@ -11,12 +11,12 @@ use std::sync::Arc;
 use disk::{BLOCK, Disk, FileCopy, OpenMode, SyncPoint};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::BookieReader;
 use crate::corruption::Trail;
 use crate::format::{SegmentId, SegmentStamp};
 use crate::pieces;
 use crate::reader::Shared;
 use crate::state::{Index, LogState, Segment, Tier};
+use crate::{BookieReader, IoClass};
 
 /// Makes a copied segment's content durable.
 pub const SYNC_COPIED_CONTENT: SyncPoint = SyncPoint("copied-content");
@@ -188,7 +188,7 @@ impl SegmentToCopy {
         let (disk, folder) = shared.tier(self.tier);
         let path: &Path = &folder.join(&self.name);
         target.create_dir(folder)?;
-        let from = disk.open(path, OpenMode::Direct)?;
+        let from = shared.scheduled(self.tier, disk.open(path, OpenMode::Direct)?, IoClass::Offload).shared();
         let file_bytes = from.len()?;
         let to = target.create(path, OpenMode::Direct)?;
         let Some(CopyEnd { offset, last_sequence }) = self.end else {

@@ -3,6 +3,7 @@
 
 mod load;
 mod log;
+mod pace;
 mod queue;
 
 use std::sync::Arc;
@@ -356,9 +357,8 @@ fn adds(ops: impl IntoIterator<Item = AddOp>, sink: &Arc<dyn AddSink>) -> impl I
 
 /// The compaction thread. It is separate from the log thread so that no commit waits for compaction's I/O.
 async fn run_compaction(mut compactor: Compactor, reader: &BookieReader, should_stop: &AtomicBool) {
-    let began = clock::now();
     while !should_stop.load(Ordering::Acquire) {
-        let wait = compactor.step(CompactionNow { monotonic: clock::now() - began, unix_ms: clock::unix_ms() });
+        let wait = compactor.step(CompactionNow { monotonic: clock::since_start(), unix_ms: clock::unix_ms() });
         if !wait.is_zero() {
             reader.shared.compaction.wait(wait).await;
         }

@@ -259,7 +259,8 @@ fn entry_bytes(ledger: LedgerId, entry: EntryId) -> Bytes {
 
 /// Calls `check` with every entry that the offline tools can read.
 fn inspect_entries(disk: &Arc<SimDisk>, check: impl Fn(LedgerId, EntryId, Bytes)) {
-    for segment in ["log", "sorted"].iter().flat_map(|name| inspect::segments(&**disk, Path::new(name))).flatten() {
+    let disk: Arc<dyn Disk> = disk.clone();
+    for segment in ["log", "sorted"].iter().flat_map(|name| inspect::segments(&disk, Path::new(name))).flatten() {
         for found in segment.read().unwrap_or_default().entries {
             if let Ok(bytes) = segment.entry(&found) {
                 check(found.ledger, found.entry, bytes);

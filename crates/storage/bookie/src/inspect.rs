@@ -17,7 +17,6 @@ use crate::open::{read_header, read_sorted_header};
 use crate::scan::scan;
 
 /// One segment of a log.
-#[derive(Debug)]
 pub struct SegmentFile {
     /// The full path of the file.
     pub path: PathBuf,
@@ -29,7 +28,9 @@ pub struct SegmentFile {
     /// segment is superseded. A sorted segment inherits its age from its sources.
     pub age: u64,
     pub file_bytes: u64,
-    file: Arc<dyn DiskFile>,
+    /// The file is opened for each use, because a store can have more segments than a process has descriptors.
+    disk: Arc<dyn Disk>,
+    path_on_disk: PathBuf,
     /// The header fields needed to decode the segment's records, or why the header cannot be used.
     header: Result<HeaderInfo, &'static str>,
 }
@@ -85,7 +86,7 @@ pub struct FoundState {
 ///
 /// # Errors
 /// The directory or a file cannot be read. `NotFound` means that the directory does not exist.
-pub fn segments(disk: &dyn Disk, folder: &Path) -> io::Result<Vec<SegmentFile>> {
+pub fn segments(disk: &Arc<dyn Disk>, folder: &Path) -> io::Result<Vec<SegmentFile>> {
     let mut found = Vec::new();
     for name in disk.list(folder)? {
         let (stem, is_sorted) = match name.rsplit_once('.') {
@@ -106,7 +107,8 @@ pub fn segments(disk: &dyn Disk, folder: &Path) -> io::Result<Vec<SegmentFile>> 
             is_sorted,
             age,
             file_bytes: file.len()?,
-            file,
+            disk: disk.clone(),
+            path_on_disk: path,
             header,
         });
     }
@@ -155,10 +157,11 @@ impl SegmentFile {
         if file_bytes < 2 * BLOCK as u64 {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "its header has an invalid segment length"));
         }
-        let scanned = scan(&self.file, &stamp, Some(first_sequence), file_bytes)?;
+        let file = self.open()?;
+        let scanned = scan(&file, &stamp, Some(first_sequence), file_bytes)?;
         let mut content = SegmentContent {
             end: scanned.end,
-            is_sealed: self.footer(&stamp, file_bytes)?.is_some(),
+            is_sealed: footer(&file, &stamp, file_bytes)?.is_some(),
             corrupt: scanned.corrupt.iter().map(|range| (range.offset, range.len)).collect(),
             torn: scanned.torn,
             ..SegmentContent::default()
@@ -188,7 +191,7 @@ impl SegmentFile {
     pub fn entry(&self, entry: &FoundEntry) -> io::Result<Bytes> {
         let HeaderInfo { stamp, .. } = self.header_info()?;
         let mut bytes = vec![0; RECORD_HEAD_LEN + entry.len as usize];
-        let read = self.file.read_at(&mut bytes, entry.offset)?;
+        let read = self.open()?.read_at(&mut bytes, entry.offset)?;
         let body = bytes.get(RECORD_HEAD_LEN..read).unwrap_or_default();
         let head = RecordHead::decode(&bytes[..read], &stamp);
         match head.filter(|head| head.len == entry.len && crc32c::crc32c(body) == head.body_crc) {
@@ -201,9 +204,19 @@ impl SegmentFile {
         self.header.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
     }
 
-    fn footer(&self, stamp: &SegmentStamp, file_bytes: u64) -> io::Result<Option<Footer>> {
-        let mut block = AlignedBuf::zeroed(BLOCK);
-        let read = self.file.read_at(&mut block, file_bytes - BLOCK as u64)?;
-        Ok(Footer::decode(&block[..read], stamp))
+    fn open(&self) -> io::Result<Arc<dyn DiskFile>> {
+        self.disk.open(&self.path_on_disk, OpenMode::Read)
     }
+}
+
+impl std::fmt::Debug for SegmentFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SegmentFile").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+fn footer(file: &Arc<dyn DiskFile>, stamp: &SegmentStamp, file_bytes: u64) -> io::Result<Option<Footer>> {
+    let mut block = AlignedBuf::zeroed(BLOCK);
+    let read = file.read_at(&mut block, file_bytes - BLOCK as u64)?;
+    Ok(Footer::decode(&block[..read], stamp))
 }

@@ -1,4 +1,4 @@
-//! A bookie's storage engine: ledger entries in an append-only log, where each entry is written once.
+//! A bookie's storage engine: ledger entries in an append-only log, where what dies young is written once.
 //!
 //! This crate contains the log's files (`format`, `index`, `scan`, `open`), the group commit and the rules for master
 //! keys, fences, LACs and deletions ([`BookieStateMachine`]), reads ([`BookieReader`]), compaction ([`Compactor`]), the
@@ -12,8 +12,8 @@
 //!
 //! The log is a directory of segment files. The *active* segment receives commits until it is full and is then *sealed*
 //! with an index. An entry is *live* until its ledger is deleted, and *dead* afterwards. A segment is freed as a whole
-//! when all its entries are dead. Compaction moves the live entries of mostly dead segments to the *sorted tier*, whose
-//! segments are ordered by ledger and entry.
+//! when all its entries are dead. Compaction moves the live entries of mostly dead or interleaved segments to the *sorted
+//! tier*, in whose segments the entries of a ledger are adjacent.
 //!
 //! # Invariants
 //!
@@ -28,6 +28,7 @@
 //!   so that after the loss of a directory the ledgers that may have been in it can be distinguished from new ones.
 //! - No segment is freed before a running backup has copied it.
 //! - Entries never take the disk space that compaction needs to merge any one segment.
+//! - A commit never waits for the scheduler. All other reads and writes of entries in a running log do.
 //! - On purpose, the group commit has no fixed delay and there is no switch to turn fsync off.
 //!
 //! # Where to start a change
@@ -35,7 +36,9 @@
 //! - The on-disk format: `format.rs`; this needs a new format version.
 //! - Master keys, fences and the content of a commit: `state_machine/plan.rs`.
 //! - Which thread writes a group commit: `driver/log.rs`; `commit_stats.rs` measures its latency.
-//! - How long a group commit is: `commit_limit.rs`. Its buffers: `pieces.rs`.
+//! - How long a group commit is: `commit_limit.rs`. Its buffers: `pieces.rs`. When it waits: `driver/pace.rs`.
+//! - Whether segments are filled with zeros: `prefill.rs`.
+//! - Who gets the disk's time: `scheduler.rs`; the reasons are in `docs/decisions/disk-scheduler.md`.
 //! - What survives a crash: `state.rs`, `open.rs`.
 //! - Which ledgers corruption may have affected: `corruption.rs`, `scan.rs`, `LogState::missing_entry_error`.
 //!   [`BookieStateMachine::mark_end`] distinguishes corruption from a torn write.
@@ -47,6 +50,7 @@
 //! - Read caches: `read_ahead.rs` (one ledger), `span_cache.rs` (interleaved ledgers), `recent.rs` (entries just
 //!   written).
 //! - Compaction and the sorted tier: `compaction.rs`, `compaction/`; the reasons are in `docs/decisions/compaction.md`.
+//! - Which live segments are sorted: `compaction/sorting.rs`.
 //! - How much disk space stays free: `space.rs`. When dead bytes cannot wait: `compaction/pressure.rs`.
 //! - Returning dead space and memory to the system: [`BookieStateMachine::release_idle_resources`] and
 //!   [`BookieStateMachine::set_expected_bytes`]; `driver/load.rs` decides when.
@@ -78,11 +82,13 @@ pub mod inspect;
 mod open;
 mod overlap;
 mod pieces;
+mod prefill;
 mod read_ahead;
 mod reader;
 mod recent;
 mod run_pages;
 mod scan;
+mod scheduler;
 mod scrub;
 mod sealed_runs;
 mod segment_list;
@@ -99,8 +105,8 @@ pub use crate::admission::Admission;
 pub use crate::commit_report::CommitReport;
 pub use crate::commit_stats::CommitStats;
 pub use crate::compaction::{
-    CompactionConfig, CompactionKind, CompactionNow, CompactionRate, CompactionStatus, Compactor, InterleavedSorting,
-    PeriodicCompaction, RunStatus, SYNC_SORTED_CONTENT, SYNC_SORTED_FOLDER, SYNC_SORTED_GONE, SYNC_SORTED_NAME,
+    CompactionConfig, CompactionKind, CompactionNow, CompactionRate, CompactionStatus, Compactor, PeriodicCompaction,
+    RunStatus, SYNC_SORTED_CONTENT, SYNC_SORTED_FOLDER, SYNC_SORTED_GONE, SYNC_SORTED_NAME,
 };
 pub use crate::config::BookieConfig;
 pub use crate::copying::{LogCopy, SYNC_COPIED_CONTENT, SYNC_COPIED_NAMES};
@@ -112,6 +118,7 @@ pub use crate::open::{
     LogFinding, SYNC_FOUND_COMMITS, SYNC_FOUND_NAMES, SYNC_FOUND_SORTED_NAMES, SYNC_LOG_FOLDER, identify_log,
 };
 pub use crate::reader::{BookieReader, LastAddConfirmed, LogEnd};
+pub use crate::scheduler::{Account, IoClass};
 pub use crate::scrub::{CorruptPart, ScrubConfig, ScrubFinding};
 pub use crate::state_machine::{
     BookieStateMachine, NextTick, Priority, Request, RequestCallback, SYNC_COMMIT, SYNC_FREED_NAME,

@@ -27,6 +27,7 @@ use crate::index::{Location, PAGE_BYTES, Pages, SealedRun, Table};
 use crate::index_cache::{Cache, CacheLookup, IndexCache};
 use crate::read_ahead::{ReadAhead, RecordPosition};
 use crate::scan::{Scanned, scan};
+use crate::scheduler::{Account, Gate, ScheduledFile};
 use crate::sealed_runs::SealedRuns;
 use crate::space::Headroom;
 use crate::span_cache::SpanCache;
@@ -41,6 +42,8 @@ pub(crate) struct Shared {
     pub(crate) disk: Arc<dyn Disk>,
     /// The disk of the sorted tier; usually the same as `disk`.
     pub(crate) sorted_disk: Arc<dyn Disk>,
+    /// The schedulers of the two disks, which are the same unless the tiers are separate.
+    schedulers: [Arc<Gate>; 2],
     pub(crate) state: RwLock<LogState>,
     pub(crate) counters: Counters,
     pub(crate) commits: CommitCounters,
@@ -75,6 +78,7 @@ pub(crate) type OnDamagedEntry = Arc<dyn Fn(LedgerId, EntryId) + Send + Sync>;
 struct OpenFile {
     segment: SegmentId,
     mode: OpenMode,
+    tier: Tier,
     file: Arc<dyn DiskFile>,
 }
 
@@ -123,6 +127,7 @@ pub struct LogEnd {
 #[derive(Clone)]
 pub struct BookieReader {
     pub(crate) shared: Arc<Shared>,
+    pub(crate) account: Account,
 }
 
 impl std::fmt::Debug for BookieReader {
@@ -132,6 +137,13 @@ impl std::fmt::Debug for BookieReader {
 }
 
 impl BookieReader {
+    /// Returns a reader whose disk time is charged to `account`, instead of to [`IoClass::Read`](crate::IoClass) without a
+    /// tenant.
+    #[must_use]
+    pub fn on_behalf_of(self, account: impl Into<Account>) -> BookieReader {
+        BookieReader { account: account.into(), ..self }
+    }
+
     /// Returns the whole entry. Its checksum is verified if it is read from disk.
     ///
     /// # Errors
@@ -599,23 +611,30 @@ impl BookieReader {
         self.shared.segment_path(segment).map_or_else(|| PathBuf::from(file_name(segment)), |(_, path)| path)
     }
 
-    pub(crate) fn file(&self, segment: SegmentId, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
+    /// Returns a segment's file, which stays open for further reads.
+    pub(crate) fn file(&self, segment: SegmentId, mode: OpenMode) -> io::Result<ScheduledFile> {
         {
             let mut files = self.shared.files.lock();
             if let Some(at) = files.iter().position(|open| (open.segment, open.mode) == (segment, mode)) {
                 let found = files.remove(at).expect("the position was just found");
-                let file = found.file.clone();
+                let file = self.shared.scheduled(found.tier, found.file.clone(), self.account);
                 files.push_back(found);
                 return Ok(file);
             }
         }
-        let file = self.shared.open_segment_file(segment, mode)?;
+        let (tier, file) = self.shared.open_segment_file(segment, mode)?;
         let mut files = self.shared.files.lock();
         if files.len() >= MAX_OPEN_FILES {
             files.pop_front();
         }
-        files.push_back(OpenFile { segment, mode, file: file.clone() });
-        Ok(file)
+        files.push_back(OpenFile { segment, mode, tier, file: file.clone() });
+        Ok(self.shared.scheduled(tier, file, self.account))
+    }
+
+    /// Opens a segment's file for direct I/O, for the caller alone.
+    pub(crate) fn own_file(&self, segment: SegmentId) -> io::Result<Arc<dyn DiskFile>> {
+        let (tier, file) = self.shared.open_segment_file(segment, OpenMode::Direct)?;
+        Ok(self.shared.scheduled(tier, file, self.account).shared())
     }
 
     /// Returns the run's table, or the page of it that holds the entry if the run does.
@@ -671,7 +690,7 @@ impl BookieReader {
     pub(crate) fn scan_instead_of_index(&self, stamp: &SegmentStamp) -> io::Result<Scanned> {
         let (tier, path) = self.shared.segment_path(stamp.generation).ok_or(io::ErrorKind::NotFound)?;
         tracing::warn!(file = %path.display(), "segment index is corrupt; scanning the segment instead");
-        let file = self.shared.open_segment_file(stamp.generation, OpenMode::Direct)?;
+        let file = self.own_file(stamp.generation)?;
         let first_sequence = match tier {
             Tier::Sorted => Some(1),
             Tier::Log => crate::open::read_header(&file)?.ok().map(|header| header.first_sequence),
@@ -685,7 +704,9 @@ impl BookieReader {
 impl Shared {
     /// `first_id` is the id of the next segment.
     pub(crate) fn new(config: BookieConfig, disk: Arc<dyn Disk>, sorted_disk: Arc<dyn Disk>, first_id: u64) -> Shared {
+        let of_log = Arc::<Gate>::default();
         Shared {
+            schedulers: [of_log.clone(), if config.compaction.sort_immediately { Arc::default() } else { of_log }],
             read_ahead: ReadAhead::new(config.read_ahead_bytes / 2),
             span_cache: SpanCache::new(config.read_ahead_bytes / 2),
             tables: Mutex::new(IndexCache::new(config.index_cache_bytes)),
@@ -740,6 +761,19 @@ impl Shared {
         }
     }
 
+    pub(crate) fn scheduler(&self, tier: Tier) -> &Arc<Gate> {
+        &self.schedulers[tier as usize]
+    }
+
+    /// Makes the reads and writes of a file in this tier wait for their turn.
+    pub(crate) fn scheduled(&self, tier: Tier, file: Arc<dyn DiskFile>, account: impl Into<Account>) -> ScheduledFile {
+        ScheduledFile { file, gate: self.scheduler(tier).clone(), account: account.into() }
+    }
+
+    pub(crate) fn reader(self: &Arc<Shared>, account: impl Into<Account>) -> BookieReader {
+        BookieReader { shared: self.clone(), account: account.into() }
+    }
+
     /// Returns the tier and path of a segment, or `None` if the segment no longer exists.
     pub(crate) fn segment_path(&self, segment: SegmentId) -> Option<(Tier, PathBuf)> {
         let state = self.state.read();
@@ -747,9 +781,10 @@ impl Shared {
         Some((segment.tier, self.tier(segment.tier).1.join(segment.file_name())))
     }
 
-    pub(crate) fn open_segment_file(&self, segment: SegmentId, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
-        let (tier, path) = self.segment_path(segment).ok_or(io::ErrorKind::NotFound)?;
-        self.tier(tier).0.open(&path, mode)
+    /// The file is not scheduled.
+    pub(crate) fn open_segment_file(&self, id: SegmentId, mode: OpenMode) -> io::Result<(Tier, Arc<dyn DiskFile>)> {
+        let (tier, path) = self.segment_path(id).ok_or(io::ErrorKind::NotFound)?;
+        Ok((tier, self.tier(tier).0.open(&path, mode)?))
     }
 
     /// Drops the segment's open files and cached data, because its file is about to be reused or removed.

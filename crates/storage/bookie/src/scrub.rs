@@ -11,7 +11,6 @@ use std::time::Duration;
 use bookkeeper_proto::{EntryId, LedgerId};
 use disk::{AlignedBuf, BLOCK, DiskFile, OpenMode};
 
-use crate::BookieReader;
 use crate::corruption::CorruptRange;
 use crate::format::{SegmentId, SegmentStamp, round_up};
 use crate::index::{SealedRun, Table};
@@ -21,6 +20,7 @@ use crate::run_pages::SealedIndex;
 use crate::scan::scan;
 use crate::sealed_runs::SealedRuns;
 use crate::state::{Index, Tier};
+use crate::{BookieReader, IoClass};
 
 /// The settings of background scrubbing.
 #[derive(Clone, Debug, PartialEq)]
@@ -128,7 +128,8 @@ impl BookieReader {
     ) -> io::Result<Vec<ScrubFinding>> {
         let (tier, path) = self.shared.segment_path(id).ok_or(io::ErrorKind::NotFound)?;
         let disk = self.shared.tier(tier).0;
-        let file = throttle(disk.open(&path, OpenMode::Direct)?);
+        let file =
+            throttle(self.shared.scheduled(tier, disk.open(&path, OpenMode::Direct)?, IoClass::Scrubbing).shared());
         let file_path = disk.full_path(&path).display().to_string();
         let finding = |(offset, len): (u64, u64), part: CorruptPart, entries: Vec<(LedgerId, EntryId)>| ScrubFinding {
             file: file_path.clone(),

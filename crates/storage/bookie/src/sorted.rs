@@ -1,8 +1,9 @@
 //! The header of a sorted segment, the kind of file that compaction writes to the sorted tier's directory.
 //!
 //! A sorted segment has the same layout as a log segment (`format.rs`): header, commits, index, footer. Its commits
-//! hold only entries, ordered by ledger and entry, and are numbered from 1. A backup copy of the header precedes the
-//! footer. The file is written once under a temporary name, and is renamed when all of it is durable.
+//! hold only entries, and are numbered from 1. The entries form one or more slices, each ordered by ledger and entry; only
+//! the index tells where an entry is. A backup copy of the header precedes the footer.
+//! The file is written once under a temporary name, and is renamed when all of it is durable.
 //!
 //! | offset | size | field |
 //! |---|---|---|

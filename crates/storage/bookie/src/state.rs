@@ -44,6 +44,8 @@ pub(crate) struct Ledger {
     pub(crate) last: EntryId,
     /// The position of the record of `last`, or some position before it.
     pub(crate) last_at: (SegmentId, u32),
+    /// The writer has reported that the entries before this one will not be read. A restart forgets that.
+    pub(crate) consumed_below: EntryId,
     /// The number of entries, for statistics; see [`crate::Stats::stored_entries`].
     pub(crate) entries: u64,
     /// The segments with entries of this ledger, oldest first. Empty once the ledger is deleted.
@@ -68,6 +70,7 @@ impl Ledger {
             header_lac: EntryId::NONE,
             last: EntryId::NONE,
             last_at: (SegmentId(0), 0),
+            consumed_below: EntryId::NONE,
             entries: 0,
             segments: SegmentList::default(),
             read_near: AtomicU32::new(0),
@@ -83,7 +86,7 @@ impl Ledger {
         self.overlap.note(EntryId(0), EntryId(i64::MAX));
         (self.key, self.fenced, self.deleted) = (Some(key), true, false);
         (self.explicit_lac, self.entries, self.saved_in) = (None, 0, None);
-        self.last = EntryId::NONE;
+        (self.last, self.consumed_below) = (EntryId::NONE, EntryId::NONE);
     }
 
     /// The highest LAC known: explicit, or from the headers of the entries.
@@ -120,7 +123,7 @@ pub(crate) enum Index {
 pub(crate) enum Tier {
     /// In the log's directory, with entries in the order in which they were added.
     Log,
-    /// In the sorted tier's directory, with entries ordered by ledger and entry.
+    /// In the sorted tier's directory, with the entries of a ledger in long stretches.
     Sorted,
 }
 

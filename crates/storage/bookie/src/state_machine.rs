@@ -25,10 +25,11 @@ use crate::format::{
 };
 use crate::index::Location;
 use crate::pieces::{self, Body, Encoder, Piece};
+use crate::prefill::PrefillTrial;
 use crate::reader::{BookieReader, Shared};
 use crate::state::{Tier, file_name};
 use crate::stats::Counters;
-use crate::{BookieConfig, CommitReport, OpenError, Recovered, open};
+use crate::{BookieConfig, CommitReport, IoClass, OpenError, Recovered, open};
 
 mod plan;
 mod segments;
@@ -236,8 +237,9 @@ pub struct BookieStateMachine {
     buffer_pool: Arc<BlockPool>,
     /// The buffer for prefilling segments, released when the log is idle.
     zeros: Option<AlignedBuf>,
+    prefill_trial: PrefillTrial,
     pub(crate) commit_limit: CommitLimit,
-    /// Without a clock, no latencies are recorded and commits do not grow.
+    /// Without a clock, no latencies are recorded, commits do not grow, and the scheduler does not know of them.
     pub(crate) clock: Option<Clock>,
     /// Used only after commits have grown.
     pub(crate) join: Join,
@@ -311,6 +313,7 @@ impl BookieStateMachine {
             mode: Mode::Writable,
             buffer_pool: Arc::default(),
             zeros: None,
+            prefill_trial: PrefillTrial::default(),
             clock: None,
             join: |first, second| [first(), second()],
             arrivals: Vec::new(),
@@ -325,7 +328,7 @@ impl BookieStateMachine {
 
     /// A handle for reads from any thread.
     pub fn reader(&self) -> BookieReader {
-        BookieReader { shared: self.shared.clone() }
+        self.shared.reader(IoClass::Read)
     }
 
     /// Executes the requests in order, in as few commits as [`BookieConfig::commit_bytes`] and the segment size allow.
@@ -383,6 +386,7 @@ impl BookieStateMachine {
         if self.mode != Mode::Writable {
             self.try_resume_writes();
         }
+        self.seal_if_requested();
         if self.wants_collecting() {
             self.collect();
         }
@@ -496,7 +500,8 @@ impl BookieStateMachine {
         }
         let now = || self.clock.as_ref().map(|clock| clock());
         let times = &self.shared.commits;
-        let began = now();
+        let gate = self.shared.scheduler(Tier::Log);
+        let began = now().inspect(|now| gate.commit_began(*now, commit_bytes as usize));
         let write = |part: &[Piece]| pieces::write(&*writer.file, part, offset);
         let written = if is_overlapped {
             let mut rest = Vec::new();
@@ -514,8 +519,12 @@ impl BookieStateMachine {
         let wrote = now();
         let synced = written.and_then(|()| writer.file.sync(SYNC_COMMIT).map_err(SyncFailed::wrap));
         if let (Some(began), Some(wrote), Some(ended)) = (began, wrote, now()) {
+            gate.commit_ended(ended);
             let (write, sync) = (wrote - began, ended - wrote);
             is_limit_new = synced.is_ok() && self.commit_limit.on_commit(commit_bytes as usize, write + sync);
+            if self.shared.config.prefill {
+                self.prefill_trial.on_commit(commit_bytes, write + sync, offset + commit_bytes <= writer.prefilled_to);
+            }
             times.write_us.record(micros(write), 1);
             times.sync_us.record(micros(sync), 1);
             if let Some(on_commit) = self.shared.config.on_commit {
@@ -594,6 +603,11 @@ impl BookieStateMachine {
                     entry_bytes += op.bytes.len() as u64;
                     let lac = op.bytes.header().last_add_confirmed;
                     state.apply_entry(segment, op.ledger, op.entry, lac, location);
+                    if op.bytes.is_caught_up()
+                        && let Some(ledger) = state.ledgers.get_mut(&op.ledger)
+                    {
+                        ledger.consumed_below = ledger.consumed_below.max(op.entry);
+                    }
                 }
                 Record::State(record) => {
                     // The state in memory may be newer than this record. The ledger counts as saved only if the two are

@@ -15,7 +15,7 @@ use std::cell::Cell;
 use std::io;
 
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
-use disk::OpenMode;
+use disk::{DiskFile, OpenMode};
 
 use crate::format::{SegmentId, SegmentStamp};
 use crate::index::SealedRun;
@@ -24,7 +24,7 @@ use crate::scrub::read_aligned;
 use crate::state::{Candidate, CompactionRole, Index, LogState, Segment};
 use crate::{BookieConfig, BookieReader};
 
-/// A recount looks up this many ledgers each time it holds the lock that commits wait for.
+/// This many ledgers are looked up each time that the lock is held, because commits wait for it.
 const LEDGERS_PER_LOCK: usize = 1024;
 
 /// Why a run could not be loaded.
@@ -159,7 +159,7 @@ impl BookieReader {
                 return Ok(Some(runs));
             }
             // The page cache may be older than a direct write.
-            let file = self.file(stamp.generation, OpenMode::Direct)?;
+            let file = self.file(stamp.generation, OpenMode::Direct)?.shared();
             Ok(page.decode(&read_aligned(&file, page.at, page.at + page.len as u64)?, stamp))
         })?;
         let (run, bytes) = (runs.get(ledger), runs.memory_bytes() + 128);
@@ -178,7 +178,7 @@ impl BookieReader {
                     Some(pages) => (segment.stamp, pages.clone()),
                 },
             };
-            let read = || pages.read_all(&self.shared.open_segment_file(id, OpenMode::Direct)?, &stamp);
+            let read = || pages.read_all(&self.own_file(id)?, &stamp);
             match self.read_or_rebuild(&stamp, read) {
                 Ok(runs) => return Ok(runs.iter().map(|(ledger, run)| (ledger, run.bytes)).collect()),
                 Err(LoadError::Outdated) => {}
@@ -187,17 +187,22 @@ impl BookieReader {
         }
     }
 
+    /// Like [`Self::run_sizes`], without the ledgers that are deleted.
+    pub(crate) fn live_run_sizes(&self, id: SegmentId) -> io::Result<Vec<(LedgerId, u64)>> {
+        let mut live = Vec::new();
+        for runs in self.run_sizes(id)?.chunks(LEDGERS_PER_LOCK) {
+            let state = self.shared.state.read();
+            live.extend(runs.iter().filter(|(id, _)| state.ledgers.get(id).is_some_and(|ledger| !ledger.deleted)));
+        }
+        Ok(live)
+    }
+
     /// Corrects the live bytes of a segment in which runs have died while they were evicted.
     pub(crate) fn recount(&self, id: SegmentId) -> io::Result<()> {
         let Some(runs_before) = self.shared.state.read().segments.get(&id).map(|segment| segment.live.runs()) else {
             return Ok(());
         };
-        let live_bytes_of = |runs: &[(LedgerId, u64)]| {
-            let state = self.shared.state.read();
-            let is_live = |ledger| state.ledgers.get(ledger).is_some_and(|ledger| !ledger.deleted);
-            runs.iter().filter(|(ledger, _)| is_live(ledger)).map(|(_, bytes)| bytes).sum::<u64>()
-        };
-        let bytes = self.run_sizes(id)?.chunks(LEDGERS_PER_LOCK).map(live_bytes_of).sum();
+        let bytes = self.live_run_sizes(id)?.iter().map(|(_, bytes)| bytes).sum();
         if let Some(segment) = self.shared.state.write().segments.get_mut(&id) {
             segment.live.recounted(runs_before, bytes);
         }

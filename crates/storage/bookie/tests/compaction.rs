@@ -384,28 +384,6 @@ fn sealed_segments_are_sorted_at_once_onto_another_disk() {
 }
 
 #[test]
-fn interleaved_segments_are_sorted_once_when_they_are_old() {
-    let mut config = with_aggressive_compaction(config());
-    (config.compaction.minor, config.compaction.major) = (None, None);
-    let interleaved =
-        bookie::InterleavedSorting { min_age: std::time::Duration::from_secs(100), max_run_bytes: 20 << 10 };
-    config.compaction.interleaved = Some(interleaved);
-    config.compaction.batch_bytes = 256 << 10;
-    let disk = SimDisk::new(1);
-    let (mut bookie, mut compactor, _) = open_with(&disk, config);
-    fill(&mut bookie, 10, 0..60);
-    compact(&mut bookie, &mut compactor, 10);
-    compact(&mut bookie, &mut compactor, 109);
-    assert_eq!(stats(&bookie).sorted_segments, 0, "still young");
-    compact(&mut bookie, &mut compactor, 111);
-    let sorted = stats(&bookie);
-    assert!(sorted.sorted_segments >= 1 && sorted.segments <= 4, "{sorted:?}");
-    check(&bookie, 1..=10, 0..60);
-    compact(&mut bookie, &mut compactor, 100_000);
-    assert_eq!(stats(&bookie).sorted_bytes, sorted.sorted_bytes, "once");
-}
-
-#[test]
 fn a_nearly_full_disk_is_compacted_in_small_pieces() {
     let disk = SimDisk::new(1);
     let mut config = with_aggressive_compaction(config());

@@ -72,12 +72,13 @@ type Outcome = Result<(), String>;
 fn open(disk: &SimDisk, is_late: bool, summary_bytes: usize) -> Result<(Process, BookieStateMachine), String> {
     let process = Process::new(disk.clone());
     let process = if is_late { process.syncing_too_late() } else { process };
-    let config = BookieConfig {
+    let mut config = BookieConfig {
         segment_bytes: 32 << 10,
         commit_bytes: 8 << 10,
         summary_bytes,
         ..with_aggressive_compaction(config())
     };
+    config.compaction.sort_after = Some(std::time::Duration::from_secs(1));
     let mut opened = BookieStateMachine::open(config.clone(), Arc::new(process.clone()));
     // An injected fault that hits the start makes it fail; a later attempt succeeds.
     while matches!(&opened, Err(error) if format!("{error:?}").contains("injected")) {

@@ -37,7 +37,19 @@ fn log() -> SimDisk {
 }
 
 fn found(disk: &SimDisk) -> Vec<SegmentFile> {
-    segments(disk, Path::new(FOLDER)).unwrap()
+    segments(&shared(disk), Path::new(FOLDER)).unwrap()
+}
+
+fn shared(disk: &SimDisk) -> Arc<dyn Disk> {
+    Arc::new(disk.clone())
+}
+
+#[test]
+fn listed_segments_hold_no_descriptors() {
+    let disk = log();
+    let segments = found(&disk);
+    assert!(segments.len() > 1 && segments.iter().all(|segment| segment.read().is_ok()));
+    assert_eq!(disk.open_files(), 0);
 }
 
 #[test]
@@ -80,7 +92,7 @@ fn deleted_ledgers_are_marked_and_pooled_files_are_left_out() {
     assert!(states.iter().any(|state| state.ledger == LedgerId(1) && state.is_deleted));
     disk.create(Path::new("log/99.free"), OpenMode::Write).unwrap();
     assert!(found(&disk).iter().all(|segment| segment.id != 99));
-    let missing = segments(&disk, Path::new("elsewhere")).unwrap_err();
+    let missing = segments(&shared(&disk), Path::new("elsewhere")).unwrap_err();
     assert_eq!(missing.kind(), ErrorKind::NotFound);
 }
 
@@ -96,7 +108,7 @@ fn sorted_segments_hold_what_they_were_made_from() {
     }
     (3..=6).for_each(|ledger| delete(&mut bookie, ledger).unwrap());
     compact(&mut bookie, &mut compactor, 2);
-    let sorted = segments(&disk, Path::new("sorted")).unwrap();
+    let sorted = segments(&shared(&disk), Path::new("sorted")).unwrap();
     let [segment] = &sorted[..] else { panic!("{sorted:?}") };
     let content = segment.read().unwrap();
     assert!(segment.is_sorted && content.is_sealed && content.corrupt.is_empty());

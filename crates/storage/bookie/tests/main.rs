@@ -15,5 +15,6 @@ mod many_segments;
 mod reclaiming;
 mod rules;
 mod scrub;
+mod sorting;
 mod storage;
 mod storage_crashes;

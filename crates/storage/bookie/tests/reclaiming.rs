@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bookie::{BookieConfig, BookieStateMachine, CompactionKind, CompactionNow, CompactionRate, Compactor};
+use bookie::{
+    BookieConfig, BookieStateMachine, CompactionKind, CompactionNow, CompactionRate, Compactor, PeriodicCompaction,
+};
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
 use disk::Disk;
 use disk::simulated::SimDisk;
@@ -201,6 +203,31 @@ fn compaction_stays_off_on_a_full_disk_if_the_operator_says_so() {
             log.bookie.reader().suspend_compaction(kind, is_suspended);
         }
         assert_eq!(log.resumes(), !is_suspended);
+    }
+}
+
+#[test]
+fn writes_resume_although_less_than_a_tenth_of_each_segment_is_dead() {
+    let mut log = Log::new(BookieConfig { segment_bytes: 4 * SEGMENT, ..config() }, Some(32 * SEGMENT));
+    while log.add((0..26).map(|i| (if i == 0 { DELETED } else { KEPT }, ENTRY))) {}
+    log.fill(16);
+    log.delete(DELETED);
+    assert!(log.resumes());
+    log.after_crash(0).check();
+}
+
+#[test]
+fn a_schedule_that_was_set_holds_on_a_full_disk_and_then_frees_it() {
+    const DAY: u32 = 86_400;
+    for (interval, time_limit_ms) in [(7 * DAY, -1), (DAY, 3_600_000)] {
+        let mut config = config();
+        config.compaction.major = PeriodicCompaction::from_keys(0.8, interval.into(), time_limit_ms);
+        let mut log = filled_earlier(config, 20, 8, RESERVE * 7 / 8);
+        log.delete(DELETED);
+        assert!(!log.resumes(), "{interval} {time_limit_ms}");
+        log.pass(interval * SECOND);
+        assert!(log.resumes(), "{interval} {time_limit_ms}");
+        log.check();
     }
 }
 

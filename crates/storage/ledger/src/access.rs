@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bookkeeper_proto::wire::ReadAccount;
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryId, Fenced, LedgerId, MasterKey};
 use bytes::Bytes;
 
@@ -61,6 +62,18 @@ pub trait BookieAccess: Send + Sync {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError>;
+
+    /// Like [`Self::read`]. Hulse's bookie charges the time of its disk to `account`.
+    async fn read_for(
+        &self,
+        _account: ReadAccount,
+        ledger: LedgerId,
+        first: EntryId,
+        last: EntryId,
+        max_bytes: usize,
+    ) -> Result<Vec<Bytes>, BookieError> {
+        self.read(ledger, first, last, max_bytes).await
+    }
 
     /// Fences the ledger: the bookie permanently refuses all adds to it except recovery adds.
     ///

@@ -150,6 +150,8 @@ pub(crate) struct Layout {
     sticky_read_position: AtomicI64,
     /// Whether this client has created the ledger.
     is_own: AtomicBool,
+    /// See [`reading::tenant_of`].
+    tenant: u8,
 }
 
 /// Ledger metadata with the version that a compare-and-set needs.
@@ -693,6 +695,7 @@ impl Ledgers {
                 .map_or(ledger.0, |known| known.sticky_read_position.load(Ordering::Relaxed))
                 .into(),
             is_own: known.is_some_and(|known| known.is_own.load(Ordering::Relaxed)).into(),
+            tenant: reading::tenant_of(metadata),
         });
         if layouts.len() >= MAX_CACHED_LAYOUTS {
             // Evict only an eighth: clearing the cache would leave no hits for a client that cycles through more

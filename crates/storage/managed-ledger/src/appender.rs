@@ -12,6 +12,7 @@ use ledger::{
 use pulsar_proto::entry_metadata::ENTRY_METADATA_MAGIC;
 
 use crate::effect::{Effect, Effects, Now};
+use crate::position::Position;
 use crate::task::{Purpose, Task, Work};
 
 /// Delay before another attempt to replace a failed bookie for which no replacement was found.
@@ -19,6 +20,9 @@ const RETRY_MS: u64 = 10_000;
 
 /// Each ensemble change adds a fragment to the ledger's metadata node. After this many, the ledger is rolled over.
 const MAX_ENSEMBLE_CHANGES: u8 = 32;
+
+/// Consumers keep up if they acknowledge an entry within this many ticks.
+const CATCH_UP_TICKS: u8 = 10;
 
 /// The writer of one open ledger together with its connections to the bookies of the ensemble.
 pub(crate) struct Appender {
@@ -38,6 +42,11 @@ pub(crate) struct Appender {
     next_entry_at_last_check: EntryId,
     /// The last confirmed entry at the previous tick.
     confirmed_at_last_tick: EntryId,
+    /// Whether the next entry tells the bookies that those before it will not be read again.
+    pub(crate) is_caught_up: bool,
+    /// The entry that the consumers have to acknowledge to be caught up, and the ticks that are left for that.
+    catch_up_to: EntryId,
+    catch_up_ticks: u8,
     /// Whether the ledger lacks bookies and its adds are to be repeated in a new one. It confirms nothing meanwhile.
     pub(crate) is_stuck: bool,
     /// The value of [`ledger::Ledgers::may_overlap`] when the ledger was created.
@@ -78,6 +87,9 @@ impl Appender {
             explicit_lac_at: 0,
             next_entry_at_last_check: EntryId(0),
             confirmed_at_last_tick: EntryId::NONE,
+            is_caught_up: false,
+            catch_up_to: EntryId::NONE,
+            catch_up_ticks: 0,
             is_stuck: false,
             may_overlap: false,
             cleanup: AbandonOnDrop::default(),
@@ -168,7 +180,8 @@ impl Appender {
             return self.append_labelled(prefix, &payload, owner, out);
         }
         let (ledger, digest) = (self.writer.ledger(), self.digest);
-        let mut out = EffectTranslator { ledger, digest, ensemble: &mut self.ensemble, out, confirmed: never_confirms };
+        let (ensemble, is_caught_up) = (&mut self.ensemble, std::mem::take(&mut self.is_caught_up));
+        let mut out = EffectTranslator { ledger, digest, ensemble, is_caught_up, out, confirmed: never_confirms };
         let add = NewAdd { prefix, payload, payload_crc, owner };
         self.writer.add(add, &mut out).expect("a failed writer is dropped at once and gets no more adds")
     }
@@ -216,6 +229,23 @@ impl Appender {
         }
     }
 
+    /// Finds out whether the consumers keep up, so that the bookies need not sort the entries. It is called at each tick of
+    /// a ledger without retention. `slowest` is the mark-delete position of the slowest durable cursor, if there is one.
+    pub(crate) fn watch_consumers(&mut self, slowest: Option<Position>) {
+        let (ledger, last) = (self.ledger(), self.writer.last_confirmed());
+        let has_reached = |entry: EntryId| slowest.is_none_or(|slowest| slowest >= Position { ledger, entry });
+        let is_waiting = self.catch_up_ticks > 0;
+        let has_arrived = has_reached(if is_waiting { self.catch_up_to } else { last });
+        self.is_caught_up |= has_arrived && !last.is_none();
+        if is_waiting && !has_arrived {
+            self.catch_up_ticks -= 1;
+        } else {
+            // An entry that is acknowledged already would prove nothing about those that follow.
+            (self.catch_up_to, self.catch_up_ticks) =
+                (last, if last.is_none() || has_reached(last) { 0 } else { CATCH_UP_TICKS });
+        }
+    }
+
     /// Sends an explicit LAC for readers in other processes once per `interval`, unless new entries have carried the
     /// LAC.
     pub(crate) fn send_explicit_lac(&mut self, now: Now, interval: Duration, out: &mut Effects) {
@@ -236,8 +266,9 @@ impl Appender {
         confirmed: impl FnMut(EntryId, Bytes, &mut Effects),
     ) -> Result<(), BookieError> {
         let (ledger, digest) = (self.writer.ledger(), self.digest);
+        let ensemble = &mut self.ensemble;
         self.writer
-            .on_event(event, &mut EffectTranslator { ledger, digest, ensemble: &mut self.ensemble, out, confirmed });
+            .on_event(event, &mut EffectTranslator { ledger, digest, ensemble, is_caught_up: false, out, confirmed });
         self.writer.failure().cloned().map_or(Ok(()), Err)
     }
 }
@@ -247,6 +278,8 @@ struct EffectTranslator<'a, F> {
     ledger: LedgerId,
     digest: DigestType,
     ensemble: &'a mut EnsembleSlots,
+    /// See [`Appender::is_caught_up`].
+    is_caught_up: bool,
     out: &'a mut Effects,
     confirmed: F,
 }
@@ -254,7 +287,10 @@ struct EffectTranslator<'a, F> {
 impl<F: FnMut(EntryId, Bytes, &mut Effects)> WriterEffects for EffectTranslator<'_, F> {
     fn push(&mut self, effect: WriterEffect) {
         match effect {
-            WriterEffect::Send(op) => self.out.push(Effect::Append { bookie: self.ensemble.at(op.slot).clone(), op }),
+            WriterEffect::Send(mut op) => {
+                op.bytes.set_caught_up(self.is_caught_up);
+                self.out.push(Effect::Append { bookie: self.ensemble.at(op.slot).clone(), op });
+            }
             WriterEffect::Confirmed { entry, bytes, .. } => {
                 let view =
                     EntryView::parse(bytes, self.digest).expect("a confirmed entry has the bytes that were sent");

@@ -176,6 +176,11 @@ pub enum RetentionSize {
 }
 
 impl Retention {
+    /// Whether ledgers are deleted as soon as they are consumed and closed.
+    pub(crate) fn keeps_nothing(self) -> bool {
+        self.time == RetentionTime::For(Duration::ZERO) || self.size == RetentionSize::Bytes(0)
+    }
+
     /// Converts the numbers of a retention policy, in which a negative value means unlimited.
     #[must_use]
     pub fn from_policy(retention_time_minutes: i64, retention_size_mb: i64) -> Retention {

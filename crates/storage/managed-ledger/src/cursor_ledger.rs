@@ -171,6 +171,8 @@ impl CursorLedger {
     fn append(&mut self, info: &PositionInfo, extras: &EntryExtras, owner: u64, out: &mut Effects) -> usize {
         let bytes = Bytes::from(POSITION_INFO.with_unknown(info.encode_to_vec(), &extras.unknown));
         let (len, crc) = (bytes.len(), crc32c::crc32c(&bytes));
+        // Only a recovery reads a cursor's ledger, and only its last entries.
+        self.appender.is_caught_up = true;
         self.appender.append(&[], bytes, crc, owner, out);
         self.entries += 1;
         self.flight_bytes += len as u64;

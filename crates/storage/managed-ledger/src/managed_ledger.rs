@@ -611,8 +611,12 @@ impl ManagedLedger {
     /// per second is enough.
     pub fn tick(&mut self, now: Now, out: &mut Effects) {
         self.cache.expire(&self.budget);
+        let slowest = self.config.retention.keeps_nothing().then(|| self.slowest_durable());
         if let Writing::Open { appender, .. } = &mut self.writing {
             appender.tick(now, out);
+            if let Some(slowest) = slowest {
+                appender.watch_consumers(slowest);
+            }
             if let Some(interval) = self.config.explicit_lac_interval {
                 appender.send_explicit_lac(now, interval, out);
             }

@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use bookkeeper_proto::wire::ReadPurpose;
 use bookkeeper_proto::{EntryId, LedgerState};
 use bytes::Bytes;
 use ledger::{ErrorChain, Ledgers};
-use managed_ledger::{LedgerSource, OffloadedLedger, ReadError, StorageError, StorageErrorKind, Transfer};
+use managed_ledger::{OffloadedLedger, ReadError, StorageError, StorageErrorKind, Transfer};
 use object_store::{Attributes, MultipartUpload, PutMultipartOptions, PutPayload};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -104,14 +105,14 @@ impl Upload<'_> {
                 continue;
             }
             let began = Instant::now();
-            let entries = self.bookies.read_entries(ledger, EntryId(next), last, READ_BYTES).await;
-            let entries = entries.map_err(|error| source_error(&error))?;
+            let entries = self.bookies.read_for(ReadPurpose::Offloading, ledger, EntryId(next), last, READ_BYTES).await;
+            let entries = entries.map_err(|source| source_error(&ReadError::Ledger { ledger, source }))?;
             self.counters.update(|metrics| metrics.bookie_reads.add(began.elapsed()));
-            let bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
+            let bytes = entries.iter().map(|entry| entry.payload().len() as u64).sum();
             self.pacer.admit(bytes).await;
             next += entries.len() as i64;
             for entry in entries {
-                if let Some(block) = writer.push(&entry.data) {
+                if let Some(block) = writer.push(&entry.payload()) {
                     data.push(block).await?;
                 }
             }

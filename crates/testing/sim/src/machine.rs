@@ -135,6 +135,7 @@ fn bookie_config(sort_at_once: bool) -> BookieConfig {
         major: rewriting(0.9, 3),
         rate: CompactionRate::Unlimited,
         sort_immediately: sort_at_once,
+        sort_after: Some(Duration::from_millis(500)),
         memory_bytes: 32 << 10,
         ..CompactionConfig::default()
     };

@@ -101,6 +101,9 @@ pub struct AddRequest {
     pub recovery: bool,
     /// Whether the client does not wait for durability now, but will send FORCE_LEDGER later. Version 3 only.
     pub deferred_sync: bool,
+    /// See [`EntryBuf::is_caught_up`](crate::EntryBuf::is_caught_up). Only Hulse knows this flag; BookKeeper and earlier
+    /// releases test the flags that they know one by one, and so ignore it.
+    pub is_caught_up: bool,
     /// The whole entry, at least its ids; not verified.
     pub body: Bytes,
 }
@@ -154,6 +157,32 @@ pub struct BatchReadRequest {
     /// The maximum size of the whole response frame, excluding its length prefix.
     pub max_bytes: i64,
     pub fence: Option<Fence>,
+    /// It travels in flags that only Hulse knows, like [`AddRequest::is_caught_up`].
+    pub account: ReadAccount,
+}
+
+/// Whom a bookie charges for the disk time of a read. It affects only the order in which reads are served.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ReadAccount {
+    pub purpose: ReadPurpose,
+    /// A hash of the tenant below [`ReadAccount::TENANTS`].
+    pub tenant: u8,
+}
+
+impl ReadAccount {
+    pub const TENANTS: u8 = 64;
+}
+
+/// Why entries are read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ReadPurpose {
+    /// A client waits for them.
+    #[default]
+    Serving,
+    /// They are copied to another bookie.
+    Replication,
+    /// They are copied to tiered storage.
+    Offloading,
 }
 
 /// A request to store an explicit LAC.

@@ -35,8 +35,8 @@ pub use self::frame::{DEFAULT_MAX_FRAME_BYTES, FRAME_LENGTH_LEN, FrameSplitter};
 pub use self::lac::{LacBlob, LacBlobError};
 pub use self::message::{
     AUTH_DISABLED_PLUGIN, AddRequest, AuthMessage, BatchReadRequest, BookieInfo, Envelope, Fence, HIGH_PRIORITY,
-    InfoRequest, LongPoll, Operation, ReadMode, ReadRequest, Request, RequestFrame, Response, ResponseFrame,
-    WriteLacRequest,
+    InfoRequest, LongPoll, Operation, ReadAccount, ReadMode, ReadPurpose, ReadRequest, Request, RequestFrame, Response,
+    ResponseFrame, WriteLacRequest,
 };
 pub use self::output::Output;
 pub use self::status::Status;

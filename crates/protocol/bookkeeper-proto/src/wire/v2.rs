@@ -18,7 +18,8 @@ use bytes::{Buf, Bytes};
 use prost::Message as _;
 
 use super::message::{
-    AddRequest, AuthMessage, BatchReadRequest, Envelope, Fence, HIGH_PRIORITY, ReadMode, ReadRequest,
+    AddRequest, AuthMessage, BatchReadRequest, Envelope, Fence, HIGH_PRIORITY, ReadAccount, ReadMode, ReadPurpose,
+    ReadRequest,
 };
 use super::{NotInVersion, Output, Request, RequestFrame, Response, ResponseFrame, Status, WireError, proto};
 use crate::{EntryId, LedgerId, MasterKey};
@@ -31,6 +32,12 @@ const BATCH_READ: u32 = 7;
 const FENCE: u16 = 1;
 const RECOVERY_ADD: u16 = 2;
 const URGENT: u16 = 4;
+/// Hulse's own flag of an add.
+const CAUGHT_UP: u16 = 1 << 14;
+/// Hulse's own flags of a batch read: its purpose, and its tenant in the six bits from `TENANT_SHIFT` on.
+const REPLICATION: u16 = 1 << 14;
+const OFFLOADING: u16 = 1 << 15;
+const TENANT_SHIFT: u32 = 8;
 
 const KEY_LEN: usize = 20;
 /// Header word, status, ledger, entry.
@@ -74,8 +81,8 @@ pub(super) fn decode_request(frame: &Bytes) -> Result<RequestFrame, WireError> {
         ADD => {
             let key = take_key(&mut rest)?;
             let (ledger, entry) = take_ids(&mut rest.clone())?;
-            let recovery = header.has(RECOVERY_ADD);
-            Request::Add(AddRequest { ledger, entry, key, recovery, deferred_sync: false, body: rest })
+            let (recovery, is_caught_up) = (header.has(RECOVERY_ADD), header.has(CAUGHT_UP));
+            Request::Add(AddRequest { ledger, entry, key, recovery, deferred_sync: false, is_caught_up, body: rest })
         }
         READ => {
             let (ledger, entry) = take_ids(&mut rest)?;
@@ -89,7 +96,13 @@ pub(super) fn decode_request(frame: &Bytes) -> Result<RequestFrame, WireError> {
             let max_count = rest.try_get_i32().map_err(|_| WireError::Truncated)?;
             let max_bytes = rest.try_get_i64().map_err(|_| WireError::Truncated)?;
             let fence = take_fence(&header, &mut rest)?;
-            Request::BatchRead(BatchReadRequest { ledger, first, request_id, max_count, max_bytes, fence })
+            let purpose = match (header.has(REPLICATION), header.has(OFFLOADING)) {
+                (true, _) => ReadPurpose::Replication,
+                (false, true) => ReadPurpose::Offloading,
+                (false, false) => ReadPurpose::Serving,
+            };
+            let account = ReadAccount { purpose, tenant: (header.flags >> TENANT_SHIFT) as u8 % ReadAccount::TENANTS };
+            Request::BatchRead(BatchReadRequest { ledger, first, request_id, max_count, max_bytes, fence, account })
         }
         opcode => return Err(WireError::UnknownOperation { version: header.version, opcode }),
     };
@@ -146,7 +159,13 @@ pub(super) fn encode_request(version: u8, frame: &RequestFrame, out: &mut Output
                 &read.max_count.to_be_bytes(),
                 &read.max_bytes.to_be_bytes(),
             ];
-            encode_read(version, BATCH_READ, urgent, read.fence, &fields, out)?;
+            let purpose = match read.account.purpose {
+                ReadPurpose::Serving => 0,
+                ReadPurpose::Replication => REPLICATION,
+                ReadPurpose::Offloading => OFFLOADING,
+            };
+            let tenant = u16::from(read.account.tenant % ReadAccount::TENANTS) << TENANT_SHIFT;
+            encode_read(version, BATCH_READ, urgent | purpose | tenant, read.fence, &fields, out)?;
         }
         Request::Auth(message) => encode_auth(version, urgent, message, out),
         Request::StartTls => return unsupported("START_TLS"),
@@ -164,9 +183,10 @@ pub(super) fn encode_request(version: u8, frame: &RequestFrame, out: &mut Output
 pub(super) fn encode_add(version: u8, priority: u32, add: &AddRequest, head: &[u8], payload: &Bytes, out: &mut Output) {
     let recovery = if add.recovery { RECOVERY_ADD } else { 0 };
     let urgent = if priority > 0 { URGENT } else { 0 };
+    let caught_up = if add.is_caught_up { CAUGHT_UP } else { 0 };
     let mut fixed = [0; 8 + KEY_LEN];
     fixed[..4].copy_from_slice(&frame_len(4 + KEY_LEN + head.len() + payload.len()));
-    fixed[4..8].copy_from_slice(&header_word(version, ADD, recovery | urgent).to_be_bytes());
+    fixed[4..8].copy_from_slice(&header_word(version, ADD, recovery | urgent | caught_up).to_be_bytes());
     fixed[8..].copy_from_slice(&add.key.0);
     out.put(&fixed);
     out.put(head);

@@ -23,6 +23,7 @@ const FENCE_LEDGER: i32 = 1;
 const ENTRY_PIGGYBACK: i32 = 2;
 const RECOVERY_ADD: i32 = 1;
 const DEFERRED_SYNC: i32 = 1;
+const CAUGHT_UP: i32 = 1 << 14;
 
 const TOTAL_DISK: i64 = 1;
 const FREE_DISK: i64 = 2;
@@ -167,6 +168,7 @@ fn decode_add(frame: &Bytes, bytes: &[u8]) -> Result<AddRequest, WireError> {
         key: key(required(master_key, message, 3)?, message, 3)?,
         recovery: flag == RECOVERY_ADD,
         deferred_sync: write_flags & DEFERRED_SYNC != 0,
+        is_caught_up: write_flags & CAUGHT_UP != 0,
         body: frame.slice_ref(required(body, message, 4)?),
     })
 }
@@ -312,8 +314,9 @@ pub(super) fn encode_add(txn: u64, priority: u32, add: &AddRequest, head: &[u8],
     before.bytes(3, &add.key.0);
     before.bytes_key(4, head.len() + payload.len());
     let mut after = Fields::new();
-    if add.deferred_sync {
-        after.int(5, DEFERRED_SYNC as u64);
+    let write_flags = if add.deferred_sync { DEFERRED_SYNC } else { 0 } | if add.is_caught_up { CAUGHT_UP } else { 0 };
+    if write_flags != 0 {
+        after.int(5, write_flags as u64);
     }
     if add.recovery {
         after.int(100, RECOVERY_ADD as u64);

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use bookie::Storage;
-use bookkeeper_proto::wire::{Availability, BatchReadRequest, BookieInfo, InfoRequest, Operation, Response, Status};
+use bookkeeper_proto::wire::{
+    Availability, BatchReadRequest, BookieInfo, InfoRequest, Operation, ReadAccount, Response, Status,
+};
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -32,7 +34,7 @@ pub(super) enum Read {
     /// The entry after `previous`, if it is confirmed and this bookie holds it.
     AfterLac { ledger: LedgerId, previous: EntryId, updated_ms: Option<i64> },
     /// Consecutive entries; `max_bytes` as in [`BatchReadRequest`].
-    Batch { ledger: LedgerId, first: EntryId, request_id: i64, max_count: i32, max_bytes: usize },
+    Batch { ledger: LedgerId, first: EntryId, request_id: i64, max_count: i32, max_bytes: usize, account: ReadAccount },
     /// Explicit LAC and last entry.
     Lac { ledger: LedgerId },
     /// The ids of the ledger's entries that this bookie holds.
@@ -55,9 +57,9 @@ pub(super) enum Piggyback {
 impl Read {
     /// `limit` is the bookie's maximum response size in bytes.
     pub(super) fn batch(request: &BatchReadRequest, limit: usize) -> Read {
-        let BatchReadRequest { ledger, first, request_id, max_count, max_bytes, .. } = *request;
+        let BatchReadRequest { ledger, first, request_id, max_count, max_bytes, account, .. } = *request;
         let max_bytes = usize::try_from(max_bytes).unwrap_or(0).min(limit);
-        Read::Batch { ledger, first, request_id, max_count, max_bytes }
+        Read::Batch { ledger, first, request_id, max_count, max_bytes, account }
     }
 
     /// Returns the response if it needs no disk access: the data is in memory, or the result is an error.
@@ -73,8 +75,8 @@ impl Read {
     /// Returns the response. May block on a disk read.
     pub(super) fn answer(&self, storage: &Storage, space: &dyn DiskSpace) -> Response {
         match self {
-            Read::Batch { ledger, first, request_id, max_count, max_bytes } => {
-                let found = read_batch(storage, *ledger, *first, *max_count, *max_bytes);
+            Read::Batch { ledger, first, request_id, max_count, max_bytes, account } => {
+                let found = read_batch(storage, *ledger, *first, *max_count, *max_bytes, *account);
                 let (status, entries) = status_and_value(found);
                 let (ledger, first, request_id) = (*ledger, *first, *request_id);
                 Response::BatchRead { status, ledger, first, request_id, entries: entries.unwrap_or_default() }
@@ -200,11 +202,14 @@ fn read_batch(
     first: EntryId,
     max_count: i32,
     max_bytes: usize,
+    account: ReadAccount,
 ) -> Result<Vec<Bytes>, BookieError> {
     let last = if max_count > 0 { first.0.saturating_add(i64::from(max_count) - 1) } else { i64::MAX };
     let capacity = max_bytes.saturating_sub(BATCH_OVERHEAD);
     let with_doubt = storage.doubts().before_read(ledger, first);
-    let mut entries = storage.read_many(ledger, first, EntryId(last), capacity).map_err(with_doubt)?;
+    let reader = storage.reader_of(ledger).map(|reader| reader.on_behalf_of(account));
+    let mut entries =
+        reader.and_then(|reader| reader.read_many(ledger, first, EntryId(last), capacity)).map_err(with_doubt)?;
     let mut bytes = 0;
     let fits = entries.iter().take_while(|entry| {
         bytes += LENGTH_LEN + entry.len();

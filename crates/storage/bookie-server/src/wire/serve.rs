@@ -141,16 +141,17 @@ impl Connection {
     }
 
     fn serve_add(&mut self, context: RequestContext, add: AddRequest) {
-        let AddRequest { ledger, entry, key, recovery, body, .. } = add;
+        let AddRequest { ledger, entry, key, recovery, is_caught_up, body, .. } = add;
         let refused = |status| Response::Add { status, ledger, entry };
         let limit = self.shared.config.max_pending_adds_per_thread;
         if limit.is_some_and(|limit| self.adds_of_thread() >= limit) {
             increment(&self.thread.stats.counts.adds_rejected, 1);
             return self.respond(context, &refused(Status::TooManyRequests));
         }
-        let Ok(bytes) = EntryBuf::verbatim(body) else {
+        let Ok(mut bytes) = EntryBuf::verbatim(body) else {
             return self.respond(context, &refused(Status::BadRequest));
         };
+        bytes.set_caught_up(is_caught_up);
         let len = bytes.len();
         let token = self.begin(context, PendingKind::Add { ledger, entry, bytes: len, is_recovery: recovery });
         self.held_bytes += len + ADD_OVERHEAD;

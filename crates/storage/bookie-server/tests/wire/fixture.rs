@@ -202,6 +202,7 @@ pub(crate) fn add(ledger: i64, id: i64, lac: i64, payload: &[u8]) -> Request {
         key: KEY,
         recovery: false,
         deferred_sync: false,
+        is_caught_up: false,
         body: entry(ledger, id, lac, payload),
     })
 }

@@ -146,6 +146,7 @@ fn batch_reads_stop_at_their_limits() {
             max_count,
             max_bytes,
             fence,
+            account: Default::default(),
         };
         let response = client.ask_v2(Request::BatchRead(request));
         let Response::BatchRead { status, first: echoed, request_id: 42, entries, .. } = response else {

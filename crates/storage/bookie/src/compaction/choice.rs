@@ -30,12 +30,12 @@ pub(super) enum Selection<'a> {
     Below(f64),
     /// Those of [`Selection::Below`] that take more space than their output would.
     Gainful(f64),
-    /// Nearly empty log segments: their live fraction is below this threshold, and they need not wait for a periodic
+    /// Nearly empty segments: their live fraction is below this threshold, and they need not wait for a periodic
     /// compaction.
     NearlyEmpty(f64),
     /// All log segments.
     Log,
-    /// Exactly these log segments.
+    /// These log segments, to be sorted.
     These(&'a [SegmentId]),
 }
 
@@ -60,7 +60,7 @@ impl Candidate {
     /// Returns the bytes that a compaction with this threshold would reclaim from the segment.
     pub(super) fn gain(&self, threshold: f64) -> u64 {
         let left_bytes = match self.tier {
-            Tier::Log => self.output_bytes(),
+            Tier::Log => self.live_bytes + self.live_bytes / 128 + self.entries * 16 + 4 * disk::BLOCK as u64,
             // Its padding and index are not part of `used_bytes` either.
             Tier::Sorted => self.live_bytes,
         };
@@ -80,7 +80,7 @@ impl Selection<'_> {
             Selection::Below(threshold) => candidate.usage() < threshold,
             Selection::Gainful(threshold) => candidate.gain(threshold) > 0,
             Selection::NearlyEmpty(threshold) => {
-                candidate.tier == Tier::Log && candidate.was_filled && candidate.gain(threshold) >= MIN_SWEEP_GAIN_BYTES
+                candidate.was_filled && candidate.gain(threshold) >= MIN_SWEEP_GAIN_BYTES
             }
             Selection::Log => candidate.tier == Tier::Log,
             Selection::These(ids) => ids.contains(&candidate.id),
@@ -125,7 +125,7 @@ pub(super) fn choose(all: &[Candidate], selection: Selection<'_>, limits: Limits
     }
     // Add small sorted segments, because the outputs of many small merges would otherwise pile up. The extra data
     // rewritten is kept in proportion to the data that is rewritten anyway.
-    if !chosen.is_empty() && !matches!(selection, Selection::Log | Selection::These(_)) {
+    if !chosen.is_empty() && selection != Selection::Log {
         others.retain(|candidate| candidate.tier == Tier::Sorted && candidate.used_bytes < limits.small_bytes);
         others.sort_by_key(|candidate| (candidate.used_bytes, candidate.id));
         let mut small_bytes = 0;
@@ -133,7 +133,9 @@ pub(super) fn choose(all: &[Candidate], selection: Selection<'_>, limits: Limits
             let is_included = match selection {
                 // These merges are frequent. Combining their outputs like the digits of a counter makes them grow in
                 // size rather than in number.
-                Selection::NearlyEmpty(_) => candidate.live_bytes <= 2 * (taken_bytes + small_bytes),
+                Selection::NearlyEmpty(_) | Selection::These(_) => {
+                    candidate.live_bytes <= 2 * (taken_bytes + small_bytes)
+                }
                 _ => small_bytes + candidate.live_bytes <= taken_bytes,
             };
             if !is_included {

@@ -20,9 +20,9 @@ pub struct CompactionConfig {
     /// Whether every log segment is sorted as soon as it is sealed. This is meant for a sorted tier on other disks than
     /// the log (`ledgerDirectories` separate from `journalDirectories`), so that the log's disks can be small.
     pub sort_immediately: bool,
-    /// When to also sort old segments with heavily interleaved ledgers. With `None`, only mostly dead segments are
-    /// rewritten.
-    pub interleaved: Option<InterleavedSorting>,
+    /// A log segment whose ledgers are interleaved is sorted when it has not grown for this long. With `None`, or while
+    /// minor and major compaction are both disabled or suspended, no live segment is rewritten.
+    pub sort_after: Option<Duration>,
     /// Whether compaction continues while the disk is full, using the space that is [kept
     /// free](crate::BookieConfig::reserve_bytes) for it (`isForceGCAllowWhenNoSpace`). Dead segments are freed in any
     /// case.
@@ -30,7 +30,7 @@ pub struct CompactionConfig {
     /// The maximum live bytes per merge, exceeded only if a single segment holds more. A merge temporarily needs this
     /// much disk space. Capped at 2 GiB, and at a 32nd of the disk.
     pub batch_bytes: u64,
-    /// Memory for one merge, in bytes. A merge reads its sources once for each time that their live bytes fill this
+    /// Memory for one merge, in bytes. A merge may read its sources once for each time that their live bytes fill this
     /// memory.
     pub memory_bytes: usize,
 }
@@ -63,9 +63,9 @@ impl PeriodicCompaction {
 /// The rate limit of compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionRate {
+    /// Compaction always has the share of the disk that it otherwise gets only when the disk is full.
     Unlimited,
-    /// As fast as the log is written, but at least 8 MiB and at least 1000 entries per second. There is no limit while
-    /// disk space is short.
+    /// The disk's scheduler gives compaction a share, which grows as the disk fills.
     Adaptive,
     BytesPerSecond(u64),
     EntriesPerSecond(u64),
@@ -83,18 +83,6 @@ impl CompactionRate {
     }
 }
 
-/// When to sort a segment although its entries are live, because its ledgers are so interleaved that reading one back
-/// would need a seek every few entries. A log segment is rewritten for this reason at most once, since sorted segments
-/// are not interleaved.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InterleavedSorting {
-    /// The minimum time since the segment was sealed, or since the bookie started. Short-lived ledgers should be
-    /// deleted by then.
-    pub min_age: Duration,
-    /// The segment is sorted if its live ledgers average fewer live bytes in it than this.
-    pub max_run_bytes: u64,
-}
-
 impl Default for CompactionConfig {
     /// BookKeeper's schedule: threshold 0.2 every hour, and 0.8 every day. With its rate and its pause on a full disk,
     /// dead bytes could grow until writes fail for good.
@@ -104,7 +92,7 @@ impl Default for CompactionConfig {
             major: PeriodicCompaction::from_keys(0.8, 86_400, -1),
             rate: CompactionRate::Adaptive,
             sort_immediately: false,
-            interleaved: None,
+            sort_after: Some(Duration::from_secs(30)),
             when_full: true,
             batch_bytes: 1 << 30,
             memory_bytes: 128 << 20,

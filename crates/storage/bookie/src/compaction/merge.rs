@@ -3,9 +3,11 @@
 //!
 //! The live entries are processed in *windows*, batches that fit into memory. The entries of the next ledgers are
 //! looked up in the sources' indexes, read source by source in offset order, and written in order of ledger and entry.
+//! A merge that sorts live segments does this for one *slice* of the sources after the other (`slices.rs`).
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,7 +16,8 @@ use disk::{AlignedBuf, BLOCK, DiskFile, OpenMode};
 use rustc_hash::FxHashMap;
 
 use super::throttle::CompactionThrottle;
-use super::{SYNC_SORTED_CONTENT, SYNC_SORTED_FOLDER, SYNC_SORTED_NAME, WINDOW_ENTRY_BYTES};
+use super::{SYNC_SORTED_CONTENT, SYNC_SORTED_FOLDER, SYNC_SORTED_NAME, WINDOW_ENTRY_BYTES, slices};
+use crate::IoClass;
 use crate::block::{Block, BlockPool};
 use crate::corruption::Trail;
 use crate::error::is_lack_of_descriptors;
@@ -25,7 +28,7 @@ use crate::pieces::{self, Body};
 use crate::reader::{BookieReader, Shared, is_record_of};
 use crate::run_pages::{RunRef, SealedIndex};
 use crate::sorted::{SortedHeader, sorted_name, unfinished_name};
-use crate::state::{CompactionRole, Index, Segment, Tier};
+use crate::state::{CompactionRole, Index, Segment, Tier, Totals};
 use crate::summaries::LoadError;
 
 /// Records with a gap of up to this many bytes between them are read together.
@@ -74,6 +77,12 @@ pub(super) struct Merge {
     ids: BTreeSet<SegmentId>,
     /// All ledgers with entries in the sources, sorted.
     ledgers: Vec<LedgerId>,
+    /// Whether the output may have several slices.
+    may_slice: bool,
+    /// The slices that are left. The first is being written.
+    slices: Range<u64>,
+    /// The length of a slice, in bytes of the sources' files.
+    slice_bytes: u64,
     /// The index in `ledgers` of the next ledger to look up.
     next_ledger: usize,
     /// The remaining entries of the last ledger that was looked up, in order.
@@ -105,6 +114,10 @@ struct Source {
     oldest: SegmentId,
     file: Option<Arc<dyn DiskFile>>,
     name: String,
+    /// The length of the commits of this segment, and that of those in the sources before it.
+    bytes: u64,
+    bytes_before: u64,
+    totals: Totals,
 }
 
 /// An entry to be copied, and its location in a source.
@@ -170,7 +183,7 @@ type RunIn<S> = ((SegmentId, SegmentId), SegmentStamp, Option<Run<S>>);
 
 impl Merge {
     /// Marks the chosen segments as sources, skipping those that no longer exist.
-    pub(super) fn begin(shared: Arc<Shared>, chosen: &[SegmentId]) -> Merge {
+    pub(super) fn begin(shared: Arc<Shared>, chosen: &[SegmentId], class: IoClass, may_slice: bool) -> Merge {
         let mut sources = Vec::new();
         let mut log = 0;
         {
@@ -181,14 +194,15 @@ impl Merge {
                 log = segment.stamp.log;
                 let name = segment.file_name();
                 let (stamp, age, oldest) = (segment.stamp, segment.by_age(), segment.oldest);
-                sources.push(Source { stamp, age, oldest, file: None, name });
+                let (bytes, totals) = (segment.end, segment.totals);
+                sources.push(Source { stamp, age, oldest, file: None, name, bytes, bytes_before: 0, totals });
             }
         }
         sources.sort_by_key(|source| source.age);
         let id = shared.allocate_id();
         let unfinished = shared.tier(Tier::Sorted).1.join(unfinished_name(id));
         Merge {
-            reader: BookieReader { shared: shared.clone() },
+            reader: shared.reader(class),
             shared,
             pool: Arc::default(),
             stamp: SegmentStamp::new(log, id),
@@ -196,6 +210,9 @@ impl Merge {
             ids: sources.iter().map(|source| source.stamp.generation).collect(),
             sources,
             ledgers: Vec::new(),
+            may_slice,
+            slices: 0..1,
+            slice_bytes: u64::MAX,
             next_ledger: 0,
             planned: VecDeque::new(),
             window: Window::default(),
@@ -273,7 +290,7 @@ impl Merge {
 
     fn open(&mut self) -> Result<(), MergeError> {
         for source in &mut self.sources {
-            let opened = self.shared.open_segment_file(source.stamp.generation, OpenMode::Direct);
+            let opened = self.reader.own_file(source.stamp.generation);
             source.file = Some(opened.map_err(|error| source.failed(0, error))?);
             let runs = self.reader.run_sizes(source.stamp.generation).map_err(|error| source.failed(0, error))?;
             source.check_intact(&self.shared)?;
@@ -282,8 +299,39 @@ impl Merge {
             self.ledgers.sort();
             self.ledgers.dedup();
         }
+        if self.may_slice {
+            self.slice()?;
+        }
         self.output.file = Some(self.create().map_err(|source| self.output_failed(source))?);
         Ok(())
+    }
+
+    /// Divides the sources into slices of equal length.
+    fn slice(&mut self) -> Result<(), MergeError> {
+        let (mut ledger_bytes, mut file_bytes, mut memory_bytes) = (BTreeMap::<LedgerId, u64>::new(), 0, 0);
+        for source in &mut self.sources {
+            let runs = self.reader.live_run_sizes(source.stamp.generation).map_err(|error| source.failed(0, error))?;
+            let live_bytes: u64 = runs.iter().map(|(_, bytes)| bytes).sum();
+            runs.into_iter().for_each(|(ledger, bytes)| *ledger_bytes.entry(ledger).or_default() += bytes);
+            let live_entries = source.totals.entries * live_bytes / source.totals.bytes.max(1);
+            memory_bytes += live_bytes + live_entries * WINDOW_ENTRY_BYTES as u64;
+            source.bytes_before = file_bytes;
+            file_bytes += source.bytes;
+        }
+        let windows = memory_bytes.div_ceil(self.window_bytes().max(1) as u64);
+        self.slices = 0..slices::count(ledger_bytes.into_values().collect(), windows);
+        self.slice_bytes = file_bytes.div_ceil(self.slices.end).max(1);
+        Ok(())
+    }
+
+    /// Every entry is in exactly one slice, whatever its offset.
+    fn is_in_current_slice(&self, planned: &PlannedEntry) -> bool {
+        let position = self.sources[planned.source as usize].bytes_before + u64::from(planned.location.offset);
+        (position / self.slice_bytes).min(self.slices.end - 1) == self.slices.start
+    }
+
+    fn window_bytes(&self) -> usize {
+        self.shared.config.compaction.memory_bytes / 4 * 3
     }
 
     fn create(&self) -> io::Result<Arc<dyn DiskFile>> {
@@ -294,12 +342,13 @@ impl Merge {
             disk.sync_dir(folder.parent().unwrap_or(Path::new("")), SYNC_SORTED_FOLDER)?;
             self.shared.compaction.note_folder();
         }
-        disk.create(&self.unfinished, OpenMode::Direct)
+        let file = disk.create(&self.unfinished, OpenMode::Direct)?;
+        Ok(self.shared.scheduled(Tier::Sorted, file, self.reader.account).shared())
     }
 
     /// Fills the window with the next entries.
     fn plan(&mut self) -> Result<Stage, MergeError> {
-        let limit = self.shared.config.compaction.memory_bytes / 4 * 3;
+        let limit = self.window_bytes();
         let used = |pick: &WindowEntry| pick.planned.location.len as usize + WINDOW_ENTRY_BYTES;
         let mut bytes: usize = self.window.entries.iter().map(used).sum();
         let mut looked_up = 0;
@@ -309,7 +358,7 @@ impl Merge {
                 if looked_up == LEDGERS_PER_STEP {
                     return Ok(Stage::Planning);
                 }
-                self.planned = self.look_up(ledger)?.into();
+                self.planned = self.look_up(ledger)?.into_iter().filter(|it| self.is_in_current_slice(it)).collect();
                 self.next_ledger += 1;
                 looked_up += 1;
                 continue;
@@ -319,7 +368,11 @@ impl Merge {
             self.window.entries.push(pick);
         }
         if self.window.entries.is_empty() {
-            return Ok(Stage::Finishing);
+            if self.slices.start + 1 == self.slices.end {
+                return Ok(Stage::Finishing);
+            }
+            (self.slices.start, self.next_ledger) = (self.slices.start + 1, 0);
+            return Ok(Stage::Planning);
         }
         let Window { entries, arena, reads, next_read, next_write } = &mut self.window;
         let mut at = 0;

@@ -2,17 +2,22 @@
 
 use std::time::Duration;
 
-use super::PeriodicCompaction;
+use super::{CompactionKind, PeriodicCompaction};
 
-/// Returns the live fraction below which segments are merged when space is short. With 0.9, that writes at most nine
-/// bytes for one. A threshold below every default was set to limit the rewriting, and holds.
-pub(super) fn shortage_threshold(major: PeriodicCompaction) -> f64 {
-    if major.threshold < 0.5 { major.threshold } else { 0.9 }
+/// Returns the live fractions below which segments are merged when space is short, and when entries are already refused.
+/// With 0.9, that writes at most nine bytes for one. A threshold below every default was set to limit the rewriting, and
+/// holds.
+pub(super) fn shortage_thresholds(major: PeriodicCompaction) -> [f64; 2] {
+    if major.threshold < 0.5 { [major.threshold; 2] } else { [0.9, 0.99] }
 }
 
-/// Whether minor compaction may start ahead of its schedule. It may not if it was given less time than by default.
-pub(super) fn may_start_early(minor: PeriodicCompaction) -> bool {
-    minor.interval <= Duration::from_secs(3600) && minor.max_run_time.is_none()
+/// Whether a compaction may start ahead of its schedule. It may not if it was given less time than by default.
+pub(super) fn may_start_early(kind: CompactionKind, periodic: PeriodicCompaction) -> bool {
+    let default_seconds = match kind {
+        CompactionKind::Minor => 3600,
+        CompactionKind::Major => 86_400,
+    };
+    periodic.interval <= Duration::from_secs(default_seconds) && periodic.max_run_time.is_none()
 }
 
 /// The disk of the sorted tier.
@@ -27,7 +32,12 @@ pub(super) struct Space {
 impl Space {
     /// Whether a shortage is possible, whatever the segments hold.
     pub(super) fn is_low(self) -> bool {
-        self.spare_bytes < (self.total_bytes / 5).max(4 * self.segment_bytes)
+        self.pressure() > 0.0
+    }
+
+    /// Rises from 0 to 1 while the last fifth of the disk, or its last four segments, are used up.
+    pub(super) fn pressure(self) -> f64 {
+        (1.0 - self.spare_bytes as f64 / (self.total_bytes / 5).max(4 * self.segment_bytes) as f64).max(0.0)
     }
 
     pub(super) fn is_nearly_gone(self) -> bool {
@@ -54,9 +64,11 @@ mod tests {
     #[test]
     fn settings_that_limit_compaction_hold() {
         let of = |threshold, seconds, ms| PeriodicCompaction::from_keys(threshold, seconds, ms).unwrap();
-        assert_eq!([0.3, 0.5, 0.8].map(|threshold| shortage_threshold(of(threshold, 1, -1))), [0.3, 0.9, 0.9]);
-        let minors = [of(0.2, 3600, -1), of(0.2, 86_400, -1), of(0.2, 3600, 60_000)];
-        assert_eq!(minors.map(may_start_early), [true, false, false]);
+        let thresholds = [0.3, 0.5, 0.8].map(|threshold| shortage_thresholds(of(threshold, 1, -1)));
+        assert_eq!(thresholds, [[0.3, 0.3], [0.9, 0.99], [0.9, 0.99]]);
+        let settings = [of(0.2, 3600, -1), of(0.2, 86_400, -1), of(0.2, 86_401, -1), of(0.2, 3600, 60_000)];
+        assert_eq!(settings.map(|it| may_start_early(CompactionKind::Minor, it)), [true, false, false, false]);
+        assert_eq!(settings.map(|it| may_start_early(CompactionKind::Major, it)), [true, true, false, false]);
     }
 
     #[test]

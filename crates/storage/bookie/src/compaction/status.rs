@@ -8,6 +8,7 @@ use bookkeeper_proto::LedgerId;
 use parking_lot::Mutex;
 use runtime::{Condvar, clock};
 
+use crate::format::SegmentId;
 use crate::state::Tier;
 
 /// The two periodic compactions.
@@ -105,6 +106,8 @@ pub(crate) struct CompactionControl {
     /// Whether the log has been asked to free the segments that are no longer needed.
     is_collection_requested: AtomicBool,
     is_early_minor_requested: AtomicBool,
+    /// The active segment, if the log has been asked to seal it.
+    to_seal: Mutex<Option<SegmentId>>,
     /// Whether the sorted tier's directory is known to be durable.
     has_folder: AtomicBool,
     status: Mutex<CompactionStatus>,
@@ -143,6 +146,16 @@ impl CompactionControl {
     pub(crate) fn take_collection_request(&self) -> bool {
         self.is_collection_requested.load(Ordering::Acquire)
             && self.is_collection_requested.swap(false, Ordering::AcqRel)
+    }
+
+    /// Asks the log to seal this segment if it is still the active one.
+    pub(super) fn request_seal(&self, segment: SegmentId) {
+        *self.to_seal.lock() = Some(segment);
+        self.request_collection();
+    }
+
+    pub(crate) fn take_seal_request(&self) -> Option<SegmentId> {
+        self.to_seal.lock().take()
     }
 
     /// Sets the callback that wakes the log thread when compaction has a request for it. Only the first call has an

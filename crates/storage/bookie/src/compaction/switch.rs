@@ -11,7 +11,7 @@ use crate::format::SegmentId;
 use crate::reader::Shared;
 use crate::run_pages::RunRef;
 use crate::state::{CompactionRole, Segment};
-use crate::{BookieReader, EntryRun};
+use crate::{BookieReader, EntryRun, IoClass};
 
 const LEDGERS_PER_STEP: usize = 256;
 
@@ -66,7 +66,7 @@ impl Switch {
             Stage::Moving(next) if *next < self.merged.ledgers.len() => {
                 let until = (*next + LEDGERS_PER_STEP).min(self.merged.ledgers.len());
                 let ledgers = &self.merged.ledgers[std::mem::replace(next, until)..until];
-                let reader = BookieReader { shared: shared.clone() };
+                let reader = shared.reader(IoClass::Compaction);
                 let before: Vec<_> = ledgers.iter().map(|ledger| self.entries_before(&reader, *ledger)).collect();
                 let mut state = shared.state.write();
                 for (ledger, before) in ledgers.iter().zip(before) {

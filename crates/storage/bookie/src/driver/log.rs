@@ -15,6 +15,7 @@ use parking_lot::MutexGuard;
 use runtime::clock;
 
 use super::load::{FastCommitStreak, IdleDetector, LoadForecast, WriteRate};
+use super::pace::CommitPace;
 use super::queue::{Batch, Queue, QueueState, Refused};
 use crate::commit_stats::micros;
 use crate::histogram::Histogram;
@@ -72,6 +73,7 @@ pub(super) struct Log {
     write_rate: WriteRate,
     idle_detector: IdleDetector,
     fast_commits: FastCommitStreak,
+    pace: CommitPace,
 }
 
 /// The log thread.
@@ -85,7 +87,10 @@ pub(super) async fn run(mut log: Box<Log>, queue: &Queue) {
         waiting.turn += 1;
         Counters::set(&reader.shared.counters.queue_bytes, waiting.bytes as u64);
         Counters::set(&reader.shared.counters.queue_requests, waiting.requests.len() as u64);
-        if !waiting.requests.is_empty() {
+        if let Some(until) = log.paced_until(&waiting) {
+            // The thread does not count as idle, so the requests that join this commit wake nobody.
+            drop(queue.arrived.wait(waiting, Some(until)).await);
+        } else if !waiting.requests.is_empty() {
             // The requests that arrived during the last commit form the next one. Commits therefore grow with the load,
             // and no request is delayed when the load is low.
             let batch = log.take(&mut waiting);
@@ -168,7 +173,7 @@ pub(super) fn post_or_commit(queue: &Queue, adds: impl Iterator<Item = Request>)
 impl Log {
     pub(super) fn new(mut state_machine: BookieStateMachine) -> Log {
         let started = clock::now();
-        state_machine.clock = Some(Box::new(move || clock::now() - started));
+        state_machine.clock = Some(Box::new(clock::since_start));
         state_machine.join = ON_TWO_THREADS;
         Log {
             reader: state_machine.reader(),
@@ -179,6 +184,7 @@ impl Log {
             write_rate: WriteRate::new(started),
             idle_detector: IdleDetector::new(started),
             fast_commits: FastCommitStreak::default(),
+            pace: CommitPace::new(started),
         }
     }
 
@@ -215,7 +221,14 @@ impl Log {
             && (1..=MAX_INLINE_REQUESTS).contains(&waiting.requests.len())
             && waiting.bytes <= MAX_INLINE_BYTES
             && self.fast_commits.is_fast()
+            && self.paced_until(waiting).is_none()
             && self.state_machine.fits_in_one_commit(&waiting.requests)
+    }
+
+    /// Returns until when the queued requests wait for others, because the disk allows few operations.
+    fn paced_until(&self, waiting: &QueueState) -> Option<Instant> {
+        let is_small = !waiting.requests.is_empty() && waiting.bytes <= MAX_INLINE_BYTES;
+        self.pace.next_at().filter(|at| is_small && clock::now() < *at)
     }
 
     /// Takes at most one commit's worth of requests.
@@ -238,11 +251,13 @@ impl Log {
         self.write_rate.note(batch.bytes as u64);
         self.idle_detector.note(batch.bytes as u64, began);
         self.state_machine.arrivals = batch.arrivals;
+        let requests = batch.requests.len();
         commit(&mut self.state_machine, batch.requests);
         self.committed_at = clock::now();
         record(&self.state_machine.arrivals, began, &times.queue_us);
         record(&std::mem::take(&mut self.state_machine.arrivals), self.committed_at, &times.answer_us);
         self.fast_commits.note(self.committed_at - began);
+        self.pace.on_commit(began, self.committed_at - began, requests);
         self.next_tick = if self.state_machine.wants_tick_soon() { NextTick::Soon } else { NextTick::Later };
     }
 }

@@ -8,6 +8,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bookkeeper_proto::LedgerId;
 use disk::{AlignedBuf, BLOCK, DiskFile, OpenMode, SyncPoint};
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::BookieConfig;
 use crate::commit_stats::micros;
-use crate::compaction::reclaimable_bytes;
+use crate::compaction::{is_worth_sealing, reclaimable_bytes};
 use crate::corruption::Trail;
 use crate::format::{
     COMMIT_HEADER_LEN, FORMAT_VERSION, Header, MAX_LAC_BLOB_LEN, RECORD_HEAD_LEN, STATE_LEN, SegmentId, SegmentStamp,
@@ -31,8 +32,8 @@ use crate::sealed_runs::SealedRuns;
 use crate::state::{CompactionRole, Index, LogState, Segment, Tier, file_name};
 use crate::stats::Counters;
 
-/// How far ahead of the commits blocks are prefilled with zeros, and the size of one step. Steps are small because a
-/// commit that arrives during a step must wait.
+/// How far ahead of the commits blocks are prefilled with zeros, and the largest step. A commit that arrives during a
+/// step must wait, so the scheduler chooses smaller ones on a slow disk.
 const PREFILL_BYTES: u64 = 4 << 20;
 const PREFILL_STEP_BYTES: u64 = 256 << 10;
 /// Reclaiming less than this does not justify sealing a segment or compacting ahead of schedule.
@@ -177,6 +178,15 @@ impl BookieStateMachine {
         let needed = index_bound(writer.entries, ledgers, writer.state_bytes) + state_bytes + FEW_BLOCKS;
         dead_bytes >= (self.shared.config.reserve_bytes / 16).max(FEW_BLOCKS)
             && self.shared.disk.available_bytes().is_ok_and(|available| available >= needed)
+    }
+
+    /// Seals the active segment if the compactor wants to sort it.
+    pub(super) fn seal_if_requested(&mut self) {
+        let requested = self.shared.compaction.take_seal_request();
+        if self.mode == Mode::Writable && self.writer.as_ref().is_some_and(|it| Some(it.stamp.generation) == requested)
+        {
+            self.replace_active_segment();
+        }
     }
 
     /// Seals the active segment before it is full, and frees it if it is dead.
@@ -499,7 +509,8 @@ impl BookieStateMachine {
             let segment = state.segments.get(&id)?;
             (segment.stamp, segment.evicted_pages()?.clone())
         };
-        let read = self.shared.open_segment_file(id, OpenMode::Direct).and_then(|file| pages.read_all(&file, &stamp));
+        let read =
+            self.shared.open_segment_file(id, OpenMode::Direct).and_then(|(_, file)| pages.read_all(&file, &stamp));
         let runs = read.and_then(|runs| runs.ok_or_else(|| io::ErrorKind::InvalidData.into()));
         runs.inspect_err(|error| tracing::warn!(segment = %id, %error, "cannot read the index of a dead segment")).ok()
     }
@@ -547,6 +558,8 @@ impl BookieStateMachine {
         }
         if self.is_mostly_dead() {
             self.replace_active_segment();
+        } else if self.may_be_sorted() {
+            self.shared.compaction.wake_compactor();
         }
         (self.is_pooling, self.zeros) = (false, None);
         self.max_pooled_segments = self.shared.config.pool_segments;
@@ -562,6 +575,13 @@ impl BookieStateMachine {
             self.early_compaction_bytes = reclaimable;
             self.shared.compaction.request_early_minor();
         }
+    }
+
+    /// Whether the compactor should watch the active segment, to have it sealed and sorted.
+    fn may_be_sorted(&self) -> bool {
+        let state = self.shared.state.read();
+        let active = self.writer.as_ref().and_then(|writer| state.segments.get(&writer.stamp.generation));
+        active.is_some_and(|segment| is_worth_sealing(segment.live.bytes(), self.shared.config.segment_bytes))
     }
 
     /// Whether the active segment holds much data of which little is live.
@@ -591,11 +611,15 @@ impl BookieStateMachine {
         let has_space = self.shared.disk.available_bytes().is_ok_and(|available| available >= needed);
         let Some(writer) = &mut self.writer else { return };
         let from = writer.prefilled_to.max(writer.end);
-        let step = PREFILL_STEP_BYTES.min(writer.file_bytes - from);
+        let piece_bytes = self.clock.as_ref().map(|_| self.shared.scheduler(Tier::Log).piece_bytes() as u64);
+        let step = PREFILL_STEP_BYTES.min(piece_bytes.unwrap_or(u64::MAX)).min(writer.file_bytes - from);
         let zeros = self.zeros.get_or_insert_with(|| AlignedBuf::zeroed(PREFILL_STEP_BYTES as usize));
+        let now = || self.clock.as_ref().map_or(Duration::ZERO, |clock| clock());
+        let began = now();
         let written = has_space.then(|| writer.file.write_all_at(&zeros[..step as usize], from));
         match written {
             Some(Ok(())) => {
+                self.prefill_trial.on_zeros(step, now() - began);
                 writer.prefilled_to = from + step;
                 writer.is_prefilling = writer.prefilled_to - writer.end < PREFILL_BYTES;
                 Counters::add(&self.shared.counters.written_bytes, step);
@@ -609,14 +633,17 @@ impl BookieStateMachine {
         }
     }
 
-    /// Whether [`BookieStateMachine::tick`] would prefill blocks. The extra writes pay off only while the load is low.
+    /// Whether [`BookieStateMachine::tick`] would prefill blocks.
     pub fn wants_prefill(&self) -> bool {
         let wanted = |writer: &Writer| {
             let ahead = writer.prefilled_to.saturating_sub(writer.end);
             let left = writer.file_bytes - writer.prefilled_to.max(writer.end);
             left > 0 && ahead < if writer.is_prefilling { PREFILL_BYTES } else { PREFILL_BYTES / 2 }
         };
-        self.shared.config.prefill && !self.is_read_only() && self.writer.as_ref().is_some_and(wanted)
+        self.shared.config.prefill
+            && self.prefill_trial.wants_zeros()
+            && !self.is_read_only()
+            && self.writer.as_ref().is_some_and(wanted)
     }
 }
 

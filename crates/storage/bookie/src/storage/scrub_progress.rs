@@ -77,7 +77,7 @@ impl Progress {
 mod tests {
     use super::*;
 
-    const GOLDEN: &str = "hulse scrub 1 00000001700000000000 00000000000000000007 00000000000000000012\n";
+    const GOLDEN: &str = include_str!("../../tests/golden/scrub-progress-1/scrub.progress");
 
     #[test]
     fn version_1_is_read_and_written() {

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bookkeeper_proto::{BookieError, BookieId, EntryError, EntryId, EntryView, LedgerId, Segment};
+use bookkeeper_proto::wire::{ReadAccount, ReadPurpose};
+use bookkeeper_proto::{BookieError, BookieId, EntryError, EntryId, EntryView, LedgerId, LedgerMetadata, Segment};
 use bytes::Bytes;
 
 use super::replicas::Replicas;
@@ -20,11 +21,29 @@ use crate::requests::Requests;
 /// entry may be far smaller than the others.
 const STRIPED_READ_ROUNDS: [usize; 3] = [4, 16, 32];
 
+/// Returns a hash of the tenant that owns the ledger, or 0 if its metadata names none.
+pub(super) fn tenant_of(metadata: &LedgerMetadata) -> u8 {
+    let tenant = metadata.custom_text("pulsar/managed-ledger").and_then(|name| name.split('/').next());
+    crc32c::crc32c(tenant.unwrap_or_default().as_bytes()) as u8 % ReadAccount::TENANTS
+}
+
 impl Ledgers {
     /// Reads entries `first..=last`, in order and without gaps, as many as fit into `max_bytes` but at least one. Payloads are
     /// slices of what the bookie read. The caller keeps `last` at or below LAC.
-    pub async fn read(
+    pub fn read(
         &self,
+        ledger: LedgerId,
+        first: EntryId,
+        last: EntryId,
+        max_bytes: usize,
+    ) -> impl Future<Output = Result<Vec<EntryView>, LedgerError>> {
+        self.read_for(ReadPurpose::Serving, ledger, first, last, max_bytes)
+    }
+
+    /// Like [`Self::read`]. The purpose decides which share of the bookies' disks the read gets.
+    pub async fn read_for(
+        &self,
+        purpose: ReadPurpose,
         ledger: LedgerId,
         first: EntryId,
         last: EntryId,
@@ -36,10 +55,10 @@ impl Ledgers {
             if layout.is_given_up(first) {
                 return Err(LedgerError::GivenUp { ledger, entry: first });
             }
-            match self.read_replicas(ledger, &layout, (first, last), max_bytes).await {
+            match self.read_replicas(ledger, &layout, (first, last), max_bytes, purpose).await {
                 Ok(mut entries) => {
                     if layout.is_striped() && first < last {
-                        self.read_stripes(ledger, &layout, &mut entries, last, max_bytes).await;
+                        self.read_stripes(ledger, &layout, &mut entries, last, max_bytes, purpose).await;
                     }
                     return Ok(entries);
                 }
@@ -58,6 +77,7 @@ impl Ledgers {
         entries: &mut Vec<EntryView>,
         last: EntryId,
         max_bytes: usize,
+        purpose: ReadPurpose,
     ) {
         for round_size in STRIPED_READ_ROUNDS {
             let sizes = || entries.iter().map(|entry| entry.bytes().len());
@@ -68,8 +88,9 @@ impl Ledgers {
             let wanted = (first..=last.0).take(count).map(EntryId);
             let mut requests = Requests::new();
             for entry in wanted.clone() {
-                requests
-                    .push(async move { (entry, self.read_replicas(ledger, layout, (entry, entry), largest).await) });
+                requests.push(async move {
+                    (entry, self.read_replicas(ledger, layout, (entry, entry), largest, purpose).await)
+                });
             }
             let mut arrived = BTreeMap::new();
             for entry in wanted {
@@ -92,6 +113,7 @@ impl Ledgers {
         layout: &Layout,
         (first, last): (EntryId, EntryId),
         max_bytes: usize,
+        purpose: ReadPurpose,
     ) -> Result<Vec<EntryView>, LedgerError> {
         let (segment, last) = layout.run_from(first, last);
         let mut replicas = Replicas::new(self.order(layout, segment, first), self.config.speculation);
@@ -101,7 +123,7 @@ impl Ledgers {
             if let Some(position) = replicas.ask_next() {
                 let bookie = &segment.bookies[position];
                 requests.push(async move {
-                    (position, self.read_from(ledger, bookie, layout, (first, last), max_bytes).await)
+                    (position, self.read_from(ledger, bookie, layout, (first, last), max_bytes, purpose).await)
                 });
             }
             if requests.is_empty() {
@@ -147,6 +169,7 @@ impl Ledgers {
         layout: &Layout,
         (first, last): (EntryId, EntryId),
         max_bytes: usize,
+        purpose: ReadPurpose,
     ) -> Result<Vec<EntryView>, LedgerError> {
         let bookie = self.access_to(ledger, id).await?;
         let failed = |source| {
@@ -155,7 +178,8 @@ impl Ledgers {
             }
             LedgerError::Bookie { doing: "read", ledger, bookie: id.clone(), source }
         };
-        let entries = bookie.read(ledger, first, last, max_bytes).await.map_err(failed)?;
+        let account = ReadAccount { purpose, tenant: layout.tenant };
+        let entries = bookie.read_for(account, ledger, first, last, max_bytes).await.map_err(failed)?;
 
         let wanted = (last.0 - first.0) as u64 + 1;
         if entries.is_empty() || entries.len() as u64 > wanted {

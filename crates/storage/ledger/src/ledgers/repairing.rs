@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bookkeeper_proto::wire::ReadPurpose::Replication;
 use bookkeeper_proto::{
     AddOp, AddSink, BookieError, BookieId, EnsembleSlotId, EntryBuf, EntryId, LedgerId, LedgerMetadata, LedgerState,
 };
@@ -66,7 +67,7 @@ impl Ledgers {
             {
                 continue;
             }
-            let repaired = match self.read_from(ledger, bookie, &layout, (entry, last), READ_BYTES).await {
+            let repaired = match self.read_from(ledger, bookie, &layout, (entry, last), READ_BYTES, Replication).await {
                 Ok(read) => {
                     next = EntryId(entry.0 + read.len() as i64);
                     continue;
@@ -123,7 +124,7 @@ impl Ledgers {
         access.add(add, &(Arc::new(CompletionSink(sender)) as Arc<dyn AddSink>));
         let added = completions.recv().await.map_or(Err(BookieError::Gone { ledger }), |done| done.result);
         added.map_err(|source| LedgerError::Bookie { doing: "repair", ledger, bookie: bookie.clone(), source })?;
-        self.read_from(ledger, bookie, layout, (entry, entry), READ_BYTES).await.map(drop)
+        self.read_from(ledger, bookie, layout, (entry, entry), READ_BYTES, Replication).await.map(drop)
     }
 }
 

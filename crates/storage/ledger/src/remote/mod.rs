@@ -35,8 +35,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bookkeeper_proto::identity::Expectation;
 use bookkeeper_proto::wire::{
-    AddRequest, Availability, BatchReadRequest, BookieInfo, Fence, HIGH_PRIORITY, InfoRequest, LongPoll, ReadMode,
-    ReadRequest, Request, Response, WriteLacRequest,
+    AddRequest, Availability, BatchReadRequest, BookieInfo, Fence, HIGH_PRIORITY, InfoRequest, LongPoll, ReadAccount,
+    ReadMode, ReadRequest, Request, Response, WriteLacRequest,
 };
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryHeader, EntryId, Fenced, LedgerId, MasterKey};
 use bytes::Bytes;
@@ -217,6 +217,7 @@ impl RemoteBookie {
         first: EntryId,
         count: i32,
         max_bytes: usize,
+        account: ReadAccount,
     ) -> Result<Option<Vec<Bytes>>, BookieError> {
         let request = Request::BatchRead(BatchReadRequest {
             ledger,
@@ -225,6 +226,7 @@ impl RemoteBookie {
             max_count: count,
             max_bytes: i64::try_from(max_bytes.min(self.config.max_frame_bytes)).unwrap_or(i64::MAX),
             fence: None,
+            account,
         });
         let response = match self.channel(ledger).ask(0, request, self.config.read_timeout).await {
             Err(RequestError::Gone) => return Ok(None),
@@ -322,11 +324,19 @@ impl RemoteBookie {
 
     fn add_on(&self, channel: &Channel, op: AddOp, sink: &Arc<dyn AddSink>) {
         let AddOp { ledger, entry, key, recovery, bytes, owner, slot } = op;
+        let is_caught_up = bytes.is_caught_up();
         // One contiguous buffer is both sent and returned to the sink.
         let body = bytes.into_contiguous().payload().clone();
         let priority = if recovery { HIGH_PRIORITY } else { 0 };
-        let request =
-            Request::Add(AddRequest { ledger, entry, key, recovery, deferred_sync: false, body: body.clone() });
+        let request = Request::Add(AddRequest {
+            ledger,
+            entry,
+            key,
+            recovery,
+            deferred_sync: false,
+            is_caught_up,
+            body: body.clone(),
+        });
         let add = AddInFlight { ledger, entry, owner, slot, body, sink: sink.clone() };
         channel.add(priority, request, add, self.config.add_timeout);
     }
@@ -380,13 +390,24 @@ impl BookieAccess for RemoteBookie {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError> {
+        self.read_for(ReadAccount::default(), ledger, first, last, max_bytes).await
+    }
+
+    async fn read_for(
+        &self,
+        account: ReadAccount,
+        ledger: LedgerId,
+        first: EntryId,
+        last: EntryId,
+        max_bytes: usize,
+    ) -> Result<Vec<Bytes>, BookieError> {
         let _permit = self.reserve_read_bytes(max_bytes).await;
         let count = i32::try_from(last.0 - first.0 + 1).unwrap_or(i32::MAX);
         let before = *self.batch_reads.lock();
         if count == 1 || before == BatchReads::Unsupported {
             return self.read_singly(ledger, first, last, max_bytes).await;
         }
-        if let Some(found) = self.read_batch(ledger, first, count, max_bytes).await? {
+        if let Some(found) = self.read_batch(ledger, first, count, max_bytes, account).await? {
             return Ok(found);
         }
         let found = self.read_singly(ledger, first, last, max_bytes).await?;

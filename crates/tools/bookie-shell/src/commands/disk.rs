@@ -270,7 +270,7 @@ fn open(path: &Path, home: &Path) -> Result<BookieDirectory, Failure> {
     let mut all = Vec::new();
     for kind in [LOG, SORTED] {
         if home.join(kind).is_dir() {
-            let found = segments(&*disk as &dyn Disk, Path::new(kind));
+            let found = segments(&(disk.clone() as Arc<dyn Disk>), Path::new(kind));
             all.extend(found.map_err(file("read", &home.join(kind).display().to_string()))?);
         }
     }

@@ -1,0 +1,224 @@
+//! Finds the log segments to sort although their entries are live.
+//!
+//! The entries of a ledger are *scattered* if the gaps between them cost a reader more than the entries themselves. A
+//! segment is sorted when it has rested for a while and enough of it is scattered. Entries that their writer has
+//! [reported as consumed](bookkeeper_proto::EntryBuf::is_caught_up) do not count, because nobody will read them.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use bookkeeper_proto::{EntryId, LedgerId};
+
+use super::is_candidate;
+use crate::BookieReader;
+use crate::format::SegmentId;
+use crate::index::Table;
+use crate::state::{Index, Tier};
+use crate::summaries::LoadError;
+
+/// A longer gap costs no more than this, because another read skips it. One read for this many bytes is 30 for each MB.
+const MAX_GAP_BYTES: u64 = 32 << 10;
+/// A segment is judged by the runs of this many evenly spaced live bytes.
+const SAMPLES: u64 = 32;
+/// A segment is sorted if this fraction of its live bytes is scattered. All of them must be rewritten for that.
+const MIN_SCATTERED_SHARE: f64 = 0.125;
+/// The number of segments that one step judges.
+const JUDGED_PER_STEP: usize = 8;
+/// The active segment is sealed early only if its live bytes are at least the segment size divided by this.
+const EARLY_SEAL_DIVISOR: u64 = 32;
+
+/// What is known about the log's segments.
+#[derive(Default)]
+pub(super) struct Sorting(BTreeMap<SegmentId, Watched>);
+
+struct Watched {
+    /// Where the commits ended when the segment was last seen to grow by a sixteenth, and when that was.
+    end: u64,
+    grown_at: Duration,
+    verdict: Option<Verdict>,
+}
+
+#[derive(Clone, Copy)]
+struct Verdict {
+    is_scattered: bool,
+    /// The segment is judged again when half of these bytes have died.
+    live_bytes: u64,
+}
+
+/// What sorting needs next.
+#[derive(Debug, Default)]
+pub(super) struct SortingWork {
+    /// Whether further segments must be judged before `sources` is complete.
+    pub(super) is_incomplete: bool,
+    /// The sealed segments to merge.
+    pub(super) sources: Vec<SegmentId>,
+    /// The active segment, if it must be sealed to be sorted.
+    pub(super) to_seal: Option<SegmentId>,
+    /// When the next segment will have rested.
+    pub(super) due: Option<Duration>,
+}
+
+/// Whether an active segment with this many live bytes may be sealed early to be sorted.
+pub(crate) fn is_worth_sealing(live_bytes: u64, segment_bytes: u64) -> bool {
+    live_bytes >= segment_bytes / EARLY_SEAL_DIVISOR
+}
+
+impl Sorting {
+    /// Judges some segments that have not grown for `rest`, and returns up to about `batch_bytes` of them. The newest
+    /// come first, so that a large store of an earlier release does not delay them.
+    pub(super) fn step(
+        &mut self,
+        reader: &BookieReader,
+        now: Duration,
+        rest: Duration,
+        batch_bytes: u64,
+    ) -> SortingWork {
+        let (mut work, mut judged, mut bytes) = (SortingWork::default(), 0, 0);
+        for (id, live_bytes, is_active) in self.watch(reader, now) {
+            let Some(watched) = self.0.get_mut(&id) else { continue };
+            let due = watched.grown_at + rest;
+            if now < due {
+                work.due = Some(work.due.map_or(due, |other| other.min(due)));
+                continue;
+            }
+            if watched.verdict.is_none_or(|verdict| !verdict.is_scattered && live_bytes <= verdict.live_bytes / 2) {
+                if judged == JUDGED_PER_STEP {
+                    work.is_incomplete = true;
+                    break;
+                }
+                judged += 1;
+                // Whoever needs the entries reports an index that cannot be read.
+                let is_scattered = is_scattered(reader, id).unwrap_or(false);
+                watched.verdict = Some(Verdict { is_scattered, live_bytes });
+            }
+            match (watched.verdict.is_some_and(|verdict| verdict.is_scattered), is_active) {
+                (false, _) => {}
+                (true, true) => work.to_seal = Some(id),
+                (true, false) if bytes > 0 && bytes + live_bytes > batch_bytes => break,
+                (true, false) => {
+                    bytes += live_bytes;
+                    work.sources.push(id);
+                }
+            }
+        }
+        work
+    }
+
+    /// Notes the growth of the segments. Returns those that could be sorted, newest first, each with its live bytes and
+    /// whether it is the active one.
+    fn watch(&mut self, reader: &BookieReader, now: Duration) -> Vec<(SegmentId, u64, bool)> {
+        let state = reader.shared.state.read();
+        self.0.retain(|id, _| state.segments.contains_key(id));
+        let mut found = Vec::new();
+        let of_log = state.segments.iter().rev().filter(|(_, segment)| segment.tier == Tier::Log);
+        for (index, (id, segment)) in of_log.enumerate() {
+            let live_bytes = segment.live.bytes();
+            let is_active = index == 0
+                && matches!(segment.index, Index::Open(_))
+                && segment.corrupt.is_empty()
+                && is_worth_sealing(live_bytes, reader.shared.config.segment_bytes);
+            if live_bytes == 0 || !is_active && !is_candidate(segment) {
+                continue;
+            }
+            if self.0.get(id).is_none_or(|watched| segment.end > watched.end + watched.end / 16) {
+                self.0.insert(*id, Watched { end: segment.end, grown_at: now, verdict: None });
+            }
+            found.push((*id, live_bytes, is_active));
+        }
+        found
+    }
+}
+
+/// Whether enough of the segment's live bytes are scattered. It reads at most [`SAMPLES`] tables.
+fn is_scattered(reader: &BookieReader, id: SegmentId) -> io::Result<bool> {
+    let runs = reader.live_run_sizes(id)?;
+    let total: u64 = runs.iter().map(|(_, bytes)| bytes).sum();
+    let samples_below = |bytes: u64| (bytes * SAMPLES + total / 2) / total.max(1);
+    let (mut before, mut scattered) = (0, 0.0);
+    for (ledger, bytes) in runs {
+        let samples = samples_below(before + bytes) - samples_below(before);
+        before += bytes;
+        if samples > 0
+            && let Some((table, consumed_below)) = table_if_in_doubt(reader, id, ledger, bytes)?
+        {
+            scattered += samples as f64 * scattered_bytes(&table, consumed_below) as f64 / bytes as f64;
+            if scattered >= SAMPLES as f64 * MIN_SCATTERED_SHARE {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the table of a run of `bytes` and its ledger's first entry that may not be consumed, unless the summary shows
+/// that the run is not scattered.
+fn table_if_in_doubt(
+    reader: &BookieReader,
+    id: SegmentId,
+    ledger: LedgerId,
+    bytes: u64,
+) -> io::Result<Option<(Table, EntryId)>> {
+    let state = reader.shared.state.read();
+    let (Some(segment), Some(found)) = (state.segments.get(&id), state.ledgers.get(&ledger)) else { return Ok(None) };
+    let (stamp, consumed_below) = (segment.stamp, found.consumed_below);
+    if 2 * bytes >= segment.end {
+        return Ok(None);
+    }
+    let run = match &segment.index {
+        Index::Open(runs) => return Ok(runs.get(&ledger).map(|run| (run.table.clone(), consumed_below))),
+        Index::Sealed(index) => index.find(ledger),
+    };
+    drop(state);
+    match run.map(|run| reader.load_run(ledger, &stamp, run)) {
+        Some(Ok(Some(run))) if run.last >= consumed_below && bytes < u64::from(run.count) * MAX_GAP_BYTES => {
+            Ok(Some((reader.load_table(ledger, &stamp, &run)?, consumed_below)))
+        }
+        Some(Err(LoadError::Failed(error))) => Err(error),
+        None | Some(Ok(_) | Err(LoadError::Outdated)) => Ok(None),
+    }
+}
+
+/// Returns the length of the records from the entry `first` on if they are scattered, and otherwise 0.
+fn scattered_bytes(table: &Table, first: EntryId) -> u64 {
+    let (mut bytes, mut gaps, mut end) = (0, 0, None);
+    for (_, location) in table.iter().filter(|(entry, _)| *entry >= first) {
+        let offset = u64::from(location.offset);
+        // No read goes backwards.
+        gaps += end.map_or(0, |end| offset.checked_sub(end).unwrap_or(u64::MAX).min(MAX_GAP_BYTES));
+        bytes += location.end() - offset;
+        end = Some(location.end());
+    }
+    if gaps > bytes { bytes } else { 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::RECORD_HEAD_LEN;
+    use crate::index::Location;
+
+    #[test]
+    fn entries_are_scattered_if_their_gaps_cost_more_than_they_do() {
+        // Of 100 records of `kb` each, `together` are adjacent and then a gap follows. The result is in KB.
+        for (kb, together, gap_kb, first, expected) in [
+            (1, 100, 0, 0, 0),
+            (1, 1, 99, 0, 100),
+            (1, 1, 3, 0, 100),
+            (1, 10, 2, 0, 0),
+            (1, 10, 990, 0, 100),
+            (1, 50, 990, 0, 0),
+            (10, 1, 990, 0, 1000),
+            (40, 1, 990, 0, 0),
+            (1, 1, 99, 90, 10),
+            (1, 1, 99, 100, 0),
+        ] {
+            let mut table = Table::default();
+            for entry in 0..100 {
+                let offset = (entry * kb + entry / together * gap_kb) << 10;
+                table.insert(EntryId(entry.into()), Location { offset, len: (kb << 10) - RECORD_HEAD_LEN as u32 });
+            }
+            assert_eq!(scattered_bytes(&table, EntryId(first)) >> 10, expected, "{kb} {together} {gap_kb} {first}");
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Tests which live data is sorted and when, what that costs, and what a cold read costs afterwards.
+
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bookie::{BookieConfig, BookieStateMachine, CompactionKind, CompactionNow, Compactor};
+use bookkeeper_proto::{EntryId, LedgerId};
+use disk::simulated::SimDisk;
+
+use crate::common::{self, add_all, delete, plain_op};
+
+const KB: usize = 1000;
+const MB: u64 = 1 << 20;
+
+/// The default settings, with segments of `segment_mb` and a quarter of that to merge them, as in a server.
+fn config(segment_mb: u64) -> BookieConfig {
+    let mut config = BookieConfig {
+        segment_bytes: segment_mb * MB,
+        commit_bytes: 1 << 20,
+        prefill: false,
+        read_ahead_bytes: 0,
+        ..common::config()
+    };
+    config.compaction.memory_bytes = (segment_mb * MB / 4) as usize;
+    config
+}
+
+struct Log {
+    disk: SimDisk,
+    config: BookieConfig,
+    bookie: BookieStateMachine,
+    compactor: Compactor,
+    now: Duration,
+}
+
+impl Log {
+    fn new(config: BookieConfig) -> Log {
+        Log::open(SimDisk::new(1), config)
+    }
+
+    fn open(disk: SimDisk, config: BookieConfig) -> Log {
+        let (bookie, recovered) = BookieStateMachine::open(config.clone(), Arc::new(disk.clone())).unwrap();
+        assert_eq!(recovered.corruption, []);
+        Log { disk, config, compactor: bookie.compactor(), bookie, now: Duration::ZERO }
+    }
+
+    fn after_crash(&self, seed: u64) -> Log {
+        Log::open(self.disk.after_crash(seed), self.config.clone())
+    }
+
+    /// Adds these entries to each of the ledgers, which take turns. Those below `caught_up` are marked as such.
+    fn add(&mut self, ledgers: i64, entries: Range<i64>, len: usize, caught_up: i64) {
+        let mut ops = entries.flat_map(|entry| (0..ledgers).map(move |ledger| plain_op(ledger, entry, len))).peekable();
+        while ops.peek().is_some() {
+            let mut batch = Vec::from_iter(ops.by_ref().take(200));
+            batch.iter_mut().for_each(|op| op.bytes.set_caught_up(op.ledger.0 < caught_up));
+            assert!(add_all(&mut self.bookie, batch).iter().all(Result::is_ok));
+        }
+    }
+
+    /// Lets time pass. The compactor sleeps as long as it asks to, unless the log has sealed or freed a segment.
+    fn pass(&mut self, seconds: u64) {
+        let end = self.now + Duration::from_secs(seconds);
+        while self.now < end && !self.disk.has_crashed() {
+            let wait = self.compactor.step(CompactionNow { monotonic: self.now, unix_ms: 0 });
+            if !wait.is_zero() {
+                let before = self.disk.op_count();
+                self.bookie.tick();
+                if self.disk.op_count() == before {
+                    self.now = end.min(self.now + wait);
+                }
+            }
+        }
+    }
+
+    fn sorted_bytes(&self) -> u64 {
+        self.bookie.reader().compaction_status().written_bytes
+    }
+
+    /// Reads a ledger and checks it. Returns the disk reads for each MB, and the bytes read for each byte.
+    fn read(&self, ledger: i64, entries: i64, len: usize) -> (f64, f64) {
+        let (reader, before, mut next, mut bytes) = (self.bookie.reader(), self.disk.counts(), 0, 0.0);
+        while next < entries {
+            for found in reader.read_many(LedgerId(ledger), EntryId(next), EntryId(entries), 1 << 20).unwrap() {
+                assert!(found == plain_op(ledger, next, len).bytes.to_bytes(), "entry {next} of ledger {ledger}");
+                (next, bytes) = (next + 1, bytes + found.len() as f64);
+            }
+        }
+        let after = self.disk.counts();
+        ((after.reads - before.reads) as f64 / (bytes / 1e6), (after.read_bytes - before.read_bytes) as f64 / bytes)
+    }
+}
+
+/// Returns the bytes that sorting has read and written for each byte of the entries.
+fn check_cold_reads(segment_mb: u64, ledgers: i64, entries: i64, max_reads: f64) -> (f64, f64) {
+    let mut log = Log::new(config(segment_mb));
+    log.add(ledgers, 0..entries, KB, 0);
+    assert!(log.read(7, entries, KB).0 > 900.0);
+    let (before, bytes) = (log.disk.counts(), log.bookie.reader().stats().entry_bytes as f64);
+    log.pass(60);
+    let (after, log) = (log.disk.counts(), log.after_crash(0));
+    for ledger in [0, 7, ledgers / 2, ledgers - 1] {
+        let (reads, bytes) = log.read(ledger, entries, KB);
+        println!("ledger {ledger} of {ledgers}: {reads:.1} reads for each MB, {bytes:.3} bytes for each byte");
+        assert!(reads <= max_reads && bytes <= 1.1, "ledger {ledger}: {reads} {bytes}");
+    }
+    let cost = (
+        (after.read_bytes - before.read_bytes) as f64 / bytes,
+        (after.written_bytes - before.written_bytes) as f64 / bytes,
+    );
+    println!(
+        "sorting: {cost:.2?} bytes read and written, {:.1} reads for each MB",
+        (after.reads - before.reads) as f64 / bytes * 1e6
+    );
+    cost
+}
+
+#[test]
+fn interleaved_ledgers_are_sorted_within_a_minute_in_one_pass() {
+    // Each byte is read once from its source and once to check the output.
+    let (read, written) = check_cold_reads(8, 12, 1000, 30.0);
+    assert!(read < 2.3 && written < 1.1, "{read} {written}");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_cold_read_of_one_of_100_or_1000_topics_takes_few_reads() {
+    let (read, written) = check_cold_reads(64, 100, 2200, 30.0);
+    assert!(read < 2.3 && written < 1.1, "{read} {written}");
+    check_cold_reads(64, 1000, 220, 100.0);
+}
+
+#[test]
+fn what_is_adjacent_consumed_or_soon_deleted_is_written_once() {
+    // The number of ledgers, their entries and the length of those, how many are caught up, and whether they are deleted.
+    for (ledgers, entries, len, caught_up, dies, is_sorted) in [
+        (10, 250, KB, 0, false, true),
+        (1, 2500, KB, 0, false, false),
+        (10, 6, 40 * KB, 0, false, false),
+        (10, 250, KB, 0, true, false),
+        (10, 250, KB, 10, false, false),
+        (20, 125, KB, 19, false, false),
+        (10, 250, KB, 7, false, true),
+    ] {
+        let mut log = Log::new(config(1));
+        log.add(ledgers, 0..entries, len, caught_up);
+        log.pass(29);
+        assert_eq!(log.sorted_bytes(), 0);
+        (0..ledgers).filter(|_| dies).for_each(|ledger| delete(&mut log.bookie, ledger).unwrap());
+        log.pass(31);
+        let sorted_bytes = log.sorted_bytes();
+        assert_eq!(sorted_bytes > 2_500_000, is_sorted, "{ledgers} {len} {caught_up} {dies}: {sorted_bytes}");
+        assert_eq!(sorted_bytes > 0, is_sorted);
+        log.pass(3000);
+        assert_eq!(log.sorted_bytes(), sorted_bytes, "once");
+    }
+}
+
+#[test]
+fn a_ledger_that_stays_is_sorted_when_the_consumed_ones_around_it_are_gone() {
+    let mut log = Log::new(config(1));
+    log.add(20, 0..125, KB, 19);
+    log.pass(600);
+    (0..19).for_each(|ledger| delete(&mut log.bookie, ledger).unwrap());
+    log.pass(60);
+    assert!((100_000..200_000).contains(&log.sorted_bytes()), "{}", log.sorted_bytes());
+    assert!(log.read(19, 125, KB).0 < 300.0);
+}
+
+#[test]
+fn sorted_segments_are_freed_at_once_although_a_few_records_stay() {
+    let mut log = Log::new(config(8));
+    log.add(200, 0..30, KB, 0);
+    log.pass(60);
+    assert!(log.bookie.reader().stats().sorted_bytes > 5 * MB);
+    (1..200).for_each(|ledger| delete(&mut log.bookie, ledger).unwrap());
+    log.pass(61);
+    assert!(log.bookie.reader().stats().sorted_bytes < MB);
+    log.read(0, 30, KB);
+}
+
+#[test]
+fn a_store_that_was_written_without_sorting_is_sorted_unless_compaction_is_off() {
+    let mut earlier = config(1);
+    earlier.compaction.sort_after = None;
+    let mut log = Log::new(earlier);
+    log.add(10, 0..1200, KB, 0);
+    log.pass(600);
+    assert_eq!(log.sorted_bytes(), 0);
+    let mut log = Log::open(log.disk.after_crash(0), config(1));
+    for is_suspended in [true, false] {
+        for kind in [CompactionKind::Minor, CompactionKind::Major] {
+            log.bookie.reader().suspend_compaction(kind, is_suspended);
+        }
+        log.pass(60);
+        assert_eq!(log.read(3, 1200, KB).0 <= 30.0, !is_suspended);
+    }
+}
+
+#[test]
+fn sorting_leaves_the_last_space_to_entries() {
+    let mut log = Log::new(config(1));
+    log.add(10, 0..250, KB, 0);
+    for (free_mb, is_sorted) in [(3, false), (9, true)] {
+        log.disk.set_capacity_bytes(Some(log.disk.used_bytes() + free_mb * MB));
+        log.pass(100);
+        assert_eq!(log.sorted_bytes() > 0, is_sorted);
+    }
+}
+
+#[test]
+fn a_crash_at_any_write_of_sorting_loses_nothing() {
+    // A sealed segment is sorted in several slices, and the active one is sealed for sorting.
+    let (ledgers, entries, len) = (4, 60, 5 * KB);
+    let mut written = Log::new(config(1));
+    written.add(ledgers, 0..entries, len, 0);
+    for op in 0.. {
+        let mut log = written.after_crash(0);
+        log.disk.crash_at(log.disk.op_count() + op);
+        log.pass(60);
+        let mut recovered = log.after_crash(op);
+        for seconds in [0, 60] {
+            recovered.pass(seconds);
+            (0..ledgers).for_each(|ledger| _ = recovered.read(ledger, entries, len));
+        }
+        assert!(recovered.read(1, entries, len).0 <= 30.0, "operation {op}");
+        if !log.disk.has_crashed() {
+            assert!(op > 20 && log.sorted_bytes() > MB, "{op} operations prove little");
+            break;
+        }
+    }
+}
