@@ -12,7 +12,8 @@ export const providerName = () => openIdStep("provider").then((issuer) => issuer
 export async function goToProvider(asksAgain) {
   const { url, state, verifier } = await openIdStep("start");
   sessionStorage.setItem(ATTEMPT, JSON.stringify({ state, verifier, hash: location.hash }));
-  location.assign(asksAgain ? `${url}&prompt=login` : url);
+  // A provider refuses a second `prompt`.
+  location.assign(asksAgain && !new URL(url).searchParams.has("prompt") ? `${url}&prompt=login` : url);
 }
 
 /** If the provider has sent the browser here, starts the session and restores the link that the user had opened. */

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ledger::ErrorChain;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpRequestBody};
 use object_store::gcp::GoogleCloudStorageBuilder;
@@ -97,6 +97,12 @@ fn s3(location: &Location, credentials: &Credentials, mut options: ClientOptions
         .with_region(region)
         .with_bucket_name(&location.bucket)
         .with_disable_bulk_delete(true);
+    let is_amazon = Url::parse(&endpoint).is_ok_and(|url| url.host_str().is_some_and(|host| host.ends_with(domain)));
+    // A bucket with Object Lock refuses uploads without a checksum. Some other servers that speak S3 refuse those with
+    // one, so they get it only with `AWS_CHECKSUM_ALGORITHM`. Signing computes the SHA-256 anyway.
+    if is_amazon && builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_none() {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
     if let Some(key) = key {
         builder = builder.with_credentials(Arc::new(StaticCredentialProvider::new(key)));
     }
@@ -106,8 +112,6 @@ fn s3(location: &Location, credentials: &Credentials, mut options: ClientOptions
         store = builder.clone().with_credentials(Arc::new(renewed)).build()?;
     }
     if let Some(role) = credentials.role.clone() {
-        let is_amazon =
-            Url::parse(&endpoint).is_ok_and(|url| url.host_str().is_some_and(|host| host.ends_with(domain)));
         // Other servers that speak S3 answer STS requests at the same address.
         let usual = if is_amazon { format!("https://sts.{region}.{domain}") } else { endpoint };
         let sts = std::env::var("AWS_ENDPOINT_URL_STS").unwrap_or(usual);
@@ -177,5 +181,22 @@ pub(crate) async fn get(
             return answer;
         }
         backoff.wait().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uploads_to_amazon_have_a_checksum() {
+        for (endpoint, expected) in [("", "checksum: Some(SHA256)"), ("http://127.0.0.1:1", "checksum: None")] {
+            let (bucket, region, endpoint) = ("b".to_owned(), "eu-west-1".to_owned(), endpoint.to_owned());
+            let location = Location { driver: Driver::AwsS3, bucket, region, endpoint, prefix: String::new() };
+            let credentials = Credentials { key: Some(("id".into(), "secret".into())), ..Credentials::default() };
+            // The library shows its settings in no other way.
+            let client = format!("{:?}", Client::new(&location, &credentials).unwrap().objects);
+            assert!(client.contains(expected), "{location:?} lacks `{expected}`");
+        }
     }
 }

@@ -137,7 +137,7 @@ impl OpenIdClient {
             ("code_challenge", &URL_SAFE_NO_PAD.encode(digest(&SHA256, verifier.as_bytes()))),
             ("code_challenge_method", "S256"),
         ]);
-        Ok(format!("{page}{}{query}", if page.contains('?') { '&' } else { '?' }))
+        Ok(format!("{page}{}{query}{}", if page.contains('?') { '&' } else { '?' }, renewal_query(self.issuer_url())))
     }
 
     /// Returns the access token, or else the ID token: some issuers' access tokens are opaque or for another audience.
@@ -232,6 +232,27 @@ impl Endpoints {
     }
 }
 
+/// What an issuer needs besides the scopes to grant a refresh token. Google refuses the scope `offline_access`, and
+/// grants one only in a sign-in in which it has asked for consent.
+fn renewal_query(issuer_url: &str) -> &'static str {
+    match issuer_url.trim_end_matches('/') {
+        "https://accounts.google.com" => "&access_type=offline&prompt=consent%20select_account",
+        _ => "",
+    }
+}
+
 fn form(fields: &[(&str, &str)]) -> String {
     Vec::from_iter(fields.iter().map(|(name, value)| format!("{name}={}", escaped(value)))).join("&")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_google_is_asked_for_offline_access() {
+        let query = renewal_query("https://accounts.google.com");
+        assert_eq!(query, "&access_type=offline&prompt=consent%20select_account");
+        assert_eq!(renewal_query("https://keycloak.example.com/realms/hulse"), "");
+    }
 }
