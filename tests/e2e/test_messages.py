@@ -74,8 +74,11 @@ def test_cumulative_acknowledgement_and_unsubscribe(server):
     client.close()
 
 
-def test_part_of_a_batch_stays_acknowledged(configured):
-    server = configured(acknowledgmentAtBatchIndexLevelEnabled="true")
+@pytest.mark.parametrize(
+    "settings, expected", [({}, [1, 3, 5, 7, 9]), ({"acknowledgmentAtBatchIndexLevelEnabled": "false"}, list(range(10)))]
+)
+def test_part_of_a_batch_stays_acknowledged(configured, settings, expected):
+    server = configured(**settings)
     client = pulsar.Client(server.url)
     options = dict(consumer_type=SHARED, batch_index_ack_enabled=True)
     consumer = client.subscribe("parts", "sub", **options)
@@ -89,8 +92,8 @@ def test_part_of_a_batch_stays_acknowledged(configured):
             consumer.acknowledge(message)
     consumer.close()
     consumer = client.subscribe("parts", "sub", **options)
-    left = [int(consumer.receive(10_000).data()) for _ in range(5)]
-    assert sorted(left) == [1, 3, 5, 7, 9]
+    left = [int(consumer.receive(10_000).data()) for _ in expected]
+    assert sorted(left) == expected
     client.close()
 
 

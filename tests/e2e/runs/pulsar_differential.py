@@ -30,7 +30,6 @@ from test_authentication import CLASSES, SECRET
 
 SETTINGS = {
     "maxMessageSize": MAX_MESSAGE_SIZE,
-    "acknowledgmentAtBatchIndexLevelEnabled": "true",
     "activeConsumerFailoverDelayTimeMillis": 0,
     "managedLedgerMaxEntriesPerLedger": 40,
     "managedLedgerMinLedgerRolloverTimeMinutes": 0,

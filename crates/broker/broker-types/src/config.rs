@@ -134,7 +134,8 @@ pub struct Listener {
     pub broker_https_url: Option<String>,
 }
 
-/// The settings of a broker. The defaults are Pulsar's unless noted otherwise.
+/// The settings of a broker. [`Default`] gives those of Pulsar 4.0 unless noted otherwise. A server takes its
+/// defaults from the keys of the crate `config` instead.
 #[derive(Clone, Debug)]
 pub struct BrokerConfig {
     /// `clusterName`
