@@ -47,14 +47,16 @@ fn memory_bytes_below(root: &Path) -> Option<u64> {
     let (meminfo, cgroups) = (read(Path::new("proc/meminfo")), read(Path::new("proc/self/cgroup")));
     let mut bytes = size_bytes(&meminfo, "MemTotal:")?;
     for line in cgroups.lines() {
-        let (mount, file, own) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", own] => ("sys/fs/cgroup", "memory.max", own),
-            [_, "memory", own] => ("sys/fs/cgroup/memory", "memory.limit_in_bytes", own),
+        let (mount, files, own) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", own] => ("sys/fs/cgroup", &["memory.max", "memory.high"][..], own),
+            [_, "memory", own] => ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..], own),
             _ => continue,
         };
         // A container may see its own cgroup as the root, which is the last ancestor.
         for cgroup in Path::new(own.trim_start_matches('/')).ancestors() {
-            bytes = bytes.min(read(&Path::new(mount).join(cgroup).join(file)).trim().parse().unwrap_or(u64::MAX));
+            for file in files {
+                bytes = bytes.min(read(&Path::new(mount).join(cgroup).join(file)).trim().parse().unwrap_or(u64::MAX));
+            }
         }
     }
     Some(bytes)
@@ -91,6 +93,7 @@ mod tests {
             ("proc/meminfo", "MemTotal:       8 kB\nMemFree: 1 kB\n", Some(8192)),
             ("sys/fs/cgroup/a/b/memory.max", "max\n", Some(8192)),
             ("sys/fs/cgroup/a/memory.max", "5000\n", Some(5000)),
+            ("sys/fs/cgroup/a/b/memory.high", "4500\n", Some(4500)),
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", "4000\n", Some(4000)),
         ] {
             let file = root.path().join(file);
