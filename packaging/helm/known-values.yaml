@@ -21,6 +21,7 @@ top:
   clusterName:
   clusterDomain:
   networkPolicy:
+  separateHosts:
   metadata: { store, url, movedFrom, configPath, replicas, images: { etcd, zookeeper }, storage: *storage,
     memory, cpu, resources: *resources, nodeSelector, tolerations, affinity }
 

@@ -1,6 +1,8 @@
 # A starting point for production: helm install NAME packaging/helm -f packaging/helm/values-production.yaml
 # Create the two Secrets first; values.yaml describes them.
 mode: cluster
+# This needs three hosts.
+separateHosts: true
 
 authentication: { enabled: true, secret: hulse-jwt }
 tls: { enabled: true, secret: hulse-tls }

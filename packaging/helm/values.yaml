@@ -105,6 +105,8 @@ clusterName: ""
 clusterDomain: cluster.local
 # Admit only the pods of this release to the bookies and the metadata store, which do not authenticate their clients.
 networkPolicy: true
+# Never put two nodes, two bookies or two members of the metadata store on one host. Otherwise that is only preferred.
+separateHosts: false
 
 metadata:
   # The metadata store that the chart runs: etcd or zookeeper.

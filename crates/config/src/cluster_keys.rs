@@ -2,7 +2,7 @@
 
 use bookkeeper_proto::DigestType;
 
-use super::bookie_keys::Fraction;
+use super::bookie_keys::{Fraction, Interval};
 use super::table::{AtLeastOne, BindAddress, Host, Optional, Parse, keys};
 use super::tls_keys::OptionalBool;
 
@@ -84,6 +84,7 @@ keys! {
     "managedLedgerDigestType" digest_type: Digest = "CRC32C", "", "Checksum that protects entries against corruption: CRC32C, CRC32, MAC or DUMMY (no checksum).";
     "managedLedgerPassword" password: String = "", "", "Password of all ledgers. Ledgers that were created with a different password cannot be read.";
     "bookkeeperClientTimeoutInSeconds" bookkeeper_timeout_seconds: AtLeastOne = "30", "s", "Timeout for a request to a bookie. Messages also wait this long for the return of a bookie that their ledger cannot do without.";
+    "maxReplicaLagBytes" max_replica_lag_bytes: Interval = "0", "bytes", "How many bytes of this broker's confirmed entries a bookie may lack. Beyond that, entries also wait for that bookie, unless it has answered nothing for two seconds. With 0, only the ack quorum is waited for.";
     "bookkeeperClientSlowBookieThresholdInMillis" slow_bookie_threshold_ms: u32 = "500", "ms", "A bookie that leaves a write unanswered for this long is slow: ledgers replace it if a responsive bookie is free, and readers prefer other bookies. 0 turns the detection off.";
     "bookkeeper_opportunisticStriping" opportunistic_striping: bool = "false", "", "If fewer bookies are available than the ensemble size, continue in a ledger with a smaller ensemble, down to the write quorum, instead of waiting.";
     "bookkeeperClientSpeculativeReadTimeoutInMillis" speculative_read_timeout_ms: u32 = "0", "ms", "Time without a response from a bookie after which a read is also sent to another bookie (speculative read). With 0, twice bookkeeperClientSlowBookieThresholdInMillis is used; if that is 0 too, there are no speculative reads.";

@@ -25,6 +25,11 @@ impl Values {
         }
     }
 
+    /// Whether the user has given the key a value.
+    pub fn is_chosen(&self, key: &str) -> bool {
+        self.text(key).is_some_and(|text| !text.is_empty()) && !matches!(self.source(key), Source::Default)
+    }
+
     /// Gives a key a value unless it has one.
     pub fn set_default(&mut self, key: &str, text: &str) {
         if self.text(key).is_none_or(str::is_empty) {

@@ -117,6 +117,8 @@ pub(crate) struct Setup<'a> {
 pub(crate) struct InNode {
     pub(crate) address: IpAddr,
     pub(crate) has_authentication: bool,
+    /// Whether `gcWaitTime` is the node's short default, which must not hold for a long list of ledgers.
+    pub(crate) paces_garbage: bool,
 }
 
 /// A bookie that is registered and serves its port.
@@ -125,6 +127,7 @@ pub(crate) struct Running {
     pub(crate) store: Arc<dyn MetadataStore>,
     pub(crate) storage: Arc<Storage>,
     pub(crate) health: Arc<Health>,
+    pub(crate) recovery_stats: Arc<Stats>,
     pub(crate) disks: Arc<DiskForecast>,
     pub(crate) etcd: Arc<EtcdForecast>,
 }
@@ -257,8 +260,10 @@ pub(crate) async fn serve(
     let (settings, port) = (cluster_settings.identity.clone(), address.port());
     // The id of a node does not tell where it is now.
     let is_renamed = identity.id.0 != format!("{}:{port}", identity.host);
+    // Another node may have the same port on another address of this machine.
+    let has_own_address = setup.node.is_some() && !address.ip().is_unspecified();
     let other_ids = async move {
-        if is_renamed {
+        if is_renamed || has_own_address {
             return Vec::new();
         }
         let asking = runtime::blocking("looking up the bookie's names", move || settings.other_ids(&ThisMachine, port));
@@ -327,7 +332,7 @@ pub(crate) async fn serve(
     }
     let mut states = health.watch();
     let registrar = Registrar::register(checked.clone(), registration, states.borrow_and_update().mode()).await?;
-    let garbage = collect_garbage(keys, checked.clone(), cluster.clone(), identity.id.clone(), Arc::clone(&storage));
+    let garbage = collect_garbage(setup, checked.clone(), cluster.clone(), identity.id.clone(), Arc::clone(&storage));
     let lifecycle = Arc::new(Lifecycle::default());
     let config = recovery_daemon::settings(keys, &identity.id, &identity.host);
     let decommissioner = BookieDecommissioner {
@@ -342,7 +347,7 @@ pub(crate) async fn serve(
         false => None,
     };
     drop(starting_up);
-    let metrics_stats = recovery.is_some().then_some(recovery_stats);
+    let metrics_stats = recovery.is_some().then(|| recovery_stats.clone());
     let measured = Arc::downgrade(&storage);
     let spaces = move || measured.upgrade().map_or_else(Vec::new, |storage| samples::spaces_of(&storage));
     let disks = DiskForecast::start(keys.disk_usage_threshold.0, spaces);
@@ -359,6 +364,7 @@ pub(crate) async fn serve(
         store: store.clone(),
         storage: storage.clone(),
         health: health.clone(),
+        recovery_stats,
         disks,
         etcd,
     };
@@ -481,7 +487,7 @@ async fn track_health(states: &mut tokio::sync::watch::Receiver<State>, registra
 }
 
 fn collect_garbage(
-    keys: &Keys,
+    &Setup { keys, node, .. }: &Setup<'_>,
     store: Arc<dyn MetadataStore>,
     cluster: Cluster,
     bookie: BookieId,
@@ -497,7 +503,8 @@ fn collect_garbage(
         deleted_ledgers: keys.gc_wait_time.0.map(Duration::from_millis),
         over_replicated: keys.gc_overreplicated_ledger_wait_time.0.map(Duration::from_millis),
     };
-    GarbageTask::start(Collector::new(store, cluster, bookie, storage, config).trusting_empty_listings(), intervals)
+    let collector = Collector::new(store, cluster, bookie, storage, config).trusting_empty_listings();
+    GarbageTask::start(collector.paced(node.is_some_and(|node| node.paces_garbage)), intervals)
 }
 
 /// How long a new bookie waits for DNS to resolve its other possible ids.

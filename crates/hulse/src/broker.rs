@@ -29,7 +29,7 @@ use metadata::Expected;
 use runtime::TaskKind;
 use tracing::info;
 
-pub(crate) use self::bookies::peak_add_bytes;
+pub(crate) use self::bookies::{max_lag_bytes, peak_add_bytes};
 pub(crate) use self::settings::ClusterSettings;
 use self::stores::Stores;
 use crate::capacity::etcd::{self, EtcdForecast};
@@ -42,6 +42,9 @@ use crate::offloading::{self, Offloading};
 use crate::outbound_tls;
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
 use crate::starting_store::Starting;
+
+/// How long a node that stops waits for the metadata store to note that.
+const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Parser)]
 #[command(after_help = "\
@@ -90,6 +93,8 @@ pub(crate) struct InNode {
     pub(crate) cluster: String,
     pub(crate) bookie: LocalBookie,
     pub(crate) narrowing: Narrowing,
+    /// Whether a clean stop tells auto-recovery to expect this node back.
+    pub(crate) announces_restarts: bool,
     /// One more line of the ready message.
     pub(crate) banner: String,
     /// The upkeep of the bookie's store.
@@ -267,6 +272,11 @@ pub(crate) async fn serve(
         result = shutdown.wait_unless(stores.checked.until_older()) => result,
         expired = outages => Err(expired.into()),
     };
+    if let Some(node) = node.filter(|node| node.announces_restarts && result.is_ok()) {
+        let path = format!("{}/{}", auto_recovery::RESTARTING, node.bookie.id);
+        // Without the note, the others copy this node's ledgers at once.
+        let _ = tokio::time::timeout(NOTE_TIMEOUT, stores.bookkeeper.put(&path, "".into(), Expected::Any)).await;
+    }
     running.stop().await;
     load_manager.abort();
     failover.inspect(|task| task.abort());

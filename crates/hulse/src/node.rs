@@ -23,13 +23,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use admin::Sample;
-use auto_recovery::{Catalog, Locks, Repairer, UnderReplication, Widener};
+use auto_recovery::{Catalog, GapProgress, Locks, Repairer, Stats, UnderReplication, Widener};
 use bookie_server::identity::Identity;
 use bookkeeper_proto::{BookieId, LedgersRoot};
 use clap::{Parser, Subcommand};
 use hulse_config::{Bookie as BookieKeys, ProcessKind, Values};
 use ledger::directory::{LocalBookie, RemoteBookies};
-use metadata::MetadataStore;
+use metadata::{Expected, MetadataStore};
 use runtime::{TaskKind, random};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -195,6 +195,7 @@ async fn serve(
     let publish_bytes = settings.budget.publish_buffer;
     let mut budget = bookie::Budget::divide(settings.bookie_memory, publish_bytes);
     budget.adds += broker::peak_add_bytes(publish_bytes, max_message_bytes) - publish_bytes;
+    budget.adds += broker::max_lag_bytes(&settings.broker.keys).unwrap_or(0);
     let setup = bookie::Setup {
         keys: &settings.bookie,
         repairs: &args.repairs,
@@ -203,6 +204,7 @@ async fn serve(
         node: Some(bookie::InNode {
             address: settings.broker.keys.bind_address.0,
             has_authentication: settings.has_authentication,
+            paces_garbage: !settings.has_own_garbage_interval,
         }),
     };
     if args.repairs.without_metadata {
@@ -232,15 +234,18 @@ async fn serve(
 async fn serve_broker(
     settings: &Settings,
     (cluster, is_new): (String, bool),
-    bookie::Running { id, store, storage, health, disks, etcd }: bookie::Running,
+    bookie::Running { id, store, storage, health, recovery_stats, disks, etcd }: bookie::Running,
     machine: &dyn Machine,
     shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
+    // A note that stays only delays the repair after this node's next failure.
+    let _ = store.delete(&format!("{}/{id}", auto_recovery::RESTARTING), Expected::Any).await;
     let answerer = checks::Answerer {
         store: store.clone(),
         bookies: bookies(&store, &settings.bookie)?,
         id: id.clone(),
         settings: diagnosis::shared_settings(settings.broker.runtime()),
+        recovery_stats: recovery_stats.clone(),
         disks: disks.clone(),
         etcd: etcd.clone(),
     };
@@ -249,10 +254,10 @@ async fn serve_broker(
         admission::finish(&*store, &id).await;
     }
     let ((repairer, locks), narrow_ledgers) =
-        (repair_tools(&store, &settings.bookie, &id)?, Arc::<AtomicU64>::default());
+        (repair_tools(&store, &settings.bookie, &id, recovery_stats)?, Arc::<AtomicU64>::default());
     let widener = Widener {
         catalog: catalog(&store),
-        repairer,
+        repairer: repairer.another(),
         locks,
         narrow_ledgers: narrow_ledgers.clone(),
         removal_lock: removal::LOCK,
@@ -261,8 +266,8 @@ async fn serve_broker(
     let widening = runtime::spawn(TaskKind::Critical("adding replicas"), widener.run(first_pass));
     // The pass goes on in the background.
     let _ = tokio::time::timeout(FIRST_PASS_WAIT, has_passed).await;
-    let (repairer, own) = (repair_tools(&store, &settings.bookie, &id)?.0, storage.clone());
-    let filling = auto_recovery::fill_gaps(repairer, id.clone(), move || own.ledgers());
+    let (own, gaps) = (storage.clone(), Arc::<GapProgress>::default());
+    let filling = auto_recovery::fill_gaps(repairer, id.clone(), move || own.ledgers(), gaps.clone());
     let filling = runtime::spawn(TaskKind::Critical("copying missed entries"), filling);
     let watching = watchdog::watch_disks(storage.clone(), settings.broker.keys.bookkeeper_timeout_seconds.0);
     let watching = runtime::spawn(TaskKind::Critical("disk watchdog"), watching);
@@ -276,6 +281,8 @@ async fn serve_broker(
     let samples = move || {
         let mut all = of_storage();
         all.push(Sample::gauge("hulse_ledgers_awaiting_replicas", narrow_ledgers.load(Ordering::Relaxed)));
+        all.push(Sample::gauge("hulse_missing_replica_bytes", gaps.missing_bytes.load(Ordering::Relaxed)));
+        all.push(Sample::gauge("hulse_node_caught_up", gaps.has_caught_up.load(Ordering::Relaxed).into()));
         all
     };
     let node = broker::InNode {
@@ -284,6 +291,7 @@ async fn serve_broker(
         etcd,
         bookie: LocalBookie { id, access },
         narrowing: settings.narrowing,
+        announces_restarts: !settings.has_own_recovery_delay,
         samples: Arc::new(samples),
     };
     let result =
@@ -307,8 +315,9 @@ fn repair_tools(
     store: &Arc<dyn MetadataStore>,
     keys: &BookieKeys,
     id: &BookieId,
+    stats: Arc<Stats>,
 ) -> Result<(Repairer, Locks), AnyError> {
     let (config, root) = (recovery_daemon::settings(keys, id, &id.0).worker, LedgersRoot::default());
     let locks = Locks::new(UnderReplication::new(store.clone(), &root), config.holder.clone(), random::value());
-    Ok((Repairer::new(catalog(store), Arc::new(bookies(store, keys)?), &config, Arc::default()), locks))
+    Ok((Repairer::new(catalog(store), Arc::new(bookies(store, keys)?), &config, stats), locks))
 }

@@ -437,6 +437,17 @@ groups:
         labels: { severity: critical }
         annotations: *store-time
 
+      # The gauge returns to 0 whenever the node has copied what it last found missing.
+      - alert: HulseReplicaLagging
+        expr: max by (cluster, instance) (avg_over_time(hulse_missing_replica_bytes[5m])) > 1048576
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The node {{ $labels.instance }} lacks {{ $value | humanize1024 }}B of confirmed messages.
+          description: >-
+            These messages have one replica fewer until the node has copied them. `hulse node status` shows the time
+            left. If the amount does not fall, give the node a faster disk or network, or set `maxReplicaLagBytes`.
+
       # The metric counts the ledgers that the auditor has marked, not those that still wait for their copies.
       - alert: HulseLedgersUnderReplicated
         expr: sum by (cluster) (increase(auditor_NUM_UNDER_REPLICATED_LEDGERS[1h])) > 0

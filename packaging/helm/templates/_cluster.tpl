@@ -96,6 +96,13 @@ spec:
 {{- if not (hasKey $values "affinity") }}
 affinity:
   podAntiAffinity:
+    {{- if and .root.Values.separateHosts $values.storage }}
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - topologyKey: kubernetes.io/hostname
+        labelSelector:
+          matchLabels:
+            {{- include "hulse.selector" . | nindent 12 }}
+    {{- else }}
     preferredDuringSchedulingIgnoredDuringExecution:
       - weight: 100
         podAffinityTerm:
@@ -103,6 +110,7 @@ affinity:
           labelSelector:
             matchLabels:
               {{- include "hulse.selector" . | nindent 14 }}
+    {{- end }}
 {{- end }}
 {{- end -}}
 

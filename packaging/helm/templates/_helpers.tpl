@@ -78,7 +78,8 @@ The kubelet has no client certificate, and a status file that an operator remove
 {{- if or (and (eq $port "https") $needsCertificate) (and .isLiveness .config.statusFilePath) -}}
 tcpSocket: { port: {{ $port }} }
 {{- else -}}
-httpGet: { path: /status.html, port: {{ $port }}, scheme: {{ upper $port }} }
+{{- /* A rollout must not stop the next node while this one lacks replicas. */ -}}
+httpGet: { path: {{ if .isNode }}"/status.html?replicas=complete"{{ else }}/status.html{{ end }}, port: {{ $port }}, scheme: {{ upper $port }} }
 {{- end -}}
 {{- end -}}
 

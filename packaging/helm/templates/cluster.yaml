@@ -59,7 +59,7 @@
 {{- range $component, $config := dict $server $broker "proxy" $proxy }}
 {{- if or $hasProxy (eq $component $server) }}
 {{- $ports := eq $component $server | ternary $brokerPorts $proxyPorts }}
-{{- $probes := include "hulse.webProbes" (dict "config" $config "ports" $ports) }}
+{{- $probes := include "hulse.webProbes" (dict "config" $config "ports" $ports "isNode" (eq $component "node")) }}
 ---
 {{ include "hulse.component" (dict "root" $ "initialize" $initialize "component" $component "config" $config "ports" $ports "probes" $probes) }}
 {{- end }}

@@ -10,6 +10,7 @@ from containers import PACKAGING, render_chart, tool
 from functions_support import PYTHON, Functions
 from hulse import until
 from kafka_support import kafka, produce, result
+from nodes import running_nodes
 from test_authentication import CLASSES, SECRET, token
 
 pytestmark = pytest.mark.long
@@ -225,6 +226,10 @@ CASES = {
         (lasting("metadata_store", 29), WARNING),
         (lasting("metadata_store", 31), QUIET),
     ],
+    "HulseReplicaLagging": [
+        ([series("hulse_missing_replica_bytes", 2 << 20)], WARNING),
+        ([series("hulse_missing_replica_bytes", 0)], QUIET),
+    ],
     "HulseLedgersUnderReplicated": [
         ([series("auditor_NUM_UNDER_REPLICATED_LEDGERS", growing(1))], BOTH),
         ([series("auditor_NUM_UNDER_REPLICATED_LEDGERS", "0x400 7x20")], WARNING),
@@ -340,6 +345,12 @@ def standalone_page(kafka, tmp_path):
 
 
 @pytest.fixture
+def node_page(tmp_path):
+    with running_nodes(tmp_path) as nodes:
+        return nodes.start(1)[0].get("/metrics/", raw=True)
+
+
+@pytest.fixture
 def cluster_pages(start_cluster, tmp_path):
     """The metrics of a broker with authentication, and of a bookie with auto-recovery."""
     running = start_cluster(autoRecoveryDaemonEnabled="true")
@@ -362,9 +373,11 @@ def selectors(query):
     return [word for word in words if word not in ("and", "or", "bool", "sum", "max", "avg", "count")], labels
 
 
-def test_real_servers_have_what_the_rules_and_the_dashboard_ask_for(tmp_path, rules, standalone_page, cluster_pages):
+def test_real_servers_have_what_the_rules_and_the_dashboard_ask_for(
+    tmp_path, rules, standalone_page, node_page, cluster_pages
+):
     inputs = {}
-    for instance, page in (cluster_pages | {"standalone": standalone_page}).items():
+    for instance, page in (cluster_pages | {"standalone": standalone_page, "node": node_page}).items():
         for name, labels in re.findall(r"^(\w+)(?:\{(.*)\})? \S+$", page + "up 1\n", re.M):
             # What the scrape configuration adds.
             added = f'job="hulse",instance="{instance}"' + (',cluster="test"' if instance == "bookie" else "")

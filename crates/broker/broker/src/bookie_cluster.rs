@@ -84,6 +84,11 @@ impl BookieCluster {
         }
     }
 
+    /// Returns the number of bookies in the cluster, counting those that are down.
+    pub fn size(&self) -> usize {
+        self.storage.ledgers.cluster_size()
+    }
+
     /// Returns the number of bookies that a new ledger needs, unless a policy says otherwise.
     pub fn default_ensemble_size(&self) -> usize {
         self.storage.ledgers.quorums().ensemble()

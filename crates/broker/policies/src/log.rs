@@ -65,6 +65,8 @@ pub struct LogRules {
     pub min_compaction_lag_ms: u64,
     pub max_compaction_lag_ms: u64,
     pub min_dirty_ratio: f64,
+    /// `min.insync.replicas`, the least ack quorum.
+    pub min_replicas: usize,
 }
 
 impl LogRules {
@@ -82,6 +84,7 @@ impl LogRules {
             min_compaction_lag_ms: parsed(configs, "min.compaction.lag.ms").unwrap_or(0),
             max_compaction_lag_ms: parsed(configs, "max.compaction.lag.ms").unwrap_or(u64::MAX),
             min_dirty_ratio: parsed(configs, "min.cleanable.dirty.ratio").unwrap_or(0.5),
+            min_replicas: parsed(configs, "min.insync.replicas").unwrap_or(1),
             source,
         }
     }

@@ -50,6 +50,10 @@ pub(crate) fn peak_add_bytes(buffer_bytes: usize, max_message_bytes: usize) -> u
         + network::max_overdraft_bytes(buffer_bytes, max_message_bytes)
 }
 
+pub(crate) fn max_lag_bytes(keys: &Keys) -> Option<usize> {
+    keys.max_replica_lag_bytes.0.map(|bytes| bytes as usize)
+}
+
 /// Joins the BookKeeper cluster through its metadata. No bookie is contacted yet.
 pub(super) async fn connect(
     stores: &Stores,
@@ -70,7 +74,8 @@ pub(super) async fn connect(
         add_timeout: timeout,
         read_timeout: timeout,
         slow_after: Some(Duration::from_millis(keys.slow_bookie_threshold_ms.into())).filter(|after| !after.is_zero()),
-        max_add_bytes: peak_add_bytes(budget.publish_buffer, serving.max_message_size.0 as usize),
+        max_add_bytes: peak_add_bytes(budget.publish_buffer, serving.max_message_size.0 as usize)
+            + max_lag_bytes(keys).unwrap_or(0),
         max_read_bytes: budget.reads,
         tls,
         max_frame_bytes: serving.max_message_size.0 as usize + HEADERS_BYTES,
@@ -142,6 +147,7 @@ fn directory(keys: &Keys, own_host: &str, node: Option<&InNode>) -> DirectoryCon
         own_host: Some(own_host.to_owned()),
         weighs_disks: keys.weighs_disks,
         local: node.map(|node| node.bookie.clone()),
+        max_lag_bytes: max_lag_bytes(keys),
         groups: keys.groups.0.iter().cloned().collect(),
         secondary_groups: keys.secondary_groups.0.iter().cloned().collect(),
     }

@@ -54,7 +54,7 @@ pub(super) async fn abandon(
             return Err(AbandonError::Running(node.clone()).into());
         }
     }
-    let (repairer, mut locks) = super::repair_tools(store, keys, &lost[0])?;
+    let (repairer, mut locks) = super::repair_tools(store, keys, &lost[0], Arc::default())?;
     let mut repairer = repairer.without(lost.to_vec());
     let held = print_plan(&catalog, &repairer, lost, &survivors(&catalog, lost).await?).await?;
     if !is_confirmed {

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auto_recovery::Catalog;
 use auto_recovery::fragments::Presence;
+use auto_recovery::{Catalog, Stats};
 use bookkeeper_proto::BookieId;
 use futures_util::future::join_all;
 use ledger::directory::RemoteBookies;
@@ -91,6 +91,9 @@ pub(super) struct Report {
     pub(super) disk_seconds_left: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) etcd: Option<Outlook>,
+    /// How fast the node copies replicas. `None` if it does not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) copied_bytes_per_second: Option<u64>,
     /// The settings that must be the same on all nodes.
     pub(super) settings: BTreeMap<String, String>,
     pub(super) failures: Vec<(Target, Failure)>,
@@ -102,6 +105,7 @@ pub(super) struct Answerer {
     pub(super) bookies: RemoteBookies,
     pub(super) id: BookieId,
     pub(super) settings: BTreeMap<String, String>,
+    pub(super) recovery_stats: Arc<Stats>,
     pub(super) disks: Arc<DiskForecast>,
     pub(super) etcd: Arc<EtcdForecast>,
 }
@@ -214,6 +218,8 @@ impl Answerer {
             disk_used_percent: disk.ok().flatten(),
             disk_seconds_left: self.disks.time_left().map(|left| left.as_secs()),
             etcd: self.etcd.outlook(),
+            copied_bytes_per_second: Some(self.recovery_stats.worker.write_rate.bytes_per_second())
+                .filter(|rate| *rate > 0),
             settings: self.settings.clone(),
             failures: targets
                 .into_iter()
@@ -272,7 +278,7 @@ mod tests {
     #[test]
     fn golden_report() {
         let golden = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"settings":{"k":"v"},"failures":[[{"node":"a","address":"a:1","expects":{"greeting":9}},"unresolved"],[{"node":"b","address":"b:1","expects":"bookie"},{"stranger":"10.0.0.1:1"}],[{"node":"b","address":"b:2","expects":"nothing"},{"unconnected":["10.0.0.1:2","timed out"]}]]}"#;
-        let with_forecasts = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"diskSecondsLeft":9,"etcd":{"usedBytes":1,"quotaBytes":2,"secondsLeft":3,"historyKept":"why"},"settings":{},"failures":[]}"#;
+        let with_forecasts = r#"{"release":"1.0.0","clockMs":5,"diskUsedPercent":7,"diskSecondsLeft":9,"etcd":{"usedBytes":1,"quotaBytes":2,"secondsLeft":3,"historyKept":"why"},"copiedBytesPerSecond":4,"settings":{},"failures":[]}"#;
         for golden in [golden, with_forecasts] {
             assert_eq!(serde_json::to_string(&serde_json::from_str::<Report>(golden).unwrap()).unwrap(), golden);
         }

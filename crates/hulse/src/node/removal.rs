@@ -10,14 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auto_recovery::fragments::Presence;
-use auto_recovery::{Catalog, Decommission, Locks, Repairer, UnderReplication};
+use auto_recovery::{CONCURRENT_COPIES, Catalog, Decommission, Locks, RESTARTING, Repairer, UnderReplication};
 use bookie_server::cluster::{self, Cluster, LayoutMode};
 use bookie_server::continuity::node_path;
 use bookie_server::health::Health;
 use bookkeeper_proto::BookieId;
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hulse_config::Bookie as BookieKeys;
+use ledger::directory::RETURNS;
 use metadata::{CreateMode, Expected, MetadataError, MetadataStore};
 use runtime::clock;
 use thiserror::Error;
@@ -95,8 +96,8 @@ pub(super) async fn remove(
     let cluster = cluster::join(&**store, &catalog.root, LayoutMode::NotMaintained).await?;
     hold(&**store, LOCK).await?;
     check(&catalog, id, accepts_fewer).await?;
-    let (repairer, mut locks) = super::repair_tools(store, keys, id)?;
-    let mut repairer = repairer.without(vec![id.clone()]);
+    let (repairer, mut locks) = super::repair_tools(store, keys, id, Arc::default())?;
+    let repairer = repairer.without(vec![id.clone()]);
     // The second round finds what a broker with an old list of bookies has placed there during the first.
     for (request, step, awaited) in [("drain", "draining", Presence::ReadOnly), ("stop", "stopping", Presence::Gone)] {
         cli_tools::print_error(&format!("{step} {id}"));
@@ -108,7 +109,7 @@ pub(super) async fn remove(
             }
             sleep(POLL_INTERVAL).await;
         }
-        move_ledgers(&catalog, id, &mut repairer, &mut locks).await?;
+        move_ledgers(&catalog, id, &repairer, &mut locks).await?;
     }
     let nodes = UnderReplication::new(store.clone(), &catalog.root);
     let survey = Decommission { catalog, nodes, bookie: id.clone(), poll_interval: POLL_INTERVAL }.survey().await?;
@@ -124,7 +125,12 @@ pub(super) async fn remove(
 pub(super) async fn forget(store: &dyn MetadataStore, cluster: &Cluster, id: &BookieId) -> Result<(), AnyError> {
     // A new node at the same address must not be taken for one whose disk went back in time.
     let of_bookie = ["progress", "running", "doubt", "absent-1"].map(|parent| node_path(cluster, parent));
-    let parents = of_bookie.iter().map(String::as_str).chain([broker::NODE_BROKERS, super::admission::NEW_NODES]);
+    let parents = of_bookie.iter().map(String::as_str).chain([
+        broker::NODE_BROKERS,
+        super::admission::NEW_NODES,
+        RESTARTING,
+        RETURNS,
+    ]);
     for path in parents.map(|parent| format!("{parent}/{id}")).chain([cluster.root.cookie(id)]) {
         match store.delete(&path, Expected::Any).await {
             Err(error) if !error.is_not_found() => return Err(error.into()),
@@ -174,20 +180,26 @@ async fn check(catalog: &Catalog, id: &BookieId, accepts_fewer: bool) -> Result<
 async fn move_ledgers(
     catalog: &Catalog,
     id: &BookieId,
-    repairer: &mut Repairer,
+    repairer: &Repairer,
     locks: &mut Locks,
 ) -> Result<(), AnyError> {
     let (progress, mut advanced) = (throttled(cli_tools::print_error), clock::now());
+    let locks = &tokio::sync::Mutex::new(locks);
+    let resize = |ledger| async move {
+        // Auto-recovery keeps the lock of a ledger for which it has no spare bookie, and that one is moved without.
+        locks.lock().await.claim(ledger).await?;
+        let resized = repairer.another().resize(ledger).await;
+        locks.lock().await.release(ledger).await?;
+        Ok::<_, AnyError>((ledger, resized))
+    };
     while let Some(ledgers) = catalog.index().await?.remove(id) {
         let (mut done, mut failed) = (0, None);
-        for &ledger in &ledgers {
-            // Auto-recovery keeps the lock of a ledger for which it has no spare bookie, and that one is moved without.
-            locks.claim(ledger).await?;
-            match repairer.resize(ledger).await {
+        let mut moves = stream::iter(ledgers.clone()).map(resize).buffer_unordered(CONCURRENT_COPIES);
+        while let Some((ledger, resized)) = moves.try_next().await? {
+            match resized {
                 Ok(_) => (done, advanced) = (done + 1, clock::now()),
                 Err(error) => failed = Some((ledger.0, Box::new(error))),
             }
-            locks.release(ledger).await?;
             progress("moving ledgers", done, ledgers.len());
         }
         match failed {

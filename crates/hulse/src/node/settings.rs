@@ -31,6 +31,8 @@ pub(super) struct Settings {
     /// Whether the configuration store and BookKeeper's store are the metadata store.
     pub(super) has_one_store: bool,
     pub(super) has_authentication: bool,
+    pub(super) has_own_recovery_delay: bool,
+    pub(super) has_own_garbage_interval: bool,
     pub(super) narrowing: Narrowing,
     /// The limit of the whole process. The bookie has at most a quarter of it, and `budget` divides the other three.
     pub(super) memory: ByteSize,
@@ -80,6 +82,8 @@ impl Settings {
             folder,
             has_one_store,
             has_authentication: hulse_config::AuthenticationKeys::parse(values)?.is_enabled,
+            has_own_recovery_delay: values.is_chosen("lostBookieRecoveryDelay"),
+            has_own_garbage_interval: values.is_chosen("gcWaitTime"),
             narrowing: if has_ack_quorum { Narrowing::ToAckQuorum } else { Narrowing::ToOnlyBookie },
             memory,
             bookie_memory: ByteSize(args.limit.storage_size(machine).0 / 4),

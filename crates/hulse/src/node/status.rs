@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use auto_recovery::fragments::Presence;
-use auto_recovery::{Catalog, GapSearch, UnderReplication};
+use auto_recovery::{Catalog, GapSearch, Gaps, UnderReplication};
 use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState};
 use futures_util::TryStreamExt as _;
 use ledger::directory::RemoteBookies;
@@ -13,6 +13,7 @@ use runtime::clock;
 
 use super::checks::{self, Expects, Member, Target};
 use super::diagnosis::{self, Finding, Reports};
+use crate::capacity::roughly;
 use crate::process::AnyError;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,9 +29,11 @@ struct Status {
     nodes: BTreeMap<BookieId, (Presence, usize)>,
     ledgers: usize,
     lacking: usize,
+    /// The size of the missing replicas.
     lacking_bytes: u64,
     /// Open ledgers that survive the loss of a node, and gain their last replicas when they are closed.
     deferred: usize,
+    deferred_bytes: u64,
     /// The running nodes that have not listed their entries.
     unchecked: BTreeSet<BookieId>,
 }
@@ -40,16 +43,21 @@ pub(super) async fn print(catalog: &Catalog, bookies: &RemoteBookies) -> Result<
 }
 
 pub(super) async fn wait(catalog: &Catalog, bookies: &RemoteBookies) -> Result<(), AnyError> {
-    let (mut shown, mut shown_at) = (String::new(), None);
+    let (mut shown, mut shown_at, mut most) = (String::new(), None, (0, clock::now()));
     loop {
         let began = clock::now();
         let status = Status::read(catalog, bookies).await?;
         if status.lacking == 0 {
             return status.print(catalog).await;
         }
+        most = most.max((status.lacking_bytes, began));
         if shown != status.summary() {
             (shown, shown_at) = (status.summary(), Some(began));
             cli_tools::print_error(&shown);
+            if let Some(line) = status.progress((most.0 - status.lacking_bytes) as f64 / (began - most.1).as_secs_f64())
+            {
+                cli_tools::print_error(&line);
+            }
         } else if shown_at.take_if(|at| began - *at > STALLED).is_some() {
             print_findings(status.diagnose(catalog, &Member::all(catalog).await?).await?.1, cli_tools::print_error);
         }
@@ -68,19 +76,27 @@ impl Status {
         // A separate bookie does not fill its gaps, so `--wait` must not wait for that.
         let mut nodes = Vec::from_iter(catalog.store.children(broker::NODE_BROKERS).await?.into_iter().map(BookieId));
         nodes.retain(|node| registered.presence(node) != Presence::Gone);
-        let (nodes, search) = (&nodes, &GapSearch::new(bookies));
+        let (nodes, search, registered) = (&nodes, &GapSearch::new(bookies), &registered);
         let look = |(ledger, metadata): (LedgerId, LedgerMetadata)| async move {
-            let (mut has_gaps, mut unchecked) = (false, Vec::new());
+            let (mut gaps, mut unchecked) = (Gaps::new(), Vec::new());
             for node in nodes {
                 match search.gaps(ledger, &metadata, node).await {
-                    Some(gaps) => has_gaps |= !gaps.is_empty(),
+                    Some(found) => gaps.extend(found),
                     None => unchecked.push(node.clone()),
                 }
             }
-            Ok((ledger, metadata, has_gaps, unchecked))
+            let mut named = metadata.segments.iter().flat_map(|segment| &segment.bookies);
+            let lacks_a_bookie = named.any(|bookie| registered.presence(bookie) == Presence::Gone)
+                || ledger::wanted_replicas(&metadata) > metadata.write_quorum as usize;
+            let bytes = match lacks_a_bookie {
+                false if gaps.is_empty() => 0,
+                false => search.bytes(ledger, &metadata, Some(&gaps)).await,
+                true => search.bytes(ledger, &metadata, None).await,
+            };
+            Ok((ledger, metadata, !gaps.is_empty(), bytes, unchecked))
         };
         let mut ledgers = pin!(catalog.all().await?.map_ok(look).try_buffer_unordered(CONCURRENT_LEDGERS));
-        while let Some((ledger, metadata, has_gaps, unchecked)) = ledgers.try_next().await? {
+        while let Some((ledger, metadata, has_gaps, bytes, unchecked)) = ledgers.try_next().await? {
             status.unchecked.extend(unchecked);
             let mut lacks = has_gaps || marked.contains_key(&ledger);
             for bookie in BTreeSet::from_iter(metadata.segments.iter().flat_map(|segment| &segment.bookies)) {
@@ -91,12 +107,14 @@ impl Status {
             status.ledgers += 1;
             match metadata.state {
                 _ if !lacks && !is_narrow => {}
-                LedgerState::Closed { length, .. } => {
-                    status.lacking += 1;
-                    status.lacking_bytes += length;
+                LedgerState::Open | LedgerState::InRecovery if !lacks && metadata.write_quorum > 1 => {
+                    status.deferred += 1;
+                    status.deferred_bytes += bytes;
                 }
-                _ if lacks || metadata.write_quorum == 1 => status.lacking += 1,
-                LedgerState::Open | LedgerState::InRecovery => status.deferred += 1,
+                LedgerState::Closed { .. } | LedgerState::Open | LedgerState::InRecovery => {
+                    status.lacking += 1;
+                    status.lacking_bytes += bytes;
+                }
             }
         }
         Ok(status)
@@ -107,6 +125,13 @@ impl Status {
         let up = self.nodes.values().filter(|(presence, _)| *presence != Presence::Gone).count();
         let (nodes, size) = (self.nodes.len(), self.lacking_bytes.div_ceil(1 << 20));
         format!("{up} of {nodes} nodes are up; {lacking} of {ledgers} ledgers lack replicas ({size} MB)")
+    }
+
+    /// Says how long the copying will take at this rate, if there is any.
+    fn progress(&self, bytes_per_second: f64) -> Option<String> {
+        let left = Duration::try_from_secs_f64(self.lacking_bytes as f64 / bytes_per_second).ok();
+        let (left, rate) = (left.filter(|left| !left.is_zero())?, bytes_per_second / f64::from(1 << 20));
+        Some(format!("copying {rate:.1} MB/s; about {} left", roughly(left)))
     }
 
     async fn diagnose(&self, catalog: &Catalog, members: &[Member]) -> Result<(Reports, Vec<Finding>), AnyError> {
@@ -149,6 +174,11 @@ impl Status {
             cli_tools::print_line(&cli_tools::escape_value(&row));
         }
         cli_tools::print_line(&self.summary());
+        if let Some(line) =
+            self.progress(reports.values().filter_map(|it| it.copied_bytes_per_second).sum::<u64>() as f64)
+        {
+            cli_tools::print_line(&line);
+        }
         for node in &self.unchecked {
             cli_tools::print_line(&format!(
                 "{node} does not list its entries from here, so those that it lacks are not counted"
@@ -156,7 +186,8 @@ impl Status {
         }
         if let count @ 1.. = self.deferred {
             cli_tools::print_line(&format!(
-                "{count} open ledgers have at least two replicas, and gain the rest when they are closed"
+                "{count} open ledgers have at least two replicas, and gain the rest when they are closed ({} MB)",
+                self.deferred_bytes.div_ceil(1 << 20)
             ));
         }
         if reports.len() > 1 && reports.values().all(|report| report.failures.is_empty()) {

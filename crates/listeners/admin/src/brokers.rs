@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use authorization::{BrokerOperation as Do, Permission};
-use axum::extract::{Path, State};
+use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
 use broker::api::{ClusterData, LeaderBroker, WebAddress};
@@ -206,7 +206,15 @@ async fn drain(State(admin): State<Admin>, Path((_, broker)): Path<(String, Stri
     reply::json(json!({ "bundlesLeft": admin.broker.bundle_moves().drain().await? }))
 }
 
-async fn status(State(admin): State<Admin>) -> Answer {
+/// With the query `replicas=complete`, a node is not OK until it has copied what it had missed before its start.
+async fn status(State(admin): State<Admin>, RawQuery(query): RawQuery) -> Answer {
+    let is_behind = |sample: &telemetry::Sample| sample.name == "hulse_node_caught_up" && sample.value == 0.0;
+    if query.is_some_and(|query| query == "replicas=complete") && admin.samples().iter().any(is_behind) {
+        return Err(Refusal::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "this node is copying the entries that it has missed",
+        ));
+    }
     if admin.settings().status_file.as_ref().is_some_and(|file| !file.exists()) {
         return Err(Refusal::not_found("the status file does not exist"));
     }

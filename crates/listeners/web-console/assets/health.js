@@ -38,6 +38,7 @@ const SUMMARIES = {
   HulseDiskFullSoon: (minusSeconds) => `A disk will be full in ${duration(-minusSeconds)} at the present rate`,
   HulseMetadataStoreFilling: (used) => `etcd has used ${count(used)} % of its quota`,
   HulseMetadataStoreFullSoon: (minusSeconds) => `etcd will be full in ${duration(-minusSeconds)} at the present rate`,
+  HulseReplicaLagging: (size) => `Lacks ${bytes(size)} of confirmed messages`,
   HulseLedgersUnderReplicated: (ledgers) => `${plural(ledgers, "ledger")} with too few copies`,
   HulseReplicationDelayed: (seconds) => `The remote cluster is ${duration(seconds)} behind`,
   HulseReplicationDisconnected: () => "Cannot send to the remote cluster",

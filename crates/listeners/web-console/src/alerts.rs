@@ -132,6 +132,7 @@ impl Report {
             self.unanswered.extend(now.error.clone().map(|error| (format!("Bookie {id}"), error)));
             alerts.judge(&rules::DISK, now.disk_usage_percent.unwrap_or(0.0), &labels);
             alerts.judge_time_left(&rules::DISK_TIME, now.disk_seconds_left, &labels);
+            alerts.judge(&rules::REPLICA_LAG, now.missing_replica_bytes.unwrap_or(0.0), &labels);
             let Some((age, before)) = earlier.and_then(|(age, all)| Some((age, all.get(id)?))) else { continue };
             for (rule, p99_ms, requests) in [
                 (rules::JOURNAL_SYNC, now.journal_sync_p99_ms, now.adds.zip(before.adds)),
@@ -182,6 +183,7 @@ mod tests {
             &["BookieNotWritable warning b", "ServerDown critical c", "TooFewWritableBookies critical"],
         );
         check(&two, Figures { disk_usage_percent: Some(76.0), ..idle() }, &["BookieDiskFilling warning a"]);
+        check(&two, Figures { missing_replica_bytes: Some(2e6), ..idle() }, &["ReplicaLagging warning a"]);
         let lasting = |days: f64| Figures { disk_seconds_left: Some(days * 86_400.0), ..idle() };
         check(&two, lasting(8.0), &[]);
         check(&two, lasting(6.0), &["DiskFullSoon warning a"]);

@@ -36,6 +36,8 @@ pub(crate) struct Figures {
     /// `None` if no disk is known to grow.
     pub(crate) disk_seconds_left: Option<f64>,
     pub(crate) journal_sync_p99_ms: Option<f64>,
+    /// The size of the entries that a node's bookie has missed.
+    pub(crate) missing_replica_bytes: Option<f64>,
     /// Why the bookie's metrics cannot be read.
     pub(crate) error: Option<String>,
     #[serde(skip)]
@@ -74,7 +76,9 @@ async fn figures(State(admin): State<Admin>, Extension(caller): Extension<Caller
 pub(crate) fn own_page(console: &Console) -> Option<(&str, String)> {
     let ((id, samples), mut page) = (console.own_bookie.get()?, Page::default());
     let mut samples = samples();
-    samples.retain(|sample| ["bookie_", "hulse_disk_"].iter().any(|start| sample.name.starts_with(start)));
+    samples.retain(|sample| {
+        ["bookie_", "hulse_disk_", "hulse_missing_"].iter().any(|start| sample.name.starts_with(start))
+    });
     page.samples(&samples);
     Some((id, page.text().to_owned()))
 }
@@ -114,8 +118,10 @@ pub(crate) async fn figures_of_running(
     let (figures, of_nodes) = tokio::join!(join_all(asking), pages_of_nodes(Console::of(admin), caller));
     let mut figures = BTreeMap::from_iter(figures);
     for (id, page) in of_nodes {
-        if let Some(failed) = figures.get_mut(&id).filter(|figures| figures.error.is_some()) {
-            *failed = Figures::of(&page);
+        match (figures.get_mut(&id), Figures::of(&page)) {
+            (Some(failed @ Figures { error: Some(_), .. }), of_node) => *failed = of_node,
+            (Some(of_port), of_node) => of_port.missing_replica_bytes = of_node.missing_replica_bytes,
+            (None, _) => {}
         }
     }
     Ok(figures)
@@ -180,6 +186,7 @@ impl Figures {
             disk_usage_percent: highest(&|name, _| name.starts_with("bookie_ledger_dir_") && name.ends_with("_usage")),
             disk_seconds_left: highest(&|name, _| name == "hulse_disk_seconds_until_full"),
             journal_sync_p99_ms: p99("bookie_journal_JOURNAL_SYNC"),
+            missing_replica_bytes: highest(&|name, _| name == "hulse_missing_replica_bytes"),
             error: None,
             add_p99_ms: p99("bookkeeper_server_ADD_ENTRY_REQUEST"),
             read_p99_ms: p99("bookkeeper_server_READ_ENTRY_REQUEST"),

@@ -25,7 +25,7 @@ use tracing::{info, warn};
 pub use self::election::{Candidate, ElectionProtocol, ElectionStatus, election_status};
 pub use self::state_machine::{Auditor, AuditorConfig, AuditorEffect, AuditorEvent, Check, Now};
 use crate::bookies::Bookies;
-use crate::catalog::{BookieIndex, Catalog, CatalogError};
+use crate::catalog::{self, BookieIndex, Catalog, CatalogError};
 use crate::nodes::{NodeError, UnderReplication};
 use crate::stats::{Stats, count};
 
@@ -34,6 +34,9 @@ const CONCURRENT_MARKS: usize = 16;
 
 /// Delay before retrying after a metadata store failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Has an empty child for each node that has stopped cleanly and not started again. A node writes it before it leaves.
+pub const RESTARTING: &str = "/hulse/nodes-1/restarting";
 
 /// The driver of the [`Auditor`] state machine, with its dependencies and settings.
 #[derive(Clone)]
@@ -67,7 +70,7 @@ type Job = Pin<Box<dyn Future<Output = JobResult> + Send>>;
 
 /// The result of an auditor job.
 enum JobResult {
-    Indexed { index: BookieIndex, available: BTreeSet<BookieId> },
+    Indexed { index: BookieIndex, available: BTreeSet<BookieId>, restarting: BTreeSet<BookieId> },
     Marked,
     Checked,
     Failed,
@@ -86,6 +89,7 @@ impl AuditorDriver {
         let mut registration_changes = store.watch(&self.catalog.root.available());
         let mut delay_changes = store.watch(&self.nodes.paths().lost_bookie_recovery_delay());
         let mut enabled_changes = store.watch(&self.nodes.paths().disable());
+        let mut stored_delay = self.nodes.versioned_recovery_delay().await?;
         let enabled = self.nodes.is_enabled().await?;
         let mut checked_ago = BTreeMap::new();
         for check in Check::ALL {
@@ -93,15 +97,18 @@ impl AuditorDriver {
                 checked_ago.insert(check, Duration::from_millis(wall_clock_ms().saturating_sub(ms)));
             }
         }
-        let delay = Duration::from_secs(u64::from(seconds));
+        let delay = Duration::from_secs(u64::from(stored_delay.map_or(seconds, |(seconds, _)| seconds)));
         let mut auditor = Auditor::new(began.elapsed(), self.config.clone(), delay, enabled, &checked_ago);
-        let mut event = Some(AuditorEvent::Bookies(self.catalog.registered().await?.all()));
+        let (available, mut restarting) = self.bookies_now().await?;
+        let mut event = Some(AuditorEvent::Bookies(available));
         let mut index = BookieIndex::new();
         let mut job: Option<Job> = None;
         let mut wake_at: Option<Now> = None;
         loop {
             let mut out = Vec::new();
             if let Some(event) = event.take() {
+                // A delay that somebody has set holds for all bookies.
+                auditor.expect_back(if stored_delay == Some((0, 0)) { restarting.clone() } else { BTreeSet::new() });
                 auditor.on_event(began.elapsed(), event, &mut out);
             }
             let delayed = auditor.delayed() as u64;
@@ -135,8 +142,8 @@ impl AuditorDriver {
                 done = finished => {
                     job = None;
                     Some(match done {
-                        JobResult::Indexed { index: new, available } => {
-                            index = new;
+                        JobResult::Indexed { index: new, available, restarting: stopped } => {
+                            (index, restarting) = (new, stopped);
                             AuditorEvent::Indexed { named: index.keys().cloned().collect(), available }
                         }
                         JobResult::Marked => AuditorEvent::Marked,
@@ -149,14 +156,21 @@ impl AuditorDriver {
                         return Ok(());
                     }
                     while registration_changes.try_next().is_some() {}
-                    Some(AuditorEvent::Bookies(self.registered().await))
+                    let (available, stopped) = self.registered().await;
+                    restarting = stopped;
+                    Some(AuditorEvent::Bookies(available))
                 }
                 change = delay_changes.next() => {
                     if change.is_none() {
                         return Ok(());
                     }
-                    match self.nodes.lost_bookie_recovery_delay().await {
-                        Ok(seconds) => seconds.map(|seconds| AuditorEvent::Delay(Duration::from_secs(seconds.into()))),
+                    match self.nodes.versioned_recovery_delay().await {
+                        // An interrupted watch is no request for an audit.
+                        Ok(found) if found == stored_delay => None,
+                        Ok(found) => {
+                            stored_delay = found;
+                            found.map(|(seconds, _)| AuditorEvent::Delay(Duration::from_secs(seconds.into())))
+                        }
                         Err(error) => {
                             warn!(error = %ErrorChain(&error), "the auditor cannot read lostBookieRecoveryDelay; keeping the previous value");
                             None
@@ -177,11 +191,18 @@ impl AuditorDriver {
         }
     }
 
-    /// Reads the registered bookies, retrying until the metadata store answers.
-    async fn registered(&self) -> BTreeSet<BookieId> {
+    /// Reads the registered bookies, and then those that are [`RESTARTING`].
+    async fn bookies_now(&self) -> Result<(BTreeSet<BookieId>, BTreeSet<BookieId>), CatalogError> {
+        let available = self.catalog.registered().await?.all();
+        let restarting = self.catalog.store.children(RESTARTING).await.map_err(catalog::failed("list", RESTARTING))?;
+        Ok((available, restarting.into_iter().map(BookieId).collect()))
+    }
+
+    /// Like [`Self::bookies_now`], retrying until the metadata store answers.
+    async fn registered(&self) -> (BTreeSet<BookieId>, BTreeSet<BookieId>) {
         loop {
-            match self.catalog.registered().await {
-                Ok(registered) => return registered.all(),
+            match self.bookies_now().await {
+                Ok(found) => return found,
                 Err(error) => wait_for_store(&error).await,
             }
         }
@@ -203,8 +224,8 @@ impl AuditorDriver {
         let result = async {
             let index = self.catalog.index().await?;
             // The bookies are read after the index, so that one that has returned meanwhile does not count as missing.
-            let available = self.catalog.registered().await?.all();
-            Ok::<_, CatalogError>(JobResult::Indexed { index, available })
+            let (available, restarting) = self.bookies_now().await?;
+            Ok::<_, CatalogError>(JobResult::Indexed { index, available, restarting })
         };
         let result = result.await;
         self.stats.auditor.indexing.record(began.elapsed(), result.is_ok());

@@ -92,14 +92,14 @@ impl Comparison {
     }
 
     /// Returns when none of the ledgers, which are in ascending order, is in doubt any more.
-    pub async fn finish(&self, mut ledgers: Vec<LedgerId>, mut repairer: Repairer) {
+    pub async fn finish(&self, mut ledgers: Vec<LedgerId>, repairer: Repairer) {
         // The newest ledgers are the likeliest to be open.
         ledgers.reverse();
         let (mut incomplete, mut backoff) = (self.compare_all(ledgers).await, Backoff::from_millis(1000, 60_000));
         while !incomplete.is_empty() {
             backoff.wait().await;
             for (ledger, confirmed) in std::mem::take(&mut incomplete) {
-                let filled = self.fill(ledger, confirmed, &mut repairer).await;
+                let filled = self.fill(ledger, confirmed, &repairer).await;
                 match filled.inspect_err(|error| debug!(%ledger, error = %ErrorChain(error), "cannot copy entries yet"))
                 {
                     Ok(true) => (self.doubt_up_to)(ledger, EntryId::NONE),
@@ -259,7 +259,7 @@ impl Comparison {
     }
 
     /// Returns whether the entries up to `confirmed` are here, or no recovery will ask for them any more.
-    async fn fill(&self, ledger: LedgerId, confirmed: EntryId, repairer: &mut Repairer) -> Result<bool, RepairError> {
+    async fn fill(&self, ledger: LedgerId, confirmed: EntryId, repairer: &Repairer) -> Result<bool, RepairError> {
         let Some(mut metadata) = self.metadata(ledger).await? else { return Ok(true) };
         let is_closed = matches!(metadata.state, LedgerState::Closed { .. });
         let settings = UnderReplication::new(self.catalog.store.clone(), &self.catalog.root);

@@ -4,13 +4,16 @@
 //! changes no metadata and acknowledges nothing to a writer, so it needs no lock, and the ledger may be open.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bookkeeper_proto::wire::Availability;
-use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerMetadata, LedgerState};
+use bookkeeper_proto::{BookieId, EntryHeader, EntryId, LedgerId, LedgerMetadata, LedgerState};
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use ledger::ErrorChain;
+use ledger::directory::RETURNS;
 use parking_lot::Mutex;
 use runtime::Backoff;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,10 +22,25 @@ use tracing::{debug, info};
 use crate::bookies::Bookies;
 use crate::catalog::{BATCHED_READS, CONCURRENT_READS, VersionedMetadata};
 use crate::fragments::{Fragment, all_fragments, bookie_at, entries_at};
-use crate::{CatalogError, RepairError, Repairer, UnderReplication};
+use crate::inspect::ENTRY_BYTES;
+use crate::{CONCURRENT_COPIES, Catalog, CatalogError, RepairError, Repairer, UnderReplication};
 
 /// An entry that a bookie lacks for less than this is taken to be on its way there.
 const IN_FLIGHT: Duration = Duration::from_millis(200);
+
+/// The interval between searches grows from the first of these to the second. It begins anew when the bookie returns,
+/// which its registration or a broker tells.
+const FIRST_INTERVAL: Duration = Duration::from_secs(1);
+const USUAL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The usual searches list all ledgers only this often. In between, they look at the stored ledgers and the known ones.
+const LISTING_INTERVAL: Duration = Duration::from_secs(900);
+
+/// While entries are being copied, [`GapProgress::missing_bytes`] is brought up to date this often.
+const MEASURING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// After this long, the writers of open ledgers use a bookie again that has started.
+const WRITERS_RETURN: Duration = Duration::from_secs(12);
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -42,6 +60,23 @@ const BOOKIES_PER_SEARCH: usize = 3;
 /// The missing entries of each fragment that has some.
 pub type Gaps = Vec<(Fragment, Availability)>;
 
+/// What [`fill_gaps`] tells about its bookie.
+#[derive(Debug, Default)]
+pub struct GapProgress {
+    /// The size of the entries that the bookie lacks.
+    pub missing_bytes: AtomicU64,
+    /// Whether the bookie has copied what it had missed before its start, as far as that is possible.
+    pub has_caught_up: AtomicBool,
+}
+
+/// A ledger with gaps.
+struct Due {
+    ledger: LedgerId,
+    metadata: LedgerMetadata,
+    gaps: Gaps,
+    bytes: u64,
+}
+
 /// One search through many ledgers.
 pub struct GapSearch<'a> {
     bookies: &'a dyn Bookies,
@@ -59,6 +94,10 @@ struct Searched {
     waited: Duration,
     /// The closed ledgers that need not be looked at again.
     complete: Vec<LedgerId>,
+    /// The other ledgers.
+    unfinished: Vec<LedgerId>,
+    /// Whether the next search does without a listing of all ledgers.
+    skips_listing: bool,
     /// The open ledgers that did not name the bookie.
     foreign: Vec<LedgerId>,
 }
@@ -87,6 +126,30 @@ impl<'a> GapSearch<'a> {
         Some(gaps(metadata, bookie, &self.list(bookie, ledger).await?, &others))
     }
 
+    /// Returns the size of these gaps by the ledger's average entry, or that of the whole ledger for `None`.
+    pub async fn bytes(&self, ledger: LedgerId, metadata: &LedgerMetadata, gaps: Option<&Gaps>) -> u64 {
+        let Some((last_entry, length)) = self.end(ledger, metadata).await else { return 0 };
+        let Some(gaps) = gaps else { return length };
+        let missing: f64 = gaps.iter().map(|(_, missing)| missing.count() as f64).sum();
+        (length as f64 * missing / (last_entry.0 + 1).max(1) as f64).ceil() as u64
+    }
+
+    /// Returns the last entry of a ledger and its length in bytes. `None` if it is open and no bookie shows an entry.
+    async fn end(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Option<(EntryId, u64)> {
+        if let LedgerState::Closed { last_entry, length } = metadata.state {
+            return Some((last_entry, length));
+        }
+        let mut furthest = None;
+        for bookie in &metadata.last_segment().bookies {
+            let last = self.list(bookie, ledger).await.and_then(|held| last_of(&held));
+            furthest = furthest.max(last.map(|last| (last, bookie)));
+        }
+        let (last, bookie) = furthest?;
+        let access = self.bookies.reach(bookie).await?;
+        let read = timeout(LIST_TIMEOUT, access.read(ledger, last, last, ENTRY_BYTES)).await.ok()?.ok()?;
+        Some((last, EntryHeader::decode(read.first()?).ok()?.length))
+    }
+
     async fn list(&self, bookie: &BookieId, ledger: LedgerId) -> Option<Availability> {
         if self.silent.lock().contains(bookie) {
             return None;
@@ -97,26 +160,107 @@ impl<'a> GapSearch<'a> {
 }
 
 /// Fills the gaps of one bookie, whose own ledgers `stored` lists in ascending order. Never returns.
-pub async fn fill_gaps(mut repairer: Repairer, bookie: BookieId, stored: impl Fn() -> Vec<LedgerId>) {
-    let (mut backoff, mut searched) = (Backoff::from_millis(1000, 60_000), Searched::default());
+pub async fn fill_gaps(
+    repairer: Repairer,
+    bookie: BookieId,
+    stored: impl Fn() -> Vec<LedgerId>,
+    progress: Arc<GapProgress>,
+) {
+    let Catalog { store, root } = &repairer.catalog;
+    let mut returns = store.watch(&format!("{RETURNS}/{bookie}"));
+    let mut registrations = store.watch(&root.writable_bookie(&bookie));
+    let (mut backoff, mut searched) = (Backoff::new(FIRST_INTERVAL, USUAL_INTERVAL), Searched::default());
+    let (started, mut listed) = (Instant::now(), Instant::now());
     loop {
-        backoff.wait().await;
-        let began = Instant::now();
-        let due = search(&repairer, &bookie, &stored, &mut searched).await.unwrap_or_else(|error| {
-            debug!(error = %ErrorChain(&error), "cannot look for entries that this bookie has missed; retrying");
-            Vec::new()
-        });
-        let waited = std::mem::take(&mut searched.waited);
-        let excess = began.elapsed().saturating_sub(waited + SHORT_SEARCH);
-        let pause = LONGEST_PAUSE.min(excess * PAUSE_FACTOR).saturating_sub(waited);
-        for (ledger, metadata, gaps) in due {
-            match repairer.fill(ledger, &metadata, gaps).await {
-                Ok(entries) => info!(%ledger, entries, "copied the entries that this bookie had missed"),
-                Err(error) => info!(%ledger, error = %ErrorChain(&error), "cannot copy missed entries yet; retrying"),
-            }
+        let interval = backoff.next_delay();
+        sleep(FIRST_INTERVAL).await;
+        // All branches are cancel-safe. An event comes first, because the timer may be due at once.
+        let has_returned = runtime::select! {
+            biased;
+            Some(_) = returns.next() => true,
+            Some(_) = registrations.next() => true,
+            () = sleep(interval.saturating_sub(FIRST_INTERVAL)) => false,
+        };
+        if has_returned {
+            while returns.try_next().or_else(|| registrations.try_next()).is_some() {}
+            backoff.reset();
+            searched.was_whole = false;
         }
+        let began = Instant::now();
+        searched.skips_listing = !has_returned && interval == USUAL_INTERVAL && began - listed < LISTING_INTERVAL;
+        if !searched.skips_listing {
+            listed = began;
+        }
+        let due = measure(&repairer, &bookie, &stored, &mut searched, &progress).await;
+        let (took, waited) = (began.elapsed(), std::mem::take(&mut searched.waited));
+        let pause = LONGEST_PAUSE.min(took.saturating_sub(waited + SHORT_SEARCH) * PAUSE_FACTOR).saturating_sub(waited);
+        let is_caught_up = searched.was_whole || began - started >= WRITERS_RETURN;
+        let mut has_measured_again = false;
+        let measuring = async {
+            loop {
+                sleep(MEASURING_INTERVAL.max(took * PAUSE_FACTOR)).await;
+                searched.skips_listing = searched.count > 0;
+                measure(&repairer, &bookie, &stored, &mut searched, &progress).await;
+                has_measured_again = true;
+            }
+        };
+        // A search only reads, so it may be dropped.
+        let left_bytes = runtime::select! {
+            biased;
+            left_bytes = fill_all(&repairer, due) => left_bytes,
+            () = measuring => continue,
+        };
+        // More may have been missed during a long copy.
+        if has_measured_again {
+            backoff.reset();
+        } else {
+            progress.missing_bytes.store(left_bytes, Ordering::Relaxed);
+        }
+        progress.has_caught_up.fetch_or(is_caught_up, Ordering::Relaxed);
         sleep(pause).await;
     }
+}
+
+/// Searches, and publishes how much is missing.
+async fn measure(
+    repairer: &Repairer,
+    bookie: &BookieId,
+    stored: impl Fn() -> Vec<LedgerId>,
+    searched: &mut Searched,
+    progress: &GapProgress,
+) -> Vec<Due> {
+    match search(repairer, bookie, stored, searched).await {
+        Ok(due) => {
+            progress.missing_bytes.store(due.iter().map(|due| due.bytes).sum(), Ordering::Relaxed);
+            due
+        }
+        Err(error) => {
+            debug!(error = %ErrorChain(&error), "cannot look for entries that this bookie has missed; retrying");
+            Vec::new()
+        }
+    }
+}
+
+/// Returns the bytes that could not be copied.
+async fn fill_all(repairer: &Repairer, due: Vec<Due>) -> u64 {
+    if !due.is_empty() {
+        let bytes: u64 = due.iter().map(|due| due.bytes).sum();
+        info!(ledgers = due.len(), bytes, "this bookie lacks entries that the others have; copying them");
+    }
+    let fill = |Due { ledger, metadata, gaps, bytes }: Due| async move {
+        match repairer.fill(ledger, &metadata, gaps).await {
+            Ok(entries) => {
+                info!(%ledger, entries, "copied the entries that this bookie had missed");
+                0
+            }
+            Err(error) => {
+                info!(%ledger, error = %ErrorChain(&error), "cannot copy missed entries yet; retrying");
+                bytes
+            }
+        }
+    };
+    let left: Vec<u64> = stream::iter(due).map(fill).buffer_unordered(CONCURRENT_COPIES).collect().await;
+    left.into_iter().sum()
 }
 
 async fn search(
@@ -124,7 +268,7 @@ async fn search(
     bookie: &BookieId,
     stored: impl Fn() -> Vec<LedgerId>,
     searched: &mut Searched,
-) -> Result<Vec<(LedgerId, LedgerMetadata, Gaps)>, RepairError> {
+) -> Result<Vec<Due>, RepairError> {
     let (catalog, search, mut due) = (&repairer.catalog, &GapSearch::new(&*repairer.bookies), Vec::new());
     let settings = UnderReplication::new(catalog.store.clone(), &catalog.root);
     let writable = catalog.registered().await?.writable;
@@ -132,8 +276,15 @@ async fn search(
         searched.was_whole = false;
         return Ok(due);
     }
+    let all = match searched.skips_listing {
+        true => Vec::from_iter(BTreeSet::from_iter(
+            [&searched.complete[..], &searched.unfinished[..], &stored()[..]].concat(),
+        )),
+        false => catalog.ledgers().await?,
+    };
     let (mut known, others): (Vec<_>, Vec<_>) =
-        catalog.ledgers().await?.into_iter().partition(|ledger| searched.complete.binary_search(ledger).is_ok());
+        all.into_iter().partition(|ledger| searched.complete.binary_search(ledger).is_ok());
+    let mut unfinished = others.clone();
     let turns = (writable.len() / BOOKIES_PER_SEARCH).max(1);
     if turns > 1 {
         let stored = stored();
@@ -145,8 +296,9 @@ async fn search(
     let (mut foreign, others): (Vec<_>, Vec<_>) = others.into_iter().partition(may_wait);
     let look = |(ledger, found): (LedgerId, Result<Option<VersionedMetadata>, CatalogError>)| async move {
         let Some(found) = found? else { return Ok(None) };
-        let gaps = search.gaps(ledger, &found.metadata, bookie).await;
-        Ok::<_, CatalogError>(gaps.map(|gaps| (ledger, found.metadata, gaps)))
+        let Some(gaps) = search.gaps(ledger, &found.metadata, bookie).await else { return Ok(None) };
+        let bytes = if gaps.is_empty() { 0 } else { search.bytes(ledger, &found.metadata, Some(&gaps)).await };
+        Ok::<_, CatalogError>(Some(Due { ledger, metadata: found.metadata, gaps, bytes }))
     };
     let read = |ledger: LedgerId| async move { (ledger, catalog.find(ledger).await) };
     let interval = BATCH_INTERVAL.min(LONGEST_PAUSE / (others.len() / BATCHED_READS + 1) as u32);
@@ -159,9 +311,11 @@ async fn search(
         let mut looks = stream::iter(reads.await).map(look).buffer_unordered(CONCURRENT_READS);
         while let Some(found) = looks.next().await {
             match found {
-                Ok(Some((ledger, metadata, gaps))) if !gaps.is_empty() => due.push((ledger, metadata, gaps)),
-                Ok(Some((ledger, metadata, _))) if is_closed(&metadata) => known.push(ledger),
-                Ok(Some((ledger, metadata, _))) if !metadata.segments.iter().any(|it| it.bookies.contains(bookie)) => {
+                Ok(Some(found)) if !found.gaps.is_empty() => due.push(found),
+                Ok(Some(Due { ledger, metadata, .. })) if is_closed(&metadata) => known.push(ledger),
+                Ok(Some(Due { ledger, metadata, .. }))
+                    if !metadata.segments.iter().any(|it| it.bookies.contains(bookie)) =>
+                {
                     foreign.push(ledger)
                 }
                 // The auditor reports unreadable metadata.
@@ -172,8 +326,15 @@ async fn search(
     }
     known.sort_unstable();
     foreign.sort_unstable();
-    *searched =
-        Searched { count: searched.count + 1, was_whole: due.is_empty(), complete: known, foreign, ..*searched };
+    unfinished.retain(|ledger| known.binary_search(ledger).is_err());
+    *searched = Searched {
+        count: searched.count + 1,
+        was_whole: due.is_empty(),
+        complete: known,
+        unfinished,
+        foreign,
+        ..*searched
+    };
     Ok(due)
 }
 
@@ -181,8 +342,8 @@ async fn search(
 fn gaps(metadata: &LedgerMetadata, bookie: &BookieId, held: &Availability, others: &[Availability]) -> Gaps {
     let mut bounded = metadata.clone();
     if !is_closed(metadata) {
-        let ends = others.iter().flat_map(Availability::groups).map(|runs| runs.last + i64::from(runs.len - 1));
-        bounded.state = LedgerState::Closed { last_entry: ends.max().map_or(EntryId::NONE, EntryId), length: 0 };
+        let last_entry = others.iter().filter_map(last_of).max().unwrap_or(EntryId::NONE);
+        bounded.state = LedgerState::Closed { last_entry, length: 0 };
     }
     let exists = |entry| is_closed(metadata) || others.iter().any(|other| other.contains(entry));
     let is_missing = |entry: &EntryId| !held.contains(*entry) && exists(*entry);
@@ -193,20 +354,20 @@ fn gaps(metadata: &LedgerMetadata, bookie: &BookieId, held: &Availability, other
         .collect()
 }
 
+fn last_of(held: &Availability) -> Option<EntryId> {
+    held.groups().iter().map(|runs| EntryId(runs.last + i64::from(runs.len - 1))).max()
+}
+
 fn is_closed(metadata: &LedgerMetadata) -> bool {
     matches!(metadata.state, LedgerState::Closed { .. })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::Ordering;
-
     use bookkeeper_proto::LedgersRoot;
     use metadata::{Expected, MetadataStore};
 
     use super::*;
-    use crate::Catalog;
     use crate::locks::tests::LossyStore;
     use crate::widening::tests::ledger_with;
     use crate::worker::tests::{NoBookies, config};
@@ -244,8 +405,33 @@ mod tests {
             *bookies.0.lock() = lacking;
             let began = Instant::now();
             let due = search(&repairer, &own, Vec::new, &mut searched).await.unwrap();
-            assert_eq!((due.first().map(|(ledger, ..)| *ledger), began.elapsed().as_secs()), (lacking, seconds));
+            assert_eq!((due.first().map(|due| due.ledger), began.elapsed().as_secs()), (lacking, seconds));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ledgers_are_listed_rarely_unless_the_bookie_has_returned() {
+        let (store, root, own) = (LossyStore::new(), LedgersRoot::default(), BookieId::from("b:2"));
+        let put = async |path: String, value| _ = store.put(&path, value, Expected::Any).await.unwrap();
+        put(root.writable_bookie(&own), bytes::Bytes::new()).await;
+        let (bookies, progress) = (Arc::new(Lacking(Mutex::new(Some(LedgerId(7))))), Arc::<GapProgress>::default());
+        let catalog = Catalog { store: store.clone(), root: root.clone() };
+        let repairer = Repairer::new(catalog, bookies.clone(), &config(), Arc::default());
+        tokio::spawn(fill_gaps(repairer, own.clone(), Vec::new, progress.clone()));
+        let missing_after = async |seconds| {
+            sleep(Duration::from_secs(seconds)).await;
+            progress.missing_bytes.load(Ordering::Relaxed)
+        };
+        assert_eq!((missing_after(100).await, progress.has_caught_up.load(Ordering::Relaxed)), (0, true));
+        put(root.ledger(LedgerId(7)), ledger_with(3)).await;
+        assert_eq!(missing_after(600).await, 0);
+        put(format!("{RETURNS}/{own}"), bytes::Bytes::new()).await;
+        assert_eq!(missing_after(2).await, 9);
+
+        *bookies.0.lock() = Some(LedgerId(8));
+        assert_eq!(missing_after(100).await, 0);
+        put(root.ledger(LedgerId(8)), ledger_with(3)).await;
+        assert_eq!(missing_after(1000).await, 9, "without a hint");
     }
 
     #[tokio::test(start_paused = true)]

@@ -165,10 +165,16 @@ impl UnderReplication {
     /// Returns how many seconds a bookie may be missing before its ledgers are marked, or `None` if the delay was never
     /// set.
     pub async fn lost_bookie_recovery_delay(&self) -> Result<Option<u32>, NodeError> {
+        Ok(self.versioned_recovery_delay().await?.map(|(seconds, _)| seconds))
+    }
+
+    /// Returns the recovery delay with the version of its node, which is 0 until an operator writes it.
+    pub(crate) async fn versioned_recovery_delay(&self) -> Result<Option<(u32, i64)>, NodeError> {
         let path = self.paths.lost_bookie_recovery_delay();
-        let Some(text) = self.read_text(&path).await? else { return Ok(None) };
-        let seconds = text.trim().parse();
-        seconds.map(Some).map_err(|_| NodeError::BadDelay { path, found: text })
+        let Some(node) = self.store.get(&path).await.map_err(failed("read", &path))? else { return Ok(None) };
+        let text = String::from_utf8_lossy(&node.value).into_owned();
+        let seconds: Result<u32, _> = text.trim().parse();
+        seconds.map(|seconds| Some((seconds, node.stat.version))).map_err(|_| NodeError::BadDelay { path, found: text })
     }
 
     /// Writes the recovery delay. Writing the same value again triggers an immediate audit.

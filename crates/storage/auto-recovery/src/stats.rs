@@ -3,6 +3,12 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use runtime::clock::session_time;
+
+/// The time after which a byte counts about a third in a [`RecentRate`].
+const RATE_MEMORY_SECONDS: f64 = 5.0;
+
 /// The statistics of one daemon. Counters are totals since the process started, unless noted otherwise.
 #[derive(Debug, Default)]
 pub struct Stats {
@@ -56,8 +62,27 @@ pub struct WorkerStats {
     pub bytes_read: AtomicU64,
     pub entries_written: AtomicU64,
     pub bytes_written: AtomicU64,
+    pub write_rate: RecentRate,
     /// Number of times that a ledger could not be completed and was kept locked for a later attempt.
     pub deferred: AtomicU64,
+}
+
+/// The bytes per second of the last few seconds.
+#[derive(Debug, Default)]
+pub struct RecentRate(Mutex<(Duration, f64)>);
+
+impl RecentRate {
+    pub fn bytes_per_second(&self) -> u64 {
+        self.add(0) as u64
+    }
+
+    /// Returns the new rate.
+    pub(crate) fn add(&self, bytes: usize) -> f64 {
+        let (now, mut recent) = (session_time(), self.0.lock());
+        let kept = (-now.saturating_sub(recent.0).as_secs_f64() / RATE_MEMORY_SECONDS).exp();
+        *recent = (now, recent.1 * kept + bytes as f64 / RATE_MEMORY_SECONDS);
+        recent.1
+    }
 }
 
 /// The count and total duration of an operation, by outcome.

@@ -14,14 +14,15 @@ use std::time::Duration;
 
 use bookkeeper_proto::{LedgerId, LedgerMetadata, LedgerState};
 use futures_util::{StreamExt as _, stream};
+use ledger::directory::RETURNS;
 use ledger::{ErrorChain, wanted_replicas};
 use metadata::Event;
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
 use crate::catalog::{self, BATCHED_READS};
-use crate::{Catalog, CatalogError, Locks, RepairError, Repairer, UnderReplication};
+use crate::{CONCURRENT_COPIES, Catalog, CatalogError, Locks, RepairError, Repairer, UnderReplication};
 
 /// The pause between two passes grows from the first of these to the second, and starts again when the bookies change.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
@@ -63,14 +64,14 @@ impl Widener {
         let (mut registrations, mut lock) = (store.watch(&root.available()), store.watch(self.removal_lock));
         // A removal that has lost its session goes on without the lock, and deletes the cookie at its end.
         let mut cookies = store.watch(&root.cookies());
-        let mut arrivals = store.watch(&root.available());
+        let (mut arrivals, mut returns) = (store.watch(&root.available()), store.watch(RETURNS));
         let (mut first_pass, mut pause, mut complete) = (Some(first_pass), FIRST_PAUSE, Complete::default());
         // A lost connection reaches all watches. The other two also begin with this event on ZooKeeper.
         let has_missed_events = |event: Event| event == Event::Resync;
         let has_removed = |event: Event| matches!(event, Event::Deleted { .. });
         let may_have_come = |event: Event| matches!(event, Event::Created { .. } | Event::Resync);
         loop {
-            while arrivals.try_next().is_some() {}
+            while arrivals.try_next().or_else(|| returns.try_next()).is_some() {}
             if let Err(error) = self.pass(&mut complete, pause).await {
                 debug!(error = %ErrorChain(&error), "cannot look for ledgers that lack replicas; retrying");
             }
@@ -81,6 +82,7 @@ impl Widener {
                     event = registrations.next() => event.map(has_missed_events),
                     event = lock.next() => event.map(has_removed),
                     event = cookies.next() => event.map(has_removed),
+                    event = returns.next() => event.map(|_| false),
                 }
             };
             match timeout(pause, change).await {
@@ -116,26 +118,34 @@ impl Widener {
                 failed = self.repairer.close(ledger).await.err().or(failed);
             }
         }
-        for (left, (ledger, _)) in due.into_iter().enumerate().rev() {
+        let Widener { catalog, repairer, locks, narrow_ledgers, .. } = self;
+        let (catalog, repairer, narrow_ledgers) = (&*catalog, &*repairer, &*narrow_ledgers);
+        let (locks, settings, mut left) = (&Mutex::new(locks), &settings, total);
+        // The inner result is that of the copying, if this process has done any.
+        let widen = |(ledger, _): (LedgerId, bool)| async move {
             // Another process may have been faster.
-            if self.catalog.find(ledger).await?.is_none_or(|found| !is_narrow(&found.metadata)) {
-                self.narrow_ledgers.fetch_sub(1, Ordering::Relaxed);
-                continue;
+            if catalog.find(ledger).await?.is_none_or(|found| !is_narrow(&found.metadata)) {
+                narrow_ledgers.fetch_sub(1, Ordering::Relaxed);
+                return Ok(None);
             }
-            if !settings.is_enabled().await? {
-                break;
+            if !settings.is_enabled().await? || !locks.lock().await.claim(ledger).await? {
+                return Ok(None);
             }
-            if !self.locks.claim(ledger).await? {
-                continue;
-            }
-            match self.repairer.resize(ledger).await {
-                Ok(is_complete) => {
-                    self.narrow_ledgers.fetch_sub(is_complete.into(), Ordering::Relaxed);
+            let resized = repairer.another().resize(ledger).await;
+            locks.lock().await.release(ledger).await?;
+            Ok::<_, RepairError>(Some(resized))
+        };
+        let mut widened = stream::iter(due.into_iter().rev()).map(widen).buffer_unordered(CONCURRENT_COPIES);
+        while let Some(resized) = widened.next().await {
+            left -= 1;
+            match resized? {
+                Some(Ok(is_complete)) => {
+                    narrow_ledgers.fetch_sub(is_complete.into(), Ordering::Relaxed);
                     done += 1;
                 }
-                Err(error) => failed = Some(error),
+                Some(Err(error)) => failed = Some(error),
+                None => {}
             }
-            self.locks.release(ledger).await?;
             if reported.elapsed() >= PROGRESS_INTERVAL {
                 info!(left, total, "adding replicas to ledgers");
                 reported = Instant::now();

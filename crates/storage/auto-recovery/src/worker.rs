@@ -1,4 +1,4 @@
-//! The replication worker: locks marked ledgers one at a time and restores their missing replicas.
+//! The replication worker: locks marked ledgers, a few at a time, and restores their missing replicas.
 //!
 //! A ledger is *marked* if it has an under-replication marker in the metadata store. A ledger that cannot be repaired
 //! now is *deferred*: the worker keeps its lock for a while before the next attempt.
@@ -11,16 +11,19 @@ mod resize;
 mod salvage;
 mod throttle;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::LedgerId;
 use ledger::ErrorChain;
+use ledger::directory::RETURNS;
 use ledger::placement::Policy;
 use metadata::{Event, MetadataStore};
 use rand::Rng;
-use runtime::random;
+use runtime::{TaskKind, random};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info, warn};
 
@@ -28,11 +31,15 @@ pub use self::candidates::Candidates;
 pub use self::copy::CopyError;
 pub(crate) use self::copy::write_entries;
 pub use self::deferrals::{DeferralConfig, Deferrals, Due, LockAction, Outcome};
+use self::repair::Repaired;
 pub use self::repair::{RepairError, Repairer};
 pub use self::salvage::{Loss, SalvageError};
 use crate::locks::Locks;
 use crate::nodes::{NodeError, UnderReplication};
 use crate::stats::{Stats, count};
+
+/// How many ledgers one task of a process copies at the same time. Their reads and metadata requests then overlap.
+pub const CONCURRENT_COPIES: usize = 4;
 
 /// Interval at which the markers are listed again, in case a watch event was missed.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
@@ -66,11 +73,21 @@ pub struct Worker {
     repairer: Repairer,
     stats: Arc<Stats>,
     deferrals: Deferrals,
-    /// The locks of the ledger being repaired and of the deferred ledgers.
+    /// The locks of the ledgers being repaired and of the deferred ledgers.
     locks: Locks,
     candidates: Candidates,
+    running: JoinSet<Attempt>,
+    /// The ledgers of `running`. The lock of one may vanish with its session, and it must not be begun twice.
+    busy: BTreeSet<LedgerId>,
     /// The origin of the times that are passed to `deferrals`.
     began: Instant,
+}
+
+/// A finished attempt to repair a ledger.
+struct Attempt {
+    ledger: LedgerId,
+    took: Duration,
+    result: Result<Repaired, RepairError>,
 }
 
 /// What a worker does next.
@@ -94,7 +111,18 @@ impl Worker {
         let locks = Locks::new(nodes.clone(), config.holder.clone(), rng.random());
         let candidates = Candidates::new(nodes.paths(), rng.random());
         let deferrals = Deferrals::new(config.waits);
-        Worker { store, nodes, repairer, stats, deferrals, locks, candidates, began: Instant::now() }
+        Worker {
+            store,
+            nodes,
+            repairer,
+            stats,
+            deferrals,
+            locks,
+            candidates,
+            running: JoinSet::new(),
+            busy: BTreeSet::new(),
+            began: Instant::now(),
+        }
     }
 
     /// Works until `stop` is set. A copy in progress is abandoned: the copied entries and the marker remain, and the
@@ -102,6 +130,7 @@ impl Worker {
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut events = self.store.watch(self.nodes.paths().as_str());
         let mut registrations = self.store.watch(&self.repairer.catalog.root.available());
+        let (mut returns, mut finished) = (self.store.watch(RETURNS), None);
         let mut rescan = tokio::time::interval_at(Instant::now() + RESCAN_INTERVAL, RESCAN_INTERVAL);
         rescan.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -111,7 +140,7 @@ impl Worker {
             // Cancelling a step is safe: its work is repeated later, and metadata changes only after a complete copy.
             let next = runtime::select! {
                 _ = stop.wait_for(|stop| *stop) => break,
-                next = self.step() => next.unwrap_or_else(|error| {
+                next = self.step(finished.take()) => next.unwrap_or_else(|error| {
                     warn!(%error, "the replication worker cannot use the metadata store; retrying");
                     Next::Sleep(RETRY_DELAY)
                 }),
@@ -128,16 +157,28 @@ impl Worker {
                 Some(event) = registrations.next() => if matches!(event, Event::Created { .. }) {
                     self.deferrals.end_backoffs(self.began.elapsed());
                 },
+                Some(event) = returns.next() => if event != Event::Resync {
+                    self.deferrals.end_backoffs(self.began.elapsed());
+                },
+                Some(attempt) = self.running.join_next() => finished = attempt.ok(),
                 _ = rescan.tick() => self.candidates.request_listing(),
                 () = tokio::time::sleep(time) => {}
             }
         }
+        self.running.shutdown().await;
         if let Err(error) = self.locks.release_all().await {
             debug!(%error, "cannot release ledger locks; they disappear when the metadata session ends");
         }
     }
 
-    async fn step(&mut self) -> Result<Next, NodeError> {
+    async fn step(&mut self, finished: Option<Attempt>) -> Result<Next, NodeError> {
+        if let Some(attempt) = finished.or_else(|| self.running.try_join_next()?.ok()) {
+            self.conclude(attempt).await?;
+            return Ok(Next::Continue);
+        }
+        if self.running.len() >= CONCURRENT_COPIES {
+            return Ok(Next::Sleep(RESCAN_INTERVAL));
+        }
         if let Some(due) = self.deferrals.due(self.began.elapsed()) {
             self.handle_due(due).await?;
             return Ok(Next::Continue);
@@ -150,9 +191,12 @@ impl Worker {
             self.candidates.listed(self.locks.waiting().await?);
         }
         while let Some(ledger) = self.candidates.take() {
+            if self.busy.contains(&ledger) {
+                continue;
+            }
             match self.locks.take(ledger).await {
                 Ok(true) => {
-                    self.work(ledger, false).await?;
+                    self.begin(ledger, false);
                     return Ok(Next::Continue);
                 }
                 Ok(false) => {}
@@ -177,7 +221,10 @@ impl Worker {
             Due::Recover(_) => self.may_continue(ledger).await,
         };
         match may_recover {
-            Ok(true) => self.work(ledger, true).await,
+            Ok(true) => {
+                self.begin(ledger, true);
+                Ok(())
+            }
             Ok(false) => {
                 let released = self.locks.release(ledger).await;
                 self.retry_failed_release(ledger, released)
@@ -200,10 +247,18 @@ impl Worker {
         released
     }
 
-    /// Repairs a ledger whose lock this worker holds.
-    async fn work(&mut self, ledger: LedgerId, may_recover: bool) -> Result<(), NodeError> {
-        let began = Instant::now();
-        let result = self.repairer.repair(ledger, may_recover).await;
+    /// Begins to repair a ledger whose lock this worker holds.
+    fn begin(&mut self, ledger: LedgerId, may_recover: bool) {
+        let (mut repairer, began) = (self.repairer.another(), Instant::now());
+        self.busy.insert(ledger);
+        runtime::spawn_in(&mut self.running, TaskKind::Critical("repairing a ledger"), async move {
+            let result = repairer.repair(ledger, may_recover).await;
+            Attempt { ledger, took: began.elapsed(), result }
+        });
+    }
+
+    async fn conclude(&mut self, Attempt { ledger, took, result }: Attempt) -> Result<(), NodeError> {
+        self.busy.remove(&ledger);
         let outcome = match &result {
             Ok(repaired) => {
                 if repaired.fragments > 0 {
@@ -217,7 +272,7 @@ impl Worker {
                 Outcome::Incomplete
             }
         };
-        self.stats.worker.rereplications.record(began.elapsed(), outcome == Outcome::Complete);
+        self.stats.worker.rereplications.record(took, outcome == Outcome::Complete);
         match self.deferrals.decide(self.began.elapsed(), ledger, outcome) {
             LockAction::Finish => {
                 let finished = self.locks.finish(ledger).await;
@@ -327,6 +382,36 @@ pub(crate) mod tests {
         tokio::time::sleep(RETRY_DELAY).await;
         assert_eq!(fixture.nodes.list().await.unwrap(), []);
         fixture.stop().await;
+    }
+
+    /// Each bookie is given up on after one second.
+    struct SlowBookies;
+
+    #[async_trait]
+    impl Bookies for SlowBookies {
+        async fn reach(&self, _bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            None
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_few_ledgers_are_repaired_at_once() {
+        let (store, root, stats) = (LossyStore::new(), LedgersRoot::default(), Arc::<Stats>::default());
+        let nodes = UnderReplication::new(store.clone(), &root);
+        for bookie in ["b:0", "b:1"] {
+            store.put(&root.writable_bookie(&bookie.into()), "".into(), Expected::Any).await.unwrap();
+        }
+        for ledger in (0..20).map(LedgerId) {
+            store.put(&root.ledger(ledger), crate::widening::tests::ledger_with(2), Expected::Any).await.unwrap();
+            nodes.mark(ledger, &[], None).await.unwrap();
+        }
+        let catalog = Catalog { store: store.clone(), root };
+        let repairer = Repairer::new(catalog, Arc::new(SlowBookies), &config(), stats.clone());
+        let (_stop, stopped) = watch::channel(false);
+        tokio::spawn(Worker::new(store, nodes, repairer, &config(), stats.clone()).run(stopped));
+        tokio::time::sleep(Duration::from_millis(2500)).await;
+        assert_eq!(stats.worker.rereplications.failed.load(Ordering::Relaxed), 2 * CONCURRENT_COPIES as u64);
     }
 
     /// With a hundred thousand markers, one request per marker before each ledger would take weeks.

@@ -15,6 +15,7 @@ mod task;
 pub(crate) mod tests;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bookkeeper_proto::{AcceptedPaths, BookieError, BookieId, LedgerId, LedgerTreeWalk, UnexpectedNode};
@@ -25,6 +26,10 @@ pub use self::candidates::{Candidates, Verdict};
 use self::rate_limit::ReadRateLimit;
 pub use self::task::{GarbageStats, GarbageTask, Intervals};
 use crate::cluster::Cluster;
+
+/// A paced collector lists this many ledgers a second on average, until its pauses reach BookKeeper's default.
+const LISTED_PER_SECOND: usize = 20;
+const LONGEST_PACED_PAUSE: Duration = Duration::from_secs(900);
 
 /// The ledgers that a bookie holds.
 #[async_trait]
@@ -83,6 +88,9 @@ pub struct Collector {
     candidates: Candidates,
     rate_limit: ReadRateLimit,
     trusts_empty_listing: bool,
+    is_paced: bool,
+    /// The number of ledgers in the last listing.
+    listed: usize,
 }
 
 impl Collector {
@@ -95,12 +103,34 @@ impl Collector {
         config: GarbageConfig,
     ) -> Self {
         let (candidates, rate_limit) = (Candidates::new(config.passes), ReadRateLimit::new(config.reads_per_second));
-        Self { store, cluster, bookie, ledgers, config, candidates, rate_limit, trusts_empty_listing: false }
+        Self {
+            store,
+            cluster,
+            bookie,
+            ledgers,
+            config,
+            candidates,
+            rate_limit,
+            trusts_empty_listing: false,
+            is_paced: false,
+            listed: 0,
+        }
     }
 
     /// Also collects the last ledgers of a cluster. The store must be a [`crate::continuity::CheckedStore`].
     pub fn trusting_empty_listings(self) -> Self {
         Self { trusts_empty_listing: true, ..self }
+    }
+
+    /// Lengthens the interval between periodic passes with the number of ledgers, if `is_paced`.
+    pub fn paced(self, is_paced: bool) -> Self {
+        Self { is_paced, ..self }
+    }
+
+    /// Returns the time until the next periodic pass, which is at least `interval`.
+    fn pause(&self, interval: Duration) -> Duration {
+        let listed = if self.is_paced { self.listed } else { 0 };
+        interval.max(LONGEST_PACED_PAUSE.min(Duration::from_secs((listed / LISTED_PER_SECOND) as u64)))
     }
 
     /// Runs one pass and returns the number of deleted ledgers.
@@ -153,7 +183,9 @@ impl Collector {
             let children = self.store.children(directory).await.map_err(cannot_read(directory))?;
             walk.listed(&children)?;
         }
-        Ok(walk.into_ledgers())
+        let ledgers = walk.into_ledgers();
+        self.listed = ledgers.len();
+        Ok(ledgers)
     }
 
     async fn confirm_missing(&mut self, ledger: LedgerId) -> Result<(), GarbageError> {

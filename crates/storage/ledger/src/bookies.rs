@@ -13,6 +13,17 @@ use runtime::Cutoff;
 use crate::placement::Groups;
 use crate::{BookieAccess, Quorums};
 
+/// The adds that a bookie has not answered, compared with
+/// [`DirectoryConfig::max_lag_bytes`](crate::directory::DirectoryConfig).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Lag {
+    Small,
+    /// They exceed the bound, and the bookie is working through them. Entries then wait for its ack too.
+    Large,
+    /// The bookie has stopped answering them.
+    Stalled,
+}
+
 /// The bookies of a cluster.
 ///
 /// A choice is based on current knowledge only: a chosen bookie may still fail, and is then replaced.
@@ -86,6 +97,21 @@ pub trait Bookies: Send + Sync {
 
     /// Whether the [local](Self::local) bookie is the only one of the cluster, counting those that are down.
     fn is_alone(&self) -> bool {
+        false
+    }
+
+    /// The number of bookies in the cluster, counting those that are down.
+    fn members(&self) -> usize {
+        1
+    }
+
+    /// How far the bookie is behind with this process's adds.
+    fn lag(&self, _bookie: &BookieId) -> Lag {
+        Lag::Small
+    }
+
+    /// Whether [`Self::lag`] is measured.
+    fn bounds_lag(&self) -> bool {
         false
     }
 

@@ -11,7 +11,9 @@
 
 mod connections;
 mod known;
+mod lag;
 mod local;
+mod missed;
 mod quarantine;
 mod reachability;
 #[cfg(test)]
@@ -28,7 +30,7 @@ use bytes::Bytes;
 use metadata::{Event, MetadataError, MetadataStore, Watch};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use runtime::{Cutoff, TaskKind};
+use runtime::{Cutoff, HashMap, TaskKind};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -37,12 +39,15 @@ use tracing::{Instrument as _, debug, info, info_span, warn};
 pub use self::connections::RemoteBookies;
 pub use self::known::{DirectoryConfig, Listing};
 pub use self::local::LocalBookie;
+pub use self::missed::RETURNS;
 pub use self::quarantine::QuarantineConfig;
 
 use self::known::{KnownBookies, PlacementRequest};
+use self::lag::MeteredBookie;
+use self::missed::Missed;
 use crate::placement::{Groups, Placed, RACKS_PATH, RackMap};
 use crate::remote::RemoteConfig;
-use crate::{BookieAccess, Bookies, NotEnoughBookies, Quorums};
+use crate::{BookieAccess, Bookies, Lag, NotEnoughBookies, Quorums};
 
 /// Delay before retrying a failed read of the metadata store. A watch event ends the delay early.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -74,6 +79,10 @@ struct Directory {
     /// The origin of the times that are passed to [`KnownBookies`].
     began: Instant,
     state: Mutex<State>,
+    missed: Missed,
+    max_lag_bytes: Option<usize>,
+    /// The access to each bookie, if `max_lag_bytes` is set.
+    metered: Mutex<HashMap<BookieId, Arc<MeteredBookie>>>,
 }
 
 struct State {
@@ -85,6 +94,8 @@ struct State {
     adheres: bool,
     /// See [`Bookies::is_alone`]. Only the deletion of the other cookies makes it true again.
     is_alone: bool,
+    /// See [`Bookies::members`].
+    members: usize,
 }
 
 impl RegisteredBookies {
@@ -105,18 +116,35 @@ impl RegisteredBookies {
         let racks = stores.racks.watch(RACKS_PATH);
         let remote = RemoteBookies::new(stores.ledgers.clone(), stores.root.clone(), remote, runtime.clone());
         let local = config.local.clone();
-        let weighs_disks = config.weighs_disks;
-        let state =
-            State { known: KnownBookies::new(config), rng, racks: None, adheres: true, is_alone: local.is_some() };
-        let directory = Arc::new(Directory { stores, remote, local, began: Instant::now(), state: Mutex::new(state) });
-        directory.refresh().await?;
+        let (weighs_disks, max_lag_bytes) = (config.weighs_disks, config.max_lag_bytes);
+        let cookies = stores.ledgers.watch(&stores.root.cookies());
+        let state = State {
+            known: KnownBookies::new(config),
+            rng,
+            racks: None,
+            adheres: true,
+            is_alone: local.is_some(),
+            members: 0,
+        };
+        let directory = Arc::new(Directory {
+            stores,
+            remote,
+            local,
+            began: Instant::now(),
+            state: Mutex::new(state),
+            missed: Missed::default(),
+            max_lag_bytes,
+            metered: Mutex::default(),
+        });
+        directory.refresh(true).await?;
         let following = {
             let directory = directory.clone();
             // The comparison never ends, and only reads.
             async move {
                 runtime::select! {
                     biased;
-                    () = directory.clone().follow(registrations, racks) => {}
+                    () = directory.clone().follow(registrations, racks, cookies) => {}
+                    () = directory.announce_returns() => {}
                     () = directory.compare_disks() => {}
                     () = directory.weigh_disks(), if weighs_disks => {}
                 }
@@ -144,10 +172,28 @@ impl Drop for RegisteredBookies {
 #[async_trait]
 impl Bookies for RegisteredBookies {
     async fn reach(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
-        match &self.directory.local {
-            Some(local) if local.id == *bookie => Some(local.access.clone()),
-            _ => self.directory.remote.access_to(bookie).await,
+        let access = match &self.directory.local {
+            Some(local) if local.id == *bookie => local.access.clone(),
+            _ => self.directory.remote.access_to(bookie).await?,
+        };
+        let Some(max_bytes) = self.directory.max_lag_bytes else { return Some(access) };
+        let mut metered = self.directory.metered.lock();
+        if metered.get(bookie).is_none_or(|known| !Arc::ptr_eq(&known.inner, &access)) {
+            metered.insert(bookie.clone(), Arc::new(MeteredBookie::new(access, max_bytes)));
         }
+        Some(metered[bookie].clone())
+    }
+
+    fn lag(&self, bookie: &BookieId) -> Lag {
+        self.directory.metered.lock().get(bookie).map_or(Lag::Small, |metered| metered.lag())
+    }
+
+    fn bounds_lag(&self) -> bool {
+        self.directory.max_lag_bytes.is_some()
+    }
+
+    fn members(&self) -> usize {
+        self.directory.state.lock().members
     }
 
     fn local(&self) -> Option<&BookieId> {
@@ -172,6 +218,7 @@ impl Bookies for RegisteredBookies {
 
     fn choose_healthy(&self, groups: Option<&Groups>, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies> {
         let mut excluded = self.directory.unresponsive();
+        excluded.iter().for_each(|bookie| self.directory.note_missed(bookie));
         self.directory.place(|State { known, rng, .. }, now| {
             excluded.extend(known.quarantined(now).cloned());
             known.choose(now, PlacementRequest { quorums, groups, excluded: &excluded }, rng)
@@ -221,6 +268,7 @@ impl Bookies for RegisteredBookies {
     }
 
     fn note_failure(&self, bookie: &BookieId) {
+        self.directory.note_missed(bookie);
         // Such failures are not the bookie's fault.
         if self.cutoff().is_some_and(Cutoff::is_set) {
             return;
@@ -247,10 +295,14 @@ impl Bookies for RegisteredBookies {
 }
 
 impl Directory {
-    /// Returns the writable bookies that are unreachable or slow.
+    /// Returns the writable bookies that are unreachable or slow. With a bounded lag, a slow one that makes progress is
+    /// waited for instead.
     fn unresponsive(&self) -> BTreeSet<BookieId> {
         let state = self.state.lock();
-        self.remote.unresponsive(|bookie| state.known.registered().writable.contains(bookie))
+        let mut found = self.remote.unresponsive(|bookie| state.known.registered().writable.contains(bookie));
+        let is_waited_for = |known: &Arc<MeteredBookie>| known.is_slow() && known.is_progressing();
+        found.retain(|bookie| !self.metered.lock().get(bookie).is_some_and(is_waited_for));
+        found
     }
 
     /// Runs `choose` on the current state, and logs when adherence to the placement policy changes.
@@ -270,23 +322,22 @@ impl Directory {
 
     /// Refreshes the state after every watch event, and after a delay if a read failed. Returns when the store shuts
     /// down.
-    async fn follow(self: Arc<Self>, mut registrations: Watch, mut racks: Watch) {
+    async fn follow(self: Arc<Self>, mut registrations: Watch, mut racks: Watch, mut cookies: Watch) {
         let mut is_current = true;
-        let mut cookies = self.stores.ledgers.watch(&self.stores.root.cookies());
         loop {
             let retry = if is_current { Duration::MAX } else { RETRY_DELAY };
             // Any branch order is correct because everything is read again; events of the other branches stay in their
             // queues.
-            let event = runtime::select! {
-                event = registrations.next() => event,
-                event = racks.next() => event,
-                event = cookies.next() => event,
-                () = tokio::time::sleep(retry) => Some(Event::Resync),
+            let (event, is_of_cookies) = runtime::select! {
+                event = registrations.next() => (event, false),
+                event = racks.next() => (event, false),
+                event = cookies.next() => (event, true),
+                () = tokio::time::sleep(retry) => (Some(Event::Resync), true),
             };
             let Some(event) = event else { return };
             let more = std::iter::from_fn(|| registrations.try_next().or_else(|| racks.try_next()));
             std::iter::once(event).chain(more).for_each(|event| self.on_watch_event(&event));
-            is_current = match self.refresh().await {
+            is_current = match self.refresh(is_of_cookies || !is_current).await {
                 Ok(()) => true,
                 Err(error) => {
                     debug!(%error, "cannot read the list of bookies from the metadata store; using the last known list");
@@ -307,7 +358,7 @@ impl Directory {
         }
     }
 
-    async fn refresh(&self) -> Result<(), MetadataError> {
+    async fn refresh(&self, counts_members: bool) -> Result<(), MetadataError> {
         let DirectoryStores { ledgers, root, racks } = &self.stores;
         // A bookie that switches between writable and read-only is briefly in both lists, and is not chosen during that
         // time.
@@ -320,9 +371,11 @@ impl Directory {
         self.update_listing(listing);
         // A bookie writes its cookie before it registers, and keeps it while it is down.
         let was_alone = self.state.lock().is_alone;
-        if was_alone || may_be_alone {
+        if was_alone || may_be_alone || counts_members {
             let members = ledgers.children(&root.cookies()).await?.len();
-            self.state.lock().is_alone = members == 1 || (members == 0 && was_alone);
+            let mut state = self.state.lock();
+            state.members = members;
+            state.is_alone = (was_alone || may_be_alone) && (members == 1 || (members == 0 && was_alone));
         }
         let value = racks.get(RACKS_PATH).await?.map(|node| node.value).unwrap_or_default();
         self.update_racks(value);

@@ -11,7 +11,9 @@ use bookkeeper_proto::{BookieId, EnsembleSlotId, EntryId, LedgerId};
 
 use crate::ledgers::Layout;
 use crate::placement::Groups;
-use crate::{BookieAccess, Bookies, ChangeReason, EnsembleChange, ExplicitLac, LacBroadcast, Quorums, WriterEvent};
+use crate::{
+    BookieAccess, Bookies, ChangeReason, EnsembleChange, ExplicitLac, LacBroadcast, Lag, Quorums, WriterEvent,
+};
 
 /// A writer waits for bookies in at most this many ensemble changes without confirming an entry. A bookie that accepts
 /// connections and fails every add would otherwise be put back for ever.
@@ -34,6 +36,7 @@ pub struct EnsembleSlots {
     bookies: Arc<dyn Bookies>,
     /// Whether adds wait for the return of a bookie that the ledger cannot do without.
     waits: bool,
+    bounds_lag: bool,
     /// The first entry of the last ensemble change, and the number of changes that began with it.
     changes: (EntryId, u8),
 }
@@ -97,6 +100,7 @@ impl EnsembleSlots {
             groups,
             ensemble: (0..ensemble.len() as u32).map(EnsembleSlotId).collect(),
             bookies_by_slot: ensemble,
+            bounds_lag: bookies.bounds_lag() && quorums.write() > quorums.ack(),
             bookies,
             waits: true,
             changes: (EntryId::NONE, 0),
@@ -118,6 +122,17 @@ impl EnsembleSlots {
         };
         let mut slots = self.ensemble.iter().copied().enumerate();
         slots.find(|(position, slot)| self.at(*slot).is_slow() && is_replaceable(*position)).map(|(_, slot)| slot)
+    }
+
+    /// Returns the positions whose bookies have this lag, as a bit mask. There are none unless the lag is bounded.
+    pub fn positions_with(&self, lag: Lag) -> u64 {
+        if !self.bounds_lag {
+            return 0;
+        }
+        let slots = self.ensemble.iter().enumerate();
+        slots
+            .filter(|(_, slot)| self.bookies.lag(self.bookie(**slot)) == lag)
+            .fold(0, |all, (position, _)| all | 1 << position)
     }
 
     fn ensemble_ids(&self) -> Vec<BookieId> {

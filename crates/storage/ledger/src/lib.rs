@@ -33,6 +33,8 @@
 //! - Which bookies are known or quarantined, and how their addresses are resolved: `directory`.
 //! - The bookie in a node's own process: `directory::local`; quorums that follow the cluster's size: `ledgers::narrowing`.
 //! - When a bookie counts as slow or unreachable: `remote::health`.
+//! - When entries wait for a replica beyond their ack quorum: `directory::lag`; how a node learns that it has missed
+//!   entries: `directory::missed`.
 //! - Request matching, timeouts and reconnecting: `remote::pending` and `remote::channel`.
 
 mod access;
@@ -56,7 +58,7 @@ mod requests;
 mod writer;
 
 pub use access::BookieAccess;
-pub use bookies::{Bookies, FixedBookies, NotEnoughBookies};
+pub use bookies::{Bookies, FixedBookies, Lag, NotEnoughBookies};
 pub use bookkeeper_proto::{EnsembleSlotId, Fenced};
 pub use chain::ErrorChain;
 pub use ensemble_slots::{EnsembleChangeOutcome, EnsembleSlots, FailedSlots, ReplacementBookie};

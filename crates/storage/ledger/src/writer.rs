@@ -68,6 +68,12 @@ impl Quorums {
             .all(|first| self.write_set(EntryId(first)).filter(|position| !is_vacant(*position)).count() >= self.ack())
     }
 
+    /// Raises the ack quorum to `ack`, and the others as far as that needs. `None` if it is that high already.
+    pub fn raised_to(self, ack: usize) -> Option<Quorums> {
+        let ack = ack.min(64) as u32;
+        Quorums::new(self.ensemble.max(ack), self.write.max(ack), ack).filter(|_| ack > self.ack)
+    }
+
     /// The same write and ack quorums with each smaller ensemble, the largest first.
     pub(crate) fn narrower(self) -> impl Iterator<Item = Quorums> {
         (self.write..self.ensemble).rev().map(move |ensemble| Quorums { ensemble, ..self })
@@ -99,6 +105,8 @@ pub struct LedgerWriter {
     pub(crate) confirms_own_copy: bool,
     state: State,
     members: Members,
+    /// The positions whose acks an entry needs even beyond its ack quorum, as a bit mask.
+    awaited: u64,
     /// The most recent bookie error, or the error that ended the writer.
     cause: Option<Box<BookieError>>,
     /// Adds that were sent but are not confirmed yet, in the order of their ids.
@@ -296,6 +304,7 @@ impl LedgerWriter {
             confirms_own_copy: false,
             state: State::Open,
             members: Members::new(quorums),
+            awaited: 0,
             cause: None,
             pending: VecDeque::new(),
             next_entry: EntryId(0),
@@ -363,6 +372,16 @@ impl LedgerWriter {
     /// [`WriterEvent::Retry`] periodically.
     pub fn has_failed_slots(&self) -> bool {
         self.members.has_failed_slots()
+    }
+
+    /// From the next event on, entries also wait for the bookies at these positions, until those answer or are replaced.
+    pub fn await_positions(&mut self, positions: u64) {
+        self.awaited = positions;
+    }
+
+    /// The positions that the next entry waits for because of [`Self::await_positions`].
+    pub fn held_for(&self) -> u64 {
+        self.pending.front().map_or(0, |add| self.still_awaited(add))
     }
 
     /// The payloads of the pending adds, in order and without their prefixes.
@@ -460,6 +479,9 @@ impl LedgerWriter {
                 if gone != 0 {
                     self.vacate(gone);
                     self.request_ensemble_change(true, out);
+                } else {
+                    // The entry may have waited only for this bookie.
+                    self.confirm(out);
                 }
             }
             (State::Open | State::Closing, WriterEvent::EnsembleChanged { replacements }) => {
@@ -554,6 +576,15 @@ impl LedgerWriter {
         if finds_quorum { 0 } else { add.failed_by }
     }
 
+    fn still_awaited(&self, add: &PendingAdd) -> u64 {
+        let unanswered = self.awaited & !add.acked_by & !add.failed_by;
+        if unanswered == 0 {
+            return 0;
+        }
+        let sent_to = self.quorums.write_set(add.entry).filter(|position| self.members.slot_at(*position).is_some());
+        sent_to.fold(0, |all, position| all | 1 << position) & unanswered
+    }
+
     /// Marks the positions in the bit mask as vacant and discards their responses to pending adds.
     fn vacate(&mut self, positions: u64) {
         self.members.vacate(positions);
@@ -578,8 +609,9 @@ impl LedgerWriter {
             self.ledger,
             self.state
         );
-        let complete = |add: &mut PendingAdd| add.acked_by.count_ones() >= self.quorums.ack;
-        while let Some(add) = self.pending.pop_front_if(complete) {
+        while self.held_for() == 0
+            && let Some(add) = self.pending.pop_front_if(|add| add.acked_by.count_ones() >= self.quorums.ack)
+        {
             assert_eq!(add.entry, self.last_confirmed.next(), "ledger {} confirms out of order", self.ledger);
             self.last_confirmed = add.entry;
             self.confirmed_length = add.length_after;

@@ -6,8 +6,8 @@ use bookkeeper_proto::label::{Label, insert_label};
 use bookkeeper_proto::{AddDone, BookieError, DigestType, EntryId, EntryView, LedgerId};
 use bytes::Bytes;
 use ledger::{
-    AbandonOnDrop, EnsembleChangeOutcome, EnsembleSlots, LedgerWriter, NewAdd, NewLedger, WriterEffect, WriterEffects,
-    WriterEvent,
+    AbandonOnDrop, EnsembleChangeOutcome, EnsembleSlots, Lag, LedgerWriter, NewAdd, NewLedger, WriterEffect,
+    WriterEffects, WriterEvent,
 };
 use pulsar_proto::entry_metadata::ENTRY_METADATA_MAGIC;
 
@@ -207,6 +207,7 @@ impl Appender {
                 event
             }
         };
+        self.writer.await_positions(self.ensemble.positions_with(Lag::Large));
         self.on_event(event, out, confirmed)
     }
 
@@ -214,13 +215,19 @@ impl Appender {
         self.writer.shrink();
     }
 
-    /// Replaces a slow bookie if the ledger is being written to, and periodically retries the ensemble change while
-    /// failed bookies have no replacement.
+    /// Replaces a slow bookie if the ledger is being written to, gives up waiting for a stalled one, and periodically
+    /// retries the ensemble change while failed bookies have no replacement.
     pub(crate) fn tick(&mut self, now: Now, out: &mut Effects) {
         let confirmed_before = std::mem::replace(&mut self.confirmed_at_last_tick, self.writer.last_confirmed());
         if confirmed_before.next() < self.writer.next_entry()
             && let Some(slot) = self.ensemble.replaceable_slow_slot()
         {
+            self.on_event(WriterEvent::Slow { slot }, out, never_confirms).expect("a hint cannot fail the writer");
+        }
+        if let held_for @ 1.. = self.writer.held_for()
+            && let stalled @ 1.. = held_for & self.ensemble.positions_with(Lag::Stalled)
+        {
+            let slot = self.ensemble.ensemble()[stalled.trailing_zeros() as usize];
             self.on_event(WriterEvent::Slow { slot }, out, never_confirms).expect("a hint cannot fail the writer");
         }
         if self.writer.has_failed_slots() && self.retry_at <= now.monotonic_ms {

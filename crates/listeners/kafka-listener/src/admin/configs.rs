@@ -175,7 +175,8 @@ async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec
                 override_value(&mut described, CLEANUP_POLICY, "compact".to_owned());
             }
             if let Some(persistence) = &policies.persistence {
-                override_value(&mut described, MIN_INSYNC_REPLICAS, persistence.bookkeeper_ack_quorum.to_string());
+                let quorum = ack_quorum(cx, &topic.log.configs, persistence.bookkeeper_ack_quorum.unsigned_abs());
+                override_value(&mut described, MIN_INSYNC_REPLICAS, quorum.to_string());
             }
             Ok(described)
         }
@@ -222,8 +223,26 @@ async fn of_topic(
     if !configs.contains_key(MAX_MESSAGE_BYTES) {
         override_value(&mut described, MAX_MESSAGE_BYTES, cx.broker().config().max_message_bytes.to_string());
     }
-    override_value(&mut described, MIN_INSYNC_REPLICAS, cx.shared.settings.ack_quorum.to_string());
+    let quorum = ack_quorum(cx, configs, cx.shared.settings.ack_quorum);
+    override_value(&mut described, MIN_INSYNC_REPLICAS, quorum.to_string());
     Ok(described)
+}
+
+/// Returns the ack quorum of a topic that would have `usual` without its configs.
+fn ack_quorum(cx: &Cx, configs: &Configs, usual: u32) -> usize {
+    min_replicas(configs).min(cx.broker().bookie_cluster().size()).max(usual as usize)
+}
+
+fn min_replicas(configs: &Configs) -> usize {
+    configs.get(MIN_INSYNC_REPLICAS).and_then(|count| count.parse().ok()).unwrap_or(1)
+}
+
+/// Kafka would refuse all writes to such a topic.
+pub(super) fn warn_of_missing_replicas(cx: &Cx, topic: &TopicName, configs: &Configs) {
+    let (wanted, bookies) = (min_replicas(configs), cx.broker().bookie_cluster().size().max(1));
+    if wanted > bookies {
+        tracing::warn!(%topic, wanted, bookies, "min.insync.replicas exceeds the number of bookies; records are confirmed with fewer replicas");
+    }
 }
 
 /// Returns `retention.ms` and `retention.bytes` for a policy.
@@ -337,6 +356,13 @@ async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, valida
             cx.authorize(permission, Resource::Topic(&name), Code::TopicAuthorizationFailed).await?;
             let topic = cx.shared.current_topic(&name).await?;
             check_not_internal(&topic)?;
+            let mut changed = topic.log.configs.clone();
+            if !validates_only
+                && changes.apply(&mut changed, TOPIC_CONFIGS).is_ok()
+                && min_replicas(&changed) != min_replicas(&topic.log.configs)
+            {
+                warn_of_missing_replicas(cx, &name, &changed);
+            }
             let shared = Arc::clone(&cx.shared);
             let change = move |configs: &mut Configs| {
                 let before = configs.clone();

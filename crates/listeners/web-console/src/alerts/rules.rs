@@ -58,6 +58,7 @@ rules! {
     DISK_TIME "HulseDiskFullSoon" -7.0 * DAY, -DAY;
     STORE "HulseMetadataStoreFilling" 75.0, 90.0;
     STORE_TIME "HulseMetadataStoreFullSoon" -30.0 * DAY, -3.0 * DAY;
+    REPLICA_LAG "HulseReplicaLagging" 1_048_576.0, NEVER;
     UNDER_REPLICATED "HulseLedgersUnderReplicated" 0.0, NEVER;
     REPLICATION_DELAY "HulseReplicationDelayed" 60.0, 600.0;
     REPLICATION_CUT "HulseReplicationDisconnected" NEVER, 0.0;

@@ -17,6 +17,9 @@ pub type Now = Duration;
 /// Delay before a failed job is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
+/// How long a node that is restarting may be away, unless somebody has set the recovery delay.
+const RESTART_DELAY: Duration = Duration::from_secs(300);
+
 /// The intervals of the auditor's periodic checks.
 #[derive(Clone, Debug)]
 pub struct AuditorConfig {
@@ -56,6 +59,8 @@ pub struct Auditor {
     config: AuditorConfig,
     /// The recovery delay, `lostBookieRecoveryDelay`.
     delay: Duration,
+    /// The bookies that have stopped cleanly, and get [`RESTART_DELAY`] instead.
+    restarting: BTreeSet<BookieId>,
     is_enabled: bool,
     /// The registered bookies, both writable and read-only.
     available: BTreeSet<BookieId>,
@@ -144,6 +149,7 @@ impl Auditor {
         Auditor {
             config,
             delay,
+            restarting: BTreeSet::new(),
             is_enabled,
             available: BTreeSet::new(),
             absent: BTreeMap::new(),
@@ -156,9 +162,17 @@ impl Auditor {
         }
     }
 
+    /// Names the bookies that are expected back after a clean stop. It takes effect with the next event.
+    pub fn expect_back(&mut self, restarting: BTreeSet<BookieId>) {
+        self.restarting = restarting;
+    }
+
     /// Number of missing bookies whose recovery delay is still running.
     pub fn delayed(&self) -> usize {
-        if self.delay.is_zero() { 0 } else { self.pending() }
+        self.absent
+            .iter()
+            .filter(|(bookie, absence)| **absence != Absence::Marked && !self.delay_of(bookie).is_zero())
+            .count()
     }
 
     /// Applies an event and appends the resulting effects to `out`, starting the next job if one is due.
@@ -252,8 +266,8 @@ impl Auditor {
         if self.is_urgent {
             return Some(now);
         }
-        let pending = self.absent.values().filter_map(|absence| match absence {
-            Absence::Since(since) => Some(self.lost_at(*since)),
+        let pending = self.absent.iter().filter_map(|(bookie, absence)| match absence {
+            Absence::Since(since) => Some(self.lost_at(bookie, *since)),
             Absence::Marked => None,
         });
         pending.chain(self.next_bookie_check).min()
@@ -262,11 +276,15 @@ impl Auditor {
     /// Returns the bookies whose ledgers must be marked now. Bookies that were marked before are included, because a
     /// client that did not know of the loss may have written a new ledger since.
     fn lost(&self, now: Now) -> BTreeSet<BookieId> {
-        let is_lost = |absence: &Absence| match absence {
-            Absence::Since(since) => self.is_urgent || self.lost_at(*since) <= now,
+        let is_lost = |bookie: &BookieId, absence: &Absence| match absence {
+            Absence::Since(since) => self.is_urgent || self.lost_at(bookie, *since) <= now,
             Absence::Marked => true,
         };
-        self.absent.iter().filter(|(_, absence)| is_lost(absence)).map(|(bookie, _)| bookie.clone()).collect()
+        self.absent
+            .iter()
+            .filter(|(bookie, absence)| is_lost(bookie, absence))
+            .map(|(bookie, _)| bookie.clone())
+            .collect()
     }
 
     /// Bookies that are missing and whose ledgers are not marked.
@@ -275,7 +293,11 @@ impl Auditor {
     }
 
     /// As in BookKeeper, the delay applies only if a single bookie is missing. With several missing, data is at risk.
-    fn lost_at(&self, since: Now) -> Now {
-        if self.pending() > 1 { since } else { since + self.delay }
+    fn lost_at(&self, bookie: &BookieId, since: Now) -> Now {
+        if self.pending() > 1 { since } else { since + self.delay_of(bookie) }
+    }
+
+    fn delay_of(&self, bookie: &BookieId) -> Duration {
+        if self.restarting.contains(bookie) { RESTART_DELAY } else { self.delay }
     }
 }

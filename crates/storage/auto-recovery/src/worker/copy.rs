@@ -5,8 +5,8 @@
 //! only some entries of a segment.
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use bookkeeper_proto::wire::{ReadAccount, ReadPurpose};
 use bookkeeper_proto::{
     AddDone, AddOp, AddSink, BookieError, BookieId, EnsembleSlotId, EntryBuf, EntryError, EntryId, EntryView, LedgerId,
     LedgerMetadata, MasterKey,
@@ -14,9 +14,8 @@ use bookkeeper_proto::{
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ledger::{BookieAccess, Quorums};
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
-use super::throttle::{ReplicationThrottle, batch_bytes};
+use super::throttle::{Pace, batch_bytes};
 use crate::bookies::Bookies;
 use crate::catalog::Registered;
 use crate::fragments::{Fragment, Presence, entries_at};
@@ -53,8 +52,7 @@ pub(super) struct Copier<'a> {
     pub(super) quorums: Quorums,
     /// The maximum number of entries that are written in one batch.
     pub(super) batch_size: usize,
-    /// The time origin of the rate limit.
-    pub(super) began: Instant,
+    pub(super) pace: &'a Pace,
 }
 
 impl Copier<'_> {
@@ -62,13 +60,8 @@ impl Copier<'_> {
     ///
     /// Entries are copied byte for byte after their digest is verified, so that all replicas stay identical.
     /// Idempotent: entries that the target already has are written again.
-    pub(super) async fn copy(
-        &self,
-        fragment: Fragment,
-        target: &BookieId,
-        throttle: &mut ReplicationThrottle,
-    ) -> Result<usize, CopyError> {
-        self.copy_entries(fragment, entries_at(self.metadata, fragment), target, throttle).await
+    pub(super) async fn copy(&self, fragment: Fragment, target: &BookieId) -> Result<usize, CopyError> {
+        self.copy_entries(fragment, entries_at(self.metadata, fragment), target).await
     }
 
     /// Like [`Self::copy`], for any ascending entries of the fragment's segment.
@@ -77,7 +70,6 @@ impl Copier<'_> {
         fragment: Fragment,
         mut entries: impl Iterator<Item = EntryId> + Clone,
         target: &BookieId,
-        throttle: &mut ReplicationThrottle,
     ) -> Result<usize, CopyError> {
         let verifier = Verifier::new(self.ledger, self.metadata);
         let unreachable = || CopyError::Unreachable { bookie: target.clone() };
@@ -86,19 +78,12 @@ impl Copier<'_> {
         let mut views = self.read_next(&verifier, (fragment, target), &mut entries, batch_bytes(0)).await?;
         while !views.is_empty() {
             let bytes = total_bytes(&views);
-            let wait = throttle.take(self.began.elapsed(), bytes as u64);
-            if wait > Duration::ZERO {
-                tokio::time::sleep(wait).await;
-            }
             copied += views.len();
             // The next batch is read while this one is written. An error in one does not cancel the other.
             let read = self.read_next(&verifier, (fragment, target), &mut entries, batch_bytes(bytes / views.len()));
-            let write = async {
-                let began = Instant::now();
-                self.write(target, &access, views).await.map(|()| began.elapsed())
-            };
-            let (took, next) = tokio::join!(write, read);
-            throttle.written(bytes as u64, took?);
+            let (written, next) =
+                tokio::join!(self.pace.write(target, bytes, self.write(target, &access, views)), read);
+            written?;
             views = next?;
         }
         Ok(copied)
@@ -159,7 +144,8 @@ impl Copier<'_> {
                 failed = CopyError::Unreachable { bookie: bookie.clone() };
                 continue;
             };
-            let answer = match access.read(self.ledger, first, last, max_bytes).await {
+            let account = ReadAccount { purpose: ReadPurpose::Replication, tenant: 0 };
+            let answer = match access.read_for(account, self.ledger, first, last, max_bytes).await {
                 Ok(entries) => entries,
                 Err(source) => {
                     failed = CopyError::Read { entry: first, bookie: bookie.clone(), source };
@@ -196,6 +182,7 @@ impl Copier<'_> {
         write_entries(self.ledger, self.metadata, (target, access), views).await?;
         count(&self.stats.entries_written, wanted);
         count(&self.stats.bytes_written, bytes);
+        self.stats.write_rate.add(bytes);
         Ok(())
     }
 }

@@ -12,11 +12,10 @@ use ledger::placement::Policy;
 use ledger::{BookieAccess, LedgerError, Ledgers, LedgersConfig, Quorums, Verify};
 use rand::rngs::StdRng;
 use runtime::random;
-use tokio::time::Instant;
 use tracing::info;
 
 use super::copy::{Copier, CopyError};
-use super::throttle::ReplicationThrottle;
+use super::throttle::Pace;
 use super::{Outcome, WorkerConfig};
 use crate::bookies::Bookies;
 use crate::catalog::{Catalog, CatalogError, Registered, VersionedMetadata};
@@ -34,7 +33,7 @@ const MAX_ROUNDS: usize = 8;
 /// Maximum attempts of a contended metadata update.
 const MAX_TRIES: usize = 32;
 
-/// Repairs ledgers of one cluster, one after the other.
+/// Repairs ledgers of one cluster, one after the other. [`Repairer::another`] gives one for a second ledger at once.
 pub struct Repairer {
     pub(crate) catalog: Catalog,
     pub(crate) bookies: Arc<dyn Bookies>,
@@ -42,10 +41,8 @@ pub struct Repairer {
     pub(super) policy: Policy,
     repairs_placement: bool,
     pub(super) batch_size: usize,
-    pub(super) throttle: ReplicationThrottle,
+    pub(super) pace: Arc<Pace>,
     pub(super) rng: StdRng,
-    /// The time origin of the rate limit.
-    pub(super) began: Instant,
     /// Bookies whose replicas must be moved to other bookies.
     pub(super) leaving: Vec<BookieId>,
 }
@@ -98,10 +95,24 @@ impl Repairer {
             policy: config.policy.clone(),
             repairs_placement: config.repairs_placement,
             batch_size: config.batch_size.max(1),
-            throttle: ReplicationThrottle::new(config.bytes_per_second),
+            pace: Arc::new(Pace::new(config.bytes_per_second)),
             rng: random::generator(),
-            began: Instant::now(),
             leaving: Vec::new(),
+        }
+    }
+
+    /// Returns a repairer with the same settings, which shares the rate limit with this one.
+    #[must_use]
+    pub fn another(&self) -> Repairer {
+        Repairer {
+            catalog: self.catalog.clone(),
+            bookies: self.bookies.clone(),
+            stats: self.stats.clone(),
+            policy: self.policy.clone(),
+            pace: self.pace.clone(),
+            rng: random::generator(),
+            leaving: self.leaving.clone(),
+            ..*self
         }
     }
 
@@ -170,7 +181,7 @@ impl Repairer {
 
     /// Copies missing entries to the bookies that the metadata names for them, and returns their number.
     pub(crate) async fn fill(
-        &mut self,
+        &self,
         ledger: LedgerId,
         metadata: &LedgerMetadata,
         gaps: Gaps,
@@ -184,12 +195,12 @@ impl Repairer {
             metadata,
             quorums: Quorums::of(metadata).ok_or(RepairError::BadQuorums)?,
             batch_size: self.batch_size,
-            began: self.began,
+            pace: &self.pace,
         };
         for (fragment, missing) in gaps {
             let (missing, target) = (Vec::from_iter(missing.iter()), bookie_at(metadata, fragment).clone());
             let ascending = (0..missing.len()).map(|index| missing[index]);
-            let copied = copier.copy_entries(fragment, ascending, &target, &mut self.throttle).await;
+            let copied = copier.copy_entries(fragment, ascending, &target).await;
             let segment_at = metadata.segments[fragment.segment].first_entry.0;
             entries += copied.map_err(|source| RepairError::Copy { segment_at, target, source: Box::new(source) })?;
         }
@@ -288,12 +299,12 @@ impl Repairer {
             metadata,
             quorums,
             batch_size: self.batch_size,
-            began: self.began,
+            pace: &self.pace,
         };
         let (mut takeovers, mut refilled, mut failed) = (Vec::new(), 0, None);
         for (fragment, target) in targets {
             let (segment_at, from) = (metadata.segments[fragment.segment].first_entry, bookie_at(metadata, *fragment));
-            match copier.copy(*fragment, target, &mut self.throttle).await {
+            match copier.copy(*fragment, target).await {
                 Ok(entries) => done.entries += entries,
                 Err(source) => {
                     let (segment_at, target) = (segment_at.0, target.clone());

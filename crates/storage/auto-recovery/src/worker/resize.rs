@@ -45,7 +45,7 @@ impl Repairer {
             metadata: old,
             quorums: Quorums::of(old).ok_or(RepairError::BadQuorums)?,
             batch_size: self.batch_size,
-            began: self.began,
+            pace: &self.pace,
         };
         for (index, segment) in new.segments.iter().enumerate() {
             for (position, target) in segment.bookies.iter().enumerate() {
@@ -53,7 +53,7 @@ impl Repairer {
                 let held = self.bookies.entries_of(target, ledger).await.unwrap_or_default();
                 let missing = lacking(old, index, target, &held);
                 let fragment = Fragment { segment: index, position };
-                let copied = copier.copy_entries(fragment, missing, target, &mut self.throttle).await;
+                let copied = copier.copy_entries(fragment, missing, target).await;
                 let (segment_at, target) = (segment.first_entry.0, target.clone());
                 copied.map_err(|source| RepairError::Copy { segment_at, target, source: Box::new(source) })?;
             }

@@ -86,11 +86,11 @@ impl Repairer {
             metadata: &everywhere,
             quorums: Quorums::of(&everywhere).ok_or(SalvageError::NoBookie)?,
             batch_size: self.batch_size,
-            began: self.began,
+            pace: &self.pace,
         };
         for target in &targets {
             let lacking = entries_of(&everywhere, 0).filter(|entry| needs_copy(old, target, &held[target], *entry));
-            copier.copy_entries(Fragment { segment: 0, position: 0 }, lacking, target, &mut self.throttle).await?;
+            copier.copy_entries(Fragment { segment: 0, position: 0 }, lacking, target).await?;
         }
         let length = match (old.state, entries_of(&everywhere, 0).next_back()) {
             (LedgerState::Closed { length, .. }, _) => length,

@@ -1,6 +1,12 @@
 //! The pace of re-replication.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
+
+use bookkeeper_proto::BookieId;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// The usual size of a batch. A bookie commits it in about a millisecond, so the adds of clients hardly notice that
 /// they wait for it, and the round trip and the fsync are still shared by hundreds of small entries.
@@ -14,9 +20,18 @@ const MAX_PAUSE: Duration = Duration::from_millis(10);
 /// Shorter pauses are added up, because timers would round each of them up to this.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 
+/// The pace that all ledgers share which one worker copies at the same time.
+pub(super) struct Pace {
+    throttle: Mutex<ReplicationThrottle>,
+    /// The time origin of the rate limit.
+    began: Instant,
+    /// Large batches for the same bookie take turns, so that its commits stay short however many ledgers are copied.
+    turns: Mutex<BTreeMap<BookieId, Arc<tokio::sync::Mutex<()>>>>,
+}
+
 /// Decides when the next batch may be written.
 #[derive(Debug)]
-pub(super) enum ReplicationThrottle {
+enum ReplicationThrottle {
     /// Limits the average bytes per second. A batch passes at once, and the next batch waits for the time that it used.
     Rate {
         bytes_per_second: u64,
@@ -33,9 +48,30 @@ pub(super) fn batch_bytes(entry_bytes: usize) -> usize {
     (MIN_BATCH_ENTRIES * entry_bytes).clamp(BATCH_BYTES, MAX_BATCH_BYTES)
 }
 
-impl ReplicationThrottle {
+impl Pace {
     /// `None`: no fixed limit.
-    pub(super) fn new(bytes_per_second: Option<u64>) -> Self {
+    pub(super) fn new(bytes_per_second: Option<u64>) -> Pace {
+        let throttle = Mutex::new(ReplicationThrottle::new(bytes_per_second));
+        Pace { throttle, began: Instant::now(), turns: Mutex::default() }
+    }
+
+    /// Runs the write of a batch when it is due.
+    pub(super) async fn write<T>(&self, target: &BookieId, bytes: usize, write: impl Future<Output = T>) -> T {
+        let turn = self.turns.lock().entry(target.clone()).or_default().clone();
+        let _turn = if bytes >= BATCH_BYTES / 4 { Some(turn.lock().await) } else { None };
+        let wait = self.throttle.lock().take(self.began.elapsed(), bytes as u64);
+        if wait > Duration::ZERO {
+            tokio::time::sleep(wait).await;
+        }
+        let began = Instant::now();
+        let written = write.await;
+        self.throttle.lock().written(bytes as u64, began.elapsed());
+        written
+    }
+}
+
+impl ReplicationThrottle {
+    fn new(bytes_per_second: Option<u64>) -> Self {
         match bytes_per_second {
             Some(bytes_per_second) => Self::Rate { bytes_per_second, free_at: Duration::ZERO },
             None => Self::Adaptive { owed: Duration::ZERO },
@@ -43,7 +79,7 @@ impl ReplicationThrottle {
     }
 
     /// Charges `bytes` and returns how long to wait before sending them.
-    pub(super) fn take(&mut self, now: Duration, bytes: u64) -> Duration {
+    fn take(&mut self, now: Duration, bytes: u64) -> Duration {
         match self {
             Self::Rate { bytes_per_second, free_at } => {
                 let start = now.max(*free_at);
@@ -56,7 +92,7 @@ impl ReplicationThrottle {
     }
 
     /// Records how long the write of a batch took.
-    pub(super) fn written(&mut self, bytes: u64, took: Duration) {
+    fn written(&mut self, bytes: u64, took: Duration) {
         if let Self::Adaptive { owed } = self {
             // The time of a small batch is mostly its round trip and an fsync that other adds share.
             *owed += took.min(MAX_PAUSE).mul_f64((bytes as f64 / BATCH_BYTES as f64).min(1.0));

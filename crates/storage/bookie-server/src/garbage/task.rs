@@ -73,8 +73,9 @@ async fn run(mut collector: Collector, intervals: Intervals, mut forced: mpsc::R
     let Intervals { deleted_ledgers, over_replicated } = intervals;
     let mut over_replicated_at = over_replicated.map(|interval| since_start() + interval);
     loop {
+        let interval = deleted_ledgers.map(|interval| collector.pause(interval));
         let pause = async {
-            match deleted_ledgers {
+            match interval {
                 Some(interval) => sleep_long(interval).await,
                 None => std::future::pending().await,
             }

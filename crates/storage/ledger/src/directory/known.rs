@@ -24,6 +24,8 @@ pub struct DirectoryConfig {
     /// The host name or address under which this process may be listed in the rack configuration.
     pub own_host: Option<String>,
     pub local: Option<LocalBookie>,
+    /// `maxReplicaLagBytes`: entries wait for a bookie that is further behind than this, for as long as it answers.
+    pub max_lag_bytes: Option<usize>,
     /// `bookkeeperDiskWeightBasedPlacementEnabled`: bookies with more free space get more ledgers.
     pub weighs_disks: bool,
     /// `bookkeeperClientIsolationGroups`: ledgers are placed only on bookies of these groups. Empty means no
@@ -41,6 +43,7 @@ impl Default for DirectoryConfig {
             quarantine: Some(QuarantineConfig::default()),
             own_host: None,
             local: None,
+            max_lag_bytes: None,
             weighs_disks: false,
             groups: BTreeSet::new(),
             secondary_groups: BTreeSet::new(),

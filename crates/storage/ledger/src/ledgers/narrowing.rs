@@ -8,7 +8,7 @@
 use bookkeeper_proto::LedgerMetadata;
 use bytes::Bytes;
 
-use crate::Quorums;
+use crate::{Ledgers, Quorums};
 
 /// The key in a ledger's custom metadata. It ends with the format's version, and its value is a decimal number.
 const WANTED_REPLICAS: &str = "hulse.replicas-1";
@@ -34,6 +34,13 @@ impl Narrowing {
         };
         let counts = (fewest as u32..wanted.write() as u32).rev();
         counts.filter_map(move |count| Quorums::new(count, count, count.min(wanted.ack() as u32)))
+    }
+}
+
+impl Ledgers {
+    /// The number of bookies in the cluster, counting those that are down.
+    pub fn cluster_size(&self) -> usize {
+        self.bookies.members()
     }
 }
 

@@ -6,6 +6,7 @@
 //!   read-only.
 //! - `b=d`: bookie d replaces b; `b=`: no replacement is found.
 //! - `~b`: bookie b is slow, and there is a spare one.
+//! - `&c`: entries also wait for bookie c; `&`: for none.
 //! - `M`: another client has taken over the metadata; `R`: retry; `L`: send the LAC; `C`: close.
 //!
 //! Output:
@@ -134,6 +135,20 @@ fn a_slow_bookie_is_replaced_like_a_failed_one() {
 }
 
 #[test]
+fn entries_wait_for_a_lagging_bookie_until_it_answers_or_is_given_up() {
+    let check = |input, expected| check_replacing((3, 3, 2), input, expected);
+    check("&c 0a 0b 1a 1b", "");
+    check("&c 0a 0b 1a 1b 0c", "+0");
+    check("&c 0a 0b 1a 1b & 0c", "+0 +1");
+    check("&c 0c", "");
+    check("&c 0a 0b 1a 1b ~c c=", "c@0 +0 +1");
+    check("&c 0a 0b 0cX c=", "c@0 +0");
+    check_with(OnFailure::ReplaceWhenNeeded, (3, 3, 2), "&c 0a 0b 0cX", "+0");
+    // Entry 0 is not written to c.
+    check_replacing((3, 2, 1), "&c 0a 1b", "+0");
+}
+
+#[test]
 fn each_explicit_lac_is_sent_once() {
     let check = |input, expected| check((1, 1, 1), input, expected);
     check("L 0a L L 2a L 1a L", "+0 L0 +1 +2 L2");
@@ -169,7 +184,12 @@ fn check_with(on_failure: OnFailure, (ensemble, write, ack): (u32, u32, u32), in
     }
     assert!(out.iter().all(|effect| matches!(effect, WriterEffect::Send(_))), "{out:?}");
     out.clear();
-    input.split_whitespace().for_each(|word| writer.on_event(event(word), &mut out));
+    for word in input.split_whitespace() {
+        match word.strip_prefix('&') {
+            Some(names) => writer.await_positions(names.bytes().map(|name| 1u64 << (name - b'a')).sum()),
+            None => writer.on_event(event(word), &mut out),
+        }
+    }
     let found: Vec<String> = out.iter().map(show).collect();
     assert_eq!(found.join(" "), expected, "after `{input}`");
 }
