@@ -7,7 +7,8 @@ Each sensor is a connection of its own. It publishes JSON to `readings` at QoS 1
 
 This program needs `pip install paho-mqtt`. The server's rule keeps the status of any number of sensors in one topic:
 
-    hulse standalone --mqtt --set 'mqttTopicMappings=sensors/#=sensors'
+    hulse standalone --mqtt
+    hulse admin mqtt set-rule 'sensors/#' sensors
 """
 
 import argparse

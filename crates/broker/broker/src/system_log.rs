@@ -61,6 +61,8 @@ pub struct SystemLog {
     failure: Option<BrokerError>,
     /// Whether an earlier writer has left entries.
     has_history: bool,
+    /// The last entry that is known to be durable.
+    end: Position,
 }
 
 /// The entry that is being written.
@@ -136,6 +138,7 @@ impl Broker {
             unconfirmed_bytes: 0,
             failure: None,
             has_history: false,
+            end: Position::EARLIEST,
         };
         log.send(NextEntry::opening(&self.config().broker_id));
         let end = log.receipt().await?;
@@ -167,6 +170,39 @@ impl Broker {
         }
         consumer.close().await;
         Ok(log)
+    }
+
+    /// Reads a log that this broker owns from after a [position](SystemLog::end), until `find` returns something for a
+    /// record. At the end of the log it waits, so the caller must limit the time.
+    pub async fn find_in_system_log<T: Send>(
+        &self,
+        topic: &TopicName,
+        after: Position,
+        mut find: impl FnMut(LogRecord) -> Option<T> + Send,
+    ) -> Result<T, BrokerError> {
+        check_system_log(topic)?;
+        let mut inbox = Inbox { outbox: self.new_outbox(), arrived: VecDeque::new() };
+        let request = NewConsumer { start_at: Some(after.next_entry()), ..reader(topic, &inbox.outbox) };
+        let (consumer, mut found) = (self.subscribe(request).await?, None);
+        inbox.outbox.mark_reading();
+        consumer.flow(1);
+        loop {
+            match inbox.next().await {
+                Outgoing::Message(message) => {
+                    let mut visit = |record| {
+                        found = found.take().or_else(|| find(record));
+                        Ok(())
+                    };
+                    let messages = entries::read(message.entry, &mut visit);
+                    if let Some(found) = found.take() {
+                        return Ok(found);
+                    }
+                    consumer.flow(messages.map_err(|why| BrokerError::new(BrokerErrorKind::Metadata, why))?);
+                }
+                Outgoing::CloseConsumer { .. } => return Err(closed(topic)),
+                _ => {}
+            }
+        }
     }
 }
 
@@ -232,6 +268,11 @@ impl SystemLog {
         }
     }
 
+    /// Returns a position that precedes all batches which are appended from now on.
+    pub fn end(&self) -> Position {
+        self.end
+    }
+
     /// Returns the size of the batches that are not durable yet. The caller must bound it.
     pub fn unconfirmed_bytes(&self) -> usize {
         self.unconfirmed_bytes
@@ -251,7 +292,10 @@ impl SystemLog {
     async fn receipt(&mut self) -> Result<Position, BrokerError> {
         loop {
             match self.inbox.next().await {
-                Outgoing::Receipt { position, .. } => return Ok(position),
+                Outgoing::Receipt { position, .. } => {
+                    self.end = position;
+                    return Ok(position);
+                }
                 Outgoing::SendError { kind, message, .. } => return Err(BrokerError::new(kind, &*message)),
                 Outgoing::CloseProducer { .. } => return Err(closed(&self.topic)),
                 _ => {}

@@ -11,7 +11,7 @@ use broker_types::{BrokerError, BrokerErrorKind, HOLDING_CURSOR};
 use crate::consuming::NewConsumer;
 use crate::formats::properties::is_named_like_session;
 use crate::formats::wire::is_session_of_earlier_release;
-use crate::options::SubscriptionFlag::{Private, Temporary};
+use crate::options::SubscriptionFlag::{Incidental, Private, Temporary};
 
 pub use crate::formats::properties::MQTT_SESSION_PREFIX;
 
@@ -36,15 +36,16 @@ pub(crate) fn check(request: &NewConsumer, properties: Option<&Properties>) -> R
 }
 
 /// Returns the properties that a subscription has once this consumer has joined, if they change. An owner claims the
-/// subscription that an earlier release has created for it, and any other consumer keeps that of a group from ending.
+/// subscription that an earlier release has created for it, and any other consumer keeps a temporary or incidental one from ending.
 pub(crate) fn after_join(request: &NewConsumer, properties: &Properties) -> Option<Properties> {
     let asked = &request.subscription_properties;
     let is_claimed = Private.is_in(asked) && !Private.is_in(properties);
-    let is_kept = Temporary.is_in(properties) && !Temporary.is_in(asked);
-    (is_claimed || is_kept).then(|| {
+    let is_void = [Temporary, Incidental].into_iter().any(|flag| flag.is_in(properties) && !flag.is_in(asked));
+    (is_claimed || is_void).then(|| {
         let mut changed = if is_claimed { Private.to_properties() } else { Properties::new() };
         changed.extend(properties.clone());
         Temporary.remove_from(&mut changed);
+        Incidental.remove_from(&mut changed);
         changed
     })
 }

@@ -66,6 +66,9 @@ pub enum SubscriptionFlag {
     Private,
     /// Only consumers that ask for this flag have used the subscription. Their listener deletes it with the last one.
     Temporary,
+    /// Only consumers that ask for this flag have used the subscription, because a wildcard matches its topic among all
+    /// others. It does not keep the topic of a queue that is deleted.
+    Incidental,
     /// The subscription was created as a work queue, so that its owner knows before the first worker joins.
     WorkQueue,
     /// The work queue has two priorities without [`Worker::max_priority`]. Every third delivery is the oldest message,

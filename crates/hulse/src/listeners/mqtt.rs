@@ -130,6 +130,7 @@ keys! {
     "mqttSessionLogPartitions" log_partitions: Optional = "", "partitions", "Number of partitions with which the log of MQTT sessions is created. If empty, it is 16 in a cluster and 1 on a standalone. Not in MQTT-on-Pulsar.";
     "mqttMaxSessions" max_sessions: AtLeastOne = "1000000", "sessions", "Maximum number of MQTT sessions on this broker, connected or stored. Not in MQTT-on-Pulsar.";
     "mqttMaxSessionExpirySeconds" max_session_expiry_s: Optional = "", "s", "Maximum time for which an MQTT session outlives its connection. If empty, clients decide, and a persistent session of MQTT 3.1.1 never ends. Not in MQTT-on-Pulsar.";
+    "mqttMaxSessionBacklog" max_backlog: Optional = "", "messages", "Maximum number of messages that wait for a persistent MQTT session in one topic or partition. Older ones are dropped. If empty, only the topic's TTL and backlog quota limit them. Not in MQTT-on-Pulsar.";
     "mqttMaxKeepAliveSeconds" max_keep_alive_s: Optional = "", "s", "The keep-alive that an MQTT 5 client gets if it asks for a longer one or for none. If empty, clients decide. Not in MQTT-on-Pulsar.";
     "mqttMaxRetainedSizeMB" max_retained_mb: u32 = "64", "MB", "Maximum size of the retained MQTT messages of one namespace, which are kept in memory. Not in MQTT-on-Pulsar.";
 }
@@ -302,6 +303,7 @@ impl MqttKeys {
             max_keep_alive_s: positive(self.max_keep_alive_s).map(|seconds| seconds.try_into().unwrap_or(u16::MAX)),
             max_session_expiry_s: self.max_session_expiry_s.0.unwrap_or(u32::MAX),
             max_sessions: self.max_sessions.0.into(),
+            max_backlog: positive(self.max_backlog).map(u64::from),
             max_retained_bytes: (self.max_retained_mb as usize) << 20,
             mapping: Mapping {
                 key: name(&self.key_property),

@@ -26,6 +26,7 @@ pub struct InvalidAcl {
 }
 
 /// The rules for one client. `None` if there is no ACL.
+#[derive(Default)]
 pub(crate) struct Rights(Option<Box<[Rule]>>);
 
 #[derive(Clone, Debug)]

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::appending;
 use crate::listener::Shared;
 use crate::names::Scope;
-use crate::records::SessionKey;
+use crate::records::{IdValue, SessionKey};
 use crate::refusal::{is_transient, unavailable};
 use crate::rule_changes;
 
@@ -112,6 +112,18 @@ pub(crate) struct Keep {
     pub(crate) topics: Vec<String>,
     #[prost(uint64, tag = 5)]
     pub(crate) rules_version: u64,
+    /// Asks only for the [`Positions`] after this one in the first topic.
+    #[prost(message, optional, tag = 6)]
+    pub(crate) after: Option<IdValue>,
+}
+
+/// A page of a session's index, and the position after which it is complete.
+#[derive(Clone, Message)]
+pub(crate) struct Positions {
+    #[prost(message, required, tag = 1)]
+    pub(crate) after: IdValue,
+    #[prost(bytes = "vec", tag = 2)]
+    pub(crate) page: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
@@ -333,6 +345,8 @@ pub(crate) struct Answer {
     pub(crate) records: Vec<Record>,
     #[prost(bool, tag = 8)]
     pub(crate) is_present: bool,
+    #[prost(message, optional, tag = 9)]
+    pub(crate) positions: Option<Positions>,
 }
 
 impl From<LogRecord> for Record {
@@ -630,6 +644,7 @@ mod tests {
                     filters: vec![text("f")],
                     topics: vec![text("t")],
                     rules_version: 2,
+                    after: None,
                 }),
                 b"\x7a\x0f\x0a\x03\x12\x01c\x10\x01\x1a\x01f\x22\x01t\x28\x02",
             ),

@@ -49,7 +49,7 @@ impl Inspector for Shared {
     fn answer(self: Arc<Self>, question: Question) -> BoxFuture<'static, Result<Bytes, BrokerError>> {
         Box::pin(async move {
             match question.verb.as_str() {
-                "sessions" => json_answer(&list_sessions(&self, &question).await?),
+                "sessions" => json_answer(&with_backlogs(&self, list_sessions(&self, &question).await?)),
                 "disconnect" | "delete-session" => json_answer(&end_sessions(&self, &question).await?),
                 "retained" => json_answer(&list_retained(&self, &question).await?),
                 "retained-message" | "delete-retained" => json_answer(&one_retained(&self, &question).await?),
@@ -126,6 +126,23 @@ async fn list_sessions(shared: &Shared, question: &Question) -> Result<Vec<View>
         }
     }
     Ok(views)
+}
+
+/// Adds the backlogs of the sessions that this broker stores.
+fn with_backlogs(shared: &Shared, mut views: Vec<View>) -> Vec<View> {
+    let kept = Vec::from_iter(views.iter().enumerate().filter_map(|(at, view)| {
+        let key = view.kept()?;
+        Some((&shared.partitions.of_session(&key).topic, at, key))
+    }));
+    for slot in shared.partitions.all() {
+        let (places, keys): (Vec<usize>, Vec<&SessionKey>) =
+            kept.iter().filter(|(log, ..)| **log == slot.topic).map(|(_, at, key)| (*at, key)).unzip();
+        if let Some(partition) = slot.here().filter(|_| !keys.is_empty()) {
+            let counts = partition.keeper.count_backlogs(&keys);
+            places.into_iter().zip(counts).for_each(|(at, counts)| views[at].set_backlog(counts));
+        }
+    }
+    views
 }
 
 /// Ends the connection or the whole session of a client, and returns what it was when that is done.

@@ -31,7 +31,7 @@
 //! | how connections outlast a move of their partition | `partition::hosting`, `partition::remote_sessions` |
 //! | how wildcards find new topics | `topic_index` |
 //! | how sessions share the reading of a topic | `router`, `connection::routed` |
-//! | what is kept for a routed session | `router::keeper`, `session::dormancy` |
+//! | what is kept for a routed session | `router::keeper`, `router::waiting`, `session::dormancy` |
 //! | when and how a session becomes routed | `session::rerouting`, `connection::rerouting` |
 //! | how the rules change | `rule_changes` |
 //! | how the topics of idle names go away | `idle_names` |

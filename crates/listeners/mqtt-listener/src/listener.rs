@@ -24,7 +24,7 @@ use crate::acl::{Acl, Rights};
 use crate::calls;
 use crate::handshake::{self, Packets};
 use crate::mapping::Mapping;
-use crate::names::Scope;
+use crate::names::{Filter, Scope};
 use crate::partition::{self, Partitions};
 use crate::records::SessionKey;
 use crate::retaining::Retaining;
@@ -65,6 +65,8 @@ pub struct Settings {
     pub max_keep_alive_s: Option<u16>,
     pub max_session_expiry_s: u32,
     pub max_sessions: u64,
+    /// The most entries that wait for a persistent session in one topic or partition.
+    pub max_backlog: Option<u64>,
     /// The limit for the retained messages of one namespace.
     pub max_retained_bytes: usize,
     pub mapping: Mapping,
@@ -148,7 +150,7 @@ impl MqttListener {
             };
             io::Error::other(format!("cannot create {log} for the sessions of MQTT clients: {error}{hint}"))
         })?;
-        let router = Router::new(&broker, settings.rules.clone());
+        let router = Router::new(&broker, &settings);
         let shared = Arc::new(Shared {
             gateway: Gateway::new(broker.clone()),
             sessions: TenantBudget::new("mqttMaxSessions", settings.max_sessions as usize),
@@ -204,6 +206,7 @@ impl MqttListener {
                 Sample::counter("mop_send_count", sent.messages.load(Relaxed)),
                 Sample::counter("mop_send_bytes", sent.bytes.load(Relaxed)),
                 Sample::gauge("hulse_mqtt_sessions", sessions.load(Relaxed)),
+                Sample::counter("hulse_mqtt_dropped_messages_total", shared.router.dropped()),
                 Sample::gauge("hulse_mqtt_retained_messages", sizes.iter().map(|(count, _)| *count as u64).sum()),
                 Sample::gauge("hulse_mqtt_retained_bytes", sizes.iter().map(|(_, bytes)| *bytes as u64).sum()),
             ]
@@ -255,6 +258,12 @@ impl Shared {
 
     pub(crate) fn rights_of(&self, client: &SessionKey) -> Rights {
         Rights::of(self.settings.acl.as_deref(), client)
+    }
+
+    /// Whether a filter of a persistent session must keep less than a subscription would, which only the router can do.
+    pub(crate) fn limits_backlog(&self, client: &SessionKey, filter: &Filter) -> bool {
+        self.settings.max_backlog.is_some()
+            || filter.has_wildcard() && !self.rights_of(client).may_read(&filter.scope, filter.path())
     }
 
     /// Returns the owner of a topic unless that is this broker.

@@ -190,6 +190,7 @@ mod tests {
             since_ms: 0,
             is_routed: false,
             grants: crate::router::Grants::Namespace,
+            inherited: Box::default(),
         }
     }
 

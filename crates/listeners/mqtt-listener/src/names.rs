@@ -18,6 +18,9 @@ const MAX_LEVELS: usize = 128;
 /// The longest name of a client or a shared subscription, which become the names of Pulsar subscriptions.
 pub(crate) const MAX_NAME_BYTES: usize = 256;
 
+/// A filter that has inherited more than this gets all that it matches since the oldest of them.
+const MAX_INHERITED: usize = 32;
+
 /// The persistent or the non-persistent topics of one namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Scope {
@@ -51,6 +54,71 @@ pub(crate) struct Subscription {
     pub(crate) is_routed: bool,
     /// It has a meaning only if `is_routed` is set.
     pub(crate) grants: Grants,
+    /// The names whose earlier messages a routed filter gets too, because an older one had them until it was removed.
+    pub(crate) inherited: Box<[Inherited]>,
+}
+
+/// The names that match a filter's path, which its session has had without interruption since a time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Inherited {
+    pub(crate) path: String,
+    pub(crate) since_ms: u64,
+}
+
+impl Subscription {
+    /// Whether a message that the filter matches is due to it, if it was routed in this generation of the filters.
+    pub(crate) fn was_subscribed(&self, path: &str, generation: u64) -> bool {
+        self.since_ms <= generation
+            || self.inherited.iter().any(|one| one.since_ms <= generation && matches(&one.path, path))
+    }
+
+    /// Since when it has any of its names.
+    pub(crate) fn oldest_ms(&self) -> u64 {
+        self.inherited.iter().map(|one| one.since_ms).fold(self.since_ms, u64::min)
+    }
+
+    /// Returns this subscription with the waiting messages of one that is removed, unless it gets none of them.
+    pub(crate) fn inherit(&self, removed: &Subscription) -> Option<Subscription> {
+        let (own, mut all) = (self.filter.path(), self.inherited.to_vec());
+        let earlier = removed.inherited.iter().map(|one| (&*one.path, one.since_ms));
+        for (path, since_ms) in earlier.chain([(removed.filter.path(), removed.since_ms)]) {
+            let is_earlier = since_ms < self.since_ms && removed.filter.scope == self.filter.scope;
+            let Some(path) = is_earlier.then(|| intersection(own, path)).flatten() else { continue };
+            if !all.iter().any(|one| one.path == path && one.since_ms <= since_ms) {
+                all.retain(|one| one.path != path);
+                all.push(Inherited { path, since_ms });
+            }
+        }
+        if all.len() > MAX_INHERITED {
+            all = vec![Inherited { path: own.to_owned(), since_ms: self.oldest_ms().min(removed.oldest_ms()) }];
+        }
+        (all != *self.inherited).then(|| {
+            let mut heir = Subscription { inherited: all.into(), ..self.clone() };
+            heir.grants.add(&removed.grants);
+            heir
+        })
+    }
+}
+
+/// Returns the path of a filter for the names that match both of these, unless there are none.
+fn intersection(one: &str, other: &str) -> Option<String> {
+    let is_hidden =
+        |path: &str, from: &str| (path.starts_with('$') || path.starts_with("__")) && from.starts_with(['+', '#']);
+    if is_hidden(one, other) || is_hidden(other, one) {
+        return None;
+    }
+    let (mut one, mut other, mut levels) = (one.split('/'), other.split('/'), Vec::new());
+    loop {
+        match (one.next(), other.next()) {
+            (Some("#"), level) => break levels.extend(level.into_iter().chain(other)),
+            (level, Some("#")) => break levels.extend(level.into_iter().chain(one)),
+            (None, None) => break,
+            (Some("+"), Some(level)) | (Some(level), Some("+")) => levels.push(level),
+            (Some(level), Some(same)) if level == same => levels.push(level),
+            _ => return None,
+        }
+    }
+    Some(levels.join("/"))
 }
 
 impl Scope {
@@ -146,6 +214,10 @@ impl Filter {
         topic::has_wildcard(self.path())
     }
 
+    pub(crate) fn begins_with_wildcard(&self) -> bool {
+        self.path().starts_with(['+', '#'])
+    }
+
     /// Whether the router can serve the filter.
     pub(crate) fn is_routable(&self) -> bool {
         self.group.is_none() && self.scope.domain == Domain::Persistent
@@ -204,6 +276,20 @@ mod tests {
             assert_eq!(found.as_ref().map(|(topic, _)| topic.as_str()), expected, "{name}");
             if let Some((topic, path)) = found {
                 assert_eq!(path_of(&topic.partition(3)).as_deref(), Some(path));
+            }
+        }
+    }
+
+    #[test]
+    fn an_intersection_matches_what_both_filters_match() {
+        let (mut filters, mut names) = all_filters();
+        filters.extend(["$a/#", "__a/+"].map(String::from));
+        names.extend(["$a", "__a/b"].map(String::from));
+        for (one, other) in filters.iter().flat_map(|one| filters.iter().step_by(3).map(move |other| (one, other))) {
+            let both = intersection(one, other);
+            for name in &names {
+                let found = both.as_ref().is_some_and(|both| matches(both, name));
+                assert_eq!(found, matches(one, name) && matches(other, name), "{one} {other} {name}");
             }
         }
     }

@@ -272,7 +272,7 @@ impl StateMachine for Machine {
             }
             let mut members = self.partition.members.lock();
             records.iter().for_each(|record| members.apply(record));
-            log.append_all(&self.partition.keeper.apply(records, adds_checkpoint));
+            log.append_all(&self.partition.keeper.apply(records, adds_checkpoint, log.end()));
             log.reply(done, ());
         }
     }

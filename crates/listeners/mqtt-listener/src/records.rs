@@ -10,10 +10,12 @@
 //! | 5 | role, client id, topic | [`Delivered`] |
 //! | 6 | scope, path | a retained message, as an entry |
 //! | 7 | role, client id, topic | the [`Backlog`] of a routed session |
+//! | 7 | topic, [`PageKey`] | a [`Page`] of its index. To 0.5.0, this is the backlog of a session that does not exist. |
 //! | 8 | topic | the position up to which the backlogs of this partition are complete |
 //! | 9 | role, client id, topic | a session's progress, as a [`Backlog`]; the owner stores kind 7 in its place |
 //! | 10 | | a copy of the mapping rules, as their JSON, for a metadata store that is restored from a backup |
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker::api::{LogRecord, Position, TopicName};
@@ -23,8 +25,8 @@ use prost::Message;
 use runtime::HashMap;
 
 use crate::flights::{Change, Delivered, MessageId, Received, Sent, Sequence};
-use crate::names::{Filter, Scope, Subscription};
-use crate::router::{Backlog, Grants, Span, Stamp};
+use crate::names::{Filter, Inherited, Scope, Subscription};
+use crate::router::{Backlog, Grants, IndexHead, Page, Span, Stamp};
 use crate::rules::StoredRules;
 
 const VERSION: u32 = 1;
@@ -96,6 +98,7 @@ pub(crate) struct StoredBacklog {
     pub(crate) backlog: Backlog,
     /// Whether the session is known to have had the permission for the topic.
     pub(crate) is_checked: bool,
+    pub(crate) index: Option<IndexHead>,
 }
 
 /// What a session's record means to its keeper.
@@ -119,6 +122,8 @@ pub(crate) struct Contents {
     pub(crate) sessions: HashMap<SessionKey, StoredSession>,
     pub(crate) retained: Vec<(Scope, String, Bytes)>,
     pub(crate) backlogs: Vec<StoredBacklog>,
+    /// The pages of each backlog, by their numbers.
+    pub(crate) pages: HashMap<(SessionKey, TopicName), BTreeMap<u32, Page>>,
     pub(crate) routed: Vec<(TopicName, Position)>,
     pub(crate) rules: Option<StoredRules>,
 }
@@ -148,6 +153,18 @@ struct Key {
     name: String,
     #[prost(uint32, tag = 6)]
     packet_id: u32,
+    #[prost(message, optional, tag = 7)]
+    page: Option<PageKey>,
+}
+
+#[derive(Message)]
+struct PageKey {
+    #[prost(string, tag = 1)]
+    role: String,
+    #[prost(string, tag = 2)]
+    client_id: String,
+    #[prost(uint32, tag = 3)]
+    number: u32,
 }
 
 // An empty value is a tombstone, so each has a required field.
@@ -195,6 +212,16 @@ struct SubscriptionValue {
     /// Absent for the whole namespace.
     #[prost(message, optional, tag = 6)]
     grants: Option<GrantsValue>,
+    #[prost(message, repeated, tag = 7)]
+    inherited: Vec<InheritedValue>,
+}
+
+#[derive(Message)]
+struct InheritedValue {
+    #[prost(string, tag = 1)]
+    path: String,
+    #[prost(uint64, tag = 2)]
+    since_ms: u64,
 }
 
 #[derive(Message)]
@@ -211,6 +238,31 @@ struct BacklogValue {
     spans: Vec<SpanValue>,
     #[prost(bool, tag = 3)]
     is_unchecked: bool,
+    /// A release that does not know it drops it with its next change of the backlog, which voids the pages.
+    #[prost(message, optional, tag = 4)]
+    index: Option<IndexValue>,
+}
+
+#[derive(Message)]
+struct IndexValue {
+    #[prost(message, required, tag = 1)]
+    after: IdValue,
+    /// The numbers of the full pages, without the second.
+    #[prost(uint32, tag = 2)]
+    first_page: u32,
+    #[prost(uint32, tag = 3)]
+    end_page: u32,
+    #[prost(bytes = "vec", tag = 4)]
+    tail: Vec<u8>,
+}
+
+/// It has no field of a [`BacklogValue`], so that it is read as an empty one.
+#[derive(Message)]
+struct PageValue {
+    #[prost(message, required, tag = 5)]
+    stored_after: IdValue,
+    #[prost(bytes = "vec", tag = 6)]
+    positions: Vec<u8>,
 }
 
 #[derive(Message)]
@@ -258,8 +310,8 @@ struct DeliveredValue {
     last: IdValue,
 }
 
-#[derive(Message)]
-struct IdValue {
+#[derive(Clone, Message)]
+pub(crate) struct IdValue {
     #[prost(int64, tag = 1)]
     ledger: i64,
     #[prost(int64, tag = 2)]
@@ -277,7 +329,8 @@ impl Header {
 
 impl Key {
     fn session(&self) -> SessionKey {
-        SessionKey { role: (!self.owner.is_empty()).then(|| (*self.owner).into()), client_id: (*self.client_id).into() }
+        let (role, id) = self.page.as_ref().map_or((&self.owner, &self.client_id), |of| (&of.role, &of.client_id));
+        SessionKey { role: (!role.is_empty()).then(|| role.as_str().into()), client_id: id.as_str().into() }
     }
 }
 
@@ -301,32 +354,31 @@ impl KeeperRecord {
 
 impl BacklogValue {
     fn of(backlog: &Backlog, is_checked: bool) -> BacklogValue {
-        let id = |position| IdValue::from(MessageId { position, index: 0 });
         let span = |&Span { after, last, stamp: Stamp { epoch, generation } }| SpanValue {
-            after: id(after),
-            last: id(last),
+            after: after.into(),
+            last: last.into(),
             epoch,
             generation,
         };
         BacklogValue {
-            through: id(backlog.through),
+            through: backlog.through.into(),
             spans: backlog.spans.iter().map(span).collect(),
             is_unchecked: !is_checked,
+            index: None,
         }
     }
 }
 
 impl From<BacklogValue> for Backlog {
     fn from(value: BacklogValue) -> Backlog {
-        let at = |id: IdValue| MessageId::from(id).position;
         let span = |SpanValue { after, last, epoch, generation }| Span {
-            after: at(after),
-            last: at(last),
+            after: after.into(),
+            last: last.into(),
             stamp: Stamp { epoch, generation },
         };
         let mut spans: Vec<Span> = value.spans.into_iter().map(span).collect();
         spans.shrink_to_fit();
-        Backlog { through: at(value.through), spans }
+        Backlog { through: value.through.into(), spans }
     }
 }
 
@@ -397,18 +449,35 @@ impl SessionKey {
             scope: subscription.filter.scope.to_string(),
             is_routed: subscription.is_routed,
             grants: subscription.grants.topics().map(|topics| GrantsValue { topics: topics.to_vec() }),
+            inherited: (subscription.inherited.iter().cloned())
+                .map(|Inherited { path, since_ms }| InheritedValue { path, since_ms })
+                .collect(),
         });
         self.record(SUBSCRIPTION, filter, 0, value)
     }
 
-    /// A backlog is given with [`StoredBacklog::is_checked`].
-    pub(crate) fn backlog(&self, topic: &TopicName, backlog: Option<(&Backlog, bool)>) -> LogRecord {
-        self.record(
-            BACKLOG,
-            topic.as_str(),
-            0,
-            backlog.map(|(backlog, is_checked)| BacklogValue::of(backlog, is_checked)),
-        )
+    /// A backlog is given with [`StoredBacklog::is_checked`] and [`StoredBacklog::index`].
+    pub(crate) fn backlog(&self, topic: &TopicName, backlog: Option<(&Backlog, bool, Option<IndexHead>)>) -> LogRecord {
+        let index_value = |IndexHead { after, pages, tail }| IndexValue {
+            after: after.into(),
+            first_page: pages.start,
+            end_page: pages.end,
+            tail,
+        };
+        let value = backlog.map(|(backlog, is_checked, index)| BacklogValue {
+            index: index.map(index_value),
+            ..BacklogValue::of(backlog, is_checked)
+        });
+        self.record(BACKLOG, topic.as_str(), 0, value)
+    }
+
+    pub(crate) fn page(&self, topic: &TopicName, number: u32, page: Option<&Page>) -> LogRecord {
+        let role = self.role.as_deref().unwrap_or_default().to_owned();
+        let of = Some(PageKey { role, client_id: self.client_id.to_string(), number });
+        let key = Key { version: VERSION, kind: BACKLOG, name: topic.to_string(), page: of, ..Key::default() };
+        let value =
+            page.map(|page| PageValue { stored_after: page.stored_after.into(), positions: page.bytes.clone() });
+        LogRecord { key: key.encode_to_vec().into(), value: value.map(|value| value.encode_to_vec().into()) }
     }
 
     pub(crate) fn progress(&self, topic: &TopicName, progress: &Backlog) -> LogRecord {
@@ -456,6 +525,7 @@ impl SessionKey {
             client_id: self.client_id.to_string(),
             name: name.to_owned(),
             packet_id: packet_id.into(),
+            page: None,
         };
         LogRecord { key: key.encode_to_vec().into(), value: value.map(|value| value.encode_to_vec().into()) }
     }
@@ -494,11 +564,18 @@ fn has_kind(key: &[u8], kind: u32) -> bool {
 }
 
 fn subscription_of(text: String, value: Bytes) -> Option<Subscription> {
-    let SubscriptionValue { options, identifier, since_ms, scope, is_routed, grants } = parsed(value)?;
+    let SubscriptionValue { options, identifier, since_ms, scope, is_routed, grants, inherited } = parsed(value)?;
     let filter = Filter::parse(text, &Scope::parse(&scope)?).ok()?;
     let options = SubscribeOptions::from_byte(u8::try_from(options).ok()?)?;
     let grants = grants.map_or(Grants::Namespace, |listed| Grants::Topics(listed.topics.into()));
-    Some(Subscription { filter, options, identifier, since_ms, is_routed, grants })
+    let inherited =
+        inherited.into_iter().map(|InheritedValue { path, since_ms }| Inherited { path, since_ms }).collect();
+    Some(Subscription { filter, options, identifier, since_ms, is_routed, grants, inherited })
+}
+
+pub(crate) fn page_of(value: Bytes) -> Option<Page> {
+    let PageValue { stored_after, positions } = parsed(value)?;
+    Page::decode(positions, stored_after.into())
 }
 
 /// Returns the filter of a record, if it is that of a shared subscription.
@@ -528,12 +605,22 @@ impl Contents {
             self.rules = Some(StoredRules::decode(&value).ok()?);
             return Some(());
         }
+        if let Some(PageKey { number, .. }) = key.page.as_ref().filter(|_| key.kind == BACKLOG) {
+            let pages = self.pages.entry((key.session(), TopicName::parse(&key.name).ok()?)).or_default();
+            pages.insert(*number, page_of(value)?);
+            return Some(());
+        }
         if key.kind == BACKLOG || key.kind == ROUTED {
-            let (topic, value) = (TopicName::parse(&key.name).ok()?, parsed::<BacklogValue>(value)?);
+            let (topic, mut value) = (TopicName::parse(&key.name).ok()?, parsed::<BacklogValue>(value)?);
+            let index = value.index.take().map(|IndexValue { after, first_page, end_page, tail }| IndexHead {
+                after: after.into(),
+                pages: first_page..end_page,
+                tail,
+            });
             let (is_checked, backlog) = (!value.is_unchecked, Backlog::from(value));
             match key.kind {
                 ROUTED => self.routed.push((topic, backlog.through)),
-                _ => self.backlogs.push(StoredBacklog { key: key.session(), topic, backlog, is_checked }),
+                _ => self.backlogs.push(StoredBacklog { key: key.session(), topic, backlog, is_checked, index }),
             }
             return Some(());
         }
@@ -615,6 +702,18 @@ impl From<MessageId> for IdValue {
     }
 }
 
+impl From<Position> for IdValue {
+    fn from(position: Position) -> Self {
+        MessageId { position, index: 0 }.into()
+    }
+}
+
+impl From<IdValue> for Position {
+    fn from(id: IdValue) -> Self {
+        MessageId::from(id).position
+    }
+}
+
 impl From<IdValue> for MessageId {
     fn from(IdValue { ledger, entry, index }: IdValue) -> Self {
         MessageId { position: Position::new(ledger, entry), index }
@@ -642,6 +741,7 @@ mod tests {
                 since_ms: 7,
                 is_routed: false,
                 grants: Grants::Namespace,
+                inherited: Box::default(),
             }],
             retained: Vec::new(),
             flights: vec![
@@ -702,7 +802,7 @@ mod tests {
             (key.header(Some(&header)), b"\x08\x01\x10\x01\x22\x01c", b"\x08\0\x48\x02"),
             (key.subscription("#", subscription.as_ref()), b"\x08\x01\x10\x02\x22\x01c\x2a\x01#", filter),
             (
-                key.backlog(&topic, Some((&backlog, false))),
+                key.backlog(&topic, Some((&backlog, false, None))),
                 b"\x08\x01\x10\x07\x22\x01c\x2a\x12persistent://a/b/c",
                 waiting,
             ),
@@ -718,7 +818,43 @@ mod tests {
             (&contents.sessions[&key].header, contents.routed),
             (&header, vec![(topic.clone(), backlog.through)])
         );
-        assert_eq!(contents.backlogs, [StoredBacklog { key, topic, backlog, is_checked: false }]);
+        assert_eq!(contents.backlogs, [StoredBacklog { key, topic, backlog, is_checked: false, index: None }]);
+    }
+
+    #[test]
+    fn golden_index_of_a_backlog() {
+        let (key, topic) =
+            (SessionKey { role: Some("r".into()), client_id: "c".into() }, TopicName::parse("a/b/c").unwrap());
+        let (backlog, page) = (Backlog::empty(Position::new(1, 9)), Page::decode(vec![0, 2, 3], Position::new(7, 8)));
+        let head = IndexHead { after: Position::new(1, 2), pages: 4..5, tail: vec![0, 2, 9] };
+        let golden: [(LogRecord, &[u8], &[u8]); 2] = [
+            (
+                key.backlog(&topic, Some((&backlog, true, Some(head.clone())))),
+                b"\x08\x01\x10\x07\x1a\x01r\x22\x01c\x2a\x12persistent://a/b/c",
+                b"\x0a\x04\x08\x01\x10\x09\x22\x0f\x0a\x04\x08\x01\x10\x02\x10\x04\x18\x05\x22\x03\0\x02\x09",
+            ),
+            (
+                key.page(&topic, 4, page.as_ref()),
+                b"\x08\x01\x10\x07\x2a\x12persistent://a/b/c\x3a\x08\x0a\x01r\x12\x01c\x18\x04",
+                b"\x2a\x04\x08\x07\x10\x08\x32\x03\0\x02\x03",
+            ),
+        ];
+        let mut contents = Contents::default();
+        for (record, key, value) in golden {
+            assert_eq!(record, LogRecord { key: key.into(), value: Some(value.into()) });
+            contents.add(key, value.into()).unwrap();
+        }
+        assert_eq!(contents.backlogs[0].index, Some(head));
+        assert_eq!(contents.pages[&(key, topic)].get(&4), page.as_ref());
+    }
+
+    #[test]
+    fn golden_inheritance_of_a_filter() {
+        let value = Bytes::from_static(b"\x08\x01\x22\x11persistent://a/b/\x28\x01\x3a\x05\x0a\x01d\x10\x07");
+        let subscription = subscription_of("#".into(), value.clone()).unwrap();
+        assert_eq!(*subscription.inherited, [Inherited { path: "d".into(), since_ms: 7 }]);
+        let key = SessionKey { role: None, client_id: "c".into() };
+        assert_eq!(key.subscription("#", Some(&subscription)).value, Some(value));
     }
 
     #[test]

@@ -11,11 +11,13 @@ mod backlog;
 mod driver;
 mod grants;
 mod inbox;
+mod index;
 mod keeper;
 mod keeping;
 mod reading;
 mod table;
 mod tree;
+mod waiting;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -38,11 +40,12 @@ use tokio::time::{sleep, timeout};
 pub(crate) use self::backlog::{Backlog, Span, Stamp, before};
 pub(crate) use self::grants::Grants;
 pub(crate) use self::inbox::{Inbox, Item};
+pub(crate) use self::index::{IndexHead, Page};
 pub(crate) use self::keeping::{Backlogs, KeeperHandle, ask_keeper, is_newer};
 pub(crate) use self::reading::{Scan, read_subscription, reader_request};
 pub(crate) use self::table::Audience;
 use self::table::{Link, Permission, Table};
-use crate::listener::Shared;
+use crate::listener::{Settings, Shared};
 use crate::names::{self, Filter, Subscription};
 use crate::records::{Actor, SessionKey};
 use crate::refusal::{is_transient, unavailable};
@@ -96,13 +99,15 @@ pub(crate) struct Membership {
 }
 
 impl Router {
-    pub(crate) fn new(broker: &Broker, rules: Rules) -> Arc<Router> {
+    pub(crate) fn new(broker: &Broker, settings: &Settings) -> Arc<Router> {
+        let mut table = Table::new(settings.rules.clone(), broker.session_memory().clone());
+        (table.acl, table.max_backlog) = (settings.acl.clone(), settings.max_backlog);
         Arc::new_cyclic(|own: &Weak<Router>| {
             let own = own.clone();
             let report = move |topic: &TopicName, news| own.upgrade().is_some_and(|own| own.on_traffic(topic, news));
             let traffic = Arc::new(TrafficWatch::new(report, names::has_levels));
             Router {
-                table: Mutex::new(Table::new(rules, broker.session_memory().clone())),
+                table: Mutex::new(table),
                 namespaces: Mutex::default(),
                 wake: Notify::new(),
                 progress: Notify::new(),
@@ -127,6 +132,11 @@ impl Router {
 
     pub(crate) fn rules(&self) -> Rules {
         self.table.lock().rules.clone()
+    }
+
+    /// The number of entries that have been dropped from backlogs because of [`Settings::max_backlog`].
+    pub(crate) fn dropped(&self) -> u64 {
+        self.table.lock().dropped
     }
 
     pub(crate) fn set_rules(&self, rules: Rules) {
@@ -306,7 +316,9 @@ impl Lease {
                 table.must_sweep = true;
                 let source = table.want(topic, audience, start, asker.is_some() || !router.checks_permissions)?;
                 source.creates |= creates;
-                Some(Arc::clone(&source.tap(audience)?.lease))
+                let tap = source.tap(audience)?;
+                tap.kept.iter_mut().for_each(|kept| kept.is_named |= required.contains(topic));
+                Some(Arc::clone(&tap.lease))
             });
             self.taps.push(lease.ok_or_else(moved)?);
         }
@@ -456,9 +468,14 @@ pub(crate) async fn may_keep(shared: &Shared, actor: &Actor, topic: &TopicName) 
     Ok(false)
 }
 
-async fn may_any_keep(shared: &Shared, actors: &[Actor], topic: &TopicName) -> Result<bool, BrokerError> {
-    for actor in actors {
-        if may_keep(shared, actor, topic).await? {
+/// Each session is given with its stored filters.
+async fn may_any_keep(
+    shared: &Shared,
+    sessions: &[(Actor, Vec<Arc<Subscription>>)],
+    topic: &TopicName,
+) -> Result<bool, BrokerError> {
+    for (actor, filters) in sessions {
+        if grants::keeps(shared, actor, filters, topic).await? {
             return Ok(true);
         }
         tokio::task::coop::consume_budget().await;

@@ -285,6 +285,27 @@ impl Session {
         subscription
     }
 
+    /// Passes the waiting messages of filters that are about to be removed to the routed filters that also match them.
+    /// Returns whether there are such heirs.
+    pub(crate) fn bequeath(&mut self, filters: &[String]) -> bool {
+        let routed = self.routable().filter(|_| self.is_routed()).cloned();
+        let (removed, staying): (Vec<_>, Vec<_>) =
+            routed.partition(|one| filters.iter().any(|text| text == one.filter.text()));
+        let mut has_heirs = false;
+        for own in staying {
+            let inherit =
+                |heir: Option<Subscription>, old: &Arc<_>| heir.as_ref().unwrap_or(&own).inherit(old).or(heir);
+            if let Some(heir) = removed.iter().fold(None, inherit) {
+                self.subscribe(heir, None);
+                has_heirs = true;
+            }
+        }
+        if has_heirs {
+            self.recharge();
+        }
+        has_heirs
+    }
+
     /// Removes a subscription, and records that.
     pub(crate) fn unsubscribe(&mut self, filter: &str) {
         if let Some(removed) = self.subscriptions.remove(filter) {

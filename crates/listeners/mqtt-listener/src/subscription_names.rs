@@ -10,6 +10,7 @@
 //! A group also uses an ambiguous name unchanged where that subscription exists and is nobody else's, because an earlier
 //! release or an operator has created it for the group.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,8 +23,10 @@ use tracing::info;
 
 use crate::calls::{self, Request};
 use crate::listener::Shared;
+use crate::names::{Subscription, has_levels};
 use crate::records::SessionKey;
 use crate::refusal::is_transient;
+use crate::rules::Rules;
 use crate::session::CONCURRENT_TOPICS;
 
 pub(crate) const HOLDER_PREFIX: &str = "mqtt.sessions-";
@@ -41,6 +44,15 @@ pub(crate) fn of_session(key: &SessionKey) -> String {
     }
 }
 
+/// Returns the properties that a consumer of a session with these filters asks for, besides its claim.
+pub(crate) fn properties_of<'a>(
+    rules: &Rules,
+    topic: &TopicName,
+    all: impl Iterator<Item = &'a Arc<Subscription>>,
+) -> BTreeMap<String, String> {
+    if is_incidental(rules, topic, all) { SubscriptionFlag::Incidental.to_properties() } else { BTreeMap::new() }
+}
+
 /// Opens a consumer of a session's own subscription, or else of the group that the request names.
 pub(crate) fn subscribe<T>(
     shared: &Arc<Shared>,
@@ -49,12 +61,39 @@ pub(crate) fn subscribe<T>(
     group: Option<&Arc<str>>,
 ) -> ConsumerId {
     let claim = if group.is_some() { SubscriptionFlag::Temporary } else { SubscriptionFlag::Private };
-    request.subscription_properties = claim.to_properties();
+    request.subscription_properties.extend(claim.to_properties());
     request.options.has_short_turns = group.is_some();
     let Some(group) = group.filter(|group| is_ambiguous(group)).cloned() else { return links.subscribe(request) };
     let (shared, session, topic) = (Arc::clone(shared), links.session().clone(), request.topic.clone());
     let naming = move || choose(Arc::clone(&shared), session.clone(), topic.clone(), Arc::clone(&group)).boxed();
     links.subscribe_as(request, Some(Arc::new(naming)))
+}
+
+/// Whether only filters that begin with a wildcard read a topic that is not one of MQTT's. Their subscription then does
+/// not keep the topic when the AMQP queue that has created it is deleted.
+pub(crate) fn is_incidental<'a>(
+    rules: &Rules,
+    topic: &TopicName,
+    mut all: impl Iterator<Item = &'a Arc<Subscription>>,
+) -> bool {
+    !has_levels(topic)
+        && !rules.is_target(topic)
+        && all.all(|one| one.filter.begins_with_wildcard() || !rules.filter_reads(&one.filter, topic))
+}
+
+/// Makes sure that a session's own subscriptions on these topics are not [incidental](is_incidental).
+pub(crate) async fn make_lasting(shared: &Shared, name: &str, topics: &[TopicName]) -> Result<(), BrokerError> {
+    for topic in topics.iter().filter(|topic| !has_levels(topic)) {
+        let mut properties = match shared.broker.subscription_properties(topic, name).await {
+            Err(error) if !is_transient(&error) => continue,
+            properties => properties?,
+        };
+        if SubscriptionFlag::Incidental.is_in(&properties) {
+            SubscriptionFlag::Incidental.remove_from(&mut properties);
+            shared.broker.set_subscription_properties(topic, name, properties).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the names that a group's subscription may have on a topic, the preferred one first.

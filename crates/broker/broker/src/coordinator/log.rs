@@ -7,7 +7,7 @@ use futures_util::future::LocalBoxFuture;
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
 
-use crate::api::{Charge, Purpose};
+use crate::api::{Charge, Position, Purpose};
 use crate::serving::Broker;
 use crate::system_log::{LogRecord, SystemLog};
 
@@ -111,6 +111,14 @@ impl Log {
     /// Returns by how many bytes the state of the log's tenant may grow.
     pub fn room(&self) -> usize {
         self.memory.account().room()
+    }
+
+    /// Returns a position after which [`Broker::find_in_system_log`] finds the records that are appended from now on.
+    pub fn end(&self) -> Position {
+        match &self.backing {
+            Backing::Topic(log) => log.end(),
+            Backing::Election(_) => Position::EARLIEST,
+        }
     }
 
     /// Returns the limit for the sum of the [sizes](LogRecord::size) in a batch.

@@ -33,7 +33,7 @@ impl SubscriptionFlag {
         [(self.key().to_owned(), "1".to_owned())].into()
     }
 
-    pub(crate) fn remove_from(self, properties: &mut Properties) {
+    pub fn remove_from(self, properties: &mut Properties) {
         properties.remove(self.key());
     }
 
@@ -41,6 +41,7 @@ impl SubscriptionFlag {
         match self {
             SubscriptionFlag::Private => "hulse.private",
             SubscriptionFlag::Temporary => "mqtt.shared",
+            SubscriptionFlag::Incidental => "hulse.incidental",
             SubscriptionFlag::WorkQueue => "queue.declared",
             SubscriptionFlag::TwoPriorities => "queue.two-priorities",
             SubscriptionFlag::Chunks => "queue.chunks",
@@ -89,6 +90,7 @@ mod tests {
         for (key, flag) in [
             ("hulse.private", SubscriptionFlag::Private),
             ("mqtt.shared", SubscriptionFlag::Temporary),
+            ("hulse.incidental", SubscriptionFlag::Incidental),
             ("queue.declared", SubscriptionFlag::WorkQueue),
             ("queue.two-priorities", SubscriptionFlag::TwoPriorities),
             ("queue.chunks", SubscriptionFlag::Chunks),

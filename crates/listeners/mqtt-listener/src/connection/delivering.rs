@@ -65,7 +65,7 @@ struct Entry {
     ack_set: Option<Box<[i64]>>,
     /// What it is charged to the outbox.
     weight: usize,
-    /// No filter with a later `since_ms` gets it.
+    /// It is not due to a filter with a later `since_ms`.
     generation: u64,
 }
 
@@ -317,10 +317,12 @@ impl Connection {
             let named = key.as_ref().and_then(|key| self.rules.path_in(&current.feed.topic, key));
             let path = named.unwrap_or(&reader.path);
             let subscriptions = reader.subscriptions.iter().map(|subscription| &**subscription).filter(|of| {
-                of.since_ms <= current.generation
-                    && (!reader.is_mapped || names::matches(of.filter.path(), path))
+                (!reader.is_mapped || names::matches(of.filter.path(), path))
                     && self.client.rights.may_read(&of.filter.scope, path)
             });
+            // As from a subscription of the session's own, a waiting message gets the options of all present filters.
+            let is_due = subscriptions.clone().any(|of| of.was_subscribed(path, current.generation));
+            let subscriptions = subscriptions.filter(|_| is_due);
             let publish = settings.mapping.to_publish(message, path, subscriptions, recipient, self.now_ms);
             self.offer(session, Some(source), publish);
         }

@@ -323,7 +323,7 @@ impl Connection {
             // The topic of an idle name may have been deleted since it was listed.
             reader.has_existed |=
                 reader.is_passive && reader.start != InitialPosition::Earliest && !feed.topic.is_partition();
-            let request = NewConsumer {
+            let mut request = NewConsumer {
                 sub_type,
                 name: self.client.id.to_string(),
                 durable: is_durable(&feed, session),
@@ -332,6 +332,10 @@ impl Connection {
                 options: SubscribeOptions { passive: reader.is_passive.then_some(passive), ..Default::default() },
                 ..new_consumer(feed.topic.clone(), name, self.transport.outbox())
             };
+            if feed.group.is_none() {
+                request.subscription_properties =
+                    subscription_names::properties_of(&self.rules, &feed.topic, session.routable());
+            }
             let consumer = subscription_names::subscribe(&self.shared, &mut self.links, request, feed.group.as_ref());
             reader.state = State::Opening(consumer);
             feeds.opening += 1;

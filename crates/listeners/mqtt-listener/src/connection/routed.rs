@@ -184,7 +184,10 @@ impl Connection {
         let span = reader.as_ref().and_then(|reader| item.span.beyond(reader.last_entry.unwrap_or(Position::EARLIEST)));
         match (reader.zip(span), item.entry) {
             (None, _) => self.transport.outbox().written(weight),
-            (Some((_, span)), None) => routed.scan = Some(Scan::new(feed.topic, span, session.subscription_name())),
+            (Some((_, span)), None) => {
+                let key = session.is_persistent().then(|| session.key.clone());
+                routed.scan = Some(Scan::new(feed.topic, span, session.subscription_name(), key));
+            }
             (Some((reader, span)), Some((entry, _))) => {
                 reader.note_entry(span.last, session.is_persistent().then_some(span.stamp.generation));
                 self.delivering.push_routed(feed, span, entry, weight);

@@ -13,7 +13,7 @@ use super::{Connection, Done, Request};
 use crate::calls::KeepStep;
 use crate::listener::Shared;
 use crate::names::{Filter, Subscription};
-use crate::records::Actor;
+use crate::records::{Actor, SessionKey};
 use crate::refusal::{filter_reason_of, is_transient};
 use crate::router::{self, Audience, Backlog, Grants, Lease};
 use crate::session::{MAX_OWN_TOPICS, Session, watch};
@@ -91,9 +91,10 @@ impl Connection {
         let earlier = session.filters_with_unreserved_name();
         let (actor, is_routed, is_stored) = (session.actor(), session.is_routed(), session.is_persistent());
         let own_topics = (may_reroute && is_stored).then(|| session.wildcard_topics());
+        let has_incidental = is_stored && !is_routed && session.routable().any(|one| one.filter.begins_with_wildcard());
         self.run(async move {
             let mut watched = Vec::new();
-            if may_reroute && Box::pin(needs_router(&shared, &packet, own_topics, &mut watched)).await {
+            if may_reroute && Box::pin(needs_router(&shared, &actor.key, &packet, own_topics, &mut watched)).await {
                 return Done::NeedsRouter(Box::new(packet));
             }
             let Subscribe { id, filters, .. } = packet;
@@ -116,9 +117,11 @@ impl Connection {
                             since_ms,
                             is_routed: is_routed && is_stored,
                             grants: Grants::Namespace,
+                            inherited: Box::default(),
                         };
                         match prepare(&shared, &checked, &caller, &name, earlier.as_deref(), subscription).await {
                             Ok(one) if is_routed => Box::pin(prepare_router(&shared, &actor, one, is_earliest)).await,
+                            Ok(one) if has_incidental => Box::pin(name_topic(&shared, &name, one)).await,
                             outcome => outcome,
                         }
                     }
@@ -140,6 +143,7 @@ impl Connection {
             let old = session.subscription(subscription.filter.text());
             if let Some(old) = old {
                 subscription.grants.add(&old.grants);
+                subscription.inherited = old.inherited.clone();
             }
             let since_ms = old.map(|old| old.since_ms);
             let filter = &subscription.filter;
@@ -189,6 +193,9 @@ impl Connection {
     }
 
     pub(super) fn on_unsubscribe(&mut self, session: &mut Session, id: u16, filters: Vec<String>) {
+        if session.bequeath(&filters) {
+            self.feeds.apply_rules(session, &self.rules);
+        }
         let removed: Vec<_> = filters.iter().flat_map(|filter| self.remove_filter(session, filter)).collect();
         let own =
             removed.into_iter().filter(|feed| feed.group.is_none() && session.is_persistent() && !session.is_routed());
@@ -295,10 +302,23 @@ async fn prepare(
     Ok(Prepared { subscription, namespace, topics, is_permitted, lease: None })
 }
 
+/// A wildcard may have given the session an incidental subscription on the topic that this filter names.
+async fn name_topic(shared: &Shared, own_name: &str, prepared: Prepared) -> Result<Prepared, Reason> {
+    let filter = &prepared.subscription.filter;
+    if let Some(namespace) =
+        prepared.namespace.as_ref().filter(|_| filter.is_routable() && !filter.begins_with_wildcard())
+    {
+        let topics = namespace.topics_of(filter);
+        subscription_names::make_lasting(shared, own_name, &topics).await.map_err(|error| filter_reason_of(&error))?;
+    }
+    Ok(prepared)
+}
+
 /// Whether a session must be routed for these filters. `own_topics` is the number of topics that the wildcards of a
 /// persistent session have. Their namespaces are added to `watched`, so that they are listed only once.
 async fn needs_router(
     shared: &Shared,
+    key: &SessionKey,
     packet: &Subscribe,
     mut own_topics: Option<usize>,
     watched: &mut Vec<Arc<Watched>>,
@@ -307,7 +327,7 @@ async fn needs_router(
         let Some(filter) = Filter::parse(text.clone(), &shared.settings.scope).ok().filter(Filter::is_routable) else {
             continue;
         };
-        if shared.rules().maps(&filter) {
+        if shared.rules().maps(&filter) || own_topics.is_some() && shared.limits_backlog(key, &filter) {
             return true;
         }
         if filter.has_wildcard() {

@@ -1,18 +1,9 @@
-//! The positions of the entries that wait for one session in one topic. No I/O.
+//! The spans of the entries that wait for one session in one topic. No I/O.
 
 use broker::api::Position;
 
-/// With this many spans, the last one grows instead. The session then reads past the entries of others.
-const MAX_SPANS: usize = 256;
-
-/// Without free memory, it does so from this many on.
-const MIN_SPANS: usize = 4;
-
-/// With this many, it also grows across a change of the rules or of the filters.
-const MAX_STAMPED_SPANS: usize = 8192;
-
-/// Reading past this many entries of others is cheaper than starting to read again.
-const MAX_GAP: i64 = 32;
+/// With this many spans, the last one also grows across a change of the rules or of the filters.
+const MAX_SPANS: usize = 8192;
 
 /// What held when the router read an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,6 +34,11 @@ impl Span {
         Span { after: before(position), last: position, stamp }
     }
 
+    /// Returns the number of its entries, if they are in one ledger.
+    pub(crate) fn length(&self) -> Option<i64> {
+        (self.after.ledger == self.last.ledger).then(|| self.last.entry.0 - self.after.entry.0)
+    }
+
     /// Returns the part after a position, unless it is empty.
     pub(crate) fn beyond(self, position: Position) -> Option<Span> {
         Some(Span { after: self.after.max(position), ..self }).filter(|rest| rest.after < rest.last)
@@ -54,24 +50,23 @@ impl Backlog {
         Backlog { through, spans: Vec::new() }
     }
 
-    /// Adds an entry unless it is decided already. `previous` is the entry before it in its topic.
-    pub(crate) fn push(&mut self, previous: Position, entry: Span, has_memory: impl FnOnce() -> bool) {
+    /// Adds an entry unless it is decided already, and returns whether it has.
+    pub(crate) fn push(&mut self, entry: Span) -> bool {
         if entry.last <= self.through {
-            return;
+            return false;
         }
         let (count, through) = (self.spans.len(), std::mem::replace(&mut self.through, entry.last));
         // A span that ends earlier is followed by entries that the client has had.
-        if let Some(span) = self.spans.last_mut().filter(|span| span.last == through) {
-            let is_near = through.ledger == entry.last.ledger && entry.last.entry.0 - through.entry.0 <= MAX_GAP;
-            if span.stamp == entry.stamp
-                && (is_near || through == previous || count >= MAX_SPANS || count >= MIN_SPANS && !has_memory())
-                || count >= MAX_STAMPED_SPANS
-            {
-                return *span = Span { after: span.after, ..entry };
+        match self.spans.last_mut().filter(|span| span.last == through) {
+            Some(span) if span.stamp == entry.stamp || count >= MAX_SPANS => {
+                *span = Span { after: span.after, ..entry }
+            }
+            Some(_) | None => {
+                self.spans.reserve_exact(usize::from(count == 0));
+                self.spans.push(entry);
             }
         }
-        self.spans.reserve_exact(usize::from(count == 0));
-        self.spans.push(entry);
+        true
     }
 
     /// Makes all entries wait that follow, up to `last`.
@@ -126,9 +121,9 @@ mod tests {
                 stamp.epoch += u64::from(random.random_ratio(1, 20));
                 stamp.generation += u64::from(random.random_ratio(1, 20));
                 own.push((Span::of_entry(at(number), stamp), true));
-                backlog.push(at(number - 1), Span::of_entry(at(number), stamp), || random.random());
+                backlog.push(Span::of_entry(at(number), stamp));
                 // After a crash, the router reads some entries again.
-                backlog.push(Position::EARLIEST, own[random.random_range(0..own.len())].0, || true);
+                backlog.push(own[random.random_range(0..own.len())].0);
                 if random.random_ratio(1, 5) {
                     delivered = random.random_range(delivered..own.len());
                     own[..=delivered].iter_mut().for_each(|(_, waits)| *waits &= random.random::<bool>());
@@ -140,21 +135,6 @@ mod tests {
                     assert_eq!(found.map(|span| span.stamp), waits.then_some(entry.stamp), "seed {seed}");
                 }
             }
-        }
-    }
-
-    #[test]
-    fn a_long_backlog_takes_bounded_memory() {
-        for (has_memory, most) in [(true, MAX_SPANS), (false, MIN_SPANS)] {
-            let mut backlog = Backlog::empty(Position::EARLIEST);
-            for ledger in 0..1000 {
-                backlog.push(
-                    Position::new(ledger, 0),
-                    Span::of_entry(Position::new(ledger, 1), Stamp::default()),
-                    || has_memory,
-                );
-            }
-            assert_eq!((backlog.spans.len(), backlog.spans[most - 1].last), (most, Position::new(999, 1)));
         }
     }
 }

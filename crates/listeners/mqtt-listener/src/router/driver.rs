@@ -19,12 +19,13 @@ use tracing::debug;
 
 use super::backlog::start_after;
 use super::reading::{OwnLinks, for_each_path};
-use super::table::{Audience, Link, Permission, Table};
+use super::table::{Audience, Link, Member, Permission, Table};
 use super::{holder_name, may_any_keep};
 use crate::connection::permits_among;
 use crate::listener::Shared;
 use crate::names::path_of;
 use crate::rules::Rules;
+use crate::subscription_names::is_incidental;
 
 /// The number of consumers that are opened at once. One that takes longer than a tick no longer counts.
 const CONCURRENT_OPENINGS: usize = 256;
@@ -122,6 +123,13 @@ fn link_of<'a>(table: &'a mut Table, topic: &TopicName, holds: Option<Audience>)
     }
 }
 
+/// Returns whether the holder of an audience may be, or stay, an incidental subscription.
+fn holds_incidentally(table: &mut Table, topic: &TopicName, audience: Audience) -> bool {
+    let kept = table.tap(topic, audience).and_then(|tap| tap.kept.as_ref());
+    kept.is_some_and(|kept| !kept.is_named && (kept.is_incidental || matches!(kept.holder, Link::Closed)))
+        && is_incidental(&table.rules, topic, table.readers_of(topic, Some(audience)).flat_map(|one| &one.filters))
+}
+
 impl Driver {
     fn reconcile(&mut self, table: &mut Table) {
         loop {
@@ -141,6 +149,7 @@ impl Driver {
     fn reconcile_tap(&mut self, table: &mut Table, topic: &TopicName, audience: Audience) -> Option<()> {
         let is_wanted = table.tap(topic, audience)?.unwanted_sweeps == 0
             || table.readers_of(topic, Some(audience)).next().is_some();
+        let is_incidental = holds_incidentally(table, topic, audience);
         let (source, shared) = (table.sources.get_mut(topic)?, Arc::clone(&self.shared));
         let is_read = matches!(source.reader, Link::Open(_));
         let tap = source.tap(audience)?;
@@ -150,10 +159,13 @@ impl Driver {
         let has_ended = tap.has_ended();
         if tap.permission == Permission::Unknown {
             tap.permission = Permission::Asked;
-            let actors = Vec::from_iter(table.readers_of(topic, Some(audience)).map(|member| table.actor_of(member)));
+            let is_stored = audience != Audience::CONNECTIONS;
+            let with_filters =
+                |member: &Member| (table.actor_of(member), if is_stored { member.filters.clone() } else { Vec::new() });
+            let sessions = Vec::from_iter(table.readers_of(topic, Some(audience)).map(with_filters));
             let (checked, additions) = (topic.clone(), table.additions);
             self.start(topic, async move {
-                let verdict = may_any_keep(&shared, &actors, &checked).await;
+                let verdict = may_any_keep(&shared, &sessions, &checked).await;
                 if verdict.is_err() {
                     sleep(TICK).await;
                 }
@@ -179,9 +191,18 @@ impl Driver {
                 kept.note_change(topic, audience, &mut table.keepers);
             }
             (Link::Closed, Some(_), _) if is_read => {
-                let subscription_properties = SubscriptionFlag::Private.to_properties();
+                let mut subscription_properties = SubscriptionFlag::Private.to_properties();
+                if is_incidental {
+                    subscription_properties.extend(SubscriptionFlag::Incidental.to_properties());
+                }
+                kept.is_incidental = is_incidental;
                 let request = NewConsumer { subscription_properties, ..self.request(topic, name) };
                 kept.holder = self.open(request, Some(audience));
+            }
+            (Link::Open(_), ..) if kept.is_incidental && !is_incidental => {
+                // The next consumer removes the flag.
+                kept.holder.close().into_iter().for_each(|consumer| self.close(consumer));
+                table.changed.insert(topic.clone());
             }
             (Link::Open(consumer), Some(durable), Some(through)) => {
                 // A session that comes to the router can lower the floor.
@@ -210,6 +231,7 @@ impl Driver {
                     start_at: needed.map(start_after),
                     initial_position: needed.map_or(InitialPosition::Latest, |_| InitialPosition::Earliest),
                     force_topic_creation: source.creates,
+                    subscription_properties: SubscriptionFlag::Incidental.to_properties(),
                     ..self.request(topic, format!("mqtt.wildcards-{:016x}", random::value::<u64>()))
                 };
                 (source.reader, source.read, source.may_exist) = (self.open(request, None), needed, false);
@@ -342,7 +364,7 @@ impl Driver {
         // No filter may be added between matching and routing, or its connection would take the entry for passed.
         let mut table = table.lock();
         for path in self.paths.split_terminator('\0') {
-            table.tree.find(topic.namespace_str(), path, &mut self.matched);
+            table.find(topic, path, &mut self.matched);
             self.matched.sort();
             self.matched.dedup();
         }

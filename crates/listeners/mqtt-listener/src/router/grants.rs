@@ -1,15 +1,17 @@
 //! The topics that a session was allowed to consume when it subscribed to a filter.
 //!
 //! Like a subscription, the filter keeps their messages while the permission is revoked. It keeps those of another topic
-//! only while it is allowed to consume them, because anybody may subscribe to a wildcard.
+//! only while it is allowed to consume them, because anybody may subscribe to a wildcard. The exception is a topic to
+//! which a rule moves its names during a revocation, since nothing tells yet whether the role will get that one too.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use broker::api::{BrokerError, TopicName};
 
 use super::may_keep;
 use crate::listener::Shared;
-use crate::names::Filter;
+use crate::names::{Filter, Subscription};
 use crate::records::{Actor, digest};
 
 /// The most topics that a filter remembers.
@@ -50,7 +52,7 @@ impl Grants {
         Ok(if has_all { Grants::Namespace } else { Grants::Topics(granted.into_iter().take(MAX_TOPICS).collect()) })
     }
 
-    /// Adds the grants of an earlier subscription to the same filter.
+    /// Adds the grants of an earlier subscription whose messages this one takes over.
     pub(crate) fn add(&mut self, earlier: &Grants) {
         *self = match (&*self, earlier) {
             (Grants::Topics(new), Grants::Topics(old)) => {
@@ -68,6 +70,32 @@ impl Grants {
     pub(crate) fn includes(&self, topic: &TopicName) -> bool {
         self.topics().is_none_or(|digests| digests.contains(&digest_of(topic)))
     }
+}
+
+/// Returns whether a topic is read and kept for a session with these stored filters.
+pub(super) async fn keeps(
+    shared: &Shared,
+    actor: &Actor,
+    filters: &[Arc<Subscription>],
+    topic: &TopicName,
+) -> Result<bool, BrokerError> {
+    let rules = shared.rules();
+    let reading = Vec::from_iter(filters.iter().filter(|one| rules.filter_reads(&one.filter, topic)));
+    if reading.iter().any(|one| one.grants.includes(topic)) || may_keep(shared, actor, topic).await? {
+        return Ok(true);
+    }
+    let mut granted = BTreeSet::new();
+    for Subscription { filter, grants, .. } in reading.into_iter().filter(|_| rules.is_target(topic)).map(|one| &**one)
+    {
+        let paths = rules.targets_of(filter).chain([filter.path().to_owned()]);
+        granted.extend(paths.filter_map(|path| filter.scope.topic(&path)).filter(|other| grants.includes(other)));
+    }
+    for earlier in &granted {
+        if !may_keep(shared, actor, earlier).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn digest_of(topic: &TopicName) -> u64 {

@@ -14,17 +14,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use broker::api::{Charge, LogRecord, Position, Purpose, TenantBudget, TopicName};
+use broker::api::{Account, Charge, LogRecord, Position, Purpose, TenantBudget, TopicName};
 use runtime::HashMap;
 use tokio::sync::Notify;
 
 use super::backlog::{Backlog, Span};
+use super::index::{Located, Page};
 use super::table::{Audience, Link, Member, Table};
+use super::waiting::{Waiting, Writing};
 use crate::names::Subscription;
 use crate::records::{self, Contents, KeeperRecord, SessionKey, StoredBacklog};
-
-/// The estimated memory of a backlog besides its spans.
-const BACKLOG_BYTES: usize = 96;
 
 #[derive(Default)]
 pub(super) struct Keeper {
@@ -42,7 +41,7 @@ pub(super) struct Keeper {
 
 /// What a keeper has of one topic.
 pub(super) struct Kept {
-    backlogs: BTreeMap<u64, Waiting>,
+    backlogs: BTreeMap<u64, Box<Waiting>>,
     /// The floor of each backlog that has one.
     floors: BTreeSet<(Position, u64)>,
     /// The members whose backlogs have changed since the last checkpoint, and those whose permission is not known.
@@ -55,18 +54,18 @@ pub(super) struct Kept {
     pub(super) acknowledged: Position,
     /// A position at which the holder has all that the topic has. It is locked while the holder goes back.
     pub(super) start: Arc<tokio::sync::Mutex<Position>>,
+    /// Whether the holder has been opened as [incidental](crate::subscription_names::is_incidental), and whether a
+    /// filter that names the topic is on its way.
+    pub(super) is_incidental: bool,
+    pub(super) is_named: bool,
     memory: Charge,
-}
-
-struct Waiting {
-    backlog: Backlog,
-    is_stored: bool,
 }
 
 impl Keeper {
     pub(super) fn forget(&mut self, topic: &TopicName, kept: &Kept, members: &HashMap<u64, Member>) {
-        let stored = kept.backlogs.iter().filter(|(_, one)| one.is_stored).filter_map(|(id, _)| members.get(id));
-        self.removals.extend(stored.map(|member| member.key.backlog(topic, None)));
+        for (waiting, member) in kept.backlogs.iter().filter_map(|(id, one)| Some((one, members.get(id)?))) {
+            self.removals.extend(waiting.removals(&member.key, topic));
+        }
         self.removals.push(records::routed(topic, None));
     }
 }
@@ -83,15 +82,17 @@ impl Kept {
             durable_floor: None,
             acknowledged: Position::EARLIEST,
             start: Arc::new(tokio::sync::Mutex::new(Position::EARLIEST)),
+            is_incidental: false,
+            is_named: false,
             memory: memory.account(topic.tenant(), Purpose::Stored).empty_charge(),
         })
     }
 
-    pub(super) fn push(&mut self, id: u64, previous: Position, entry: Span) {
+    pub(super) fn push(&mut self, id: u64, entry: Span) {
         if !self.backlogs.contains_key(&id) {
             self.unchecked.insert(id);
         }
-        self.change(id, |backlog, memory| backlog.push(previous, entry, || memory.account().room() > 0));
+        self.change(id, |waiting, _| waiting.push(entry));
     }
 
     pub(super) fn is_awaited(&self) -> bool {
@@ -111,13 +112,18 @@ impl Kept {
         }
     }
 
-    fn change(&mut self, id: u64, change: impl FnOnce(&mut Backlog, &Charge)) -> &mut Waiting {
-        let new = || Waiting { backlog: Backlog::empty(Position::EARLIEST), is_stored: false };
-        let waiting = self.backlogs.entry(id).or_insert_with(new);
-        let measure = |of: &Backlog| (of.floor(), of.floor().map_or(0, |_| BACKLOG_BYTES + size_of_val(&*of.spans)));
-        let (old_floor, old_bytes) = measure(&waiting.backlog);
-        change(&mut waiting.backlog, &self.memory);
-        let (floor, bytes) = measure(&waiting.backlog);
+    /// Changes a backlog, and has the next checkpoint write it.
+    fn change(&mut self, id: u64, change: impl FnOnce(&mut Waiting, &Account)) {
+        self.measure(id, change);
+        self.unwritten.insert(id);
+    }
+
+    /// Changes a backlog, and follows its floor and its memory.
+    fn measure(&mut self, id: u64, change: impl FnOnce(&mut Waiting, &Account)) {
+        let waiting = self.backlogs.entry(id).or_insert_with(|| Box::new(Waiting::new()));
+        let (old_floor, old_bytes) = (waiting.backlog.floor(), waiting.bytes());
+        change(waiting, self.memory.account());
+        let (floor, bytes) = (waiting.backlog.floor(), waiting.bytes());
         if floor != old_floor {
             old_floor.inspect(|old| _ = self.floors.remove(&(*old, id)));
             self.floors.extend(floor.map(|floor| (floor, id)));
@@ -125,16 +131,13 @@ impl Kept {
         if bytes != old_bytes {
             self.memory.force_resize(self.memory.amount() + bytes - old_bytes);
         }
-        self.unwritten.insert(id);
-        waiting
     }
 
-    /// Returns whether the log has the backlog.
-    fn remove(&mut self, id: u64) -> bool {
-        self.change(id, |backlog, _| backlog.spans.clear());
+    fn remove(&mut self, id: u64) -> Option<Box<Waiting>> {
+        self.measure(id, |waiting, _| waiting.backlog.spans.clear());
         self.unwritten.remove(&id);
         self.unchecked.remove(&id);
-        self.backlogs.remove(&id).is_some_and(|removed| removed.is_stored)
+        self.backlogs.remove(&id)
     }
 }
 
@@ -155,19 +158,30 @@ impl Table {
                 kept.durable_floor = Some(Position::EARLIEST);
             }
         }
-        for StoredBacklog { key, topic, backlog, is_checked } in std::mem::take(&mut contents.backlogs) {
+        let mut removals = Vec::new();
+        for StoredBacklog { key, topic, backlog, is_checked, index } in std::mem::take(&mut contents.backlogs) {
             // The last owner may have begun an epoch that no span shows.
             self.epoch = backlog.spans.iter().map(|span| span.stamp.epoch + 1).fold(self.epoch, u64::max);
-            if let Some((id, (kept, _))) = self.id_of(audience, &key).zip(self.changing(&topic, audience)) {
-                let is_empty = backlog.spans.is_empty();
-                kept.change(id, |restored, _| *restored = backlog).is_stored = true;
-                kept.unchecked.extend((!is_checked).then_some(id));
-                if !is_empty {
-                    kept.unwritten.remove(&id);
-                }
-            } else if let Some(keeper) = self.keepers.get_mut(&audience) {
-                keeper.removals.push(key.backlog(&topic, None));
-            }
+            let Some((id, (kept, _))) = self.id_of(audience, &key).zip(self.changing(&topic, audience)) else {
+                removals.push(key.backlog(&topic, None));
+                continue;
+            };
+            let (is_empty, mut stored) = (backlog.spans.is_empty(), contents.pages.get_mut(&(key, topic)));
+            let numbers = index.as_ref().map_or(0..0, |head| head.pages.clone());
+            let is_complete =
+                numbers.clone().all(|number| stored.as_ref().is_some_and(|all| all.contains_key(&number)));
+            let pages =
+                numbers.take_while(|_| is_complete).map_while(|number| stored.as_mut()?.remove(&number)).collect();
+            kept.measure(id, |waiting, memory| *waiting = Waiting::restore(backlog, index, pages, memory));
+            kept.unchecked.extend((!is_checked).then_some(id));
+            kept.unwritten.extend((is_empty || !is_complete).then_some(id));
+        }
+        // A crash or an earlier release has left these pages.
+        for ((key, topic), pages) in std::mem::take(&mut contents.pages) {
+            removals.extend(pages.into_keys().map(|number| key.page(&topic, number, None)));
+        }
+        if let Some(keeper) = self.keepers.get_mut(&audience) {
+            keeper.removals = removals;
         }
         self.must_sweep = true;
         audience
@@ -181,12 +195,12 @@ impl Table {
         }
     }
 
-    /// Appends what the log must store for a record of a session.
+    /// Appends what the log, whose last durable entry is at `log_end`, must store for a record of a session.
     pub(super) fn apply(
         &mut self,
         audience: Audience,
-        meaning: KeeperRecord,
-        record: LogRecord,
+        (meaning, record): (KeeperRecord, LogRecord),
+        log_end: Position,
         out: &mut Vec<LogRecord>,
     ) {
         match meaning {
@@ -199,7 +213,7 @@ impl Table {
             }
             KeeperRecord::Filter(key, text, subscription) => {
                 if subscription.is_some() {
-                    self.checkpoint(audience, out);
+                    self.checkpoint(audience, log_end, out);
                 }
                 out.push(record);
                 self.set_stored_filter(audience, &key, &text, subscription);
@@ -207,9 +221,9 @@ impl Table {
             KeeperRecord::Progress(key, topic, progress) => {
                 // An older removal must not follow this record.
                 out.extend(self.keepers.get_mut(&audience).into_iter().flat_map(|keeper| keeper.removals.drain(..)));
-                if let Some(waiting) = self.advance(audience, &key, &topic, progress) {
-                    waiting.is_stored = true;
-                    out.push(key.backlog(&topic, Some((&waiting.backlog, true))));
+                if let Some((id, kept)) = self.advance(audience, &key, &topic, progress) {
+                    let writing = Writing { key: &key, topic: &topic, is_checked: true, log_end, out };
+                    kept.change(id, |waiting, memory| waiting.write(writing, memory));
                 }
             }
         }
@@ -250,7 +264,7 @@ impl Table {
         Some(Backlog { through: through.max(backlog.through), ..backlog })
     }
 
-    pub(super) fn checkpoint(&mut self, audience: Audience, out: &mut Vec<LogRecord>) {
+    pub(super) fn checkpoint(&mut self, audience: Audience, log_end: Position, out: &mut Vec<LogRecord>) {
         let Some(keeper) = self.keepers.get_mut(&audience) else { return };
         out.append(&mut keeper.removals);
         for topic in std::mem::take(&mut keeper.unwritten) {
@@ -258,17 +272,19 @@ impl Table {
             let Some((through, kept)) = tap.and_then(|tap| tap.through.zip(tap.kept.as_mut())) else { continue };
             let mut removals = Vec::new();
             for id in std::mem::take(&mut kept.unwritten) {
-                let Some((waiting, member)) = kept.backlogs.get_mut(&id).zip(self.members.get(&id)) else { continue };
-                let is_empty = waiting.backlog.spans.is_empty();
+                let Some((waiting, member)) = kept.backlogs.get(&id).zip(self.members.get(&id)) else { continue };
+                let (is_empty, key) = (waiting.backlog.spans.is_empty(), &member.key);
                 if is_empty && waiting.backlog.through <= through {
-                    removals.extend(waiting.is_stored.then(|| member.key.backlog(&topic, None)));
-                    kept.backlogs.remove(&id);
-                    kept.unchecked.remove(&id);
-                } else {
-                    waiting.is_stored = true;
-                    out.push(member.key.backlog(&topic, Some((&waiting.backlog, !kept.unchecked.contains(&id)))));
-                    kept.unwritten.extend(is_empty.then_some(id));
+                    removals.extend(waiting.removals(key, &topic));
+                    kept.remove(id);
+                    continue;
                 }
+                let is_checked = !kept.unchecked.contains(&id);
+                kept.measure(id, |waiting, memory| {
+                    self.dropped += self.max_backlog.map_or(0, |most| waiting.limit(most));
+                    waiting.write(Writing { key, topic: &topic, is_checked, log_end, out }, memory);
+                });
+                kept.unwritten.extend(is_empty.then_some(id));
             }
             out.push(records::routed(&topic, Some(through)));
             // Without the new position, an empty backlog keeps a replay from repeating what the client has had.
@@ -276,6 +292,48 @@ impl Table {
             kept.is_unwritten = false;
             keeper.unsettled.insert(topic);
         }
+    }
+
+    /// Returns the page of a session's index that has its next entry after a position.
+    pub(super) fn locate(
+        &mut self,
+        of: Audience,
+        key: &SessionKey,
+        topic: &TopicName,
+        after: Position,
+    ) -> Option<Located> {
+        let id = self.id_of(of, key)?;
+        self.tap(topic, of)?.kept.as_ref()?.backlogs.get(&id)?.index.locate(after)
+    }
+
+    pub(super) fn put_back(&mut self, of: Audience, key: &SessionKey, topic: &TopicName, page: &Page) -> Option<()> {
+        let id = self.id_of(of, key)?;
+        let kept = self.tap(topic, of)?.kept.as_mut().filter(|kept| kept.backlogs.contains_key(&id))?;
+        kept.measure(id, |waiting, _| waiting.index.put_back(page));
+        Some(())
+    }
+
+    /// Returns how many entries wait in each topic, for each of these sessions.
+    pub(super) fn count_backlogs(&self, of: Audience, keys: &[&SessionKey]) -> Vec<Vec<(TopicName, u64)>> {
+        let places = BTreeMap::from_iter((0..).zip(keys).filter_map(|(at, key)| Some((self.id_of(of, key)?, at))));
+        let mut counts = vec![Vec::new(); keys.len()];
+        for (topic, source) in &self.sources {
+            let Some(kept) = source.taps.iter().find(|tap| tap.audience == of).and_then(|tap| tap.kept.as_ref()) else {
+                continue;
+            };
+            let mut count = |id: &u64| {
+                let found: Option<(&usize, _)> = places.get(id).zip(kept.backlogs.get(id));
+                if let Some((at, waiting)) = found.filter(|(_, waiting)| !waiting.backlog.spans.is_empty()) {
+                    counts[*at].push((topic.clone(), waiting.count()));
+                }
+            };
+            if kept.backlogs.len() < places.len() {
+                kept.backlogs.keys().for_each(&mut count);
+            } else {
+                places.keys().for_each(&mut count);
+            }
+        }
+        counts
     }
 
     /// Returns the floors that hold once the next checkpoint is durable, or `None` if none is needed.
@@ -306,14 +364,16 @@ impl Table {
         ids.filter_map(|id| Some(self.members.get(id)?.key.clone())).collect()
     }
 
+    pub(super) fn stored_filters(&self, audience: Audience, key: &SessionKey) -> Vec<Arc<Subscription>> {
+        self.id_of(audience, key).map_or_else(Vec::new, |id| self.members[&id].filters.clone())
+    }
+
     pub(super) fn on_checked(&mut self, audience: Audience, key: &SessionKey, topic: &TopicName, is_permitted: bool) {
         if let Some((id, (kept, _))) = self.id_of(audience, key).zip(self.changing(topic, audience))
             && kept.unchecked.remove(&id)
         {
             kept.unwritten.insert(id);
-            let was_granted =
-                |one: &Arc<Subscription>| self.rules.filter_reads(&one.filter, topic) && one.grants.includes(topic);
-            if !is_permitted && !self.members[&id].filters.iter().any(was_granted) {
+            if !is_permitted {
                 self.remove_backlog(audience, key, id, topic);
             }
         }
@@ -326,7 +386,7 @@ impl Table {
         key: &SessionKey,
         topic: &TopicName,
         mut progress: Backlog,
-    ) -> Option<&mut Waiting> {
+    ) -> Option<(u64, &mut Kept)> {
         let (id, epoch) = (self.id_of(of, key)?, self.epoch);
         let (kept, through) = self.changing(topic, of)?;
         if progress.through == Position::LATEST {
@@ -335,7 +395,8 @@ impl Table {
             progress.spans.retain(|span| span.after < through);
         }
         kept.unchecked.remove(&id);
-        Some(kept.change(id, |backlog, _| backlog.replace_start(progress, epoch)))
+        kept.change(id, |waiting, _| waiting.advance(progress, epoch));
+        Some((id, kept))
     }
 
     fn id_of(&self, audience: Audience, key: &SessionKey) -> Option<u64> {
@@ -351,10 +412,10 @@ impl Table {
     }
 
     fn remove_backlog(&mut self, audience: Audience, key: &SessionKey, id: u64, topic: &TopicName) {
-        if self.changing(topic, audience).is_some_and(|(kept, _)| kept.remove(id))
+        if let Some(removed) = self.changing(topic, audience).and_then(|(kept, _)| kept.remove(id))
             && let Some(keeper) = self.keepers.get_mut(&audience)
         {
-            keeper.removals.push(key.backlog(topic, None));
+            keeper.removals.extend(removed.removals(key, topic));
         }
     }
 
@@ -366,7 +427,7 @@ impl Table {
             let waits = |kept: &Kept| kept.backlogs.contains_key(&id);
             let unread = self.sources.iter().filter(|(topic, source)| {
                 source.taps.iter().filter_map(|tap| tap.kept.as_deref()).any(waits)
-                    && self.members[&id].reads_since(&self.rules, topic).is_none()
+                    && !self.members[&id].reads(&self.rules, topic)
             });
             for topic in Vec::from_iter(unread.map(|(topic, _)| topic.clone())) {
                 self.remove_backlog(audience, key, id, &topic);
@@ -415,8 +476,15 @@ mod tests {
         let (topic, key) = (default_scope().topic("fleet").unwrap(), SessionKey { role: None, client_id: "a".into() });
         let filter = Filter::parse("d/1".into(), &default_scope()).unwrap();
         let options = mqtt_proto::SubscribeOptions::from_byte(1).unwrap();
-        let subscription =
-            Subscription { filter, options, identifier: None, since_ms: 1, is_routed: true, grants: Grants::Namespace };
+        let subscription = Subscription {
+            filter,
+            options,
+            identifier: None,
+            since_ms: 1,
+            is_routed: true,
+            grants: Grants::Namespace,
+            inherited: Box::default(),
+        };
         let log = [key.subscription("d/1", Some(&subscription)), records::routed(&topic, Some(Position::EARLIEST))];
         let (mut table, audience) = replay(&log, &topic, &[&key]);
         for has_ended in [false, true] {
@@ -432,8 +500,15 @@ mod tests {
         let keys = ["a", "b", "c"].map(|id| SessionKey { role: None, client_id: id.into() });
         let filter = Filter::parse("#".into(), &default_scope()).unwrap();
         let options = mqtt_proto::SubscribeOptions::from_byte(1).unwrap();
-        let subscription =
-            Subscription { filter, options, identifier: None, since_ms: 1, is_routed: true, grants: Grants::Namespace };
+        let subscription = Subscription {
+            filter,
+            options,
+            identifier: None,
+            since_ms: 1,
+            is_routed: true,
+            grants: Grants::Namespace,
+            inherited: Box::default(),
+        };
         for seed in 0..20 {
             let mut random = SmallRng::seed_from_u64(seed);
             let mut log = Vec::from_iter(keys.iter().map(|key| key.subscription("#", Some(&subscription))));
@@ -450,12 +525,17 @@ mod tests {
                     0 => table.note_progress(audience, &keys[who], &topic, progress),
                     1 => {
                         let record = keys[who].progress(&topic, &progress);
-                        table.apply(audience, KeeperRecord::of(&record).unwrap(), record, &mut log);
+                        table.apply(
+                            audience,
+                            (KeeperRecord::of(&record).unwrap(), record),
+                            Position::EARLIEST,
+                            &mut log,
+                        );
                         recorded[who] = had[who];
                     }
                     _ => {
                         held = table.floors(audience).unwrap()[0].1;
-                        table.checkpoint(audience, &mut log);
+                        table.checkpoint(audience, Position::EARLIEST, &mut log);
                     }
                 }
                 for length in durable..=log.len() {

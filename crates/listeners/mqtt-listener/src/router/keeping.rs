@@ -10,15 +10,14 @@ use runtime::HashMap;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
+use super::index::{Located, Page};
 use super::table::{Audience, Link, Table};
-use super::{
-    Backlog, CONCURRENT_TOPICS, Lease, PATIENCE, POLL_INTERVAL, Router, discover, holder_name, may_keep, moved,
-};
-use crate::calls::{self, Answer, Keep, KeepStep, Request};
+use super::{Backlog, CONCURRENT_TOPICS, Lease, PATIENCE, POLL_INTERVAL, Router, discover, grants, holder_name, moved};
+use crate::calls::{self, Answer, Keep, KeepStep, Positions, Request};
 use crate::listener::Shared;
 use crate::names::{Filter, Subscription};
 use crate::partition::Partition;
-use crate::records::{Contents, KeeperRecord, SessionKey};
+use crate::records::{self, Contents, KeeperRecord, SessionKey};
 use crate::refusal::unavailable;
 
 /// A crash repeats what clients have acknowledged for up to this long.
@@ -26,6 +25,9 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// For how long a returning client waits to learn which of its messages have expired.
 const EXPIRY_PATIENCE: Duration = Duration::from_secs(2);
+
+/// For how long a page is looked for in the log. It may have been removed meanwhile.
+pub(super) const PAGE_PATIENCE: Duration = Duration::from_secs(5);
 
 pub(crate) type Backlogs = HashMap<TopicName, Backlog>;
 
@@ -56,6 +58,7 @@ pub(crate) async fn ask_keeper(
         filters: filters.iter().map(|filter| format!("{}{}", filter.scope, filter.path())).collect(),
         topics: topics.iter().map(TopicName::to_string).collect(),
         rules_version: shared.rules().version(),
+        after: None,
     });
     let records = Box::pin(calls::ask_owner(shared, &slot.topic, &request)).await?.records;
     let backlog = |calls::Record { key, value }| match KeeperRecord::of(&LogRecord { key, value }) {
@@ -63,6 +66,27 @@ pub(crate) async fn ask_keeper(
         _ => Err(unavailable("an answer is malformed")),
     };
     records.into_iter().map(backlog).collect()
+}
+
+/// Asks the keeper of a session for the positions of its next entries. It has all from the returned position to the last
+/// of the page. The result is `None` if it has no index there, as a keeper of an earlier release never has.
+pub(super) async fn ask_for_positions(
+    shared: &Arc<Shared>,
+    key: &SessionKey,
+    topic: &TopicName,
+    after: Position,
+) -> Result<Option<(Position, Page)>, BrokerError> {
+    let request = Request::Keep(Keep {
+        name: Some(key.into()),
+        step: KeepStep::Resume as i32,
+        filters: Vec::new(),
+        topics: vec![topic.to_string()],
+        rules_version: 0,
+        after: Some(after.into()),
+    });
+    let answer = Box::pin(calls::ask_owner(shared, &shared.partitions.of_session(key).topic, &request)).await?;
+    let decode = |Positions { after, page }| Some((after.into(), Page::decode(page, Position::EARLIEST)?));
+    Ok(answer.positions.and_then(decode))
 }
 
 /// Whether a topic was created since a Unix time. If that is unknown, some old messages are better than lost ones.
@@ -98,17 +122,18 @@ impl KeeperHandle {
         self.router.change(|table| table.remove_keeper(self.audience));
     }
 
-    /// Returns what the log must store for records of sessions. The caller appends that before anything else.
-    pub(crate) fn apply(&self, records: Vec<LogRecord>, adds_checkpoint: bool) -> Vec<LogRecord> {
+    /// Returns what the log must store for records of sessions. The caller appends that before anything else, and
+    /// after the entry at `log_end`.
+    pub(crate) fn apply(&self, records: Vec<LogRecord>, adds_checkpoint: bool, log_end: Position) -> Vec<LogRecord> {
         let mut out = Vec::with_capacity(records.len());
         for record in records {
             match KeeperRecord::of(&record) {
-                Some(meaning) => self.router.table.lock().apply(self.audience, meaning, record, &mut out),
+                Some(meaning) => self.router.table.lock().apply(self.audience, (meaning, record), log_end, &mut out),
                 None => out.push(record),
             }
         }
         if adds_checkpoint {
-            self.router.table.lock().checkpoint(self.audience, &mut out);
+            self.router.table.lock().checkpoint(self.audience, log_end, &mut out);
         }
         out
     }
@@ -120,6 +145,11 @@ impl KeeperHandle {
 
     pub(crate) fn deduplicate(&self, key: &SessionKey, filters: &[Arc<Subscription>]) {
         self.router.table.lock().deduplicate(self.audience, key, filters);
+    }
+
+    /// Returns how many entries wait in each topic, for each of these sessions.
+    pub(crate) fn count_backlogs(&self, keys: &[&SessionKey]) -> Vec<Vec<(TopicName, u64)>> {
+        self.router.table.lock().count_backlogs(self.audience, keys)
     }
 
     /// Runs until the partition closes.
@@ -144,7 +174,8 @@ impl KeeperHandle {
                 let keys = table.lock().unchecked(audience, topic);
                 for key in keys {
                     let actor = table.lock().stored_actor(audience, &key);
-                    let Ok(is_permitted) = may_keep(shared, &actor, topic).await else { break };
+                    let filters = table.lock().stored_filters(audience, &key);
+                    let Ok(is_permitted) = grants::keeps(shared, &actor, &filters, topic).await else { break };
                     table.lock().on_checked(audience, &key, topic, is_permitted);
                     tokio::task::coop::consume_budget().await;
                 }
@@ -164,9 +195,37 @@ impl KeeperHandle {
         let parse = |text: &String| Filter::parse(text.clone(), &shared.settings.scope).ok();
         let filters: Vec<Filter> = request.filters.iter().filter_map(parse).collect();
         let topics: Vec<TopicName> = request.topics.iter().filter_map(|name| TopicName::parse(name).ok()).collect();
+        if let Some((after, topic)) = request.after.clone().zip(topics.first()) {
+            let positions = self.locate(shared, key, topic, after.into()).await?;
+            return Ok(Answer { positions, ..Answer::default() });
+        }
         let backlogs = self.backlogs(shared, key, request.step(), &Vec::from_iter(&filters), &topics).await?;
         let records = backlogs.iter().map(|(topic, backlog)| key.progress(topic, backlog).into()).collect();
         Ok(Answer { records, ..Answer::default() })
+    }
+
+    async fn locate(
+        &self,
+        shared: &Shared,
+        key: &SessionKey,
+        topic: &TopicName,
+        after: Position,
+    ) -> Result<Option<Positions>, BrokerError> {
+        let located = self.router.table.lock().locate(self.audience, key, topic, after);
+        let Some(Located { after, number, mut page }) = located else { return Ok(None) };
+        if page.is_on_disk() {
+            let (wanted, last) = (key.page(topic, number, None).key, page.last);
+            // An earlier backlog of the session may have had a page with this number.
+            let find = |record: LogRecord| {
+                record.value.filter(|_| record.key == wanted).and_then(records::page_of).filter(|one| one.last == last)
+            };
+            let log = &shared.partitions.of_session(key).topic;
+            let found = Box::pin(shared.broker.find_in_system_log(log, page.stored_after, find));
+            let Ok(found) = timeout(PAGE_PATIENCE, found).await else { return Ok(None) };
+            page = found?;
+            self.router.table.lock().put_back(self.audience, key, topic, &page);
+        }
+        Ok(Some(Positions { after: after.into(), page: page.bytes }))
     }
 
     async fn backlogs(

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker::api::{
-    BrokerError, InitialPosition, NewConsumer, Outbox, Peer, Position, SubscriptionFlag, SubscriptionType, TopicName,
-    unpinned,
+    Ack, AckId, BrokerError, InitialPosition, NewConsumer, Outbox, Peer, Position, SubscriptionFlag, SubscriptionType,
+    TopicName, unpinned,
 };
 use bytes::Bytes;
 use gateway::{Bounds, ConsumerId, LinkEvent, Links, Unpacked, new_consumer};
@@ -16,8 +16,10 @@ use tokio::time::timeout;
 
 use super::backlog::{Backlog, Span, Stamp, before, start_after};
 use super::inbox::Item;
+use super::keeping::{PAGE_PATIENCE, ask_for_positions};
 use crate::listener::{OwnOutbox, Shared};
 use crate::names::{self, Subscription, path_of};
+use crate::records::SessionKey;
 use crate::refusal::unavailable;
 use crate::rules::Rules;
 
@@ -25,6 +27,9 @@ use crate::rules::Rules;
 const PAGE_BYTES: usize = 128 << 10;
 const FIRST_PERMITS: i64 = 4;
 const MAX_PERMITS: i64 = 1000;
+
+/// A span with no more entries than this is read without asking which of them are the session's.
+const SHORT_SPAN: i64 = 4;
 
 /// After this long without an entry, the topic is asked whether it still has one.
 const SILENCE: Duration = Duration::from_secs(1);
@@ -49,6 +54,11 @@ pub(crate) struct Scan {
     name: String,
     consumer: Option<Cursor>,
     permits: i64,
+    /// Set for a stored session, whose keeper knows which entries are its own.
+    key: Option<SessionKey>,
+    /// All entries up to this position are read. Of the later ones, `own` has the session's next.
+    unindexed: Position,
+    own: VecDeque<Position>,
 }
 
 struct Cursor {
@@ -122,22 +132,50 @@ impl OwnLinks {
 
 impl Scan {
     /// The session, whose subscriptions have this `name`, must be allowed to consume the topic.
-    pub(crate) fn new(topic: TopicName, span: Span, name: String) -> Box<Scan> {
-        Box::new(Scan { topic, rest: span, page: VecDeque::new(), name, consumer: None, permits: FIRST_PERMITS })
+    pub(crate) fn new(topic: TopicName, span: Span, name: String, key: Option<SessionKey>) -> Box<Scan> {
+        let (page, consumer, own) = Default::default();
+        Box::new(Scan {
+            topic,
+            rest: span,
+            page,
+            name,
+            consumer,
+            permits: FIRST_PERMITS,
+            key,
+            unindexed: span.after,
+            own,
+        })
     }
 
     /// Reads the next page. It can be called again after an error.
-    pub(crate) async fn read(&mut self, shared: &Shared, filters: &[Arc<Subscription>]) -> Result<(), BrokerError> {
-        let (topic, rest) = (&self.topic, &mut self.rest);
+    pub(crate) async fn read(
+        &mut self,
+        shared: &Arc<Shared>,
+        filters: &[Arc<Subscription>],
+    ) -> Result<(), BrokerError> {
         let (mut cursor, mut may_be_gone) = match self.consumer.take() {
             Some(cursor) => (cursor, false),
-            None => (Cursor::open(shared, |outbox| reader_request(topic, &self.name, rest.after, outbox)).await?, true),
+            None => {
+                let request = |outbox: &Arc<Outbox>| reader_request(&self.topic, &self.name, self.rest.after, outbox);
+                (Cursor::open(shared, request).await?, true)
+            }
         };
-        let left =
-            if rest.after.ledger == rest.last.ledger { rest.last.entry.0 - rest.after.entry.0 } else { i64::MAX };
-        cursor.ask_for(self.permits.min(left));
-        let (is_wanted, mut bytes) = (matcher(shared, topic, filters), 1);
-        while cursor.permits > 0 && rest.after < rest.last {
+        let (topic, mut permits) = (self.topic.clone(), self.permits);
+        let (is_wanted, mut bytes) = (matcher(shared, &topic, filters), 1);
+        while (cursor.permits > 0 || permits > 0) && self.rest.after < self.rest.last {
+            if cursor.permits <= 0 {
+                let (after, count) = self.next_run(shared).await;
+                if after >= self.rest.last {
+                    self.rest.after = self.rest.last;
+                    break;
+                }
+                if after > std::mem::replace(&mut self.rest.after, after) {
+                    cursor.skip_through(after);
+                }
+                cursor.ask_for(count.min(permits));
+                permits -= count.min(permits);
+            }
+            let rest = &mut self.rest;
             if std::mem::take(&mut may_be_gone) {
                 // A policy or an operator may have removed the rest, and a span may end with entries that nobody gets.
                 let Bounds { mark_delete, last } = cursor.bounds().await?;
@@ -157,8 +195,37 @@ impl Scan {
             (rest.after, bytes) = (position.clamp(rest.after, rest.last), bytes + weight);
         }
         self.permits = (self.permits * PAGE_BYTES as i64 / bytes as i64).clamp(1, MAX_PERMITS.min(4 * self.permits));
-        self.consumer = (rest.after < rest.last).then_some(cursor);
+        self.consumer = (self.rest.after < self.rest.last).then_some(cursor);
         Ok(())
+    }
+
+    /// Returns the position after which the next entries are worth reading, and how many they are.
+    async fn next_run(&mut self, shared: &Arc<Shared>) -> (Position, i64) {
+        let rest = self.rest;
+        if rest.after >= self.unindexed && self.own.back().is_none_or(|last| *last <= rest.after) {
+            (self.unindexed, self.own) = self.ask_keeper(shared).await.unwrap_or((rest.last, VecDeque::new()));
+        }
+        while self.own.pop_front_if(|own| *own <= rest.after).is_some() {}
+        match self.own.front().filter(|_| rest.after >= self.unindexed) {
+            Some(&first) => {
+                let adjacent = (first.entry.0..).map(|entry| Position::new(first.ledger.0, entry));
+                let run = self.own.iter().zip(adjacent).take_while(|(own, next)| *own == next && *next <= rest.last);
+                (before(first).max(rest.after), run.count().max(1) as i64)
+            }
+            None => {
+                let length = Span { last: rest.last.min(self.unindexed), ..rest }.length();
+                (rest.after, length.unwrap_or(i64::MAX).max(1))
+            }
+        }
+    }
+
+    /// Returns `None` if the whole rest must be read. Only the target of a rule has the entries of other names.
+    async fn ask_keeper(&self, shared: &Arc<Shared>) -> Option<(Position, VecDeque<Position>)> {
+        let is_long = self.rest.length().is_none_or(|length| length > SHORT_SPAN);
+        let key = self.key.as_ref().filter(|_| is_long && shared.rules().is_target(&self.topic))?;
+        let asking = Box::pin(ask_for_positions(shared, key, &self.topic, self.rest.after));
+        let (after, page) = timeout(2 * PAGE_PATIENCE, asking).await.ok()?.ok()??;
+        (page.last > self.rest.after).then(|| (after, page.positions().collect()))
     }
 }
 
@@ -175,6 +242,10 @@ impl Cursor {
 
     async fn bounds(&mut self) -> Result<Bounds, BrokerError> {
         self.own.links.bounds(self.id).await.ok_or_else(|| unavailable("the topic is moving"))
+    }
+
+    fn skip_through(&mut self, position: Position) {
+        self.own.links.ack(self.id, Ack::Cumulative(AckId { position, ack_set: None }), None);
     }
 
     /// Gives the topic permits unless it has some.

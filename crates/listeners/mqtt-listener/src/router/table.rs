@@ -13,6 +13,7 @@ use super::backlog::{Span, Stamp};
 use super::inbox::Inbox;
 use super::keeper::{Keeper, Kept};
 use super::tree::Tree;
+use crate::acl::{Acl, Rights};
 use crate::names::{Subscription, path_of};
 use crate::records::{Actor, SessionKey};
 use crate::rules::Rules;
@@ -38,6 +39,10 @@ pub(super) struct Table {
     pub(super) must_sweep: bool,
     /// Counts the filters that have been added.
     pub(super) additions: u64,
+    pub(super) acl: Option<Arc<Acl>>,
+    /// The most entries that wait for a session in a topic, and how many have been dropped for that.
+    pub(super) max_backlog: Option<u64>,
+    pub(super) dropped: u64,
     memory: TenantBudget,
     last_id: u64,
 }
@@ -47,6 +52,8 @@ pub(super) struct Member {
     pub(super) audience: Audience,
     pub(super) key: SessionKey,
     pub(super) filters: Vec<Arc<Subscription>>,
+    /// Set only if a filter matches more than the session may read.
+    rights: Rights,
     /// `None` for a stored session.
     inbox: Option<Arc<Mutex<Inbox>>>,
 }
@@ -116,9 +123,13 @@ impl Link {
 }
 
 impl Member {
-    /// Returns when the oldest filter that reads a topic began.
+    pub(super) fn reads(&self, rules: &Rules, topic: &TopicName) -> bool {
+        self.filters.iter().any(|one| rules.filter_reads(&one.filter, topic))
+    }
+
+    /// Returns since when the filters read a topic.
     pub(super) fn reads_since(&self, rules: &Rules, topic: &TopicName) -> Option<u64> {
-        self.filters.iter().find(|one| rules.filter_reads(&one.filter, topic)).map(|one| one.since_ms)
+        self.filters.iter().filter(|one| rules.filter_reads(&one.filter, topic)).map(|one| one.oldest_ms()).min()
     }
 
     pub(super) fn generation(&self) -> u64 {
@@ -173,6 +184,9 @@ impl Table {
             unused,
             must_sweep: false,
             additions: 0,
+            acl: None,
+            max_backlog: None,
+            dropped: 0,
             memory,
             last_id: 0,
         }
@@ -185,7 +199,8 @@ impl Table {
 
     pub(super) fn add_member(&mut self, audience: Audience, key: SessionKey, inbox: Option<Arc<Mutex<Inbox>>>) -> u64 {
         let id = self.new_id();
-        self.members.insert(id, Member { audience, key, filters: Vec::with_capacity(1), inbox });
+        self.members
+            .insert(id, Member { audience, key, filters: Vec::with_capacity(1), rights: Rights::default(), inbox });
         id
     }
 
@@ -210,10 +225,14 @@ impl Table {
 
     /// Adds, replaces or removes a filter. The filters of a member are ordered by their age.
     pub(super) fn set_filter(&mut self, id: u64, text: &str, new: Option<Arc<Subscription>>) {
-        let Some(Member { filters, .. }) = self.members.get_mut(&id) else { return };
+        let Some(Member { filters, key, rights, .. }) = self.members.get_mut(&id) else { return };
         let old = filters.iter().position(|one| one.filter.text() == text).map(|at| filters.remove(at));
         if let Some(new) = new {
             self.additions += 1;
+            let own = Rights::of(self.acl.as_deref(), key);
+            if !own.may_read(&new.filter.scope, new.filter.path()) {
+                *rights = own;
+            }
             self.tree.insert(new.filter.scope.namespace.as_str(), new.filter.path(), id);
             filters.insert(filters.partition_point(|one| one.since_ms <= new.since_ms), new);
         }
@@ -226,6 +245,20 @@ impl Table {
         }
     }
 
+    /// Appends the members whose filters match a name in a topic, and who may read it.
+    pub(super) fn find(&self, topic: &TopicName, path: &str, found: &mut Vec<u64>) {
+        let earlier = found.len();
+        self.tree.find(topic.namespace_str(), path, found);
+        if self.acl.is_some() {
+            let may_read = |member: &Member| {
+                let mut scopes = member.filters.iter().map(|one| &one.filter.scope);
+                let scope = scopes.find(|scope| scope.namespace.as_str() == topic.namespace_str());
+                scope.is_some_and(|scope| member.rights.may_read(scope, path))
+            };
+            found.extract_if(earlier.., |id| !self.members.get(id).is_some_and(may_read)).for_each(drop);
+        }
+    }
+
     /// Returns the members that read a topic, of one audience or of all. For the target of a rule, it looks at each.
     pub(super) fn readers_of(&self, topic: &TopicName, audience: Option<Audience>) -> impl Iterator<Item = &Member> {
         let (is_target, mut named) = (self.rules.is_target(topic), Vec::new());
@@ -234,8 +267,7 @@ impl Table {
         }
         let all = self.members.values().take_while(move |_| is_target);
         named.into_iter().filter_map(|id| self.members.get(&id)).chain(all).filter(move |member| {
-            audience.is_none_or(|one| one == member.audience)
-                && (!is_target || member.reads_since(&self.rules, topic).is_some())
+            audience.is_none_or(|one| one == member.audience) && (!is_target || member.reads(&self.rules, topic))
         })
     }
 
@@ -338,7 +370,7 @@ impl Table {
                 // A connection may hold the entry for long.
                 inbox.lock().push(topic, span, copy.get_or_insert_with(|| unpinned(entry.clone())), weight);
             } else if let Some(kept) = &mut tap.kept {
-                kept.push(id, read, span);
+                kept.push(id, span);
             }
         }
         for tap in source.taps.iter_mut().filter(is_next) {

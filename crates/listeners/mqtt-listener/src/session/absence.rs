@@ -226,6 +226,10 @@ impl Session {
         };
         let mut request = new_consumer(new.topic.clone(), name, &outbox.0);
         (request.sub_type, request.initial_position) = (sub_type, start);
+        if group.is_none() {
+            request.subscription_properties =
+                subscription_names::properties_of(&self.shared.rules(), &new.topic, self.routable());
+        }
         subscription_names::subscribe(&self.shared, &mut links, request, group.as_ref());
         let open = async move {
             let event = links.event().await;

@@ -55,7 +55,8 @@ impl Session {
     pub(crate) fn should_reroute(&self) -> bool {
         self.may_reroute() && {
             let rules = self.shared.rules();
-            self.routable().any(|one| one.is_routed || rules.maps(&one.filter))
+            let is_limited = |filter| self.is_persistent() && self.shared.limits_backlog(&self.key, filter);
+            self.routable().any(|one| one.is_routed || rules.maps(&one.filter) || is_limited(&one.filter))
                 || self.wildcard_topics() > MAX_OWN_TOPICS
         }
     }

@@ -1,6 +1,7 @@
 //! What a session tells an operator about itself, and how it obeys one.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -12,6 +13,7 @@ use tokio::sync::oneshot;
 use super::Session;
 use crate::connection::Cause;
 use crate::names::Scope;
+use crate::records::SessionKey;
 
 /// The most filters, and the most topics, that a view names.
 const MAX_NAMES: usize = 20;
@@ -53,10 +55,29 @@ pub(crate) struct View {
     subscription: String,
     /// Whether the router serves it instead of those.
     routed: bool,
+    /// The number of entries that wait for a routed session, and the topics that have the most of them. They are known
+    /// only on the broker that stores the session.
+    backlog: Option<u64>,
+    backlog_by_topic: BTreeMap<String, u64>,
     /// All tenants that the session uses.
     pub(crate) tenants: BTreeSet<String>,
     #[serde(skip)]
     pub(crate) connection: u64,
+}
+
+impl View {
+    /// Returns the key of a session whose backlog a keeper has.
+    pub(crate) fn kept(&self) -> Option<SessionKey> {
+        let (role, client_id) = (self.role.as_deref().map(Arc::from), self.client_id.as_str().into());
+        (self.routed && self.persistent).then_some(SessionKey { role, client_id })
+    }
+
+    pub(crate) fn set_backlog(&mut self, mut counts: Vec<(TopicName, u64)>) {
+        counts.sort_by_key(|(topic, count)| (Reverse(*count), topic.clone()));
+        self.backlog = Some(counts.iter().map(|(_, count)| *count).fold(0, u64::saturating_add));
+        self.backlog_by_topic =
+            counts.iter().take(MAX_NAMES).map(|(topic, count)| (topic.to_string(), *count)).collect();
+    }
 }
 
 impl Session {
@@ -120,6 +141,8 @@ impl Session {
             publishes_to: topics.iter().take(MAX_NAMES).map(|topic| topic.partitioned_topic().to_string()).collect(),
             subscription: self.subscription_name(),
             routed: self.is_routed(),
+            backlog: None,
+            backlog_by_topic: BTreeMap::new(),
             tenants,
             connection: header.connection,
         })

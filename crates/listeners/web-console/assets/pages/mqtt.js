@@ -3,7 +3,7 @@
 import { get, namespacePath, request, server, someNamespaces } from "../api.js";
 import { bytesOf, decode, indent } from "../decode.js";
 import { ask, askDestructive, show } from "../dialog.js";
-import { ago, bytes, dateTime } from "../format.js";
+import { ago, bytes, count, dateTime } from "../format.js";
 import { announce, badge, button, card, changeButton, changeColumn, empty, facts, h, heading, input, lateRegion, linkForm, listTable, muted, namespaceInput, number, reasonOf, row, tabs, text, topicLink } from "../ui.js";
 
 /** @typedef {import("../api.js").Json} Json */
@@ -39,6 +39,7 @@ async function sessions(view, isOnlyConnected) {
   const filter = view.param("filter");
   const list = await view.live(async () => card(isOnlyConnected ? "Connected clients" : "All sessions", listTable([
     ...sessionColumns,
+    ...(isOnlyConnected ? [] : [number("Backlog", (one) => (typeof one.backlog === "number" ? count(one.backlog) : "–"))]),
     ...changeColumn((one) => (isOnlyConnected ? changeButton("Disconnect", () => disconnect(one)) : changeButton("Delete", () => remove(one), "danger"))),
   ], await get(`mqtt/sessions?${new URLSearchParams({ filter, connected: isOnlyConnected ? "true" : "" })}`),
   empty(filter ? "No client id matches" : isOnlyConnected ? "No client is connected" : "No sessions", "Super-users see all clients. The admins of a tenant see those that use only its topics."))));
