@@ -89,7 +89,21 @@ impl Codec {
         Ok(Cow::Owned(out.bytes))
     }
 
-    /// Appends `records` to `out` in the form that every Kafka client reads.
+    /// Whether these records are one raw block of Snappy. Their producer may not be able to read the framing.
+    pub(crate) fn is_raw_snappy(self, compressed: &[u8]) -> bool {
+        self == Codec::Snappy && !compressed.starts_with(&XERIAL_HEAD[..XERIAL_MAGIC_BYTES])
+    }
+
+    /// Appends `records` to `out` as one raw block of Snappy.
+    pub(crate) fn compress_raw_snappy(records: &[u8], out: &mut Vec<u8>) {
+        let start = out.len();
+        out.resize(start + snap::raw::max_compress_len(records.len()), 0);
+        let len =
+            snap::raw::Encoder::new().compress(records, &mut out[start..]).expect("the output has the largest size");
+        out.truncate(start + len);
+    }
+
+    /// Appends `records` to `out` in the form that Kafka's brokers write.
     pub(crate) fn compress(self, records: &[u8], out: &mut Vec<u8>) {
         match self {
             Codec::None => out.extend_from_slice(records),

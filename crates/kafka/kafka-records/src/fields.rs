@@ -47,6 +47,8 @@ pub(crate) mod entry {
     pub(crate) const NULL_KEY: u32 = 30;
     /// Hulse's own field, in each chunk of a Kafka record.
     pub(crate) const VALUE_HEAD: u32 = pulsar_proto::HulseField::ValueHead as u32;
+    /// Hulse's own field, which is 1 if the producer has sent Snappy without the framing of snappy-java.
+    pub(crate) const RAW_SNAPPY: u32 = 1005;
 }
 
 /// Field numbers of `SingleMessageMetadata`.

@@ -24,6 +24,7 @@ pub(crate) struct Metadata<'a> {
     pub(crate) peek: MetadataPeek<'a>,
     pub(crate) is_kafka_format: bool,
     pub(crate) has_append_time: bool,
+    pub(crate) has_raw_snappy: bool,
     has_null_key: bool,
     /// The timestamp of a chunked record, if it is not positive.
     kafka_timestamp_ms: Option<i64>,
@@ -56,6 +57,7 @@ impl<'a> Metadata<'a> {
             peek,
             is_kafka_format: false,
             has_append_time: false,
+            has_raw_snappy: false,
             has_null_key: false,
             kafka_timestamp_ms: None,
         };
@@ -68,6 +70,7 @@ impl<'a> Metadata<'a> {
                     all.has_append_time |= property == APPEND_TIME && peek.is_batch();
                 }
                 single::KAFKA_TIMESTAMP => all.kafka_timestamp_ms = field.varint().ok().map(unzigzag),
+                entry::RAW_SNAPPY => all.has_raw_snappy = field.varint().ok() == Some(1),
                 entry::NULL_KEY => all.has_null_key = field.varint().ok()? != 0,
                 _ => {}
             }

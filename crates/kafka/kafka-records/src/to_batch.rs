@@ -282,7 +282,9 @@ struct MessageWriter {
 impl MessageWriter {
     fn new(metadata: &Metadata<'_>, header: Header, expected_bytes: usize) -> MessageWriter {
         let has_append_time = metadata.has_append_time;
-        let batch = BatchWriter::new(with_transaction(Header { has_append_time, ..header }, metadata), expected_bytes);
+        let mut batch =
+            BatchWriter::new(with_transaction(Header { has_append_time, ..header }, metadata), expected_bytes);
+        batch.has_raw_snappy = metadata.has_raw_snappy;
         MessageWriter {
             batch,
             publish_time_ms: metadata.publish_time_ms(),

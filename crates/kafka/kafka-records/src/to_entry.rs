@@ -112,6 +112,9 @@ pub fn to_entry(batch: &Batch<'_>, options: &EntryOptions<'_>) -> Result<Payload
                 out.number(entry::COMPRESSION, codec.for_pulsar() as u64);
             }
             out.number(entry::UNCOMPRESSED_SIZE, size.0 as u64);
+            if header.codec.is_raw_snappy(batch.body) {
+                out.number(entry::RAW_SNAPPY, 1);
+            }
         })
     };
     let mut block;

@@ -14,6 +14,8 @@ pub struct BatchWriter {
     /// The encoded headers of the next record, and their number.
     headers: Vec<u8>,
     header_count: u64,
+    /// Whether Snappy is written without framing.
+    pub(crate) has_raw_snappy: bool,
 }
 
 impl BatchWriter {
@@ -21,7 +23,13 @@ impl BatchWriter {
     pub fn new(header: Header, expected_bytes: usize) -> BatchWriter {
         let mut out = buffers::take(HEADER_BYTES + expected_bytes);
         out.resize(HEADER_BYTES, 0);
-        BatchWriter { header: Header { count: 0, ..header }, out, headers: Vec::new(), header_count: 0 }
+        BatchWriter {
+            header: Header { count: 0, ..header },
+            out,
+            headers: Vec::new(),
+            header_count: 0,
+            has_raw_snappy: false,
+        }
     }
 
     /// Adds a header to the next record.
@@ -69,7 +77,12 @@ impl BatchWriter {
         let mut batch = self.out;
         if self.header.codec != Codec::None {
             let mut compressed = vec![0; HEADER_BYTES];
-            self.header.codec.compress(&batch[HEADER_BYTES..], &mut compressed);
+            match self.header.codec {
+                Codec::Snappy if self.has_raw_snappy => {
+                    Codec::compress_raw_snappy(&batch[HEADER_BYTES..], &mut compressed)
+                }
+                codec => codec.compress(&batch[HEADER_BYTES..], &mut compressed),
+            }
             batch = compressed;
         }
         self.header.write(&mut batch);
