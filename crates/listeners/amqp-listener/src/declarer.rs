@@ -11,6 +11,7 @@ use broker::api::{Access, Grant, Resource, Session, TopicName};
 use runtime::random;
 
 use crate::admission::{host_of, roles_of};
+use crate::codec::{short, text_value};
 use crate::exception::{Code, Exception};
 use crate::queue::{Queue, SUBSCRIPTION, patiently, topic_of};
 use crate::records::{Binding, ExchangeSpec, Holder, QueueArguments, QueueSpec};
@@ -35,6 +36,7 @@ impl Declarer<'_> {
     ) -> Result<(Arc<Queue>, bool), Exception> {
         let topic = topic_of(&self.vhost.namespace, name)?;
         self.may_use(&topic).await?;
+        let present = unless_missing(self.renewed_queue(name).await)?;
         let wanted = QueueSpec {
             id: random::value(),
             durable: declare.durable,
@@ -44,10 +46,11 @@ impl Declarer<'_> {
             joined_subscription: false,
             role: roles_of(self.session.caller()).map(str::to_owned),
             host: host_of(self.session.caller()),
-            arguments: QueueArguments::parse(&declare.arguments)?,
+            arguments: self.arguments_of(declare, present.as_deref())?,
             before_policy: None,
+            unparsed: None,
         };
-        let queue = match unless_missing(self.renewed_queue(name).await)? {
+        let queue = match present {
             Some(queue) => queue,
             None => {
                 check_not_reserved("queue", declare.queue.as_str())?;
@@ -59,9 +62,21 @@ impl Declarer<'_> {
         if queue.spec.exclusive != wanted.exclusive {
             return Err(self.locked(name));
         }
-        self.check_equivalent(queue.spec.difference(&wanted), &Name::Queue(name.to_owned()))?;
+        self.check_equivalent(queue.current().difference(&wanted), &Name::Queue(name.to_owned()))?;
         let is_new = queue.spec.id == wanted.id;
         Ok((queue, is_new))
+    }
+
+    /// The default type of the virtual host does not apply to a classic queue from before it.
+    fn arguments_of(&self, declare: &queue::Declare, present: Option<&Queue>) -> Result<QueueArguments, Exception> {
+        let default = self.vhost.policies().settings.default_queue_type;
+        let is_classic = present.is_some_and(|queue| queue.spec.arguments.type_name() == "classic");
+        let implied = default.implied(declare.durable, declare.auto_delete || declare.exclusive);
+        let mut arguments = declare.arguments.clone();
+        if let Some(kind) = implied.filter(|_| !is_classic && !arguments.contains_key("x-queue-type")) {
+            arguments.insert(short("x-queue-type"), text_value(kind));
+        }
+        QueueArguments::parse(&arguments)
     }
 
     async fn may_create(&self, topic: TopicName, spec: &QueueSpec) -> Result<(), Exception> {

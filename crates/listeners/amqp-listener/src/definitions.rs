@@ -1,6 +1,4 @@
 //! Reads RabbitMQ's definitions file. No I/O.
-//!
-//! There are no policies here, so those of the file become arguments of the queues and exchanges that they match.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::codec::{self, short, text_value};
 use crate::exception::{Code, Exception};
+use crate::policies::{HostSettings, MAX_POLICIES, Policy, QueueType};
 use crate::records::{Binding, ExchangeSpec, QueueArguments, QueueSpec};
 use crate::routing::Name;
 
@@ -24,21 +23,11 @@ const SKIPPED: [(&str, &str); 4] = [
     ("parameters", "there are no shovels, federation, limits of vhosts or operator policies"),
 ];
 
-/// The keys of a policy that are limits. Of a limit and the queue's own argument, the lower one holds.
-const LIMITS: [&str; 6] =
-    ["message-ttl", "expires", "max-length", "max-length-bytes", "delivery-limit", "consumer-timeout"];
+/// The arguments of an exchange that [`ExchangeSpec`] has.
+const EXCHANGE_ARGUMENTS: [&str; 4] = ["alternate-exchange", "x-delayed-type", "hash-header", "hash-property"];
 
-/// The other keys of a policy that change how a queue delivers. The queue's own argument takes precedence.
-const SETTINGS: [&str; 3] = ["dead-letter-exchange", "dead-letter-routing-key", "overflow"];
-
-/// The keys of a policy that apply to streams. They take precedence over the arguments.
-const STREAM_LIMITS: [&str; 3] = ["max-age", "max-length-bytes", "stream-max-segment-size-bytes"];
-
-const ALTERNATE: &str = "alternate-exchange";
-
-/// The most memory of one compiled pattern, and the most policies of a file, which are all compiled at once.
+/// The most memory of one compiled pattern.
 const MAX_PATTERN_BYTES: usize = 32 << 10;
-const MAX_POLICIES: usize = 500;
 
 /// The most problems that an error lists.
 const MAX_PROBLEMS: usize = 20;
@@ -58,7 +47,16 @@ pub(crate) struct Declarations {
     pub(crate) exchanges: BTreeMap<String, ExchangeSpec>,
     pub(crate) queues: BTreeMap<String, QueueSpec>,
     pub(crate) bindings: Vec<(Name, Binding)>,
-    policies: Vec<(Matcher, Policy)>,
+    pub(crate) policies: BTreeMap<String, Policy>,
+    pub(crate) settings: HostChange,
+}
+
+/// The settings of a virtual host that a file or a request has.
+#[derive(Default)]
+pub(crate) struct HostChange {
+    description: Option<String>,
+    tags: Option<Vec<String>>,
+    default_queue_type: Option<QueueType>,
 }
 
 /// A queue or an exchange in the file.
@@ -84,22 +82,6 @@ struct Route {
     arguments: Value,
 }
 
-#[derive(Deserialize)]
-struct Policy {
-    name: String,
-    pattern: String,
-    #[serde(rename = "apply-to")]
-    apply_to: Option<String>,
-    priority: Option<i64>,
-    definition: Object,
-}
-
-/// The pattern of a policy. The library has no look-ahead, so the common `^(?!EXCLUDED)REST` is two patterns.
-struct Matcher {
-    wanted: Regex,
-    excluded: Option<Regex>,
-}
-
 impl Definitions {
     /// With `target`, the file must describe one virtual host, and gives its contents to that one.
     pub(crate) fn parse(file: &[u8], target: Option<&str>) -> Result<Definitions, Exception> {
@@ -111,6 +93,9 @@ impl Definitions {
             _ => return Err(invalid(format!("expected an object with some of {}", sections.join(", ")))),
         };
         let (mut all, mut problems, mut sources) = (Definitions::default(), Vec::new(), BTreeSet::new());
+        if let Some((vhost, metadata)) = target.zip(file.remove("metadata")) {
+            all.add("vhosts", vhost, Value::Object(Object::from_iter([("metadata".to_owned(), metadata)])))?;
+        }
         for section in sections {
             let items = match file.remove(section).unwrap_or_default() {
                 Value::Array(items) if section == "policies" && items.len() > MAX_POLICIES => {
@@ -144,32 +129,24 @@ impl Definitions {
                 all.warnings.push(format!("{section} are not imported: {instead}"));
             }
         }
-        all.vhosts.values_mut().for_each(|vhost| vhost.policies.clear());
         Ok(all)
     }
 
     fn add(&mut self, section: &str, name: &str, item: Value) -> Result<(), Exception> {
         let vhost = self.vhosts.entry(name.to_owned()).or_default();
         match section {
-            "vhosts"
-                if item["default_queue_type"] == "quorum" || item["metadata"]["default_queue_type"] == "quorum" =>
-            {
-                self.warnings
-                    .push(format!("vhost '{name}' has no default queue type: clients must declare x-queue-type"));
-            }
+            "vhosts" => vhost.settings = HostChange::parse(&item)?,
             "policies" => {
-                let policy: Policy = typed(item)?;
-                let is_applied =
-                    |key: &str| [&LIMITS[..], &SETTINGS, &STREAM_LIMITS, &[ALTERNATE]].concat().contains(&key);
-                let ignored =
-                    Vec::from_iter(policy.definition.keys().map(String::as_str).filter(|key| !is_applied(key)));
-                let without =
-                    if ignored.is_empty() { String::new() } else { format!(", without {}", ignored.join(", ")) };
-                self.warnings.push(format!("policy '{}' applies only to what this file creates{without}", policy.name));
-                vhost.policies.push((Matcher::new(&policy.pattern)?, policy));
+                let name = item["name"].as_str().unwrap_or_default().to_owned();
+                let policy = policy_of(&name, item)?;
+                let ignored = policy.unsupported().join(", ");
+                if !ignored.is_empty() {
+                    self.warnings.push(format!("policy '{name}' has keys without an effect: {ignored}"));
+                }
+                vhost.policies.insert(name, policy);
             }
-            "exchanges" => vhost.add_exchange(typed(item)?)?,
-            "queues" => vhost.add_queue(typed(item)?)?,
+            "exchanges" => vhost.add_exchange(entity_of(item)?)?,
+            "queues" => vhost.add_queue(entity_of(item)?)?,
             "bindings" => vhost.add_binding(typed(item)?)?,
             _ => {}
         }
@@ -184,9 +161,6 @@ impl Declarations {
             return Ok(());
         }
         let mut arguments = object(entity.arguments)?;
-        let by_policy = self.policy(&entity.name, &["exchanges"]).and_then(|policy| policy.get(ALTERNATE));
-        let by_policy = by_policy.filter(|_| !arguments.contains_key(ALTERNATE));
-        arguments.extend(by_policy.map(|alternate| (ALTERNATE.to_owned(), alternate.clone())));
         let declare = Declare {
             kind: short(&entity.kind.ok_or_else(|| invalid("it has no type"))?),
             durable: entity.durable.unwrap_or(true),
@@ -195,7 +169,8 @@ impl Declarations {
             arguments: table_of(&arguments),
             ..Declare::default()
         };
-        let spec = ExchangeSpec { has_policy: by_policy.is_some(), ..ExchangeSpec::parse(&declare)? };
+        arguments.retain(|name, _| !EXCHANGE_ARGUMENTS.contains(&name.as_str()));
+        let spec = ExchangeSpec { unparsed: boxed(arguments), ..ExchangeSpec::parse(&declare)? };
         insert_once(&mut self.exchanges, entity.name, spec)
     }
 
@@ -206,31 +181,15 @@ impl Declarations {
         if let Some(kind) = entity.kind {
             arguments.entry("x-queue-type").or_insert(kind.into());
         }
-        let declared = QueueArguments::parse(&table_of(&arguments))?;
-        let is_stream = declared.stream.is_some();
-        let own_kind = if is_stream { "streams".to_owned() } else { format!("{}_queues", declared.type_name()) };
-        for (key, value) in self.policy(&entity.name, &["queues", &own_kind]).into_iter().flatten() {
-            if is_stream && key != "consumer-timeout" {
-                arguments.extend(STREAM_LIMITS.contains(&key.as_str()).then(|| (format!("x-{key}"), value.clone())));
-                continue;
-            }
-            let is_limit = LIMITS.contains(&key.as_str()) && (declared.quorum || key != "delivery-limit");
-            if is_limit || SETTINGS.contains(&key.as_str()) {
-                let own = arguments.entry(format!("x-{key}")).or_insert(value.clone());
-                // A negative limit is none.
-                if is_limit && value.as_u64().unwrap_or(u64::MAX) < own.as_u64().unwrap_or(u64::MAX) {
-                    own.clone_from(value);
-                }
-            }
+        let (durable, auto_delete) = (entity.durable.unwrap_or(true), entity.auto_delete.unwrap_or(false));
+        if let Some(kind) = self.settings.default_queue_type.and_then(|default| default.implied(durable, auto_delete)) {
+            arguments.entry("x-queue-type").or_insert(kind.into());
         }
-        let arguments = QueueArguments::parse(&table_of(&arguments))?;
-        let spec = QueueSpec {
-            durable: entity.durable.unwrap_or(true),
-            auto_delete: entity.auto_delete.unwrap_or(false),
-            before_policy: (arguments != declared).then(|| Box::new(declared)),
-            arguments,
-            ..QueueSpec::default()
-        };
+        let parsed = QueueArguments::parse(&table_of(&arguments))?;
+        let shown = parsed.shown();
+        arguments.retain(|name, value| shown.get(name) != Some(&*value));
+        let spec =
+            QueueSpec { durable, auto_delete, arguments: parsed, unparsed: boxed(arguments), ..QueueSpec::default() };
         spec.check_type()?;
         insert_once(&mut self.queues, entity.name, spec)
     }
@@ -251,32 +210,48 @@ impl Declarations {
         }
         Ok(())
     }
+}
 
-    /// Of the policies that match, only the one with the highest priority applies.
-    fn policy(&self, name: &str, kinds: &[&str]) -> Option<&Object> {
-        let matching = self.policies.iter().filter(|(matcher, policy)| {
-            policy.apply_to.as_deref().is_none_or(|kind| kind == "all" || kinds.contains(&kind))
-                && matcher.matches(name)
-        });
-        matching.max_by_key(|(_, policy)| policy.priority.unwrap_or(0)).map(|(_, policy)| &policy.definition)
+impl HostChange {
+    /// Reads a virtual host of a file, which has these fields in `metadata`, beside it, or in both places.
+    pub(crate) fn parse(vhost: &Value) -> Result<HostChange, Exception> {
+        let field =
+            |name: &str| Some(&vhost["metadata"][name]).filter(|value| !value.is_null()).unwrap_or(&vhost[name]);
+        let tags = match field("tags") {
+            Value::String(text) => {
+                Some(text.split(',').map(str::trim).filter(|tag| !tag.is_empty()).map(str::to_owned).collect())
+            }
+            list => typed(list.clone())?,
+        };
+        let default_queue_type = serde_json::from_value(field("default_queue_type").clone())
+            .map_err(|_| invalid("default_queue_type must be classic, quorum or stream"))?;
+        Ok(HostChange { description: field("description").as_str().map(str::to_owned), tags, default_queue_type })
+    }
+
+    pub(crate) fn apply(&self, settings: &mut HostSettings) {
+        self.description.iter().for_each(|description| settings.description.clone_from(description));
+        self.tags.iter().for_each(|tags| settings.tags.clone_from(tags));
+        settings.default_queue_type = self.default_queue_type.unwrap_or(settings.default_queue_type);
     }
 }
 
-impl Matcher {
-    fn new(text: &str) -> Result<Matcher, Exception> {
-        let split = text.strip_prefix("^(?!").and_then(|rest| rest.split_once(')'));
-        Ok(match split.filter(|(excluded, rest)| !excluded.contains('(') && !rest.contains('|')) {
-            Some((excluded, rest)) => {
-                Matcher { wanted: pattern(&format!("^{rest}"))?, excluded: Some(pattern(&format!("^(?:{excluded})"))?) }
-            }
-            None => Matcher { wanted: pattern(text)?, excluded: None },
-        })
-    }
+/// Reads and checks a policy. That can take milliseconds.
+pub(crate) fn policy_of(name: &str, mut item: Value) -> Result<Policy, Exception> {
+    // The author is the caller.
+    item.as_object_mut().into_iter().for_each(|fields| fields.retain(|name, value| name != "host" && !value.is_null()));
+    let policy: Policy = serde_json::from_value(item).map_err(|error| invalid(error.to_string()))?;
+    checked_table(Value::Object(policy.definition.clone()))?;
+    policy.check(name).map(|()| policy)
+}
 
-    fn matches(&self, name: &str) -> bool {
-        self.wanted.is_match(name.as_bytes())
-            && !self.excluded.iter().any(|excluded| excluded.is_match(name.as_bytes()))
-    }
+/// Its arguments may be stored as they are.
+fn entity_of(item: Value) -> Result<Entity, Exception> {
+    let entity: Entity = typed(item)?;
+    checked_table(entity.arguments.clone()).map(|_| entity)
+}
+
+fn boxed(arguments: Object) -> Option<Box<Object>> {
+    (!arguments.is_empty()).then(|| Box::new(arguments))
 }
 
 /// Compiles a client's regular expression. That can take milliseconds.

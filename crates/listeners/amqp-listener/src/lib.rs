@@ -24,6 +24,7 @@
 //! | where the consumer of a stream starts, and what a stream keeps | `streams` |
 //! | who may declare, bind and delete | `declarer` |
 //! | the arguments of queues and exchanges, and their stored form | `records` |
+//! | policies, and the default queue type | `policies`, `vhost::settings` |
 //! | how declarations are stored and reach other brokers | `vhost` |
 //! | when a publish is confirmed | `confirms`, `connection::publishing` |
 //! | when a message is acknowledged or delivered again | `feed`, `connection::delivering` |
@@ -51,6 +52,7 @@ mod hashing;
 mod inspection;
 mod listener;
 mod management;
+mod policies;
 mod properties;
 mod queue;
 mod records;

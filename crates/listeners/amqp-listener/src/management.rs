@@ -7,6 +7,7 @@ mod changing;
 mod exporting;
 mod importing;
 mod listing;
+mod policies;
 mod publishing;
 mod status;
 mod views;
@@ -103,6 +104,9 @@ impl Call {
             ("POST", ["definitions"] | ["definitions", _]) => {
                 self.import(parts.get(1).copied(), body).await.map(Answer::Json)
             }
+            ("PUT", ["vhosts", vhost]) => self.set_vhost(vhost, body).await,
+            ("PUT", ["policies", vhost, name]) => self.set_policy(vhost, name, body).await,
+            ("DELETE", ["policies", vhost, name]) => self.delete_policy(vhost, name).await,
             ("PUT", ["queues", vhost, name]) => self.declare_queue(vhost, name, body).await,
             ("DELETE", ["queues", vhost, name]) => self.delete_queue(vhost, name, &selection).await,
             ("DELETE", ["queues", vhost, name, "contents"]) => self.purge_queue(vhost, name).await,
@@ -121,10 +125,8 @@ impl Call {
                 .await?
                 .then_some(Answer::NoContent)
                 .ok_or_else(not_found),
-            _ => {
-                Err(Code::NotImplemented
-                    .because("only queues, exchanges, bindings and connections can be changed here"))
-            }
+            _ => Err(Code::NotImplemented
+                .because("only queues, exchanges, bindings, policies and connections can be changed here")),
         }
     }
 
@@ -133,6 +135,10 @@ impl Call {
         match (parts, Kind::named(parts[0])) {
             (["overview"], _) => self.overview(selection).await,
             (["whoami"], _) => self.whoami().await,
+            (["nodes"], _) => Ok(format!("[{}]", self.nodes(None, selection).await?.join(","))),
+            (["nodes", name], _) => self.nodes(Some(name), selection).await?.pop().ok_or_else(not_found),
+            (["policies"] | ["policies", _], _) => self.list_policies(vhost, selection).await,
+            (["policies", vhost, name], _) => self.policy(vhost, name).await,
             (["feature-flags"], _) => Ok(status::feature_flags()),
             (["definitions"] | ["definitions", _], _) => self.export(vhost).await,
             (["connections", name], _) => self.connection(name, selection).await,

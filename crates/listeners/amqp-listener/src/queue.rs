@@ -1,6 +1,7 @@
 //! A queue as one broker knows it: its topic, its depth, and what the connections of this broker tell each other.
 
 use std::borrow::Cow;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -16,7 +17,7 @@ use broker::stats::{ConsumerStats, StatsDetail, SubscriptionStats, TopicStats};
 use futures_util::future::join_all;
 use gateway::{Links, Message, ProducerId, ProducerOptions, Property, new_consumer, now_ms};
 use metadata::Expected;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use pulsar_proto::topic_name::encode_form;
 use runtime::{HashMap, TaskKind};
 use tokio::task::JoinHandle;
@@ -60,7 +61,11 @@ const WITH_CONSUMERS: StatsDetail =
 pub(crate) struct Queue {
     pub(crate) name: String,
     pub(crate) topic: TopicName,
+    /// Its first record on this broker. The arguments that can change, and the role, are in [`Self::current`].
     pub(crate) spec: QueueSpec,
+    /// The flag spares a queue that has never changed the lock.
+    changed: RwLock<Option<Arc<Changed>>>,
+    has_changed: AtomicBool,
     pub(crate) sweeper: Sweeper,
     pub(crate) room: Mutex<Room>,
     /// The earliest turn of the next single active consumer.
@@ -85,6 +90,19 @@ pub(crate) struct Queue {
     /// The names of cancelled consumers, each with the time at which it was closed. Until then it stays in the
     /// subscription for the sake of its unacknowledged messages.
     cancelled: Mutex<HashMap<String, Option<u64>>>,
+}
+
+/// A queue that a policy or an import has changed.
+pub(crate) struct Changed {
+    stored: QueueSpec,
+    /// The name of its policy, and what that makes of the record.
+    by_policy: Option<(String, QueueSpec)>,
+}
+
+/// A queue as it is now, with its policy applied.
+pub(crate) enum Current<'a> {
+    Unchanged(&'a QueueSpec),
+    Changed(Arc<Changed>),
 }
 
 /// What a queue that rejects its overflow accepts before its depth is read again.
@@ -116,6 +134,8 @@ impl Queue {
             name,
             topic,
             spec,
+            changed: RwLock::default(),
+            has_changed: AtomicBool::new(false),
             sweeper: Sweeper::default(),
             room: Mutex::default(),
             free_turn: AtomicU64::new(0),
@@ -130,6 +150,28 @@ impl Queue {
             was_consumed: AtomicBool::new(false),
             cancelled: Mutex::default(),
         }
+    }
+
+    #[inline]
+    pub(crate) fn current(&self) -> Current<'_> {
+        let changed = if self.has_changed.load(Relaxed) { self.changed.read().clone() } else { None };
+        changed.map_or(Current::Unchanged(&self.spec), Current::Changed)
+    }
+
+    /// Returns its latest record, without the policy.
+    pub(crate) fn stored(&self) -> QueueSpec {
+        self.changed.read().as_ref().map_or(&self.spec, |changed| &changed.stored).clone()
+    }
+
+    pub(crate) fn change(&self, stored: QueueSpec, by_policy: Option<(String, QueueSpec)>) {
+        if self.current().arguments.expires_ms.is_none() {
+            // Its uses have not been noted.
+            self.used_ms.store(now_ms(), Relaxed);
+        }
+        let has_changed = by_policy.is_some() || stored != self.spec;
+        *self.changed.write() = has_changed.then(|| Arc::new(Changed { stored, by_policy }));
+        self.has_changed.store(has_changed, Relaxed);
+        *self.room.lock() = Room::default();
     }
 
     pub(crate) fn is_stream(&self) -> bool {
@@ -161,7 +203,8 @@ impl Queue {
     /// # Errors
     /// `TopicNotFound` or `SubscriptionNotFound` if an operator has deleted one of them.
     pub(crate) async fn stats(&self, broker: &Broker) -> Result<(TopicStats, SubscriptionStats), BrokerError> {
-        let detail = StatsDetail { backlog_size: self.spec.arguments.reject_above_bytes.is_some(), ..WITH_CONSUMERS };
+        let detail =
+            StatsDetail { backlog_size: self.current().arguments.reject_above_bytes.is_some(), ..WITH_CONSUMERS };
         let mut stats = patiently(|| broker.topic_stats_with(&self.topic, detail)).await?;
         self.is_held.store(stats.subscriptions.contains_key(broker::api::HOLDING_CURSOR), Relaxed);
         let Some(mut subscription) = stats.subscriptions.remove(SUBSCRIPTION) else {
@@ -194,7 +237,7 @@ impl Queue {
 
     /// Takes the room for a message, if the queue is known to have it. Only a queue that rejects its overflow can lack it.
     pub(crate) fn take_known_room(&self, bytes: u64) -> bool {
-        let arguments = &self.spec.arguments;
+        let arguments = &self.current().arguments;
         arguments.overflow == Overflow::DropHead
             || arguments.max_length.or(arguments.reject_above_bytes).is_none()
             || self.room.lock().take(bytes)
@@ -210,7 +253,7 @@ impl Queue {
 
     /// Returns what the limits leave now. The ready messages count with the average stored size of the backlog.
     async fn measure_room(&self, broker: &Broker) -> Result<Room, BrokerError> {
-        let (arguments, (_, subscription)) = (&self.spec.arguments, self.stats(broker).await?);
+        let (arguments, (_, subscription)) = (&self.current().arguments, self.stats(broker).await?);
         let ready = Depth::of(&subscription).ready();
         let bytes = ready * (subscription.backlog_size.max(0) as u64 / subscription.msg_backlog.max(1));
         let left = |limit: Option<u64>, used| limit.map_or(u64::MAX, |limit| limit.saturating_sub(used));
@@ -236,7 +279,7 @@ impl Queue {
 
     /// Returns the request for a consumer that starts now.
     pub(crate) fn new_consumer(&self, purpose: &str, outbox: &Arc<Outbox>) -> NewConsumer {
-        let (arguments, is_sweeper) = (&self.spec.arguments, purpose == SWEEP);
+        let (arguments, is_sweeper) = (&self.current().arguments, purpose == SWEEP);
         let worker = Worker {
             is_sweeper,
             // Each sweep would read the whole backlog.
@@ -292,7 +335,7 @@ impl Queue {
     /// Starts storing the flags that a message is the first to need. Until then, a quorum queue is spared reading ahead
     /// for its two priorities, and a length limit is spared counting chunks.
     pub(crate) fn prepare_for(self: &Arc<Self>, broker: &Broker, message: &Message) -> Option<JoinHandle<()>> {
-        let arguments = &self.spec.arguments;
+        let arguments = &self.current().arguments;
         let is_first_urgent = arguments.max_priority.is_none()
             && !self.has_two_priorities.load(Relaxed)
             && self.priority_of(message).is_some()
@@ -327,7 +370,7 @@ impl Queue {
 
     /// Returns the priority of a message if it matters in this queue.
     fn priority_of(&self, message: &Message) -> Option<u8> {
-        let arguments = &self.spec.arguments;
+        let arguments = &self.current().arguments;
         let lowest = if arguments.max_priority.is_some() { 0 } else { arguments.quorum.then_some(HIGH_PRIORITY)? };
         let priority = *Content::of(message, &self.name).properties().get(Field::Priority)?.first()?;
         (priority >= lowest).then_some(priority)
@@ -335,7 +378,7 @@ impl Queue {
 
     /// Returns the earlier of the times at which the queue's and the message's TTL end. Both begin after its delay.
     pub(crate) fn expiry_ms(&self, published_ms: u64, due_ms: Option<u64>, own_expiry_ms: Option<u64>) -> Option<u64> {
-        let by_queue = self.spec.arguments.message_ttl_ms.map(|ttl| published_ms.saturating_add(ttl));
+        let by_queue = self.current().arguments.message_ttl_ms.map(|ttl| published_ms.saturating_add(ttl));
         let delay_ms = due_ms.map_or(0, |due_ms| due_ms.saturating_sub(published_ms));
         by_queue.into_iter().chain(own_expiry_ms).min().map(|expiry| expiry.saturating_add(delay_ms))
     }
@@ -347,7 +390,7 @@ impl Queue {
 
     /// Whether a message that clients have returned so many times is delivered no more.
     pub(crate) fn exceeds_delivery_limit(&self, returns: u32) -> bool {
-        self.spec.arguments.effective_delivery_limit().is_some_and(|limit| u64::from(returns) > limit)
+        self.current().arguments.effective_delivery_limit().is_some_and(|limit| u64::from(returns) > limit)
             && self.permit().is_some()
     }
 
@@ -361,6 +404,25 @@ impl Queue {
             cancelled.retain(|_, closed_ms| closed_ms.is_none_or(|at| now < at + CLOSING_MS));
         }
         cancelled.insert(consumer, Some(now));
+    }
+}
+
+impl Current<'_> {
+    pub(crate) fn policy(&self) -> Option<&str> {
+        let Current::Changed(changed) = self else { return None };
+        changed.by_policy.as_ref().map(|(name, _)| name.as_str())
+    }
+}
+
+impl Deref for Current<'_> {
+    type Target = QueueSpec;
+
+    #[inline]
+    fn deref(&self) -> &QueueSpec {
+        match self {
+            Current::Unchanged(spec) => spec,
+            Current::Changed(changed) => changed.by_policy.as_ref().map_or(&changed.stored, |(_, spec)| spec),
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::codec::{self, as_integer, as_text};
@@ -39,6 +40,8 @@ const NOT_FOR_STREAMS: [&str; 11] = [
 /// The delivery limit of a quorum queue that is declared without one, as in RabbitMQ 4.
 const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 
+pub(crate) const FEDERATION_TYPE: &str = "x-federation-upstream";
+
 /// A stored queue or exchange.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Record {
@@ -65,7 +68,7 @@ pub(crate) enum Declared {
     Exchange(ExchangeSpec),
 }
 
-/// What does not change while a queue exists.
+/// A queue as it was declared. Only an import changes its arguments.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QueueSpec {
@@ -86,9 +89,12 @@ pub(crate) struct QueueSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) host: Option<IpAddr>,
     pub(crate) arguments: QueueArguments,
-    /// What clients declare, if an imported policy has changed `arguments`.
+    /// What clients declare, if a policy has changed `arguments`. Only the imports of 0.5.0 and earlier have stored it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) before_policy: Option<Box<QueueArguments>>,
+    /// The imported arguments that `arguments` does not show, for an export.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unparsed: Option<Box<Map<String, Value>>>,
 }
 
 /// A connection, anywhere in the cluster.
@@ -159,11 +165,25 @@ pub(crate) struct ExchangeSpec {
     /// It was declared as `x-delayed-message`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) delayed: bool,
-    /// The alternate exchange comes from an imported policy, so clients declare none.
+    /// The alternate exchange comes from a policy that 0.5.0 or earlier has imported, so clients declare none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_policy: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) hashed: Option<Hashed>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) federated: Option<Box<Downstream>>,
+    /// See [`QueueSpec::unparsed`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unparsed: Option<Box<Map<String, Value>>>,
+}
+
+/// The RabbitMQ for which a fanout exchange collects messages. Its federation declares that as `x-federation-upstream`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Downstream {
+    pub(crate) max_hops: u64,
+    pub(crate) cluster: Option<String>,
+    pub(crate) vhost: Option<String>,
 }
 
 /// What a consistent hash exchange goes by instead of the routing key.
@@ -358,6 +378,27 @@ impl QueueArguments {
         }
     }
 
+    /// Returns them as the management API shows them.
+    pub(crate) fn shown(&self) -> Map<String, Value> {
+        let is_unlimited = self.quorum && self.effective_delivery_limit().is_none();
+        without_nulls(json!({
+            "x-queue-type": self.type_name(),
+            "x-max-age": self.max_age(),
+            "x-stream-max-segment-size-bytes": self.segment_bytes(),
+            "x-message-ttl": self.message_ttl_ms,
+            "x-expires": self.expires_ms,
+            "x-max-length": self.max_length,
+            "x-max-length-bytes": self.max_bytes(),
+            "x-overflow": (self.overflow != Overflow::DropHead).then_some(self.overflow),
+            "x-dead-letter-exchange": self.dead_letter_exchange,
+            "x-dead-letter-routing-key": self.dead_letter_routing_key,
+            "x-max-priority": self.max_priority,
+            "x-delivery-limit": if is_unlimited { json!(-1) } else { json!(self.delivery_limit) },
+            "x-consumer-timeout": self.consumer_timeout_ms,
+            "x-single-active-consumer": self.single_active_consumer.then_some(true),
+        }))
+    }
+
     pub(crate) fn max_age(&self) -> Option<&str> {
         self.stream.as_ref()?.max_age.as_deref()
     }
@@ -405,6 +446,15 @@ impl QueueSpec {
         self.before_policy.as_deref().unwrap_or(&self.arguments)
     }
 
+    /// Whether the two differ only in arguments that can change while the queue has messages and consumers.
+    pub(crate) fn is_of_kind(&self, other: &QueueSpec) -> bool {
+        let kind = |spec: &QueueSpec| {
+            let QueueArguments { max_priority, single_active_consumer, .. } = spec.arguments;
+            (spec.durable, spec.auto_delete, spec.arguments.type_name(), max_priority, single_active_consumer)
+        };
+        kind(self) == kind(other) && self.exclusive == other.exclusive
+    }
+
     /// Returns the name of something in which a second declaration differs.
     pub(crate) fn difference(&self, other: &QueueSpec) -> Option<&'static str> {
         let (ours, theirs) = (self.declared_arguments(), other.declared_arguments());
@@ -445,6 +495,8 @@ impl ExchangeSpec {
                 delayed: false,
                 has_policy: false,
                 hashed: None,
+                federated: None,
+                unparsed: None,
             }
         }
         static ALL: [(&str, ExchangeSpec); 5] = [
@@ -467,7 +519,19 @@ impl ExchangeSpec {
         let kind = if delayed { text("x-delayed-type")? } else { Some(declare.kind.to_string()) };
         let kind =
             kind.ok_or_else(|| invalid("x-delayed-type", "it must name the type by which the exchange routes"))?;
-        let kind = ExchangeKind::parse(&kind)?;
+        let federated = if declare.kind.as_str() == FEDERATION_TYPE {
+            let max_hops = declare.arguments.inner().get("x-max-hops").and_then(as_integer);
+            let max_hops = max_hops.and_then(|hops| u64::try_from(hops).ok()).filter(|hops| *hops > 0);
+            let max_hops = max_hops.ok_or_else(|| invalid("x-max-hops", "expected an integer of at least 1"))?;
+            Some(Box::new(Downstream {
+                max_hops,
+                cluster: text("x-downstream-name")?,
+                vhost: text("x-downstream-vhost")?,
+            }))
+        } else {
+            None
+        };
+        let kind = if federated.is_some() { ExchangeKind::Fanout } else { ExchangeKind::parse(&kind)? };
         let hashed = match kind {
             ExchangeKind::ConsistentHash => Hashed::parse(text("hash-header")?, text("hash-property")?.as_deref())?,
             _ => None,
@@ -481,6 +545,8 @@ impl ExchangeSpec {
             alternate_exchange: text("alternate-exchange")?,
             delayed,
             has_policy: false,
+            federated,
+            unparsed: None,
         })
     }
 
@@ -509,6 +575,20 @@ impl ExchangeKind {
                 "unknown exchange type '{name}': expected direct, fanout, topic, headers or x-consistent-hash"
             ))),
         }
+    }
+}
+
+impl Downstream {
+    /// Whether a message has crossed fewer links than the limit, and has not been in the downstream before.
+    pub(crate) fn wants(&self, headers: &FieldTable) -> bool {
+        let Some(AMQPValue::FieldArray(hops)) = headers.inner().get("x-received-from") else { return true };
+        let is_own = |hop: &FieldTable| {
+            let text = |name: &str| hop.inner().get(name).and_then(as_text);
+            self.cluster.is_some()
+                && (text("cluster-name"), text("vhost")) == (self.cluster.as_deref(), self.vhost.as_deref())
+        };
+        let hops = hops.as_slice();
+        (hops.len() as u64) < self.max_hops && !hops.iter().filter_map(AMQPValue::as_field_table).any(is_own)
     }
 }
 
@@ -542,6 +622,12 @@ pub(crate) fn refuse_stream_argument(name: &str) -> Result<(), Exception> {
 
 pub(crate) fn invalid(argument: &str, why: &str) -> Exception {
     Code::PreconditionFailed.because(format!("invalid arg '{argument}': {why}"))
+}
+
+pub(crate) fn without_nulls(object: Value) -> Map<String, Value> {
+    let Value::Object(mut fields) = object else { return Map::new() };
+    fields.retain(|_, value| !value.is_null());
+    fields
 }
 
 fn short_text(name: &str, value: &AMQPValue) -> Result<String, Exception> {
@@ -584,7 +670,10 @@ mod tests {
         let delayed = exchange.replace(r#""other""#, r#""other","delayed":true,"hasPolicy":true"#);
         let arguments = &queue[queue.find(r#"{"messageTtlMs"#).unwrap()..queue.find(r#"},"bindings"#).unwrap()];
         let imported = queue.replace(arguments, &format!(r#"{arguments},"beforePolicy":{arguments}"#));
-        for stored in [queue, exchange, &full_queue, &delayed, &imported] {
+        let unparsed = queue.replace(arguments, &format!(r#"{arguments},"unparsed":{{"x-queue-mode":"lazy"}}"#));
+        let federated = r#""other","federated":{"maxHops":1,"cluster":"c","vhost":"/"},"unparsed":{"a":1}"#;
+        let federated = exchange.replace(r#""other""#, federated);
+        for stored in [queue, exchange, &full_queue, &delayed, &imported, &unparsed, &federated] {
             assert_eq!(Record::decode(stored.as_bytes()).unwrap().encode(), stored);
             assert!(Record::decode(stored.replacen('1', "3", 1).as_bytes()).is_err());
         }

@@ -36,6 +36,8 @@ pub(crate) struct Routed<'a> {
 #[derive(Default)]
 pub(crate) struct Routes {
     pub(crate) exchanges: HashMap<String, ExchangeSpec>,
+    /// The exchanges that a policy matches, each with the alternate exchange that it gives.
+    by_policy: HashMap<String, Option<String>>,
     /// By source, binding key and destination.
     from: HashMap<String, BTreeMap<String, BTreeMap<Name, Bindings>>>,
     /// By destination, with the sum of [`bytes_of`].
@@ -64,6 +66,12 @@ impl<'a> Routed<'a> {
 impl Routes {
     pub(crate) fn exchange(&self, name: &str) -> Option<&ExchangeSpec> {
         self.exchanges.get(name).or_else(|| ExchangeSpec::built_in(name))
+    }
+
+    /// Notes whether a policy matches an exchange, and the alternate exchange that it gives.
+    pub(crate) fn set_policy(&mut self, exchange: &str, alternate: Option<Option<&str>>) {
+        self.by_policy.remove(exchange);
+        self.by_policy.extend(alternate.map(|alternate| (exchange.to_owned(), alternate.map(str::to_owned))));
     }
 
     /// Replaces the bindings that lead to `destination`.
@@ -205,6 +213,7 @@ impl Routes {
         };
         match (self.from.get(exchange), spec.kind) {
             (None, _) => {}
+            (Some(_), _) if spec.federated.as_ref().is_some_and(|downstream| !downstream.wants(headers)) => {}
             (Some(bound), ExchangeKind::Direct) => {
                 keys.iter().filter_map(|key| bound.get(*key)).flat_map(BTreeMap::keys).for_each(add);
             }
@@ -227,7 +236,8 @@ impl Routes {
             }
         }
         if queues.len() + exchanges.len() == before {
-            exchanges.extend(spec.alternate_exchange.as_deref());
+            let given = self.by_policy.get(exchange).unwrap_or(&spec.alternate_exchange);
+            exchanges.extend(spec.declared_alternate().or(given.as_deref()));
         }
     }
 }

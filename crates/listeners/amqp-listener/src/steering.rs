@@ -25,7 +25,7 @@ pub(crate) struct Steering {
 impl Steering {
     /// Returns `None` if there is nothing to check.
     pub(crate) fn of(vhost: &VirtualHost, queue: &Queue, letter: &DeadLetter) -> Option<Steering> {
-        let sets_key = |queue: &Queue| queue.spec.arguments.dead_letter_routing_key.is_some();
+        let sets_key = |queue: &Queue| queue.current().arguments.dead_letter_routing_key.is_some();
         if !vhost.broker().is_authorization_enabled() || sets_key(queue) {
             return None;
         }

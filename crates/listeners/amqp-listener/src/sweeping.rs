@@ -69,6 +69,8 @@ struct Sizes {
     messages: u64,
     /// Whether the entry before the first one is known not to fit.
     is_full: bool,
+    /// The limits in messages and in bytes for which the entries were measured.
+    limits: (Option<u64>, Option<u64>),
 }
 
 struct Size {
@@ -157,12 +159,12 @@ async fn sweep_and_expire(vhost: &Arc<VirtualHost>, queue: &Queue) -> Result<Opt
         queue.used_ms.store(now_ms(), Relaxed);
         return Ok(None);
     }
-    if let Some(limits) = &queue.spec.arguments.stream {
+    if let Some(limits) = &queue.current().arguments.stream {
         retention::enforce(vhost.broker(), queue, limits, &mut *queue.sweeper.removed.lock().await).await?;
         return Ok(None);
     }
     let swept = sweep(vhost, queue).await;
-    let Some(expires_ms) = queue.spec.arguments.expires_ms else { return swept };
+    let Some(expires_ms) = queue.current().arguments.expires_ms else { return swept };
     let is_used = !queue.depth(vhost.broker()).await?.is_unused() || queue.permit().is_none();
     let _expiry = queue.expiry.lock().await;
     // These two are read before the time of the last use, which is set before they change.
@@ -225,7 +227,10 @@ fn expiry_ms(queue: &Queue, StoredMessage { metadata, .. }: &StoredMessage) -> O
 
 /// Returns how many of the newest entries the length limits let stay.
 async fn allowed_length(vhost: &VirtualHost, queue: &Queue, depth: Depth, sizes: &mut Sizes) -> Result<u64, Exception> {
-    let arguments = &queue.spec.arguments;
+    let arguments = &queue.current().arguments;
+    if sizes.limits != (arguments.max_length, arguments.max_length_bytes) {
+        *sizes = Sizes { limits: (arguments.max_length, arguments.max_length_bytes), ..Sizes::default() };
+    }
     let by_count = arguments.max_length.filter(|_| arguments.overflow == Overflow::DropHead).unwrap_or(u64::MAX);
     let counts_chunks = depth.has_chunks && depth.ready() > by_count;
     if arguments.max_length_bytes.is_none() && !counts_chunks {
@@ -288,7 +293,8 @@ async fn remove(
     allowed: Allowed,
 ) -> Result<bool, Exception> {
     let broker = vhost.broker();
-    let session = broker.session(stored_caller(queue.spec.role.as_deref(), queue.spec.host));
+    let spec = queue.current();
+    let session = broker.session(stored_caller(spec.role.as_deref(), spec.host));
     let mut links = Links::<()>::new(&vhost.gateway, session.clone(), Peer::default(), broker.new_outbox());
     let consumer = links.subscribe(NewConsumer {
         name: "amqp-sweeper".to_owned(),
@@ -317,7 +323,11 @@ async fn remove(
             1.. if id.position < allowed.from => Reason::MaxLength,
             _ => break,
         };
-        if let Some(letter) = DeadLetter::of(&message, &queue.name, &queue.spec.arguments, reason, now) {
+        // A new policy may have brought a TTL together with its dead letter exchange.
+        if queue.current().arguments != spec.arguments {
+            break;
+        }
+        if let Some(letter) = DeadLetter::of(&message, &queue.name, &spec.arguments, reason, now) {
             if removed == 0 && vhost.route(&Routed::of(&letter.content, &letter.headers)).is_empty() {
                 vhost.catch_up().await?;
             }

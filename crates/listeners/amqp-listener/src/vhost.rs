@@ -6,6 +6,7 @@
 mod announcing;
 mod bindings;
 mod declaring;
+mod settings;
 mod upkeep;
 
 use std::collections::BTreeSet;
@@ -22,14 +23,14 @@ use pulsar_proto::topic_name::{decode_form, encode_form};
 use runtime::{HashMap, TaskKind};
 
 use self::announcing::Lease;
-pub(crate) use self::announcing::{ANNOUNCEMENTS, EXTENDED_RECORDS, on_announcement};
+pub(crate) use self::announcing::{ANNOUNCEMENTS, EXTENDED_RECORDS, POLICIES, on_announcement};
 use self::bindings::BindingNode;
 use crate::delaying::Delays;
 use crate::exception::{Code, Exception};
+use crate::policies::Policies;
 use crate::queue::{self, Queue};
 use crate::records::{Binding, BindingId, Declared, ExchangeSpec, Record};
 use crate::routing::{Bindings, Name, Routed, Routes, by_id};
-use crate::sweeping;
 
 pub(crate) const ROOT: &str = "/amqp";
 
@@ -59,6 +60,7 @@ pub(crate) struct VirtualHost {
 #[derive(Default)]
 struct Topology {
     routes: Routes,
+    policies: Arc<Policies>,
     queues: HashMap<String, Arc<Queue>>,
     /// The queues whose deletion has begun.
     deleting: BTreeSet<String>,
@@ -71,6 +73,7 @@ struct Changes {
     watch: Watch,
     names: BTreeSet<Name>,
     bindings: BTreeSet<BindingNode>,
+    has_settings: bool,
     is_everything: bool,
 }
 
@@ -88,6 +91,7 @@ impl VirtualHost {
                 watch: store.watch(&path),
                 names: BTreeSet::new(),
                 bindings: BTreeSet::new(),
+                has_settings: false,
                 is_everything: true,
             }),
             delays: Delays::new(&namespace)?,
@@ -212,7 +216,7 @@ impl VirtualHost {
 
     async fn apply_changes(self: &Arc<Self>) -> Result<(), Exception> {
         let _reloading = self.reloading.lock().await;
-        let (mut names, bindings, is_everything) = {
+        let (mut names, bindings, has_settings, is_everything) = {
             let mut changes = self.changes.lock();
             while let Some(event) = changes.watch.try_next() {
                 changes.note(&event, &self.path);
@@ -220,10 +224,15 @@ impl VirtualHost {
             (
                 std::mem::take(&mut changes.names),
                 std::mem::take(&mut changes.bindings),
+                std::mem::take(&mut changes.has_settings),
                 std::mem::take(&mut changes.is_everything),
             )
         };
         let applied = async {
+            if has_settings || is_everything {
+                let node = self.store.get(&self.path_of_settings()).await.map_err(store_failed)?;
+                Box::pin(self.load_settings(node)).await?;
+            }
             if is_everything {
                 let stored = self.store.children(&self.path).await.map_err(store_failed)?;
                 names.extend(stored.iter().filter_map(|node| name_of(node)));
@@ -338,6 +347,7 @@ impl VirtualHost {
         let was_consumed = record.as_ref().is_some_and(|record| record.was_consumed);
         let (set, declared) = record.filter(|_| !is_deleting).map(|one| (one.binding_set(), one.declared)).unzip();
         let mut topology = self.topology.write();
+        let policies = topology.policies.clone();
         if let Some(bindings) = bindings {
             topology.routes.set_bindings(name, bindings);
             topology.binding_sets.remove(name);
@@ -349,8 +359,13 @@ impl VirtualHost {
                     self.delays.expect_messages();
                 }
                 topology.routes.exchanges.insert(name.clone(), spec);
+                topology.routes.set_policy(name, policies.of_exchange(name).map(|(_, alternate)| alternate));
             }
-            (Name::Exchange(name), _) => _ = topology.routes.exchanges.remove(name),
+            (Name::Exchange(name), _) => {
+                if topology.routes.exchanges.remove(name).is_some() && ExchangeSpec::built_in(name).is_none() {
+                    topology.routes.set_policy(name, None);
+                }
+            }
             (Name::Queue(name), declared) => {
                 let spec = if let Some(Declared::Queue(spec)) = declared { Some(spec) } else { None };
                 if is_deleting {
@@ -362,6 +377,9 @@ impl VirtualHost {
                     // Writing a record again is how brokers tell each other that its queue is in use.
                     known.used_ms.store(now_ms(), Relaxed);
                     known.was_consumed.store(was_consumed, Relaxed);
+                    if let Some(spec) = spec.filter(|spec| *spec != known.stored()) {
+                        self.apply_policies(known, spec, &policies);
+                    }
                     return Ok(());
                 }
                 if let Some(gone) = topology.queues.remove(name) {
@@ -371,10 +389,8 @@ impl VirtualHost {
                 let Some(spec) = spec else { return Ok(()) };
                 let queue = Arc::new(Queue::new(name.clone(), queue::topic_of(&self.namespace, name)?, spec));
                 queue.was_consumed.store(was_consumed, Relaxed);
-                topology.queues.insert(name.clone(), queue.clone());
-                if queue.spec.arguments.needs_sweeping() {
-                    sweeping::start(self, &queue);
-                }
+                self.apply_policies(&queue, queue.stored(), &policies);
+                topology.queues.insert(name.clone(), queue);
             }
         }
         Ok(())
@@ -391,6 +407,7 @@ impl Changes {
             Some(path) => {
                 let Some(node) = path.strip_prefix(parent).and_then(|rest| rest.get(1..)) else { return };
                 self.names.extend(name_of(node));
+                self.has_settings |= node == settings::NODE;
                 self.bindings.extend(BindingNode::parse(node));
             }
             None => self.is_everything = true,

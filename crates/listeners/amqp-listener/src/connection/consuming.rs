@@ -186,7 +186,7 @@ impl Connection {
         if queue.is_stream() {
             return Err(Code::NotImplemented.because("a stream has no basic.get: use basic.consume").into());
         }
-        if !get.no_ack && queue.spec.arguments.dead_letter_exchange.is_some() && !self.memory.may_get() {
+        if !get.no_ack && queue.current().arguments.dead_letter_exchange.is_some() && !self.memory.may_get() {
             return Err(precondition("unacknowledged messages have used up the tenant's share of --memory-limit"));
         }
         self.flush().await?;

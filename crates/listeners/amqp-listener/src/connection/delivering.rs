@@ -281,7 +281,7 @@ impl Connection {
             self.links.outbox().mark_reading();
             return consumer.feed.settle(item.id);
         }
-        let is_needed = item.is_batched && !is_stream || queue.spec.arguments.dead_letter_exchange.is_some();
+        let is_needed = item.is_batched && !is_stream || queue.current().arguments.dead_letter_exchange.is_some();
         let lacks_body = is_needed
             && self.memory.is_too_short_for(item.message.body.len())
             && (matches!(consumer.role, Role::Consuming { prefetch: 1.., .. })
@@ -296,7 +296,7 @@ impl Connection {
         let channel = self.channel(number);
         channel.prefetched += u32::from(is_prefetched);
         let is_last_attempt = queue.exceeds_delivery_limit(item.returns + 1);
-        let deadline_ms = queue.spec.arguments.consumer_timeout_ms.map(|timeout| now_ms().saturating_add(timeout));
+        let deadline_ms = queue.current().arguments.consumer_timeout_ms.map(|timeout| now_ms().saturating_add(timeout));
         let unacked =
             Unacked { consumer: id, id: item.id, kept, lacks_body, is_prefetched, is_last_attempt, deadline_ms };
         channel.unacked.insert(tag, unacked);
@@ -420,6 +420,10 @@ impl Connection {
                 ) {
                     self.wake(id).into_iter().for_each(|consumer| consumer.feed.settle(message_id));
                 }
+            }
+            // The queue has got its dead letter exchange since the delivery. The next one keeps the message for it.
+            (Fate::Dead(_), None) if consumer.queue.current().arguments.dead_letter_exchange.is_some() => {
+                consumer.feed.requeue(message_id, None)
             }
             (Fate::Acknowledged | Fate::Requeued | Fate::Dead(_), _) => consumer.feed.settle(message_id),
         }

@@ -295,14 +295,14 @@ impl Connection {
             prepared.await;
         }
         let mut full = Vec::new();
-        for queue in queues.iter().filter(|queue| queue.spec.arguments.overflow != Overflow::DropHead) {
+        for queue in queues.iter().filter(|queue| queue.current().arguments.overflow != Overflow::DropHead) {
             if !Box::pin(self.reserve_room(queue, message.body.len() as u64)).await? {
                 full.push(queue.spec.id);
             }
         }
         let number = self.channel(channel).confirms.add(queues.len() + delayed.len());
         for queue in queues.extract_if(.., |queue| full.contains(&queue.spec.id)) {
-            if queue.spec.arguments.overflow == Overflow::RejectPublishDlx {
+            if queue.current().arguments.overflow == Overflow::RejectPublishDlx {
                 self.dead_letter(channel, &queue, message.clone(), Reason::MaxLength, None);
             }
             self.channel(channel).confirms.answer(number, false);
@@ -369,7 +369,7 @@ impl Connection {
         reason: Reason,
         source: Option<Origin>,
     ) -> bool {
-        let Some(letter) = DeadLetter::of(&message, &queue.name, &queue.spec.arguments, reason, now_ms()) else {
+        let Some(letter) = DeadLetter::of(&message, &queue.name, &queue.current().arguments, reason, now_ms()) else {
             return false;
         };
         let copies = copies_of(self.vhost(), &letter);
@@ -477,7 +477,7 @@ impl Connection {
         self.unconfirmed_bytes -= bytes + PUBLISH_OVERHEAD_BYTES;
         self.transport.release_memory(bytes + PUBLISH_OVERHEAD_BYTES);
         if let Some(queue) = &token.queue
-            && (token.has_expiration || queue.spec.arguments.needs_sweeping())
+            && (token.has_expiration || queue.current().arguments.needs_sweeping())
         {
             sweeping::start(self.vhost(), queue);
             queue.sweeper.wake();

@@ -245,7 +245,7 @@ impl Releaser {
                 let copy = (at, Some(queue.clone()));
                 if !self.failed.contains_key(&(queue.spec.id, route.role.clone(), route.host)) {
                     match self.forwarder.offer(&publisher, &queue, &message, copy.clone()).await {
-                        Ok(false) if queue.spec.arguments.overflow == Overflow::RejectPublish => {}
+                        Ok(false) if queue.current().arguments.overflow == Overflow::RejectPublish => {}
                         Ok(_) => continue,
                         Err(error) => self.note_failure(&queue, route, &error),
                     }

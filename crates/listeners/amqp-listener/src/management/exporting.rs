@@ -1,6 +1,7 @@
 //! Writes a definitions file that RabbitMQ and `importing` can read.
 //!
-//! What an imported policy has added to a queue or exchange becomes a policy again, because applications do not declare it.
+//! Releases up to 0.5.0 have turned imported policies into arguments. Those become policies again, because applications
+//! do not declare them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +18,8 @@ use crate::vhost::VirtualHost;
 const PATTERN_BYTES: usize = 400;
 
 /// The fields of the views that are no part of a definition.
-const OMITTED: [&str; 6] =
-    ["namespace", "topic", "state", "exclusive", "effective_policy_definition", "properties_key"];
+const OMITTED: [&str; 7] =
+    ["namespace", "topic", "state", "exclusive", "policy", "effective_policy_definition", "properties_key"];
 
 struct File {
     sections: BTreeMap<&'static str, Rows>,
@@ -34,14 +35,17 @@ impl Call {
         let general = ["vhosts", "users", "permissions"].into_iter().filter(|_| only.is_none());
         let sections = sections.chain(general).map(|name| (name, Rows::new(self))).collect();
         let mut file = File { sections, names_vhosts: only.is_none() };
+        let mut text = format!(r#"{{"rabbit_version":"{RABBITMQ_VERSION}","rabbitmq_version":"{RABBITMQ_VERSION}""#);
         for namespace in self.namespaces(only).await? {
             if self.shared.administers(&self.caller, namespace.tenant()).await? {
                 let vhost = self.shared.vhost(namespace).await?;
                 vhost.catch_up().await?;
                 file.add_vhost(self.shared.name_of(&vhost.namespace), &vhost).await?;
+                if only.is_some() {
+                    text += &format!(r#","metadata":{}"#, views::metadata(&vhost.policies().settings));
+                }
             }
         }
-        let mut text = format!(r#"{{"rabbit_version":"{RABBITMQ_VERSION}","rabbitmq_version":"{RABBITMQ_VERSION}""#);
         for (name, rows) in file.sections {
             text.extend([r#",""#, name, r#"":"#, &rows.finish()]);
         }
@@ -51,7 +55,11 @@ impl Call {
 
 impl File {
     async fn add_vhost(&mut self, host: &str, vhost: &VirtualHost) -> Result<(), Exception> {
-        self.add("vhosts", views::vhost(host, &vhost.namespace)).await?;
+        let stored = vhost.policies();
+        self.add("vhosts", views::vhost(host, &vhost.namespace, &stored.settings)).await?;
+        for (name, policy) in &stored.settings.policies {
+            self.add("policies", views::policy(host, name, policy)).await?;
+        }
         let mut names = BTreeSet::from_iter(vhost.exchange_names().into_iter().map(Name::Exchange));
         names.extend(vhost.queues().iter().map(|queue| Name::Queue(queue.name.clone())));
         // The alternatives of the patterns, by section and definition.
@@ -63,13 +71,15 @@ impl File {
                         continue;
                     };
                     let view = views::queue(host, &queue);
-                    let definition = Some(view["effective_policy_definition"].clone()).filter(|all| *all != json!({}));
+                    let definition = Some(view["effective_policy_definition"].clone())
+                        .filter(|all| *all != json!({}) && view["policy"].is_null());
                     ("queues", Some(view), definition)
                 }
                 Name::Exchange(name) => {
                     let Some(mut spec) = vhost.exchange(name) else { continue };
                     let alternate = spec.alternate_exchange.take_if(|_| spec.has_policy);
                     let view = ExchangeSpec::built_in(name).is_none().then(|| views::exchange(host, name, &spec));
+                    let alternate = alternate.filter(|_| stored.of_exchange(name).is_none());
                     ("exchanges", view, alternate.map(|alternate| json!({ "alternate-exchange": alternate })))
                 }
             };
@@ -90,9 +100,14 @@ impl File {
         }
         for (number, ((section, _), (definition, patterns))) in policies.iter().enumerate() {
             for (part, pattern) in patterns.iter().enumerate() {
+                // An earlier export may have been imported here.
+                let mut name = format!("exported-{number}-{part}");
+                while stored.settings.policies.contains_key(&name) {
+                    name.push('+');
+                }
                 let policy = json!({
                     "vhost": host,
-                    "name": format!("exported-{number}-{part}"),
+                    "name": name,
                     "pattern": format!("^({pattern})$"),
                     "apply-to": section,
                     "priority": 0,

@@ -1,10 +1,10 @@
-//! Applies a definitions file. It is checked as a whole first. Nothing that exists is changed, so an import that has
-//! been interrupted can be repeated.
+//! Applies a definitions file. It is checked as a whole first. It replaces policies and the arguments of queues,
+//! and removes nothing, so an import that has been interrupted can be repeated.
 
 use std::collections::BTreeSet;
 
 use authorization::{Permission, TenantOperation};
-use broker::api::{BrokerErrorKind, NO_TENANT, NamespaceName, Purpose, Resource};
+use broker::api::{NO_TENANT, NamespaceName, Purpose, Resource};
 use bytes::Bytes;
 use runtime::random;
 use serde::Serialize;
@@ -15,7 +15,8 @@ use super::{Call, VALUE_BYTES, bad_request, off_shard};
 use crate::admission::{host_of, roles_of};
 use crate::definitions::{Declarations, Definitions};
 use crate::exception::{Code, Exception};
-use crate::queue::topic_of;
+use crate::policies::HostSettings;
+use crate::queue::{Queue, topic_of};
 use crate::records::{ExchangeSpec, QueueSpec};
 use crate::routing::{Name, check_binding};
 
@@ -113,20 +114,20 @@ impl Call {
         file: &Declarations,
         report: &mut Report,
     ) -> Result<(), Exception> {
-        let broker = self.shared.gateway.broker();
-        if broker.namespace(namespace).await?.is_none() {
-            match broker.create_namespace(namespace, None).await {
-                Err(error) if error.kind != BrokerErrorKind::AlreadyExists => return Err(error.into()),
-                created => report.vhosts += usize::from(created.is_ok()),
-            }
-        }
+        report.vhosts += usize::from(self.create_namespace(namespace).await?);
         let vhost = self.shared.vhost(namespace.clone()).await?;
+        let change = |settings: &mut HostSettings| {
+            file.settings.apply(settings);
+            settings
+                .policies
+                .extend(file.policies.iter().map(|(name, policy)| (name.clone(), self.signed(policy.clone()))));
+        };
+        vhost.change_settings(change).await?;
         let kept =
             |name: Name, what: &str| format!("{} exists with another {what}, and is unchanged", vhost.describe(&name));
         for (name, wanted) in &file.exchanges {
             report.exchanges += usize::from(vhost.exchange(name).is_none());
-            let other = vhost.declare_exchange(name, wanted).await?.filter(|present| present != wanted);
-            let difference = other.map(|present| present.difference(wanted).unwrap_or("policy"));
+            let difference = vhost.declare_exchange(name, wanted).await?.and_then(|present| present.difference(wanted));
             report.warnings.extend(difference.map(|what| kept(Name::Exchange(name.clone()), what)));
         }
         let (role, host) = (roles_of(&self.caller).map(str::to_owned), host_of(&self.caller));
@@ -136,10 +137,12 @@ impl Call {
             }
             let wanted = QueueSpec { id: random::value(), role: role.clone(), host, ..wanted.clone() };
             let queue = vhost.declare_queue(name, &wanted).await?;
+            if must_change(&queue, &wanted) {
+                vhost.change_arguments(&queue, &wanted).await?;
+            }
             vhost.announce(&Name::Queue(name.clone())).await?;
             report.queues += usize::from(queue.spec.id == wanted.id);
-            let difference =
-                queue.spec.difference(&wanted).or((queue.spec.arguments != wanted.arguments).then_some("policy"));
+            let difference = queue.current().difference(&wanted);
             report.warnings.extend(difference.map(|what| kept(Name::Queue(name.clone()), what)));
         }
         for (destination, binding) in &file.bindings {
@@ -147,4 +150,13 @@ impl Call {
         }
         Ok(())
     }
+}
+
+/// What an earlier release has made of a policy stays, until a stored policy replaces it.
+fn must_change(queue: &Queue, wanted: &QueueSpec) -> bool {
+    let present = queue.current();
+    let differs = present.difference(wanted).is_some()
+        || present.declared_arguments().consumer_timeout_ms != wanted.arguments.consumer_timeout_ms
+        || present.unparsed != wanted.unparsed;
+    differs && present.is_of_kind(wanted) && (present.before_policy.is_none() || present.policy().is_some())
 }

@@ -248,7 +248,10 @@ impl Call {
         selection: &Selection,
     ) -> Result<Vec<Value>, Exception> {
         let (vhost, name) = match object {
-            Object::VirtualHost(namespace) => return Ok(vec![views::vhost(self.name_of(object), namespace)]),
+            Object::VirtualHost(namespace) => {
+                let policies = self.shared.vhost(namespace.clone()).await?.policies();
+                return Ok(vec![views::vhost(self.name_of(object), namespace, &policies.settings)]);
+            }
             Object::Declared(vhost, name) => (vhost, name),
             Object::Connection(connection) => return Ok(vec![views::connection(connection)]),
         };
@@ -256,7 +259,11 @@ impl Call {
         let queue = match name {
             Name::Exchange(name) => {
                 let spec = vhost.exchange(if name.is_empty() { "amq.direct" } else { name.as_str() });
-                return Ok(Vec::from_iter(spec.map(|spec| views::exchange(host, name, &spec))));
+                let mut view = spec.map(|spec| views::exchange(host, name, &spec));
+                if let Some((view, (policy, _))) = view.as_mut().zip(vhost.policies().of_exchange(name)) {
+                    view["policy"] = policy.into();
+                }
+                return Ok(Vec::from_iter(view));
             }
             Name::Queue(name) => vhost.queue(name),
         };

@@ -1,5 +1,6 @@
 //! What frameworks and monitors ask about the server: the overview, the health checks and the feature flags.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::body::to_bytes;
@@ -67,6 +68,30 @@ impl Call {
             view["queue_totals"] = totals.into();
         }
         Ok(selection.show(view))
+    }
+
+    /// Only a superuser sees the other brokers. Each broker has figures only of itself.
+    pub(super) async fn nodes(&self, only: Option<&str>, selection: &Selection) -> Result<Vec<String>, Exception> {
+        let (broker, mut rows) = (self.session.broker(), Vec::new());
+        let mut names = BTreeSet::from([broker.config().broker_id.clone()]);
+        if self.session.is_superuser().await {
+            names.extend(broker.brokers().await?);
+        }
+        for name in names.iter().filter(|name| only.is_none_or(|only| only == *name)) {
+            let mut view =
+                json!({ "name": name, "type": "disc", "running": true, "being_drained": false, "partitions": [] });
+            if *name == broker.config().broker_id {
+                view["being_drained"] = broker.is_closing_clients().into();
+                view["uptime"] = gateway::now_ms().saturating_sub(self.shared.started_ms).into();
+                view["processors"] = broker.shards().into();
+                view["mem_used"] = broker.memory().used().into();
+                view["mem_limit"] = broker.memory().limit().into();
+                view["mem_alarm"] = (broker.memory().used() >= broker.memory().limit()).into();
+                view["disk_free_alarm"] = self.storage_failure().await.is_some().into();
+            }
+            rows.push(selection.show(view));
+        }
+        Ok(rows)
     }
 
     pub(super) async fn whoami(&self) -> Result<String, Exception> {

@@ -10,19 +10,33 @@ use serde_json::{Map, Value, json};
 
 use crate::content;
 use crate::inspection::ConnectionView;
+use crate::policies::{HostSettings, Policy};
 use crate::queue::{CHANNEL, CONSUME_EXCLUSIVELY, Depth, NO_ACK, PEER, PREFETCH, Queue, has_purpose};
-use crate::records::{Binding, ExchangeSpec, Hashed, Overflow, QueueArguments};
+use crate::records::{Binding, ExchangeSpec, FEDERATION_TYPE, Hashed, without_nulls};
 use crate::routing::Name;
 
-pub(super) fn vhost(name: &str, namespace: &NamespaceName) -> Value {
+pub(super) fn vhost(name: &str, namespace: &NamespaceName, settings: &HostSettings) -> Value {
     json!({
         "name": name,
         "namespace": namespace.as_str(),
-        "description": "",
-        "tags": [],
-        "default_queue_type": "classic",
+        "description": settings.description,
+        "tags": settings.tags,
+        "default_queue_type": settings.default_queue_type,
+        "metadata": metadata(settings),
         "tracing": false,
     })
+}
+
+pub(super) fn metadata(settings: &HostSettings) -> Value {
+    json!({ "description": settings.description, "tags": settings.tags, "default_queue_type": settings.default_queue_type })
+}
+
+pub(super) fn policy(
+    vhost: &str,
+    name: &str,
+    Policy { pattern, apply_to, priority, definition, .. }: &Policy,
+) -> Value {
+    json!({ "vhost": vhost, "name": name, "pattern": pattern, "apply-to": apply_to, "priority": priority, "definition": definition })
 }
 
 pub(super) fn exchange(vhost: &str, name: &str, spec: &ExchangeSpec) -> Value {
@@ -30,20 +44,26 @@ pub(super) fn exchange(vhost: &str, name: &str, spec: &ExchangeSpec) -> Value {
         Some(Hashed::Header(name)) => (Some(name), None),
         property => (None, property.as_ref()),
     };
-    let arguments = json!({
+    let downstream = spec.federated.as_ref();
+    let mut arguments = without_nulls(json!({
+        "x-max-hops": downstream.map(|one| one.max_hops),
+        "x-downstream-name": downstream.map(|one| &one.cluster),
+        "x-downstream-vhost": downstream.map(|one| &one.vhost),
         "alternate-exchange": spec.alternate_exchange,
         "x-delayed-type": spec.delayed.then_some(spec.kind),
         "hash-header": header,
         "hash-property": property,
-    });
+    }));
+    arguments.extend(spec.unparsed.as_deref().cloned().unwrap_or_default());
+    let special = spec.delayed.then_some("x-delayed-message").or(downstream.map(|_| FEDERATION_TYPE));
     json!({
         "vhost": vhost,
         "name": name,
-        "type": if spec.delayed { json!("x-delayed-message") } else { json!(spec.kind) },
+        "type": special.map_or(json!(spec.kind), Value::from),
         "durable": spec.durable,
         "auto_delete": spec.auto_delete,
         "internal": spec.internal,
-        "arguments": without_nulls(arguments),
+        "arguments": arguments,
     })
 }
 
@@ -79,10 +99,12 @@ pub(super) fn binding(vhost: &str, destination: &Name, binding: &Binding) -> Val
     })
 }
 
-pub(super) fn queue(vhost: &str, Queue { name, topic, spec, .. }: &Queue) -> Value {
-    let declared = arguments(spec.declared_arguments());
-    let by_policy = arguments(&spec.arguments).into_iter().filter(|(name, value)| declared.get(name) != Some(value));
+pub(super) fn queue(vhost: &str, queue: &Queue) -> Value {
+    let (Queue { name, topic, .. }, spec) = (queue, queue.current());
+    let mut declared = spec.declared_arguments().shown();
+    let by_policy = spec.arguments.shown().into_iter().filter(|(name, value)| declared.get(name) != Some(value));
     let by_policy = Map::from_iter(by_policy.map(|(name, value)| (name.replacen("x-", "", 1), value)));
+    declared.extend(spec.unparsed.as_deref().cloned().unwrap_or_default());
     json!({
         "vhost": vhost,
         "name": name,
@@ -93,6 +115,7 @@ pub(super) fn queue(vhost: &str, Queue { name, topic, spec, .. }: &Queue) -> Val
         "auto_delete": spec.auto_delete,
         "exclusive": spec.exclusive.is_some(),
         "arguments": declared,
+        "policy": spec.policy(),
         "effective_policy_definition": by_policy,
     })
 }
@@ -147,30 +170,4 @@ pub(super) fn consumers(vhost: &str, queue: &Queue, subscription: &SubscriptionS
         })
     };
     subscription.consumers.iter().map(view).collect()
-}
-
-fn arguments(arguments: &QueueArguments) -> Map<String, Value> {
-    let is_unlimited = arguments.quorum && arguments.effective_delivery_limit().is_none();
-    without_nulls(json!({
-        "x-queue-type": arguments.type_name(),
-        "x-max-age": arguments.max_age(),
-        "x-stream-max-segment-size-bytes": arguments.segment_bytes(),
-        "x-message-ttl": arguments.message_ttl_ms,
-        "x-expires": arguments.expires_ms,
-        "x-max-length": arguments.max_length,
-        "x-max-length-bytes": arguments.max_bytes(),
-        "x-overflow": (arguments.overflow != Overflow::DropHead).then_some(arguments.overflow),
-        "x-dead-letter-exchange": arguments.dead_letter_exchange,
-        "x-dead-letter-routing-key": arguments.dead_letter_routing_key,
-        "x-max-priority": arguments.max_priority,
-        "x-delivery-limit": if is_unlimited { json!(-1) } else { json!(arguments.delivery_limit) },
-        "x-consumer-timeout": arguments.consumer_timeout_ms,
-        "x-single-active-consumer": arguments.single_active_consumer.then_some(true),
-    }))
-}
-
-fn without_nulls(object: Value) -> Map<String, Value> {
-    let Value::Object(mut fields) = object else { return Map::new() };
-    fields.retain(|_, value| !value.is_null());
-    fields
 }

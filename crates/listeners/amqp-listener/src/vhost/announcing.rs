@@ -21,7 +21,7 @@ use pulsar_proto::topic_name::decode_form;
 use runtime::{Backoff, TaskKind};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{BindingNode, ROOT, VirtualHost, name_of, store_failed};
+use super::{BindingNode, ROOT, VirtualHost, name_of, settings, store_failed};
 use crate::exception::{Code, Exception};
 use crate::listener::Shared;
 use crate::routing::Name;
@@ -31,6 +31,9 @@ pub(crate) const ANNOUNCEMENTS: Service =
 
 /// A broker lists this among its formats if it reads records of version 2.
 pub(crate) const EXTENDED_RECORDS: &str = "amqp-records-2";
+
+/// A broker lists this if it applies policies, and follows changes of a queue's arguments.
+pub(crate) const POLICIES: &str = "amqp-policies-1";
 
 /// This is shorter than the silence after which a broker is taken for dead, and is no longer called.
 const LEASE: Duration = Duration::from_secs(2);
@@ -57,10 +60,14 @@ pub(super) struct Lease {
 impl VirtualHost {
     /// Returns a broker that serves AMQP, and would stop serving this virtual host at a record of version 2.
     pub(super) async fn outdated_broker(&self) -> Result<Option<String>, Exception> {
+        self.broker_without(EXTENDED_RECORDS).await
+    }
+
+    pub(super) async fn broker_without(&self, format: &str) -> Result<Option<String>, Exception> {
         let Some(peers) = self.network.peers() else { return Ok(None) };
         let members = peers.members().await.map_err(store_failed)?;
         let mut serving = members.iter().filter(|one| one.offer(&ANNOUNCEMENTS).is_some());
-        Ok(serving.find(|one| !one.reads(EXTENDED_RECORDS)).map(|one| one.id.clone()))
+        Ok(serving.find(|one| !one.reads(format)).map(|one| one.id.clone()))
     }
 
     /// Returns when every broker of the cluster routes by the record as it is now.
@@ -69,6 +76,10 @@ impl VirtualHost {
     }
 
     pub(super) async fn announce_node(&self, name: &Name, path: &str) -> Result<(), Exception> {
+        self.announce_path(path, || self.describe(name)).await
+    }
+
+    pub(super) async fn announce_path(&self, path: &str, describe: impl FnOnce() -> String) -> Result<(), Exception> {
         let Some(peers) = self.network.peers() else { return Ok(()) };
         // Clients repeat their declarations when they connect, which must work while the store is away.
         let since_change_ms = runtime::clock::unix_ms().saturating_sub(self.changed_ms.load(Relaxed));
@@ -78,8 +89,7 @@ impl VirtualHost {
         let brokers = peers.running(&ANNOUNCEMENTS).await.map_err(store_failed)?;
         let calls: Vec<_> = brokers.iter().map(|broker| tell(peers, broker, path)).collect();
         let Some(why) = join_all(calls).await.into_iter().find_map(Result::err) else { return Ok(()) };
-        Err(Code::InternalError
-            .because(format!("repeat the change of {}, which a broker lacks: {why}", self.describe(name))))
+        Err(Code::InternalError.because(format!("repeat the change of {}, which a broker lacks: {why}", describe())))
     }
 
     /// Whether a message may follow the bindings without [`Self::catch_up_briefly`]. It renews a lease that ends soon.
@@ -134,7 +144,7 @@ impl VirtualHost {
 /// Answers the call of another broker.
 pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<Bytes, BrokerError> {
     let malformed = || BrokerError::new(BrokerErrorKind::InvalidArgument, "the request is not the path of a record");
-    let (namespace, name, binding) = record_at(&path).ok_or_else(malformed)?;
+    let (namespace, record) = record_at(&path).ok_or_else(malformed)?;
     // A virtual host that is opened later reads all its records.
     if shared.knows(&namespace) {
         let reloaded = async {
@@ -143,6 +153,7 @@ pub(crate) async fn on_announcement(shared: Arc<Shared>, path: Bytes) -> Result<
             if !vhost.store.is_answering().await {
                 return Err(Code::InternalError.because("it cannot reach the metadata store"));
             }
+            let Some((name, binding)) = record else { return vhost.reload_settings().await };
             // The last known record may be older than the announcement.
             let (path, _reloading) = (vhost.path_of(&name), vhost.reloading.lock().await);
             let node = vhost.store.get(&path).await.map_err(store_failed)?;
@@ -174,9 +185,15 @@ async fn tell(peers: &Peers, broker: &Owner, path: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn record_at(path: &[u8]) -> Option<(NamespaceName, Name, Option<BindingNode>)> {
+/// A record, and perhaps one of its bindings. `None` stands for the settings.
+type Announced = Option<(Name, Option<BindingNode>)>;
+
+fn record_at(path: &[u8]) -> Option<(NamespaceName, Announced)> {
     let (namespace, node) = str::from_utf8(path).ok()?.strip_prefix(ROOT)?.strip_prefix('/')?.split_once('/')?;
-    let binding = BindingNode::parse(node);
+    let (namespace, binding) = (NamespaceName::parse(&decode_form(namespace)?).ok()?, BindingNode::parse(node));
+    if node == settings::NODE {
+        return Some((namespace, None));
+    }
     let name = name_of(node).or_else(|| Some(binding.as_ref()?.destination.clone()))?;
-    Some((NamespaceName::parse(&decode_form(namespace)?).ok()?, name, binding))
+    Some((namespace, Some((name, binding))))
 }

@@ -138,7 +138,7 @@ impl VirtualHost {
     /// Notes a use of a queue, which keeps it from expiring. If it is too late for that, the queue is marked as deleted
     /// on return.
     pub(crate) async fn touch(self: &Arc<Self>, queue: &Queue) -> Result<(), Exception> {
-        let Some(expires_ms) = queue.spec.arguments.expires_ms else { return Ok(()) };
+        let Some(expires_ms) = queue.current().arguments.expires_ms else { return Ok(()) };
         let _expiry = queue.expiry.lock().await;
         let now = now_ms();
         queue.used_ms.store(now, Relaxed);
@@ -203,12 +203,11 @@ impl VirtualHost {
         let topic = queue::topic_of(&self.namespace, name)?;
         let created_topic = marked.queue().is_some_and(|spec| spec.created_topic);
         let is_stream = marked.queue().is_some_and(|spec| spec.arguments.stream.is_some());
-        let is_own = |name: &String| name == SUBSCRIPTION || is_stream && name.starts_with(streams::READER_PREFIX);
         let delete = || async {
             // What other subscriptions have not read yet is not the queue's to delete.
             if marked.queue().is_some_and(|spec| spec.joined_subscription) {
                 Ok(())
-            } else if created_topic && broker.subscriptions(&topic).await?.iter().all(is_own) {
+            } else if created_topic && !self.has_other_readers(&topic, is_stream).await? {
                 broker.delete_topic(&topic, true).await
             } else {
                 broker.delete_subscription(&topic, SUBSCRIPTION, true).await
@@ -229,6 +228,22 @@ impl VirtualHost {
         self.update(&key, |record| Ok(record.take_if(is_marked))).await?;
         self.delete_unused_sets(&key).await?;
         self.delete_unused_exchanges(sources_of(bindings.into_values())).await
+    }
+
+    /// Whether a subscription that is not the queue's keeps its topic.
+    async fn has_other_readers(&self, topic: &TopicName, is_stream: bool) -> Result<bool, BrokerError> {
+        let is_own = |name: &str| name == SUBSCRIPTION || is_stream && name.starts_with(streams::READER_PREFIX);
+        for name in self.broker().subscriptions(topic).await? {
+            if is_own(&name) {
+                continue;
+            }
+            match self.broker().subscription_properties(topic, &name).await {
+                Ok(properties) if !SubscriptionFlag::Incidental.is_in(&properties) => return Ok(true),
+                Err(error) if error.kind != BrokerErrorKind::SubscriptionNotFound => return Err(error),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the exchange of this name, which is created with `spec` if there is none.

@@ -1,0 +1,126 @@
+//! Stores the [settings](crate::policies) of a virtual host, and applies them to this broker's queues and exchanges.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use metadata::{Expected, Node};
+
+use super::announcing::POLICIES;
+use super::{MAX_RECORD_BYTES, VirtualHost, store_failed, unreadable};
+use crate::exception::{Code, Exception};
+use crate::policies::{HostSettings, MAX_POLICIES, Policies};
+use crate::queue::Queue;
+use crate::records::{Declared, QueueSpec};
+use crate::routing::Name;
+use crate::sweeping;
+
+/// The name of their node, beside the records. No record has a name without a hyphen.
+pub(super) const NODE: &str = "settings";
+
+impl VirtualHost {
+    pub(crate) fn policies(&self) -> Arc<Policies> {
+        self.topology.read().policies.clone()
+    }
+
+    /// Changes the settings by compare-and-set. On return the change is durable, and in effect on every broker.
+    pub(crate) async fn change_settings<T>(
+        self: &Arc<Self>,
+        change: impl Fn(&mut HostSettings) -> T,
+    ) -> Result<T, Exception> {
+        let path = self.path_of_settings();
+        let outcome = loop {
+            let node = self.store.get(&path).await.map_err(store_failed)?;
+            let expected = node.as_ref().map_or(Expected::Absent, |node| Expected::Version(node.stat.version));
+            let old = self.decode_settings(node)?;
+            let mut new = old.clone();
+            let outcome = change(&mut new);
+            if new == old {
+                break outcome;
+            }
+            if (&new.policies, new.default_queue_type) != (&old.policies, old.default_queue_type) {
+                self.check_brokers_follow().await?;
+            }
+            let value = new.encode();
+            if new.policies.len() > MAX_POLICIES || value.len() > MAX_RECORD_BYTES {
+                let text = format!("a vhost has at most {MAX_POLICIES} policies, of {MAX_RECORD_BYTES} bytes together");
+                return Err(Code::PreconditionFailed.because(text));
+            }
+            let written = self.store.put(&path, value, expected).await;
+            self.changed_ms.store(runtime::clock::unix_ms(), Relaxed);
+            match written {
+                Ok(_) => break outcome,
+                Err(error) if error.is_bad_version() || error.is_not_found() => {}
+                Err(error) => return Err(store_failed(error)),
+            }
+        };
+        self.reload_settings().await?;
+        self.announce_path(&path, || format!("the settings of vhost '{}'", self.namespace.local_name())).await?;
+        Ok(outcome)
+    }
+
+    /// Gives a queue the arguments of `wanted`, which must be [of its kind](QueueSpec::is_of_kind).
+    pub(crate) async fn change_arguments(self: &Arc<Self>, queue: &Queue, wanted: &QueueSpec) -> Result<(), Exception> {
+        self.check_brokers_follow().await?;
+        self.update(&Name::Queue(queue.name.clone()), |record| {
+            if let Some(Declared::Queue(spec)) = record.as_mut().map(|record| &mut record.declared)
+                && spec.id == queue.spec.id
+            {
+                let QueueSpec { id, created_topic, joined_subscription, .. } = *spec;
+                *spec = QueueSpec { id, created_topic, joined_subscription, ..wanted.clone() };
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    pub(super) async fn reload_settings(self: &Arc<Self>) -> Result<(), Exception> {
+        let _reloading = self.reloading.lock().await;
+        self.load_settings(self.store.get(&self.path_of_settings()).await.map_err(store_failed)?).await
+    }
+
+    /// The caller holds `reloading`, so no queue or exchange is added meanwhile.
+    pub(super) async fn load_settings(self: &Arc<Self>, node: Option<Node>) -> Result<(), Exception> {
+        let settings = self.decode_settings(node)?;
+        if settings == self.policies().settings {
+            return Ok(());
+        }
+        let compiled = runtime::blocking("AMQP policies", move || Policies::compile(settings)).await;
+        let compiled = compiled.map_err(|_| Code::InternalError.because("the broker is stopping"))?;
+        let policies = Arc::new(compiled.map_err(|why| unreadable(&self.path_of_settings(), &why.text))?);
+        for name in self.exchange_names() {
+            let by_policy = policies.of_exchange(&name);
+            self.topology.write().routes.set_policy(&name, by_policy.map(|(_, alternate)| alternate));
+            tokio::task::coop::consume_budget().await;
+        }
+        for queue in self.queues() {
+            self.apply_policies(&queue, queue.stored(), &policies);
+            tokio::task::coop::consume_budget().await;
+        }
+        // A call that is cancelled before this starts over.
+        self.topology.write().policies = policies;
+        Ok(())
+    }
+
+    pub(super) fn apply_policies(self: &Arc<Self>, queue: &Arc<Queue>, stored: QueueSpec, policies: &Policies) {
+        let by_policy = policies.of_queue(&queue.name, &stored);
+        queue.change(stored, by_policy);
+        if queue.current().arguments.needs_sweeping() {
+            sweeping::start(self, queue);
+        }
+    }
+
+    pub(super) fn path_of_settings(&self) -> String {
+        format!("{}/{NODE}", self.path)
+    }
+
+    fn decode_settings(&self, node: Option<Node>) -> Result<HostSettings, Exception> {
+        let decoded = node.map(|node| HostSettings::decode(&node.value)).transpose();
+        Ok(decoded.map_err(|why| unreadable(&self.path_of_settings(), &why))?.unwrap_or_default())
+    }
+
+    async fn check_brokers_follow(&self) -> Result<(), Exception> {
+        let Some(broker) = self.broker_without(POLICIES).await? else { return Ok(()) };
+        let text = format!("upgrade broker {broker} before you change policies, arguments or the default queue type");
+        Err(Code::PreconditionFailed.because(text))
+    }
+}
