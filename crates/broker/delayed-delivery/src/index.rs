@@ -220,6 +220,9 @@ impl Index {
     pub fn tick(&mut self, cursor: &impl Cursor) {
         let acked = self.buckets.iter_mut().filter_map(|(number, bucket)| bucket.is_acked(cursor).then_some(*number));
         Vec::from_iter(acked).into_iter().for_each(|number| self.remove(number));
+        while self.unread.first().is_some_and(|delay| cursor.is_acked(delay.position)) {
+            self.unread.pop_first();
+        }
         self.storage.tick();
     }
 
