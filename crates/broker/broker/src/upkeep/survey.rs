@@ -130,7 +130,6 @@ impl Upkeep {
         {
             return Ok(());
         }
-        let Some(policies) = self.surveyed_policies(name, &namespace).await else { return Ok(()) };
         let mut unowned = HashSet::default();
         for bundle in Vec::from_iter(namespace.bundles.all(name.as_str())) {
             if self.ownership.local_ownership(&bundle)?.is_none()
@@ -142,6 +141,7 @@ impl Upkeep {
         if unowned.is_empty() {
             return Ok(());
         }
+        let Some(policies) = self.surveyed_policies(name, &namespace).await else { return Ok(()) };
         for topic in self.stored_topics(name).await? {
             let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
             if unowned.contains(&bundle) && !is_system(&topic) && self.is_surveyed(&policies.for_topic(&topic)) {
