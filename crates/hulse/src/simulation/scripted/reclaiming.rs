@@ -210,6 +210,8 @@ fn the_ledgers_of_policy_events_go_once_they_are_compacted() {
 #[test]
 fn the_parents_of_a_change_share_one_wait_for_resends() {
     script(async || {
+        // The final stop does not wait for the deletion of a cursor's ledger.
+        announce("cannot notify a bookie of a deleted ledger");
         let server = standalone("brokerDeduplicationEnabled=true").await;
         server.put("scalable/public/default/t?numInitialSegments=2", json!({})).await;
         let producer = server.producer("t").await;
