@@ -265,6 +265,7 @@ async fn set_guard(storage: &Context, orphan: &OrphanLedger) -> Result<Guard, Br
     Ok(guard)
 }
 
+#[expect(clippy::disallowed_methods, reason = "the owner's node lacks the ledger and can no longer name it")]
 async fn delete(storage: &Context, orphan: &OrphanLedger) -> Result<(), BrokerError> {
     if let References::ManagedLedger(stored) = still_unnamed(storage, orphan).await?
         && orphan.log().is_some()

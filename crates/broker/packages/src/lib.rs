@@ -238,6 +238,7 @@ impl Packages {
         Ok(names.iter().filter_map(|name| decode_form(name).map(String::from)).collect())
     }
 
+    #[expect(clippy::disallowed_methods, reason = "its node was deleted, or the write of the node was refused")]
     async fn drop_ledger(&self, ledger: i64) {
         if let Err(error) = self.ledgers.delete(LedgerId(ledger)).await {
             tracing::warn!(ledger, %error, "cannot delete the ledger of a package: it is left orphaned");

@@ -253,6 +253,7 @@ impl SchemaStorage {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "its node was deleted, or the write of the node was refused")]
     async fn drop_ledger(&self, ledger: LedgerId) {
         if let Err(error) = self.ledgers.delete(ledger).await {
             tracing::warn!(%ledger, %error, "cannot delete the ledger of a schema: it is left orphaned");

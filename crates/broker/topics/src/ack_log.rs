@@ -101,6 +101,7 @@ pub(crate) async fn find(
 }
 
 /// Deletes a log that is not open. A log that cannot be deleted contains only acknowledgements of open transactions.
+#[expect(clippy::disallowed_methods, reason = "the log belongs to a subscription that is being deleted")]
 pub(crate) async fn delete(context: &Context, topic: &TopicName, subscription: &str) {
     let deleted = async {
         match log_owner(context, topic, subscription).await? {

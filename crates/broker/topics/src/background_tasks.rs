@@ -58,6 +58,10 @@ pub(crate) enum BackgroundTaskResult {
 }
 
 impl BackgroundTask {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the newest state of the compaction cursor calls the ledger obsolete"
+    )]
     pub(crate) async fn run(self, context: &Context, pool: &CompactionPool) -> BackgroundTaskResult {
         let ledgers = &*context.ledgers;
         match self {

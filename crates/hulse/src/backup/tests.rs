@@ -47,6 +47,7 @@ type KnownLedgers = Mutex<BTreeMap<LedgerId, bool>>;
 
 /// Keeps creating and deleting ledgers in the metadata store and the log, while each of them records the other's
 /// progress.
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own ledgers")]
 async fn work(storage: &Storage, known: &KnownLedgers, stops: &AtomicBool) {
     while !stops.load(Ordering::Relaxed) {
         let ledger = storage.ledgers.create(Vec::new()).await.unwrap().writer.ledger();

@@ -185,6 +185,7 @@ fn large_store_and_log_are_opened_in_parallel_and_still_compared() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own ledger")]
 fn a_node_whose_only_ledger_was_being_deleted_in_its_first_second_starts_again() {
     let disk = SimDisk::new(0);
     let node = Node::start(&disk, AcceptedLoss::default()).unwrap();

@@ -1,5 +1,6 @@
 //! Tests of the client with a scripted bookie and an in-memory metadata store, without a runtime.
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+#![expect(clippy::disallowed_methods, reason = "the tests delete their own ledgers")]
 
 use std::sync::Arc;
 

@@ -304,6 +304,10 @@ pub(crate) async fn create_ledger(
 }
 
 /// Deletes a ledger that no node names, now or later.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a compare-and-set has removed the ledger from its node, or has failed to add it"
+)]
 pub(crate) async fn remove(context: &Context, ledger: LedgerId) {
     if let Err(error) = context.ledgers.delete(ledger).await {
         tracing::warn!(%ledger, %error, "cannot delete ledger; trying again later");

@@ -1,4 +1,5 @@
 //! The integration tests of the `managed-ledger` crate. They form one program, so that they are linked once.
+#![expect(clippy::disallowed_methods, reason = "the tests delete their own ledgers")]
 
 mod catch_up;
 mod corruption;

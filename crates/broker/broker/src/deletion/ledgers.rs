@@ -108,6 +108,7 @@ async fn departure(brokers: &mut Watch) {
     std::future::pending().await
 }
 
+#[expect(clippy::disallowed_methods, reason = "the deletion is recorded, and the node is gone or another topic's")]
 async fn finish(storage: &Context, path: &str) -> Result<(), BrokerError> {
     let Some(node) = storage.metadata.get(path).await.map_err(store_failed)? else { return Ok(()) };
     let record: Record = serde_json::from_slice(&node.value).map_err(|error| failed(&error))?;

@@ -34,6 +34,7 @@ pub(crate) async fn delete_abandoned_ledgers(storage: Context) {
 }
 
 /// Deletes the ledger unless it is named.
+#[expect(clippy::disallowed_methods, reason = "no node names the ledger, and the write that would has lost")]
 async fn settle(storage: &Context, ledger: LedgerId, naming: Option<Expected>) -> Result<(), BrokerError> {
     let Some(metadata) = storage.ledgers.metadata(ledger).await.map_err(failed)? else { return Ok(()) };
     let text = |key| metadata.custom_text(key).map(str::to_owned);

@@ -46,6 +46,7 @@ async fn sweep(storage: &Context, namespaces: &[NamespaceName]) -> Result<(), Br
     Ok(())
 }
 
+#[expect(clippy::disallowed_methods, reason = "the node of the cursor's topic is gone")]
 async fn delete_if_orphan(
     storage: &Context,
     namespaces: &[NamespaceName],

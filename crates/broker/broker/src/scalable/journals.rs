@@ -243,6 +243,7 @@ impl ScalableTopics {
         Ok(publishes)
     }
 
+    #[expect(clippy::disallowed_methods, reason = "nothing that only a journal has was confirmed")]
     async fn delete_journal(&self, StoredJournal { ledger, path }: &StoredJournal) -> Result<(), BrokerError> {
         self.storage.ledgers.delete(*ledger).await.map_err(failed)?;
         match self.storage.metadata.delete(path, Expected::Any).await {

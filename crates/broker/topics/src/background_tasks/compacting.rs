@@ -130,6 +130,7 @@ pub(crate) enum CompactingError {
 
 impl CompactionJob {
     /// Writes and closes the new ledger. On error the new ledger is deleted.
+    #[expect(clippy::disallowed_methods, reason = "the unfinished ledger is listed only as obsolete")]
     pub(super) async fn run(
         mut self,
         context: &Context,

@@ -153,6 +153,7 @@ impl IndexOwner {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "a bucket records only what the log also says")]
     async fn delete(&self, ledger: LedgerId, ledgers: &Ledgers) -> Result<(), BucketError> {
         if self.state(ledger, ledgers).await?.is_some() {
             ledgers.delete(ledger).await?;

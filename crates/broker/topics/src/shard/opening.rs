@@ -267,6 +267,7 @@ async fn yield_to_deletion(context: &Context, partition: &TopicName) -> Result<(
     if is_gone { undo_creation(context, partition).await } else { Ok(()) }
 }
 
+#[expect(clippy::disallowed_methods, reason = "the node has version 0, so the topic has never had a message")]
 async fn undo_creation(context: &Context, topic: &TopicName) -> Result<(), OpenError> {
     let name = topic.managed_ledger_name();
     ManagedLedger::delete_closed(context, &name, 0, &context.config.offload.store).await?;

@@ -88,6 +88,10 @@ impl Deletion {
     }
 
     /// Deletes the data and the record, unless `ledgers` still refer to the data. Returns whether the record is gone.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the deletion is recorded, and the node no longer refers to this copy"
+    )]
     async fn finish(&self, context: &Context, ledgers: &[LedgerInfo]) -> Result<bool, StorageError> {
         let listed = ledgers.iter().find(|info| info.ledger_id == self.copy.ledger.0);
         let current = listed.and_then(|info| info.offload_context.as_ref());
