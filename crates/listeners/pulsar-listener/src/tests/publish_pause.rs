@@ -119,11 +119,14 @@ fn held_publishes_are_stored_when_the_client_closes() {
         assert_eq!(client.receipts(2).await, in_order(1, 3));
         assert_eq!(client.next_type().await, Some(Type::Success));
 
-        let mut client = fixture.throttled_client(SLOW).await;
+        // A new producer of the first topic would wait for its debt.
+        let other = "persistent://public/slow/other";
+        let mut client = fixture.throttled_client(other).await;
         client.publish(1, 1, b"c").await;
         client.assert_alive().await;
         client.finish().await;
-        until("it is stored", async || fixture.entries(SLOW).await == 5).await;
+        until("it is stored", async || fixture.entries(other).await == 2).await;
+        assert_eq!(fixture.entries(SLOW).await, 3);
         until("all memory is free", async || fixture.network.used_bytes() == 0).await;
     });
 }
