@@ -262,6 +262,22 @@ def test_damage_in_the_middle_is_reported_and_never_skipped(serve, where):
 
 
 @pytest.mark.long
+def test_scrubbing_finds_damage_that_nobody_reads(serve):
+    server = serve(localScrubBytesPerSecond=1 << 30)
+    server.announce("corrupt")
+    server.start()
+    with connected(server) as client:
+        client.subscribe("hurt", "sub", initial_position=EARLIEST).close()
+        publish(client, "hurt", range(70), 1 << 20)
+    server.stop()
+    file = segments(server)[0]
+    overwrite(file, find(file, b"m:000010:") + 60, b"#!#!#!")
+    server.settings |= {"localScrubInterval": 1}
+    server.start()
+    until(lambda: "scrubbing found corrupt entries" in server.log_text(), what="the finding")
+
+
+@pytest.mark.long
 def test_a_lost_block_harms_only_its_own_topic(serve):
     """The block held all that the log had of one topic: it may have had a message there, and goes on behind it."""
     server = serve()
