@@ -123,6 +123,7 @@ keys! {
     /// The keys of the load manager.
     LoadBalancerKeys;
     "loadManagerClassName" class: LoadManagerClass = "ModularLoadManagerImpl", "", "Load manager: ModularLoadManagerImpl, or NoopLoadManager, which is the same as loadBalancerEnabled=false. The extensible load manager is refused.";
+    "resourceUsageTransportClassName" usage_transport: String = "", "", "With any value, such as Pulsar's org.apache.pulsar.broker.resourcegroup.ResourceUsageTopicTransportManager, the rates of a resource group hold for all brokers together. If empty, each broker allows the whole rate.";
     "loadBalancerEnabled" is_enabled: bool = "true", "", "Report this broker's load and place, move and split bundles by load. If false, the first broker that is asked for a bundle takes it.";
     "loadBalancerReportUpdateMinIntervalMillis" report_interval_ms: AtLeastOne = "5000", "ms", "Interval at which a broker measures its load and the leader reads the load reports.";
     "loadBalancerReportUpdateMaxIntervalMinutes" report_max_interval: Minutes = "15", "min", "Age at which a load report is written again even if the load has not changed.";
@@ -185,6 +186,7 @@ impl LoadBalancerKeys {
         let millis = |number: AtLeastOne| Duration::from_millis(u64::from(number.0));
         LoadBalancing {
             is_enabled: self.is_enabled && self.class == LoadManagerClass::Modular,
+            shares_group_rates: !self.usage_transport.trim().is_empty(),
             reporting: LoadReporting {
                 min_interval: millis(self.report_interval_ms),
                 max_interval: self.report_max_interval.0,

@@ -14,6 +14,7 @@ mod pulsar;
 #[cfg(feature = "rocketmq")]
 mod rocketmq;
 mod switches;
+mod usage;
 mod values;
 
 use std::net::IpAddr;
@@ -292,7 +293,8 @@ impl BoundListeners {
             running.push((place, (name, one.listener.serve(ports, services, AuditLog::of(name)).await?)));
         }
         running.sort_by_key(|(place, _)| *place);
-        Ok(RunningListeners(running.into_iter().map(|(_, served)| served).collect()))
+        let usage = ("usage", usage::serve(services.network));
+        Ok(RunningListeners(running.into_iter().map(|(_, served)| served).chain([usage]).collect()))
     }
 }
 

@@ -16,6 +16,7 @@ mod replication;
 mod scalable;
 mod schema;
 mod system_topics;
+mod tenant_limits;
 mod time_text;
 
 pub use self::bundle_host::{BackgroundFuture, BundleHost};
@@ -39,6 +40,9 @@ pub use self::scalable::{
 pub use self::schema::{Schema, SchemaCompatibility, SchemaLocation, SchemaType, SchemaVersion};
 pub use self::system_topics::{
     AMQP_DELAYED, is_amqp_delayed, is_coordinator, is_coordinator_log, is_pending_ack_log, is_system, is_system_log,
+};
+pub use self::tenant_limits::{
+    LimitedResource, LiveSize, TenantLimiter, TenantLimiters, TenantLimits, counts_for_tenant,
 };
 pub use self::time_text::{iso, iso_opt, parse_iso};
 

@@ -64,6 +64,8 @@ pub struct LoadBalancing {
     pub placement: BundlePlacement,
     pub shedding: LoadShedding,
     pub splitting: BundleSplitting,
+    /// `resourceUsageTransportClassName` is set: the rates of a resource group hold for all brokers together.
+    pub shares_group_rates: bool,
 }
 
 /// When a broker measures its load and writes its load report.
@@ -178,6 +180,7 @@ impl Default for LoadBalancing {
         let mebibyte = f64::from(1 << 20);
         Self {
             is_enabled: true,
+            shares_group_rates: false,
             reporting: LoadReporting {
                 min_interval: Duration::from_secs(5),
                 max_interval: minutes(15),

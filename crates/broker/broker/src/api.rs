@@ -31,10 +31,12 @@ pub use crate::topic_policies::TopicPolicyStore;
 pub use crate::transactions::{
     ActiveTransaction, CoordinatorError, CoordinatorStats, ExternalCoordinator, Transactions, coordinators_topic,
 };
+pub use crate::usage::{ResourceUsage, TenantUsage, UsageSharing, UsageTransport};
 pub use broker_types::{
     AMQP_DELAYED, BrokerError, BrokerErrorKind, Bundle, FIRST_STORED_PROPERTY, HOLDING_CURSOR, HOLDING_PROPERTY,
-    InvalidAutoScalePolicy, REST_PRODUCER, RESTORED_PROPERTY, Schema, SchemaCompatibility, SchemaLocation, SchemaType,
-    SchemaVersion, WebAddress, is_coordinator, is_system, is_system_log, iso as iso_time,
+    InvalidAutoScalePolicy, LimitedResource, REST_PRODUCER, RESTORED_PROPERTY, Schema, SchemaCompatibility,
+    SchemaLocation, SchemaType, SchemaVersion, TenantLimits, WebAddress, is_coordinator, is_system, is_system_log,
+    iso as iso_time,
 };
 pub use client::{ClientOptions, Credentials};
 pub use ledger::ErrorChain;

@@ -1,14 +1,15 @@
 //! The catalog of namespaces and topics: what the metadata store and the shards say about their existence, and the
 //! rules for creating topics.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_types::{
-    BrokerConfig, BrokerError, BrokerErrorKind, Bundle, Namespace, TopicType, is_coordinator_log, is_pending_ack_log,
-    is_system, topic_not_found,
+    BrokerConfig, BrokerError, BrokerErrorKind, Bundle, Namespace, TopicType, counts_for_tenant, is_coordinator_log,
+    is_pending_ack_log, is_system, topic_not_found,
 };
 use managed_ledger::Context;
-use pulsar_proto::{NamespaceName, TopicName};
+use pulsar_proto::{Domain, NamespaceName, TopicName};
 use tenancy::Tenancy;
 use tokio::sync::oneshot;
 use topics::{Command, SHADOW_SOURCE};
@@ -19,6 +20,7 @@ use crate::log_rules::incarnation;
 use crate::parts::Resources;
 use crate::shards::Shards;
 use crate::topic_counts::TopicCounts;
+use crate::usage::TopicLimits;
 
 /// The tenant of the heartbeat namespaces, which are named after brokers and used for their health checks.
 pub(crate) const HEARTBEAT_TENANT: &str = "pulsar";
@@ -53,6 +55,7 @@ pub(crate) struct Catalog {
     tenancy: Arc<Tenancy>,
     shards: Arc<Shards>,
     topic_counts: TopicCounts,
+    topic_limits: TopicLimits,
 }
 
 impl Catalog {
@@ -64,6 +67,7 @@ impl Catalog {
             tenancy: resources.tenancy.clone(),
             shards: resources.shards.clone(),
             topic_counts: TopicCounts::default(),
+            topic_limits: TopicLimits::new(resources.tenant_limiters.clone()),
         })
     }
 
@@ -92,7 +96,7 @@ impl Catalog {
     pub(crate) fn needs_no_creation(&self, name: &NamespaceName) -> bool {
         let is_local = |cluster: &str| cluster != "global" && self.config.authorization.is_none();
         // The metadata of `a/b/persistent` would be among that of the topics of `a/b`.
-        name.cluster().is_some_and(is_local) && name.local_name().parse::<pulsar_proto::Domain>().is_err()
+        name.cluster().is_some_and(is_local) && name.local_name().parse::<Domain>().is_err()
     }
 
     /// Like [`Self::namespace_of`], for a topic that is to be created: fails if the namespace is being deleted.
@@ -285,7 +289,7 @@ impl Catalog {
 
     /// Whether a persistent topic must not be created, because a scalable one has its name.
     pub(crate) async fn is_taken_by_scalable(&self, topic: &TopicName) -> Result<bool, BrokerError> {
-        if topic.domain() != pulsar_proto::Domain::Persistent {
+        if topic.domain() != Domain::Persistent {
             return Ok(false);
         }
         match self.tenancy.is_scalable(topic).await {
@@ -313,10 +317,12 @@ impl Catalog {
         (allowed, (topic_type == TopicType::Partitioned).then_some(partitions.max(1)))
     }
 
-    /// Succeeds if the topic already exists or its namespace may have one more topic.
+    /// Succeeds if the topic already exists or its namespace and its tenant may have one more topic.
     pub(crate) async fn check_topic_limit(&self, topic: &TopicName, namespace: &Namespace) -> Result<(), BrokerError> {
         // The partitions of a partitioned topic were counted when it was created.
-        let Some(_) = self.max_topics(topic, namespace) else { return Ok(()) };
+        if self.max_topics(topic, namespace).is_none() && self.topic_limits.limit_for(topic).is_none() {
+            return Ok(());
+        }
         if self.is_stored_or_open(topic).await? || self.tenancy.partitioned(&topic.partitioned_topic()).await?.is_some()
         {
             return Ok(());
@@ -324,8 +330,49 @@ impl Catalog {
         self.check_topic_limit_for(topic, namespace, 1).await
     }
 
-    /// Fails with `TooManyRequests` if `more` additional topics would exceed the namespace's topic limit.
+    /// Fails with `TooManyRequests` if a new topic with this many partitions would exceed the limit of its namespace or of its
+    /// tenant. A topic without partitions has 1.
     pub(crate) async fn check_topic_limit_for(
+        &self,
+        topic: &TopicName,
+        namespace: &Namespace,
+        partitions: u32,
+    ) -> Result<(), BrokerError> {
+        self.check_limit_of_namespace(topic, namespace, partitions).await?;
+        self.check_limit_of_tenant(topic, partitions).await
+    }
+
+    /// Fails with `TooManyRequests` if the tenant would exceed its limit with this topic at this many partitions.
+    pub(crate) async fn check_limit_of_tenant(&self, topic: &TopicName, partitions: u32) -> Result<(), BrokerError> {
+        if self.topic_limits.limit_for(topic).is_none() {
+            return Ok(());
+        }
+        Box::pin(self.topic_limits.admit(topic, partitions.into(), self.topics_of_tenant(topic.tenant()))).await
+    }
+
+    /// Returns the topics that count towards a tenant's limit, each with its number of partitions or 1. Of the non-persistent
+    /// ones without partitions, it knows only those on this broker.
+    pub(crate) async fn topics_of_tenant(&self, tenant: &str) -> Result<BTreeMap<TopicName, u64>, BrokerError> {
+        let mut all = BTreeMap::<TopicName, u64>::new();
+        for namespace in self.tenancy.namespaces(tenant).await? {
+            let Ok(namespace) = NamespaceName::parse(&namespace) else { continue };
+            for domain in [Domain::Persistent, Domain::NonPersistent] {
+                for topic in self.tenancy.partitioned_topics(domain, &namespace).await? {
+                    let stored = self.tenancy.partitioned(&topic).await?;
+                    all.extend(stored.map(|stored| (topic, u64::from(stored.partitions))));
+                }
+            }
+            let mut topics = self.tenancy.persistent_topics(&namespace).await?;
+            topics.extend(self.tenancy.scalable_names(&namespace).await?);
+            topics.extend(self.shards.non_persistent_topics(&namespace).await);
+            topics.retain(|topic| !all.contains_key(&topic.partitioned_topic()));
+            all.extend(topics.into_iter().map(|topic| (topic, 1)));
+        }
+        all.retain(|topic, _| counts_for_tenant(topic));
+        Ok(all)
+    }
+
+    async fn check_limit_of_namespace(
         &self,
         topic: &TopicName,
         namespace: &Namespace,

@@ -41,7 +41,8 @@ impl Session {
     }
 
     async fn open_handle(&self, topic: &TopicName, keeps_offsets: bool) -> Result<LogHandle, BrokerError> {
-        let grant = self.grant(Access::Consume { topic: topic.clone(), subscription: None }).await?;
+        let access = Access::Consume { topic: topic.clone(), subscription: None };
+        let grant = if keeps_offsets { self.grant(access).await? } else { self.grant_to_operator(access).await? };
         if is_coordinator_log(topic) {
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, format!("topic {topic} holds no messages")));
         }

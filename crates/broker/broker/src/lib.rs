@@ -12,7 +12,7 @@
 //! | what exists, and under which policies | `Catalog`, `FollowedNamespaces`, `Placement`, `StatsCollector` |
 //! | which broker serves a bundle | `LoadManager`, `Owners`, `BundleMoves`, `Rebalancer` |
 //! | reaching a topic | `TopicRouter`, `TopicSchemas`, `TopicClients`, `EventPublisher` |
-//! | features | `TopicPolicyStore`, `Transactions`, `Replication`, `Migration`, `TieredStorage`, `BacklogQuotaChecker`, `BookieCluster` |
+//! | features | `TopicPolicyStore`, `Transactions`, `Replication`, `Migration`, `TieredStorage`, `BacklogQuotaChecker`, `BookieCluster`, `UsageSharing` |
 //! | scalable topics, which administer their segments through the `SegmentHost` trait | `ScalableTopics`, `Streams` |
 //!
 //! Read [`api`] (everything that listeners may call) first, then `serving` and `parts`. The tests in `tests/end_to_end/`
@@ -34,6 +34,7 @@
 //! | what happens when a permission is revoked | `session` |
 //! | the checks on every published message | `publishing` |
 //! | requests to other brokers | `peer_brokers`, `peer_client` |
+//! | the limits of tenants, and the rates of resource groups across the cluster | `usage` |
 //! | settings that change at run time | `dynamic_settings` |
 //! | migration to another cluster | `migration` |
 //! | connections to other clusters | `replication` |
@@ -105,6 +106,7 @@ mod topic_list;
 mod topic_policies;
 mod transactions;
 mod upkeep;
+mod usage;
 
 pub use self::dynamic_settings::{DynamicSettings, InvalidSetting, SettingOverrides};
 pub use self::liveness::PeerLiveness;

@@ -165,6 +165,7 @@ impl Broker {
                 return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
             }
         }
+        self.inner().catalog.check_limit_of_tenant(topic, partitions).await?;
         let grow = |metadata: &mut PartitionedTopicMetadata| metadata.partitions = metadata.partitions.max(partitions);
         if tenancy.change_partitioned(topic, grow).await?.is_none() {
             return Err(topic_not_found(topic));

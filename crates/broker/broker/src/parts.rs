@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use broker_types::BrokerConfig;
+use broker_types::{BrokerConfig, TenantLimiters};
 use managed_ledger::Context;
 use tenancy::{OwnershipDriver, Tenancy};
 use tenant_budget::TenantBudget;
@@ -31,6 +31,7 @@ use crate::streams::Streams;
 use crate::tiered_storage::TieredStorage;
 use crate::topic_policies::TopicPolicyStore;
 use crate::transactions::Transactions;
+use crate::usage::UsageSharing;
 
 /// The resources that the parts of a broker share. Each constructor clones those that it needs.
 pub(crate) struct Resources {
@@ -44,6 +45,7 @@ pub(crate) struct Resources {
     pub(crate) shards: Arc<Shards>,
     pub(crate) peers: Arc<PeerClient>,
     pub(crate) memory: TenantBudget,
+    pub(crate) tenant_limiters: Arc<TenantLimiters>,
 }
 
 impl Broker {
@@ -125,6 +127,11 @@ impl Broker {
     /// Returns the checker of backlog quotas.
     pub fn backlog_quotas(&self) -> &BacklogQuotaChecker {
         &self.inner().backlog_quotas
+    }
+
+    /// Returns the limits of tenants and their usage.
+    pub fn usage_sharing(&self) -> &Arc<UsageSharing> {
+        &self.inner().usage_sharing
     }
 
     /// Returns the collector of topic statistics.

@@ -61,6 +61,7 @@ use crate::tiered_storage::TieredStorage;
 use crate::topic_policies::{FollowedNamespaces, PolicyRequests, TopicPolicyStore};
 use crate::transactions::Transactions;
 use crate::upkeep::Upkeep;
+use crate::usage::UsageSharing;
 
 /// Maximum number of inactive topics whose deletion is in progress at once.
 const MAX_PENDING_DELETIONS: usize = 1024;
@@ -190,6 +191,7 @@ pub(crate) struct Inner {
     pub(crate) tiered_storage: Arc<TieredStorage>,
     pub(crate) backlog_quotas: Arc<BacklogQuotaChecker>,
     pub(crate) bookie_cluster: Arc<BookieCluster>,
+    pub(crate) usage_sharing: Arc<UsageSharing>,
 }
 
 impl Broker {
@@ -246,6 +248,7 @@ impl Broker {
         let discards = Arc::new(DiscardCounts::default());
         let compaction_pool = Arc::new(topics::CompactionPool::default());
         let shard_placement = topics::ShardPlacement::new(count);
+        let tenant_limiters = Arc::new(broker_types::TenantLimiters::default());
         let mut threads = Vec::new();
         for (index, mailbox) in shards.iter().enumerate() {
             let env = Env {
@@ -254,6 +257,7 @@ impl Broker {
                 producer_names: producer_names.clone(),
                 outbound: outbound.clone(),
                 limits: limits.clone(),
+                tenant_limiters: tenant_limiters.clone(),
                 unacked: unacked.clone(),
                 memory: topic_memory.clone(),
                 discards: discards.clone(),
@@ -277,6 +281,7 @@ impl Broker {
             shards: Arc::new(Shards::new(shards, threads.into(), shard_placement, outbound)),
             peers: Arc::default(),
             memory: TenantBudget::new("--memory-limit", config.max_client_bytes),
+            tenant_limiters,
         };
         let (policy_requests, policy_queues) = PolicyRequests::new();
         // Each part uses only parts that are created before it, and none of them knows the broker.
@@ -302,6 +307,8 @@ impl Broker {
         let tiered_storage = TieredStorage::new(&resources, &catalog, &followed, &router);
         let backlog_quotas = BacklogQuotaChecker::new(&resources);
         let bookie_cluster = BookieCluster::new(&resources);
+        let usage_sharing = UsageSharing::new(&resources, &catalog, &router);
+        usage_sharing.start().await;
         let weak = Arc::new(WeakBroker::default());
         let host: Arc<dyn SegmentHost> = weak.clone();
         let scalable =
@@ -365,6 +372,7 @@ impl Broker {
             tiered_storage,
             backlog_quotas,
             bookie_cluster,
+            usage_sharing,
         };
         let broker = Broker { inner: Arc::new(inner), listener: None };
         weak.0.get_or_init(|| Arc::downgrade(&broker.inner));

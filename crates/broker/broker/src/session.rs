@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use authorization::{Caller, Denied, NamespaceOperation, Permission, TopicOperation};
-use broker_types::{BrokerError, BrokerErrorKind};
+use broker_types::{BrokerError, BrokerErrorKind, counts_for_tenant};
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::TaskKind;
 use tokio::sync::{oneshot, watch};
@@ -18,6 +18,7 @@ use topics::{Closer, ConsumerHandle, Mailbox, NewConsumer, NewProducer, Producer
 use crate::permission_checks::{AuthorizationError, Resource};
 use crate::publishing::Producer;
 use crate::serving::Broker;
+use crate::usage::CountedConnection;
 
 /// Delay before permissions are rechecked. Changes come in bursts, and one recheck covers the whole burst.
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
@@ -55,8 +56,13 @@ pub enum Access {
 }
 
 /// Proof that an [`Access`] was authorized. It is rechecked until it is revoked or its last clone is dropped.
-#[derive(Clone)]
-pub struct Grant(Option<watch::Receiver<Option<BrokerError>>>);
+#[derive(Clone, Default)]
+pub struct Grant {
+    /// `None` if the session is not checked.
+    verdict: Option<watch::Receiver<Option<BrokerError>>>,
+    /// The client's connection counts for the topic's tenant while it has a grant.
+    _connection: Option<Arc<CountedConnection>>,
+}
 
 /// An open consumer that is closed if it loses its permission. Dropping it closes it without waiting.
 pub struct Consumer {
@@ -138,9 +144,15 @@ impl Session {
         }
     }
 
-    /// Authorizes the access now, and again whenever permissions may have changed. It fails like [`Self::check`].
+    /// Authorizes the access now, and again whenever permissions may have changed. It fails like [`Self::check`], or with
+    /// `TooManyRequests` if the tenant may have no further connection.
     pub async fn grant(&self, access: Access) -> Result<Grant, BrokerError> {
         Ok(self.grant_with_closer(access).await?.0)
+    }
+
+    /// Like [`Self::grant`], but the caller's connection does not count for the tenant.
+    pub(crate) async fn grant_to_operator(&self, access: Access) -> Result<Grant, BrokerError> {
+        Ok(self.watch_permission(access).await?.0)
     }
 
     /// Attaches a producer to a topic, which is created if auto-creation is allowed. If the producer loses its
@@ -181,21 +193,34 @@ impl Session {
     /// passes the messages on through producers of this session.
     pub fn relayed_producer(&self, mailbox: Arc<Mailbox>, created: &ProducerCreated) -> Producer {
         let handle = ProducerHandle { mailbox, topic: 0, producer: 0, closed: false };
-        Producer::new(handle, Grant(None), created, self.broker().config().max_message_bytes)
+        Producer::new(handle, Grant::default(), created, self.broker().config().max_message_bytes)
     }
 
     /// Like [`Self::relayed_producer`], for a consumer.
     pub fn relayed_consumer(&self, mailbox: Arc<Mailbox>, request: &NewConsumer) -> Consumer {
         let (consumer_id, outbox) = (request.consumer_id, Arc::clone(&request.outbox));
         let handle = ConsumerHandle { mailbox, topic: 0, consumer: 0, consumer_id, outbox, closed: false };
-        Consumer { grant: Grant(None), handle }
+        Consumer { grant: Grant::default(), handle }
     }
 
     /// Like [`Self::grant`]. A closer that is sent through the returned channel is used on revocation.
     async fn grant_with_closer(&self, access: Access) -> Result<(Grant, oneshot::Sender<Closer>), BrokerError> {
+        let topic = match &access {
+            Access::Produce { topic, .. } | Access::Consume { topic, .. } => Some(topic.clone()),
+            Access::Watch { .. } => None,
+        };
+        let (grant, closer) = self.watch_permission(access).await?;
+        // A caller that the broker has stored, to act for it later, has no port.
+        let address = self.caller().address().filter(|address| address.port() != 0);
+        let Some((topic, address)) = topic.filter(counts_for_tenant).zip(address) else { return Ok((grant, closer)) };
+        let counted = Box::pin(self.broker().usage_sharing().count_connection(topic.tenant(), address)).await?;
+        Ok((Grant { _connection: Some(counted), ..grant }, closer))
+    }
+
+    async fn watch_permission(&self, access: Access) -> Result<(Grant, oneshot::Sender<Closer>), BrokerError> {
         let (closer, on_revocation) = oneshot::channel();
         if !self.0.is_checked {
-            return Ok((Grant(None), closer));
+            return Ok((Grant::default(), closer));
         }
         // Subscribe to changes before the check, so that no change is missed.
         let changes = self.broker().watch_permission_changes();
@@ -205,7 +230,7 @@ impl Session {
             TaskKind::Critical("permission revocation"),
             self.clone().enforce(access, changes, verdict, on_revocation),
         );
-        Ok((Grant(Some(grant)), closer))
+        Ok((Grant { verdict: Some(grant), _connection: None }, closer))
     }
 
     /// Rechecks an access until it is revoked or its grant is dropped.
@@ -316,12 +341,12 @@ impl Grant {
     #[inline]
     pub fn is_revoked(&self) -> bool {
         // The channel changes only once, and this receiver never marks the change as seen.
-        self.0.as_ref().is_some_and(|verdict| !matches!(verdict.has_changed(), Ok(false)))
+        self.verdict.as_ref().is_some_and(|verdict| !matches!(verdict.has_changed(), Ok(false)))
     }
 
     /// Resolves with the error for the client once [`Self::is_revoked`] is true. This is cancel-safe.
     pub async fn revoked(&self) -> BrokerError {
-        let Some(mut verdict) = self.0.clone() else { return pending().await };
+        let Some(mut verdict) = self.verdict.clone() else { return pending().await };
         let reason = verdict.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
         reason.unwrap_or_else(BrokerError::stopping)
     }

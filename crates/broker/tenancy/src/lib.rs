@@ -13,7 +13,7 @@
 //! - To change how bundles are acquired, unloaded and released, start in `ownership`.
 //! - To change when the bundles of a broker whose process has ended are freed, start in `failover`.
 //! - To change how many subjects or ACLs are stored, start in `pages` and `acl_pages`.
-//! - To change resource groups, start in `resource_groups`.
+//! - To change resource groups, start in `resource_groups`, and for the stored limits of tenants in `tenant_limits`.
 
 mod acl_pages;
 mod failover;
@@ -29,6 +29,7 @@ mod resource_quotas;
 mod scalable;
 mod settings;
 mod stored_info;
+mod tenant_limits;
 mod topics;
 
 use std::sync::Arc;
@@ -52,6 +53,7 @@ pub use self::namespaces::ChangedNamespaces;
 pub use self::ownership::{NamespaceEphemeralData, Owner, OwnershipDriver};
 pub use self::racks::{BookieInfo, BookieRacks};
 pub use self::stored_info::StoredTopicInfo;
+pub use self::tenant_limits::TENANT_LIMITS;
 
 /// Reads and writes the metadata below `/admin`, and caches namespaces until they change.
 pub struct Tenancy {

@@ -362,6 +362,8 @@ impl Tenancy {
         }
         let limit = self.limits.read().max_tenants;
         check_count_limit("tenants", limit, self.tenants().await?.len())?;
+        // An earlier tenant of this name has left them if its deletion was interrupted, or was made in another cluster.
+        self.remove_tenant_limits(tenant).await?;
         match self.create_object(&format!("/admin/policies/{tenant}"), info).await? {
             true => Ok(()),
             false => Err(already_exists("tenant", tenant)),
@@ -386,7 +388,8 @@ impl Tenancy {
         match self.store.delete(&path, Expected::Version(version)).await {
             Ok(()) => {
                 self.invalidate_tenant(tenant);
-                Ok(())
+                // The limits go last, because otherwise a tenant could remove them with a deletion that fails.
+                self.remove_tenant_limits(tenant).await
             }
             Err(metadata::MetadataError::NotEmpty { .. }) => {
                 let message = format!("tenant `{tenant}` still has namespaces");

@@ -1,4 +1,4 @@
-//! Resource groups: rate limits that several namespaces share. They cover the traffic that this broker serves.
+//! Resource groups: rate limits that several namespaces share. Their limiters cover the traffic that this broker serves.
 
 use std::sync::Arc;
 
@@ -18,6 +18,8 @@ pub(super) struct GroupLimits {
     version: i64,
     /// The limiters as namespaces get them: `publish` and `dispatch`, each only while its rates impose a limit.
     limits: SharedLimits,
+    /// The stored rates of publishing and of dispatch. The limiters may run at a share of them.
+    rates: [Rates; 2],
     publish: Arc<Limit>,
     dispatch: Arc<Limit>,
 }
@@ -80,6 +82,12 @@ impl Tenancy {
         self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))
     }
 
+    /// Visits each group that this broker has used, with its rates of publishing and of dispatch. `visit` may change the rates
+    /// of the limiters.
+    pub fn visit_groups(&self, mut visit: impl FnMut(&str, [Rates; 2], &SharedLimits)) {
+        self.groups.lock().iter().for_each(|(name, group)| visit(name, group.rates, &group.limits));
+    }
+
     /// Returns the group's limiters, updated to the stored rates. A group that does not exist imposes no limits.
     pub(super) async fn group_limits(&self, group: &str) -> Result<SharedLimits, BrokerError> {
         let (stored, version) = match self.read_or_last_known::<ResourceGroup>(&path(group)).await? {
@@ -96,14 +104,20 @@ impl Tenancy {
         let group = groups.entry(group.to_owned()).or_insert_with(|| {
             let [publish, dispatch] =
                 [publish, dispatch].map(|rates| Arc::new(Limit::shared(rates, self.limits.read().threads)));
-            GroupLimits { version: i64::MIN, limits: SharedLimits::default(), publish, dispatch }
+            GroupLimits {
+                version: i64::MIN,
+                limits: SharedLimits::default(),
+                rates: [Rates::NONE; 2],
+                publish,
+                dispatch,
+            }
         });
         // Of two concurrent readers, the slower one may have read an older version.
         if version > group.version || version == -1 {
             let now = since_start();
             group.publish.set(now, publish);
             group.dispatch.set(now, dispatch);
-            group.version = version;
+            (group.version, group.rates) = (version, [publish, dispatch]);
             group.limits = SharedLimits {
                 publish: publish.is_limited().then(|| group.publish.clone()),
                 dispatch: dispatch.is_limited().then(|| group.dispatch.clone()),

@@ -1,10 +1,12 @@
-//! `/admin/v2/tenants`: creating, reading, updating and deleting tenants.
+//! `/admin/v2/tenants`: creating, reading, updating and deleting tenants, and their limits.
+
+use std::collections::BTreeMap;
 
 use authorization::{Permission, TenantOperation as Do};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::api::TenantInfo;
+use broker::api::{LimitedResource, TenantInfo};
 
 use crate::Admin;
 use crate::permission_checks::{Routes, get};
@@ -12,13 +14,20 @@ use crate::reply::{self, Answer, OverrideError, Refusal};
 use crate::request::{Body, ForceQuery, QueryParams};
 
 pub(crate) fn routes() -> Routes {
-    Routes::new().route("/", get(Permission::Tenant(Do::ListTenants), list)).route(
-        "/{tenant}",
-        get(Permission::Tenant(Do::GetTenant), read)
-            .put(Permission::Tenant(Do::CreateTenant), create)
-            .post(Permission::Tenant(Do::UpdateTenant), update)
-            .delete(Permission::Tenant(Do::DeleteTenant), remove),
-    )
+    let limits = get(Permission::Tenant(Do::GetTenant), limits)
+        .post(Permission::SuperUser, change_limits)
+        .delete(Permission::SuperUser, remove_limits);
+    Routes::new()
+        .route("/", get(Permission::Tenant(Do::ListTenants), list))
+        .route("/{tenant}/limits", limits)
+        .route("/{tenant}/usage", get(Permission::Tenant(Do::GetTenant), usage))
+        .route(
+            "/{tenant}",
+            get(Permission::Tenant(Do::GetTenant), read)
+                .put(Permission::Tenant(Do::CreateTenant), create)
+                .post(Permission::Tenant(Do::UpdateTenant), update)
+                .delete(Permission::Tenant(Do::DeleteTenant), remove),
+        )
 }
 
 async fn list(State(admin): State<Admin>) -> Answer {
@@ -92,4 +101,44 @@ async fn remove(
     let done = admin.broker.delete_tenant(&tenant).await;
     done.override_error(Kind::PreconditionFailed, StatusCode::CONFLICT, "The tenant still has active namespaces")?;
     reply::no_content()
+}
+
+async fn check_exists(admin: &Admin, tenant: &str) -> Result<(), Refusal> {
+    admin.broker.tenant(tenant).await?.map(drop).ok_or_else(|| Refusal::not_found("Tenant does not exist"))
+}
+
+async fn limits(State(admin): State<Admin>, Path(tenant): Path<String>) -> Answer {
+    check_exists(&admin, &tenant).await?;
+    reply::json(admin.broker.usage_sharing().limits(&tenant).await?)
+}
+
+/// A limit that is not given stays as it is, and -1 removes one.
+async fn change_limits(State(admin): State<Admin>, Path(tenant): Path<String>, body: Body) -> Answer {
+    let given = body.parse::<BTreeMap<String, i64>>()?.unwrap_or_default();
+    let bad = |why: String| Refusal::new(StatusCode::BAD_REQUEST, why);
+    let mut changes = BTreeMap::new();
+    for (name, limit) in given {
+        let resource: LimitedResource = serde_json::from_value(name.as_str().into())
+            .map_err(|error| bad(format!("cannot set a limit: {error}")))?;
+        if limit < -1 {
+            return Err(bad(format!("{name} is {limit}: give the limit, or -1 for none")));
+        }
+        changes.insert(resource, u64::try_from(limit).ok());
+    }
+    if changes.is_empty() {
+        return Err(bad("give at least one limit, such as storageBytes".to_owned()));
+    }
+    admin.broker.usage_sharing().change_limits(&tenant, &changes).await?;
+    reply::no_content()
+}
+
+async fn remove_limits(State(admin): State<Admin>, Path(tenant): Path<String>) -> Answer {
+    check_exists(&admin, &tenant).await?;
+    admin.broker.usage_sharing().remove_limits(&tenant).await?;
+    reply::no_content()
+}
+
+async fn usage(State(admin): State<Admin>, Path(tenant): Path<String>) -> Answer {
+    check_exists(&admin, &tenant).await?;
+    reply::json(admin.broker.usage_sharing().usage(Some(&tenant)).await.remove(&tenant).unwrap_or_default())
 }

@@ -161,6 +161,9 @@ fn every_verb_is_compared() {
         .retain(|verb| !matches!(verb.split_once(' '), Some(("sinks" | "sources", "create" | "update" | "localrun"))));
     // Pulsar does not have these groups. They run in `tests/e2e/console/test_console_protocols.py`.
     missing.retain(|verb| !matches!(verb.split_once(' '), Some(("messages" | "kafka" | "mqtt" | "amqp", _))));
+    // Nor has it these verbs, which the next test checks.
+    missing
+        .retain(|verb| !verb.strip_prefix("tenants ").is_some_and(|verb| verb.ends_with("-limits") || verb == "usage"));
     // The recorded client is that of Pulsar 4.0. `test_pulsar_5.py` runs the verbs of later versions.
     let is_newer = |verb: &str| {
         let of_topic =
@@ -171,6 +174,22 @@ fn every_verb_is_compared() {
     };
     let missing: Vec<_> = missing.into_iter().filter(|verb| !is_newer(verb)).collect();
     assert_eq!(missing, ["topics offload", "brokers load", "schemas extract"]);
+}
+
+#[test]
+fn the_limits_of_a_tenant_are_set_with_one_request() {
+    let all = requests("tenants set-limits a --storage 1G -mp 200 -bp 1M -md 400 -bd -1 --connections 50 --topics 9");
+    let (request, _, body) = parts(&all);
+    assert_eq!(request, "POST /admin/v2/tenants/a/limits");
+    let expected = serde_json::json!({
+        "storageBytes": 1 << 30, "publishRateInMsgs": 200, "publishRateInBytes": 1 << 20, "dispatchRateInMsgs": 400,
+        "dispatchRateInBytes": -1, "connections": 50, "topics": 9,
+    });
+    assert_eq!(body, expected);
+    assert_eq!(requests("tenants set-limits a -t 1"), r#"POST /admin/v2/tenants/a/limits {"topics":1}"#);
+    assert_eq!(requests("tenants get-limits a"), "GET /admin/v2/tenants/a/limits");
+    assert_eq!(requests("tenants remove-limits a"), "DELETE /admin/v2/tenants/a/limits");
+    assert_eq!(requests("tenants usage a"), "GET /admin/v2/tenants/a/usage");
 }
 
 #[test]

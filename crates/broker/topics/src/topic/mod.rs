@@ -38,6 +38,7 @@ mod stats;
 mod storage_metrics;
 mod subscriptions;
 pub(crate) mod summary;
+mod tenant_storage;
 mod termination;
 mod throttling;
 mod tokens;
@@ -145,6 +146,7 @@ pub struct Env {
     pub outbound: Arc<OutboundBudget>,
     /// The rate limits shared by all topics of the broker.
     pub limits: SharedLimits,
+    pub tenant_limiters: Arc<broker_types::TenantLimiters>,
     pub unacked: Arc<BrokerUnacked>,
     pub memory: Arc<TopicMemory>,
     pub discards: Arc<DiscardCounts>,
@@ -660,6 +662,7 @@ impl Topic {
             self.meters.measure_rates(elapsed_ms, &mut self.publishing, &mut self.consuming, &mut self.ledger);
             self.set_dispatch_rates(None, ctx);
         }
+        self.follow_tenant_limits(ctx);
         self.dirty |= self.consuming.retry_reads(ctx.now.monotonic_ms);
         self.store_epoch(ctx);
         self.drop_abandoned(ctx);

@@ -216,6 +216,12 @@ impl Topic {
         ctx: &mut ShardContext<'_>,
     ) -> Result<ProducerOutcome, BrokerError> {
         self.check_producer(&request)?;
+        if let Some(tenant) = ctx.env.tenant_limiters.of_topic(&self.name)
+            && self.ledger.managed().is_some()
+            && !self.sealing.is_probed_by(&self.ledger, &request)
+        {
+            tenant.check_storage(self.name.tenant())?;
+        }
         let refuse = |message: String| Err(BrokerError::new(BrokerErrorKind::ProducerBusy, message));
         let (encryption_required, max) = (self.policies.encryption_required, self.policies.max_producers);
         let name: Arc<str> = request.name.as_deref().unwrap_or_default().into();

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::rate_limit::{AttemptLimiter, Limit, Rate, Rates, SenderThrottle};
-use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits, is_system};
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits, TenantLimiter, is_system};
 use managed_ledger::ReadLimit;
 use policies::{DispatchRate, Effective};
 use pulsar_proto::TopicName;
 
 use super::publishing::Publishing;
 use super::subscriptions::Consuming;
+use super::tenant_storage::SizeNotes;
 use super::{ShardContext, Topic, TopicLog};
 use crate::consuming::NewConsumer;
 use crate::fetching::Traffic;
@@ -38,13 +39,22 @@ struct Limiters {
     producer_limits: Arc<[Arc<Limit>]>,
     /// Paces the readers by offset.
     fetches: SenderThrottle,
+    /// The limits of the topic's tenant as they were last applied.
+    tenant: Option<(Arc<TenantLimiter>, SizeNotes)>,
 }
 
 impl Default for Limiters {
     fn default() -> Self {
         let [publish, dispatch] = [Rates::NONE; 2].map(|rates| Arc::new(Limit::new(rates)));
         let fetches = SenderThrottle::new([].into());
-        Self { publish, dispatch, subscribe_limiter: AttemptLimiter::new(None), producer_limits: [].into(), fetches }
+        Self {
+            publish,
+            dispatch,
+            subscribe_limiter: AttemptLimiter::new(None),
+            producer_limits: [].into(),
+            fetches,
+            tenant: None,
+        }
     }
 }
 
@@ -146,13 +156,16 @@ impl Throttling {
             || !policies.subscription_dispatch_rates.is_empty()
             || ctx.env.config.rates.dispatch_per_subscription.is_limited();
         let is_limited = (effective.is_limited() || per_subscription || has_shared_limits) && !is_system(topic);
-        if !is_limited && self.limiters.is_none() {
+        let tenant = ctx.env.tenant_limiters.of_topic(topic);
+        if !is_limited && tenant.is_none() && self.limiters.is_none() {
             return;
         }
         let limiters = self.limiters.get_or_insert_default();
         limiters.publish.set(ctx.time(), effective.publish);
         limiters.subscribe_limiter.set(effective.subscribe);
         let mut limits: Vec<Arc<Limit>> = [&all.publish, &group.publish].into_iter().flatten().cloned().collect();
+        limits.extend(tenant.as_ref().and_then(|tenant| tenant.rates.publish.clone()));
+        limiters.tenant = tenant.map(|tenant| (tenant, SizeNotes::default()));
         // The topic's own limit also counts how often producers were throttled, by whichever limit.
         if effective.publish.is_limited() || !limits.is_empty() {
             limits.push(limiters.publish.clone());
@@ -180,7 +193,8 @@ impl Throttling {
         let effective = EffectiveRates::of(policies, &ctx.env.config);
         let rates = effective.dispatch.with(published);
         limiters.dispatch.set(now, rates);
-        let shared = [&ctx.env.limits.dispatch, &self.group.dispatch].into_iter().flatten();
+        let of_tenant = limiters.tenant.as_ref().and_then(|(tenant, _)| tenant.rates.dispatch.as_ref());
+        let shared = [&ctx.env.limits.dispatch, &self.group.dispatch].into_iter().flatten().chain(of_tenant);
         let shared: Vec<Arc<Limit>> = shared.chain(rates.is_limited().then_some(&limiters.dispatch)).cloned().collect();
         limiters.fetches.set_limits(shared.iter().cloned().collect());
         let set = |subscription: &mut Box<Subscription>| {
@@ -210,6 +224,11 @@ impl Throttling {
             return true;
         }
         false
+    }
+
+    /// The limits of the topic's tenant that [`Self::set_rates`] has last applied.
+    pub(super) fn tenant(&mut self) -> Option<&mut (Arc<TenantLimiter>, SizeNotes)> {
+        self.limiters.as_mut()?.tenant.as_mut()
     }
 
     /// The publish rate limits of the topic's producers, if there are any.

@@ -1,6 +1,8 @@
 //! Quotas and the limits of tenants hold in all protocols and across a cluster.
 
+mod clusters;
 mod quotas;
+mod tenants;
 
 use client::{Batching, Producer, ProducerOptions};
 use futures_util::future::try_join_all;
@@ -15,6 +17,8 @@ const ROCKETMQ_TOPIC: &str = "public|default%RocketMq";
 
 const PROTOCOLS: [Protocol; 5] =
     [Protocol::Pulsar, Protocol::Kafka, Protocol::Mqtt, Protocol::Amqp, Protocol::RocketMq];
+
+const LIMITS: &str = "tenants/public/limits";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Protocol {
@@ -43,6 +47,17 @@ async fn refusal(server: &Server, topic: &str) -> Option<String> {
         }
         Err(error) => Some(format!("{error:?}")),
     }
+}
+
+/// Sets limits of the tenant `public`, and waits until its open topics have them.
+async fn limit(server: &Server, limits: Value) {
+    server.post(LIMITS, limits).await;
+    wait(2 * SECOND).await;
+}
+
+/// Returns what the tenant `public` uses of a resource.
+async fn used(server: &Server, resource: &str) -> Option<u64> {
+    server.get("tenants/public/usage").await[resource]["used"].as_u64()
 }
 
 impl Protocol {

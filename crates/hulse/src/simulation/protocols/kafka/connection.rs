@@ -119,6 +119,15 @@ impl Connection {
         }
     }
 
+    /// Fetches once, and returns the number of records.
+    pub(crate) async fn read_some(&mut self, topic: &str, offset: i64) -> usize {
+        let (mut batches, mut count) = (self.fetch(topic, offset).await.records.unwrap_or_default(), 0);
+        while !batches.is_empty() {
+            count += take_batch(&mut batches, offset).unwrap().0.len();
+        }
+        count
+    }
+
     pub(crate) async fn log_start(&mut self, topic: &str) -> i64 {
         self.offset_at(topic, -2).await
     }

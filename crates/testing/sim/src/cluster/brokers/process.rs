@@ -166,6 +166,7 @@ impl Process {
                 producer_names: names.clone(),
                 outbound: process.outbound.clone(),
                 limits: SharedLimits::default(),
+                tenant_limiters: Default::default(),
                 shard: index,
                 placement: process.placement.clone(),
                 inactive_deletions: retired.clone(),

@@ -1,0 +1,226 @@
+//! Counts the bytes of all topics of a tenant, whether they are loaded or not, and whoever owns them.
+//!
+//! A topic's node in the metadata store has the sizes of its closed ledgers. Its owner reports the size of the open ledger
+//! and of the compacted one. Neither depends on who owns the topic, so the sum does not move when bundles do.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bookkeeper_proto::{LedgerId, LedgerState};
+use broker_types::{BrokerError, BrokerErrorKind, LiveSize, counts_for_tenant};
+use futures_util::future::join_all;
+use managed_ledger::{OpenError, SHADOW_SOURCE, stored_list};
+use metadata::Event;
+use parking_lot::Mutex;
+use pulsar_proto::{NamespaceName, TopicName};
+use runtime::HashMap;
+use runtime::clock::since_start;
+use tokio::time::timeout;
+
+use super::ROUND;
+use super::coordinator::Sources;
+
+const MANAGED_LEDGERS: &str = "/managed-ledgers";
+
+/// The number of nodes that are read, or of topics that are loaded, at once.
+const BATCH: usize = 32;
+
+/// A loaded topic reports its size within this time, even if it is one of many idle ones. If an open ledger stays without
+/// a size, its owner has died, and the topic is loaded so that the ledger is recovered.
+const REPORTED_WITHIN: Duration = Duration::from_secs(20);
+
+/// How long the loading of topics may delay the reading of nodes. It goes on afterwards.
+const LOADING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// After this time, a count is taken as complete even if some open ledgers have no size.
+const COMPLETE_AFTER: Duration = Duration::from_secs(40);
+
+/// The bytes of a tenant's topics.
+///
+/// Invariant: `bytes` is the sum over `topics`, and `unsized_since` has those whose open ledger has no reported size.
+#[derive(Default)]
+pub(super) struct StoredBytes {
+    topics: HashMap<TopicName, StoredTopic>,
+    bytes: u64,
+    /// The topics whose nodes have to be read.
+    unread: BTreeSet<TopicName>,
+    /// Since when each such topic has been waited for.
+    unsized_since: HashMap<TopicName, Duration>,
+    /// When all nodes had been read for the first time.
+    read_at: Option<Duration>,
+    /// Set once that has happened and every open ledger had a size.
+    is_complete: bool,
+}
+
+#[derive(Clone, Copy, Default)]
+struct StoredTopic {
+    node: NodeSize,
+    reported: Option<LiveSize>,
+}
+
+/// What a topic's node says about its size.
+#[derive(Clone, Copy, Default)]
+struct NodeSize {
+    closed_bytes: u64,
+    /// The id of the last ledger, unless it is closed.
+    open_ledger: Option<i64>,
+}
+
+impl StoredTopic {
+    /// `None` if there is an open ledger whose size is not known.
+    fn open_bytes(&self) -> Option<u64> {
+        let Some(open) = self.node.open_ledger else { return Some(0) };
+        self.reported.filter(|size| size.ledger >= open).map(|size| size.ledger_bytes)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.node.closed_bytes + self.open_bytes().unwrap_or(0) + self.reported.map_or(0, |size| size.compacted_bytes)
+    }
+}
+
+impl StoredBytes {
+    /// Returns the bytes that are known so far, and whether they are all.
+    pub(super) fn total(&self, now: Duration) -> (u64, bool) {
+        (self.bytes, self.is_complete || self.read_at.is_some_and(|at| now >= at + COMPLETE_AFTER))
+    }
+
+    pub(super) fn on_size(&mut self, topic: TopicName, size: LiveSize) {
+        if !self.topics.contains_key(&topic) {
+            // It may have been deleted since.
+            self.unread.insert(topic.clone());
+        }
+        // A former owner may report late.
+        self.change(topic, |stored| {
+            stored.reported = stored.reported.filter(|old| old.ledger > size.ledger).or(Some(size))
+        });
+    }
+
+    /// `node` is `None` if the topic does not exist.
+    fn on_node(&mut self, topic: TopicName, node: Option<NodeSize>) {
+        self.change(topic.clone(), |stored| {
+            *stored = node.map(|node| StoredTopic { node, ..*stored }).unwrap_or_default()
+        });
+        if node.is_none() {
+            self.topics.remove(&topic);
+        }
+    }
+
+    fn change(&mut self, topic: TopicName, change: impl FnOnce(&mut StoredTopic)) {
+        let stored = self.topics.entry(topic.clone()).or_default();
+        self.bytes -= stored.bytes();
+        change(stored);
+        self.bytes += stored.bytes();
+        match stored.open_bytes() {
+            Some(_) => _ = self.unsized_since.remove(&topic),
+            None => _ = self.unsized_since.entry(topic).or_insert_with(since_start),
+        }
+    }
+
+    fn take_unread(&mut self) -> Vec<TopicName> {
+        std::iter::from_fn(|| self.unread.pop_first()).take(BATCH).collect()
+    }
+
+    /// Notes that all nodes have been read. Returns the topics that should be loaded now.
+    fn on_all_read(&mut self, now: Duration) -> Vec<TopicName> {
+        self.read_at.get_or_insert(now);
+        self.is_complete |= self.unsized_since.is_empty();
+        let overdue = self.unsized_since.iter_mut().filter(|(_, since)| now >= **since + REPORTED_WITHIN);
+        let restart = |(topic, since): (&TopicName, &mut Duration)| {
+            *since = now;
+            topic.clone()
+        };
+        overdue.take(BATCH).map(restart).collect()
+    }
+}
+
+/// Keeps the sizes of the nodes current, until the metadata store is closed.
+pub(super) async fn follow(sources: Sources, tenant: String, stored: Arc<Mutex<StoredBytes>>) {
+    let mut watch = sources.tenancy.watch_below(&format!("{MANAGED_LEDGERS}/{tenant}"));
+    let (mut event, mut is_listed) = (None, false);
+    loop {
+        while let Some(event) = event.take().or_else(|| watch.try_next()) {
+            match event {
+                Event::Created { path } | Event::Modified { path } | Event::Deleted { path } => {
+                    // The nodes of cursors have no name of a topic.
+                    let name = path.strip_prefix(MANAGED_LEDGERS).and_then(|name| name.strip_prefix('/'));
+                    let topic = name.and_then(|name| TopicName::from_managed_ledger_name(name).ok());
+                    stored.lock().unread.extend(topic.filter(counts_for_tenant));
+                }
+                Event::ChildrenChanged { .. } => {}
+                Event::Resync => is_listed = false,
+            }
+        }
+        if !is_listed && let Ok(topics) = list(&sources, &tenant).await {
+            let stored = &mut *stored.lock();
+            stored.unread.extend(topics.into_iter().filter(counts_for_tenant).chain(stored.topics.keys().cloned()));
+            is_listed = true;
+        }
+        let unread = stored.lock().take_unread();
+        let (is_all, mut has_failed) = (unread.len() < BATCH, !is_listed);
+        let nodes = join_all(unread.iter().map(|topic| read_node(&sources, topic))).await;
+        for (topic, node) in unread.into_iter().zip(nodes) {
+            has_failed |= node.is_err();
+            match node {
+                Ok(node) => stored.lock().on_node(topic, node),
+                Err(_) => _ = stored.lock().unread.insert(topic),
+            }
+        }
+        if has_failed {
+            tokio::time::sleep(ROUND).await;
+        } else if is_all {
+            let overdue = stored.lock().on_all_read(since_start());
+            // What fails is tried again later.
+            let _ = timeout(
+                LOADING_TIMEOUT,
+                join_all(overdue.iter().map(|topic| sources.router.topic_internal_stats(topic))),
+            )
+            .await;
+            match timeout(ROUND, watch.next()).await {
+                Ok(None) => return,
+                next => event = next.ok().flatten(),
+            }
+        }
+    }
+}
+
+async fn list(sources: &Sources, tenant: &str) -> Result<Vec<TopicName>, BrokerError> {
+    let mut topics = Vec::new();
+    for namespace in sources.tenancy.namespaces(tenant).await? {
+        let Ok(namespace) = NamespaceName::parse(&namespace) else { continue };
+        topics.extend(sources.tenancy.persistent_topics(&namespace).await?);
+        topics.extend(sources.tenancy.segments_in(&namespace).await?);
+    }
+    Ok(topics)
+}
+
+/// Returns `None` if the topic does not exist.
+async fn read_node(sources: &Sources, topic: &TopicName) -> Result<Option<NodeSize>, BrokerError> {
+    let unavailable = |why: String| BrokerError::new(BrokerErrorKind::Metadata, why);
+    let info = match stored_list::read(&*sources.storage.metadata, &topic.managed_ledger_name()).await {
+        Ok(Some(list)) => list.info,
+        Ok(None) => return Ok(None),
+        Err(error @ OpenError::Metadata { .. }) => return Err(unavailable(error.to_string())),
+        // A damaged node must not keep the other topics from being counted.
+        Err(_) => return Ok(Some(NodeSize::default())),
+    };
+    let mut size = NodeSize::default();
+    // The ledgers of a shadow topic are those of its source.
+    if info.properties.iter().any(|property| property.key == SHADOW_SOURCE) {
+        return Ok(Some(size));
+    }
+    for ledger in &info.ledger_info {
+        if ledger.timestamp.is_some_and(|closed_ms| closed_ms > 0) {
+            size.closed_bytes += ledger.size.unwrap_or(0).unsigned_abs();
+            continue;
+        }
+        // The node learns the size of a ledger that was closed with its topic only when the topic is loaded again.
+        let metadata = sources.storage.ledgers.metadata(LedgerId(ledger.ledger_id)).await;
+        match metadata.map_err(|error| unavailable(error.to_string()))?.map(|metadata| metadata.state) {
+            Some(LedgerState::Closed { length, .. }) => size.closed_bytes += length,
+            Some(LedgerState::Open | LedgerState::InRecovery) => size.open_ledger = Some(ledger.ledger_id),
+            None => {}
+        }
+    }
+    Ok(Some(size))
+}

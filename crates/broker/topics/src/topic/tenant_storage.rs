@@ -1,0 +1,54 @@
+//! A topic's part in the limits of its tenant: it notes its size, and stores nothing while the tenant's storage is full.
+
+use std::sync::Arc;
+
+use broker_types::{LimitedResource, LiveSize};
+use managed_ledger::{ManagedLedger, Position};
+use pulsar_proto::TopicName;
+
+use super::{ShardContext, State, Topic};
+
+/// Notes a topic's size for the broker's report whenever it may have changed.
+#[derive(Default)]
+pub(super) struct SizeNotes {
+    /// The ends of the log, the bytes of the compacted ledger and the number of the census, at the last note.
+    noted: Option<(Position, Option<Position>, u64, u64)>,
+}
+
+impl SizeNotes {
+    fn note(&mut self, topic: &TopicName, log: &ManagedLedger, compacted_bytes: u64, ctx: &ShardContext<'_>) {
+        let limiters = &ctx.env.tenant_limiters;
+        let now = (log.last_confirmed(), log.next_position(), compacted_bytes, limiters.census());
+        if self.noted.replace(now) != Some(now)
+            && let Some(last) = log.ledgers().last()
+        {
+            limiters.note_size(topic, LiveSize { ledger: last.ledger.0, ledger_bytes: last.bytes, compacted_bytes });
+        }
+    }
+}
+
+impl Topic {
+    /// Applies a change of the tenant's limits, and takes part in its storage limit.
+    pub(super) fn follow_tenant_limits(&mut self, ctx: &mut ShardContext<'_>) {
+        let current = ctx.env.tenant_limiters.of_topic(&self.name);
+        if current.as_ref().map(Arc::as_ptr) != self.throttling.tenant().map(|(applied, _)| Arc::as_ptr(applied)) {
+            self.apply_settings(ctx);
+        }
+        let (Some((tenant, notes)), Some(log)) = (self.throttling.tenant(), self.ledger.managed_mut()) else { return };
+        if tenant.limit(LimitedResource::StorageBytes).is_none() {
+            return;
+        }
+        let compacted = self.followers.compaction.readable_ledger().and_then(|ledger| ledger.ok()?);
+        notes.note(&self.name, log, compacted.map_or(0, |ledger| ledger.bytes), ctx);
+        if !tenant.is_full() || !matches!(self.state, State::Open) {
+            return;
+        }
+        if self.publishing.producers.is_empty() {
+            // Only closed ledgers are deleted, so consuming would otherwise free nothing for hours.
+            log.request_rollover(ctx.effects);
+        } else {
+            self.state = State::DisconnectingProducers;
+            self.after_publish(ctx);
+        }
+    }
+}

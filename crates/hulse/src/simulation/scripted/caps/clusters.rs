@@ -1,0 +1,130 @@
+//! Limits hold for all brokers together, also while bundles move and a node dies.
+
+use std::cell::Cell;
+
+use super::*;
+
+const RATE: u64 = 12;
+const ACROSS_CLUSTER: &str =
+    "resourceUsageTransportClassName=org.apache.pulsar.broker.resourcegroup.ResourceUsageTopicTransportManager";
+
+async fn owner(server: &Server, topic: &str) -> String {
+    server.get(&format!("/lookup/v2/topic/persistent/public/default/{topic}")).await["brokerUrl"].to_string()
+}
+
+/// Returns a topic of each node, and moves bundles as far as that needs it.
+async fn topic_of_each(nodes: &[Server; 3]) -> Vec<String> {
+    let (mut topics, mut bundles) = (Vec::new(), Vec::new());
+    for name in numbers(0..100) {
+        let Some(node) = nodes.get(topics.len()) else { break };
+        let bundle = node.get(&format!("/lookup/v2/topic/persistent/public/default/{name}/bundle")).await;
+        if !bundles.contains(&bundle) {
+            move_to(node, &name).await;
+            bundles.push(bundle);
+            topics.push(name);
+        }
+    }
+    topics
+}
+
+async fn move_to(node: &Server, topic: &str) {
+    if !owner(node, topic).await.contains(&node.host().to_string()) {
+        let bundle = node.get(&format!("/lookup/v2/topic/persistent/public/default/{topic}/bundle")).await;
+        let path = format!("namespaces/public/default/{}/unload", bundle.as_str().unwrap());
+        node.put(&format!("{path}?destinationBroker={}:8080", node.host()), ()).await;
+    }
+    assert!(owner(node, topic).await.contains(&node.host().to_string()));
+}
+
+/// Sends to the topics as fast as they take it, and returns how many messages were confirmed within the time.
+async fn flood(server: &Server, topics: &[String], text: &str, time: Duration) -> u64 {
+    let (producers, confirmed) = (join_all(topics.iter().map(|topic| server.producer(topic))).await, Cell::new(0));
+    let send = async |producer: &Producer| {
+        while producer.send(message(text)).await.is_ok() {
+            confirmed.set(confirmed.get() + 1);
+        }
+    };
+    let _ = tokio::time::timeout(time, join_all(producers.iter().map(send))).await;
+    confirmed.get()
+}
+
+#[test]
+fn a_resource_group_counts_across_the_cluster_only_with_its_key() {
+    for (settings, brokers) in [("", 3), (ACROSS_CLUSTER, 1)] {
+        script(async move || {
+            let nodes: [Server; 3] = nodes(settings).await;
+            nodes[0].put("resourcegroups/g", json!({"publishRateInMsgs": RATE / 4})).await;
+            nodes[0].post("namespaces/public/default/resourcegroup/g", ()).await;
+            let passed = flood(&nodes[0], &topic_of_each(&nodes).await, "x", MINUTE).await;
+            let allowed = brokers * 60 * RATE / 4;
+            assert!(passed.abs_diff(allowed) <= allowed * 15 / 100, "{passed} instead of {allowed}");
+        });
+    }
+}
+
+#[test]
+fn the_rate_of_a_tenant_holds_while_a_bundle_moves_and_the_coordinator_dies() {
+    script(async || {
+        announce("");
+        let nodes: [Server; 3] = nodes("").await;
+        let topics = topic_of_each(&nodes).await;
+        limit(&nodes[1], json!({"publishRateInMsgs": RATE})).await;
+        let faults = async {
+            wait(15 * SECOND).await;
+            assert!(used(&nodes[2], "publishRateInMsgs").await.unwrap().abs_diff(RATE) <= RATE / 3);
+            move_to(&nodes[2], &topics[1]).await;
+            wait(15 * SECOND).await;
+            nodes[0].kill();
+        };
+        let (passed, ()) = tokio::join!(flood(&nodes[2], &topics, "x", MINUTE), faults);
+        assert!(passed.abs_diff(60 * RATE) <= 9 * RATE, "{passed}");
+    });
+}
+
+#[test]
+fn storage_holds_within_ten_seconds_of_traffic_while_a_bundle_moves_and_the_coordinator_dies() {
+    const BYTES: u64 = 2000;
+    const ROOM: u64 = 20 * RATE;
+    script(async || {
+        announce("");
+        let nodes: [Server; 3] = nodes("").await;
+        let topics = topic_of_each(&nodes).await;
+        for topic in &topics {
+            nodes[2].subscribe(topic, "s").await.close().await;
+        }
+        limit(&nodes[1], json!({"publishRateInMsgs": RATE, "storageBytes": ROOM * BYTES})).await;
+        let faults = async {
+            wait(5 * SECOND).await;
+            move_to(&nodes[2], &topics[1]).await;
+            wait(10 * SECOND).await;
+            nodes[0].kill();
+        };
+        let text = "x".repeat(BYTES as usize);
+        let (stored, ()) = tokio::join!(flood(&nodes[2], &topics, &text, MINUTE), faults);
+        assert!((ROOM * 9 / 10..=ROOM + 10 * RATE).contains(&stored), "{stored}");
+        move_to(&nodes[1], &topics[2]).await;
+        for _ in 0..5 {
+            assert!(refusal(&nodes[1], &topics[2]).await.unwrap().contains("stored bytes"));
+            wait(SECOND).await;
+        }
+    });
+}
+
+#[test]
+fn the_open_ledger_of_an_idle_topic_counts_after_its_owner_and_the_coordinator_have_died() {
+    script(async || {
+        announce("");
+        let nodes: [Server; 3] = nodes("").await;
+        let topics = topic_of_each(&nodes).await;
+        nodes[1].subscribe(&topics[0], "s").await.close().await;
+        nodes[1].publish(&topics[0], ["x".repeat(50_000)]).await;
+        limit(&nodes[1], json!({"storageBytes": 40_000})).await;
+        wait(5 * SECOND).await;
+        nodes[0].kill();
+        for _ in 0..10 {
+            assert!(refusal(&nodes[1], &topics[1]).await.is_some());
+            wait(5 * SECOND).await;
+        }
+        assert!(used(&nodes[2], "storageBytes").await > Some(50_000));
+    });
+}

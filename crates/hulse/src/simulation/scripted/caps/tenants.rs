@@ -1,0 +1,146 @@
+//! Each limit of a tenant, on one broker.
+
+use tokio::time::timeout;
+
+use super::*;
+
+#[test]
+fn only_the_operator_changes_limits_and_they_go_with_the_tenant() {
+    script(async || {
+        let server = standalone("").await;
+        let (path, info) = ("tenants/shop/limits", json!({"allowedClusters": ["standalone"]}));
+        assert_eq!(server.call("POST", path, json!({"topics": 1})).await.0, 404);
+        server.put("tenants/shop", &info).await;
+        for (bad, status) in [
+            (json!({}), 400),
+            (json!({"storage": 1}), 400),
+            (json!({"topics": -2}), 400),
+            (json!({"publishRateInMsgs": 0}), 412),
+        ] {
+            assert_eq!(server.call("POST", path, &bad).await.0, status, "{bad}");
+        }
+        server.post(path, json!({"topics": 5, "connections": 7})).await;
+        server.post(path, json!({"topics": -1, "storageBytes": 9})).await;
+        // The tenant's administrators may replace its node, and may try to delete it.
+        server.post("tenants/shop", &info).await;
+        server.put("namespaces/shop/n", ()).await;
+        assert_eq!(server.call("DELETE", "tenants/shop", ()).await.0, 409);
+        server.crash().await;
+        assert_eq!(server.get(path).await, json!({"connections": 7, "storageBytes": 9}));
+        wait(3 * SECOND).await;
+        assert_eq!(server.metric("hulse_tenant_limit", &["shop", "connections"]).await, 7.0);
+
+        server.delete("namespaces/shop/n").await;
+        server.delete("tenants/shop").await;
+        wait(SECOND).await;
+        assert!(!server.call("GET", "/metrics/", ()).await.1.contains("hulse_tenant_limit"));
+        server.put("tenants/shop", &info).await;
+        assert_eq!(server.get(path).await, json!({}));
+    });
+}
+
+#[test]
+fn all_protocols_share_the_publish_rate_of_their_tenant() {
+    const RATE: u64 = 10;
+    script(async || {
+        let server = standalone(ALL_PROTOCOLS).await;
+        let mut publishers = Vec::new();
+        for protocol in PROTOCOLS {
+            protocol.prepare(&server).await;
+            publishers.push(protocol.publisher(&server).await);
+            publishers.last_mut().unwrap().send(&["before"]).await.unwrap();
+        }
+        // A rate that the tenant's administrators set can only be lower.
+        server.post("namespaces/public/default/publishRate", json!({"publishThrottlingRateInMsg": 1000})).await;
+        limit(&server, json!({"publishRateInMsgs": RATE})).await;
+        let end = Instant::now() + 20 * SECOND;
+        let flood = async |publisher: &mut Publisher| {
+            let mut stored = 0;
+            while Instant::now() < end {
+                publisher.send(&["x"]).await.unwrap();
+                stored += 1;
+            }
+            stored
+        };
+        let stored: Vec<u64> = join_all(publishers.iter_mut().map(flood)).await;
+        assert!((17 * RATE..=23 * RATE).contains(&stored.iter().sum()), "{stored:?}");
+        assert!(stored.iter().all(|stored| *stored >= 2 * RATE), "{stored:?}");
+        assert_eq!(server.metric("hulse_tenant_limit_reached", &["public", "publishRateInMsgs"]).await, 1.0);
+
+        server.delete(LIMITS).await;
+        wait(2 * SECOND).await;
+        timeout(SECOND, publishers[2].send(&["x"; 5 * RATE as usize])).await.unwrap().unwrap();
+    });
+}
+
+#[test]
+fn the_dispatch_rate_of_a_tenant_holds_in_each_protocol() {
+    const COUNT: usize = 12;
+    script(async || {
+        let (server, text) = (standalone(ALL_PROTOCOLS).await, "x".repeat(10_000));
+        limit(&server, json!({"dispatchRateInBytes": text.len()})).await;
+        for protocol in PROTOCOLS {
+            protocol.prepare(&server).await;
+            let (mut device, mut channel) = (server.mqtt(mqtt::Login::lasting("d")).await, server.amqp().await);
+            let consumer = server.subscribe("Pulsar", "s").await;
+            device.subscribe("Mqtt").await;
+            let (mut publisher, began) = (protocol.publisher(&server).await, Instant::now());
+            for _ in 0..COUNT {
+                publisher.send(&[&text]).await.unwrap();
+            }
+            let received = match protocol {
+                Protocol::Pulsar => consumer.take(COUNT).await.len(),
+                Protocol::Kafka => {
+                    let (mut connection, mut offset) = (server.kafka().await, 0);
+                    while offset < COUNT {
+                        offset += connection.read_some("Kafka", offset as i64).await;
+                        wait(SECOND / 4).await;
+                    }
+                    offset
+                }
+                Protocol::Mqtt => device.take(COUNT).await.len(),
+                Protocol::Amqp => {
+                    channel.consume("Amqp").await;
+                    channel.bodies(COUNT).await.len()
+                }
+                Protocol::RocketMq => server.rocketmq().await.receive(ROCKETMQ_TOPIC, 0, COUNT).await.len(),
+            };
+            // One message passes at once, and the last one is still owed.
+            let took = began.elapsed();
+            assert!(
+                received == COUNT && (9 * SECOND..15 * SECOND).contains(&took),
+                "{protocol:?}: {received} in {took:?}"
+            );
+            consumer.close().await;
+            device.disconnect().await;
+        }
+    });
+}
+
+#[test]
+fn the_connections_of_all_protocols_count_also_if_they_were_open_before() {
+    script(async || {
+        let (server, mut publishers) = (standalone(ALL_PROTOCOLS).await, Vec::new());
+        for protocol in PROTOCOLS {
+            protocol.prepare(&server).await;
+            publishers.push(protocol.publisher(&server).await);
+            publishers.last_mut().unwrap().send(&["x"]).await.unwrap();
+        }
+        limit(&server, json!({"connections": 6})).await;
+        assert_eq!(used(&server, "connections").await, Some(5));
+        let client = server.pulsar();
+        let open = async |topic| client.producer(topic, ProducerOptions::default()).await.unwrap();
+        let (one, other) = (open("one").await, open("other").await);
+
+        let mut late = Protocol::Kafka.publisher(&server).await;
+        assert_eq!(late.send(&["x"]).await, Err("NotLeaderOrFollower".to_owned()));
+        let (status, error) =
+            server.call("POST", "/topics/persistent/public/default/one", json!({"messages": [{"payload": "x"}]})).await;
+        assert!(status == 429 && error.contains("has reached its limit of 6 connections"), "{status} {error}");
+        for publisher in &mut publishers {
+            publisher.send(&["x"]).await.unwrap();
+        }
+        tokio::join!(one.close(), other.close());
+        late.send(&["x"]).await.unwrap();
+    });
+}
