@@ -101,7 +101,7 @@ impl Upkeep {
             return;
         }
         match self.router.open_owned_topic(topic, namespace.clone(), owner.clone()).await {
-            Ok(()) => {}
+            Ok(()) => self.memory.evicted.end_upkeep(topic),
             Err(error) if error.kind == BrokerErrorKind::TopicNotFound => _ = self.memory.evicted.remove(topic),
             Err(error) => tracing::debug!(%topic, %error, "cannot open an evicted topic, trying again"),
         }

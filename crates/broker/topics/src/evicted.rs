@@ -13,7 +13,7 @@ use std::ops::Bound;
 use broker_types::HOLDING_CURSOR;
 use managed_ledger::discarding::{Gate, ReasonKind};
 use managed_ledger::unloaded::UnloadedLog;
-use managed_ledger::{ManagedLedgerConfig, Retention};
+use managed_ledger::{ManagedLedgerConfig, Retention, RetentionSize, RetentionTime};
 use parking_lot::Mutex;
 use policies::Effective;
 use pulsar_proto::{NamespaceName, TopicName};
@@ -114,9 +114,11 @@ impl EvictedTopic {
             .filter(|_| Gate { is_in_doubt: policies.is_in_doubt, is_held }.allows(ReasonKind::Ttl));
         let since_ms = subscriptions().filter_map(|cursor| log.backlog_since_ms(cursor.mark_delete)).min();
         let expiry_ms = since_ms.zip(ttl).map(|(since_ms, ttl)| managed_ledger::after(since_ms, ttl));
-        let retention = policies.retention.as_ref().map_or(config.retention, |policy| {
-            Retention::from_policy(policy.retention_time_in_minutes, policy.retention_size_in_mb)
-        });
+        // The default keeps nothing, but nobody has asked for that. A TTL concerns only subscriptions.
+        let by_ttl =
+            ttl.filter(|_| subscriptions().next().is_some()).map_or(RetentionTime::Unlimited, RetentionTime::For);
+        let retention =
+            chosen_retention(policies, config).unwrap_or(Retention { time: by_ttl, size: RetentionSize::Unlimited });
         // Their listeners load the topics with Kafka's rules, and delete the disposable ones whose node stays unchanged.
         let is_swept = policies.inactive_topics.delete_while_inactive
             && subscriptions().next().is_none()
@@ -195,12 +197,27 @@ impl EvictedTopics {
     /// Adds a surveyed record, unless an eviction has left a better one.
     pub fn insert_surveyed(&self, topic: TopicName, record: EvictedTopic, now_ms: u64) {
         let mut records = self.records.lock();
-        if records.get(&topic).is_none_or(|old| old.is_surveyed) {
-            self.insert_into(
-                &mut records,
-                topic,
-                EvictedTopic { is_opened_for_upkeep: record.due_ms <= now_ms, ..record },
-            );
+        let old = records.get(&topic).copied();
+        if old.is_none_or(|old| old.is_surveyed) {
+            let is_opened_for_upkeep = record.due_ms <= now_ms || old.is_some_and(|old| old.is_opened_for_upkeep);
+            self.insert_into(&mut records, topic, EvictedTopic { is_opened_for_upkeep, ..record });
+        }
+    }
+
+    /// Removes the surveyed record of a topic that is open or loading, unless the load may be one for upkeep, which needs it.
+    pub fn remove_needless(&self, topic: &TopicName) {
+        self.remove_if(topic, |record| record.is_surveyed && !record.is_opened_for_upkeep);
+    }
+
+    /// To be called when a topic is open for its upkeep. It still has its record if it was open before that was made.
+    pub fn end_upkeep(&self, topic: &TopicName) {
+        self.remove_if(topic, |record| record.is_surveyed && record.is_opened_for_upkeep);
+    }
+
+    fn remove_if(&self, topic: &TopicName, holds: fn(&EvictedTopic) -> bool) {
+        let mut records = self.records.lock();
+        if records.get(topic).is_some_and(holds) {
+            records.remove(topic);
         }
     }
 
@@ -290,6 +307,14 @@ impl Records {
     }
 }
 
+/// Returns the retention that somebody has set for a topic with these policies, or for the broker with this `config`.
+pub fn chosen_retention(policies: &Effective, config: &ManagedLedgerConfig) -> Option<Retention> {
+    match &policies.retention {
+        Some(policy) => Some(Retention::from_policy(policy.retention_time_in_minutes, policy.retention_size_in_mb)),
+        None => Some(config.retention).filter(|retention| *retention != Retention::default()),
+    }
+}
+
 /// Hashes the policies that decide when upkeep is due.
 pub(crate) fn digest(policies: &Effective) -> u32 {
     let (inactive, offload) = (&policies.inactive_topics, &policies.offload);
@@ -365,6 +390,8 @@ mod tests {
         }
         let found = [0, 4, 5, 7].map(|index| evicted.is_surveyed(&name(index)));
         assert_eq!((found, evicted.dropped()), ([Some(false), Some(true), None, Some(true)], 2));
+        [0, 4, 7].into_iter().for_each(|index| evicted.remove_needless(&name(index)));
+        assert_eq!([0, 4, 7].map(|index| evicted.is_surveyed(&name(index))), [Some(false), None, Some(true)]);
     }
 
     #[test]

@@ -21,7 +21,7 @@ use runtime::{HashMap, HashSet};
 use tenancy::Owner;
 use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout};
-use topics::evicted::EvictedTopic;
+use topics::evicted::{EvictedTopic, chosen_retention};
 use tracing::debug;
 
 use super::{BATCH_TIMEOUT, OPENING_PAUSE, Upkeep};
@@ -75,11 +75,10 @@ impl Upkeep {
         }
     }
 
-    /// Whether somebody has set a retention or a TTL that is among these policies.
+    /// Whether somebody has set a limited retention or a TTL that is among these policies.
     fn is_surveyed(&self, policies: &Effective) -> bool {
-        policies.retention.is_some()
-            || policies.message_ttl.is_some()
-            || self.storage.config.retention != Retention::default()
+        let is_limited = |retention: Retention| retention != Retention::from_policy(-1, -1);
+        policies.message_ttl.is_some() || chosen_retention(policies, &self.storage.config).is_some_and(is_limited)
     }
 
     fn surveys_all_of(&self, namespace: &Namespace) -> bool {
@@ -236,9 +235,7 @@ impl Upkeep {
         evicted.insert_surveyed(topic.clone(), record, now_ms);
         // Only an opening removes the record, and that may have come first.
         if self.catalog.is_open(topic).await {
-            if evicted.is_surveyed(topic) == Some(true) {
-                evicted.remove(topic);
-            }
+            evicted.remove_needless(topic);
         } else if record.is_due(&policies, now_ms) {
             self.open(topic, namespace, owner).await;
             return Some(OPENING_PAUSE);

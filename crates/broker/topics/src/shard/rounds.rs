@@ -94,6 +94,9 @@ impl<G: ShardRuntime> Shard<G> {
                     RoundOperation::Tick => self.tick_topic(key, now),
                     RoundOperation::DeleteIfInactive => self.visit(key, now, Topic::delete_if_inactive),
                     RoundOperation::Evict => self.evict(key, now),
+                    // No quota evicts the backlog of a topic that is open only for its TTL and retention.
+                    RoundOperation::CheckQuotas(_)
+                        if self.topics.get(&key).is_some_and(|topic| topic.is_for_survey) => {}
                     RoundOperation::CheckQuotas(_) => self.visit(key, now, Topic::check_quotas),
                     RoundOperation::OldestTransactions(oldest) => {
                         self.visit(key, now, |topic, ctx| topic.end_transactions_before(oldest, ctx));

@@ -48,7 +48,7 @@ impl Topic {
         let may_expire = backlog_entries > 0 && self.consuming.gate(&self.policies).allows(ReasonKind::Ttl);
         let slowest = self.backlogs().slowest().filter(|_| may_expire);
         let expiry_ms = slowest.and_then(|(_, mark_delete)| {
-            let by_quota = self.maintenance.quota.max_backlog_age(self.backlogs(), now);
+            let by_quota = self.maintenance.quota.max_backlog_age(self.backlogs(), now).filter(|_| !self.is_for_survey);
             let age = self.policies.message_ttl.into_iter().chain(by_quota).min()?;
             // By then the oldest ledger of the backlog has expired as a whole.
             Some(after(closed_ms_after(&storage.ledgers, mark_delete).unwrap_or(now.unix_ms), age))

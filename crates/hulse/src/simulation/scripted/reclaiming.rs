@@ -153,6 +153,38 @@ fn a_ttl_reaches_an_unloaded_topic_after_a_crash_and_spares_its_subscription() {
 }
 
 #[test]
+fn a_ttl_does_not_apply_the_default_retention_to_an_unloaded_topic_without_subscriptions() {
+    script(async || {
+        let server = standalone("ttlDurationDefaultInSeconds=86400").await;
+        server.publish("unread", ["a"]).await;
+        restart(&server).await;
+        later(10 * DAY).await;
+        assert_eq!((unloaded(&server).await, openings("unread")), ((1, true), 1));
+    });
+}
+
+#[test]
+fn no_quota_evicts_from_a_topic_that_is_open_only_for_its_retention() {
+    script(async || {
+        let server = standalone("backlogQuotaCheckIntervalInSeconds=1 preciseTimeBasedBacklogQuotaCheck=true").await;
+        server.post("namespaces/public/default/retention", retention_of_a_day()).await;
+        server.subscribe("t", "s").await.close().await;
+        server.publish("t", ["consumed"]).await;
+        server.post(&topic("t/subscription/s/skip/1"), ()).await;
+        restart(&server).await;
+        server.publish("t", ["waiting"]).await;
+        restart(&server).await;
+        let quota = json!({"limitTime": 60, "policy": "consumer_backlog_eviction"});
+        server.post("namespaces/public/default/backlogQuota?backlogQuotaType=message_age", quota).await;
+        later(2 * DAY).await;
+        later(2 * DAY).await;
+        let [trimmed, evicted] =
+            [discarded(&server, "entries", "retention").await, discarded(&server, "entries", "backlog_quota").await];
+        assert_eq!((trimmed, evicted, openings("t")), (1, 0, 3));
+    });
+}
+
+#[test]
 fn the_first_consumer_of_an_unloaded_topic_gets_no_expired_message() {
     script(async || {
         let server = standalone("ttlDurationDefaultInSeconds=86400").await;
