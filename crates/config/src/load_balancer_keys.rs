@@ -17,7 +17,7 @@ use super::{ConfigError, DYNAMIC_KEYS, Source, Values};
 const PACKAGE: &str = "org.apache.pulsar.broker.loadbalance.";
 
 /// The keys of [`LoadBalancerKeys`] that need a restart.
-const STATIC_KEYS: [&str; 2] = ["loadManagerClassName", "loadBalancerEnabled"];
+const STATIC_KEYS: [&str; 3] = ["loadManagerClassName", "resourceUsageTransportClassName", "loadBalancerEnabled"];
 
 /// The keys that can change while `hulse broker` runs: [`DYNAMIC_KEYS`], and most keys of the load manager.
 pub static CLUSTER_DYNAMIC_KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
