@@ -215,6 +215,35 @@ groups:
         labels: { severity: critical }
         annotations: *size-quota
 
+      - alert: HulseTenantNearLimit
+        expr: >-
+          max by (cluster, tenant, resource)
+          (hulse_tenant_usage{resource=~"storageBytes|connections|topics"} / (hulse_tenant_limit > 0)) > 0.8
+        for: 10m
+        labels: { severity: warning }
+        annotations: &tenant-limit
+          summary: Tenant {{ $labels.tenant }} is at {{ $value | humanizePercentage }} of its limit {{ $labels.resource }}.
+          description: >-
+            At the limit, its producers, new connections or new topics are refused. Have the tenant consume or delete,
+            or raise the limit with `hulse admin tenants set-limits`.
+      - alert: HulseTenantNearLimit
+        expr: >-
+          max by (cluster, tenant, resource)
+          (hulse_tenant_usage{resource=~"storageBytes|connections|topics"} / (hulse_tenant_limit > 0)) > 0.99
+        for: 1m
+        labels: { severity: critical }
+        annotations: *tenant-limit
+
+      - alert: HulseTenantRateLimited
+        expr: max by (cluster, tenant, resource) (hulse_tenant_limit_reached{resource=~".*Rate.*"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The clients of tenant {{ $labels.tenant }} wait for its limit {{ $labels.resource }}.
+          description: >-
+            Its producers or consumers fall behind. Find the busiest topics in the console, or raise the limit with
+            `hulse admin tenants set-limits`.
+
       # The limits are not exported. These are the defaults of maxUnackedMessagesPerConsumer and …PerSubscription.
       - alert: HulseUnackedMessagesHigh
         expr: >-

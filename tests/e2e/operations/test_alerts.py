@@ -45,6 +45,10 @@ def storage(**values):
     return [series(f"pulsar_storage_{metric}", value, **TOPIC) for metric, value in values.items()]
 
 
+def tenant(resource, **values):
+    return [series(f"hulse_tenant_{name}", value, tenant="a", resource=resource) for name, value in values.items()]
+
+
 def replication(**values):
     return [series(f"pulsar_replication_{metric}", value, **REMOTE) for metric, value in values.items()]
 
@@ -169,6 +173,17 @@ CASES = {
         (storage(backlog_age_seconds=51, backlog_quota_limit_time=100), WARNING),
         (storage(backlog_age_seconds=49, backlog_quota_limit_time=100), QUIET),
         (storage(backlog_age_seconds=-1, backlog_quota_limit_time=-1), QUIET),
+    ],
+    "HulseTenantNearLimit": [
+        (tenant("storageBytes", usage=100, limit=100), BOTH),
+        (tenant("topics", usage=81, limit=100), WARNING),
+        (tenant("connections", usage=79, limit=100), QUIET),
+        (tenant("publishRateInMsgs", usage=100, limit=100), QUIET),
+    ],
+    "HulseTenantRateLimited": [
+        (tenant("dispatchRateInBytes", limit_reached=1), WARNING),
+        (tenant("dispatchRateInBytes", limit_reached=0), QUIET),
+        (tenant("topics", limit_reached=1), QUIET),
     ],
     "HulseBacklogNearSizeQuota": [
         (storage(backlog_size=81, backlog_quota_limit=100), BOTH),
@@ -325,6 +340,8 @@ def standalone_page(kafka, tmp_path):
         functions = Functions(server, tmp_path)
         functions.run(*functions.up())
         server.create_topic("t")
+        limits = {"topics": 1000, "publishRateInMsgs": 1000}
+        assert server.call("POST", "/admin/v2/tenants/public/limits", limits)[0] == 204
         produce(server.producer(), "t", [b"x"])
         admin = server.admin()
         result(admin.alter_consumer_group_offsets([ConsumerGroupTopicPartitions("g", [TopicPartition("t", 0, 0)])]))
@@ -337,6 +354,7 @@ def standalone_page(kafka, tmp_path):
                 producer.send(b"x")
                 page = server.get("/metrics/", raw=True)
                 late = ("GROUP_LAG{", "function_received_total{", "replication_backlog{", "latency_overflow{")
+                late += ('resource="topics"',)
                 return all(name in page for name in late) and page
 
             return until(complete_page, 90, "the metrics of all features")

@@ -47,3 +47,14 @@ export const shellWord = (word) => (/^[\w:/.=-]+$/.test(word) ? word : `'${word.
 
 /** @param {number} unixMs */
 export const clock = (unixMs) => new Date(unixMs).toLocaleTimeString("sv");
+
+/** What the limits of a tenant count. @type {Record<string, string>} */
+export const LIMITS = {
+  storageBytes: "Stored bytes",
+  publishRateInMsgs: "Published messages/s",
+  publishRateInBytes: "Published bytes/s",
+  dispatchRateInMsgs: "Dispatched messages/s",
+  dispatchRateInBytes: "Dispatched bytes/s",
+  connections: "Connections",
+  topics: "Topics and partitions",
+};

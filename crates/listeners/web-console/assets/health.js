@@ -1,7 +1,7 @@
 // The open alerts and the health of the nodes. The server judges them; this words them and links each to its cause.
 
 import { shortName } from "./api.js";
-import { bytes, count, duration, plural } from "./format.js";
+import { LIMITS, bytes, count, duration, plural } from "./format.js";
 import { diagnoseLag } from "./kafka.js";
 import { BOOKIE_STATES } from "./pages/bookie.js";
 import { badge, card, columns, empty, h, link, muted, number, table, text, topicLink } from "./ui.js";
@@ -24,6 +24,8 @@ const SUMMARIES = {
   HulseBacklogSizeHigh: (size) => `The backlog takes ${bytes(size)}`,
   HulseBacklogNearTimeQuota: (share) => `The backlog is at ${percent(share)} of its time quota`,
   HulseBacklogNearSizeQuota: (share) => `The backlog is at ${percent(share)} of its size quota`,
+  HulseTenantNearLimit: (share) => `The tenant is at ${percent(share)} of its limit`,
+  HulseTenantRateLimited: () => "The tenant's clients wait for its rate limit",
   HulseUnackedMessagesHigh: (share) => `At ${percent(share)} of the default limit of unacknowledged messages`,
   HulseSubscriptionBlocked: () => "Blocked by unacknowledged messages",
   HulseRedeliveryHigh: (share) => `${percent(share)} of the deliveries are redeliveries`,
@@ -64,7 +66,8 @@ function alertsCard(alerts) {
 }
 
 /** The link to the page that shows the cause. @param {Json} alert */
-function cause({ name, topic, subscription, remoteCluster, bookie, broker, tenant, group, stall }) {
+function cause({ name, topic, subscription, remoteCluster, bookie, broker, tenant, resource, group, stall }) {
+  if (resource !== undefined) return [link(tenant, "tenants", { filter: tenant }), muted(LIMITS[resource] ?? resource)];
   if (group !== undefined) return [link(`${group} on ${shortName(topic)}`, "group", { tenant, group }), stall && muted(diagnoseLag({ stall }).title)];
   if (subscription !== undefined) return link(`${subscription} on ${shortName(topic)}`, "subscription", { topic, name: subscription });
   if (topic) return [topicLink(topic), remoteCluster && ` to ${remoteCluster}`];

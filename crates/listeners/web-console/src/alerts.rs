@@ -83,6 +83,9 @@ impl Report {
             in_time(bookie_figures::under_replicated_ledgers(admin)),
         );
         let (mut report, own) = (Self { alerts: of_topics?, ..Self::default() }, &broker.config().broker_id);
+        for (tenant, usage) in broker.usage_sharing().usage(None).await {
+            report.alerts.judge_tenant(&tenant, &usage);
+        }
         groups.given.iter().flatten().for_each(|row| report.alerts.judge_group(row));
         if has_kafka {
             let missing = groups.failed.into_iter();

@@ -1,11 +1,11 @@
 // Tenants with their namespaces, and one namespace with its policies.
 
 import { allowed } from "../allowed.js";
-import { get, namespacePath, request, segment, someNamespaces } from "../api.js";
+import { get, getIfAvailable, namespacePath, request, segment, someNamespaces } from "../api.js";
 import { ask, askDestructive } from "../dialog.js";
-import { plural } from "../format.js";
+import { LIMITS, bytes, count, plural } from "../format.js";
 import { differences, policies } from "../policies.js";
-import { card, changeButton, columns, empty, facts, h, heading, href, input, link, linkForm, muted, namespaceInput, notice, number, table, tabs, text } from "../ui.js";
+import { badge, card, changeButton, columns, empty, facts, h, heading, href, input, link, linkForm, muted, namespaceInput, notice, number, table, tabs, text } from "../ui.js";
 
 const PAGE = 24;
 
@@ -39,7 +39,9 @@ export async function tenants(view) {
 
 /** @param {string} tenant */
 async function tenantCard(tenant) {
-  const [info, namespaces] = await Promise.all([get(`tenants/${segment(tenant)}`), get(`namespaces/${segment(tenant)}`)]);
+  const [info, namespaces, usage] = await Promise.all([
+    get(`tenants/${segment(tenant)}`), get(`namespaces/${segment(tenant)}`), getIfAvailable(`tenants/${segment(tenant)}/usage`),
+  ]);
   const create = () => ask(`Create namespace in ${tenant}`, "Create", [input("Name", "name", { required: true })], async ({ name }) => {
     await request("PUT", `namespaces/${segment(tenant)}/${segment(name)}`);
     return `${tenant}/${name} is created.`;
@@ -50,11 +52,23 @@ async function tenantCard(tenant) {
   });
   return card(tenant, [
     facts({ "Admin roles": info.adminRoles?.join(", ") || "none", Clusters: info.allowedClusters.join(", ") }),
+    limitsTable(usage ?? {}),
     table([
       text("Namespace", (name) => link(name, "namespace", { namespace: name })),
       number("Contents", (name) => link("Topics", "topics", { namespace: name })),
     ], namespaces, muted("No namespaces yet.")),
   ], namespaces.length === 0 && changeButton("Delete", remove, "danger"), changeButton("Create namespace", create));
+}
+
+/** @param {Record<string, {limit: number, used: number | null, isReached: boolean}>} usage */
+function limitsTable(usage) {
+  const rows = Object.entries(usage).map(([resource, one]) => ({ resource, show: resource.endsWith("Bytes") ? bytes : count, ...one }));
+  return table([
+    text("Limit on", ({ resource }) => LIMITS[resource] ?? resource),
+    number("Used", ({ used, show }) => (used === null ? "counting" : show(used))),
+    number("Limit", ({ limit, show }) => show(limit)),
+    text("Clients", ({ resource, isReached }) => (isReached ? badge(resource.includes("Rate") ? "wait" : "refused", "warn") : "served")),
+  ], rows);
 }
 
 /** @param {import("../ui.js").View} view */

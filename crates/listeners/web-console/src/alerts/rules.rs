@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use broker::api::{ResourceUsage, TenantUsage};
 use broker::stats::{PublishCounts, TopicMetrics};
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +45,8 @@ rules! {
     BACKLOG_SIZE "HulseBacklogSizeHigh" 5.0 * GIB, 20.0 * GIB;
     TIME_QUOTA "HulseBacklogNearTimeQuota" 0.5, 0.8;
     SIZE_QUOTA "HulseBacklogNearSizeQuota" 0.5, 0.8;
+    TENANT_LIMIT "HulseTenantNearLimit" 0.8, 0.99;
+    TENANT_RATE "HulseTenantRateLimited" 0.0, NEVER;
     UNACKED "HulseUnackedMessagesHigh" 0.5, 0.9;
     BLOCKED "HulseSubscriptionBlocked" NEVER, 0.0;
     REDELIVERY "HulseRedeliveryHigh" 0.05, 0.25;
@@ -132,6 +135,17 @@ impl OpenAlerts {
         self.judge(&KAFKA_LAG, row["lag"].as_f64().unwrap_or(0.0), &labels);
         if row["stall"].is_string() {
             self.judge(&KAFKA_STALL, row["lagSeconds"].as_f64().unwrap_or(0.0), &labels);
+        }
+    }
+
+    pub(super) fn judge_tenant(&mut self, tenant: &str, usage: &TenantUsage) {
+        for (resource, ResourceUsage { limit, used, is_reached }) in usage {
+            let labels = [("tenant", tenant), ("resource", resource.name())];
+            if resource.is_rate() {
+                self.judge(&TENANT_RATE, (*is_reached).into(), &labels);
+            } else if *limit > 0 {
+                self.judge(&TENANT_LIMIT, used.unwrap_or(0) as f64 / *limit as f64, &labels);
+            }
         }
     }
 

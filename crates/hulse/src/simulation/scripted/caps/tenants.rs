@@ -118,6 +118,56 @@ fn the_dispatch_rate_of_a_tenant_holds_in_each_protocol() {
 }
 
 #[test]
+fn a_tenant_at_its_storage_limit_is_refused_in_each_protocol_and_can_still_consume_and_delete() {
+    script(async || {
+        let (server, text) = (standalone(ALL_PROTOCOLS).await, "x".repeat(10_000));
+        server.put("tenants/other", json!({"allowedClusters": ["standalone"]})).await;
+        server.put("namespaces/other/n", ()).await;
+        // A topic that is not loaded counts too.
+        server.subscribe("unloaded", "s").await.close().await;
+        server.publish("unloaded", [&text; 5]).await;
+        server.put(&topic("unloaded/unload"), ()).await;
+        limit(&server, json!({"storageBytes": 120_000})).await;
+        let (consumer, mut publishers) = (server.subscribe("Pulsar", "s").await, Vec::new());
+        for protocol in PROTOCOLS {
+            protocol.prepare(&server).await;
+            publishers.push(protocol.publisher(&server).await);
+            publishers.last_mut().unwrap().send(&[&text]).await.unwrap();
+        }
+        wait(5 * SECOND).await;
+        assert!((100_000..103_000).contains(&used(&server, "storageBytes").await.unwrap()));
+        publishers[0].send(&[text.as_str(); 5]).await.unwrap();
+        wait(5 * SECOND).await;
+
+        let mut errors = Vec::new();
+        for publisher in &mut publishers {
+            errors.push(publisher.send(&["refused"]).await.unwrap_err());
+        }
+        let error = refusal(&server, "Pulsar").await.unwrap();
+        assert!(
+            error.contains("QuotaExceededException") && error.contains("its limit of 120000 stored bytes"),
+            "{error}"
+        );
+        assert_eq!(errors[1..], ["PolicyViolation", "0x97", "0", "2"]);
+        assert_eq!(server.get("alerts").await["alerts"]["HulseTenantNearLimit"]["worst"][0]["tenant"], "public");
+        server.publish("other/n/t", ["a neighbour goes on"]).await;
+        server.crash().await;
+        wait(5 * SECOND).await;
+        assert!(refusal(&server, "Pulsar").await.is_some());
+
+        // Nothing was evicted, and both consuming and deleting free the space.
+        assert_eq!(consumer.take(6).await, [text.as_str(); 6]);
+        until_equal(async || refusal(&server, "Pulsar").await, None::<String>).await;
+        server.publish("Pulsar", [&text; 6]).await;
+        wait(5 * SECOND).await;
+        assert!(refusal(&server, "Pulsar").await.is_some());
+        server.delete(&topic("unloaded")).await;
+        wait(3 * SECOND).await;
+        assert_eq!(refusal(&server, "Pulsar").await, None);
+    });
+}
+
+#[test]
 fn the_connections_of_all_protocols_count_also_if_they_were_open_before() {
     script(async || {
         let (server, mut publishers) = (standalone(ALL_PROTOCOLS).await, Vec::new());
@@ -142,5 +192,33 @@ fn the_connections_of_all_protocols_count_also_if_they_were_open_before() {
         }
         tokio::join!(one.close(), other.close());
         late.send(&["x"]).await.unwrap();
+    });
+}
+
+#[test]
+fn topics_and_partitions_count_over_all_namespaces() {
+    script(async || {
+        let server = standalone("").await;
+        server.put("namespaces/public/second", ()).await;
+        server.put(&topic("plain"), ()).await;
+        limit(&server, json!({"topics": 5})).await;
+        let parts = "persistent/public/second/parts/partitions";
+        let is_refused =
+            |(status, text): (u16, String)| status >= 400 && text.contains("has reached its limit of 5 topics");
+        assert!(is_refused(server.call("PUT", parts, 5).await));
+        server.put(parts, 2).await;
+        assert!(is_refused(server.call("POST", parts, 5).await));
+        // Of the topics that are created at once, only as many pass as there is room for.
+        let create = async |name: String| server.call("PUT", &topic(&name), ()).await.0;
+        let mut statuses = join_all(numbers(0..4).into_iter().map(create)).await;
+        statuses.sort_unstable();
+        assert_eq!(statuses, [204, 204, 409, 409]);
+        // A name that makes a topic a system topic does not exempt it.
+        assert!(server.call("PUT", &topic("__transaction_x"), ()).await.0 >= 400);
+        server.publish("public/second/parts", ["existing topics work"]).await;
+        until_equal(async || used(&server, "topics").await, Some(5)).await;
+
+        server.delete(&topic("plain")).await;
+        server.publish("automatic", ["x"]).await;
     });
 }
